@@ -22,7 +22,7 @@ fn main() -> ExitCode {
 fn dispatch(args: &[String]) -> Result<ExitCode, Error> {
     match args {
         [subcommand, file, hosts @ ..] if subcommand == "run" => {
-            follow(BatchFile::new(file).start(&select_cluster(hosts)?)?)
+            print_results(BatchFile::new(file).start(&select_cluster(hosts)?)?)
         }
         [subcommand, file, hosts @ ..] if subcommand == "detach" => {
             println!("{}", BatchFile::new(file).detach(&select_cluster(hosts)?)?.id());
@@ -31,7 +31,7 @@ fn dispatch(args: &[String]) -> Result<ExitCode, Error> {
         [subcommand, id] if subcommand == "finish" => {
             let batch = Batch::open(id)?;
             let status = batch.status()?;
-            follow(match status.state {
+            print_results(match status.state {
                 _ if status.is_detached => batch.attach()?,
                 BatchState::Failed => batch.retry_failed()?,
                 _ => batch.resume()?,
@@ -46,7 +46,7 @@ fn select_cluster(hosts: &[String]) -> Result<Cluster, Error> {
 }
 
 /// Prints each task as it finishes, and then the state of the batch.
-fn follow(mut run: Run) -> Result<ExitCode, Error> {
+fn print_results(mut run: Run) -> Result<ExitCode, Error> {
     let id = run.batch().id().to_owned();
     eprintln!("batch {id}");
     for task in &mut run {

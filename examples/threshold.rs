@@ -23,8 +23,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let cluster = if hosts.is_empty() { Cluster::local() } else { Cluster::from_hosts(hosts)? };
     let mut tasks = Command::shell(command).start(&cluster)?;
     while low < high {
-        let gap = high - low;
-        let step = gap.div_ceil(CANDIDATES_PER_ROUND);
+        let interval_len = high - low;
+        let step = interval_len.div_ceil(CANDIDATES_PER_ROUND);
         for number in (low..high).step_by(usize::try_from(step)?) {
             tasks.add(number);
         }

@@ -1,4 +1,5 @@
-//! Checks that there are no dependency cycles among the top-level modules of each crate.
+//! Checks that there are no dependency cycles among the top-level modules of each crate, and that the public `titan`
+//! crate has no hidden modules.
 //!
 //! Dependencies are extracted from the `crate::` and `super::` paths in the source code, including unit tests.
 
@@ -15,15 +16,15 @@ fn crate_modules_have_no_dependency_cycles() {
     let top_level_crates =
         ["titan-cli", "titan-agent", "titan-proto", "kernels", "titan"].map(|name| workspace_root().join(name));
     let cycles: Vec<String> =
-        internal_crates.chain(top_level_crates).flat_map(|package| describe_cycles(&package)).collect();
+        internal_crates.chain(top_level_crates).flat_map(|crate_dir| describe_cycles(&crate_dir)).collect();
     assert!(cycles.is_empty(), "{}", cycles.join("\n"));
 }
 
 #[test]
 fn public_crate_has_no_hidden_modules() {
     for file in source_files(&workspace_root().join("titan/src")) {
-        let has_hidden_module = hides_module(&tokenize(&read_source(&file)));
-        assert!(!has_hidden_module, "{} has a `#[doc(hidden)]` module", file.display());
+        let tokens = tokenize(&read_source(&file));
+        assert!(!has_hidden_module(&tokens), "{} has a `#[doc(hidden)]` module", file.display());
     }
 }
 
@@ -36,7 +37,8 @@ fn grouped_and_relative_paths_count_as_dependencies() {
         mod tests { use super::super::sibling; use super::super::super::e; }
         fn f() { super::super::g::h(); }
     ";
-    let names = used_root_names(&tokenize(source), 2);
+    let file_depth = 2;
+    let names = referenced_root_items(&tokenize(source), file_depth);
     assert_eq!(names, ["a", "b", "c", "d", "e", "g"]);
 }
 
@@ -47,15 +49,16 @@ fn comments_and_literals_do_not_count_as_dependencies() {
         /* /* nested */ crate::b */
         fn f<'a>() { ('"', '\'', "\" crate::c", r#"" crate::d \"#, crate::e) }
     "##;
-    assert_eq!(used_root_names(&tokenize(source), 1), ["e"]);
+    let file_depth = 1;
+    assert_eq!(referenced_root_items(&tokenize(source), file_depth), ["e"]);
 }
 
 #[test]
 fn hidden_modules_are_distinguished_from_other_hidden_items() {
-    let hides = |source| hides_module(&tokenize(source));
-    assert!(hides("#[doc(hidden)] #[cfg(unix)] pub mod a;"));
-    assert!(hides("#![doc(hidden)] use b;"));
-    assert!(!hides("#[doc(hidden)] pub fn a() {} pub mod b;"));
+    let source_has_hidden_module = |source| has_hidden_module(&tokenize(source));
+    assert!(source_has_hidden_module("#[doc(hidden)] #[cfg(unix)] pub mod a;"));
+    assert!(source_has_hidden_module("#![doc(hidden)] use b;"));
+    assert!(!source_has_hidden_module("#[doc(hidden)] pub fn a() {} pub mod b;"));
 }
 
 #[test]
@@ -70,18 +73,19 @@ fn cycle_lists_modules_in_order() {
 }
 
 /// Returns lines that describe the cycles in a crate.
-fn describe_cycles(package: &Path) -> Vec<String> {
-    let graph = module_graph(&package.join("src"));
+fn describe_cycles(crate_dir: &Path) -> Vec<String> {
+    let graph = module_graph(&crate_dir.join("src"));
     let mut reported_cycles = BTreeSet::new();
     let mut lines = Vec::new();
     for module in graph.keys() {
         let Some(cycle) = shortest_cycle(&graph, module) else {
             continue;
         };
+        // Each module in a cycle finds the same cycle, so report it only once.
         if !reported_cycles.insert(cycle.iter().copied().collect::<BTreeSet<_>>()) {
             continue;
         }
-        lines.push(format!("{}: {}", package.display(), cycle.join(" -> ")));
+        lines.push(format!("{}: {}", crate_dir.display(), cycle.join(" -> ")));
         for (from, to) in cycle.iter().zip(&cycle[1..]) {
             lines.push(format!("  {from} uses {to} in {:?}", graph[*from][*to]));
         }
@@ -113,13 +117,13 @@ fn module_graph(src_dir: &Path) -> ModuleGraph {
     for file in source_files(src_dir) {
         let relative_path = file.strip_prefix(src_dir).expect("the file is in `src`");
         let relative_path = relative_path.display().to_string();
-        let path = relative_path.trim_end_matches(".rs").trim_end_matches("/mod");
-        if matches!(path, "lib" | "main") {
+        let module_path = relative_path.trim_end_matches(".rs").trim_end_matches("/mod");
+        if matches!(module_path, "lib" | "main") {
             continue;
         }
-        let module = path.split_once('/').map_or(path, |(first, _)| first);
+        let module = module_path.split_once('/').map_or(module_path, |(first, _)| first);
         let dependencies = graph.entry(module.to_owned()).or_default();
-        for name in used_root_names(&tokenize(&read_source(&file)), path.split('/').count()) {
+        for name in referenced_root_items(&tokenize(&read_source(&file)), module_path.split('/').count()) {
             if name != module {
                 dependencies.entry(name).or_default().insert(relative_path.clone());
             }
@@ -129,30 +133,32 @@ fn module_graph(src_dir: &Path) -> ModuleGraph {
     graph
 }
 
-/// Returns the names that a file references in the crate root. `file_depth` is the number of module levels between the
-/// root and the file.
-fn used_root_names(tokens: &[String], file_depth: usize) -> Vec<String> {
+/// Returns the names of the items in the crate root that a file refers to. `file_depth` is the number of module levels
+/// between the root and the file: 1 for `a.rs`, and 2 for `a/b.rs`.
+fn referenced_root_items(tokens: &[String], file_depth: usize) -> Vec<String> {
     let tokens: Vec<&str> = tokens.iter().map(String::as_str).collect();
     let mut names = Vec::new();
     // One entry per open brace, which is `true` if the brace opens an inline module.
     let mut open_braces = Vec::new();
     for (index, &token) in tokens.iter().enumerate() {
-        let (before, mut rest) = tokens.split_at(index);
+        let (preceding_tokens, mut rest) = tokens.split_at(index);
         match token {
-            "{" => open_braces.push(matches!(before, [.., "mod", _])),
+            "{" => open_braces.push(matches!(preceding_tokens, [.., "mod", _])),
             "}" => _ = open_braces.pop(),
             "crate" => {
                 if let [_, ":", ":", path @ ..] = rest {
                     names.extend(first_segments(path));
                 }
             }
-            "super" if !matches!(before, [.., "super", ":", ":"]) => {
-                let mut levels = 0;
+            // Handle a chain of `super::` only at its first segment.
+            "super" if !matches!(preceding_tokens, [.., "super", ":", ":"]) => {
+                let mut super_count = 0;
                 while let ["super", ":", ":", path @ ..] = rest {
-                    levels += 1;
+                    super_count += 1;
                     rest = path;
                 }
-                if levels == file_depth + open_braces.iter().filter(|&&is_module| is_module).count() {
+                // The path reaches the crate root if it climbs out of all inline modules and all file modules.
+                if super_count == file_depth + open_braces.iter().filter(|&&is_module| is_module).count() {
                     names.extend(first_segments(rest));
                 }
             }
@@ -183,7 +189,8 @@ fn first_segments<'a>(path: &[&'a str]) -> Vec<&'a str> {
     segments
 }
 
-fn hides_module(tokens: &[String]) -> bool {
+/// Returns `true` if the tokens mark a module as `#[doc(hidden)]`, with either an inner or an outer attribute.
+fn has_hidden_module(tokens: &[String]) -> bool {
     let code = tokens.join(" ");
     code.contains("# ! [ doc ( hidden ) ]")
         || code
@@ -199,9 +206,10 @@ fn tokenize(source: &str) -> Vec<String> {
     while let Some(first) = rest.chars().next() {
         let length = comment_length(rest).or_else(|| literal_length(rest)).unwrap_or_else(|| {
             let word_end = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
-            let length = word_end.unwrap_or(rest.len()).max(first.len_utf8());
-            tokens.push(rest[..length].to_owned());
-            length
+            // A punctuation mark is not part of a word, and forms a token of one character.
+            let token_length = word_end.unwrap_or(rest.len()).max(first.len_utf8());
+            tokens.push(rest[..token_length].to_owned());
+            token_length
         });
         rest = rest[length..].trim_start();
     }
@@ -239,6 +247,8 @@ fn literal_length(text: &str) -> Option<usize> {
     }
     let mut chars = unprefixed.chars();
     let quote = chars.next().filter(|c| matches!(c, '"' | '\''))?;
+    // In a character literal, the opening quote is followed by an escape, or by one character and the closing quote.
+    // Anything else is a lifetime.
     let mut lookahead = chars.clone();
     let is_lifetime = quote == '\'' && lookahead.next() != Some('\\') && lookahead.next() != Some('\'');
     if is_lifetime {

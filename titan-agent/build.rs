@@ -1,8 +1,8 @@
 //! Computes two source hashes: one of the kernels, and one of the entire agent.
 //!
-//! Builds with different kernel sources could produce results that are not bit-identical. The kernels' hash is computed
-//! here because adding a build script to the `kernels` crate changes how the escape loop is compiled, which makes the
-//! loop about 14% slower.
+//! Builds with different kernel sources could produce results that are not bit-identical, so the kernels have their own
+//! hash. It is computed here because adding a build script to the `kernels` crate changes how the fractal kernels'
+//! inner loop is compiled, which makes that loop about 14% slower.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -12,9 +12,10 @@ const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 
 fn main() -> io::Result<()> {
     let kernels_hash = hash_directory(FNV_OFFSET_BASIS, "../kernels/src")?;
-    let directories = ["../crates/collections/src", "../crates/platform/src", "../titan-proto/src", "src"];
-    let agent_hash =
-        directories.into_iter().try_fold(fnv1a(kernels_hash, env!("CARGO_PKG_VERSION").as_bytes()), hash_directory)?;
+    let agent_source_dirs = ["../crates/collections/src", "../crates/platform/src", "../titan-proto/src", "src"];
+    let agent_hash = agent_source_dirs
+        .into_iter()
+        .try_fold(fnv1a(kernels_hash, env!("CARGO_PKG_VERSION").as_bytes()), hash_directory)?;
     println!("cargo::rustc-env=KERNELS_SOURCE_HASH={kernels_hash:016x}");
     println!("cargo::rustc-env=AGENT_SOURCE_HASH={agent_hash:016x}");
     Ok(())

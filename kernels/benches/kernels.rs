@@ -1,6 +1,4 @@
-//! Single-core benchmarks of the Mandelbrot kernel and the PNG encoder. Run them with `cargo bench -p kernels`.
-//!
-//! To compare the kernel with the CPU's peak, use `titan bench kernel`.
+//! To compare the kernel with the CPU's peak iteration rate, use `titan bench kernel`.
 
 use std::time::Duration;
 
@@ -14,7 +12,7 @@ fn main() {
     divan::main();
 }
 
-/// Scales a view to a quarter of its resolution, which is enough to measure the iteration rate.
+/// Reduces a view's width and height in pixels to a quarter, which is enough to measure the iteration rate.
 fn downscale(view: BenchView) -> BenchView {
     BenchView { side_pixels: view.side_pixels / 4, ..view }
 }
@@ -33,13 +31,16 @@ fn valley_view(simd_name: &str) -> f64 {
 }
 
 #[divan::bench(args = simd_names(), sample_count = 5)]
-fn full_view(simd_name: &str) -> f64 {
+fn full_set_view(simd_name: &str) -> f64 {
     view_iteration_rate(&downscale(BENCH_VIEWS[1]), simd_from_name(simd_name), Duration::ZERO)
 }
 
+/// Encodes an image of each preset view that `args` names.
 #[divan::bench(args = ["titan", "full"], sample_count = 5)]
-fn png(bencher: Bencher<'_, '_>, view: &str) {
-    let side = 1024;
-    let image = BenchImage::render(view, side).expect("the view exists");
-    bencher.counter(BytesCount::new(side * side * 3)).bench(|| image.encode().expect("writing to memory cannot fail"));
+fn png(bencher: Bencher<'_, '_>, view_name: &str) {
+    let side_pixels = 1024;
+    let image = BenchImage::render(view_name, side_pixels).expect("the view exists");
+    bencher
+        .counter(BytesCount::new(side_pixels * side_pixels * 3))
+        .bench(|| image.encode().expect("writing to memory cannot fail"));
 }

@@ -1,4 +1,4 @@
-//! Renders a thumbnail of every view with every palette.
+//! Renders a thumbnail of every preset Mandelbrot view with every built-in palette.
 //!
 //! Usage: `cargo run --release -p kernels --example gallery -- DIR [WxH]`
 
@@ -41,13 +41,14 @@ fn main() -> io::Result<()> {
     Ok(())
 }
 
+/// Runs the kernel's only task in this process, and writes the image to `dir` as `VIEW-PALETTE.png`.
 fn render(dir: &Path, view: &str, palette: &str, size: &str) -> io::Result<()> {
     let options = [("view", view), ("palette", palette), ("size", size), ("tiles", "1x1")];
     let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
     let request = PlanRequest { options, outputs: ["output".to_owned()].into(), slots: 1 };
     let plan = kernels::mandelbrot::Mandelbrot.plan(&request).map_err(io::Error::other)?;
-    let compute = kernels::mandelbrot::Mandelbrot.load(&plan.params()).map_err(io::Error::other)?;
-    let result = SingleTileResult(compute.compute(0, &CancelFlag::default()).map_err(io::Error::other)?);
+    let renderer = kernels::mandelbrot::Mandelbrot.load(&plan.params()).map_err(io::Error::other)?;
+    let result = SingleTileResult(renderer.compute(0, &CancelFlag::default()).map_err(io::Error::other)?);
     let mut sink = plan.create_sink(Box::new(SingleFileOutput(dir.join(format!("{view}-{palette}.png")))))?;
     sink.on_completed(0, &result)?;
     sink.finish()?;

@@ -1,4 +1,5 @@
-//! Microbenchmarks for `titan bench`: Mandelbrot iteration rate against the CPU's peak, and PNG encoding speed.
+//! Microbenchmarks for `titan bench`: the Mandelbrot iteration rate, the CPU's peak iteration rate, and PNG encoding
+//! speed.
 
 use std::time::{Duration, Instant};
 use std::{io, thread};
@@ -30,7 +31,7 @@ pub struct BenchView {
     pub max_iterations: u32,
 }
 
-/// The views whose iteration rate is compared with the CPU's peak.
+/// The views whose iteration rate is compared with [`peak_iteration_rate`].
 pub const BENCH_VIEWS: [BenchView; 5] = [
     BenchView {
         name: "A",
@@ -76,7 +77,8 @@ pub const BENCH_VIEWS: [BenchView; 5] = [
 
 /// Measures the peak iterations per second of `thread_count` threads combined, over `duration`.
 ///
-/// The loop has no escape test. Each iteration is three fused multiply-adds and one addition, on independent vectors.
+/// The measured loop is the Mandelbrot iteration without the test for whether a point has escaped. Each iteration is
+/// three fused multiply-adds and one addition, on independent vectors.
 pub fn peak_iteration_rate(simd: Simd, thread_count: usize, duration: Duration) -> f64 {
     let measure_rate = || {
         let start = Instant::now();
@@ -98,23 +100,25 @@ pub fn peak_iteration_rate(simd: Simd, thread_count: usize, duration: Duration) 
 /// `duration` has elapsed.
 pub fn view_iteration_rate(view: &BenchView, simd: Simd, duration: Duration) -> f64 {
     let grid = SampleGrid::new(view.center, view.width, Size::square(view.side_pixels));
-    let tiling = Tiling::auto(Size::square(view.side_pixels), 1, RGB_BYTES, false);
-    // A nonzero fill value faults the pages in before timing starts.
+    let slots = 1;
+    let allow_bands = false;
+    let tiling = Tiling::auto(Size::square(view.side_pixels), slots, RGB_BYTES, allow_bands);
+    // A nonzero fill value makes the OS allocate the pages now, so that no page faults occur during the measurement.
     let counts = vec![u32::MAX; tiling.largest_rect().area() as usize];
-    let mut collector = CountAccumulator { counts, sum: 0, max_iterations: view.max_iterations };
+    let mut accumulator = CountAccumulator { counts, sum: 0, max_iterations: view.max_iterations };
     let start = Instant::now();
     loop {
         for rect in (0..tiling.tile_count()).map(|tile| tiling.rect(tile)) {
-            escape::compute(simd, &grid, rect, view.max_iterations, &mut collector, &CancelFlag::default())
+            escape::compute(simd, &grid, rect, view.max_iterations, &mut accumulator, &CancelFlag::default())
                 .expect("the cancel flag is never set");
         }
         if start.elapsed() >= duration {
-            return collector.sum as f64 / start.elapsed().as_secs_f64();
+            return accumulator.sum as f64 / start.elapsed().as_secs_f64();
         }
     }
 }
 
-/// Stores the iteration counts of a tile, and sums the counts of all tiles.
+/// A [`Painter`] that computes no colors. It stores the current tile's iteration counts, and sums those of all tiles.
 struct CountAccumulator {
     counts: Vec<u32>,
     sum: u64,
@@ -156,15 +160,16 @@ pub struct EncoderStats {
 }
 
 impl BenchImage {
-    /// Renders the named view with the default palette. Returns `None` if the view does not exist.
-    pub fn render(view: &str, side_pixels: u32) -> Option<Self> {
-        let options = [("view", view), ("size", &format!("{side_pixels}x{side_pixels}")), ("tiles", "1x1")];
+    /// Renders a preset Mandelbrot view with the default palette. Returns `None` if no preset has that name.
+    pub fn render(view_name: &str, side_pixels: u32) -> Option<Self> {
+        let options = [("view", view_name), ("size", &format!("{side_pixels}x{side_pixels}")), ("tiles", "1x1")];
         let options = options.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         let kernel = crate::mandelbrot::Mandelbrot;
         let plan = kernel.plan(&PlanRequest { options, slots: 1, ..PlanRequest::default() }).ok()?;
         let tile = kernel.load(&plan.params()).ok()?.compute(0, &CancelFlag::default()).ok()?;
-        let rgb_bytes = side_pixels as usize * side_pixels as usize * 3;
-        Some(Self { side_pixels, rgb: tile[tile.len() - rgb_bytes..].to_vec() })
+        let rgb_len = side_pixels as usize * side_pixels as usize * 3;
+        // The tile's result starts with a header and ends with the pixels.
+        Some(Self { side_pixels, rgb: tile[tile.len() - rgb_len..].to_vec() })
     }
 
     /// Encodes the image with Titan's PNG encoder, on one core.
@@ -213,8 +218,8 @@ mod tests {
     fn both_encoders_produce_output() {
         let image = BenchImage::render("titan", 64).unwrap();
         let titan_stats = image.encode().unwrap();
-        let baseline_stats = image.encode_with_png_crate().unwrap();
-        assert!(titan_stats.file_bytes > 1000 && baseline_stats.file_bytes > 1000);
+        let png_crate_stats = image.encode_with_png_crate().unwrap();
+        assert!(titan_stats.file_bytes > 1000 && png_crate_stats.file_bytes > 1000);
         assert!(BenchImage::render("nowhere", 64).is_none());
     }
 }

@@ -15,9 +15,10 @@ pub enum ParamsError {
     #[error("unexpected end of data")]
     Truncated,
     #[error("invalid {field}")]
-    Invalid { field: &'static str },
+    InvalidField { field: &'static str },
     #[error("unknown {field} {value}")]
-    Unknown { field: &'static str, value: u8 },
+    UnknownFieldValue { field: &'static str, value: u8 },
+    /// The number of samples per pixel along each axis is not supported.
     #[error("invalid sample grid size {0}")]
     InvalidSampleGrid(u32),
     #[error("the data does not describe a view for 'titan explore'")]
@@ -26,6 +27,7 @@ pub enum ParamsError {
     MalformedCenter,
     #[error("the center or width is not a number")]
     NotANumber,
+    /// A zoom video goes deeper than the smallest supported width in the complex plane.
     #[error("the last frame is narrower than 1e-5000")]
     FrameTooNarrow,
     #[error(transparent)]

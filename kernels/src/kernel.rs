@@ -1,4 +1,5 @@
-//! The traits that every kernel implements. They are independent of hosts, sessions, files and command-line syntax.
+//! The traits that every kernel implements. They do not depend on how Titan runs tasks, stores files or parses its
+//! command line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,13 +19,10 @@ pub trait Kernel: Sync {
     /// The options that set parameters.
     fn options(&self) -> &'static [OptionSpec];
 
-    /// The options that name outputs.
+    /// The options that set the paths of outputs.
     fn outputs(&self) -> &'static [OutputSpec];
 
-    /// Validates a request and builds its plan.
-    ///
-    /// # Errors
-    /// Returns the invalid option, the reason and a hint.
+    /// Returns an error that names the invalid option, with the reason and a hint.
     fn plan(&self, request: &PlanRequest) -> Result<Box<dyn KernelPlan>, OptionError>;
 
     /// The message shown after the kernel's name when planning is slow. It describes the slow step and how to skip it.
@@ -42,7 +40,7 @@ pub trait Kernel: Sync {
 /// The input to [`Kernel::plan`]: unparsed option values, the requested outputs and the available concurrency.
 #[derive(Debug, Clone, Default)]
 pub struct PlanRequest {
-    /// The options that were set, keyed by long name without dashes.
+    /// The options that were set, keyed by long name without the leading `--`.
     pub options: BTreeMap<String, String>,
     /// The outputs (by option name) that will be written.
     pub outputs: BTreeSet<String>,
@@ -51,22 +49,23 @@ pub struct PlanRequest {
 }
 
 impl PlanRequest {
-    /// Name of an internal option that is set when the video is piped to an encoder.
+    /// Name of an internal option that is set when the kernel's video output is piped to a video encoder.
     ///
-    /// The encoder is configured for BT.709 colors. Without this option the kernel uses BT.601, because YUV4MPEG2
-    /// cannot specify a color matrix and players default to BT.601.
-    pub const ENCODED_OPTION: &str = "encoded";
+    /// The encoder is configured for BT.709 colors, so this option makes the kernel use BT.709 too. Otherwise the
+    /// kernel uses BT.601, because its output format (YUV4MPEG2) cannot specify a color matrix and players default to
+    /// BT.601.
+    pub const PIPE_TO_ENCODER_OPTION: &str = "encoded";
 }
 
 /// An option that sets a parameter.
 #[derive(Debug, Clone, Copy)]
 pub struct OptionSpec {
-    /// Long name without dashes.
+    /// Long name, without the leading `--`.
     pub name: &'static str,
     /// Placeholder for the value in help, such as `RE,IM`. Empty for a flag.
     ///
-    /// For `FILE`, the kernel receives the file's contents. For `NAME|FILE`, it receives either the file's contents or
-    /// one of the `choices`.
+    /// Two placeholders also change the value that the kernel receives. For `FILE`, it receives the file's contents
+    /// instead of the path. For `NAME|FILE`, it receives either the file's contents or one of the `choices`.
     pub value_name: &'static str,
     /// The default in command-line syntax, or `None` if there is no fixed default.
     pub default: Option<&'static str>,
@@ -76,12 +75,12 @@ pub struct OptionSpec {
     pub choices: &'static [&'static str],
 }
 
-/// An option that names an output.
+/// An option that sets the path of an output.
 #[derive(Debug, Clone, Copy)]
 pub struct OutputSpec {
-    /// Long name without dashes.
+    /// Long name, without the leading `--`.
     pub name: &'static str,
-    /// Short option.
+    /// Short name, such as `o` for `-o`.
     pub short: Option<char>,
     /// Placeholder for the value in help, such as `FILE.png`.
     pub value_name: &'static str,
@@ -98,9 +97,9 @@ pub struct OutputSpec {
 pub enum OutputKind {
     /// One file.
     File,
-    /// A directory that the sink fills with named files.
+    /// A directory that the [`ResultSink`] fills with named files.
     Directory,
-    /// A video. The sink writes YUV4MPEG2, and Titan encodes it according to the file extension.
+    /// A video. The [`ResultSink`] writes uncompressed YUV4MPEG2, and Titan encodes it according to the file extension.
     Video {
         /// Name of the output to write instead if no encoder is available: a directory with one image per frame.
         fallback_output: &'static str,
@@ -124,7 +123,7 @@ pub trait KernelPlan: Send {
     /// Peak memory of one task, including its result, in bytes.
     fn task_memory_bytes(&self) -> u64;
 
-    /// Hint shown when a task needs more memory than a slot has, such as `use --tiles auto`.
+    /// Hint shown when a task needs more memory than a host provides per task, such as `use --tiles auto`.
     fn smaller_tasks_hint(&self) -> &'static str;
 
     /// Hint shown when the results and outputs exceed the free disk space, such as `use a smaller --size`.
@@ -149,7 +148,8 @@ pub trait KernelPlan: Send {
         None
     }
 
-    /// Returns data computed during planning that tasks can reuse. Local agents pass it to [`Compute::preload`].
+    /// Returns data computed during planning that tasks can reuse. Agents on the local machine pass it to
+    /// [`Compute::preload`].
     fn precomputed_data(&self) -> Option<Vec<u8>> {
         None
     }
@@ -159,12 +159,13 @@ pub trait KernelPlan: Send {
         Vec::new()
     }
 
-    /// Returns option values that were expensive to compute. Adding them to the request produces the same plan faster.
+    /// Returns the option values that planning had to compute, such as an automatic iteration limit. Adding them to the
+    /// request produces the same plan faster.
     fn resolved_options(&self) -> Vec<(&'static str, String)> {
         Vec::new()
     }
 
-    /// Creates the sink that writes the outputs.
+    /// Creates the [`ResultSink`] that assembles task results into the outputs.
     ///
     /// # Errors
     /// Fails if an output cannot be created.
@@ -320,7 +321,7 @@ pub enum ComputeError {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("--{option}: {reason}")]
 pub struct OptionError {
-    /// Long name of the option, without dashes.
+    /// Long name of the option, without the leading `--`.
     pub option: String,
     /// Why the value is invalid.
     pub reason: String,

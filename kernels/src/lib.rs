@@ -11,14 +11,14 @@
 //! 2. Shared building blocks:
 //!    - [`raster`]: PNG and `.npy` writers.
 //!    - [`SharedOnceCell`]: a value computed once and shared by all tasks on a host.
-//!    - `decode`: helpers for decoding parameters.
+//!    - `decode`: helpers for decoding a plan's parameters.
 //!    - `result_state`: tracks which results a sink has received.
 //! 3. `option_parser` parses option values consistently across kernels.
 //! 4. The kernels:
 //!    - [`mandelbrot`]: escape times of z ← z² + c, as images and videos.
 //!    - [`weather`]: a shallow-water ensemble simulation.
 //!    - [`noop`]: empty tasks, for measuring scheduling overhead.
-//! 5. [`benchmark`] measures kernel throughput against the CPU's peak.
+//! 5. [`benchmark`] measures kernel throughput against the CPU's floating-point peak.
 //!
 //! To add a kernel, write one module and list it in [`KERNELS`].
 
@@ -46,8 +46,8 @@ pub use kernel::{
 
 /// Version of the kernels' output.
 ///
-/// This is part of the identity of stored tasks, so it is independent of the package version. Changing it prevents
-/// `titan resume` and `--reuse` from matching earlier batches.
+/// This version is part of each stored task's identity, so changing it prevents `titan resume` and `--reuse` from
+/// matching earlier batches. It is therefore independent of the package version.
 pub const VERSION: &str = "0.1.0";
 
 /// All built-in kernels.

@@ -16,7 +16,8 @@ const DEFAULT_TASK_COUNT: u32 = 100_000;
 #[derive(Debug, Clone, Copy)]
 pub struct Noop;
 
-/// A set of empty tasks. With nothing to compute or write, one type serves as the plan, the computation and the sink.
+/// A set of empty tasks. There is nothing to compute or write, so this one type implements [`KernelPlan`], [`Compute`]
+/// and [`ResultSink`].
 #[derive(Debug, Clone, Copy)]
 struct NoopTasks {
     task_count: u32,
@@ -60,9 +61,9 @@ impl Kernel for Noop {
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
-        let count_bytes =
+        let encoded_count =
             params.try_into().map_err(|_| ParamsError::WrongLength { expected: 4, actual: params.len() })?;
-        Ok(Box::new(NoopTasks { task_count: u32::from_le_bytes(count_bytes) }))
+        Ok(Box::new(NoopTasks { task_count: u32::from_le_bytes(encoded_count) }))
     }
 }
 
@@ -138,8 +139,8 @@ mod tests {
     #[test]
     fn plans_requested_number_of_empty_tasks() {
         let plan = plan_tasks("3").unwrap();
-        let compute = Noop.load(&plan.params()).unwrap();
-        let results: Vec<_> = (0..4).map(|task| compute.compute(task, &CancelFlag::default())).collect();
+        let tasks = Noop.load(&plan.params()).unwrap();
+        let results: Vec<_> = (0..4).map(|task| tasks.compute(task, &CancelFlag::default())).collect();
         assert_eq!((plan.task_count(), &results[..3]), (3, &[Ok(vec![]), Ok(vec![]), Ok(vec![])][..]));
         assert_eq!(results[3], Err(ComputeError::NoSuchTask { task: 3, task_count: 3 }));
     }

@@ -3,7 +3,8 @@
 use crate::raster::Size;
 use crate::{OptionError, PlanRequest};
 
-/// Parses an option's value with `parse`. Returns `None` if the option is not set.
+/// Parses an option's value with `parse`. Returns `None` if the option is not set, and an error that includes `hint` if
+/// `parse` rejects the value.
 pub(crate) fn parse_option<T>(
     request: &PlanRequest,
     option: &str,
@@ -29,20 +30,24 @@ pub(crate) fn parse_choice(request: &PlanRequest, option: &str, names: &[&str]) 
     index.ok_or_else(|| option_error(option, format!("unknown {option} '{name}'"), &suggest_name(name, names)))
 }
 
-/// Resolves `name` to an index into `names`, the items listed in a file. Accepts a case-insensitive name or a 1-based
-/// number.
-pub(crate) fn parse_list_item(option: &str, name: &str, names: &[&str]) -> Result<usize, OptionError> {
+/// Returns the index of the item in `names` that the user selected, such as one of the gradients in a palette file.
+/// Accepts a case-insensitive name or a 1-based number.
+pub(crate) fn parse_list_item(option: &str, name_or_number: &str, names: &[&str]) -> Result<usize, OptionError> {
     const MAX_NAMES_IN_HINT: usize = 40;
     let find_by_number =
-        || parse_number(name).filter(|number| (1..=names.len()).contains(number)).map(|number| number - 1);
-    names.iter().position(|candidate| candidate.eq_ignore_ascii_case(name)).or_else(find_by_number).ok_or_else(|| {
-        let listed_names: Vec<String> =
-            names.iter().take(MAX_NAMES_IN_HINT).map(|name| name.replace(char::is_control, " ")).collect();
-        let ellipsis = if names.len() > MAX_NAMES_IN_HINT { ", …" } else { "" };
-        let hint =
-            format!("expected a number from 1 to {}, or one of {}{ellipsis}", names.len(), listed_names.join(", "));
-        option_error(option, format!("unknown {option} '{name}'"), &hint)
-    })
+        || parse_number(name_or_number).filter(|number| (1..=names.len()).contains(number)).map(|number| number - 1);
+    names
+        .iter()
+        .position(|candidate| candidate.eq_ignore_ascii_case(name_or_number))
+        .or_else(find_by_number)
+        .ok_or_else(|| {
+            let listed_names: Vec<String> =
+                names.iter().take(MAX_NAMES_IN_HINT).map(|name| name.replace(char::is_control, " ")).collect();
+            let ellipsis = if names.len() > MAX_NAMES_IN_HINT { ", …" } else { "" };
+            let hint =
+                format!("expected a number from 1 to {}, or one of {}{ellipsis}", names.len(), listed_names.join(", "));
+            option_error(option, format!("unknown {option} '{name_or_number}'"), &hint)
+        })
 }
 
 /// Returns a hint that suggests the closest match for `name`, or lists all `names` if none is close.
@@ -72,6 +77,7 @@ pub(crate) fn option_error(option: &str, reason: String, hint: &str) -> OptionEr
 }
 
 #[cfg(test)]
+/// Builds a request from `(option name, value)` pairs and the names of the outputs to write.
 pub(crate) fn test_request(options: &[(&str, &str)], outputs: &[&str]) -> PlanRequest {
     let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
     PlanRequest { options, outputs: outputs.iter().map(|&name| name.to_owned()).collect(), slots: 2 }

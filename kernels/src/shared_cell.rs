@@ -27,7 +27,8 @@ impl<T> SharedOnceCell<T> {
         Self(Mutex::new(Some(Arc::new(value))))
     }
 
-    /// Returns the value, calling `init` if the cell is empty. `init` must poll `cancel` as often as a task does.
+    /// Returns the value, calling `init` if the cell is empty. Like any task computation, `init` must check `cancel` at
+    /// least every 100 ms.
     ///
     /// # Errors
     /// Fails if `cancel` is set while waiting, or if `init` fails. The cell then stays empty, so the next task retries.

@@ -61,7 +61,7 @@ impl Simd {
     fn is_available(self) -> bool {
         match self {
             Self::Portable => true,
-            // FMA, BMI and POPCNT were introduced no later than AVX2.
+            // Every CPU with AVX2 is expected to have FMA, BMI and POPCNT too, so requiring them costs nothing.
             Self::Avx2 => {
                 is_x86_feature_detected!("avx2")
                     && is_x86_feature_detected!("fma")

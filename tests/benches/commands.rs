@@ -15,37 +15,39 @@ use std::{env, io, thread};
 use titan_tests::program::titan_path;
 
 const PROGRAM: &str = "/bin/true";
-const TASKS: u32 = 10_000;
-const ROUNDS: usize = 11;
+const TASK_COUNT: u32 = 10_000;
+const ROUND_COUNT: usize = 11;
 
 fn main() -> io::Result<()> {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     let values_file = directory.path().join("values");
-    let cores = thread::available_parallelism()?.get();
-    fs::write(&values_file, (0..TASKS).map(|value| format!("{value}\n")).collect::<String>())?;
+    let core_count = thread::available_parallelism()?.get();
+    fs::write(&values_file, (0..TASK_COUNT).map(|value| format!("{value}\n")).collect::<String>())?;
     let other_builds = env::args().skip(1).filter(|arg| !arg.starts_with('-')).map(PathBuf::from);
     let builds = [titan_path().to_path_buf()].into_iter().chain(other_builds);
     let mut commands: Vec<Command> = builds.map(|build| map_command(&build, directory.path())).collect();
-    commands.push(Command::new("xargs"));
-    commands.last_mut().expect("xargs was just pushed").args(["-n1", &format!("-P{cores}"), PROGRAM]);
+    let mut xargs = Command::new("xargs");
+    xargs.args(["-n1", &format!("-P{core_count}"), PROGRAM]);
+    commands.push(xargs);
 
-    let mut rates = Vec::new();
-    let mut ratios = vec![Vec::new(); commands.len()];
-    for _ in 0..ROUNDS {
-        let baseline_seconds = measure_seconds(|| spawn_loop(cores))?;
-        rates.push(f64::from(TASKS) / baseline_seconds);
-        for (command, ratios) in commands.iter_mut().zip(&mut ratios) {
-            ratios.push(
-                baseline_seconds
-                    / measure_seconds(|| run(command.stdin(File::open(&values_file)?).stderr(Stdio::null())))?,
-            );
+    let mut baseline_rates = Vec::new();
+    let mut ratios_by_command = vec![Vec::new(); commands.len()];
+    for _ in 0..ROUND_COUNT {
+        let baseline_seconds = measure_seconds(|| run_spawn_loop(core_count))?;
+        baseline_rates.push(f64::from(TASK_COUNT) / baseline_seconds);
+        for (command, ratios) in commands.iter_mut().zip(&mut ratios_by_command) {
+            let seconds = measure_seconds(|| run(command.stdin(File::open(&values_file)?).stderr(Stdio::null())))?;
+            ratios.push(baseline_seconds / seconds);
         }
     }
-    rates.sort_by(f64::total_cmp);
-    println!("spawn loop: {:.0} per second\n| Program | Speed relative to the loop (range) |", rates[ROUNDS / 2]);
-    for (command, mut ratios) in commands.iter().zip(ratios) {
+    baseline_rates.sort_by(f64::total_cmp);
+    println!(
+        "spawn loop: {:.0} per second\n| Program | Speed relative to the loop (range) |",
+        baseline_rates[ROUND_COUNT / 2]
+    );
+    for (command, mut ratios) in commands.iter().zip(ratios_by_command) {
         ratios.sort_by(f64::total_cmp);
-        let [worst, median, best] = [0, ROUNDS / 2, ROUNDS - 1].map(|rank| ratios[rank]);
+        let [worst, median, best] = [0, ROUND_COUNT / 2, ROUND_COUNT - 1].map(|rank| ratios[rank]);
         println!("| {} | {median:.2} ({worst:.2}–{best:.2}) |", command.get_program().display());
     }
     Ok(())
@@ -57,17 +59,18 @@ fn map_command(titan: &Path, state_dir: &Path) -> Command {
     command
 }
 
-/// Calls `posix_spawn` and `waitpid` on each core, without pipes.
-fn spawn_loop(cores: usize) -> io::Result<()> {
+/// Runs [`PROGRAM`] a total of [`TASK_COUNT`] times, on one thread per core. Each run only calls `posix_spawn` and
+/// `waitpid`, and creates no pipes.
+fn run_spawn_loop(core_count: usize) -> io::Result<()> {
     let spawn_count = AtomicU32::new(0);
-    let work = || {
-        while spawn_count.fetch_add(1, Ordering::Relaxed) < TASKS {
+    let spawn_until_done = || {
+        while spawn_count.fetch_add(1, Ordering::Relaxed) < TASK_COUNT {
             run(Command::new(PROGRAM).arg("1"))?;
         }
         Ok(())
     };
     thread::scope(|scope| {
-        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
+        let threads: Vec<_> = (0..core_count).map(|_| scope.spawn(spawn_until_done)).collect();
         threads.into_iter().try_for_each(|thread| thread.join().expect("the loop does not panic"))
     })
 }

@@ -12,12 +12,18 @@ use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::{self, Signal, Testbed, wait_until};
 
 /// Number of measurements per case.
-const RUNS: usize = 5;
+const RUN_COUNT: usize = 5;
 
-/// Kernel options for tasks that would take hours.
-const ENDLESS_TILE: [(&str, &str); 5] =
+const EXIT_CODE_NO_WORKERS: i32 = 3;
+const EXIT_CODE_INTERRUPTED: i32 = 130;
+/// The faults to inject into the hosts of a cluster file: none.
+const NO_FAULTS: &str = "";
+
+/// Options for a Mandelbrot tile that would take hours.
+const ENDLESS_TILE_OPTIONS: [(&str, &str); 5] =
     [("center", "-0.75,0"), ("width", "1e-9"), ("iterations", "4000000000"), ("size", "60000x2"), ("tiles", "1x1")];
-const LARGEST_GRID: [(&str, &str); 3] = [("members", "1"), ("grid", "4096x4096"), ("steps", "1000000")];
+/// Options for a long weather simulation with one ensemble member, on the largest grid.
+const LARGEST_GRID_OPTIONS: [(&str, &str); 3] = [("members", "1"), ("grid", "4096x4096"), ("steps", "1000000")];
 
 /// Delay after which a kernel is cancelled, if the cancellation should arrive during its setup.
 const EARLY_CANCEL_MS: u64 = 20;
@@ -33,17 +39,17 @@ struct LatencyCase {
 const LOCAL_CASES: [LatencyCase; 7] = [
     LatencyCase {
         name: "cancel a Mandelbrot tile",
-        measure: || time_kernel_cancel("mandelbrot", &ENDLESS_TILE, EARLY_CANCEL_MS),
+        measure: || time_kernel_cancel("mandelbrot", &ENDLESS_TILE_OPTIONS, EARLY_CANCEL_MS),
         limit_ms: 100,
     },
     LatencyCase {
         name: "cancel a weather member during set-up",
-        measure: || time_kernel_cancel("weather", &LARGEST_GRID, EARLY_CANCEL_MS),
+        measure: || time_kernel_cancel("weather", &LARGEST_GRID_OPTIONS, EARLY_CANCEL_MS),
         limit_ms: 100,
     },
     LatencyCase {
         name: "cancel a weather member later",
-        measure: || time_kernel_cancel("weather", &LARGEST_GRID, LATE_CANCEL_MS),
+        measure: || time_kernel_cancel("weather", &LARGEST_GRID_OPTIONS, LATE_CANCEL_MS),
         limit_ms: 100,
     },
     LatencyCase { name: "small image, before progress bars appear", measure: time_small_image, limit_ms: 450 },
@@ -52,6 +58,7 @@ const LOCAL_CASES: [LatencyCase; 7] = [
     LatencyCase { name: "give up a host that sends garbage", measure: time_garbage_host, limit_ms: 10_000 },
 ];
 
+/// Cases that need the testbed: ssh hosts in network namespaces.
 const TESTBED_CASES: [LatencyCase; 6] = [
     LatencyCase { name: "give up a silent host, 2 s connect timeout", measure: time_silent_host, limit_ms: 10_000 },
     LatencyCase {
@@ -74,13 +81,13 @@ const TESTBED_CASES: [LatencyCase; 6] = [
 ];
 
 fn main() -> ExitCode {
-    let baseline = median(|| time_to_run("map true ::: 1"));
+    let baseline = measure_median(|| time_titan("map true ::: 1"));
     println!("{:45} {baseline:>9.1?}", "baseline: one task");
     let mut exit_code = ExitCode::SUCCESS;
     for LatencyCase { name, measure, limit_ms } in
         LOCAL_CASES.iter().chain(if testbed::should_skip() { &[][..] } else { &TESTBED_CASES })
     {
-        let latency = median(*measure);
+        let latency = measure_median(*measure);
         println!("{name:45} {latency:>9.1?} {:6.1}x  (limit {limit_ms} ms)", latency.div_duration_f64(baseline));
         if latency > Duration::from_millis(*limit_ms) {
             exit_code = ExitCode::FAILURE;
@@ -89,26 +96,26 @@ fn main() -> ExitCode {
     exit_code
 }
 
-fn median(measure: fn() -> Duration) -> Duration {
-    let mut samples: [Duration; RUNS] = std::array::from_fn(|_| measure());
+fn measure_median(measure: fn() -> Duration) -> Duration {
+    let mut samples: [Duration; RUN_COUNT] = std::array::from_fn(|_| measure());
     samples.sort();
-    samples[RUNS / 2]
+    samples[RUN_COUNT / 2]
 }
 
 fn time<T>(action: impl FnOnce() -> T) -> Duration {
-    let start = Instant::now();
+    let started_at = Instant::now();
     action();
-    start.elapsed()
+    started_at.elapsed()
 }
 
-fn time_to_run(args: &str) -> Duration {
+fn time_titan(args: &str) -> Duration {
     let env = TestEnv::new();
     time(|| env.run_titan(args).assert_exit_code(0))
 }
 
 /// Cancels a kernel task after `delay_ms`, and returns the time that the task takes to stop.
-fn time_kernel_cancel(kernel: &str, options: &[(&str, &str)], delay_ms: u64) -> Duration {
-    let kernel = kernels::find(kernel).expect("the kernel is built in");
+fn time_kernel_cancel(kernel_name: &str, options: &[(&str, &str)], delay_ms: u64) -> Duration {
+    let kernel = kernels::find(kernel_name).expect("the kernel is built in");
     let options = options.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
     let plan = kernel
         .plan(&PlanRequest { options, outputs: ["output".to_owned()].into(), slots: 1 })
@@ -124,9 +131,10 @@ fn time_kernel_cancel(kernel: &str, options: &[(&str, &str)], delay_ms: u64) -> 
 }
 
 fn time_small_image() -> Duration {
-    time_to_run("run mandelbrot --size 64x64 --tiles 2x2")
+    time_titan("run mandelbrot --size 64x64 --tiles 2x2")
 }
 
+/// Starts two local agents with one long task each, and waits until both tasks are running.
 fn start_long_tasks(env: &TestEnv) -> TestProcess {
     let mut titan = TestProcess::spawn(&mut env.titan_command("map -v --local 2 -j1 sleep ::: 1000 1000"));
     titan.wait_for_stderr_count(2, " started on ");
@@ -136,7 +144,7 @@ fn start_long_tasks(env: &TestEnv) -> TestProcess {
 fn interrupt_and_time_exit(mut titan: TestProcess) -> Duration {
     time(|| {
         titan.send_signal(Signal::INT);
-        titan.wait().assert_exit_code(130)
+        titan.wait().assert_exit_code(EXIT_CODE_INTERRUPTED)
     })
 }
 
@@ -154,19 +162,21 @@ fn time_second_interrupt() -> Duration {
     interrupt_and_time_exit(titan)
 }
 
+/// Measures how long Titan takes to give up on a host whose command prints garbage instead of a handshake.
 fn time_garbage_host() -> Duration {
     let env = TestEnv::new();
     env.write("c.toml", "[[host]]\ncommand = ['yes']\n");
-    time(|| env.run_titan("map --cluster c.toml true ::: 1").assert_exit_code(3))
+    time(|| env.run_titan("map --cluster c.toml true ::: 1").assert_exit_code(EXIT_CODE_NO_WORKERS))
 }
 
+/// Measures how long Titan takes to give up on a host that drops all packets.
 fn time_silent_host() -> Duration {
     let cluster = TestCluster::new(1);
     cluster.testbed.host("alpha").partition();
     time(|| {
         cluster
-            .render(&ClusterFileBuilder::with_hosts(&["alpha"], "").ssh_setting("connect_timeout = '2s'"))
-            .assert_exit_code(3);
+            .render(&ClusterFileBuilder::with_hosts(&["alpha"], NO_FAULTS).ssh_setting("connect_timeout = '2s'"))
+            .assert_exit_code(EXIT_CODE_NO_WORKERS);
     })
 }
 
@@ -194,10 +204,12 @@ fn time_second_interrupt_over_ssh() -> Duration {
     interrupt_and_time_exit(titan)
 }
 
+/// Measures the exit after a second SIGINT, once the task has stopped and Titan waits only for an idle host that is
+/// unreachable.
 fn time_second_interrupt_while_disconnecting() -> Duration {
     let cluster = TestCluster::new(2);
     let cluster_file = cluster.write_cluster_file(
-        &ClusterFileBuilder::with_hosts(&["alpha", "beta"], "")
+        &ClusterFileBuilder::with_hosts(&["alpha", "beta"], NO_FAULTS)
             .short_health_timeout()
             .scheduler_setting("min_workers = 2"),
     );

@@ -24,7 +24,7 @@ const COMMANDS: [&str; 2] = ["wc -l", "gzip -1"];
 #[derive(Clone, Copy)]
 struct ScriptCost {
     seconds: f64,
-    megabytes: f64,
+    peak_megabytes: f64,
 }
 
 fn main() -> io::Result<()> {
@@ -34,7 +34,8 @@ fn main() -> io::Result<()> {
     println!("| Input | Mode | Command | Titan | Baseline | Speed ratio | Titan's memory |");
     for &gigabytes in if sizes_gb.is_empty() { &[1, 10][..] } else { &sizes_gb } {
         create_input(&input, gigabytes * 1_000_000_000)?;
-        let runs = if gigabytes > 1 { 1 } else { 3 };
+        let run_count = if gigabytes > 1 { 1 } else { 3 };
+        // `MAP` is replaced with `titan map` or `parallel`. `run_timed` passes Titan as `$0` and the input as `$1`.
         for (mode, template) in [("`--pipe`", "cat \"$1\" | MAP --pipe"), ("`--pipepart`", "MAP --pipepart -a \"$1\"")]
         {
             for command in COMMANDS {
@@ -46,18 +47,18 @@ fn main() -> io::Result<()> {
                 let measure_pair = || Ok([time_map("\"$0\" map -q --local")?, time_map("parallel --will-cite")?]);
                 print_row(
                     &format!("{gigabytes} GB | {mode} | `{command}`"),
-                    iter::repeat_with(measure_pair).take(runs),
+                    iter::repeat_with(measure_pair).take(run_count),
                 )?;
             }
         }
         if gigabytes == 1 && !testbed::should_skip() {
-            bench_over_ssh(&input, runs)?;
+            bench_over_ssh(&input, run_count)?;
         }
     }
     Ok(())
 }
 
-fn bench_over_ssh(input: &Path, runs: usize) -> io::Result<()> {
+fn bench_over_ssh(input: &Path, run_count: usize) -> io::Result<()> {
     let testbed = Testbed::new(1);
     let host = &testbed.hosts()[0];
     let input_copy = testbed.client().work_dir().join("input");
@@ -65,24 +66,27 @@ fn bench_over_ssh(input: &Path, runs: usize) -> io::Result<()> {
     let time_script = |script: String| run_timed(testbed.command("/usr/bin/time"), &script, &input_copy);
     for command in COMMANDS {
         let measure_pair = || {
-            // Clear the chunk cache, and then run a trivial batch so that the agent upload is excluded from the
-            // measurement.
+            // Clear the host's cache of uploaded chunks. Then run a trivial batch, so that the upload of the agent is
+            // excluded from the measurement.
             host.exec_as_worker("rm -rf .cache; sync");
             time_script(format!("\"$0\" map -q -S {} true ::: 1", host.name()))?;
             let titan_cost = time_script(format!("\"$0\" map -q -S {} --pipepart -a \"$1\" {command}", host.name()))?;
             Ok([titan_cost, time_script(format!("ssh {} {command} < \"$1\"", host.name()))?])
         };
-        print_row(&format!("1 GB | `--pipepart` over ssh | `{command}`"), iter::repeat_with(measure_pair).take(runs))?;
+        print_row(
+            &format!("1 GB | `--pipepart` over ssh | `{command}`"),
+            iter::repeat_with(measure_pair).take(run_count),
+        )?;
     }
     Ok(())
 }
 
 /// Writes CSV rows that compress to about half their size.
-fn create_input(path: &Path, bytes: u64) -> io::Result<()> {
+fn create_input(path: &Path, min_size_bytes: u64) -> io::Result<()> {
     let mut file = BufWriter::new(File::create(path)?);
     let mut rng = titan_random::SeededRng::new(1);
     let mut written_bytes = 0;
-    while written_bytes < bytes {
+    while written_bytes < min_size_bytes {
         let random = rng.next_u64();
         let row = format!(
             "{written_bytes},customer {},2026-01-{:02},{}\n",
@@ -109,19 +113,19 @@ fn run_timed(mut gnu_time: Command, script: &str, input: &Path) -> io::Result<Sc
     let seconds = started.elapsed().as_secs_f64();
     let stderr = String::from_utf8_lossy(&output.stderr);
     match stderr.lines().last().and_then(|line| line.parse::<f64>().ok()).filter(|_| output.status.success()) {
-        Some(kibibytes) => Ok(ScriptCost { seconds, megabytes: kibibytes * 1024.0 / 1e6 }),
+        Some(kibibytes) => Ok(ScriptCost { seconds, peak_megabytes: kibibytes * 1024.0 / 1e6 }),
         None => Err(io::Error::other(format!("{script}: {stderr}"))),
     }
 }
 
-/// Prints the run with the median ratio.
+/// Prints a table row for the run with the median speed ratio. Each run holds the costs of Titan and of the baseline.
 fn print_row(label: &str, runs: impl Iterator<Item = io::Result<[ScriptCost; 2]>>) -> io::Result<()> {
     let ratio = |[titan, baseline]: &[ScriptCost; 2]| baseline.seconds / titan.seconds;
     let mut runs = runs.collect::<io::Result<Vec<_>>>()?;
     runs.sort_by(|a, b| ratio(a).total_cmp(&ratio(b)));
     let median @ [titan, baseline] = &runs[runs.len() / 2];
     let ratio = ratio(median);
-    let megabytes = titan.megabytes;
-    println!("| {label} | {:.2} s | {:.2} s | {ratio:.2} | {megabytes:.0} MB |", titan.seconds, baseline.seconds);
+    let peak_megabytes = titan.peak_megabytes;
+    println!("| {label} | {:.2} s | {:.2} s | {ratio:.2} | {peak_megabytes:.0} MB |", titan.seconds, baseline.seconds);
     Ok(())
 }

@@ -1,5 +1,7 @@
-//! Tests for how `titan add` parses values and appends them to a running map. The `control` module tests the command
-//! across manager changes.
+//! Tests for how `titan add` parses values and appends them to a running map (a batch started with `titan map`). The
+//! `control` module tests the command across a resume, a failover and `titan detach`.
+//!
+//! In `titan add map …`, `map` is the name of the batch.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -17,7 +19,8 @@ fn wait_for_go_script(env: &TestEnv) -> String {
     format!("until test -e {}; do sleep 0.02; done", env.path("go").display())
 }
 
-/// Spawns a `titan map` whose tasks wait for the file `go`, and returns once the first task is running.
+/// Spawns a `titan map` whose tasks wait for the file `go` before they run `script`, and returns once the first task is
+/// running. `sources` is the part of the command line that provides the values, such as `::: a b`.
 fn spawn_blocked_map(env: &TestEnv, options: &str, script: &str, sources: &str) -> TestProcess {
     let command_line = format!("exec $titan map -k -j1 {options} -s '{}; {script}' {sources}", wait_for_go_script(env));
     let process = TestProcess::spawn(&mut env.sh_command(&command_line));
@@ -25,6 +28,7 @@ fn spawn_blocked_map(env: &TestEnv, options: &str, script: &str, sources: &str) 
     process
 }
 
+/// Unblocks the tasks of a [`spawn_blocked_map`] process, waits for it to succeed, and returns its stdout.
 fn unblock_and_read_stdout(env: &TestEnv, process: TestProcess) -> String {
     env.write("go", "");
     process.wait().assert_exit_code(0).stdout_text()
@@ -40,6 +44,7 @@ fn added_values_are_parsed_with_map_options() {
     env.run_titan("add map -a swapped.csv")
         .assert_exit_code(2)
         .assert_stderr_contains("the header has the columns 'size, name'");
+    // The first added row is read as the header, even if it comes from the command line.
     env.run_titan("add map e,4").assert_exit_code(2).assert_stderr_contains("the same header");
     env.run_titan("add map -a second.csv").assert_exit_code(0).assert_stderr_contains("added 1 task");
     assert_eq!(unblock_and_read_stdout(&env, process), "1 a\n2 b,c\n");
@@ -58,6 +63,7 @@ fn multiple_sources_form_cartesian_product() {
 fn added_sources_are_linked_like_original_sources() {
     let env = TestEnv::new();
     let process = spawn_blocked_map(&env, "", "echo {1} {2}", "::: a :::+ 1");
+    // The map's sources are zipped (`:::+`), so the added sources are zipped too, although they use a plain `:::`.
     env.run_titan("add map ::: b c ::: 2 3").assert_exit_code(0);
     assert_eq!(unblock_and_read_stdout(&env, process), "a 1\nb 2\nc 3\n");
 }
@@ -65,6 +71,7 @@ fn added_sources_are_linked_like_original_sources() {
 #[test]
 fn values_split_across_requests_keep_their_order() {
     let env = TestEnv::new();
+    // The values total 3 MB, which is more than one request to the manager can hold.
     let values: Vec<String> = (0..30).map(|number| format!("{number:02}").repeat(50_000)).collect();
     env.write("values", values.join("\n"));
     let process = spawn_blocked_map(&env, "", "echo {}", "::: first");
@@ -80,6 +87,8 @@ fn infinite_input_is_rejected_and_adds_no_tasks() {
     assert_eq!(unblock_and_read_stdout(&env, process), "a\n");
 }
 
+/// `--shuf` must read the entire input before it creates any task, so the input exceeds the size limit instead of the
+/// limit on the number of tasks.
 #[test]
 fn infinite_input_is_rejected_when_shuffling() {
     let env = TestEnv::new();
@@ -95,22 +104,26 @@ fn added_values_run_after_piped_values_across_resume() {
     let process = TestProcess::spawn(env.titan_command("map -k echo").stdin(Stdio::from(reader)));
     writer.write_all(b"a\n").unwrap();
     wait_for_status(&env, "a task has completed", |status| status["tasks"]["completed"] == 1);
+    // The pipe is still open, so `z` must wait for any further values from it.
     env.run_titan("add map z").assert_exit_code(0);
     kill_titan(process);
+    // `-a -` supplies the rest of the piped values. After SIGKILL, the resumed batch may print `a` again.
     let stdout = run_sh(&env, "echo b | $titan resume -a -").assert_exit_code(0).stdout_text();
     assert_eq!(stdout.trim_start_matches("a\n"), "b\nz\n");
 }
 
 #[test]
-fn resume_continues_fixed_input_file_after_added_values() {
+fn resume_reads_rest_of_corrected_file_after_added_values() {
     let env = TestEnv::new();
-    let values_ending_with = |last_value: &str| format!("a\n{last_value}\n");
-    env.write("values", values_ending_with("b\0"));
+    let file_ending_with = |last_value: &str| format!("a\n{last_value}\n");
+    // The NUL byte makes the second value invalid, so the map stops reading the file there and runs the added value.
+    env.write("values", file_ending_with("b\0"));
     let process = spawn_blocked_map(&env, "", "echo {}", ":::: values");
     env.run_titan("add map z").assert_exit_code(0);
     env.write("go", "");
     assert_eq!(process.wait().stdout_text(), "a\nz\n");
-    env.write("values", values_ending_with("b"));
+    // Once the file is corrected, the resumed batch must run only the value that it could not read before.
+    env.write("values", file_ending_with("b"));
     assert_eq!(env.run_titan("resume").assert_exit_code(0).stdout_text(), "b\n");
 }
 
@@ -122,16 +135,18 @@ fn add_uploads_input_files_to_detached_map() {
 
     let _permit = BudgetPermit::acquire(4);
     let env = TestEnv::new();
-    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
     env.write("a", "first\n");
     let script = format!("{}; tr a-z A-Z <{{}} >{{}}.out", wait_for_go_script(&env));
     run_sh(&env, &format!("$titan map --detach --cluster c.toml -i {{}} -o {{}}.out -s '{script}' ::: a"))
         .assert_exit_code(0);
+    // Invalid additions are rejected: a missing input file, a file outside the working directory, and an empty list.
     env.run_titan("add map b").assert_exit_code(2).assert_stderr_contains("does not exist");
     env.run_titan("add map ../b").assert_exit_code(2).assert_stderr_contains("outside the current directory");
     env.run_titan("add map -a /dev/null").assert_exit_code(2).assert_stderr_contains("the input has no values");
     env.write("b", "second\n");
     env.run_titan("add map b").assert_exit_code(0);
+    // Delete the local file while the tasks are still blocked, so that the new task depends on the uploaded copy.
     std::fs::remove_file(env.path("b")).unwrap();
     env.write("go", "");
     env.run_titan("attach").assert_exit_code(0);

@@ -131,6 +131,7 @@ const CASES: [&str; 78] = [
     "batch kernels.toml",
 ];
 
+/// Further cases in the same format, which run after [`CASES`].
 const MORE_CASES: [&str; 9] = [
     "batch what.toml",
     "batch quoting.toml",
@@ -144,13 +145,14 @@ const MORE_CASES: [&str; 9] = [
     "map --cluster cluster.toml.bad echo ::: 1",
 ];
 
-/// Replaces the elapsed time in summary lines, because it varies between runs.
+/// Replaces the elapsed time in summary lines such as `map: … 2 tasks in 0.1 s`, because it varies between runs.
 fn redact_durations(text: &str) -> String {
     let redact_line = |line: &str| {
-        let parts =
+        let prefix_and_separator =
             [" tasks in ", " task in "].iter().find_map(|separator| Some((line.split_once(separator)?.0, separator)));
-        let parts = parts.filter(|_| line.starts_with("map: "));
-        parts.map_or_else(|| format!("{line}\n"), |(prefix, separator)| format!("{prefix}{separator}… s\n"))
+        let prefix_and_separator = prefix_and_separator.filter(|_| line.starts_with("map: "));
+        prefix_and_separator
+            .map_or_else(|| format!("{line}\n"), |(prefix, separator)| format!("{prefix}{separator}… s\n"))
     };
     text.lines().map(redact_line).collect()
 }

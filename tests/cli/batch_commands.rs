@@ -1,5 +1,8 @@
 //! Tests for the commands that operate on a stored batch, such as `status`, `logs`, `resume` and `cancel`. They cover
 //! batches that are running, finished, cancelled, corrupt or without a usable host.
+//!
+//! Most tests use `blocking_map_script`, which runs two tasks at a time. All but its first `unblocked_count` tasks
+//! block until the test creates the file `go`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,14 +17,16 @@ use titan_tests::test_env::batches::{
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
+/// Without the status file that a running manager writes, `titan status` falls back to the journal.
 #[test]
 fn hosts_are_reported_as_starting_without_status_file() {
     let env = TestEnv::new();
-    let mut process = spawn_titan(&env, &blocking_map_script(&env, "", 0, "::: 1"));
+    let mut process = spawn_titan(&env, &blocking_map_script(&env, "", /* unblocked_count */ 0, "::: 1"));
     let status_path = || latest_batch_dir(&env).join("live.json");
     wait_until(WAIT_TIMEOUT, "the status file is written", || {
         task_start_counts(&env).len() == 1 && status_path().exists()
     });
+    // Freeze the manager, so that it does not rewrite the status file after the test deletes it.
     process.send_signal(Signal::STOP);
     // Retry, because a write that was already in progress may recreate the file.
     let mut status = serde_json::Value::Null;
@@ -39,7 +44,7 @@ fn hosts_are_reported_as_starting_without_status_file() {
 #[test]
 fn resume_of_running_batch_fails_and_reports_owner_pid() {
     let env = TestEnv::new();
-    let mut process = spawn_titan(&env, &blocking_map_script(&env, "", 0, "::: 1 2"));
+    let mut process = spawn_titan(&env, &blocking_map_script(&env, "", /* unblocked_count */ 0, "::: 1 2"));
     wait_until(WAIT_TIMEOUT, "both tasks have started", || task_start_counts(&env).len() == 2);
     let output = env.run_sh(&format!("$titan resume {}", latest_batch_id(&env))).assert_exit_code(2);
     let expected_error =
@@ -59,7 +64,8 @@ fn resume_of_running_batch_fails_and_reports_owner_pid() {
 #[test]
 fn cancel_is_permanent_with_or_without_running_manager() {
     let env = TestEnv::new();
-    let mut process = spawn_titan(&env, &blocking_map_script(&env, "-v", 1, "::: 1 2 3"));
+    // Cancel a batch whose manager is running. Even `--retry-failed` must not restart it.
+    let mut process = spawn_titan(&env, &blocking_map_script(&env, "-v", /* unblocked_count */ 1, "::: 1 2 3"));
     process.wait_for_stderr("task 1 on localhost: done");
     env.run_sh(&format!("$titan cancel {}", latest_batch_id(&env)))
         .assert_exit_code(0)
@@ -69,8 +75,10 @@ fn cancel_is_permanent_with_or_without_running_manager() {
         .assert_exit_code(1)
         .assert_stderr_contains("has finished: CANCELLED");
     env.wait_for_cleanup();
+
     // Cancel a batch whose manager was killed.
-    let process = spawn_titan(&env, &blocking_map_script(&env, "", 1, "::: 1 2 3"));
+    let process = spawn_titan(&env, &blocking_map_script(&env, "", /* unblocked_count */ 1, "::: 1 2 3"));
+    // The counts include up to three starts from the first batch.
     wait_until(WAIT_TIMEOUT, "the second batch's tasks have started", || {
         task_start_counts(&env).values().sum::<usize>() >= 5
     });
@@ -87,14 +95,18 @@ fn cancel_is_permanent_with_or_without_running_manager() {
 #[test]
 fn query_commands_work_during_and_after_batch() {
     let env = TestEnv::new();
-    let process = spawn_titan(&env, &blocking_map_script(&env, "", 1, "::: 1 2 3 4"));
+    let process = spawn_titan(&env, &blocking_map_script(&env, "", /* unblocked_count */ 1, "::: 1 2 3 4"));
+    // With two slots, the third task starts only after the first has completed.
     wait_until(WAIT_TIMEOUT, "the first task has completed", || task_start_counts(&env).len() == 3);
     let batch_id = latest_batch_id(&env);
     wait_until(WAIT_TIMEOUT, "the status file is written", || latest_batch_dir(&env).join("live.json").exists());
+
+    // Query the running batch.
     let status = env.run_sh(&format!("$titan status --json {batch_id}")).assert_exit_code(0).single_json_object();
     assert_eq!((&status["state"], &status["tasks"]["completed"]), (&"RUNNING".into(), &1.into()), "{status}");
     let running_tasks = status["workers"][0]["running"].as_array().unwrap();
     assert_eq!(running_tasks.iter().map(|task| task["label"].as_str().unwrap()).collect::<Vec<_>>(), ["2", "3"]);
+    // `--exit-code` exits with code 1 while the batch has no exit code of its own.
     assert_eq!(env.run_sh("$titan status --exit-code").assert_exit_code(1).stdout_text().lines().count(), 4);
     let status_text = env.run_sh(&format!("$titan status {batch_id}")).assert_exit_code(0).stdout_text();
     assert!(
@@ -102,12 +114,15 @@ fn query_commands_work_during_and_after_batch() {
         "{status_text}"
     );
     assert_eq!(env.run_sh(&format!("$titan logs {batch_id} 1")).assert_exit_code(0).stdout_text(), "out 1\n");
-    let mut follower =
+    // `logs -f` on a blocked task prints the task's output once it finishes, and then exits.
+    let mut log_follower =
         TestProcess::spawn(exec_command(&env, &format!("$titan logs -f {batch_id} 2")).stdout(Stdio::piped()));
     env.write("go", "");
     process.wait().assert_exit_code(0);
-    wait_until(WAIT_TIMEOUT, "the log follower has exited", || follower.has_exited());
-    assert_eq!(follower.wait().assert_exit_code(0).stdout_text(), "out 2\n");
+    wait_until(WAIT_TIMEOUT, "the log follower has exited", || log_follower.has_exited());
+    assert_eq!(log_follower.wait().assert_exit_code(0).stdout_text(), "out 2\n");
+
+    // Query the finished batch.
     let event_log = env.run_sh(&format!("$titan logs {batch_id}")).assert_exit_code(0).stdout_text();
     assert!(
         event_log.contains("batch STARTED on localhost") && event_log.contains("batch FINISHED: 4 completed"),
@@ -131,6 +146,8 @@ fn query_commands_work_during_and_after_batch() {
     let listing = env.run_sh("$titan batches").assert_exit_code(0).stdout_text();
     assert!(listing.lines().nth(1).unwrap().contains("map   COMPLETED     4/4"), "{listing}");
     env.run_sh("$titan status --exit-code map").assert_exit_code(0);
+
+    // `titan clean` deletes the batch, but not in a dry run.
     let clean_report = env.run_sh("$titan clean --json --dry-run").assert_exit_code(0).single_json_object();
     assert_eq!(clean_report["batches"][0]["batch"], batch_id.as_str());
     assert!(latest_batch_dir(&env).exists());
@@ -153,7 +170,8 @@ fn batch_lookup_accepts_id_prefix_and_suggests_similar_names() {
 #[test]
 fn batch_dir_option_overrides_storage_location() {
     let env = TestEnv::new();
-    let mut process = spawn_titan(&env, &blocking_map_script(&env, "-v --batch-dir mine", 1, "::: 1 2 3"));
+    let mut process =
+        spawn_titan(&env, &blocking_map_script(&env, "-v --batch-dir mine", /* unblocked_count */ 1, "::: 1 2 3"));
     process.wait_for_stderr("task 1 on localhost: done");
     process.send_signal(Signal::INT);
     let output = process.wait().assert_exit_code(130);
@@ -170,7 +188,7 @@ fn batch_dir_option_overrides_storage_location() {
 /// Kills titan in the middle of a batch. Returns the path and contents of the journal and of the specification, in that
 /// order.
 fn kill_batch_and_read_state_files(env: &TestEnv) -> Vec<(PathBuf, Vec<u8>)> {
-    let process = spawn_titan(env, &blocking_map_script(env, "-k --lease 0", 3, "::: 1 2 3 4 5"));
+    let process = spawn_titan(env, &blocking_map_script(env, "-k --lease 0", /* unblocked_count */ 3, "::: 1 2 3 4 5"));
     wait_until(WAIT_TIMEOUT, "three tasks have completed", || read_stdout(env).lines().count() == 3);
     kill_titan(process);
     env.write("go", "");
@@ -187,6 +205,7 @@ fn truncated_or_corrupt_journal_resumes_correctly_or_is_rejected() {
     let env = TestEnv::new();
     let state_files = kill_batch_and_read_state_files(&env);
     let (journal_path, intact_journal) = &state_files[0];
+    // The spool directory holds task results that titan has not delivered yet. A resume consumes them, so save a copy.
     let spool_dir = journal_path.with_file_name("spool");
     let spool_files: Vec<(PathBuf, Vec<u8>)> = fs::read_dir(&spool_dir)
         .unwrap()
@@ -194,24 +213,31 @@ fn truncated_or_corrupt_journal_resumes_correctly_or_is_rejected() {
         .map(|path| (path.clone(), fs::read(path).unwrap()))
         .collect();
     let resume_error = format!("cannot resume batch {}: ", latest_batch_id(&env));
-    // Restores the batch with `bytes` as its journal, resumes it, and returns the exit code.
-    let resume_with_journal = |bytes: &[u8], case: &str| {
+    // Restores the batch with `journal` as its journal, resumes it, and returns the exit code.
+    let resume_with_journal = |journal: &[u8], case_label: &str| {
         for (path, contents) in state_files.iter().chain(&spool_files) {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, contents).unwrap();
         }
-        fs::write(journal_path, bytes).unwrap();
+        fs::write(journal_path, journal).unwrap();
+        // Undo the previous resume: remove the file that marks the batch as finished, and the tasks' outputs.
         let _ = fs::remove_file(journal_path.with_file_name("ended"));
         (1..=5).for_each(|number| drop(fs::remove_file(env.path(&format!("{number}.txt")))));
         let output = env.run_sh("$titan resume");
+        // Titan must finish the batch, find nothing to resume, or report that it cannot resume the batch.
         match output.exit_code {
             0 => {}
-            2 => assert!(output.stderr.contains("no batch to resume"), "{case}: {}", output.stderr),
-            4 => assert!(output.stderr.contains(&resume_error), "{case}: {}", output.stderr),
-            code => panic!("{case}: exit {code}: {}", output.stderr),
+            2 => assert!(output.stderr.contains("no batch to resume"), "{case_label}: {}", output.stderr),
+            4 => assert!(output.stderr.contains(&resume_error), "{case_label}: {}", output.stderr),
+            code => panic!("{case_label}: exit {code}: {}", output.stderr),
         }
         if output.exit_code == 0 {
-            assert!((4..=5).all(|number| env.path(&format!("{number}.txt")).exists()), "{case}: {}", output.stderr);
+            // Tasks 4 and 5 had not completed when titan was killed, so they must have run now.
+            assert!(
+                (4..=5).all(|number| env.path(&format!("{number}.txt")).exists()),
+                "{case_label}: {}",
+                output.stderr
+            );
         }
         output.exit_code
     };
@@ -228,6 +254,7 @@ fn truncated_or_corrupt_journal_resumes_correctly_or_is_rejected() {
             .entry(resume_with_journal(&corrupt_journal, &format!("bit flipped at {offset}")))
             .or_insert(0) += 1;
     }
+    // The cases must include both a successful and a rejected resume.
     assert!(exit_code_counts.contains_key(&0) && exit_code_counts.contains_key(&4), "{exit_code_counts:?}");
     // Unlike the tail of a journal, no part of the specification can be discarded, so any corruption is fatal.
     let (specification_path, specification) = &state_files[1];
@@ -242,6 +269,7 @@ fn truncated_or_corrupt_journal_resumes_correctly_or_is_rejected() {
 #[test]
 fn unwritable_state_dir_is_reported_with_hint() {
     let env = TestEnv::new();
+    // The batch directory cannot be created, because its parent is a regular file.
     env.write("file", "");
     let output = env.run_sh("$titan map --batch-dir file/x echo ::: 1").assert_exit_code(4);
     output.assert_stderr_contains("cannot create the batch directory: ");
@@ -251,7 +279,7 @@ fn unwritable_state_dir_is_reported_with_hint() {
 #[test]
 fn task_logs_survive_kill_and_resume() {
     let env = TestEnv::new();
-    let process = spawn_titan(&env, &blocking_map_script(&env, "", 3, "::: 1 2 3 4 5 6"));
+    let process = spawn_titan(&env, &blocking_map_script(&env, "", /* unblocked_count */ 3, "::: 1 2 3 4 5 6"));
     wait_until(WAIT_TIMEOUT, "three tasks have completed", || read_stdout(&env).lines().count() == 3);
     kill_titan(process);
     env.write("go", "");
@@ -286,13 +314,15 @@ fn cancel_stops_local_tasks_after_working_dir_is_deleted() {
     env.wait_for_cleanup();
 }
 
-/// An unreachable host may come back, and a host whose setup script failed is known to exist. In both cases a later
-/// attempt may succeed.
+/// An unreachable host may come back, and a host whose setup script failed is known to exist. In both cases, a later
+/// resume may succeed.
 #[test]
 fn batch_with_temporarily_unusable_host_is_resumable() {
     let env = TestEnv::new();
-    for (name, command) in [("away", "exit 255"), ("unset", "exec sh")] {
-        env.write("c.toml", format!("[[host]]\nname = \"{name}\"\ncommand = [\"sh\", \"-c\", \"{command}\"]\n"));
+    // The first host is unreachable (ssh exits with code 255 in that case). The second is reachable, but its setup
+    // script fails.
+    for (name, login_script) in [("away", "exit 255"), ("unset", "exec sh")] {
+        env.write("c.toml", format!("[[host]]\nname = \"{name}\"\ncommand = [\"sh\", \"-c\", \"{login_script}\"]\n"));
         env.run_titan("map --cluster c.toml --setup false echo ::: 1")
             .assert_exit_code(3)
             .assert_stderr_contains("resume with: titan resume ");
@@ -324,6 +354,7 @@ fn batch_with_unresolvable_host_finishes_as_failed() {
         .and_then(|line| line.split(' ').next())
         .expect("the listing should contain a batch")
         .to_owned();
+    // Retrying reopens the batch. If the host is still unusable, titan suggests resuming or cancelling.
     let output =
         run_with_mock_ssh(&format!("resume {batch_id} --retry-failed --hosts nobody.invalid")).assert_exit_code(3);
     let expected_hint = format!("resume with: titan resume {batch_id}; or cancel with: titan cancel {batch_id}");
@@ -339,12 +370,15 @@ fn retry_failed_defaults_to_most_recent_batch() {
     let env = TestEnv::new();
     let other_dir = env.path("elsewhere");
     fs::create_dir(&other_dir).unwrap();
+    // Leave an older, interrupted batch in another directory.
     let old_batch_script =
         format!("$titan map -v -s 'test -e {0}/go || sleep 100; echo old' -n0 ::: 1", env.path("").display());
     let mut process = TestProcess::spawn(exec_command(&env, &old_batch_script).current_dir(other_dir));
     process.wait_for_stderr(" started on ");
     process.send_signal(Signal::TERM);
     process.wait().assert_exit_code(143);
+
+    // `--retry-failed` selects the newer batch, which has failed. A plain `resume` then selects the interrupted one.
     env.run_sh("$titan map -s 'test -e go && echo new' -n0 ::: 1").assert_exit_code(1);
     env.write("go", "");
     let output = env.run_sh("$titan resume --retry-failed").assert_exit_code(0);
@@ -355,6 +389,8 @@ fn retry_failed_defaults_to_most_recent_batch() {
     output
         .assert_stderr_contains("will resume in its original directory, ")
         .assert_stderr_contains("elsewhere: titan map ");
+
+    // If the most recent batch has completed, `--retry-failed` must not fall back to an older failed batch.
     env.run_sh("$titan map -s 'echo tried >>tries; exit 1' -n0 ::: 1").assert_exit_code(1);
     env.run_sh("$titan map echo ::: other").assert_exit_code(0);
     env.run_sh("$titan resume --retry-failed").assert_exit_code(0).assert_stderr_contains("has finished: COMPLETED");

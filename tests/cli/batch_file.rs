@@ -24,7 +24,8 @@ fn run_batch_file(batch_file: &str, args: &str, expected_code: i32) -> (TestEnv,
     (env, output)
 }
 
-/// Renders and stamps four frames, converts sound files, and joins the results.
+/// Renders four frames, passes each through `stamp.sh`, and converts two sound files at two sample rates. The last job
+/// prints the total size of the results and the length of their directory listing.
 const VIDEO_PIPELINE: &str = r#"
 [[job]]
 name = "frame"
@@ -52,10 +53,11 @@ shell = "cat stamped/*.png snd/*.flac | wc -c; ls stamped snd | wc -l"
 inputs = [{ job = "stamp" }, { job = "sound" }]
 "#;
 
+/// Creates an environment with [`VIDEO_PIPELINE`] and its input files. `stamp.sh` only copies its input.
 fn video_pipeline_env() -> TestEnv {
     let env = env_with_batch_file(VIDEO_PIPELINE);
-    let script = env.write("stamp.sh", "#!/bin/sh\ncp \"$1\" \"$2\"\n");
-    fs::set_permissions(script, fs::Permissions::from_mode(0o755)).unwrap();
+    let script_path = env.write("stamp.sh", "#!/bin/sh\ncp \"$1\" \"$2\"\n");
+    fs::set_permissions(script_path, fs::Permissions::from_mode(0o755)).unwrap();
     env.write("sound/a.wav", "aa");
     env.write("sound/b b.wav", "bb");
     env
@@ -66,6 +68,7 @@ fn pipeline_combines_kernel_and_command_jobs() {
     let env = video_pipeline_env();
     let output = env.run_titan("batch b.toml").assert_exit_code(0);
     let frame_bytes: usize = (1..=4).map(|n| env.read(&format!("frames/{n:04}.png")).len()).sum();
+    // The four converted sound files add 2 bytes each. `ls` prints eight files, two headings and a blank line.
     assert_eq!(output.stdout_text().replace(' ', ""), format!("{}\n11\n", frame_bytes + 8));
     assert_eq!(env.read("stamped/0003.png"), env.read("frames/0003.png"));
     assert_eq!(env.read("snd/b b-48000.flac"), b"bb");
@@ -81,11 +84,13 @@ fn tiled_frames_are_identical_and_json_lists_all_outputs() {
     let env = video_pipeline_env();
     env.run_titan("batch b.toml").assert_exit_code(0);
     let frame = env.read("frames/0002.png");
+    // Render the frames again, this time split into tiles.
     env.write("b.toml", VIDEO_PIPELINE.replace("iterations = 100", "iterations = 100, tiles = \"3x2\""));
     let summary = env.run_titan("batch b.toml --local=3 --json").assert_exit_code(0).single_json_object();
     assert_eq!(env.read("frames/0002.png"), frame);
     let output_paths: Vec<&str> =
         summary["outputs"].as_array().unwrap().iter().map(|path| path.as_str().unwrap()).collect();
+    // Each of the first three jobs has four outputs.
     assert_eq!(output_paths.len(), 12, "{output_paths:?}");
     assert!(
         output_paths.contains(&"frames/0001.png") && output_paths.contains(&"snd/b b-44100.flac"),
@@ -94,11 +99,12 @@ fn tiled_frames_are_identical_and_json_lists_all_outputs() {
 }
 
 #[test]
-fn only_option_runs_single_job() {
+fn only_option_runs_job_without_its_dependencies() {
     let env = env_with_batch_file(
         "[[job]]\nname = 'part'\nshell = 'echo {n} > {n}.part'\narray = { n = [1, 2] }\noutputs = ['{n}.part']\n\
          [[job]]\nname = 'join'\nshell = 'cat *.part'\ninputs = [{ job = 'part' }]\n",
     );
+    // `--only` does not run `part` first, so the inputs of `join` do not exist yet.
     env.run_titan("batch b.toml --only join")
         .assert_exit_code(1)
         .assert_stderr_contains("input '1.part' does not exist on the local machine");
@@ -133,6 +139,7 @@ fn dependents_of_failed_task_are_cancelled_and_reported() {
     let (_, output) = run_batch_file(FAILING_PIPELINE, "", EXIT_TASK_FAILED);
     let mut lines: Vec<String> = output.stdout_text().lines().map(str::to_owned).collect();
     lines.sort();
+    // Job `d` runs despite the failure, because `when = "ended"` only requires that its dependency has finished.
     assert_eq!(lines, ["b 1", "b 3", "d"]);
     for message in [
         "1 task FAILED on localhost: exit 3 (task a 2)",
@@ -149,6 +156,7 @@ fn dependents_of_failed_task_are_cancelled_and_reported() {
 fn jobs_run_in_base_dir_with_configured_env_vars() {
     let env = TestEnv::new();
     env.write("sub/data", "text");
+    // The base directory defaults to the directory of the batch file. The job's `env` overrides `B` and inherits `A`.
     env.write(
         "sub/b.toml",
         "[defaults]\nenv = { A = 'one', B = 'two' }\n[[job]]\nname = 'a'\nshell = 'cat data; echo $A $B {n}'\n\
@@ -222,6 +230,7 @@ fn json_output_is_single_summary_object() {
 
 #[test]
 fn invalid_kernel_params_are_rejected_with_source_location() {
+    // The width of the last frame becomes 0, which is invalid.
     let batch_file = VIDEO_PIPELINE.replace("geometric = [3.0, 0.004]", "linear = [3.0, 0.0]");
     let env = video_pipeline_env();
     env.write("b.toml", batch_file);
@@ -241,6 +250,7 @@ fn kernel_param_paths_are_relative_to_batch_file() {
                       [[job]]\nname = 'b'\nkernel = 'mandelbrot'\nparams = { location = 'a.kfr', size = '30x20' }\noutputs = ['b.png']\n";
     env.write("sub/batch.toml", batch_file);
     env.run_titan("batch sub/batch.toml").assert_exit_code(0);
+    // Each image must match a standalone render whose paths are relative to the working directory.
     for (options, image_path) in [
         ("--location sub/a.kfr --palette fire", "sub/a.kfr-fire.png"),
         ("--location sub/b.toml --palette sub/maps/own.map", "sub/b.toml-own.map.png"),
@@ -249,6 +259,7 @@ fn kernel_param_paths_are_relative_to_batch_file() {
         env.run_titan(&format!("run mandelbrot {options} --size 30x20 --tiles 1x1 -o typed.png")).assert_exit_code(0);
         assert!(env.read("typed.png") == env.read(image_path), "{image_path}");
     }
+    // Paths to files that do not exist are rejected.
     env.write("sub/batch.toml", batch_file.replace("own.map", "other.map").replace("'a.kfr', size", "'c.kfr', size"));
     let output = env.run_titan("batch sub/batch.toml").assert_exit_code(2);
     output
@@ -257,7 +268,7 @@ fn kernel_param_paths_are_relative_to_batch_file() {
 }
 
 #[test]
-fn invalid_array_element_fails_only_its_own_tasks() {
+fn invalid_array_value_fails_only_its_own_task() {
     let batch_file = "[[job]]\nname = 'a'\nkernel = 'mandelbrot'\narray = { w = { lines = 'w.txt' } }\nretries = 0\n\
                       params = { width = '{w}', size = '8x8', iterations = 5 }\noutputs = ['o/{#}.png']\n";
     let env = env_with_batch_file(batch_file);
@@ -276,6 +287,7 @@ fn unwritable_image_is_reported_and_other_renders_continue() {
         "[[job]]\nname = 'frame'\nkernel = 'mandelbrot'\narray = { n = { range = [1, 4] } }\n\
          params = { size = '64x64', tiles = '2x1' }\noutputs = ['f/{n}.png']\n",
     );
+    // A directory occupies the path of the third image.
     std::fs::create_dir_all(env.path("f/3.png")).unwrap();
     let output = env.run_titan("batch b.toml").assert_exit_code(4);
     output.assert_stderr_contains("cannot write output").assert_stderr_contains("f/3.png");
@@ -297,8 +309,10 @@ fn concurrent_setup_scripts_are_isolated() {
              array = {{ n = {{ range = [1, 4] }} }}\n"
         )
     };
+    // Repeat the batch to make a race between the setup scripts more likely.
     for _ in 0..5 {
         let (_, output) = run_batch_file(&["a", "b", "c"].map(job_table).concat(), "-j 6", EXIT_SUCCESS);
+        // Each line starts with the job's name and the value of `$S`, which must be the same letter.
         assert!(
             output.stdout_text().lines().all(|line| line.as_bytes()[0] == line.as_bytes()[2]),
             "{}",
@@ -358,6 +372,7 @@ fn output_dirs_keep_mode_mtime_and_empty_subdirs() {
     let metadata = std::fs::metadata(env.path("d")).unwrap();
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&metadata) & 0o777, 0o700);
     let mtime = metadata.modified().unwrap().duration_since(std::time::UNIX_EPOCH).unwrap();
+    // The task set the mtime to 2001, which is less than 40 years after the Unix epoch.
     assert!(mtime.as_secs() < 40 * 365 * 24 * 3_600, "{mtime:?}");
 }
 
@@ -373,8 +388,9 @@ fn only_option_preserves_task_id_and_workdir() {
     assert!(full_stdout.contains(&single_task_stdout), "{full_stdout}");
 }
 
+/// In a declared path, `/./` separates a local prefix from the path that the file has in a task's directory.
 #[test]
-fn anchored_kernel_output_reaches_dependent_job() {
+fn kernel_output_with_dot_separator_reaches_dependent_job() {
     let batch_file = "[[job]]\nname = 'a'\nkernel = 'mandelbrot'\nparams = { size = '16x16', iterations = 20 }\n\
                       outputs = ['../work/./f.png']\n[[job]]\nname = 'b'\nshell = 'ls > seen'\n\
                       inputs = [{ job = 'a' }]\noutputs = ['seen']\n";
@@ -384,6 +400,7 @@ fn anchored_kernel_output_reaches_dependent_job() {
 
 #[test]
 fn similar_failures_are_grouped_into_one_line() {
+    // Every task of `a` fails because it does not create its output, which cancels the matching task of `b`.
     let batch_file = "[[job]]\nname = 'a'\nshell = 'true {n}'\narray = { n = { range = [1, 30] } }\noutputs = ['o/{n}']\n\
                       [[job]]\nname = 'b'\nshell = 'true {n}'\narray = { n = { range = [1, 30] } }\n\
                       after = [{ job = 'a', each = true }]\n";

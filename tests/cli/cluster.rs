@@ -1,9 +1,13 @@
 //! Tests for cluster file discovery and validation, and for hosts that do not use SSH.
+//!
+//! A *command host* is a host whose `command` key names a program that opens a shell on it. These tests use a local
+//! `sh`.
 
 use serde_json::Value;
 use titan_tests::program;
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
 
+/// Arguments for a quick render with 16 tasks, one per tile.
 const SMALL_RENDER: &str = "run mandelbrot --size 64x64 --tiles 4x4";
 const LOCAL_HOST_TABLE: &str = "[[host]]\nlocal = true\n";
 
@@ -16,6 +20,7 @@ fn first_stderr_line(output: &ProcessOutput) -> &str {
 fn cluster_file_lookup_follows_precedence_order() {
     let env = TestEnv::new();
     let cluster_with_host = |name: &str| format!("[[host]]\nlocal = true\nname = \"{name}\"\n");
+    // Each step adds a source of hosts that takes precedence over all earlier ones.
     let config_dir = env.home().join(".config/titan");
     std::fs::create_dir_all(&config_dir).unwrap();
     std::fs::write(config_dir.join("cluster.toml"), cluster_with_host("own")).unwrap();
@@ -74,7 +79,8 @@ fn local_host_uses_configured_slots_memory_and_env_vars() {
     let cluster_with_faults = |faults: &str| {
         format!("[defaults]\nenv = {{ TITAN_TEST_FAULTS = \"{faults}\" }}\n{LOCAL_HOST_TABLE}slots = 3\n")
     };
-    // The injected faults take effect only if the file's environment variables reach the agent.
+    // The fault `block:0..` blocks every task. It takes effect only if the file's environment variables reach the
+    // agent.
     env.write("c.toml", cluster_with_faults("block:0.."));
     assert_eq!(count_concurrent_tasks(&env, "--cluster c.toml", 3), 3, "the cluster file sets the slots");
     assert_eq!(count_concurrent_tasks(&env, "--cluster c.toml -j 2", 2), 2, "-j overrides the cluster file");
@@ -98,7 +104,8 @@ fn command_host_uploads_and_caches_agent() {
     first_run.assert_stderr_contains("; agent uploaded, ");
     let sent_bytes = first_run.single_json_object()["hosts"][0]["sent_bytes"].as_u64().unwrap();
     let agent_size = std::fs::metadata(program::agent_path()).unwrap().len();
-    // Titan decides during the upload whether to compress the agent, so accept either size.
+    // Titan decides during the upload whether to compress the agent, so accept any size from compressed to
+    // uncompressed.
     assert!((agent_size / 5..=agent_size).contains(&sent_bytes), "{sent_bytes} of {agent_size} bytes");
     let cache_dir = env.home().join(".cache/titan");
     let cached_agents: Vec<_> =
@@ -121,14 +128,15 @@ fn full_binary_is_uploaded_if_agent_is_missing_or_stale() {
     env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
     let titan_binary = std::fs::read(program::titan_path()).unwrap();
     let mut agent_binary = std::fs::read(program::agent_path()).unwrap();
+    // Titan looks for `titan-agent` next to its own executable, so this copy initially has no agent.
     program::write_executable(&env.path("titan"), &titan_binary);
-    let uploaded_bytes = || {
+    let measure_upload_bytes = || {
         let script = "rm -rf ~/.cache; ./titan map --cluster c.toml true ::: 1 && cat ~/.cache/titan/agent-* | wc -c";
         env.run_sh(script).assert_exit_code(0).stdout_text().trim().parse::<usize>().unwrap()
     };
-    assert_eq!(uploaded_bytes(), titan_binary.len());
+    assert_eq!(measure_upload_bytes(), titan_binary.len());
     program::write_executable(&env.path("titan-agent"), &agent_binary);
-    assert_eq!(uploaded_bytes(), agent_binary.len());
+    assert_eq!(measure_upload_bytes(), agent_binary.len());
     assert!(agent_binary.len() < titan_binary.len() / 2);
 
     // Corrupt the embedded source hash, so that the agent appears to be built from different sources.
@@ -137,12 +145,13 @@ fn full_binary_is_uploaded_if_agent_is_missing_or_stale() {
         agent_binary[offset] = b'x';
     }
     program::write_executable(&env.path("titan-agent"), &agent_binary);
-    assert_eq!(uploaded_bytes(), titan_binary.len());
+    assert_eq!(measure_upload_bytes(), titan_binary.len());
 }
 
 #[test]
 fn host_without_gzip_receives_uncompressed_agent() {
     let env = TestEnv::new();
+    // Give the host a `PATH` with every system program except gzip.
     std::fs::create_dir(env.path("bin")).unwrap();
     for tool in std::fs::read_dir("/usr/bin").unwrap().chain(std::fs::read_dir("/bin").unwrap()).flatten() {
         if tool.file_name() != "gzip" {
@@ -165,6 +174,7 @@ fn tasks_use_host_umask_and_outputs_use_local_umask() {
     let mut command = env.titan_command("");
     TestProcess::spawn(command.args(args)).wait().assert_exit_code(0);
     assert_eq!(env.read("mask"), b"0027\n");
+    // The host's umask would give mode 640, and the local umask (022) gives 644.
     let mode = std::os::unix::fs::MetadataExt::mode(&std::fs::metadata(env.path("mask")).unwrap());
     assert_eq!(mode & 0o777, 0o644);
 }
@@ -205,6 +215,7 @@ fn auto_discovered_cluster_file_cannot_run_programs() {
         let output = env.run_titan(args).assert_exit_code(2);
         insta::assert_snapshot!("found_command", output.stderr);
     }
+    // The keys `agent` and `config_file` can run programs too, so each causes an error.
     env.write("cluster.toml", format!("{LOCAL_HOST_TABLE}agent = \"./evil\"\n[ssh]\nconfig_file = \"evil\"\n"));
     env.run_titan(SMALL_RENDER).assert_exit_code(2).assert_stderr_count(2, "auto-discovered");
     assert_eq!(env.work_files(), ["cluster.toml"]);
@@ -227,6 +238,7 @@ fn cluster_file_errors_show_source_location() {
         .assert_exit_code(2)
         .assert_stderr_contains("UTF-8")
         .assert_stderr_contains("line 2");
+    // The quoted source line must not pass escape codes on to the terminal.
     let file_with_escape_codes = b"[[host]]\nssh = \"\\u001b[2J\"\n\x1b[2J = 1";
     env.write("escape.toml", file_with_escape_codes);
     env.run_titan(&format!("{SMALL_RENDER} --cluster escape.toml")).assert_exit_code(2).assert_stderr_excludes("\x1b");
@@ -270,6 +282,7 @@ fn init_writes_valid_template_and_never_overwrites() {
     }
     assert_eq!(env.read_text("cluster.toml"), cluster_file, "the existing file should be unchanged");
     std::fs::remove_file(env.path("cluster.toml")).unwrap();
+    // A dangling symlink counts as an existing file too.
     std::os::unix::fs::symlink("/nowhere", env.path("cluster.toml")).unwrap();
     env.run_titan("init").assert_exit_code(2);
 }
@@ -287,16 +300,19 @@ fn init_rejects_invalid_hosts_and_writes_nothing() {
 #[test]
 fn hosts_exit_code_distinguishes_all_some_and_no_usable_hosts() {
     let env = TestEnv::new();
+    // The hosts are the local machine (selected by `:`), a working shell, and a command that always fails.
     env.write("c.toml", "[[host]]\nlocal = true\n[[host]]\ncommand = [\"sh\"]\n[[host]]\ncommand = [\"false\"]\n");
-    let all_usable = env.run_titan("hosts --cluster c.toml --hosts :,sh").assert_exit_code(0).stdout_text();
+    let all_usable_stdout = env.run_titan("hosts --cluster c.toml --hosts :,sh").assert_exit_code(0).stdout_text();
     assert!(
-        all_usable.starts_with("HOST ") && all_usable.contains("\nlocalhost ") && all_usable.contains("\nsh "),
-        "{all_usable}"
+        all_usable_stdout.starts_with("HOST ")
+            && all_usable_stdout.contains("\nlocalhost ")
+            && all_usable_stdout.contains("\nsh "),
+        "{all_usable_stdout}"
     );
-    let some_usable = env.run_titan("hosts --cluster c.toml").assert_exit_code(1).stdout_text();
-    assert!(some_usable.contains("\nsh ") && some_usable.contains("\nfalse: "), "{some_usable}");
-    let none_usable = env.run_titan("hosts --cluster c.toml --hosts false").assert_exit_code(3).stdout_text();
-    assert!(!none_usable.contains("HOST ") && none_usable.starts_with("false: "), "{none_usable}");
+    let some_usable_stdout = env.run_titan("hosts --cluster c.toml").assert_exit_code(1).stdout_text();
+    assert!(some_usable_stdout.contains("\nsh ") && some_usable_stdout.contains("\nfalse: "), "{some_usable_stdout}");
+    let none_usable_stdout = env.run_titan("hosts --cluster c.toml --hosts false").assert_exit_code(3).stdout_text();
+    assert!(!none_usable_stdout.contains("HOST ") && none_usable_stdout.starts_with("false: "), "{none_usable_stdout}");
     assert!(env.home_files().is_empty(), "checking hosts left files behind: {:?}", env.home_files());
     env.wait_for_cleanup();
 }
@@ -304,17 +320,21 @@ fn hosts_exit_code_distinguishes_all_some_and_no_usable_hosts() {
 #[test]
 fn repeatedly_failing_host_is_quarantined() {
     let env = TestEnv::new();
+    // Every task crashes the agent on `bad`. Tasks on `good` block, so that the batch cannot finish too early.
     let abort_faults: Vec<String> = (0..16).map(|task| format!("abort:{task}")).collect();
     let host_table = |name: &str, faults: &str| {
         format!("[[host]]\nlocal = true\nname = '{name}'\nslots = 1\nenv = {{ TITAN_TEST_FAULTS = '{faults}' }}\n")
     };
     env.write("c.toml", host_table("bad", &abort_faults.join(",")) + &host_table("good", &env.blocking_fault("0..")));
-    let render = |extra_args: &str, expected_faults: usize| {
+    // Renders an image, and unblocks `good` once `bad` has reconnected after `min_crash_count` crashes. Returns the
+    // number of quarantine messages, the final state and failure count of `bad`, and titan's output.
+    let render = |extra_args: &str, min_crash_count: usize| {
         let command = "run mandelbrot --cluster c.toml --size 64x64 --iterations 50 --tiles 4x4 -o out.png --json -v";
         let mut process = TestProcess::spawn(&mut env.titan_command(&format!("{command} {extra_args}")));
-        process.wait_for_stderr_count(expected_faults + 1, "bad: connected in");
+        process.wait_for_stderr_count(min_crash_count + 1, "bad: connected in");
         env.unblock_tasks();
         let output = process.wait().assert_exit_code(0);
+        // Block the tasks again for the next render.
         std::fs::remove_file(env.gate_path()).unwrap();
         let summary: Value = serde_json::from_str(&output.stdout_text()).unwrap();
         let quarantine_message = "titan: bad: 3 consecutive host failures (last: the agent was lost); quarantined for";
@@ -326,10 +346,12 @@ fn repeatedly_failing_host_is_quarantined() {
             output,
         )
     };
-    let (quarantine_count, state, fault_count, output) = render("", 3);
-    assert_eq!((quarantine_count, state, fault_count), (1, "quarantined".into(), 3), "{}", output.stderr);
-    let (quarantine_count, state, fault_count, output) = render("--quarantine 0", 4);
-    assert!(quarantine_count == 0 && state != "quarantined" && fault_count > 3, "{}", output.stderr);
+    let (quarantine_count, host_state, host_failure_count, output) = render("", /* min_crash_count */ 3);
+    assert_eq!((quarantine_count, host_state, host_failure_count), (1, "quarantined".into(), 3), "{}", output.stderr);
+    // `--quarantine 0` disables the quarantine.
+    let (quarantine_count, host_state, host_failure_count, output) =
+        render("--quarantine 0", /* min_crash_count */ 4);
+    assert!(quarantine_count == 0 && host_state != "quarantined" && host_failure_count > 3, "{}", output.stderr);
     env.wait_for_cleanup();
 }
 
@@ -349,6 +371,7 @@ fn invalid_kubernetes_settings_are_rejected_before_creating_pods() {
             .assert_exit_code(2)
             .assert_stderr_contains("pod.yaml does not exist");
     }
+    // Valid settings pass a dry run, in which `-j 50%` refers to the pod's four CPUs.
     env.run_titan("map --dry-run --kubernetes box,cpus=4 -j 50% echo ::: 1")
         .assert_exit_code(0)
         .assert_stderr_contains("kubernetes: 2 slots, a ");

@@ -1,5 +1,8 @@
-//! Tests for the commands that modify a running batch, such as `cancel`, `pause`, `host`, `retry` and `add`. The main
-//! scenarios each run three times: across a resume, a failover and a handover.
+//! Tests for the commands that modify a running batch, such as `cancel`, `pause`, `host`, `retry` and `add`. In their
+//! arguments, `map` is the name of the batch.
+//!
+//! The main scenarios replace the batch's manager midway, to check that the modification persists. Each runs three
+//! times: across a resume, a failover, and a handover (`titan detach`, which moves the manager to the hosts).
 
 use serde_json::Value;
 use titan_tests::budget::BudgetPermit;
@@ -26,6 +29,7 @@ enum ManagerMode {
 struct RunningMap {
     env: TestEnv,
     mode: ManagerMode,
+    /// The titan process that runs the manager, or `None` if the hosts run it.
     foreground_process: Option<TestProcess>,
     /// The stdout of foreground processes that have been killed.
     earlier_stdout: Vec<u8>,
@@ -33,12 +37,14 @@ struct RunningMap {
 }
 
 impl RunningMap {
-    fn start(mode: ManagerMode, task_count: u32, make_script: impl Fn(&TestEnv) -> String) -> Self {
+    /// Starts a map over the values `1..=task_count`. Its `--on-finish` command appends the batch's JSON summary to the
+    /// file `summary`.
+    fn start(mode: ManagerMode, task_count: u32, build_task_script: impl Fn(&TestEnv) -> String) -> Self {
         let permit = BudgetPermit::acquire(4);
         let env = TestEnv::new();
-        write_shell_cluster(&env, &[&THREE_HOSTS[..], &["delta"]].concat(), 1);
+        write_shell_cluster(&env, &[&THREE_HOSTS[..], &["delta"]].concat(), /* slots */ 1);
         let detach_option = if mode == ManagerMode::Detached { "--detach" } else { "" };
-        let script = make_script(&env);
+        let script = build_task_script(&env);
         let on_finish_command = format!("cat >>{}", env.path("summary").display());
         let command_line = format!(
             "exec $titan map {detach_option} -k --cluster c.toml -S alpha,beta,gamma --on-finish '{on_finish_command}' -s '{script}' ::: $(seq {task_count})"
@@ -51,9 +57,9 @@ impl RunningMap {
     }
 
     /// Starts a map of `task_count` blocking tasks, and waits until each host is running one.
-    fn with_blocked_tasks(mode: ManagerMode, task_count: u32) -> Self {
-        let map = Self::start(mode, task_count, |env| blocking_task_script(env, 0));
-        wait_for_task_counts(&map.env, 0, 3);
+    fn start_with_blocked_tasks(mode: ManagerMode, task_count: u32) -> Self {
+        let map = Self::start(mode, task_count, |env| blocking_task_script(env, /* unblocked_count */ 0));
+        wait_for_task_counts(&map.env, /* completed */ 0, /* running */ 3);
         map
     }
 
@@ -69,6 +75,7 @@ impl RunningMap {
             }
             (_, Some(process)) => {
                 self.env.run_titan("detach").assert_exit_code(0);
+                // The foreground process exits with code 1 after a handover.
                 process.wait().assert_exit_code(1);
             }
             (_, None) => kill_leader(&self.env),
@@ -109,7 +116,8 @@ fn wait_until_blocked_by(env: &TestEnv, reason: &str) {
 }
 
 fn cancelled_tasks_stay_cancelled(mode: ManagerMode) {
-    let mut map = RunningMap::with_blocked_tasks(mode, 9);
+    let mut map = RunningMap::start_with_blocked_tasks(mode, /* task_count */ 9);
+    // Task 1 is running, and task 9 has not started yet.
     map.env.run_titan("cancel map 1 9").assert_exit_code(0);
     wait_until(WAIT_TIMEOUT, "another task has taken the slot", || task_start_counts(&map.env).len() == 4);
     map.env.run_titan("cancel map 1").assert_exit_code(2).assert_stderr_contains("task 1 has already finished");
@@ -119,17 +127,19 @@ fn cancelled_tasks_stay_cancelled(mode: ManagerMode) {
         output.assert_stderr_contains("cancelled by 'titan cancel' (tasks 1, 9)").stdout_text(),
         "2\n3\n4\n5\n6\n7\n8\n"
     );
+    // Task 9 never started, and the new manager restarted none of the others.
     assert_eq!(task_start_counts(&map.env).into_values().collect::<Vec<_>>(), [1; 8]);
 }
 
 fn paused_batch_starts_no_tasks(mode: ManagerMode) {
-    let mut map = RunningMap::with_blocked_tasks(mode, 9);
+    let mut map = RunningMap::start_with_blocked_tasks(mode, /* task_count */ 9);
     map.env.run_titan("pause map").assert_exit_code(0);
     wait_for_status(&map.env, "no task is queued on a host", |status| status["tasks"]["scheduled"] == 0);
     map.replace_manager();
-    wait_for_task_counts(&map.env, 0, 3);
+    // The running tasks finish, but the new manager must not start any others.
+    wait_for_task_counts(&map.env, /* completed */ 0, /* running */ 3);
     map.env.unblock_tasks();
-    wait_for_task_counts(&map.env, 3, 0);
+    wait_for_task_counts(&map.env, /* completed */ 3, /* running */ 0);
     wait_until_blocked_by(&map.env, "the batch is paused");
     assert_eq!(task_start_counts(&map.env).len(), 3);
     map.env.run_titan("unpause map").assert_exit_code(0);
@@ -138,21 +148,22 @@ fn paused_batch_starts_no_tasks(mode: ManagerMode) {
 }
 
 fn hosts_can_be_added_resized_and_drained(mode: ManagerMode) {
-    let mut map = RunningMap::with_blocked_tasks(mode, 12);
+    let mut map = RunningMap::start_with_blocked_tasks(mode, /* task_count */ 12);
     map.env.run_titan("host add map delta").assert_exit_code(0);
-    map.wait_for_host_state("delta", "healthy", 1);
+    map.wait_for_host_state("delta", "healthy", /* running_task_count */ 1);
     map.env
         .run_titan("host add map delta")
         .assert_exit_code(2)
         .assert_stderr_contains("delta is already a host of the batch");
     map.env.run_titan("host slots map delta 3").assert_exit_code(0);
-    map.wait_for_host_state("delta", "healthy", 3);
+    map.wait_for_host_state("delta", "healthy", /* running_task_count */ 3);
     map.env.run_titan("host drain map beta").assert_exit_code(0);
     map.replace_manager();
-    map.wait_for_host_state("delta", "healthy", 3);
-    map.wait_for_host_state("beta", "draining", 1);
+    map.wait_for_host_state("delta", "healthy", /* running_task_count */ 3);
+    map.wait_for_host_state("beta", "draining", /* running_task_count */ 1);
     unblock_matching_tasks(&map.env, "beta");
-    map.wait_for_host_state("beta", "drained", 0);
+    map.wait_for_host_state("beta", "drained", /* running_task_count */ 0);
+    // The original hosts started one task each, and `delta` started three. `beta` took no further task.
     assert_eq!(task_start_counts(&map.env).len(), 6);
     let stdout = map.finish_with_exit_code(0).stdout_text();
     assert_each_ran_once(&map.env, 12, &stdout);
@@ -161,17 +172,17 @@ fn hosts_can_be_added_resized_and_drained(mode: ManagerMode) {
 }
 
 fn failed_tasks_can_be_retried(mode: ManagerMode) {
-    // Tasks 1 and 3 fail until the file `fixed` exists. At the time of the retry, the output of task 1 has been
-    // printed, while `-k` still holds back the output of task 3.
-    let make_script = |env: &TestEnv| {
+    // Tasks 1 and 3 fail until the file `fixed` exists, and tasks 2 and 4 block. At the time of the retry, the output
+    // of task 1 has been printed, while `-k` still holds back the output of task 3.
+    let build_task_script = |env: &TestEnv| {
         let fixed_marker = env.path("fixed");
         let fail_until_fixed = format!(
             "case {{}} in 1|3) test -e {} || {{ echo bad {{}}; exit 1; }}; echo {{}}; exit;; esac",
             fixed_marker.display()
         );
-        format!("{fail_until_fixed}; {}", blocking_task_script(env, 0))
+        format!("{fail_until_fixed}; {}", blocking_task_script(env, /* unblocked_count */ 0))
     };
-    let mut map = RunningMap::start(mode, 4, make_script);
+    let mut map = RunningMap::start(mode, /* task_count */ 4, build_task_script);
     let wait_for_failed_count = |map: &RunningMap, failed_count: u32| {
         wait_for_status(&map.env, &format!("{failed_count} tasks have failed"), |status| {
             status["tasks"]["failed"] == failed_count && status["tasks"]["running"] == 2
@@ -184,18 +195,20 @@ fn failed_tasks_can_be_retried(mode: ManagerMode) {
     map.env.run_titan("retry map 2").assert_exit_code(2).assert_stderr_contains("task 2 has not failed");
     map.env.write("fixed", "");
     map.env.run_titan("retry map 3").assert_exit_code(0);
-    wait_for_task_counts(&map.env, 1, 2);
+    wait_for_task_counts(&map.env, /* completed */ 1, /* running */ 2);
     map.replace_manager();
+    // Without task numbers, `retry` selects all failed tasks. Only task 1 remains.
     map.env.run_titan("retry map").assert_exit_code(0);
-    wait_for_task_counts(&map.env, 2, 2);
+    wait_for_task_counts(&map.env, /* completed */ 2, /* running */ 2);
     map.env.run_titan("retry map").assert_exit_code(2).assert_stderr_contains("no task has failed");
     let stdout = map.finish_with_exit_code(0).assert_stderr_excludes("FAILED").stdout_text();
+    // Depending on the mode, stdout may start with the output of the failed attempt of task 1.
     assert_eq!(stdout.trim_start_matches("bad 1\n"), "1\n2\n3\n4\n");
     assert_eq!(map.env.run_titan("logs map 3").assert_exit_code(0).stdout_text().lines().last(), Some("3"));
 }
 
 fn values_can_be_added(mode: ManagerMode) {
-    let mut map = RunningMap::with_blocked_tasks(mode, 4);
+    let mut map = RunningMap::start_with_blocked_tasks(mode, /* task_count */ 4);
     map.env.run_titan("add map 5 6").assert_exit_code(0).assert_stderr_contains("added 2 tasks");
     assert_eq!(map.env.run_titan("status map --json").assert_exit_code(0).single_json_object()["tasks"]["total"], 6);
     map.replace_manager();
@@ -213,7 +226,7 @@ fn values_can_be_added(mode: ManagerMode) {
 }
 
 fn on_finish_command_receives_summary_once(mode: ManagerMode) {
-    let mut map = RunningMap::with_blocked_tasks(mode, 3);
+    let mut map = RunningMap::start_with_blocked_tasks(mode, /* task_count */ 3);
     map.replace_manager();
     map.env.unblock_tasks();
     let summary_path = map.env.path("summary");
@@ -259,7 +272,7 @@ test_in_each_mode!(
 
 #[test]
 fn invalid_requests_are_rejected_with_hint_and_change_nothing() {
-    let mut map = RunningMap::with_blocked_tasks(ManagerMode::Attached, 4);
+    let mut map = RunningMap::start_with_blocked_tasks(ManagerMode::Attached, /* task_count */ 4);
     for (command, message, hint) in [
         ("cancel map 1 5", "task '5' not found", "the job has 4 tasks"),
         ("add map ::: 5 ::: 6", "the map has 1 input source, not 2", "titan add BATCH ::: VALUE"),
@@ -279,7 +292,7 @@ fn invalid_requests_are_rejected_with_hint_and_change_nothing() {
 
 #[test]
 fn draining_all_hosts_is_reported_and_reversible() {
-    let mut map = RunningMap::with_blocked_tasks(ManagerMode::Attached, 9);
+    let mut map = RunningMap::start_with_blocked_tasks(ManagerMode::Attached, /* task_count */ 9);
     assert_eq!(
         map.env.run_titan("host drain map alpha beta gamma --json").assert_exit_code(0).single_json_object()["action"],
         "drain"
@@ -300,6 +313,7 @@ fn job_waiting_for_memory_is_reported_and_cancellable() {
     wait_until_blocked_by(&env, "low on memory");
     env.run_titan("cancel map 1").assert_exit_code(0);
     env.run_titan("retry map 1").assert_exit_code(2).assert_stderr_contains("resume --retry-failed");
+    // The second `map` is the name of the job, which selects all of its tasks.
     env.run_titan("cancel map map").assert_exit_code(0);
     process.wait().assert_exit_code(1).assert_stderr_contains("3 tasks CANCELLED");
     env.run_titan("logs map 1").assert_exit_code(0).assert_stderr_contains("has no output\n");
@@ -315,9 +329,10 @@ fn failing_on_finish_command_affects_neither_stdout_nor_exit_code() {
 fn slow_on_finish_command_keeps_running_after_download() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
-    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
     let downloaded_marker = env.path("downloaded");
     let summary_path = env.path("summary");
+    // The command blocks until the test has downloaded the results with `titan attach`.
     let on_finish_command =
         format!("until test -e {}; do sleep 0.05; done; cat >{}", downloaded_marker.display(), summary_path.display());
     env.run_sh(&format!("$titan map --detach --cluster c.toml --on-finish '{on_finish_command}' echo ::: 1"))
@@ -330,14 +345,17 @@ fn slow_on_finish_command_keeps_running_after_download() {
 
 #[test]
 fn duplicate_retry_request_does_not_rerun_task() {
-    let mut map =
-        RunningMap::start(ManagerMode::Attached, 2, |env| format!("{}; test {{}} = 2", blocking_task_script(env, 1)));
+    // Task 1 always fails. Task 2 blocks, which keeps the batch running.
+    let mut map = RunningMap::start(ManagerMode::Attached, /* task_count */ 2, |env| {
+        format!("{}; test {{}} = 2", blocking_task_script(env, /* unblocked_count */ 1))
+    });
     let wait_for_failure = |map: &RunningMap| {
         wait_for_status(&map.env, "task 1 has failed", |status| status["tasks"]["failed"] == 1);
     };
-    // Simulates a client that received no response and resends a request with the same ID.
-    let send_retry_request = |map: &RunningMap, name: &str| {
-        let request_path = latest_batch_dir(&map.env).join("requests").join(name);
+    // Sends a `titan retry` request through the batch's request directory. The ID is always the same, as when a client
+    // received no response and resends its request.
+    let send_retry_request = |map: &RunningMap, file_stem: &str| {
+        let request_path = latest_batch_dir(&map.env).join("requests").join(file_stem);
         std::fs::write(&request_path, r#"{"control": {"id": 7, "action": {"retry": []}}}"#).unwrap();
         std::fs::rename(&request_path, request_path.with_extension("request")).unwrap();
         wait_until(WAIT_TIMEOUT, "the request is answered", || request_path.with_extension("response").exists());
@@ -348,9 +366,11 @@ fn duplicate_retry_request_does_not_rerun_task() {
     wait_until(WAIT_TIMEOUT, "the task has failed again", || {
         map.env.run_titan("logs map").assert_exit_code(0).stdout_text().matches("task 1  FAILED").count() == 2
     });
+    // The new manager must recognize the request as a duplicate.
     map.replace_manager();
     wait_for_failure(&map);
     send_retry_request(&map, "second");
     map.finish_with_exit_code(1);
+    // Task 1 ran once initially, and once for the first request.
     assert_eq!(task_start_counts(&map.env)["1"], 2);
 }

@@ -1,4 +1,6 @@
 //! Tests for `--detach` and `titan attach`, which let a batch outlive the terminal that started it.
+//!
+//! A *viewer* is a `titan attach` process.
 
 use std::fs;
 use std::io::Write as _;
@@ -59,7 +61,7 @@ fn startup_errors_are_reported_before_detaching() {
 #[test]
 fn local_batch_rejects_detach_and_keeps_running() {
     let env = TestEnv::new();
-    let process = spawn_titan(&env, &blocking_map_script(&env, "", 1, "::: 1 2"));
+    let process = spawn_titan(&env, &blocking_map_script(&env, "", /* unblocked_count */ 1, "::: 1 2"));
     wait_until(WAIT_TIMEOUT, "a task has started", || !task_start_counts(&env).is_empty());
     env.run_titan("detach").assert_exit_code(2).assert_stderr_contains("all of its hosts depend on the local machine");
     env.write("go", "");
@@ -91,10 +93,12 @@ fn detached_batch_outlives_terminal_and_can_be_cancelled() {
     env.write("go", "");
     assert_eq!(env.run_sh("$titan attach -q | sort").assert_exit_code(0).stdout_text(), "1\n2\n");
 
+    // Cancel a second detached batch while it runs.
     let batch_id = env.run_sh("$titan map --detach sleep ::: 1000").assert_exit_code(0).stdout_text().trim().to_owned();
     env.run_sh(&format!("$titan cancel {batch_id}")).assert_exit_code(0).assert_stderr_contains("CANCELLED");
     env.run_sh(&format!("$titan attach {batch_id}")).assert_exit_code(1).assert_stderr_contains("cancelled");
     env.wait_for_cleanup();
+    // The file `printed` stores the stdout of the background process.
     assert!(fs::metadata(latest_batch_dir(&env).join("printed")).is_ok());
 }
 
@@ -106,6 +110,7 @@ fn foreground_batch_is_attachable_only_after_detached_resume() {
     let batch_id = latest_batch_id(&env);
     env.run_sh(&format!("$titan attach {batch_id}")).assert_exit_code(2).assert_stderr_contains("titan status -f");
     env.write("go", "");
+    // `--managers` has no effect, because the batch runs only on the local machine.
     env.run_sh(&format!("$titan resume --retry-failed --detach --managers 3 {batch_id}"))
         .assert_exit_code(0)
         .assert_stderr_contains("ignoring --managers");
@@ -137,6 +142,7 @@ fn detach_waits_for_eof_on_input_pipe() {
 #[test]
 fn attach_fails_if_earlier_foreground_output_is_missing() {
     let env = TestEnv::new();
+    // Task 1 completes in the foreground, so `attach` can later replay only the output of task 2.
     env.run_sh("$titan map -k -s 'echo {}; test -e go || test {} = 1' ::: 1 2").assert_exit_code(1);
     let batch_id = latest_batch_id(&env);
     env.write("go", "");
@@ -154,6 +160,8 @@ fn results_are_readable_before_download() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
     env.write("c.toml", THREE_HOST_CLUSTER);
+    // Task 1 completes, and the others wait for the file `go`. They do not run in the working directory, so `go` is
+    // replaced with its absolute path.
     let script = "seq 4 | $titan map --detach --cluster c.toml -s 'echo out {}; test {} = 1 || until test -e go; do sleep 0.1; done'";
     let detach_output =
         env.run_sh(&script.replace("go;", &format!("{};", env.path("go").display()))).assert_exit_code(0);
@@ -174,6 +182,7 @@ fn results_are_readable_before_download() {
     assert_eq!(viewer.wait().assert_exit_code(130).stdout_text(), "out 1\n");
     let log_follower = TestProcess::spawn(&mut exec_command(&env, &format!("$titan logs -f {batch_id}")));
     env.write("go", "");
+    // The first `attach` continues after the interrupted viewer's output. The second prints everything.
     for earlier_stdout in ["out 1\n", ""] {
         let stdout =
             earlier_stdout.to_owned() + &env.run_titan(&format!("attach {batch_id}")).assert_exit_code(0).stdout_text();
@@ -209,12 +218,14 @@ fn cancelled_batch_results_stay_on_hosts_until_attach() {
 #[test]
 fn managers_local_selects_local_machine_unless_host_is_named_local() {
     let _permit = BudgetPermit::acquire(3);
+    // `here` is the former spelling of `local`. The status lists no managers if the local machine manages the batch.
     let cases = [("a", "local", vec![]), ("a", "here", vec![]), ("local", "local", vec!["local"])];
-    for (first_host, managers, expected_managers) in cases {
+    for (first_host, managers_option, expected_managers) in cases {
         let env = TestEnv::new();
         env.write("c.toml", THREE_HOST_CLUSTER.replace("name = \"a\"", &format!("name = \"{first_host}\"")));
         let task_script = format!("{}; echo out {{}}", env.blocking_script());
-        let script = format!("$titan map --detach --managers {managers} --cluster c.toml -s '{task_script}' ::: 1");
+        let script =
+            format!("$titan map --detach --managers {managers_option} --cluster c.toml -s '{task_script}' ::: 1");
         let batch_id = env.run_sh(&script).assert_exit_code(0).stdout_text().trim().to_owned();
         let status = || env.run_titan(&format!("status --json {batch_id}")).assert_exit_code(0).single_json_object();
         wait_until(WAIT_TIMEOUT, "the task runs", || status()["tasks"]["running"] == 1);
@@ -234,6 +245,7 @@ fn invalid_managers_option_leaves_no_batch() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
     env.write("c.toml", THREE_HOST_CLUSTER);
+    // The first value exceeds the number of hosts, and the second names an unknown host.
     for managers in ["5", "a,b,nobody"] {
         env.run_titan(&format!("map --detach --managers {managers} --cluster c.toml echo ::: 1")).assert_exit_code(2);
     }

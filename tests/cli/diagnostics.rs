@@ -20,10 +20,13 @@ fn debug_logs_go_to_stderr_only_when_enabled() {
 fn logs_managers_fetches_logs_from_every_replica() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
-    write_shell_cluster(&env, &THREE_HOSTS, 1);
-    env.run_sh(&format!("$titan map --detach --cluster c.toml -s '{}' ::: 1", blocking_task_script(&env, 0)))
-        .assert_exit_code(0);
-    wait_for_task_counts(&env, 0, 1);
+    write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
+    env.run_sh(&format!(
+        "$titan map --detach --cluster c.toml -s '{}' ::: 1",
+        blocking_task_script(&env, /* unblocked_count */ 0)
+    ))
+    .assert_exit_code(0);
+    wait_for_task_counts(&env, /* completed */ 0, /* running */ 1);
     let logs = env.run_titan("logs map --managers").assert_exit_code(0).stdout_text();
     assert!(logs.contains("leader") && THREE_HOSTS.iter().all(|host| logs.contains(host)), "{logs}");
     let json_logs = env.run_titan("logs map --managers --json").assert_exit_code(0).json_lines();

@@ -7,6 +7,7 @@ use titan_tests::program::example_path;
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
+/// Creates an environment whose working directory contains a copy of `examples/`.
 fn env_with_examples() -> TestEnv {
     let env = TestEnv::new();
     let examples_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples");
@@ -16,14 +17,14 @@ fn env_with_examples() -> TestEnv {
     env
 }
 
-fn check_and_run_batch(env: &TestEnv, name: &str) -> ProcessOutput {
-    env.run_titan(&format!("batch --check {name}")).assert_exit_code(0);
-    env.run_titan(&format!("batch --dry-run {name}")).assert_exit_code(0);
-    env.run_titan(&format!("batch {name}")).assert_exit_code(0)
+fn check_and_run_batch(env: &TestEnv, file_name: &str) -> ProcessOutput {
+    env.run_titan(&format!("batch --check {file_name}")).assert_exit_code(0);
+    env.run_titan(&format!("batch --dry-run {file_name}")).assert_exit_code(0);
+    env.run_titan(&format!("batch {file_name}")).assert_exit_code(0)
 }
 
-fn read_lines(env: &TestEnv, name: &str) -> Vec<String> {
-    env.read_text(name).lines().map(str::to_owned).collect()
+fn read_lines(env: &TestEnv, file_name: &str) -> Vec<String> {
+    env.read_text(file_name).lines().map(str::to_owned).collect()
 }
 
 #[test]
@@ -32,19 +33,21 @@ fn etl_report_covers_every_day() {
     check_and_run_batch(&env, "etl.toml");
     let report = read_lines(&env, "report.csv");
     assert_eq!(report[0], "day,product,sales,amount");
-    let column = |line: &String, index: usize| line.split(',').nth(index).unwrap().to_owned();
-    let mut days: Vec<String> = report[1..].iter().map(|line| column(line, 0)).collect();
+    let field_at = |line: &String, index: usize| line.split(',').nth(index).unwrap().to_owned();
+    let mut days: Vec<String> = report[1..].iter().map(|line| field_at(line, 0)).collect();
     days.dedup();
     assert_eq!(days, ["1", "2", "3", "4", "5", "6", "7"]);
-    let sales: u32 = report[1..].iter().map(|line| column(line, 2).parse::<u32>().unwrap()).sum();
-    assert_eq!(sales, 15_000, "the report should include every sale");
+    let total_sales: u32 = report[1..].iter().map(|line| field_at(line, 2).parse::<u32>().unwrap()).sum();
+    assert_eq!(total_sales, 15_000, "the report should include every sale");
 }
 
 #[test]
 fn sweep_collects_every_result() {
     let env = env_with_examples();
     let output = check_and_run_batch(&env, "sweep.toml");
+    // A header, and a row for each combination of three rates, two step counts and ten seeds.
     assert_eq!(read_lines(&env, "sweep.csv").len(), 1 + 3 * 2 * 10);
+    // The batch prints the mean for each combination of rate and step count.
     assert_eq!(output.stdout_text().lines().count(), 6, "{}", output.stdout_text());
     assert!(read_lines(&env, "means.csv")[0].starts_with("0,100,"));
 }
@@ -88,6 +91,7 @@ fn threshold_finds_smallest_passing_value() {
 fn cli_resumes_batch_of_killed_library_program() {
     let env = TestEnv::new();
     let mut command = env.command(example_path("threshold"));
+    // The example uses the `titan` library to test the values 0 to 7 in one batch. The first three fail.
     command.args(["echo {} >>begun; while [ ! -e go ]; do sleep 0.01; done; test {} -ge 3", "0", "8"]);
     let mut process = TestProcess::spawn(&mut command);
     wait_until(WAIT_TIMEOUT, "a task runs", || env.path("begun").exists());
@@ -101,7 +105,7 @@ fn cli_resumes_batch_of_killed_library_program() {
 #[test]
 fn minimize_example_converges_to_minimum() {
     let env = TestEnv::new();
-    let mut command = env.command(example_path("minimise"));
+    let mut command = env.command(example_path("minimize"));
     command.args([r#"awk "BEGIN { print ({1} - 3)^2 + ({2} + 1.5)^2 }""#, "0", "0"]);
     assert_eq!(TestProcess::spawn(&mut command).wait().assert_exit_code(0).stdout_text().trim(), "0 at [3.0, -1.5]");
     env.wait_for_cleanup();
@@ -112,7 +116,9 @@ fn service_examples_are_valid() {
     let env = env_with_examples();
     let guide =
         std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/services.md")).unwrap();
+    // Extract the first TOML block of the guide.
     env.write("page.toml", guide.split("```toml\n").nth(1).unwrap().split("```").next().unwrap());
+    // Create the input files that the batch files refer to.
     ["README.md", "LICENSE-MIT"].iter().for_each(|name| drop(env.write(name, "a page\n")));
     // Only validate the files here. The SSH tests run the examples if the required servers are installed.
     for name in ["page.toml", "database.toml", "queue.toml"] {
@@ -128,6 +134,7 @@ fn batch_file_reference_examples_run() {
         reference.split("```toml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
     assert_eq!(toml_blocks.len(), 3);
     let env = TestEnv::new();
+    // Create the input files that the examples refer to.
     env.write("raw/one.txt", "word ".repeat(40));
     env.write("raw/two.txt", "other ".repeat(40));
     env.write("locations/valley.kfr", "Re: -0.746\r\nIm: -0.102\r\nZoom: 1E3\r\nIterations: 500\r\n");

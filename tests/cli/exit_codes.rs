@@ -4,6 +4,7 @@ use titan_tests::test_env::images::{EscapeCountGrid, MISSING_PIXEL, read_png};
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
 use titan_tests::testbed::wait_until;
 
+/// Arguments for a quick render with 16 tasks, one per tile.
 const SMALL_RENDER: &str = "run mandelbrot --size 64x64 --tiles 4x4";
 
 #[test]
@@ -21,6 +22,7 @@ fn success_exits_0() {
 fn failed_tile_exits_1_and_is_marked_in_image() {
     let env = TestEnv::new();
     let args = format!("{SMALL_RENDER} --palette titan -o out.png --counts out.npy --tiles-dir tiles");
+    // Render without faults first, to get the reference image and its iteration counts.
     env.run_titan(&args).assert_exit_code(0);
     let complete_image = read_png(&env.path("out.png"));
     let complete_counts = EscapeCountGrid::read_npy(&env.path("out.npy"));
@@ -32,13 +34,14 @@ fn failed_tile_exits_1_and_is_marked_in_image() {
     output.assert_stderr_contains("1 task FAILED on localhost: ");
     let partial_image = read_png(&env.path("out.png"));
     let partial_counts = EscapeCountGrid::read_npy(&env.path("out.npy"));
-    let mut changed_pixels = 0;
+    let mut changed_pixel_count = 0;
     let mut marker_colors = std::collections::BTreeSet::new();
     for (x, y, pixel) in partial_image.enumerate_pixels() {
+        // Task 3 renders the top right tile.
         if (48..64).contains(&x) && y < 16 {
             assert_eq!(partial_counts.get(x, y), MISSING_PIXEL);
             marker_colors.insert(pixel.0);
-            changed_pixels += usize::from(pixel != complete_image.get_pixel(x, y));
+            changed_pixel_count += usize::from(pixel != complete_image.get_pixel(x, y));
         } else {
             assert_eq!(
                 (pixel, partial_counts.get(x, y)),
@@ -48,8 +51,8 @@ fn failed_tile_exits_1_and_is_marked_in_image() {
         }
     }
     assert!(
-        changed_pixels >= 200 && marker_colors.len() >= 2,
-        "the missing tile should be marked: {changed_pixels} {marker_colors:?}"
+        changed_pixel_count >= 200 && marker_colors.len() >= 2,
+        "the missing tile should be marked: {changed_pixel_count} {marker_colors:?}"
     );
     assert_eq!(std::fs::read_dir(env.path("tiles")).unwrap().count(), 15);
     assert!(!env.path("tiles/tile-0-3.png").exists());
@@ -77,7 +80,8 @@ fn task_fails_after_crashing_agent_five_times() {
     assert_eq!(summary["tasks"]["failed"], 1, "{summary}");
     assert_eq!(summary["failures"][0]["tasks"], serde_json::json!([3]), "{summary}");
     output.assert_stderr_count(5, "restarting the agent");
-    // Time spent on failed attempts must not count toward the encoding phase.
+    // Time spent on failed attempts must not count toward the encoding phase, in which titan writes the image after the
+    // last task.
     let phases = &summary["phases"];
     let encoding_secs = phases["encoding"].as_f64().unwrap();
     assert!(encoding_secs < summary["seconds"].as_f64().unwrap() / 2.0, "{phases}");
@@ -125,6 +129,7 @@ fn run_with_small_disk(env: &TestEnv, script: &str) -> Option<ProcessOutput> {
 #[test]
 fn insufficient_disk_space_at_startup_exits_4() {
     let env = TestEnv::new();
+    // First the state directory is on the small disk, and then the output file.
     let script = "XDG_STATE_HOME=$PWD/small $titan run mandelbrot --size 2000x2000 -v";
     let Some(output) = run_with_small_disk(&env, script) else { return };
     let output = output.assert_exit_code(4);
@@ -143,14 +148,17 @@ fn insufficient_disk_space_at_startup_exits_4() {
 #[test]
 fn disk_filling_up_during_run_exits_4() {
     let env = TestEnv::new();
-    let fill_disk = "until grep -q 'started on' log; do sleep 0.02; done; head -c 2m /dev/zero >small/fill 2>/dev/null";
-    let wait_and_list_files =
+    // The render runs in the background with its tasks blocked until the disk is full. The script then prints titan's
+    // log, followed by any images and temporary files that remain on the disk.
+    let fill_disk_script =
+        "until grep -q 'started on' log; do sleep 0.02; done; head -c 2m /dev/zero >small/fill 2>/dev/null";
+    let wait_and_list_script =
         "wait $!; code=$?; cat log; find small -name '.*' -o -name '*.png' | grep -v lock; exit $code";
-    let render =
+    let render_command =
         "TITAN_TEST_FAULTS=block:0..:$PWD/go $titan run mandelbrot --size 400x400 --tiles 1x4 -v --palette titan";
     for (state_dir, output_path) in [("$HOME/state", "small/out.png"), ("$PWD/small", "out.png")] {
         let script = format!(
-            "rm -f log go; XDG_STATE_HOME={state_dir} {render} -o {output_path} 2>log &\n{fill_disk}; touch go; {wait_and_list_files}"
+            "rm -f log go; XDG_STATE_HOME={state_dir} {render_command} -o {output_path} 2>log &\n{fill_disk_script}; touch go; {wait_and_list_script}"
         );
         let Some(output) = run_with_small_disk(&env, &script) else { return };
         let output = output.assert_exit_code(4);
@@ -168,11 +176,13 @@ fn unwritable_output_exits_4() {
     std::fs::create_dir(env.path("there")).unwrap();
     let args = format!("{SMALL_RENDER} -v -o there/out.png");
     let process = env.spawn_titan_with_faults(&env.blocking_fault("0.."), &args);
+    // Delete the output's directory while the tasks are blocked.
     std::fs::remove_dir_all(env.path("there")).unwrap();
     env.unblock_tasks();
     let output = process.wait().assert_exit_code(4);
     output.assert_stderr_contains("there/out.png");
     assert!(!output.stderr.contains("space"), "the hint should not mention disk space: {}", output.stderr);
+    // Every write to `/dev/full` fails, so stdout is unwritable.
     let open_dev_full = || std::fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
     for args in [format!("{SMALL_RENDER} -o -"), format!("{SMALL_RENDER} --json"), "hosts --local".into(), "man".into()]
     {
@@ -192,6 +202,7 @@ fn broken_stdout_pipe_exits_141_silently() {
         let output = TestProcess::spawn_with_stdout(&mut env.titan_command(args), writer).wait().assert_exit_code(141);
         assert_eq!(output.stderr, "", "{args}");
     }
+    // The pipe can also break after titan has started writing to it.
     let script = "$titan run mandelbrot -q -o - --size 2048x2048 | head -c 10; echo ${PIPESTATUS[0]}";
     let mut command = env.command("bash");
     let output = TestProcess::spawn(command.args(["-c", script])).wait();

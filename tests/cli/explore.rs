@@ -1,5 +1,5 @@
-//! Tests for `titan explore`. Some drive its web page with a real browser in an isolated network namespace. The others
-//! send raw HTTP requests, including invalid and unauthorized ones.
+//! Tests for `titan explore`, an interactive viewer of the Mandelbrot set. Some drive its web page with a real browser
+//! in an isolated network namespace. The others send raw HTTP requests, including invalid and unauthorized ones.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -26,6 +26,7 @@ impl LoopbackNamespace {
         command.args(["--net", "--map-root-user", "sh", "-c", "ip link set lo up && echo up && exec cat"]);
         let mut namespace_holder =
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("failed to run unshare");
+        // Wait until the shell prints `up`, which means that the namespace is ready.
         namespace_holder
             .stdout
             .as_mut()
@@ -67,26 +68,31 @@ fn view_follows_user_input_and_matches_cli_render() {
     let Some(_permit) = browser::acquire_permit() else { return };
     let env = TestEnv::new();
     let viewport_center = [320.0, 200.0];
-    let network = LoopbackNamespace::new(&env);
+    let namespace = LoopbackNamespace::new(&env);
+    // With `--stay 0s`, titan exits as soon as the page is closed.
     let (mut titan, url) =
-        spawn_explorer(network.command(&env, titan_path()).args(["explore", "--no-open", "--stay", "0s"]));
-    let mut browser = Browser::launch(network.command(&env, Path::new("/bin/sh")), VIEWPORT);
+        spawn_explorer(namespace.command(&env, titan_path()).args(["explore", "--no-open", "--stay", "0s"]));
+    let mut browser = Browser::launch(namespace.command(&env, Path::new("/bin/sh")), VIEWPORT);
     browser.navigate(&url);
     let initial_view = assert_view_matches_cli_render(&env, &mut browser);
+    // The page stores the current view in the URL fragment.
     browser.wait_for_condition("location.hash.includes('width=4')");
 
+    // Pan and zoom with the mouse.
     browser.drag(viewport_center, [220.0, 170.0]);
     browser.wait_for_condition(IS_RENDERED_SCRIPT);
     browser.scroll([260.0, 160.0], -700.0);
     let zoomed_view = assert_view_matches_cli_render(&env, &mut browser);
     assert_ne!(zoomed_view, initial_view);
     browser.wait_for_condition("!location.hash.includes('width=4')");
+    // Pan, zoom and switch to the next palette (`p`) with the keyboard. Then use four samples per pixel.
     for key in ["ArrowLeft", "ArrowDown", "+", "p"] {
         browser.press_key(key);
     }
     browser.evaluate("document.querySelector('[name=samples][value=\"4\"]').click()");
     assert_view_matches_cli_render(&env, &mut browser);
 
+    // Restore the number of samples, and go back to the first history entry after the browser's blank start page.
     browser.evaluate("document.querySelector('[name=samples][value=\"1\"]').click()");
     browser.evaluate("history.go(1 - history.length + 1)");
     browser.wait_for_condition("location.hash.includes('width=4')");
@@ -134,15 +140,15 @@ const DEFER_TIMERS_SCRIPT: &str = "{
 fn stale_response_does_not_affect_newer_view() {
     let Some(_permit) = browser::acquire_permit() else { return };
     let env = TestEnv::new();
-    let network = LoopbackNamespace::new(&env);
-    let (mut titan, url) = spawn_explorer(network.command(&env, titan_path()).args(["explore", "--no-open"]));
-    let mut browser = Browser::launch(network.command(&env, Path::new("/bin/sh")), VIEWPORT);
+    let namespace = LoopbackNamespace::new(&env);
+    let (mut titan, url) = spawn_explorer(namespace.command(&env, titan_path()).args(["explore", "--no-open"]));
+    let mut browser = Browser::launch(namespace.command(&env, Path::new("/bin/sh")), VIEWPORT);
     browser.navigate(&url);
     browser.wait_for_condition(IS_RENDERED_SCRIPT);
     browser.wait_for_condition("location.hash.includes('width=4')");
 
-    // The page requests the first change immediately. Later changes wait for a timer, because requests are
-    // rate-limited.
+    // The page sends the request for the first change immediately. Later changes wait for a timer, because requests are
+    // rate-limited. Freezing the clock makes the three changes below simultaneous.
     browser.evaluate(DEFER_TIMERS_SCRIPT);
     browser.evaluate(
         "const now = performance.now();
@@ -153,6 +159,8 @@ fn stale_response_does_not_affect_newer_view() {
          document.querySelector('[name=samples][value=\"4\"]').click();
          delete performance.now;",
     );
+    // The response to the first change must not mark the newest view as rendered. Wait two frames for the page to
+    // process it.
     browser.wait_for_condition("viewsRead === 1");
     browser.evaluate("new Promise((resolve) => requestAnimationFrame(() => requestAnimationFrame(resolve)))");
     assert_eq!(browser.evaluate(IS_RENDERED_SCRIPT), false, "the newest view has not been requested yet");
@@ -169,19 +177,22 @@ fn stale_response_does_not_affect_newer_view() {
 fn page_opens_files_accepts_coordinates_and_finds_minibrots() {
     let Some(_permit) = browser::acquire_permit() else { return };
     let env = TestEnv::new();
+    // Titan embeds the location in the image, so `--location` can open it.
     env.run_titan("run mandelbrot --view titan --size 16x16 -q -o start.png").assert_exit_code(0);
-    let palette_file = "<b>&% a.ugr";
-    let gradients = "a {\ngradient:\nindex=0 color=0\n}\nb {\ngradient:\nindex=0 color=255 index=200 color=65280\n}\n";
-    std::fs::write(env.path(palette_file), gradients).unwrap();
-    let network = LoopbackNamespace::new(&env);
-    let args = ["explore", "--no-open", "--location", "start.png", "--palette", palette_file, "--gradient", "b"];
-    let (mut titan, url) = spawn_explorer(network.command(&env, titan_path()).args(args));
-    let mut browser = Browser::launch(network.command(&env, Path::new("/bin/sh")), VIEWPORT);
+    // The palette file's name needs escaping in HTML and URLs. The file has two gradients, `a` and `b`.
+    let palette_file_name = "<b>&% a.ugr";
+    let ugr_contents =
+        "a {\ngradient:\nindex=0 color=0\n}\nb {\ngradient:\nindex=0 color=255 index=200 color=65280\n}\n";
+    std::fs::write(env.path(palette_file_name), ugr_contents).unwrap();
+    let namespace = LoopbackNamespace::new(&env);
+    let args = ["explore", "--no-open", "--location", "start.png", "--palette", palette_file_name, "--gradient", "b"];
+    let (mut titan, url) = spawn_explorer(namespace.command(&env, titan_path()).args(args));
+    let mut browser = Browser::launch(namespace.command(&env, Path::new("/bin/sh")), VIEWPORT);
     browser.navigate(&url);
     let initial_view = assert_view_matches_cli_render(&env, &mut browser);
     assert!(initial_view.pixels().all(|pixel| pixel.0[2] == 0), "the gradient has no blue");
     browser.wait_for_condition("location.hash.startsWith('#re=-0.746&im=0.102&width=0.004')");
-    assert_eq!(browser.evaluate("document.querySelector('#palettes label:last-child').textContent"), palette_file);
+    assert_eq!(browser.evaluate("document.querySelector('#palettes label:last-child').textContent"), palette_file_name);
 
     // Editing the URL to a deep zoom must raise the iteration limit, or the view would be mostly black. The Back button
     // then restores the previous view.
@@ -192,10 +203,12 @@ fn page_opens_files_accepts_coordinates_and_finds_minibrots() {
     browser.evaluate("history.back()");
     browser.wait_for_condition("location.hash.includes('width=0.004')");
 
+    // Enter coordinates near a minibrot (a small copy of the Mandelbrot set) in the Locations panel.
     browser.click("[data-panel=places]");
     browser.evaluate("[center.value, width.value] = ['-1.77 0.002', '0.1']");
     browser.click("#coordinates [type=submit]");
     browser.wait_for_condition("location.hash.startsWith('#re=-1.77&im=0.002&width=0.1&')");
+    // Select the `relief` palette in the Appearance panel, and press `m` to zoom to the minibrot.
     browser.click("[data-panel=look]");
     browser.click("[value=relief]");
     browser.press_key("m");
@@ -203,6 +216,8 @@ fn page_opens_files_accepts_coordinates_and_finds_minibrots() {
     browser.press_key("ArrowLeft");
     browser.wait_for_condition("location.hash.startsWith('#re=-1.77') && location.hash.includes('relief')");
 
+    // Select a video in the Save panel. Videos do not support shaded palettes such as `relief`, so the command uses the
+    // palette `ultra`, and the page shows a notice (the element `shaded`). Pressing `p` selects a supported palette.
     browser.click("[data-panel=keep]");
     browser.click("[value=film]");
     browser.wait_for_condition("/^titan run zoom .*--palette ultra/.test(command.textContent) && !shaded.hidden");
@@ -214,12 +229,13 @@ fn page_opens_files_accepts_coordinates_and_finds_minibrots() {
 }
 
 #[test]
-fn invalid_save_request_returns_400() {
+fn invalid_save_request_and_missing_location_are_rejected() {
     let env = TestEnv::new();
     let (mut titan, url) = spawn_explorer(&mut env.titan_command("explore --no-open --local=1"));
     let client = ExplorerClient::from_url(&url);
     let view_request = client.view_request(&json!({ "palette": "relief" }));
     let (_, view_json) = view_request.split_once("\r\n\r\n").unwrap();
+    // A video cannot use the shaded palette `relief`, and the second size is too large for an image.
     for save_params in [r#""size":[32,18],"seconds":1"#, r#""size":[2000000,1]"#] {
         client
             .send(&client.post_request("save", &format!(r#"{{"view":{view_json},{save_params}}}"#)))
@@ -241,8 +257,9 @@ struct ExplorerClient {
 
 impl ExplorerClient {
     fn from_url(url: &str) -> Self {
-        let parts: Vec<&str> = url.split([':', '/']).collect();
-        Self { socket_address: format!("127.0.0.1:{}", parts[4]), base_path: format!("/{}/", parts[5]) }
+        // The URL has the form `http://HOST:PORT/TOKEN/`.
+        let url_parts: Vec<&str> = url.split([':', '/']).collect();
+        Self { socket_address: format!("127.0.0.1:{}", url_parts[4]), base_path: format!("/{}/", url_parts[5]) }
     }
 
     fn connect(&self) -> TcpStream {
@@ -263,6 +280,9 @@ impl ExplorerClient {
     }
 
     /// Builds a request for a small view. The fields in `overrides` replace the defaults.
+    ///
+    /// `page` identifies the browser tab. `sheet` describes a large virtual image, and `at` and `size` select the
+    /// view's rectangle within that image.
     fn view_request(&self, overrides: &Value) -> String {
         let mut view = json!({
             "page": 1, "sheet": { "center": "-0.5,0", "width": "3", "columns": 64 }, "at": [8160, 8160], "size": [64, 64],
@@ -288,6 +308,8 @@ fn untrusted_clients_are_rejected_and_cannot_block_server() {
         client.send(&format!("GET {path} HTTP/1.1\r\nHost: 127.0.0.1:1\r\n{extra_headers}\r\n"))
     };
     get(&client.base_path, "").assert_exit_code(200);
+    // The cases are a missing token, a wrong token, a wrong one-time token, a path traversal, a foreign origin, and a
+    // second `Host` header.
     for (path, extra_headers, expected_status) in [
         ("/", "", 403),
         ("/00000000000000000000000000000000/", "", 403),
@@ -328,14 +350,16 @@ fn render_is_cancelled_when_client_disconnects() {
     let env = TestEnv::new();
     let (mut titan, url) = spawn_explorer(&mut env.titan_command("explore --no-open --local=1 -j1"));
     let client = ExplorerClient::from_url(&url);
-    let location = json!({ "center": "-1.7497,0.00001", "width": "1e-2000", "columns": 64 });
-    // The reference orbit of this view takes minutes to compute.
-    let slow_view = json!({ "sheet": location, "center": location["center"], "iterations": 8_000_000 });
+    let sheet = json!({ "center": "-1.7497,0.00001", "width": "1e-2000", "columns": 64 });
+    // This view takes minutes to render, because of its depth and iteration limit.
+    let slow_view = json!({ "sheet": sheet, "center": sheet["center"], "iterations": 8_000_000 });
     let mut abandoned_connection = client.connect();
     abandoned_connection.write_all(client.view_request(&slow_view).as_bytes()).unwrap();
+    // Read the start of the response (`HTTP/1.1 200`) to make sure that the server has accepted the request.
     abandoned_connection.read_exact(&mut [0; 12]).unwrap();
     drop(abandoned_connection);
-    // This request succeeds only if the abandoned render has released the single slot.
+    // This request comes from another tab, so it does not supersede the slow view. It succeeds only if the disconnect
+    // has released the single slot.
     client.send(&client.view_request(&json!({ "page": 2 }))).assert_exit_code(200);
     titan.send_signal(Signal::TERM);
     titan.wait().assert_exit_code(143);

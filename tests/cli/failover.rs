@@ -14,31 +14,35 @@ use titan_tests::test_env::shell_hosts::{
     write_shell_cluster,
 };
 
-/// Exceeds the number of values that the manager keeps in memory at once.
+/// Length of a list with more values than the manager keeps in memory at once.
 const LONG_LIST_LEN: usize = 120_000;
 
 #[test]
 fn tasks_from_long_list_survive_detach_and_failovers() {
     let _permit = BudgetPermit::acquire(5);
     let env = TestEnv::new();
-    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
     env.write("list", (1..=LONG_LIST_LEN).map(|value| format!("{value}\n")).collect::<String>());
-    let process =
-        spawn_titan(&env, &format!("$titan map --cluster c.toml -a list -s '{}'", blocking_task_script(&env, 0)));
+    let process = spawn_titan(
+        &env,
+        &format!("$titan map --cluster c.toml -a list -s '{}'", blocking_task_script(&env, /* unblocked_count */ 0)),
+    );
     wait_for_started_tasks(&env, 3);
-    let first_tasks = fs::read_to_string(env.path("begun")).unwrap();
+    // Each task appends its value to the file `begun` when it starts.
+    let first_task_values = fs::read_to_string(env.path("begun")).unwrap();
     env.run_titan("detach").assert_exit_code(0);
     process.wait().assert_exit_code(1);
-    wait_for_task_counts(&env, 0, 3);
+    wait_for_task_counts(&env, /* completed */ 0, /* running */ 3);
 
     // Each of the first three tasks finishes under a different leader, so it must have survived all earlier leader
     // changes.
-    for (task, completed_count) in first_tasks.lines().zip(1..) {
+    for (task_value, completed_count) in first_task_values.lines().zip(1..) {
         kill_leader(&env);
-        unblock_matching_tasks(&env, task);
+        unblock_matching_tasks(&env, task_value);
         wait_for_started_tasks(&env, 3 + completed_count);
-        wait_for_task_counts(&env, completed_count, 3);
+        wait_for_task_counts(&env, completed_count, /* running */ 3);
     }
+    // The first three tasks and their three replacements each started once.
     assert_eq!(task_start_counts(&env).into_values().collect::<Vec<_>>(), [1; 6]);
     cancel_and_clean_up(&env, "map");
 }
@@ -47,14 +51,17 @@ fn tasks_from_long_list_survive_detach_and_failovers() {
 fn status_without_quorum_reports_missing_hosts_and_task_counts() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
-    write_shell_cluster(&env, &THREE_HOSTS, 1);
-    env.run_sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)", blocking_task_script(&env, 3)))
-        .assert_exit_code(0);
-    wait_for_task_counts(&env, 3, 3);
+    write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
+    env.run_sh(&format!(
+        "$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)",
+        blocking_task_script(&env, /* unblocked_count */ 3)
+    ))
+    .assert_exit_code(0);
+    wait_for_task_counts(&env, /* completed */ 3, /* running */ 3);
     let healthy_status = env.run_titan("status --json").assert_exit_code(0).single_json_object();
     assert_eq!((&healthy_status["quorum"], &healthy_status["unreachable_managers"]), (&json!(true), &json!([])));
 
-    // Freeze all replicas except one follower, which must then answer from its copy of the log.
+    // Freeze all replicas except one follower, which must then answer from its copy of the journal.
     let leader = wait_for_leader(&env);
     let survivor = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
     let missing_hosts: Vec<&str> = THREE_HOSTS.into_iter().filter(|host| *host != survivor).collect();
@@ -78,14 +85,19 @@ fn status_without_quorum_reports_missing_hosts_and_task_counts() {
 fn failover_preserves_per_host_counts_without_attach_warning() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
-    write_shell_cluster(&env, &THREE_HOSTS, 1);
-    env.run_sh(&format!("$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)", blocking_task_script(&env, 3)))
-        .assert_exit_code(0);
-    wait_for_task_counts(&env, 3, 3);
+    write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
+    env.run_sh(&format!(
+        "$titan map --detach -k --cluster c.toml -s '{}' ::: $(seq 9)",
+        blocking_task_script(&env, /* unblocked_count */ 3)
+    ))
+    .assert_exit_code(0);
+    wait_for_task_counts(&env, /* completed */ 3, /* running */ 3);
+    // Wait until `attach` has printed the output of the three completed tasks.
     let mut viewer = spawn_titan(&env, "$titan attach >&2");
     viewer.wait_for_stderr("\n3\n");
 
-    // Freeze the supervisor so that it cannot restart the killed leader. This simulates a power failure.
+    // Simulate a power failure: freeze the leader's supervisor process so that it cannot restart the leader, then kill
+    // the leader.
     let old_leader = wait_for_leader(&env);
     let frozen_pids = daemon_pids(&env, &old_leader, "supervise");
     frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::STOP));
@@ -97,6 +109,7 @@ fn failover_preserves_per_host_counts_without_attach_warning() {
     env.unblock_tasks();
     frozen_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
 
+    // The new leader must still attribute the three completed tasks to their hosts.
     let completed_counts =
         status["workers"].as_array().unwrap().iter().map(|worker| worker["completed"].as_u64().unwrap());
     assert_eq!(completed_counts.sum::<u64>(), 3, "{status}");

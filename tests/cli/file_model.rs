@@ -1,5 +1,19 @@
 //! Tests each rule of the file model in `docs/guides/projects.md` in isolation. The `file_oracle` module tests random
 //! combinations.
+//!
+//! - The *project* is the local working directory. Each task runs in its own *task directory*, from which titan
+//!   downloads its outputs.
+//! - A task's *predecessors* are the tasks that it waits for, and its *successors* are the tasks that wait for it.
+//! - A *conflict* arises if the user or an independent task has also changed an output. Titan then saves the task's
+//!   version under another name.
+//! - Files that titan does not download are *retained* on the host for `titan fetch`, which puts them in a directory
+//!   per task, such as `BATCH_ID-1`.
+//! - A *cache* is a directory such as `node_modules`, or one with a `CACHEDIR.TAG` file. Successors receive it, but the
+//!   project does not.
+//! - A *WAL* is the write-ahead log of a database: `a.db-wal` for `a.db`.
+//!
+//! Tasks simulate a user's concurrent edit by writing directly to the project, whose path they get in `$P`. The local
+//! umask is assumed to be 022.
 
 use std::fs;
 
@@ -9,19 +23,20 @@ use titan_tests::test_env::shell_hosts::{THREE_HOSTS, kill_leader, wait_for_stat
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
-/// Options that run tasks on the local machine and on the shell hosts, respectively.
+/// Options that run tasks on the local machine and on the hosts in `c.toml`, respectively.
 const HOST_OPTIONS: [&str; 2] = ["--local", "--cluster c.toml"];
 const PYTHON: &str = "/usr/bin/python3";
-/// Exceeds 32 MiB, the limit up to which titan stores copies of project files and outputs.
+/// A file size above 32 MiB, the limit up to which titan stores copies of project files and outputs.
 const LARGE_FILE_BYTES: usize = 33 << 20;
 
-/// Creates an environment whose cluster file `c.toml` has one shell host with one slot.
+/// Creates an environment whose cluster file `c.toml` has one host, a local shell with one slot.
 fn env_with_host() -> TestEnv {
     let env = TestEnv::new();
-    write_shell_cluster(&env, &["alpha"], 1);
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
     env
 }
 
+/// Like [`env_with_host`], but the host's shell has the given umask.
 fn env_with_host_umask(umask: &str) -> TestEnv {
     let env = env_with_host();
     let login_args = format!("'sh', '-c', 'umask {umask}; exec sh \"$@\"', 'sh']");
@@ -29,7 +44,9 @@ fn env_with_host_umask(umask: &str) -> TestEnv {
     env
 }
 
-/// Runs `script` on the shell host, once per value. In the script, `$P` is the local project directory.
+/// Runs `script` on the hosts in `c.toml`, once per value. In the script, `$P` is the project directory.
+///
+/// The no-op `: {}` keeps titan from appending the value to the script.
 fn run_map(env: &TestEnv, options: &str, script: &str, values: &str) -> ProcessOutput {
     env.run_sh(&format!("$titan map --cluster c.toml --env P=$PWD {options} -s ': {{}}; {script}' ::: {values}"))
 }
@@ -59,6 +76,7 @@ const PIPELINE: [(&str, &str, &str); 3] = [
 
 #[test]
 fn modifying_predecessor_output_is_not_conflict() {
+    // The same scripts, with declared inputs and outputs instead of `sync`.
     let declared_pipeline = [
         ("load", "outputs = ['data']", PIPELINE[0].2),
         ("clean", "after = ['load']\ninputs = ['data']\noutputs = ['data']", PIPELINE[1].2),
@@ -74,9 +92,11 @@ fn modifying_predecessor_output_is_not_conflict() {
 }
 
 #[test]
-fn each_dependency_passes_files_of_matching_predecessor() {
+fn per_task_dependency_passes_files_of_matching_predecessor() {
     let env = env_with_host();
     env.write("model", "last week");
+    // The two `train` tasks conflict on `model`, but each `score` task must see only the version of its own
+    // predecessor.
     let score_keys = "array = { n = [1, 2] }\nafter = [{ job = 'train', each = true }]";
     write_batch_file(
         &env,
@@ -93,8 +113,10 @@ fn each_dependency_passes_files_of_matching_predecessor() {
 fn replaced_large_files_stay_available_to_other_tasks() {
     for host_option in HOST_OPTIONS {
         let env = TestEnv::new();
-        write_shell_cluster(&env, &["alpha"], 2);
+        write_shell_cluster(&env, &["alpha"], /* slots */ 2);
         env.write("data", vec![b'x'; LARGE_FILE_BYTES]);
+        // `wait` holds back `late` and `later` until `two` has replaced `data` in the project. `late` must still get
+        // the version of `one`, and `later` the original.
         let wait_script = "until test -e $P/done; do sleep 0.05; done";
         write_batch_file(
             &env,
@@ -109,6 +131,7 @@ fn replaced_large_files_stay_available_to_other_tasks() {
         );
         env.run_titan(&format!("batch b.toml -j2 {host_option}")).assert_exit_code(0);
         assert_eq!(env.run_sh("cat late later; tail -c5 data").stdout_text(), "x1\nxxxx1\n2\n");
+        // Titan deletes the replaced versions when the batch finishes.
         assert!(env.run_sh("find ~/.local/state -size +16M").stdout_text().is_empty());
     }
 }
@@ -116,10 +139,15 @@ fn replaced_large_files_stay_available_to_other_tasks() {
 #[test]
 fn file_versions_survive_handover_and_failover() {
     let env = TestEnv::new();
-    write_shell_cluster(&env, &THREE_HOSTS, 1);
+    write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
     env.write("old", "");
-    let wait_script =
-        |name: &str| format!("touch $P/../{name}.started; until test -e $P/../{name}; do sleep 0.05; done");
+    // Creates `../NAME.started`, then blocks until the test creates `../NAME`.
+    let wait_script = |gate_name: &str| {
+        format!("touch $P/../{gate_name}.started; until test -e $P/../{gate_name}; do sleep 0.05; done")
+    };
+    // `other` replaces `data` in the project, but the other successors of `load` must still get the version of `load`.
+    // `clean` finishes after `titan detach` has handed the batch over to the hosts. `report` and `late` start after the
+    // failover.
     write_batch_file(
         &env,
         "sync = true",
@@ -158,6 +186,7 @@ fn retry_receives_locally_edited_predecessor_output() {
         &[PIPELINE[0], ("clean", "after = ['load']", "grep fixed data && echo more >> data")],
     );
     env.run_titan("batch b.toml").assert_exit_code(1);
+    // `clean` succeeds only if it gets this edit, which `--inputs old` withholds.
     env.write("data", "fixed\n");
     env.run_titan("resume --retry-failed --inputs old")
         .assert_exit_code(1)
@@ -168,10 +197,12 @@ fn retry_receives_locally_edited_predecessor_output() {
 
 #[test]
 fn retry_receives_local_changes_without_affecting_identical_files() {
+    // Job `a` writes four identical files. Job `b` fails until `x` is executable.
     let build_job = ("a", "", "echo echo old | tee x y > z; mkdir node_modules; cp x node_modules");
     let env = env_with_host();
     write_batch_file(&env, "sync = true", &[build_job, ("b", "after = ['a']", "./x && cat y z node_modules/x > out")]);
     env.run_titan("batch b.toml").assert_exit_code(1);
+    // These changes to `x` and `y` must not affect `z` and `node_modules/x`, which had the same contents.
     env.run_sh("chmod +x x; echo new > y").assert_exit_code(0);
     env.run_titan("resume --retry-failed --inputs old")
         .assert_exit_code(1)
@@ -182,6 +213,7 @@ fn retry_receives_local_changes_without_affecting_identical_files() {
 
 #[test]
 fn each_file_version_keeps_its_mode_and_mtime() {
+    // `d` runs after all changes, but must see the files as `b` left them. The project gets the final versions.
     let jobs = [
         ("a", "", "echo true | tee x > y; touch -d @1 x y"),
         ("b", "after = ['a']", "chmod +x x; touch -d @2 y"),
@@ -193,8 +225,9 @@ fn each_file_version_keeps_its_mode_and_mtime() {
     ];
     for host_option in HOST_OPTIONS {
         let env = TestEnv::new();
-        write_shell_cluster(&env, &["alpha", "beta"], 1);
+        write_shell_cluster(&env, &["alpha", "beta"], /* slots */ 1);
         write_batch_file(&env, "sync = true", &jobs);
+        // Each iteration deletes `seen`, so that `d` runs again even with `--reuse`.
         for options in ["", "--reuse", "--reuse"] {
             env.run_titan(&format!("batch b.toml -j2 {host_option} {options}"))
                 .assert_exit_code(0)
@@ -210,6 +243,7 @@ fn each_file_version_keeps_its_mode_and_mtime() {
 
 #[test]
 fn touch_does_not_hide_concurrent_chmod_from_successor() {
+    // Jobs `a` and `b` are independent. Job `c` fails unless `x` is executable.
     for [first_script, second_script] in [["touch x", "chmod +x x"], ["chmod +x x", "touch x"]] {
         let env = env_with_host();
         env.write("x", "true");
@@ -227,6 +261,8 @@ fn file_keeps_local_mode_unless_task_changes_it() {
     for options in ["--sync", "-i d -o d"] {
         let env = env_with_host();
         env.run_sh("mkdir d; cd d; touch a b c e f g; chmod 664 a f g; chmod 600 b; chmod 777 c").assert_exit_code(0);
+        // The task rewrites `a` and `e`, changes the modes of `b`, `c` and `g`, and leaves `f` alone. Meanwhile, the
+        // user makes `e` executable.
         run_map(&env, options, "cd d; echo | tee a > e; chmod 644 b; chmod 755 c; chmod +x g $P/d/e", "1")
             .assert_exit_code(0);
         assert_eq!(env.run_sh("stat -c %a d/*").stdout_text(), "664\n644\n755\n755\n664\n775\n", "{options}");
@@ -237,12 +273,15 @@ fn file_keeps_local_mode_unless_task_changes_it() {
 fn rewritten_output_stays_executable() {
     let env = env_with_host();
     env.run_sh("mkdir d; touch a d/b d/c; chmod 755 a d/c; chmod 700 d/b").assert_exit_code(0);
+    // The task does not receive the local files, so it creates them without execute permission. `a` and `d/b` keep
+    // their local modes, `d/c` gets the task's explicit mode, and `d/e` is new.
     run_map(&env, "-o a -o d", "mkdir -p d; echo | tee a d/b d/c d/e; chmod 600 d/c", "1").assert_exit_code(0);
     assert_eq!(env.run_sh("stat -c %a a d/*").stdout_text(), "755\n700\n600\n644\n");
 }
 
 #[test]
 fn private_output_parent_dir_stays_private() {
+    // The task restricts every directory above the output except `b`. Only `old` already exists locally.
     let script = "mkdir -p old/a/b/c; chmod 700 old old/a; chmod 750 old/a/b/c; touch old/a/b/c/key old/a.key";
     for options in ["-o old/a/b/c/key", "-o '**/*key'", "--sync -o old/a/b/c/key", "--detach -o old/a/b/c/key"] {
         let env = env_with_host();
@@ -261,6 +300,8 @@ fn private_output_parent_dir_stays_private() {
 
 #[test]
 fn parent_dir_chmod_follows_only_explicitly_named_symlinks() {
+    // Locally, `p` is a symlink to `target`. The task's `chmod` applies to `target` only if the output names `p`
+    // literally.
     for (output_pattern, expected_mode) in [("p/f", "700\n"), ("'*/f'", "755\n")] {
         let env = env_with_host();
         env.run_sh("mkdir target; ln -s target p").assert_exit_code(0);
@@ -271,17 +312,18 @@ fn parent_dir_chmod_follows_only_explicitly_named_symlinks() {
 
 #[test]
 fn successors_receive_private_mode_of_output_parent_dir() {
-    for (defaults, inputs) in [("", "inputs = [{ job = 'a' }]"), ("", "inputs = ['p']"), ("sync = true", "")] {
+    for (defaults, inputs_key) in [("", "inputs = [{ job = 'a' }]"), ("", "inputs = ['p']"), ("sync = true", "")] {
         for detach_suffix in ["", "--detach && $titan attach"] {
             let env = env_with_host();
-            let keys = format!("after = ['a']\noutputs = ['seen']\n{inputs}");
+            let keys = format!("after = ['a']\noutputs = ['seen']\n{inputs_key}");
             env.run_sh("mkdir p").assert_exit_code(0);
             let jobs = [("a", "outputs = ['p/f']", "chmod 700 p; touch p/f"), ("b", &keys, "stat -c %a p > seen")];
             write_batch_file(&env, defaults, &jobs);
-            for case in ["changes the mode", "finds it changed"] {
+            // The first run changes the mode of the local directory, so the second run's `chmod` changes nothing.
+            for run_label in ["changes the mode", "finds it changed"] {
                 env.run_sh(&format!("rm -f seen; $titan batch b.toml --cluster c.toml {detach_suffix}"))
                     .assert_exit_code(0);
-                assert_eq!(env.read_text("seen"), "700\n", "{defaults}{inputs} {detach_suffix}: {case}");
+                assert_eq!(env.read_text("seen"), "700\n", "{defaults}{inputs_key} {detach_suffix}: {run_label}");
             }
         }
     }
@@ -291,6 +333,7 @@ fn successors_receive_private_mode_of_output_parent_dir() {
 fn output_parent_dir_gains_permissions_only_from_local_chmod() {
     let env = env_with_host();
     env.run_sh("mkdir -m 700 p q").assert_exit_code(0);
+    // The task adds permissions to its copy of `p`, while the user adds them to the local `q`.
     let output = run_map(&env, "--sync -o p/f -o q/f", "chmod 755 p $P/q; touch p/f q/f", "1");
     output
         .assert_exit_code(0)
@@ -315,6 +358,7 @@ fn host_umask_is_not_mistaken_for_dir_chmod() {
 
 #[test]
 fn chmod_of_output_parent_dir_matches_local_run() {
+    // Each directory is named `MODE,CHANGE`, after its initial mode and the `chmod` argument that the task applies.
     let setup_script =
         "for m in 777 775 755 750 2770; do for c in o-rx go-w g-w go= u+w; do mkdir -m $m $m,$c; done; done";
     let script = "chmod ${d#*,} $d; touch $d/f";
@@ -336,11 +380,17 @@ fn chmod_of_output_parent_dir_matches_local_run() {
 }
 
 #[test]
-fn ambiguous_dir_mode_is_reported() {
+fn dir_mode_that_may_differ_from_local_run_is_reported() {
+    // The local directory `p` has mode 775. In each case, titan cannot determine the mode that a local run would
+    // produce.
     for (options, script, expected_mode) in [
+        // The task did not receive `p`, so it started from the host's default mode.
         ("-o p", "mkdir -p p; chmod o-rx p", "750\n"),
+        // The output has an absolute path, so titan treats `p` as outside the project and leaves it unchanged.
         ("-o $PWD/./p/f", "chmod 700 p", "775\n"),
+        // 755 is the host's default mode, so the task may just have recreated `p`.
         ("-o p/f", "chmod 755 p", "775\n"),
+        // The user changed the local mode at the same time.
         ("-o p/f", "chmod o-rx p; chmod g-w $P/p", "750\n"),
     ] {
         let env = env_with_host_umask("022");
@@ -358,9 +408,11 @@ fn chmod_indistinguishable_from_host_umask_is_reported() {
     let env = env_with_host_umask("022");
     let map_command = "umask 002; $titan map --cluster c.toml --sync";
     env.run_sh("umask 002; touch f").assert_exit_code(0);
+    // The `chmod` turns 664 into 644, which is also the mode of any new file on the host.
     env.run_sh(&format!("{map_command} -- chmod g-w ::: f"))
         .assert_exit_code(0)
         .assert_stderr_contains("may differ from a local run: f");
+    // A task that replaces the file causes no warning, and the file keeps the local default mode.
     env.run_sh(&format!("{map_command} -s 'echo > new; mv new {{}}' ::: f"))
         .assert_exit_code(0)
         .assert_stderr_excludes("permissions");
@@ -370,6 +422,7 @@ fn chmod_indistinguishable_from_host_umask_is_reported() {
 #[test]
 fn new_dir_under_setgid_parent_gets_default_mode() {
     let env = env_with_host_umask("077");
+    // `d` inherits the setgid bit on the host, which titan must not mistake for an explicit mode.
     run_map(&env, "-o d", "chmod g+s .; mkdir d", "1").assert_exit_code(0);
     assert_eq!(env.run_sh("stat -c %a d").stdout_text(), "755\n");
 }
@@ -382,11 +435,13 @@ fn detached_batch_supports_paths_outside_project_and_through_symlinks() {
     )
     .assert_exit_code(0);
     let map_command = "cd project; $titan map --cluster ../c.toml --detach -n0";
+    // In a declared path, `/./` separates a local prefix from the path in the task directory.
     let file_options = "-i ../data/./in/x -o ../out/./p/y -i d -o d/link/e/z";
     let script = "(cat in/x; stat -c %a in) | tee p/y > d/link/e/z";
     env.run_sh(&format!("{map_command} {file_options} -s '{script}' ::: 1 && $titan attach")).assert_exit_code(0);
     assert_eq!([env.read_text("out/p/y"), env.read_text("project/d/real/e/z")], ["x\n750\n"; 2]);
 
+    // `link/..` could mean the project or the parent of the symlink's target, and both contain a file `f`.
     env.run_sh("ln -s ../data project/link; touch f project/f").assert_exit_code(0);
     env.run_sh(&format!("{map_command} -i link/.././f -- cat f ::: 1"))
         .assert_stderr_contains("'..' after a symlink is ambiguous");
@@ -395,6 +450,7 @@ fn detached_batch_supports_paths_outside_project_and_through_symlinks() {
 #[test]
 fn every_task_sees_local_modes_of_shared_input_parents() {
     let env = env_with_host();
+    // The first task's `chmod` must not affect the second task.
     let script = "stat -c %a d d/e; chmod 500 d";
     env.run_sh("mkdir -m 750 d; mkdir -m 775 d/e; touch d/e/f").assert_exit_code(0);
     for options in ["--base d/e/f", "--base 'd/**/f'", "--base d/e", "--base d/e/f --detach"] {
@@ -404,6 +460,7 @@ fn every_task_sees_local_modes_of_shared_input_parents() {
         }
         assert_eq!(output.assert_exit_code(0).stdout_text(), "750\n775\n".repeat(2), "{options}");
     }
+    // If `d` is also an output, the task's `chmod` applies to the local mode.
     run_map(&env, "--base d/e/f -o d", "chmod g-r d; touch d/g", "1")
         .assert_exit_code(0)
         .assert_stderr_excludes("permissions");
@@ -450,6 +507,7 @@ fn warns_exactly_when_modes_differ_from_local_run() {
             let output = run_map(&env, options, &script, "1");
             let warning = "may differ from a local run";
             let actual = env.run_sh(list_modes).stdout_text();
+            // Titan does not delete local files, so paths that exist only in `actual` do not count as a difference.
             if expected.lines().all(|expected_line| actual.lines().any(|actual_line| actual_line == expected_line)) {
                 output.assert_exit_code(0).assert_stderr_excludes(warning);
             } else {
@@ -464,12 +522,16 @@ fn output_losing_execute_permission_is_reported() {
     let env = env_with_host();
     let warning = "without the execute permission of the local files: x";
     env.run_sh("touch x; chmod 755 x").assert_exit_code(0);
+    // Job `a` recreates `x` without execute permission. Titan keeps the local file executable, but in a detached batch,
+    // job `b` gets the version from the host.
     let reader_job = ("b", "after = ['a']\ninputs = [{ job = 'a' }]", "cat x");
     write_batch_file(&env, "", &[("a", "outputs = ['x']", "echo > x"), reader_job]);
     env.run_titan("batch b.toml --cluster c.toml").assert_exit_code(0).assert_stderr_excludes(warning);
     env.run_sh("$titan batch b.toml --cluster c.toml --detach && $titan attach")
         .assert_exit_code(0)
         .assert_stderr_contains(warning);
+    // A task that receives `x` keeps its mode. A task that creates `x` from scratch with this umask loses the
+    // permission.
     run_map(&env, "-i x -o x", "umask 077; echo > x", "1").assert_exit_code(0).assert_stderr_excludes(warning);
     run_map(&env, "-o x", "umask 077; echo > x", "1").assert_exit_code(0).assert_stderr_contains(warning);
 }
@@ -478,7 +540,9 @@ fn output_losing_execute_permission_is_reported() {
 fn unchanged_input_is_neither_conflict_nor_stale_output() {
     let env = env_with_host();
     env.run_sh("echo old > x; mkdir out; cp -p x out").assert_exit_code(0);
+    // The task rewrites `out/x` with the same contents and mtime, which still counts as writing the output.
     run_map(&env, "--sync -o out", "cp -p x out", "1").assert_exit_code(0).assert_stderr_excludes("not write");
+    // The task's `chmod` changes nothing, so it does not conflict with the user's edit.
     run_map(&env, "--sync", "chmod 644 x; echo mine > $P/x", "1")
         .assert_exit_code(0)
         .assert_stderr_excludes("saved as");
@@ -487,20 +551,22 @@ fn unchanged_input_is_neither_conflict_nor_stale_output() {
 
 #[test]
 fn dir_mode_changes_reach_only_successors() {
-    let print_metadata = "stat -c %a w/closed w/open w/new";
+    let print_modes = "stat -c %a w/closed w/open w/new";
     for defaults in ["sync = true", ""] {
         let env = env_with_host();
         env.run_sh("mkdir -p w/open w/closed; touch w/open/f w/closed/f; chmod 700 w/closed").assert_exit_code(0);
         let keys = if defaults.is_empty() { "shared_inputs = ['w']\noutputs = ['w']" } else { "" };
+        // `b` is a successor of `a`, and `c` is independent.
         let jobs = [
             ("a", keys, "cd w; chmod 700 open; chmod 755 closed; mkdir -m 750 new; touch new/f open/g"),
-            ("b", "after = ['a']\nshared_inputs = ['w']", &format!("{print_metadata} > $P/../b")),
-            ("c", "shared_inputs = ['w']", &format!("{print_metadata} > $P/../c; true")),
+            ("b", "after = ['a']\nshared_inputs = ['w']", &format!("{print_modes} > $P/../b")),
+            ("c", "shared_inputs = ['w']", &format!("{print_modes} > $P/../c; true")),
         ];
         write_batch_file(&env, defaults, &jobs);
         env.run_titan("batch b.toml --cluster c.toml").assert_exit_code(0).assert_stderr_excludes("deleted");
+        // The project and `b` have the modes that `a` set. `c` saw the original modes, and no directory `new`.
         assert_eq!(
-            env.run_sh(&format!("{print_metadata}; cat ../b ../c")).stdout_text(),
+            env.run_sh(&format!("{print_modes}; cat ../b ../c")).stdout_text(),
             "755\n700\n750\n".repeat(2) + "700\n755\n"
         );
     }
@@ -512,6 +578,8 @@ fn unchanged_output_dir_does_not_revert_other_tasks_changes() {
         let env = env_with_host();
         env.run_sh("mkdir -p w/empty; mkdir -m 700 w/private").assert_exit_code(0);
         let check_script = "test ! -e w/empty && ls -ld w/private | grep -q ^drwxr-x---";
+        // `independent` gets the original `w`, and returns it unchanged after the outputs of `change` have been
+        // downloaded.
         write_batch_file(
             &env,
             "shared_inputs = ['w']",
@@ -536,6 +604,7 @@ fn dir_has_latest_mtime_set_by_any_predecessor() {
     let env = env_with_host();
     env.run_sh("mkdir added set same; touch -d @1 added set same; chmod 775 set").assert_exit_code(0);
     let print_metadata = "find added -prune -newer set; stat -c %a:%Y set same new";
+    // `added` gets a new file, which updates its mtime. Both jobs set the mtime of `set`, and neither touches `same`.
     let jobs = [
         ("a", "", "mkdir new; touch added/f set/a new/f; touch -d @2 set new"),
         ("b", "", "touch set/b; touch -d @3 set"),
@@ -551,6 +620,7 @@ fn dir_has_latest_mtime_set_by_any_predecessor() {
 fn replaced_and_removed_dirs_are_reported_once() {
     let env = env_with_host();
     env.run_sh("mkdir x empty; touch x/f").assert_exit_code(0);
+    // Job `a` replaces the directory `x` with a file. Job `b` must get that file, although the local directory stays.
     write_batch_file(
         &env,
         "sync = true",
@@ -569,6 +639,7 @@ fn detached_batch_inputs_keep_modes_and_mtimes() {
         .assert_exit_code(0);
     let print_metadata = "stat -c %a:%Y d d/e d/e/f";
     run_map(&env, "--detach -i d -o d", print_metadata, "1").assert_exit_code(0);
+    // The metadata is printed twice: by the task, and locally after the download.
     assert_eq!(
         env.run_sh(&format!("$titan attach && {print_metadata}")).stdout_text(),
         "755:1\n750:1\n444:1\n".repeat(2)
@@ -589,12 +660,14 @@ fn detached_successors_receive_modes_and_mtimes_from_predecessors() {
 #[test]
 fn fetched_files_are_readable_and_their_dirs_stay_private() {
     let env = env_with_host();
+    // The task fails, so its files are retained instead of downloaded.
     run_map(&env, "--sync", "mkdir -m 700 d; echo > d/f; chmod 0 d/f; false", "1").assert_exit_code(1);
     assert_eq!(env.run_sh("$titan fetch map >&2; stat -c %a *-1/d *-1/d/f").stdout_text(), "700\n400\n");
 }
 
 #[test]
 fn retry_receives_every_kind_of_local_fix() {
+    // In each case, `check_script` fails until the user has run `fix_script` in the project.
     for (predecessor_script, fix_script, check_script) in [
         ("rm f", "echo new > f", "grep new f"),
         ("mkdir a; touch a/f", "mv a b", "test -e b/f -a ! -e a"),
@@ -620,6 +693,7 @@ fn retry_receives_every_kind_of_local_fix() {
 #[test]
 fn fetch_returns_all_task_files_after_conflict() {
     let env = env_with_host();
+    // The two tasks conflict on `run/settings`.
     run_map(&env, "--sync", "mkdir run; echo {} | tee run/settings > run/best{}", "1 2")
         .assert_exit_code(0)
         .assert_stderr_contains("titan fetch");
@@ -633,6 +707,7 @@ fn fetch_returns_all_task_files_after_conflict() {
 
 #[test]
 fn conflicting_build_artifacts_produce_working_hint() {
+    // Both tasks write different versions of six object files, which is one conflict more than titan lists by name.
     let build_script = "for n in 1 2 3 4 5 6; do echo {} > $n.o; done; touch out{}";
     let hint = "declare only the outputs";
     run_map(&env_with_host(), "--sync", build_script, "1 2")
@@ -644,8 +719,11 @@ fn conflicting_build_artifacts_produce_working_hint() {
         .assert_stderr_excludes("saved");
 }
 
+/// A sidecar file, such as a WAL or an index, is valid only next to the version of the file that it was written for.
 #[test]
 fn sidecar_file_stays_with_matching_database_version() {
+    // Each value lists the files to which one task writes its task number. `expected` has an entry `FILE:CONTENTS` for
+    // each local file, with the batch ID replaced by `ID`.
     for (values, expected) in [
         ("a.db \"a.db a.db-wal\"", "a.ID-2.db:2 a.ID-2.db-wal:2 a.db:1"),
         ("a.db a.db-wal", "a.ID-2.db-wal:2 a.db:1"),
@@ -664,10 +742,12 @@ fn sidecar_file_stays_with_matching_database_version() {
 
 #[test]
 fn wal_is_not_written_beside_locally_edited_database() {
-    for (options, script) in [("-i d -o d", ":"), ("--sync", "chmod u+w d/a.db")] {
+    for (options, database_command) in [("-i d -o d", ":"), ("--sync", "chmod u+w d/a.db")] {
         let env = env_with_host();
         env.run_sh("mkdir d; printf 'SQLite format 3\\0' > d/a.db").assert_exit_code(0);
-        let output = run_map(&env, options, &format!("{script}; echo > d/a.db-wal; echo >> $P/d/a.db"), "1");
+        // The task creates a WAL without changing the contents of the database, while the user edits the local
+        // database.
+        let output = run_map(&env, options, &format!("{database_command}; echo > d/a.db-wal; echo >> $P/d/a.db"), "1");
         output.assert_exit_code(0).assert_stderr_contains("d/a.db-wal belongs with d/a.db");
         assert!(!env.path("d/a.db-wal").exists(), "{options}");
     }
@@ -685,6 +765,8 @@ fn stale_wal_of_replaced_database_is_moved_to_backup() {
 fn identical_appends_and_deletions_are_reported() {
     let env = env_with_host();
     env.write("input", "");
+    // Both tasks append the same row, so their versions are identical although a local run would produce two rows. The
+    // identical empty file `done` needs no warning.
     let output = run_map(&env, "--sync", "echo row >> all.csv; touch done; rm input", "1 2").assert_exit_code(0);
     output
         .assert_stderr_contains("several tasks wrote the same files: all.csv\n")
@@ -699,6 +781,7 @@ fn local_edit_survives_with_every_file_option() {
         run_map(&env, options, "echo mine >> $P/f; echo final > f", "1")
             .assert_exit_code(0)
             .assert_stderr_contains("f was edited locally");
+        // The local file keeps the user's edit, and the task's version is saved next to it.
         assert_eq!(
             env.read_text("f") + &env.read_text(&format!("f.{}-1", latest_batch_id(&env))),
             "draft\nmine\nfinal\n",
@@ -716,6 +799,7 @@ fn local_edit_seen_by_task_is_not_conflict() {
             "$titan map {host_option} -i {{}} -o {{}} -s 'grep fixed {{}} && echo more >> {{}}' ::: f"
         ))
         .assert_exit_code(1);
+        // The retry receives this edit as its input, so its output may replace the file.
         env.write("f", "fixed\n");
         env.run_titan("resume --retry-failed").assert_exit_code(0);
         assert_eq!(env.read_text("f"), "fixed\nmore\n");
@@ -738,10 +822,13 @@ fn local_symlinks_are_not_overwritten() {
     let env = env_with_host();
     env.run_sh("mkdir d; echo old > real; ln -s real named; ln -s ../real d/inner; ln -s real latest")
         .assert_exit_code(0);
+    // A symlink that `-o` names directly is written through.
     run_map(&env, "-i named -o named", "echo new >> named", "1").assert_exit_code(0);
+    // A symlink inside an output directory causes a conflict.
     run_map(&env, "-o d", "mkdir d; echo other > d/inner", "1")
         .assert_exit_code(0)
         .assert_stderr_contains("is saved as d/inner.");
+    // So does a symlink that both the user and the task have changed.
     run_map(&env, "--sync", "ln -sfn mine $P/latest; ln -sfn theirs latest", "1")
         .assert_exit_code(0)
         .assert_stderr_contains("is saved as latest.");
@@ -752,6 +839,7 @@ fn local_symlinks_are_not_overwritten() {
 fn inputs_and_outputs_work_through_project_symlinks() {
     let env = env_with_host();
     env.run_sh("mkdir data; echo data > .gitignore; echo in > data/a; ln -s data alias").assert_exit_code(0);
+    // The only message from titan is the one that lists the hosts, so there are no warnings.
     run_map(&env, "--sync -i alias/a -o alias/b", "cp alias/a alias/b", "1")
         .assert_exit_code(0)
         .assert_stderr_count(1, "titan:");
@@ -759,12 +847,14 @@ fn inputs_and_outputs_work_through_project_symlinks() {
 }
 
 #[test]
-fn ignored_file_passed_as_input_is_not_reported_unsent() {
+fn ignored_file_passed_as_input_is_not_reported_as_unsent() {
     let env = env_with_host();
     env.write(".gitignore", "data");
     env.write("data/a", "x\n");
     run_map(&env, "--sync -i data/{}", "echo y >> data/{}", "a").assert_exit_code(0).assert_stderr_excludes("not sent");
     assert_eq!(env.read_text("data/a"), "x\ny\n");
+    // This task fails to find the file because it looks in the wrong directory. A hint to upload the file would
+    // mislead.
     run_map(&env, "--sync -i data/{}", "cd /; cat data/{}", "a").assert_exit_code(1).assert_stderr_excludes("not sent");
 }
 
@@ -774,16 +864,20 @@ fn missing_output_dir_produces_working_hint() {
         let env = env_with_host();
         env.write(".gitignore", "d/");
         fs::create_dir_all(env.path("d/sub")).unwrap();
+        // `dir` exists locally but not in the task directory, so writing to it fails.
         let write_command = format!("echo new > {dir}/f");
         run_map(&env, options, &write_command, "1")
             .assert_exit_code(1)
             .assert_stderr_contains(&format!("run 'mkdir -p {dir}' first"));
+        // Other missing paths must not trigger the hint.
         run_map(&env, options, "cat d/other/f || cat d/sub/../f || cat e/f", "1")
             .assert_exit_code(1)
             .assert_stderr_excludes("hint");
+        // Following the hint fixes the task.
         run_map(&env, options, &format!("mkdir -p {dir}; {write_command}"), "1").assert_exit_code(0);
         assert_eq!(env.read_text(&format!("{dir}/f")), "new\n");
     }
+    // There is no hint if the directory does exist in the task directory.
     let env = env_with_host();
     fs::create_dir(env.path("d")).unwrap();
     run_map(&env, "-o 'd/*'", "cat d/misspelled", "1").assert_exit_code(1).assert_stderr_excludes("hint");
@@ -805,6 +899,7 @@ fn files_in_caches_and_git_dir_are_retained_for_fetch() {
 #[test]
 fn output_blocked_by_symlink_is_retained_and_reaches_successors() {
     let env = env_with_host();
+    // Locally, `results` is an ignored symlink that leads out of the project, so titan must not write through it.
     env.run_sh("echo results > .gitignore; ln -s ../home results").assert_exit_code(0);
     write_batch_file(
         &env,
@@ -821,6 +916,7 @@ fn output_blocked_by_symlink_is_retained_and_reaches_successors() {
 #[test]
 fn files_of_earlier_checkpointed_attempt_are_reported_and_fetchable() {
     let env = env_with_host();
+    // The second attempt succeeds. It gets `step` from the checkpoint, but starts a new `metrics` file.
     let script = "echo x >> step; wc -l < step >> metrics; grep -q 2 metrics";
     run_map(&env, "--sync --checkpoint step --retries 1", script, "1")
         .assert_exit_code(0)
@@ -835,6 +931,8 @@ fn database_checkpoint_includes_transactions_in_wal() {
         return;
     }
     let env = env_with_host();
+    // Each attempt inserts a row. The first two exit without closing the database, which leaves their rows only in the
+    // WAL.
     let script_lines = [
         "import os, sqlite3",
         "db = sqlite3.connect('a.db', isolation_level=None)",
@@ -849,9 +947,11 @@ fn database_checkpoint_includes_transactions_in_wal() {
 }
 
 #[test]
-fn restoring_checkpoint_removes_stale_wal_from_snapshot() {
+fn restoring_checkpoint_removes_stale_wal_of_project() {
     let env = env_with_host();
     env.run_sh("echo old | tee a.db > a.db-wal").assert_exit_code(0);
+    // The first attempt replaces the database, deletes the WAL and fails. The second attempt lists the files that it
+    // got.
     let script = "grep -q new a.db && exec ls a.*; echo new > a.db; rm a.db-wal; false";
     assert_eq!(
         run_map(&env, "--sync --checkpoint a.db --retries 1", script, "1").assert_exit_code(0).stdout_text(),
@@ -860,10 +960,11 @@ fn restoring_checkpoint_removes_stale_wal_from_snapshot() {
 }
 
 #[test]
-fn retry_command_warns_about_local_edits_it_ignores() {
+fn retry_command_warns_that_tasks_miss_local_edits() {
     for is_detached in [false, true] {
         let env = env_with_host();
         env.write(".titanignore", "*\n!task.sh\n");
+        // Task 1 fails. Task 2 keeps the batch running until the file `go` exists.
         env.write("task.sh", "test $1 = 2 && until test -e $P/go; do sleep 0.05; done");
         let map_command = "$titan map --cluster c.toml --env P=$PWD --sync";
         let command_line = match is_detached {
@@ -878,6 +979,7 @@ fn retry_command_warns_about_local_edits_it_ignores() {
             .assert_stderr_contains("started: task.sh; the retried tasks get the old version");
         env.write("go", "");
         process.wait().assert_exit_code(1);
+        // Unlike `titan retry`, a resume with `--retry-failed` uses the edited file.
         assert_eq!(env.run_titan("resume map --retry-failed").assert_exit_code(0).stdout_text(), "fixed 1\n");
     }
 }
@@ -890,6 +992,7 @@ fn output_that_task_never_wrote_is_reported() {
         run_map(&env, options, "true", "1")
             .assert_exit_code(0)
             .assert_stderr_contains("did not write these outputs, which are as they were before: a.out");
+        // Rewriting the file with the same contents counts as writing it.
         run_map(&env, options, "echo last week > a.out", "1")
             .assert_exit_code(0)
             .assert_stderr_excludes("did not write");
@@ -903,6 +1006,7 @@ fn stale_files_among_outputs_are_reported() {
         let run_with_values =
             |values| run_map(&env, options, "mkdir -p table; echo {} > table/part{}", values).assert_exit_code(0);
         run_with_values("1 2 3").assert_stderr_excludes("did not write");
+        // `table/part3` is left over from the previous batch.
         run_with_values("1 2").assert_stderr_contains("files that this batch did not write: table/part3\n");
         run_with_values("1 2 3").assert_stderr_excludes("did not write");
     }
@@ -924,6 +1028,7 @@ fn reuse_repeats_stale_file_warnings() {
         .assert_stderr_contains("1 reused")
         .assert_stderr_contains(old_files_warning);
 
+    // The warnings about deleted files and unwritten outputs are repeated too.
     for (keys, script, warning) in [
         ("sync = true", "mv parts/old moved", "still exist locally: parts/old"),
         ("inputs = ['parts']\noutputs = ['parts']", "true", "which are as they were before: parts"),
@@ -943,9 +1048,11 @@ fn reuse_repeats_stale_file_warnings() {
 fn jobs_outdated_by_predecessor_retry_are_reported() {
     for is_detached in [false, true] {
         let env = TestEnv::new();
-        write_shell_cluster(&env, &["alpha"], 2);
+        write_shell_cluster(&env, &["alpha"], /* slots */ 2);
         let wait_script = if is_detached { "until test -e $P/retried; do sleep 0.05; done" } else { "true" };
         let array_key = "array = { n = [1, 2] }";
+        // Task 2 of `make` fails until the file `fixed` exists, so `merge` and `report` first run without its output.
+        // `wait` keeps a detached batch running until the test has retried that task.
         write_batch_file(
             &env,
             "sync = true",
@@ -978,13 +1085,14 @@ fn jobs_outdated_by_predecessor_retry_are_reported() {
 #[test]
 fn glob_matching_only_local_files_produces_hint() {
     let env = env_with_host();
-    let make_job = ("make", "outputs = ['parts']", "mkdir parts; echo 1 > parts/a");
-    write_batch_file(&env, "", &[make_job, ("merge", "after = ['make']", "cat parts/*")]);
+    let producer_job = ("make", "outputs = ['parts']", "mkdir parts; echo 1 > parts/a");
+    // `merge` does not declare `parts/*` as an input, so it does not receive the files.
+    write_batch_file(&env, "", &[producer_job, ("merge", "after = ['make']", "cat parts/*")]);
     env.run_titan("batch b.toml --cluster c.toml")
         .assert_exit_code(1)
         .assert_stderr_contains("'parts/*' exists on this machine")
         .assert_stderr_contains("add it to 'inputs'");
-    write_batch_file(&env, "", &[make_job, ("merge", "after = ['make']\ninputs = ['parts/*']", "cat parts/*")]);
+    write_batch_file(&env, "", &[producer_job, ("merge", "after = ['make']\ninputs = ['parts/*']", "cat parts/*")]);
     assert_eq!(env.run_titan("batch b.toml --cluster c.toml").assert_exit_code(0).stdout_text(), "1\n");
 }
 
@@ -992,16 +1100,19 @@ fn glob_matching_only_local_files_produces_hint() {
 fn batch_outputs_do_not_invalidate_reuse() {
     let env = env_with_host();
     write_batch_file(&env, "sync = true", &PIPELINE);
-    let count_reused = |setup_command: &str| {
+    // Runs `preparation_command` and then the batch, and returns the number of reused tasks.
+    let count_reused = |preparation_command: &str| {
         let summary = env
-            .run_sh(&format!("{setup_command}; $titan batch --reuse --json b.toml"))
+            .run_sh(&format!("{preparation_command}; $titan batch --reuse --json b.toml"))
             .assert_exit_code(0)
             .json_lines()
             .pop()
             .unwrap();
-        assert_eq!(env.read_text("data") + &env.read_text("report"), "clean\nclean\n", "{setup_command}");
+        assert_eq!(env.read_text("data") + &env.read_text("report"), "clean\nclean\n", "{preparation_command}");
         summary["reused"].as_u64().unwrap()
     };
+    // After the first run, all three tasks are reused. Deleting `report` reruns only its task. A new file or an edit of
+    // `data` changes the project, which reruns all tasks.
     assert_eq!(
         ["true", "true", "true", "rm report", "touch source", "echo mine > data"].map(count_reused),
         [0, 3, 3, 2, 0, 0]
@@ -1011,6 +1122,7 @@ fn batch_outputs_do_not_invalidate_reuse() {
 #[test]
 fn reuse_treats_outputs_of_other_runs_as_inputs() {
     let env = env_with_host();
+    // The second run does not write `r2`, so the leftover file is an input of that run. Deleting it must rerun job `b`.
     for array_key in ["array = { n = [1, 2] }", "array = { n = [1] }"] {
         write_batch_file(
             &env,
@@ -1027,14 +1139,20 @@ fn open_database_is_uploaded_with_wal_and_not_overwritten() {
     if !has_programs(&[PYTHON]) {
         return;
     }
-    let connect = "import os, sqlite3, sys; db = sqlite3.connect('a.db', isolation_level=None)";
-    let insert = "db.execute('insert into t values (1)')";
+    let connect_code = "import os, sqlite3, sys; db = sqlite3.connect('a.db', isolation_level=None)";
+    let insert_code = "db.execute('insert into t values (1)')";
     for options in ["--sync", "--base task.py -i a.db -o a.db"] {
         let env = env_with_host();
         env.write(".gitignore", "*.db-*");
-        env.write("task.py", format!("{connect}; print(len(list(db.execute('select * from t')))); db.close()"));
-        let create_table = "db.executescript('pragma journal_mode=wal; create table t(x)')";
-        env.write("user.py", format!("{connect}; {create_table}; {insert}; os.system(sys.argv[1]); {insert}"));
+        // The task prints the number of rows. Closing the database merges the WAL into it, which modifies the file.
+        env.write("task.py", format!("{connect_code}; print(len(list(db.execute('select * from t')))); db.close()"));
+        let create_table_code = "db.executescript('pragma journal_mode=wal; create table t(x)')";
+        // `user.py` keeps the database open while it runs titan, and inserts one row before and one after. The task
+        // must see the first row, and the local database must end up with both.
+        env.write(
+            "user.py",
+            format!("{connect_code}; {create_table_code}; {insert_code}; os.system(sys.argv[1]); {insert_code}"),
+        );
         let command_line =
             format!("{PYTHON} user.py '$titan map --cluster c.toml {options} {PYTHON} ::: task.py'; {PYTHON} task.py");
         assert_eq!(
@@ -1066,6 +1184,7 @@ fn successor_does_not_receive_stale_wal_with_new_database() {
     let env = env_with_host();
     env.write("a.db", "SQLite format 3\0");
     env.write("a.db-wal", "old");
+    // Job `a` declares only the database as its output, so the project's WAL no longer matches it.
     write_batch_file(
         &env,
         "sync = true",
@@ -1081,6 +1200,7 @@ fn successor_does_not_receive_stale_wal_with_new_database() {
 fn files_outside_task_dir_are_retained_and_isolated() {
     for options in ["--sync --setup true", "-o out{}"] {
         let env = env_with_host();
+        // The second task's `mkdir` would fail if it saw the directory of the first.
         let output =
             run_map(&env, options, "mkdir ../results && echo {} | tee out{} > ../results/x", "1 2").assert_exit_code(0);
         output.assert_stderr_contains("kept 2 files").assert_stderr_contains("outside/results/x");
@@ -1093,6 +1213,7 @@ fn files_outside_task_dir_are_retained_and_isolated() {
 fn caches_reach_successors_but_not_local_project() {
     for run_args in ["--local", "--cluster c.toml", "--cluster c.toml --detach && $titan attach"] {
         let env = env_with_host();
+        // The project has its own `target`, which the tasks must neither receive nor change.
         env.run_sh("mkdir target; echo echo mine | tee target/CACHEDIR.TAG target/old > target/a").assert_exit_code(0);
         let install_script = "mkdir node_modules .git; ln -s ../target/a node_modules/a; echo main > .git/HEAD";
         write_batch_file(
@@ -1129,7 +1250,9 @@ fn caches_reach_successors_but_not_local_project() {
 
 #[test]
 fn inherited_cache_files_behave_like_regular_files() {
-    for (keys, second_script, third_script, check_script) in [
+    // Job `a` builds the cache, and jobs `b` and `c` inherit it in turn. `keys` applies to job `b`, and
+    // `local_check_script` runs in the project after the batch.
+    for (keys, b_script, c_script, local_check_script) in [
         ("", "chmod -x target/a; touch -t 200001010000 target/old", "test ! -x target/a -a target/old -ot b.toml", ":"),
         ("outputs = ['target/a']", ":", "target/a", "target/a"),
         ("outputs = ['target']", "touch target/b", "target/a", "target/a && test -e target/b"),
@@ -1143,9 +1266,9 @@ fn inherited_cache_files_behave_like_regular_files() {
             write_batch_file(
                 &env,
                 "sync = true",
-                &[("a", "", BUILD_CACHE_SCRIPT), ("b", &keys, second_script), ("c", "after = ['b']", third_script)],
+                &[("a", "", BUILD_CACHE_SCRIPT), ("b", &keys, b_script), ("c", "after = ['b']", c_script)],
             );
-            env.run_sh(&format!("$titan batch b.toml {host_option} && {check_script}"))
+            env.run_sh(&format!("$titan batch b.toml {host_option} && {local_check_script}"))
                 .assert_exit_code(0)
                 .assert_stderr_excludes("did not write");
         }
@@ -1155,6 +1278,7 @@ fn inherited_cache_files_behave_like_regular_files() {
 #[test]
 fn conflict_in_cache_is_reported() {
     let detached_args = "--cluster c.toml --detach >&2 && $titan attach";
+    // The two tasks of `a` write either separate files or the same file in the cache.
     for (file, run_args, expected_stdout, warning_count) in
         [("log{n}", "", "1\n2\n", 0), ("log", "", "1\n", 1), ("log", detached_args, "1\n", 1)]
     {
@@ -1175,6 +1299,7 @@ fn conflict_in_cache_is_reported() {
 #[test]
 fn caches_survive_resume_and_are_rebuilt_with_reuse() {
     let env = env_with_host();
+    // Job `run` needs the cache of job `build`, and fails until the file `../go` exists.
     let run_job = ("run", "after = ['build']", "test -e $P/../go && target/a > seen");
     write_batch_file(&env, "sync = true", &[("build", "", BUILD_CACHE_SCRIPT), run_job]);
     for rerun_args in ["resume --retry-failed", "batch --reuse b.toml"] {
@@ -1186,6 +1311,7 @@ fn caches_survive_resume_and_are_rebuilt_with_reuse() {
 
 #[test]
 fn untransferable_cache_is_reported_and_omitted_entirely() {
+    // The cache `env` cannot be transferred because it has a symlink to the outside, or because it is too large.
     for (script, reason) in
         [("ln -s /bin/sh env/python", "symlink to /bin/sh"), ("dd of=env/a bs=1024 seek=3000000", "GiB")]
     {
@@ -1208,6 +1334,8 @@ fn untransferable_cache_is_reported_and_omitted_entirely() {
 
 #[test]
 fn warns_if_successor_receives_local_edit_of_large_output() {
+    // Titan stores a copy of a small output for successors. It does not for a large one, so job `b` gets the edited
+    // file.
     for (size_kib, expected_contents, warning_count) in [(1, "", 0), (33 << 10, "edit\n", 1)] {
         let env = env_with_host();
         write_batch_file(
@@ -1229,8 +1357,8 @@ fn warns_if_successor_receives_local_edit_of_large_output() {
 /// Returns a directory on tmpfs, and a command that modifies a file through `mmap`. Returns `None` if the test is
 /// skipped.
 ///
-/// The command prints the file's first two bytes, then sets the first byte to `X`. On tmpfs, this does not update the
-/// timestamps.
+/// The command prints the file's first two bytes, then sets the first byte to `X`. On tmpfs, this write does not update
+/// the file's timestamps, so titan can detect it only by comparing contents.
 fn tmpfs_dir_and_mmap_writer() -> Option<(tempfile::TempDir, String)> {
     let tmpfs_dir = tempfile::tempdir_in("/dev/shm");
     let tmpfs_dir =
@@ -1243,13 +1371,15 @@ fn tmpfs_dir_and_mmap_writer() -> Option<(tempfile::TempDir, String)> {
 
 #[test]
 fn tmpfs_mmap_write_is_downloaded_and_hidden_from_next_task() {
-    let Some((tmpfs_dir, write_command)) = tmpfs_dir_and_mmap_writer() else { return };
+    let Some((tmpfs_dir, mmap_write_command)) = tmpfs_dir_and_mmap_writer() else { return };
     for (options, values) in [("--cluster c.toml --sync", "1 2"), ("--base t -o t", "1 2"), ("--sync -i t", "1")] {
         let env = env_with_host();
         // Use a large file, because titan compares the contents of small, recently copied files on every file system.
         env.write("t", "a".repeat(2 << 20));
-        let command_line =
-            format!("TMPDIR={} $titan map -j1 {options} {write_command} t ::: {values}", tmpfs_dir.path().display());
+        let command_line = format!(
+            "TMPDIR={} $titan map -j1 {options} {mmap_write_command} t ::: {values}",
+            tmpfs_dir.path().display()
+        );
         assert_eq!(
             env.run_sh(&command_line).assert_exit_code(0).stdout_text(),
             "aa\n".repeat(values.split(' ').count()),
@@ -1261,10 +1391,12 @@ fn tmpfs_mmap_write_is_downloaded_and_hidden_from_next_task() {
 
 #[test]
 fn tmpfs_mmap_write_is_retained_if_agent_is_killed() {
-    let Some((tmpfs_dir, write_command)) = tmpfs_dir_and_mmap_writer() else { return };
+    let Some((tmpfs_dir, mmap_write_command)) = tmpfs_dir_and_mmap_writer() else { return };
     let env = env_with_host();
     env.run_sh("echo aa | tee t > unchanged").assert_exit_code(0);
-    let script = format!("mkdir $PWD/../once || exit 0; {write_command} {{}}; echo up > ../x; kill -9 \\$PPID");
+    // The first attempt modifies `t`, writes a file outside its directory, and kills the agent. The retry exits at
+    // once.
+    let script = format!("mkdir $PWD/../once || exit 0; {mmap_write_command} {{}}; echo up > ../x; kill -9 \\$PPID");
     let tmpdir = tmpfs_dir.path().display();
     env.run_sh(&format!("TMPDIR={tmpdir} $titan map --cluster c.toml --sync --retries 1 -s \"{script}\" ::: t"))
         .assert_exit_code(0);
@@ -1274,7 +1406,7 @@ fn tmpfs_mmap_write_is_retained_if_agent_is_killed() {
 
 #[test]
 fn local_mmap_edit_on_tmpfs_is_not_overwritten() {
-    let Some((tmpfs_dir, write_command)) = tmpfs_dir_and_mmap_writer() else { return };
+    let Some((tmpfs_dir, mmap_write_command)) = tmpfs_dir_and_mmap_writer() else { return };
     let env = env_with_host();
     let project_dir = tmpfs_dir.path().display();
     for host_option in ["--local", "--cluster $OLDPWD/c.toml"] {
@@ -1282,7 +1414,8 @@ fn local_mmap_edit_on_tmpfs_is_not_overwritten() {
             [("--sync", "echo"), ("--base t -o t", "echo"), ("-i t -o t", "echo"), ("-i t -o t", ":")]
         {
             fs::write(tmpfs_dir.path().join("t"), "a".repeat(2 << 20)).unwrap();
-            let script = format!("{write_command} {project_dir}/t; {task_command} >> {{}}");
+            // The task edits the local `t`. There is a conflict only if the task also appends to its own copy.
+            let script = format!("{mmap_write_command} {project_dir}/t; {task_command} >> {{}}");
             let output = env.run_sh(&format!(
                 "cd {project_dir}; rm -f t.*; $titan map {host_option} {options} -s '{script}' ::: t"
             ));
@@ -1298,11 +1431,13 @@ fn local_mmap_edit_on_tmpfs_is_not_overwritten() {
 
 #[test]
 fn mmap_edit_of_large_tmpfs_input_is_detected() {
-    let Some((tmpfs_dir, write_command)) = tmpfs_dir_and_mmap_writer() else { return };
+    let Some((tmpfs_dir, mmap_write_command)) = tmpfs_dir_and_mmap_writer() else { return };
     let env = env_with_host();
     let project_dir = tmpfs_dir.path().display();
     fs::write(tmpfs_dir.path().join("t"), "a".repeat(LARGE_FILE_BYTES)).unwrap();
-    let script = format!("head -c2 t; rm t; {write_command} {project_dir}/t {{}} >&2");
+    // The file is too large for titan to store a copy. The first task deletes the host's copy and edits the local file,
+    // so the second task must fail instead of getting different contents.
+    let script = format!("head -c2 t; rm t; {mmap_write_command} {project_dir}/t {{}} >&2");
     let output = env.run_sh(&format!("cd {project_dir}; $titan map -j1 --sync -s '{script}' ::: 1 2"));
     assert_eq!(output.assert_exit_code(1).assert_stderr_contains("was modified").stdout_text(), "aa");
     let resume_output = env.run_sh(&format!("cd {project_dir}; $titan resume --retry-failed"));
@@ -1314,37 +1449,41 @@ fn mmap_edit_of_large_tmpfs_input_is_detected() {
 
 #[test]
 fn tmpfs_output_is_backed_up_because_mmap_edits_are_undetectable() {
-    let Some((tmpfs_dir, write_command)) = tmpfs_dir_and_mmap_writer() else { return };
+    let Some((tmpfs_dir, mmap_write_command)) = tmpfs_dir_and_mmap_writer() else { return };
     let env = env_with_host();
-    let project_dir = tmpfs_dir.path().display();
-    for (dir, output_path) in
-        [(project_dir.to_string(), "t".to_owned()), (".".to_owned(), format!("{project_dir}/./t"))]
+    let tmpfs_path = tmpfs_dir.path().display();
+    // First the entire project is on tmpfs, and then only the output.
+    for (project_root, output_path) in
+        [(tmpfs_path.to_string(), "t".to_owned()), (".".to_owned(), format!("{tmpfs_path}/./t"))]
     {
         fs::write(tmpfs_dir.path().join("t"), "aa").unwrap();
         let run_with_edit = |edit_command: &str| {
-            env.run_sh(&format!("cd {dir}; $titan map -o {output_path} -s '{edit_command}; echo > {{}}' ::: t"))
+            env.run_sh(&format!(
+                "cd {project_root}; $titan map -o {output_path} -s '{edit_command}; echo > {{}}' ::: t"
+            ))
         };
-        let output = run_with_edit(&format!("{write_command} {project_dir}/t")).assert_exit_code(0);
+        let output = run_with_edit(&format!("{mmap_write_command} {tmpfs_path}/t")).assert_exit_code(0);
         output.assert_stderr_contains("tasks replaced local files");
         let backup_dir =
             output.stderr.lines().find_map(|line| line.split_once("the previous versions are in ")).unwrap().1;
         assert_eq!(env.run_sh(&format!("find {backup_dir} -type f | xargs cat")).stdout_text(), "Xa");
+        // If the local file is still the previous batch's output, titan replaces it silently.
         run_with_edit(":").assert_exit_code(0).assert_stderr_excludes("replaced");
     }
 }
 
 #[test]
 fn mmap_edit_of_tmpfs_input_reaches_later_tasks() {
-    let Some((tmpfs_dir, write_command)) = tmpfs_dir_and_mmap_writer() else { return };
+    let Some((tmpfs_dir, mmap_write_command)) = tmpfs_dir_and_mmap_writer() else { return };
     let env = env_with_host();
-    let project_dir = tmpfs_dir.path().display();
-    let input_key = format!("inputs = ['{project_dir}/./t']");
-    let edit_command = format!("{write_command} {project_dir}/t");
+    let tmpfs_path = tmpfs_dir.path().display();
+    let inputs_key = format!("inputs = ['{tmpfs_path}/./t']");
+    let edit_command = format!("{mmap_write_command} {tmpfs_path}/t");
     fs::write(tmpfs_dir.path().join("t"), "aa").unwrap();
     write_batch_file(
         &env,
         "",
-        &[("a", &input_key, &edit_command), ("b", &format!("{input_key}\nafter = ['a']"), "cp t $P/seen")],
+        &[("a", &inputs_key, &edit_command), ("b", &format!("{inputs_key}\nafter = ['a']"), "cp t $P/seen")],
     );
     env.run_titan("batch b.toml --cluster c.toml").assert_exit_code(0);
     assert_eq!(env.read_text("seen"), "Xa");
@@ -1357,6 +1496,8 @@ fn memory_mapped_input_is_rehashed_for_every_batch() {
     }
     let env = env_with_host();
     env.write("t", "a".repeat(LARGE_FILE_BYTES));
+    // Python keeps `t` mapped, and runs a batch after setting its first byte to each of `X`, `Y` and `Z`. Repeated
+    // writes through one mapping may not update the file's timestamps.
     let python_code = "import mmap, subprocess, sys; f = open('t', 'r+b'); m = mmap.mmap(f.fileno(), 0)\n\
                 for m[0] in b'XYZ': subprocess.run(sys.argv[1:], check=True)";
     let output =

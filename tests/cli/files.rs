@@ -31,12 +31,12 @@ fn task_receives_inputs_and_returns_only_declared_outputs() {
 #[cfg(target_os = "linux")] // Needs a shell host.
 fn single_slot_preserves_task_order_regardless_of_input_size() {
     let env = env_with_input_files();
-    write_shell_cluster(&env, &["alpha"], 1);
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
     env.write("large", vec![b'x'; 16 << 20]);
     env.write("empty", "");
     // The first input is the slowest to hash and upload, and the second needs no upload.
-    let command = format!("echo {{}} >> {}", env.path("order").display());
-    env.run_sh(&format!("$titan map --cluster c.toml -i {{}} -s '{command}' ::: large empty in/one.txt"))
+    let task_script = format!("echo {{}} >> {}", env.path("order").display());
+    env.run_sh(&format!("$titan map --cluster c.toml -i {{}} -s '{task_script}' ::: large empty in/one.txt"))
         .assert_exit_code(0);
     assert_eq!(env.read_text("order"), "large\nempty\nin/one.txt\n");
 }
@@ -53,8 +53,9 @@ fn single_slot_preserves_job_order_regardless_of_inputs() {
     assert_eq!(env.read_text("order"), "first\nsecond\n");
 }
 
+/// `--trc` is GNU parallel's shorthand for "transfer, return and clean up".
 #[test]
-fn trc_uploads_input_and_downloads_result() {
+fn trc_option_uploads_input_and_downloads_result() {
     let env = env_with_input_files();
     env.run_sh("$titan map --trc {}.gz gzip {} ::: in/*.txt").assert_exit_code(0);
     // The local input files remain, because titan never deletes them.
@@ -69,6 +70,7 @@ fn transfers_preserve_modes_mtimes_dirs_and_symlinks() {
     let script = "test -x d/e/x && test -L d/link && test ! -s d/empty && cp -a d out && chmod 640 out/empty";
     env.run_sh(&format!("$titan map -n0 -i d -o out -s '{script}' ::: 1")).assert_exit_code(0);
     let metadata = fs::metadata(env.path("out/e/x")).unwrap();
+    // The timestamp is 2001-02-03T04:05:06Z.
     assert_eq!((metadata.mode() & 0o7777, metadata.mtime()), (0o751, 981_173_106));
     assert_eq!(fs::read_link(env.path("out/link")).unwrap().to_str(), Some("e/x"));
     assert_eq!(fs::metadata(env.path("out/empty")).unwrap().mode() & 0o7777, 0o640);
@@ -83,6 +85,7 @@ l\"; printf c > '*'; printf d > '-x'; name=$(printf 'q\\377'); printf e > \"$nam
         printf '%s\\0' 'a b' 'n\nl' '*' \"$name\" \"it's\" ./-x | $titan map -0 -k -i {} -o {}.out -s 'cat {} > {}.out; cat {}'";
     assert_eq!(env.run_sh(script).assert_exit_code(0).stdout_text(), "abcefd");
     let output = env.run_sh("cat 'a b.out' \"n\nl.out\" '*.out' ./-x.out \"it's.out\"; ls | wc -l").assert_exit_code(0);
+    // `ls` prints 14 lines: six inputs and six outputs, of which two have a newline in their name.
     assert_eq!(output.stdout_text(), "abcdf14\n");
 }
 
@@ -94,8 +97,9 @@ fn globs_match_multiple_inputs_and_outputs() {
     assert_eq!(env.read_text("out/one.up") + &env.read_text("out/two.up"), "onetwo");
 }
 
+/// In a declared path, `/./` separates a local prefix from the path that the file has in the task directory.
 #[test]
-fn dot_anchor_sets_path_in_task_dir() {
+fn dot_separator_sets_path_in_task_dir() {
     let env = env_with_input_files();
     let input_dir = env.path("in").canonicalize().unwrap();
     let input_dir = input_dir.to_str().unwrap();
@@ -188,6 +192,7 @@ fn workdir_conflicts_with_file_options() {
     let env = env_with_input_files();
     let output = env.run_sh("$titan map --workdir . -i {} cat ::: in/one.txt").assert_exit_code(2);
     output.assert_stderr_contains("cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run tasks in scratch directories");
+    // The special working directory `...` gives each task an empty scratch directory.
     assert_eq!(
         env.run_sh("$titan map -n0 --wd ... -s 'ls -A | wc -l' ::: 1").assert_exit_code(0).stdout_text().trim_start(),
         "0\n"
@@ -205,6 +210,7 @@ fn ten_thousand_files_round_trip() {
 #[test]
 fn occupied_output_path_does_not_block_other_tasks() {
     let env = TestEnv::new();
+    // A directory occupies the path of the first task's output.
     env.write("full/inside", "x");
     let output = env.run_sh("$titan map -j1 -o {} -s 'echo new > {}' ::: full other").assert_exit_code(4);
     output.assert_stderr_contains("cannot write output full: a directory with that name already exists");
@@ -215,6 +221,7 @@ fn occupied_output_path_does_not_block_other_tasks() {
 #[test]
 fn full_local_disk_receives_outputs_that_fit() {
     let env = TestEnv::new();
+    // The outputs have 700, 800 and 100 kB. The disk holds 1 MiB, so only the second does not fit.
     let script = "cd small; $titan map -j1 -o {}.out -s 'head -c {}00000 /dev/zero > {}.out' ::: 7 8 1; code=$?
         ls -A; exit $code";
     let Some(output) = env.run_sh_with_small_disk("small", 1 << 20, script) else { return };
@@ -228,6 +235,7 @@ fn task_outputs_are_committed_all_or_nothing() {
     let env = TestEnv::new();
     env.write("a", "old\n");
     env.write("d", "old\n");
+    // The task's directory `d` cannot replace the local file `d`, so neither `a` nor `n/m/f` may be written.
     let output = env
         .run_sh("$titan map -n0 -o a -o n/m/f -o d -s 'echo new > a; echo x > n/m/f; mkdir d' ::: 1")
         .assert_exit_code(4);
@@ -241,11 +249,13 @@ fn task_outputs_are_committed_all_or_nothing() {
 #[cfg(target_os = "linux")] // Needs a case-sensitive file system.
 fn aliased_output_paths_do_not_overwrite_each_other() {
     let env = TestEnv::new();
+    // Two tasks write the same file through different paths. Both versions must survive.
     let output =
         env.run_sh("mkdir out && ln -s out OUT && $titan map -j1 -o {}/f -s 'mkdir -p {}; echo {} > {}/f' ::: out OUT");
     assert!(format!("{output:?}").contains("was already written by task 1"), "{output:?}");
     assert_eq!(env.run_sh("cat out/* | LC_ALL=C sort").assert_exit_code(0).stdout_text(), "OUT\nout\n");
 
+    // The same applies if a single task declares both paths.
     env.run_sh(
         "rm out/*; $titan map -o out/f -o OUT/f -s 'mkdir -p out OUT; echo a > out/f; echo b > OUT/f; : {}' ::: 1",
     );

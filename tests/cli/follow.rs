@@ -12,7 +12,7 @@ use titan_tests::testbed::wait_until;
 
 /// Starts a batch with a single task that prints `one`, blocks, and prints `two` once it is unblocked.
 fn start_batch(env: &TestEnv, options: &str) -> TestProcess {
-    write_shell_cluster(env, &["alpha"], 1);
+    write_shell_cluster(env, &["alpha"], /* slots */ 1);
     let started_marker = env.path("started");
     let script = format!("echo {{}}; touch {}; {}; echo two", started_marker.display(), env.blocking_script());
     let mut command = env.titan_command(&format!("map {options} --cluster c.toml -s"));
@@ -23,33 +23,38 @@ fn start_batch(env: &TestEnv, options: &str) -> TestProcess {
 
 /// Three processes that follow a batch's event log, the output of its first task, and its status.
 struct BatchFollowers {
-    events: TestProcess,
-    output: TestProcess,
+    event_log: TestProcess,
+    task_output: TestProcess,
     status: TestProcess,
 }
 
 impl BatchFollowers {
     /// Spawns the followers, and waits until the event log and status followers have printed something.
     fn start(env: &TestEnv) -> Self {
-        let id = latest_batch_id(env);
-        let [output, events, status] =
-            [format!("logs -f {id} 1"), format!("logs -f --json {id}"), format!("status -f --json {id}")]
-                .map(|args| TestProcess::spawn(&mut env.titan_command(&args)));
-        wait_until(WAIT_TIMEOUT, "the followers print", || !events.stdout().is_empty() && !status.stdout().is_empty());
-        Self { events, output, status }
+        let batch_id = latest_batch_id(env);
+        let [task_output, event_log, status] = [
+            format!("logs -f {batch_id} 1"),
+            format!("logs -f --json {batch_id}"),
+            format!("status -f --json {batch_id}"),
+        ]
+        .map(|args| TestProcess::spawn(&mut env.titan_command(&args)));
+        wait_until(WAIT_TIMEOUT, "the followers print", || {
+            !event_log.stdout().is_empty() && !status.stdout().is_empty()
+        });
+        Self { event_log, task_output, status }
     }
 
     /// Unblocks the task, and asserts that each follower sees the task finish, without gaps or duplicates.
-    fn finish(self, env: &TestEnv) {
+    fn finish_batch_and_check_output(self, env: &TestEnv) {
         env.unblock_tasks();
-        let events = self.events.wait().assert_exit_code(0).json_lines();
+        let events = self.event_log.wait().assert_exit_code(0).json_lines();
         let count_events = |kind: &str| events.iter().filter(|event| event["event"] == kind).count();
         assert_eq!((count_events("COMPLETED"), count_events("ENDED")), (1, 1), "{events:#?}");
         let mut states: Vec<_> =
             self.status.wait().assert_exit_code(0).json_lines().iter().map(|status| status["state"].clone()).collect();
         states.dedup();
         assert_eq!(states, ["RUNNING", "COMPLETED"]);
-        assert_eq!(self.output.wait().assert_exit_code(0).stdout_text(), "one\ntwo\n");
+        assert_eq!(self.task_output.wait().assert_exit_code(0).stdout_text(), "one\ntwo\n");
         env.run_titan("attach").assert_exit_code(0);
         env.wait_for_cleanup();
     }
@@ -59,6 +64,7 @@ fn is_batch_locked(env: &TestEnv) -> bool {
     File::open(latest_batch_dir(env).join("lock")).unwrap().try_lock_shared().is_err()
 }
 
+/// Interrupts `viewer`, a `titan attach` process, and waits until it has released the batch's lock.
 fn interrupt_viewer(mut viewer: TestProcess, env: &TestEnv) {
     viewer.send_signal(Signal::INT);
     viewer.wait().assert_exit_code(130);
@@ -73,14 +79,14 @@ fn followers_continue_when_attach_exits() {
     let viewer = spawn_viewer(&env);
     let followers = BatchFollowers::start(&env);
     interrupt_viewer(viewer, &env);
-    followers.finish(&env);
+    followers.finish_batch_and_check_output(&env);
 }
 
 #[test]
 fn downloaded_output_stays_readable_while_batch_runs() {
     let _permit = BudgetPermit::acquire(2);
     let env = TestEnv::new();
-    write_shell_cluster(&env, &["alpha"], 1);
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
     let script = format!("echo {{}}; test {{}} = one || {}", env.blocking_script());
     env.run_sh(&format!("$titan map --detach --cluster c.toml -s '{script}' ::: one two")).assert_exit_code(0);
     let viewer = spawn_viewer(&env);
@@ -99,7 +105,7 @@ fn followers_continue_when_attach_starts() {
     start_batch(&env, "--detach").wait().assert_exit_code(0);
     let followers = BatchFollowers::start(&env);
     let viewer = spawn_viewer(&env);
-    followers.finish(&env);
+    followers.finish_batch_and_check_output(&env);
     viewer.wait().assert_exit_code(0);
 }
 
@@ -111,7 +117,7 @@ fn followers_continue_across_detach() {
     let followers = BatchFollowers::start(&env);
     env.run_titan("detach").assert_exit_code(0);
     manager.wait().assert_exit_code(1);
-    followers.finish(&env);
+    followers.finish_batch_and_check_output(&env);
 }
 
 #[test]
@@ -119,13 +125,14 @@ fn status_does_not_warn_while_attach_cleans_up_hosts() {
     let _permit = BudgetPermit::acquire(1);
     let env = TestEnv::new();
     start_batch(&env, "--detach").wait().assert_exit_code(0);
+    // This file records the hosts on which a detached batch runs.
     let hosts_file = latest_batch_dir(&env).join("deputies.json");
     let hosts_json = fs::read(&hosts_file).unwrap();
     env.unblock_tasks();
     env.run_titan("attach").assert_exit_code(0);
     env.wait_for_cleanup();
-    // Attach deletes the hosts file last, so restoring the file simulates an attach that has almost finished. The
-    // modified login command reveals any attempt to contact a host.
+    // `titan attach` deletes the hosts file last, so restoring the file simulates an `attach` that has almost finished.
+    // The modified login command reveals any attempt to contact a host.
     let login_command = format!(r#""sh","-c","touch {}""#, env.path("login").display());
     let hosts_json = String::from_utf8(hosts_json).unwrap().replace(r#""sh""#, &login_command);
     assert!(hosts_json.contains(&login_command));
@@ -139,9 +146,10 @@ fn event_log_is_consistent_throughout_download() {
     for options in ["", "-o {}"] {
         let _permit = BudgetPermit::acquire(1);
         let env = TestEnv::new();
-        write_shell_cluster(&env, &["alpha"], 1);
+        write_shell_cluster(&env, &["alpha"], /* slots */ 1);
         env.run_sh(&format!("$titan map --detach --cluster c.toml {options} -s 'echo {{}} | tee {{}}' ::: a b"))
             .assert_exit_code(0);
+        // Wait for the batch to finish without downloading it, so that the expected events come from the hosts.
         env.run_titan("status -f").assert_exit_code(0);
         let read_events = || {
             let events =
@@ -160,9 +168,10 @@ fn event_log_is_consistent_throughout_download() {
             let _ = journal::read(journal, |_, _| count += 1);
             count
         };
+        // Starts as the number of entries that the local journal has before the download.
         let mut entry_count = count_entries(&fs::read(&journal_file).unwrap());
 
-        // Mark the batch as adopted from another machine, so that the hosts keep their copy after the download.
+        // Mark the batch as adopted (started by another machine), so that the hosts keep their copy after the download.
         let hosts_json = fs::read_to_string(&hosts_file).unwrap();
         fs::write(
             &hosts_file,
@@ -171,6 +180,7 @@ fn event_log_is_consistent_throughout_download() {
         .unwrap();
         env.run_titan("attach").assert_exit_code(0);
         assert_eq!(read_events(), expected_events);
+        // Restore the hosts file, so that the download appears to be unfinished.
         fs::write(&hosts_file, hosts_json).unwrap();
 
         // Simulate each stage of a partial download by truncating the journal after each entry.
@@ -183,6 +193,7 @@ fn event_log_is_consistent_throughout_download() {
                 mismatches.extend(Some((entry_count, read_events())).filter(|(_, events)| *events != expected_events));
             }
         }
+        // Finish the download before asserting, so that the hosts are cleaned up.
         env.run_titan("attach").assert_exit_code(0);
         assert_eq!(mismatches, [], "{options}: expected {expected_events:?}");
         env.wait_for_cleanup();

@@ -12,14 +12,16 @@ struct GuideExample {
     /// The word after `sh` in the code fence, which selects how the output is compared with that of GNU parallel:
     /// `same` (exactly), `lines` (ignoring line order) or `titan` (no comparison).
     tag: String,
+    /// The example's lines. The last is the titan command. An example that is compared has one other line before it:
+    /// the equivalent GNU parallel command.
     commands: Vec<String>,
 }
 
 fn parse_examples() -> Vec<GuideExample> {
     let guide = include_str!("../../docs/guides/gnu-parallel.md");
     let mut examples = Vec::new();
-    for fence in guide.split("```sh ").skip(1) {
-        let (tag, body) = fence.split("```").next().unwrap().split_once('\n').unwrap();
+    for code_block in guide.split("```sh ").skip(1) {
+        let (tag, body) = code_block.split("```").next().unwrap().split_once('\n').unwrap();
         for example_text in body.split("\n\n") {
             examples.push(GuideExample {
                 tag: tag.to_owned(),
@@ -30,6 +32,7 @@ fn parse_examples() -> Vec<GuideExample> {
     examples
 }
 
+/// Creates an environment with the input files that the guide's examples read.
 fn env_with_input_files() -> TestEnv {
     let env = TestEnv::new();
     for (name, contents) in [

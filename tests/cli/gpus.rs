@@ -1,4 +1,7 @@
 //! Tests GPU allocation (`--gpus`) and GPU reporting (`titan hosts`) against a fake `nvidia-smi`.
+//!
+//! The fake reports two GPUs: GPU 0 with the UUID `GPU-aaaa`, and GPU 1 with the UUID `GPU-bbbb`. A test marks a GPU as
+//! busy by writing a line `UUID, PID, PROGRAM` to `~/gpu-processes`.
 
 use std::fs;
 
@@ -6,8 +9,8 @@ use titan_tests::project_fixtures::NVIDIA_SMI;
 use titan_tests::test_env::shell_hosts::wait_for_status;
 use titan_tests::test_env::{TestEnv, TestProcess};
 
-/// Shell assignment that puts the fake `nvidia-smi` on `PATH`.
-const FAKE_GPU_PATH: &str = "PATH=$PWD/bin:$PATH";
+/// Prefix for a shell command that puts the fake `nvidia-smi` on the command's `PATH`.
+const WITH_FAKE_GPUS: &str = "PATH=$PWD/bin:$PATH";
 
 /// Barrier size for [`assigned_devices`] that forces all four tasks to run concurrently.
 const FULL_BARRIER: usize = 4;
@@ -25,8 +28,9 @@ fn gpu_env(host_settings: &str) -> TestEnv {
 
 /// Runs four tasks and returns their `CUDA_VISIBLE_DEVICES` values, sorted and separated by spaces.
 ///
-/// Each task blocks until `barrier_size` tasks have started.
-fn assigned_devices(env: &TestEnv, env_vars: &str, options: &str, barrier_size: usize) -> String {
+/// `env_assignments` sets variables for titan, in the shell's `NAME=VALUE` syntax. Each task blocks until
+/// `barrier_size` tasks have started.
+fn assigned_devices(env: &TestEnv, env_assignments: &str, options: &str, barrier_size: usize) -> String {
     let start_log = env.path("started");
     let barrier_script =
         format!("echo >> {0}; until test $(wc -l < {0}) -ge {barrier_size}; do sleep 0.05; done", start_log.display());
@@ -34,7 +38,7 @@ fn assigned_devices(env: &TestEnv, env_vars: &str, options: &str, barrier_size: 
     let map_command = format!(
         "$titan map --cluster c.toml {options} -n0 -s '{barrier_script}; echo $CUDA_VISIBLE_DEVICES' ::: 1 2 3 4"
     );
-    env.run_sh(&format!("{FAKE_GPU_PATH} {env_vars} {map_command} | sort | xargs"))
+    env.run_sh(&format!("{WITH_FAKE_GPUS} {env_assignments} {map_command} | sort | xargs"))
         .assert_exit_code(0)
         .stdout_text()
         .trim()
@@ -45,13 +49,15 @@ fn assigned_devices(env: &TestEnv, env_vars: &str, options: &str, barrier_size: 
 fn hosts_command_lists_gpus() {
     let env = gpu_env("");
     fs::write(env.home().join("gpu-processes"), "GPU-bbbb, 1, /usr/bin/blender\n").unwrap();
-    let table = env.run_sh(&format!("{FAKE_GPU_PATH} $titan hosts --cluster c.toml")).assert_exit_code(0).stdout_text();
+    let table =
+        env.run_sh(&format!("{WITH_FAKE_GPUS} $titan hosts --cluster c.toml")).assert_exit_code(0).stdout_text();
     assert!(table.contains("GPUS") && table.contains("2 x NVIDIA RTX A5000 (24.0 GiB), 1 in use"), "{table}");
     let report = env
-        .run_sh(&format!("{FAKE_GPU_PATH} $titan hosts --cluster c.toml --json"))
+        .run_sh(&format!("{WITH_FAKE_GPUS} $titan hosts --cluster c.toml --json"))
         .assert_exit_code(0)
         .single_json_object();
     assert_eq!(report["hosts"][0]["gpus"][1]["in_use"], true);
+    // Without the fake `nvidia-smi`, the host has no GPUs, so the table omits the column.
     assert!(!env.run_titan("hosts --cluster c.toml").assert_exit_code(0).stdout_text().contains("GPUS"));
 }
 
@@ -60,7 +66,8 @@ fn tasks_get_exclusive_or_shared_gpus() {
     let env = gpu_env("");
     assert_eq!(assigned_devices(&env, "", "--gpus 0.5", FULL_BARRIER), "0 0 1 1");
     assert_eq!(assigned_devices(&env, "", "--gpus 2", NO_BARRIER), "0,1 0,1 0,1 0,1");
-    env.run_sh(&format!("{FAKE_GPU_PATH} $titan map --cluster c.toml --gpus 3 echo ::: 1"))
+    // A task fails if it needs more GPUs than the host has: two with the fake `nvidia-smi`, and none without it.
+    env.run_sh(&format!("{WITH_FAKE_GPUS} $titan map --cluster c.toml --gpus 3 echo ::: 1"))
         .assert_exit_code(1)
         .assert_stderr_contains("3 GPUs");
     env.run_titan("map --cluster c.toml --gpus 1 echo ::: 1").assert_exit_code(1).assert_stderr_contains("1 GPU");
@@ -69,11 +76,14 @@ fn tasks_get_exclusive_or_shared_gpus() {
 
 #[test]
 fn only_configured_or_inherited_gpus_are_assigned() {
+    // The cluster file restricts the host to GPU 1.
     assert_eq!(assigned_devices(&gpu_env("gpus = [1]"), "", "--gpus 1", NO_BARRIER), "1 1 1 1");
+    // The inherited variable restricts the host to the GPU whose UUID starts with `GPU-bb`.
     assert_eq!(
         assigned_devices(&gpu_env(""), "CUDA_VISIBLE_DEVICES=GPU-bb", "--gpus 1", NO_BARRIER),
         "GPU-bb GPU-bb GPU-bb GPU-bb"
     );
+    // The inherited variable also applies to GPUs that are declared as a custom resource.
     assert_eq!(
         assigned_devices(&gpu_env("resources = { gpu = 2 }"), "CUDA_VISIBLE_DEVICES=1", "--resource gpu=1", NO_BARRIER),
         "1 1 1 1"
@@ -81,21 +91,24 @@ fn only_configured_or_inherited_gpus_are_assigned() {
 }
 
 #[test]
-fn task_waits_for_busy_gpu_and_reports_reason() {
+fn task_avoids_or_waits_for_busy_gpu_and_reports_reason() {
     let env = gpu_env("");
     let gpu_processes_file = env.home().join("gpu-processes");
+    // GPU 0 is busy, so all tasks use GPU 1.
     fs::write(&gpu_processes_file, "GPU-aaaa, 1, /usr/bin/blender\n").unwrap();
     assert_eq!(assigned_devices(&env, "", "--gpus 1", NO_BARRIER), "1 1 1 1");
 
+    // This task may use only GPU 0, so it waits until that GPU is free.
     let script =
-        format!("{FAKE_GPU_PATH} $titan map --cluster c.toml --gpus 1 --env CUDA_VISIBLE_DEVICES=0 true ::: 1");
+        format!("{WITH_FAKE_GPUS} $titan map --cluster c.toml --gpus 1 --env CUDA_VISIBLE_DEVICES=0 true ::: 1");
     let mut process = TestProcess::spawn(&mut env.sh_command(&script));
     process.wait_for_stderr("a task is waiting for a free GPU: GPU 0 is used by blender");
     fs::write(&gpu_processes_file, "").unwrap();
     process.wait().assert_exit_code(0);
 
+    // Both GPUs are busy, so this task waits, and then uses the first one that becomes free.
     fs::write(&gpu_processes_file, "GPU-aaaa, 1, /usr/bin/blender\nGPU-bbbb, 1, python\n").unwrap();
-    let script = format!("{FAKE_GPU_PATH} $titan map --cluster c.toml --gpus 1 printenv ::: CUDA_VISIBLE_DEVICES");
+    let script = format!("{WITH_FAKE_GPUS} $titan map --cluster c.toml --gpus 1 printenv ::: CUDA_VISIBLE_DEVICES");
     let mut process = TestProcess::spawn(&mut env.sh_command(&script));
     process.wait_for_stderr(
         "waiting for a free GPU: on alpha, GPU 0 is used by blender (pid 1), GPU 1 is used by python (pid 1)",
@@ -139,11 +152,15 @@ fn mig_instances_are_assigned_by_uuid() {
         env
     };
     let env = mig_env("");
+    // The four free devices are the two unpartitioned GPUs and the two idle MIG instances.
     assert_eq!(assigned_devices(&env, "", "--gpus 1", FULL_BARRIER), "2 3 MIG-11 MIG-GPU-00/9/0");
+    // A CUDA process can use only one MIG instance, so a task that needs two devices gets the unpartitioned GPUs.
     assert_eq!(assigned_devices(&env, "", "--gpus 2", NO_BARRIER), "2,3 2,3 2,3 2,3");
-    let table = env.run_sh(&format!("{FAKE_GPU_PATH} $titan hosts --cluster c.toml")).assert_exit_code(0).stdout_text();
+    let table =
+        env.run_sh(&format!("{WITH_FAKE_GPUS} $titan hosts --cluster c.toml")).assert_exit_code(0).stdout_text();
     assert!(table.contains("A100 MIG 3g.20gb (19.5 GiB)") && table.contains("1 in use"), "{table}");
 
+    // The cluster file excludes GPU 2, and `MIG-22` is busy. That leaves `MIG-11`, which the prefix `MIG-1` selects.
     let inherited_devices = "CUDA_VISIBLE_DEVICES=2,MIG-22,MIG-1";
     assert_eq!(
         assigned_devices(&mig_env("gpus = [0]"), inherited_devices, "--gpus 1", NO_BARRIER),

@@ -1,5 +1,9 @@
 //! Tests that each task runs exactly once when a resume, detach or failover replaces the manager while tasks are
-//! running.
+//! running. The new manager must *adopt* those tasks: it waits for their results instead of starting them again.
+//!
+//! The hosts are shells on the local machine. Each task records its start by appending its input value to the file
+//! `begun`. After a successful `titan detach`, one host (the leader) runs the manager, and the original titan process
+//! exits with code 1.
 
 use std::fs;
 
@@ -23,29 +27,33 @@ fn start_blocked_batch(env: &TestEnv, hosts: &[&str], options: &str, task_count:
     manager
 }
 
-/// Returns a fault that stalls the thread that reads input values, so that agents connect before any value is read.
-fn delay_values_fault(env: &TestEnv) -> String {
+/// Returns a fault specification that blocks the manager's thread that reads input values, until
+/// [`TestEnv::unblock_tasks`] is called. The agents therefore report their running tasks before the manager has read
+/// the values of those tasks.
+fn block_input_reader_fault(env: &TestEnv) -> String {
     format!("block-thread:values:{}", env.gate_path().display())
 }
 
 #[test]
-fn resume_adopts_running_tasks_before_reading_values() {
+fn resume_adopts_running_tasks_before_reading_input_values() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
     kill_titan(start_blocked_batch(&env, &THREE_HOSTS, "", /* tasks */ 3));
-    let mut resume = TestProcess::spawn(env.titan_command("resume -v").env(faults::VARIABLE, delay_values_fault(&env)));
+    let mut resume =
+        TestProcess::spawn(env.titan_command("resume -v").env(faults::VARIABLE, block_input_reader_fault(&env)));
     resume.wait_for_stderr_count(3, " is still running on ");
     env.unblock_tasks();
     assert_each_ran_once(&env, 3, &resume.wait().assert_exit_code(0).stdout_text());
 }
 
 #[test]
-fn detach_and_failover_adopt_running_tasks_before_reading_values() {
+fn detach_and_failover_adopt_running_tasks_before_reading_input_values() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
     let manager = start_blocked_batch(&env, &THREE_HOSTS, "", /* tasks */ 3);
-    env.run_titan_with_faults(&delay_values_fault(&env), "detach").assert_exit_code(0);
+    env.run_titan_with_faults(&block_input_reader_fault(&env), "detach").assert_exit_code(0);
     manager.wait().assert_exit_code(1);
+    // The first leader adopts the three tasks. After it is killed, its successor must adopt them too.
     wait_for_task_counts(&env, /* completed */ 0, /* running */ 3);
     kill_leader(&env);
     wait_for_task_counts(&env, /* completed */ 0, /* running */ 3);
@@ -62,7 +70,8 @@ fn leader_retains_image_tiles_for_dependent_job() {
         "[[job]]\nname = 'image'\nkernel = 'mandelbrot'\nparams = { size = '64x64', tiles = '2x2' }\noutputs = ['a.png']\n\
          [[job]]\nname = 'copy'\nshell = 'cp a.png b.png'\ninputs = [{ job = 'image' }]\noutputs = ['b.png']",
     );
-    // Block the last tile, so that it arrives after the other tile in its row has completed.
+    // Block the last of the four tiles. The image is written one row of tiles at a time, so the leader must retain the
+    // other tile of the last row, although that tile's task has completed.
     env.run_titan_with_faults(
         &format!("block:3:{}", env.gate_path().display()),
         "batch --detach --cluster c.toml jobs.toml",
@@ -91,6 +100,8 @@ fn detach_under_load_neither_loses_nor_repeats_results() {
     let _permit = BudgetPermit::acquire_exclusive();
     let env = TestEnv::new();
     write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
+    // The last task blocks, so that the batch cannot finish before the detach. The other tasks sleep for 0 to 80 ms, so
+    // that results keep arriving during the detach.
     let block_last_task = format!("test {{}} != {TASK_COUNT} || {}", env.blocking_script());
     let script =
         format!("echo {{}} >>{}; sleep 0.0$(expr {{}} % 9); {block_last_task}; echo {{}}", env.path("begun").display());
@@ -110,12 +121,14 @@ fn detach_uploads_inputs_of_pending_tasks() {
     let env = TestEnv::new();
     env.write("c.toml", "[[host]]\ncommand = ['sh']\nslots = 1\n");
     env.run_sh("mkdir in; for n in $(seq 9); do echo $n >in/$n; done").assert_exit_code(0);
+    // The host has one slot and the first task blocks, so the other eight tasks are pending at the detach.
     let script = format!("echo {{}} >>{}; {}; cat {{}}", env.path("begun").display(), env.blocking_script());
     let manager = spawn_titan(&env, &format!("$titan map -k --cluster c.toml -i {{}} -s '{script}' ::: in/*"));
     wait_until(WAIT_TIMEOUT, "a task has started", || !task_start_counts(&env).is_empty());
     env.run_titan("detach").assert_exit_code(0);
     manager.wait().assert_exit_code(1);
-    // Shell hosts share the local file system. Delete the inputs, because a remote host could not read them.
+    // The host is a local shell, so it could read the original input files. Delete them, so that the pending tasks
+    // succeed only if the detach has uploaded them.
     fs::remove_dir_all(env.path("in")).unwrap();
     env.unblock_tasks();
     assert_each_ran_once(&env, 9, &env.run_titan("attach").assert_exit_code(0).stdout_text());
@@ -126,7 +139,8 @@ fn failed_detach_leaves_batch_running() {
     let _permit = BudgetPermit::acquire(2);
     let env = TestEnv::new();
     let manager = start_blocked_batch(&env, &["alpha", "beta"], "", /* tasks */ 6);
-    // The first request fails argument validation. The second fails later, after the hosts have been prepared.
+    // The first request names an unknown host, and fails argument validation. The second asks for three managers on two
+    // hosts, and fails only after the hosts have been prepared.
     env.run_titan("detach --managers alpha,beta,nobody").assert_exit_code(2);
     assert_ne!(env.run_titan("detach --managers 3").exit_code, 0);
     env.unblock_tasks();
@@ -173,7 +187,8 @@ fn killing_pending_detach_leaves_batch_running_on_all_hosts() {
     wait_for_started_tasks(&env, 5);
     env.unblock_tasks();
     manager.wait().assert_exit_code(0);
-    // The killed `titan detach` left a record of the daemons that it started, which `titan clean` must find.
+    // `titan clean` must delete the finished batch, although the killed `titan detach` left a record of the host
+    // daemons that it had started.
     let clean_report = env.run_titan("clean --local --json").assert_exit_code(0).single_json_object();
     assert_eq!(clean_report["batches"].as_array().map(Vec::len), Some(1), "{clean_report}");
     assert_each_ran_once(&env, 20, &read_stdout(&env));
@@ -184,11 +199,13 @@ fn detach_is_rejected_while_input_pipe_is_open() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
     write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
+    // The pipe delivers three values, and then stays open until the tasks are unblocked.
     let values_script = format!("seq 3; {}; seq 4 6", env.blocking_script());
     let script = blocking_task_script(&env, /* unblocked */ 0);
     let pipeline = format!("{{ {values_script}; }} | $titan map -k --cluster c.toml -s '{script}'");
     let manager = TestProcess::spawn(&mut env.sh_command(&pipeline));
     wait_for_started_tasks(&env, 1);
+    // The hosts need all input values, so the detach fails with a usage error (2) or a local error (4).
     let detach_output = env.run_titan("detach");
     assert!(matches!(detach_output.exit_code, 2 | 4), "{detach_output:?}");
     env.unblock_tasks();

@@ -44,7 +44,7 @@ pub(super) fn trim_line_ends(text: &str) -> String {
 }
 
 /// Returns the help pages, the man page, the completion scripts, the output of `titan init` and some usage errors, as
-/// `(source, text)` pairs.
+/// `(source, text)` pairs. The source is the command or file that the text comes from.
 fn user_facing_texts() -> Vec<(String, String)> {
     let env = TestEnv::new();
     let mut texts: Vec<(String, String)> = HELP_PAGES
@@ -74,7 +74,7 @@ fn help_matches_snapshots() {
 fn help_fits_terminal_width() {
     for (_, args) in HELP_PAGES {
         for line in titan_stdout(args).lines() {
-            // This includes examples, which are never wrapped so that users can copy them.
+            // This also covers the examples, which titan leaves unwrapped so that users can copy them.
             assert!(line.chars().count() <= TERMINAL_COLUMNS.parse().unwrap(), "titan {args}: {line}");
         }
     }
@@ -102,10 +102,18 @@ fn host_options_are_identical_across_commands() {
     for option in ["--cluster", "--hosts", "--local", "--slurm", "--jobs"] {
         assert!(kernel_options.iter().any(|text| text.contains(option)), "{option}");
     }
-    let other_commands = ["map -h", "batch -h", "resume -h", "resume --help", "clean -h"];
-    for args in
-        ["run -h", "run --help", "run mandelbrot --help", "hosts -h", "hosts --help"].into_iter().chain(other_commands)
-    {
+    for args in [
+        "run -h",
+        "run --help",
+        "run mandelbrot --help",
+        "hosts -h",
+        "hosts --help",
+        "map -h",
+        "batch -h",
+        "resume -h",
+        "resume --help",
+        "clean -h",
+    ] {
         assert_eq!(options_under_heading(&titan_stdout(args), "Where to run:"), kernel_options, "titan {args}");
     }
 }
@@ -129,6 +137,7 @@ fn no_arguments_prints_short_overview() {
     assert!(text.lines().count() < 15, "{text}");
     let commands = listed_commands();
     assert!(["run", "hosts", "init"].iter().all(|name| commands.contains(*name)), "{commands:?}");
+    // Any word that follows "titan " in the overview must be a real command, or the placeholder of the usage line.
     for (_, rest) in text.match_indices("titan ").map(|(offset, prefix)| text.split_at(offset + prefix.len())) {
         let name: String = rest.chars().take_while(|c| c.is_alphanumeric()).collect();
         let is_command = commands.contains(&name);
@@ -140,7 +149,7 @@ fn no_arguments_prints_short_overview() {
 fn listed_commands() -> BTreeSet<String> {
     let help = titan_stdout("--help");
     let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
-    // A wrapped description continues on a line that is indented further.
+    // Skip the continuation lines of wrapped descriptions, which are indented further than the command names.
     let lines = lines.filter(|line| !line.starts_with("   "));
     lines.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
 }
@@ -152,7 +161,7 @@ fn run_without_arguments_lists_kernels() {
 }
 
 #[test]
-fn every_command_has_examples() {
+fn help_pages_have_indented_examples() {
     for args in [
         "run --help",
         "run mandelbrot --help",
@@ -179,14 +188,26 @@ fn every_command_has_examples() {
 }
 
 #[test]
-fn texts_mention_only_existing_commands() {
+fn texts_do_not_mention_nonexistent_commands() {
     let commands = listed_commands();
     for (source, text) in user_facing_texts() {
-        for name in ["serve", "submit", "top"] {
-            assert!(!commands.contains(name), "titan {name} now exists; remove it from this list");
-            assert!(!text.contains(&format!("titan {name} ")), "{source} names titan {name}");
-            assert!(!text.contains(&format!("titan {name}\n")), "{source} names titan {name}");
-            assert!(!text.contains(&format!("'titan {name}'")), "{source} names titan {name}");
+        for nonexistent_command in ["serve", "submit", "top"] {
+            assert!(
+                !commands.contains(nonexistent_command),
+                "titan {nonexistent_command} now exists; remove it from this list"
+            );
+            assert!(
+                !text.contains(&format!("titan {nonexistent_command} ")),
+                "{source} names titan {nonexistent_command}"
+            );
+            assert!(
+                !text.contains(&format!("titan {nonexistent_command}\n")),
+                "{source} names titan {nonexistent_command}"
+            );
+            assert!(
+                !text.contains(&format!("'titan {nonexistent_command}'")),
+                "{source} names titan {nonexistent_command}"
+            );
         }
     }
 }
@@ -208,12 +229,12 @@ fn texts_mention_only_existing_options() {
     }
 }
 
-/// Returns all words in `text` that start with `--`.
+/// Returns the long options, such as `--dry-run`, that `text` mentions.
 fn extract_long_options(text: &str) -> Vec<String> {
-    let starts = text
+    let dash_matches = text
         .match_indices("--")
         .filter(|(offset, _)| !text[..*offset].ends_with(|c: char| c == '-' || c.is_alphanumeric()));
-    let names = starts
+    let names = dash_matches
         .map(|(offset, _)| text[offset + 2..].chars().take_while(|c| c.is_ascii_lowercase() || *c == '-').collect());
     names.filter(|name: &String| name.len() > 1).map(|name| format!("--{name}")).collect()
 }
@@ -254,6 +275,7 @@ fn run_with_stdin(program: &str, args: &[&str], input: &str) -> Option<(bool, St
 
 #[test]
 fn completion_scripts_have_valid_syntax() {
+    // With `-n`, each shell parses the script without running it.
     for (shell, args) in [("bash", ["-n"]), ("zsh", ["-n"]), ("fish", ["-n"])] {
         let script = titan_stdout(&format!("completions {shell}"));
         assert!(script.contains("mandelbrot") && script.contains("hosts"), "{shell}");
@@ -261,6 +283,7 @@ fn completion_scripts_have_valid_syntax() {
             assert!(is_valid && diagnostics.is_empty(), "{shell}: {diagnostics}");
         }
     }
+    // An unsupported shell is a usage error.
     let env = TestEnv::new();
     env.run_titan("completions tcsh").assert_exit_code(2);
 }
@@ -272,6 +295,7 @@ fn man_page_renders_without_warnings() {
         assert!(page.contains(&format!("titan-{command}")), "{command}");
     }
     let Some((_, rendered_page)) = run_with_stdin("man", &["-l", "-"], &page) else { return };
+    // Remove the backspace characters with which `man` marks bold and underlined text.
     let text = rendered_page.replace('\u{8}', "");
     for expected in ["titan(1)", "mandelbrot", "WHERE TO RUN", "--center"] {
         assert!(text.contains(expected), "no {expected} in: {rendered_page}");

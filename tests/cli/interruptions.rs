@@ -1,5 +1,7 @@
 //! Tests for runs that are interrupted by a signal, a crash or a closed terminal, and for concurrent runs. None of them
 //! may leave processes or temporary files behind.
+//!
+//! After a signal, the exit code is 128 plus the signal number: 130 for SIGINT, 137 for SIGKILL and 143 for SIGTERM.
 
 use std::time::Duration;
 
@@ -11,8 +13,9 @@ use titan_tests::test_env::terminal::PseudoTerminal;
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
+/// Arguments that render 16 tiles, one per task, and log the start and completion of each task.
 const SMALL_RENDER: &str = "run mandelbrot -v --size 64x64 --tiles 4x4";
-/// Fault specification that blocks every tile.
+/// Fault specification that blocks every task from index 0 onward, until it is cancelled.
 const BLOCK_ALL_TILES: &str = "block:0..";
 
 /// Runs [`SMALL_RENDER`] without faults and returns the PNG data.
@@ -22,7 +25,8 @@ fn render_reference_png() -> Vec<u8> {
     env.read("out.png")
 }
 
-/// Options that shorten the lease from its default of ten minutes.
+/// Options that shorten the lease, which is how long titan and an agent wait for each other after losing contact. The
+/// default is ten minutes.
 const SHORT_LEASE_OPTIONS: &str = "--heartbeat 100ms --unhealthy-after 2s --lease 5s";
 
 #[test]
@@ -44,6 +48,7 @@ fn signal_stops_titan_and_preserves_existing_image() {
 #[test]
 fn summary_counts_tasks_completed_before_signal() {
     let env = TestEnv::new();
+    // The first three tasks complete, and all later ones block.
     let mut process = env.spawn_titan_with_faults("block:3..", &format!("{SMALL_RENDER} --json -o out.png -j 2"));
     process.wait_for_stderr_count(3, " on localhost: done");
     process.send_signal(Signal::INT);
@@ -60,7 +65,8 @@ fn summary_counts_tasks_completed_before_signal() {
 #[test]
 fn second_signal_exits_without_waiting_for_agents() {
     let env = TestEnv::new();
-    // After a single signal, titan would wait an hour for the stopped agents.
+    // The agents are suspended below, so they cannot confirm that their tasks have exited. After a single signal, titan
+    // would wait for the full hour of `--kill-after`.
     let mut process =
         TestProcess::spawn(&mut env.titan_command("map -v --local 2 -j1 --kill-after 1h sleep ::: 1000 1000"));
     ["started on local-1", "started on local-2"].into_iter().for_each(|text| process.wait_for_stderr(text));
@@ -73,12 +79,13 @@ fn second_signal_exits_without_waiting_for_agents() {
     let output = process.wait();
     assert!([130, 143].contains(&output.exit_code), "{output:?}");
     assert!(output.last_stderr_line().starts_with("interrupted: "), "{}", output.stderr);
+    // Let the agents continue, so that they can notice that titan has exited, and clean up.
     agent_pids.iter().for_each(|pid| send_signal(*pid, Signal::CONT));
     env.wait_for_cleanup();
 }
 
 #[test]
-fn single_signal_stops_titan_despite_unresponsive_agents() {
+fn single_signal_stops_titan_despite_unresponsive_agent() {
     let env = TestEnv::new();
     let mut process = env.spawn_titan_with_faults(BLOCK_ALL_TILES, &format!("{SMALL_RENDER} {SHORT_LEASE_OPTIONS}"));
     let agent_pid = env.agent_pids()[0];
@@ -91,12 +98,15 @@ fn single_signal_stops_titan_despite_unresponsive_agents() {
 #[test]
 fn agents_exit_after_sigkill_and_next_run_removes_leftovers() {
     let env = TestEnv::new();
+    // With `--lease 0`, an agent exits as soon as its connection closes. Two agents with two slots each start four
+    // tasks.
     let mut process =
         env.spawn_titan_with_faults(BLOCK_ALL_TILES, &format!("{SMALL_RENDER} --local 2 -o out.png --lease 0 -j 2"));
     process.wait_for_stderr_count(4, " started on ");
     process.send_signal(Signal::KILL);
     assert_eq!(process.wait().exit_code, 137);
     wait_until(WAIT_TIMEOUT, "the agents have exited", || env.processes().is_empty());
+    // The killed titan could not remove its temporary output file.
     let is_temporary = |name: &String| name.contains(".titan-");
     assert_eq!(env.leftovers().files.iter().filter(|name| is_temporary(name)).count(), 1, "{:?}", env.leftovers());
     // The next run cleans up even from another working directory, because it shares the home directory.
@@ -114,6 +124,7 @@ fn killed_agent_is_restarted_and_image_is_unchanged() {
     let env = TestEnv::new();
     let mut process =
         env.spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -o out.png --local 2 -j 2"));
+    // Wait until both slots of both agents are busy, then kill the agents.
     process.wait_for_stderr_count(4, " started on ");
     env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
     process.wait_for_stderr_count(2, "restarting the agent");
@@ -124,12 +135,13 @@ fn killed_agent_is_restarted_and_image_is_unchanged() {
 }
 
 #[test]
-fn unresponsive_agent_tasks_are_reassigned() {
+fn tasks_of_unresponsive_agent_are_reassigned() {
     let env = TestEnv::new();
     let args =
         format!("{SMALL_RENDER} -o out.png --cluster cluster.toml --hosts : --local 2 -j 1 {SHORT_LEASE_OPTIONS}");
     env.write("cluster.toml", "[scheduler]\ntick = \"50ms\"\n[[host]]\nlocal = true\n");
     let mut process = env.spawn_titan_with_faults(&env.blocking_fault("0.."), &args);
+    // There are three agents with one slot each. Suspend one of them while it is running a task.
     process.wait_for_stderr_count(3, " started on ");
     let agent_pid = env.agent_pids()[0];
     send_signal(agent_pid, Signal::STOP);
@@ -145,12 +157,13 @@ fn hung_last_task_gets_speculative_attempt_on_idle_host() {
     let env = TestEnv::new();
     let host_table = |name: &str| format!("[[host]]\nlocal = true\nname = \"{name}\"\nslots = 1\n");
     env.write("c.toml", format!("[scheduler]\ntick = \"50ms\"\n{}{}", host_table("one"), host_table("two")));
-    env.write("free", "");
-    // The first attempt of the last task moves this file away and hangs, so the second attempt does not hang. Both
-    // attempts would write the same output file.
-    let hang_marker = env.path("free");
-    let script =
-        format!("test {{}} = 4 && mv {} . 2>&- && sleep 1000; echo $TITAN_ATTEMPT > {{}}.txt", hang_marker.display());
+    // The first attempt of the last task moves the trigger file away and hangs. The second attempt finds no trigger
+    // file, so it finishes. Each attempt would write its number to the output file, which shows whose result was used.
+    let hang_trigger_file = env.write("free", "");
+    let script = format!(
+        "test {{}} = 4 && mv {} . 2>&- && sleep 1000; echo $TITAN_ATTEMPT > {{}}.txt",
+        hang_trigger_file.display()
+    );
     let mut command = env.titan_command("map -v --cluster c.toml --retries 0 -o {}.txt -s");
     command.arg(&script).args([":::", "1", "2", "3", "4"]);
     TestProcess::spawn(&mut command)
@@ -162,15 +175,18 @@ fn hung_last_task_gets_speculative_attempt_on_idle_host() {
 }
 
 #[test]
-fn lease_expiry_kills_tasks_even_if_agent_is_stopped() {
+fn lease_expiry_kills_tasks_even_if_agent_is_suspended() {
     let env = TestEnv::new();
     env.write("cluster.toml", "[scheduler]\ntick = \"50ms\"\n[[host]]\nlocal = true\n");
+    // In the first case, the agent itself kills the task as soon as its connection closes. In the second, the agent is
+    // suspended, so its parent process (the watcher) must do so when the lease expires.
     for (lease, agent_signal) in [("0", None), ("4s", Some(Signal::STOP))] {
         let timing_options = format!("--heartbeat 100ms --unhealthy-after 2s --lease {lease}");
         let mut command = env.titan_command(&format!("map -v --cluster cluster.toml {timing_options}"));
         command.args(["-s", "setsid sleep 1000 & sleep 1000", ":::", "1"]);
         let mut process = TestProcess::spawn(&mut command);
         process.wait_for_stderr("task 1 started");
+        // Titan, the agent and the agent's two helpers are four processes, so a fifth belongs to the task.
         wait_until(WAIT_TIMEOUT, "the task runs", || env.processes().len() >= 5);
         if let Some(signal) = agent_signal {
             env.agent_pids().into_iter().for_each(|pid| send_signal(pid, signal));
@@ -213,6 +229,7 @@ fn concurrent_runs_with_same_output_write_valid_image() {
 fn closing_terminal_stops_titan() {
     let env = TestEnv::new();
     let terminal = PseudoTerminal::open();
+    // `setsid --ctty` makes the pseudoterminal titan's controlling terminal, so that closing it sends SIGHUP.
     let mut command = env.command("setsid");
     command
         .args(["--ctty", "--wait"])
@@ -231,6 +248,8 @@ fn closing_terminal_stops_titan() {
 #[test]
 fn agent_exits_if_manager_never_connects() {
     let env = TestEnv::new();
+    // `cat` returns once the pipe is closed, so the connection on stdin is already at EOF when `titan agent` starts.
+    // That command leaves an agent running in the background, which must time out and exit.
     env.run_sh("true | (cat; exec $titan agent somebody)").assert_exit_code(0);
     env.wait_for_agents(1);
     env.wait_for_cleanup();

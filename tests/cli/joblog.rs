@@ -2,7 +2,7 @@
 
 use titan_tests::test_env::{TestEnv, TestProcess};
 
-/// Returns the sequence number and exit code of each entry in the job log.
+/// Returns the sequence number (column `Seq`) and exit code (column `Exitval`) of each entry in the job log.
 fn read_job_log(env: &TestEnv) -> Vec<(String, String)> {
     let log = env.read_text("log");
     let split_columns = |line: &str| line.split('\t').map(str::to_owned).collect::<Vec<_>>();
@@ -15,7 +15,7 @@ fn to_owned_pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[test]
-#[cfg(target_os = "linux")] // Needs a shell host.
+#[cfg(target_os = "linux")] // Simulates a remote host with a local shell, which requires Linux.
 fn resume_runs_only_new_values_and_appends_to_log() {
     for host_options in ["", "--cluster c.toml"] {
         let env = TestEnv::new();
@@ -26,10 +26,10 @@ fn resume_runs_only_new_values_and_appends_to_log() {
             "1 a\n2 b\n3 c\n",
             "all tasks should run if the log does not exist"
         );
-        let second_run = env.run_sh(&format!("{map_command} ::: a b c d 'e e'")).assert_exit_code(0);
-        assert_eq!((second_run.stdout_text(), second_run.stderr.as_str()), ("4 d\n5 e e\n".to_owned(), ""));
+        let second_output = env.run_sh(&format!("{map_command} ::: a b c d 'e e'")).assert_exit_code(0);
+        assert_eq!((second_output.stdout_text(), second_output.stderr.as_str()), ("4 d\n5 e e\n".to_owned(), ""));
         assert_eq!(read_job_log(&env), to_owned_pairs(&[("1", "0"), ("2", "0"), ("3", "0"), ("4", "0"), ("5", "0")]));
-        assert_eq!(env.read_text("log").matches("Seq").count(), 1);
+        assert_eq!(env.read_text("log").matches("Seq").count(), 1, "the header should be written only once");
         assert_eq!(env.run_sh(&format!("{map_command} ::: a b c d 'e e'")).assert_exit_code(0).stdout_text(), "");
         assert_eq!(
             env.run_sh(&format!("seq 7 | {map_command}")).assert_exit_code(0).stdout_text(),
@@ -43,6 +43,7 @@ fn resume_runs_only_new_values_and_appends_to_log() {
 #[test]
 fn only_resume_failed_reruns_failed_tasks() {
     let env = TestEnv::new();
+    // Task 2 fails until the file `mended` exists.
     let map_command = "$titan map -j1 --joblog log -s 'echo {}; test {} != 2 || test -e mended'";
     env.run_sh(&format!("{map_command} ::: 1 2 3")).assert_exit_code(1);
     assert_eq!(
@@ -59,6 +60,7 @@ fn only_resume_failed_reruns_failed_tasks() {
         env.run_sh(&format!("{map_command} --resume-failed ::: 1 2 3 4 5")).assert_exit_code(0).stdout_text(),
         "2\n5\n"
     );
+    // Each rerun of task 2 appended an entry. Its latest entry records a success, so a further run has nothing to do.
     let expected = [("1", "0"), ("2", "1"), ("3", "0"), ("4", "0"), ("2", "1"), ("2", "0"), ("5", "0")];
     assert_eq!(read_job_log(&env), to_owned_pairs(&expected));
     assert_eq!(
@@ -71,15 +73,18 @@ fn only_resume_failed_reruns_failed_tasks() {
 fn resume_warns_if_logged_commands_differ() {
     let env = TestEnv::new();
     env.run_sh("$titan map --joblog log echo ::: a 'b  b' c").assert_exit_code(0);
+    // The log identifies tasks by number. Prepending a value changes the commands of tasks 1 to 3, which are still
+    // skipped.
     let output = env.run_sh("$titan map --resume --joblog log echo ::: new a 'b  b' c").assert_exit_code(0);
     assert_eq!(output.stdout_text(), "c\n");
     let warning = "warning: skipped 3 tasks that the job log lists with a different command (task 1 was 'echo a' and is \
          now 'echo new')";
     output.assert_stderr_contains(warning);
-    let invalid_log_output = env.run_sh("$titan map --resume --joblog c.txt echo ::: a; echo x > c.txt; $titan map --resume --joblog c.txt echo ::: a",
-    )
-    .assert_exit_code(2);
-    invalid_log_output.assert_stderr_contains("c.txt: line 1 is not a valid job log entry");
+    // A missing log is accepted, but a file that is not a job log is a usage error.
+    let script =
+        "$titan map --resume --joblog c.txt echo ::: a; echo x > c.txt; $titan map --resume --joblog c.txt echo ::: a";
+    env.run_sh(script).assert_exit_code(2).assert_stderr_contains("c.txt: line 1 is not a valid job log entry");
+    // `--resume` requires `--joblog`.
     env.run_sh("$titan map --resume echo ::: a").assert_exit_code(2);
 }
 
@@ -88,6 +93,7 @@ fn resume_accepts_truncated_gnu_parallel_log() {
     let env = TestEnv::new();
     let header = "Seq\tHost\tStarttime\tJobRuntime\tSend\tReceive\tExitval\tSignal\tCommand\n";
     let rows = "3\t:\t1766079000.123\t     0.001\t0\t2\t0\t0\techo c\\ c\n1\t:\t1766079000.125\t     0.001\t0\t2\t0\t0\techo a\n";
+    // Tasks 3 and 1 have complete entries. The entry of task 2 is cut off, so that task must run again.
     env.write("log", format!("{header}{rows}2\t:\t1766079"));
     let output =
         env.run_sh("$titan map -k --resume --joblog log --results all echo ::: a b 'c c' d").assert_exit_code(0);
@@ -95,6 +101,7 @@ fn resume_accepts_truncated_gnu_parallel_log() {
     assert_eq!(read_job_log(&env).len(), 4);
     assert!(env.read_text("log").starts_with(&format!("{header}{rows}")));
     assert_eq!(env.read("all/4/stdout"), b"d\n");
+    // A dry run also skips the logged tasks.
     assert_eq!(
         env.run_sh("$titan map --dry-run --resume --joblog log echo ::: 1 2 3 4 5").assert_exit_code(0).stdout_text(),
         "echo 5\n"
@@ -104,14 +111,17 @@ fn resume_accepts_truncated_gnu_parallel_log() {
 #[test]
 fn interrupted_and_resumed_batch_logs_each_task_once() {
     let env = TestEnv::new();
+    // Task 3 blocks until the file `go` exists.
     let map_command =
         "$titan map -v -j1 --resume --joblog log -s 'echo {}; test {} != 3 || until test -e go; do sleep 0.02; done'";
     env.run_sh(&format!("{map_command} ::: 1")).assert_exit_code(0);
+    // The second batch skips task 1, completes task 2, and is interrupted during task 3.
     let mut process = TestProcess::spawn(&mut env.sh_command(&format!("exec {map_command} ::: 1 2 3 4")));
     process.wait_for_stderr("task 3 started");
     process.send_signal(rustix::process::Signal::TERM);
     assert_eq!(process.wait().stdout_text(), "2\n");
     env.write("go", "");
+    // `titan resume` finishes that batch and logs its tasks, so the third batch runs only the new task.
     assert_eq!(env.run_sh("$titan resume").assert_exit_code(0).stdout_text(), "3\n4\n");
     assert_eq!(env.run_sh(&format!("{map_command} ::: 1 2 3 4 5")).assert_exit_code(0).stdout_text(), "5\n");
     let sequence_numbers: Vec<String> = read_job_log(&env).into_iter().map(|(seq, _)| seq).collect();

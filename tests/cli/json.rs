@@ -1,15 +1,19 @@
-//! Tests that titan's JSON output conforms to the schema in `docs/reference/json.md`.
+//! Tests that titan's JSON output conforms to the schema in `docs/reference/json.md`, which [`JsonContract`] loads.
 
 use std::collections::BTreeSet;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use titan_tests::test_env::contract::JsonContract;
-use titan_tests::test_env::{ProcessOutput, TestEnv};
+use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
 
 const SMALL_RENDER: &str = "run mandelbrot --size 64x64 --tiles 4x4 --json";
+/// Number of tiles, and therefore tasks, in [`SMALL_RENDER`].
+const TILE_COUNT: u64 = 16;
 
-/// Returns the single JSON object on stdout, after validating its schema and any exit code that it reports.
+/// Returns the single JSON object on stdout, after validating it against the schema. If the object reports an exit
+/// code, it must be the actual one.
 #[track_caller]
 fn parse_validated(output: &ProcessOutput) -> Value {
     let object = output.single_json_object();
@@ -29,7 +33,7 @@ fn assert_totals_consistent(summary: &Value) {
     let total_seconds: f64 = ["start_up", "compute", "transfer", "encoding"].into_iter().map(phase_seconds).sum();
     assert!((total_seconds - summary["seconds"].as_f64().unwrap()).abs() < 1e-3, "{summary}");
     let task_count: u64 = summary["tasks"].as_object().unwrap().values().map(|count| count.as_u64().unwrap()).sum();
-    assert_eq!(task_count, 16, "{summary}");
+    assert_eq!(task_count, TILE_COUNT, "{summary}");
 }
 
 #[test]
@@ -39,16 +43,18 @@ fn summary_of_successful_batch_matches_schema() {
     let summary = parse_validated(&env.run_titan(&args).assert_exit_code(0));
     assert_totals_consistent(&summary);
     assert_eq!((summary["state"].as_str(), summary["name"].as_str()), (Some("COMPLETED"), Some("mandelbrot")));
+    // The outputs are the image, the escape counts and one file for each of the 16 tiles.
     assert_eq!(summary["outputs"].as_array().unwrap().len(), 18);
     assert_eq!(summary["totals"]["pixels"], 64 * 64);
     assert!(summary["totals"]["iterations"].as_u64().unwrap() > 64 * 64);
     let completed_counts = summary["hosts"].as_array().unwrap().iter().map(|host| host["completed"].as_u64().unwrap());
-    assert_eq!(completed_counts.sum::<u64>(), 16);
+    assert_eq!(completed_counts.sum::<u64>(), TILE_COUNT);
 }
 
 #[test]
 fn summary_of_failed_batch_matches_schema() {
     let env = TestEnv::new();
+    // Tasks 3 and 9 panic on every attempt, so each is retried once and then fails.
     let summary = parse_validated(
         &env.run_titan_with_faults("panic:3,panic:9", &format!("{SMALL_RENDER} --retries 1")).assert_exit_code(1),
     );
@@ -67,12 +73,16 @@ fn summary_of_interrupted_batch_matches_schema() {
     process.send_signal(Signal::TERM);
     let summary = parse_validated(&process.wait().assert_exit_code(143));
     assert_totals_consistent(&summary);
-    assert_eq!((summary["state"].as_str(), summary["tasks"]["cancelled"].as_u64()), (Some("CANCELLED"), Some(16)));
+    assert_eq!(
+        (summary["state"].as_str(), summary["tasks"]["cancelled"].as_u64()),
+        (Some("CANCELLED"), Some(TILE_COUNT))
+    );
 }
 
 #[test]
 fn time_before_interruption_is_not_counted_as_encoding() {
     let env = TestEnv::new();
+    // Task 0 takes at least 400 ms, and task 1 blocks until the interruption.
     let mut process = env.spawn_titan_with_faults("block:1..,slow:400", &format!("{SMALL_RENDER} -v -j 1"));
     process.wait_for_stderr("task 1 started");
     process.send_signal(Signal::INT);
@@ -95,6 +105,7 @@ fn retry_count_includes_only_tasks_that_had_started() {
 #[test]
 fn summary_without_workers_matches_schema() {
     let env = TestEnv::new();
+    // The only host is unusable, because its connection command fails.
     env.write("c.toml", "[[host]]\ncommand = [\"false\"]\n");
     let summary = parse_validated(&env.run_titan(&format!("{SMALL_RENDER} --cluster c.toml")).assert_exit_code(3));
     assert_totals_consistent(&summary);
@@ -112,11 +123,13 @@ fn hosts_output_matches_schema() {
     assert_eq!(hosts[1]["agent_cached"], false);
     assert!(hosts[0]["cores"].as_u64() >= Some(1) && hosts[0]["memory"].as_u64() > Some(1 << 20), "{hosts}");
     assert_eq!(hosts[2]["usable"], false);
+    // Running a batch on the host `sh` uploads the agent to that host's cache.
     env.run_titan("run mandelbrot --size 8x8 --cluster c.toml --hosts sh").assert_exit_code(0);
     let hosts =
         parse_validated(&env.run_titan("hosts --cluster c.toml --json --hosts sh").assert_exit_code(0))["hosts"]
             .clone();
     assert_eq!(hosts[0]["agent_cached"], true);
+    // The exit code is 3 if no host is usable, whereas it was 1 above, where only some hosts were unusable.
     parse_validated(&env.run_titan("hosts --cluster c.toml --json --hosts false").assert_exit_code(3));
     let output = env.run_titan("hosts --json --local").assert_exit_code(0);
     assert_eq!(output.stderr, "", "stderr should be empty, so that `2>&1` yields only JSON");
@@ -137,7 +150,7 @@ fn bench_output_matches_schema() {
 }
 
 #[test]
-fn bench_hosts_requires_explicit_ssh_hosts() {
+fn bench_hosts_command_requires_explicit_ssh_hosts() {
     let env = TestEnv::new();
     env.run_titan("bench hosts").assert_exit_code(2).assert_stderr_contains("--hosts render1 or --cluster FILE");
     env.run_titan("bench hosts --hosts :")
@@ -147,17 +160,18 @@ fn bench_hosts_requires_explicit_ssh_hosts() {
 
 #[test]
 fn progress_events_match_schema() {
-    let contract = JsonContract::load();
+    let schema = JsonContract::load();
     let env = TestEnv::new();
-    let mut seen_events = BTreeSet::new();
+    let mut seen_types_and_states = BTreeSet::new();
     let mut validate_events = |output: &ProcessOutput| {
         for line in output.stderr.lines().filter(|line| line.starts_with('{')) {
             let event: Value = serde_json::from_str(line).expect(line);
-            contract.assert_conforms(&event);
-            seen_events.insert((event["type"].to_string(), event["state"].to_string()));
+            schema.assert_conforms(&event);
+            seen_types_and_states.insert((event["type"].to_string(), event["state"].to_string()));
         }
     };
     let args = "run mandelbrot --size 64x64 --tiles 2x2 --progress json";
+    // Trigger each kind of event with a failing task, a crashing agent, an unusable host and an interruption.
     validate_events(&env.run_titan_with_faults("panic:1", args).assert_exit_code(1));
     validate_events(&env.run_titan_with_faults("abort:1", &format!("{args} -v")).assert_exit_code(1));
     env.write("c.toml", "[[host]]\ncommand = [\"false\"]\n");
@@ -175,17 +189,20 @@ fn progress_events_match_schema() {
         ("task", "FAILED"),
     ] {
         assert!(
-            seen_events.contains(&(format!("\"{event_type}\""), format!("\"{state}\""))),
-            "no {event_type} {state} in {seen_events:?}"
+            seen_types_and_states.contains(&(format!("\"{event_type}\""), format!("\"{state}\""))),
+            "no {event_type} {state} in {seen_types_and_states:?}"
         );
     }
-    assert!(seen_events.iter().any(|(event_type, _)| event_type == "\"message\""), "{seen_events:?}");
+    assert!(
+        seen_types_and_states.iter().any(|(event_type, _)| event_type == "\"message\""),
+        "{seen_types_and_states:?}"
+    );
 }
 
 #[test]
 fn schema_defines_exactly_the_expected_objects() {
-    let contract = JsonContract::load();
-    let names: Vec<&str> = contract.object_names().collect();
+    let schema = JsonContract::load();
+    let names: Vec<&str> = schema.object_names().collect();
     assert_eq!(
         names,
         [
@@ -237,22 +254,23 @@ fn schema_defines_exactly_the_expected_objects() {
 
 #[test]
 fn documented_examples_match_schema() {
-    let contract = JsonContract::load();
+    let schema = JsonContract::load();
     let reference_doc = include_str!("../../docs/reference/json.md");
     let examples = reference_doc.split("```json\n").skip(1).map(|rest| rest.split("```").next().unwrap());
     let mut object_count = 0;
     for example in examples {
         for object in serde_json::Deserializer::from_str(example).into_iter::<Value>() {
-            contract.assert_conforms(&object.unwrap_or_else(|error| panic!("{error} in: {example}")));
+            schema.assert_conforms(&object.unwrap_or_else(|error| panic!("{error} in: {example}")));
             object_count += 1;
         }
     }
-    assert_eq!(object_count, 7);
+    assert_eq!(object_count, 7, "unexpected number of examples in the reference");
 }
 
 #[test]
 fn map_task_results_match_schema() {
     let env = TestEnv::new();
+    // Each task prints the byte 0xFF. It is not valid UTF-8, so the result contains it in base64.
     let objects = env
         .run_sh("$titan map -k --json -s 'printf \"\\377\"; echo e{} >&2; exit {}' ::: 0 1")
         .assert_exit_code(1)
@@ -269,14 +287,16 @@ fn map_task_results_match_schema() {
 }
 
 #[test]
-fn batch_management_output_matches_schema() {
-    let contract = JsonContract::load();
+fn output_of_batch_management_commands_matches_schema() {
+    let schema = JsonContract::load();
     let env = TestEnv::new();
     let run_and_validate = |args: &str| {
         let objects = env.run_titan(args).assert_exit_code(0).json_lines();
-        objects.iter().for_each(|object| contract.assert_conforms(object));
+        objects.iter().for_each(|object| schema.assert_conforms(object));
         objects
     };
+    // Start a batch in which task 1 completes, task 2 fails, and task 3 runs until it is interrupted. The commands
+    // below refer to the batch by its name, `map`.
     let mut command = env.titan_command("map -v -j2 --no-stage-check");
     command.args([
         "-s",
@@ -286,14 +306,10 @@ fn batch_management_output_matches_schema() {
         "2",
         "3",
     ]);
-    let mut process = titan_tests::test_env::TestProcess::spawn(&mut command);
+    let mut process = TestProcess::spawn(&mut command);
     process.wait_for_stderr("task 3 started");
     let is_task_3_running = || run_and_validate("status --json map")[0]["workers"][0]["running"][0]["label"] == "3";
-    titan_tests::testbed::wait::wait_until(
-        titan_tests::test_env::WAIT_TIMEOUT,
-        "the status lists task 3 as running",
-        is_task_3_running,
-    );
+    wait_until(WAIT_TIMEOUT, "the status lists task 3 as running", is_task_3_running);
     assert_eq!(run_and_validate("batches --json")[0]["batches"][0]["state"], "RUNNING");
     process.send_signal(Signal::INT);
     process.wait().assert_exit_code(130);
@@ -304,7 +320,7 @@ fn batch_management_output_matches_schema() {
     let distinct_values = |key: &str| events.iter().map(|event| event[key].as_str().unwrap()).collect::<BTreeSet<_>>();
     let expected = ["ASSIGNED", "ATTEMPT_FAILED", "CANCELLED", "COMPLETED", "FAILED", "REVERTED", "STARTED", "STOPPED"];
     assert_eq!(distinct_values("kind"), BTreeSet::from(expected));
-    // `event` is the legacy key that `kind` replaces.
+    // Each event also has the legacy key `event`, which holds an older name for its `kind`.
     let expected = ["ATTEMPT_FAILED", "BEGAN", "CANCELLED", "COMPLETED", "ENDED", "FAILED", "GIVEN", "TAKEN_BACK"];
     assert_eq!(distinct_values("event"), BTreeSet::from(expected));
     assert_eq!(
@@ -315,6 +331,7 @@ fn batch_management_output_matches_schema() {
     assert_eq!(states, ["COMPLETED", "FAILED", "CANCELLED"]);
     assert_eq!(run_and_validate("cancel --json map")[0]["state"], "CANCELLED");
     run_and_validate("status --json map");
+    // Run a second batch on another host, so that `titan clean` has two batches and a cached agent to report.
     env.write("c.toml", "[[host]]\ncommand = [\"sh\"]\n[[host]]\nlocal = true\n");
     env.run_titan("run mandelbrot --size 8x8 --cluster c.toml --hosts sh").assert_exit_code(0);
     let clean_report = &run_and_validate("clean --dry-run --json --cluster c.toml")[0];
@@ -326,22 +343,22 @@ fn batch_management_output_matches_schema() {
 
 #[test]
 fn service_output_matches_schema() {
-    let contract = JsonContract::load();
+    let schema = JsonContract::load();
     let env = TestEnv::new();
     env.write("b.toml", "[[service]]\nname = \"db\"\nshell = \"echo up; exec sleep 1000\"\nports = [\"sql\"]\nready = { shell = \"true\" }\n");
-    let mut process = titan_tests::test_env::TestProcess::spawn(&mut env.titan_command("batch b.toml --progress json"));
+    let mut process = TestProcess::spawn(&mut env.titan_command("batch b.toml --progress json"));
     process.wait_for_stderr("\"type\":\"service\"");
     let run_json = |args: &str| env.run_titan(args).assert_exit_code(0).json_lines()[0].clone();
     let is_ready = || run_json("status --json")["services"][0]["state"] == "ready";
-    titan_tests::testbed::wait::wait_until(titan_tests::test_env::WAIT_TIMEOUT, "the service is ready", is_ready);
-    contract.assert_conforms(&run_json("status --json"));
-    let log = run_json("logs --json b db");
-    contract.assert_conforms(&log);
-    assert_eq!((&log["stream"], &log["text"]), (&"log".into(), &"up\n".into()));
+    wait_until(WAIT_TIMEOUT, "the service is ready", is_ready);
+    schema.assert_conforms(&run_json("status --json"));
+    let log_chunk = run_json("logs --json b db");
+    schema.assert_conforms(&log_chunk);
+    assert_eq!((&log_chunk["stream"], &log_chunk["text"]), (&"log".into(), &"up\n".into()));
     process.send_signal(Signal::INT);
     let output = process.wait().assert_exit_code(130);
     let events = output.stderr.lines().filter(|line| line.starts_with('{'));
-    events.for_each(|line| contract.assert_conforms(&serde_json::from_str(line).expect(line)));
+    events.for_each(|line| schema.assert_conforms(&serde_json::from_str(line).expect(line)));
 }
 
 #[test]

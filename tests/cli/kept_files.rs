@@ -1,5 +1,8 @@
 //! Tests that task output is never lost: hosts keep the files that are not downloaded, and both versions of a file
 //! survive when two tasks write the same path.
+//!
+//! `titan fetch BATCH [TASK]` downloads the kept files into one directory per task, named `BATCH_ID-TASK`. The tests
+//! refer to a batch by its name, `map`. A file is *undeclared* if no `-o` option names it.
 
 use std::fs;
 
@@ -30,11 +33,13 @@ fn undeclared_files_are_reported_and_fetched_per_task() {
         json!({"tasks": 2, "files": 2, "bytes": 4, "hosts": ["alpha"]})
     );
 
+    // Fetch only task 2. The JSON report identifies it by its zero-based index.
     let fetch_report = env.run_titan("fetch map 2 --json").assert_exit_code(0).single_json_object();
     assert_eq!(
         fetch_report["tasks"],
         json!([{"job": 0, "task": 1, "directory": format!("{batch_id}-2"), "files": 1, "bytes": 2}])
     );
+    // Fetching all tasks must not overwrite a local edit in the directory that was already fetched.
     env.write(&format!("{batch_id}-2/results/model"), "edited");
     env.run_titan("fetch map")
         .assert_exit_code(0)
@@ -45,6 +50,7 @@ fn undeclared_files_are_reported_and_fetched_per_task() {
 
 #[test]
 fn failed_task_keeps_files_and_stdout() {
+    // The task fails because of its exit code, a timeout, a missing output or a signal.
     for (options, final_command) in
         [("-o out", "exit 3"), ("-o out --timeout 2", "sleep 600"), ("-o mistyped", "true"), ("-o out", "kill -9 $$")]
     {
@@ -94,6 +100,8 @@ fn second_fetch_downloads_only_new_attempts() {
         .assert_exit_code(0)
         .assert_stderr_contains("left 1 file on its hosts");
     env.run_titan("fetch map").assert_exit_code(0);
+    // The retry creates a second attempt. The task's directory already exists, so the new attempt's files go into a
+    // subdirectory.
     env.run_titan("resume --retry-failed").assert_exit_code(1);
     let batch_id = latest_batch_id(&env);
     assert_eq!(
@@ -104,8 +112,10 @@ fn second_fetch_downloads_only_new_attempts() {
 }
 
 #[test]
-fn failed_attempts_of_completed_task_are_available_on_request() {
+fn files_and_logs_of_failed_attempts_are_available_on_request() {
     let env = env_with_one_host();
+    // Only the first attempt can create the directory `once`. That attempt fails and leaves the file `trace` behind.
+    // The second attempt succeeds and leaves no files.
     let script = format!(
         "echo {{}} > trace; mkdir {} && echo first && exit 1; rm trace; echo second",
         env.path("once").display()
@@ -113,6 +123,7 @@ fn failed_attempts_of_completed_task_are_available_on_request() {
     env.run_sh(&format!("$titan map --cluster c.toml --retries 1 -s '{script}' ::: a"))
         .assert_exit_code(0)
         .assert_stderr_excludes("titan fetch");
+    // The task has completed, so the files of its failed attempt are fetched only if the task is named.
     env.run_titan("fetch map").assert_exit_code(0).assert_stderr_contains("nothing to download");
     env.run_titan("fetch map 1").assert_exit_code(0);
     assert_eq!(env.read_text(&format!("{}-1/trace", latest_batch_id(&env))), "a\n");
@@ -133,6 +144,7 @@ fn detached_batch_keeps_undeclared_files() {
 fn fetch_reports_missing_files_and_unknown_tasks() {
     let env = env_with_one_host();
     env.run_sh("$titan map --cluster c.toml -s 'echo {} > model' ::: a").assert_exit_code(0);
+    // Delete the kept files on the host, as if they had expired.
     fs::remove_dir_all(env.home().join(".cache/titan/kept")).unwrap();
     env.run_titan("fetch map")
         .assert_exit_code(1)
@@ -143,6 +155,8 @@ fn fetch_reports_missing_files_and_unknown_tasks() {
 #[test]
 fn absolute_symlinks_do_not_prevent_output_download() {
     let env = env_with_one_host();
+    // `latest` points into the task's directory, so it becomes a relative symlink. `log` points outside, so titan
+    // reports it instead of creating it.
     let script = "mkdir -p run; echo {} > run/model; ln -s $PWD/run/model run/latest; ln -s /elsewhere/log run/log";
     env.run_sh(&format!("$titan map --cluster c.toml -o run -s '{script}' ::: a"))
         .assert_exit_code(0)
@@ -162,12 +176,13 @@ fn predictable_output_collision_is_rejected_before_tasks_run() {
     env.run_sh("$titan map -o '{/.}.csv' touch '{/.}.csv' ::: a/x.txt b/y.txt c/x.txt")
         .assert_exit_code(2)
         .assert_stderr_contains("tasks 1 and 3");
-    assert!(!env.batches_dir().exists());
+    assert!(!env.batches_dir().exists(), "no batch should have been created");
 }
 
 #[test]
 fn output_collision_at_runtime_keeps_both_versions() {
     let env = env_with_one_host();
+    // Both tasks write `out/log.txt`. Titan cannot predict that, because only the directory is declared as an output.
     let output = env
         .run_sh("$titan map --cluster c.toml -j1 -o out -s 'mkdir -p out; echo {} | tee out/log.txt > out/{}' ::: a b")
         .assert_exit_code(1);
@@ -182,9 +197,10 @@ fn output_collision_at_runtime_keeps_both_versions() {
 }
 
 #[test]
-fn unchanged_input_does_not_cause_collision() {
+fn returning_unchanged_input_does_not_cause_output_collision() {
     let env = env_with_one_host();
     env.write("out/old", "old");
+    // Every task receives `out/old` as an input inside its output directory, but only task `b` changes the file.
     env.run_sh("$titan map --cluster c.toml -j1 --base out -o out -s 'echo {} > out/{}; test {} != b || echo new > out/old' ::: a b c").assert_exit_code(0);
     assert_eq!(env.run_sh("cat out/*").stdout_text(), "a\nb\nc\nnew\n");
 }

@@ -21,7 +21,8 @@ mod usage_errors;
 mod weather;
 mod zoom;
 
-// These tests require Linux: they use shell hosts, /proc, namespaces or Linux-specific tools.
+// These tests require Linux: they use /proc, namespaces or Linux-specific tools, or simulate remote hosts with local
+// shells.
 #[cfg(target_os = "linux")]
 mod bad_input;
 #[cfg(target_os = "linux")]
@@ -111,6 +112,7 @@ mod untrusted_hosts;
 #[cfg(target_os = "linux")]
 mod venv;
 
+/// Makes it visible in the test results that the Linux-only modules above were skipped.
 #[test]
 #[cfg(not(target_os = "linux"))]
 fn host_and_process_tests_require_linux() {

@@ -1,11 +1,11 @@
-//! Tests that the images and escape counts of `titan run mandelbrot` match a naive reference renderer, regardless of
-//! how the work is tiled and distributed.
+//! Tests that the images and escape counts (the number of iterations of each pixel) of `titan run mandelbrot` match a
+//! naive reference renderer, regardless of how the work is tiled and distributed.
 
 use titan_tests::test_env::images::{EscapeCountGrid, ReferenceView, decode_png, read_png};
 use titan_tests::test_env::{ProcessOutput, TestEnv};
 
 /// The named views that `--help` lists, as (name, center, width, iterations).
-const VIEWS: [(&str, (f64, f64), f64, u32); 7] = [
+const NAMED_VIEWS: [(&str, (f64, f64), f64, u32); 7] = [
     ("full", (-0.5, 0.0), 3.0, 1000),
     ("titan", (-0.746, 0.102), 0.004, 1000),
     ("seahorse", (-0.7435669, 0.1314023), 0.0022878, 3000),
@@ -30,14 +30,14 @@ fn assert_matches_reference(env: &TestEnv, options: &str, view: ReferenceView) {
     assert_eq!(counts.size, expected.size);
     let mismatch_count = counts.values.iter().zip(&expected.values).filter(|(a, b)| a != b).count();
     assert_eq!(mismatch_count, 0, "wrong counts with {options}");
-    assert!(read_png(&env.path("out.png")) == expected.to_image(view.iterations), "wrong colors with {options}");
+    assert!(read_png(&env.path("out.png")) == expected.to_image(view.max_iterations), "wrong colors with {options}");
 }
 
 #[test]
 fn named_views_match_reference_renderer() {
     let env = TestEnv::new();
-    for (name, center, width, iterations) in VIEWS {
-        let view = ReferenceView { center, width, size: (40, 30), iterations };
+    for (name, center, width, max_iterations) in NAMED_VIEWS {
+        let view = ReferenceView { center, width, size: (40, 30), max_iterations };
         assert_matches_reference(&env, &format!("--view {name} --size 40x30"), view);
         let counts = view.compute_counts().values;
         assert!(counts.iter().any(|count| count != &counts[0]), "{name} should not be a uniform image");
@@ -48,7 +48,7 @@ fn named_views_match_reference_renderer() {
 #[test]
 fn arbitrary_sizes_and_locations_match_reference_renderer() {
     let env = TestEnv::new();
-    for (center, width, size, iterations) in [
+    for (center, width, size, max_iterations) in [
         ((-0.5, 0.0), 3.0, (1, 1), 50),
         ((-0.5, 0.25), 3.0, (7, 3), 1),
         ((0.3, -0.5), 0.5, (3, 70), 2),
@@ -57,10 +57,10 @@ fn arbitrary_sizes_and_locations_match_reference_renderer() {
         ((1e3, -1e3), 10.0, (16, 16), 100),
     ] {
         let options = format!(
-            "--center {},{} --width {width} --size {}x{} --iterations {iterations}",
+            "--center {},{} --width {width} --size {}x{} --iterations {max_iterations}",
             center.0, center.1, size.0, size.1
         );
-        assert_matches_reference(&env, &options, ReferenceView { center, width, size, iterations });
+        assert_matches_reference(&env, &options, ReferenceView { center, width, size, max_iterations });
     }
 }
 
@@ -68,7 +68,7 @@ fn arbitrary_sizes_and_locations_match_reference_renderer() {
 fn center_width_and_iterations_override_named_view() {
     let env = TestEnv::new();
     let size = (24, 18);
-    let base_view = ReferenceView { center: (-0.746, 0.102), width: 0.004, size, iterations: 1000 };
+    let base_view = ReferenceView { center: (-0.746, 0.102), width: 0.004, size, max_iterations: 1000 };
     let view_options = "--size 24x18 --view titan";
     // A negative coordinate is accepted with or without an equals sign.
     assert_matches_reference(
@@ -90,7 +90,7 @@ fn center_width_and_iterations_override_named_view() {
     assert_matches_reference(
         &env,
         &format!("{view_options} --iterations 123"),
-        ReferenceView { iterations: 123, ..base_view },
+        ReferenceView { max_iterations: 123, ..base_view },
     );
 }
 
@@ -161,6 +161,7 @@ fn dash_as_output_path_writes_to_stdout() {
 fn existing_image_is_replaced_only_after_render_completes() {
     let env = TestEnv::new();
     env.write("out.png", "old");
+    // The image has two tiles. Task 0 completes, and task 1 blocks.
     let mut process =
         env.spawn_titan_with_faults(&env.blocking_fault("1"), "run mandelbrot -v -o out.png --size 9x9 --tiles 1x2");
     process.wait_for_stderr("task 0 on localhost: done");
@@ -176,6 +177,8 @@ fn renders_location_file_from_another_program() {
     let env = TestEnv::new();
     let re = "-1.94027658588345321091739528551861158285";
     let im = "-0.00015063432290237573328275931307447270";
+    // A Kalles Fraktaler file with a byte-order mark, CRLF line endings and extra settings. For a square image, its
+    // zoom factor is equivalent to `--width 1e-30`.
     let location_file = format!(
         "\u{feff}Re: {re}\r\nIm: {im}\r\nZoom: 4.0E30\r\nIterations: 9450\r\nreal: 1\r\nimag: 1\r\nImagPointsUp: 1"
     );
@@ -185,6 +188,7 @@ fn renders_location_file_from_another_program() {
         format!("run mandelbrot --center {re},{im} --width 1e-30 --iterations 9450 --size 40x40 -o here.png");
     env.run_titan(&explicit_args).assert_exit_code(0);
     assert!(env.read("there.png") == env.read("here.png"));
+    // A missing file and a file without a location are usage errors.
     env.run_titan("run mandelbrot --location missing.kfr")
         .assert_exit_code(2)
         .assert_stderr_contains("cannot read missing.kfr: No such file");
@@ -198,9 +202,11 @@ fn renders_location_file_from_another_program() {
 #[test]
 fn palette_can_be_loaded_from_gradient_file() {
     let env = TestEnv::new();
+    // Each file describes the built-in gray palette, in the format of Fractint (`.map`) or Ultra Fractal (`.ugr`).
     env.write("grays.map", "16 16 16\n250 250 250 the same as --palette gray\n");
     env.write("grays.ugr", "Grays {\ngradient:\n title=\"Grays\" index=0 color=1052688 index=200 color=16448250\n}\n");
     env.run_titan("run mandelbrot --size 60x40 --palette gray -o gray.png").assert_exit_code(0);
+    // The same palette as a DOS text file, with a Latin-1 title, CRLF line endings and an end-of-file marker.
     env.write("latin1.map", &b"Grises de Jos\xe9 \xa9\r\n16 16 16\r\n250 250 250\r\n\x1a"[..]);
     for file in ["grays.map", "grays.ugr", "latin1.map"] {
         env.run_titan(&format!("run mandelbrot --size 60x40 --palette {file} -o own.png")).assert_exit_code(0);

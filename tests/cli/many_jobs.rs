@@ -7,14 +7,15 @@ use titan_tests::program::titan_path;
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
-fn append_job(batch_file: &mut String, name: &str, shell: &str, dependencies: &[&str]) {
-    let _ = writeln!(batch_file, "[[job]]\nname = \"{name}\"\nshell = \"{shell}\"\nafter = {dependencies:?}");
+fn append_job(batch_file: &mut String, name: &str, shell_command: &str, dependencies: &[&str]) {
+    let _ = writeln!(batch_file, "[[job]]\nname = \"{name}\"\nshell = \"{shell_command}\"\nafter = {dependencies:?}");
 }
 
 #[test]
-fn check_handles_long_dependency_chain_in_reverse_order() {
+fn batch_check_handles_long_dependency_chain_in_reverse_order() {
     let env = TestEnv::new();
     let mut batch_file = String::new();
+    // List each job before the job that it depends on.
     for i in (1..20_000).rev() {
         append_job(&mut batch_file, &format!("step{i}"), "true", &[&format!("step{}", i - 1)]);
     }
@@ -24,6 +25,7 @@ fn check_handles_long_dependency_chain_in_reverse_order() {
     env.run_titan("batch --check b.toml")
         .assert_exit_code(0)
         .assert_stderr_contains("20000 jobs, 20000 tasks, no errors");
+    // Make `step0` depend on `step9`, which creates a cycle.
     env.write(
         "b.toml",
         batch_file.replace("step0\"\nshell = \"true\"\nafter = []", "step0\"\nshell = \"true\"\nafter = [\"step9\"]"),
@@ -34,6 +36,7 @@ fn check_handles_long_dependency_chain_in_reverse_order() {
 #[test]
 fn input_may_come_from_distant_transitive_dependency() {
     let env = TestEnv::new();
+    // Every job in a long chain reads the file that the first job, `mesh`, produces.
     let mut batch_file = "[[job]]\nname = 'mesh'\nshell = 'x'\noutputs = ['mesh.dat']\n".to_owned();
     let mut previous_job = "mesh".to_owned();
     for i in 0..5_000 {
@@ -45,6 +48,7 @@ fn input_may_come_from_distant_transitive_dependency() {
     append_job(&mut batch_file, "other", "true", &[]);
     env.write("b.toml", &batch_file);
     env.run_titan("batch --check b.toml").assert_exit_code(0);
+    // Appending this line gives the same input to the last job, `other`, which does not depend on `mesh`.
     env.write("b.toml", batch_file + "inputs = ['mesh.dat']\n");
     env.run_titan("batch --check b.toml")
         .assert_exit_code(2)
@@ -55,6 +59,7 @@ fn input_may_come_from_distant_transitive_dependency() {
 fn job_count_may_exceed_open_file_limit() {
     let env = TestEnv::new();
     let mut batch_file = String::new();
+    // 400 jobs, which run under a limit of 256 open files. Each `make` job writes a file that its `use` job prints.
     for i in 0..200 {
         append_job(&mut batch_file, &format!("make{i}"), &format!("echo {i} > {i}.made"), &[]);
         let name = format!("use{i}");
@@ -74,6 +79,7 @@ fn job_count_may_exceed_open_file_limit() {
 fn batch_with_many_jobs_has_short_status_and_resumes() {
     let env = TestEnv::new();
     let mut batch_file = String::new();
+    // 100 jobs wait for the job `first`, which blocks until the file `go` exists. The job `last` waits for all of them.
     append_job(&mut batch_file, "first", "echo first; until test -e go; do sleep 0.05; done", &[]);
     let part_names: Vec<String> = (0..100).map(|i| format!("part{i}")).collect();
     part_names.iter().for_each(|name| append_job(&mut batch_file, name, "echo part", &["first"]));

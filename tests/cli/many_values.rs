@@ -5,10 +5,12 @@ use std::fs;
 use titan_tests::test_env::TestEnv;
 
 #[test]
-fn packing_respects_command_line_limit_and_loses_no_values() {
+fn multiple_values_per_task_respect_command_line_limit() {
     let env = TestEnv::new();
+    // The values do not fit on one command line. Their apostrophes need quoting, which makes them longer in a script.
     let values: String = (1..=40_000).map(|number| format!("it's {number}\n")).collect();
     env.write("values", &values);
+    // The last command inserts the values twice, so only half as many fit.
     for command in [r"--xargs printf '%s\n'", r"-X printf '%s\n' {}", r#"-m -s ': {}; printf "%s\n" {}'"#] {
         assert!(
             env.run_sh(&format!("$titan map -k -a values {command}")).assert_exit_code(0).stdout_text() == values,
@@ -18,13 +20,14 @@ fn packing_respects_command_line_limit_and_loses_no_values() {
 }
 
 #[test]
-fn only_dash_x_repeats_surrounding_text_for_each_value() {
+fn only_context_replace_repeats_surrounding_text_for_each_value() {
     let env = TestEnv::new();
     let printed_args = |option| {
         env.run_sh(&format!("$titan map -j1 {option} printf '[%s]' x{{}}y ::: 'a b' c"))
             .assert_exit_code(0)
             .stdout_text()
     };
+    // `-X` is `--context-replace`. `-m` passes the values as separate arguments, and `-n2` joins them into one.
     assert_eq!(
         [printed_args("-X"), printed_args("-m"), printed_args("-n2")],
         ["[xa by][xcy]", "[xa b][cy]", "[xa b cy]"]
@@ -32,8 +35,9 @@ fn only_dash_x_repeats_surrounding_text_for_each_value() {
 }
 
 #[test]
-fn each_packed_value_has_its_own_files() {
+fn each_value_of_task_has_own_input_and_output_files() {
     let env = TestEnv::new();
+    // `-X` passes both values to one task. `--trc` uploads each value as a file, and downloads the `.gz` file for each.
     env.run_sh("echo 1 > a; echo 2 > 'b c'; $titan map -j1 -X --trc {}.gz gzip ::: a 'b c'").assert_exit_code(0);
     assert_eq!(env.run_sh("gzip -dc a.gz 'b c.gz'").assert_exit_code(0).stdout_text(), "1\n2\n");
 }
@@ -64,6 +68,7 @@ fn files_option_saves_stdout_of_each_task() {
 #[test]
 fn shell_and_perl_syntax_is_passed_literally_with_warning() {
     let env = TestEnv::new();
+    // Unlike GNU parallel, titan runs the command without a shell, so `;` is ordinary text. The warning suggests `-s`.
     assert_eq!(
         env.run_sh(r"$titan map echo {}\; exit {} ::: 1")
             .assert_exit_code(0)

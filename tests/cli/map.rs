@@ -4,9 +4,9 @@ use std::process::{Command, Stdio};
 
 use titan_tests::test_env::{TestEnv, TestProcess};
 
-/// Command prefix that starts a new session. Empty except on Linux, the only system where titan can track such a
-/// process.
-const SETSID: &str = if cfg!(target_os = "linux") { "setsid" } else { "" };
+/// Command prefix that moves a process out of its task's process group, into a new session. It is empty except on
+/// Linux, the only system where titan can still find and kill that process.
+const NEW_SESSION_PREFIX: &str = if cfg!(target_os = "linux") { "setsid" } else { "" };
 
 /// Runs a shell script in a new environment, and asserts that it succeeds with the expected stdout and an empty stderr.
 #[track_caller]
@@ -28,6 +28,7 @@ fn command_runs_once_per_value() {
 #[test]
 fn task_continues_after_closing_stdout_or_stderr() {
     assert_prints("$titan map -s 'exec 2>&-; echo a; sleep 0.1; echo {}' ::: b", "a\nb\n");
+    // Closing stdout does not finish the task: it runs until its timeout.
     let output =
         TestEnv::new().run_sh("$titan map --timeout 1s -s 'exec >&-; echo {} >&2; sleep 60' ::: a").assert_exit_code(1);
     output.assert_stderr_contains("a\n").assert_stderr_contains("timed out");
@@ -44,6 +45,7 @@ fn long_output_is_intact_when_stdout_and_stderr_are_merged() {
 
 #[test]
 fn broken_stderr_pipe_does_not_stop_batch() {
+    // Titan's stderr goes to `true`, which exits without reading it. Its stdout bypasses the pipe through descriptor 3.
     let pipeline = "{ $titan map -k -s 'seq {} 60000 >&2; echo {}' ::: 1 2; echo exit $?; } 2>&1 >&3 | true";
     assert_prints(&format!("({pipeline}) 3>&1"), "1\n2\nexit 0\n");
 }
@@ -76,7 +78,9 @@ fn replacement_strings_match_gnu_parallel() {
         "$titan map -k echo {} {.} {/} {//} {/.} {#} ::: a/b.tar.gz dir.d/file .bashrc",
         "a/b.tar.gz a/b.tar b.tar.gz a b.tar 1\ndir.d/file dir.d/file file dir.d file 2\n.bashrc  .bashrc .  3\n",
     );
+    // `{%}` is the slot number.
     assert_prints("$titan map -j1 echo {%} ::: a b", "1\n1\n");
+    // Other text in braces, such as this awk program, is not a replacement string.
     assert_prints("echo 'x y' > v; $titan map awk '{print $2}' ::: v", "y\n");
 }
 
@@ -84,8 +88,10 @@ fn replacement_strings_match_gnu_parallel() {
 fn shell_script_receives_values_verbatim() {
     let values = r#"'a b' "it's" '$HOME' '`x`' '"' '\' '*'"#;
     let expected = "a b\nit's\n$HOME\n`x`\n\"\n\\\n*\n";
+    // The placeholder is unquoted, in double quotes, or in single quotes.
     for script in ["printf '%s\\n' {}", "printf '%s\\n' \\\"{}\\\"", "printf '%s\\n' '{}'"] {
         let script = script.replace("\\\"", "\"");
+        // Escape the script's single quotes, because the script is itself passed in single quotes.
         let escaped_script = script.replace('\'', r"'\''");
         assert_prints(&format!("$titan map -k -s '{escaped_script}' ::: {values}"), expected);
     }
@@ -134,7 +140,8 @@ fn retry_limit_does_not_count_first_attempt() {
 #[test]
 fn timeout_kills_all_processes_of_task() {
     let env = TestEnv::new();
-    let script = format!("trap '' TERM; {SETSID} sleep 1000 & sleep 1000");
+    // The task ignores SIGTERM and starts a background process, so titan must kill both processes with SIGKILL.
+    let script = format!("trap '' TERM; {NEW_SESSION_PREFIX} sleep 1000 & sleep 1000");
     let output =
         env.run_sh(&format!("$titan map --timeout 300ms --kill-after 300ms -s \"{script}\" ::: 1")).assert_exit_code(1);
     output.assert_stderr_contains("timed out after 300ms");
@@ -144,10 +151,12 @@ fn timeout_kills_all_processes_of_task() {
 #[test]
 fn halt_stops_batch_early_with_matching_exit_code() {
     let env = TestEnv::new();
+    // Only one task fails. Its exit code is printed twice: in the failure message and in the summary.
     env.run_sh("$titan map -j1 --halt now,fail=1 false ::: 1 2 3 4 5")
         .assert_exit_code(1)
         .assert_stderr_count(2, "exit 1");
     env.run_sh("$titan map -j1 --halt soon,success=1 true ::: 1 2 3").assert_exit_code(0);
+    // With `soon`, tasks that are already running may finish, so the count can exceed two.
     env.run_sh("$titan map -j1 --halt soon,done=2 -s 'echo {} >> done' ::: 1 2 3 4 5 6 7 8").assert_exit_code(0);
     let finished_count = env.read("done").iter().filter(|byte| **byte == b'\n').count();
     assert!((2..8).contains(&finished_count), "{finished_count}");
@@ -161,13 +170,16 @@ fn tasks_receive_environment_variables() {
         "1 1 1 localhost map\n",
     );
     assert_prints("A=1 $titan map --env B=2 -n0 -s 'echo $A$B' ::: a", "12\n");
+    // Tasks inherit the variables that the setup script exports. The script's own output is not printed.
     assert_prints("$titan map --setup 'C=3; export C; echo noise' -n0 -s 'echo $C' ::: a", "3\n");
 }
 
 #[test]
-fn setup_background_process_lives_until_agent_exits() {
+fn background_process_of_setup_script_outlives_tasks() {
     let env = TestEnv::new();
-    // Simulate titan running inside a task of another titan. The setup command must not inherit that task's variables.
+    // The setup script starts a background process that keeps writing to stderr, and each task checks that this process
+    // is alive. Titan is started with the variables of a task, as if it ran inside another titan. The setup script must
+    // not inherit them, and exits early if it does.
     let setup = "test -z \"$TITAN_TASK_ID\" || exit; \
                  while :; do echo it says something >&2; sleep 0.02; done & HELPER=$!; export HELPER";
     let map_command =
@@ -181,6 +193,7 @@ fn setup_background_process_lives_until_agent_exits() {
 fn low_open_file_limit_is_raised_or_reduces_concurrency() {
     let env = TestEnv::new();
     let map_command = "$titan map -j 60 -n0 -s 'sleep 0.3; echo done' ::: $(seq 60)";
+    // If only the soft limit is too low, titan raises it.
     let output = env.run_sh(&format!("ulimit -S -n 100; {map_command}")).assert_exit_code(0);
     assert_eq!(output.stdout_text(), "done\n".repeat(60));
     // If the hard limit is also too low, titan runs fewer tasks at once and prints a hint.
@@ -194,8 +207,8 @@ fn low_open_file_limit_is_raised_or_reduces_concurrency() {
 #[cfg(target_os = "linux")] // Needs oom_score_adj.
 fn tasks_have_higher_oom_score_than_agent() {
     let env = TestEnv::new();
-    let print_scores = "cat /proc/self/oom_score_adj /proc/$PPID/oom_score_adj";
-    let output = env.run_sh(&format!("$titan map -j1 -n0 -s '{print_scores}' ::: a")).assert_exit_code(0);
+    let print_scores_command = "cat /proc/self/oom_score_adj /proc/$PPID/oom_score_adj";
+    let output = env.run_sh(&format!("$titan map -j1 -n0 -s '{print_scores_command}' ::: a")).assert_exit_code(0);
     let scores: Vec<i32> = output.stdout_text().split_whitespace().map(|score| score.parse().unwrap()).collect();
     // The task's score comes first. It cannot exceed the agent's score if both are at the maximum of 1000.
     assert!(scores[0] > scores[1] || scores[0] == 1000, "{scores:?}");
@@ -205,21 +218,25 @@ fn tasks_have_higher_oom_score_than_agent() {
 #[test]
 fn host_with_failed_setup_is_not_used() {
     let env = TestEnv::new();
+    // The setup script fails on the second of two hosts, so all tasks run on the first.
     let setup = "test $TITAN_HOST != local-2 || { echo no module >&2; exit 4; }";
     let map_command = format!("$titan map --local=2 --setup '{setup}' -s 'echo $TITAN_HOST' -n0 ::: 1 2 3 4 5 6");
     let output = env.run_sh(&map_command).assert_exit_code(0);
     assert_eq!(output.stdout_text(), "local-1\n".repeat(6), "{}", output.stderr);
+    // If it fails on every host, the batch stops with exit code 3.
     let output = env.run_sh("$titan map --setup 'echo no module >&2; false' echo ::: 1 2 3").assert_exit_code(3);
-    let expected_error =
+    let expected_error_text =
         "error: no usable workers:\n  localhost: setup failed on localhost (exit status: 1): no module\n";
-    let resume_hint = output.stderr.strip_prefix(expected_error);
+    let resume_hint = output.stderr.strip_prefix(expected_error_text);
     assert!(resume_hint.is_some_and(|line| line.starts_with("resume with: titan resume ")), "{}", output.stderr);
     env.wait_for_cleanup();
 }
 
 #[test]
-fn failed_setup_processes_are_killed_while_batch_continues() {
+fn processes_of_failed_setup_are_killed_while_batch_continues() {
     let env = TestEnv::new();
+    // On the second host, the setup script starts a background process and fails. The tasks on the first host wait
+    // until that process has been killed.
     let setup = "test $TITAN_HOST != local-2 || { sleep 1000 & echo $! > pid; exit 4; }";
     let task_script =
         "until test -s pid; do sleep 0.02; done; while kill -0 $(cat pid) 2>&-; do sleep 0.02; done; echo gone";
@@ -256,7 +273,7 @@ fn infinite_input_is_read_lazily() {
 fn broken_stdout_pipe_stops_batch_silently() {
     let env = TestEnv::new();
     let output = env.run_sh("{ seq 100000 | $titan map echo; echo $? >&2; } | head -n 1").assert_exit_code(0);
-    assert_eq!(output.stderr, "141\n");
+    assert_eq!(output.stderr, "141\n", "expected only the exit code, 128 + SIGPIPE");
     env.wait_for_cleanup();
 }
 
@@ -270,6 +287,7 @@ fn results_directory_and_job_log_are_written() {
     assert_eq!(results_csv.lines().count(), 3, "{results_csv}");
     let log = env.read_text("log");
     assert_eq!(log.lines().count(), 3, "{log}");
+    // The job log has the nine columns of GNU parallel's format.
     assert!(log.lines().skip(1).all(|line| line.split('\t').count() == 9), "{log}");
     env.run_sh("$titan map --results out echo ::: a")
         .assert_exit_code(2)
@@ -282,6 +300,7 @@ fn dry_run_prints_runnable_shell_commands() {
     let output = env.run_sh("$titan map --dry-run touch '{}x' ::: 'a b' c").assert_exit_code(0);
     assert_eq!(output.stdout_text(), "touch 'a bx'\ntouch cx\n");
     assert!(env.work_files().is_empty());
+    // The printed commands also create the directories of the declared outputs.
     env.run_sh("$titan map --dry-run -o 'made here/{}.txt' -s 'echo {} > made\\ here/{}.txt' ::: 1 2 | sh")
         .assert_exit_code(0);
     assert_eq!(env.read("made here/2.txt"), b"2\n");
@@ -290,7 +309,9 @@ fn dry_run_prints_runnable_shell_commands() {
 #[test]
 fn sigint_kills_running_tasks_and_keeps_completed_results() {
     let env = TestEnv::new();
-    let script = format!("exec $titan map -v -j2 -s 'test {{}} = 1 && exit; {SETSID} sleep 1000' ::: 1 2 3 4");
+    // Task 1 completes at once, which frees its slot for task 3. Tasks 2 and 3 run until the signal.
+    let script =
+        format!("exec $titan map -v -j2 -s 'test {{}} = 1 && exit; {NEW_SESSION_PREFIX} sleep 1000' ::: 1 2 3 4");
     let mut command = env.sh_command(&script);
     let mut process = TestProcess::spawn(command.stdout(Stdio::piped()));
     process.wait_for_stderr("task 3 started");
@@ -303,9 +324,12 @@ fn sigint_kills_running_tasks_and_keeps_completed_results() {
 #[test]
 fn line_buffer_prints_lines_immediately() {
     let env = TestEnv::new();
+    // The task prints one line, then blocks on the FIFO `go`. The script shows titan's output twice: while the task is
+    // blocked, and after it has finished.
     let script = "mkfifo go; $titan map --line-buffer --tag -s 'echo first {}; cat go; echo last' ::: a > out & \
                   until grep -q first out; do sleep 0.02; done; cat out; echo go > go; wait; cat out";
     assert_eq!(env.run_sh(script).assert_exit_code(0).stdout_text(), "a\tfirst a\na\tfirst a\na\tgo\na\tlast\n");
+    // `--lb` is short for `--line-buffer`, which conflicts with `-k`.
     env.run_sh("$titan map --lb -k echo ::: a").assert_exit_code(2).assert_stderr_contains("--keep-order");
 }
 
@@ -327,6 +351,7 @@ fn each_host_option_runs_command_once_per_host() {
         .map(str::to_owned)
         .collect();
     lines.sort();
+    // `--each-host` prefixes each line with the host name, so the name appears twice.
     assert_eq!(lines, ["local-1\tlocal-1", "local-2\tlocal-2", "local-3\tlocal-3"]);
     env.run_sh("$titan map --each-host --local=2 false").assert_exit_code(1);
 }
@@ -342,5 +367,6 @@ fn multiple_named_pipes_are_read_to_eof() {
 fn stdin_option_accepts_files_or_inherited_stdin() {
     assert_prints("echo hello | $titan map -k -n0 --stdin - wc -c ::: 1 2", &sh_stdout("echo hello | wc -c").repeat(2));
     assert_prints("echo a > a; echo b > b; $titan map -k --stdin {} -s 'cat; : {}' ::: a b", "a\nb\n");
+    // `--wd ...` runs the task in a temporary directory.
     assert_prints("$titan map --wd ... -n0 --stdin /dev/null wc -c ::: 1", &sh_stdout("wc -c </dev/null"));
 }

@@ -13,7 +13,8 @@ fn custom_resources_are_allocated_and_exported_to_tasks() {
     let concurrent_script = "touch gpu$TITAN_RESOURCE_GPU; until [ -e gpu0 ] && [ -e gpu1 ]; do sleep 0.02; done; echo $CUDA_VISIBLE_DEVICES";
     let output = env.run_sh(&format!("{map_command} -s '{concurrent_script}' ::: a b | sort")).assert_exit_code(0);
     assert_eq!(output.stdout_text(), "0\n1\n");
-    // The host has only one `seat`, so these tasks must not overlap. If they did, `mkdir` would fail.
+    // The host has only one unit of the resource `seat`, so these tasks must not overlap. If they did, `mkdir` would
+    // fail.
     let exclusive_script = "mkdir one && sleep 0.05 && rmdir one && echo $TITAN_RESOURCE_SEAT";
     let output =
         env.run_sh(&format!("{map_command} --resource seat=1 -s '{exclusive_script}' ::: a b c d")).assert_exit_code(0);
@@ -26,6 +27,7 @@ fn custom_resources_are_allocated_and_exported_to_tasks() {
 #[test]
 fn oversized_environment_is_rejected() {
     let env = TestEnv::new();
+    // Nine variables of 120,000 bytes each exceed 1 MiB.
     let output = env.run_sh(
         "A=$(head -c 120000 /dev/zero | tr '\\0' a); export A; set -- ; for n in 1 2 3 4 5 6 7 8 9; do \
          set -- \"$@\" --env A$n=$A; done; exec $titan map \"$@\" true ::: 1",
@@ -50,6 +52,7 @@ fn cpus_option_sets_affinity_and_thread_count() {
 #[test]
 fn short_tasks_get_requested_niceness_and_valid_slots() {
     let env = TestEnv::new();
+    // Print the shell's niceness, followed by the distinct niceness values of the tasks.
     let output = env.run_sh("nice; seq 300 | $titan map -j3 --nice 5 -s 'nice; : {}' | sort -u").assert_exit_code(0);
     let nice_values: Vec<i32> = output.stdout_text().lines().map(|line| line.parse().unwrap()).collect();
     assert_eq!(nice_values, [nice_values[0], nice_values[0] + 5]);
@@ -65,8 +68,8 @@ fn short_tasks_get_requested_niceness_and_valid_slots() {
 #[test]
 fn tasks_start_only_within_memfree_and_load_limits() {
     let env = TestEnv::new();
-    let lenient_command = "$titan map --memfree 1K --load 100000% echo ::: a";
-    assert_eq!(env.run_sh(lenient_command).assert_exit_code(0).stdout_text(), "a\n");
+    let command_with_loose_limits = "$titan map --memfree 1K --load 100000% echo ::: a";
+    assert_eq!(env.run_sh(command_with_loose_limits).assert_exit_code(0).stdout_text(), "a\n");
     // No host has this much free memory, so the task never starts.
     let mut process = TestProcess::spawn(&mut env.titan_command("map -v --memfree 900T echo ::: a"));
     process.wait_for_stderr("localhost: connected");
@@ -78,6 +81,7 @@ fn tasks_start_only_within_memfree_and_load_limits() {
 #[test]
 fn halt_on_failure_percentage_waits_for_enough_finished_tasks() {
     let env = TestEnv::new();
+    // Every task fails, but a percentage applies only once three tasks have finished.
     env.run_sh("$titan map -j1 --halt soon,fail=50% false ::: 1 2 3 4 5 6")
         .assert_exit_code(1)
         .assert_stderr_count(3, "exit 1 (attempt 1 of 1)");
@@ -99,6 +103,8 @@ fn shuffle_custom_separator_and_crlf_input_are_handled() {
 #[test]
 fn json_result_truncates_long_output_and_sets_flag() {
     let env = TestEnv::new();
+    // Print 3 MB to stdout, and a byte that is not valid UTF-8 to stderr. Each `'\''` escapes a single quote for the
+    // shell.
     let script = "head -c 3000000 /dev/zero | tr '\\''\\0'\\'' x; printf '\\''\\377'\\'' >&2";
     let output = env.run_sh(&format!("$titan map --json -n0 -s '{script}' ::: a")).assert_exit_code(0);
     let task = &output.json_lines()[0];
@@ -108,7 +114,7 @@ fn json_result_truncates_long_output_and_sets_flag() {
 }
 
 #[test]
-fn reading_values_from_terminal_prints_prompt() {
+fn reading_values_from_terminal_shows_prompt() {
     let env = TestEnv::new();
     let mut terminal = PseudoTerminal::open();
     let mut command = env.titan_command("map echo");
@@ -116,16 +122,20 @@ fn reading_values_from_terminal_prints_prompt() {
     let mut child = command.spawn().unwrap();
     let prompt = "reading values from the terminal, one per line; press Ctrl-D to finish";
     wait_until(WAIT_TIMEOUT, "the prompt appears", || terminal.raw_output().contains(prompt));
+    // Type one value, then Ctrl-D.
     terminal.send_input(b"typed\n\x04");
     wait_until(WAIT_TIMEOUT, "titan exits", || child.try_wait().unwrap().is_some());
     assert_eq!(child.wait().unwrap().code(), Some(0), "{}", terminal.raw_output());
-    wait_until(WAIT_TIMEOUT, "the echo and the output appear", || terminal.raw_output().matches("typed").count() >= 2);
+    wait_until(WAIT_TIMEOUT, "the typed value and the task's output both appear", || {
+        terminal.raw_output().matches("typed").count() >= 2
+    });
     env.wait_for_cleanup();
 }
 
 #[test]
 fn tasks_do_not_inherit_extra_file_descriptors() {
     let env = TestEnv::new();
+    // Titan inherits descriptor 7 from the shell, and must not pass it on.
     let script = "exec 7</etc/passwd; $titan map -n0 -s 'ls /proc/self/fd' ::: 1";
     assert_eq!(
         env.run_sh(script).assert_exit_code(0).stdout_text(),
@@ -139,8 +149,10 @@ fn declared_input_is_recognized_however_its_path_is_spelled() {
     let env = TestEnv::new();
     env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
     env.write("sub/x.txt", "text");
+    // One path is relative and the other is absolute, and both contain a redundant `./`.
     let script = "cd sub; $titan map --cluster ../c.toml -i {} -s 'cat {/}' ::: ./x.txt $PWD/./x.txt";
     assert_eq!(env.run_sh(script).assert_exit_code(0).stdout_text(), "texttext");
+    // Without `-i`, titan rejects the local file, which the host would not have.
     let output = env.run_sh("$titan map --cluster c.toml cat ::: sub/x.txt").assert_exit_code(2);
     output.assert_stderr_contains("'sub/x.txt' is a local file, but tasks run on box");
 }
@@ -148,11 +160,13 @@ fn declared_input_is_recognized_however_its_path_is_spelled() {
 #[test]
 fn job_log_records_exit_values_like_gnu_parallel() {
     let env = TestEnv::new();
+    // Each value is a script. The first prints three bytes. The second times out, which is logged as -1 although it
+    // exits with code 0 on SIGTERM. The third fails.
     let script = "$titan map --joblog log -j1 --timeout 3 -s {} ::: 'printf abc' 'trap \"exit 0\" TERM; sleep 1000 & wait' 'exit 3'";
     env.run_sh(&script.replace("-s {}", "sh -c {}")).assert_exit_code(1);
     let log = env.read("log");
     let log = String::from_utf8_lossy(&log);
-    // Selects the columns `Host`, `Receive` and `Exitval`.
+    // Selects the columns `Host` (`:` for the local machine), `Receive` (the size of the output) and `Exitval`.
     let select_columns = |line: &str| {
         line.split('\t')
             .enumerate()
@@ -167,6 +181,8 @@ fn job_log_records_exit_values_like_gnu_parallel() {
 #[test]
 fn full_state_disk_interrupts_only_tasks_with_oversized_output() {
     let env = TestEnv::new();
+    // Titan stores results in its state directory, which is on a 2 MiB disk. The 5 MB output of the second task does
+    // not fit, but the 10 and 20 bytes of the other two are printed. Exit code 4 reports a local write error.
     let script = "XDG_STATE_HOME=$PWD/small $titan map -j1 -s 'head -c {} /dev/zero; echo {} >&2' ::: 10 5000000 20";
     let Some(output) = env.run_sh_with_small_disk("small", 2 << 20, script) else { return };
     let output = output.assert_exit_code(4);
@@ -178,6 +194,8 @@ fn full_state_disk_interrupts_only_tasks_with_oversized_output() {
 #[test]
 fn full_disk_stops_new_tasks_from_starting() {
     let env = TestEnv::new();
+    // First, the state directory is on a 2 MiB disk, and no task's stdout fits. The tasks do not count as failed, so
+    // the suggested resume command has no `--retry-failed`. Each task records its start in the file `ran`.
     let script = "XDG_STATE_HOME=$PWD/small $titan map -j1 --retries 2 -s 'echo {} >>ran; head -c 5000000 /dev/zero' ::: $(seq 40)";
     let Some(output) = env.run_sh_with_small_disk("small", 2 << 20, script) else { return };
     output
@@ -186,6 +204,7 @@ fn full_disk_stops_new_tasks_from_starting() {
         .assert_stderr_excludes("--retry-failed");
     let started_count = String::from_utf8(env.read("ran")).unwrap().lines().count();
     assert!((3..20).contains(&started_count), "{started_count} of 40 ran");
+    // Second, the output files go to the small disk, which has space for only two of them.
     let script = "rm ran; ran=$PWD/ran; cd small; \
                 $titan map -j1 -o {}.out -s \"echo {} >>$ran; head -c 1000000 /dev/zero >{}.out\" ::: $(seq 40)";
     let Some(output) = env.run_sh_with_small_disk("small", 2 << 20, script) else { return };
@@ -201,6 +220,7 @@ fn full_disk_stops_new_tasks_from_starting() {
 #[test]
 fn incompatible_binary_is_not_run_as_shell_script() {
     let env = TestEnv::new();
+    // The file starts with the ELF magic number, but is not a valid executable.
     let output = env.run_sh("printf '\\177ELFgarbage' > bad; chmod +x bad; $titan map ./bad ::: 1").assert_exit_code(1);
     output.assert_stderr_contains("cannot start ./bad on localhost: Exec format error");
 }
@@ -208,6 +228,7 @@ fn incompatible_binary_is_not_run_as_shell_script() {
 #[test]
 fn sigterm_stops_titan_while_stdout_is_blocked() {
     let env = TestEnv::new();
+    // The pipe stays open but is never read, so titan blocks while it prints the 300 kB of task 1.
     let (reader, writer) = std::io::pipe().unwrap();
     let mut command = env.titan_command("map -v -j1 --kill-after 1s");
     command.args(["-s", "head -c 300000 /dev/zero; [ {} = 1 ] || sleep 60", ":::", "1", "2"]);
@@ -223,6 +244,7 @@ fn sigterm_stops_titan_while_stdout_is_blocked() {
 #[test]
 fn sigterm_stops_titan_while_job_log_pipe_is_blocked() {
     let env = TestEnv::new();
+    // The FIFO has no reader, so titan blocks when it logs the finished task.
     env.run_sh("mkfifo log").assert_exit_code(0);
     let mut process = TestProcess::spawn(&mut env.titan_command("map -v --kill-after 1s --joblog log -n0 true ::: 1"));
     process.wait_for_stderr("done in");
@@ -242,13 +264,14 @@ fn concurrent_batches_cannot_share_results_directory() {
     env.unblock_tasks();
     let mut exit_codes = processes.map(|process| process.wait().exit_code);
     exit_codes.sort_unstable();
-    assert_eq!(exit_codes, [0, 2]);
+    assert_eq!(exit_codes, [0, 2], "expected one success and one usage error");
     assert_eq!(env.run_sh("ls rr").assert_exit_code(0).stdout_text(), "1\n2\n3\nresults.csv\n");
 }
 
 #[test]
 fn very_long_line_is_tagged_once() {
     let env = TestEnv::new();
+    // The task prints a single 3 MB line of `x`. After `tr` has removed those characters, only the tags remain.
     let script = "head -c 3000000 /dev/zero | tr \"\\0\" x; echo";
     let output =
         env.run_sh(&format!("$titan map --line-buffer --tag -n0 -s '{script}' ::: 1 | tr -d x")).assert_exit_code(0);
@@ -256,12 +279,12 @@ fn very_long_line_is_tagged_once() {
 }
 
 #[test]
-fn sigterm_stops_running_setup_command() {
+fn sigterm_stops_running_setup_script() {
     let env = TestEnv::new();
     let mut command = env.titan_command("map -v --kill-after 60s");
     command.args(["--setup", "touch begun; sleep 1000", "-n0", "true", ":::", "1", "2"]);
     let mut process = TestProcess::spawn(&mut command);
-    wait_until(WAIT_TIMEOUT, "the setup command has started", || env.path("begun").exists());
+    wait_until(WAIT_TIMEOUT, "the setup script has started", || env.path("begun").exists());
     process.send_signal(rustix::process::Signal::TERM);
     assert_eq!(process.wait().exit_code, 143);
     env.wait_for_cleanup();

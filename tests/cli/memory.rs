@@ -9,14 +9,14 @@ use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::{TestEnv, TestProcess};
 use titan_tests::testbed::poll_until;
 
-/// Limit on the combined peak memory usage of titan and its agents.
+/// Limit on the sum of the peak memory usage of titan and its agent processes.
 ///
 /// By design, memory usage is independent of the image size. The image writer buffers at most 64 MiB of pixel rows. An
 /// agent holds at most 64 MiB of in-flight results, plus one 12 MB tile per slot. Each process also maps its
-/// executable.
+/// executable. Even for a 65536 x 65536 image, these amounts must add up to less than 1 GiB.
 ///
-/// The image has 192 MiB of pixel data, so titan would exceed this limit if it buffered the entire image, or all tiles
-/// that finish before the first one. For a 65536 x 65536 image, the same components must stay below 1 GiB.
+/// The image in this test has 192 MiB of pixel data. Titan would therefore exceed the limit if it buffered the entire
+/// image, or all tiles that finish before the first one.
 const MAX_MEMORY_BYTES: u64 = 176 << 20;
 
 /// Width and height of the image.
@@ -29,7 +29,9 @@ fn memory_is_bounded_when_first_tile_finishes_last() {
     let args = format!(
         "run mandelbrot -o big.png --size {IMAGE_SIZE_PIXELS}x{IMAGE_SIZE_PIXELS} --iterations 20 --tiles auto -j 2 -v"
     );
+    // A dry run prints one line per tile.
     let tile_count = env.run_titan(&format!("{args} --dry-run")).assert_exit_code(0).stdout_text().lines().count();
+    // Block the first tile until all others have completed, and sample the memory usage until titan exits.
     let mut process =
         TestProcess::spawn(env.titan_command(&args).env(titan_agent::faults::VARIABLE, env.blocking_fault("0")));
     let mut peak_bytes_by_pid = BTreeMap::<u32, u64>::new();
@@ -48,9 +50,10 @@ fn memory_is_bounded_when_first_tile_finishes_last() {
     assert_eq!(
         peak_bytes_by_pid.len(),
         4,
-        "expected titan, the bridge, the watcher and the agent: {peak_bytes_by_pid:?}"
+        "expected titan, the agent and the agent's two helper processes: {peak_bytes_by_pid:?}"
     );
     let completion_lines: Vec<&str> = output.stderr.lines().filter(|line| line.contains(": done in ")).collect();
+    // Confirm that the intended scenario occurred: there were many tiles, and the first one finished last.
     assert!(completion_lines.len() >= 64, "{}", output.stderr);
     assert!(completion_lines[completion_lines.len() - 1].contains("task 0 on "), "{}", output.stderr);
     let file = BufReader::new(fs::File::open(env.path("big.png")).unwrap());

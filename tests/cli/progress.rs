@@ -9,7 +9,10 @@ use titan_tests::test_env::terminal::PseudoTerminal;
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
+/// Arguments that render four tiles, as tasks 0 to 3.
 const SMALL_RENDER: &str = "run mandelbrot --size 64x64 --tiles 2x2";
+/// A word that appears only in the last line of the summary, which lists the duration of each phase.
+const LAST_SUMMARY_LINE_MARKER: &str = "encoding";
 
 #[test]
 fn default_output_lists_hosts_then_summary() {
@@ -29,8 +32,9 @@ fn default_output_lists_hosts_then_summary() {
 }
 
 #[test]
-fn rate_without_si_prefix_has_no_double_space() {
+fn pixel_rate_without_si_prefix_has_no_double_space() {
     let env = TestEnv::new();
+    // Four pixels at 100 ms per tile give a rate that is too low for a prefix such as "k" or "M".
     let output =
         env.run_titan_with_faults("slow:100", "run mandelbrot --size 2x2 --tiles 1x2 -j 1").assert_exit_code(0);
     let line = output.stderr.lines().nth(1).unwrap_or_default();
@@ -76,9 +80,9 @@ fn only_first_ten_failures_are_reported_individually() {
 
 /// Parses each line of stderr as a JSON event, and validates it against the documented schema.
 fn parse_events(output: &ProcessOutput) -> Vec<Value> {
-    let contract = JsonContract::load();
+    let schema = JsonContract::load();
     let parse_event = |line| serde_json::from_str(line).unwrap_or_else(|_| panic!("invalid event: {line}"));
-    output.stderr.lines().map(parse_event).inspect(|event| contract.assert_conforms(event)).collect()
+    output.stderr.lines().map(parse_event).inspect(|event| schema.assert_conforms(event)).collect()
 }
 
 /// Returns the sequence of states that `events` report for `task`.
@@ -94,6 +98,7 @@ fn progress_json_prints_only_events() {
         .assert_exit_code(1);
     let events = parse_events(&output);
     assert_eq!(task_states(&events, 0), ["RUNNING", "COMPLETED"]);
+    // Each failed attempt is reported as PENDING. FAILED follows after the last one.
     let expected_states = ["RUNNING", "PENDING", "RUNNING", "PENDING", "FAILED"];
     assert_eq!(task_states(&events, 2), expected_states, "the task should fail after two failed attempts");
     let host_event = events.iter().find(|event| event["type"] == "host").unwrap();
@@ -103,6 +108,8 @@ fn progress_json_prints_only_events() {
 #[test]
 fn progress_json_reports_cancellation_only_for_started_tasks() {
     let env = TestEnv::new();
+    // Events identify tasks by their zero-based index. Task 0 runs until it is cancelled. Task 1 fails once it is
+    // unblocked, which halts the batch. Task 2 never gets a slot.
     env.write("go.sh", format!("case $1 in 1) exec sleep 600;; 2) {}; exit 1;; esac", env.blocking_script()));
     let mut process = TestProcess::spawn(
         &mut env.titan_command("map -j2 -q --progress json --halt now,fail=1 -- sh go.sh ::: 1 2 3"),
@@ -117,9 +124,10 @@ fn progress_json_reports_cancellation_only_for_started_tasks() {
 }
 
 #[test]
-fn progress_none_still_prints_hosts_and_summary() {
+fn progress_none_and_plain_still_print_hosts_and_summary() {
     let env = TestEnv::new();
     let output = env.run_titan(&format!("{SMALL_RENDER} --progress none")).assert_exit_code(0);
+    // The four lines are the host list and the three lines of the summary.
     assert_eq!(output.stderr.lines().count(), 4, "{}", output.stderr);
     let output = env.run_titan(&format!("{SMALL_RENDER} --progress plain")).assert_exit_code(0);
     assert_eq!(output.stderr.lines().count(), 4, "no progress line is expected in the first 10 s: {}", output.stderr);
@@ -152,6 +160,7 @@ fn dry_run_lists_tiles_without_side_effects() {
     assert_eq!(lines.len(), 6, "expected one line per tile: {stdout}");
     let mut pixel_count = 0;
     for (index, line) in lines.iter().enumerate() {
+        // A line has the form `INDEX<tab>tile row ROW column COLUMN<tab>WIDTHxHEIGHT at LEFT,TOP`.
         let numbers: Vec<u32> = line
             .split(|c: char| !c.is_ascii_digit())
             .filter(|digits| !digits.is_empty())
@@ -170,6 +179,7 @@ fn dry_run_lists_tiles_without_side_effects() {
         assert!(output.stderr.contains(message), "no '{message}' in: {}", output.stderr);
     }
     assert!(env.home_files().is_empty() && env.work_files().is_empty());
+    // A dry run is also accepted if the image would go to stdout.
     env.run_titan("run mandelbrot --dry-run -o -").assert_exit_code(0);
 }
 
@@ -180,6 +190,7 @@ fn spawn_on_terminal(terminal: &PseudoTerminal, env: &TestEnv, faults: &str, arg
     terminal.attach(&mut command).spawn().expect("failed to spawn titan")
 }
 
+/// Waits for titan to exit and asserts that it succeeded. On failure, shows the screen of `terminal`.
 #[track_caller]
 fn wait_for_success(mut child: Child, terminal: &PseudoTerminal) {
     let mut status = None;
@@ -202,7 +213,7 @@ fn progress_bars_appear_on_terminal_and_clear_on_exit() {
     });
     env.unblock_tasks();
     wait_for_success(child, &terminal);
-    wait_until(WAIT_TIMEOUT, "the summary appears", || terminal.screen_text().contains("encoding"));
+    wait_until(WAIT_TIMEOUT, "the summary appears", || terminal.screen_text().contains(LAST_SUMMARY_LINE_MARKER));
     let screen = terminal.screen_text();
     let lines: Vec<&str> = screen.lines().collect();
     assert_eq!(lines.len(), 4, "expected only the host list and the summary: {screen}");
@@ -219,10 +230,11 @@ fn color_terminal_shows_image_preview_that_remains_after_exit() {
     let mut command = env.titan_command(&format!("{SMALL_RENDER} -j 2 -o out.png"));
     command.env(titan_agent::faults::VARIABLE, env.blocking_fault("2..")).env("COLORTERM", "truecolor");
     let child = terminal.attach(&mut command).spawn().expect("failed to spawn titan");
+    // The preview is drawn with half blocks (▀), and the progress bars with horizontal lines (━).
     wait_until(WAIT_TIMEOUT, "the image preview appears", || terminal.screen_text().contains('▀'));
     env.unblock_tasks();
     wait_for_success(child, &terminal);
-    wait_until(WAIT_TIMEOUT, "the summary appears", || terminal.screen_text().contains("encoding"));
+    wait_until(WAIT_TIMEOUT, "the summary appears", || terminal.screen_text().contains(LAST_SUMMARY_LINE_MARKER));
     let screen = terminal.screen_text();
     assert!(screen.contains('▀') && !screen.contains("running") && !screen.contains('━'), "{screen}");
 }
@@ -241,6 +253,7 @@ fn progress_bars_clear_before_json_is_printed() {
     env.unblock_tasks();
     wait_for_success(child, &terminal);
     wait_until(WAIT_TIMEOUT, "the summary appears", || terminal.screen_text().ends_with('}'));
+    // The terminal wraps the long JSON line, so join the rows of the screen.
     let json_text = terminal.screen_text().replace('\n', "");
     assert!(serde_json::from_str::<Value>(&json_text).is_ok(), "the screen should contain only JSON: {json_text}");
     let raw_output = terminal.raw_output();
@@ -259,7 +272,7 @@ fn progress_bars_do_not_overwrite_messages() {
     wait_until(WAIT_TIMEOUT, "the bars appear", || terminal.screen_text().contains("1 running"));
     env.unblock_tasks();
     wait_for_success(child, &terminal);
-    wait_until(WAIT_TIMEOUT, "the summary appears", || terminal.screen_text().contains("encoding"));
+    wait_until(WAIT_TIMEOUT, "the summary appears", || terminal.screen_text().contains(LAST_SUMMARY_LINE_MARKER));
     let screen = terminal.screen_text();
     for task in 0..4 {
         assert_eq!(screen.matches(&format!("task {task} on localhost: done")).count(), 1, "{screen}");
@@ -284,6 +297,7 @@ fn progress_bars_can_be_disabled_on_terminal() {
     for option in ["-q", "--progress none", "--progress plain"] {
         let env = TestEnv::new();
         let terminal = PseudoTerminal::open();
+        // Two rounds of 350 ms tasks take longer than the half second after which the bars would appear.
         wait_for_success(
             spawn_on_terminal(&terminal, &env, "slow:350", &format!("{SMALL_RENDER} -j 2 {option}")),
             &terminal,

@@ -1,6 +1,7 @@
 //! Compatibility with batches that Titan 0.1.0 stored in format 1.
 //!
-//! The fixtures are in `tests/fixtures/format-1/batches`. Their interrupted tasks block unless `$GO` is set.
+//! The fixtures are in `tests/fixtures/format-1/batches`, each in a directory named after its batch ID, such as `2yk7`.
+//! Their unfinished tasks block unless `$GO` is set.
 
 use std::fs;
 use std::path::Path;
@@ -29,6 +30,7 @@ pub(super) fn copy_dir(source: &Path, destination: &Path) {
     }
 }
 
+/// Runs titan on the copied batches. Sets `$GO`, so that no task blocks.
 fn run_on_stored_batches(env: &TestEnv, args: &str) -> ProcessOutput {
     TestProcess::spawn(
         env.titan_command(&format!("{args} --batch-dir {}", env.path("batches").display())).env("GO", "1"),
@@ -86,25 +88,31 @@ fn stored_batches_can_be_resumed() {
         lines.sort();
         lines.join(" ")
     };
+    // The next two batches were interrupted after two tasks. The first got its values as arguments, and the second on
+    // stdin.
     assert_eq!(sorted_stdout(&run_on_stored_batches(&env, "resume zpjz").assert_exit_code(0)), "out 3 out 4");
     assert_eq!(
         sorted_stdout(&run_on_stored_batches(&env, "resume 4d3g").assert_exit_code(0)),
         "out 3 out 4 out 5 out 6"
     );
-    // This batch was interrupted while it was still reading values from a pipe, so the unread values are lost.
+    // Batch `s9c9` was interrupted while it was still reading values from a pipe, so the unread values are lost.
     let output = run_on_stored_batches(&env, "resume s9c9").assert_exit_code(2);
     assert_eq!(sorted_stdout(&output), "out 3");
     output.assert_stderr_contains("run the remaining values as a new batch");
-    // Titan 0.1.0 treated a byte-order mark as part of the first value, and did not trim whitespace around columns.
+    // Batch `vg5n` has completed the first two rows of `list.csv`. Resuming must parse the file as Titan 0.1.0 did: a
+    // byte-order mark is part of the first value, and whitespace around columns is not trimmed.
     fs::write(Path::new(ORIGINAL_WORK_DIR).join("list.csv"), "\u{feff}a,1\nb,2\nc , 3\n").unwrap();
     assert_eq!(sorted_stdout(&run_on_stored_batches(&env, "resume vg5n").assert_exit_code(0)), "c   3");
+    // Batch `fae9` concatenates three files. Recreate the first, which it wrote before it was interrupted.
     fs::write(Path::new(ORIGINAL_WORK_DIR).join("part-1"), "1\n").unwrap();
     run_on_stored_batches(&env, "resume fae9").assert_exit_code(0);
     assert_eq!(fs::read_to_string(Path::new(ORIGINAL_WORK_DIR).join("all")).unwrap(), "1\n2\n3\n");
+    // Batch `69eb` is a partial render, which must produce the same image as a new render.
     run_on_stored_batches(&env, "resume 69eb").assert_exit_code(0);
     env.run_titan("run mandelbrot --size 32x32 --tiles 4x2 --iterations 100 -o eye.png").assert_exit_code(0);
     // Compare pixels instead of bytes, because only the new image embeds its render parameters.
     assert!(read_png(&Path::new(ORIGINAL_WORK_DIR).join("eye.png")) == read_png(&env.path("eye.png")));
+    // The failed task of batch `gt46` always fails, so its retry does too.
     run_on_stored_batches(&env, "resume --retry-failed gt46").assert_exit_code(1);
     fs::remove_dir_all(Path::new(ORIGINAL_WORK_DIR).parent().unwrap()).unwrap();
 }

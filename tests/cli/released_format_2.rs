@@ -1,7 +1,8 @@
-//! Compatibility with unfinished renders that release `acb99b2` stored in format 2.
+//! Compatibility with unfinished renders that the release built from commit `acb99b2` stored in format 2.
 //!
-//! A resumed render must produce the same bytes as that release would have. `tests/fixtures/format-2/generate` creates
-//! the fixtures.
+//! A resumed render must produce the same bytes as that release would have. The script
+//! `tests/fixtures/format-2/generate` creates the fixtures. It interrupts each render after two tasks, and saves the
+//! output of an uninterrupted run as `expected`.
 
 use std::fs;
 use std::path::Path;
@@ -21,6 +22,7 @@ const SECTION_HEADER_BYTES: usize = 12;
 /// The last section of the file holds the JSON, so that section's length and CRC are updated too.
 pub(super) fn rewrite_work_dir(spec_path: &Path, old_dir: &str, new_dir: &Path) -> serde_json::Value {
     let bytes = fs::read(spec_path).unwrap();
+    // The JSON starts with one of these keys, depending on the release that wrote the file.
     let json_start = bytes.windows(9).position(|window| window == b"{\"secret\"" || window == b"{\"format\"").unwrap();
     let json = str::from_utf8(&bytes[json_start..]).unwrap().replace(old_dir, new_dir.to_str().unwrap());
     let length = (json.len() as u64).to_le_bytes();
@@ -30,7 +32,8 @@ pub(super) fn rewrite_work_dir(spec_path: &Path, old_dir: &str, new_dir: &Path) 
     serde_json::from_str(&json).unwrap()
 }
 
-/// Resumes a fixture. Asserts that its two completed tasks do not rerun, and that the output matches the expected file.
+/// Resumes a fixture. Asserts that its two completed tasks do not rerun, and that the file `output_name` matches the
+/// file `expected`. Returns the environment for further checks.
 #[track_caller]
 fn assert_resumes(fixture: &str, output_name: &str) -> TestEnv {
     let env = TestEnv::new();

@@ -1,6 +1,7 @@
 //! Compatibility with batches that Titan 0.3.0 stored in format 3.
 //!
-//! `tests/fixtures/format-3/generate` creates the fixtures. Their commands block unless `$GO` is set.
+//! The script `tests/fixtures/format-3/generate` creates the fixtures. Their unfinished tasks block unless `$GO` is
+//! set.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -34,7 +35,7 @@ impl Format3Fixture {
         Self { env, batch_id: batch_entry.file_name().into_string().unwrap(), specification }
     }
 
-    /// Runs titan with `BATCH` replaced by the batch ID.
+    /// Runs titan with `BATCH` in `args` replaced by the batch ID. Sets `$GO`, so that no task blocks.
     fn run_titan(&self, args: &str) -> ProcessOutput {
         TestProcess::spawn(self.env.titan_command(&args.replace("BATCH", &self.batch_id)).env("GO", "1")).wait()
     }
@@ -81,7 +82,7 @@ fn status_export_logs_and_report_read_every_fixture() {
 }
 
 #[test]
-fn finished_map_retains_output_and_retries_failed_task() {
+fn finished_map_retains_logs_and_can_retry_failed_task() {
     let fixture = Format3Fixture::open("finished");
     assert_eq!(fixture.task_states(), ["COMPLETED", "FAILED", "COMPLETED"]);
     let logs = fixture.run_titan("logs BATCH 3").assert_exit_code(0);
@@ -115,6 +116,7 @@ fn dag_resumes() {
 #[test]
 fn project_resumes_from_stored_snapshot() {
     let fixture = Format3Fixture::open("sync");
+    // The tasks copy this file into their results. It contained "stored" when the batch started.
     fixture.env.write("source/version", "edited later\n");
     fixture.resume_expecting_starts(2);
     for task in 1..=3 {
@@ -135,6 +137,8 @@ fn pipepart_resumes_at_next_chunk() {
 
 #[test]
 fn control_commands_remain_in_effect_after_resume() {
+    // Before this batch was interrupted, the user paused it, retried task 1, cancelled task 4, and added tasks 5 and 6.
+    // Only task 2 has completed.
     let fixture = Format3Fixture::open("control");
     let mut titan = TestProcess::spawn(fixture.env.titan_command("resume").env("GO", "1"));
     titan.wait_for_stderr("paused");

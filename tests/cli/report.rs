@@ -1,5 +1,4 @@
-//! Tests of the HTML report and the Prometheus metrics file. The report is opened in a real browser without network
-//! access.
+//! Tests of the HTML report and the Prometheus metrics file.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,7 +14,16 @@ use titan_tests::testbed::wait_until;
 /// Records JavaScript errors and content security policy violations in `window.bad`.
 const ERROR_RECORDER_SCRIPT: &str = "<script>window.bad = []; addEventListener('error', e => bad.push(e.message));
     addEventListener('securitypolicyviolation', e => bad.push(e.blockedURI));</script>";
-/// Operates the report's controls, and writes the observed state as JSON to `<pre id="seen">`.
+/// Operates the report's controls, and writes its observations as a JSON object to `<pre id="seen">`. Each attempt is a
+/// bar in the report's timeline. The object has these keys:
+///
+/// - `all`, `failed`, `nowhere`: the number of bars without a filter, filtered by failure, and filtered by a
+///   nonexistent host.
+/// - `told`: the description of the bar that the arrow key selects.
+/// - `legend`: the text of the timeline's legend.
+/// - `bad`: the errors that [`ERROR_RECORDER_SCRIPT`] recorded.
+/// - `requests`: the number of external resources that the page requested.
+/// - `injected`: the number of `<b>` elements, which can come only from unescaped task values or output.
 const INTERACTION_SCRIPT: &str = "<script>
     const bars = () => document.querySelectorAll('#lanes .task').length;
     const choose = (id, value) => {
@@ -38,7 +46,7 @@ const INTERACTION_SCRIPT: &str = "<script>
     note.textContent = JSON.stringify(seen);
     document.body.append(note);</script>";
 
-/// Opens a report in Chromium, and returns the observations of [`INTERACTION_SCRIPT`].
+/// Opens a report in Chromium without network access, and returns the observations of [`INTERACTION_SCRIPT`].
 ///
 /// Returns `None` if the test is skipped because Chromium is not installed.
 fn inspect_in_browser(env: &TestEnv, page: &str) -> Option<Value> {
@@ -60,13 +68,16 @@ fn inspect_in_browser(env: &TestEnv, page: &str) -> Option<Value> {
     Some(serde_json::from_str(results_json).expect("the interaction script writes valid JSON"))
 }
 
-/// Counts the attempts in the timeline of the latest batch's report, keyed by the outcome codes of `page.js`.
+/// Counts the attempts in the timeline of the latest batch's report, keyed by outcome code. The code is an index into
+/// the `outcomes` array of the report's script, `page.js`.
 fn count_attempts_by_outcome(env: &TestEnv) -> BTreeMap<u64, usize> {
+    /// Index of the outcome code in the array that describes one attempt.
+    const OUTCOME_FIELD: usize = 3;
     let mut counts = BTreeMap::new();
     for bar in
         parse_report_data(&env.run_titan("report -o -").assert_exit_code(0).stdout_text())["bars"].as_array().unwrap()
     {
-        *counts.entry(bar[3].as_u64().unwrap()).or_default() += 1;
+        *counts.entry(bar[OUTCOME_FIELD].as_u64().unwrap()).or_default() += 1;
     }
     counts
 }
@@ -74,6 +85,7 @@ fn count_attempts_by_outcome(env: &TestEnv) -> BTreeMap<u64, usize> {
 #[test]
 fn report_shows_results_and_escapes_task_output() {
     let env = TestEnv::new();
+    // Each task prints its value. The third task fails, and its value is HTML that the report must escape.
     let script = "$titan map -j2 --report r.html -s 'echo \"no {}\" >&2; test {#} != 3' ::: 1 '\"it'\\''s\"' '</script><b>bold</b>' 4";
     env.run_sh(script).assert_exit_code(1);
     let page = fs::read_to_string(env.path("r.html")).unwrap();
@@ -92,18 +104,22 @@ fn report_shows_results_and_escapes_task_output() {
 
 #[test]
 fn timeline_includes_lost_and_stopped_attempts() {
+    // Outcome codes, as in `count_attempts_by_outcome`.
     let [completed, lost, stopped] = [0, 4, 5];
     let env = TestEnv::new();
+    // Task 1 completes, and task 2 blocks until the file `go` exists.
     let mut titan = spawn_titan(&env, &blocking_map_script(&env, "-v", 1, "::: 1 2"));
     titan.wait_for_stderr("task 2 started on ");
     wait_until(WAIT_TIMEOUT, "task 1 has completed", || env.path("1.txt").exists());
+    // The first attempt of task 2 is lost with its agent, and Ctrl-C stops the second.
     env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
     wait_until(WAIT_TIMEOUT, "task 2 has restarted", || task_start_counts(&env).get("2") == Some(&2));
     titan.send_signal(Signal::INT);
     titan.wait().assert_exit_code(130);
     assert_eq!(count_attempts_by_outcome(&env), [(completed, 1), (lost, 1), (stopped, 1)].into());
     assert!(env.run_titan("report -o -").stdout_text().contains("was wasted on lost or stopped attempts"));
-    // A killed titan does not log its running attempts, so the report must take them from the status file.
+    // A killed titan does not log its running attempts. The report must find the third attempt in the batch's status
+    // file, and count it as stopped.
     let titan = spawn_titan(&env, "$titan resume");
     wait_until(WAIT_TIMEOUT, "the status shows task 2 as running", || {
         env.run_titan("status").stdout_text().contains("; running 2 (")
@@ -126,6 +142,7 @@ fn metrics_count_bytes_sent_and_received_per_host() {
     env.write("in", random_bytes);
     let script = "$titan map --cluster c.toml --metrics t.prom -i {} -s 'head -c 200000 {}' ::: in | wc -c";
     assert_eq!(env.run_sh(script).assert_exit_code(0).stdout_text().trim(), "200000");
+    // Titan also sends the agent's executable, which compression shrinks to no less than a fifth of its size.
     let min_agent_upload_bytes = fs::metadata(titan_tests::program::agent_path()).unwrap().len() / 5;
     let metrics = env.read_text("t.prom");
     let host_bytes = |direction: &str| {
@@ -150,11 +167,13 @@ fn detached_batch_records_why_tasks_waited() {
         format!("[[job]]\nname = \"first\"\nshell = \"until test -e {}; do sleep 0.1; done\"\n", gate_path.display());
     env.write("away.toml", first_job + "[[job]]\nname = \"second\"\nafter = [\"first\"]\nshell = \"true\"\n");
     env.run_titan("batch --detach --cluster c.toml away.toml").assert_exit_code(0);
+    // Each element of `waits` is a pair of a time and the reasons why tasks were waiting at that time.
     let report_waits =
         || parse_report_data(&env.run_titan("report -o -").assert_exit_code(0).stdout_text())["waits"].clone();
     let has_dependency_wait =
         |waits: &Value| waits.as_array().unwrap().iter().any(|wait| wait[1] == json!(["second is waiting for first"]));
     wait_until(WAIT_TIMEOUT, "the report shows the wait while detached", || has_dependency_wait(&report_waits()));
+    // The wait must still be in the report after the batch has finished and been downloaded.
     env.write("go", "");
     env.run_titan("attach").assert_exit_code(0);
     let waits = report_waits();
@@ -189,6 +208,7 @@ fn report_of_100k_tasks_is_small() {
 #[test]
 fn metrics_are_written_during_and_after_batch() {
     let env = TestEnv::new();
+    // The task waits for the metrics file, and copies it while the batch is still running.
     let script = "$titan map -j1 --metrics t.prom -s ': {}; until grep -q running t.prom; do sleep 0.05; done; cp t.prom seen.prom' ::: 1";
     env.run_sh(script).assert_exit_code(0);
     let [running_metrics, final_metrics] =
@@ -197,6 +217,7 @@ fn metrics_are_written_during_and_after_batch() {
         running_metrics.contains("titan_host_up{") && !running_metrics.contains("titan_batch_exit_code"),
         "{running_metrics}"
     );
+    // The last metric is the batch's exit code.
     assert!(
         final_metrics.contains("state=\"completed\"} 1\n") && final_metrics.lines().last().unwrap().ends_with("} 0"),
         "{final_metrics}"
@@ -214,6 +235,7 @@ fn unwritable_destination_is_rejected_before_tasks_start() {
     ] {
         env.run_sh(&format!("$titan map {options} touch ::: ran")).assert_exit_code(4).assert_stderr_contains(message);
     }
+    // `titan resume` checks the destination too.
     env.run_sh("$titan map false ::: 1").assert_exit_code(1);
     env.run_titan("resume --retry-failed --metrics pipe")
         .assert_exit_code(4)

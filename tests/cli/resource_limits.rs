@@ -1,4 +1,5 @@
-//! Tests on machines that are short of file descriptors, processes, cores or disk space.
+//! Tests on machines that are short of file descriptors, processes, cores or disk space, and of an agent whose thread
+//! panics.
 //!
 //! As with GNU parallel, tasks wait until other tasks release resources. Files that do not fit on one disk are stored
 //! on another.
@@ -61,7 +62,7 @@ fn process_limit_reduces_concurrency() {
 #[test]
 fn concurrent_batches_are_not_pinned_to_same_core() {
     let env = TestEnv::new();
-    // Each task waits until the other has started, so that they overlap.
+    // Each task prints the CPUs that it may use, then waits until the other task has started, so that they overlap.
     let map_script = |own_marker: &str, other_marker: &str| {
         format!(
             "$titan map --cpus 1 -n0 -s 'grep Cpus_allowed_list: /proc/self/status | cut -f 2; touch {own_marker}; \
@@ -85,6 +86,7 @@ fn concurrent_batches_are_not_pinned_to_same_core() {
 fn agent_is_replaced_after_thread_panic() {
     let env = TestEnv::new();
     let args = "run mandelbrot -o a.png --size 64x64 --iterations 50 --tiles 4x4 -j 2 --json";
+    // The fault `beside:5` makes another thread of the agent panic while task 5 runs. Only that task may fail.
     let output = env.run_titan_with_faults("beside:5", args).assert_exit_code(1);
     let summary = output.single_json_object();
     assert_eq!((&summary["tasks"]["completed"], &summary["tasks"]["failed"]), (&15.into(), &1.into()), "{summary}");
@@ -102,7 +104,7 @@ fn inputs_use_fallback_location_when_cache_disk_is_full() {
     let script = "$titan map -k -j 1 --cluster c.toml -i {} -s 'wc -c < {}' ::: one two three";
     let Some(output) = env.run_sh_with_small_disk("$HOME/.cache", cache_bytes, script) else { return };
     let output = output.assert_exit_code(0);
-    let lengths = inputs.map(|path| format!("{}\n", fs::metadata(path).unwrap().len()));
-    assert_eq!(output.stdout_text(), lengths.concat(), "{}", output.stderr);
+    let expected_lines = inputs.map(|path| format!("{}\n", fs::metadata(path).unwrap().len()));
+    assert_eq!(output.stdout_text(), expected_lines.concat(), "{}", output.stderr);
     env.wait_for_cleanup();
 }

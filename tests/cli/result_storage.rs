@@ -1,5 +1,7 @@
-//! Tests of how task output and output files are stored, read back after a restart, and committed on unusual file
-//! systems.
+//! Tests of how titan stores the stdout, stderr and output files of tasks, reads them back after a restart, and commits
+//! output files (moves them to their destinations), also on unusual file systems.
+//!
+//! In the batch directory, the small results of many tasks share a *pack file*. A large result has its own file.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -29,7 +31,7 @@ fn file_mode(env: &TestEnv, name: &str) -> u32 {
 #[test]
 fn output_of_many_tasks_is_packed_into_few_files() {
     let env = TestEnv::new();
-    // Every hundredth task prints too much to share a pack file with other tasks. Each task also writes an output file.
+    // Tasks 50, 150 and 250 print too much to share a pack file with other tasks. Each task also writes an output file.
     let script = "echo out {}; echo err {} >&2; case {} in *50) seq 10000 ;; esac; echo {} > {}.txt";
     env.run_sh(&format!("seq 300 | $titan map -k -o '{{}}.txt' -s '{script}' > all 2> errors")).assert_exit_code(0);
     let stdout = env.read_text("all");
@@ -48,8 +50,9 @@ fn output_of_many_tasks_is_packed_into_few_files() {
     env.wait_for_cleanup();
 }
 
-/// Runs `titan map -k` with a blocked first task, and kills titan once all other tasks have completed. Their output is
-/// still buffered behind the first task.
+/// Runs 40 tasks with `titan map -k`, which prints in task order, and kills titan once all but the blocked first task
+/// have completed. Their output is then still buffered behind the first task. Each task logs its start in the file
+/// `begun`.
 ///
 /// Returns the batch directory.
 fn kill_with_buffered_output(env: &TestEnv) -> PathBuf {
@@ -88,6 +91,7 @@ fn resume_prints_buffered_output_without_rerunning_tasks() {
 fn corrupt_stored_result_is_reported_with_recovery_hint() {
     let env = TestEnv::new();
     let batch_dir = kill_with_buffered_output(&env);
+    // Flip one bit in a pack file.
     let pack_path = list_files_recursively(&batch_dir.join("kept")).pop().unwrap();
     let mut bytes = fs::read(&pack_path).unwrap();
     let middle = bytes.len() / 2;
@@ -96,6 +100,7 @@ fn corrupt_stored_result_is_reported_with_recovery_hint() {
     let output = env.run_sh("$titan resume").assert_exit_code(4);
     let message = format!("{}: the stored result is corrupt or was modified; delete the file to ", pack_path.display());
     output.assert_stderr_contains(&message);
+    // Follow the hint in the error message.
     fs::remove_file(pack_path).unwrap();
     assert_eq!(env.run_sh("$titan resume").assert_exit_code(0).stdout_text(), numbered_lines("out", 1..=40));
 }
@@ -103,7 +108,7 @@ fn corrupt_stored_result_is_reported_with_recovery_hint() {
 #[test]
 fn legacy_file_per_task_layout_can_be_read_and_resumed() {
     let env = TestEnv::new();
-    // The path must be as long as the fixture's original working directory, because it is patched in place.
+    // `rewrite_work_dir` overwrites the fixture's original path in place, so the new path must have the same length.
     let work_dir = tempfile::Builder::new().prefix("stored-batch-").rand_bytes(6).tempdir_in("/tmp").unwrap();
     let fixture_dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/format-1/file-per-task");
     let batch_dir = env.batches_dir().join("abcd");
@@ -113,6 +118,7 @@ fn legacy_file_per_task_layout_can_be_read_and_resumed() {
         fs::copy(&file, &destination).unwrap();
     }
     rewrite_work_dir(&batch_dir.join("specification"), work_dir.path());
+    // In the fixture, task 3 is unfinished and blocks until the file `go` exists. Task 5 has failed.
     for (task, expected_stdout) in [(1, "out 1\n"), (3, ""), (5, "out 5\n")] {
         assert_eq!(env.run_sh(&format!("$titan logs abcd {task}")).assert_exit_code(0).stdout_text(), expected_stdout);
     }
@@ -134,6 +140,7 @@ fn legacy_file_per_task_layout_can_be_read_and_resumed() {
 #[test]
 fn resume_commits_outputs_after_failed_commit() {
     let env = TestEnv::new();
+    // A regular file occupies the path of the output directory, so the first commit fails.
     env.write("out", "a file where a folder is to be");
     let script = "echo {} >> begun; mkdir -p out; seq {} > out/{}.txt";
     let start_log_path = env.path("begun").display().to_string();
@@ -149,17 +156,21 @@ fn resume_commits_outputs_after_failed_commit() {
 
 /// Replaces the working directory in a stored batch specification with a path of the same length.
 fn rewrite_work_dir(spec_path: &Path, new_dir: &Path) {
+    // The file starts with a magic number, followed by two sections. The path is in the second section.
     const MAGIC_BYTES: usize = 8;
+    // Each section has a header that consists of an 8-byte length and a 4-byte CRC.
+    const LENGTH_BYTES: usize = 8;
+    const HEADER_BYTES: usize = 12;
     let mut bytes = fs::read(spec_path).unwrap();
     let old_path = b"/tmp/stored-batch-abcdef";
     let new_path = new_dir.to_str().unwrap().as_bytes();
     let offset = bytes.windows(old_path.len()).position(|window| window == old_path).unwrap();
     bytes[offset..offset + new_path.len()].copy_from_slice(new_path);
-    // The file has two sections, each preceded by an 8-byte length and a 4-byte CRC. The path is in the second section.
-    let section_length = |start: usize| u64::from_le_bytes(bytes[start..start + 8].try_into().unwrap()) as usize;
-    let second_section = MAGIC_BYTES + 12 + section_length(MAGIC_BYTES);
-    let crc = crc32fast::hash(&bytes[second_section + 12..]);
-    bytes[second_section + 8..second_section + 12].copy_from_slice(&crc.to_le_bytes());
+    let section_length =
+        |start: usize| u64::from_le_bytes(bytes[start..start + LENGTH_BYTES].try_into().unwrap()) as usize;
+    let second_header_start = MAGIC_BYTES + HEADER_BYTES + section_length(MAGIC_BYTES);
+    let crc = crc32fast::hash(&bytes[second_header_start + HEADER_BYTES..]);
+    bytes[second_header_start + LENGTH_BYTES..second_header_start + HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
     fs::write(spec_path, bytes).unwrap();
 }
 
@@ -176,6 +187,7 @@ fn input_directory_tolerates_concurrent_writes() {
     env.write("stop", "");
     writer.wait().assert_exit_code(0);
     assert_eq!((output.exit_code, output.stdout_text(), output.stderr.as_str()), (0, String::new(), ""));
+    // A missing file is still an error if it is itself the declared input.
     let output = env.run_sh("$titan map --no-stage-check -i frames/gone.png true ::: 1").assert_exit_code(1);
     output.assert_stderr_contains("input 'frames/gone.png' does not exist on the local machine");
 }
@@ -183,6 +195,7 @@ fn input_directory_tolerates_concurrent_writes() {
 #[test]
 fn downloaded_outputs_respect_local_umask() {
     let env = TestEnv::new();
+    // The host's umask is 077, and the local umask is 027.
     env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\", \"-c\", \"umask 077; exec sh\"]\n");
     env.write("private", "before");
     fs::set_permissions(env.path("private"), fs::Permissions::from_mode(0o600)).unwrap();
@@ -192,6 +205,7 @@ fn downloaded_outputs_respect_local_umask() {
     env.run_sh(&format!("umask 027; $titan map --cluster c.toml -n0 {outputs} -s '{script}' ::: 1"))
         .assert_exit_code(0);
     let modes = ["plain", "run", "d", "d/in", "private", "chosen"].map(|name| format!("{:o}", file_mode(&env, name)));
+    // New files and directories follow the local umask. `private` keeps the mode of the local file that it replaces.
     assert_eq!(modes, ["640", "750", "750", "640", "600", "640"]);
 }
 
@@ -226,8 +240,9 @@ fn tolerates_file_systems_with_limited_fsync_and_flock() {
     assert_eq!(env.read("2.txt"), b"2\n");
     assert_eq!(env.read("all/3/stdout"), b"out 3\n");
     assert!(!env.read("small.png").is_empty());
-    // Backdate the stored batches, so that the next batch removes them and only that batch remains.
+    // Backdate the stored batches, so that the next batch must remove them as expired.
     env.run_sh("find \"$HOME\" -type f -exec touch -d '2 years ago' {} +").assert_exit_code(0);
     run_with_shim("$titan map true ::: 1").assert_exit_code(0);
+    // Assert that only the new batch remains.
     single_batch_dir(&env);
 }

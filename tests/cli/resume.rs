@@ -1,4 +1,10 @@
 //! Tests of `titan resume` after SIGKILL, Ctrl-C and task failures.
+//!
+//! Titan stores task results in the batch's *spool* until it has printed or saved them. A large result has its own
+//! spool file, and small results share a *pack file*.
+//!
+//! Agents keep running after titan is killed, so a resumed titan can *adopt* their running attempts. With `--lease 0`,
+//! agents stop their tasks instead.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,6 +20,7 @@ use titan_tests::testbed::wait::wait_until;
 #[test]
 fn resume_after_kill_skips_completed_tasks() {
     let env = TestEnv::new();
+    // Tasks 1 to 4 complete. The others block until the file `go` exists, two at a time.
     let titan = spawn_titan(&env, &blocking_map_script(&env, "-k", 4, "::: 1 2 3 4 5 6 7 8"));
     wait_until(WAIT_TIMEOUT, "four tasks have completed", || read_stdout(&env).lines().count() == 4);
     wait_until(WAIT_TIMEOUT, "two more tasks have started", || task_start_counts(&env).len() == 6);
@@ -83,12 +90,13 @@ fn each_task_runs_once_despite_repeated_kills() {
 #[test]
 fn resume_reruns_only_task_with_lost_spool_file() {
     let env = TestEnv::new();
-    // An agent resends unacknowledged output, so the test must wait for an acknowledgment before it deletes a spool
-    // file. To force one, task 3 fails once the output is stored. The message that starts its retry acknowledges
-    // everything that titan has received so far.
-    let ack_probe = "until test -e stored; do sleep 0.02; done; mkdir failed 2>&- && exit 1; touch acknowledged; exit";
+    // An agent resends unacknowledged output, so the test must wait until titan has acknowledged the output of tasks 1
+    // and 2 before it deletes a spool file. Task 3 forces the acknowledgment: it fails once the test creates the file
+    // `stored`, and the message that starts its retry acknowledges everything that titan has received so far.
+    let force_ack_script =
+        "until test -e stored; do sleep 0.02; done; mkdir failed 2>&- && exit 1; touch acknowledged; exit";
     let blocking_script = "echo {} >>ran; echo {}; while ! test -e go; do sleep 0.02; done; echo {}";
-    let script = format!("if test {{}} = 3; then {ack_probe}; fi; {blocking_script}");
+    let script = format!("if test {{}} = 3; then {force_ack_script}; fi; {blocking_script}");
     let titan = spawn_titan(&env, &format!("$titan map -k -j3 --retries 1 -s '{script}' ::: 1 2 3"));
     let spool_files = || {
         let files = fs::read_dir(latest_batch_dir(&env).join("spool")).into_iter().flatten().flatten();
@@ -102,6 +110,7 @@ fn resume_reruns_only_task_with_lost_spool_file() {
     wait_until(WAIT_TIMEOUT, "the output is acknowledged", || env.path("acknowledged").exists());
     kill_titan(titan);
     fs::remove_file(lost_file).unwrap();
+    // Of tasks 1 and 2, only the one that lost its file restarts. That is the third start in the file `ran`.
     let titan = spawn_titan(&env, "$titan resume");
     wait_until(WAIT_TIMEOUT, "one task has restarted", || env.read_text("ran").lines().count() == 3);
     env.write("go", "");
@@ -114,6 +123,7 @@ fn resume_reruns_only_task_with_lost_spool_file() {
 #[test]
 fn silent_retry_discards_output_of_earlier_attempt() {
     let env = TestEnv::new();
+    // The first attempt prints to both streams and fails. The retry succeeds without printing anything.
     let script = "test -e mended || { echo broken; echo {} >&2; exit 1; }";
     spawn_titan(&env, &format!("$titan map --json -s '{script}' ::: 1")).wait().assert_exit_code(1);
     env.write("mended", "");
@@ -122,7 +132,8 @@ fn silent_retry_discards_output_of_earlier_attempt() {
         (output.json_lines()[0]["stdout"].as_str(), output.json_lines()[0]["stderr"].as_str()),
         (Some(""), Some(""))
     );
-    // The same holds if the retry is interrupted and then resumed.
+    // The output of the failed attempt is also discarded if the retry is interrupted, and succeeds silently after a
+    // resume.
     let script = "echo {} >>tries; test -e go && exit; test $(wc -l <tries) = 1 || sleep 100; echo broken; exit 1";
     let mut titan = spawn_titan(&env, &format!("$titan map --retries 1 --lease 0 -s '{script}' ::: 1"));
     wait_until(WAIT_TIMEOUT, "the retry has started", || {
@@ -138,6 +149,7 @@ fn silent_retry_discards_output_of_earlier_attempt() {
 #[test]
 fn resume_reruns_interrupted_tasks_but_not_failed_tasks() {
     let env = TestEnv::new();
+    // Task 1 completes. Task 2 fails until the file `fixed` exists. Tasks 3 and 4 block until the file `go` exists.
     let script =
         "test -e fixed || test {} != 2 || exit 3; test {} -lt 3 || while ! test -e go; do sleep 0.02; done; echo {}";
     let mut titan = spawn_titan(&env, &format!("$titan map -v -j4 --lease 0 -s '{script}' ::: 1 2 3 4"));
@@ -149,6 +161,7 @@ fn resume_reruns_interrupted_tasks_but_not_failed_tasks() {
     assert_eq!(task_states(&env).into_values().collect::<Vec<_>>(), ["COMPLETED", "FAILED", "CANCELLED", "CANCELLED"]);
     env.write("go", "");
     env.write("fixed", "");
+    // Task 2 would now succeed, but it does not rerun without `--retry-failed`.
     spawn_titan(&env, "$titan resume")
         .wait()
         .assert_exit_code(1)
@@ -175,6 +188,7 @@ fn resumed_render_produces_identical_image() {
     const RENDER_ARGS: &str = "run mandelbrot --size 64x64 --tiles 4x4 --iterations 200 --lease 0";
     let env = TestEnv::new();
     env.run_titan(&format!("{RENDER_ARGS} -o whole.png")).assert_exit_code(0);
+    // Tiles 0 to 6 complete, and the injected fault blocks all later ones.
     let titan = env.spawn_titan_with_faults("block:7..", &format!("{RENDER_ARGS} -v -o out.png -j 2"));
     wait_until(WAIT_TIMEOUT, "seven tiles have completed", || count_tasks_in_state(&env, "COMPLETED") == 7);
     kill_titan(titan);
@@ -192,6 +206,7 @@ fn resume_adopts_running_tiles() {
     const RENDER_ARGS: &str = "run mandelbrot --size 64x64 --tiles 4x4 --iterations 200";
     let env = TestEnv::new();
     env.run_titan(&format!("{RENDER_ARGS} -o whole.png")).assert_exit_code(0);
+    // Tiles 0 to 6 complete, and the injected fault blocks tiles 7 and 8 in the two slots.
     let mut titan =
         env.spawn_titan_with_faults(&env.blocking_fault("7.."), &format!("{RENDER_ARGS} -v -o out.png -j 2"));
     titan.wait_for_stderr("task 7 started");
@@ -206,6 +221,7 @@ fn resume_adopts_running_tiles() {
         output.assert_stderr_contains(&format!("task {task} is still running on localhost"));
         output.assert_stderr_excludes(&format!("task {task} started"));
     }
+    // Only tiles 9 to 15 start after the resume.
     output.assert_stderr_count(7, " started on ");
     assert!(env.read("out.png") == env.read("whole.png"));
     env.wait_for_cleanup();
@@ -213,6 +229,7 @@ fn resume_adopts_running_tiles() {
 
 #[test]
 fn resume_recomputes_tile_with_truncated_spool_file() {
+    // At this size, each tile has its own spool file.
     let env = TestEnv::new();
     let batch_dir = kill_partial_render(&env, "512x512");
     // Simulate a power failure, which can leave a file empty if it was renamed but never synced.
@@ -228,12 +245,14 @@ fn resume_recomputes_tile_with_truncated_spool_file() {
 
 #[test]
 fn resume_recomputes_tiles_lost_from_truncated_pack_file() {
+    // At this size, the tiles share a pack file.
     let env = TestEnv::new();
     let pack_path = kill_partial_render(&env, "64x64").join("kept/pack-1");
     let pack_bytes = fs::read(&pack_path).unwrap();
     fs::write(&pack_path, &pack_bytes[..pack_bytes.len() / 2]).unwrap();
     let output = env.run_titan("resume -v").assert_exit_code(0);
     let computed_count = output.stderr.matches(" started on localhost").count();
+    // The 9 unfinished tiles are computed, as well as some but not all of the 7 completed ones.
     assert!((16 - 7 + 1..16).contains(&computed_count), "{}", output.stderr);
     assert!(env.read("out.png") == env.read("whole.png"));
     env.wait_for_cleanup();
@@ -257,8 +276,8 @@ fn kill_partial_render(env: &TestEnv, size: &str) -> PathBuf {
 #[test]
 fn running_commands_survive_kill_without_losing_output() {
     let env = TestEnv::new();
-    // Task 1 prints both before the kill and after the resume. Task 2 finishes while titan is not running. Task 3 is
-    // still queued at the time of the kill.
+    // Each task prints a line, waits for its file `afterN`, and prints many more. Task 1 prints both before the kill
+    // and after the resume. Task 2 finishes while titan is not running. Task 3 is still queued at the time of the kill.
     let script = "echo {} >> begun; echo {} first; until test -e after{}; do sleep 0.02; done; seq {}00000 {}20000; echo {} last";
     let mut titan = spawn_titan(&env, &format!("$titan map -v -k -j2 -s '{script}' ::: 1 2 3"));
     titan.wait_for_stderr("task 1 started");
@@ -314,8 +333,10 @@ outputs = ["all"]
     }
     let titan = spawn_titan(&env, "$titan batch -j3 b.toml");
     wait_until(WAIT_TIMEOUT, "three tasks have started", || task_start_counts(&env).len() == 3);
+    // Each of the two frames has two tiles, and each tile is a task.
     wait_until(WAIT_TIMEOUT, "task a and both frames have completed", || count_tasks_in_state(&env, "COMPLETED") == 5);
     kill_titan(titan);
+    // Replace all jobs, and add a file that matches the glob. The resumed batch must ignore both changes.
     env.write("b.toml", "[[job]]\nname = \"other\"\nshell = \"echo other\"\n");
     env.write("in/d", "d\n");
     env.write("go", "");
@@ -339,6 +360,7 @@ fn resume_rereads_cluster_file() {
         titan.send_signal(Signal::INT);
         titan.wait().assert_exit_code(130);
     };
+    // An invalid cluster file is reported, and a valid edit takes effect.
     start_and_interrupt();
     env.write("lab.toml", "[[host]]\nlocl = true\n");
     env.run_titan("resume").assert_exit_code(2).assert_stderr_contains("lab.toml:2:1").assert_stderr_contains("locl");
@@ -346,6 +368,7 @@ fn resume_rereads_cluster_file() {
     env.write("go", "");
     assert_eq!(env.run_titan("resume").assert_exit_code(0).stdout_text(), "2 new\n");
 
+    // If the cluster file is deleted, the batch resumes with its original settings.
     fs::remove_file(env.path("go")).unwrap();
     start_and_interrupt();
     fs::remove_file(env.path("lab.toml")).unwrap();

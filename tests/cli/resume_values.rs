@@ -1,4 +1,7 @@
 //! Tests of how a resumed batch restores its input values (piped, modified or shuffled) and continues its logs.
+//!
+//! Blocked tasks wait until the test creates the file `go`. Titan saves a copy of piped values as `input` in the batch
+//! directory.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,17 +18,19 @@ use titan_tests::testbed::wait::wait_until;
 #[test]
 fn resume_runs_values_already_read_from_pipe() {
     let env = TestEnv::new();
+    // Tasks 1 and 2 complete, and the others block.
     let map_script = blocking_map_script(&env, "", 2, "");
     let script = format!("sh -c \"seq 6 | {}\"", map_script.replace('"', "\\\"").replace("$titan", "\\$titan"));
-    let titan = TestProcess::spawn(&mut exec_command(&env, &script));
+    let pipeline = TestProcess::spawn(&mut exec_command(&env, &script));
     wait_until(WAIT_TIMEOUT, "four tasks have started", || task_start_counts(&env).len() == 4);
     wait_until(WAIT_TIMEOUT, "all values are read and stored", || {
         task_states(&env).len() == 6 && latest_batch_dir(&env).join("input").exists()
     });
+    // The child process is the shell that runs the pipeline, so read titan's own PID from the batch's lock file.
     let lock_contents = fs::read_to_string(latest_batch_dir(&env).join("lock")).unwrap();
     let pid = lock_contents.split_whitespace().next().unwrap().parse().unwrap();
     titan_tests::test_env::process::send_signal(pid, Signal::KILL);
-    titan.wait();
+    pipeline.wait();
     env.write("go", "");
     spawn_titan(&env, "$titan resume").wait().assert_exit_code(0);
     assert_eq!(count_tasks_in_state(&env, "COMPLETED"), 6);
@@ -37,12 +42,14 @@ fn resume_reports_changed_values_file() {
     let env = TestEnv::new();
     let values: String = (1..=20_000).map(|number| format!("{number}\n")).collect();
     env.write("values", &values);
+    // Tasks 1 and 2 complete, and the others block.
     let map_script = blocking_map_script(&env, "--no-output", 2, "-a values");
     let titan = spawn_titan(&env, &map_script);
     wait_until(WAIT_TIMEOUT, "four tasks have started", || task_start_counts(&env).len() == 4);
     kill_titan(titan);
-    let ingested_count = task_states(&env).len();
-    assert!(ingested_count < 20_000, "values must be read on demand: {ingested_count}");
+    let read_value_count = task_states(&env).len();
+    assert!(read_value_count < 20_000, "values must be read on demand: {read_value_count}");
+    // Change a value that titan has already read.
     env.write("values", values.replacen("\n7\n", "\n7000000\n", 1));
     env.write("go", "");
     spawn_titan(&env, "$titan resume --quiet")
@@ -50,7 +57,7 @@ fn resume_reports_changed_values_file() {
         .assert_exit_code(2)
         .assert_stderr_contains("the input has changed: value 7 is now '7000000'");
     // The values that titan read before the change still run.
-    assert!(count_tasks_in_state(&env, "COMPLETED") >= ingested_count);
+    assert!(count_tasks_in_state(&env, "COMPLETED") >= read_value_count);
     env.wait_for_cleanup();
 }
 
@@ -66,6 +73,7 @@ fn resume_preserves_shuffled_order() {
     kill_titan(titan);
     env.write("go", "");
     spawn_titan(&env, "$titan resume").wait().assert_exit_code(0);
+    // If the resumed batch shuffled the values differently, some would run twice and others not at all.
     let mut numbers: Vec<u32> = read_stdout(&env).lines().map(|line| line.parse().unwrap()).collect();
     assert!(numbers.len() <= 13, "at most one line may be duplicated: {numbers:?}");
     numbers.sort_unstable();
@@ -77,6 +85,7 @@ fn resume_preserves_shuffled_order() {
 #[test]
 fn resume_continues_results_and_joblog_without_duplicates() {
     let env = TestEnv::new();
+    // Tasks 1 to 3 complete, and the others block.
     let titan = spawn_titan(&env, &blocking_map_script(&env, "--results res --joblog log", 3, "::: 1 2 3 4 5 6"));
     wait_until(WAIT_TIMEOUT, "three tasks have completed", || read_stdout(&env).lines().count() == 3);
     kill_titan(titan);
@@ -87,21 +96,23 @@ fn resume_continues_results_and_joblog_without_duplicates() {
     env.write("go", "");
     spawn_titan(&env, "$titan resume").wait().assert_exit_code(0);
     let table = env.read_text("res/results.csv");
-    let mut rows: Vec<&str> = table.lines().skip(1).map(|row| row.split(',').next().unwrap()).collect();
-    rows.sort_unstable();
-    assert_eq!(rows, ["1", "2", "3", "4", "5", "6"]);
+    let mut task_numbers: Vec<&str> = table.lines().skip(1).map(|row| row.split(',').next().unwrap()).collect();
+    task_numbers.sort_unstable();
+    assert_eq!(task_numbers, ["1", "2", "3", "4", "5", "6"]);
     for number in 1..=6 {
         assert_eq!(env.read(&format!("res/{number}/stdout")), format!("out {number}\n").as_bytes());
     }
+    // The job log has a header and one line per task.
     assert_eq!(env.read_text("log").lines().count(), 7);
     env.wait_for_cleanup();
 }
 
 #[test]
-fn resume_restores_variables_working_directory_and_stdin() {
+fn resume_restores_env_variables_and_stdin() {
     let env = TestEnv::new();
     env.write("text", "given\n");
     let work_dir = env.path("").display().to_string();
+    // Each task prints its stdin, then a line that starts with `$WORD`. Task 2 blocks before it prints anything.
     let script = format!(
         "test {{}} = 1 || while ! test -e {work_dir}/go; do sleep 0.02; done; cat; echo $WORD $(basename $(dirname {work_dir})); echo > {{}}.o"
     );
@@ -112,6 +123,7 @@ fn resume_restores_variables_working_directory_and_stdin() {
     let titan = spawn_titan(&env, &map_script);
     wait_until(WAIT_TIMEOUT, "the first task has completed", || read_stdout(&env).lines().count() == 2);
     kill_titan(titan);
+    // The resumed titan has neither the original stdin nor `$WORD`, so it must use the copies in the batch.
     fs::remove_file(env.path("text")).unwrap();
     env.write("go", "");
     spawn_titan(&env, "$titan resume").wait().assert_exit_code(0);
@@ -130,6 +142,7 @@ fn resume_restores_combined_or_shuffled_pipe_values() {
         let (reader, mut writer) = pipe().unwrap();
         writer.write_all(b"1\n2\n").unwrap();
         drop(writer);
+        // The values come from a pipe on file descriptor 7, which the resumed titan does not have.
         let script =
             format!("$titan map -j1 -s 'echo {{}} >> all; while ! test -e go; do sleep 0.02; done' {sources} 7<&0");
         let titan = TestProcess::spawn(exec_command(&env, &script).stdin(reader));
@@ -165,6 +178,7 @@ fn latest_batch_state(env: &TestEnv) -> String {
 fn resume_accepts_remaining_values_of_unfinished_pipe() {
     let env = TestEnv::new();
     let (mut titan, mut writer) = spawn_with_stdin_pipe(&env, "$titan map -v -s 'echo {} >> begun'");
+    // The last line is incomplete. The full value would be "half".
     writer.write_all(b"a\nb\nhal").unwrap();
     titan.wait_for_stderr_count(2, " on localhost: done");
     titan.send_signal(Signal::TERM);
@@ -175,6 +189,7 @@ fn resume_accepts_remaining_values_of_unfinished_pipe() {
         latest_batch_id(&env)
     );
     output.assert_stderr_contains(&hint);
+    // Without the remaining values, any number of resumes leaves the batch interrupted.
     for _ in 0..2 {
         env.run_sh("$titan resume").assert_exit_code(2).assert_stderr_contains("tail -n +3 LIST | titan resume ");
         assert_eq!(latest_batch_state(&env), "INTERRUPTED");
@@ -207,6 +222,7 @@ fn partial_line_is_discarded_when_pipe_closes_on_interrupt() {
 #[test]
 fn piped_input_survives_kill() {
     let env = TestEnv::new();
+    // All tasks block.
     let (titan, mut writer) = spawn_with_stdin_pipe(&env, &blocking_map_script(&env, "--colsep , --header :", 0, ""));
     // The input exceeds both the pipe buffer and the number of tasks that titan creates in advance.
     let values: String = (1..=30_000).map(|number| format!("{number}\n")).collect();
@@ -215,6 +231,7 @@ fn piped_input_survives_kill() {
     wait_until(WAIT_TIMEOUT, "the complete input is stored", || latest_batch_dir(&env).join("input").exists());
     kill_titan(titan);
     assert_eq!(fs::read(latest_batch_dir(&env).join("input")).unwrap(), format!("x\n{values}").into_bytes());
+    // Cancelling the batch deletes the stored input.
     env.run_sh(&format!("$titan cancel {}", latest_batch_id(&env))).assert_exit_code(0);
     assert!(!latest_batch_dir(&env).join("input").exists());
     env.wait_for_cleanup();
@@ -223,7 +240,8 @@ fn piped_input_survives_kill() {
 #[test]
 fn invalid_value_keeps_batch_interrupted_until_fixed() {
     let env = TestEnv::new();
-    // The invalid value comes after the values that titan validates before it starts the batch.
+    // Titan validates only the first values before it starts a batch. The invalid value comes later, so the batch does
+    // start.
     let valid_values: String = (1..=300).map(|number| format!("{number}\n")).collect();
     let oversized_value = "x".repeat(200_000);
     env.write("list", format!("{valid_values}{oversized_value}\nb\n"));
@@ -236,6 +254,7 @@ fn invalid_value_keeps_batch_interrupted_until_fixed() {
     // If the values that already ran are removed from the list, titan cannot determine which values remain.
     env.write("list", "b\nc\n");
     env.run_sh("$titan resume").assert_exit_code(2).assert_stderr_contains("the input has changed: value 1 is now 'b'");
+    // Removing only the invalid value lets the batch finish.
     env.write("list", format!("{valid_values}b\n"));
     env.run_sh("$titan resume").assert_exit_code(0);
     let start_counts = task_start_counts(&env);

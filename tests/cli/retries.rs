@@ -25,6 +25,7 @@ fn retry_delay_doubles_after_each_attempt() {
     let mut command = env.titan_command("map --retries 2 --retry-wait 300ms -s");
     let output = TestProcess::spawn(command.args([LOG_TIME_AND_FAIL, ":::", "1"])).wait().assert_exit_code(1);
     let delays_ms = read_retry_delays_ms(&env);
+    // The delays are 300 ms and 600 ms, with a tolerance of 10 ms.
     assert!(delays_ms.len() == 2 && delays_ms[0] >= 290 && delays_ms[1] >= 590, "{delays_ms:?}");
     output.assert_stderr_contains("(attempt 2 of 3, retrying in 600 ms)");
 }
@@ -35,6 +36,7 @@ fn job_retry_delay_overrides_batch_file_default() {
     let job = |name: &str, setting: &str| format!("[[job]]\nname = '{name}'\ncommand = ['false']\n{setting}\n");
     let defaults = "[defaults]\nretries = 1\nretry_wait = '40ms'\n";
     env.write("b.toml", [defaults, &job("own", "retry_wait = '70ms'"), &job("shared", "")].concat());
+    // The job `own` sets its own delay, and `shared` uses `[defaults]`. Both take precedence over the command line.
     let stderr = env.run_titan("batch b.toml --retry-wait 10ms").assert_exit_code(1).stderr;
     assert!(stderr.contains("retrying in 70 ms") && stderr.contains("retrying in 40 ms"), "{stderr}");
 }
@@ -42,7 +44,9 @@ fn job_retry_delay_overrides_batch_file_default() {
 #[test]
 fn default_retry_delay_applies_only_to_spawn_failures() {
     let env = TestEnv::new();
+    // A command that starts and then fails is retried immediately, so the message mentions no delay.
     env.run_titan("map --retries 1 false ::: 1").assert_exit_code(1).assert_stderr_contains("(attempt 1 of 2)");
+    // This script cannot be spawned until the test makes it executable during the delay.
     let script = env.write("late.sh", "#!/bin/sh\necho there\n");
     fs::set_permissions(&script, fs::Permissions::from_mode(0o644)).unwrap();
     let mut titan = TestProcess::spawn(&mut env.titan_command("map --retries 1 ./late.sh ::: 1"));
@@ -54,6 +58,7 @@ fn default_retry_delay_applies_only_to_spawn_failures() {
 #[test]
 fn retry_delay_blocks_neither_other_tasks_nor_interruption() {
     let env = TestEnv::new();
+    // Task 1 fails until the file `mended` exists. Tasks 2 and 3 must use the only slot while task 1 waits to retry.
     let mut command = env.titan_command("map -v -j 1 --retries 3 --retry-wait 1h -s");
     let mut titan = TestProcess::spawn(command.args(["test {} != 1 || test -e mended", ":::", "1", "2", "3"]));
     titan.wait_for_stderr("task 3 on localhost: done");

@@ -6,6 +6,9 @@ use titan_tests::test_env::batches::{kill_titan, latest_batch_id, spawn_titan, t
 use titan_tests::test_env::{TestEnv, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
+/// A batch of 8 tasks: one `part` for each of three input files, two frames of two tiles each, and `all`.
+///
+/// The four shell tasks log their starts in the file `begun`. `FOLDER` stands for the working directory.
 const BATCH_FILE_TEMPLATE: &str = r#"
 [[job]]
 name = "part"
@@ -48,10 +51,12 @@ fn unchanged_tasks_are_reused_only_on_request() {
     fs::remove_file(env.path("parts/c")).unwrap();
     env.write("b.toml", format!("# edited\n{}", batch_file.replace("width = \"{n}\"", "width = \"{n}.5\"")));
     env.run_sh("$titan batch --check b.toml").assert_exit_code(0).assert_stderr_excludes("--reuse");
+    // Only the task for `in/a` is unaffected.
     env.run_sh("$titan batch --reuse b.toml").assert_exit_code(0).assert_stderr_contains(", 1 reused");
     let start_counts = task_start_counts(&env);
     assert_eq!((start_counts["a"], start_counts["b"], start_counts["c"], start_counts["all"]), (1, 2, 2, 2));
     assert_eq!(env.read_text("all").replace(' ', ""), "a\nother\nc\n2\n");
+    // Without `--reuse`, all tasks run, and titan points out the earlier run. `--fresh` suppresses that notice.
     env.write("b.toml", format!("# edited again\n{batch_file}"));
     env.run_sh("$titan batch b.toml")
         .assert_exit_code(0)
@@ -65,6 +70,8 @@ fn unchanged_tasks_are_reused_only_on_request() {
 fn reuse_reruns_tasks_that_depend_on_changed_side_effects() {
     let env = TestEnv::new();
     let work_dir = env.path("").display().to_string();
+    // Three jobs depend on something other than their input files: `ask` on the service, `dump` on the side effect of
+    // `load`, and `look` on the completion of `draw`. Changing `model` changes both the service and `draw`.
     let batch_file = |model: u32| {
         format!(
             "[[service]]\nname = 'model'\nshell = ': {model}; exec sleep 100'\nready = {{ shell = 'true' }}\n\
@@ -76,6 +83,7 @@ fn reuse_reruns_tasks_that_depend_on_changed_side_effects() {
              [[job]]\nname = 'look'\nshell = 'echo look >> {work_dir}/begun; echo seen > seen'\nafter = ['draw']\noutputs = ['seen']\n"
         )
     };
+    // Runs the batch, and returns the names of the shell jobs that ran and the contents of the file `dump`.
     let run_batch = |input: &str, model| {
         env.write("in", input);
         env.write("b.toml", batch_file(model));
@@ -108,6 +116,7 @@ fn warns_about_concurrent_or_newer_runs_of_same_file() {
     let titan = spawn_titan(&env, "$titan batch b.toml");
     wait_until(WAIT_TIMEOUT, "both tasks have started", || task_start_counts(&env).len() == 2);
     let first_batch = latest_batch_id(&env);
+    // A second batch warns that the first is still running.
     let concurrent_titan = spawn_titan(&env, "$titan batch --fresh b.toml");
     wait_until(WAIT_TIMEOUT, "the second batch has started both tasks", || {
         task_start_counts(&env).values().all(|count| *count == 2)
@@ -115,6 +124,7 @@ fn warns_about_concurrent_or_newer_runs_of_same_file() {
     env.write("go", "");
     concurrent_titan.wait().assert_stderr_contains(&format!(" is already running b.toml as batch {first_batch};"));
     titan.wait().assert_exit_code(0);
+    // A third batch is killed, and a fourth completes. Resuming the third warns about the fourth.
     fs::remove_file(env.path("go")).unwrap();
     let titan = spawn_titan(&env, "$titan batch --fresh b.toml");
     wait_until(WAIT_TIMEOUT, "the third batch has started both tasks", || {

@@ -1,4 +1,5 @@
-//! Tests of rolling updates of a detached service: with a viewer, across a failover, and to a broken version.
+//! Tests of rolling updates of a detached service: with a viewer (a running `titan attach`), across a failover, and to
+//! a broken version.
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +17,8 @@ const OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
 
 /// Starts or updates a service with three replicas, and returns the batch ID.
 ///
-/// Each replica appends its PID to a file named after `version`, and becomes ready after `startup_script` finishes.
+/// Each replica appends its PID to a file named after `version`, and becomes ready after `startup_script` finishes. The
+/// setting `workdir = '...'` gives each replica its own directory.
 fn deploy(env: &TestEnv, version: &str, startup_script: &str) -> String {
     let pid_file = env.path(version);
     let service = format!(
@@ -44,7 +46,7 @@ fn wait_until_ready(env: &TestEnv, replica_count: usize) {
     });
 }
 
-/// Deploys the version `old`, and returns the batch ID.
+/// Deploys the version `old`, waits until its replicas are ready, and returns the batch ID.
 fn start_service(env: &TestEnv) -> String {
     write_shell_cluster(env, &THREE_HOSTS, 1);
     let batch_id = deploy(env, "old", "true");
@@ -62,7 +64,7 @@ fn wait_until_updated(env: &TestEnv) {
 
 #[test]
 fn update_applies_while_viewer_is_attached() {
-    let _permit = BudgetPermit::acquire(3);
+    let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
     let env = TestEnv::new();
     let batch_id = start_service(&env);
     let mut viewer = spawn_viewer(&env);
@@ -76,9 +78,10 @@ fn update_applies_while_viewer_is_attached() {
 
 #[test]
 fn new_leader_finishes_update() {
-    let _permit = BudgetPermit::acquire(3);
+    let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
     let env = TestEnv::new();
     let batch_id = start_service(&env);
+    // The first new replica blocks during startup, so the update is still in progress when the leader is killed.
     deploy(&env, "new", &env.blocking_script());
     wait_until(WAIT_TIMEOUT, "the first replica is replaced", || running_replica_count(&env, "new") == 1);
     kill_leader(&env);
@@ -90,13 +93,14 @@ fn new_leader_finishes_update() {
 
 #[test]
 fn update_stops_at_first_failing_replica() {
-    let _permit = BudgetPermit::acquire(3);
+    let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
     let env = TestEnv::new();
     let batch_id = start_service(&env);
     deploy(&env, "broken", "exit 1");
     wait_until(WAIT_TIMEOUT, "a replica of the broken version has started", || {
         !started_pids(&env, "broken").is_empty()
     });
+    // The update has replaced one old replica. It must leave the other two running.
     let lost_healthy_replica = poll_until(OBSERVATION_PERIOD, || running_replica_count(&env, "old") < 2);
     assert!(!lost_healthy_replica, "{}", env.run_titan("status").stdout_text());
     wait_until_ready(&env, 2);

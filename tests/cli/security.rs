@@ -1,4 +1,8 @@
 //! Tests of the isolation from other local users that `docs/reference/security.md` guarantees.
+//!
+//! An agent creates its Unix socket in a per-user *socket directory*, which has three candidate paths in shared
+//! locations such as `/tmp`. Each test that runs titan as another user has its own UID, so that concurrent tests do not
+//! share these paths.
 
 use std::fs;
 use std::io::Read;
@@ -17,6 +21,7 @@ const CLUSTER_FILE: &str = "[scheduler]\nmin_workers = 2\n[[host]]\nlocal = true
      [[host]]\nname = \"shell\"\ncommand = [\"sh\"]\nslots = 1\nenv = { FILE_TOKEN = \"hunter2-file\" }\n";
 /// Values that must not appear in logs, process listings, or files that other users can read.
 const SECRETS: [&str; 4] = ["hunter2-copied", "hunter2-typed", "hunter2-file", "hunter2-setup"];
+const NO_SECRETS: [&str; 0] = [];
 /// A task that blocks until the file `go` exists, and removes it.
 const BLOCKING_TASK: &str = "until rm go 2>/dev/null; do sleep 0.05; done; echo {}";
 /// The owner of the files that tests plant on behalf of another user.
@@ -45,6 +50,7 @@ fn file_mode(path: &Path) -> u32 {
     fs::symlink_metadata(path).unwrap().permissions().mode() & 0o7777
 }
 
+/// Returns `dir` itself and all paths below it.
 fn walk_dir(dir: &Path) -> Vec<PathBuf> {
     let mut paths = vec![dir.to_owned()];
     let mut next_index = 0;
@@ -61,7 +67,8 @@ fn variable_values_are_visible_only_to_tasks() {
     let env = TestEnv::new();
     env.write("c.toml", CLUSTER_FILE);
     let mut command = env.titan_command("map -vv --cluster c.toml -j1 --env COPIED --env TYPED=hunter2-typed --setup");
-    // Setup and tasks each block until the test has searched all command lines.
+    // The setup script and the tasks each create a file `PHASE.PID`. They then block until the test has searched all
+    // command lines and created the file `PHASE`.
     let pause_script =
         |phase: &str| format!("touch {0}.$$; until test -e {0}; do sleep 0.05; done", env.path(phase).display());
     command
@@ -74,18 +81,20 @@ fn variable_values_are_visible_only_to_tasks() {
             let both_paused = env.work_files().iter().filter(|name| name.starts_with(phase)).count() == 2;
             // Exclude titan's own command line, which contains the secrets that the user typed.
             for cmdline in other_command_lines(titan.pid()) {
-                assert_eq!(find_secrets(&cmdline), [""; 0], "{}", String::from_utf8_lossy(&cmdline));
+                assert_eq!(find_secrets(&cmdline), NO_SECRETS, "{}", String::from_utf8_lossy(&cmdline));
             }
             both_paused
         });
         env.write(phase, "");
     }
     let output = titan.wait().assert_exit_code(0);
-    // The byte count proves that the tasks received all four values, of 12 to 14 characters each.
+    // The byte count proves that the tasks received all four values: 52 characters, three spaces and a newline.
     assert_eq!(output.stdout_text(), "56\n56\n");
+    // The log includes protocol messages, but none of the secrets.
     output.assert_stderr_contains("-> Started");
-    assert_eq!(find_secrets(output.stderr.as_bytes()), [""; 0], "{}", output.stderr);
-    // Log lines can be truncated at any point, so the setup script is omitted from the log entirely.
+    assert_eq!(find_secrets(output.stderr.as_bytes()), NO_SECRETS, "{}", output.stderr);
+    // The setup script may contain secrets too. Log lines can be truncated at any point, so also check that the log
+    // omits the script entirely.
     output.assert_stderr_contains("setup: Some(…)");
     for args in ["status --json", "batches --json", "status", "batches", "logs", "export --json"] {
         let output = env.run_titan(args);
@@ -93,7 +102,7 @@ fn variable_values_are_visible_only_to_tasks() {
         // The setup script may be shown, because it is part of the command line that the user typed.
         let leaked_secrets: Vec<_> =
             find_secrets(&combined_output).into_iter().filter(|secret| *secret != "hunter2-setup").collect();
-        assert_eq!(leaked_secrets, [""; 0], "{args}: {}", String::from_utf8_lossy(&combined_output));
+        assert_eq!(leaked_secrets, NO_SECRETS, "{args}: {}", String::from_utf8_lossy(&combined_output));
     }
     env.wait_for_cleanup();
 }
@@ -132,7 +141,8 @@ fn agent_socket_is_private_and_rejects_other_users() {
     let dir = socket.parent().unwrap();
     assert_eq!((file_mode(dir), file_mode(socket)), (0o700, 0o600));
     assert_eq!(dir, user.socket_dirs()[0]);
-    // The test runs as root, which bypasses the file permissions. The agent must still reject it as a different user.
+    // The test runs as root, which bypasses the file permissions. The agent must still reject the connection, because
+    // it comes from a different user.
     let mut stream = UnixStream::connect(socket).unwrap();
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let mut received_bytes = Vec::new();
@@ -148,6 +158,7 @@ fn agent_socket_is_private_and_rejects_other_users() {
 enum SquatKind {
     /// A world-writable directory that another user owns.
     ForeignDirectory,
+    /// A symlink to a directory that has the same path with the extension `.theirs`.
     Symlink,
     RegularFile,
 }
@@ -174,6 +185,7 @@ fn squatted_socket_directory_is_never_used() {
     for kind in [SquatKind::ForeignDirectory, SquatKind::Symlink, SquatKind::RegularFile] {
         let Some(user) = OtherUserEnv::create(54_402) else { return };
         let [first_dir, second_dir, third_dir] = user.socket_dirs();
+        // If the first candidate is occupied, the agent uses the second, and creates nothing through the symlink.
         squat_path(kind, &first_dir);
         let mut titan = TestProcess::spawn(user.titan_command("map -v sh -c").args([BLOCKING_TASK, ":::", "1"]));
         titan.wait_for_stderr(" started on ");
@@ -182,11 +194,12 @@ fn squatted_socket_directory_is_never_used() {
         user.env.write("go", "");
         assert_eq!(titan.wait().assert_exit_code(0).stdout_text(), "1\n");
         wait_until(WAIT_TIMEOUT, "the agent has exited", || !second_dir.exists());
+        // If all candidates are occupied, the task still runs, but the agent has no socket.
         squat_path(kind, &second_dir);
         squat_path(kind, &third_dir);
         let mut titan = TestProcess::spawn(user.titan_command("map -v sh -c").args([BLOCKING_TASK, ":::", "1"]));
         titan.wait_for_stderr(" started on ");
-        assert_eq!(user.sockets(), [""; 0].map(PathBuf::from));
+        assert_eq!(user.sockets(), Vec::<PathBuf>::new());
         user.env.write("go", "");
         assert_eq!(titan.wait().assert_exit_code(0).stdout_text(), "1\n");
         for dir in [&first_dir, &second_dir, &third_dir] {
@@ -201,6 +214,7 @@ fn agent_reports_when_no_socket_directory_is_safe() {
     user.socket_dirs().iter().for_each(|dir| squat_path(SquatKind::ForeignDirectory, dir));
     let mut titan = TestProcess::spawn(user.titan_command("map -v sh -c").args(["sleep 60", ":::", "1"]));
     titan.wait_for_stderr(" started on ");
+    // Kill the agent, so that titan shows the warning that the agent printed.
     let agent_pids = user.env.agent_pids();
     agent_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
     titan.wait_for_stderr("check whether another user owns the titan-meet-UID directory");
@@ -228,6 +242,8 @@ fn reconnect_reuses_agent_after_squatted_directory_is_removed() {
     ]));
     titan.wait_for_stderr(" started on ");
     wait_until(WAIT_TIMEOUT, "the task has started", || user.env.path("runs").exists());
+    // The agent's socket is in the second candidate directory. Free the first, then break the connection. Titan must
+    // find the existing agent instead of starting a new one, so that the task runs only once.
     fs::remove_dir(first_dir).unwrap();
     let old_bridges = bridge_pids(&user.env);
     assert_eq!(old_bridges.len(), 1);
@@ -293,6 +309,7 @@ fn agent_removes_stale_files_from_socket_directory() {
     fs::create_dir(&dir).unwrap();
     fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).unwrap();
     chown(&dir, Some(uid), Some(uid)).unwrap();
+    // Leave an old log file, as a killed agent would. The directory can be removed only after that file is deleted.
     let stale_log = fs::File::create(dir.join("killed.log")).unwrap();
     stale_log.set_modified(std::time::UNIX_EPOCH).unwrap();
     let output = TestProcess::spawn(&mut user.titan_command("map echo ::: 1")).wait().assert_exit_code(0);

@@ -7,9 +7,10 @@ use rustix::process::Signal;
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT, batches};
 use titan_tests::testbed::wait_until;
 
-/// A service that records its PID, prints its address, and then idles.
+/// A service that records its PID in the file `pids`, prints its address, and then idles.
 ///
 /// Tests create the file `up` to make the service ready, and the file `dead` to make it exit with an error.
+/// [`env_with_batch_file`] replaces `{here}` with the working directory.
 const DB_SERVICE: &str = r#"
 [[service]]
 name = "db"
@@ -77,10 +78,12 @@ fn exited_service_restarts_while_dependent_tasks_wait() {
     titan.wait_for_stderr("db is ready");
     let started_tasks = || fs::read_to_string(env.path("ran")).unwrap_or_default();
     wait_until(WAIT_TIMEOUT, "task 1 has started", || started_tasks() == "1\n");
+    // Make the service exit while task 1 runs. Without the file `up`, its replacement does not become ready.
     fs::remove_file(env.path("up")).unwrap();
     env.write("dead", "");
     titan.wait_for_stderr("task db on localhost: exit 3: 127.0.0.1");
     assert!(titan.stderr().contains(" / no disk (attempt 1 of 6"), "{}", titan.stderr());
+    // Let task 1 finish. Its slot is then free, but task 2 must wait for the service.
     env.write("go1", "");
     wait_for_service_starts(&env, 2);
     wait_until(WAIT_TIMEOUT, "the status shows the restart", || {
@@ -103,11 +106,13 @@ fn permanent_service_failure_fails_dependent_tasks() {
     let output = env.run_titan("batch b.toml").assert_exit_code(1);
     assert!(output.stderr.contains("service db failed permanently: exit 3: no disk"), "{}", output.stderr);
     let json_lines = env.run_titan("batch --json b.toml").assert_exit_code(1).json_lines();
+    // The failed tasks are the service's replica and the job's two tasks.
     assert_eq!(json_lines[0]["tasks"]["failed"], 3);
 }
 
 #[test]
 fn failed_readiness_or_liveness_check_stops_service() {
+    // Nothing listens on the service's port, so the readiness check times out.
     let never_ready_service = "[[service]]\nname = \"db\"\nshell = \"exec sleep 100\"\nports = [\"sql\"]\nrestart = 0\nready = { timeout = \"200ms\" }\n";
     let output =
         env_with_batch_file(&format!("{never_ready_service}[[job]]\nname = \"a\"\nshell = \":\"\nafter = [\"db\"]\n"))
@@ -118,6 +123,7 @@ fn failed_readiness_or_liveness_check_stops_service() {
         "{}",
         output.stderr
     );
+    // The job creates the file `ill`, which makes the liveness check fail.
     let unhealthy_service = "[[service]]\nname = \"db\"\nshell = \"exec sleep 100\"\nrestart = 0\nalive = { shell = \"test ! -e {here}/ill\", every = \"20ms\", tries = 2 }\n";
     let env = env_with_batch_file(&format!(
         "{unhealthy_service}[[job]]\nname = \"a\"\nshell = \"touch {{here}}/ill; sleep 100\"\nafter = [\"db\"]\n"
@@ -127,7 +133,7 @@ fn failed_readiness_or_liveness_check_stops_service() {
 }
 
 #[test]
-fn service_only_batch_runs_until_stopped_then_downloads_files() {
+fn service_only_batch_runs_until_stopped_then_downloads_kept_files() {
     let batch_file = r#"
 [[service]]
 name = "db"
@@ -150,6 +156,7 @@ after = ["db"]
     let output = titan.wait();
     assert_eq!(output.exit_code, 130);
     assert!(output.stderr.contains("all services have stopped; restart them with: titan resume "), "{}", output.stderr);
+    // The replicas appended "saved" when they received their stop signal, before their files were downloaded.
     assert_eq!([env.read_text("data-1"), env.read_text("data-2")], ["1\nsaved\n", "2\nsaved\n"]);
     env.wait_for_cleanup();
     let mut resumed_titan = batches::spawn_titan(&env, "$titan resume");
@@ -176,6 +183,8 @@ fn service_survives_kill_and_resume() {
 
 #[test]
 fn tasks_rerun_when_stateful_service_loses_state() {
+    // The service's state is the file `all` in its temporary directory, whose path it writes to the file `place`. Each
+    // `fill` task appends to that state, but task 3 first blocks until it is interrupted.
     let batch_file = r#"
 [[service]]
 name = "db"
@@ -202,14 +211,16 @@ after = ["db", "fill"]
     titan.send_signal(Signal::INT);
     titan.wait().assert_exit_code(130);
     env.write("go", "");
+    // The restarted service has a new, empty directory, so the completed tasks 1 and 2 must run again.
     assert_eq!(env.run_titan("resume -j1").assert_exit_code(0).stdout_text(), "1\n2\n3\n");
 }
 
 #[test]
-fn running_single_job_starts_its_services() {
+fn only_option_starts_services_of_selected_job() {
     let jobs = "[[job]]\nname = \"a\"\nshell = \"false\"\n[[job]]\nname = \"b\"\nshell = \"echo {service.db}\"\nafter = [\"a\"]\n";
     let env = env_with_batch_file(&format!("{DB_SERVICE}{jobs}"));
     env.write("up", "");
+    // `--only b` skips the failing job `a`, but must start the service that `b` uses.
     assert!(env.run_titan("batch --only b b.toml").assert_exit_code(0).stdout_text().starts_with("127.0.0.1:"));
 }
 
@@ -278,13 +289,15 @@ ready = { shell = "true" }
         });
     };
     wait_for_replica_logs("R | one\nR | 1\n");
+    // A change to either the command or an input file replaces the replicas.
     env.write("b.toml", batch_file.replace("echo one", "echo two"));
-    let redeploy = env.run_titan("batch --detach b.toml").assert_exit_code(0);
-    assert_eq!(redeploy.stdout_text(), batch_id, "an update must not start a new batch");
+    let update_output = env.run_titan("batch --detach b.toml").assert_exit_code(0);
+    assert_eq!(update_output.stdout_text(), batch_id, "an update must not start a new batch");
     wait_for_replica_logs("R | two\nR | 1\n");
     env.write("conf", "2\n");
     env.run_titan("batch --detach b.toml").assert_exit_code(0);
     wait_for_replica_logs("R | two\nR | 2\n");
+    // The number of replicas cannot be changed.
     env.write("b.toml", batch_file.replace("replicas = 2", "replicas = 3"));
     let stderr = env.run_titan("batch --detach b.toml").assert_exit_code(2).stderr;
     assert!(stderr.contains("cannot change the replicas of 'web' while it is running"), "{stderr}");

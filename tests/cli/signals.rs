@@ -12,6 +12,7 @@ use titan_tests::testbed::wait::wait_until;
 #[test]
 fn second_ctrl_c_stops_immediately_and_cleans_up() {
     let env = TestEnv::new();
+    // The tasks ignore SIGTERM, so a graceful stop would take an hour.
     let mut titan = spawn_titan(
         &env,
         "$titan map -j2 --kill-after 1h -s 'trap \"\" TERM; echo {} >> begun; sleep 100; sleep 100' ::: 1 2",
@@ -19,7 +20,7 @@ fn second_ctrl_c_stops_immediately_and_cleans_up() {
     wait_until(WAIT_TIMEOUT, "both tasks have started", || task_start_counts(&env).len() == 2);
     titan.send_signal(Signal::INT);
     titan.wait_for_stderr("stopping; press Ctrl-C again to stop immediately");
-    // A closed terminal may send SIGHUP twice, so SIGHUP never counts as the second request.
+    // A closed terminal may send SIGHUP twice, so SIGHUP never counts as a second Ctrl-C. Only the SIGINT does.
     titan.send_signal(Signal::HUP);
     titan.send_signal(Signal::INT);
     titan.wait().assert_exit_code(130);
@@ -33,6 +34,7 @@ const LONG_RUNNING_COMMANDS: [&str; 3] = [
     "$titan run mandelbrot -v --size 8x8 --tiles 1x1 -o out.png",
 ];
 
+/// Spawns a titan command, and waits until its task starts. The injected fault makes a render block on its first tile.
 fn spawn_long_running(env: &TestEnv, script: &str) -> TestProcess {
     env.write("long.toml", "[[job]]\nname = \"long\"\nshell = \"sleep 100\"\n");
     let mut titan = TestProcess::spawn(exec_command(env, script).env(titan_agent::faults::VARIABLE, "block:0"));
@@ -44,6 +46,7 @@ fn spawn_long_running(env: &TestEnv, script: &str) -> TestProcess {
 fn titan_reraises_signal_after_cleanup() {
     let env = TestEnv::new();
     for (command, signal) in LONG_RUNNING_COMMANDS.into_iter().zip([Signal::INT, Signal::TERM, Signal::HUP]) {
+        // Send the signal to the command that starts the batch, and again to the command that resumes it.
         for command in [command, "$titan resume -v --retry-failed"] {
             let mut titan = spawn_long_running(&env, command);
             titan.send_signal(signal);
@@ -66,6 +69,7 @@ fn ctrl_c_stops_titan_agents_and_calling_script() {
         .spawn()
         .expect("failed to spawn setsid");
     wait_until(WAIT_TIMEOUT, "the task starts", || terminal.raw_output().contains(" started on "));
+    // Type Ctrl-C.
     terminal.send_input(b"\x03");
     wait_until(WAIT_TIMEOUT, "the script exits", || bash.try_wait().unwrap().is_some());
     assert_eq!(titan_tests::program::exit_code(bash.wait().unwrap()), 130);
@@ -85,10 +89,12 @@ fn sigint_stops_status_follow_and_stays_ignored_if_inherited() {
     let script = "trap '' INT; \"$titan\" map -v -s 'until test -e go; do sleep 0.02; done; echo done' -n0 ::: 1";
     let mut shell = TestProcess::spawn(env.command("sh").args(["-c", script]));
     shell.wait_for_stderr(" started on ");
+    // SIGINT stops `titan status -f` without affecting the batch.
     let mut status_watcher = TestProcess::spawn(&mut exec_command(&env, "$titan status -f"));
     wait_until(WAIT_TIMEOUT, "the watcher has printed a status", || !status_watcher.stdout().is_empty());
     status_watcher.send_signal(Signal::INT);
     assert!(status_watcher.wait().assert_exit_code(0).stderr.contains("is still running"));
+    // Send SIGINT to the titan that runs the batch, whose PID is in the lock file. The batch must still complete.
     let lock_contents = fs::read_to_string(latest_batch_dir(&env).join("lock")).unwrap();
     titan_tests::test_env::process::send_signal(lock_contents.split(' ').next().unwrap().parse().unwrap(), Signal::INT);
     env.write("go", "");
@@ -103,6 +109,8 @@ fn task_sigterm_handler_is_not_interrupted() {
         "trap \"until test -e cleaning.$$; do sleep 0.01; done; exit\" TERM; sh task.sh {} >/dev/null 2>&1 & wait";
     for script in ["exec sh task.sh {}", handler_in_child] {
         let env = TestEnv::new();
+        // The handler waits for a short `sleep`, and appends the exit code of `wait` to the file `cleaned`. The code is
+        // 0 only if no further signal arrives in the meantime.
         env.write(
             "task.sh",
             "trap 'trap : TERM; sleep 0.5 & touch cleaning.$PPID; wait $!; echo $? >>cleaned; exit' TERM
@@ -120,6 +128,7 @@ fn task_sigterm_handler_is_not_interrupted() {
 #[test]
 fn task_that_exited_before_signal_counts_as_completed() {
     let env = TestEnv::new();
+    // Each task logs its PID, so the keys of `task_start_counts` are PIDs. The file `go1` releases two of the tasks.
     let script = "echo $$ >> begun; until test -e go{}; do sleep 0.02; done";
     let mut titan = spawn_titan(&env, &format!("$titan map -j3 -s '{script}' ::: 1 1 2"));
     wait_until(WAIT_TIMEOUT, "all tasks run", || task_start_counts(&env).len() == 3);

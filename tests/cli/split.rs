@@ -1,4 +1,6 @@
 //! Tests of `titan map --pipe` and `--pipepart`, and of the `split` key in batch files.
+//!
+//! All three split an input into *chunks*, and pass each chunk to one task as its stdin.
 
 use std::fs;
 use std::io::{Write as _, pipe};
@@ -13,6 +15,7 @@ use titan_tests::test_env::shell_hosts::{THREE_HOSTS, write_shell_cluster};
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::wait_until;
 
+/// A CSV header that spans two lines, because a quoted cell contains a newline.
 const CSV_HEADER: &str = "id,\"the\ntext\"\n";
 
 fn numbered_lines(count: u32) -> String {
@@ -37,12 +40,14 @@ fn concatenated_chunks_equal_input() {
     for map_command in ["cat input | $titan map --pipe", "<input $titan map --pipe", "$titan map --pipepart -a input"] {
         let output = env.run_sh(&format!("{map_command} -k --block 300k cat")).assert_exit_code(0);
         assert!(output.stdout == env.read("input"), "{map_command}");
+        // The input has about 2 MB, which makes seven chunks.
         assert_eq!(
             env.run_sh(&format!("{map_command} --block 300k wc -l")).assert_exit_code(0).stdout_text().lines().count(),
             7,
             "{map_command}"
         );
     }
+    // No copy of the input remains in the batch directory.
     assert!(!latest_batch_dir(&env).join("stdin").exists());
     env.wait_for_cleanup();
 }
@@ -53,6 +58,7 @@ fn pipepart_defaults_to_ten_chunks_per_slot() {
     fs::File::create(env.path("input")).unwrap().set_len(100 << 20).unwrap();
     let dry_run_commands =
         |slots| env.run_sh(&format!("$titan map -j{slots} --pipepart -a input --recend '' --dry-run wc")).stdout_text();
+    // A chunk has at least 1 MiB by default, so 50 slots get only 100 chunks from this 100 MiB file.
     assert_eq!([2, 50].map(|slots| dry_run_commands(slots).lines().count()), [20, 100]);
 }
 
@@ -64,6 +70,7 @@ fn csv_chunks_contain_header_and_complete_rows() {
     let expected = format!("{CSV_HEADER}{}{}{CSV_HEADER}{}{}{CSV_HEADER}{}", row(1), row(2), row(3), row(4), row(5));
     for map_command in ["cat table.csv | $titan map --pipe", "$titan map --pipepart -a table.csv"] {
         assert_eq!(env.run_sh(&format!("{map_command} --csv -k -N2 cat")).assert_exit_code(0).stdout_text(), expected);
+        // With `--header 0`, the header is an ordinary row, so there are three chunks of two two-line rows.
         assert_eq!(
             env.run_sh(&format!("{map_command} --csv --header 0 -k -N2 wc -l")).assert_exit_code(0).stdout_text(),
             "4\n4\n4\n"
@@ -94,6 +101,7 @@ fn partially_read_chunk_succeeds_and_is_tagged_by_range() {
 fn failed_pipe_chunk_is_retried_with_same_input() {
     let env = TestEnv::new();
     env.write("input", numbered_lines(900_000));
+    // Each task saves its chunk as `gotN`. The third chunk, which starts after about 2 MiB (2,097,152 bytes), fails.
     let script = "-s 'cat > got{#}; test {#} != 3 || test -e fixed'";
     env.run_sh(&format!("cat input | $titan map --pipe --retries 1 {script}"))
         .assert_exit_code(1)
@@ -125,6 +133,7 @@ fn failed_chunk_can_be_retried_while_pipe_is_open() {
 fn pipe_applies_backpressure_and_frees_processed_chunks() {
     const MIB: u64 = 1 << 20;
     let env = TestEnv::new();
+    // The first 39 chunks, of 4 MiB each, complete. The next one blocks, so titan must stop reading the pipe.
     let script = "wc -l; test {#} -lt 40 || while ! test -e go; do sleep 0.02; done";
     let (reader, writer) = pipe().unwrap();
     let producer = TestProcess::spawn_with_stdout(&mut env.sh_command("head -c 4000000000 /dev/zero"), writer);
@@ -132,8 +141,9 @@ fn pipe_applies_backpressure_and_frees_processed_chunks() {
     let mut titan = TestProcess::spawn(exec_command(&env, &map_command).stdin(reader));
     titan.wait_for_stderr_count(39, " on localhost: done");
     wait_until(WAIT_TIMEOUT, "the processed chunks are freed", || {
-        let spool_metadata = fs::metadata(latest_batch_dir(&env).join("stdin")).unwrap();
-        spool_metadata.blocks() * 512 + 150 * MIB < spool_metadata.len()
+        // Titan stores the piped data in a file, and punches holes in it for the processed chunks.
+        let stdin_copy_metadata = fs::metadata(latest_batch_dir(&env).join("stdin")).unwrap();
+        stdin_copy_metadata.blocks() * 512 + 150 * MIB < stdin_copy_metadata.len()
     });
     kill_titan(titan);
     assert_eq!(producer.wait().exit_code, 141, "the blocked producer should die of SIGPIPE");
@@ -151,6 +161,7 @@ fn interrupted_pipepart_resumes_unless_file_changed() {
     titan.send_signal(Signal::TERM);
     titan.wait().assert_exit_code(143);
     env.write("go", "");
+    // Resuming fails while the file differs, and succeeds once its contents and mtime are restored.
     let original_mtime = fs::metadata(&path).unwrap().modified().unwrap();
     env.write("input", numbered_lines(9).replace('9', "x"));
     env.run_titan("resume")
@@ -166,6 +177,7 @@ fn interrupted_pipepart_resumes_unless_file_changed() {
 fn output_order_is_preserved_across_interruption() {
     let env = TestEnv::new();
     env.write("input", numbered_lines(8));
+    // Chunk 2 blocks, so `-k` holds back the output of the completed chunks 3 and 4.
     let script = "test {#} != 2 || while ! test -e go; do sleep 0.02; done; cat";
     let mut titan = spawn_titan(&env, &format!("$titan map -v -k -j2 --pipepart -a input -N2 -s '{script}'"));
     titan.wait_for_stderr_count(3, " on localhost: done");
@@ -196,6 +208,8 @@ fn modifying_input_file_fails_remaining_tasks() {
 fn interrupted_pipe_reports_offset_and_resumes_from_it() {
     let env = TestEnv::new();
     let (reader, mut writer) = pipe().unwrap();
+    // The pipe delivers only the first 9 bytes of `input`, which end in the middle of a line. Only the first chunk
+    // completes before the interruption.
     env.write("input", "h\n1\n2\n3\n456\n7\n");
     writer.write_all(b"h\n1\n2\n3\n4").unwrap();
     let map_command = format!("$titan map -v -k -j1 --pipe --header : -N1 {}", blocking_cat_args(2));
@@ -221,12 +235,14 @@ fn unsplittable_input_error_states_cause() {
             .assert_exit_code(2)
             .assert_stderr_contains("the CSV row at byte 4 has an unclosed quote");
     }
+    // `/dev/zero` has no newline, so its first record never ends.
     env.run_sh("$titan map --pipe cat < /dev/zero")
         .assert_exit_code(2)
         .assert_stderr_contains("exceeds the limit of 256");
 }
 
-/// Creates a test environment with a batch file whose second job splits the output of the first job.
+/// Creates a test environment with a batch file of three jobs: the first writes a CSV file, the second splits it into
+/// chunks and copies their rows, and the third merges the copies.
 fn env_with_pipeline() -> TestEnv {
     let env = TestEnv::new();
     env.write("source.csv", CSV_HEADER.to_owned() + &csv_rows(100));

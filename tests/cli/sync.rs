@@ -1,5 +1,8 @@
 //! Tests of `--sync` and `--base`: which files are uploaded and downloaded, and that a batch uses a single snapshot of
 //! the project.
+//!
+//! `--sync` sends the whole project to every task, except for ignored files. `--base PATH` sends the given path to
+//! every task.
 
 use titan_tests::test_env::batches::{self, latest_batch_id};
 use titan_tests::test_env::shell_hosts::{THREE_HOSTS, wait_for_task_counts, write_shell_cluster};
@@ -8,6 +11,9 @@ use titan_tests::testbed::Signal;
 
 const LIST_FILES_SCRIPT: &str = "find . -type f | sort | xargs";
 
+/// Creates a test environment with one shell host and a small project, which includes ignored files and caches.
+///
+/// The contents of most files are their own paths.
 fn env_with_project() -> TestEnv {
     let env = TestEnv::new();
     write_shell_cluster(&env, &["alpha"], 2);
@@ -36,6 +42,7 @@ fn ignored_files_are_uploaded_only_if_listed_explicitly() {
         list_synced_files("--exclude '*.py' --base .env -i results/old").stdout_text(),
         "./.env ./.gitignore ./results/old ./run.sh\n"
     );
+    // `.titanignore` takes precedence over `.gitignore`.
     env.write(".titanignore", "pkg\n.*\n!results/\n");
     assert_eq!(list_synced_files("").stdout_text(), "./results/old ./run.sh\n");
     env.run_titan("map --sync --dry-run echo ::: 1")
@@ -47,6 +54,8 @@ fn ignored_files_are_uploaded_only_if_listed_explicitly() {
 #[test]
 fn new_and_changed_files_are_downloaded_except_caches() {
     let env = env_with_project();
+    // The tasks create files, write to a Python cache and delete `.gitignore`. Task b also modifies `run.sh`. The
+    // deletion must not reach the local project.
     let script =
         "echo {} > results/{}; echo x > pkg/new-{}; mkdir pkg/__pycache__; touch pkg/__pycache__/{}.pyc; rm .gitignore";
     env.run_sh(&format!(
@@ -57,6 +66,7 @@ fn new_and_changed_files_are_downloaded_except_caches() {
         env.run_sh("find results pkg .gitignore -type f | sort | xargs; cat run.sh").stdout_text(),
         ".gitignore pkg/__pycache__/code.pyc pkg/code.py pkg/new-a pkg/new-b results/a results/b results/old\nnew\n"
     );
+    // With `-o`, only the declared outputs are downloaded. `titan fetch` can retrieve the other files.
     env.run_sh("$titan map --cluster c.toml --sync -o results/{} -s 'touch results/{} other' ::: c")
         .assert_exit_code(0)
         .assert_stderr_contains("titan fetch");
@@ -67,6 +77,8 @@ fn new_and_changed_files_are_downloaded_except_caches() {
 #[test]
 fn task_changes_do_not_affect_later_tasks_or_cache() {
     let env = env_with_project();
+    // Each task prints what it sees and then damages its copy of the project. It fails, so that nothing is downloaded.
+    // The second batch gets its files from the cache that the first one filled on the host.
     let script = "cat run.sh pkg/code.py; ls; echo {} >> run.sh; chmod 0 run.sh; rm -r pkg; touch litter; exit 1";
     for host_options in ["--cluster c.toml", "--cluster c.toml", "--local"] {
         let output =
@@ -85,6 +97,7 @@ fn locally_edited_file_is_not_overwritten() {
     env.write("run.sh", "mine");
     env.unblock_tasks();
     titan.wait().assert_exit_code(0).assert_stderr_contains("run.sh was edited locally");
+    // The task's version is saved beside the local file, under a name with the batch ID and the task number.
     assert_eq!(
         (env.read_text("run.sh"), env.read_text(&format!("run.{}-1.sh", latest_batch_id(&env)))),
         ("mine".into(), "task\n".into())
@@ -106,6 +119,7 @@ fn resume_reports_changed_inputs_and_uses_chosen_version() {
         titan.send_signal(Signal::INT);
         assert_eq!(titan.wait().stdout_text(), "old 1\n");
         env.write("run.sh", "echo new $1");
+        // Clear the host's file cache, so that the old version can come only from the batch's snapshot.
         std::fs::remove_dir_all(env.home().join(".cache/titan/blobs")).unwrap();
         env.unblock_tasks();
         let output = env.run_titan(&format!("resume {resume_option}")).assert_exit_code(0);
@@ -127,12 +141,13 @@ fn retry_failed_uses_updated_files() {
 fn detached_batch_uses_snapshot_despite_later_edits() {
     let env = env_with_project();
     write_shell_cluster(&env, &THREE_HOSTS, 1);
-    // This file is too large to be copied into the batch directory.
+    // Titan copies at most 32 MiB of a snapshot into the batch directory, so this file is not copied.
     env.write("data", vec![b'x'; 33 << 20]);
     let script = format!("{}; (sh run.sh {{}}; wc -c < data) > results/{{}}", env.blocking_script());
     env.run_sh(&format!("$titan map --cluster c.toml --sync --detach -s '{script}' ::: 1 2 3 4")).assert_exit_code(0);
     env.write("run.sh", "echo new");
     env.write("data", "new");
+    // Three tasks are running, so task 4 starts only after the edits.
     wait_for_task_counts(&env, 0, 3);
     env.unblock_tasks();
     env.run_titan("attach").assert_exit_code(0);
@@ -144,6 +159,7 @@ fn detached_batch_uses_snapshot_despite_later_edits() {
 fn base_accepts_current_directory_as_writable_copy() {
     let env = env_with_project();
     std::os::unix::fs::symlink("/bin/sh", env.path(".venv/python")).unwrap();
+    // Each task overwrites `run.sh`, which must affect neither the next task nor the local file.
     let output = env
         .run_sh("$titan map --cluster c.toml -j1 --base . -s '.venv/python run.sh {}; echo exit > run.sh' ::: a b")
         .assert_exit_code(0);
@@ -155,6 +171,7 @@ fn base_accepts_current_directory_as_writable_copy() {
 fn task_waits_for_disk_space_for_base_files() {
     let env = env_with_project();
     env.write("data", vec![b'x'; 3 << 20]);
+    // The 8 MiB disk cannot hold six copies of the 3 MiB file at once.
     let command_line = "TMPDIR=$PWD/small $titan map --cluster c.toml -j6 -n0 --base data -s 'sleep 0.2; wc -c < data' ::: 1 2 3 4 5 6";
     let Some(output) = env.run_sh_with_small_disk("small", 8 << 20, command_line) else { return };
     assert_eq!(output.assert_exit_code(0).stdout_text(), format!("{}\n", 3 << 20).repeat(6));
@@ -181,6 +198,7 @@ fn missing_file_error_suggests_upload_option() {
 fn setup_can_read_shared_files_and_reports_errors() {
     let env = env_with_project();
     for file_options in ["--sync", "--base run.sh"] {
+        // The first command does not exist. Titan must show its error, although the script as a whole succeeds.
         let setup = "no-such-activate env; export CODE=\"$(cat run.sh)\"";
         let output = env
             .run_sh(&format!("$titan map --cluster c.toml {file_options} --setup '{setup}' printenv ::: CODE"))
@@ -213,6 +231,7 @@ fn batch_file_supports_and_validates_sync_keys() {
 #[test]
 fn unsynced_file_is_backed_up_before_replacement() {
     let env = env_with_project();
+    // The task writes to `results/old`, which is ignored and was therefore not sent to it.
     let output = env
         .run_sh("$titan map --cluster c.toml --sync -s 'echo {} | tee run.sh >> results/old' ::: new")
         .assert_exit_code(0);
@@ -222,7 +241,7 @@ fn unsynced_file_is_backed_up_before_replacement() {
 }
 
 #[test]
-fn likely_mistakes_are_reported() {
+fn reports_checkpoint_venv_and_ignore_file_mistakes() {
     let env = env_with_project();
     env.run_titan("map --sync --checkpoint pkg true ::: a")
         .assert_exit_code(0)
@@ -232,6 +251,7 @@ fn likely_mistakes_are_reported() {
         .assert_stderr_contains("cannot save checkpoint typo: the task has not created it");
     env.write(".venv/bin/python", "");
     env.run_titan("map --sync .venv/bin/python ::: a").assert_exit_code(2).assert_stderr_contains("add --venv");
+    // A UTF-16 byte-order mark, followed by one line.
     env.write(".titanignore", b"\xff\xfes\0\n\0");
     env.run_titan("map --sync true ::: a")
         .assert_exit_code(2)

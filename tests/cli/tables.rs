@@ -80,6 +80,8 @@ fn quoted_cells_can_contain_separators_and_newlines() {
 #[test]
 fn placeholders_select_columns_and_sources_by_name_or_position() {
     let table = "model,lr\nsmall,0.1\nlarge\n";
+    // With `--header :`, the first value of a source is its name, so `run` has the values 7 and 8. The placeholders
+    // `{run}`, `{3}` and `{-1}` all refer to that source.
     let map_command =
         "$titan map -k --colsep , --header : echo '{model} {lr} {run} {3} {-1}' :::: t.csv ::: run 7 8 2>&1";
     let warning = "titan: t.csv, line 3: the row has 1 column, but the header has 2, so Titan leaves the missing columns \
@@ -171,6 +173,7 @@ fn row_with_extra_cells_is_rejected_with_line_number() {
 
 #[test]
 fn first_piped_row_runs_before_second_arrives() {
+    // The writer sends the second row only after the task of the first row has created its file.
     let writer_script =
         "{ printf 'n,m\\r\\n1,2\\r\\n'; until [ -e 2.seen ]; do sleep 0.02; done; printf '3,4\\r\\n'; }";
     assert_prints(
@@ -183,6 +186,7 @@ fn first_piped_row_runs_before_second_arrives() {
 #[test]
 fn resume_restores_column_names_from_piped_header() {
     let env = TestEnv::new();
+    // Both tasks fail until the file `go` exists. The pipe is closed by the time of the retry.
     let map_command = "printf 'n,m\\n1,2\\n3,4\\n' | $titan map -j1 --colsep , --header : -s 'test -e go && echo {m}'";
     env.run_sh(map_command).assert_exit_code(1);
     env.write("go", "");
@@ -193,6 +197,7 @@ fn resume_restores_column_names_from_piped_header() {
 #[test]
 fn lists_are_read_verbatim_and_wrong_formats_are_diagnosed() {
     let env = TestEnv::new();
+    // CRLF line endings: the CR stays in the value, with a warning, unless it is part of the delimiter.
     env.write("t.csv", "a\r\nb\r\n");
     let output = env.run_sh("$titan map -k echo {}. :::: t.csv").assert_exit_code(0);
     assert_eq!(output.stdout_text(), "a\r.\nb\r.\n");
@@ -209,6 +214,7 @@ fn lists_are_read_verbatim_and_wrong_formats_are_diagnosed() {
         &["t.csv: the input has CR (classic Mac OS) line endings", r"-d '\r'"],
     );
     assert_rejected("\"a; b\";3\n", "$titan map --csv echo :::: t.csv", &["--colsep ';'"]);
+    // The magic number of a gzip file.
     assert_rejected(
         b"\x1f\x8b\x08\0x",
         "$titan map echo :::: t.csv",

@@ -53,7 +53,9 @@ fn path_search_skips_non_executable_entries() {
         ("c/tool", 0o755, "#!/bin/sh\necho found $1\n"),
         ("b/other", 0o644, ""),
     ]);
+    // `a/tool` is a directory, and `b/tool` is not executable.
     assert_prints(&env, "PATH=$PWD/a:$PWD/b:$PWD/c:$PATH; $titan map tool ::: 1", "found 1\n");
+    // If the only match is not executable, the job log's seventh column has exit code 126, as a shell would report.
     let script = "PATH=$PWD/a:$PWD/b:$PATH; $titan map --joblog log other ::: 1";
     assert_fails_with(&env, script, &["b/other is not executable: permission denied (chmod +x "]);
     let joblog = env.read_text("log");
@@ -68,6 +70,7 @@ fn relative_path_entries_resolve_against_task_dir() {
         ("there/plain", 0o755, "#!/bin/sh\necho \"$0 $1\"\n"),
     ]);
     assert_prints(&env, "PATH=bin:$PATH; $titan map --workdir there tool ::: 1", "bin/tool 1\n");
+    // An empty entry in `PATH` means the current directory.
     assert_prints(&env, "PATH=$PATH:; $titan map --workdir there plain ::: 1", "./plain 1\n");
     assert_prints(&env, "$titan map --workdir there ./plain ::: 1", "./plain 1\n");
     assert_prints(&env, "$titan map --setup 'PATH=$PWD/there:$PATH' plain ::: 1 | sed 's,.*/,,'", "plain 1\n");
@@ -86,13 +89,14 @@ fn script_without_shebang_runs_under_sh() {
 }
 
 #[test]
-fn crlf_shebang_is_reported_with_working_fix() {
+fn crlf_shebang_error_suggests_command_that_fixes_it() {
     for shebang in ["#!/bin/sh", "#!/usr/bin/env bash", "#!/bin/bash -e"] {
         let env = env_with_files(&[("run it", 0o755, &format!("{shebang}\r\necho $1\r\n"))]);
         let script = "$titan map './run it' ::: 1";
         assert_fails_with(&env, script, &["the shebang line ends in CRLF", "perl -pi -e 's/\\r$//' './run it'"]);
         assert_prints(&env, &format!("perl -pi -e 's/\\r$//' './run it'; {script}"), "1\n");
     }
+    // The same hint is shown if a shell, rather than titan, runs the script.
     let env = env_with_files(&[("run.sh", 0o755, "#!/bin/bash\r\necho $1\r\n")]);
     let expected_error = "exit 127: ./run.sh: the shebang line ends in CRLF";
     assert_fails_with(
@@ -117,7 +121,8 @@ fn error_names_missing_program_interpreter_or_loader() {
         "$titan map -s 'true; ./run.pl {}' ::: 1",
         &["./run.pl: interpreter /opt/none/perl does not exist"],
     );
-    // The replacement has the same length as the original loader path, so that the offsets in the ELF file stay valid.
+    // Copy a real program, and replace the path of its dynamic loader with one that does not exist. The new path has
+    // the same length, so that the offsets in the ELF file stay valid.
     let script = "sed 's,/ld-linux,/ld-absent,' \"$(command -v env)\" > tool; chmod +x tool; $titan map ./tool ::: 1";
     assert_fails_with(&env, script, &["cannot start ./tool on localhost: loader /lib", "/ld-absent"]);
 }
@@ -167,7 +172,9 @@ fn leftover_background_processes_are_killed_and_reported_once() {
     output.assert_stderr_count(1, "left background processes running, which were killed: sleep (");
     assert_eq!(output.stderr.lines().count(), 1, "{}", output.stderr);
     env.wait_for_cleanup();
+    // `-q` suppresses the report.
     assert_prints(&env, &script_template.replace("OPTION", "-q"), "1\n2\n3\n");
+    // A process that has left the task's session is also killed and reported.
     run_bash(&env, "$titan map -s 'setsid sleep 1000 & exit 3' ::: 1")
         .assert_exit_code(1)
         .assert_stderr_contains("left background processes running, which were killed: sleep (");
@@ -182,6 +189,7 @@ fn leftover_background_processes_are_killed_and_reported_once() {
 fn daemon_with_cleared_environment_is_killed_with_task() {
     let env = TestEnv::new();
     env.write("daemon.sh", "echo $$ >pid; exec sleep 1000");
+    // The first attempt starts a daemon and fails. The retry succeeds only if the daemon is no longer running.
     let start_daemon = "env -i setsid sh daemon.sh & until test -s pid; do sleep 0.01; done; exit 1";
     let script =
         format!("if test $TITAN_ATTEMPT = 1; then {start_daemon}; fi; ! grep -s sleeping /proc/$(cat pid)/status");
@@ -193,12 +201,14 @@ fn daemon_with_cleared_environment_is_killed_with_task() {
 #[test]
 fn short_lived_background_process_is_allowed_to_finish() {
     let env = TestEnv::new();
+    // The process substitution outlives the task's main process by 10 ms.
     assert_prints(&env, "$titan map -k bash -c 'echo {} > >(sleep 0.01; tee log{})' ::: 1 2", "1\n2\n");
     assert_eq!(env.read("log2"), b"2\n");
 }
 
 #[test]
 fn commands_run_on_systems_without_newer_syscalls() {
+    // `kernel` rejects the syscalls added after Linux 4.18, and `emulator` rejects `clone` with `CLONE_PIDFD`.
     for system in ["kernel", "emulator"] {
         let env = TestEnv::new();
         let script = format!("$older {system} $titan map -k -s 'echo {{}}; exit {{}}' ::: 0 0 3");
@@ -220,7 +230,8 @@ fn commands_run_on_systems_without_newer_syscalls() {
             &format!("$older {system} $titan map no-such-program ::: 1"),
             &["command not found on localhost"],
         );
-        // On a command host, as over SSH, the agent runs detached from its connection.
+        // On a host that titan reaches through a command, as with SSH, the agent runs detached from its connection.
+        // That is a different way of starting it, so test it too.
         env.write("c.toml", "[[host]]\nname = \"shell\"\ncommand = [\"sh\"]\n");
         assert_prints(
             &env,

@@ -6,8 +6,12 @@ use titan_tests::test_env::batches::exec_command;
 use titan_tests::test_env::other_user::OtherUserEnv;
 use titan_tests::test_env::{TestEnv, TestProcess};
 
+/// Exit code with which titan reports a bug, such as a panic.
+const INTERNAL_ERROR_EXIT_CODE: i32 = 70;
+
 #[test]
 fn panic_in_any_thread_exits_and_leaves_batch_resumable() {
+    // These threads sync the journal, write results, and read input values.
     for thread in ["journal", "sink", "values"] {
         let env = TestEnv::new();
         let (reader, mut stdin_writer) = std::io::pipe().unwrap();
@@ -16,12 +20,13 @@ fn panic_in_any_thread_exits_and_leaves_batch_resumable() {
         let mut process = TestProcess::spawn(command.stdin(reader).env(titan_agent::faults::VARIABLE, fault));
         stdin_writer.write_all(b"1\n").unwrap();
         process.wait_for_stderr("task 1 on localhost: done");
+        // Create the gate file, which arms the injected panic.
         env.unblock_tasks();
         // A second value wakes the thread, which then hits the injected panic.
         stdin_writer.write_all(b"2\n").unwrap();
         let output = process.wait();
         let thread_and_stderr = format!("{thread}: {}", output.stderr);
-        assert_eq!(output.exit_code, 70, "{thread_and_stderr}");
+        assert_eq!(output.exit_code, INTERNAL_ERROR_EXIT_CODE, "{thread_and_stderr}");
         assert!(thread_and_stderr.contains(&format!("told to panic in thread {thread}")), "{thread_and_stderr}");
         assert!(
             thread_and_stderr.contains("resume with: titan resume ")
@@ -30,6 +35,7 @@ fn panic_in_any_thread_exits_and_leaves_batch_resumable() {
         );
         // Titan notifies the agents before it exits, so they do not wait for their leases to expire.
         env.wait_for_agents(0);
+        // Exit code 2 means that the batch resumed, but still lacks the rest of the values from the unfinished pipe.
         let output = env.run_sh("$titan resume");
         assert!([0, 2].contains(&output.exit_code), "{thread_and_stderr}\n{}", output.stderr);
         env.wait_for_cleanup();
@@ -40,9 +46,10 @@ fn panic_in_any_thread_exits_and_leaves_batch_resumable() {
 fn panic_during_startup_exits_and_cleans_up() {
     let env = TestEnv::new();
     let mut command = exec_command(&env, "$titan map echo ::: 1 2 3");
+    // The fault triggers once the given path exists, and `/` always does.
     TestProcess::spawn(command.env(titan_agent::faults::VARIABLE, "panic-thread:journal:/"))
         .wait()
-        .assert_exit_code(70);
+        .assert_exit_code(INTERNAL_ERROR_EXIT_CODE);
     env.wait_for_cleanup();
 }
 
@@ -51,13 +58,13 @@ fn low_process_limit_causes_no_panic_or_hang() {
     const UID: u32 = 64_117;
     let Some(user) = OtherUserEnv::create(UID) else { return };
     for process_limit in [1, 2, 4, 6, 8, 10, 12, 16, 24] {
-        let mut command = user.titan_command("map --lease 0 -j4 echo ::: 1 2 3 4 5 6 7 8");
-        let titan_path = command.get_program().to_owned();
-        let args: Vec<_> = command.get_args().map(ToOwned::to_owned).collect();
-        command = user.command("bash");
-        command.args(["-c", &format!("ulimit -u {process_limit}; exec \"$0\" \"$@\"")]).arg(titan_path).args(args);
+        let titan_command = user.titan_command("map --lease 0 -j4 echo ::: 1 2 3 4 5 6 7 8");
+        let mut command = user.command("bash");
+        command.args(["-c", &format!("ulimit -u {process_limit}; exec \"$0\" \"$@\"")]);
+        command.arg(titan_command.get_program()).args(titan_command.get_args());
         let output = TestProcess::spawn(&mut command).wait();
-        assert_ne!(output.exit_code, 70, "{process_limit} processes: {}", output.stderr);
+        assert_ne!(output.exit_code, INTERNAL_ERROR_EXIT_CODE, "{process_limit} processes: {}", output.stderr);
+        // Titan may fail at a low limit, but not without an error message.
         assert!(
             output.exit_code == 0 || !output.stderr.is_empty(),
             "{process_limit} processes: exit {}",

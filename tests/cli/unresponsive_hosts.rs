@@ -1,6 +1,8 @@
-//! Tests with a host that stops responding long before its lease expires.
+//! Tests with a host that stops responding long before its lease expires. The lease is how long an agent keeps running
+//! its tasks without contact with titan.
 //!
-//! They check which tasks wait for the lease to expire, and how titan explains the wait to the user.
+//! A task that may have side effects must not rerun on another host until the lease has expired. The tests check which
+//! tasks wait, and how titan explains the wait to the user.
 
 use std::fs;
 
@@ -22,6 +24,7 @@ fn record_agent_script(env: &TestEnv) -> String {
     format!("echo $PPID $HOST_NAME >>{}", env.path("agents").display())
 }
 
+/// Returns the PIDs and host names that [`record_agent_script`] has written.
 fn recorded_agents(env: &TestEnv) -> Vec<(u32, String)> {
     let text = fs::read_to_string(env.path("agents")).unwrap_or_default();
     let records = text.lines().filter_map(|line| line.split_once(' '));
@@ -29,15 +32,16 @@ fn recorded_agents(env: &TestEnv) -> Vec<(u32, String)> {
 }
 
 /// Suspends the first recorded agent with SIGSTOP, and returns its PID and host name.
-fn freeze_agent(env: &TestEnv) -> (u32, String) {
+fn suspend_agent(env: &TestEnv) -> (u32, String) {
     wait_until(WAIT_TIMEOUT, "an agent is recorded", || !recorded_agents(env).is_empty());
     let (pid, host) = recorded_agents(env).remove(0);
     send_signal(pid, Signal::STOP);
     (pid, host)
 }
 
-/// Returns a shell script that prints `value`. Only the first attempt of the task with the value 1 blocks.
-fn task_script(env: &TestEnv, value: &str) -> String {
+/// Returns a shell script that logs its start and prints `value`. The first attempt of the task with the value 1 also
+/// records its agent and blocks. All other attempts finish quickly.
+fn block_once_script(env: &TestEnv, value: &str) -> String {
     format!(
         "echo {value} >>{}; if test {value} = 1 && mkdir {} 2>/dev/null; then {}; {}; fi; sleep 0.1; echo {value}",
         env.path("begun").display(),
@@ -59,22 +63,27 @@ fn explains_lease_wait(text: &str, host: &str) -> bool {
 
 #[test]
 fn status_and_attach_explain_wait_for_lease() {
-    let _permit = BudgetPermit::acquire(3);
+    let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
     let env = TestEnv::new();
     write_shell_cluster(&env, &THREE_HOSTS, 2);
-    env.run_sh(&format!("$titan map --detach -k {LONG_LEASE_OPTIONS} -s '{}' ::: $(seq 12)", task_script(&env, "{}")))
-        .assert_exit_code(0);
+    env.run_sh(&format!(
+        "$titan map --detach -k {LONG_LEASE_OPTIONS} -s '{}' ::: $(seq 12)",
+        block_once_script(&env, "{}")
+    ))
+    .assert_exit_code(0);
+    // Eleven tasks complete, and task 1 blocks.
     wait_for_task_counts(&env, 11, 1);
     let viewer = spawn_viewer(&env);
-    let (agent_pid, host) = freeze_agent(&env);
+    let (agent_pid, host) = suspend_agent(&env);
 
     let mut status = String::new();
     wait_until(WAIT_TIMEOUT, "status explains the wait", || {
         status = env.run_titan("status").stdout_text();
         explains_lease_wait(&status, &host)
     });
-    let has_estimate = status.lines().any(|line| !is_lease_explanation(&line) && line.contains(" left"));
-    assert!(!has_estimate, "{status}");
+    // The status must not estimate the batch's remaining time while the batch waits for the lease.
+    let has_time_estimate = status.lines().any(|line| !is_lease_explanation(&line) && line.contains(" left"));
+    assert!(!has_time_estimate, "{status}");
     wait_until(WAIT_TIMEOUT, "attach explains the wait", || explains_lease_wait(&viewer.stderr(), &host));
 
     send_signal(agent_pid, Signal::CONT);
@@ -85,13 +94,15 @@ fn status_and_attach_explain_wait_for_lease() {
 }
 
 #[test]
-fn synced_command_without_outputs_waits_for_lease() {
-    let _permit = BudgetPermit::acquire(3);
+fn command_without_outputs_waits_for_lease_even_with_sync() {
+    let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
     let env = TestEnv::new();
     write_shell_cluster(&env, &THREE_HOSTS, 1);
-    let titan =
-        spawn_titan(&env, &format!("$titan map --sync {LONG_LEASE_OPTIONS} -s '{}' ::: 1", task_script(&env, "{}")));
-    let (agent_pid, host) = freeze_agent(&env);
+    let titan = spawn_titan(
+        &env,
+        &format!("$titan map --sync {LONG_LEASE_OPTIONS} -s '{}' ::: 1", block_once_script(&env, "{}")),
+    );
+    let (agent_pid, host) = suspend_agent(&env);
     wait_until(WAIT_TIMEOUT, "status explains the wait", || {
         explains_lease_wait(&env.run_titan("status").stdout_text(), &host)
     });
@@ -106,6 +117,8 @@ fn halt_now_does_not_wait_for_lease() {
     let _permit = BudgetPermit::acquire(2);
     let env = TestEnv::new();
     write_shell_cluster(&env, &THREE_HOSTS[..2], 1);
+    // Both tasks block and then fail. The agent of task 1 is suspended, so only the failure of task 2 is reported. That
+    // failure halts the batch, which must not wait for the suspended agent.
     let script = format!(
         "test {{}} = 2 || {}; echo {{}} >>{}; {}; false",
         record_agent_script(&env),
@@ -115,18 +128,18 @@ fn halt_now_does_not_wait_for_lease() {
     let options = "--cluster c.toml --unhealthy-after 5m --lease 10m --kill-after 1s --halt now,fail=1";
     let titan = spawn_titan(&env, &format!("$titan map {options} -s '{script}' ::: 1 2"));
     wait_until(WAIT_TIMEOUT, "both tasks have started", || task_start_counts(&env).len() == 2);
-    let (agent_pid, _) = freeze_agent(&env);
+    let (agent_pid, _) = suspend_agent(&env);
     env.unblock_tasks();
     titan.wait().assert_exit_code(1).assert_stderr_contains("halted");
     send_signal(agent_pid, Signal::KILL);
 }
 
-/// Runs a batch whose only task is a [`task_script`], suspends its agent, and asserts that another host reruns the
-/// task.
+/// Runs a batch whose only task is a [`block_once_script`], suspends the task's agent, and asserts that another host
+/// reruns the task.
 fn assert_rerun_before_lease_expires(env: &TestEnv, command_line: &str) {
     write_shell_cluster(env, &THREE_HOSTS, 1);
     let titan = spawn_titan(env, command_line);
-    let (agent_pid, _) = freeze_agent(env);
+    let (agent_pid, _) = suspend_agent(env);
     wait_until(WAIT_TIMEOUT, "another host has completed the task", || read_stdout(env) == "1\n");
     send_signal(agent_pid, Signal::CONT);
     titan.wait().assert_exit_code(0);
@@ -136,23 +149,27 @@ fn assert_rerun_before_lease_expires(env: &TestEnv, command_line: &str) {
 
 #[test]
 fn idempotent_command_reruns_before_lease_expires() {
-    let _permit = BudgetPermit::acquire(3);
+    let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
     let env = TestEnv::new();
-    let command_line = format!("$titan map --idempotent {LONG_LEASE_OPTIONS} -s '{}' ::: 1", task_script(&env, "{}"));
+    let command_line =
+        format!("$titan map --idempotent {LONG_LEASE_OPTIONS} -s '{}' ::: 1", block_once_script(&env, "{}"));
     assert_rerun_before_lease_expires(&env, &command_line);
 }
 
 #[test]
 fn idempotent_job_reruns_before_lease_expires() {
-    let _permit = BudgetPermit::acquire(3);
+    let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
     let env = TestEnv::new();
-    env.write("b.toml", format!("[[job]]\nname = 'job'\nidempotent = true\nshell = '{}'\n", task_script(&env, "1")));
+    env.write(
+        "b.toml",
+        format!("[[job]]\nname = 'job'\nidempotent = true\nshell = '{}'\n", block_once_script(&env, "1")),
+    );
     assert_rerun_before_lease_expires(&env, &format!("$titan batch {LONG_LEASE_OPTIONS} b.toml"));
 }
 
 #[test]
 fn replica_on_unresponsive_host_is_replaced_before_lease_expires() {
-    let _permit = BudgetPermit::acquire(3);
+    let _permit = BudgetPermit::acquire(THREE_HOSTS.len());
     let env = TestEnv::new();
     write_shell_cluster(&env, &THREE_HOSTS, 1);
     let service_script = format!("{}; exec sleep 1000", record_agent_script(&env));
@@ -160,7 +177,7 @@ fn replica_on_unresponsive_host_is_replaced_before_lease_expires() {
     let mut titan = spawn_titan(&env, &format!("$titan batch {LONG_LEASE_OPTIONS} web.toml"));
     titan.wait_for_stderr("web 1 is ready");
     titan.wait_for_stderr("web 2 is ready");
-    let (agent_pid, host) = freeze_agent(&env);
+    let (agent_pid, host) = suspend_agent(&env);
 
     wait_for_status(&env, "two replicas are ready on other hosts", |status| {
         let replicas = status["services"].as_array().into_iter().flatten();

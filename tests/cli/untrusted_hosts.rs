@@ -1,6 +1,10 @@
 //! Tests with hosts that send garbage, endless streams, nothing at all, or another protocol version.
 //!
 //! Such a host must not be able to hang titan, exhaust its memory, or send escape sequences to the terminal.
+//!
+//! Each host is a local shell script. The script replaces either the host's whole shell ([`cluster_with_script`]), or
+//! only the agent that the shell would start ([`cluster_with_fake_agent`]). An agent's first message is its *hello*,
+//! which the scripts read from the file `hello`.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -35,7 +39,8 @@ fn assert_host_rejected(env: &TestEnv, cluster_file: &str, message: &str) -> Pro
     let output = env.run_titan(RENDER_ARGS).assert_exit_code(3);
     output.assert_stderr_excludes("\x1b");
     let lines: Vec<&str> = output.stderr.lines().collect();
-    // If the host might become usable later, a fifth line shows how to resume the batch.
+    // After one introductory line, stderr has a warning about the host, the error, and the reason. If the host might
+    // become usable later, a fifth line shows how to resume the batch.
     let is_resume_hint_valid = lines.get(4).is_none_or(|line| line.starts_with("resume with: titan resume "));
     assert!(is_resume_hint_valid && (4..=5).contains(&lines.len()), "unexpected error layout: {}", output.stderr);
     assert!(lines[1].starts_with("titan: stranger: "), "{}", output.stderr);
@@ -68,8 +73,11 @@ fn escape_sequences_from_host_are_sanitized() {
     assert_host_rejected(&env, &cluster_with_script(&format!("{print_escapes}; exit 1\n")), "boo")
         .assert_stderr_contains(r"\u{1b}[2J");
     assert_host_rejected(&env, &cluster_with_script(&format!("{print_escapes} >&2; exit 1\n")), "boo");
+    // Put the escape sequence in the host's reply to the script with which titan starts the agent. The first reply
+    // (`want`) requests the agent's executable for a platform, and the second has an unknown keyword.
     assert_host_rejected(&env, &cluster_with_bootstrap_reply(r"want \033[2JPlan9", "sleep 1\n"), "Plan9");
     assert_host_rejected(&env, &cluster_with_bootstrap_reply(r"frob \033[2J", "sleep 1\n"), "frob");
+    // `titan hosts` must sanitize the last reply too.
     env.write("c.toml", with_short_start_timeout(&env.read_text("c.toml")));
     let hosts_output = TestProcess::spawn(&mut env.titan_command("hosts --cluster c.toml")).wait();
     assert!(!format!("{}{}", hosts_output.stdout_text(), hosts_output.stderr).contains('\x1b'));
@@ -80,6 +88,7 @@ fn missing_or_partial_handshake_times_out() {
     let env = TestEnv::new();
     let hello = valid_hello();
     env.write("hello", &hello[..hello.len() / 2]);
+    // The agent sends half of its hello, then the agent sends nothing, and finally even the shell sends nothing.
     assert_host_rejected(
         &env,
         &with_short_start_timeout(&cluster_with_fake_agent("cat hello\nexec sleep 60\n")),
@@ -112,6 +121,7 @@ fn rejects_peer_that_uses_another_protocol() {
         &cluster_with_fake_agent("printf TITANBYE\nexec sleep 5\n"),
         "is not using the Titan protocol",
     );
+    // The correct magic number, followed by a malformed hello.
     env.write("hello", b"TITAN\r\n\0\x01\0\0\0\xff\xff\xff\xff");
     assert_host_rejected(
         &env,
@@ -135,6 +145,7 @@ fn version_mismatch_error_explains_what_to_update() {
         version + 8
     ));
     assert_hello_rejected(encode_hello(version - 1, "0.0.1"), "update the agent");
+    // The protocol version matches, but the build ID does not.
     assert_hello_rejected(encode_hello(version, "0.0.9\x1b[2J"), "build");
 }
 
@@ -155,17 +166,18 @@ fn rejects_host_that_sends_endless_garbage() {
 fn endless_stderr_uses_bounded_memory() {
     let env = TestEnv::new();
     let hello = valid_hello();
-    let flood_stderr = "exec yes >&2\n";
+    let flood_script = "exec yes >&2\n";
     env.write("hello", hello);
-    for cluster_file in [cluster_with_script(flood_stderr), cluster_with_fake_agent(flood_stderr)] {
+    for cluster_file in [cluster_with_script(flood_script), cluster_with_fake_agent(flood_script)] {
         env.write("c.toml", with_short_start_timeout(&cluster_file));
         let mut titan = TestProcess::spawn(&mut env.titan_command(RENDER_ARGS));
         let status_path = format!("/proc/{}/status", titan.pid());
         let mut peak_kib = 0;
         let has_exited = poll_until(WAIT_TIMEOUT, || {
             let text = fs::read_to_string(&status_path).unwrap_or_default();
-            let peak = text.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
-            peak_kib = peak.and_then(|peak| peak.parse::<u64>().ok()).unwrap_or(peak_kib);
+            // `VmHWM` is the peak resident set size.
+            let peak_text = text.lines().find_map(|line| line.strip_prefix("VmHWM:")?.trim().strip_suffix(" kB"));
+            peak_kib = peak_text.and_then(|peak_text| peak_text.parse::<u64>().ok()).unwrap_or(peak_kib);
             titan.has_exited()
         });
         assert!(has_exited, "titan hangs: {}", titan.stderr());
@@ -202,7 +214,7 @@ fn drops_worker_after_repeated_protocol_violations() {
 }
 
 #[test]
-fn launcher_children_are_killed_with_launcher() {
+fn children_of_connection_command_are_killed_with_it() {
     let env = TestEnv::new();
     // The trailing `true` makes the shell fork `sleep` and wait for it, as a wrapper script would.
     assert_host_rejected(
@@ -211,15 +223,16 @@ fn launcher_children_are_killed_with_launcher() {
         "the agent did not start within 3 s",
     );
     env.run_titan("hosts --cluster c.toml").assert_exit_code(3);
+    // A surviving `sleep` would count as a leftover process.
     env.wait_for_cleanup();
 }
 
 /// The first attempt of a batch.
 const FIRST_ATTEMPT: AttemptId = AttemptId { epoch: Epoch(1), number: 1 };
 
-/// Encodes the messages of an agent that starts [`FIRST_ATTEMPT`], sends one output entry at `path`, and reports
-/// success.
-fn encode_completed_attempt(path: &str, kind: FileEntryKind) -> Vec<u8> {
+/// Encodes the messages of an agent that starts [`FIRST_ATTEMPT`], sends one output file at `path`, and reports
+/// success. The file has four bytes of content, and its mode includes the setuid and setgid bits.
+fn encode_completed_attempt_messages(path: &str, kind: FileEntryKind) -> Vec<u8> {
     let mtime_ns = 0;
     let entry = encode_entry(&FileEntry { path: path.into(), mode: 0o6777, mtime_ns, kind }).unwrap();
     let content = b"evil";
@@ -230,15 +243,16 @@ fn encode_completed_attempt(path: &str, kind: FileEntryKind) -> Vec<u8> {
         content,
     ]
     .concat();
-    let summary = ResultSummary { bytes: records.len() as u64, crc: crc32fast::hash(&records), compute_us: 1 };
+    let summary = ResultSummary { size_bytes: records.len() as u64, crc: crc32fast::hash(&records), compute_us: 1 };
     let finished =
         ToManager::Finished { attempt: FIRST_ATTEMPT, outcome: AttemptOutcome::Completed(summary), process: None };
     let mut session = Session::new(Timestamp::default(), Duration::from_secs(10));
     session.send(codec::encode(&ToManager::Started { attempt: FIRST_ATTEMPT }).unwrap());
-    session.send_bulk(FIRST_ATTEMPT.stream_id(), records.into(), codec::encode(&finished).unwrap());
+    session.send_final_chunk(FIRST_ATTEMPT.stream_id(), records.into(), codec::encode(&finished).unwrap());
     drain_frames(&mut session)
 }
 
+/// Returns all bytes that `session` has queued for transmission.
 fn drain_frames(session: &mut Session) -> Vec<u8> {
     let mut bytes = Vec::new();
     while let Some(frame) = session.poll_transmit(Timestamp::default()) {
@@ -248,7 +262,7 @@ fn drain_frames(session: &mut Session) -> Vec<u8> {
 }
 
 /// Runs one task with the declared output `out/x` on a fake agent, which sends `agent_bytes` once it receives the task.
-fn map_on_fake_agent(env: &TestEnv, agent_bytes: &[u8]) -> ProcessOutput {
+fn run_map_on_fake_agent(env: &TestEnv, agent_bytes: &[u8]) -> ProcessOutput {
     env.write("hello", valid_hello());
     env.write("says", agent_bytes);
     // `grep` waits for the task assignment, which contains the output path.
@@ -260,7 +274,7 @@ fn map_on_fake_agent(env: &TestEnv, agent_bytes: &[u8]) -> ProcessOutput {
 
 #[test]
 fn accepts_only_valid_declared_outputs_from_host() {
-    let inline_file = || FileEntryKind::File { bytes: 4, content: ContentSource::Inline };
+    let inline_file = || FileEntryKind::File { size_bytes: 4, content: ContentSource::Inline };
     for (path, kind, message) in [
         ("../evil", inline_file(), "path '../evil' is not inside the task directory"),
         ("/tmp/evil", inline_file(), "path '/tmp/evil' is not inside the task directory"),
@@ -274,19 +288,23 @@ fn accepts_only_valid_declared_outputs_from_host() {
         ),
         (
             "out/x",
-            FileEntryKind::File { bytes: 3, content: ContentSource::Inline },
+            FileEntryKind::File { size_bytes: 3, content: ContentSource::Inline },
             "the host sent a file that is larger than its declared size",
         ),
-        ("out/x", FileEntryKind::File { bytes: 5, content: ContentSource::Inline }, "the host sent an incomplete file"),
         (
             "out/x",
-            FileEntryKind::File { bytes: 4, content: ContentSource::LocalFile("/etc/passwd".into()) },
+            FileEntryKind::File { size_bytes: 5, content: ContentSource::Inline },
+            "the host sent an incomplete file",
+        ),
+        (
+            "out/x",
+            FileEntryKind::File { size_bytes: 4, content: ContentSource::LocalFile("/etc/passwd".into()) },
             "the host sent out/x without its contents",
         ),
     ] {
         let env = TestEnv::new();
         let files_before = env.work_files();
-        let output = map_on_fake_agent(&env, &encode_completed_attempt(path, kind)).assert_exit_code(1);
+        let output = run_map_on_fake_agent(&env, &encode_completed_attempt_messages(path, kind)).assert_exit_code(1);
         assert!(output.stderr.contains(message), "no '{message}' in: {}", output.stderr);
         let new_files: Vec<String> = env.work_files().into_iter().filter(|file| !files_before.contains(file)).collect();
         assert_eq!(new_files, ["c.toml", "hello", "says"], "{path}");
@@ -294,19 +312,21 @@ fn accepts_only_valid_declared_outputs_from_host() {
     }
     // Control case: the same content is accepted for the declared output.
     let env = TestEnv::new();
-    map_on_fake_agent(&env, &encode_completed_attempt("out/x", inline_file())).assert_exit_code(0);
+    run_map_on_fake_agent(&env, &encode_completed_attempt_messages("out/x", inline_file())).assert_exit_code(0);
     assert_eq!(env.read("out/x"), b"evil");
     let mode = fs::metadata(env.path("out/x")).unwrap().permissions().mode();
     assert_eq!(mode & 0o7777, 0o755, "setuid and setgid must be cleared, and the umask applied");
 }
 
 #[test]
-fn rejects_oversized_request_for_unknown_blob() {
+fn rejects_oversized_request_for_file_data() {
     let env = TestEnv::new();
     let mut session = Session::new(Timestamp::default(), Duration::from_secs(10));
-    let chunk_request = |bytes| ToManager::RequestBlobChunk { stream: 1, blob: BlobId([7; 32]), offset: 0, bytes };
+    // Request 1 TiB of a blob (the contents of an input file) with an arbitrary ID.
+    let chunk_request =
+        |length_bytes| ToManager::RequestBlobChunk { stream: 1, blob: BlobId([7; 32]), offset: 0, length_bytes };
     session.send(codec::encode(&chunk_request(1 << 40)).unwrap());
-    map_on_fake_agent(&env, &drain_frames(&mut session))
+    run_map_on_fake_agent(&env, &drain_frames(&mut session))
         .assert_exit_code(3)
         .assert_stderr_contains("the agent requested too much file data at once");
 }

@@ -4,7 +4,8 @@ use titan_tests::test_env::other_user::OtherUserEnv;
 use titan_tests::test_env::terminal::PseudoTerminal;
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
 
-/// Asserts that `titan run mandelbrot ARGS` fails with a usage error and creates no files.
+/// Asserts that `titan run mandelbrot ARGS` fails with a usage error that contains all `expected_texts`, and creates no
+/// files.
 #[track_caller]
 fn assert_rejected(args: &str, expected_texts: &[&str]) {
     let env = TestEnv::new();
@@ -22,6 +23,7 @@ fn assert_usage_error(env: &TestEnv, output: &ProcessOutput, expected_texts: &[&
     for text in expected_texts {
         assert!(output.stderr.contains(text), "no '{text}' in: {}", output.stderr);
     }
+    // A started batch would be stored in the home directory.
     assert!(env.home_files().is_empty(), "a batch was started: {:?}", env.home_files());
 }
 
@@ -39,6 +41,7 @@ fn rejects_empty_oversized_or_malformed_size() {
     for size in ["0x10", "10x0", "0x0", "2000000x10", "10x2000000", "4294967295x4294967295"] {
         assert_rejected(&format!("--size {size}"), &["--size", "pixels", "hint:"]);
     }
+    // Each side is within its limit, but the total number of pixels is not.
     assert_rejected("--size 1000000x1000000", &["--size", "131072x131072"]);
     for size in ["12", "x", "-4x4", "4x4x4", "99999999999999999999x1", "4.5x4"] {
         assert_rejected(&format!("--size {size}"), &["--size", &format!("'{size}'"), "4096x4096"]);
@@ -47,6 +50,7 @@ fn rejects_empty_oversized_or_malformed_size() {
 
 #[test]
 fn rejects_invalid_iterations_and_center() {
+    // Each error includes an example of a valid value.
     for iterations in ["0", "4294967295", "-5", "many"] {
         assert_rejected(&format!("--iterations {iterations}"), &["--iterations", "1000"]);
     }
@@ -68,6 +72,7 @@ fn rejects_tiles_too_large_for_memory() {
     assert_rejected("--size 65536x65536 --tiles 1x1", &["--tiles", "--tiles auto"]);
     assert_rejected("--size 32768x32768 --tiles 1x1 -j 4096", &["memory", "--tiles auto"]);
     let env = TestEnv::new();
+    // Titan finds this cluster file without `--cluster`, because it is in the working directory.
     env.write("cluster.toml", "[[host]]\nlocal = true\nslots = 1\nmemory = \"2MiB\"\n");
     let output = env.run_titan("run mandelbrot --size 1024x1024 --tiles 1x1");
     assert_usage_error(&env, &output, &["memory", "--tiles auto"]);
@@ -86,6 +91,7 @@ fn unknown_name_error_suggests_closest_match() {
 #[test]
 fn unknown_kernel_error_lists_available_kernels() {
     let env = TestEnv::new();
+    // `ls` is a program in `PATH`, so its error points to `titan map` instead.
     for (name, suggestion) in [("ls", None), ("mandelbort", Some("'mandelbrot'")), ("", None)] {
         let output = TestProcess::spawn(env.titan_command("run").arg(name)).wait();
         let message =
@@ -97,6 +103,7 @@ fn unknown_kernel_error_lists_available_kernels() {
         assert!(output.stderr.contains(hint), "missing hint: {}", output.stderr);
         assert!(!output.stderr.contains("Usage: titan [COMMAND]"), "usage of the wrong command: {}", output.stderr);
     }
+    // An unknown subcommand is a usage error too.
     assert_usage_error(&env, &env.run_titan("frobnicate"), &["frobnicate"]);
 }
 
@@ -118,6 +125,7 @@ fn rejects_invalid_output_path() {
 #[test]
 fn rejects_output_directory_without_write_permission() {
     let Some(user) = OtherUserEnv::create(54_321) else { return };
+    // Make root the owner of the working directory.
     std::os::unix::fs::chown(user.env.path(""), Some(0), Some(0)).unwrap();
     let output = TestProcess::spawn(&mut user.titan_command("run mandelbrot -o out.png --size 8x8")).wait();
     output.assert_exit_code(2).assert_stderr_contains("--output: directory . is not writable");
@@ -132,7 +140,7 @@ fn rejects_two_outputs_with_same_path() {
 }
 
 #[test]
-fn rejects_image_on_stdout_with_terminal_or_json() {
+fn rejects_image_on_stdout_if_stdout_is_terminal_or_json() {
     let env = TestEnv::new();
     let terminal = PseudoTerminal::open();
     let mut command = env.titan_command("run mandelbrot -o - --size 8x8");
@@ -170,12 +178,14 @@ fn rejects_invalid_slot_and_agent_counts() {
     assert_rejected("--local=0", &["--local", "1 to"]);
     assert_rejected("--local=99999", &["--local", "1 to"]);
     let env = TestEnv::new();
+    // Here, `--local` takes the kernel's name as its value.
     let output = env.run_titan("run --local mandelbrot");
     assert_usage_error(&env, &output, &["--local=N", "titan run KERNEL --local"]);
 }
 
 #[test]
 fn rejects_invalid_or_conflicting_scheduler_options() {
+    // Each of the first three values conflicts with the default of another timeout.
     assert_rejected("--heartbeat 30s", &["unhealthy_after", "--unhealthy-after 90s"]);
     assert_rejected("--unhealthy-after 10s", &["heartbeat", "--unhealthy-after"]);
     assert_rejected("--lease 40s", &["lease", "--lease 60s"]);

@@ -1,5 +1,8 @@
 //! Tests of `--venv`, using the real uv and wheels that the tests build. Also tests the Environment Modules recipe in
 //! the projects guide.
+//!
+//! The working directory is the Python project, and `../wheels` serves as the package index. Most tests depend on the
+//! package `greet`, whose command prints its name and version.
 
 use titan_prerequisites::{has_programs, require};
 use titan_tests::project_fixtures::setuptools_wheel;
@@ -8,7 +11,7 @@ use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
 /// Python script that builds `../wheels/NAME-VERSION-TAG.whl`, which contains a module and a console script called
-/// `NAME`.
+/// `NAME`. Their `main` function prints the name and version.
 ///
 /// Usage: `build.py NAME VERSION TAG [REQUIREMENT...]`.
 const BUILD_WHEEL_SCRIPT: &str = r#"
@@ -40,15 +43,15 @@ const SETUPTOOLS_BUILD_SYSTEM: &str =
     "[build-system]\nrequires = ['setuptools']\nbuild-backend = 'setuptools.build_meta'\n";
 const COPYING_BUILD_SYSTEM: &str = "[build-system]\nrequires = []\nbuild-backend = 'copying'\nbackend-path = ['.']";
 const UV_BUILD_SYSTEM: &str = "[build-system]\nrequires = ['uv_build']\nbuild-backend = 'uv_build'\n";
-/// Restricts `PATH` to uv and the system directories. The shims of a Python version manager would make each interpreter
-/// search take seconds.
-const SYSTEM_PATH: &str = "PATH=$(dirname $(command -v uv)):/usr/bin:/bin";
+/// A shell assignment that restricts `PATH` to uv and the system directories. The shims of a Python version manager
+/// would make each interpreter search take seconds.
+const SET_SYSTEM_PATH: &str = "PATH=$(dirname $(command -v uv)):/usr/bin:/bin";
 const MAP_COMMAND: &str = "$titan map --cluster c.toml --sync --venv";
 
 /// Creates a test environment with two shell hosts, and a local package index that has versions 1 and 2 of `greet`.
 ///
 /// Returns `None` if the test is skipped because a required program is missing.
-fn env_with_project() -> Option<TestEnv> {
+fn env_with_package_index() -> Option<TestEnv> {
     let env = has_programs(&["uv", "python3", "git"]).then(TestEnv::new)?;
     write_shell_cluster(&env, &["alpha", "beta"], 1);
     env.write("../build.py", BUILD_WHEEL_SCRIPT);
@@ -58,14 +61,16 @@ fn env_with_project() -> Option<TestEnv> {
     Some(env)
 }
 
+/// Like [`env_with_package_index`], but the index also has setuptools.
 fn env_with_setuptools() -> Option<TestEnv> {
-    let env = env_with_project()?;
+    let env = env_with_package_index()?;
     let wheel = setuptools_wheel()?;
     env.run_sh(&format!("cp {} ../wheels", wheel.display())).assert_exit_code(0);
     Some(env)
 }
 
-/// Writes the source of version 1 of a package to `../NAME-1`, and publishes it as a source distribution only.
+/// Writes the source of version 1 of a package to `../NAME-1`, and publishes it as a source distribution only. Building
+/// that source produces a wheel with the compatibility tag `tag`.
 fn publish_sdist(env: &TestEnv, name: &str, tag: &str) {
     env.write(&format!("../{name}-1/pyproject.toml"), COPYING_BUILD_SYSTEM);
     env.write(&format!("../{name}-1/copying.py"), COPYING_BACKEND);
@@ -73,32 +78,39 @@ fn publish_sdist(env: &TestEnv, name: &str, tag: &str) {
     env.run_sh(&format!("python3 ../build.py {name} 1 {tag} && {pack_script}")).assert_exit_code(0);
 }
 
+/// Runs `command` as a single task, with `--sync --venv`.
 fn run_task(env: &TestEnv, command: &str) -> ProcessOutput {
-    env.run_sh(&format!("{SYSTEM_PATH} {MAP_COMMAND} -n0 {command} ::: 1"))
+    env.run_sh(&format!("{SET_SYSTEM_PATH} {MAP_COMMAND} -n0 {command} ::: 1"))
 }
 
-/// Runs Python code both in a task and with `uv run`. Asserts that the output and the installed packages are identical,
-/// and returns the output.
-fn compare_with_uv_run(env: &TestEnv, directory: &str, code: &str) -> String {
-    env.write(&format!("{directory}/checks/check.py"), format!("{LIST_PACKAGES_SCRIPT}{code}"));
+/// Runs Python `code` in `project_dir`, both in a task and with `uv run`. Asserts that the output and the installed
+/// packages are identical, and returns the output of `code`.
+///
+/// Leaves the script in `checks/check.py`. It starts with [`LIST_PACKAGES_SCRIPT`], so `code` can use that script's
+/// import `m`.
+fn assert_matches_uv_run(env: &TestEnv, project_dir: &str, code: &str) -> String {
+    env.write(&format!("{project_dir}/checks/check.py"), format!("{LIST_PACKAGES_SCRIPT}{code}"));
     // Run the task first, so that it cannot use the files that `uv run` creates in the project.
     let map_command = MAP_COMMAND.replace("c.toml", &env.path("c.toml").to_string_lossy());
     let task_output = env
-        .run_sh(&format!("{SYSTEM_PATH}; cd {directory} && {map_command} python ::: checks/check.py"))
+        .run_sh(&format!("{SET_SYSTEM_PATH}; cd {project_dir} && {map_command} python ::: checks/check.py"))
         .assert_exit_code(0);
     let stdout = task_output.assert_stderr_excludes("uv failed").stdout_text();
     assert_eq!(
         stdout,
-        env.run_sh(&format!("{SYSTEM_PATH}; cd {directory} && uv run checks/check.py"))
+        env.run_sh(&format!("{SET_SYSTEM_PATH}; cd {project_dir} && uv run checks/check.py"))
             .assert_exit_code(0)
             .stdout_text()
     );
+    // Drop the first line, which lists the packages.
     stdout.split_once('\n').unwrap().1.to_owned()
 }
 
 #[test]
 fn versions_match_uv_run_with_sdist_and_git_dependencies() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
+    // `greet` 3 requires the source distribution `parser`. `cloned` is a Git dependency, and `lint` is a development
+    // dependency.
     for name in ["parser", "cloned"] {
         publish_sdist(&env, name, "py3-none-any");
     }
@@ -112,15 +124,16 @@ fn versions_match_uv_run_with_sdist_and_git_dependencies() {
         "pyproject.toml",
         format!("[project]\nname = 'a'\nversion = '1'\ndependencies = ['greet', '{git_requirement}']\n{groups}"),
     );
+    // `uv run` creates the lock file in the first iteration.
     for is_locked in [false, true] {
         assert_eq!(env.path("uv.lock").exists(), is_locked);
-        assert_eq!(compare_with_uv_run(&env, ".", "import cloned, greet, lint, parser; greet.main()"), "greet 3\n");
+        assert_eq!(assert_matches_uv_run(&env, ".", "import cloned, greet, lint, parser; greet.main()"), "greet 3\n");
     }
 }
 
 #[test]
-fn native_dependency_without_wheel_fails_with_working_hint() {
-    let Some(env) = env_with_project() else { return };
+fn native_dependency_fails_until_wheel_is_provided() {
+    let Some(env) = env_with_package_index() else { return };
     publish_sdist(&env, "native", "py3-none-linux_$(uname -m)");
     env.write("requirements.txt", "native\n");
     run_task(&env, "native")
@@ -128,19 +141,21 @@ fn native_dependency_without_wheel_fails_with_working_hint() {
         .assert_stderr_count(1, "error:")
         .assert_stderr_contains("not pure Python: native 1")
         .assert_stderr_contains("find-links");
+    // Follow the hint, and add a prebuilt wheel to the index.
     env.run_sh("cp ../native-1/*.whl ../wheels").assert_exit_code(0);
     assert_eq!(run_task(&env, "native").assert_exit_code(0).stdout_text(), "native 1\n");
 }
 
 #[test]
-fn backend_determines_source_root_version_and_entry_points() {
+fn build_backend_determines_source_root_version_and_entry_points() {
     let Some(env) = env_with_setuptools() else { return };
     let settings = "[tool.setuptools]\npackages.find.where = ['lib']\ndynamic.version.attr = 'app.VERSION'";
     let project_table = "[project]\nname = 'app'\ndynamic = ['version']\nentry-points.formats.csv = 'app'";
     env.write("pyproject.toml", format!("{SETUPTOOLS_BUILD_SYSTEM}{project_table}\n{settings}"));
     env.write("lib/app/__init__.py", "VERSION = '1.5'");
     let code = "import app, os; print(m.version('app'), os.path.relpath(app.__file__))";
-    assert_eq!(compare_with_uv_run(&env, ".", code), "1.5 lib/app/__init__.py\n");
+    assert_eq!(assert_matches_uv_run(&env, ".", code), "1.5 lib/app/__init__.py\n");
+    // Remove the files that `uv run` created. A new version of the project must not reinstall the dependencies.
     env.run_sh("rm -r uv.lock lib/app.egg-info").assert_exit_code(0);
     env.write("lib/app/__init__.py", "VERSION = '1.6'");
     let stdout =
@@ -151,6 +166,7 @@ fn backend_determines_source_root_version_and_entry_points() {
 #[test]
 fn setup_py_project_gets_dependencies_and_generated_modules() {
     let Some(env) = env_with_setuptools() else { return };
+    // `setup.py` generates the ignored file `_version.py`, and reads the dependencies from `needs.txt`.
     let setup_py = "import setuptools\nopen('code/_version.py', 'w').write('VERSION = 7')\n\
                  setuptools.setup(name='app', packages=['app'], package_dir={'app': 'code'},\n\
                  install_requires=open('needs.txt').read(), entry_points={'console_scripts': ['app = app:main']})";
@@ -165,6 +181,7 @@ fn setup_py_project_gets_dependencies_and_generated_modules() {
             format!("greet {version}\n7 code/__init__.py\n")
         );
     }
+    // The build leaves nothing at the top level of the project except its `egg-info` directory.
     assert_eq!(env.run_sh("ls | xargs").stdout_text(), "app.egg-info c.toml code needs.txt setup.py uv.toml\n");
 }
 
@@ -189,8 +206,9 @@ fn extension_module_is_rebuilt_only_when_source_changes() {
 }
 
 #[test]
-fn unavailable_backend_falls_back_to_local_interpreter() {
-    let Some((env, wheel)) = env_with_project().zip(setuptools_wheel()) else { return };
+fn build_backend_missing_from_index_is_found_in_local_interpreter() {
+    let Some((env, wheel)) = env_with_package_index().zip(setuptools_wheel()) else { return };
+    // setuptools is not in the package index. It is installed only in a virtual environment that is in `PATH`.
     env.run_sh(&format!("uv venv ../tools && uv pip install --python ../tools {}", wheel.display()))
         .assert_exit_code(0);
     env.write(
@@ -199,7 +217,7 @@ fn unavailable_backend_falls_back_to_local_interpreter() {
     );
     env.write("lib/app.py", "print('found')");
     let output =
-        env.run_sh(&format!("{SYSTEM_PATH}:$PWD/../tools/bin {MAP_COMMAND} python -m ::: app")).assert_exit_code(0);
+        env.run_sh(&format!("{SET_SYSTEM_PATH}:$PWD/../tools/bin {MAP_COMMAND} python -m ::: app")).assert_exit_code(0);
     assert_eq!(output.assert_stderr_excludes("uv failed").stdout_text(), "found\n");
 }
 
@@ -208,6 +226,7 @@ fn broken_setup_py_is_tolerated_with_requirements_txt() {
     let Some(env) = env_with_setuptools() else { return };
     env.write("setup.py", "import setuptools, absent");
     run_task(&env, "greet").assert_exit_code(2).assert_stderr_contains("No module named 'absent'");
+    // With a requirements file, the error becomes a warning.
     env.write("requirements.txt", "greet\n");
     assert_eq!(
         run_task(&env, "greet").assert_exit_code(0).assert_stderr_contains("No module named 'absent'").stdout_text(),
@@ -217,19 +236,20 @@ fn broken_setup_py_is_tolerated_with_requirements_txt() {
 
 #[test]
 fn published_release_does_not_shadow_project() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
+    // The project is itself called `greet`. It depends on `plugin`, which requires `greet` in turn.
     env.run_sh("python3 ../build.py plugin 1 py3-none-any greet").assert_exit_code(0);
     env.write(
         "pyproject.toml",
         format!("{UV_BUILD_SYSTEM}[project]\nname = 'greet'\nversion = '0.1'\ndependencies = ['plugin']"),
     );
     env.write("src/greet/__init__.py", "print('unreleased')");
-    assert_eq!(compare_with_uv_run(&env, ".", "import greet"), "unreleased\n");
+    assert_eq!(assert_matches_uv_run(&env, ".", "import greet"), "unreleased\n");
 }
 
 #[test]
 fn workspace_member_uses_locked_versions_and_current_sibling_code() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("pyproject.toml", "[tool.uv]\nworkspace.members = ['members/*']\nsources.util.workspace = true");
     for (name, dependency) in [("app", "util"), ("util", "greet")] {
         let pyproject =
@@ -237,31 +257,34 @@ fn workspace_member_uses_locked_versions_and_current_sibling_code() {
         env.write(&format!("members/{name}/pyproject.toml"), pyproject);
         env.write(&format!("members/{name}/src/{name}/__init__.py"), format!("import {dependency}"));
     }
-    env.run_sh(&format!("{SYSTEM_PATH}; uv lock && python3 ../build.py greet 3 py3-none-any")).assert_exit_code(0);
+    // Lock `greet` at version 2, then publish version 3.
+    env.run_sh(&format!("{SET_SYSTEM_PATH}; uv lock && python3 ../build.py greet 3 py3-none-any")).assert_exit_code(0);
     let edit_util = |marker| {
         env.write("members/util/src/util/__init__.py", format!("import greet; greet.main(); print('{marker}')"))
     };
-    for (marker, directory) in [("first", "members/app"), ("second", "members/app"), ("3rd", "members/app/experiments")]
+    for (marker, project_dir) in
+        [("first", "members/app"), ("second", "members/app"), ("3rd", "members/app/experiments")]
     {
         edit_util(marker);
-        assert_eq!(compare_with_uv_run(&env, directory, "import app"), format!("greet 2\n{marker}\n"));
+        assert_eq!(assert_matches_uv_run(&env, project_dir, "import app"), format!("greet 2\n{marker}\n"));
     }
 }
 
 #[test]
 fn resumed_batch_uses_original_build_despite_newer_batch() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("../util/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'util'\nversion = '1'"));
     env.write("../util/src/util/__init__.py", "print('old')");
     env.write("requirements.txt", "-e ../util\n");
     let ready_path = env.path("../ready").display().to_string();
+    // Until the file `ready` exists, the task prints its batch ID and fails. Afterward, it imports `util`.
     let task_args = format!("-s 'test -e {ready_path} || ! echo $TITAN_BATCH_ID && python -c \"import util\"'");
     let batch_id = run_task(&env, &task_args).assert_exit_code(1).stdout_text().trim().to_owned();
     env.write("../ready", "");
     env.write("../util/src/util/__init__.py", "print('new')");
     assert_eq!(run_task(&env, &task_args).assert_exit_code(0).stdout_text(), "new\n");
     assert_eq!(
-        env.run_sh(&format!("{SYSTEM_PATH} $titan resume {batch_id} --retry-failed --inputs old"))
+        env.run_sh(&format!("{SET_SYSTEM_PATH} $titan resume {batch_id} --retry-failed --inputs old"))
             .assert_exit_code(0)
             .stdout_text(),
         "old\n"
@@ -270,11 +293,11 @@ fn resumed_batch_uses_original_build_despite_newer_batch() {
 
 #[test]
 fn retry_picks_up_edits_to_external_package() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("../util/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'util'\nversion = '1'"));
     env.write("../util/src/util/__init__.py", "assert False");
     env.write("requirements.txt", "-e ../util\n");
-    let retry = || env.run_sh(&format!("{SYSTEM_PATH} $titan resume --retry-failed"));
+    let retry = || env.run_sh(&format!("{SET_SYSTEM_PATH} $titan resume --retry-failed"));
     run_task(&env, "python -c 'import util'").assert_exit_code(1);
     retry().assert_exit_code(1).assert_stderr_excludes("changed since");
     env.write("../util/src/util/__init__.py", "print('fixed')");
@@ -289,18 +312,20 @@ fn retry_picks_up_edits_to_external_package() {
 
 #[test]
 fn reuse_reruns_tasks_whose_environment_changed() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("../util/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'util'\nversion = '1'"));
     let job = |name, keys| format!("[[job]]\nname = '{name}'\noutputs = ['{name}']\n{keys}\n");
     let python_job = job("out", "venv = true\nshell = '(greet; python -m util.main) > out'");
     env.write("b.toml", python_job + &job("plain", "shell = 'touch plain'"));
     env.write("../util/src/util/__init__.py", "");
+    // The second run changes nothing, so both jobs are reused. The third changes a dependency's version, and the fourth
+    // changes the code of `util`, so only the job `plain` is reused.
     for (version, marker, reuse_summary) in
         [(1, "a", ""), (1, "a", "2 reused"), (2, "a", "1 reused"), (2, "b", "1 reused")]
     {
         env.write("requirements.txt", format!("greet=={version}\n-e ../util\n"));
         env.write("../util/src/util/main.py", format!("print('{marker}')"));
-        env.run_sh(&format!("{SYSTEM_PATH} $titan batch b.toml --cluster c.toml --reuse"))
+        env.run_sh(&format!("{SET_SYSTEM_PATH} $titan batch b.toml --cluster c.toml --reuse"))
             .assert_exit_code(0)
             .assert_stderr_contains(reuse_summary);
         assert_eq!(env.read_text("out"), format!("greet {version}\n{marker}\n"));
@@ -309,13 +334,15 @@ fn reuse_reruns_tasks_whose_environment_changed() {
 
 #[test]
 fn tasks_use_local_venv_versions_without_lock_file() {
-    let Some(env) = env_with_project() else { return };
-    let run_locally = |command: &str| env.run_sh(&format!("{SYSTEM_PATH}; {command}")).assert_exit_code(0);
+    let Some(env) = env_with_package_index() else { return };
+    let run_locally = |command: &str| env.run_sh(&format!("{SET_SYSTEM_PATH}; {command}")).assert_exit_code(0);
     env.write("requirements.txt", "greet\n");
+    // Without `.venv`, tasks get the latest version. With it, they get the version that is installed there.
     assert_eq!(run_task(&env, "greet").assert_exit_code(0).stdout_text(), "greet 2\n");
     run_locally("uv venv && uv pip install greet==1");
-    assert_eq!(compare_with_uv_run(&env, ".", "import greet; greet.main()"), "greet 1\n");
+    assert_eq!(assert_matches_uv_run(&env, ".", "import greet; greet.main()"), "greet 1\n");
 
+    // Adding requirements on a local directory and a local wheel does not change the version of `greet`.
     env.write("../util/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'util'\nversion = '1'"));
     env.write("../util/src/util/__init__.py", "");
     run_locally("python3 ../build.py vendored 1 py3-none-any && mv ../wheels/vendored-* .");
@@ -325,6 +352,7 @@ fn tasks_use_local_venv_versions_without_lock_file() {
         "greet 1\n"
     );
 
+    // Titan warns if tasks get a different package version or Python version than `.venv` has.
     env.write("requirements.txt", "greet>1\n");
     run_task(&env, "greet")
         .assert_exit_code(0)
@@ -335,9 +363,10 @@ fn tasks_use_local_venv_versions_without_lock_file() {
 
 #[test]
 fn module_found_only_in_local_venv_produces_hint() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("requirements.txt", "");
-    env.run_sh(&format!("{SYSTEM_PATH}; uv venv && uv pip install greet")).assert_exit_code(0);
+    // Install `greet` in `.venv` without declaring it as a dependency.
+    env.run_sh(&format!("{SET_SYSTEM_PATH}; uv venv && uv pip install greet")).assert_exit_code(0);
     let import_command = "python3 -c 'import greet'";
     env.run_sh(&format!("$titan map --cluster c.toml --sync -n0 {import_command} ::: 1"))
         .assert_exit_code(1)
@@ -346,6 +375,7 @@ fn module_found_only_in_local_venv_produces_hint() {
         .assert_exit_code(1)
         .assert_stderr_contains("'greet' is installed in .venv")
         .assert_stderr_contains("project's dependencies");
+    // There is no hint if `.venv` does not have the module either.
     run_task(&env, "python3 -c 'import misspelled'").assert_exit_code(1).assert_stderr_excludes("hint");
     env.write("requirements.txt", "greet");
     run_task(&env, import_command).assert_exit_code(0);
@@ -353,33 +383,36 @@ fn module_found_only_in_local_venv_produces_hint() {
 
 #[test]
 fn subprocess_with_empty_environment_can_import_project() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'app'\nversion = '1'"));
     env.write("src/app/__init__.py", "print('imported')");
     let code = "import subprocess, sys; sys.stdout.flush()
 subprocess.run([sys.executable, '-c', 'import app'], env={}, cwd='checks', check=True)";
-    assert_eq!(compare_with_uv_run(&env, ".", code), "imported\n");
+    assert_eq!(assert_matches_uv_run(&env, ".", code), "imported\n");
 }
 
 #[test]
-fn conflicting_requirements_fail_with_working_hint() {
-    let Some(env) = env_with_project() else { return };
+fn conflicting_requirements_fail_until_project_is_locked() {
+    let Some(env) = env_with_package_index() else { return };
     env.write("pyproject.toml", "[project]\nname = 'a'\nversion = '1'\ndependencies = ['greet==2']");
     env.write("requirements.txt", "greet==1");
     run_task(&env, "greet")
         .assert_exit_code(2)
         .assert_stderr_contains("combines pyproject.toml and requirements.txt")
         .assert_stderr_contains("run 'uv lock'");
-    env.run_sh(&format!("{SYSTEM_PATH}; uv lock")).assert_exit_code(0);
+    // Once `uv.lock` exists, titan ignores `requirements.txt`.
+    env.run_sh(&format!("{SET_SYSTEM_PATH}; uv lock")).assert_exit_code(0);
     assert_eq!(run_task(&env, "greet").assert_exit_code(0).stdout_text(), "greet 2\n");
 }
 
 #[test]
 fn outdated_pipfile_lock_is_reported() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("Pipfile.lock", r#"{"default": {"greet": {"version": "==1"}}}"#);
+    // Neither a name in a different case nor a package for another platform makes the lock file outdated.
     env.write("Pipfile", "[packages]\nGreet = '*'\nwindows = { version = '*', sys_platform = \"== 'win32'\" }");
     run_task(&env, "greet").assert_exit_code(0).assert_stderr_excludes("pipenv lock");
+    // A new package and an unsatisfied version constraint do.
     env.write("Pipfile", "[packages]\nadded = '*'\ngreet = { version = '>1' }");
     run_task(&env, "greet")
         .assert_exit_code(0)
@@ -388,17 +421,17 @@ fn outdated_pipfile_lock_is_reported() {
 
 #[test]
 fn git_dependency_uses_commit_from_poetry_lock() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("../cloned/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'cloned'\nversion = '1'"));
-    let commit = |marker| {
+    let commit_code_that_prints = |marker| {
         env.write("../cloned/src/cloned/__init__.py", format!("print('{marker}')"));
         let commit_script =
             "git init -q && git add . && git -c user.name=a -c user.email=a commit -qm a && git rev-parse HEAD";
         env.run_sh(&format!("cd ../cloned && {commit_script}")).assert_exit_code(0).stdout_text()
     };
-    let locked_commit = commit("locked");
+    let locked_commit = commit_code_that_prints("locked");
     let url = format!("file://{}", env.path("../cloned").display());
-    commit("newer");
+    commit_code_that_prints("newer");
     env.write("pyproject.toml", format!("[project]\nname = 'a'\nversion = '1'\ndependencies = ['cloned @ git+{url}']"));
     let source = format!("type = 'git'\nurl = '{url}'\nresolved_reference = '{}'", locked_commit.trim());
     env.write("poetry.lock", format!("[[package]]\nname = 'cloned'\nversion = '1'\n[package.source]\n{source}"));
@@ -410,7 +443,7 @@ fn git_dependency_uses_commit_from_poetry_lock() {
 
 #[test]
 fn poetry_and_pipenv_lock_files_are_used_or_reported() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     let windows_only_package = r#""absent": {"version": "==1", "markers": "os_name == 'nt'"}"#;
     env.write("Pipfile.lock", format!(r#"{{"default": {{"greet": {{"version": "==1"}}, {windows_only_package}}}}}"#));
     assert_eq!(
@@ -420,6 +453,7 @@ fn poetry_and_pipenv_lock_files_are_used_or_reported() {
     env.run_sh("rm Pipfile.lock").assert_exit_code(0);
 
     let write_lock_file = |fields| env.write("poetry.lock", format!("[[package]]\nname = 'greet'\n{fields}"));
+    // `poetry.lock` is not sufficient without `pyproject.toml`.
     write_lock_file("version = '1'");
     run_task(&env, "greet").assert_exit_code(2).assert_stderr_contains("poetry export");
     env.write("pyproject.toml", "[project]\nname = 'a'\nversion = '1'\ndependencies = ['greet']");
@@ -427,6 +461,7 @@ fn poetry_and_pipenv_lock_files_are_used_or_reported() {
         run_task(&env, "greet").assert_exit_code(0).assert_stderr_excludes("poetry export").stdout_text(),
         "greet 1\n"
     );
+    // If the locked version does not exist, or its Git source is incomplete, titan warns and ignores the lock file.
     for unusable_fields in ["version = '9'", "version = '1'\nsource.type = 'git'"] {
         write_lock_file(unusable_fields);
         assert_eq!(
@@ -438,7 +473,7 @@ fn poetry_and_pipenv_lock_files_are_used_or_reported() {
 
 #[test]
 fn backend_without_editable_support_still_provides_dependencies() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("pyproject.toml", COPYING_BUILD_SYSTEM);
     env.write("copying.py", COPYING_BACKEND);
     env.run_sh("python3 ../build.py app 1 py3-none-any greet==1 && mv ../wheels/app-* .").assert_exit_code(0);
@@ -448,12 +483,14 @@ fn backend_without_editable_support_still_provides_dependencies() {
 
 #[test]
 fn mac_host_gets_wheels_for_its_macos_version() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
+    // Publish one wheel for macOS 15 and one for macOS 26. The wheel's version is the macOS version that it requires.
     env.run_sh("for v in 15 26; do python3 ../build.py greet $v py3-none-macosx_${v}_0_arm64; done")
         .assert_exit_code(0);
     env.write("requirements.txt", "greet\n");
     env.write("../bin/sw_vers", "#!/bin/sh\necho 15.3.1");
-    // Fake a macOS interpreter. The setup script's output comes before that of titan's real interpreter search.
+    // Fake a macOS interpreter. Titan searches for interpreters with a script that prints one `titan-python` line for
+    // each. The setup script runs before that search, so its line comes first.
     let setup = "echo titan-python 3 11 0 arm64_darwin none /usr/bin/python3";
     env.write("c.toml", format!("[[host]]\nname = 'mac'\ncommand = ['sh']\nsetup = '{setup}'"));
     let output = env.run_sh(&format!("chmod +x ../bin/*; PATH=$PWD/../bin:$PATH {MAP_COMMAND} -n0 greet ::: 1"));
@@ -462,7 +499,7 @@ fn mac_host_gets_wheels_for_its_macos_version() {
 
 #[test]
 fn environment_is_rebuilt_only_when_requirements_change() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     let run_greet =
         || env.run_sh(&format!("{MAP_COMMAND} -n0 -s \"greet; python -c 'import greet'\" ::: 1")).assert_exit_code(0);
     env.write("requirements.txt", "greet==1\n");
@@ -478,7 +515,7 @@ fn environment_is_rebuilt_only_when_requirements_change() {
 
 #[test]
 fn backend_failure_warns_and_imports_project_from_source() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     let broken_build_system = "[build-system]\nrequires = []\nbuild-backend = 'none'";
     env.write(
         "pyproject.toml",
@@ -486,19 +523,21 @@ fn backend_failure_warns_and_imports_project_from_source() {
             "[project]\nname = 'my-app'\nversion = '3'\ndependencies = ['greet<2']\nscripts.app = 'app:main'\n{broken_build_system}"
         ),
     );
+    // The second iteration adds a lock file, and pins a Python version that does not exist.
     for (marker, prepare_script) in [("first", "true"), ("second", "uv lock && echo 3.99 > .python-version")] {
         let code = format!(
             "import greet, importlib.metadata as m\ndef main(): greet.main(); print('{marker}', m.version('my-app'))"
         );
         env.write("src/app/__init__.py", code);
         assert_eq!(
-            env.run_sh(&format!("{SYSTEM_PATH}; {prepare_script} && {MAP_COMMAND} --setup app -n0 app ::: 1"))
+            env.run_sh(&format!("{SET_SYSTEM_PATH}; {prepare_script} && {MAP_COMMAND} --setup app -n0 app ::: 1"))
                 .assert_exit_code(0)
                 .assert_stderr_count(1, "cannot build the package")
                 .stdout_text(),
             format!("greet 1\n{marker} 3\n")
         );
     }
+    // Changing a dependency makes the lock file outdated, which is an error.
     env.run_sh(&format!("sed -i 's/<2/>=2/' pyproject.toml; {MAP_COMMAND} -n0 app ::: 1"))
         .assert_exit_code(2)
         .assert_stderr_contains("uv.lock");
@@ -506,7 +545,8 @@ fn backend_failure_warns_and_imports_project_from_source() {
 
 #[test]
 fn host_with_uv_downloads_packages_itself() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
+    // Serve the package index over HTTP, so that the host can reach it. Port 0 selects a free port.
     let server = TestProcess::spawn(env.command("python3").args([
         "-u",
         "-m",
@@ -518,9 +558,11 @@ fn host_with_uv_downloads_packages_itself() {
         "0",
     ]));
     wait_until(WAIT_TIMEOUT, "the server listens", || server.stdout().ends_with(b"\n"));
+    // The server's first line has its URL in parentheses.
     let banner = String::from_utf8(server.stdout()).unwrap();
     env.write("uv.toml", format!("no-index = true\nfind-links = ['{}']\n", banner.split(['(', ')']).nth(1).unwrap()));
     env.write("requirements.txt", "greet\n");
+    // The environment contains `pylock.toml` only if the host installed the packages itself.
     let output =
         env.run_sh(&format!("{MAP_COMMAND} -n0 -s 'greet; ls $VIRTUAL_ENV/pylock.toml >&2' ::: 1")).assert_exit_code(0);
     assert_eq!(output.assert_stderr_contains("pylock.toml").stdout_text(), "greet 2\n");
@@ -528,9 +570,9 @@ fn host_with_uv_downloads_packages_itself() {
 
 #[test]
 fn missing_prerequisite_fails_once_before_tasks_start() {
-    let Some(env) = env_with_project() else { return };
-    let assert_rejected = |prefix: &str, reason: &str| {
-        env.run_sh(&format!("{prefix} {MAP_COMMAND} touch ::: {}", env.path("ran").display()))
+    let Some(env) = env_with_package_index() else { return };
+    let assert_rejected = |shell_prefix: &str, reason: &str| {
+        env.run_sh(&format!("{shell_prefix} {MAP_COMMAND} touch ::: {}", env.path("ran").display()))
             .assert_exit_code(2)
             .assert_stderr_count(1, "error:")
             .assert_stderr_contains(reason);
@@ -539,7 +581,9 @@ fn missing_prerequisite_fails_once_before_tasks_start() {
     };
     assert_rejected("", "found no uv.lock, requirements.txt or pyproject.toml");
     env.write("requirements.txt", "windows\n");
+    // The only wheel of this package is for another platform.
     assert_rejected("python3 ../build.py windows 1 py3-none-win_amd64;", "windows");
+    // Build a `PATH` directory without uv, and then remove Python from it too.
     assert_rejected(
         "mkdir ../bin; ln -s /usr/bin/* ../bin; rm -f ../bin/uv; PATH=$PWD/../bin",
         "uv is not installed on this machine",
@@ -551,7 +595,7 @@ fn missing_prerequisite_fails_once_before_tasks_start() {
 
 #[test]
 fn detached_batch_file_supports_venv() {
-    let Some(env) = env_with_project() else { return };
+    let Some(env) = env_with_package_index() else { return };
     env.write("requirements.txt", "greet==1\n");
     env.write("jobs.toml", "[[job]]\nname = 'a'\nvenv = true\nshell = 'greet > out'\noutputs = ['out']");
     env.run_titan("batch jobs.toml --cluster c.toml --detach").assert_exit_code(0);

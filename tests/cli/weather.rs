@@ -1,4 +1,7 @@
-//! Tests of `titan run weather`, which writes the mean and spread of an ensemble simulation to four files.
+//! Tests of `titan run weather`, which writes the mean and spread (standard deviation) of an ensemble simulation to
+//! four files.
+//!
+//! Each *member* of the ensemble is one simulation with a perturbed initial state, and runs as one task.
 
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
 
@@ -14,6 +17,7 @@ fn read_outputs(env: &TestEnv, dir: &str) -> [Vec<u8>; 4] {
 /// Reads a NumPy file that holds a matrix of little-endian `f64`, and returns its shape and values.
 fn read_npy(env: &TestEnv, name: &str) -> (String, Vec<f64>) {
     let bytes = env.read(name);
+    // The file starts with an 8-byte magic number and version, and the 2-byte length of the text header.
     assert_eq!(bytes[..8], *b"\x93NUMPY\x01\x00");
     let data_start = 10 + usize::from(u16::from_le_bytes([bytes[8], bytes[9]]));
     assert_eq!(data_start % 64, 0, "data is aligned");
@@ -24,6 +28,8 @@ fn read_npy(env: &TestEnv, name: &str) -> (String, Vec<f64>) {
     (shape.to_owned(), bytes[data_start..].as_chunks().0.iter().map(|value| f64::from_le_bytes(*value)).collect())
 }
 
+/// Asserts that `titan run weather ARGS` fails with a usage error that contains all `expected_texts`, and creates no
+/// files.
 #[track_caller]
 fn assert_rejected(args: &str, expected_texts: &[&str]) -> ProcessOutput {
     let env = TestEnv::new();
@@ -68,6 +74,7 @@ fn single_member_without_steps_yields_initial_state_and_no_spread() {
     assert_eq!(std::fs::read_dir(env.path("weather")).unwrap().count(), OUTPUT_FILES.len());
     let (shape, mean) = read_npy(&env, "weather/mean.npy");
     assert_eq!(shape, "(9, 8)");
+    // The values are water depths, which start in this range.
     assert!(mean.iter().all(|depth| (0.9..1.6).contains(depth)), "{mean:?}");
     assert!(read_npy(&env, "weather/spread.npy").1.iter().all(|spread| *spread == 0.0));
 }
@@ -75,6 +82,7 @@ fn single_member_without_steps_yields_initial_state_and_no_spread() {
 #[test]
 fn failed_member_is_excluded_and_reported() {
     let env = TestEnv::new();
+    // The injected fault makes the last member, number 4, panic. The output must equal that of a four-member ensemble.
     let output =
         env.run_titan_with_faults("panic:4", &format!("{WEATHER_ARGS} --json -o out --retries 0")).assert_exit_code(1);
     let summary = output.single_json_object();
@@ -95,6 +103,7 @@ fn dry_run_lists_members_and_writes_nothing() {
 
 #[test]
 fn rejects_out_of_range_options() {
+    // Each hint mentions the option's default or maximum.
     for members in ["0", "10001", "-1", "2.5", "many"] {
         assert_rejected(&format!("--members {members}"), &["--members", members, "hint:", "20"]);
     }
@@ -107,8 +116,8 @@ fn rejects_out_of_range_options() {
     for seed in ["-1", "18446744073709551616", "x"] {
         assert_rejected(&format!("--seed {seed}"), &["--seed", seed, "18446744073709551615"]);
     }
-    for perturb in ["-0.1", "1.01", "nan", "inf", "little"] {
-        assert_rejected(&format!("--perturb {perturb}"), &["--perturb", "hint:", "0.01"]);
+    for perturbation in ["-0.1", "1.01", "nan", "inf", "little"] {
+        assert_rejected(&format!("--perturb {perturbation}"), &["--perturb", "hint:", "0.01"]);
     }
     assert_rejected("--size 8x8", &["--size"]);
 }

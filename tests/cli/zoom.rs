@@ -6,10 +6,11 @@ use titan_tests::program;
 use titan_tests::test_env::TestEnv;
 use titan_tests::test_env::images::read_png;
 
-/// Arguments for a small video that renders in about a second.
+/// Arguments for a small video of 12 frames that renders in about a second.
 const VIDEO_ARGS: &str = "run zoom --view minibrot --palette gray --size 48x32 --seconds 2 --fps 6 --iterations 900";
 
-/// A fake `ffmpeg` that saves its arguments to the file `words`, and copies stdin to the output file.
+/// A fake `ffmpeg` that saves its arguments to the file `words`, and copies stdin to the output file. When asked for
+/// its encoders, it lists only `$CODEC`.
 const FAKE_FFMPEG: &str = "#!/bin/sh\n[ \"$2\" = -encoders ] && exec echo \"V..... $CODEC\"\necho \"$@\" > words\nfor last; do :; done\ncat > \"$last\"\n";
 
 #[test]
@@ -20,21 +21,26 @@ fn video_is_reproducible_and_last_frame_matches_still_image() {
     let video = env.read("film.y4m");
     let header = b"YUV4MPEG2 W48 H32 F6:1 Ip A1:1 C420jpeg XCOLORRANGE=LIMITED\n";
     assert!(video.starts_with(header) && video == env.read("again.y4m"));
+    // Each frame has the 6-byte marker "FRAME\n", and 1.5 bytes per pixel.
     assert_eq!(video.len(), header.len() + 12 * (6 + 48 * 32 * 3 / 2));
     assert_eq!(fs::read_dir(env.path("frames")).unwrap().count(), 12);
-    // The last frame shows the same view as a still image. With this palette, only points inside the set are black.
+    // The last frame shows the same view as a still image. Compare masks of the pixels that are inside the Mandelbrot
+    // set, which are the only black ones with this palette.
     env.run_titan("run mandelbrot --view minibrot --palette gray --size 48x32 --iterations 900 -o last.png")
         .assert_exit_code(0);
-    let [last_frame, previous_frame, still_image] = ["frames/00012.png", "frames/00011.png", "last.png"]
+    let [last_frame_mask, previous_frame_mask, still_image_mask] = ["frames/00012.png", "frames/00011.png", "last.png"]
         .map(|name| read_png(&env.path(name)).pixels().map(|pixel| pixel.0[0] < 8).collect::<Vec<bool>>());
     let count_differences = |a: &[bool], b: &[bool]| a.iter().zip(b).filter(|(a, b)| a != b).count();
-    let inside_count = still_image.iter().filter(|is_inside| **is_inside).count();
+    let inside_count = still_image_mask.iter().filter(|is_inside| **is_inside).count();
     assert!(
-        inside_count > 50 && count_differences(&last_frame, &still_image) < inside_count / 2,
+        inside_count > 50 && count_differences(&last_frame_mask, &still_image_mask) < inside_count / 2,
         "{inside_count} {}",
-        count_differences(&last_frame, &still_image)
+        count_differences(&last_frame_mask, &still_image_mask)
     );
-    assert!(count_differences(&previous_frame, &still_image) > count_differences(&last_frame, &still_image));
+    assert!(
+        count_differences(&previous_frame_mask, &still_image_mask)
+            > count_differences(&last_frame_mask, &still_image_mask)
+    );
     env.wait_for_cleanup();
 }
 
@@ -43,18 +49,20 @@ fn encodes_with_ffmpeg_or_falls_back_to_frame_files() {
     let env = TestEnv::new();
     env.run_titan(&format!("{VIDEO_ARGS} -o film.y4m")).assert_exit_code(0);
     program::write_executable(&env.path("ffmpeg"), FAKE_FFMPEG.as_bytes());
+    // Titan warns if the only available encoder produces videos that browsers cannot play.
     env.run_sh(&format!("CODEC=mpeg4 PATH=$PWD:$PATH $titan {VIDEO_ARGS} -o film.mkv"))
         .assert_exit_code(0)
         .assert_stderr_contains("browsers may not play");
     env.run_sh(&format!("CODEC=libvpx-vp9 PATH=$PWD:$PATH $titan {VIDEO_ARGS} -o film.mkv"))
         .assert_exit_code(0)
         .assert_stderr_count(0, "browsers");
-    // The encoder input uses BT.709 and raw video uses BT.601, but gray has the same bytes in both color matrices.
+    // The fake encoder copies its input, which uses the BT.709 color matrix. The raw video uses BT.601, but gray has
+    // the same bytes in both.
     assert!(env.read("film.mkv") == env.read("film.y4m"));
     for args in ["-f yuv4mpegpipe -i - -vf setparams=colorspace=bt709", "-c:v libvpx-vp9", "-f matroska"] {
         assert!(env.read_text("words").contains(args), "{args}");
     }
-    // The encoder fails before reading any input, partway through the video, or after reading all of it.
+    // Make the encoder fail before reading any input, partway through the video, or after reading all of it.
     let long_video_args = VIDEO_ARGS.replace("--fps 6", "--fps 60");
     for read_command in ["", "head -c 9999 > start", "cat > all"] {
         let script = format!("#!/bin/sh\n{read_command}\necho 'Unknown encoder libx264' >&2\nexit 1\n");
@@ -64,7 +72,8 @@ fn encodes_with_ffmpeg_or_falls_back_to_frame_files() {
         assert!(output.stderr.contains(".y4m") && !env.path("bad.mp4").exists());
     }
     fs::remove_file(env.path("ffmpeg")).unwrap();
-    // Use an empty `PATH` directory, so that titan cannot find an installed ffmpeg.
+    // Without ffmpeg, titan writes one image per frame and shows how to encode them. Use an empty `PATH` directory, so
+    // that titan cannot find an installed ffmpeg.
     env.run_sh(&format!("mkdir bin; PATH=$PWD/bin $titan {VIDEO_ARGS} -o film.mp4"))
         .assert_exit_code(0)
         .assert_stderr_contains(if cfg!(target_vendor = "apple") {
@@ -82,10 +91,11 @@ fn raw_video_is_bt_601_and_encoded_video_is_bt_709() {
     let env = TestEnv::new();
     program::write_executable(&env.path("ffmpeg"), FAKE_FFMPEG.as_bytes());
     fs::write(env.path("red.map"), "255 0 0\n").unwrap();
-    for (output_name, yuv) in [("a.y4m", [81, 90, 240]), ("a.mp4", [63, 102, 240])] {
+    // Render one pure red frame of 2x2 pixels. The last three bytes of the file are then its Y, U and V values.
+    for (output_name, expected_yuv) in [("a.y4m", [81, 90, 240]), ("a.mp4", [63, 102, 240])] {
         let video_args = "run zoom --center 1,1 --from 0.1 --to 0.01 --size 2x2 --seconds 1 --fps 1 --palette red.map";
         env.run_sh(&format!("PATH=$PWD:$PATH $titan {video_args} -o {output_name}")).assert_exit_code(0);
-        assert_eq!(env.read(output_name).last_chunk(), Some(&yuv), "{output_name}");
+        assert_eq!(env.read(output_name).last_chunk(), Some(&expected_yuv), "{output_name}");
     }
 }
 
@@ -93,6 +103,7 @@ fn raw_video_is_bt_601_and_encoded_video_is_bt_709() {
 fn resumed_video_is_identical() {
     let env = TestEnv::new();
     env.run_titan(&format!("{VIDEO_ARGS} -o whole.y4m")).assert_exit_code(0);
+    // Tasks 0 to 2 complete, and the injected fault blocks all later ones.
     let mut titan = env.spawn_titan_with_faults("block:3..", &format!("{VIDEO_ARGS} -v -o film.y4m"));
     titan.wait_for_stderr_count(3, ": done in ");
     titan.send_signal(rustix::process::Signal::INT);
@@ -116,5 +127,6 @@ fn rejects_invalid_video_options_with_hint() {
     ] {
         env.run_titan(&format!("run zoom {options}")).assert_exit_code(2).assert_stderr_contains(message);
     }
+    // Control case: valid options are accepted.
     assert!(env.run_titan("run zoom --preview --dry-run").assert_exit_code(0).stdout_text().contains("frames 1 to "));
 }

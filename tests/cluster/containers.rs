@@ -10,6 +10,9 @@ use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait::poll_until;
 use titan_tests::testbed::{Signal, wait_until};
 
+const EXIT_NO_WORKERS: i32 = 3;
+const EXIT_SIGINT: i32 = 130;
+
 /// Writes a `cluster.toml` whose only host is `container`.
 fn write_cluster_file(env: &TestEnv, container: &str) {
     env.write("cluster.toml", format!("[[host]]\ncontainer = \"{container}\"\n"));
@@ -29,7 +32,7 @@ fn existing_pod_runs_commands() {
     let output = TestProcess::spawn(&mut kubernetes.titan_command(&env, &args)).wait().assert_exit_code(0);
     assert_eq!(output.stdout_text(), "a pod-1\nb pod-1\n");
 
-    // The user alice has no permissions.
+    // The same command fails with the credentials of the user alice, who has no permissions.
     let mut alice_command = kubernetes.titan_command(&env, &args);
     let output = TestProcess::spawn(alice_command.env("KUBECONFIG", kubernetes.user_kubeconfig())).wait();
     output
@@ -69,8 +72,8 @@ fn cancel_only_batch(podman: &Podman, env: &TestEnv) {
         .assert_exit_code(0);
 }
 
-/// Asserts that titan's processes exit and are reaped, so that the container has only PID 1 and the `ps` command
-/// itself.
+/// Waits until titan's processes have exited and been reaped, so that the container has only PID 1 (`sleep`) and the
+/// `ps` command itself. Panics on timeout.
 #[track_caller]
 fn assert_no_leftover_processes(podman: &Podman, container: &str) {
     let mut ps_output = String::new();
@@ -109,7 +112,8 @@ fn container_task_script() -> String {
     format!("podman run --rm --name X {} sh -c '{script}' {{}}", Podman::IMAGE)
 }
 
-/// Starts a batch that runs [`container_task_script`], and waits until the container is running.
+/// Starts a batch that runs [`container_task_script`], and waits until the container has printed its first line to the
+/// file `up`.
 fn spawn_container_task(podman: &Podman, env: &TestEnv, extra_args: &[&str]) -> TestProcess {
     let mut command = podman.titan_command(env, &["map", "--kill-after", "100ms"]);
     let process =
@@ -139,7 +143,7 @@ fn task_container_is_removed_on_interrupt_cancel_or_kill() {
     let env = TestEnv::new();
     let process = spawn_container_task(&podman, &env, &[]);
     Podman::send_signal_to_program(&process, Signal::INT);
-    process.wait().assert_exit_code(130);
+    process.wait().assert_exit_code(EXIT_SIGINT);
     assert_eq!(podman.list_containers(), "", "after Ctrl-C");
 
     let env = TestEnv::new();
@@ -148,16 +152,18 @@ fn task_container_is_removed_on_interrupt_cancel_or_kill() {
     process.wait();
     assert_eq!(podman.list_containers(), "", "after titan cancel");
 
+    // With `--lease 0`, the agent stops its tasks as soon as it loses the connection to titan.
     let env = TestEnv::new();
     let process = spawn_container_task(&podman, &env, &["--lease", "0"]);
     Podman::send_signal_to_program(&process, Signal::KILL);
     wait_until(WAIT_TIMEOUT, "the agent has removed the container", || podman.list_containers().is_empty());
 
+    // If the agent is killed, its parent process (the watcher) cleans up after it.
     let env = TestEnv::new();
     let _process = spawn_container_task(&podman, &env, &[]);
     let container_id = podman.run_podman(&["ps", "--quiet"]);
     env.agent_pids().into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
-    // The retry starts a new container, so check only for the original one.
+    // Titan retries the task in a new container, so check only for the original container.
     let is_removed = || !podman.run_podman(&["ps", "--all", "--quiet"]).contains(&container_id);
     wait_until(WAIT_TIMEOUT, "the watcher has removed the container", is_removed);
 }
@@ -168,7 +174,7 @@ fn missing_container_reports_podman_error() {
     let env = TestEnv::new();
     write_cluster_file(&env, "podman:c1");
     let args = ["map", "--cluster", "cluster.toml", "echo", ":::", "1"];
-    let output = TestProcess::spawn(&mut podman.titan_command(&env, &args)).wait().assert_exit_code(3);
+    let output = TestProcess::spawn(&mut podman.titan_command(&env, &args)).wait().assert_exit_code(EXIT_NO_WORKERS);
     output
         .assert_stderr_contains("no such container")
         .assert_stderr_contains("check that 'podman exec -i c1 sh' ")

@@ -8,6 +8,7 @@ use titan_tests::local_comparison::assert_matches_local_run;
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::{Signal, wait_until};
 
+const EXIT_NO_WORKERS: i32 = 3;
 const KUBERNETES_GUIDE: &str = include_str!("../../docs/guides/kubernetes.md");
 /// A task script that blocks until [`KubernetesEnv::unblock_pod`] is called for its pod.
 const BLOCKING_TASK_SCRIPT: &str =
@@ -38,9 +39,9 @@ impl KubernetesEnv {
     /// Creates or updates alice's role, and waits until she is allowed to create pods.
     fn apply_role(&self, role_manifest: &str) {
         self.cluster.apply(role_manifest);
-        let mut can_create_pods = self.cluster.command(&self.env, "kubectl");
-        can_create_pods.args(["auth", "can-i", "create", "pods", "--namespace=ml", "--as=alice"]);
-        wait_until(WAIT_TIMEOUT, "the role is in effect", || can_create_pods.output().unwrap().status.success());
+        let mut permission_check = self.cluster.command(&self.env, "kubectl");
+        permission_check.args(["auth", "can-i", "create", "pods", "--namespace=ml", "--as=alice"]);
+        wait_until(WAIT_TIMEOUT, "the role is in effect", || permission_check.output().unwrap().status.success());
     }
 
     fn titan_command(&self, args: &[&str]) -> Command {
@@ -65,8 +66,10 @@ impl KubernetesEnv {
         )
     }
 
-    /// Starts the mock image registry in `registry.py`. Its `box` repository is unavailable until
-    /// [`TestEnv::unblock_tasks`] is called.
+    /// Starts the mock image registry in `registry.py`. Returns `None` if Python is not installed.
+    ///
+    /// The registry's `box` repository is unavailable until [`TestEnv::unblock_tasks`] creates the file that the
+    /// registry checks for.
     fn start_registry(&self) -> Option<TestProcess> {
         titan_prerequisites::has_programs(&["python3"]).then(|| {
             let mut command = self.cluster.command(&self.env, "python3");
@@ -94,7 +97,7 @@ impl KubernetesEnv {
         wait_until(WAIT_TIMEOUT, "all pods are deleted", || self.pod_names().is_empty());
     }
 
-    /// Kills titan and the guard process that would clean up after it, which simulates a power failure.
+    /// Simulates a power failure by killing both titan and the guard process that would clean up after titan.
     fn kill_without_cleanup(&self, mut process: TestProcess) {
         process.send_signal(Signal::STOP);
         let is_guard = |pid: &u32| {
@@ -130,11 +133,11 @@ fn pod_results_match_local_run() {
     let Some(k8s) = KubernetesEnv::start() else { return };
     assert_matches_local_run(&k8s.env.path(""), &kubernetes_arg(",pods=2"), |args| k8s.run_titan(args));
     k8s.wait_for_no_pods();
-    let host = &k8s
+    let host_info = &k8s
         .run_titan(&["hosts", "--json", &kubernetes_arg(",memory=64M")])
         .assert_exit_code(0)
         .single_json_object()["hosts"][0];
-    assert_eq!((host["cores"].as_u64(), host["memory"].as_u64()), (Some(1), Some(64 << 20)));
+    assert_eq!((host_info["cores"].as_u64(), host_info["memory"].as_u64()), (Some(1), Some(64 << 20)));
     k8s.wait_for_no_pods();
 }
 
@@ -174,23 +177,24 @@ fn pod_uses_template_and_resource_requests() {
                     securityContext: {readOnlyRootFilesystem: true}\n    \
                     volumeMounts: [{name: tmp, mountPath: /tmp}]\n  volumes: [{name: tmp, emptyDir: {}}]";
     k8s.env.write("pod.yaml", template.replace("IMAGE", KubernetesCluster::IMAGE));
-    let pods_arg = "--kubernetes=template=pod.yaml,gpus=2,memory=1G";
+    let template_arg = "--kubernetes=template=pod.yaml,gpus=2,memory=1G";
     let script = "echo {} $MARK $CUDA_VISIBLE_DEVICES";
     assert_eq!(
-        k8s.run_titan(&["map", pods_arg, "--gpus=2", "-s", script, ":::", "1"]).assert_exit_code(0).stdout_text(),
+        k8s.run_titan(&["map", template_arg, "--gpus=2", "-s", script, ":::", "1"]).assert_exit_code(0).stdout_text(),
         "1 set 0,1\n"
     );
+    // The memory limit in the template determines how much memory a task can request.
     k8s.env.write(
         "pod.yaml",
         k8s.env.read_text("pod.yaml").replace("    env:", "    resources: {limits: {memory: 1Gi}}\n    env:"),
     );
-    let oversized_args = ["map", "--kubernetes=template=pod.yaml", "--memory=2G", "echo", ":::", "1"];
-    k8s.run_titan(&oversized_args).assert_exit_code(1).assert_stderr_contains("1 GiB of memory");
+    let too_much_memory_args = ["map", "--kubernetes=template=pod.yaml", "--memory=2G", "echo", ":::", "1"];
+    k8s.run_titan(&too_much_memory_args).assert_exit_code(1).assert_stderr_contains("1 GiB of memory");
 
     // A misspelled field is reported by name.
     k8s.env.write("pod.yaml", guide_manifest("Pod").replace("volumes:", "volumez:"));
     k8s.run_titan(&["map", &kubernetes_arg(",template=pod.yaml"), "echo", ":::", "1"])
-        .assert_exit_code(3)
+        .assert_exit_code(EXIT_NO_WORKERS)
         .assert_stderr_contains("spec.volumez");
     // The guide's template mounts a volume claim that does not exist, so the pod stays pending.
     k8s.env.write("pod.yaml", guide_manifest("Pod"));
@@ -246,8 +250,8 @@ fn orphaned_pods_are_adopted_by_resume_or_deleted_by_clean() {
     assert_eq!(k8s.run_titan(&["resume"]).assert_exit_code(0).stdout_text(), format!("1 {pod}\n"));
     k8s.wait_for_no_pods();
 
-    // Without a resume, the running pod exits when its lease expires. The second pod stays pending, because the node
-    // has too few CPUs for both. `titan clean` must delete both pods.
+    // Without a resume, the running pod exits when its lease (how long it may run without contact with titan) expires.
+    // The second pod stays pending, because the node has too few CPUs for both. `titan clean` must delete both pods.
     k8s.env.write(
         "c.toml",
         "[scheduler]\nheartbeat = '1s'\nunhealthy_after = '4s'\nlease = '6s'\n[[host]]\nslots = 1\n".to_owned()
@@ -265,7 +269,7 @@ fn orphaned_pods_are_adopted_by_resume_or_deleted_by_clean() {
     assert_eq!(report["hosts"][0]["pods"].as_array().unwrap().len(), 2);
     k8s.wait_for_no_pods();
     k8s.run_titan(&["clean", "--kubernetes=namespace=ml"]).assert_exit_code(0);
-    // The namespace is misspelled on purpose.
+    // A misspelled namespace is an error. Run this as the cluster administrator, because alice's role covers only `ml`.
     let admin_process =
         TestProcess::spawn(&mut k8s.cluster.titan_command(&k8s.env, &["clean", "--kubernetes=namespace=lm"]));
     assert!(admin_process.wait().assert_exit_code(1).stdout_text().contains("namespaces \"lm\" not found"));
@@ -275,10 +279,11 @@ fn orphaned_pods_are_adopted_by_resume_or_deleted_by_clean() {
 fn permission_and_quota_errors_include_kubernetes_message() {
     let Some(k8s) = KubernetesEnv::start_without_role() else { return };
     let run_expecting_no_workers =
-        |pods_arg: &str| k8s.run_titan(&["map", pods_arg, "echo", ":::", "1"]).assert_exit_code(3);
+        |arg: &str| k8s.run_titan(&["map", arg, "echo", ":::", "1"]).assert_exit_code(EXIT_NO_WORKERS);
     run_expecting_no_workers(&kubernetes_arg(""))
         .assert_stderr_contains("User \"alice\" cannot create resource \"pods\"")
         .assert_stderr_excludes("startup file");
+    // Let alice create pods, but not run commands in them.
     k8s.apply_role(&guide_manifest("Role").replace("pods/exec", "pods/log"));
     run_expecting_no_workers(&kubernetes_arg(""))
         .assert_stderr_contains("User \"alice\" cannot")
@@ -302,12 +307,13 @@ fn permission_and_quota_errors_include_kubernetes_message() {
 fn invalid_or_forbidden_image_fails_immediately() {
     let Some(k8s) = KubernetesEnv::start() else { return };
     let Some(_registry) = k8s.start_registry() else { return };
-    // The mock registry responds with the HTTP status that the repository is named after.
+    // The mock registry responds with the HTTP status that the repository is named after. The name `A` is invalid
+    // because it is uppercase.
     for (repository, expected_error) in
         [("404", "not found"), ("401", "Unauthorized"), ("403", "Forbidden"), ("A", "InvalidImageName")]
     {
-        let pods_arg = format!("--kubernetes=127.0.0.1:5000/{repository}:1,namespace=ml,pods=20");
-        let output = k8s.run_titan(&["map", &pods_arg, "echo", ":::", "1"]).assert_exit_code(3);
+        let image_arg = format!("--kubernetes=127.0.0.1:5000/{repository}:1,namespace=ml,pods=20");
+        let output = k8s.run_titan(&["map", &image_arg, "echo", ":::", "1"]).assert_exit_code(EXIT_NO_WORKERS);
         // "cannot start" is printed twice: when the pull fails, and in the summary.
         output
             .assert_stderr_contains(expected_error)
@@ -322,18 +328,20 @@ fn invalid_or_forbidden_image_fails_immediately() {
 fn image_pull_waits_for_registry_until_start_timeout() {
     let Some(k8s) = KubernetesEnv::start() else { return };
     let Some(_registry) = k8s.start_registry() else { return };
+    // The mock registry always responds with HTTP status 429 for the repository `429`.
     let host_table = "[[host]]\nkubernetes = '127.0.0.1:5000/429:1,namespace=ml,pods=20'";
     k8s.env.write("c.toml", format!("[ssh]\nstart_timeout = '3s'\n{host_table}"));
-    let output = k8s.run_titan(&["map", "--cluster=c.toml", "echo", ":::", "1"]).assert_exit_code(3);
+    let output = k8s.run_titan(&["map", "--cluster=c.toml", "echo", ":::", "1"]).assert_exit_code(EXIT_NO_WORKERS);
     output
         .assert_stderr_count(2, "within 3 s: ErrImagePull")
         .assert_stderr_contains("429 Too Many Requests")
         .assert_stderr_contains("start_timeout");
     k8s.wait_for_no_pods();
 
-    let pods_arg = "--kubernetes=127.0.0.1:5000/box:1,namespace=ml";
-    let mut process = TestProcess::spawn(&mut k8s.titan_command(&["map", pods_arg, "echo", ":::", "1"]));
+    let image_arg = "--kubernetes=127.0.0.1:5000/box:1,namespace=ml";
+    let mut process = TestProcess::spawn(&mut k8s.titan_command(&["map", image_arg, "echo", ":::", "1"]));
     process.wait_for_stderr("503 Service Unavailable");
+    // Make the `box` repository available.
     k8s.env.unblock_tasks();
     assert_eq!(process.wait().assert_exit_code(0).stdout_text(), "1\n");
 }
@@ -344,16 +352,27 @@ fn restricted_namespace_runs_default_pod_and_suggests_template_fix() {
     let print_uid = |extra_settings| k8s.run_titan(&["map", &kubernetes_arg(extra_settings), "id", ":::", "-u"]);
     assert_eq!(print_uid("").assert_exit_code(0).stdout_text(), "0\n");
     k8s.cluster.kubectl(&["label", "namespace", "ml", "pod-security.kubernetes.io/enforce=restricted"]);
-    let mut create_pod = k8s.cluster.command(&k8s.env, "kubectl");
-    create_pod.args(["run", "probe", "--namespace=ml", "--dry-run=server", "--image", KubernetesCluster::IMAGE]);
-    wait_until(WAIT_TIMEOUT, "the security level is enforced", || !create_pod.output().unwrap().status.success());
+    let mut create_pod_dry_run = k8s.cluster.command(&k8s.env, "kubectl");
+    create_pod_dry_run.args([
+        "run",
+        "probe",
+        "--namespace=ml",
+        "--dry-run=server",
+        "--image",
+        KubernetesCluster::IMAGE,
+    ]);
+    wait_until(WAIT_TIMEOUT, "the security level is enforced", || {
+        !create_pod_dry_run.output().unwrap().status.success()
+    });
+    // Titan now runs its pods as the user `nobody`.
     assert_eq!(print_uid("").assert_exit_code(0).stdout_text(), "65534\n");
     assert_matches_local_run(&k8s.env.path(""), &kubernetes_arg(""), |args| k8s.run_titan(args));
 
-    // A template without a security context is rejected. Appending the YAML from the hint must fix it.
+    // A template without a security context is rejected. Appending the YAML that the error message suggests must fix
+    // the template.
     let template = "apiVersion: v1\nkind: Pod\nspec:\n  containers:\n  - name: main\n";
     k8s.env.write("pod.yaml", template);
-    let output = print_uid(",template=pod.yaml").assert_exit_code(3);
+    let output = print_uid(",template=pod.yaml").assert_exit_code(EXIT_NO_WORKERS);
     output.assert_stderr_contains("violates PodSecurity");
     let (_, suggested_yaml) =
         output.stderr.lines().find_map(|line| line.split_once("template this ")).expect(&output.stderr);

@@ -1,13 +1,20 @@
 //! Tests for allocations on a real Slurm cluster. Titan requests nodes while tasks are pending, and must release them
 //! no matter how it exits.
+//!
+//! In this file, "job" always means a Slurm job. The nodes are named n1, n2 and so on, and node nK has two cores and K
+//! GPUs. The no-op `: {}` in a task script keeps titan from appending the task's value to the script.
 
 use std::collections::BTreeSet;
 
 use titan_prerequisites::has_programs;
 use titan_tests::project_fixtures::numpy_wheel_dir;
 use titan_tests::slurm_cluster::SlurmCluster;
-use titan_tests::test_env::{TestProcess, WAIT_TIMEOUT};
+use titan_tests::test_env::{ProcessOutput, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::{Signal, wait_until};
+
+const EXIT_TASKS_FAILED: i32 = 1;
+const EXIT_USAGE: i32 = 2;
+const EXIT_NO_WORKERS: i32 = 3;
 
 #[test]
 fn nodes_are_allocated_on_demand_and_released_when_idle() {
@@ -38,9 +45,10 @@ fn nodes_are_allocated_on_demand_and_released_when_idle() {
         .run_sh("salloc --quiet -N2 -c2 $titan map --slurm -k -s 'echo {} $SLURMD_NODENAME' ::: 1 2 3 4")
         .stdout_text();
     assert_eq!(stdout.lines().count(), 4, "{stdout}");
-    assert!(stdout.lines().all(|line| line.contains(" n")), "{stdout}");
+    assert!(stdout.lines().all(|line| line.contains(" n")), "each line must contain a node name: {stdout}");
 
-    // A pool in the cluster file releases its idle nodes while other hosts are still running tasks.
+    // A Slurm entry in the cluster file (named `pool` here) releases its idle nodes while other hosts are still running
+    // tasks.
     let cluster_file =
         "[[host]]\nname = \"pool\"\nslurm = \"-c 1\"\nnodes = 2\nidle = \"100ms\"\n[[host]]\nlocal = true\nslots = 1\n";
     env.write("c.toml", cluster_file);
@@ -61,12 +69,12 @@ fn queue_is_empty_after_sigterm_or_sigkill() {
     let args = ["map", "--slurm=-c 2", "-v", "-s", "sleep 1000", ":::", "1", "2", "3"];
     for signal in [Signal::TERM, Signal::KILL] {
         // The first batch occupies the only node, so the second batch's job stays pending.
-        let mut first = TestProcess::spawn(&mut slurm.titan_command(&args));
-        first.wait_for_stderr("task 1 started");
-        let mut second = TestProcess::spawn(&mut slurm.titan_command(&args));
-        second.wait_for_stderr("slurm: pending in the Slurm queue (Resources)");
+        let mut running_batch = TestProcess::spawn(&mut slurm.titan_command(&args));
+        running_batch.wait_for_stderr("task 1 started");
+        let mut pending_batch = TestProcess::spawn(&mut slurm.titan_command(&args));
+        pending_batch.wait_for_stderr("slurm: pending in the Slurm queue (Resources)");
         assert_eq!(slurm.jobs().len(), 2);
-        for mut process in [second, first] {
+        for mut process in [pending_batch, running_batch] {
             process.send_signal(signal);
             process.wait();
         }
@@ -74,7 +82,7 @@ fn queue_is_empty_after_sigterm_or_sigkill() {
         wait_until(WAIT_TIMEOUT, "all agents have exited", || env.agent_pids().is_empty());
     }
     let output = TestProcess::spawn(&mut slurm.titan_command(&["map", "--slurm=-p none", "echo", ":::", "1"])).wait();
-    output.assert_exit_code(3).assert_stderr_contains("Invalid partition name specified");
+    output.assert_exit_code(EXIT_NO_WORKERS).assert_stderr_contains("Invalid partition name specified");
 }
 
 #[test]
@@ -98,21 +106,23 @@ fn resume_after_sigkill_does_not_wait_for_lease() {
 fn tasks_use_allocated_resources_and_survive_node_loss() {
     let Some(slurm) = SlurmCluster::start(2) else { return };
     let env = slurm.env();
-    let too_much_memory =
-        slurm.run_titan(&["map", "--slurm=--mem=300", "--memory", "20G", "echo", ":::", "1"]).assert_exit_code(1);
-    assert!(too_much_memory.stderr.contains("300 MiB of memory"), "{}", too_much_memory.stderr);
-    let timeout_too_long =
-        slurm.run_titan(&["map", "--slurm=-t 10", "--timeout", "1h", "echo", ":::", "1"]).assert_exit_code(2);
+    let memory_output = slurm
+        .run_titan(&["map", "--slurm=--mem=300", "--memory", "20G", "echo", ":::", "1"])
+        .assert_exit_code(EXIT_TASKS_FAILED);
+    assert!(memory_output.stderr.contains("300 MiB of memory"), "{}", memory_output.stderr);
+    let timeout_output =
+        slurm.run_titan(&["map", "--slurm=-t 10", "--timeout", "1h", "echo", ":::", "1"]).assert_exit_code(EXIT_USAGE);
     assert!(
-        timeout_too_long.stderr.contains("must be shorter than the allocation's time limit (-t 10)"),
+        timeout_output.stderr.contains("must be shorter than the allocation's time limit (-t 10)"),
         "{}",
-        timeout_too_long.stderr
+        timeout_output.stderr
     );
-    let dry_run = slurm.run_titan(&["map", "--dry-run", "--slurm=-c 2 -t 1h", "echo", ":::", "1"]).assert_exit_code(0);
+    let dry_run_output =
+        slurm.run_titan(&["map", "--dry-run", "--slurm=-c 2 -t 1h", "echo", ":::", "1"]).assert_exit_code(0);
     assert!(
-        dry_run.stderr.contains("srun -u -N1 -n1 '--job-name=titan-ID' '--cpus-per-task=2' '--time=60' /bin/sh"),
+        dry_run_output.stderr.contains("srun -u -N1 -n1 '--job-name=titan-ID' '--cpus-per-task=2' '--time=60' /bin/sh"),
         "{}",
-        dry_run.stderr
+        dry_run_output.stderr
     );
 
     // Inside a job, a bare `--slurm` uses that job's GPUs, while `--slurm=OPTIONS` submits a separate job.
@@ -133,6 +143,7 @@ fn tasks_use_allocated_resources_and_survive_node_loss() {
         "1000",
     ]));
     gpu_holder.wait_for_stderr("task 1 started");
+    // The task prints its GPU's device number on the node, then the GPU's index among those that titan can use.
     let script = "echo $CUDA_VISIBLE_DEVICES $TITAN_RESOURCE_GPU; : {}";
     let gpu_output = slurm
         .run_titan(&["map", "--slurm=-w n2 --gres=gpu:1", "--resource", "gpu=1", "-s", script, ":::", "1"])
@@ -169,14 +180,15 @@ fn synced_project_runs_in_venv_and_supports_fetch() {
     env.write("c.toml", "[[host]]\nname = 'pool'\nslurm = '-c 1'\nnodes = 2\nsetup = 'PATH=/usr/bin:/bin'");
     slurm
         .run_titan(&["map", "--cluster", "c.toml", "--sync", "--venv", "python", "train.py", ":::", "0", "1"])
-        .assert_exit_code(1)
+        .assert_exit_code(EXIT_TASKS_FAILED)
         .assert_stderr_count(1, "installing");
     assert_eq!(env.read_text("0.txt"), "[0 1 2]");
+    // The second task failed, so its file arrives only with `titan fetch`, in the directory `BATCH_ID-2`.
     slurm.run_titan(&["fetch", "map"]).assert_exit_code(0);
     assert_eq!(env.run_sh("cat ./*-2/1.txt").stdout_text(), "[0 1 2]");
     slurm
         .run_titan(&["map", "--slurm=-c 1", "--gpus", "1", "echo", ":::", "1"])
-        .assert_exit_code(2)
+        .assert_exit_code(EXIT_USAGE)
         .assert_stderr_contains("add --gres=gpu:1");
     slurm.wait_for_no_jobs();
 }
@@ -189,7 +201,7 @@ fn checkpoint_is_saved_before_time_limit() {
     let mut command =
         slurm.titan_command(&["map", "--slurm=-c 1 -t 1", "--checkpoint", "state", "-s", script, ":::", "1"]);
     // This blocks until the one-minute allocation is about to expire.
-    let output = titan_tests::test_env::ProcessOutput::from(command.output().unwrap()).assert_exit_code(0);
+    let output = ProcessOutput::from(command.output().unwrap()).assert_exit_code(0);
     assert_eq!(output.assert_stderr_contains("the allocation is about to expire").stdout_text(), "saved\n");
     slurm.wait_for_no_jobs();
 }

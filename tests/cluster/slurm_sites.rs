@@ -1,4 +1,7 @@
-//! Tests for the Slurm options, environment variables and policies that vary between sites.
+//! Tests for the Slurm options, environment variables and policies that vary between sites (Slurm installations).
+//!
+//! In this file, "job" always means a Slurm job, and the "enclosing job" is the one in which titan itself runs. The
+//! nodes are named n1, n2 and so on, and node nK has two cores and K GPUs.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +11,10 @@ use titan_tests::slurm_cluster::SlurmCluster;
 use titan_tests::test_env::{ProcessOutput, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::{Signal, wait_until};
 
-/// Returns a task script that waits until `task_count` tasks have started, then prints `text`.
+const EXIT_NO_WORKERS: i32 = 3;
+
+/// Returns a task script that waits until `task_count` tasks have started, then prints `text`. Also resets the
+/// directory in which the tasks record their start.
 fn barrier_script(slurm: &SlurmCluster, task_count: usize, text: &str) -> String {
     slurm.run_sh("rm -rf started; mkdir started").assert_exit_code(0);
     format!("touch started/{{}}; until test $(ls started | wc -l) -ge {task_count}; do sleep 0.05; done; echo {text}")
@@ -19,7 +25,8 @@ fn unique_stdout_lines(output: ProcessOutput) -> BTreeSet<String> {
     output.assert_exit_code(0).stdout_text().lines().map(str::to_owned).collect()
 }
 
-/// Submits `script` with sbatch, waits for the job, and returns its exit code and output.
+/// Submits `script` with sbatch, waits for the job, and returns its exit code and output. In the script, `$titan` is
+/// the path of the titan executable.
 fn run_sbatch(slurm: &SlurmCluster, sbatch_options: &str, script: &str) -> ProcessOutput {
     slurm
         .env()
@@ -40,12 +47,15 @@ fn job_is_found_despite_hidden_partition_and_squeue_filters() {
             command.env("SQUEUE_PARTITION", "batch").env("SQUEUE_STATES", "CD").env("SLURM_LABELIO", "1"),
         )
     };
-    let mut first = spawn_batch();
-    first.wait_for_stderr("task 1 started");
-    let mut second = spawn_batch();
-    second.wait_for_stderr("pending in the Slurm queue (Resources)");
+    let mut running_batch = spawn_batch();
+    running_batch.wait_for_stderr("task 1 started");
+    let mut pending_batch = spawn_batch();
+    pending_batch.wait_for_stderr("pending in the Slurm queue (Resources)");
     slurm.env().unblock_tasks();
-    assert_eq!([first, second].map(|process| process.wait().assert_exit_code(0).stdout_text()), ["1\n", "1\n"]);
+    assert_eq!(
+        [running_batch, pending_batch].map(|process| process.wait().assert_exit_code(0).stdout_text()),
+        ["1\n", "1\n"]
+    );
     slurm.wait_for_no_jobs();
 }
 
@@ -103,7 +113,7 @@ fn tasks_use_all_gpus_of_enclosing_job() {
 #[test]
 fn tasks_inherit_cores_and_environment_of_enclosing_job() {
     let Some(slurm) = SlurmCluster::start(1) else { return };
-    // Since Slurm 23.11, srun reads the job's `--cpus-per-task` from the environment.
+    // In Slurm 23.11 and later, srun reads the job's `--cpus-per-task` from the environment.
     let script = barrier_script(&slurm, 2, "$(nproc)");
     let job_script = format!("SRUN_CPUS_PER_TASK=1 $titan map --slurm -s '{script}' ::: 1 2");
     assert_eq!(unique_stdout_lines(run_sbatch(&slurm, "-n2 -c1", &job_script)), ["2".into()].into());
@@ -139,13 +149,14 @@ fn batch_fails_if_task_timeout_exceeds_time_limit() {
     let Some(slurm) = SlurmCluster::start(1) else { return };
     let expected_error = "too little time left for any pending task";
     run_sbatch(&slurm, "-t 5", "$titan map --slurm --timeout 1h echo ::: 1")
-        .assert_exit_code(3)
+        .assert_exit_code(EXIT_NO_WORKERS)
         .assert_stderr_contains(expected_error);
+    // The `hidden` partition has no time limit.
     assert_eq!(run_sbatch(&slurm, "-p hidden", "$titan resume").assert_exit_code(0).stdout_text(), "1\n");
-    // The partition's default time limit is ten minutes.
+    // The default partition limits a job to ten minutes unless the job requests another limit.
     slurm
         .run_titan(&["map", "--slurm=-c 1", "--timeout", "1h", "echo", ":::", "1"])
-        .assert_exit_code(3)
+        .assert_exit_code(EXIT_NO_WORKERS)
         .assert_stderr_contains(expected_error);
     slurm.wait_for_no_jobs();
 }
@@ -153,7 +164,8 @@ fn batch_fails_if_task_timeout_exceeds_time_limit() {
 #[test]
 fn submission_waits_for_job_submit_limit() {
     let Some(slurm) = SlurmCluster::start(1) else { return };
-    // Real submit limits require Slurm's accounting database, so a wrapper around srun simulates one.
+    // Real submit limits require Slurm's accounting database, so a wrapper around srun simulates one. The wrapper
+    // rejects all jobs until `unblock_tasks` creates the file at `gate_path`.
     let srun_wrapper = format!(
         "#!/bin/sh\ntest -e {} && PATH=${{PATH#*:}} exec srun \"$@\"\necho 'srun: error: QOSMaxSubmitJobPerUserLimit\n\
          srun: error: Unable to allocate resources: Job violates accounting/QOS policy (job submit limit)' >&2; exit 1",
@@ -192,8 +204,9 @@ fn suspended_job_keeps_allocation_and_pauses_task_timeout() {
 }
 
 #[test]
-fn batch_only_site_uses_sbatch_jobs_that_exit_with_titan() {
+fn sbatch_only_site_uses_jobs_that_exit_with_titan() {
     let Some(slurm) = SlurmCluster::start(1) else { return };
+    // The test cluster refuses jobs with this comment unless they are submitted with sbatch.
     let slurm_arg = "--slurm=-c 2 --comment=batch-only";
     let script = barrier_script(&slurm, 2, "{}");
     assert_eq!(unique_stdout_lines(slurm.run_titan(&["map", slurm_arg, "-s", &script, ":::", "1", "2"])).len(), 2);

@@ -1,4 +1,7 @@
 //! Runs a kernel in memory, without hosts, agents or files on disk.
+//!
+//! A kernel's *plan* lists its tasks, its [`Compute`] computes them, and its *sink* assembles their results into output
+//! files.
 
 use kernels::{CancelFlag, Compute, KernelPlan, OutputFactory, PlanRequest, ResultReader, SinkReport};
 use std::collections::BTreeMap;
@@ -12,6 +15,7 @@ pub(crate) type OutputFiles = BTreeMap<(String, Option<String>), Vec<u8>>;
 #[derive(Clone, Default)]
 struct MemoryOutputs(Arc<Mutex<OutputFiles>>);
 
+/// A writer that appends to one file in [`MemoryOutputs`].
 struct MemoryFile {
     key: (String, Option<String>),
     outputs: MemoryOutputs,
@@ -63,19 +67,19 @@ pub(crate) fn load_compute(kernel: &str, plan: &dyn KernelPlan) -> Box<dyn Compu
 
 /// Computes the tasks of a plan, and returns the output files and the sink's report.
 ///
-/// `order` maps each position in the arrival order to a task. Tasks for which `is_missing` returns `true` are reported
-/// to the sink as missing.
+/// `task_at_position` sets the order in which the sink receives the tasks. Tasks for which `is_missing` returns `true`
+/// are not computed, and are reported to the sink as missing.
 pub(crate) fn run_plan(
     kernel: &str,
     plan: &dyn KernelPlan,
-    order: impl Fn(u32) -> u32,
+    task_at_position: impl Fn(u32) -> u32,
     is_missing: impl Fn(u32) -> bool,
 ) -> (OutputFiles, SinkReport) {
     let compute = load_compute(kernel, plan);
     let outputs = MemoryOutputs::default();
     let mut results = MemoryResults(vec![None; plan.task_count() as usize]);
     let mut sink = plan.create_sink(Box::new(outputs.clone())).unwrap();
-    for task in (0..plan.task_count()).map(order) {
+    for task in (0..plan.task_count()).map(task_at_position) {
         if is_missing(task) {
             sink.on_missing(task, &results).unwrap();
             continue;

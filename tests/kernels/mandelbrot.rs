@@ -1,4 +1,7 @@
 //! Tests of the `mandelbrot` kernel, from options to output files, run in memory.
+//!
+//! The kernel has three outputs: the image (`output`), the escape count of each pixel (`counts`), and one image per
+//! tile (`tiles-dir`). The view `amulet` is a deep zoom, which needs more precision than `f64` has.
 
 use kernels::mandelbrot::TileRenderer;
 use kernels::mandelbrot::escape::Simd;
@@ -17,10 +20,10 @@ fn load_compute(plan: &dyn KernelPlan) -> Box<dyn Compute> {
 
 fn run_plan(
     plan: &dyn KernelPlan,
-    order: impl Fn(u32) -> u32,
+    task_at_position: impl Fn(u32) -> u32,
     is_missing: impl Fn(u32) -> bool,
 ) -> (OutputFiles, SinkReport) {
-    in_memory::run_plan("mandelbrot", plan, order, is_missing)
+    in_memory::run_plan("mandelbrot", plan, task_at_position, is_missing)
 }
 
 fn run_in_order(plan: &dyn KernelPlan) -> (OutputFiles, SinkReport) {
@@ -37,6 +40,7 @@ fn decode_png(png: &[u8]) -> image::RgbImage {
 
 /// Checks the header of a NumPy file, and returns its escape counts.
 fn parse_counts(npy: &[u8], width: u32, height: u32) -> Vec<u32> {
+    // The file starts with an 8-byte magic number and version, and the 2-byte length of the text header.
     assert_eq!(npy[..8], *b"\x93NUMPY\x01\x00");
     let data_start = 10 + usize::from(u16::from_le_bytes([npy[8], npy[9]]));
     assert_eq!(data_start % 64, 0);
@@ -63,6 +67,7 @@ fn output_is_independent_of_tiling_and_task_order() {
         let last_task = plan.task_count() - 1;
         assert!(run_in_order(plan.as_ref()) == (expected.clone(), report.clone()), "{tiles} in order");
         assert!(run_plan(plan.as_ref(), |task| last_task - task, |_| false).0 == expected, "{tiles} backwards");
+        // Multiplying by a prime, modulo the task count, permutes the tasks.
         let scattered_order =
             |task| if last_task < 12 { task } else { (u64::from(task) * 7919 % u64::from(last_task + 1)) as u32 };
         assert!(run_plan(plan.as_ref(), scattered_order, |_| false).0 == expected, "{tiles} scattered");
@@ -70,12 +75,13 @@ fn output_is_independent_of_tiling_and_task_order() {
 }
 
 #[test]
-fn deep_zoom_is_independent_of_tiling_and_machine() {
+fn deep_zoom_is_reproducible_and_independent_of_tiling() {
     let render_deep_zoom = |tiles| {
         let options = [("view", "amulet"), ("size", "75x43"), ("tiles", tiles)];
         run_in_order(create_plan(&options, &["output", "counts"]).as_ref())
     };
     let (files, report) = render_deep_zoom("1x1");
+    // Every machine must compute exactly this number of iterations.
     assert_eq!(report.totals, [("pixels", 75 * 43), ("iterations", 8_166_078)]);
     for tiles in ["5x1", "7x11", "75x43"] {
         assert!(render_deep_zoom(tiles) == (files.clone(), report.clone()), "{tiles}");
@@ -84,28 +90,35 @@ fn deep_zoom_is_independent_of_tiling_and_machine() {
 
 #[test]
 fn supersampling_averages_in_linear_light() {
+    // Each pixel of a 40x30 image with 9 samples covers 3x3 pixels of a 120x90 image with one sample.
     let options = |size, samples| [("size", size), ("samples", samples), ("iterations", "200"), ("palette", "gray")];
     let (fine_files, fine_report) = run_in_order(create_plan(&options("120x90", "1"), &["output", "counts"]).as_ref());
-    let (files, averaged_report) = run_in_order(create_plan(&options("40x30", "9"), &["output", "counts"]).as_ref());
-    assert_eq!((fine_report.totals[1], averaged_report.totals[0]), (averaged_report.totals[1], ("pixels", 40 * 30)));
+    let (supersampled_files, supersampled_report) =
+        run_in_order(create_plan(&options("40x30", "9"), &["output", "counts"]).as_ref());
+    // The totals are `pixels` and `iterations`. Both renders compute the same points, so their iterations are equal.
+    assert_eq!(
+        (fine_report.totals[1], supersampled_report.totals[0]),
+        (supersampled_report.totals[1], ("pixels", 40 * 30))
+    );
     let fine_image = decode_png(output_file(&fine_files, "output"));
-    let image = decode_png(output_file(&files, "output"));
+    let supersampled_image = decode_png(output_file(&supersampled_files, "output"));
     let fine_counts = parse_counts(output_file(&fine_files, "counts"), 120, 90);
-    let counts = parse_counts(output_file(&files, "counts"), 40, 30);
+    let supersampled_counts = parse_counts(output_file(&supersampled_files, "counts"), 40, 30);
     let to_linear = |value: u8| (f64::from(value) / 255.0).powf(2.2);
-    for (x, y, pixel) in image.enumerate_pixels() {
+    for (x, y, pixel) in supersampled_image.enumerate_pixels() {
         let sample_points = || (0..9).map(|i| (x * 3 + i % 3, y * 3 + i / 3));
         let mean = sample_points().map(|(x, y)| to_linear(fine_image.get_pixel(x, y).0[0])).sum::<f64>() / 9.0;
         assert!((to_linear(pixel.0[0]) - mean).abs() < 0.02, "{x},{y}");
         let min_count = sample_points().map(|(x, y)| fine_counts[(y * 120 + x) as usize]).min();
-        assert_eq!(Some(counts[(y * 40 + x) as usize]), min_count);
+        assert_eq!(Some(supersampled_counts[(y * 40 + x) as usize]), min_count);
     }
     let tiled_options = [options("40x30", "9").to_vec(), vec![("tiles", "7x11")]].concat();
-    assert!(run_in_order(create_plan(&tiled_options, &["output", "counts"]).as_ref()).0 == files);
+    assert!(run_in_order(create_plan(&tiled_options, &["output", "counts"]).as_ref()).0 == supersampled_files);
 }
 
 #[test]
 fn shaded_image_is_independent_of_tiling() {
+    // The palette `relief` shades each sample by comparing it with its neighbors, which may be in another tile.
     let render = |tiles, samples| {
         let options = [("view", "seahorse"), ("size", "31x23"), ("palette", "relief"), ("tiles", tiles)];
         run_in_order(create_plan(&[&options[..], &[("samples", samples)]].concat(), &["output", "counts"]).as_ref())
@@ -124,7 +137,9 @@ fn iteration_limit_is_chosen_automatically_for_deep_zoom() {
     let center = kernels::mandelbrot::views::find("amulet").unwrap().center;
     let options = |limit| [("center", center), ("width", "1e-30"), ("size", "40x30"), ("iterations", limit)];
     let params = create_plan(&options("auto"), &[]).params();
+    // The first three options omit `iterations`.
     assert_eq!(params, create_plan(&options("auto")[..3], &[]).params(), "auto should be the default at this depth");
+    // Bytes 44 to 47 of the encoded parameters hold the iteration limit.
     let limit = u32::from_le_bytes(params[44..48].try_into().unwrap());
     assert!((3000..20_000).contains(&limit), "{limit}");
 }
@@ -136,6 +151,7 @@ fn pixel_colors_match_escape_counts() {
     let image = decode_png(output_file(&files, "output"));
     assert_eq!(image.dimensions(), (150, 170));
     for (pixel, &count) in image.pixels().zip(&counts) {
+        // This is the formula of the palette `titan`. Points that reach the limit of 200 iterations are black.
         let escaped_color = [5, 13, 23].map(|factor| (count * factor % 256) as u8);
         assert_eq!(pixel.0, if count == 200 { [0; 3] } else { escaped_color });
     }
@@ -147,6 +163,7 @@ fn pixel_colors_match_escape_counts() {
 fn tile_files_match_image_regions() {
     let (files, _) = run_in_order(small_plan("3x2", &["output", "tiles-dir"]).as_ref());
     let image = decode_png(output_file(&files, "output"));
+    // The files are the image and its six tiles. Each tile has 50x85 pixels.
     assert_eq!(files.len(), 7);
     for (row, column) in (0..2).flat_map(|row| (0..3).map(move |column| (row, column))) {
         let tile = decode_png(&files[&("tiles-dir".to_owned(), Some(format!("tile-{row}-{column}.png")))]);
@@ -159,15 +176,17 @@ fn tile_files_match_image_regions() {
 fn missing_tile_is_striped_in_image_and_marked_in_counts() {
     let plan = small_plan("3x2", &["output", "counts", "tiles-dir"]);
     let (complete_files, _) = run_in_order(plan.as_ref());
+    // Tasks arrive in reverse order. Task 4, the middle tile of the bottom row, is missing.
     let (files, report) = run_plan(plan.as_ref(), |task| 5 - task, |task| task == 4);
-    let is_missing = |x: u32, y: u32| (50..100).contains(&x) && y >= 85;
+    let is_in_missing_tile = |x: u32, y: u32| (50..100).contains(&x) && y >= 85;
     let complete_image = decode_png(output_file(&complete_files, "output"));
     let image = decode_png(output_file(&files, "output"));
     let complete_counts = parse_counts(output_file(&complete_files, "counts"), 150, 170);
     let counts = parse_counts(output_file(&files, "counts"), 150, 170);
     for (x, y, pixel) in image.enumerate_pixels() {
         let index = (y * 150 + x) as usize;
-        if is_missing(x, y) {
+        if is_in_missing_tile(x, y) {
+            // The stripes are magenta and dark gray.
             assert!([[255, 0, 255], [40, 40, 40]].contains(&pixel.0));
             assert_eq!(counts[index], u32::MAX);
         } else {
@@ -198,8 +217,9 @@ fn output_sizes_stay_within_estimates() {
         create_plan(&[SMALL_IMAGE_OPTIONS[0], ("view", "titan"), ("palette", "titan"), ("tiles", "5x5")], &outputs);
     let (files, _) = run_in_order(plan.as_ref());
     for (output, estimated_bytes) in plan.output_bytes() {
-        let bytes: usize = files.iter().filter(|(key, _)| key.0 == output).map(|(_, contents)| contents.len()).sum();
-        assert!(bytes as u64 <= estimated_bytes, "{output}: {bytes} bytes, {estimated_bytes} estimated");
+        let actual_bytes: usize =
+            files.iter().filter(|(key, _)| key.0 == output).map(|(_, contents)| contents.len()).sum();
+        assert!(actual_bytes as u64 <= estimated_bytes, "{output}: {actual_bytes} bytes, {estimated_bytes} estimated");
     }
 }
 
@@ -243,8 +263,10 @@ fn results_fit_in_requested_task_memory() {
 
 #[test]
 fn precomputed_orbit_does_not_change_result() {
+    // Planning a deep zoom computes the orbit of its center, which tasks can preload instead of recomputing it. The
+    // result must be the same with the correct orbit, the orbit of another view, no data, and invalid data.
     let center = kernels::mandelbrot::views::find("amulet").unwrap().center;
-    let other_orbit =
+    let other_view_orbit =
         create_plan(&[("center", center), ("width", "1e-20"), ("size", "40x30")], &[]).precomputed_data().unwrap();
     for (kernel, width_option) in [("mandelbrot", "width"), ("zoom", "to")] {
         let options = [("center", center), (width_option, "1e-30"), ("size", "40x30"), ("seconds", "1")];
@@ -255,7 +277,7 @@ fn precomputed_orbit_does_not_change_result() {
             compute.compute(plan.task_count() - 1, &CancelFlag::default()).unwrap()
         };
         assert_eq!(
-            [compute_last_task(&plan.precomputed_data().unwrap()), compute_last_task(&other_orbit)],
+            [compute_last_task(&plan.precomputed_data().unwrap()), compute_last_task(&other_view_orbit)],
             [compute_last_task(&[]), compute_last_task(b"nonsense")]
         );
     }
@@ -265,6 +287,7 @@ fn precomputed_orbit_does_not_change_result() {
 fn rotation_by_90_degrees_matches_rotated_image() {
     for view in ["seahorse", "amulet"] {
         let render = |angle| {
+            // `from-count` fixes the count at which the palette starts, so that both images use the same colors.
             let options = [("view", view), ("size", "40x40"), ("rotate", angle), ("from-count", "0")];
             decode_png(output_file(&run_in_order(create_plan(&options, &["output"]).as_ref()).0, "output"))
         };
@@ -278,8 +301,11 @@ fn color_density_and_offset_scale_and_shift_gradient() {
         let options = [&[("view", "seahorse"), ("size", "40x30")], color_options].concat();
         decode_png(output_file(&run_in_order(create_plan(&options, &["output"]).as_ref()).0, "output"))
     };
+    // A palette in the KFP format of the program Kalles Fraktaler. `IterDiv` divides the density, and `ColorOffset` is
+    // in 1024ths of the gradient.
     let kfp_palette =
         |divisor, offset| format!("IterDiv: {divisor}\nColorOffset: {offset}\nColors: 0,0,0,255,128,0,255,255,255,\n");
+    // The gradient is cyclic, so an offset of 1 has no effect.
     assert!(render(&[("color-offset", "1")]) == render(&[]) && render(&[("color-offset", "0.5")]) != render(&[]));
     assert!(render(&[("color-density", "2")]) != render(&[]));
     let adjusted_image = render(&[("palette", &kfp_palette(1, 0)), ("color-density", "0.25"), ("color-offset", "0.5")]);

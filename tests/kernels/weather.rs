@@ -1,4 +1,7 @@
 //! Tests of the `weather` kernel, from options to output files, run in memory.
+//!
+//! Each task simulates one *member* of an ensemble, from a perturbed initial state. The outputs are the mean and the
+//! spread (standard deviation) of the members.
 
 use kernels::{CancelFlag, ComputeError, KernelPlan, SinkReport};
 
@@ -6,21 +9,24 @@ use crate::in_memory::{self, OutputFiles};
 
 /// Number of columns and rows in the grid of [`small_plan`].
 const GRID_SIZE: (usize, usize) = (40, 24);
+/// Size of the header of the kernel's NumPy files, including padding.
+const NPY_HEADER_BYTES: usize = 128;
 
 fn create_plan(options: &[(&str, &str)]) -> Box<dyn KernelPlan> {
     in_memory::create_plan("weather", options, &["output"])
 }
 
-fn small_plan(perturb: &str) -> Box<dyn KernelPlan> {
-    create_plan(&[("members", "7"), ("grid", "40x24"), ("steps", "30"), ("perturb", perturb)])
+/// Creates a plan with seven members.
+fn small_plan(perturbation: &str) -> Box<dyn KernelPlan> {
+    create_plan(&[("members", "7"), ("grid", "40x24"), ("steps", "30"), ("perturb", perturbation)])
 }
 
 fn run_plan(
     plan: &dyn KernelPlan,
-    order: impl Fn(u32) -> u32,
+    task_at_position: impl Fn(u32) -> u32,
     is_missing: impl Fn(u32) -> bool,
 ) -> (OutputFiles, SinkReport) {
-    in_memory::run_plan("weather", plan, order, is_missing)
+    in_memory::run_plan("weather", plan, task_at_position, is_missing)
 }
 
 fn run_in_order(plan: &dyn KernelPlan) -> OutputFiles {
@@ -39,11 +45,12 @@ fn decode_floats(bytes: &[u8]) -> Vec<f64> {
 fn parse_npy(files: &OutputFiles, name: &str) -> Vec<f64> {
     let npy = output_file(files, name);
     let header = "{'descr': '<f8', 'fortran_order': False, 'shape': (24, 40), }";
+    // Ten bytes of magic number, version and length (0x76, or 118) precede the padded text.
     let padded_header = format!("{header:<117}\n");
     assert_eq!(npy[..10], *b"\x93NUMPY\x01\x00\x76\x00");
-    assert_eq!(std::str::from_utf8(&npy[10..128]).unwrap(), padded_header);
-    assert_eq!(npy.len(), 128 + GRID_SIZE.0 * GRID_SIZE.1 * 8);
-    decode_floats(&npy[128..])
+    assert_eq!(std::str::from_utf8(&npy[10..NPY_HEADER_BYTES]).unwrap(), padded_header);
+    assert_eq!(npy.len(), NPY_HEADER_BYTES + GRID_SIZE.0 * GRID_SIZE.1 * 8);
+    decode_floats(&npy[NPY_HEADER_BYTES..])
 }
 
 #[test]
@@ -90,6 +97,7 @@ fn output_is_independent_of_member_order() {
 fn spread_is_zero_without_perturbation() {
     let files = run_in_order(small_plan("0").as_ref());
     assert!(parse_npy(&files, "spread.npy").iter().all(|&spread| spread.to_bits() == 0));
+    // All members are identical, so the mean equals any one of them.
     let compute = in_memory::load_compute("weather", small_plan("0").as_ref());
     assert_eq!(parse_npy(&files, "mean.npy"), decode_floats(&compute.compute(4, &CancelFlag::default()).unwrap()));
 }
@@ -97,6 +105,7 @@ fn spread_is_zero_without_perturbation() {
 #[test]
 fn missing_member_is_excluded() {
     let plan = small_plan("0.1");
+    // Members arrive in reverse order. Member 6, the last of the seven, is missing.
     let (files, report) = run_plan(plan.as_ref(), |task| 6 - task, |task| task == 6);
     let six_member_plan = in_memory::create_plan(
         "weather",
@@ -119,10 +128,12 @@ fn output_larger_than_read_buffer_is_complete() {
     let plan = create_plan(&[("members", "1"), ("grid", "500x300"), ("steps", "1")]);
     let files = run_in_order(plan.as_ref());
     let result = in_memory::load_compute("weather", plan.as_ref()).compute(0, &CancelFlag::default()).unwrap();
-    assert!(output_file(&files, "mean.npy")[128..] == result);
+    // The mean of a single member is that member's result.
+    assert!(output_file(&files, "mean.npy")[NPY_HEADER_BYTES..] == result);
     for (output, estimated_bytes) in plan.output_bytes() {
-        let bytes: usize = files.iter().filter(|(key, _)| key.0 == output).map(|(_, contents)| contents.len()).sum();
-        assert!(bytes as u64 <= estimated_bytes, "{output}: {bytes} bytes, {estimated_bytes} estimated");
+        let actual_bytes: usize =
+            files.iter().filter(|(key, _)| key.0 == output).map(|(_, contents)| contents.len()).sum();
+        assert!(actual_bytes as u64 <= estimated_bytes, "{output}: {actual_bytes} bytes, {estimated_bytes} estimated");
     }
 }
 

@@ -1,5 +1,8 @@
 //! Compatibility tests in which a real executable of an earlier release detaches a batch, and the current build acts as
 //! its client.
+//!
+//! Each host of a detached batch runs a daemon. One daemon, the *leader*, schedules the tasks, and the others are
+//! *followers*. A *viewer* is a running `titan attach`.
 
 mod release_0_2;
 mod release_0_3;
@@ -19,6 +22,7 @@ use titan_tests::testbed::wait_until;
 /// Environment variable with the directory that contains the `titan-VERSION` executables.
 const RELEASES_DIR_ENV_VAR: &str = "TITAN_TEST_RELEASES";
 const RELEASES: [&str; 2] = [release_0_2::VERSION, release_0_3::VERSION];
+/// Number of tasks in the batch of [`start_detached_batch`].
 const TASK_COUNT: usize = 5;
 const EXPECTED_STDOUT: &str = "1\n2\n3\n4\n5\n";
 
@@ -43,13 +47,14 @@ fn start_detached_batch(env: &TestEnv, version: &str) -> String {
     let script = format!("{}; echo file {{}} >{{}}.txt", blocking_task_script(env, 2));
     let options = "--detach --managers 3 --cluster c.toml -k -o {}.txt";
     let batch_id = run_release(env, version, &format!("map {options} -s '{script}' ::: 1 2 3 4 5"));
-    // The first query may upload the current executable. On a busy machine that exceeds the timeout of `titan status`,
-    // so use `titan export` first.
+    // The first query may upload the current executable to the hosts. On a busy machine, the upload exceeds the timeout
+    // of `titan status`, so run `titan export` before the next line polls the status.
     env.run_titan(&format!("export {batch_id}")).assert_exit_code(0);
     wait_for_task_counts(env, 2, 3);
     batch_id
 }
 
+/// Returns the state directories of all host daemons. Titan 0.2.0 calls their parent directory `deputies`.
 fn daemon_dirs(env: &TestEnv) -> Vec<PathBuf> {
     let is_daemon_dir = |path: &PathBuf| {
         path.parent().is_some_and(|parent| parent.ends_with("titan/deputies") || parent.ends_with("titan/daemons"))
@@ -116,6 +121,7 @@ fn daemons_restart_after_reboot() {
         let env = TestEnv::new();
         let batch_id = start_detached_batch(&env, version);
         simulate_reboot(&env);
+        // `titan clean` must not remove anything that the daemons need to restart.
         env.run_titan("clean --cluster c.toml");
         env.unblock_tasks();
         assert_eq!(env.run_titan(&format!("attach {batch_id}")).assert_exit_code(0).stdout_text(), EXPECTED_STDOUT);
@@ -131,6 +137,7 @@ fn another_machine_can_download_batch_from_follower() {
         let batch_id = start_detached_batch(&env, version);
         let leader = wait_for_leader(&env);
         let follower = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
+        // The second environment is the other machine. It knows only the follower, under a different host name.
         let other_env = TestEnv::new();
         let env_assignments = format!("'HOME={0}', 'XDG_STATE_HOME={0}/hosts/{follower}'", env.home().display());
         other_env.write("c.toml", format!("[[host]]\nname = 'remote'\ncommand = ['env', {env_assignments}, 'sh']\n"));
@@ -140,6 +147,7 @@ fn another_machine_can_download_batch_from_follower() {
         wait_for_status(&other_env, "two tasks are completed", |status| status["tasks"]["completed"] == 2);
         env.unblock_tasks();
         assert_eq!(viewer.wait().assert_exit_code(0).stdout_text(), EXPECTED_STDOUT);
+        // The original machine can still download the results.
         assert_eq!(env.run_titan("attach").assert_exit_code(0).stdout_text(), EXPECTED_STDOUT);
         assert_cleaned_up(&env);
     }
@@ -147,27 +155,28 @@ fn another_machine_can_download_batch_from_follower() {
 
 #[test]
 fn service_update_uploads_new_input_files() {
-    for version in RELEASES {
+    for release in RELEASES {
         let env = TestEnv::new();
         write_shell_cluster(&env, &THREE_HOSTS, 1);
         let version_marker_path = env.path("started");
-        let write_version = |name: &str| {
+        // Each version of the service has its own input file, which it copies to the marker file when it starts.
+        let write_service_version = |name: &str| {
             env.write(name, name);
             let command = format!("cat {name} >{}; exec sleep 1000", version_marker_path.display());
             env.write("web.toml", format!("[[service]]\nname = 'web'\ninputs = ['{name}']\nshell = '{command}'\n"));
         };
-        let wait_for_version = |name: &str| {
+        let wait_for_service_version = |name: &str| {
             wait_until(WAIT_TIMEOUT, name, || fs::read_to_string(&version_marker_path).is_ok_and(|text| text == name));
         };
-        write_version("old");
-        let batch_id = run_release(&env, version, "batch --detach --managers 3 --cluster c.toml web.toml");
-        wait_for_version("old");
-        write_version("new");
+        write_service_version("old");
+        let batch_id = run_release(&env, release, "batch --detach --managers 3 --cluster c.toml web.toml");
+        wait_for_service_version("old");
+        write_service_version("new");
         assert_eq!(
             env.run_titan("batch --detach --cluster c.toml web.toml").assert_exit_code(0).stdout_text().trim(),
             batch_id
         );
-        wait_for_version("new");
+        wait_for_service_version("new");
         env.run_titan(&format!("cancel {batch_id}")).assert_exit_code(0);
         env.run_titan(&format!("attach {batch_id}")).assert_exit_code(1);
         assert_cleaned_up(&env);

@@ -1,4 +1,5 @@
-//! Tests of the limitations of batches detached by Titan 0.2.0, whose host daemons can be run only by that release.
+//! Tests of the limitations of batches detached by Titan 0.2.0. Only that release's executable can run the host daemons
+//! of such a batch.
 
 use std::fs;
 
@@ -34,16 +35,21 @@ fn status_reports_missing_old_executable() {
     let env = TestEnv::new();
     start_detached_batch(&env, VERSION);
     simulate_reboot(&env);
+    // Delete the executable of 0.2.0 from the hosts' cache, so that the daemons cannot restart. It is recognized by its
+    // size, which differs from those of the current build.
     let cache_entries = fs::read_dir(env.home().join(".cache/titan")).unwrap().flatten();
-    let agents = cache_entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("agent-"));
+    let cached_executables = cache_entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("agent-"));
     let current_build_sizes =
         [program::titan_path(), &program::agent_path()].map(|path| path.metadata().unwrap().len());
-    for old_agent in agents.filter(|agent| !current_build_sizes.contains(&agent.metadata().unwrap().len())) {
-        fs::remove_file(old_agent.path()).unwrap();
+    for old_executable in
+        cached_executables.filter(|executable| !current_build_sizes.contains(&executable.metadata().unwrap().len()))
+    {
+        fs::remove_file(old_executable.path()).unwrap();
     }
     let status = env.run_titan("status --json").single_json_object();
     assert!(status.to_string().contains("no longer in the host's agent cache"), "{status}");
     assert_eq!(status["tasks"]["completed"], 2);
+    // Without the daemons' directories, the hosts have no record of the batch.
     daemon_dirs(&env).iter().for_each(|directory| fs::remove_dir_all(directory).unwrap());
     assert!(env.run_titan("status").stdout_text().contains("no longer exists on its hosts"));
 }

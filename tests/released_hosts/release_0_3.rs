@@ -34,11 +34,14 @@ fn batch_completes_when_one_daemon_restarts_as_current_build() {
     let batch_id = start_detached_batch(&env, VERSION);
     let leader = wait_for_leader(&env);
     let follower = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
+    // Kill a follower's daemon (`serve`) and the process that would restart it (`supervise`). The current build then
+    // restarts the daemon when it queries the status.
     let killed_pids = [daemon_pids(&env, follower, "supervise"), daemon_pids(&env, follower, "serve")].concat();
     killed_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
     wait_for_status(&env, "the daemon has restarted", |_| {
         daemon_pids(&env, follower, "serve").iter().any(|pid| !killed_pids.contains(pid))
     });
+    // Force an election among daemons of both versions.
     kill_leader(&env);
     env.unblock_tasks();
     assert_each_ran_once(
@@ -61,6 +64,7 @@ fn detaching_foreground_batch_interrupts_no_tasks() {
     );
     wait_for_started_tasks(&env, 3);
     env.run_titan("detach").assert_exit_code(0);
+    // The foreground titan exits with code 1 when its batch is detached.
     titan.wait().assert_exit_code(1);
     wait_for_task_counts(&env, 0, 3);
     env.unblock_tasks();
@@ -80,6 +84,7 @@ fn suspended_batch_never_receives_request_of_killed_client() {
     client.wait_for_stderr("no response from");
     kill_titan(client);
     titan.send_signal(Signal::CONT);
+    // The abandoned value 9 must not run, but a later request must still work.
     env.run_titan("add map 2").assert_exit_code(0);
     env.unblock_tasks();
     titan.wait().assert_exit_code(0);

@@ -1,7 +1,7 @@
 //! Decides whether the agent accepts a manager that connects to it.
 //!
-//! A manager with a lower epoch than the current one is rejected. Any other new session either adopts the running
-//! attempts or makes the agent stop all its tasks.
+//! A manager with a lower epoch than the current manager is rejected. Any other manager that starts a new session
+//! either adopts (takes over) the running attempts, or makes the agent stop them and exit.
 
 use titan_proto::id::{Epoch, SessionId};
 
@@ -14,7 +14,7 @@ pub struct ManagerSession {
     pub epoch: Epoch,
 }
 
-/// How the agent responds to a manager's hello.
+/// How the agent responds to a manager's handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdmissionDecision {
     /// Start the agent's first session.
@@ -23,7 +23,8 @@ pub enum AdmissionDecision {
     Resume,
     /// Start a new session, in which the manager can adopt the running attempts.
     ///
-    /// The same manager may take over again if it did not receive the list of attempts the first time.
+    /// The epoch need not be higher: a manager repeats its takeover if it did not receive the agent's list of attempts
+    /// the first time.
     TakeOver,
     /// Reject the manager, because its epoch is lower than the current one.
     RejectStale,

@@ -11,7 +11,8 @@ use titan_platform::{directories, executable};
 
 use crate::private_dir;
 
-/// Returns the candidate cache directories in order of preference. The agent's launch script uses the same order.
+/// Returns the candidate cache directories in order of preference. The shell script that installs and starts the agent
+/// uses the same order.
 fn candidate_dirs() -> Vec<PathBuf> {
     let uid = rustix::process::geteuid().as_raw();
     let temp_dirs = ["/var/tmp", "/tmp", "/dev/shm"].map(|parent| format!("{parent}/titan-{uid}"));
@@ -26,30 +27,32 @@ pub(crate) fn preferred_dir() -> PathBuf {
 
 /// Returns the cache directories that exist and are private to the current user.
 pub fn existing_dirs() -> impl Iterator<Item = PathBuf> {
-    candidate_dirs().into_iter().filter(|cache| private_dir::is_private(cache))
+    candidate_dirs().into_iter().filter(|dir| private_dir::is_private(dir))
 }
 
-/// Creates a subdirectory of the cache and returns its path.
+/// Creates a subdirectory in the first usable cache directory, and returns its path.
 ///
-/// The cache that contains the current executable is preferred, because it is known to allow execution.
+/// The cache directory that contains the current executable is tried first, because its file system is known to allow
+/// execution.
 pub fn create_subdirectory(name: &str) -> io::Result<PathBuf> {
-    let executable = executable::path().unwrap_or_default();
-    let mut caches = candidate_dirs();
-    titan_collections::sort_by_key(&mut caches, |cache| executable.parent() != Some(cache));
-    let create = |cache: &PathBuf| {
-        if !cache.starts_with("/run/user") {
-            cache.parent().map_or(Ok(()), fs::create_dir_all)?;
+    let current_exe = executable::path().unwrap_or_default();
+    let mut cache_dirs = candidate_dirs();
+    titan_collections::sort_by_key(&mut cache_dirs, |dir| current_exe.parent() != Some(dir));
+    let create_in = |dir: &PathBuf| {
+        // Create missing parents, except for `/run/user/UID`, which the system manages.
+        if !dir.starts_with("/run/user") {
+            dir.parent().map_or(Ok(()), fs::create_dir_all)?;
         }
-        private_dir::ensure(cache)?;
-        private_dir::ensure(&cache.join(name)).map(|()| cache.join(name))
+        private_dir::ensure(dir)?;
+        private_dir::ensure(&dir.join(name)).map(|()| dir.join(name))
     };
-    let first_result = create(&caches[0]);
-    first_result.or_else(|error| caches[1..].iter().find_map(|cache| create(cache).ok()).ok_or(error))
+    let first_result = create_in(&cache_dirs[0]);
+    first_result.or_else(|error| cache_dirs[1..].iter().find_map(|dir| create_in(dir).ok()).ok_or(error))
 }
 
 /// Returns the entries of `subdirectory` in every existing cache directory.
 pub(crate) fn subdirectory_entries(subdirectory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
-    existing_dirs().flat_map(move |cache| dir_entries(&cache.join(&subdirectory)))
+    existing_dirs().flat_map(move |dir| dir_entries(&dir.join(&subdirectory)))
 }
 
 /// Returns the paths in `directory`, or an empty iterator if it cannot be read.

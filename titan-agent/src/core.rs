@@ -2,6 +2,14 @@
 //!
 //! It performs no I/O and reads no clock. The caller passes in events and the current time, and applies the resulting
 //! effects.
+//!
+//! # Terms
+//! - An attempt is *dispatched* when it leaves the queue and is passed to an executor, which runs it.
+//! - The manager *recalls* an attempt that has not started in order to run it elsewhere. If the attempt was already
+//!   dispatched, the agent first has to *withdraw* it from the executor.
+//! - In a *takeover*, a new manager replaces the previous one. It then either *adopts* or *forgets* each attempt.
+//! - A *notice* is an attempt's message for the user, such as a warning.
+//! - The *lease* limits how long the agent keeps running without contact with the manager.
 
 mod dispatch;
 mod event;
@@ -29,13 +37,14 @@ pub const MAX_UNACKNOWLEDGED_BYTES: u64 = 64 << 20;
 const MAX_QUEUED_ATTEMPTS: usize = 1 << 20;
 /// Number of queued attempts per slot that is enough to keep the agent busy while it delays its reports.
 const DEEP_QUEUE_PER_SLOT: usize = 8;
-/// Maximum expected interval between ticks.
+/// Maximum expected interval between two [`AgentEvent::Tick`] events.
 ///
 /// After a gap of more than twice this interval, the agent assumes that it was suspended.
 pub const MAX_TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// The lease duration that applies until a manager configures one.
 pub(crate) const INITIAL_LEASE: Duration = Duration::from_secs(60);
-/// Kernel tasks are started in bursts while their average run time is below this threshold.
+/// While the average run time of kernel tasks is below this threshold, they are dispatched in bursts of many tasks per
+/// slot.
 const FAST_KERNEL_THRESHOLD: Duration = Duration::from_micros(100);
 /// Commands are dispatched before a slot is free while their average run time is below this threshold.
 const FAST_COMMAND_THRESHOLD: Duration = Duration::from_millis(20);
@@ -46,7 +55,8 @@ struct FinishedAttempt {
     task: TaskId,
     /// The result of a kernel task. Empty for commands, whose output is streamed.
     result: Bytes,
-    outcome: ToManager,
+    /// The [`ToManager::Finished`] message that reported the outcome.
+    outcome_message: ToManager,
 }
 
 /// An attempt that has not been dispatched to an executor yet.
@@ -54,6 +64,7 @@ struct FinishedAttempt {
 struct QueuedAttempt {
     attempt: AttemptId,
     task: TaskId,
+    /// Number of attempts of this task so far, including this one.
     attempt_count: u32,
     payload: TaskPayload,
     /// Whether the attempt's input files are still being fetched.
@@ -87,10 +98,13 @@ pub struct Agent {
     slots: u32,
     /// Number of slots that the host's resource limits currently allow the agent to use.
     capacity: u32,
-    lease: Duration,
+    /// Zero means that the lease does not expire.
+    lease_duration: Duration,
     exits_on_disconnect: bool,
-    jobs: SortedSet<JobId>,
+    defined_jobs: SortedSet<JobId>,
+    /// The jobs whose tasks are service replicas.
     service_jobs: SortedSet<JobId>,
+    /// The endpoints of the service replicas that have passed their readiness check.
     ready_replicas: SortedMap<AttemptId, ServiceEndpoint>,
     queue: VecDeque<QueuedAttempt>,
     running: SortedMap<AttemptId, RunningAttempt>,
@@ -103,7 +117,7 @@ pub struct Agent {
     /// Attempts whose input files have not been released yet.
     holding_inputs: SortedSet<AttemptId>,
     unacknowledged: SortedMap<AttemptId, FinishedAttempt>,
-    /// Notices of attempts whose outcomes have not been acknowledged. They are resent after a takeover, because the
+    /// The notices of attempts whose outcomes have not been acknowledged. They are resent after a takeover, because the
     /// previous manager may have died before logging them.
     notices: SortedMap<AttemptId, Vec<ToManager>>,
     /// Total size of the results in `unacknowledged`.
@@ -114,7 +128,7 @@ pub struct Agent {
     average_command_time: Duration,
     /// Attempts that were asked to stop and have not finished yet.
     stopping: SortedSet<AttemptId>,
-    /// Attempts of a previous manager whose outcomes must not be reported.
+    /// Attempts that the new manager chose to forget, and that have not finished yet. Their outcomes are not reported.
     forgotten: SortedSet<AttemptId>,
     lease_renewed_at: Timestamp,
     last_tick_at: Timestamp,
@@ -125,7 +139,8 @@ impl Agent {
     /// Creates an unconfigured agent whose initial lease starts at `now`.
     pub fn new(now: Timestamp) -> Self {
         Self {
-            lease: INITIAL_LEASE,
+            lease_duration: INITIAL_LEASE,
+            // Start at the thresholds, so that tasks count as fast only after a run time has been measured.
             average_kernel_time: FAST_KERNEL_THRESHOLD,
             average_command_time: FAST_COMMAND_THRESHOLD,
             lease_renewed_at: now,
@@ -147,7 +162,7 @@ impl Agent {
             AgentEvent::InputsStaged { attempt, failure } => self.on_inputs_staged(attempt, failure, effects),
             AgentEvent::AttemptStarted { attempt } => {
                 if let Some(task) = self.awaiting_slot.remove(&attempt) {
-                    self.mark_started(attempt, task, AttemptKind::Command, effects);
+                    self.record_and_report_start(attempt, task, AttemptKind::Command, effects);
                 }
             }
             AgentEvent::WithdrawReply { attempt, was_withdrawn } => {
@@ -167,7 +182,7 @@ impl Agent {
             AgentEvent::CapacityMeasured { capacity: measured_capacity, reason } => {
                 self.on_capacity_measured(measured_capacity, reason, effects);
             }
-            // An agent that was never configured does not wait for a reconnection either.
+            // `slots == 0` means that the agent was never configured, so it has no reason to wait for a reconnection.
             AgentEvent::ConnectionClosed if self.exits_on_disconnect || self.slots == 0 => {
                 self.exit(AgentExitReason::ConnectionClosed, effects);
             }
@@ -189,7 +204,7 @@ impl Agent {
         match message {
             ToAgent::Configure(config) => self.on_configure(config, effects),
             ToAgent::DefineJob { job, payload } => {
-                self.jobs.insert(job);
+                self.defined_jobs.insert(job);
                 if matches!(&payload, JobPayload::Command(command) if command.service.is_some()) {
                     self.service_jobs.insert(job);
                 }
@@ -223,29 +238,29 @@ impl Agent {
     ///
     /// Attempts that have not started are dropped, because the new manager will schedule them again.
     fn on_taken_over(&mut self, effects: &mut Vec<AgentEffect>) {
-        self.jobs.clear();
-        // A cancelled attempt cannot be adopted.
+        self.defined_jobs.clear();
+        // The new manager cannot adopt a cancelled attempt, so drop those outcomes.
         let is_cancelled =
-            |outcome: &_| matches!(outcome, ToManager::Finished { outcome: AttemptOutcome::Cancelled, .. });
+            |message: &_| matches!(message, ToManager::Finished { outcome: AttemptOutcome::Cancelled, .. });
         // Cancelled attempts have no result, so `unacknowledged_bytes` stays the same.
-        self.unacknowledged.retain(|_, finished| !is_cancelled(&finished.outcome));
+        self.unacknowledged.retain(|_, finished| !is_cancelled(&finished.outcome_message));
         for QueuedAttempt { attempt, .. } in std::mem::take(&mut self.queue) {
             self.release_inputs(attempt, effects);
         }
-        // Commands that await a slot may start at any moment. The reply to each withdrawal reveals whether that
-        // happened.
+        // Commands that await a slot may start at any moment, so try to withdraw them. The reply to each withdrawal
+        // reveals whether the command has started.
         effects.extend(self.awaiting_slot.keys().map(|attempt| AgentEffect::Withdraw { attempt: *attempt }));
     }
 
     /// Returns the attempts that a new manager can adopt, with their tasks and states.
     pub fn held_attempts(&self) -> Vec<(AttemptId, TaskId, HeldAttemptState)> {
-        let running = self.running.iter().map(|(attempt, running)| match self.stopping.contains(attempt) {
+        let running_attempts = self.running.iter().map(|(attempt, running)| match self.stopping.contains(attempt) {
             true => (*attempt, running.task, HeldAttemptState::Stopping),
             false => (*attempt, running.task, HeldAttemptState::Running),
         });
-        let finished =
+        let finished_attempts =
             self.unacknowledged.iter().map(|(attempt, finished)| (*attempt, finished.task, HeldAttemptState::Finished));
-        running.chain(finished).collect()
+        running_attempts.chain(finished_attempts).collect()
     }
 
     fn on_adopt(&mut self, attempt: AttemptId, received_bytes: u64, effects: &mut Vec<AgentEffect>) {
@@ -254,7 +269,8 @@ impl Agent {
         let notices = self.notices.get(&attempt).into_iter().flatten();
         effects.extend(notices.filter(|notice| requires_adoption(notice)).cloned().map(AgentEffect::Send));
         let finished = self.unacknowledged.get(&attempt);
-        let (result, outcome) = finished.map(|finished| (finished.result.clone(), finished.outcome.clone())).unzip();
+        let (result, outcome) =
+            finished.map(|finished| (finished.result.clone(), finished.outcome_message.clone())).unzip();
         effects.push(AgentEffect::ResendStream {
             attempt,
             received_bytes,
@@ -266,6 +282,7 @@ impl Agent {
         }
     }
 
+    /// Gracefully stops a service replica that is no longer needed.
     fn on_retire(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
         if let Some(task) = self.remove_queued(attempt) {
             self.report_outcome(attempt, task, AttemptCompletion::Cancelled, effects);
@@ -286,13 +303,13 @@ impl Agent {
     fn on_configure(&mut self, config: SessionConfig, effects: &mut Vec<AgentEffect>) {
         self.slots = config.slots.clamp(1, MAX_SLOTS);
         self.capacity = self.slots;
-        self.lease = Duration::from_millis(config.lease_ms);
+        self.lease_duration = Duration::from_millis(config.lease_ms);
         self.exits_on_disconnect = config.exits_on_disconnect;
         effects.push(AgentEffect::Configure(SessionConfig { slots: self.slots, ..config }));
         self.resend_notices(effects);
     }
 
-    /// Sends a new manager the notices that the previous one may have missed.
+    /// Sends a new manager the notices that the previous one may have missed, except those that `on_adopt` sends later.
     fn resend_notices(&mut self, effects: &mut Vec<AgentEffect>) {
         for (attempt, notices) in std::mem::take(&mut self.notices) {
             effects.extend(notices.iter().filter(|notice| !requires_adoption(notice)).cloned().map(AgentEffect::Send));
@@ -322,9 +339,9 @@ impl Agent {
     }
 
     fn on_start(&mut self, mut queued: QueuedAttempt, effects: &mut Vec<AgentEffect>) {
-        let reason = if self.slots == 0 {
+        let protocol_error = if self.slots == 0 {
             ManagerProtocolError::NotConfigured
-        } else if !self.jobs.contains(&queued.task.job) {
+        } else if !self.defined_jobs.contains(&queued.task.job) {
             ManagerProtocolError::UnknownJob
         } else if self.queue.len() >= MAX_QUEUED_ATTEMPTS {
             ManagerProtocolError::QueueFull
@@ -339,9 +356,10 @@ impl Agent {
             self.queue.push_back(queued);
             return;
         };
-        self.exit(AgentExitReason::Protocol { reason }, effects);
+        self.exit(AgentExitReason::Protocol { reason: protocol_error }, effects);
     }
 
+    /// Handles the result of fetching an attempt's input files.
     fn on_inputs_staged(
         &mut self,
         attempt: AttemptId,
@@ -453,11 +471,15 @@ impl Agent {
         effects: &mut Vec<AgentEffect>,
     ) {
         let finished_message = |outcome| ToManager::Finished { attempt, outcome, process: None };
-        let (result, outcome, has_stream_data) = match completion {
+        let (result, outcome_message, has_stream_data) = match completion {
             AttemptCompletion::KernelSucceeded { result, crc, compute_time } => {
-                let bytes = result.len() as u64;
+                let size_bytes = result.len() as u64;
                 let compute_us = (compute_time.as_micros() as u64).max(1);
-                (result, finished_message(AttemptOutcome::Completed(ResultSummary { bytes, crc, compute_us })), true)
+                (
+                    result,
+                    finished_message(AttemptOutcome::Completed(ResultSummary { size_bytes, crc, compute_us })),
+                    true,
+                )
             }
             AttemptCompletion::Failed { reason } => {
                 (Bytes::new(), finished_message(AttemptOutcome::failed(reason)), false)
@@ -469,14 +491,15 @@ impl Agent {
             AttemptCompletion::Cancelled => (Bytes::new(), finished_message(AttemptOutcome::Cancelled), false),
         };
         effects.push(match has_stream_data {
-            true => AgentEffect::SendResult { attempt, result: result.clone(), outcome: outcome.clone() },
-            false => AgentEffect::Send(outcome.clone()),
+            true => AgentEffect::SendResult { attempt, result: result.clone(), outcome: outcome_message.clone() },
+            false => AgentEffect::Send(outcome_message.clone()),
         });
         self.unacknowledged_bytes += result.len() as u64;
-        self.unacknowledged.insert(attempt, FinishedAttempt { task, result, outcome });
+        self.unacknowledged.insert(attempt, FinishedAttempt { task, result, outcome_message });
         self.release_inputs(attempt, effects);
     }
 
+    /// Drops the outcome and the notices of an attempt, which no longer have to be resent.
     fn discard_outcome(&mut self, attempt: AttemptId) {
         self.notices.remove(&attempt);
         if let Some(finished) = self.unacknowledged.remove(&attempt) {
@@ -487,9 +510,9 @@ impl Agent {
     fn on_tick(&mut self, now: Timestamp, effects: &mut Vec<AgentEffect>) {
         let was_suspended = now.since(self.last_tick_at) > MAX_TICK_INTERVAL * 2;
         self.last_tick_at = now;
-        // After a suspension, acknowledgments may still be waiting to be read, so defer the lease check to the next
-        // tick.
-        if !was_suspended && !self.lease.is_zero() && now.since(self.lease_renewed_at) >= self.lease {
+        // After a suspension, the messages that renew the lease may still be unread, so defer the lease check to the
+        // next tick.
+        if !was_suspended && !self.lease_duration.is_zero() && now.since(self.lease_renewed_at) >= self.lease_duration {
             self.exit(AgentExitReason::LeaseExpired, effects);
         }
     }
@@ -498,16 +521,16 @@ impl Agent {
     ///
     /// A duration of zero means that the lease does not expire while the agent is connected.
     pub fn lease(&self) -> (Timestamp, Duration) {
-        (self.lease_renewed_at, self.lease)
+        (self.lease_renewed_at, self.lease_duration)
     }
 
     /// Returns true if commands occupy all slots and many more attempts are queued.
     ///
     /// In that state, reports of finished attempts can be delayed without leaving a slot idle.
     pub fn has_deep_queue(&self) -> bool {
-        let slots = self.capacity as usize;
-        self.running_by_kind[AttemptKind::Command as usize] + self.awaiting_slot.len() >= slots
-            && self.queue.len() >= slots * DEEP_QUEUE_PER_SLOT
+        let usable_slots = self.capacity as usize;
+        self.running_by_kind[AttemptKind::Command as usize] + self.awaiting_slot.len() >= usable_slots
+            && self.queue.len() >= usable_slots * DEEP_QUEUE_PER_SLOT
     }
 
     /// Returns the number of running attempts, excluding service replicas.
@@ -521,7 +544,7 @@ impl Agent {
     }
 }
 
-/// Returns true if a manager ignores `notice` until it has adopted the attempt.
+/// Returns true for notices that a new manager would ignore until it has adopted their attempt.
 fn requires_adoption(notice: &ToManager) -> bool {
     matches!(notice, ToManager::FilesRetained(_))
 }

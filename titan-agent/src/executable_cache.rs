@@ -9,23 +9,24 @@ use titan_platform::{bundle, directories, executable};
 
 use crate::{cache, private_dir};
 
-/// File name prefix of a cached agent. The rest of the name is the executable's hash.
+/// File name prefix of a cached agent executable. The rest of the name is the executable's hash.
 const AGENT_PREFIX: &str = "agent-";
 /// File name prefix of an agent that is still being uploaded.
 const PARTIAL_UPLOAD_PREFIX: &str = ".agent-";
-const HASH_DIGITS: usize = 64;
+const HASH_HEX_DIGITS: usize = 64;
 /// Number of agents that survive pruning: the current executable and the newest others.
 const MAX_CACHED_AGENTS: usize = 5;
 /// Age at which a partial upload is considered abandoned.
 const MAX_PARTIAL_UPLOAD_AGE: Duration = Duration::from_hours(1);
 
-/// Removes old agents and abandoned uploads, if this process was started from a host cache.
+/// Removes old agents and abandoned uploads, if this process's executable is in a host cache.
 pub(crate) fn prune_cache() {
     let Ok(current_exe) = executable::path() else { return };
     if let (Some(dir), Some(name)) = (current_exe.parent(), current_exe.file_name())
         && is_agent_name(name)
         && private_dir::is_private(dir)
-        // After a reboot, a host daemon of Titan 0.2.0 can only be restarted from its cached executable.
+        // Do not prune while a host daemon of Titan 0.2.0 has state on this host. After a reboot, such a daemon can
+        // only be restarted from its cached executable.
         && legacy_daemon_roots().flat_map(fs::read_dir).flatten().next().is_none()
     {
         prune(dir, name);
@@ -47,22 +48,24 @@ pub fn legacy_daemon_roots() -> impl Iterator<Item = PathBuf> {
 }
 
 fn prune(dir: &Path, current_name: &OsStr) {
-    let mut agents = Vec::new();
+    let mut other_agents = Vec::new();
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let (name, Ok(metadata)) = (entry.file_name(), entry.metadata()) else { continue };
         if is_agent_name(&name) && name != current_name {
-            agents.push((cache::age(&metadata), entry.path()));
+            other_agents.push((cache::age(&metadata), entry.path()));
         } else if name.as_encoded_bytes().starts_with(PARTIAL_UPLOAD_PREFIX.as_bytes())
             && cache::age(&metadata) > MAX_PARTIAL_UPLOAD_AGE
         {
             let _ = fs::remove_file(entry.path());
         }
     }
-    titan_collections::sort(&mut agents);
-    for (_, path) in agents.iter().skip(MAX_CACHED_AGENTS - 1) {
+    // Sort by age, so that the newest agents come first and survive.
+    titan_collections::sort(&mut other_agents);
+    for (_, path) in other_agents.iter().skip(MAX_CACHED_AGENTS - 1) {
         let library_dir = path.with_extension(bundle::EXTENSION);
-        // A process that uses the bundled libraries holds a shared lock on the executable. Keep its files, because it
-        // needs them to re-execute itself.
+        // An agent may come with its own shared libraries, in `library_dir`. A process that uses them holds a shared
+        // lock on the executable. Keep the files of a locked agent, because the process needs them to re-execute
+        // itself.
         let is_locked = |file: File| matches!(file.try_lock(), Err(TryLockError::WouldBlock));
         if !(library_dir.exists() && File::open(path).is_ok_and(is_locked)) {
             let _ = fs::remove_dir_all(library_dir);
@@ -73,7 +76,7 @@ fn prune(dir: &Path, current_name: &OsStr) {
 
 fn is_agent_name(name: &OsStr) -> bool {
     let hash = name.to_str().and_then(|name| name.strip_prefix(AGENT_PREFIX));
-    hash.is_some_and(|hash| hash.len() == HASH_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    hash.is_some_and(|hash| hash.len() == HASH_HEX_DIGITS && hash.bytes().all(|byte| byte.is_ascii_hexdigit()))
 }
 
 #[cfg(test)]

@@ -26,14 +26,41 @@ static FAULTS: LazyLock<Vec<FaultSpec>> = LazyLock::new(|| {
 
 /// A fault to inject. The blocking variants wait until `release_file` exists.
 enum FaultSpec {
-    Block { tasks: RangeInclusive<u32>, release_file: PathBuf },
-    BlockAfter { count: u32, started_count: AtomicU32, release_file: PathBuf },
-    Slow { delay: Duration },
-    Panic { task: u32 },
-    PanicInOtherThread { task: u32 },
-    Abort { task: u32 },
-    BlockThread { name: String, release_file: PathBuf },
-    PanicThread { name: String, trigger_file: PathBuf },
+    /// Blocks the tasks in a range.
+    Block {
+        task_indexes: RangeInclusive<u32>,
+        release_file: PathBuf,
+    },
+    /// Lets the first `unblocked_count` tasks run, and blocks all later ones.
+    BlockAfter {
+        unblocked_count: u32,
+        started_count: AtomicU32,
+        release_file: PathBuf,
+    },
+    /// Delays every task.
+    Slow {
+        delay: Duration,
+    },
+    Panic {
+        task_index: u32,
+    },
+    /// Makes a separate thread panic while the task runs.
+    PanicInOtherThread {
+        task_index: u32,
+    },
+    /// Aborts the agent's process when the task starts.
+    Abort {
+        task_index: u32,
+    },
+    BlockThread {
+        thread_name: String,
+        release_file: PathBuf,
+    },
+    /// Makes the named thread panic once `trigger_file` exists.
+    PanicThread {
+        thread_name: String,
+        trigger_file: PathBuf,
+    },
 }
 
 fn active_faults() -> &'static [FaultSpec] {
@@ -42,25 +69,27 @@ fn active_faults() -> &'static [FaultSpec] {
 
 /// Injects the faults that apply to a kernel task, just before it runs. Returns an error if the task is cancelled while
 /// blocked.
-pub(crate) fn inject_before_task(index: u32, cancel: &CancelFlag) -> Result<(), ComputeError> {
+pub(crate) fn inject_before_task(current_index: u32, cancel_flag: &CancelFlag) -> Result<(), ComputeError> {
     for fault in active_faults() {
         match fault {
-            FaultSpec::Block { tasks, release_file } if tasks.contains(&index) => {
-                wait_until(cancel, || release_file.exists())?;
+            FaultSpec::Block { task_indexes, release_file } if task_indexes.contains(&current_index) => {
+                wait_until(cancel_flag, || release_file.exists())?;
             }
-            FaultSpec::BlockAfter { count, started_count, release_file }
-                if started_count.fetch_add(1, Ordering::Relaxed) >= *count =>
+            FaultSpec::BlockAfter { unblocked_count, started_count, release_file }
+                if started_count.fetch_add(1, Ordering::Relaxed) >= *unblocked_count =>
             {
-                wait_until(cancel, || release_file.exists())?;
+                wait_until(cancel_flag, || release_file.exists())?;
             }
-            FaultSpec::Slow { delay } => sleep(cancel, *delay)?,
-            FaultSpec::Panic { task } if *task == index => panic!("told to panic at task {index}"),
-            FaultSpec::PanicInOtherThread { task } if *task == index => {
+            FaultSpec::Slow { delay } => sleep(cancel_flag, *delay)?,
+            FaultSpec::Panic { task_index } if *task_index == current_index => {
+                panic!("told to panic at task {current_index}")
+            }
+            FaultSpec::PanicInOtherThread { task_index } if *task_index == current_index => {
                 let builder = thread::Builder::new().name("beside".to_owned());
-                let handle = builder.spawn(move || panic!("told to panic beside task {index}"));
+                let handle = builder.spawn(move || panic!("told to panic beside task {current_index}"));
                 let _ = handle.map(thread::JoinHandle::join);
             }
-            FaultSpec::Abort { task } if *task == index => process::abort(),
+            FaultSpec::Abort { task_index } if *task_index == current_index => process::abort(),
             _ => {}
         }
     }
@@ -72,36 +101,39 @@ pub fn inject_in_thread() {
     let is_current = |name: &str| thread::current().name() == Some(name);
     for fault in active_faults() {
         match fault {
-            FaultSpec::BlockThread { name, release_file } if is_current(name) => {
+            FaultSpec::BlockThread { thread_name, release_file } if is_current(thread_name) => {
                 drop(wait_until(&CancelFlag::default(), || release_file.exists()));
             }
-            FaultSpec::PanicThread { name, trigger_file } if is_current(name) && trigger_file.exists() => {
-                panic!("told to panic in thread {name}")
+            FaultSpec::PanicThread { thread_name, trigger_file }
+                if is_current(thread_name) && trigger_file.exists() =>
+            {
+                panic!("told to panic in thread {thread_name}")
             }
             _ => {}
         }
     }
 }
 
+/// Parses a fault of the form `KIND:ARGUMENT[:FILE]`.
 fn parse_fault(text: &str) -> Option<FaultSpec> {
     let mut fields = text.splitn(3, ':');
     let kind = fields.next()?;
     let argument = fields.next()?;
-    // Without a file name, the path is empty and therefore never exists.
-    let file = PathBuf::from(fields.next().unwrap_or_default());
+    // Without a file name, the path is empty and never exists, so a blocked task waits until it is cancelled.
+    let file_path = PathBuf::from(fields.next().unwrap_or_default());
     Some(match kind {
-        "block" => FaultSpec::Block { tasks: parse_tasks(argument)?, release_file: file },
+        "block" => FaultSpec::Block { task_indexes: parse_tasks(argument)?, release_file: file_path },
         "block-after" => FaultSpec::BlockAfter {
-            count: argument.parse().ok()?,
+            unblocked_count: argument.parse().ok()?,
             started_count: AtomicU32::new(0),
-            release_file: file,
+            release_file: file_path,
         },
         "slow" => FaultSpec::Slow { delay: Duration::from_millis(argument.parse().ok()?) },
-        "panic" => FaultSpec::Panic { task: argument.parse().ok()? },
-        "beside" => FaultSpec::PanicInOtherThread { task: argument.parse().ok()? },
-        "abort" => FaultSpec::Abort { task: argument.parse().ok()? },
-        "block-thread" => FaultSpec::BlockThread { name: argument.to_owned(), release_file: file },
-        "panic-thread" => FaultSpec::PanicThread { name: argument.to_owned(), trigger_file: file },
+        "panic" => FaultSpec::Panic { task_index: argument.parse().ok()? },
+        "beside" => FaultSpec::PanicInOtherThread { task_index: argument.parse().ok()? },
+        "abort" => FaultSpec::Abort { task_index: argument.parse().ok()? },
+        "block-thread" => FaultSpec::BlockThread { thread_name: argument.to_owned(), release_file: file_path },
+        "panic-thread" => FaultSpec::PanicThread { thread_name: argument.to_owned(), trigger_file: file_path },
         _ => return None,
     })
 }
@@ -114,14 +146,14 @@ fn parse_tasks(text: &str) -> Option<RangeInclusive<u32>> {
     }
 }
 
-fn sleep(cancel: &CancelFlag, delay: Duration) -> Result<(), ComputeError> {
+fn sleep(cancel_flag: &CancelFlag, delay: Duration) -> Result<(), ComputeError> {
     let start = Instant::now();
-    wait_until(cancel, || start.elapsed() >= delay)
+    wait_until(cancel_flag, || start.elapsed() >= delay)
 }
 
-fn wait_until(cancel: &CancelFlag, condition: impl Fn() -> bool) -> Result<(), ComputeError> {
+fn wait_until(cancel_flag: &CancelFlag, condition: impl Fn() -> bool) -> Result<(), ComputeError> {
     while !condition() {
-        if cancel.is_set() {
+        if cancel_flag.is_set() {
             return Err(ComputeError::Cancelled);
         }
         thread::sleep(POLL_INTERVAL);

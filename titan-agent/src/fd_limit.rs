@@ -1,17 +1,18 @@
 //! Manages the limit on open file descriptors (`RLIMIT_NOFILE`).
 //!
-//! Each running task needs several descriptors. If the user's soft limit is too low for all slots, Titan and its agents
-//! raise their own, up to the hard limit. Tasks run with the user's original limit.
+//! Each running task needs several descriptors. If the user's soft limit is too low for all slots, the `titan` command
+//! and the agents raise their own soft limits, up to the hard limit. Tasks run with the user's original limit.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Environment variable that passes the user's original limit to a local agent, which may inherit a raised one.
+/// Environment variable that passes the user's original limit to a local agent, which may have inherited a raised limit
+/// from the `titan` command.
 pub const ORIGINAL_LIMIT_VARIABLE: &str = "TITAN_OPEN_FILES";
 /// Descriptors that a process needs in addition to those of its tasks, for streams, logs and file transfers.
 const RESERVED_FDS: u64 = 300;
 /// The highest limit that macOS always accepts. It may reject a higher one even if the hard limit is unlimited; see
 /// setrlimit(2).
-const OPEN_MAX: u64 = 10_240;
+const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// Returns the current soft limit, or `None` if it is unlimited.
 pub fn soft_limit() -> Option<u64> {
@@ -25,16 +26,16 @@ pub fn max_cached_fds() -> usize {
     soft_limit().map_or(usize::MAX, |limit| usize::try_from(limit / 4).unwrap_or(usize::MAX).max(1))
 }
 
-/// Raises the soft limit, as far as permitted, so that `tasks` tasks can each use `fds_per_task` descriptors.
-pub fn raise_for_tasks(tasks: u64, fds_per_task: u64) {
-    let required = tasks * fds_per_task + RESERVED_FDS;
+/// Raises the soft limit, as far as permitted, so that `task_count` tasks can each use `fds_per_task` descriptors.
+pub fn raise_for_tasks(task_count: u64, fds_per_task: u64) {
+    let required_fds = task_count * fds_per_task + RESERVED_FDS;
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    if current.is_some_and(|current| current < required) {
-        let new_limit = maximum.map_or(required, |maximum| maximum.min(required));
+    if current.is_some_and(|current| current < required_fds) {
+        let new_limit = maximum.map_or(required_fds, |maximum| maximum.min(required_fds));
         // Failure is not an error here: tasks that run out of descriptors report that themselves.
         let set_soft_limit = |limit: u64| setrlimit(Resource::Nofile, Rlimit { current: Some(limit), maximum });
-        if set_soft_limit(new_limit).is_err() && current < Some(OPEN_MAX) {
-            let _ = set_soft_limit(OPEN_MAX);
+        if set_soft_limit(new_limit).is_err() && current < Some(MACOS_OPEN_MAX) {
+            let _ = set_soft_limit(MACOS_OPEN_MAX);
         }
     }
 }

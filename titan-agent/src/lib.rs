@@ -13,27 +13,27 @@
 //!    starts and stops attempts.
 //! 3. Resources: [`cache`] (the host cache), [`gpu`] (GPU detection and assignment) and `capacity` (limits on
 //!    concurrent tasks).
-//! 4. [`files`] (inputs and outputs of commands), [`executable_cache`] (cached agents) and `slot_pool` (one thread per
+//! 4. [`files`] (inputs and outputs of commands), [`executable_cache`] (agent binaries) and `slot_pool` (one thread per
 //!    slot).
-//! 5. `scratch` (the scratch directory), `venv` (Python environments) and `executor` (events of running attempts).
-//! 6. The executors: `compute` runs kernels, and `process` runs commands.
+//! 5. `scratch` (the scratch directory), `venv` (Python environments) and `attempt_events` (the executors' reports).
+//! 6. The executors: `kernel_executor` runs kernels, and `process` runs commands.
 //! 7. [`mod@serve`]: the entry point and the event loop, which connects the state machine to a manager.
 
 #![forbid(unsafe_code)]
 
 pub mod addresses;
 pub mod admission;
+mod attempt_events;
 pub mod cache;
 mod capacity;
-mod compute;
 pub mod core;
 mod env_vars;
 pub mod executable_cache;
-mod executor;
 pub mod faults;
 pub mod fd_limit;
 pub mod files;
 pub mod gpu;
+mod kernel_executor;
 mod panics;
 mod poll;
 pub mod private_dir;
@@ -45,6 +45,6 @@ mod suspension;
 mod venv;
 mod version;
 
-pub use compute::PRECOMPUTED_VARIABLE;
+pub use kernel_executor::PRECOMPUTED_VARIABLE;
 pub use serve::main;
 pub use version::{SOURCE_HASH, build_id, kernels_hash};

@@ -1,8 +1,8 @@
 //! Panic handling for the agent's threads.
 //!
 //! A panic inside [`catch`] only fails the thread's current work. Any other panic exits the process, because other
-//! threads could wait forever for the one that died. The watcher then kills the remaining tasks, and Titan starts a new
-//! agent.
+//! threads could wait forever for the one that died. The agent's parent process then kills the remaining tasks, and
+//! Titan starts a new agent.
 
 use std::any::Any;
 use std::cell::Cell;

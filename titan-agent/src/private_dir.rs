@@ -8,19 +8,19 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
 /// Maximum number of attempts to create a directory that other processes keep removing.
-const MAX_ATTEMPTS: u32 = 10_000;
+const MAX_CREATE_ATTEMPTS: u32 = 10_000;
 
 /// Creates a private directory, or checks that the existing one is private.
 pub fn ensure(path: &Path) -> io::Result<()> {
     with_private_dir(path, || Ok(()))
 }
 
-/// Opens or creates a private file in a private directory.
+/// Opens or creates the private file `file_path`, which must be inside the private directory `directory`.
 ///
 /// Other processes may remove the directory whenever it is empty, so it is recreated as needed.
-pub(crate) fn create_file(directory: &Path, file: &Path, options: &mut OpenOptions) -> io::Result<File> {
+pub(crate) fn open_or_create_file(directory: &Path, file_path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     options.create(true).mode(0o600);
-    with_private_dir(directory, || options.open(file))
+    with_private_dir(directory, || options.open(file_path))
 }
 
 /// Ensures that the private directory exists and runs `action`. Retries if the directory is removed concurrently.
@@ -30,15 +30,15 @@ fn with_private_dir<T>(path: &Path, action: impl Fn() -> io::Result<T>) -> io::R
         let message = || format!("{} is not a private directory owned by the current user", path.display());
         if has_private_metadata(&metadata) { Ok(()) } else { Err(io::Error::other(message())) }
     };
-    for _ in 0..MAX_ATTEMPTS {
-        let created = match DirBuilder::new().mode(0o700).create(path) {
+    for _ in 0..MAX_CREATE_ATTEMPTS {
+        let dir_result = match DirBuilder::new().mode(0o700).create(path) {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                 fs::symlink_metadata(path).and_then(check_private)
             }
             Err(error) => return Err(add_path_context(error)),
         };
-        match created.and_then(|()| action()) {
+        match dir_result.and_then(|()| action()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             result => return result,
         }
@@ -46,13 +46,17 @@ fn with_private_dir<T>(path: &Path, action: impl Fn() -> io::Result<T>) -> io::R
     Err(add_path_context(io::Error::other("another process keeps removing the directory")))
 }
 
-/// Returns true if only root and the current user can replace one of this user's directories inside `parent`.
+/// Returns true if a directory that the current user creates in `parent` cannot be replaced by any other user except
+/// root.
 pub(crate) fn is_safe_parent(parent: &Path) -> bool {
     const STICKY: u32 = 0o1000;
+    const GROUP_OR_OTHER_WRITE: u32 = 0o022;
     let uid = rustix::process::geteuid().as_raw();
     fs::metadata(parent).is_ok_and(|metadata| {
         let has_trusted_owner = metadata.uid() == 0 || metadata.uid() == uid;
-        metadata.is_dir() && has_trusted_owner && (metadata.mode() & 0o022 == 0 || metadata.mode() & STICKY != 0)
+        metadata.is_dir()
+            && has_trusted_owner
+            && (metadata.mode() & GROUP_OR_OTHER_WRITE == 0 || metadata.mode() & STICKY != 0)
     })
 }
 

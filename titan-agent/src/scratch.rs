@@ -1,19 +1,21 @@
-//! The agent's scratch directory, which holds idle task directories and is removed when the agent exits.
+//! The agent's scratch directory, which holds its temporary files and idle task directories, and is removed when the
+//! agent exits.
 //!
-//! If the agent and its watcher are both killed, for example by a batch system or a power failure, the same user's next
-//! agent removes the directory.
+//! If the agent and its *watcher* (the parent process that cleans up after it) are both killed, for example by Slurm or
+//! a power failure, the same user's next agent removes the directory.
 //!
-//! Before the directory is removed, the files of unfinished attempts are moved to the store of retained files. Because
-//! another process may do this, all required state is in the directory itself:
+//! Before the directory is removed, the files of unfinished attempts are *retained*: they are moved to a
+//! [`RetainedFileStore`], from which the user can still fetch them. Because another process may do this, all required
+//! state is in the directory itself. Below, `KEY` is an [`AttemptKey`]:
 //!
-//! - `task-NAME.started` is the start marker of an attempt.
-//! - `sent-NAME` holds outputs that the manager has not acknowledged.
-//! - `outside-NAME` holds files that a task wrote to `..`.
-//! - `batch` contains the batch's key.
+//! - `task-KEY.started` is the *start marker*, which records when the attempt's inputs were ready.
+//! - `sent-KEY` holds outputs that were sent to the manager, but that it has not acknowledged.
+//! - `outside-KEY` holds files that a task wrote to `..`.
+//! - `batch` contains the *batch key*, the number under which the batch's retained files are stored.
 //!
-//! While a task runs, its directory `task-NAME` is the only entry of a *private parent*, so that tasks do not share
-//! `..`. Private parents are siblings of the scratch directory, so Titan never deletes files that a task writes to
-//! `../..`.
+//! While a task runs, its directory `task-KEY` is the only entry of a *private parent*, so that tasks do not share
+//! `..`. Private parents are siblings of the scratch directory, not children, so Titan never deletes files that a task
+//! writes to `../..`.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -37,7 +39,7 @@ use crate::private_dir;
 const TASK_PREFIX: &str = "task-";
 const SENT_PREFIX: &str = "sent-";
 const OUTSIDE_PREFIX: &str = "outside-";
-const KEY_FILE: &str = "batch";
+const BATCH_KEY_FILE: &str = "batch";
 /// Name prefix of scratch directories.
 const SCRATCH_PREFIX: &str = "titan-scratch-";
 const PRIVATE_PARENT_PREFIX: &str = "titan-task-";
@@ -46,33 +48,35 @@ const FALLBACK_PARENT: &str = "/var/tmp";
 
 /// The agent's scratch directory and its alternative locations. Each is created on demand, under a unique name.
 #[derive(Debug)]
-pub(crate) struct ScratchRoot {
-    pub(crate) path: PathBuf,
-    /// The scratch directory to use if `path` is full.
-    fallback_path: PathBuf,
-    /// A scratch directory in the host cache, and its lock. It is used for project copies if `path` is memory-backed.
-    cache_dir: (PathBuf, OnceLock<File>),
+pub(crate) struct ScratchDirs {
+    /// The scratch directory in the system's temporary directory.
+    pub(crate) primary_dir: PathBuf,
+    /// The scratch directory to use if `primary_dir` is full.
+    fallback_dir_path: PathBuf,
+    /// A scratch directory in the host cache, and the lock that marks it as in use. Tasks with shared inputs use it if
+    /// `primary_dir` is memory-backed.
+    cache_scratch_dir: (PathBuf, OnceLock<File>),
     /// The unique suffix of the directory names. It starts with the watcher's PID.
     pub(crate) id: String,
-    /// A shared lock on `path`, which shows other agents that the directory is in use.
-    dir_lock: OnceLock<File>,
+    /// A shared lock on `primary_dir`, which shows other agents that the directory is in use.
+    primary_dir_lock: OnceLock<File>,
     /// The directories of outputs that the manager has not acknowledged.
     sent_dirs: Mutex<SortedMap<AttemptId, PathBuf>>,
     /// Private parents that are not in use. Creating one for each task would slow down short commands.
     idle_parents: Mutex<Vec<PathBuf>>,
 }
 
-impl ScratchRoot {
+impl ScratchDirs {
     /// Derives the scratch paths from `id`, which must be unique. Does not create any directory.
     pub(crate) fn new(id: &str) -> Self {
         let name = format!("{SCRATCH_PREFIX}{id}");
-        let fallback_path = Path::new(FALLBACK_PARENT).join(&name);
+        let fallback_dir_path = Path::new(FALLBACK_PARENT).join(&name);
         Self {
-            cache_dir: (cache::preferred_dir().join(&name), OnceLock::new()),
-            path: std::env::temp_dir().join(name),
-            fallback_path,
+            cache_scratch_dir: (cache::preferred_dir().join(&name), OnceLock::new()),
+            primary_dir: std::env::temp_dir().join(name),
+            fallback_dir_path,
             id: id.to_owned(),
-            dir_lock: OnceLock::new(),
+            primary_dir_lock: OnceLock::new(),
             sent_dirs: Mutex::default(),
             idle_parents: Mutex::default(),
         }
@@ -80,37 +84,38 @@ impl ScratchRoot {
 
     /// Returns the fallback scratch directory, unless another user could replace it.
     pub(crate) fn fallback_dir(&self) -> Option<&Path> {
-        private_dir::is_safe_parent(Path::new(FALLBACK_PARENT)).then_some(&self.fallback_path)
+        private_dir::is_safe_parent(Path::new(FALLBACK_PARENT)).then_some(&self.fallback_dir_path)
     }
 
     /// Creates and returns the scratch directory to use for a task.
     ///
-    /// Shared inputs are not copied to a memory-backed `/tmp`, unless `TMPDIR` selects it explicitly.
-    pub(crate) fn root_for_task(&self, has_shared_inputs: bool, batch_key: u64) -> io::Result<&Path> {
-        let mut root = self.ensure_dir()?;
-        let is_memory_backed = || storage_medium(root) == StorageMedium::Memory;
+    /// If the task has shared inputs (files that all tasks of its job need), a memory-backed `/tmp` is avoided, unless
+    /// `TMPDIR` selects it explicitly.
+    pub(crate) fn ensure_dir_for_task(&self, has_shared_inputs: bool, batch_key: u64) -> io::Result<&Path> {
+        let mut scratch_dir = self.ensure_primary_dir()?;
+        let is_memory_backed = || storage_medium(scratch_dir) == StorageMedium::Memory;
         if has_shared_inputs && std::env::var_os("TMPDIR").is_none() && is_memory_backed() {
             let fallback = || self.fallback_dir().filter(|fallback| private_dir::ensure(fallback).is_ok());
-            root = self.ensure_cache_dir().or_else(fallback).unwrap_or(root);
+            scratch_dir = self.ensure_cache_scratch_dir().or_else(fallback).unwrap_or(scratch_dir);
         }
-        if !root.join(KEY_FILE).exists() {
-            fs::write(root.join(KEY_FILE), batch_key.to_string())?;
+        if !scratch_dir.join(BATCH_KEY_FILE).exists() {
+            fs::write(scratch_dir.join(BATCH_KEY_FILE), batch_key.to_string())?;
         }
-        Ok(root)
+        Ok(scratch_dir)
     }
 
     /// Creates the scratch directory in the host cache. Returns `None` unless the cache is on a local disk.
-    fn ensure_cache_dir(&self) -> Option<&Path> {
-        let (path, dir_lock) = &self.cache_dir;
+    fn ensure_cache_scratch_dir(&self) -> Option<&Path> {
+        let (path, dir_lock) = &self.cache_scratch_dir;
         path.parent()
             .filter(|cache| private_dir::is_private(cache) && storage_medium(cache) == StorageMedium::LocalDisk)?;
         create_locked(path, dir_lock).ok().map(|()| &**path)
     }
 
     /// Registers and returns the directory that holds an attempt's outputs until the manager acknowledges them.
-    pub(crate) fn register_sent_dir(&self, root: &Path, key: AttemptKey) -> PathBuf {
-        let path = root.join(format!("{SENT_PREFIX}{key}"));
-        lock(&self.sent_dirs).insert(key.attempt, path.clone());
+    pub(crate) fn register_sent_dir(&self, scratch_dir: &Path, attempt_key: AttemptKey) -> PathBuf {
+        let path = scratch_dir.join(format!("{SENT_PREFIX}{attempt_key}"));
+        lock(&self.sent_dirs).insert(attempt_key.attempt, path.clone());
         path
     }
 
@@ -119,32 +124,33 @@ impl ScratchRoot {
         lock(&self.sent_dirs).remove(&attempt)
     }
 
-    /// Marks all sent outputs for deletion, so that they are not retained. Called when the manager closes the session
-    /// deliberately.
+    /// Renames all directories of sent outputs, so that [`Self::remove_all`] deletes them instead of retaining them.
+    /// Called when the manager closes the session deliberately.
     pub(crate) fn discard_sent_dirs(&self) {
-        for root in self.roots().into_iter().filter(|root| private_dir::is_private(root)) {
-            for (name, path) in named_entries(root).filter(|(name, _)| name.starts_with(SENT_PREFIX)) {
-                fs::rename(&path, root.join(format!("discarded-{name}"))).unwrap_or_else(|_| force_remove(&path));
+        for scratch_dir in self.all_dirs().into_iter().filter(|scratch_dir| private_dir::is_private(scratch_dir)) {
+            for (name, path) in named_entries(scratch_dir).filter(|(name, _)| name.starts_with(SENT_PREFIX)) {
+                fs::rename(&path, scratch_dir.join(format!("discarded-{name}")))
+                    .unwrap_or_else(|_| force_remove(&path));
             }
         }
     }
 
-    fn roots(&self) -> [&Path; 3] {
-        [&self.cache_dir.0, &self.fallback_path, &self.path]
+    fn all_dirs(&self) -> [&Path; 3] {
+        [&self.cache_scratch_dir.0, &self.fallback_dir_path, &self.primary_dir]
     }
 
-    /// Returns the path for a task directory, in an empty private parent next to `root`.
-    pub(crate) fn task_directory(&self, root: &Path, key: AttemptKey) -> io::Result<PathBuf> {
+    /// Returns the path for a new task directory, in an empty private parent next to `scratch_dir`.
+    pub(crate) fn allocate_task_path(&self, scratch_dir: &Path, attempt_key: AttemptKey) -> io::Result<PathBuf> {
         let idle_parent =
-            lock(&self.idle_parents).extract_if(.., |idle_parent| idle_parent.parent() == root.parent()).next();
+            lock(&self.idle_parents).extract_if(.., |idle_parent| idle_parent.parent() == scratch_dir.parent()).next();
         let parent = idle_parent
             .filter(|idle_parent| private_dir::is_private(idle_parent))
-            .map_or_else(|| self.create_parent(root), Ok)?;
-        Ok(parent.join(format!("{TASK_PREFIX}{key}")))
+            .map_or_else(|| self.create_parent(scratch_dir), Ok)?;
+        Ok(parent.join(format!("{TASK_PREFIX}{attempt_key}")))
     }
 
-    /// Makes a private parent available to the next task. Returns false if the previous task left files in it or
-    /// changed its permissions.
+    /// Makes a private parent available to the next task. Returns false, and does not reuse the parent, if the previous
+    /// task left files in it or changed its permissions.
     pub(crate) fn recycle_parent(&self, parent: &Path) -> bool {
         let is_clean = fs::read_dir(parent).is_ok_and(|mut entries| entries.next().is_none())
             && fs::metadata(parent).is_ok_and(|metadata| metadata.mode() & 0o777 == 0o700);
@@ -152,21 +158,21 @@ impl ScratchRoot {
         is_clean
     }
 
-    fn create_parent(&self, root: &Path) -> io::Result<PathBuf> {
+    fn create_parent(&self, scratch_dir: &Path) -> io::Result<PathBuf> {
         loop {
             // Other users can create entries in the same directory, so the name must be unpredictable.
-            let random = RandomState::new().hash_one(0) as u32;
-            let parent = root.with_file_name(format!("{PRIVATE_PARENT_PREFIX}{}-{random:x}", self.id));
+            let random_suffix = RandomState::new().hash_one(0) as u32;
+            let parent = scratch_dir.with_file_name(format!("{PRIVATE_PARENT_PREFIX}{}-{random_suffix:x}", self.id));
             match fs::DirBuilder::new().mode(0o700).create(&parent) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                created => return created.map(|()| parent),
+                result => return result.map(|()| parent),
             }
         }
     }
 
     /// Creates and locks the primary scratch directory if necessary, and returns its path.
-    pub(crate) fn ensure_dir(&self) -> io::Result<&Path> {
-        create_locked(&self.path, &self.dir_lock).map(|()| &*self.path)
+    pub(crate) fn ensure_primary_dir(&self) -> io::Result<&Path> {
+        create_locked(&self.primary_dir, &self.primary_dir_lock).map(|()| &*self.primary_dir)
     }
 
     /// Removes the scratch directories of the user's agents that were killed together with their watchers.
@@ -175,12 +181,12 @@ impl ScratchRoot {
             let name = entry.file_name();
             let Some(id) = name.to_str().and_then(|name| name.strip_prefix(SCRATCH_PREFIX)) else { continue };
             // The ID starts with the watcher's PID.
-            let watcher_exited =
+            let has_watcher_exited =
                 id.split('-').next().and_then(|pid| pid.parse().ok()).is_some_and(|pid| !machine::process_exists(pid));
             let path = entry.path();
             // The PID check cannot see processes in other containers, so check the directory's lock too.
             let is_unlocked = || File::open(&path).is_ok_and(|dir| dir.try_lock().is_ok());
-            if watcher_exited && private_dir::is_private(&path) && is_unlocked() {
+            if has_watcher_exited && private_dir::is_private(&path) && is_unlocked() {
                 Self::new(id).remove_all();
             }
         }
@@ -189,15 +195,15 @@ impl ScratchRoot {
     /// Retains the files of unfinished attempts, and then removes all scratch directories and private parents.
     pub(crate) fn remove_all(&self) {
         let prefix = format!("{PRIVATE_PARENT_PREFIX}{}-", self.id);
-        for root in self.roots() {
-            let siblings = root.parent().into_iter().flat_map(named_entries);
+        for scratch_dir in self.all_dirs() {
+            let siblings = scratch_dir.parent().into_iter().flat_map(named_entries);
             let parents = siblings.filter(|(name, path)| name.starts_with(&prefix) && private_dir::is_private(path));
             let parents: Vec<PathBuf> = parents.map(|(_, path)| path).collect();
-            if private_dir::is_private(root) {
-                retain_unfinished(root, &parents);
+            if private_dir::is_private(scratch_dir) {
+                retain_unfinished(scratch_dir, &parents);
             }
             parents.iter().for_each(|parent| force_remove(parent));
-            force_remove(root);
+            force_remove(scratch_dir);
         }
     }
 }
@@ -215,8 +221,8 @@ fn create_locked(path: &Path, dir_lock: &OnceLock<File>) -> io::Result<()> {
 }
 
 /// Returns the path of the start marker for a task directory.
-pub(crate) fn start_marker(root: &Path, task_directory: &Path) -> PathBuf {
-    root.join(task_directory.file_name().unwrap_or_default()).with_added_extension("started")
+pub(crate) fn start_marker_path(scratch_dir: &Path, task_directory: &Path) -> PathBuf {
+    scratch_dir.join(task_directory.file_name().unwrap_or_default()).with_added_extension("started")
 }
 
 fn named_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> {
@@ -224,20 +230,24 @@ fn named_entries(directory: &Path) -> impl Iterator<Item = (String, PathBuf)> {
         .map(|path| (path.file_name().unwrap_or_default().to_string_lossy().into_owned(), path))
 }
 
-/// Moves the files that a task wrote to `..` into `outside-NAME/outside/` under `root`.
+/// Moves the files that a task wrote to `..` into `outside-KEY/outside/` under `scratch_dir`.
 ///
-/// Returns the path of `outside-NAME`, or `None` if there are no such files.
-pub(crate) fn collect_outside_files(root: &Path, task_directory: &Path, key: AttemptKey) -> Option<PathBuf> {
+/// Returns the path of `outside-KEY`, or `None` if there are no such files.
+pub(crate) fn collect_outside_files(
+    scratch_dir: &Path,
+    task_directory: &Path,
+    attempt_key: AttemptKey,
+) -> Option<PathBuf> {
     let files: Vec<PathBuf> =
         cache::dir_entries(task_directory.parent()?).filter(|path| path != task_directory).collect();
-    let directory = (!files.is_empty()).then(|| root.join(format!("{OUTSIDE_PREFIX}{key}")))?;
-    let outside = directory.join("outside");
-    fs::create_dir_all(&outside).ok()?;
+    let collected_dir = (!files.is_empty()).then(|| scratch_dir.join(format!("{OUTSIDE_PREFIX}{attempt_key}")))?;
+    let outside_dir = collected_dir.join("outside");
+    fs::create_dir_all(&outside_dir).ok()?;
     for file in files {
         cache::make_accessible(&file);
-        let _ = fs::rename(&file, outside.join(file.file_name()?));
+        let _ = fs::rename(&file, outside_dir.join(file.file_name()?));
     }
-    Some(directory)
+    Some(collected_dir)
 }
 
 /// Lists the subdirectories of `directory` that belong to an attempt.
@@ -249,21 +259,24 @@ fn attempt_dirs(directory: &Path) -> impl Iterator<Item = (AttemptKey, PathBuf)>
     })
 }
 
-/// Moves the files that unfinished attempts created or modified to the store of retained files.
-fn retain_unfinished(root: &Path, private_parents: &[PathBuf]) {
-    let Some(batch_key) = fs::read_to_string(root.join(KEY_FILE)).ok().and_then(|batch_key| batch_key.parse().ok())
+/// Moves the files that unfinished attempts created or modified to the batch's [`RetainedFileStore`].
+fn retain_unfinished(scratch_dir: &Path, private_parents: &[PathBuf]) {
+    let Some(batch_key) =
+        fs::read_to_string(scratch_dir.join(BATCH_KEY_FILE)).ok().and_then(|batch_key| batch_key.parse().ok())
     else {
         return;
     };
     let store = RetainedFileStore::new(batch_key);
-    let running: Vec<_> = private_parents.iter().flat_map(|parent| attempt_dirs(parent)).collect();
-    for (attempt, directory) in &running {
-        collect_outside_files(root, directory, *attempt);
+    let task_dirs: Vec<_> = private_parents.iter().flat_map(|parent| attempt_dirs(parent)).collect();
+    for (attempt_key, directory) in &task_dirs {
+        collect_outside_files(scratch_dir, directory, *attempt_key);
     }
-    for (attempt, directory) in running.into_iter().chain(attempt_dirs(root)) {
-        let changes = changes_since(&start_marker(root, &directory), &directory);
-        if let Err(error) = store.retain(attempt, &directory, changes, |message| eprintln!("titan-agent: {message}")) {
-            eprintln!("titan-agent: cannot keep the files of task {}: {error}", attempt.task);
+    for (attempt_key, directory) in task_dirs.into_iter().chain(attempt_dirs(scratch_dir)) {
+        let changes = changes_since(&start_marker_path(scratch_dir, &directory), &directory);
+        if let Err(error) =
+            store.retain(attempt_key, &directory, changes, |message| eprintln!("titan-agent: {message}"))
+        {
+            eprintln!("titan-agent: cannot keep the files of task {}: {error}", attempt_key.task);
         }
     }
 }
@@ -275,12 +288,12 @@ mod tests {
     #[test]
     fn remove_abandoned_skips_locked_directories() {
         // This PID is above Linux's maximum, so the watchers appear to have exited.
-        let [abandoned, in_use] = ["left", "used"].map(|id| ScratchRoot::new(&format!("4194305-{id}")));
-        private_dir::ensure(&abandoned.path).unwrap();
-        fs::write(abandoned.path.join("file"), "x").unwrap();
-        in_use.ensure_dir().unwrap();
-        ScratchRoot::remove_abandoned();
-        assert!(!abandoned.path.exists() && in_use.path.exists());
+        let [abandoned, in_use] = ["left", "used"].map(|id| ScratchDirs::new(&format!("4194305-{id}")));
+        private_dir::ensure(&abandoned.primary_dir).unwrap();
+        fs::write(abandoned.primary_dir.join("file"), "x").unwrap();
+        in_use.ensure_primary_dir().unwrap();
+        ScratchDirs::remove_abandoned();
+        assert!(!abandoned.primary_dir.exists() && in_use.primary_dir.exists());
         in_use.remove_all();
     }
 }

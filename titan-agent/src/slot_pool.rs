@@ -19,10 +19,11 @@ use titan_proto::message::AttemptOutcome;
 
 use crate::capacity::{self, ResourceShortage};
 
-/// Interval at which an idle thread checks whether an expired lease has been renewed.
-const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which an idle thread checks whether a start deadline that has passed was extended.
+const DEADLINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long to wait for system resources while no running attempt could free any.
+/// How long an attempt waits for system resources while no running attempt could free any. After this time, the attempt
+/// is *starved* and fails.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A closure that runs one attempt on a pool thread.
@@ -33,10 +34,11 @@ pub(crate) struct SlotContext<'a> {
     /// The 1-based slot number, which is unique among concurrently running attempts.
     pub(crate) slot: u32,
     shared: &'a SlotPoolShared,
+    /// Whether the thread exits after this attempt.
     is_retiring: Cell<bool>,
-    /// Whether the attempt failed without starting because of a shortage. If so, finishing it does not clear the
-    /// shortage.
-    gave_up: Cell<bool>,
+    /// Whether the attempt was starved and failed without starting. If so, its completion frees no resources, and does
+    /// not clear the shortage.
+    has_given_up: Cell<bool>,
 }
 
 /// A pool of threads that run attempts. Dropping it discards the queued work and stops the idle threads.
@@ -61,11 +63,11 @@ struct SlotPoolState {
     /// Work that no thread has started, in FIFO order.
     queue: VecDeque<(AttemptId, SlotWork)>,
     /// Number of threads that are waiting for work, including those that were woken but have not taken any yet.
-    idle_threads: usize,
+    idle_thread_count: usize,
     /// The slot numbers of all live threads.
     thread_slots: SortedSet<u32>,
     max_threads: usize,
-    /// The system uptime at which the lease expires, if any. No work starts after this time.
+    /// The system uptime after which no work starts, if any. This is when the agent's lease expires.
     start_deadline: Option<Duration>,
     /// The resource shortage that last prevented work from starting. Cleared when an attempt finishes.
     active_shortage: Option<ActiveShortage>,
@@ -75,8 +77,9 @@ struct SlotPoolState {
 /// A resource shortage that has not been resolved yet.
 struct ActiveShortage {
     shortage: ResourceShortage,
-    /// The time since which the shortage has persisted with no attempt running. `None` if attempts were running.
+    /// When the pool became idle during this shortage, or `None` if attempts were running when it last occurred.
     idle_since: Option<Instant>,
+    /// Whether [`SlotPool::take_shortage`] has returned this shortage.
     is_reported: bool,
 }
 
@@ -109,7 +112,7 @@ impl SlotPool {
     ) {
         let mut state = lock(&self.shared.state);
         state.queue.push_back((attempt, Box::new(work)));
-        if state.idle_threads < state.queue.len() {
+        if state.idle_thread_count < state.queue.len() {
             self.shared.spawn_thread(&mut state);
         }
     }
@@ -126,13 +129,13 @@ impl SlotPool {
         index.is_some_and(|index| state.queue.remove(index).is_some())
     }
 
-    /// Tries to spawn a thread if there is more queued work than idle threads.
+    /// Tries to spawn a thread if there is more queued work than idle threads. The event loop calls this periodically.
     pub(crate) fn replenish_threads(&self) {
         let mut state = lock(&self.shared.state);
-        if state.queue.len() > state.idle_threads {
+        if state.queue.len() > state.idle_thread_count {
             self.shared.spawn_thread(&mut state);
         } else if state.active_shortage.is_some() {
-            // `requeue` does not wake any thread, so do it here.
+            // `SlotContext::requeue` does not wake any thread, so wake the idle ones here to retry the work.
             self.shared.state_changed.notify_all();
         }
     }
@@ -150,17 +153,18 @@ impl SlotPool {
 
     /// Removes all queued attempts if a shortage has timed out with no attempt running, and returns their outcomes.
     ///
-    /// `host` is the host name to use in the failure message.
-    pub(crate) fn take_starved(&self, host: &str) -> Vec<(AttemptId, AttemptOutcome)> {
+    /// `host_name` is used in the failure message.
+    pub(crate) fn take_starved(&self, host_name: &str) -> Vec<(AttemptId, AttemptOutcome)> {
         let mut state = lock(&self.shared.state);
-        let has_busy_threads = state.thread_slots.len() > state.idle_threads;
+        let has_busy_threads = state.thread_slots.len() > state.idle_thread_count;
         let active = state.active_shortage.as_ref().filter(|active| !has_busy_threads && active.has_timed_out());
-        let Some(outcome) = active.map(|active| capacity::starvation_outcome(host, &active.shortage.reason)) else {
+        let Some(outcome) = active.map(|active| capacity::starvation_outcome(host_name, &active.shortage.reason))
+        else {
             return Vec::new();
         };
-        let unstarted = std::mem::take(&mut state.queue);
+        let unstarted_work = std::mem::take(&mut state.queue);
         drop(state);
-        unstarted.into_iter().map(|(attempt, _)| (attempt, outcome.clone())).collect()
+        unstarted_work.into_iter().map(|(attempt, _)| (attempt, outcome.clone())).collect()
     }
 
     /// Changes the thread limit. Additional threads are spawned on demand, and surplus threads exit once they are idle.
@@ -183,44 +187,45 @@ impl Drop for SlotPool {
     fn drop(&mut self) {
         let mut state = lock(&self.shared.state);
         state.is_shut_down = true;
-        let unstarted = std::mem::take(&mut state.queue);
+        let unstarted_work = std::mem::take(&mut state.queue);
         drop(state);
         self.shared.state_changed.notify_all();
-        drop(unstarted);
+        drop(unstarted_work);
     }
 }
 
 impl SlotContext<'_> {
-    /// Makes the current thread exit after this attempt, which has changed thread-local settings such as the CPU
-    /// affinity.
+    /// Makes the current thread exit after this attempt. This is needed if the attempt has changed per-thread settings,
+    /// such as the CPU affinity.
     ///
-    /// Call this before reporting that the attempt has finished. The event loop then spawns the replacement, because a
-    /// thread that is spawned from this one would inherit the settings.
+    /// Call this before reporting that the attempt has finished. The event loop then spawns the replacement thread,
+    /// because a thread that is spawned from this one would inherit the settings.
     pub(crate) fn retire_thread(&self) {
         if !self.is_retiring.replace(true) {
             let mut state = lock(&self.shared.state);
             state.thread_slots.remove(&self.slot);
-            if !self.gave_up.get() {
+            if !self.has_given_up.get() {
                 state.active_shortage = None;
             }
         }
     }
 
-    /// Returns true if an attempt that lacks resources should fail instead of being requeued.
+    /// Returns true, and records that the attempt gives up, if an attempt that lacks resources must fail instead of
+    /// being requeued.
     ///
     /// That is the case once the shortage has timed out and no other attempt is running that could free resources.
-    pub(crate) fn should_give_up(&self) -> bool {
+    pub(crate) fn give_up_if_starved(&self) -> bool {
         let state = lock(&self.shared.state);
-        let is_only_busy_thread = state.thread_slots.len() <= state.idle_threads + 1;
-        self.gave_up
+        let is_only_busy_thread = state.thread_slots.len() <= state.idle_thread_count + 1;
+        self.has_given_up
             .set(is_only_busy_thread && state.active_shortage.as_ref().is_some_and(ActiveShortage::has_timed_out));
-        self.gave_up.get()
+        self.has_given_up.get()
     }
 
-    /// Returns work that could not start for lack of resources to the front of the queue.
+    /// Puts work that could not start for lack of resources back at the front of the queue.
     ///
-    /// The work is retried when another attempt finishes, or on the next tick. The current thread exits to free its own
-    /// resources.
+    /// The work is retried when another attempt finishes, or on the next call to [`SlotPool::replenish_threads`]. The
+    /// current thread exits to free its own resources.
     pub(crate) fn requeue(
         &self,
         attempt: AttemptId,
@@ -239,17 +244,17 @@ impl SlotBacklog {
     /// Returns true if there is more queued work than idle threads.
     pub(crate) fn has_queued_work(&self) -> bool {
         let state = lock(&self.0.state);
-        state.queue.len() > state.idle_threads
+        state.queue.len() > state.idle_thread_count
     }
 }
 
 impl SlotPoolState {
     fn record_shortage(&mut self, error: &io::Error) {
-        let running = self.thread_slots.len().saturating_sub(self.idle_threads) as u32;
+        let running_tasks = self.thread_slots.len().saturating_sub(self.idle_thread_count) as u32;
         let previous_idle_since = self.active_shortage.take().and_then(|active| active.idle_since);
-        let idle_since = (running == 0).then(|| previous_idle_since.unwrap_or_else(Instant::now));
+        let idle_since = (running_tasks == 0).then(|| previous_idle_since.unwrap_or_else(Instant::now));
         self.active_shortage = Some(ActiveShortage {
-            shortage: ResourceShortage { running, reason: error.to_string() },
+            shortage: ResourceShortage { running_tasks, reason: error.to_string() },
             idle_since,
             is_reported: false,
         });
@@ -275,22 +280,25 @@ impl SlotPoolShared {
 
     /// The main loop of a pool thread.
     fn run_thread(self: &Arc<Self>, slot: u32) {
-        let mut freed_resources = false;
-        while let Some(work) = self.next_work(slot, freed_resources) {
-            let context = SlotContext { slot, shared: self, is_retiring: Cell::new(false), gave_up: Cell::new(false) };
+        let mut has_freed_resources = false;
+        while let Some(work) = self.next_work(slot, has_freed_resources) {
+            let context =
+                SlotContext { slot, shared: self, is_retiring: Cell::new(false), has_given_up: Cell::new(false) };
             work(&context);
             if context.is_retiring.get() {
                 return;
             }
-            freed_resources = !context.gave_up.get();
+            has_freed_resources = !context.has_given_up.get();
         }
         lock(&self.state).thread_slots.remove(&slot);
     }
 
     /// Blocks until there is work for this thread. Returns `None` if the thread should exit.
-    fn next_work(&self, slot: u32, freed_resources: bool) -> Option<SlotWork> {
+    ///
+    /// `has_freed_resources` is true if the thread has just finished an attempt, which clears any shortage.
+    fn next_work(&self, slot: u32, has_freed_resources: bool) -> Option<SlotWork> {
         let mut state = lock(&self.state);
-        if freed_resources {
+        if has_freed_resources {
             state.active_shortage = None;
         }
         loop {
@@ -301,17 +309,17 @@ impl SlotPoolShared {
             if may_start && let Some((_, work)) = state.queue.pop_front() {
                 return Some(work);
             }
-            state.idle_threads += 1;
+            state.idle_thread_count += 1;
             state = match may_start {
                 true => self.state_changed.wait(state).unwrap_or_else(PoisonError::into_inner),
                 false => {
                     self.state_changed
-                        .wait_timeout(state, LEASE_POLL_INTERVAL)
+                        .wait_timeout(state, DEADLINE_POLL_INTERVAL)
                         .unwrap_or_else(PoisonError::into_inner)
                         .0
                 }
             };
-            state.idle_threads -= 1;
+            state.idle_thread_count -= 1;
         }
     }
 }
@@ -366,10 +374,10 @@ mod tests {
     #[test]
     fn thread_is_reused_until_retired() {
         let pool = new_pool(1);
-        let first = run_and_identify_thread(&pool, KEEP_THREAD);
-        assert_eq!(run_and_identify_thread(&pool, RETIRE_THREAD), first);
-        let second = run_and_identify_thread(&pool, KEEP_THREAD);
-        assert!(second.0 != first.0 && second.1 == 1, "{second:?}");
+        let (first_thread, first_slot) = run_and_identify_thread(&pool, KEEP_THREAD);
+        assert_eq!(run_and_identify_thread(&pool, RETIRE_THREAD), (first_thread, first_slot));
+        let (second_thread, second_slot) = run_and_identify_thread(&pool, KEEP_THREAD);
+        assert!(second_thread != first_thread && second_slot == 1, "{second_thread:?} in slot {second_slot}");
     }
 
     #[test]
@@ -397,12 +405,12 @@ mod tests {
         let mut slots = running.each_ref().map(|(_, started_rx)| started_rx.recv().unwrap());
         slots.sort_unstable();
         assert_eq!(slots, [1, 2]);
-        let queued = [3, 4].map(|number| submit_blocking(&pool, number));
+        let [(_release_3, started_3), (_release_4, started_4)] = [3, 4].map(|number| submit_blocking(&pool, number));
         assert!(pool.backlog().has_queued_work());
         assert!(pool.withdraw(attempt(3)) && !pool.withdraw(attempt(3)) && !pool.withdraw(attempt(1)));
         drop(running);
-        queued[1].1.recv().unwrap();
-        assert!(queued[0].1.recv().is_err(), "attempt 3 was withdrawn");
+        started_4.recv().unwrap();
+        assert!(started_3.recv().is_err(), "attempt 3 was withdrawn");
         assert!(!pool.backlog().has_queued_work());
     }
 
@@ -436,7 +444,7 @@ mod tests {
             thread::yield_now();
             pool.take_shortage()
         });
-        assert_eq!(polls.flatten().next().unwrap().running, 1);
+        assert_eq!(polls.flatten().next().unwrap().running_tasks, 1);
         assert!(pool.take_shortage().is_none(), "a shortage is reported only once");
         pool.set_max_threads(1);
         pool.submit(attempt(3), move |_| later_order_tx.send(3).unwrap());
@@ -462,7 +470,7 @@ mod tests {
         let now = machine::uptime();
         pool.set_start_deadline(Some(now));
         let (_release_tx, started_rx) = submit_blocking(&pool, 1);
-        assert!(started_rx.recv_timeout(LEASE_POLL_INTERVAL * 2).is_err());
+        assert!(started_rx.recv_timeout(DEADLINE_POLL_INTERVAL * 2).is_err());
         pool.set_start_deadline(Some(now + Duration::from_secs(3_600)));
         started_rx.recv().unwrap();
     }

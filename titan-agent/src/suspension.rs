@@ -1,15 +1,15 @@
-//! Measures how long the agent was suspended, for example by `scontrol suspend`, so that task timeouts can exclude that
-//! time.
+//! Measures how long the agent was suspended, for example by Slurm's `scontrol suspend`, so that task timeouts can
+//! exclude that time.
 //!
-//! A process cannot observe SIGSTOP or a frozen cgroup directly, so suspensions are inferred from gaps between regular
-//! ticks.
+//! A process cannot observe SIGSTOP or a frozen cgroup directly, so suspensions are inferred from gaps between the
+//! regular calls to [`tick`].
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use titan_platform::sync::lock;
 
-/// Any longer gap between two ticks is treated as a suspension.
+/// A gap between two ticks that is longer than this counts as a suspension.
 const MAX_GAP: Duration = Duration::from_secs(1);
 
 static TRACKER: Mutex<SuspensionTracker> =
@@ -37,6 +37,7 @@ pub(crate) fn tick() {
     let mut tracker = lock(&TRACKER);
     let now = Instant::now();
     tracker.observe(now);
+    // This starts the tracking on the first tick. Until then, `observe` records nothing.
     tracker.last_observed_at = Some(now);
 }
 
@@ -44,13 +45,13 @@ pub(crate) fn tick() {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SuspendAwareStopwatch {
     started_at: Instant,
-    suspended_at_start: Duration,
+    total_suspended_at_start: Duration,
 }
 
 impl SuspendAwareStopwatch {
     pub(crate) fn start() -> Self {
-        let suspended_at_start = lock(&TRACKER).observe(Instant::now());
-        Self { started_at: Instant::now(), suspended_at_start }
+        let total_suspended_at_start = lock(&TRACKER).observe(Instant::now());
+        Self { started_at: Instant::now(), total_suspended_at_start }
     }
 
     /// Returns the instant at which the stopwatch will reach `duration`, assuming no further suspension.
@@ -58,8 +59,8 @@ impl SuspendAwareStopwatch {
     /// Returns `None` on overflow.
     pub(crate) fn deadline_for(&self, duration: Duration) -> Option<Instant> {
         // Update the tracker here too, because after a suspension the caller may run before the next tick.
-        let suspended = lock(&TRACKER).observe(Instant::now()) - self.suspended_at_start;
-        self.started_at.checked_add(duration.saturating_add(suspended))
+        let suspended_since_start = lock(&TRACKER).observe(Instant::now()) - self.total_suspended_at_start;
+        self.started_at.checked_add(duration.saturating_add(suspended_since_start))
     }
 }
 
@@ -71,8 +72,8 @@ mod tests {
     fn long_gaps_are_counted_exactly_once() {
         let start = Instant::now();
         let mut tracker = SuspensionTracker { last_observed_at: Some(start), total_suspended: Duration::ZERO };
-        let totals =
+        let totals_ms =
             [250, 1_000, 6_000, 6_000, 6_250].map(|ms| tracker.observe(start + Duration::from_millis(ms)).as_millis());
-        assert_eq!(totals, [0, 0, 5_000, 5_000, 5_000]);
+        assert_eq!(totals_ms, [0, 0, 5_000, 5_000, 5_000]);
     }
 }

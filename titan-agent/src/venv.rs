@@ -25,8 +25,8 @@ use crate::files::archive::ArchiveUnpacker;
 const VENVS_DIR: &str = "venvs";
 /// A file that marks an environment as complete. Its modification time records the last use.
 const COMPLETE_MARKER: &str = ".titan-complete";
-/// The subdirectory into which an archive is unpacked. Its files are then renamed into place, because tasks may be
-/// using the environment.
+/// The subdirectory into which an archive of packages is unpacked first. Its files are then renamed into the
+/// environment, so that tasks that are using the environment never see a partially written file.
 const STAGING_DIR: &str = ".titan-staging";
 /// An environment is deleted after it has been unused for this long.
 const MAX_UNUSED_AGE: Duration = Duration::from_hours(30 * 24);
@@ -46,30 +46,34 @@ machine = platform.machine() + ("_darwin" if sys.platform == "darwin" else "")
 print("titan-python", *sys.version_info[:3], machine, minor, os.path.realpath(sys.executable))' 2>/dev/null
 done
 true"#;
-/// Adds uv's install directories to `PATH`, because non-interactive shells often lack them.
+/// A shell command that adds uv's install directories to `PATH`, because non-interactive shells often lack them.
 const ADD_UV_TO_PATH: &str = r#"PATH="$PATH:$HOME/.local/bin:$HOME/.cargo/bin""#;
 
-/// Returns the environment that was installed for `host` with the dependencies `key`, and marks it as used.
-pub(crate) fn find(key: BlobId, host: &str) -> Option<PathBuf> {
-    let links = cache::existing_dirs().map(|cache| cache.join(VENVS_DIR).join(link_name(key, host)));
+/// Returns the environment that was installed for a host and a set of dependencies, and marks it as used.
+pub(crate) fn find(dependencies_hash: BlobId, host_name: &str) -> Option<PathBuf> {
+    let links =
+        cache::existing_dirs().map(|cache_dir| cache_dir.join(VENVS_DIR).join(link_name(dependencies_hash, host_name)));
     let venv = links.filter_map(|link| fs::canonicalize(link).ok()).find(|venv| venv.join(COMPLETE_MARKER).exists())?;
     let _ = fs::write(venv.join(COMPLETE_MARKER), "\n");
     Some(venv)
 }
 
-fn link_name(key: BlobId, host: &str) -> String {
-    format!("host-{}", cache_key(key, host))
+fn link_name(dependencies_hash: BlobId, host_name: &str) -> String {
+    format!("host-{}", hashed_name(dependencies_hash, host_name))
 }
 
-fn cache_key(key: BlobId, discriminator: &str) -> String {
-    BlobId(Sha256::new().chain_update(key.0).chain_update(discriminator).finalize().into()).to_string()[..24].to_owned()
+/// Returns a short hash of both arguments, for use in a file name.
+fn hashed_name(dependencies_hash: BlobId, discriminator: &str) -> String {
+    BlobId(Sha256::new().chain_update(dependencies_hash.0).chain_update(discriminator).finalize().into()).to_string()
+        [..24]
+        .to_owned()
 }
 
-/// Installs virtual environments. Each method handles one helper request.
+/// Installs virtual environments. Each public method handles one kind of [`titan_proto::helper::HelperRequest`].
 #[derive(Default)]
 pub(crate) struct VenvInstaller {
     /// The host's setup script, which may be needed to make Python available.
-    setup: Option<String>,
+    setup_script: Option<String>,
     pending: Option<PendingVenv>,
 }
 
@@ -77,30 +81,41 @@ pub(crate) struct VenvInstaller {
 struct PendingVenv {
     path: PathBuf,
     site_packages: PathBuf,
+    /// The names of the hosts' symlinks, which will point to the environment.
     link_names: Vec<String>,
-    /// Holds the first unpacking error, if any, until [`VenvInstaller::finish`] reports it.
+    /// The unpacker, or the first error that occurred. [`VenvInstaller::finish`] reports that error.
     unpacker: io::Result<ArchiveUnpacker>,
     _lock: File,
 }
 
 impl VenvInstaller {
-    pub(crate) fn find_pythons(&mut self, setup: Option<String>) -> io::Result<Vec<Python>> {
-        self.setup = setup;
+    /// Lists the host's Python interpreters, and stores `setup_script` for later requests.
+    pub(crate) fn find_pythons(&mut self, setup_script: Option<String>) -> io::Result<Vec<Python>> {
+        self.setup_script = setup_script;
         Ok(self.run_script(FIND_PYTHONS_SCRIPT, &[])?.lines().filter_map(parse_python).collect())
     }
 
-    pub(crate) fn open(&mut self, key: BlobId, python: &Python, hosts: Vec<String>) -> io::Result<HelperReply> {
-        let directory = cache::create_subdirectory(VENVS_DIR)?;
-        let path = directory.join(cache_key(key, &format!("{python:?}")));
-        let link_names: Vec<String> = hosts.into_iter().map(|host| link_name(key, &host)).collect();
+    /// Locks the environment for these dependencies and `python`, and prepares it for installing packages.
+    ///
+    /// If no complete environment is cached, creates an empty one and returns [`HelperReply::VenvMissing`].
+    pub(crate) fn open(
+        &mut self,
+        dependencies_hash: BlobId,
+        python: &Python,
+        host_names: Vec<String>,
+    ) -> io::Result<HelperReply> {
+        let venvs_dir = cache::create_subdirectory(VENVS_DIR)?;
+        let path = venvs_dir.join(hashed_name(dependencies_hash, &format!("{python:?}")));
+        let link_names: Vec<String> =
+            host_names.into_iter().map(|host_name| link_name(dependencies_hash, &host_name)).collect();
         // The lock ensures that hosts that share a home directory install the environment only once.
-        let lock = File::create(path.with_added_extension("lock"))?;
-        lock.lock()?;
+        let install_lock = File::create(path.with_added_extension("lock"))?;
+        install_lock.lock()?;
         let reply = if path.join(COMPLETE_MARKER).exists() {
             publish(&path, &link_names)?;
             HelperReply::Done
         } else {
-            remove_unused(&directory);
+            remove_unused(&venvs_dir);
             cache::force_remove(&path);
             self.run_script(r#""$1" -m venv --without-pip "$2""#, &[Path::new(&python.executable), &path])?;
             HelperReply::VenvMissing {
@@ -110,14 +125,15 @@ impl VenvInstaller {
         let site_packages =
             cache::dir_entries(&path.join("lib")).map(|dir| dir.join("site-packages")).find(|dir| dir.is_dir());
         let site_packages = site_packages.ok_or_else(|| io::Error::other("the environment has no site-packages"))?;
-        let staging = path.join(STAGING_DIR);
-        cache::force_remove(&staging);
-        let unpacker = fs::create_dir(&staging).map(|()| ArchiveUnpacker::new(&staging));
-        self.pending = Some(PendingVenv { path, site_packages, link_names, unpacker, _lock: lock });
+        let staging_dir = path.join(STAGING_DIR);
+        cache::force_remove(&staging_dir);
+        let unpacker = fs::create_dir(&staging_dir).map(|()| ArchiveUnpacker::new(&staging_dir));
+        self.pending = Some(PendingVenv { path, site_packages, link_names, unpacker, _lock: install_lock });
         Ok(reply)
     }
 
-    pub(crate) fn install_locked(&self, lockfile: &str) -> io::Result<()> {
+    /// Uses `uv` to install the packages of `lockfile`, the contents of a `pylock.toml`, into the open environment.
+    pub(crate) fn install_from_lockfile(&self, lockfile: &str) -> io::Result<()> {
         let pending = self.pending.as_ref().ok_or_else(not_open_error)?;
         fs::write(pending.path.join("pylock.toml"), lockfile)?;
         // Limit retries so that a host without internet access fails quickly.
@@ -125,6 +141,7 @@ impl VenvInstaller {
         self.run_script(&format!("{ADD_UV_TO_PATH}; {install_script}"), &[&pending.path]).map(drop)
     }
 
+    /// Unpacks the next chunk of an archive of packages into the staging directory.
     pub(crate) fn unpack(&mut self, chunk: &[u8]) {
         if let Some(PendingVenv { unpacker, .. }) = &mut self.pending
             && let Ok(Err(error)) = unpacker.as_mut().map(|unpacker| unpacker.push(chunk))
@@ -133,55 +150,63 @@ impl VenvInstaller {
         }
     }
 
+    /// Moves the unpacked files into the open environment, and makes the environment available to tasks.
     pub(crate) fn finish(&mut self) -> io::Result<()> {
-        let PendingVenv { path, site_packages, link_names, unpacker, _lock: lock } =
+        let PendingVenv { path, site_packages, link_names, unpacker, _lock: install_lock } =
             self.pending.take().ok_or_else(not_open_error)?;
-        let staging = path.join(STAGING_DIR);
-        let is_cached = path.join(COMPLETE_MARKER).exists();
+        let staging_dir = path.join(STAGING_DIR);
+        let was_complete = path.join(COMPLETE_MARKER).exists();
         let install = || {
             unpacker?.finish()?;
-            let scripts: Vec<_> = cache::dir_entries(&staging.join("bin")).filter(|script| script.is_file()).collect();
-            for script in &scripts {
-                fs::set_permissions(script, Permissions::from_mode(0o755))?;
-                fs::write(script, with_portable_shebang(&fs::read(script)?))?;
+            let executables: Vec<_> =
+                cache::dir_entries(&staging_dir.join("bin")).filter(|executable| executable.is_file()).collect();
+            for executable in &executables {
+                fs::set_permissions(executable, Permissions::from_mode(0o755))?;
+                fs::write(executable, with_portable_shebang(&fs::read(executable)?))?;
             }
-            if is_cached {
-                fsync_tree(&staging)?;
+            // An environment that is marked as complete must only receive files that are already on disk.
+            if was_complete {
+                fsync_tree(&staging_dir)?;
             }
-            for script in &scripts {
-                fs::rename(script, path.join("bin").join(script.file_name().unwrap_or_default()))?;
+            for executable in &executables {
+                fs::rename(executable, path.join("bin").join(executable.file_name().unwrap_or_default()))?;
             }
-            merge_into(&staging, &site_packages)?;
-            if !is_cached {
-                sync_file_system(&path).unwrap_or_else(|| fsync_tree(&path).and_then(|()| sync(&lock)))?;
+            merge_into(&staging_dir, &site_packages)?;
+            // A new environment must be on disk before it is marked as complete. If the whole file system cannot be
+            // synced at once, sync each file, and then flush the disk's cache through any open file.
+            if !was_complete {
+                sync_file_system(&path).unwrap_or_else(|| fsync_tree(&path).and_then(|()| sync(&install_lock)))?;
             }
             publish(&path, &link_names)
         };
-        install().inspect_err(|_| cache::force_remove(if is_cached { &staging } else { &path }))
+        install().inspect_err(|_| cache::force_remove(if was_complete { &staging_dir } else { &path }))
     }
 
-    /// Runs the host's setup followed by `script`, and returns the combined stdout and stderr.
+    /// Runs the host's setup script followed by `script`, and returns the combined stdout and stderr.
     fn run_script(&self, script: &str, arguments: &[&Path]) -> io::Result<String> {
         // Use files instead of pipes, because a background process of the setup script would keep a pipe open.
         let mut script_file = anonymous_file()?;
-        let mut output = anonymous_file()?;
-        let setup = self.setup.as_deref().unwrap_or(":");
-        io::Write::write_all(&mut script_file, &[setup.as_bytes(), SETUP_STATUS_CHECK, script.as_bytes()].concat())?;
+        let mut output_file = anonymous_file()?;
+        let setup_script = self.setup_script.as_deref().unwrap_or(":");
+        io::Write::write_all(
+            &mut script_file,
+            &[setup_script.as_bytes(), SETUP_STATUS_CHECK, script.as_bytes()].concat(),
+        )?;
         script_file.rewind()?;
         let mut shell = Command::new("/bin/sh");
         // Pass the script on stdin, because any user on the host can read a command line.
         shell.args(["-c", r#"titan_script=$(cat); exec </dev/null; eval "$titan_script""#, "setup"]).args(arguments);
         let mut child = shell
             .stdin(script_file)
-            .stdout(output.try_clone()?)
-            .stderr(Stdio::from(output.try_clone()?))
+            .stdout(output_file.try_clone()?)
+            .stderr(Stdio::from(output_file.try_clone()?))
             .process_group(0)
             .spawn()?;
         let status = child.wait()?;
         let _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
-        let mut bytes = Vec::new();
-        output.rewind().and_then(|()| output.read_to_end(&mut bytes))?;
-        let output_text = String::from_utf8_lossy(&bytes).into_owned();
+        let mut output_bytes = Vec::new();
+        output_file.rewind().and_then(|()| output_file.read_to_end(&mut output_bytes))?;
+        let output_text = String::from_utf8_lossy(&output_bytes).into_owned();
         let lines: Vec<&str> = output_text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
         let last_lines = lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join(" / ");
         if status.success() { Ok(output_text) } else { Err(io::Error::other(format!("{last_lines} ({status})"))) }
@@ -224,8 +249,9 @@ fn publish(venv: &Path, link_names: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-fn remove_unused(directory: &Path) {
-    for path in cache::dir_entries(directory).filter(|path| !path.is_symlink() && path.is_dir()) {
+/// Removes the environments that have been unused for [`MAX_UNUSED_AGE`], and then any dangling symlinks.
+fn remove_unused(venvs_dir: &Path) {
+    for path in cache::dir_entries(venvs_dir).filter(|path| !path.is_symlink() && path.is_dir()) {
         if fs::metadata(path.join(COMPLETE_MARKER))
             .or_else(|_| fs::metadata(&path))
             .is_ok_and(|metadata| cache::age(&metadata) > MAX_UNUSED_AGE)
@@ -234,11 +260,12 @@ fn remove_unused(directory: &Path) {
             cache::force_remove(&path.with_added_extension("lock"));
         }
     }
-    cache::dir_entries(directory)
+    cache::dir_entries(venvs_dir)
         .filter(|link| link.is_symlink() && !link.exists())
         .for_each(|link| cache::force_remove(&link));
 }
 
+/// Parses a line that [`FIND_PYTHONS_SCRIPT`] printed.
 fn parse_python(line: &str) -> Option<Python> {
     let mut fields = line.strip_prefix("titan-python ")?.splitn(6, ' ');
     let mut next_number = || fields.next()?.parse().ok();
@@ -253,12 +280,12 @@ fn parse_python(line: &str) -> Option<Python> {
 fn with_portable_shebang(script: &[u8]) -> Vec<u8> {
     let first_line = script.split(|byte| *byte == b'\n').next().unwrap_or_default();
     // Installers emit a three-line shell wrapper if the interpreter's path is long or contains spaces.
-    let shebang_lines = match first_line {
+    let shebang_line_count = match first_line {
         _ if script.starts_with(b"#!/bin/sh\n'''exec' ") => 3,
         [b'#', b'!', ..] if first_line.windows(6).any(|window| window == b"python") => 1,
         _ => return script.to_vec(),
     };
-    let body = script.splitn(shebang_lines + 1, |byte| *byte == b'\n').nth(shebang_lines).unwrap_or_default();
+    let body = script.splitn(shebang_line_count + 1, |byte| *byte == b'\n').nth(shebang_line_count).unwrap_or_default();
     [b"#!/usr/bin/env python\n", body].concat()
 }
 

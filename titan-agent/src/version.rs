@@ -1,8 +1,9 @@
 //! Identifies this build of the agent. `build.rs` computes the hashes.
 
-/// A hexadecimal hash of the version and the sources of the agent and its workspace dependencies.
+/// A hexadecimal hash of the package version and of the sources of the agent and its workspace dependencies.
 ///
-/// Titan uploads a standalone agent executable instead of its own only if that file contains this string.
+/// The `titan` command can upload a standalone agent executable to a host in place of its own executable, but only if
+/// the standalone file contains this string.
 pub const SOURCE_HASH: &str = env!("AGENT_SOURCE_HASH");
 
 /// Returns the ID of this build, which consists of the version and a prefix of [`kernels_hash`].

@@ -4,8 +4,9 @@
 //! stdout and stderr to two files in the batch directory, which `titan attach` replays. The foreground process waits
 //! until the batch no longer needs the terminal. Until then, a signal stops both processes.
 //!
-//! A *viewer* is a `titan attach` process. If the batch runs on its hosts, the viewer starts a background *download*
-//! process that fills the same two files.
+//! Alternatively, a batch is *handed over* to its hosts, which then manage it without the local machine. To show such a
+//! batch, a `titan attach` process (the *viewer*) starts a background *download* process. The download fetches the
+//! batch's results and fills the same two files.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{File, OpenOptions};
@@ -44,13 +45,14 @@ const BACKGROUND_ARG: &str = "in-background";
 const EXIT_CODE_FILE: &str = "exit-code";
 /// Interval between checks of whether the batch has started or the background process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Delay before the user is notified that detaching is waiting for the end of piped input.
-const PIPE_NOTICE_DELAY: Duration = Duration::from_secs(2);
+/// Delay before the user is notified that the batch cannot detach until all piped values have been read.
+const INCOMPLETE_INPUT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum number of bytes by which a download may get ahead of its viewer.
 const MAX_UNVIEWED_BYTES: u64 = 16 << 20;
 
-/// Bytes of this process's stdout and stderr that its viewer has printed, or `u64::MAX` if there is no viewer.
+/// Number of bytes of this process's stdout and stderr, in that order, that its viewer has printed. Both are `u64::MAX`
+/// if there is no viewer.
 static VIEWED_BYTES: [AtomicU64; 2] = [const { AtomicU64::new(u64::MAX) }; 2];
 /// Placement of the manager replicas. Set only if the batch is handed over to its hosts.
 static HANDOVER_PLACEMENT: OnceLock<ReplicaPlacement> = OnceLock::new();
@@ -64,17 +66,18 @@ pub(crate) fn try_plan_handover(options: &CommonOptions) -> bool {
         Some(ManagerPlacement::Hosts(placement)) => placement.clone(),
         None => ReplicaPlacement::Default,
     };
-    let selection = HostSelectionEnv::from_process().and_then(|env| options.place.to_request().resolve(&env));
+    let selection = HostSelectionEnv::from_process().and_then(|env| options.hosts.to_request().resolve(&env));
     // An invalid host selection is reported later, when the batch is created.
     let can_hand_over = selection.is_ok_and(|selection| {
-        // A pool without a login node depends on the local machine to allocate its hosts.
+        // A pool is a group of Slurm nodes or Kubernetes pods that are allocated on demand. Without a login node, only
+        // the local machine can allocate them.
         let needs_local_allocator =
             selection.cluster.hosts.iter().any(|host| host.pool().is_some() && host.login_node().is_none());
         // `--managers local` means this machine, unless a host has that name.
-        let is_named_local = matches!(&placement, ReplicaPlacement::Hosts(names) if names == &["local"]);
-        let is_local =
-            selection.cluster.is_local() || (is_named_local && selection.cluster.find_host("local").is_none());
-        !is_local && !needs_local_allocator
+        let is_placement_named_local = matches!(&placement, ReplicaPlacement::Hosts(names) if names == &["local"]);
+        let is_managed_locally = selection.cluster.is_local()
+            || (is_placement_named_local && selection.cluster.find_host("local").is_none());
+        !is_managed_locally && !needs_local_allocator
     });
     can_hand_over && HANDOVER_PLACEMENT.set(placement).is_ok()
 }
@@ -94,7 +97,8 @@ pub(crate) fn is_detached(batch: &StoredBatch) -> bool {
     batch.path.join(STDOUT_FILE).exists() || DetachRecord::read(&batch.path).is_some()
 }
 
-/// Saves or clears the exit code of a run that could not record its outcome in the journal.
+/// Saves the exit code of a background run that could not record its outcome in the journal. Any previously saved code
+/// is removed, even if `code` is `None`.
 ///
 /// The code is stored as the target of a symlink, which works even if the disk is full.
 pub(crate) fn save_exit_code(batch_path: &Path, code: Option<u8>) {
@@ -108,19 +112,21 @@ pub(crate) fn saved_exit_code(batch_path: &Path) -> Option<u8> {
     std::fs::read_link(batch_path.join(EXIT_CODE_FILE)).ok()?.to_str()?.parse().ok()
 }
 
-/// Starts a background process that downloads a batch's results until its stdin is closed.
-pub(crate) fn spawn_download(batch: &StoredBatch, batch_dir: Option<&Path>) -> io::Result<Child> {
+/// Starts a background process that downloads a batch's results until the process's stdin is closed.
+///
+/// `storage_dir` is the value of `--batch-dir`: the directory that contains all batches.
+pub(crate) fn spawn_download(batch: &StoredBatch, storage_dir: Option<&Path>) -> io::Result<Child> {
     let mut command = titan_platform::executable::command(std::env::args_os().next().as_deref())?;
     command.args([BACKGROUND_ARG, "attach", batch.id.as_str()]);
     titan_launch::share_logins(&mut command);
-    command.args(batch_dir.into_iter().flat_map(|dir| [OsStr::new("--batch-dir"), dir.as_os_str()]));
+    command.args(storage_dir.into_iter().flat_map(|dir| [OsStr::new("--batch-dir"), dir.as_os_str()]));
     command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
 }
 
 /// Reports to a download how many bytes of its stdout and stderr the viewer has printed.
-pub(crate) fn report_viewed_bytes(download: &mut Child, bytes: [u64; 2]) {
+pub(crate) fn report_viewed_bytes(download: &mut Child, viewed_bytes: [u64; 2]) {
     // This fails only if the download has exited.
-    let _ = download.stdin.as_mut().map(|stdin| stdin.write_all(bytes.map(u64::to_le_bytes).as_flattened()));
+    let _ = download.stdin.as_mut().map(|stdin| stdin.write_all(viewed_bytes.map(u64::to_le_bytes).as_flattened()));
 }
 
 /// Returns `true` if this process is a download that must wait for its viewer before it appends to `file`.
@@ -166,7 +172,7 @@ pub(crate) fn start(is_quiet: bool) -> Result<u8, CliError> {
         // Install the handlers before spawning. Otherwise, a signal would kill this process and leave the child
         // running.
         let signals = SignalListener::install()?;
-        let (child, stdout) = spawn().map_err(|error| background_error(&error))?;
+        let (child, stdout) = spawn_background_process().map_err(|error| background_error(&error))?;
         match (BackgroundProcess { signals, child }).wait_for_startup(stdout).await? {
             StartupOutcome::Exited(code) => Ok(code),
             StartupOutcome::Started(batch) => {
@@ -225,7 +231,7 @@ impl MessagePipe {
 }
 
 /// Spawns the background process. On its stdout, the child sends the batch's path, a NUL byte, and then its messages.
-fn spawn() -> io::Result<(Child, ChildStdout)> {
+fn spawn_background_process() -> io::Result<(Child, ChildStdout)> {
     let mut args = user_args();
     let program = args.next().unwrap_or_else(|| "titan".into());
     let (mut command, kill_delay_after_logout) = titan_agent::serve::logout_resistant_command(&program)?;
@@ -242,10 +248,10 @@ fn spawn() -> io::Result<(Child, ChildStdout)> {
 }
 
 impl BackgroundProcess {
-    /// Waits until the batch has a healthy or queued host, and all piped values have been read. Forwards messages and
-    /// signals in the meantime.
+    /// Waits until all piped values have been read, and the batch has a host that is healthy or is queued for an
+    /// allocation. Forwards messages and signals in the meantime.
     async fn wait_for_startup(&mut self, stdout: ChildStdout) -> Result<StartupOutcome, CliError> {
-        let mut read_task = tokio::task::spawn_blocking(move || {
+        let mut read_path_task = tokio::task::spawn_blocking(move || {
             let mut path = Vec::new();
             let mut stdout = BufReader::new(stdout);
             stdout.read_until(0, &mut path)?;
@@ -254,16 +260,17 @@ impl BackgroundProcess {
         });
         let (mut path, mut messages) = loop {
             tokio::select! {
-                result = &mut read_task => break result.map_err(io::Error::other).flatten().map_err(|error| background_error(&error))?,
+                result = &mut read_path_task => break result.map_err(io::Error::other).flatten().map_err(|error| background_error(&error))?,
                 reason = self.signals.next() => self.forward_signal(reason),
             }
         };
+        // Without the NUL byte, the child has closed its stdout before sending the batch's path.
         if path.pop() != Some(0) {
             return self.wait_for_exit(messages).await;
         }
         let path = PathBuf::from(OsString::from_vec(path));
         let started = Instant::now();
-        let mut reported_open_pipe = false;
+        let mut reported_incomplete_input = false;
         let batch_id = path.file_name().unwrap_or_default().to_string_lossy();
         // A batch that fails to start removes its directory.
         let Ok(batch) = BatchStore::new(path.parent().unwrap_or(&path)).resolve(&batch_id) else {
@@ -279,14 +286,17 @@ impl BackgroundProcess {
                 None => {}
             }
             let is_healthy_or_queued = |worker: &WorkerProgress| {
+                // The second element is `true` for a quarantined host.
                 matches!(HostStatus::from_name(&worker.state), (HostStatus::Healthy | HostStatus::Queued, false))
             };
-            let has_worker =
+            let has_usable_host =
                 BatchProgress::read(&path).is_some_and(|progress| progress.workers.iter().any(is_healthy_or_queued));
-            if has_worker && !SavedPipe::is_incomplete(&path) {
+            if has_usable_host && !SavedPipe::is_incomplete(&path) {
                 return Ok(StartupOutcome::Started(batch));
             }
-            if has_worker && started.elapsed() > PIPE_NOTICE_DELAY && !std::mem::replace(&mut reported_open_pipe, true)
+            if has_usable_host
+                && started.elapsed() > INCOMPLETE_INPUT_NOTICE_DELAY
+                && !std::mem::replace(&mut reported_incomplete_input, true)
             {
                 stdio::print_stderr(
                     "titan: the batch is running and will move to the background once Titan has read all values",
@@ -320,16 +330,20 @@ impl BackgroundProcess {
 
 /// In a background process, starts a new session and redirects stdout and stderr to files in the batch directory.
 ///
-/// In a foreground process, only records that those files will be incomplete. `has_printed` is `true` if an earlier run
-/// of the batch has printed task output.
+/// In a foreground process, only marks any such files from an earlier run as incomplete, because they will lack this
+/// run's output.
+///
+/// `has_printed` is `true` if an earlier run of the batch has printed task output.
 pub(crate) fn detach_from_terminal(batch_path: &Path, has_printed: bool) -> Result<(), Error> {
     let detach = || -> io::Result<()> {
         if !is_background_process() {
             return mark_direct_delivery(batch_path);
         }
+        // If an earlier run printed output without saving it, mark the saved output as incomplete.
         if has_printed && !batch_path.join(STDOUT_FILE).exists() {
             File::create(batch_path.join(DIRECT_DELIVERY_MARKER))?;
         }
+        // Remove the progress of an earlier run, which the foreground process would mistake for this run's.
         BatchProgress::remove(batch_path);
         let open =
             |file_name| OpenOptions::new().append(true).create(true).mode(0o600).open(batch_path.join(file_name));
@@ -343,7 +357,7 @@ pub(crate) fn detach_from_terminal(batch_path: &Path, has_printed: bool) -> Resu
         rustix::stdio::dup2_stderr(stderr_file)?;
         let mut parent_pipe = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         parent_pipe.write_all(&[batch_path.as_os_str().as_bytes(), b"\0"].concat())?;
-        stdio::copy_messages_to(parent_pipe);
+        stdio::set_message_pipe(parent_pipe);
         Ok(rustix::stdio::dup2_stdout(stdout_file)?)
     };
     detach().map_err(|error| background_error(&error))
@@ -351,7 +365,7 @@ pub(crate) fn detach_from_terminal(batch_path: &Path, has_printed: bool) -> Resu
 
 /// Converts an exit status to the code that a shell would report: 128 plus the signal number for a killed process.
 pub(crate) fn shell_exit_code(status: ExitStatus) -> u8 {
-    let code = status.code().unwrap_or_else(|| i32::from(exit::SIGNAL) + status.signal().unwrap_or_default());
+    let code = status.code().unwrap_or_else(|| i32::from(exit::SIGNAL_BASE) + status.signal().unwrap_or_default());
     u8::try_from(code).unwrap_or(exit::BUG)
 }
 

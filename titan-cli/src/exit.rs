@@ -8,7 +8,7 @@ use titan_config::toml_file::ConfigError;
 use titan_config::{Diagnostic, Error, ErrorKind};
 use titan_engine::exit_code;
 pub(crate) use titan_engine::exit_code::{
-    BROKEN_PIPE, BUG, CANNOT_WRITE, NO_WORKERS, SIGNAL, SUCCESS, TASKS_FAILED, USAGE, for_shutdown,
+    BROKEN_PIPE, BUG, CANNOT_WRITE, NO_WORKERS, SIGNAL_BASE, SUCCESS, TASKS_FAILED, USAGE, for_shutdown,
 };
 use titan_lifecycle::LifecycleError;
 use titan_spec::hosts::HostError;
@@ -25,17 +25,18 @@ Exit codes:
   129, 130, 143  Stopped by a signal
   141            Broken pipe (stdout was closed)";
 
-/// Terminates the process with the signal that `code` encodes. Does nothing if no signal was received.
+/// Terminates the process with the signal that `code` encodes as [`SIGNAL_BASE`] plus the signal number. Does nothing
+/// if no signal was received.
 ///
 /// A calling shell script then sees that Titan was killed by the signal, and stops too, as it does for other programs.
 pub(crate) fn reraise_signal(code: u8) {
     // PID 1 of a container has no default signal actions, so the signal would not terminate it.
-    if !signal_received() || code <= SIGNAL || rustix::process::getpid().is_init() {
+    if !signal_received() || code <= SIGNAL_BASE || rustix::process::getpid().is_init() {
         return;
     }
     let _ = io::stdout().flush();
     // This fails only for unknown signals.
-    let _ = emulate_default_handler(i32::from(code - SIGNAL));
+    let _ = emulate_default_handler(i32::from(code - SIGNAL_BASE));
 }
 
 /// The error of a command. `main` prints it and exits with its code.
@@ -45,6 +46,7 @@ pub(crate) struct CliError {
     output: ErrorOutput,
 }
 
+/// What is printed on stderr for a [`CliError`].
 #[derive(Debug)]
 enum ErrorOutput {
     /// Nothing is printed, because the error was already reported or the output pipe is closed.

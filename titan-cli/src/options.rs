@@ -22,23 +22,23 @@ use crate::host_options::HostOptions;
 #[derive(Debug, Args)]
 pub(crate) struct CommonOptions {
     #[command(flatten)]
-    pub(crate) place: HostOptions,
+    pub(crate) hosts: HostOptions,
     #[command(flatten)]
     pub(crate) schedule: ScheduleOptions,
     #[command(flatten)]
-    pub(crate) noise: ReportingOptions,
+    pub(crate) reporting: ReportingOptions,
     #[command(flatten)]
-    pub(crate) detach: DetachOption,
+    pub(crate) detach: DetachOptions,
     #[command(flatten)]
-    pub(crate) state: StateArgs,
+    pub(crate) storage: StorageOptions,
 }
 
 impl CommonOptions {
     /// Resolves the selected hosts, and creates a batch without jobs in the current directory.
     pub(crate) fn new_batch(&self, name: &str, kind: BatchKind) -> Result<Batch, CliError> {
         let env = HostSelectionEnv::from_process()?;
-        let selection = self.place.to_request().resolve(&env)?;
-        if !self.noise.quiet {
+        let selection = self.hosts.to_request().resolve(&env)?;
+        if !self.reporting.quiet {
             crate::host_options::warn_of_duplicates(&selection);
         }
         self.new_batch_with_hosts(selection, name, kind, env.current_dir)
@@ -52,7 +52,7 @@ impl CommonOptions {
         kind: BatchKind,
         working_dir: PathBuf,
     ) -> Result<Batch, CliError> {
-        let Self { schedule, noise, .. } = self;
+        let Self { schedule, reporting, .. } = self;
         let settings = BatchSettings {
             policy: schedule.policy,
             heartbeat: schedule.heartbeat,
@@ -68,12 +68,12 @@ impl CommonOptions {
         let scheduler = settings.apply_to(&selection.cluster.scheduler);
         scheduler.check().map_err(|error| CliError::with_hint(exit::USAGE, &error, error.remedy()))?;
         let output = OutputSettings {
-            json: noise.json,
-            report_path: noise.report.clone(),
-            metrics_path: noise.metrics.clone(),
-            on_finish: noise.on_finish.clone(),
-            progress: noise.progress,
-            verbosity: Verbosity::new(noise.quiet, noise.verbose),
+            json: reporting.json,
+            report_path: reporting.report.clone(),
+            metrics_path: reporting.metrics.clone(),
+            on_finish: reporting.on_finish.clone(),
+            progress: reporting.progress,
+            verbosity: Verbosity::new(reporting.quiet, reporting.verbose),
             ..OutputSettings::default()
         };
         titan_report::check_output_paths(&output, &working_dir)?;
@@ -92,9 +92,9 @@ impl CommonOptions {
     }
 }
 
-/// The option of every command that runs a batch, and can leave it running.
+/// Options that run a batch in the background.
 #[derive(Debug, Args)]
-pub(crate) struct DetachOption {
+pub(crate) struct DetachOptions {
     /// Run the batch in the background; reconnect with `titan attach`
     #[arg(long, global = true, help_heading = "Batches")]
     pub(crate) detach: bool,
@@ -107,7 +107,9 @@ pub(crate) struct DetachOption {
 /// Where the manager of a detached batch runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ManagerPlacement {
+    /// In a background process on the local machine.
     Local,
+    /// On the batch's hosts, as a group of replicas.
     Hosts(ReplicaPlacement),
 }
 
@@ -119,7 +121,10 @@ pub(crate) enum ManagerPlacementError {
     Empty,
 }
 
-/// Parses `--managers`. `local` is parsed as a host name, because a cluster may have a host with that name.
+/// Parses the value of `--managers`.
+///
+/// The keyword `here` always means the local machine. In contrast, `local` is parsed as a host name, because a cluster
+/// may have a host with that name. If the cluster has no such host, `local` means the local machine too.
 pub(crate) fn parse_managers(text: &str) -> Result<ManagerPlacement, ManagerPlacementError> {
     match (text, text.parse::<usize>()) {
         ("here", _) => Ok(ManagerPlacement::Local),
@@ -134,18 +139,18 @@ pub(crate) fn parse_managers(text: &str) -> Result<ManagerPlacement, ManagerPlac
     }
 }
 
-/// Maximum number of manager replicas. More replicas need a larger quorum, which slows down every commit.
+/// Maximum number of manager replicas. More replicas need a larger quorum, which slows down every journal write.
 const MAX_MANAGERS: usize = 7;
 
-/// Where batches are kept; the same for every command that has to do with them.
+/// The option that selects the directory in which batches are stored.
 #[derive(Debug, Args)]
-pub(crate) struct StateArgs {
+pub(crate) struct StorageOptions {
     /// Directory where batches are stored [default: titan/batches in your state directory]
     #[arg(long, value_name = "DIR", global = true, help_heading = "Batches")]
     pub(crate) batch_dir: Option<PathBuf>,
 }
 
-/// How tasks are given to workers; over what the cluster file says.
+/// Options that control how tasks are assigned to workers. They override the settings in the cluster file.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Scheduling")]
 pub(crate) struct ScheduleOptions {
@@ -183,7 +188,7 @@ pub(crate) struct ScheduleOptions {
     pub(crate) speculate: Option<bool>,
 }
 
-/// Messages while a batch runs, and at its end.
+/// Options that control how a batch's progress and outcome are reported.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Output")]
 pub(crate) struct ReportingOptions {

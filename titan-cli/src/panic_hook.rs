@@ -23,7 +23,7 @@ pub(crate) fn install() {
     let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
         previous_hook(info);
-        crate::stdio::copy_message(&info.to_string());
+        crate::stdio::copy_to_message_pipe(&info.to_string());
         if !HAS_PANICKED.send_replace(true) {
             spawn_exit_watchdog();
         }

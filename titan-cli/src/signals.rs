@@ -14,6 +14,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::panic_hook;
 
+/// The flag that makes the signal handlers emulate the default actions. Created by the first call to
+/// [`restore_default_actions`].
 static USE_DEFAULT_ACTIONS: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
 /// Receives the shutdown signals that are not ignored.
@@ -45,7 +47,8 @@ impl SignalListener {
         reason
     }
 
-    /// Spawns a task that forwards signals to the returned receiver. After a panic, the task reports it once and exits.
+    /// Spawns a Tokio task that forwards signals to the returned receiver. If any thread panics, the task sends
+    /// [`ShutdownReason::Bug`] once and exits.
     pub(crate) fn into_shutdown_receiver(mut self) -> ShutdownReceiver {
         let (sender, receiver) = ShutdownReceiver::channel();
         tokio::spawn(boxed(async move {

@@ -10,10 +10,12 @@ use titan_config::values::WarningHandler;
 
 use crate::exit::{self, CliError};
 
-/// A pipe that gets a copy of each message.
+/// In a background process, the pipe that carries a copy of each message from [`print_stderr`] to the foreground
+/// process.
 static MESSAGE_PIPE: OnceLock<File> = OnceLock::new();
 
-/// Writes to stdout, and returns the exit code for success. A broken pipe becomes a silent error.
+/// Writes to stdout, and returns [`exit::SUCCESS`] so that a command can end with this call. A broken pipe becomes a
+/// silent error.
 pub(crate) fn print(text: impl AsRef<[u8]>) -> Result<u8, CliError> {
     write_stdout(text.as_ref()).map(|()| exit::SUCCESS).map_err(|error| stdout_error(&error))
 }
@@ -23,7 +25,7 @@ pub(crate) fn write_stdout(bytes: &[u8]) -> io::Result<()> {
     stdout.write_all(bytes).and_then(|()| stdout.flush())
 }
 
-/// Prints one line of JSON output with the given object kind.
+/// Prints `body` as one line of JSON. `kind` names the type of the object, such as a batch or a host.
 pub(crate) fn print_json(kind: &str, body: serde_json::Value) -> Result<u8, CliError> {
     print(titan_engine::json::format_line(kind, body) + "\n")
 }
@@ -40,20 +42,21 @@ pub(crate) fn stdout_error(error: &io::Error) -> CliError {
 pub(crate) fn print_stderr(line: &str) {
     // Use a single write, so that task output cannot appear between the line and its newline.
     let _ = io::stderr().write_all(format!("{line}\n").as_bytes());
-    copy_message(line);
+    copy_to_message_pipe(line);
 }
 
-/// Copies all subsequent messages to `pipe`, until its reader closes it.
-pub(crate) fn copy_messages_to(pipe: File) {
+/// Sets the pipe that gets a copy of all subsequent messages, until its reader closes it.
+pub(crate) fn set_message_pipe(pipe: File) {
     let _ = MESSAGE_PIPE.set(pipe);
 }
 
-/// Copies a message to the pipe set by [`copy_messages_to`], if any.
-pub(crate) fn copy_message(line: &str) {
+/// Copies a message to the pipe set by [`set_message_pipe`], if any.
+pub(crate) fn copy_to_message_pipe(line: &str) {
     let _ = MESSAGE_PIPE.get().map(|mut pipe| pipe.write_all(format!("{line}\n").as_bytes()));
 }
 
-/// Returns a handler for warnings about value lists. The handler prints them only if `is_enabled` is `true`.
+/// Returns a handler for the warnings that occur while values are read. The handler prints them only if `is_enabled` is
+/// `true`.
 pub(crate) fn warning_handler(is_enabled: bool) -> WarningHandler {
     Arc::new(move |line: &str| {
         if is_enabled {

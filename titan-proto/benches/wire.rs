@@ -10,7 +10,7 @@ use titan_proto::frame::{FrameDecoder, FrameKind, write_frame};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
 
-/// Payload sizes in bytes: a full bulk frame and a typical control frame.
+/// Payload sizes in bytes: a full frame of bulk data, and a typical control message.
 const PAYLOAD_SIZES: [usize; 2] = [16 << 10, 40];
 /// Number of messages or frames that each benchmark iteration processes.
 const ITEMS_PER_ITERATION: u32 = 1_000;
@@ -57,14 +57,14 @@ fn read_frames(bencher: Bencher<'_, '_>, payload_bytes: usize) {
     let stream = encode_frames(&vec![7; payload_bytes]);
     bencher.counter(BytesCount::new(u64::from(ITEMS_PER_ITERATION) * payload_bytes as u64)).bench(|| {
         let mut decoder = FrameDecoder::default();
-        let mut count = 0;
+        let mut frame_count = 0;
         for chunk in stream.chunks(64 << 10) {
             decoder.push(chunk);
-            while decoder.next_frame().expect("the frames are valid").is_some() {
-                count += 1;
+            while decoder.next_item().expect("the frames are valid").is_some() {
+                frame_count += 1;
             }
         }
-        assert_eq!(count, ITEMS_PER_ITERATION);
+        assert_eq!(frame_count, ITEMS_PER_ITERATION);
     });
 }
 

@@ -10,9 +10,9 @@ pub enum CaptureChannel {
     Stdout = 1,
     /// Standard error.
     Stderr = 2,
-    /// Metadata of an output file: an encoded [`crate::files::FileEntry`].
+    /// Metadata of an output file: a [`crate::files::FileEntry`], encoded by [`crate::files::encode_entry`].
     Entry = 3,
-    /// Content of the file that the most recent entry describes.
+    /// Content of the file that the most recent [`Self::Entry`] describes.
     Content = 4,
 }
 
@@ -40,7 +40,7 @@ pub fn parse_header(bytes: [u8; HEADER_BYTES]) -> Option<(CaptureChannel, u32)> 
 #[derive(Debug, Default)]
 pub struct RecordSplitter {
     partial_header: Vec<u8>,
-    /// The channel and the remaining length of the record that is being read.
+    /// The channel and the remaining data length of the record that is being read.
     current_record: Option<(CaptureChannel, usize)>,
 }
 
@@ -51,6 +51,8 @@ pub struct InvalidRecord;
 
 impl RecordSplitter {
     /// Consumes the next chunk of the stream, and calls `on_data` with the channel and data of each record in it.
+    ///
+    /// A record that spans several chunks is passed to `on_data` in several parts.
     ///
     /// # Errors
     /// Fails if a record header is invalid. The rest of the stream is then unreadable.
@@ -73,15 +75,16 @@ impl RecordSplitter {
         Ok(())
     }
 
+    /// Consumes the header bytes at the start of `chunk`, and returns the rest of the chunk.
     fn push_header<'a>(&mut self, chunk: &'a [u8]) -> Result<&'a [u8], InvalidRecord> {
-        let length = (HEADER_BYTES - self.partial_header.len()).min(chunk.len());
-        self.partial_header.extend_from_slice(&chunk[..length]);
+        let consumed_len = (HEADER_BYTES - self.partial_header.len()).min(chunk.len());
+        self.partial_header.extend_from_slice(&chunk[..consumed_len]);
         if let Ok(header) = <[u8; HEADER_BYTES]>::try_from(&self.partial_header[..]) {
             self.partial_header.clear();
-            let (channel, length) = parse_header(header).ok_or(InvalidRecord)?;
-            self.current_record = (length > 0).then_some((channel, length as usize));
+            let (channel, data_len) = parse_header(header).ok_or(InvalidRecord)?;
+            self.current_record = (data_len > 0).then_some((channel, data_len as usize));
         }
-        Ok(&chunk[length..])
+        Ok(&chunk[consumed_len..])
     }
 }
 
@@ -91,7 +94,7 @@ mod tests {
 
     use super::*;
 
-    fn split(chunks: &[&[u8]]) -> Result<(Vec<u8>, Vec<u8>), InvalidRecord> {
+    fn split_stdout_and_stderr(chunks: &[&[u8]]) -> Result<(Vec<u8>, Vec<u8>), InvalidRecord> {
         let mut stdout = Vec::new();
         let mut stderr = Vec::new();
         let mut splitter = RecordSplitter::default();
@@ -124,7 +127,7 @@ mod tests {
                 expected.extend(bytes);
             }
             let chunks: Vec<&[u8]> = stream.chunks(chunk_size).collect();
-            prop_assert_eq!(split(&chunks), Ok((stdout, stderr)));
+            prop_assert_eq!(split_stdout_and_stderr(&chunks), Ok((stdout, stderr)));
         }
     }
 }

@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 /// Maximum length of an encoded message. Kernel parameters are the largest part of any message.
 pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// Maximum length of an encoded value in one of Titan's internal files.
+/// Maximum length of a value that is encoded with [`encode_large`].
 pub const MAX_LARGE_VALUE_BYTES: usize = 1 << 30;
 
 /// An error from encoding or decoding a message.
@@ -23,11 +23,11 @@ pub enum CodecError {
     #[error("cannot encode a message within the limit of {max_bytes} bytes: {cause}")]
     Encode { max_bytes: usize, cause: String },
     /// The input is not a valid message in this protocol version.
-    #[error("cannot decode a message of {bytes} bytes: {cause}")]
-    Decode { bytes: usize, cause: String },
+    #[error("cannot decode a message of {input_len} bytes: {cause}")]
+    Decode { input_len: usize, cause: String },
     /// The input continues after a complete message.
-    #[error("{extra} unexpected bytes after the end of a message")]
-    TrailingBytes { extra: usize },
+    #[error("{extra_bytes} unexpected bytes after the end of a message")]
+    TrailingBytes { extra_bytes: usize },
 }
 
 const fn bincode_config<const MAX_BYTES: usize>() -> Configuration<LittleEndian, Fixint, Limit<MAX_BYTES>> {
@@ -44,11 +44,13 @@ fn enforce_size_limit(max_bytes: usize, encoded: Result<Vec<u8>, impl Display>) 
 }
 
 /// Rejects a decoded value if the decoder did not consume all of `bytes`.
+///
+/// `decoded` holds the value and the number of bytes that the decoder consumed.
 fn reject_trailing_bytes<T>(bytes: &[u8], decoded: Result<(T, usize), impl Display>) -> Result<T, CodecError> {
     match decoded {
         Ok((value, consumed_bytes)) if consumed_bytes == bytes.len() => Ok(value),
-        Ok((_, consumed_bytes)) => Err(CodecError::TrailingBytes { extra: bytes.len() - consumed_bytes }),
-        Err(error) => Err(CodecError::Decode { bytes: bytes.len(), cause: error.to_string() }),
+        Ok((_, consumed_bytes)) => Err(CodecError::TrailingBytes { extra_bytes: bytes.len() - consumed_bytes }),
+        Err(error) => Err(CodecError::Decode { input_len: bytes.len(), cause: error.to_string() }),
     }
 }
 
@@ -99,8 +101,8 @@ pub fn decode_limited<T: DeserializeOwned, const MAX_BYTES: usize>(bytes: &[u8])
 
 /// Encodes a value with variable-length integers.
 ///
-/// This is slower than [`encode`], but the output is about a third of the size. Use it for values that are stored in
-/// large numbers.
+/// This is slower than [`encode`], but the output is about a third of the size. Use it for values of which many
+/// instances are stored.
 ///
 /// # Errors
 /// Fails if the encoded value exceeds [`MAX_MESSAGE_BYTES`].

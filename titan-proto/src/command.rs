@@ -13,15 +13,15 @@ use crate::service::ServiceConfig;
 /// Shell code that is appended to a setup script. It exits the shell if the script's last command failed.
 pub const SETUP_STATUS_CHECK: &[u8] = b"\ncase $? in 0) ;; *) exit ;; esac\n";
 
-/// Environment variable that points a setup script to its copy of the job's shared inputs.
+/// Environment variable that points a setup script to its copy of the inputs that all tasks of the job share.
 pub const SETUP_DIR_ENV: &str = "TITAN_SETUP_DIR";
 /// Environment variable that points a setup script to the job's Python environment.
 pub const VENV_DIR_ENV: &str = "TITAN_VENV";
-/// Environment variable that points a Python environment to the task's copy of the project.
+/// Environment variable with the path of the task's copy of the project. Set for jobs with a Python environment.
 pub const PROJECT_DIR_ENV: &str = "TITAN_PROJECT_DIR";
 /// Environment variable that lists the GPUs available to tasks on a host.
 pub const GPU_LIST_ENV: &str = "TITAN_GPUS";
-/// Name of the resource that counts entire GPUs.
+/// Name of the resource through which a task requests whole GPUs.
 pub const GPU_RESOURCE: &str = "gpu";
 /// One GPU, in the unit of [`CommandJob::gpu_thousandths`].
 pub const THOUSANDTHS_PER_GPU: u32 = 1_000;
@@ -30,8 +30,10 @@ pub const CHECKPOINT_ARCHIVE_PATH: &[u8] = b".titan-checkpoint";
 /// Reserved input path for stdin data. Entries with this path are not created as files: their contents are concatenated
 /// to form the task's stdin.
 pub const STDIN_CHUNK_PATH: &[u8] = b".titan-stdin-chunk";
-/// Reserved input path of a symlink entry that is not created in the task directory. Its target is the version store,
-/// from which a local agent reads input files that have since been replaced.
+/// Reserved input path of a symlink entry that is not created in the task directory.
+///
+/// The link's target is the directory in which the manager stores past versions of input files. An agent on the
+/// manager's machine reads an input from there if the original file has been replaced.
 pub const VERSION_STORE_PATH: &[u8] = b".titan-version-store";
 
 /// Identifies a project directory across batches, so that a host can update its previous copy instead of creating a new
@@ -69,9 +71,11 @@ pub struct CommandJob {
     /// Script that each agent runs once with `sh`, before its first task of the job. Tasks inherit the resulting
     /// environment.
     pub setup: Option<Secret>,
-    /// Whether the setup script gets a copy of the job's shared inputs, in the directory named by [`SETUP_DIR_ENV`].
-    pub setup_has_inputs: bool,
-    /// The synced project, if any. Only the project files that a task creates or modifies are sent back.
+    /// Whether the agent copies the job's shared inputs for the setup script, into the directory named by
+    /// [`SETUP_DIR_ENV`].
+    pub copies_inputs_for_setup: bool,
+    /// Set if the user's project directory is copied to the host for the tasks. Only the project files that a task
+    /// creates or modifies are sent back.
     pub project: Option<ProjectId>,
     /// Identifies the job's Python environment, if any, by the hash of its dependency files. The environment is already
     /// installed on the host.
@@ -82,7 +86,7 @@ pub struct CommandJob {
     pub timeout_ms: u64,
     /// Grace period between SIGTERM and SIGKILL when a task is stopped.
     pub kill_after_ms: u64,
-    /// Increment to the niceness of tasks.
+    /// Amount to add to the niceness of the tasks' processes.
     pub nice: i32,
     /// Number of cores that each task requests and is pinned to, or 0 for no request.
     pub cpus: u32,
@@ -94,7 +98,7 @@ pub struct CommandJob {
     pub gpu_thousandths: u32,
     /// Whether to capture stdout and stderr. If false, they are redirected to `/dev/null`.
     pub captures_output: bool,
-    /// Service settings, or `None` if the tasks run to completion.
+    /// Settings of the service that the job runs, or `None` for an ordinary job, whose tasks run to completion.
     pub service: Option<Box<ServiceConfig>>,
     /// Names of the services that the tasks depend on.
     pub required_services: Vec<String>,
@@ -119,14 +123,14 @@ pub struct CommandTask {
     pub args: Vec<CommandArg>,
     /// The 1-based task number that users and the task itself see.
     pub number: u64,
-    /// Environment variables, which are applied after the job's.
+    /// Environment variables, which override those in [`CommandJob::env`].
     pub env: Vec<(Vec<u8>, Secret<CommandArg>)>,
     /// Working directory on the host. Overrides [`CommandJob::workdir`] if set.
     pub workdir: Option<Vec<u8>>,
     /// File on the host to use as stdin. Defaults to `/dev/null`.
     pub stdin: Option<Vec<u8>>,
-    /// Input files to create in the task directory before the task starts. The manager sends each set's entries before
-    /// the task.
+    /// The sets of input files to create in the task directory before the task starts. The manager sends the entries of
+    /// each set before it sends the task.
     pub inputs: Vec<FileSetId>,
     /// Output files that the task must create in its directory.
     pub outputs: Vec<OutputPattern>,

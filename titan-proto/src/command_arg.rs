@@ -19,9 +19,9 @@ pub struct CommandArg {
 pub enum AgentPlaceholder {
     /// The number of the slot that the task runs in.
     Slot,
-    /// The address of the current service replica.
+    /// The IP address of the service replica that the command belongs to.
     Address,
-    /// The number of the current service replica's port with this name.
+    /// The number of the named port of the service replica that the command belongs to.
     Port(String),
     /// The endpoint of another service.
     Service {
@@ -52,7 +52,8 @@ impl CommandArg {
         Ok(expanded)
     }
 
-    /// Returns the text for display. The slot expands to 1, and other placeholders are shown in braces.
+    /// Returns the text for display. [`AgentPlaceholder::Slot`] is shown as `1`, and other placeholders as their name
+    /// in braces.
     pub fn preview(&self) -> Vec<u8> {
         let Ok(text) = self.expand(|placeholder| Ok::<_, Infallible>(placeholder.to_string()));
         text
@@ -90,7 +91,7 @@ mod tests {
         let expand = |arg: &CommandArg| arg.expand(|_| Ok::<_, ()>("12".to_owned())).unwrap();
         assert_eq!(expand(&arg(b"a-b", &[0, 2, 3])), b"12a-12b12");
         assert_eq!(expand(&CommandArg::from(&b"plain"[..])), b"plain");
-        // Templates never produce out-of-range or unordered offsets, but those must not cause a panic.
+        // Out-of-range and unordered offsets do not occur in valid arguments, but they must not cause a panic.
         assert_eq!(expand(&arg(b"ab", &[9, 1])), b"ab1212");
         assert_eq!(arg(b"a", &[0]).expand(|_| Err(7)), Err(7));
         let service = AgentPlaceholder::Service { name: "db".into(), port: None };

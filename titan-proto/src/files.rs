@@ -10,18 +10,23 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::id::{AttemptId, JobId};
 
-/// Maximum number of bytes of a blob that an agent can fetch in one request.
+/// Maximum number of bytes that an agent can fetch from a blob (see [`BlobId`]) in one request.
 pub const MAX_BLOB_CHUNK_BYTES: u64 = 1 << 20;
-/// The modes that an agent reports for outputs that have the host's default permissions.
+/// The modes with which programs normally create files and directories, before the umask is applied.
+///
+/// An agent reports one of these for an output that has its host's default permissions, so that the receiver can apply
+/// its own umask.
 pub const DEFAULT_MODES: [u32; 2] = [0o666, 0o777];
-/// Mode flag for an output whose actual permissions equal one of the [`DEFAULT_MODES`]. Receivers may ignore it.
+/// Flag in [`FileEntry::mode`] for an output whose permissions really are one of the [`DEFAULT_MODES`], so that no
+/// umask should be applied. Receivers may ignore the flag.
 pub const EXACT_MODE_FLAG: u32 = 1 << 16;
-/// Mode flag for an input directory that the task did not change. Receivers may ignore it.
+/// Flag in [`FileEntry::mode`] for an output directory that was also an input, and that the task did not change.
+/// Receivers may ignore the flag.
 pub const UNCHANGED_DIR_FLAG: u32 = 1 << 17;
 /// Maximum path length, matching `PATH_MAX` on Linux.
 const MAX_PATH_BYTES: usize = 4_096;
 
-/// Identifies file content by its SHA-256 hash.
+/// Identifies a blob (the content of a file) by its SHA-256 hash.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobId(pub [u8; 32]);
 
@@ -58,7 +63,7 @@ pub struct FileEntry {
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum FileEntryKind {
     /// A regular file.
-    File { bytes: u64, content: ContentSource },
+    File { size_bytes: u64, content: ContentSource },
     /// A directory. Its children follow as separate entries.
     Directory,
     /// A symbolic link.
@@ -72,11 +77,12 @@ pub enum ContentSource {
     Blob(BlobId),
     /// The file at this path on the agent's machine.
     LocalFile(Vec<u8>),
-    /// The bytes that follow the entry in the stream. Used for task outputs.
+    /// The content directly follows the entry in the task's output stream. Used for output files.
     Inline,
     /// Like [`ContentSource::Inline`], for an output that is also an unmodified input.
     InlineUnchanged,
-    /// A range of a file on the agent's machine. The file may have changed since it was hashed.
+    /// A blob that is stored in a byte range of a file on the agent's machine. The file may have changed after it was
+    /// hashed.
     LocalBlob {
         /// The expected hash.
         blob: BlobId,
@@ -85,7 +91,8 @@ pub enum ContentSource {
         /// Start of the range within the file.
         offset: u64,
     },
-    /// A range of a file on the agent's machine, without a hash. Only used for [`crate::command::STDIN_CHUNK_PATH`].
+    /// A byte range of a file on the agent's machine, without a hash. Only used for a task's stdin (see
+    /// [`crate::command::STDIN_CHUNK_PATH`]).
     LocalRange {
         /// The file's absolute path.
         path: Vec<u8>,
@@ -97,8 +104,8 @@ pub enum ContentSource {
 /// Path prefix of removal entries. See [`FileEntry::into_removal`].
 const REMOVAL_PREFIX: &[u8] = b".titan-removed/";
 
-/// Reserved input path that makes the agent include cache directories in a synced task's result, for use by dependent
-/// tasks.
+/// Reserved input path that asks the agent to send the task's cache directories back along with its outputs, so that
+/// dependent tasks can reuse them. Only applies to tasks that run in a copy of the project.
 pub const CACHE_REQUEST_PATH: &[u8] = b".titan-caches";
 /// Path prefix of cache annotations. See [`FileEntry::cache_annotation`].
 const CACHE_ANNOTATION_PREFIX: &[u8] = b".titan-caches/";
@@ -108,8 +115,9 @@ pub fn is_disposable_cache(name: &[u8]) -> bool {
     [&b"__pycache__"[..], b".pytest_cache", b".mypy_cache", b".ruff_cache"].contains(&name)
 }
 
-/// Returns true if `name` is a cache or repository directory. These are neither synced nor downloaded by default.
-pub fn is_cache_name(name: &[u8]) -> bool {
+/// Returns true if `name` is `.git` or the name of a well-known cache directory. By default, these directories are
+/// neither uploaded nor downloaded.
+pub fn is_cache_or_git_name(name: &[u8]) -> bool {
     is_disposable_cache(name) || [&b".git"[..], b".ipynb_checkpoints", b"node_modules"].contains(&name)
 }
 
@@ -125,7 +133,7 @@ pub const DATABASE_JOURNAL_SUFFIXES: [&str; 4] = ["-journal", "-wal", "-shm", ".
 /// Files that mark their directory as a cache or a virtual environment.
 pub const CACHE_MARKER_FILES: [&str; 2] = ["CACHEDIR.TAG", "pyvenv.cfg"];
 
-/// Iterates over the ancestor directories of a relative path, outermost first.
+/// Iterates over the parent directories of a relative path, outermost first.
 pub fn parent_dirs(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
     path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(index, _)| &path[..index])
 }
@@ -133,8 +141,8 @@ pub fn parent_dirs(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
 /// Returns the relative path from a symlink at `link_path` to `target`. Both arguments must be relative to the same
 /// directory.
 pub fn relative_target(link_path: &[u8], target: &[u8]) -> Vec<u8> {
-    let link_dir: Vec<&[u8]> = link_path.split(|byte| *byte == b'/').collect();
-    let link_dir = &link_dir[..link_dir.len() - 1];
+    let link_components: Vec<&[u8]> = link_path.split(|byte| *byte == b'/').collect();
+    let link_dir = &link_components[..link_components.len() - 1];
     let target_components: Vec<&[u8]> =
         target.split(|byte| *byte == b'/').filter(|component| !component.is_empty()).collect();
     let common_len = link_dir.iter().zip(&target_components).take_while(|(a, b)| a == b).count();
@@ -157,12 +165,12 @@ impl FileEntry {
         Self { path, mode: 0o755, mtime_ns: 0, kind: FileEntryKind::Directory }
     }
 
-    /// Converts the entry into a *removal*.
+    /// Converts the entry into a *removal*, which records that the file at the entry's path is gone or out of date.
     ///
-    /// In a task's inputs, a removal hides a shared input. In its outputs, a removal describes an input that the task
-    /// modified or deleted, and is not followed by content.
+    /// In a task's inputs, a removal excludes one of the inputs that all tasks of the job share. In a task's outputs, a
+    /// removal describes an input that the task modified or deleted, and is not followed by content.
     ///
-    /// Removals are encoded as ordinary entries under a reserved path, for compatibility with 0.3.0 agents.
+    /// Removals are encoded as ordinary entries under a reserved path, for compatibility with agents of Titan 0.3.0.
     #[must_use]
     pub fn into_removal(self) -> Self {
         Self { path: [REMOVAL_PREFIX, &self.path].concat(), ..self }
@@ -170,18 +178,18 @@ impl FileEntry {
 
     /// Returns the path that this entry removes, if it is a removal.
     pub fn removed_path(&self) -> Option<&[u8]> {
-        let has_content = matches!(
+        let has_inline_content = matches!(
             self.kind,
             FileEntryKind::File { content: ContentSource::Inline | ContentSource::InlineUnchanged, .. }
         );
-        self.path.strip_prefix(REMOVAL_PREFIX).filter(|path| !has_content && is_safe_relative_path(path))
+        self.path.strip_prefix(REMOVAL_PREFIX).filter(|path| !has_inline_content && is_safe_relative_path(path))
     }
 
-    /// Creates an entry that marks a directory as a cache. Caches are passed to tasks, but not written back to the
-    /// project.
+    /// Creates a *cache annotation*: an entry that marks a directory as a cache. Caches are passed on to dependent
+    /// tasks, but not written back to the user's project.
     ///
-    /// In a task's result, all entries from the first cache annotation onward belong to caches. Dependent tasks inherit
-    /// the annotation along with those entries.
+    /// In a task's outputs, all entries from the first cache annotation onward belong to caches. Dependent tasks
+    /// receive the annotation along with those entries.
     pub fn cache_annotation(cache_dir: &[u8]) -> Self {
         Self::directory([CACHE_ANNOTATION_PREFIX, cache_dir].concat())
     }
@@ -191,10 +199,11 @@ impl FileEntry {
         self.path.strip_prefix(CACHE_ANNOTATION_PREFIX).filter(|_| self.kind == FileEntryKind::Directory)
     }
 
-    /// Returns true if the entry only carries metadata and does not correspond to a file on disk.
+    /// Returns true if the entry is a removal, a cache annotation or a cache request ([`CACHE_REQUEST_PATH`]). These
+    /// only carry metadata, and do not correspond to a file on disk.
     pub fn is_annotation(&self) -> bool {
-        let is_request = self.path == CACHE_REQUEST_PATH && self.kind == FileEntryKind::Directory;
-        is_request || self.removed_path().or(self.annotated_cache()).is_some()
+        let is_cache_request = self.path == CACHE_REQUEST_PATH && self.kind == FileEntryKind::Directory;
+        is_cache_request || self.removed_path().or(self.annotated_cache()).is_some()
     }
 
     /// Returns the hash of the file's content, if known.
@@ -212,7 +221,7 @@ impl FileEntry {
         time_from_unix_nanos(self.mtime_ns)
     }
 
-    /// Returns an error message if the entry's path or symlink target escapes the task directory.
+    /// Returns an error message if the entry's path or symlink target leads outside the task directory.
     pub fn validation_error(&self) -> Option<String> {
         if !is_safe_relative_path(&self.path) {
             return Some(format!("path {} is not inside the task directory", quote_path(&self.path)));
@@ -274,7 +283,8 @@ fn quote_path(path: &[u8]) -> String {
     format!("'{}'", String::from_utf8_lossy(path).escape_debug())
 }
 
-/// Returns true if the path is relative, normalized and strictly below its base directory. The check is purely lexical.
+/// Returns true if the path is relative, non-empty and free of `.`, `..` and empty components, so that it stays below
+/// the directory that it is joined to. The check is purely lexical, and also rejects NUL bytes and overlong paths.
 pub fn is_safe_relative_path(path: &[u8]) -> bool {
     let is_normal = |component: &[u8]| !component.is_empty() && component != b"." && component != b"..";
     path.len() <= MAX_PATH_BYTES && !path.contains(&0) && path.split(|byte| *byte == b'/').all(is_normal)
@@ -314,7 +324,7 @@ impl OutputPattern {
         Self { text: b"**".to_vec(), is_glob: true }
     }
 
-    /// Returns true if the pattern matches the path or one of its ancestors.
+    /// Returns true if the pattern matches the path or one of its parent directories.
     pub fn covers(&self, path: &[u8]) -> bool {
         parent_dirs(path).chain([path]).any(|prefix| self.matches(prefix))
     }
@@ -324,14 +334,16 @@ impl OutputPattern {
         if self.is_glob { fast_glob::glob_match(&self.text, path) } else { self.text == path }
     }
 
-    /// Returns a prefix of all paths that the pattern covers.
+    /// Returns the text before the first glob metacharacter. Every path that the pattern covers starts with this
+    /// prefix.
     pub fn literal_prefix(&self) -> &[u8] {
         let is_special = |byte: &u8| self.is_glob && b"*?[{!\\".contains(byte);
         self.text.split(is_special).next().unwrap_or_default()
     }
 
-    /// Returns the deepest directory that contains all matches: the pattern's parent, up to the first component with a
-    /// wildcard.
+    /// Returns the deepest directory that contains all matches.
+    ///
+    /// This is the pattern without its last component, cut off before the first component that has a wildcard.
     pub fn base_dir(&self) -> Vec<u8> {
         let components: Vec<&[u8]> = self.text.split(|byte| *byte == b'/').collect();
         let literal_components =
@@ -391,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn escaping_paths_are_rejected() {
+    fn unsafe_paths_are_rejected() {
         for path in ["a", "a/b", ".a", "a..b", "\u{e4} \n"] {
             assert!(is_safe_relative_path(path.as_bytes()), "{path}");
         }
@@ -401,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn escaping_symlinks_are_rejected() {
+    fn unsafe_symlinks_are_rejected() {
         for (link_path, target) in [("l", "a"), ("d/l", "../a"), ("d/l", "./b/c"), ("d/e/l", "../../x")] {
             assert!(is_safe_symlink(link_path.as_bytes(), target.as_bytes()), "{link_path} -> {target}");
         }
@@ -435,7 +447,7 @@ mod tests {
             path: path.into(),
             mode: 0o644,
             mtime_ns: -1,
-            kind: FileEntryKind::File { bytes: 3, content: ContentSource::Inline },
+            kind: FileEntryKind::File { size_bytes: 3, content: ContentSource::Inline },
         };
         let stream: Vec<u8> = ["a", "b/c"].iter().flat_map(|path| encode_entry(&file(path)).unwrap()).collect();
         for chunk_size in 1..stream.len() {

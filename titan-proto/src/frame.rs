@@ -5,8 +5,8 @@
 //! ```
 //! The length and the checksum both cover everything after the checksum.
 //!
-//! A Goodbye (see [`crate::handshake`]) may appear instead of a frame. The two cannot be confused, because the first
-//! bytes of a Goodbye would decode to a length far above the maximum.
+//! A Goodbye, the fixed byte string that closes a session (see [`crate::handshake`]), may appear instead of a frame.
+//! The two cannot be confused, because the first bytes of a Goodbye would decode to a length far above the maximum.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -25,7 +25,7 @@ pub const MAX_PAYLOAD_BYTES: usize = MAX_MESSAGE_BYTES;
 pub enum FrameKind {
     /// One encoded message. An empty payload is a heartbeat.
     Control = 1,
-    /// A stream ID (`u64`), followed by the next chunk of that stream.
+    /// A chunk of a data stream, such as a task's output: the stream's ID (`u64`), followed by the data.
     Bulk = 2,
     /// A standalone acknowledgment, which has neither a payload nor a sequence number.
     Ack = 3,
@@ -79,20 +79,21 @@ impl FrameKind {
     }
 }
 
-/// Appends a frame to `out`. Its payload is the concatenation of the slices in `payload`.
-pub fn write_frame(kind: FrameKind, sequence: u64, ack_sequence: u64, payload: &[&[u8]], out: &mut Vec<u8>) {
-    let length: usize = payload.iter().map(|part| part.len()).sum();
-    assert!(length <= MAX_PAYLOAD_BYTES, "the payload exceeds the maximum frame size");
+/// Appends a frame to `out`. Its payload is the concatenation of `payload_parts`.
+pub fn write_frame(kind: FrameKind, sequence: u64, ack_sequence: u64, payload_parts: &[&[u8]], out: &mut Vec<u8>) {
+    let payload_len: usize = payload_parts.iter().map(|part| part.len()).sum();
+    assert!(payload_len <= MAX_PAYLOAD_BYTES, "the payload exceeds the maximum frame size");
     let start = out.len();
-    out.reserve(PREFIX_BYTES + HEADER_BYTES + length);
-    out.extend_from_slice(&((HEADER_BYTES + length) as u32).to_le_bytes());
+    out.reserve(PREFIX_BYTES + HEADER_BYTES + payload_len);
+    out.extend_from_slice(&((HEADER_BYTES + payload_len) as u32).to_le_bytes());
+    // Reserve space for the checksum, which is filled in below.
     out.extend_from_slice(&[0; 4]);
     out.push(kind as u8);
     out.extend_from_slice(&sequence.to_le_bytes());
     out.extend_from_slice(&ack_sequence.to_le_bytes());
-    payload.iter().for_each(|part| out.extend_from_slice(part));
-    let crc = crc32fast::hash(&out[start + PREFIX_BYTES..]);
-    out[start + 4..start + PREFIX_BYTES].copy_from_slice(&crc.to_le_bytes());
+    payload_parts.iter().for_each(|part| out.extend_from_slice(part));
+    let checksum = crc32fast::hash(&out[start + PREFIX_BYTES..]);
+    out[start + 4..start + PREFIX_BYTES].copy_from_slice(&checksum.to_le_bytes());
 }
 
 /// Incrementally decodes frames from a byte stream. Buffers at most one frame, plus the bytes that arrived with it.
@@ -118,7 +119,7 @@ impl FrameDecoder {
     ///
     /// # Errors
     /// Fails if the frame is invalid. The rest of the stream is then unreadable.
-    pub fn next_frame(&mut self) -> Result<Option<WireItem>, FrameError> {
+    pub fn next_item(&mut self) -> Result<Option<WireItem>, FrameError> {
         let bytes = &self.buffer[..];
         if bytes.len() < PREFIX_BYTES {
             return Ok(None);
@@ -173,7 +174,7 @@ mod tests {
             bytes[bit / 8] ^= 1 << (bit % 8);
             let mut decoder = FrameDecoder::default();
             decoder.push(&bytes);
-            assert!(!matches!(decoder.next_frame(), Ok(Some(_))), "bit {bit}");
+            assert!(!matches!(decoder.next_item(), Ok(Some(_))), "bit {bit}");
         }
     }
 
@@ -182,16 +183,16 @@ mod tests {
         let mut decoder = FrameDecoder::default();
         decoder.push(&encode_frame(b"x"));
         decoder.push(GOODBYE);
-        assert!(matches!(decoder.next_frame(), Ok(Some(WireItem::Frame(_)))));
-        assert_eq!(decoder.next_frame(), Ok(Some(WireItem::Goodbye)));
-        assert_eq!(decoder.next_frame(), Ok(None));
+        assert!(matches!(decoder.next_item(), Ok(Some(WireItem::Frame(_)))));
+        assert_eq!(decoder.next_item(), Ok(Some(WireItem::Goodbye)));
+        assert_eq!(decoder.next_item(), Ok(None));
     }
 
     #[test]
     fn oversized_length_is_rejected_before_payload_arrives() {
         let mut decoder = FrameDecoder::default();
         decoder.push(&[0xff; 8]);
-        assert!(matches!(decoder.next_frame(), Err(FrameError::InvalidLength { .. })));
+        assert!(matches!(decoder.next_item(), Err(FrameError::InvalidLength { .. })));
     }
 
     proptest! {
@@ -205,7 +206,7 @@ mod tests {
             let mut decoded = Vec::new();
             for chunk in stream.chunks(chunk_size) {
                 decoder.push(chunk);
-                while let Some(WireItem::Frame(frame)) = decoder.next_frame().unwrap() {
+                while let Some(WireItem::Frame(frame)) = decoder.next_item().unwrap() {
                     decoded.push(frame.payload);
                 }
             }

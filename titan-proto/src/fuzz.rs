@@ -1,4 +1,6 @@
 //! Fuzz targets for all code that parses input from a peer.
+//!
+//! Errors are formatted and then dropped, to check that formatting them does not panic.
 
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ use crate::time::Timestamp;
 /// items that are larger in memory than on the wire.
 const BASE_MEMORY_LIMIT_BYTES: usize = 4 * MAX_MESSAGE_BYTES;
 /// Additional bytes of memory allowed per byte of input.
-const MEMORY_PER_INPUT_BYTE: usize = 64;
+const MEMORY_LIMIT_PER_INPUT_BYTE: usize = 64;
 
 fn arbitrary_frame_kind() -> FrameKind {
     draw::pick(&[FrameKind::Control, FrameKind::Bulk, FrameKind::Ack])
@@ -33,7 +35,8 @@ fn arbitrary_frame_stream() -> Vec<u8> {
         let start = stream.len();
         write_frame(arbitrary_frame_kind(), draw::number(), draw::number(), &[&draw::bytes(100)], &mut stream);
         if draw::one_in(4) {
-            // Mutate the body but recompute its checksum, so that the decoder still parses it.
+            // Mutate the body (everything after the length and checksum), then recompute those two fields so that the
+            // decoder still parses the body.
             let mut body = stream.split_off(start + 8);
             mutate::bytes(&mut body);
             stream.truncate(start);
@@ -51,12 +54,12 @@ fn arbitrary_frame_stream() -> Vec<u8> {
     stream
 }
 
-fn round_trip(frame: &Frame) -> Option<WireItem> {
+fn encode_and_decode(frame: &Frame) -> Option<WireItem> {
     let mut bytes = Vec::new();
     write_frame(frame.kind, frame.sequence, frame.ack_sequence, &[&frame.payload], &mut bytes);
     let mut decoder = FrameDecoder::default();
     decoder.push(&bytes);
-    decoder.next_frame().expect("a freshly encoded frame is valid")
+    decoder.next_item().expect("a freshly encoded frame is valid")
 }
 
 #[test]
@@ -69,9 +72,9 @@ fn decode_frames() {
             for chunk in stream.chunks(chunk_size) {
                 decoder.push(chunk);
                 loop {
-                    match decoder.next_frame() {
+                    match decoder.next_item() {
                         Ok(Some(WireItem::Frame(frame))) => {
-                            assert_eq!(round_trip(&frame), Some(WireItem::Frame(frame.clone())));
+                            assert_eq!(encode_and_decode(&frame), Some(WireItem::Frame(frame.clone())));
                         }
                         Ok(Some(WireItem::Goodbye)) => {}
                         Ok(None) => break,
@@ -115,7 +118,7 @@ fn decode_handshake() {
             _ => arbitrary_hello().encode(),
         };
         mutate::bytes(&mut bytes);
-        with_memory_limit(MEMORY_PER_INPUT_BYTE * bytes.len() + (64 << 10), || {
+        with_memory_limit(MEMORY_LIMIT_PER_INPUT_BYTE * bytes.len() + (64 << 10), || {
             let Ok(Some((message, length))) = HandshakeMessage::decode(&bytes) else { return };
             assert!(length <= bytes.len());
             if let HandshakeMessage::Hello(hello) = message {
@@ -136,7 +139,7 @@ fn check_message_round_trip<T: Serialize + DeserializeOwned>() {
         1 => {}
         _ => mutate::bytes(&mut bytes),
     }
-    with_memory_limit(BASE_MEMORY_LIMIT_BYTES + MEMORY_PER_INPUT_BYTE * bytes.len(), || {
+    with_memory_limit(BASE_MEMORY_LIMIT_BYTES + MEMORY_LIMIT_PER_INPUT_BYTE * bytes.len(), || {
         match codec::decode::<T>(&bytes) {
             Ok(message) => {
                 assert_eq!(codec::encode(&message).expect("a decoded message is within the size limit"), bytes);
@@ -164,45 +167,46 @@ fn arbitrary_peer_frame(session: &Session, last_sent: u64) -> Frame {
     Frame { kind: arbitrary_frame_kind(), sequence, ack_sequence, payload: draw::bytes(40).into() }
 }
 
-fn apply_arbitrary_step(now: Timestamp, session: &mut Session, last_sent: &mut u64) {
+/// Performs one random operation on `session`, and updates `last_sent`, the highest sequence number that it has sent.
+fn apply_arbitrary_session_step(now: Timestamp, session: &mut Session, last_sent: &mut u64) {
     let data = || Bytes::from(draw::bytes(100));
     match draw::below(8) {
         0 => session.send(draw::bytes(50)),
         1 => session.send_chunk(draw::number(), data()),
-        2 => session.send_bulk(draw::number(), data(), draw::bytes(9)),
+        2 => session.send_final_chunk(draw::number(), data(), draw::bytes(9)),
         3 => {
-            let previous_sequence = session.last_received();
+            let previous_last_received = session.last_received();
             if session.resume(now, if draw::one_in(3) { draw::number() } else { *last_sent }).is_ok() {
-                assert_eq!(session.last_received(), previous_sequence);
+                assert_eq!(session.last_received(), previous_last_received);
             }
         }
         4 => {
             let out = session.poll_transmit(now).unwrap_or_default();
             let mut decoder = FrameDecoder::default();
             decoder.push(&out);
-            while let Some(WireItem::Frame(frame)) = decoder.next_frame().expect("the session emits valid frames") {
+            while let Some(WireItem::Frame(frame)) = decoder.next_item().expect("the session emits valid frames") {
                 *last_sent = (*last_sent).max(frame.sequence);
             }
         }
         _ => {
-            let previous_sequence = session.last_received();
+            let previous_last_received = session.last_received();
             let frame = arbitrary_peer_frame(session, *last_sent);
             let has_sequence = frame.kind != FrameKind::Ack;
             let is_accepted = session.on_frame(now, frame).is_ok();
-            assert_eq!(session.last_received(), previous_sequence + u64::from(is_accepted && has_sequence));
+            assert_eq!(session.last_received(), previous_last_received + u64::from(is_accepted && has_sequence));
         }
     }
 }
 
 #[test]
-fn session_operations() {
+fn apply_session_steps() {
     check!(|| with_memory_limit(256 << 10, || {
         let mut now = Timestamp::default();
         let mut session = Session::new(now, Duration::from_secs(10));
         let mut last_sent = 0;
         for _ in 0..draw::below(60) {
             now = now + Duration::from_micros(draw::number() % 10_000_000);
-            apply_arbitrary_step(now, &mut session, &mut last_sent);
+            apply_arbitrary_session_step(now, &mut session, &mut last_sent);
         }
         session.into_unacknowledged();
     }));
@@ -229,7 +233,7 @@ fn decode_capture_stream() {
     check!(|| {
         let stream = arbitrary_record_stream();
         let chunk_size = 1 + draw::below(200);
-        with_memory_limit(BASE_MEMORY_LIMIT_BYTES + MEMORY_PER_INPUT_BYTE * stream.len(), || {
+        with_memory_limit(BASE_MEMORY_LIMIT_BYTES + MEMORY_LIMIT_PER_INPUT_BYTE * stream.len(), || {
             let mut splitter = RecordSplitter::default();
             let mut decoder = FileEntryDecoder::default();
             for chunk in stream.chunks(chunk_size) {
@@ -246,6 +250,7 @@ fn decode_capture_stream() {
     });
 }
 
+/// Checks that a decoded entry can be encoded and inspected without a panic, and that validation rejects `..`.
 fn check_entry(entry: &FileEntry) {
     assert!(files::encode_entry(entry).is_some());
     entry.modified();

@@ -20,6 +20,7 @@ pub const MAGIC: &[u8; 8] = b"TITAN\r\n\0";
 /// The complete Goodbye message.
 pub const GOODBYE: &[u8; 8] = b"TITANBYE";
 
+/// Length of the fields that precede a Hello's body: the magic bytes, version, role and body length.
 const HEADER_BYTES: usize = 16;
 /// Maximum length of a Hello's body.
 pub const MAX_BODY_BYTES: usize = 64 << 10;
@@ -48,7 +49,7 @@ pub struct Hello {
     pub version: u16,
     /// The sender's role.
     pub role: PeerRole,
-    /// The sender's build ID: its version and, if known, its hash.
+    /// The sender's build ID: its Titan version and, if known, a hash that identifies the exact build.
     pub build: String,
     /// The platform of the build, such as `x86_64-linux`.
     pub target: String,
@@ -56,19 +57,19 @@ pub struct Hello {
     pub cores: u32,
     /// Memory available to the sender.
     pub memory_bytes: u64,
-    /// Names of the kernels that the sender supports.
+    /// Names of the kernels (built-in computations) that the sender supports.
     pub kernels: Vec<String>,
     /// The batch, or `None` if the sender is an agent that has not joined one yet.
     pub batch: Option<BatchId>,
     /// The session, or `None` if the sender is an agent that has not joined one yet.
     pub session: Option<SessionId>,
-    /// The latest manager epoch that the sender knows of.
+    /// The latest manager epoch (generation number) that the sender knows of.
     pub epoch: Epoch,
     /// The last sequence number that the sender has received from its peer, or 0 in a new session.
     pub last_received: u64,
     /// Set by an agent if no other agent of this batch is running on the host, and none has left processes behind.
     pub is_sole_agent: bool,
-    /// Set by a manager that takes over the attempts that the agent holds from a previous manager.
+    /// Set by a manager that will take over the task attempts that a previous manager left on the agent.
     pub adopts_attempts: bool,
     /// Set by an agent to report unusual properties of its host.
     pub environment: HostEnvironment,
@@ -79,8 +80,8 @@ pub struct Hello {
 pub struct HostEnvironment {
     /// How long after the user's last logout the host kills the agent, or `None` if the agent survives logouts.
     pub logout_kill_delay: Option<Duration>,
-    /// Set if a requested locale is not installed. Contains the substitute locale, followed by the missing ones,
-    /// separated by spaces.
+    /// Set if a requested locale is not installed. Contains the name of the substitute locale, followed by the names of
+    /// the missing ones, separated by spaces.
     pub locale_fallback: Option<String>,
 }
 
@@ -88,8 +89,8 @@ impl HostEnvironment {
     /// Formats the fields that are set as `key=value` lines.
     pub fn to_lines(&self) -> String {
         let delay_line = self.logout_kill_delay.map(|delay| format!("logout_ms={}\n", delay.as_millis()));
-        let locale = self.locale_fallback.as_ref().map(|locale| format!("locale={}\n", sanitize(locale)));
-        delay_line.into_iter().chain(locale).collect()
+        let locale_line = self.locale_fallback.as_ref().map(|locales| format!("locale={}\n", sanitize(locales)));
+        delay_line.into_iter().chain(locale_line).collect()
     }
 
     /// Parses the output of [`Self::to_lines`], ignoring unrelated lines.
@@ -132,6 +133,7 @@ pub enum HandshakeError {
     VersionMismatch { manager: u16, agent: u16 },
 }
 
+/// Describes the side that has the older protocol version, for the error message.
 fn outdated_side(manager: u16, agent: u16) -> &'static str {
     if manager < agent {
         "titan on the local machine"
@@ -145,8 +147,8 @@ impl Hello {
     pub fn encode(&self) -> Vec<u8> {
         let body = self.encode_body();
         let role = self.role as u16;
-        let length = (body.len() as u32).to_le_bytes();
-        [&MAGIC[..], &self.version.to_le_bytes(), &role.to_le_bytes(), &length, body.as_bytes()].concat()
+        let body_len = (body.len() as u32).to_le_bytes();
+        [&MAGIC[..], &self.version.to_le_bytes(), &role.to_le_bytes(), &body_len, body.as_bytes()].concat()
     }
 
     fn encode_body(&self) -> String {
@@ -194,21 +196,21 @@ impl Hello {
         }
     }
 
-    /// Checks that the sender of this Hello is compatible with the local side, whose build ID is `build`.
+    /// Checks that the sender of this Hello is compatible with the local side, whose build ID is `local_build`.
     ///
     /// # Errors
     /// Fails if the protocol versions or builds differ. The error message names what to update or rebuild.
-    pub fn check_compatibility(&self, build: &str) -> Result<(), HandshakeError> {
-        let local = (PROTOCOL_VERSION, build);
+    pub fn check_compatibility(&self, local_build: &str) -> Result<(), HandshakeError> {
+        let local = (PROTOCOL_VERSION, local_build);
         let peer = (self.version, &self.build[..]);
-        let (manager, agent) = match self.role {
+        let ((manager_version, manager_build), (agent_version, agent_build)) = match self.role {
             PeerRole::Agent => (local, peer),
             PeerRole::Manager => (peer, local),
         };
-        if manager.0 != agent.0 {
-            Err(HandshakeError::VersionMismatch { manager: manager.0, agent: agent.0 })
-        } else if manager.1 != agent.1 {
-            Err(HandshakeError::BuildMismatch { manager: manager.1.to_owned(), agent: agent.1.to_owned() })
+        if manager_version != agent_version {
+            Err(HandshakeError::VersionMismatch { manager: manager_version, agent: agent_version })
+        } else if manager_build != agent_build {
+            Err(HandshakeError::BuildMismatch { manager: manager_build.to_owned(), agent: agent_build.to_owned() })
         } else {
             Ok(())
         }
@@ -244,15 +246,15 @@ impl HandshakeMessage {
             1 => PeerRole::Manager,
             _ => return Err(HandshakeError::Malformed),
         };
-        let length = u32::from_le_bytes([header[12], header[13], header[14], header[15]]) as usize;
-        if length > MAX_BODY_BYTES {
+        let body_len = u32::from_le_bytes([header[12], header[13], header[14], header[15]]) as usize;
+        if body_len > MAX_BODY_BYTES {
             return Err(HandshakeError::Malformed);
         }
-        let Some(body) = rest.get(..length) else {
+        let Some(body) = rest.get(..body_len) else {
             return Ok(None);
         };
         let body = std::str::from_utf8(body).map_err(|_| HandshakeError::Malformed)?;
-        Ok(Some((Self::Hello(Hello::from_body(version, role, body)), HEADER_BYTES + length)))
+        Ok(Some((Self::Hello(Hello::from_body(version, role, body)), HEADER_BYTES + body_len)))
     }
 }
 

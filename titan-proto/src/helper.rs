@@ -1,4 +1,5 @@
-//! Requests that a host serves outside a session: downloading retained files and installing Python environments.
+//! One-off requests to a host that need no session: installing Python environments, and downloading retained files
+//! (files that a task wrote, but that stayed on the host).
 //!
 //! The agent binary serves this protocol when it is started with [`HELPER_MODE_ARG`]. Each message is length-prefixed.
 
@@ -11,31 +12,42 @@ use crate::codec::{self, CodecError};
 use crate::files::BlobId;
 use crate::id::{AttemptId, TaskId};
 
-/// The argument that starts the agent binary in helper mode. It is formatted like an agent's rendezvous name, so that
-/// programs that embed Titan accept it too.
+/// The argument that starts the agent binary in helper mode.
+///
+/// A program that embeds Titan only runs the agent if an argument looks like the name of an agent's socket, which is 24
+/// hexadecimal digits. This argument therefore has the same form.
 pub const HELPER_MODE_ARG: &str = "000000000000000000000000";
 
 /// A request to a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HelperRequest {
-    /// Lists the attempts of a batch whose files the host has retained. Answered by any number of
-    /// [`HelperReply::Retained`], then [`HelperReply::Done`].
-    ListRetained { key: u64 },
+    /// Lists the attempts whose files the host has retained, for the batch that `retention_key` identifies. Answered by
+    /// any number of [`HelperReply::Retained`], then [`HelperReply::Done`].
+    ListRetained { retention_key: u64 },
     /// Downloads the retained files of an attempt. Answered by an archive in [`HelperReply::Data`] chunks, then
     /// [`HelperReply::Done`].
-    DownloadRetained { key: u64, task: TaskId, attempt: AttemptId },
-    /// Lists the Python interpreters that are available after running the host's setup script. Answered by
+    DownloadRetained { retention_key: u64, task: TaskId, attempt: AttemptId },
+    /// Lists the Python interpreters that are available after running `setup`, the host's setup script. Answered by
     /// [`HelperReply::Pythons`].
     FindPythons { setup: Option<String> },
-    /// Opens and locks the virtual environment for the named hosts. Answered by [`HelperReply::Done`] if the
-    /// environment is cached, and by [`HelperReply::VenvMissing`] otherwise.
-    OpenVenv { key: BlobId, python: Python, hosts: Vec<String> },
-    /// Installs the packages of a `pylock.toml` with the uv on the host. Answered by [`HelperReply::Done`].
-    InstallLocked { lock: String },
-    /// The next chunk of an archive to unpack into the environment's `site-packages`. There is no reply.
+    /// Opens and locks a virtual environment. Answered by [`HelperReply::Done`] if the environment is cached, and by
+    /// [`HelperReply::VenvMissing`] otherwise.
+    OpenVenv {
+        /// Identifies the environment by the hash of its dependency files.
+        key: BlobId,
+        python: Python,
+        /// Names of the hosts whose agents will look up the environment on this machine.
+        host_names: Vec<String>,
+    },
+    /// Installs packages into the open environment, using the host's `uv`. `lockfile` is the content of a
+    /// `pylock.toml`. Answered by [`HelperReply::Done`].
+    InstallLocked { lockfile: String },
+    /// The next chunk of an archive to unpack into the open environment's `site-packages`. There is no reply.
     Data(Bytes),
-    /// Finalizes a new environment, or adds the archive to a cached one. A 0.3.0 agent rejects the latter. Answered by
+    /// Adds the unpacked files to the open environment, and makes the environment available to tasks. Answered by
     /// [`HelperReply::Done`].
+    ///
+    /// Agents of Titan 0.3.0 reject this request if the environment was already cached.
     FinishVenv,
 }
 
@@ -43,11 +55,15 @@ pub enum HelperRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HelperReply {
     Done,
+    /// The request failed, with this error message.
     Failed(String),
+    /// Some of the attempts whose files the host has retained.
     Retained(Vec<(TaskId, AttemptId)>),
+    /// The next chunk of an archive of retained files.
     Data(Bytes),
     /// The interpreters, in order of preference.
     Pythons(Vec<Python>),
+    /// The environment is not cached, so its packages must be installed.
     VenvMissing {
         has_uv: bool,
     },
@@ -60,6 +76,7 @@ pub enum HelperReply {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Python {
     pub executable: String,
+    /// The major, minor and patch version.
     pub version: [u32; 3],
     /// The CPU architecture, such as `x86_64`.
     pub machine: String,
@@ -71,7 +88,7 @@ pub struct Python {
 ///
 /// # Errors
 /// Fails if the encoded message exceeds [`codec::MAX_MESSAGE_BYTES`].
-pub fn encode_frame(message: &impl Serialize) -> Result<Vec<u8>, CodecError> {
+pub fn encode_message(message: &impl Serialize) -> Result<Vec<u8>, CodecError> {
     let bytes = codec::encode_compact(message)?;
     Ok([&(bytes.len() as u32).to_le_bytes()[..], &bytes].concat())
 }

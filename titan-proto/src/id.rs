@@ -19,8 +19,8 @@ impl BatchId {
     /// Derives a four-character ID from a random number, avoiding easily confused characters such as `0` and `o`.
     pub fn from_random(random: u64) -> Self {
         const ALPHABET: &[u8; 32] = b"abcdefghjkmnpqrstuvwxyz23456789z";
-        let character = |position: u32| char::from(ALPHABET[(random >> (position * 5)) as usize % ALPHABET.len()]);
-        Self((0..4).map(character).collect())
+        let char_at = |position: u32| char::from(ALPHABET[(random >> (position * 5)) as usize % ALPHABET.len()]);
+        Self((0..4).map(char_at).collect())
     }
 
     /// Returns the ID as a string slice.
@@ -75,7 +75,7 @@ impl fmt::Display for TaskId {
     }
 }
 
-/// Identifies one execution of a task. The manager ignores outcomes of attempts that are no longer live.
+/// Identifies one execution of a task. The manager ignores the outcome of an attempt that it has already given up on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AttemptId {
     /// Epoch of the manager that started the attempt.
@@ -84,11 +84,12 @@ pub struct AttemptId {
     pub number: u32,
 }
 
-/// The stream ID bit that distinguishes an attempt's checkpoint stream from its result stream.
+/// The stream ID bit that distinguishes an attempt's checkpoint stream from its result stream. Both are bulk data
+/// streams within a session.
 const CHECKPOINT_STREAM_BIT: u64 = 1 << 63;
 
 impl AttemptId {
-    /// Returns the ID of the bulk stream that carries this attempt's checkpoints.
+    /// Returns the ID of the stream that carries this attempt's checkpoints.
     pub fn checkpoint_stream_id(self) -> u64 {
         self.stream_id() | CHECKPOINT_STREAM_BIT
     }
@@ -98,7 +99,7 @@ impl AttemptId {
         (stream_id & CHECKPOINT_STREAM_BIT != 0).then(|| Self::from_stream_id(stream_id & !CHECKPOINT_STREAM_BIT))
     }
 
-    /// Returns the ID of the bulk stream that carries this attempt's result.
+    /// Returns the ID of the stream that carries this attempt's result.
     pub fn stream_id(self) -> u64 {
         u64::from(self.epoch.0) << 32 | u64::from(self.number)
     }

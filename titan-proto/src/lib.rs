@@ -10,7 +10,7 @@
 //! - [`service`]: long-running commands that other jobs depend on.
 //! - [`files`]: input and output files of tasks.
 //! - [`capture`]: multiplexes a task's stdout, stderr and output files into one stream.
-//! - [`helper`]: requests that a host serves outside a session.
+//! - [`helper`]: one-off requests to a host that need no session, such as installing a Python environment.
 //! - [`codec`]: serialization with bincode and postcard.
 //! - [`frame`]: length-prefixed, checksummed frames.
 //! - [`handshake`]: the Hello and Goodbye messages, whose format is the same in all versions.

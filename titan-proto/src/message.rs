@@ -1,6 +1,9 @@
 //! The messages of a session, with one enum per direction.
 //!
-//! Any change to their encoding requires a new [`crate::PROTOCOL_VERSION`].
+//! Large data, such as an attempt's *result* (its captured output and output files), is not part of a message. It is
+//! sent on a numbered *bulk stream* of the [session](crate::session), and a message then marks the end of the stream.
+//!
+//! Any change to the encoding of the messages requires a new [`crate::PROTOCOL_VERSION`].
 
 #![expect(missing_docs, reason = "self-explanatory fields are not documented")]
 
@@ -22,9 +25,10 @@ pub enum ToAgent {
     Start {
         attempt: AttemptId,
         task: TaskId,
-        /// How many times the task has been attempted, including this attempt and lost ones.
+        /// How many times the task has been attempted, including this attempt and those that were lost with their host.
         attempt_count: u32,
-        /// The task-specific payload. The manager only sets a placeholder, which the driver replaces before sending.
+        /// The task-specific payload. The scheduling logic always sets [`TaskPayload::JobKernel`], and the code that
+        /// sends the message substitutes the real payload.
         payload: TaskPayload,
     },
     /// Withdraws an attempt that has not started yet. Answered by [`ToManager::Recalled`] or
@@ -36,7 +40,8 @@ pub enum ToAgent {
     Acknowledge { attempt: AttemptId },
     /// Appends entries to a file set. All entries are sent before any task that refers to the set.
     Files { set: FileSetId, entries: Vec<FileEntry> },
-    /// Completes a request for a blob chunk. The data precedes this message on the requested bulk stream.
+    /// Marks the end of the reply to [`ToManager::RequestBlobChunk`]. The chunk's data precedes this message on
+    /// `stream`.
     BlobChunkSent {
         stream: u64,
         /// Why the chunk could not be sent, or `None` on success.
@@ -46,8 +51,8 @@ pub enum ToAgent {
     Adopt {
         attempt: AttemptId,
         task: TaskId,
-        /// Number of bytes of the result stream that have already been received. The manager sets this to 0, and the
-        /// driver fills in the real value.
+        /// Number of bytes of the result that the manager already has. The scheduling logic always sets 0, and the code
+        /// that sends the message substitutes the real value.
         received_bytes: u64,
     },
     /// Discards an attempt of a previous manager. The agent stops the attempt without reporting an outcome.
@@ -84,7 +89,7 @@ pub enum HeldAttemptState {
     Finished,
 }
 
-/// Maximum number of attempts that an agent may hold. Reporting more is a protocol error.
+/// Maximum length of the list in [`ToManager::HeldAttempts`]. A longer list is a protocol error.
 pub const MAX_HELD_ATTEMPTS: usize = 1 << 14;
 
 /// Maximum number of slots per agent. This is far more than a machine can use, but small enough to keep per-slot
@@ -107,12 +112,13 @@ pub struct SessionConfig {
     /// Whether the agent exits as soon as its connection closes.
     pub exits_on_disconnect: bool,
     /// Approximate size limit of the files that the host caches for later batches.
-    pub cache_bytes: u64,
+    pub max_cache_bytes: u64,
     /// Whether the agent should send [`ToManager::Load`] about once per second.
     pub reports_load: bool,
-    /// Key under which the host retains this batch's files. Unlike the batch ID, the key is unique across machines.
+    /// Key under which the host stores this batch's [`RetainedFiles`]. Unlike the batch ID, the key is unique across
+    /// machines.
     pub retention_key: u64,
-    /// Time until the host's allocation expires.
+    /// Time until the host's allocation (such as a Slurm job) expires, or `None` if there is no limit.
     pub remaining_time_ms: Option<u64>,
     /// Number of GPUs that the cluster file or the allocation assigns to the host.
     pub declared_gpus: Option<u32>,
@@ -124,9 +130,9 @@ pub struct SessionConfig {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GpuStatus {
     pub total: u32,
-    /// Number of devices in use by other processes.
+    /// Number of GPUs that are in use by other processes.
     pub occupied: u32,
-    /// A human-readable description of the occupied devices and the processes that use them.
+    /// A human-readable description of the occupied GPUs and the processes that use them.
     pub reason: String,
 }
 
@@ -135,8 +141,8 @@ pub struct GpuStatus {
 pub struct RetainedFiles {
     pub task: TaskId,
     pub attempt: AttemptId,
-    pub files: u64,
-    pub bytes: u64,
+    pub file_count: u64,
+    pub total_bytes: u64,
     /// The path of the largest file.
     pub largest_path: String,
 }
@@ -161,11 +167,11 @@ pub enum JobPayload {
 pub enum TaskPayload {
     /// A kernel task that uses the job's parameters. The task index selects the portion to compute.
     JobKernel,
-    /// A kernel task in a job with several kernel runs, each of which has its own parameters.
+    /// A kernel task in a job that runs the kernel several times, each time with different parameters.
     KernelRun {
-        /// The run's parameters.
+        /// Encoded parameters of the kernel run that the task belongs to.
         params: Vec<u8>,
-        /// The task's index within the run.
+        /// The task's index within that kernel run.
         index: u32,
     },
     /// A command task.
@@ -195,31 +201,31 @@ pub enum ToManager {
         /// Memory available to new processes.
         free_memory_bytes: u64,
     },
-    /// Requests a chunk of a blob.
+    /// Requests a chunk of a blob (the content of an input file). Answered by [`ToAgent::BlobChunkSent`].
     RequestBlobChunk {
         /// A previously unused ID for the bulk stream that will carry the chunk.
         stream: u64,
         blob: BlobId,
         /// Start of the chunk within the blob.
         offset: u64,
-        /// Length of the chunk, at most [`crate::files::MAX_BLOB_CHUNK_BYTES`].
-        bytes: u64,
+        /// Length of the chunk, at most [`crate::file_count::MAX_BLOB_CHUNK_BYTES`].
+        length_bytes: u64,
     },
-    /// Lists the attempts that the agent holds from a previous manager. Only sent after a takeover, as the first
-    /// message to the new manager.
+    /// Lists the attempts that the agent holds from a previous manager. Only sent to a manager that takes over from
+    /// another one, as the first message.
     HeldAttempts { attempts: Vec<HeldAttempt> },
     /// Reports a change in the number of tasks that the agent can run concurrently.
     CapacityChanged {
         /// The new limit, between 1 and the agent's slot count.
         max_tasks: u32,
-        /// Describes the resource shortage. Empty if there is none.
+        /// Describes the resource shortage that lowers the limit. Empty if there is no shortage.
         reason: String,
     },
     /// A task left processes running, and the agent killed them.
     LeftoverProcesses {
         task: TaskId,
-        /// Names of the programs that were left running.
-        programs: String,
+        /// Comma-separated names of the programs that were left running.
+        program_names: String,
     },
     /// A service replica has passed its readiness probe.
     ReplicaReady { attempt: AttemptId, endpoint: ServiceEndpoint },
@@ -232,12 +238,12 @@ pub enum ToManager {
     },
     /// The host has retained files of an attempt. Sent before the attempt's outcome.
     FilesRetained(RetainedFiles),
-    /// Completes a checkpoint. Its archive precedes this message on the attempt's checkpoint stream.
+    /// Marks the end of a checkpoint, whose archive precedes this message on the attempt's checkpoint stream.
     Checkpoint {
         attempt: AttemptId,
         task: TaskId,
         /// Length and CRC-32 of the archive, or `None` if the save was abandoned.
-        checksum: Option<(u64, u32)>,
+        length_and_crc: Option<(u64, u32)>,
     },
     /// A warning for the user. It does not affect any outcome.
     Warning { text: String },
@@ -256,7 +262,7 @@ pub enum AttemptOutcome {
         reason: String,
         /// The most likely cause.
         cause: FailureCause,
-        /// Summary of the partial output, which precedes this message on the attempt's bulk stream.
+        /// Summary of the partial result, if any, which precedes the outcome on the attempt's bulk stream.
         result: Option<ResultSummary>,
     },
     /// The attempt was stopped on request.
@@ -278,19 +284,19 @@ pub enum FailureCause {
     /// The host has a temporary problem, for example with its disk or memory. Counts against the retry limit only if
     /// the task cannot move to another host.
     HostDegraded,
-    /// The inputs changed after they were listed. They are listed again a bounded number of times, and those attempts
-    /// do not count against the retry limit.
+    /// The input files changed after the manager had listed them. The manager lists them again and retries. A limited
+    /// number of these retries do not count against the retry limit.
     InputsChanged,
     /// The attempt did not start because another process took the GPU. The task is requeued.
     GpuBusy,
-    /// The attempt was checkpointed and stopped because the allocation is about to expire. The task is requeued.
+    /// The attempt was checkpointed and stopped because the host's allocation is about to expire. The task is requeued.
     Preempted,
 }
 
 /// Length and CRC-32 of a result, which let the receiver verify that the result is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResultSummary {
-    pub bytes: u64,
+    pub size_bytes: u64,
     pub crc: u32,
     /// Run time of the attempt as measured by the agent, or 0 if nothing ran.
     pub compute_us: u64,

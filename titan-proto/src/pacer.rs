@@ -1,7 +1,8 @@
-//! Congestion control for bulk data.
+//! Congestion control for bulk data, such as file contents and task output.
 //!
-//! The window of unacknowledged bytes is the delivery rate × (round-trip time + 50 ms). A slow link therefore buffers
-//! only about 50 ms of bulk data, and control messages are not stuck behind a long queue.
+//! The *window* limits how many bytes may be in flight (sent, but not yet acknowledged). Its size is the delivery rate
+//! × (round-trip time + 50 ms). A slow link therefore buffers only about 50 ms of bulk data, and control messages are
+//! not stuck behind a long queue.
 //!
 //! The delivery rate is sampled as in BBR (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016): the
 //! bytes delivered between sending a frame and receiving its acknowledgment, divided by that interval.
@@ -19,7 +20,7 @@ pub const MIN_WINDOW_BYTES: u64 = 32 << 10;
 pub const MAX_WINDOW_BYTES: u64 = 8 << 20;
 /// Window size before the first rate sample.
 const INITIAL_WINDOW_BYTES: u64 = 64 << 10;
-/// How long a minimum round-trip time stays valid. It expires because routes can change.
+/// How long the lowest measured round-trip time stays valid. It expires because network routes can change.
 const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Estimates a connection's delivery rate and round-trip time, and limits the bytes in flight accordingly.
@@ -27,8 +28,9 @@ const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 pub struct Pacer {
     in_flight: VecDeque<InFlightFrame>,
     in_flight_bytes: u64,
+    /// Total number of bytes that the peer has acknowledged.
     delivered_bytes: u64,
-    /// Time of the last delivery, or of the first send after an idle period.
+    /// Time of the last acknowledgment, or of the first send after an idle period.
     last_delivery_at: Timestamp,
     rate_bytes_per_s: u64,
     /// The lowest recent round-trip time, and when it was measured.
@@ -39,7 +41,7 @@ pub struct Pacer {
 #[derive(Debug)]
 struct InFlightFrame {
     sequence: u64,
-    bytes: u64,
+    size_bytes: u64,
     sent_at: Timestamp,
     /// The pacer's `delivered_bytes` when this frame was sent.
     prior_delivered_bytes: u64,
@@ -64,17 +66,17 @@ impl Pacer {
     }
 
     /// Records a bulk frame as sent if the window allows it. Returns false if the frame has to wait.
-    pub fn try_send(&mut self, now: Timestamp, sequence: u64, bytes: usize) -> bool {
-        if !self.in_flight.is_empty() && self.in_flight_bytes + bytes as u64 > self.window_bytes {
+    pub fn try_send(&mut self, now: Timestamp, sequence: u64, size_bytes: usize) -> bool {
+        if !self.in_flight.is_empty() && self.in_flight_bytes + size_bytes as u64 > self.window_bytes {
             return false;
         }
         if self.in_flight.is_empty() {
             self.last_delivery_at = now;
         }
-        self.in_flight_bytes += bytes as u64;
+        self.in_flight_bytes += size_bytes as u64;
         self.in_flight.push_back(InFlightFrame {
             sequence,
-            bytes: bytes as u64,
+            size_bytes: size_bytes as u64,
             sent_at: now,
             prior_delivered_bytes: self.delivered_bytes,
             prior_delivery_at: self.last_delivery_at,
@@ -87,8 +89,8 @@ impl Pacer {
     pub fn on_acknowledged(&mut self, now: Timestamp, sequence: u64) {
         let mut newest_acked = None;
         while let Some(frame) = self.in_flight.pop_front_if(|frame| frame.sequence <= sequence) {
-            self.in_flight_bytes -= frame.bytes;
-            self.delivered_bytes += frame.bytes;
+            self.in_flight_bytes -= frame.size_bytes;
+            self.delivered_bytes += frame.size_bytes;
             newest_acked = Some(frame);
         }
         if let Some(frame) = newest_acked {
@@ -97,6 +99,7 @@ impl Pacer {
         }
     }
 
+    /// Updates the round-trip time, the delivery rate and the window from `frame`, which has just been acknowledged.
     fn update_window(&mut self, now: Timestamp, frame: &InFlightFrame) {
         let rtt = now.since(frame.sent_at);
         match self.min_rtt_sample {
@@ -109,12 +112,13 @@ impl Pacer {
         if rate_sample > self.rate_bytes_per_s {
             self.rate_bytes_per_s = rate_sample;
         } else if frame.is_window_limited {
-            // A sample from a mostly empty window underestimates the link, so it must not lower the rate.
+            // Lower the rate gradually, and only if the window was well used: a sample from a mostly empty window
+            // underestimates the link's capacity.
             self.rate_bytes_per_s -= (self.rate_bytes_per_s - rate_sample) / 8;
         }
         let target_delay = self.min_rtt() + TARGET_QUEUE_DELAY;
-        let window = u128::from(self.rate_bytes_per_s) * target_delay.as_micros() / 1_000_000;
-        self.window_bytes = u64::try_from(window).unwrap_or(u64::MAX).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
+        let window_bytes = u128::from(self.rate_bytes_per_s) * target_delay.as_micros() / 1_000_000;
+        self.window_bytes = u64::try_from(window_bytes).unwrap_or(u64::MAX).clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES);
     }
 
     /// Returns the lowest recent round-trip time, or zero before the first sample.
@@ -162,14 +166,14 @@ mod tests {
 
     #[test]
     fn pacer_saturates_link_with_short_queue_delay() {
-        for (rate_bytes_per_s, rtt_ms, seconds, max_queue_delay_ms, min_utilization) in [
+        for (rate_bytes_per_s, rtt_ms, duration_s, max_queue_delay_ms, min_utilization) in [
             (1 << 20, 40, 20, 120, 0.9),
             (40 << 20, 100, 20, 120, 0.9),
             // At this rate, even the minimum window takes half a second to transmit.
             (64 << 10, 300, 60, 800, 0.8),
         ] {
             let (queue_delay, utilization) =
-                simulate_link(rate_bytes_per_s, Duration::from_millis(rtt_ms), Duration::from_secs(seconds));
+                simulate_link(rate_bytes_per_s, Duration::from_millis(rtt_ms), Duration::from_secs(duration_s));
             assert!(
                 queue_delay < Duration::from_millis(max_queue_delay_ms),
                 "{rate_bytes_per_s} bytes/s: {queue_delay:?}"

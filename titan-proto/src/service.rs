@@ -1,4 +1,5 @@
-//! Services: long-running commands that other jobs depend on, with their probes and endpoints.
+//! Services: long-running commands that other jobs depend on, with their probes and endpoints. Each running copy of a
+//! service is called a replica.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -27,7 +28,7 @@ pub struct ServiceConfig {
 /// A named port that a service listens on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServicePort {
-    /// The name by which placeholders and probes refer to the port.
+    /// The name by which probes and `{port.NAME}` placeholders refer to the port.
     pub name: String,
     /// The port number, or 0 to pick any free port.
     pub number: u16,
@@ -36,7 +37,7 @@ pub struct ServicePort {
 /// A health check for a service replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceProbe {
-    /// Passes as soon as the replica has started.
+    /// Checks nothing, so it passes as soon as the replica has started.
     #[default]
     Started,
     /// Passes if the port with this name accepts connections.
@@ -47,8 +48,8 @@ pub enum ServiceProbe {
         port: String,
         /// The request path.
         path: String,
-        /// The expected status, or 0 to accept any from 200 to 399.
-        status: u16,
+        /// The expected HTTP status, or 0 to accept any from 200 to 399.
+        expected_status: u16,
     },
     /// Passes if this command succeeds. The command runs in the replica's directory and environment.
     Command(Vec<CommandArg>),

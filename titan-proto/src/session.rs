@@ -7,8 +7,9 @@
 //! Every frame is delivered exactly once. Within a connection, a missing or duplicate frame is an error that closes the
 //! connection.
 //!
-//! Control frames take priority over bulk frames. Bulk frames are small, and the [`Pacer`] limits how many of their
-//! bytes are in flight.
+//! A *control* frame carries one message. A *bulk* frame carries a chunk of a numbered data stream, such as a task's
+//! output. Control frames take priority over bulk frames. Bulk frames are small, and the [`Pacer`] limits how many of
+//! their bytes are in flight.
 //!
 //! A heartbeat is an empty control frame. It is acknowledged like any other frame, so the sender learns when the peer
 //! was last alive.
@@ -25,7 +26,7 @@ use crate::time::Timestamp;
 
 /// Maximum data length of a bulk frame. One frame takes 16 ms at 1 MB/s, so it does not delay control frames for long.
 pub const MAX_BULK_FRAME_BYTES: usize = 16 << 10;
-/// Once a write reaches this size, further frames wait for the next write.
+/// Once the output of one [`Session::poll_transmit`] call reaches this size, further frames wait for the next call.
 const TARGET_WRITE_BYTES: usize = 64 << 10;
 /// Length of the stream ID that precedes the data in a bulk frame.
 const STREAM_ID_BYTES: usize = 8;
@@ -34,6 +35,7 @@ const STREAM_ID_BYTES: usize = 8;
 #[derive(Debug)]
 pub struct Session {
     next_sequence: u64,
+    /// Sequence number of the last frame received from the peer.
     last_received: u64,
     control_queue: VecDeque<Vec<u8>>,
     bulk_queue: VecDeque<QueuedBulk>,
@@ -48,12 +50,14 @@ pub struct Session {
     frames_in_flight: usize,
     pacer: Pacer,
     heartbeat_interval: Duration,
-    /// When the last heartbeat was sent. Any new frame with a sequence number counts as one.
+    /// When the last heartbeat was sent. Any new control or bulk frame also counts as a heartbeat.
     last_heartbeat_at: Timestamp,
+    /// Whether a received frame has yet to be acknowledged.
     is_ack_pending: bool,
-    goodbye: GoodbyeState,
+    goodbye_state: GoodbyeState,
 }
 
+/// Progress in sending the Goodbye, the message that closes the session.
 #[derive(Debug, PartialEq, Eq)]
 enum GoodbyeState {
     NotRequested,
@@ -65,8 +69,8 @@ enum GoodbyeState {
 #[derive(Debug)]
 struct QueuedBulk {
     stream: u64,
-    /// The remaining data. It shares its allocation with the caller, which retains a result until the outcome is
-    /// acknowledged.
+    /// The data that has not been sent yet. This is not a copy: it shares its allocation with the caller, which may
+    /// keep the data until the peer has processed it.
     data: Bytes,
     /// A control message to send right after the last byte of `data`.
     trailer: Option<Vec<u8>>,
@@ -96,17 +100,17 @@ pub enum IncomingPayload {
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum SessionError {
     /// A frame was lost or duplicated within a connection.
-    #[error("frame out of order: expected {expected}, received {got}")]
-    OutOfOrder { expected: u64, got: u64 },
+    #[error("frame out of order: expected {expected}, received {received}")]
+    OutOfOrder { expected: u64, received: u64 },
     /// The peer acknowledged a frame that was never sent.
-    #[error("the peer acknowledged frame {got}, but only {sent} frames were sent")]
-    AckTooHigh { got: u64, sent: u64 },
+    #[error("the peer acknowledged frame {acked}, but only {last_sent} frames were sent")]
+    AckTooHigh { acked: u64, last_sent: u64 },
     /// On reconnecting, the peer reported fewer frames than it had already acknowledged.
-    #[error("the peer reports that it received {seen} frames, but it has already acknowledged more")]
-    AckRegressed { seen: u64 },
+    #[error("the peer reports that it received {peer_last_received} frames, but it has already acknowledged more")]
+    AckRegressed { peer_last_received: u64 },
     /// A bulk frame is too short to contain a stream ID.
-    #[error("a bulk frame of {bytes} bytes has no stream ID")]
-    MissingStreamId { bytes: usize },
+    #[error("a bulk frame of {payload_len} bytes has no stream ID")]
+    MissingStreamId { payload_len: usize },
 }
 
 impl Session {
@@ -125,7 +129,7 @@ impl Session {
             heartbeat_interval,
             last_heartbeat_at: now,
             is_ack_pending: false,
-            goodbye: GoodbyeState::NotRequested,
+            goodbye_state: GoodbyeState::NotRequested,
         }
     }
 
@@ -139,13 +143,13 @@ impl Session {
         self.control_queue.push_back(message);
     }
 
-    /// Queues the final data of a stream, followed by the control message `trailer`.
-    pub fn send_bulk(&mut self, stream: u64, data: Bytes, trailer: Vec<u8>) {
+    /// Queues the final chunk of a stream, followed by the control message `trailer`.
+    pub fn send_final_chunk(&mut self, stream: u64, data: Bytes, trailer: Vec<u8>) {
         self.unacked_bulk_bytes += data.len() as u64;
         self.bulk_queue.push_back(QueuedBulk { stream, data, trailer: Some(trailer) });
     }
 
-    /// Queues a chunk of a stream. Finish the stream with [`Session::send_bulk`], whose data may be empty.
+    /// Queues a chunk of a stream. Finish the stream with [`Session::send_final_chunk`], whose data may be empty.
     pub fn send_chunk(&mut self, stream: u64, data: Bytes) {
         self.unacked_bulk_bytes += data.len() as u64;
         self.bulk_queue.push_back(QueuedBulk { stream, data, trailer: None });
@@ -153,14 +157,14 @@ impl Session {
 
     /// Queues a Goodbye. It is sent ahead of all queued frames, and nothing is sent after it.
     pub fn send_goodbye(&mut self) {
-        if self.goodbye == GoodbyeState::NotRequested {
-            self.goodbye = GoodbyeState::Queued;
+        if self.goodbye_state == GoodbyeState::NotRequested {
+            self.goodbye_state = GoodbyeState::Queued;
         }
     }
 
     /// Returns true once [`Session::poll_transmit`] has returned the Goodbye.
     pub fn has_sent_goodbye(&self) -> bool {
-        self.goodbye == GoodbyeState::Sent
+        self.goodbye_state == GoodbyeState::Sent
     }
 
     /// Processes a frame that was received on the current connection.
@@ -174,7 +178,7 @@ impl Session {
         }
         let expected = self.last_received + 1;
         if frame.sequence != expected {
-            return Err(SessionError::OutOfOrder { expected, got: frame.sequence });
+            return Err(SessionError::OutOfOrder { expected, received: frame.sequence });
         }
         let incoming = parse_payload(frame)?;
         self.last_received = expected;
@@ -184,13 +188,13 @@ impl Session {
 
     fn on_acknowledged(&mut self, now: Timestamp, sequence: u64) -> Result<(), SessionError> {
         let last_acked = self.last_acked();
-        let sent = last_acked + self.frames_in_flight as u64;
-        if sequence > sent {
-            return Err(SessionError::AckTooHigh { got: sequence, sent });
+        let last_sent = last_acked + self.frames_in_flight as u64;
+        if sequence > last_sent {
+            return Err(SessionError::AckTooHigh { acked: sequence, last_sent });
         }
-        let newly_acked = sequence.saturating_sub(last_acked) as usize;
-        self.frames_in_flight -= newly_acked;
-        for (payload, sent_at) in self.unacked_frames.drain(..newly_acked) {
+        let newly_acked_count = sequence.saturating_sub(last_acked) as usize;
+        self.frames_in_flight -= newly_acked_count;
+        for (payload, sent_at) in self.unacked_frames.drain(..newly_acked_count) {
             self.last_acked_send_time = Some(sent_at);
             if let OutgoingPayload::Bulk { data, .. } = payload {
                 self.unacked_bulk_bytes -= data.len() as u64;
@@ -212,9 +216,11 @@ impl Session {
     /// # Errors
     /// Fails if the peer reports fewer frames than it has acknowledged, or more than were sent.
     pub fn resume(&mut self, now: Timestamp, peer_last_received: u64) -> Result<(), SessionError> {
+        // The peer may have received any of the unacknowledged frames, so count them all as sent while applying its
+        // acknowledgment. Afterward, the remaining ones need retransmission.
         self.frames_in_flight = self.unacked_frames.len();
         if peer_last_received < self.last_acked() {
-            return Err(SessionError::AckRegressed { seen: peer_last_received });
+            return Err(SessionError::AckRegressed { peer_last_received });
         }
         self.on_acknowledged(now, peer_last_received)?;
         self.frames_in_flight = 0;
@@ -228,10 +234,10 @@ impl Session {
     /// Call this again after each write, after each received frame, and at [`Session::next_deadline`].
     pub fn poll_transmit(&mut self, now: Timestamp) -> Option<Vec<u8>> {
         let mut out = Vec::new();
-        match self.goodbye {
+        match self.goodbye_state {
             GoodbyeState::Sent => return None,
             GoodbyeState::Queued => {
-                self.goodbye = GoodbyeState::Sent;
+                self.goodbye_state = GoodbyeState::Sent;
                 return Some(GOODBYE.to_vec());
             }
             GoodbyeState::NotRequested => {}
@@ -271,6 +277,7 @@ impl Session {
         }
     }
 
+    /// Sends queued control messages, unless earlier frames still await retransmission.
     fn transmit_control(&mut self, now: Timestamp, out: &mut Vec<u8>) {
         while self.frames_in_flight == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
             let Some(message) = self.control_queue.pop_front() else { return };
@@ -278,6 +285,7 @@ impl Session {
         }
     }
 
+    /// Sends as much queued bulk data as the pacer allows, unless earlier frames still await retransmission.
     fn transmit_bulk(&mut self, now: Timestamp, out: &mut Vec<u8>) {
         while self.frames_in_flight == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
             let Some(bulk) = self.bulk_queue.front_mut() else { return };
@@ -303,7 +311,7 @@ impl Session {
         self.next_sequence += 1;
         self.unacked_frames.push_back((payload, now));
         // Only frames with a sequence number count as heartbeats. A standalone acknowledgment gets no reply, so it
-        // cannot renew a lease.
+        // cannot confirm that the peer is alive, which an agent needs to renew its lease.
         self.last_heartbeat_at = now;
         self.frames_in_flight += 1;
     }
@@ -337,7 +345,8 @@ impl Session {
         self.last_acked_send_time
     }
 
-    /// Returns the last sequence number received from the peer, which goes into the Hello on a reconnect.
+    /// Returns the last sequence number received from the peer. On a reconnect, the handshake reports this number to
+    /// the peer.
     pub fn last_received(&self) -> u64 {
         self.last_received
     }
@@ -386,10 +395,10 @@ fn parse_payload(Frame { kind, mut payload, .. }: Frame) -> Result<IncomingPaylo
     if kind == FrameKind::Control {
         return Ok(if payload.is_empty() { IncomingPayload::Heartbeat } else { IncomingPayload::Control(payload) });
     }
-    let bytes = payload.len();
+    let payload_len = payload.len();
     match payload.try_get_u64_le() {
         Ok(stream) => Ok(IncomingPayload::Bulk { stream, data: payload }),
-        Err(_) => Err(SessionError::MissingStreamId { bytes }),
+        Err(_) => Err(SessionError::MissingStreamId { payload_len }),
     }
 }
 

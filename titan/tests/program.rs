@@ -15,6 +15,7 @@ use titan::{
 type TestFn = fn(&Path);
 
 fn main() {
+    // This check must run before `init`, so it cannot be one of the tests below.
     let error = Command::new("true")
         .map(&Cluster::local(), ["1"])
         .expect_err("without `init`, agents would rerun this test recursively");
@@ -54,6 +55,7 @@ fn main() {
     }
 }
 
+/// Returns a shell command whose batch is stored in `dir`.
 fn shell(line: &str, dir: &Path) -> Command {
     Command::shell(line).batch_dir(dir.join("batches"))
 }
@@ -101,22 +103,27 @@ fn declared_files_are_transferred(dir: &Path) {
 fn project_options_apply_to_tasks(dir: &Path) {
     std::fs::write("code", "code").unwrap();
     std::fs::write("large.log", "").unwrap();
-    // The first attempt of each task fails, and so does the second of task b.
-    let line = "test ! -e large.log && cat code state > {}.out && test {} = a || ! echo $FROM_SETUP > state";
+    // The first attempt of each task fails because `state` is missing, and writes that checkpoint. The second attempt
+    // succeeds for task a, and fails for task b.
+    let script = "test ! -e large.log && cat code state > {}.out && test {} = a || ! echo $FROM_SETUP > state";
     let command =
-        shell(line, dir).exclude("*.log").setup("export FROM_SETUP=$(cat code)").checkpoint("state").retries(1);
+        shell(script, dir).exclude("*.log").setup("export FROM_SETUP=$(cat code)").checkpoint("state").retries(1);
     let mut tasks = command.checkpoint_interval(Duration::from_secs(1)).map(&Cluster::local(), ["a", "b"]).unwrap();
     assert_eq!(tasks.by_ref().filter(|task| task.as_ref().unwrap().is_completed).count(), 1);
     assert_eq!(std::fs::read_to_string("a.out").unwrap(), "codecode\n");
-    let fetched = tasks.fetch("failed").unwrap();
-    let versions = |name| {
-        fetched
+    let attempt_dirs = tasks.fetch("failed").unwrap();
+    let fetched_contents = |name| {
+        attempt_dirs
             .iter()
             .filter_map(|attempt_dir| std::fs::read_to_string(attempt_dir.join(name)).ok())
             .collect::<Vec<_>>()
     };
-    assert_eq!(versions("b.out"), ["codecode\n", "code"]);
-    assert_eq!(versions("a.out"), ["code"], "the attempt before the checkpointed retry");
+    assert_eq!(fetched_contents("b.out"), ["codecode\n", "code"]);
+    assert_eq!(
+        fetched_contents("a.out"),
+        ["code"],
+        "the failed attempt of a completed task is fetched if it has a checkpoint"
+    );
 
     let start_error = |command: Command| command.start(&Cluster::local()).unwrap_err().problem;
     assert!(start_error(shell("true", dir).sync().venv()).contains("found no uv.lock"));
@@ -126,7 +133,7 @@ fn project_options_apply_to_tasks(dir: &Path) {
 }
 
 fn warnings_report_differences_from_local_run(dir: &Path) {
-    let warnings = |command: Command, values: &[&'static str]| {
+    let run_for_warnings = |command: Command, values: &[&'static str]| {
         let mut tasks = command.start(&Cluster::local()).unwrap();
         assert_eq!(tasks.warnings().unwrap(), [""; 0]);
         values.iter().for_each(|value| tasks.add(*value));
@@ -135,7 +142,7 @@ fn warnings_report_differences_from_local_run(dir: &Path) {
     };
     std::fs::create_dir("parts").unwrap();
     std::fs::write("parts/old", "").unwrap();
-    assert_eq!(warnings(shell("echo >{}", dir).output("{}"), &["a", "b"]), "");
+    assert_eq!(run_for_warnings(shell("echo >{}", dir).output("{}"), &["a", "b"]), "");
     for (command, expected) in [
         (
             shell(": {}", dir).input("a").output("a"),
@@ -145,11 +152,14 @@ fn warnings_report_differences_from_local_run(dir: &Path) {
         (shell("touch {} undeclared", dir).output("{}"), "undeclared\n  download with: titan fetch --batch-dir "),
         (shell("touch {} ../outside", dir).output("{}"), "localhost: files in ../ are neither downloaded"),
     ] {
-        let warnings = warnings(command, &["new"]);
+        let warnings = run_for_warnings(command, &["new"]);
         assert!(warnings.contains(expected), "{warnings}");
     }
-    let conflict = warnings(shell("echo {} >log", dir).exclude("batches"), &["one", "two"]);
-    assert!(conflict.starts_with("log was written by task ") && conflict.contains(" is saved as log."), "{conflict}");
+    let conflict_warning = run_for_warnings(shell("echo {} >log", dir).exclude("batches"), &["one", "two"]);
+    assert!(
+        conflict_warning.starts_with("log was written by task ") && conflict_warning.contains(" is saved as log."),
+        "{conflict_warning}"
+    );
 }
 
 fn task_accepts_multiple_values(dir: &Path) {
@@ -209,18 +219,18 @@ fn legacy_aliases_match_current_names(dir: &Path) {
     use titan::ErrorKind::{Asked, Here, Hosts};
 
     // Neither match has a wildcard arm, which proves that each set of names is exhaustive.
-    let old = |kind| match kind {
+    let match_old_names = |kind| match kind {
         Asked => 0,
         Here => 1,
         Hosts => 2,
     };
-    let new = |kind| match kind {
+    let match_new_names = |kind| match kind {
         ErrorKind::Usage => 0,
         ErrorKind::Local => 1,
         ErrorKind::Hosts => 2,
     };
-    assert_eq!([ErrorKind::Usage, ErrorKind::Local, ErrorKind::Hosts].map(old), [0, 1, 2]);
-    assert_eq!([ErrorKind::Asked, ErrorKind::Here, ErrorKind::Hosts].map(new), [0, 1, 2]);
+    assert_eq!([ErrorKind::Usage, ErrorKind::Local, ErrorKind::Hosts].map(match_old_names), [0, 1, 2]);
+    assert_eq!([ErrorKind::Asked, ErrorKind::Here, ErrorKind::Hosts].map(match_new_names), [0, 1, 2]);
     assert_eq!(Kernel::new("no-such").params().unwrap_err().kind, ErrorKind::Usage);
 
     assert_eq!(Cluster::here(), Cluster::local());
@@ -243,22 +253,25 @@ fn kernel_parts_can_be_added_and_cancelled(dir: &Path) {
     let numbers = [3, 1, 99].map(|part| parts.add(&params, part));
     let results: BTreeMap<u32, Part> =
         (0..3).map(|_| parts.next().unwrap().unwrap()).map(|part| (part.number, part)).collect();
-    let [lower, upper, out_of_range] = numbers.map(|number| &results[&number]);
-    assert_eq!(lower.result.as_ref().unwrap().len(), 8 + 64 * 9 * 3);
-    assert!(upper.result != lower.result && upper.host.as_deref() == Some("localhost"));
+    let [lower_tile, upper_tile, out_of_range] = numbers.map(|number| &results[&number]);
+    // An 8-byte header, followed by 64x9 RGB pixels.
+    assert_eq!(lower_tile.result.as_ref().unwrap().len(), 8 + 64 * 9 * 3);
+    assert!(upper_tile.result != lower_tile.result && upper_tile.host.as_deref() == Some("localhost"));
     assert!(out_of_range.result.as_ref().unwrap_err().contains("no task 99"), "{out_of_range:?}");
     assert_eq!((parts.hosts()[0].name.as_str(), parts.hosts()[0].completed), ("localhost", 2));
     // Fill all slots with parts that would take minutes. Cancelling them must free a slot for the next part.
-    let slow = Kernel::new("mandelbrot").option("iterations", 4_000_000_000_u32).option("center", "-1.7497,0.00001");
-    let slow = slow.option("width", "1e-9").option("size", "2000x2000").option("tiles", "1x1").params().unwrap();
+    let slow_kernel =
+        Kernel::new("mandelbrot").option("iterations", 4_000_000_000_u32).option("center", "-1.7497,0.00001");
+    let slow_params =
+        slow_kernel.option("width", "1e-9").option("size", "2000x2000").option("tiles", "1x1").params().unwrap();
     let slots = parts.hosts()[0].slots;
-    let slow_parts: Vec<u32> = (0..slots).map(|_| parts.add(&slow, 0)).collect();
+    let slow_parts: Vec<u32> = (0..slots).map(|_| parts.add(&slow_params, 0)).collect();
     while parts.hosts()[0].running < slots {
         thread::sleep(Duration::from_millis(5));
     }
     slow_parts.into_iter().for_each(|number| parts.cancel(number));
-    let next = parts.add(&params, 0);
-    assert_eq!(parts.next().unwrap().unwrap().number, next);
+    let quick_part = parts.add(&params, 0);
+    assert_eq!(parts.next().unwrap().unwrap().number, quick_part);
     parts.end();
     assert_eq!(parts.next(), Ok(None));
     let entries: Vec<_> = std::fs::read_dir(dir).unwrap().flatten().map(|entry| entry.file_name()).collect();
@@ -311,14 +324,14 @@ fn batch_file_respects_dependencies_and_retries_failures(dir: &Path) {
     assert_eq!(batch.resume().unwrap().count(), 0);
 
     std::fs::write("fixed", "").unwrap();
-    let retried = sorted_statuses(batch.retry_failed().unwrap());
-    assert_eq!(retried, [task("part", 1, TaskStatus::Completed), task("sum", 0, TaskStatus::Completed)]);
+    let retried_statuses = sorted_statuses(batch.retry_failed().unwrap());
+    assert_eq!(retried_statuses, [task("part", 1, TaskStatus::Completed), task("sum", 0, TaskStatus::Completed)]);
     assert_eq!(std::fs::read_to_string("all").unwrap(), "1\n2\n");
     assert_eq!(batch.status().unwrap().state, BatchState::Completed);
 }
 
-/// Returns a batch of ten quick tasks, followed by one that blocks until the file `go` exists.
-fn blocked_batch(dir: &Path) -> BatchFile {
+/// Returns a batch file with ten quick tasks, followed by one that blocks until the file `go` exists.
+fn blocking_batch_file(dir: &Path) -> BatchFile {
     let text = format!(
         r#"
         [[job]]
@@ -336,23 +349,24 @@ fn blocked_batch(dir: &Path) -> BatchFile {
 }
 
 fn dropped_run_resumes_without_duplicate_results(dir: &Path) {
-    let number = |task: Result<FinishedTask, _>| task.map(|task| task.result.text().parse::<u32>().unwrap()).unwrap();
-    let mut run = blocked_batch(dir).start(&Cluster::local()).unwrap();
-    let mut numbers: Vec<u32> = run.by_ref().take(3).map(number).collect();
+    let printed_number =
+        |task: Result<FinishedTask, _>| task.map(|task| task.result.text().parse::<u32>().unwrap()).unwrap();
+    let mut run = blocking_batch_file(dir).start(&Cluster::local()).unwrap();
+    let mut numbers: Vec<u32> = run.by_ref().take(3).map(printed_number).collect();
     let batch = run.batch().clone();
     assert!(batch.resume().unwrap_err().to_string().contains(batch.id()), "a running batch cannot be resumed");
     drop(run);
     assert_eq!(batch.status().unwrap().state, BatchState::Interrupted);
 
     std::fs::write("go", "").unwrap();
-    numbers.extend(batch.resume().unwrap().map(number));
+    numbers.extend(batch.resume().unwrap().map(printed_number));
     numbers.sort_unstable();
     assert_eq!(numbers, Vec::from_iter(1..=11));
     assert_eq!(batch.status().unwrap().exit_code, Some(0));
 }
 
 fn cancelled_batch_does_not_resume(dir: &Path) {
-    let mut run = blocked_batch(dir).start(&Cluster::local()).unwrap();
+    let mut run = blocking_batch_file(dir).start(&Cluster::local()).unwrap();
     assert_eq!(run.by_ref().take(10).count(), 10);
     let batch = run.batch().clone();
     let canceller = thread::spawn(move || batch.cancel().map(|()| batch));
@@ -372,9 +386,9 @@ fn detached_batch_delivers_results_on_attach(dir: &Path) {
         format!("['env', 'HOME={home}', 'XDG_STATE_HOME={home}/state', 'XDG_CACHE_HOME={home}/cache', 'sh']");
     std::fs::write("hosts.toml", format!("[[host]]\nname = 'remote'\ncommand = {launcher}")).unwrap();
     let cluster = Cluster::read("hosts.toml").unwrap();
-    let texts = |run: titan::Run| run.map(|task| task.unwrap().result.text().into_owned()).collect::<Vec<_>>();
+    let stdout_texts = |run: titan::Run| run.map(|task| task.unwrap().result.text().into_owned()).collect::<Vec<_>>();
 
-    let mut run = blocked_batch(dir).start(&cluster).unwrap();
+    let mut run = blocking_batch_file(dir).start(&cluster).unwrap();
     assert_eq!(run.by_ref().take(10).count(), 10);
     let detached_later = run.batch().clone();
     drop(run);
@@ -385,8 +399,8 @@ fn detached_batch_delivers_results_on_attach(dir: &Path) {
     assert!(detached_later.resume().unwrap_err().hint().unwrap().contains("attach"));
 
     std::fs::write("go", "").unwrap();
-    assert_eq!(texts(detached_later.attach().unwrap()), ["11"]);
-    assert_eq!(texts(detached_at_start.attach().unwrap()), ["a"]);
+    assert_eq!(stdout_texts(detached_later.attach().unwrap()), ["11"]);
+    assert_eq!(stdout_texts(detached_at_start.attach().unwrap()), ["a"]);
     assert_eq!(std::fs::read_to_string("out-a").unwrap(), "a\n");
     for batch in [detached_later, detached_at_start] {
         let status = batch.attach().unwrap().wait().unwrap();
@@ -408,18 +422,20 @@ fn batch_without_workers_records_exit_code_3(dir: &Path) {
     let cluster = Cluster::read("hosts.toml").unwrap();
     let error = shell("true", dir).map(&cluster, ["a"]).unwrap().find_map(Result::err).unwrap();
     assert!(error.problem.starts_with("no usable workers: broken: "), "{error}");
-    let name = std::env::current_exe().unwrap().file_name().unwrap().to_str().unwrap().to_owned();
-    assert_eq!(Batch::open_in(dir.join("batches"), &name).unwrap().status().unwrap().exit_code, Some(3));
-    let error = blocked_batch(dir).start(&cluster).unwrap().wait().unwrap_err();
+    // A command's batch is named after the program.
+    let batch_name = std::env::current_exe().unwrap().file_name().unwrap().to_str().unwrap().to_owned();
+    assert_eq!(Batch::open_in(dir.join("batches"), &batch_name).unwrap().status().unwrap().exit_code, Some(3));
+    let error = blocking_batch_file(dir).start(&cluster).unwrap().wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Hosts);
-    assert_eq!(blocked_batch(dir).start(&Cluster::default()).unwrap_err().kind(), ErrorKind::Hosts);
+    assert_eq!(blocking_batch_file(dir).start(&Cluster::default()).unwrap_err().kind(), ErrorKind::Hosts);
 
     let count_batches = || std::fs::read_dir(dir.join("batches")).unwrap().count();
     let count_before = count_batches();
-    assert_eq!(blocked_batch(dir).detach(&cluster).unwrap_err().kind(), ErrorKind::Hosts);
+    assert_eq!(blocking_batch_file(dir).detach(&cluster).unwrap_err().kind(), ErrorKind::Hosts);
     assert_eq!(count_batches(), count_before, "a failed detach leaves no batch");
 
     std::fs::write("go", "").unwrap();
+    // A batch file's batch is named after the file.
     let batch = Batch::open_in(dir.join("batches"), "jobs").unwrap().with_cluster(&Cluster::local());
     assert_eq!(batch.retry_failed().unwrap().wait().unwrap().completed, 11);
 }
@@ -429,12 +445,12 @@ fn batch_errors_have_kind_hint_and_source(dir: &Path) {
 
     let error = batch_file("[[job]]\nname = 'a'\nshel = 'true'", dir).start(&Cluster::local()).unwrap_err();
     assert!(error.kind() == ErrorKind::Usage && error.to_string().contains("jobs.toml:3:1"), "{error}");
-    let error = blocked_batch(dir).detach(&Cluster::local()).unwrap_err();
+    let error = blocking_batch_file(dir).detach(&Cluster::local()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Usage, "{error}");
 
     std::fs::create_dir("project").unwrap();
     std::env::set_current_dir("project").unwrap();
-    let mut run = blocked_batch(dir).start(&Cluster::local()).unwrap();
+    let mut run = blocking_batch_file(dir).start(&Cluster::local()).unwrap();
     run.next().unwrap().unwrap();
     let batch = run.batch().clone();
     drop(run);

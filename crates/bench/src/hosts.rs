@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_launch::binaries::{ExecutableKind, HostBinary};
-use titan_launch::ssh::options::{SSH, SshEndpoint};
+use titan_launch::ssh::options::{SSH, SshDestination};
 use titan_launch::{binaries, script};
 
 use crate::metric::{MetricSpec, Threshold};
@@ -27,8 +27,9 @@ const MAX_TRANSFER_BYTES: u64 = 512 << 20;
 const MAX_HOSTS: usize = 4;
 /// The budget for cancelling a task, on top of one round trip.
 const CANCEL_BUDGET_MS: f64 = 100.0;
-/// How long the failing task sleeps before it exits, to give the transfer time to saturate the link.
-const FAIL_AFTER_SECS: &str = "1.5";
+/// How long the failing task in the cancellation benchmark sleeps before it exits. The delay gives the transfer time to
+/// saturate the link.
+const FAIL_DELAY_SECS: &str = "1.5";
 
 /// The hosts being benchmarked. Builds the `ssh` and `titan` commands that run on them.
 struct SshHosts<'a> {
@@ -49,6 +50,7 @@ enum TransferKind {
     OutputDownload,
 }
 
+/// Runs the SSH benchmarks. Each [`Threshold`] holds the limit and then the target for the ratio to the baseline.
 pub(crate) fn measure(bench: &mut Bench, bench_hosts: &BenchHosts) -> io::Result<()> {
     let ssh_hosts = SshHosts::new(&bench_hosts.cluster, bench_hosts.cluster_file.as_deref(), &bench.runner)?;
     measure_startup(bench, &ssh_hosts)?;
@@ -62,43 +64,44 @@ pub(crate) fn measure(bench: &mut Bench, bench_hosts: &BenchHosts) -> io::Result
 /// Measures the time to the first byte of task output when the agent is already cached on the host.
 fn measure_startup(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
     let name = "time to first task, agent cached";
-    let baseline = ssh_hosts.with_host_name("ssh HOST true");
+    let baseline_name = ssh_hosts.substitute_host_name("ssh HOST true");
     let threshold = Threshold::AtMost(1.3, 1.1);
-    bench.measure(MetricSpec::new(name, "ms", baseline, threshold), |runner| {
+    bench.measure(MetricSpec::new(name, "ms", baseline_name, threshold), |runner| {
         let ssh_seconds =
             runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), "true"))?.seconds;
-        Ok((ssh_hosts.time_to_first_byte(runner)? * 1e3, ssh_seconds * 1e3))
+        Ok((ssh_hosts.seconds_to_first_byte(runner)? * 1e3, ssh_seconds * 1e3))
     })
 }
 
 /// Measures the agent's upload rate and the time to the first task on a host with no cached agent. The baseline uploads
 /// the agent binary with plain `ssh`.
 fn measure_agent_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
-    let agents = binaries::find(ExecutableKind::Agent).map_err(|error| io::Error::other(error.reason))?;
+    let agents = binaries::load_binaries(ExecutableKind::Agent).map_err(|error| io::Error::other(error.reason))?;
     let remove_commands: Vec<String> = agents.iter().map(|agent| script::remove_agent_command(&agent.hash)).collect();
     let remove_agents_script = format!("exec /bin/sh -c {}", script::shell_quote(&remove_commands.join("; ")));
-    let first_byte_on_new_host = |runner: &CommandRunner| {
+    let time_first_byte_without_agent = |runner: &CommandRunner| {
         runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &remove_agents_script))?;
-        ssh_hosts.time_to_first_byte(runner)
+        ssh_hosts.seconds_to_first_byte(runner)
     };
     let agent_path = ssh_hosts.agent_path(&agents)?;
-    let bytes = fs::metadata(agent_path)?.len() as f64;
-    let baseline = ssh_hosts.with_host_name("ssh HOST 'cat > f'");
-    bench.measure(MetricSpec::new("agent upload", "MB/s", &baseline, Threshold::AtLeast(0.8, 1.0)), |runner| {
-        let cached_seconds = ssh_hosts.time_to_first_byte(runner)?;
+    let agent_bytes = fs::metadata(agent_path)?.len() as f64;
+    let baseline_name = ssh_hosts.substitute_host_name("ssh HOST 'cat > f'");
+    bench.measure(MetricSpec::new("agent upload", "MB/s", &baseline_name, Threshold::AtLeast(0.8, 1.0)), |runner| {
+        // Subtract the fixed cost from each measurement, so that only the upload time remains.
+        let cached_seconds = ssh_hosts.seconds_to_first_byte(runner)?;
         let login_seconds =
             runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), "true"))?.seconds;
         let ssh_seconds = ssh_hosts.time_ssh_upload(ssh_hosts.first_host(), agent_path, runner)? - login_seconds;
-        let titan_seconds = first_byte_on_new_host(runner)? - cached_seconds;
+        let titan_seconds = time_first_byte_without_agent(runner)? - cached_seconds;
         // Noise can make the time difference zero or negative, so clamp it to at least 1 ms.
-        let megabytes_per_second = |seconds: f64| bytes / seconds.max(1e-3) / 1e6;
+        let megabytes_per_second = |seconds: f64| agent_bytes / seconds.max(1e-3) / 1e6;
         Ok((megabytes_per_second(titan_seconds), megabytes_per_second(ssh_seconds)))
     })?;
     bench.measure(
-        MetricSpec::new("time to first task, new host", "ms", &baseline, Threshold::AtMost(1.3, 1.0)),
+        MetricSpec::new("time to first task, new host", "ms", &baseline_name, Threshold::AtMost(1.3, 1.0)),
         |runner| {
             Ok((
-                first_byte_on_new_host(runner)? * 1e3,
+                time_first_byte_without_agent(runner)? * 1e3,
                 ssh_hosts.time_ssh_upload(ssh_hosts.first_host(), agent_path, runner)? * 1e3,
             ))
         },
@@ -107,20 +110,20 @@ fn measure_agent_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resu
 
 /// Measures the throughput from a remote task's stdout to Titan's stdout.
 fn measure_output_download(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
-    let bytes = ssh_hosts.transfer_bytes(TRANSFER_DURATION);
-    let producer_command = format!("head -c {bytes} /dev/zero");
+    let transfer_size = ssh_hosts.transfer_size_for(TRANSFER_DURATION);
+    let producer_command = format!("head -c {transfer_size} /dev/zero");
     for (name_suffix, options) in [("", &[][..]), (", --line-buffer", &["--line-buffer"])] {
         let name = format!("task output download{name_suffix}");
-        let baseline = ssh_hosts.with_host_name("ssh HOST cat");
+        let baseline_name = ssh_hosts.substitute_host_name("ssh HOST cat");
         let threshold = Threshold::AtLeast(0.8, 0.95);
-        bench.measure(MetricSpec::new(name, "MB/s", baseline, threshold), |runner| {
+        bench.measure(MetricSpec::new(name, "MB/s", baseline_name, threshold), |runner| {
             let ssh_seconds = runner
                 .run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &producer_command))?
                 .seconds;
-            let command = [options, &["--", "sh", "-c", &producer_command, ":::", "1"]].concat();
+            let map_args = [options, &["--", "sh", "-c", &producer_command, ":::", "1"]].concat();
             let titan_seconds =
-                runner.run_discarding_output(&mut ssh_hosts.map_on_first_host(runner, &command))?.seconds;
-            Ok((bytes as f64 / titan_seconds / 1e6, bytes as f64 / ssh_seconds / 1e6))
+                runner.run_discarding_output(&mut ssh_hosts.map_command_for_first_host(runner, &map_args))?.seconds;
+            Ok((transfer_size as f64 / titan_seconds / 1e6, transfer_size as f64 / ssh_seconds / 1e6))
         })?;
     }
     Ok(())
@@ -128,12 +131,12 @@ fn measure_output_download(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::R
 
 /// Measures an agent's peak memory while a task produces output as fast as the link can carry it.
 fn measure_agent_memory(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
-    let bytes = ssh_hosts.transfer_bytes(TRANSFER_DURATION);
+    let transfer_size = ssh_hosts.transfer_size_for(TRANSFER_DURATION);
     let name = "peak agent memory during download";
-    let baseline = "idle agent";
-    bench.measure(MetricSpec::new(name, "MB", baseline, Threshold::Informational), |runner| {
+    let baseline_name = "idle agent";
+    bench.measure(MetricSpec::new(name, "MB", baseline_name, Threshold::Informational), |runner| {
         Ok((
-            ssh_hosts.agent_peak_bytes(runner, bytes)? as f64 / 1e6,
+            ssh_hosts.agent_peak_bytes(runner, transfer_size)? as f64 / 1e6,
             ssh_hosts.agent_peak_bytes(runner, 0)? as f64 / 1e6,
         ))
     })
@@ -141,39 +144,44 @@ fn measure_agent_memory(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Resu
 
 /// Measures the rate of uploading a file to all hosts, and Titan's peak memory during the upload.
 fn measure_file_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
-    let bytes = ssh_hosts.transfer_bytes(TRANSFER_DURATION);
+    let transfer_size = ssh_hosts.transfer_size_for(TRANSFER_DURATION);
     let host_count = ssh_hosts.hosts.len() as f64;
     let name = format!("file upload to {} host(s)", ssh_hosts.hosts.len());
-    let baseline = "ssh HOST 'cat > f' to all hosts concurrently";
+    let baseline_name = "ssh HOST 'cat > f' to all hosts concurrently";
     let threshold = Threshold::AtLeast(0.8, 0.95);
     let mut peaks_mb = Vec::new();
-    bench.measure(MetricSpec::new(name, "MB/s", baseline, threshold), |runner| {
-        let file = create_random_file(runner.temp_dir(), bytes)?;
+    bench.measure(MetricSpec::new(name, "MB/s", baseline_name, threshold), |runner| {
+        let file_path = create_random_file(runner.temp_dir(), transfer_size)?;
         let start = Instant::now();
         thread::scope(|scope| {
             let uploads: Vec<_> = ssh_hosts
                 .hosts
                 .iter()
-                .map(|host| scope.spawn(|| ssh_hosts.time_ssh_upload(host, &file, runner)))
+                .map(|host| scope.spawn(|| ssh_hosts.time_ssh_upload(host, &file_path, runner)))
                 .collect();
             uploads
                 .into_iter()
                 .try_for_each(|upload| upload.join().expect("the upload thread does not panic").map(drop))
         })?;
         let ssh_seconds = start.elapsed().as_secs_f64();
-        let base_path = file.to_string_lossy();
-        let base_path = base_path.replacen("/titan-bench", "/./titan-bench", 1);
+        let upload_path = file_path.to_string_lossy();
+        // Titan uploads `DIR/./PATH` as the relative path `PATH`. `--base` uploads the file once per host.
+        let upload_path = upload_path.replacen("/titan-bench", "/./titan-bench", 1);
         let mut args = vec!["map"];
         args.extend(ssh_hosts.all_hosts_args.iter().map(String::as_str));
-        args.extend(["--each-host", "--base", &base_path, "--", "true"]);
+        args.extend(["--each-host", "--base", &upload_path, "--", "true"]);
         let titan_stats = runner.run_discarding_output(&mut runner.batch_command(&args))?;
         peaks_mb.push(titan_stats.peak_bytes as f64 / 1e6);
-        Ok((host_count * bytes as f64 / titan_stats.seconds / 1e6, host_count * bytes as f64 / ssh_seconds / 1e6))
+        Ok((
+            host_count * transfer_size as f64 / titan_stats.seconds / 1e6,
+            host_count * transfer_size as f64 / ssh_seconds / 1e6,
+        ))
     })?;
     let name = "peak titan memory during upload";
-    let baseline = "titan --version".to_owned();
+    let baseline_name = "titan --version".to_owned();
+    // Reuse the peaks that were recorded during the uploads above, one per run.
     let mut peaks_mb = peaks_mb.into_iter();
-    bench.measure(MetricSpec::new(name, "MB", baseline, Threshold::Informational), |runner| {
+    bench.measure(MetricSpec::new(name, "MB", baseline_name, Threshold::Informational), |runner| {
         let idle_mb =
             runner.run_discarding_output(Command::new(runner.titan_path()).arg("--version"))?.peak_bytes as f64 / 1e6;
         Ok((peaks_mb.next().unwrap_or(idle_mb), idle_mb))
@@ -185,9 +193,9 @@ fn measure_cancel_latency(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Re
     let round_trip_ms = ssh_hosts.round_trip_ms(&bench.runner)?;
     for (direction, transfer) in [("upload", TransferKind::FileUpload), ("download", TransferKind::OutputDownload)] {
         let name = format!("cancel latency during {direction}");
-        let baseline = "round trip + 100 ms";
+        let baseline_name = "round trip + 100 ms";
         let threshold = Threshold::AtMost(1.0, 0.5);
-        bench.measure(MetricSpec::new(name, "ms", baseline, threshold), |runner| {
+        bench.measure(MetricSpec::new(name, "ms", baseline_name, threshold), |runner| {
             Ok((ssh_hosts.time_cancellation(runner, transfer)? * 1e3, round_trip_ms + CANCEL_BUDGET_MS))
         })?;
     }
@@ -207,9 +215,9 @@ impl<'a> SshHosts<'a> {
             all_hosts_args.push(format!("--cluster={}", std::path::absolute(file)?.display()));
         }
         let mut first_host_args = all_hosts_args.clone();
-        let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
-        first_host_args.push(format!("--hosts={}", names[0]));
-        all_hosts_args.push(format!("--hosts={}", names.join(",")));
+        let host_names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
+        first_host_args.push(format!("--hosts={}", host_names[0]));
+        all_hosts_args.push(format!("--hosts={}", host_names.join(",")));
         let mut ssh_hosts = Self { cluster, hosts, all_hosts_args, first_host_args, download_bytes_per_second: 0.0 };
         let probe = runner.run_discarding_output(
             &mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &format!("head -c {PROBE_BYTES} /dev/zero")),
@@ -223,12 +231,12 @@ impl<'a> SshHosts<'a> {
     }
 
     /// Replaces the `HOST` placeholder in `command` with the first host's name.
-    fn with_host_name(&self, command: &str) -> String {
+    fn substitute_host_name(&self, command: &str) -> String {
         command.replace("HOST", &self.first_host().name)
     }
 
-    /// Returns the size of a transfer that takes about `duration`.
-    fn transfer_bytes(&self, duration: Duration) -> u64 {
+    /// Returns the size in bytes of a transfer that takes about `duration`.
+    fn transfer_size_for(&self, duration: Duration) -> u64 {
         ((self.download_bytes_per_second * duration.as_secs_f64()) as u64).clamp(1 << 20, MAX_TRANSFER_BYTES)
     }
 
@@ -237,15 +245,15 @@ impl<'a> SshHosts<'a> {
         let mut command = Command::new(SSH);
         command.args(["-T", "-o", "ControlPath=none"]);
         command
-            .args(SshEndpoint::from_host(host).arguments(&self.cluster.ssh))
+            .args(SshDestination::from_host(host).non_interactive_arguments(&self.cluster.ssh))
             .arg(remote_command)
             .stdin(Stdio::null());
         command
     }
 
     /// Returns the arguments that run a `titan` subcommand on the first host only.
-    fn args_for_first_host<'w>(&'w self, command: &'w str, args: &[&'w str]) -> Vec<&'w str> {
-        [command]
+    fn args_for_first_host<'w>(&'w self, subcommand: &'w str, args: &[&'w str]) -> Vec<&'w str> {
+        [subcommand]
             .into_iter()
             .chain(self.first_host_args.iter().map(String::as_str))
             .chain(args.iter().copied())
@@ -253,20 +261,24 @@ impl<'a> SshHosts<'a> {
     }
 
     /// Builds a `titan map` command that runs on the first host only.
-    fn map_on_first_host(&self, runner: &CommandRunner, args: &[&str]) -> Command {
+    fn map_command_for_first_host(&self, runner: &CommandRunner, args: &[&str]) -> Command {
         runner.batch_command(&self.args_for_first_host("map", args))
     }
 
-    fn time_to_first_byte(&self, runner: &CommandRunner) -> io::Result<f64> {
+    /// Measures the time from starting `titan map` until the first byte of its task's output arrives.
+    fn seconds_to_first_byte(&self, runner: &CommandRunner) -> io::Result<f64> {
         let args = ["--line-buffer", "--", "echo", ":::", "1"];
-        Ok(runner.run_discarding_output(&mut self.map_on_first_host(runner, &args))?.first_byte_seconds)
+        Ok(runner.run_discarding_output(&mut self.map_command_for_first_host(runner, &args))?.first_byte_seconds)
     }
 
-    /// Returns the peak memory of the first host's agent after a task has written `bytes` bytes to stderr.
-    fn agent_peak_bytes(&self, runner: &CommandRunner, bytes: u64) -> io::Result<u64> {
-        let script = format!("head -c {bytes} /dev/zero >&2; cat /proc/$PPID/status");
-        let output =
-            self.map_on_first_host(runner, &["--", "sh", "-c", &script, ":::", "1"]).stderr(Stdio::null()).output()?;
+    /// Returns the peak memory of the first host's agent after a task has written `output_len` bytes to stderr.
+    fn agent_peak_bytes(&self, runner: &CommandRunner, output_len: u64) -> io::Result<u64> {
+        // The task's parent process is the agent.
+        let script = format!("head -c {output_len} /dev/zero >&2; cat /proc/$PPID/status");
+        let output = self
+            .map_command_for_first_host(runner, &["--", "sh", "-c", &script, ":::", "1"])
+            .stderr(Stdio::null())
+            .output()?;
         if !output.status.success() {
             return Err(io::Error::other(format!("titan map failed: {}", output.status)));
         }
@@ -283,9 +295,9 @@ impl<'a> SshHosts<'a> {
     }
 
     /// Uploads a file with plain `ssh`, and returns the elapsed time in seconds.
-    fn time_ssh_upload(&self, host: &Host, file: &Path, runner: &CommandRunner) -> io::Result<f64> {
+    fn time_ssh_upload(&self, host: &Host, file_path: &Path, runner: &CommandRunner) -> io::Result<f64> {
         let mut command = self.ssh_command(host, "cat > .titan-bench && rm .titan-bench");
-        runner.run_discarding_output(command.stdin(File::open(file)?)).map(|stats| stats.seconds)
+        runner.run_discarding_output(command.stdin(File::open(file_path)?)).map(|stats| stats.seconds)
     }
 
     fn round_trip_ms(&self, runner: &CommandRunner) -> io::Result<f64> {
@@ -296,24 +308,27 @@ impl<'a> SshHosts<'a> {
 
     /// Measures the time from one task's reported failure to the resulting cancellation of another task, in seconds.
     fn time_cancellation(&self, runner: &CommandRunner, transfer: TransferKind) -> io::Result<f64> {
-        let bytes = self.transfer_bytes(TRANSFER_DURATION * 3);
+        let transfer_size = self.transfer_size_for(TRANSFER_DURATION * 3);
+        // The script runs as three tasks. Task 0 (value 1) sleeps until it is cancelled. Task 1 (value 2) fails, which
+        // triggers `--halt`. Task 2 (value 3) saturates the link with its input or its output.
         let script = format!(
-            "case {{}} in 1) exec sleep 600;; 2) sleep {FAIL_AFTER_SECS}; exit 1;; *) exec head -c {} /dev/zero;; esac",
-            if matches!(transfer, TransferKind::OutputDownload) { bytes } else { 0 },
+            "case {{}} in 1) exec sleep 600;; 2) sleep {FAIL_DELAY_SECS}; exit 1;; *) exec head -c {} /dev/zero;; esac",
+            if matches!(transfer, TransferKind::OutputDownload) { transfer_size } else { 0 },
         );
         let mut args = vec!["--progress", "json", "--halt", "now,fail=1", "-j3"];
-        let file = create_random_file(
+        let file_path = create_random_file(
             runner.temp_dir(),
-            if matches!(transfer, TransferKind::FileUpload) { bytes } else { 1 },
+            if matches!(transfer, TransferKind::FileUpload) { transfer_size } else { 1 },
         )?;
-        // Each task has its own input file. The third task performs the transfer, so the other two files are empty.
+        // Each task has its own input file. Only the last task performs the transfer, so the other two files are empty.
         let input_pattern = runner.temp_dir().join("./blob-{}").to_string_lossy().into_owned();
-        fs::rename(&file, runner.temp_dir().join("blob-3"))?;
+        fs::rename(&file_path, runner.temp_dir().join("blob-3"))?;
         for file_name in ["blob-1", "blob-2"] {
             fs::write(runner.temp_dir().join(file_name), "")?;
         }
         args.extend(["-i", &input_pattern, "-s", &script, ":::", "1", "2", "3"]);
-        let mut child = self.map_on_first_host(runner, &args).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+        let mut child =
+            self.map_command_for_first_host(runner, &args).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
         let stderr = BufReader::new(child.stderr.take().expect("stderr is piped"));
         let mut failed_at = None;
         let mut latency = None;
@@ -333,10 +348,10 @@ impl<'a> SshHosts<'a> {
     }
 }
 
-/// Creates a file of random bytes, so that no host has its content cached.
-fn create_random_file(dir: &Path, bytes: u64) -> io::Result<PathBuf> {
+/// Creates a file of `len` random bytes, so that no host has its content cached.
+fn create_random_file(dir: &Path, len: u64) -> io::Result<PathBuf> {
     let path = dir.join("blob");
-    let mut random = File::open("/dev/urandom")?.take(bytes);
-    io::copy(&mut random, &mut File::create(&path)?)?;
+    let mut random_source = File::open("/dev/urandom")?.take(len);
+    io::copy(&mut random_source, &mut File::create(&path)?)?;
     Ok(path)
 }

@@ -1,5 +1,5 @@
-//! Runs HyperQueue for comparison, in a typical setup: a server with a journal, and one worker that uses all local
-//! cores.
+//! Runs HyperQueue, another task scheduler, for comparison with Titan. The setup is typical: a server with a journal,
+//! and one worker that uses all local cores.
 
 use std::path::PathBuf;
 use std::process::Child;
@@ -34,7 +34,7 @@ impl<'r> HyperQueue<'r> {
         let server_dir = runner.temp_dir().join("hyperqueue");
         fs::create_dir(&server_dir)?;
         let server_dir_arg = server_dir.to_string_lossy().into_owned();
-        let journal = server_dir.join("journal").to_string_lossy().into_owned();
+        let journal_path = server_dir.join("journal").to_string_lossy().into_owned();
         let server_args = [
             HQ_PROGRAM,
             "--server-dir",
@@ -44,20 +44,20 @@ impl<'r> HyperQueue<'r> {
             "--host",
             "localhost",
             "--journal",
-            &journal,
+            &journal_path,
         ];
         let mut hyperqueue = Self { runner, server_dir, server: runner.spawn_background(&server_args)?, worker: None };
-        hyperqueue.wait_for("server", &["server", "info"], "Server")?;
+        hyperqueue.wait_until_ready("server", &["server", "info"], "Server")?;
         hyperqueue.worker =
             Some(runner.spawn_background(&[HQ_PROGRAM, "--server-dir", &server_dir_arg, "worker", "start"])?);
-        hyperqueue.wait_for("worker", &["worker", "list"], "RUNNING")?;
+        hyperqueue.wait_until_ready("worker", &["worker", "list"], "RUNNING")?;
         Ok(hyperqueue)
     }
 
     /// Submits an array of `task_count` tasks, numbered from 1, that each run `command`.
     pub(crate) fn submit_array(&self, options: &[&str], task_count: u32, command: &[&str]) -> io::Result<TimedOutput> {
-        let array = format!("1-{task_count}");
-        self.run_client(&[&["submit", "--array", &array], options, &["--"], command].concat())
+        let array_range = format!("1-{task_count}");
+        self.run_client(&[&["submit", "--array", &array_range], options, &["--"], command].concat())
     }
 
     pub(crate) fn submit_and_wait(&self, command: &[&str]) -> io::Result<TimedOutput> {
@@ -75,8 +75,8 @@ impl<'r> HyperQueue<'r> {
         self.runner.run_program(&[&[HQ_PROGRAM, "--server-dir", &server_dir], args].concat(), "")
     }
 
-    /// Polls the client command `args` until its output contains `needle`. `component` is used in the timeout error.
-    fn wait_for(&self, component: &str, args: &[&str], needle: &str) -> io::Result<()> {
+    /// Runs `hq` with `args` repeatedly until its output contains `needle`. `component` is used in the timeout error.
+    fn wait_until_ready(&self, component: &str, args: &[&str], needle: &str) -> io::Result<()> {
         let deadline = Instant::now() + START_STOP_TIMEOUT;
         loop {
             let stdout = self.run_client(args).map(|output| String::from_utf8_lossy(&output.stdout).into_owned());

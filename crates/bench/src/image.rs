@@ -1,7 +1,5 @@
-//! Benchmarks end-to-end image rendering and PNG encoding. The baseline for rendering is the time that the image's
-//! iterations would take at the peak rate of all cores.
-//!
-//! In view C, a few slow tiles leave one core idle.
+//! Benchmarks end-to-end rendering of Mandelbrot images, and PNG encoding. The baseline for rendering is the time that
+//! the image's iterations would take at the peak rate of all cores.
 
 use std::io;
 use std::time::Duration;
@@ -18,7 +16,9 @@ const PEAK_SAMPLE_DURATION: Duration = Duration::from_secs(1);
 /// Width and height of the images in the encoding benchmark.
 const IMAGE_SIDE_PIXELS: u32 = 4096;
 
+/// Selects the preset view named `titan`.
 const TITAN_VIEW_ARGS: &[&str] = &["--view", "titan"];
+/// Selects view C of [`benchmark::BENCH_VIEWS`], a deep spiral. In this view, a few slow tiles leave one core idle.
 const VIEW_C_ARGS: &[&str] = &[
     "--center",
     "-0.743643887037151,0.131825904205330",
@@ -30,6 +30,7 @@ const VIEW_C_ARGS: &[&str] = &[
     "20000",
 ];
 
+/// Runs the image benchmarks. Each [`Threshold`] holds the limit and then the target for the ratio to the baseline.
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     measure_render(bench, "render --view titan, 4096 × 4096", TITAN_VIEW_ARGS, Threshold::AtMost(2.0, 1.5))?;
     measure_render(bench, "render view C, 2048 × 2048", VIEW_C_ARGS, Threshold::AtMost(1.35, 1.2))?;
@@ -48,13 +49,20 @@ fn measure_render(bench: &mut Bench, name: &str, view_args: &[&str], threshold: 
     })
 }
 
-fn measure_png_encoding(bench: &mut Bench, view: &str) -> io::Result<()> {
-    let image = BenchImage::render(view, IMAGE_SIDE_PIXELS)
-        .ok_or_else(|| io::Error::other(format!("unknown view '{view}'")))?;
-    let baseline = "image crate";
+/// Compares the speed and file size of Titan's PNG encoder with the `image` crate, on an image of a preset view. The
+/// baseline calls the `png` crate directly, with the settings that the `image` crate uses.
+fn measure_png_encoding(bench: &mut Bench, view_name: &str) -> io::Result<()> {
+    let image = BenchImage::render(view_name, IMAGE_SIDE_PIXELS)
+        .ok_or_else(|| io::Error::other(format!("unknown view '{view_name}'")))?;
+    let baseline_name = "image crate";
     let mut file_sizes_mb = (0.0, 0.0);
     bench.measure(
-        MetricSpec::new(format!("PNG encoding, view {view}, one core"), "MB/s", baseline, Threshold::Informational),
+        MetricSpec::new(
+            format!("PNG encoding, view {view_name}, one core"),
+            "MB/s",
+            baseline_name,
+            Threshold::Informational,
+        ),
         |_| {
             let titan_stats = image.encode()?;
             let baseline_stats = image.encode_with_png_crate()?;
@@ -63,7 +71,7 @@ fn measure_png_encoding(bench: &mut Bench, view: &str) -> io::Result<()> {
         },
     )?;
     bench.measure(
-        MetricSpec::new(format!("PNG size, view {view}"), "MB", baseline, Threshold::AtMost(1.15, 1.0)),
+        MetricSpec::new(format!("PNG size, view {view_name}"), "MB", baseline_name, Threshold::AtMost(1.15, 1.0)),
         |_| Ok(file_sizes_mb),
     )
 }

@@ -1,8 +1,9 @@
 //! Benchmarks the Mandelbrot kernel on one core. The baseline is the CPU's floating-point peak: the same iteration with
 //! no escape test.
 //!
-//! In views A and D, the bottleneck is refilling the SIMD lanes of escaped pixels, at about 70 cycles per pixel. Views
-//! B and E benefit from skipping interior points.
+//! The benchmark renders the regions in [`BENCH_VIEWS`], which are labeled A to E. In views A and D, the bottleneck is
+//! loading a new pixel into a SIMD lane after the previous one escapes, at about 70 cycles per pixel. Views B and E can
+//! exceed the peak, because points inside the set are counted at the iteration limit without being fully iterated.
 
 use std::io;
 use std::time::Duration;
@@ -24,7 +25,7 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     for simd in Simd::available().filter(|simd| *simd != Simd::Portable) {
         for view in &BENCH_VIEWS {
             let name = format!("{} ({}), {}", view.name, view.description, simd.name());
-            bench.measure(MetricSpec::new(name, "Giter/s", "single-core peak", threshold(view)), |_| {
+            bench.measure(MetricSpec::new(name, "Giter/s", "single-core peak", threshold_for(view)), |_| {
                 let peak_rate = peak_iteration_rate(simd, 1, PEAK_SAMPLE_DURATION);
                 Ok((view_iteration_rate(view, simd, MIN_VIEW_DURATION) / 1e9, peak_rate / 1e9))
             })?;
@@ -33,7 +34,8 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     Ok(())
 }
 
-fn threshold(view: &BenchView) -> Threshold {
+/// Returns the limit and the target for a view's iteration rate, as multiples of the peak rate.
+fn threshold_for(view: &BenchView) -> Threshold {
     match view.name {
         "A" => Threshold::AtLeast(0.65, 0.80),
         "B" => Threshold::AtLeast(1.3, 1.8),

@@ -39,16 +39,17 @@ use kernels::mandelbrot::escape::Simd;
 use metric::{Metric, MetricSpec};
 use runner::CommandRunner;
 
-/// A part of what is measured.
+/// A group of related benchmarks that can be selected on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum BenchSection {
     /// Mandelbrot iteration rate, against the floating-point peak of one core
     Kernel,
     /// End-to-end image rendering and PNG encoding
     #[value(name = "image", alias = "picture")]
-    Picture,
+    Image,
     /// Startup latency
-    Start,
+    #[value(name = "start")]
+    Startup,
     /// Task throughput
     Tasks,
     /// Time, memory and journal size for a million tasks
@@ -65,7 +66,7 @@ pub struct BenchOptions {
     /// Number of runs per metric, after one warm-up run.
     pub runs: u32,
     /// Whether to also benchmark other installed tools, such as GNU parallel.
-    pub include_peers: bool,
+    pub compare_other_tools: bool,
     /// The hosts for the `hosts` section, which is skipped if this is `None`.
     pub hosts: Option<BenchHosts>,
     /// Called with a one-line summary after each metric is measured.
@@ -122,8 +123,8 @@ impl Bench {
                 self.current_section = section.to_possible_value().expect("no section is hidden").get_name().to_owned();
                 match section {
                     BenchSection::Kernel => kernel::measure(&mut self)?,
-                    BenchSection::Picture => image::measure(&mut self)?,
-                    BenchSection::Start => startup::measure(&mut self)?,
+                    BenchSection::Image => image::measure(&mut self)?,
+                    BenchSection::Startup => startup::measure(&mut self)?,
                     BenchSection::Tasks => tasks::measure(&mut self)?,
                     BenchSection::Array => array::measure(&mut self)?,
                     BenchSection::Hosts => hosts.iter().try_for_each(|hosts| hosts::measure(&mut self, hosts))?,
@@ -138,14 +139,15 @@ impl Bench {
         std::thread::available_parallelism().map_or(1, usize::from)
     }
 
-    /// Measures a metric, reports it through `on_progress` and stores it. `sample` returns the measured value and the
-    /// baseline value.
+    /// Measures a metric, reports it through `on_progress` and stores it. `take_sample` performs one run, and returns
+    /// the measured value and the baseline value.
     fn measure(
         &mut self,
         spec: MetricSpec,
-        mut sample: impl FnMut(&CommandRunner) -> io::Result<(f64, f64)>,
+        mut take_sample: impl FnMut(&CommandRunner) -> io::Result<(f64, f64)>,
     ) -> io::Result<()> {
-        let metric = Metric::measure(self.current_section.clone(), spec, self.options.runs, || sample(&self.runner))?;
+        let metric =
+            Metric::measure(self.current_section.clone(), spec, self.options.runs, || take_sample(&self.runner))?;
         (self.options.on_progress)(&metric.progress_message());
         self.metrics.push(metric);
         Ok(())
@@ -157,8 +159,9 @@ impl Bench {
 pub struct BenchReport(Vec<Metric>);
 
 impl BenchReport {
-    /// Returns the total number of metrics, and the number that miss their limit by more than a factor of two.
-    pub fn total_and_severe_misses(&self) -> (usize, usize) {
+    /// Returns the total number of metrics, and the number of severe misses: metrics whose ratio to their baseline
+    /// misses its limit by more than a factor of two.
+    pub fn metric_and_severe_miss_counts(&self) -> (usize, usize) {
         (self.0.len(), self.0.iter().filter(|metric| metric.is_severe_miss()).count())
     }
 

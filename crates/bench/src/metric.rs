@@ -15,28 +15,31 @@ pub(crate) enum Threshold {
     Informational,
 }
 
+/// Describes what a metric measures, and which baseline it is compared with.
 #[derive(Debug, Clone)]
 pub(crate) struct MetricSpec {
     name: String,
     unit: &'static str,
-    baseline: String,
+    baseline_name: String,
     threshold: Threshold,
 }
 
 impl MetricSpec {
-    /// Describes a metric. `baseline` names the value to compare against, which has the same `unit`.
+    /// Describes a metric. `baseline_name` names the value to compare against, which has the same `unit`.
     pub(crate) fn new(
         name: impl Into<String>,
         unit: &'static str,
-        baseline: impl Into<String>,
+        baseline_name: impl Into<String>,
         threshold: Threshold,
     ) -> Self {
-        Self { name: name.into(), unit, baseline: baseline.into(), threshold }
+        Self { name: name.into(), unit, baseline_name: baseline_name.into(), threshold }
     }
 }
 
+/// The results of measuring a metric over several runs.
 #[derive(Debug, Clone)]
 pub(crate) struct Metric {
+    /// Name of the benchmark section that the metric belongs to, such as `kernel`.
     section: String,
     spec: MetricSpec,
     /// The median of the measured values.
@@ -49,16 +52,16 @@ pub(crate) struct Metric {
 }
 
 impl Metric {
-    /// Calls `sample` once to warm up, and then `run_count` times. `sample` returns the measured value and the baseline
-    /// value.
+    /// Calls `take_sample` once to warm up, and then `run_count` times. `take_sample` returns the measured value and
+    /// the baseline value.
     pub(crate) fn measure(
         section: String,
         spec: MetricSpec,
         run_count: u32,
-        mut sample: impl FnMut() -> io::Result<(f64, f64)>,
+        mut take_sample: impl FnMut() -> io::Result<(f64, f64)>,
     ) -> io::Result<Self> {
-        sample()?;
-        let samples: Vec<(f64, f64)> = (0..run_count.max(1)).map(|_| sample()).collect::<io::Result<_>>()?;
+        take_sample()?;
+        let samples: Vec<(f64, f64)> = (0..run_count.max(1)).map(|_| take_sample()).collect::<io::Result<_>>()?;
         let sorted_values = |select: fn(&(f64, f64)) -> f64| {
             let mut values: Vec<f64> = samples.iter().map(select).collect();
             titan_collections::sort_by(&mut values, f64::total_cmp);
@@ -97,6 +100,7 @@ impl Metric {
         }
     }
 
+    /// Returns the marker for the table's first column: `!` for a missed limit, and `!!` for a severe miss.
     fn marker(&self) -> &'static str {
         match (self.is_severe_miss(), self.meets_limit()) {
             (true, _) => "!!",
@@ -122,7 +126,7 @@ impl Metric {
             format_number(self.value),
             self.spec.unit,
             self.ratio(),
-            self.spec.baseline
+            self.spec.baseline_name
         )
     }
 
@@ -135,14 +139,15 @@ impl Metric {
         };
         let (min_ratio, max_ratio) = self.ratio_range();
         json!({
-            // For compatibility, the JSON output uses the section's original name.
+            // The `image` section was released as `picture`, so the JSON output keeps that name for compatibility.
             "section": if self.section == "image" { "picture" } else { &self.section },
             "name": self.spec.name,
             "measured": self.value,
             "unit": self.spec.unit,
-            "baseline": self.spec.baseline,
+            "baseline": self.spec.baseline_name,
             "baseline_value": self.baseline_value,
-            "bound": self.spec.baseline,
+            // `bound`, `bound_value` and `aim` are the older names of `baseline`, `baseline_value` and `target`.
+            "bound": self.spec.baseline_name,
             "bound_value": self.baseline_value,
             "ratio": self.ratio(),
             "lowest": min_ratio,
@@ -167,18 +172,18 @@ pub(crate) fn format_table(metrics: &[Metric]) -> String {
             metric.marker().to_owned(),
             format!("{}: {}", metric.section, metric.spec.name),
             format!("{} {}", format_number(metric.value), metric.spec.unit),
-            format!("{}: {} {}", metric.spec.baseline, format_number(metric.baseline_value), metric.spec.unit),
+            format!("{}: {} {}", metric.spec.baseline_name, format_number(metric.baseline_value), metric.spec.unit),
             format!("{:.2}", metric.ratio()),
             format!("{min_ratio:.2} to {max_ratio:.2}"),
             metric.format_threshold(),
         ]
     }));
-    let widths: Vec<usize> =
+    let column_widths: Vec<usize> =
         (0..7).map(|column| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)).collect();
-    let separator = widths.iter().map(|width| format!("|{}", "-".repeat(width + 2))).collect::<String>() + "|\n";
+    let separator = column_widths.iter().map(|width| format!("|{}", "-".repeat(width + 2))).collect::<String>() + "|\n";
     let mut text = String::new();
     for (index, row) in rows.iter().enumerate() {
-        for (cell, &width) in row.iter().zip(&widths) {
+        for (cell, &width) in row.iter().zip(&column_widths) {
             text += &format!("| {cell:width$} ");
         }
         text += "|\n";

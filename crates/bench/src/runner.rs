@@ -15,6 +15,7 @@ use serde_json::Value;
 
 use crate::memory;
 
+/// Runs the subprocesses of a benchmark, and owns their temporary directory.
 #[derive(Debug)]
 pub(crate) struct CommandRunner {
     titan_path: PathBuf,
@@ -50,6 +51,7 @@ pub(crate) struct TimedOutput {
 pub(crate) struct ProcessStats {
     /// Time until the first byte on stdout, or until exit if there was no output.
     pub(crate) first_byte_seconds: f64,
+    /// Time until exit.
     pub(crate) seconds: f64,
     pub(crate) peak_bytes: u64,
 }
@@ -82,10 +84,10 @@ impl CommandRunner {
     }
 
     /// Runs `titan`, ignoring any cluster file set in the environment.
-    pub(crate) fn run_titan(&self, args: &[&str], stdin: &str) -> io::Result<TimedOutput> {
+    pub(crate) fn run_titan(&self, args: &[&str], stdin_text: &str) -> io::Result<TimedOutput> {
         let mut command = Command::new(&self.titan_path);
         command.args(args).env_remove("TITAN_CLUSTER");
-        self.run(command, stdin)
+        self.run(command, stdin_text)
     }
 
     /// Runs a batch locally, and returns its output and parsed JSON summary.
@@ -96,14 +98,15 @@ impl CommandRunner {
     }
 
     /// Runs `command` locally through `titan map`.
-    pub(crate) fn run_local_map(&self, command: &[&str], stdin: &str) -> io::Result<TimedOutput> {
-        self.run(self.batch_command(&[&["map", "--local", "--"], command].concat()), stdin)
+    pub(crate) fn run_local_map(&self, command: &[&str], stdin_text: &str) -> io::Result<TimedOutput> {
+        self.run(self.batch_command(&[&["map", "--local", "--"], command].concat()), stdin_text)
     }
 
-    pub(crate) fn run_program(&self, args: &[&str], stdin: &str) -> io::Result<TimedOutput> {
+    /// Runs the program `args[0]` with the remaining arguments.
+    pub(crate) fn run_program(&self, args: &[&str], stdin_text: &str) -> io::Result<TimedOutput> {
         let mut command = Command::new(args[0]);
         command.args(&args[1..]);
-        self.run(command, stdin)
+        self.run(command, stdin_text)
     }
 
     /// Starts a background process, which runs until [`Self::terminate`] is called.
@@ -143,11 +146,11 @@ impl CommandRunner {
         let mut child = self.batch_command(args).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
         let mut lines = BufReader::new(child.stderr.take().expect("stderr is piped")).lines();
         let mut last_line = String::new();
-        let mut is_match = |line: String| {
+        let mut record_and_match = |line: String| {
             last_line = line;
             last_line.contains(needle)
         };
-        let found_match = lines.by_ref().map_while(Result::ok).any(&mut is_match);
+        let found_match = lines.by_ref().map_while(Result::ok).any(&mut record_and_match);
         let seconds = start.elapsed().as_secs_f64();
         kill_process(Pid::from_child(&child), Signal::TERM)?;
         // Keep reading stderr, or `titan` could block on a full pipe while shutting down.
@@ -243,26 +246,27 @@ impl CommandRunner {
         let seconds = start.elapsed().as_secs_f64();
         let stderr_bytes = stderr_reader.join().expect("the stderr reader does not panic");
         check_status(&program, status, &stderr_bytes)?;
-        let delay = first_byte_delay.map_or(seconds, |delay| delay.as_secs_f64());
+        let first_byte_seconds = first_byte_delay.map_or(seconds, |delay| delay.as_secs_f64());
         Ok(ProcessStats {
-            first_byte_seconds: delay,
+            first_byte_seconds,
             seconds,
             peak_bytes: memory_watcher.join().expect("the memory watcher does not panic")?,
         })
     }
 
-    fn run(&self, mut command: Command, stdin: &str) -> io::Result<TimedOutput> {
+    /// Runs `command` to completion in the temporary directory, and captures its stdout. Fails if `command` fails.
+    fn run(&self, mut command: Command, stdin_text: &str) -> io::Result<TimedOutput> {
         let program = command.get_program().to_owned();
         command.current_dir(&self.temp_dir).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let start = Instant::now();
         let mut child = command.spawn().map_err(|error| with_program_name(&program, &error))?;
         let mut stdin_pipe = child.stdin.take().expect("stdin is piped");
-        let input_text = stdin.to_owned();
+        let owned_stdin_text = stdin_text.to_owned();
         // Write stdin on a separate thread, because the input may exceed the pipe's capacity.
-        let writer = std::thread::spawn(move || drop(stdin_pipe.write_all(input_text.as_bytes())));
+        let stdin_writer = std::thread::spawn(move || drop(stdin_pipe.write_all(owned_stdin_text.as_bytes())));
         let output = child.wait_with_output()?;
         let seconds = start.elapsed().as_secs_f64();
-        let _ = writer.join();
+        let _ = stdin_writer.join();
         check_status(&program, output.status, &output.stderr)?;
         Ok(TimedOutput { seconds, stdout: output.stdout })
     }

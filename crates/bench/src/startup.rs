@@ -16,25 +16,27 @@ use crate::runner::CommandRunner;
 /// Number of fsyncs or spawns that are averaged into one sample.
 const OPERATIONS_PER_SAMPLE: u32 = 20;
 
-/// A one-task batch may take as long as this many small fsyncs and process spawns.
-const FSYNC_BUDGET: f64 = 6.0;
-const SPAWN_BUDGET: f64 = 10.0;
+/// The baseline for a one-task batch includes the time of this many small fsyncs and process spawns.
+const BUDGETED_FSYNC_COUNT: f64 = 6.0;
+const BUDGETED_SPAWN_COUNT: f64 = 10.0;
 
 /// Name of the metric for the total duration of a one-task batch.
-const SINGLE_TASK_METRIC: &str = "titan map -- true ::: 1";
+const SINGLE_TASK_METRIC_NAME: &str = "titan map -- true ::: 1";
 
+/// Runs the startup benchmarks. Each [`Threshold`] holds the limit and then the target for the ratio to the baseline.
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     let first_task_spec =
         MetricSpec::new("time to first task, local", "ms", "titan --version", Threshold::AtMost(5.0, 3.0));
     bench.measure(first_task_spec, |runner| {
         let version_seconds = runner.run_titan(&["--version"], "")?.seconds;
         let launch_time = unix_time_seconds();
+        // The task runs `date +%s.%N`, which prints the time at which the task started.
         let output = runner.run_local_map(&["date", ":::", "+%s.%N"], "")?;
         let task_start_time: f64 = String::from_utf8_lossy(&output.stdout).trim().parse().map_err(io::Error::other)?;
         Ok(((task_start_time - launch_time) * 1e3, version_seconds * 1e3))
     })?;
     let single_task_spec = MetricSpec::new(
-        SINGLE_TASK_METRIC,
+        SINGLE_TASK_METRIC_NAME,
         "ms",
         "titan --version + 6 fsyncs + 10 spawns",
         Threshold::AtMost(1.0, 0.8),
@@ -42,23 +44,23 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     bench.measure(single_task_spec, |runner| {
         let version_seconds = runner.run_titan(&["--version"], "")?.seconds;
         let baseline_seconds = version_seconds
-            + FSYNC_BUDGET * mean_fsync_seconds(runner.temp_dir())?
-            + SPAWN_BUDGET * mean_spawn_seconds(runner)?;
+            + BUDGETED_FSYNC_COUNT * mean_fsync_seconds(runner.temp_dir())?
+            + BUDGETED_SPAWN_COUNT * mean_spawn_seconds(runner)?;
         Ok((runner.run_local_map(&["true", ":::", "1"], "")?.seconds * 1e3, baseline_seconds * 1e3))
     })?;
-    if bench.options.include_peers && program_exists("parallel") {
+    if bench.options.compare_other_tools && program_exists("parallel") {
         bench.measure(
-            MetricSpec::new(SINGLE_TASK_METRIC, "ms", "parallel true ::: 1", Threshold::AtMost(1.0, 0.5)),
+            MetricSpec::new(SINGLE_TASK_METRIC_NAME, "ms", "parallel true ::: 1", Threshold::AtMost(1.0, 0.5)),
             |runner| {
-                let peer_seconds = runner.run_program(&["parallel", "true", ":::", "1"], "")?.seconds;
-                Ok((runner.run_local_map(&["true", ":::", "1"], "")?.seconds * 1e3, peer_seconds * 1e3))
+                let parallel_seconds = runner.run_program(&["parallel", "true", ":::", "1"], "")?.seconds;
+                Ok((runner.run_local_map(&["true", ":::", "1"], "")?.seconds * 1e3, parallel_seconds * 1e3))
             },
         )?;
     }
-    if bench.options.include_peers && hyperqueue::is_installed() {
+    if bench.options.compare_other_tools && hyperqueue::is_installed() {
         bench.measure(
             MetricSpec::new(
-                SINGLE_TASK_METRIC,
+                SINGLE_TASK_METRIC_NAME,
                 "ms",
                 "hq submit --wait true (server running)",
                 Threshold::AtMost(1.0, 0.5),
@@ -67,10 +69,10 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
                 let hyperqueue = HyperQueue::start(runner)?;
                 // Warm up the worker, whose first task may be slower.
                 hyperqueue.submit_and_wait(&["true"])?;
-                let peer_seconds = hyperqueue.submit_and_wait(&["true"])?.seconds;
+                let hq_seconds = hyperqueue.submit_and_wait(&["true"])?.seconds;
                 // Stop HyperQueue, so that it does not compete with Titan for the CPU.
                 drop(hyperqueue);
-                Ok((runner.run_local_map(&["true", ":::", "1"], "")?.seconds * 1e3, peer_seconds * 1e3))
+                Ok((runner.run_local_map(&["true", ":::", "1"], "")?.seconds * 1e3, hq_seconds * 1e3))
             },
         )?;
     }

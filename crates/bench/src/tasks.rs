@@ -1,8 +1,8 @@
 //! Benchmarks task throughput.
 //!
-//! Titan runs `true N` with captured output and a journal. The main baseline is a bare loop that spawns the same
-//! command with the same concurrency, and reads its stdout and stderr. Every variant passes an argument, because `true`
-//! does less work without one.
+//! Each task runs `true` with the task's number as its argument. Titan captures the output and writes its journal. The
+//! main baseline is a bare loop that spawns the same program with the same concurrency, and reads its stdout and
+//! stderr. The baselines pass an argument too, because `true` does less work without one.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -20,12 +20,12 @@ use crate::runner::CommandRunner;
 const TASK_COUNT: u32 = 3000;
 
 /// Number of tasks per run for tools that are much slower than Titan.
-const SLOW_PEER_TASK_COUNT: u32 = 300;
+const SLOW_TOOL_TASK_COUNT: u32 = 300;
 
 /// The tools to compare with, as `(name, command, task count, minimum speedup of Titan)`.
-const PEERS: &[(&str, &[&str], u32, f64)] = &[
+const OTHER_TOOLS: &[(&str, &[&str], u32, f64)] = &[
     ("xargs -P", &["xargs", "-P", SLOTS_PLACEHOLDER, "-n", "1", "true"], TASK_COUNT, 1.1),
-    ("GNU parallel", &["parallel", "-j", SLOTS_PLACEHOLDER, "true"], SLOW_PEER_TASK_COUNT, 5.0),
+    ("GNU parallel", &["parallel", "-j", SLOTS_PLACEHOLDER, "true"], SLOW_TOOL_TASK_COUNT, 5.0),
 ];
 
 /// Number of tasks in the Slurm job array. It is small because each task takes half a second.
@@ -47,46 +47,50 @@ if __name__ == '__main__':
     print(5000 / (time.time() - start))
 ";
 
-/// Replaced with the number of cores in the commands of [`PEERS`].
+/// Replaced with the number of cores in the commands of [`OTHER_TOOLS`].
 const SLOTS_PLACEHOLDER: &str = "{slots}";
 
 /// Name of the baseline that [`spawn_loop_rate`] measures.
 const SPAWN_LOOP_BASELINE: &str = "bare spawn loop";
 
+/// Runs the task benchmarks. Each [`Threshold`] holds the limit and then the target for the ratio to the baseline.
 pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
     measure_command_throughput(bench, SPAWN_LOOP_BASELINE, Threshold::AtLeast(0.85, 0.92), |_| {
         spawn_loop_rate(TASK_COUNT)
     })?;
-    for &(name, args, task_count, min_speedup) in PEERS {
-        if bench.options.include_peers && program_exists(args[0]) {
+    for &(name, args, task_count, min_speedup) in OTHER_TOOLS {
+        if bench.options.compare_other_tools && program_exists(args[0]) {
             let slots = Bench::core_count().to_string();
             let args: Vec<&str> = args.iter().map(|&arg| if arg == SLOTS_PLACEHOLDER { &slots } else { arg }).collect();
             measure_command_throughput(bench, name, Threshold::AtLeast(min_speedup, min_speedup), |runner| {
-                Ok(f64::from(task_count) / runner.run_program(&args, &number_lines(task_count))?.seconds)
+                Ok(f64::from(task_count) / runner.run_program(&args, &format_task_inputs(task_count))?.seconds)
             })?;
         }
     }
-    if bench.options.include_peers && hyperqueue::is_installed() {
+    if bench.options.compare_other_tools && hyperqueue::is_installed() {
         measure_command_throughput(bench, "HyperQueue", Threshold::AtLeast(2.0, 2.0), |runner| {
             let output = HyperQueue::start(runner)?.submit_array(&["--wait"], TASK_COUNT, &["true", "1"])?;
             Ok(f64::from(TASK_COUNT) / output.seconds)
         })?;
     }
     // `sinfo` fails if no Slurm controller is reachable.
-    if bench.options.include_peers && program_exists("sbatch") && bench.runner.run_program(&["sinfo"], "").is_ok() {
+    if bench.options.compare_other_tools && program_exists("sbatch") && bench.runner.run_program(&["sinfo"], "").is_ok()
+    {
         measure_command_throughput(bench, "Slurm job array", Threshold::Informational, |runner| {
-            let array = format!("1-{SLURM_TASK_COUNT}");
+            let array_range = format!("1-{SLURM_TASK_COUNT}");
             let script = "true $SLURM_ARRAY_TASK_ID";
-            let args = ["sbatch", "--wait", "--array", &array, "--output", "slurm-%a.out", "--wrap", script];
+            let args = ["sbatch", "--wait", "--array", &array_range, "--output", "slurm-%a.out", "--wrap", script];
             Ok(f64::from(SLURM_TASK_COUNT) / runner.run_program(&args, "")?.seconds)
         })?;
     }
     measure_noop_throughput(bench, SPAWN_LOOP_BASELINE, Threshold::Informational, |_| spawn_loop_rate(TASK_COUNT))?;
-    if bench.options.include_peers && bench.runner.run_program(&["python3", "-c", "import distributed"], "").is_ok() {
-        let script = bench.runner.temp_dir().join("noops.py");
-        fs::write(&script, DASK_SCRIPT)?;
+    if bench.options.compare_other_tools
+        && bench.runner.run_program(&["python3", "-c", "import distributed"], "").is_ok()
+    {
+        let script_path = bench.runner.temp_dir().join("noops.py");
+        fs::write(&script_path, DASK_SCRIPT)?;
         measure_noop_throughput(bench, "Dask", Threshold::AtLeast(100.0, 150.0), |runner| {
-            let stdout = runner.run_program(&["python3", &script.to_string_lossy()], "")?.stdout;
+            let stdout = runner.run_program(&["python3", &script_path.to_string_lossy()], "")?.stdout;
             let rate = String::from_utf8_lossy(&stdout).lines().last().and_then(|line| line.trim().parse().ok());
             rate.ok_or_else(|| io::Error::other("the Dask benchmark did not print a rate"))
         })?;
@@ -97,11 +101,11 @@ pub(crate) fn measure(bench: &mut Bench) -> io::Result<()> {
 /// Measures the throughput of no-op kernel tasks against a baseline rate.
 fn measure_noop_throughput(
     bench: &mut Bench,
-    baseline: &str,
+    baseline_name: &str,
     threshold: Threshold,
     measure_baseline_rate: impl Fn(&CommandRunner) -> io::Result<f64>,
 ) -> io::Result<()> {
-    bench.measure(MetricSpec::new("no-op kernel tasks, journaled", "/s", baseline, threshold), |runner| {
+    bench.measure(MetricSpec::new("no-op kernel tasks, journaled", "/s", baseline_name, threshold), |runner| {
         let baseline_rate = measure_baseline_rate(runner)?;
         let (output, _) = runner.run_local_batch(&["run", "noop", "--tasks", &NOOP_TASK_COUNT.to_string()])?;
         Ok((f64::from(NOOP_TASK_COUNT) / output.seconds, baseline_rate))
@@ -111,13 +115,16 @@ fn measure_noop_throughput(
 /// Measures the throughput of command tasks, including Titan's startup and shutdown, against a baseline rate.
 fn measure_command_throughput(
     bench: &mut Bench,
-    baseline: &str,
+    baseline_name: &str,
     threshold: Threshold,
     measure_baseline_rate: impl Fn(&CommandRunner) -> io::Result<f64>,
 ) -> io::Result<()> {
-    bench.measure(MetricSpec::new("commands, journaled, output captured", "/s", baseline, threshold), |runner| {
+    bench.measure(MetricSpec::new("commands, journaled, output captured", "/s", baseline_name, threshold), |runner| {
         let baseline_rate = measure_baseline_rate(runner)?;
-        Ok((f64::from(TASK_COUNT) / runner.run_local_map(&["true"], &number_lines(TASK_COUNT))?.seconds, baseline_rate))
+        Ok((
+            f64::from(TASK_COUNT) / runner.run_local_map(&["true"], &format_task_inputs(TASK_COUNT))?.seconds,
+            baseline_rate,
+        ))
     })
 }
 
@@ -143,6 +150,7 @@ fn spawn_loop_rate(task_count: u32) -> io::Result<f64> {
     Ok(f64::from(task_count) / start.elapsed().as_secs_f64())
 }
 
-fn number_lines(task_count: u32) -> String {
+/// Returns the stdin text that defines `task_count` tasks: one number per line.
+fn format_task_inputs(task_count: u32) -> String {
     (0..task_count).map(|number| format!("{number}\n")).collect()
 }

@@ -4,7 +4,7 @@ use std::mem;
 
 /// An iterator over the entries of a map, in key order.
 pub struct Iter<'a, K, V> {
-    /// The remaining entries are `front`, then the chunks of `middle`, then `back`.
+    /// The remaining entries are `front`, then those in the map's chunks (sorted vectors) in `middle`, then `back`.
     front: &'a [(K, V)],
     middle: &'a [Vec<(K, V)>],
     back: &'a [(K, V)],

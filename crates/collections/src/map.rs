@@ -22,10 +22,11 @@ pub struct SortedMap<K, V> {
     len: usize,
 }
 
-/// The position of an entry, or an insertion point. In the latter case, `offset` may equal the chunk's length.
+/// The position of an entry, or an insertion point.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct EntryPosition {
-    chunk: usize,
+    chunk_index: usize,
+    /// Index within the chunk. For an insertion point, this may equal the chunk's length.
     offset: usize,
 }
 
@@ -110,7 +111,8 @@ impl<K, V> SortedMap<K, V> {
         self.retain_dyn(&mut predicate);
     }
 
-    /// Takes a trait object so that the body is compiled once per map type, not once per closure.
+    /// Implements [`Self::retain`]. Takes a trait object so that the body is compiled once per map type, not once per
+    /// closure.
     fn retain_dyn(&mut self, predicate: &mut dyn FnMut(&K, &mut V) -> bool) {
         for mut chunk in mem::take(self).chunks {
             chunk.retain_mut(|(key, value)| predicate(key, value));
@@ -122,37 +124,39 @@ impl<K, V> SortedMap<K, V> {
         }
     }
 
-    fn entry_at(&self, EntryPosition { chunk, offset }: EntryPosition) -> &(K, V) {
-        &self.chunks[chunk][offset]
+    fn entry_at(&self, EntryPosition { chunk_index, offset }: EntryPosition) -> &(K, V) {
+        &self.chunks[chunk_index][offset]
     }
 
-    fn value_at_mut(&mut self, EntryPosition { chunk, offset }: EntryPosition) -> &mut V {
-        &mut self.chunks[chunk][offset].1
+    fn value_at_mut(&mut self, EntryPosition { chunk_index, offset }: EntryPosition) -> &mut V {
+        &mut self.chunks[chunk_index][offset].1
     }
 
     fn insert_at(&mut self, mut position: EntryPosition, key: K, value: V) -> &mut V {
         if self.chunks.is_empty() {
             self.chunks.push(Vec::new());
-        } else if self.chunks[position.chunk].len() == MAX_CHUNK_ENTRIES {
-            // Keys are usually inserted in ascending order. When appending, start a new chunk and leave this one full.
+        } else if self.chunks[position.chunk_index].len() == MAX_CHUNK_ENTRIES {
+            // Split the full chunk, normally in half. When inserting at its end, leave it full and start an empty chunk
+            // instead, because keys are usually inserted in ascending order.
             let split_offset =
                 if position.offset == MAX_CHUNK_ENTRIES { MAX_CHUNK_ENTRIES } else { MAX_CHUNK_ENTRIES / 2 };
-            let upper_chunk = self.chunks[position.chunk].split_off(split_offset);
-            self.chunks.insert(position.chunk + 1, upper_chunk);
+            let upper_chunk = self.chunks[position.chunk_index].split_off(split_offset);
+            self.chunks.insert(position.chunk_index + 1, upper_chunk);
             if position.offset >= split_offset {
-                position = EntryPosition { chunk: position.chunk + 1, offset: position.offset - split_offset };
+                position =
+                    EntryPosition { chunk_index: position.chunk_index + 1, offset: position.offset - split_offset };
             }
         }
-        self.chunks[position.chunk].insert(position.offset, (key, value));
+        self.chunks[position.chunk_index].insert(position.offset, (key, value));
         self.len += 1;
         self.value_at_mut(position)
     }
 
     fn remove_at(&mut self, position: EntryPosition) -> (K, V) {
-        let chunk = &mut self.chunks[position.chunk];
+        let chunk = &mut self.chunks[position.chunk_index];
         let entry = chunk.remove(position.offset);
         if chunk.is_empty() {
-            self.chunks.remove(position.chunk);
+            self.chunks.remove(position.chunk_index);
         } else {
             shrink_if_sparse(chunk);
         }
@@ -220,12 +224,12 @@ impl<K: Ord, V> SortedMap<K, V> {
         let (start, end) = self.resolve_bounds(range.start_bound(), range.end_bound());
         if start >= end {
             Iter::new(&[], &[], &[])
-        } else if start.chunk == end.chunk {
-            Iter::new(&self.chunks[start.chunk][start.offset..end.offset], &[], &[])
+        } else if start.chunk_index == end.chunk_index {
+            Iter::new(&self.chunks[start.chunk_index][start.offset..end.offset], &[], &[])
         } else {
-            let front = &self.chunks[start.chunk][start.offset..];
-            let back = &self.chunks[end.chunk][..end.offset];
-            Iter::new(front, &self.chunks[start.chunk + 1..end.chunk], back)
+            let front = &self.chunks[start.chunk_index][start.offset..];
+            let back = &self.chunks[end.chunk_index][..end.offset];
+            Iter::new(front, &self.chunks[start.chunk_index + 1..end.chunk_index], back)
         }
     }
 
@@ -239,7 +243,8 @@ impl<K: Ord, V> SortedMap<K, V> {
         self.extract_between(start, end, &mut predicate)
     }
 
-    /// Takes a trait object so that the body is compiled once per map type, not once per closure.
+    /// Implements [`Self::extract`]. Takes a trait object so that the body is compiled once per map type, not once per
+    /// closure.
     fn extract_between(
         &mut self,
         start: EntryPosition,
@@ -250,18 +255,19 @@ impl<K: Ord, V> SortedMap<K, V> {
         if start >= end {
             return extracted;
         }
-        for index in start.chunk..=end.chunk {
-            let chunk = &mut self.chunks[index];
-            let start_offset = if index == start.chunk { start.offset } else { 0 };
-            let end_offset = if index == end.chunk { end.offset } else { chunk.len() };
+        for chunk_index in start.chunk_index..=end.chunk_index {
+            let chunk = &mut self.chunks[chunk_index];
+            let start_offset = if chunk_index == start.chunk_index { start.offset } else { 0 };
+            let end_offset = if chunk_index == end.chunk_index { end.offset } else { chunk.len() };
             extracted.extend(chunk.extract_if(start_offset..end_offset, |(key, value)| predicate(key, value)));
             shrink_if_sparse(chunk);
         }
-        self.chunks.extract_if(start.chunk..=end.chunk, |chunk| chunk.is_empty()).for_each(drop);
+        self.chunks.extract_if(start.chunk_index..=end.chunk_index, |chunk| chunk.is_empty()).for_each(drop);
         self.len -= extracted.len();
         extracted
     }
 
+    /// Converts key bounds to a half-open range of positions.
     fn resolve_bounds(&self, start: Bound<&K>, end: Bound<&K>) -> (EntryPosition, EntryPosition) {
         let position_before = |key: &K| self.search(key).unwrap_or_else(|vacant| vacant);
         let position_after = |key: &K| {
@@ -277,7 +283,7 @@ impl<K: Ord, V> SortedMap<K, V> {
             Bound::Included(key) => position_after(key),
             Bound::Excluded(key) => position_before(key),
             Bound::Unbounded => EntryPosition {
-                chunk: self.chunks.len().saturating_sub(1),
+                chunk_index: self.chunks.len().saturating_sub(1),
                 offset: self.chunks.last().map_or(0, Vec::len),
             },
         };
@@ -297,15 +303,15 @@ impl<K: Ord, V> SortedMap<K, V> {
             Ordering::Equal => return Ok(EntryPosition::default()),
             Ordering::Greater => return Err(EntryPosition::default()),
             Ordering::Less if last_chunk[last_chunk.len() - 1].0.borrow() < key => {
-                return Err(EntryPosition { chunk: preceding_chunks.len(), offset: last_chunk.len() });
+                return Err(EntryPosition { chunk_index: preceding_chunks.len(), offset: last_chunk.len() });
             }
             Ordering::Less => {}
         }
         // Find the first chunk whose last key is at least `key`, defaulting to the last chunk.
-        let chunk = preceding_chunks.partition_point(|entries| entries[entries.len() - 1].0.borrow() < key);
-        match self.chunks[chunk].binary_search_by(|(other, _)| other.borrow().cmp(key)) {
-            Ok(offset) => Ok(EntryPosition { chunk, offset }),
-            Err(offset) => Err(EntryPosition { chunk, offset }),
+        let chunk_index = preceding_chunks.partition_point(|entries| entries[entries.len() - 1].0.borrow() < key);
+        match self.chunks[chunk_index].binary_search_by(|(other, _)| other.borrow().cmp(key)) {
+            Ok(offset) => Ok(EntryPosition { chunk_index, offset }),
+            Err(offset) => Err(EntryPosition { chunk_index, offset }),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Stable sorts that compile to little code.
 //!
-//! The standard library's sort adds 12 KB of code for each element type and comparator. These functions share a single
-//! instantiation by sorting indices through a trait object. That is somewhat slower, so hot paths should use the slice
-//! methods instead.
+//! The standard library's sort adds 12 KB of code for each element type and comparator. These functions sort a list of
+//! indices with a `dyn` comparator, so they all share one instantiation of that sort. This is somewhat slower, so hot
+//! paths should use the slice methods instead.
 
 use std::cmp::Ordering;
 

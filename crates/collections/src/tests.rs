@@ -19,29 +19,36 @@ enum MapOperation {
     /// Uses the entry API to remove the key if present, and to insert it otherwise.
     Toggle(u8),
     PopFirst,
+    /// Keeps the entries whose value is not a multiple of this divisor.
     RetainNonMultiples(u32),
+    /// Extracts the entries in the key range whose value is a multiple of the divisor.
     ExtractMultiples(KeyRange, u32),
 }
 
-fn key() -> impl Strategy<Value = u8> {
+fn arbitrary_key() -> impl Strategy<Value = u8> {
     0..48_u8
 }
 
-fn range() -> impl Strategy<Value = KeyRange> {
-    let bound =
-        || prop_oneof![Just(Bound::Unbounded), key().prop_map(Bound::Included), key().prop_map(Bound::Excluded)];
+fn arbitrary_range() -> impl Strategy<Value = KeyRange> {
+    let bound = || {
+        prop_oneof![
+            Just(Bound::Unbounded),
+            arbitrary_key().prop_map(Bound::Included),
+            arbitrary_key().prop_map(Bound::Excluded)
+        ]
+    };
     (bound(), bound())
 }
 
-fn operation() -> impl Strategy<Value = MapOperation> {
+fn arbitrary_operation() -> impl Strategy<Value = MapOperation> {
     prop_oneof![
-        12 => (key(), 0..1000_u32).prop_map(|(key, value)| MapOperation::Insert(key, value)),
-        4 => key().prop_map(MapOperation::Remove),
-        4 => key().prop_map(MapOperation::Increment),
-        4 => key().prop_map(MapOperation::Toggle),
+        12 => (arbitrary_key(), 0..1000_u32).prop_map(|(key, value)| MapOperation::Insert(key, value)),
+        4 => arbitrary_key().prop_map(MapOperation::Remove),
+        4 => arbitrary_key().prop_map(MapOperation::Increment),
+        4 => arbitrary_key().prop_map(MapOperation::Toggle),
         2 => Just(MapOperation::PopFirst),
         1 => (2..6_u32).prop_map(MapOperation::RetainNonMultiples),
-        1 => (range(), 1..4_u32).prop_map(|(range, divisor)| MapOperation::ExtractMultiples(range, divisor)),
+        1 => (arbitrary_range(), 1..4_u32).prop_map(|(range, divisor)| MapOperation::ExtractMultiples(range, divisor)),
     ]
 }
 
@@ -77,7 +84,9 @@ fn apply(operation: &MapOperation, map: &mut SortedMap<u8, u32>, oracle: &mut BT
 
 proptest! {
     #[test]
-    fn map_matches_btree_map(steps in vec((operation(), key(), range(), any::<u64>()), 0..120)) {
+    fn map_matches_btree_map(
+        steps in vec((arbitrary_operation(), arbitrary_key(), arbitrary_range(), any::<u64>()), 0..120),
+    ) {
         let mut map = SortedMap::new();
         let mut oracle = BTreeMap::new();
         for (operation, key, range, direction_bits) in steps {
@@ -87,7 +96,7 @@ proptest! {
             prop_assert_eq!((map.len(), map.get(&key)), (oracle.len(), oracle.get(&key)));
             prop_assert_eq!(map.last_key_value(), oracle.last_key_value());
 
-            // Consume the range from both ends, in a random order.
+            // Consume the range from both ends. Each bit of `direction_bits` selects the end for one step.
             let mut entries = map.range(range);
             let mut expected = oracle.iter().filter(|(key, _)| range.contains(*key));
             for step in 0..=oracle.len() {
@@ -103,15 +112,18 @@ proptest! {
     }
 
     #[test]
-    fn set_matches_btree_set(elements in vec(key(), 0..60), keys_to_remove in vec(key(), 0..30)) {
+    fn set_matches_btree_set(
+        elements in vec(arbitrary_key(), 0..60),
+        elements_to_remove in vec(arbitrary_key(), 0..30),
+    ) {
         let mut set = SortedSet::new();
         let mut oracle = BTreeSet::new();
         for element in elements {
             prop_assert_eq!(set.insert(element), oracle.insert(element));
         }
-        let other_set: SortedSet<u8> = keys_to_remove.iter().copied().collect();
-        prop_assert!(set.difference(&other_set).eq(oracle.difference(&keys_to_remove.iter().copied().collect())));
-        for element in keys_to_remove {
+        let other_set: SortedSet<u8> = elements_to_remove.iter().copied().collect();
+        prop_assert!(set.difference(&other_set).eq(oracle.difference(&elements_to_remove.iter().copied().collect())));
+        for element in elements_to_remove {
             prop_assert_eq!(set.remove(&element), oracle.remove(&element));
         }
         prop_assert_eq!((set.first(), set.last()), (oracle.first(), oracle.last()));
@@ -119,7 +131,7 @@ proptest! {
     }
 
     #[test]
-    fn serialization_matches_std_collections(entries in vec((key(), any::<u32>()), 0..40)) {
+    fn serialization_matches_std_collections(entries in vec((arbitrary_key(), any::<u32>()), 0..40)) {
         let map: SortedMap<u8, u32> = entries.iter().copied().collect();
         let set: SortedSet<u8> = map.keys().copied().collect();
         let oracle: BTreeMap<u8, u32> = entries.into_iter().collect();

@@ -1,6 +1,6 @@
 //! Normalizes text saved by editors and spreadsheets to UTF-8 with `\n` line endings and no byte-order mark (BOM).
 //!
-//! All user-provided text passes through this module: cluster files, batch files, value sets, value lists and tables.
+//! All user-provided text passes through this module, such as cluster files, batch files and lists of parameter values.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -11,7 +11,7 @@ const BOM_FIRST_BYTES: [u8; 3] = [0xef, 0xfe, 0xff];
 
 /// A reader that strips a leading BOM, and transcodes the input to UTF-8 if the BOM indicates UTF-16.
 ///
-/// Line endings are left unchanged, because in a value list they may be part of a value.
+/// Line endings are left unchanged, because they may be part of a parameter value in the input.
 pub struct BomReader {
     inner: Box<dyn BufRead + Send>,
     bom_checked: bool,
@@ -52,9 +52,9 @@ impl BufRead for BomReader {
 
 impl Read for BomReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = self.fill_buf()?.read(buffer)?;
-        self.consume(length);
-        Ok(length)
+        let bytes_read = self.fill_buf()?.read(buffer)?;
+        self.consume(bytes_read);
+        Ok(bytes_read)
     }
 }
 
@@ -75,7 +75,7 @@ pub fn normalize_text(bytes: Vec<u8>) -> Vec<u8> {
     }
     let mut normalized = Vec::with_capacity(bytes.len());
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {
-        // A line ends in two CRs if it was converted to CRLF twice.
+        // Strip every CR before the LF, because a file that was converted to CRLF twice has two per line.
         match line.strip_suffix(b"\n") {
             Some(line) => {
                 let end = line.iter().rposition(|byte| *byte != b'\r').map_or(0, |last| last + 1);
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_unchanged() {
+    fn input_without_bom_or_cr_line_endings_is_unchanged() {
         for bytes in [&b"a\rb\n"[..], b"\xff\n", b"\xe4\n", b"", b"a\0b\0"] {
             assert_eq!(normalize_text(bytes.to_vec()), bytes);
             let mut output = Vec::new();

@@ -16,22 +16,23 @@ pub struct Error {
 
 /// The category of an [`Error`]: [`Usage`](Self::Usage), [`Local`](Self::Local) or [`Hosts`](Self::Hosts).
 ///
-/// `Usage` and `Local` are associated constants. They work in expressions and in exhaustive `match` patterns.
+/// `Usage` and `Local` are associated constants that alias the variants `Asked` and `Here`. They work in expressions
+/// and in exhaustive `match` patterns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ErrorKind {
-    /// Same as [`ErrorKind::Usage`].
+    /// The user's request is invalid or cannot be satisfied. Prefer the alias [`ErrorKind::Usage`].
     Asked,
-    /// Same as [`ErrorKind::Local`].
+    /// An operation failed on the local machine. Prefer the alias [`ErrorKind::Local`].
     Here,
     /// No usable host is available.
     Hosts,
 }
 
-// These are constants for backward compatibility. Adding variants would break exhaustive matches, and renaming the
-// existing variants would break `use ErrorKind::Asked`.
+// `Usage` and `Local` are constants instead of variants for backward compatibility. Adding variants would break
+// exhaustive matches, and renaming the existing variants would break `use ErrorKind::Asked`.
 #[expect(non_upper_case_globals, reason = "these constants are used like variants")]
 impl ErrorKind {
-    /// The request is invalid or cannot be satisfied.
+    /// The user's request is invalid or cannot be satisfied.
     pub const Usage: Self = Self::Asked;
     /// The local machine failed to store data or to start a process or thread.
     pub const Local: Self = Self::Here;
@@ -122,12 +123,13 @@ impl From<io::Error> for Error {
 
 /// An error from parsing a single value.
 ///
-/// It is displayed as `problem: hint`. In TOML diagnostics, the hint is shown next to the value instead.
+/// It is displayed as `problem: hint`. In an error report for a TOML file, the hint is shown next to the value instead.
 ///
-/// `P` is an enum, or a static string if the parser's errors carry no data.
+/// The problem type `P` is an error enum, or a static message if the parser's errors carry no data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}{}{hint}", if hint.is_empty() { "" } else { ": " })]
 pub struct ValueError<P = &'static str> {
+    /// The reason why the value is invalid.
     pub problem: P,
     /// A suggested fix. May be empty.
     pub hint: Cow<'static, str>,

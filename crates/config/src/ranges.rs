@@ -1,10 +1,10 @@
 //! Host ranges in the notation of Slurm and pdsh: `node[01-16]`, `rack[1-2]n[1,3,5-7]`.
 
-/// An invalid host range. The message has no subject, so callers print it after the host name.
+/// An invalid host range. Each message continues a sentence that the caller starts with the unexpanded host name.
 #[derive(Debug, thiserror::Error)]
 pub enum RangeError {
     #[error("is missing a closing ']'")]
-    Unclosed,
+    UnclosedBracket,
     #[error("has an invalid range (hint: write it as node[01-16,20])")]
     Invalid,
     #[error("has a descending range (hint: write {last}-{first})")]
@@ -22,21 +22,23 @@ pub fn split(list: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Expands the ranges in a host name. Brackets that contain a colon enclose an IPv6 address and are left unchanged.
-pub fn expand(host: &str, max_hosts: usize) -> Result<Vec<String>, RangeError> {
-    let mut hosts = vec![String::new()];
-    let mut rest = host;
-    while let Some((prefix, remainder)) = rest.split_once('[') {
-        let (range_list, remainder) = remainder.split_once(']').ok_or(RangeError::Unclosed)?;
+/// Expands the ranges in `pattern` into at most `max_hosts` host names.
+///
+/// Brackets that contain a colon enclose an IPv6 address and are left unchanged.
+pub fn expand(pattern: &str, max_hosts: usize) -> Result<Vec<String>, RangeError> {
+    let mut names = vec![String::new()];
+    let mut rest = pattern;
+    while let Some((prefix, after_open)) = rest.split_once('[') {
+        let (range_list, after_close) = after_open.split_once(']').ok_or(RangeError::UnclosedBracket)?;
         let parts = if range_list.contains(':') {
             vec![format!("[{range_list}]")]
         } else {
-            expand_numbers(range_list, max_hosts / hosts.len())?
+            expand_numbers(range_list, max_hosts / names.len())?
         };
-        hosts = hosts.iter().flat_map(|host| parts.iter().map(move |part| format!("{host}{prefix}{part}"))).collect();
-        rest = remainder;
+        names = names.iter().flat_map(|name| parts.iter().map(move |part| format!("{name}{prefix}{part}"))).collect();
+        rest = after_close;
     }
-    Ok(hosts.into_iter().map(|host| host + rest).collect())
+    Ok(names.into_iter().map(|name| name + rest).collect())
 }
 
 /// Expands a list such as `1,3,05-07`. Each number is zero-padded to the width of the first number in its range.
@@ -46,14 +48,14 @@ fn expand_numbers(range_list: &str, max_count: usize) -> Result<Vec<String>, Ran
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let parse =
             |digits: &str| digits.parse::<u32>().ok().filter(|_| !digits.starts_with('+') && digits.len() <= 10);
-        let (start, end) = parse(first).zip(parse(last)).ok_or(RangeError::Invalid)?;
-        if start > end {
+        let (first_number, last_number) = parse(first).zip(parse(last)).ok_or(RangeError::Invalid)?;
+        if first_number > last_number {
             return Err(RangeError::Descending { first: first.to_owned(), last: last.to_owned() });
         }
-        if numbers.len() + (end - start) as usize >= max_count {
+        if numbers.len() + (last_number - first_number) as usize >= max_count {
             return Err(RangeError::TooManyHosts);
         }
-        numbers.extend((start..=end).map(|number| format!("{number:0width$}", width = first.len())));
+        numbers.extend((first_number..=last_number).map(|number| format!("{number:0width$}", width = first.len())));
     }
     Ok(numbers)
 }
@@ -63,7 +65,7 @@ mod tests {
     use super::*;
 
     fn expand_list(list: &str) -> Result<String, RangeError> {
-        Ok(split(list).map(|host| expand(host, 100)).collect::<Result<Vec<_>, _>>()?.concat().join(" "))
+        Ok(split(list).map(|pattern| expand(pattern, 100)).collect::<Result<Vec<_>, _>>()?.concat().join(" "))
     }
 
     #[test]

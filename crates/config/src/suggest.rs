@@ -20,8 +20,9 @@ fn distance_if_similar(word: &str, candidate: &str) -> Option<usize> {
         return None;
     }
     let distance = strsim::damerau_levenshtein(word, candidate);
-    let threshold = (candidate.chars().count() / 3).clamp(1, MAX_EDIT_DISTANCE);
-    (distance <= threshold && distance < candidate.chars().count()).then_some(distance)
+    let max_distance = (candidate.chars().count() / 3).clamp(1, MAX_EDIT_DISTANCE);
+    // The second condition rejects a match that replaces the entire candidate, such as one letter for another.
+    (distance <= max_distance && distance < candidate.chars().count()).then_some(distance)
 }
 
 /// Normalizes a word so that comparisons ignore case and treat `-` and `_` as equal.

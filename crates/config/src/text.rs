@@ -27,11 +27,11 @@ pub fn format_path_list<'p>(paths: impl IntoIterator<Item = &'p Vec<u8>>) -> Str
     titan_collections::sort_by_key(&mut paths, |path| {
         path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count()
     });
-    let names: Vec<String> =
+    let listed_paths: Vec<String> =
         paths.iter().take(MAX_LISTED_PATHS).map(|path| printable(&String::from_utf8_lossy(path))).collect();
-    match paths.len() - names.len() {
-        0 => names.join(", "),
-        omitted_count => format!("{} and {omitted_count} more", names.join(", ")),
+    match paths.len() - listed_paths.len() {
+        0 => listed_paths.join(", "),
+        omitted_count => format!("{} and {omitted_count} more", listed_paths.join(", ")),
     }
 }
 
@@ -43,7 +43,7 @@ pub fn truncate_chars(text: &str, max_chars: usize) -> String {
     }
 }
 
-/// Like [`printable`], but also truncates the text so that it can be quoted in a message.
+/// Escapes `text` like [`printable`], and truncates it so that it can be quoted in a message.
 pub fn shorten(text: &str) -> String {
     printable(&truncate_chars(text, MAX_QUOTED_CHARS))
 }
@@ -77,7 +77,9 @@ fn is_invisible(c: char) -> bool {
 
 fn char_width(c: char) -> usize {
     match c {
+        // Combining marks and variation selectors.
         '\u{300}'..='\u{36f}' | '\u{fe00}'..='\u{fe0f}' => 0,
+        // East Asian wide characters and emoji.
         '\u{1100}'..='\u{115f}'
         | '\u{2e80}'..='\u{a4cf}'
         | '\u{ac00}'..='\u{d7a3}'

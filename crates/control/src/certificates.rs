@@ -17,6 +17,7 @@ pub(crate) struct CertificateAuthority {
     pub(crate) certificate: Vec<u8>,
 }
 
+/// The certificate and the private key of one daemon, both DER-encoded.
 pub(crate) struct DaemonIdentity {
     pub(crate) certificate: Vec<u8>,
     pub(crate) key: Vec<u8>,
@@ -40,8 +41,8 @@ impl CertificateAuthority {
     }
 }
 
-fn non_expiring_params(names: Vec<String>) -> io::Result<CertificateParams> {
-    let mut params = CertificateParams::new(names).map_err(io::Error::other)?;
+fn non_expiring_params(dns_names: Vec<String>) -> io::Result<CertificateParams> {
+    let mut params = CertificateParams::new(dns_names).map_err(io::Error::other)?;
     params.not_before = date_time_ymd(1970, 1, 1);
     params.not_after = date_time_ymd(9999, 12, 31);
     Ok(params)

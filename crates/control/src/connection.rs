@@ -22,9 +22,9 @@ use crate::transfer::{self, UploadEntry};
 use crate::wire;
 
 /// Prefix of a daemon's name.
-pub(crate) const DAEMON_PREFIX: &str = "daemon";
+pub(crate) const DAEMON_NAME_PREFIX: &str = "daemon";
 /// Prefix of an alias that identifies a daemon by its batch. The batch ID follows the prefix.
-pub(crate) const BY_BATCH_PREFIX: &str = "daemonof";
+pub(crate) const BATCH_ALIAS_PREFIX: &str = "daemonof";
 /// Maximum time to wait for a daemon's reply.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before a failed login is retried.
@@ -32,11 +32,13 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before a refused login is retried. It is long because some hosts ban addresses with repeated failures.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Returns the name of a host's daemon. The name cannot be guessed without `secret`.
-pub(crate) fn daemon_name(secret: u64, host: &str) -> String {
-    format!("{DAEMON_PREFIX}{}", rendezvous_name(secret, host))
+/// Returns the name of a host's daemon. The name is derived from `secret`, a random number that is chosen at the
+/// handover, so it cannot be guessed.
+pub(crate) fn daemon_name(secret: u64, host_name: &str) -> String {
+    format!("{DAEMON_NAME_PREFIX}{}", rendezvous_name(secret, host_name))
 }
 
+/// Returns `true` if the host rejected the login, or if the error is otherwise not expected to go away on a retry.
 pub(crate) fn is_login_refused(error: &LaunchError) -> bool {
     matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected)
 }
@@ -78,6 +80,7 @@ pub(crate) struct DaemonConnector {
 
 /// A connection to a daemon.
 pub(crate) struct DaemonConnection {
+    /// The daemon is launched like an agent, so its streams have the same type.
     pub(crate) link: AgentLink,
 }
 
@@ -139,6 +142,7 @@ impl DaemonConnection {
         match exchange.await {
             Ok(reply) => reply.map_err(CallError::Remote),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(CallError::Timeout),
+            // A standalone agent responds with its own greeting, which is not a valid frame.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(CallError::AgentOnly),
             Err(error) => {
                 let stderr = self.link.stderr.wait_for_text().await;
@@ -159,7 +163,7 @@ impl DaemonConnection {
     }
 }
 
-/// Performs a [`DaemonCall::Upload`] on `stream`, and waits for it to complete.
+/// Performs a [`DaemonCall::Upload`] on `stream`, and waits for the upload to complete.
 pub(crate) async fn upload(
     stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
     entries: &[UploadEntry],

@@ -1,4 +1,5 @@
-//! Diagnostic logging through `tracing`: to stderr if `TITAN_LOG` is set, and to a rotating log file for each daemon.
+//! Diagnostic logging through `tracing`. Commands log to stderr if `TITAN_LOG` is set, and each daemon logs to a
+//! rotating file.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -56,6 +57,7 @@ fn install_subscriber(filter: Targets, writer: impl for<'w> MakeWriter<'w> + Sen
         .try_init();
 }
 
+/// Appends to the log file in the given directory, and rotates the file once it reaches [`MAX_FILE_BYTES`].
 struct RotatingLog(PathBuf);
 
 impl RotatingLog {

@@ -15,19 +15,20 @@
 //! - [`diagnostics`]: `TITAN_LOG` and each daemon's log file.
 //!
 //! # Requests
-//! A client sends each request to the current owner of the batch. The manager's driver validates the request, appends
-//! it to the log, and replies once the entry is committed. Daemons forward requests to the leader. Clients reach the
-//! daemons through the `ReplicaGroup` trait, which has a second implementation for batches that Titan 0.2.0 detached.
+//! A client sends each request to the current owner of the batch: a local process or the daemons, which forward the
+//! request to their leader. The driver (the event loop that runs the manager) validates the request, appends it to the
+//! log, and replies once the entry is committed. Clients reach the daemons through the `ReplicaGroup` trait, which has
+//! a second implementation for batches that Titan 0.2.0 detached.
 //!
 //! A client sends a request only to a manager that has just responded. To withdraw a request, the client unlocks the
-//! request file or closes the connection. A download does not take ownership of the batch: it only replays the
-//! replicated log into the regular output sinks.
+//! request's file (for a local manager) or closes the connection (for a daemon). Downloading the results does not take
+//! ownership of the batch: it only replays the replicated log, and delivers each result as a local run would.
 //!
 //! # Handover
 //! `titan detach` holds the handover lock while it:
 //!
 //! 1. starts the daemons and uploads the inputs, while the batch keeps running;
-//! 2. asks the manager to log all parameter values, drain the hosts that the daemons cannot take over, and pause;
+//! 2. asks the manager to log all parameter values, wait for the tasks that the daemons cannot take over, and pause;
 //! 3. uploads the journal and the partial results;
 //! 4. commits the handover by renaming one local file, then notifies the daemons.
 //!
@@ -43,9 +44,9 @@
 //! - A leader whose disk is full resigns, so that the full disk does not fail any task.
 //! - Checkpoints are files in the batch directory, not log entries, because the log would retain every version. The
 //!   leader copies them to the other replicas in the background.
-//! - Every message from a manager renews the agent's lease, so a deposed leader must stop sending. A leader therefore
-//!   writes to agents only while it holds a one-second *leader lease*, and its successor accounts for that much
-//!   overlap.
+//! - An agent keeps running only while its *lease* lasts. Every message from a manager renews that lease, so a deposed
+//!   leader must stop sending. A leader therefore writes to agents only while it holds a one-second *leader lease*. Its
+//!   successor assumes that the agents' leases may have been renewed for that much longer.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "internal crate: self-explanatory items are not documented")]

@@ -1,5 +1,5 @@
-//! The set of daemons that belong to a detached batch. The manager replicas are fixed at the handover, but workers can
-//! be added later.
+//! The set of daemons that belong to a detached batch. The manager replicas are fixed when the batch is handed over to
+//! its hosts, but daemons that only run tasks can be added later.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,9 @@ pub type NodeId = u16;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Membership {
     pub batch_id: String,
+    /// The ID of this daemon.
     pub id: NodeId,
+    /// All daemons of the batch, including this one.
     pub nodes: Vec<DaemonNode>,
     /// The daemons that are manager replicas. The first is the initial leader.
     pub replicas: Vec<NodeId>,
@@ -32,9 +34,9 @@ pub struct DaemonNode {
     /// The port on which the daemon listens.
     pub port: u16,
     pub certificate: Vec<u8>,
-    /// The certificate of the CA that issued `certificate`, if the daemon was added after the batch's CA key was
-    /// discarded.
-    pub own_ca_certificate: Option<Vec<u8>>,
+    /// The certificate of the CA that issued `certificate`. Set only for a daemon that was added later, which needs its
+    /// own CA because the key of the batch's CA has been discarded.
+    pub dedicated_ca_certificate: Option<Vec<u8>>,
 }
 
 /// A daemon that was added to a running batch, as stored in the replicated log.
@@ -53,10 +55,11 @@ impl Membership {
         1..=self.nodes.len() as NodeId
     }
 
-    pub(crate) fn id_for_host(&self, host: &str) -> Option<NodeId> {
-        self.ids().zip(&self.nodes).find_map(|(id, node)| (node.host == host).then_some(id))
+    pub(crate) fn id_for_host(&self, host_name: &str) -> Option<NodeId> {
+        self.ids().zip(&self.nodes).find_map(|(id, node)| (node.host == host_name).then_some(id))
     }
 
+    /// Returns the host name of daemon `id`, or an empty string if there is no such daemon.
     pub(crate) fn host_name(&self, id: NodeId) -> String {
         self.node(id).map(|node| node.host.clone()).unwrap_or_default()
     }

@@ -1,5 +1,8 @@
 //! The RPC protocol of the host daemon.
 //!
+//! A client starts the daemons in order to move a batch to its hosts, which is called the *handover*. Some of the
+//! daemons are *replicas*: they form a Raft group, whose leader runs the batch's manager.
+//!
 //! Variants are encoded by index, and a daemon may be older than its client, so new variants must be added at the end.
 
 use std::collections::BTreeMap;
@@ -28,6 +31,7 @@ pub(crate) type DaemonReply<T> = Result<T, String>;
 pub(crate) enum DaemonCall {
     /// Starts listening for other daemons. Replies with a [`ListenerInfo`].
     Listen {
+        /// The range from which to choose a port. `None` allows any free port.
         ports: Option<Ports>,
     },
     /// Sets the daemon's identity and its peers.
@@ -36,9 +40,11 @@ pub(crate) enum DaemonCall {
     Probe,
     /// Stores the files that follow this call on all replicas. Replies with a sequence of [`UploadStatus`] messages.
     Upload,
-    /// Persists the configuration. The daemon then keeps its directory until it receives [`DaemonCall::Remove`].
+    /// Persists the configuration, in preparation for committing the handover. The daemon then keeps its directory
+    /// until it receives [`DaemonCall::Remove`].
     Stage,
-    /// Notifies the daemon that the handover is committed. Replies with `false` if the daemon already knew.
+    /// Notifies the daemon that the handover is committed, which starts its replica if it has one. Replies with `true`
+    /// if this is the first such notification.
     Start,
     /// Replies with a [`ReplicaStatus`].
     Describe,
@@ -50,7 +56,7 @@ pub(crate) enum DaemonCall {
     Follow {
         from: u64,
     },
-    /// Replies with the batch ID, followed by the specification and the journal as of the handover.
+    /// Replies with the batch ID, followed by the batch's specification and journal as they were at the handover.
     InitialState,
     /// Replies with the daemon's diagnostic log.
     Diagnostics,
@@ -72,11 +78,12 @@ pub(crate) enum DaemonCall {
     Membership,
 }
 
+/// Where a daemon listens for other daemons. This is the reply to [`DaemonCall::Listen`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ListenerInfo {
     pub addresses: Vec<IpAddr>,
     pub port: u16,
-    /// The host's wall clock time, in milliseconds since the Unix epoch.
+    /// The host's wall clock time, in milliseconds since the Unix epoch. The client uses it to detect clock skew.
     pub now_ms: u64,
 }
 
@@ -90,9 +97,11 @@ pub(crate) enum UploadStatus {
 /// One replica's view of its Raft group.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ReplicaStatus {
+    /// The name of this replica's host.
     pub host: String,
-    /// The hosts of all replicas.
+    /// The host names of all replicas.
     pub replicas: Vec<String>,
+    /// The host name of the leader, if this replica knows of one.
     pub leader: Option<String>,
     /// Number of committed log records that this replica has.
     pub committed_records: u64,
@@ -117,9 +126,9 @@ pub(crate) enum FollowMessage {
     Record { header: Bytes, body: Bytes },
     /// All records that this replica knows to be committed have been sent.
     UpToDate,
-    /// An encoded notification. Only the leader sends these.
+    /// An encoded notification from the manager, such as a host failure. Only the leader sends notifications.
     Notification(Vec<u8>),
-    /// Sent every second.
+    /// The replica's status, which is sent every second.
     Status(Box<ReplicaStatus>),
 }
 

@@ -1,7 +1,8 @@
 //! The record format of the replicated log. A record holds either journal entries or a chunk of a task's result.
 //!
-//! The chunks of a result precede the entry that refers to the result. Each chunk is the body of a Raft record. The
-//! Raft storage keeps large bodies outside its log file, so recovery reads only the results that it needs.
+//! A record consists of a header and a body: journal entries are stored in the header, and a chunk is stored in the
+//! body. The Raft storage keeps large bodies outside its log file, so recovery reads only the results that it needs.
+//! The chunks of a result precede the journal entry that refers to the result.
 
 use std::io;
 
@@ -10,18 +11,18 @@ use titan_manager::journal::JournalEntry;
 use titan_proto::codec;
 use titan_proto::id::{AttemptId, TaskId};
 
-/// The tag in the first byte of a header identifies the kind of record.
+// The first byte of a header is one of these tags, which identify the kind of record.
 const ENTRIES_TAG: u8 = 1;
-const OUTPUT_TAG: u8 = 2;
+const RESULT_CHUNK_TAG: u8 = 2;
 
 /// The decoded header of a record in the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RecordHeader {
-    /// Marks the start of a leader's term.
+    /// The empty record with which each leader starts its term.
     Empty,
     Entries(Vec<JournalEntry>),
     /// The record's body is a chunk of an attempt's result.
-    Output {
+    ResultChunk {
         attempt: AttemptId,
         offset: u64,
     },
@@ -32,25 +33,26 @@ impl RecordHeader {
         let decoded = match header.split_first() {
             None => Some(Self::Empty),
             Some((&ENTRIES_TAG, entries)) => codec::decode_compact(entries).ok().map(Self::Entries),
-            Some((&OUTPUT_TAG, rest)) => {
-                codec::decode_compact(rest).ok().map(|(attempt, offset)| Self::Output { attempt, offset })
+            Some((&RESULT_CHUNK_TAG, rest)) => {
+                codec::decode_compact(rest).ok().map(|(attempt, offset)| Self::ResultChunk { attempt, offset })
             }
             Some(_) => None,
         };
         decoded.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the batch's replicated log is corrupt"))
     }
 
-    pub(crate) fn is_output(header: &[u8]) -> bool {
-        header.first() == Some(&OUTPUT_TAG)
+    pub(crate) fn is_result_chunk(header: &[u8]) -> bool {
+        header.first() == Some(&RESULT_CHUNK_TAG)
     }
 }
 
 /// Encodes the header of a record whose body is a chunk of a result.
-pub(crate) fn encode_output(attempt: AttemptId, offset: u64) -> Vec<u8> {
-    codec::encode_compact(&(OUTPUT_TAG, attempt, offset)).expect("three numbers fit into a message")
+pub(crate) fn encode_result_chunk_header(attempt: AttemptId, offset: u64) -> Vec<u8> {
+    codec::encode_compact(&(RESULT_CHUNK_TAG, attempt, offset)).expect("three numbers fit into a message")
 }
 
-/// Encodes `entries` as one header, or as several if they exceed the message size limit, and appends to `headers`.
+/// Encodes `entries` as one header, or as several if they exceed the message size limit. Appends the encoded headers to
+/// `headers`.
 pub(crate) fn encode_entries(entries: &[JournalEntry], headers: &mut Vec<Vec<u8>>) -> io::Result<()> {
     match (codec::encode_compact(&entries), entries) {
         (_, []) => {}
@@ -105,9 +107,9 @@ mod tests {
     fn headers_round_trip() {
         let attempt = AttemptId { epoch: Epoch(3), number: 1 << 20 };
         let offset = u64::MAX;
-        let output = encode_output(attempt, offset);
-        assert!(RecordHeader::is_output(&output));
-        assert_eq!(RecordHeader::decode(&output).unwrap(), RecordHeader::Output { attempt, offset });
+        let chunk_header = encode_result_chunk_header(attempt, offset);
+        assert!(RecordHeader::is_result_chunk(&chunk_header));
+        assert_eq!(RecordHeader::decode(&chunk_header).unwrap(), RecordHeader::ResultChunk { attempt, offset });
         let entries = vec![values_entry(0, 1), JournalEntry::CancelRequested];
         assert_eq!(round_trip(&entries).unwrap(), [RecordHeader::Entries(entries)]);
         assert_eq!(round_trip(&[]).unwrap(), []);
@@ -145,13 +147,16 @@ mod fuzz {
     #[test]
     fn records() {
         check!(|| {
-            let mut headers = vec![encode_output(arbitrary::value(), draw::number())];
+            let mut headers = vec![encode_result_chunk_header(arbitrary::value(), draw::number())];
             encode_entries(&arbitrary::value::<Vec<JournalEntry>>(), &mut headers).unwrap();
             let mut header = headers.swap_remove(draw::below(headers.len()));
             mutate::bytes(&mut header);
             with_memory_limit(MAX_MEMORY_BYTES + 256 * header.len(), || {
-                if let Ok(record) = RecordHeader::decode(&header) {
-                    assert_eq!(RecordHeader::is_output(&header), matches!(record, RecordHeader::Output { .. }));
+                if let Ok(decoded) = RecordHeader::decode(&header) {
+                    assert_eq!(
+                        RecordHeader::is_result_chunk(&header),
+                        matches!(decoded, RecordHeader::ResultChunk { .. })
+                    );
                 }
             });
         });

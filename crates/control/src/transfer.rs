@@ -1,6 +1,7 @@
 //! Transfers files to and from a daemon.
 //!
-//! Each file is sent as a header frame followed by its raw content. A frame without a header ends the transfer.
+//! Each file is sent as a frame with `Some(header)`, followed by the file's raw content. A frame with `None` ends the
+//! transfer.
 
 use std::ffi::OsStr;
 use std::fs::{self, File, FileTimes, Permissions};
@@ -21,8 +22,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::wire::{self, CHUNK_BYTES, STALL_TIMEOUT, with_timeout};
 
-/// The directory in an uploaded batch for results that the previous manager has not delivered. Each file is named after
-/// its attempt.
+/// The subdirectory of an uploaded batch that holds the task results that the previous manager had received, in full or
+/// in part, but had not delivered to the user. Each file is named after the attempt that produced it.
 pub(crate) const PARTIAL_RESULTS_DIR: &str = "results";
 /// The mode of parent directories that are created implicitly, without a header of their own.
 const PRIVATE_DIR_MODE: u32 = 0o700;
@@ -40,13 +41,13 @@ struct UploadHeader {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 enum UploadEntryKind {
-    File { bytes: u64 },
+    File { size_bytes: u64 },
     Directory,
     Symlink { target: Vec<u8> },
 }
 
-/// A local file, directory or symlink to upload. Two entries for the same path are equal if its metadata has not
-/// changed.
+/// A local file, directory or symlink to upload. Two entries for the same path are equal if the file's metadata did not
+/// change between their creation.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct UploadEntry {
     header: UploadHeader,
@@ -61,14 +62,15 @@ impl UploadEntry {
         } else if metadata.is_symlink() {
             UploadEntryKind::Symlink { target: fs::read_link(&path)?.into_os_string().into_vec() }
         } else {
-            UploadEntryKind::File { bytes: metadata.len() }
+            UploadEntryKind::File { size_bytes: metadata.len() }
         };
         let destination = destination.as_os_str().as_bytes().to_vec();
         let modified = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         Ok(Self { header: UploadHeader { destination, mode: metadata.mode() & 0o777, modified, kind }, path })
     }
 
-    /// Lists the inputs recursively, together with the ancestor directories of all inputs and outputs.
+    /// Lists the input files, descending into directories. Also lists the ancestor directories of all inputs and
+    /// outputs, but not their contents.
     pub(crate) fn list_inputs(
         RequiredInputs { files, output_directories, .. }: &RequiredInputs,
     ) -> io::Result<Vec<Self>> {
@@ -84,16 +86,17 @@ impl UploadEntry {
             entries.extend([entry].into_iter().chain(descendants));
         }
         let symlinks = entries.iter().filter(|entry| matches!(entry.header.kind, UploadEntryKind::Symlink { .. }));
-        let symlinks: SortedSet<Vec<u8>> =
+        let symlink_destinations: SortedSet<Vec<u8>> =
             symlinks.map(|symlink_entry| symlink_entry.header.destination.clone()).collect();
-        let leaf_dirs =
+        let containing_dirs =
             files.iter().filter_map(|path| path.parent()).chain(output_directories.iter().map(PathBuf::as_path));
         let mut directories = SortedSet::new();
-        directories.extend(leaf_dirs.flat_map(Path::ancestors).filter(|path| path.file_name().is_some()));
+        directories.extend(containing_dirs.flat_map(Path::ancestors).filter(|path| path.file_name().is_some()));
         for directory in directories {
             let entry = Self::from_user_path(directory)?;
             let destination = &entry.header.destination[..];
-            if !parent_dirs(destination).chain([destination]).any(|ancestor| symlinks.contains(ancestor)) {
+            // Skip a directory whose path leads through one of the uploaded symlinks.
+            if !parent_dirs(destination).chain([destination]).any(|ancestor| symlink_destinations.contains(ancestor)) {
                 entries.push(entry);
             }
         }
@@ -103,8 +106,8 @@ impl UploadEntry {
     /// Creates the entry for an absolute path that the user specified. Symlinks in the path are followed.
     fn from_user_path(path: &Path) -> io::Result<Self> {
         let target = fs::canonicalize(path).map_err(|error| error_with_path(path, &error))?;
-        // In the uploaded copy, those symlinks become plain directories, so `..` is resolved lexically there. Reject
-        // the path if that would change the file that it refers to.
+        // In the uploaded copy, symlinks in the path become plain directories, so `..` is resolved lexically there.
+        // Reject the path if it would then refer to a different file.
         let normalized = normalize(path);
         if normalized != path && fs::canonicalize(&normalized).is_ok_and(|resolved| resolved != target) {
             let message = format!("'..' after a symlink is ambiguous in a detached batch; use {}", target.display());
@@ -130,7 +133,7 @@ impl UploadEntry {
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {
-        if let UploadEntryKind::File { bytes } = self.header.kind { bytes } else { 0 }
+        if let UploadEntryKind::File { size_bytes } = self.header.kind { size_bytes } else { 0 }
     }
 }
 
@@ -138,8 +141,8 @@ pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin + ?Sized), entrie
     let mut buffer = vec![0; CHUNK_BYTES];
     for entry in entries {
         wire::send(writer, &Some(&entry.header)).await?;
-        // Do not open an empty file: it may be a FIFO, which would block.
-        let UploadEntryKind::File { bytes: mut remaining_bytes @ 1.. } = entry.header.kind else { continue };
+        // Do not open a file of size 0: it may be a FIFO, and opening a FIFO blocks.
+        let UploadEntryKind::File { size_bytes: mut remaining_bytes @ 1.. } = entry.header.kind else { continue };
         let mut file = File::open(&entry.path).map_err(|error| error_with_path(&entry.path, &error))?;
         while remaining_bytes > 0 {
             let chunk = &mut buffer[..remaining_bytes.min(CHUNK_BYTES as u64) as usize];
@@ -168,8 +171,8 @@ pub(crate) async fn receive(
     let mut buffer = vec![0; CHUNK_BYTES];
     let mut dir_headers = Vec::new();
     while let Some(header) = wire::receive::<Option<UploadHeader>>(reader, STALL_TIMEOUT).await? {
-        let mut file = write_result.and_then(|()| create_entry(directory, &header));
-        let mut remaining_bytes = if let UploadEntryKind::File { bytes } = header.kind { bytes } else { 0 };
+        let mut file = write_result.and_then(|()| create_path(directory, &header));
+        let mut remaining_bytes = if let UploadEntryKind::File { size_bytes } = header.kind { size_bytes } else { 0 };
         while remaining_bytes > 0 {
             let chunk = &mut buffer[..remaining_bytes.min(CHUNK_BYTES as u64) as usize];
             with_timeout(STALL_TIMEOUT, reader.read_exact(chunk)).await?;
@@ -183,7 +186,7 @@ pub(crate) async fn receive(
 }
 
 /// Creates the directory, symlink or empty file that `header` describes. Returns the open file if it is a regular file.
-fn create_entry(directory: &Path, header: &UploadHeader) -> io::Result<Option<File>> {
+fn create_path(directory: &Path, header: &UploadHeader) -> io::Result<Option<File>> {
     // A symlink that points outside the directory would let later files be written outside it too.
     let escapes_destination =
         matches!(&header.kind, UploadEntryKind::Symlink { target } if !is_safe_symlink(&header.destination, target));
@@ -212,8 +215,9 @@ fn create_entry(directory: &Path, header: &UploadHeader) -> io::Result<Option<Fi
 fn set_metadata(file: &File, header: &UploadHeader) -> io::Result<()> {
     let modified = SystemTime::UNIX_EPOCH.checked_add(header.modified).ok_or(io::ErrorKind::InvalidData)?;
     file.set_times(FileTimes::new().set_modified(modified))?;
-    let required_bits = if header.kind == UploadEntryKind::Directory { PRIVATE_DIR_MODE } else { 0o400 };
-    file.set_permissions(Permissions::from_mode(header.mode & 0o777 | required_bits))
+    // The owner must always be able to read a file, and to list and modify a directory.
+    let owner_bits = if header.kind == UploadEntryKind::Directory { PRIVATE_DIR_MODE } else { 0o400 };
+    file.set_permissions(Permissions::from_mode(header.mode & 0o777 | owner_bits))
 }
 
 /// Sets the modes and modification times of directories. Call this after their contents have been written.
@@ -223,20 +227,22 @@ fn set_directory_metadata(root: &Path, headers: &[UploadHeader]) -> io::Result<(
         .try_for_each(|header| set_metadata(&File::open(root.join(OsStr::from_bytes(&header.destination)))?, header))
 }
 
-/// Hard-links every file under `from` into `to`, replacing existing files of the same name. Returns the paths that
-/// changed.
-pub(crate) fn link_tree(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
-    let inode = |path: &Path| fs::symlink_metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
+/// Hard-links every file under `source_dir` into `destination_dir`, replacing existing files of the same name. Copies a
+/// file if it cannot be linked. Returns the paths of the linked files and of all directories.
+pub(crate) fn link_tree(source_dir: &Path, destination_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let file_id = |path: &Path| fs::symlink_metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
     let mut changed_paths = Vec::new();
-    let temp_path = to.join(".link");
+    let temp_path = destination_dir.join(".link");
     let mut dir_headers = Vec::new();
-    create_private_dir_all(to)?;
-    for UploadEntry { header, path } in UploadEntry::list_tree(from, to)? {
+    create_private_dir_all(destination_dir)?;
+    for UploadEntry { header, path } in UploadEntry::list_tree(source_dir, destination_dir)? {
         let destination = PathBuf::from(OsStr::from_bytes(&header.destination));
         if header.kind == UploadEntryKind::Directory {
+            // A source directory with the default mode may have been created implicitly, so it must not overwrite the
+            // metadata of an existing directory.
             dir_headers.extend((header.mode != PRIVATE_DIR_MODE || !destination.exists()).then_some(header));
             create_private_dir_all(&destination)?;
-        } else if inode(&path) != inode(&destination) {
+        } else if file_id(&path) != file_id(&destination) {
             let _ = fs::remove_file(&temp_path);
             fs::hard_link(&path, &temp_path).or_else(|_| fs::copy(&path, &temp_path).map(drop))?;
             fs::rename(&temp_path, &destination)?;
@@ -245,6 +251,7 @@ pub(crate) fn link_tree(from: &Path, to: &Path) -> io::Result<Vec<PathBuf>> {
         }
         changed_paths.push(destination);
     }
+    // The paths in these headers already start with `destination_dir`.
     set_directory_metadata(Path::new(""), &dir_headers).map(|()| changed_paths)
 }
 

@@ -52,19 +52,19 @@ pub(crate) async fn receive<T: DeserializeOwned>(
 }
 
 /// Sends data of any length as a sequence of frames, terminated by an empty frame.
-pub(crate) async fn send_chunked(writer: &mut (impl AsyncWrite + Unpin + ?Sized), bytes: &[u8]) -> io::Result<()> {
-    for chunk in bytes.chunks(CHUNK_BYTES).chain([&[][..]]) {
+pub(crate) async fn send_chunked(writer: &mut (impl AsyncWrite + Unpin + ?Sized), data: &[u8]) -> io::Result<()> {
+    for chunk in data.chunks(CHUNK_BYTES).chain([&[][..]]) {
         send(writer, &chunk).await?;
     }
     Ok(())
 }
 
 pub(crate) async fn receive_chunked(reader: &mut (impl AsyncRead + Unpin + ?Sized)) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
+    let mut data = Vec::new();
     loop {
         match receive::<Vec<u8>>(reader, STALL_TIMEOUT).await? {
-            chunk if chunk.is_empty() => return Ok(bytes),
-            chunk => bytes.extend(chunk),
+            chunk if chunk.is_empty() => return Ok(data),
+            chunk => data.extend(chunk),
         }
     }
 }
@@ -106,6 +106,7 @@ mod tests {
 
     #[tokio::test]
     async fn agent_greeting_is_invalid_data() {
+        // A standalone agent sends these bytes instead of a frame.
         assert_eq!(receive_error_kind(b"TITAN\r\n\0").await, io::ErrorKind::InvalidData);
     }
 

@@ -16,8 +16,8 @@ pub const CANNOT_WRITE: u8 = 4;
 /// A bug in Titan.
 pub const BUG: u8 = 70;
 /// Base of the exit code after a signal. The signal number is added to it.
-pub const SIGNAL: u8 = 128;
-/// The process that read stdout has closed the pipe.
+pub const SIGNAL_BASE: u8 = 128;
+/// The process that read stdout has closed the pipe. Shells report the same code for death by SIGPIPE.
 pub const BROKEN_PIPE: u8 = 141;
 
 pub fn for_error(kind: ErrorKind) -> u8 {
@@ -30,7 +30,7 @@ pub fn for_error(kind: ErrorKind) -> u8 {
 
 pub fn for_shutdown(reason: ShutdownReason) -> u8 {
     match reason.signal() {
-        Some(signal) => SIGNAL + signal.as_raw() as u8,
+        Some(signal) => SIGNAL_BASE + signal.as_raw() as u8,
         None if reason == ShutdownReason::Bug => BUG,
         None => TASKS_FAILED,
     }

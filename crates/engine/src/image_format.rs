@@ -26,10 +26,10 @@ pub(crate) struct ImageFormat {
     encode: fn(&RgbPixels, &mut BufWriter<File>) -> io::Result<()>,
     name: &'static str,
     extensions: &'static [&'static str],
-    max_side: u32,
+    max_side_pixels: u32,
     max_pixels: u64,
-    /// Peak memory usage of the conversion, per pixel.
-    bytes_per_pixel: u64,
+    /// Peak memory usage of the conversion, divided by the number of pixels.
+    memory_bytes_per_pixel: u64,
 }
 
 static FORMATS: [ImageFormat; 3] = [
@@ -38,26 +38,26 @@ static FORMATS: [ImageFormat; 3] = [
         encode: encode_jpeg,
         name: "JPEG",
         extensions: &["jpg", "jpeg"],
-        max_side: 65_500,
+        max_side_pixels: 65_500,
         max_pixels: u64::MAX,
-        bytes_per_pixel: 4,
+        memory_bytes_per_pixel: 4,
     },
     ImageFormat {
         encode: encode_webp,
         name: "WebP",
         extensions: &["webp"],
-        max_side: 16_383,
+        max_side_pixels: 16_383,
         max_pixels: u64::MAX,
-        bytes_per_pixel: 12,
+        memory_bytes_per_pixel: 12,
     },
     // TIFF uses 32-bit file offsets, which limits the number of pixels.
     ImageFormat {
         encode: encode_tiff,
         name: "TIFF",
         extensions: &["tif", "tiff"],
-        max_side: u32::MAX,
+        max_side_pixels: u32::MAX,
         max_pixels: 1_400_000_000,
-        bytes_per_pixel: 4,
+        memory_bytes_per_pixel: 4,
     },
 ];
 
@@ -92,14 +92,14 @@ impl ImageFormat {
     /// Returns an error message if the image exceeds the format's limits, or if converting it needs more than
     /// `memory_bytes`.
     fn size_error(&self, width: u32, height: u32, memory_bytes: u64) -> Option<String> {
-        let Self { name, max_side, max_pixels, .. } = self;
+        let Self { name, max_side_pixels, max_pixels, .. } = self;
         let pixel_count = u64::from(width) * u64::from(height);
-        if width.max(height) > *max_side {
-            Some(format!("{name} allows at most {max_side} pixels per side, but the image is {width}x{height}"))
+        if width.max(height) > *max_side_pixels {
+            Some(format!("{name} allows at most {max_side_pixels} pixels per side, but the image is {width}x{height}"))
         } else if pixel_count > *max_pixels {
             Some(format!("{name} allows at most {max_pixels} pixels, but the image is {width}x{height}"))
-        } else if pixel_count * self.bytes_per_pixel > memory_bytes {
-            let required_memory = human_size(pixel_count * self.bytes_per_pixel);
+        } else if pixel_count * self.memory_bytes_per_pixel > memory_bytes {
+            let required_memory = human_size(pixel_count * self.memory_bytes_per_pixel);
             let available_memory = human_size(memory_bytes);
             Some(format!(
                 "a {width}x{height} {name} image needs {required_memory} of memory, but this machine has {available_memory}"

@@ -5,16 +5,19 @@
 //! - [`run`]: restores a batch from its journal, and sets up the driver and the sinks.
 //! - [`driver`]: connects the manager to the hosts, the journal and the sinks.
 //! - [`tasks`]: generates the tasks of each job.
-//! - [`sinks`]: delivers the results of tasks. [`image_format`]: converts a kernel's PNG output to other formats.
+//! - [`sinks`]: delivers the results of tasks to stdout and to files. Each destination is called a *sink*.
+//! - [`image_format`]: converts a kernel's PNG output to other formats.
 //! - [`outcome`], [`exit_code`], [`summary`]: describe how a run ended. [`on_finish`]: runs the `--on-finish` command.
 //! - [`tally`]: statistics for progress displays. [`json`]: JSON Lines output. [`runtime`]: the Tokio runtime.
 //!
 //! # Recovery
-//! Resume, detach and failover share one code path: restore the state from the journal, commit a higher *epoch*, then
-//! connect to the agents. The order matters, because a manager stops any attempt that it does not recognize.
+//! Resume, detach and failover share one code path: restore the state from the journal, commit a higher *epoch* (the
+//! generation number of the batch's manager), then connect to the agents. The order matters, because a manager stops
+//! any attempt that it does not recognize.
 //!
-//! An adopted attempt resumes sending its output from the end of the data in the spool. A running agent from another
-//! build is adopted if it has the same protocol version and the batch has no kernels.
+//! The new manager *adopts* the agents and attempts that are still running. Results wait for delivery in the *spool*, a
+//! store in the batch directory, and an adopted attempt resumes sending its output from the end of the spooled data. An
+//! agent from another build is adopted if it has the same protocol version and the batch has no kernels.
 //!
 //! | State | Recovered from |
 //! |---|---|
@@ -23,19 +26,21 @@
 //! | Quarantines, hosts that are excluded for a task or job | `SavedState` records. `titan resume` discards these, because the user may have fixed the hosts |
 //! | The `--delay` timer, task durations, queues, dependencies, drains, counts | Derived from the state above |
 //! | Workers, running attempts, allocations, host liveness | Reports from agents, Slurm and Kubernetes. Host timeouts restart |
-//! | Warnings, retained files, notes on outputs | Journal entries. An agent also resends them until the attempt is acknowledged |
+//! | Warnings, files retained on hosts, notes on output files | Journal entries. An agent also resends them until the attempt is acknowledged |
 //! | Committed output files, delivered results | `FilesCommitted` and `TaskReported` entries |
-//! | Partially printed results | The cursor file |
-//! | `-k` order, backpressure, a kernel's output file | Derived from the undelivered results in the spool |
-//! | Staged inputs, unacknowledged requests, an uncommitted handover | Not recovered; the manager or the client retries them |
+//! | Partially printed results | The cursor file, which records how much has been printed |
+//! | `--keep-order` position, backpressure, a kernel's output file | Derived from the undelivered results in the spool |
+//! | Prepared input listings, unacknowledged client requests, an unfinished detach | Not recovered; the manager or the client retries them |
 //!
 //! # Output
 //! - The printer never blocks while writing to a pipe, and records each write in the cursor file. The cursor file is
 //!   preallocated and separate from the journal, so it can be updated on a full disk.
-//! - Backpressure depends on the unprinted results. With `-k`, a task that the output is waiting for may always start.
+//! - Backpressure depends on the size of the unprinted results. With `--keep-order`, a task that the output is waiting
+//!   for may always start.
 //! - A cancelled batch retains its spool if it has unprinted results. Its journal contains the cancel request, so a
 //!   resume delivers those results without running any tasks.
-//! - With `--line-buffer`, the driver throttles the connections instead of pausing them, which would let leases expire.
+//! - With `--line-buffer`, a slow reader of stdout makes the driver throttle the connections to the agents. Pausing
+//!   them instead would let leases expire.
 //!
 //! # Split inputs
 //! - A chunk is a byte range of the input, and the journal stores only its offsets. Splitting seeks directly to each

@@ -31,7 +31,7 @@ async fn run_with_timeout(time_limit: Duration, command: &str, directory: &Path,
     shell.args(["-c", command]).current_dir(directory).stdin(Stdio::piped()).stdout(stdout).process_group(0);
     let mut child = shell.spawn()?;
     let mut stdin = child.stdin.take().expect("stdin is piped");
-    let group_id = child.id().and_then(|id| Pid::from_raw(id as i32));
+    let process_group_id = child.id().and_then(|id| Pid::from_raw(id as i32));
     let wait_for_exit = async {
         // Ignore write errors, because the command is not required to read its stdin.
         let _ = stdin.write_all(format!("{summary_json}\n").as_bytes()).await;
@@ -39,7 +39,7 @@ async fn run_with_timeout(time_limit: Duration, command: &str, directory: &Path,
         child.wait().await
     };
     let Ok(status) = timeout(time_limit, wait_for_exit).await else {
-        let _ = group_id.map(|group_id| kill_process_group(group_id, Signal::KILL));
+        let _ = process_group_id.map(|process_group_id| kill_process_group(process_group_id, Signal::KILL));
         child.wait().await?;
         return Err(io::Error::other(format!("it was killed after {}", human_duration(time_limit))));
     };

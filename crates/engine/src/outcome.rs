@@ -23,6 +23,7 @@ pub enum BatchOutcome {
     Cancelled,
     /// All existing tasks completed, but the remaining input values could not be read.
     InvalidValues,
+    /// No worker was usable, or there were fewer than `min_workers`.
     NoWorkers,
     /// Some tasks failed because their results could not be written locally.
     ResultsNotWritten,
@@ -53,7 +54,8 @@ impl BatchOutcome {
                     Self::NoWorkers => Self::NoWorkers,
                     _ if report.task_write_error.is_some() && has_failures => Self::ResultsNotWritten,
                     Self::Completed if report.feed_error.is_some() => Self::InvalidValues,
-                    // Unread values never became tasks, so they are missing from the count of cancelled tasks.
+                    // The cancelled count can be zero even though work remained, because unread input values never
+                    // became tasks.
                     Self::Completed if report.is_cancelled() && report.has_open_jobs => Self::Cancelled,
                     outcome => outcome,
                 }
@@ -65,6 +67,7 @@ impl BatchOutcome {
     pub fn from_completion(completion: BatchCompletion) -> Self {
         match completion.reason {
             FinishReason::NoWorkers => Self::NoWorkers,
+            // `true` means that the halt counts as success.
             FinishReason::Halted(true) => Self::Completed,
             _ if completion.failed + completion.cancelled == 0 => Self::Completed,
             FinishReason::Cancelled => Self::Cancelled,
@@ -86,19 +89,19 @@ impl BatchOutcome {
     }
 }
 
-/// Returns the exit record to store for a run. Returns `None` if only the journal can be trusted, as after a write
-/// error or a bug.
+/// Returns the exit record to store for a run. Returns `None` if the batch was detached or did not finish. Also returns
+/// `None` after a write error or a bug, when only the journal can be trusted.
 ///
-/// `never_started` means that no host has ever been usable, and that waiting would not help. The batch is then marked
-/// as final, so that `titan resume` does not select it by default.
-pub fn exit_record(report: &RunReport, never_started: bool) -> Option<BatchExit> {
+/// `hosts_never_usable` means that no host has ever been usable, and that waiting would not help. The batch is then
+/// marked as final, so that `titan resume` does not select it by default.
+pub fn exit_record(report: &RunReport, hosts_never_usable: bool) -> Option<BatchExit> {
     let outcome = BatchOutcome::from_report(report);
     let completion = report.completion.filter(|_| report.write_error.is_none())?;
     let is_resumable = match outcome {
         BatchOutcome::Detached | BatchOutcome::Interrupted(ShutdownReason::Bug) => return None,
         BatchOutcome::Interrupted(_) | BatchOutcome::WriteFailed | BatchOutcome::BrokenPipe => true,
         _ if report.feed_error.is_some() => true,
-        BatchOutcome::NoWorkers => !never_started,
+        BatchOutcome::NoWorkers => !hosts_never_usable,
         _ => false,
     };
     let state = match outcome {
@@ -118,8 +121,8 @@ mod tests {
 
     const FINAL: bool = true;
     const RESUMABLE: bool = false;
-    const NEVER_STARTED: bool = true;
-    const STARTED: bool = false;
+    const HOSTS_NEVER_USABLE: bool = true;
+    const HOSTS_WERE_USABLE: bool = false;
 
     /// Returns the report of a run with one completed task and the given numbers of failed and cancelled tasks.
     fn finished_run(reason: FinishReason, failed: u64, cancelled: u64) -> RunReport {
@@ -129,8 +132,9 @@ mod tests {
         }
     }
 
-    fn recorded_exit(report: &RunReport, never_started: bool) -> Option<(u8, BatchLifecycle, bool)> {
-        exit_record(report, never_started).map(|record| (record.exit_code, record.state, record.is_final))
+    /// Returns the exit code, state and finality from the run's exit record.
+    fn recorded_exit(report: &RunReport, hosts_never_usable: bool) -> Option<(u8, BatchLifecycle, bool)> {
+        exit_record(report, hosts_never_usable).map(|record| (record.exit_code, record.state, record.is_final))
     }
 
     #[test]
@@ -176,10 +180,10 @@ mod tests {
             ),
         ];
         for (report, expected) in cases {
-            assert_eq!(recorded_exit(&report, STARTED), Some(expected), "{report:?}");
+            assert_eq!(recorded_exit(&report, HOSTS_WERE_USABLE), Some(expected), "{report:?}");
         }
         assert_eq!(
-            recorded_exit(&finished_run(FinishReason::NoWorkers, 0, 4), NEVER_STARTED),
+            recorded_exit(&finished_run(FinishReason::NoWorkers, 0, 4), HOSTS_NEVER_USABLE),
             Some((3, Failed, FINAL))
         );
     }
@@ -187,15 +191,15 @@ mod tests {
     #[test]
     fn write_error_bug_or_detach_records_no_exit() {
         let completed_run = || finished_run(FinishReason::Done, 0, 0);
-        for (report, exit_code) in [
+        for (report, expected_exit_code) in [
             (RunReport { write_error: Some(io::ErrorKind::StorageFull.into()), ..completed_run() }, 4),
             (RunReport { write_error: Some(io::ErrorKind::BrokenPipe.into()), ..completed_run() }, 141),
             (RunReport { shutdown_reason: Some(ShutdownReason::Bug), ..completed_run() }, 70),
             (RunReport { disposition: BatchDisposition::Detached, ..completed_run() }, 1),
         ] {
             assert_eq!(
-                (recorded_exit(&report, false), BatchOutcome::from_report(&report).exit_code()),
-                (None, exit_code)
+                (recorded_exit(&report, HOSTS_WERE_USABLE), BatchOutcome::from_report(&report).exit_code()),
+                (None, expected_exit_code)
             );
         }
     }

@@ -12,12 +12,13 @@ use tokio::runtime::{Builder, Runtime};
 
 use titan_config::Error;
 
-/// Number of threads that run async tasks.
+/// Number of threads that poll futures.
 const WORKER_THREADS: usize = 2;
 /// Maximum time to wait for background work when the runtime shuts down.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time that host supervisors get to shut down their agents after a panic.
+/// Time allowed after a panic for the driver's per-host supervisors, which run in the background, to shut down their
+/// agents.
 const PANIC_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// Runs a future to completion on a new runtime.
@@ -47,7 +48,7 @@ fn block_on_boxed(future: Pin<Box<dyn Future<Output = ()> + '_>>) -> Result<(), 
 }
 
 fn build_runtime() -> io::Result<Runtime> {
-    check_thread_limit()?;
+    check_can_spawn_threads()?;
     let mut builder = Builder::new_multi_thread();
     let runtime = builder.worker_threads(WORKER_THREADS).thread_keep_alive(Duration::MAX).enable_all().build()?;
     // Start one blocking thread now, so that blocking work can still run if the thread limit is reached later.
@@ -56,12 +57,13 @@ fn build_runtime() -> io::Result<Runtime> {
 }
 
 /// Checks that all of the runtime's threads can be spawned, because Tokio panics if spawning fails.
-fn check_thread_limit() -> io::Result<()> {
-    let barrier = Mutex::new(());
-    let guard = barrier.lock();
+fn check_can_spawn_threads() -> io::Result<()> {
+    let exit_lock = Mutex::new(());
+    let guard = exit_lock.lock();
     thread::scope(|scope| {
-        // The threads block on the lock, so that they all exist at the same time.
-        let spawn_thread = |_| thread::Builder::new().spawn_scoped(scope, || drop(barrier.lock()));
+        // No thread can exit before the guard is dropped, so they all exist at the same time. The extra thread stands
+        // for Tokio's first blocking thread.
+        let spawn_thread = |_| thread::Builder::new().spawn_scoped(scope, || drop(exit_lock.lock()));
         let handles = (0..=WORKER_THREADS).map(spawn_thread).collect::<io::Result<Vec<_>>>();
         drop(guard);
         handles.map(drop)

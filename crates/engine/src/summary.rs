@@ -15,9 +15,11 @@ use crate::tally::{BatchTally, FailureGroup, HostTally};
 
 pub struct RunSummary<'a> {
     pub batch_id: &'a str,
-    pub name: &'a str,
+    pub batch_name: &'a str,
     pub outcome: BatchOutcome,
+    /// The manager's final task counts, or `None` if the batch did not finish.
     pub completion: Option<BatchCompletion>,
+    /// The statistics that were collected during the run.
     pub tally: &'a BatchTally,
     pub ended_at: Instant,
     /// `None` on the leader of a detached batch, which delivers no results.
@@ -28,8 +30,10 @@ pub struct RunSummary<'a> {
 pub struct DeliverySummary<'a> {
     /// Number of tasks whose results were reused from an earlier batch.
     pub reused_tasks: u64,
+    /// The kernel's statistics, if the batch ran a kernel.
     pub kernel_report: Option<&'a SinkReport>,
-    pub outputs: &'a [PathBuf],
+    pub output_paths: &'a [PathBuf],
+    /// The files that hosts have retained, and the output files that conflict.
     pub files: &'a FileSummary,
 }
 
@@ -43,7 +47,7 @@ impl RunSummary<'_> {
         let tally = self.tally;
         let (completed, failed, cancelled) = self
             .completion
-            .map_or((tally.completed, 0, 0), |counts| (counts.completed, counts.failed, counts.cancelled));
+            .map_or((tally.completed_count, 0, 0), |counts| (counts.completed, counts.failed, counts.cancelled));
         let state = match self.outcome {
             BatchOutcome::Completed => "COMPLETED",
             BatchOutcome::Interrupted(ShutdownReason::Bug) => "FAILED",
@@ -52,19 +56,20 @@ impl RunSummary<'_> {
         };
         let mut summary = json!({
             "batch": self.batch_id,
-            "name": self.name,
+            "name": self.batch_name,
             "state": state,
             "exit_code": self.outcome.exit_code(),
             "tasks": { "completed": completed, "failed": failed, "cancelled": cancelled },
-            "retries": tally.retries,
+            "retries": tally.retry_count,
             "seconds": self.elapsed_seconds(),
             "hosts": tally.current_hosts().map(host_json).collect::<Vec<_>>(),
-            "failures": tally.failures.iter().map(failure_json).collect::<Vec<_>>(),
+            "failures": tally.failure_groups.iter().map(failure_json).collect::<Vec<_>>(),
         });
-        if let Some(DeliverySummary { reused_tasks, kernel_report, outputs, files }) = self.delivery {
+        if let Some(DeliverySummary { reused_tasks, kernel_report, output_paths, files }) = self.delivery {
             let phases = tally.wall_time_breakdown(self.ended_at);
             let totals = kernel_report.iter().flat_map(|report| &report.totals);
             summary["reused"] = reused_tasks.into();
+            // The same count under a second key, which the JSON schema also includes.
             summary["kept"] = reused_tasks.into();
             summary["phases"] = json!({
                 "start_up": phases.startup.as_secs_f64(),
@@ -74,7 +79,7 @@ impl RunSummary<'_> {
             });
             summary["totals"] =
                 totals.map(|(name, total)| ((*name).to_owned(), json!(total))).collect::<Map<_, _>>().into();
-            summary["outputs"] = outputs.iter().map(|path| path.display().to_string()).collect();
+            summary["outputs"] = output_paths.iter().map(|path| path.display().to_string()).collect();
             summary["kept_files"] = files.retained_json();
             summary["conflicts"] = files.conflicts_json();
         }
@@ -85,13 +90,13 @@ impl RunSummary<'_> {
 fn host_json(host: &HostTally) -> Value {
     let (reason, hint) = host.last_error.clone().map_or((None, None), |(reason, hint)| (Some(reason), hint));
     json!({
-        "host": host.name, "state": host.state_name(), "completed": host.completed, "faults": host.faults, "sent_bytes": host.agent_upload_bytes,
+        "host": host.name, "state": host.state_name(), "completed": host.completed_count, "faults": host.fault_count, "sent_bytes": host.agent_upload_bytes,
         "reason": reason, "hint": hint,
     })
 }
 
 fn failure_json(failure: &FailureGroup) -> Value {
-    let tasks: Vec<u32> = failure.tasks.iter().map(|task| task.index).collect();
-    let jobs: Vec<u32> = failure.tasks.iter().map(|task| task.job.0).collect();
-    json!({ "reason": failure.reason, "state": failure.state_name(), "jobs": jobs, "tasks": tasks })
+    let task_indices: Vec<u32> = failure.tasks.iter().map(|task| task.index).collect();
+    let job_ids: Vec<u32> = failure.tasks.iter().map(|task| task.job.0).collect();
+    json!({ "reason": failure.reason, "state": failure.state_name(), "jobs": job_ids, "tasks": task_indices })
 }

@@ -8,7 +8,7 @@ use std::io::{self, Read};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
-use kernels::mandelbrot::views::VIEWS;
+use kernels::mandelbrot::views::{PresetView, VIEWS};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use titan_platform::sync::lock;
@@ -22,7 +22,7 @@ use super::tile_service::TileService;
 use super::view::{InvalidRequest, ViewRequest};
 use super::view_stream::stream_view;
 
-const SECRET_BYTES: usize = 16;
+const TOKEN_BYTES: usize = 16;
 /// The accepted values of the `Host` header, without the port. Any other name may indicate a DNS rebinding attack.
 const ALLOWED_HOSTS: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
 
@@ -41,9 +41,10 @@ const STATIC_FILES: [(&str, &str, &str); 8] = [
 /// The state that all request handlers share.
 pub(super) struct ExplorerApp {
     tile_service: Arc<TileService>,
+    /// The session secret: a random token that must be the first segment of a request's path.
     secret: String,
-    /// A token that redirects to the page once. The browser is launched with this token instead of the secret, because
-    /// other users can read its command line.
+    /// A token for a URL that redirects to the page, or `None` once it has been used. The browser is launched with this
+    /// token instead of the secret, because other users can read the browser's command line.
     one_time_token: Mutex<Option<String>>,
     /// The `titan run` arguments that select the explorer's hosts.
     host_args: Vec<String>,
@@ -88,8 +89,8 @@ impl ExplorerApp {
         if !ALLOWED_HOSTS.contains(&host.rsplit_once(':').map_or(host.as_str(), |(name, _)| name)) {
             return Err(ResponseHead::error("421 Misdirected Request"));
         }
-        let (first_segment, rest) = path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
-        if first_segment == "once" && method == "GET" && self.redeem_token(rest) {
+        let (first_segment, route) = path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
+        if first_segment == "once" && method == "GET" && self.redeem_token(route) {
             self.redirect_to_page(stream);
             return Ok(());
         }
@@ -98,22 +99,25 @@ impl ExplorerApp {
             return Err(ResponseHead::error("403 Forbidden"));
         }
         let is_same_origin = origin.as_ref().is_some_and(|origin| *origin == format!("http://{host}"));
+        // Browsers omit the `Origin` header from same-origin GET requests, so only those may lack it.
         if !is_same_origin && (method != "GET" || origin.is_some()) {
             return Err(ResponseHead::error("403 Forbidden"));
         }
         // Ignore write errors, which mean that the client has disconnected.
-        let _ = match (method.as_str(), rest) {
+        let _ = match (method.as_str(), route) {
             ("GET", "hosts") => self.status_feed.serve(&self.tile_service, stream),
             ("GET", "places") => http::send_response(stream, JSON_OK, presets_json().as_bytes()),
-            ("GET", "startup") => http::send_response(stream, JSON_OK, self.startup.json.to_string().as_bytes()),
-            ("GET", file) => match STATIC_FILES.iter().find(|(name, ..)| *name == file) {
+            ("GET", "startup") => {
+                http::send_response(stream, JSON_OK, self.startup.response_json.to_string().as_bytes())
+            }
+            ("GET", file_name) => match STATIC_FILES.iter().find(|(name, ..)| *name == file_name) {
                 Some((_, content_type, content)) => {
                     http::send_response(stream, ResponseHead { status: "200 OK", content_type }, content.as_bytes())
                 }
                 None => return Err(ResponseHead::error("404 Not Found")),
             },
             ("POST", "view" | "minibrot" | "save" | "command") => {
-                self.handle_post(rest, &request.body, stream).unwrap_or_else(|error| {
+                self.handle_post(route, &request.body, stream).unwrap_or_else(|error| {
                     http::send_response(stream, ResponseHead::error("400 Bad Request"), error.to_string().as_bytes())
                 })
             }
@@ -122,22 +126,21 @@ impl ExplorerApp {
         Ok(())
     }
 
-    /// Handles a POST request. The outer error is an invalid request; the inner error is a failure to send the
-    /// response.
-    fn handle_post(&self, path: &str, body: &[u8], stream: &mut TcpStream) -> Result<io::Result<()>, InvalidRequest> {
-        let args_for = |palette: &PaletteChoice| [&palette.extra_args[..], &self.host_args].concat();
-        if let "save" | "command" = path {
+    /// Handles a POST request. Fails if the request is invalid. Otherwise, returns the result of sending the response.
+    fn handle_post(&self, route: &str, body: &[u8], stream: &mut TcpStream) -> Result<io::Result<()>, InvalidRequest> {
+        let extra_args_for = |palette: &PaletteChoice| [&palette.extra_args[..], &self.host_args].concat();
+        if let "save" | "command" = route {
             let request = ExportRequest::parse(body)?;
-            let extra_args = args_for(self.startup.palette(&request.view.palette)?);
-            return Ok(match path {
+            let extra_args = extra_args_for(self.startup.palette(&request.view.palette)?);
+            return Ok(match route {
                 "save" => self.exporter.export(&extra_args, &request, stream),
                 _ => http::send_response(stream, TEXT_OK, request.shell_command(&extra_args).as_bytes()),
             });
         }
         let view = ViewRequest::parse(body)?;
         let palette = self.startup.palette(&view.palette)?;
-        Ok(match path {
-            "view" => stream_view(&self.tile_service, &view, &palette.colorizer, &args_for(palette), stream),
+        Ok(match route {
+            "view" => stream_view(&self.tile_service, &view, &palette.colorizer, &extra_args_for(palette), stream),
             _ => minibrot::find(&view, stream)
                 .and_then(|location| http::send_response(stream, JSON_OK, location.to_string().as_bytes())),
         })
@@ -161,15 +164,18 @@ impl ExplorerApp {
 const JSON_OK: ResponseHead = ResponseHead { status: "200 OK", content_type: "application/json" };
 const TEXT_OK: ResponseHead = ResponseHead { status: "200 OK", content_type: "text/plain; charset=utf-8" };
 
-/// Returns the preset views as a JSON array.
+/// Returns the built-in named locations in the Mandelbrot set as a JSON array.
 fn presets_json() -> String {
-    let to_json = |view: &kernels::mandelbrot::views::PresetView| json!({ "name": view.name, "center": view.center, "width": view.width, "iterations": view.max_iterations });
+    let to_json = |view: &PresetView| {
+        let PresetView { name, center, width, max_iterations, .. } = view;
+        json!({ "name": name, "center": center, "width": width, "iterations": max_iterations })
+    };
     serde_json::Value::Array(VIEWS.iter().map(to_json).collect()).to_string()
 }
 
 /// Generates a cryptographically random token in hexadecimal.
 fn random_token() -> io::Result<String> {
-    let mut bytes = [0; SECRET_BYTES];
+    let mut bytes = [0; TOKEN_BYTES];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
     Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }

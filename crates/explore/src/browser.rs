@@ -21,13 +21,13 @@ pub(super) fn open(port: u16, app: &ExplorerApp) {
 }
 
 /// Returns the ssh command that forwards `port` from the user's machine to this one. `ssh_connection` is the value of
-/// `$SSH_CONNECTION`.
+/// `$SSH_CONNECTION`: the client's address and port, followed by the server's.
 pub(super) fn port_forwarding_command(port: u16, ssh_connection: &str) -> String {
     let fields: Vec<&str> = ssh_connection.split(' ').collect();
-    let [_, _, host, ssh_port] = fields[..] else { return format!("ssh -N -L {port}:127.0.0.1:{port} HOST") };
+    let [_, _, server_address, ssh_port] = fields[..] else { return format!("ssh -N -L {port}:127.0.0.1:{port} HOST") };
     let user = env::var("USER").map(|user| format!("{user}@")).unwrap_or_default();
     let port_option = if ssh_port == "22" { String::new() } else { format!("-p {ssh_port} ") };
-    format!("ssh -N -L {port}:127.0.0.1:{port} {port_option}{user}{host}")
+    format!("ssh -N -L {port}:127.0.0.1:{port} {port_option}{user}{server_address}")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Exports images and videos by running `titan run` with the same command line that the page displays.
+//! Exports images and videos by running `titan run` with the same command line that the explorer's web page displays.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::Deserialize;
 use titan_config::templates::shell::join_quoted;
 use titan_engine::exit_code;
-use titan_engine::sinks::video::ENCODER;
+use titan_engine::sinks::video::ENCODER_PROGRAM;
 use titan_launch::child::program_exists;
 use titan_platform::sync::lock;
 
@@ -41,20 +41,21 @@ const MAX_STDERR_BYTES: u64 = 16 << 10;
 #[serde(deny_unknown_fields)]
 pub(super) struct ExportRequest {
     pub(super) view: ViewRequest,
+    /// The width and height of the exported file, in pixels.
     size: (u32, u32),
     /// The duration of a video that zooms in to the view, or `None` for a still image.
     seconds: Option<u32>,
 }
 
-/// Runs one export at a time. Holds the ID of the current render process.
+/// Runs one export at a time. Holds the PID of the current render process, if any.
 #[derive(Default)]
 pub(super) struct Exporter(Mutex<Option<Pid>>);
 
 impl ExportRequest {
     /// Parses and validates a request.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, InvalidRequest> {
+    pub(super) fn parse(body: &[u8]) -> Result<Self, InvalidRequest> {
         let request: Self =
-            serde_json::from_slice(bytes).map_err(|source| InvalidRequest::Json { request: "save", source })?;
+            serde_json::from_slice(body).map_err(|source| InvalidRequest::Json { request_name: "save", source })?;
         request.view.validate()?;
         Ok(request)
     }
@@ -66,14 +67,16 @@ impl ExportRequest {
     /// Returns the `titan` arguments that render the file.
     fn args(&self, extra_args: &[String]) -> Vec<String> {
         let mut options = self.view.kernel_options(self.view.iterations, self.view.palette_start.unwrap_or_default());
-        let size = ("size", format!("{}x{}", self.size.0, self.size.1));
-        options.iter_mut().filter(|(name, _)| *name == size.0).for_each(|option| *option = size.clone());
-        let Some(seconds) = self.seconds else { return run_args(extra_args, "mandelbrot", &options) };
-        // Videos omit the view-specific palette offset, so that each point has the same color in every frame.
+        let size_option = ("size", format!("{}x{}", self.size.0, self.size.1));
+        options.iter_mut().filter(|(name, _)| *name == "size").for_each(|option| *option = size_option.clone());
+        let Some(seconds) = self.seconds else { return titan_run_args(extra_args, "mandelbrot", &options) };
+        // `--from-count` shifts the palette to suit one view. Videos omit it, so that each point has the same color in
+        // every frame.
         options.retain(|(name, _)| *name != "from-count");
+        // The `zoom` kernel takes the width of its last frame as `--to`.
         options.iter_mut().filter(|(name, _)| *name == "width").for_each(|(name, _)| *name = "to");
         options.push(("seconds", seconds.to_string()));
-        run_args(extra_args, "zoom", &options)
+        titan_run_args(extra_args, "zoom", &options)
     }
 
     /// Returns the shell command that renders the file.
@@ -83,11 +86,11 @@ impl ExportRequest {
 }
 
 /// Returns the shell command that renders an image with these options.
-pub(super) fn image_command(extra_args: &[String], options: &[(&'static str, String)]) -> String {
-    format_command(run_args(extra_args, "mandelbrot", options))
+pub(super) fn image_shell_command(extra_args: &[String], options: &[(&'static str, String)]) -> String {
+    format_command(titan_run_args(extra_args, "mandelbrot", options))
 }
 
-fn run_args(extra_args: &[String], kernel: &str, options: &[(&'static str, String)]) -> Vec<String> {
+fn titan_run_args(extra_args: &[String], kernel: &str, options: &[(&'static str, String)]) -> Vec<String> {
     let options = options.iter().flat_map(|(name, value)| [format!("--{name}"), value.clone()]);
     ["run".to_owned(), kernel.to_owned()].into_iter().chain(options).chain(extra_args.iter().cloned()).collect()
 }
@@ -106,21 +109,21 @@ impl Exporter {
         request: &ExportRequest,
         stream: &mut TcpStream,
     ) -> io::Result<()> {
-        if request.seconds.is_some() && !program_exists(ENCODER) {
+        if request.seconds.is_some() && !program_exists(ENCODER_PROGRAM) {
             let message = format!(
-                "cannot save a video: {ENCODER} is not installed; install it, or run the command to get the frames"
+                "cannot save a video: {ENCODER_PROGRAM} is not installed; install it, or run the command to get the frames"
             );
             return http::send_response(stream, BAD_REQUEST, message.as_bytes());
         }
-        let result = ExportDir::create().and_then(|dir| {
-            let output_path = dir.0.join(request.file_name());
+        let result = ExportDir::create().and_then(|export_dir| {
+            let output_path = export_dir.0.join(request.file_name());
             let child = self.spawn_render(&request.args(extra_args), &output_path)?;
             let failure = wait_for_render(child, stream);
             *self.lock() = None;
-            Ok((failure?, dir, output_path))
+            Ok((failure?, export_dir, output_path))
         });
         match result {
-            Ok((None, _dir, output_path)) => send_file(&output_path, stream),
+            Ok((None, _export_dir, output_path)) => send_file(&output_path, stream),
             Ok((Some((head, message)), ..)) => http::send_response(stream, head, message.as_bytes()),
             Err(error) => http::send_response(stream, SERVER_ERROR, error.to_string().as_bytes()),
         }
@@ -208,7 +211,8 @@ impl ExportDir {
     }
 }
 
-/// Removes the export directories that killed explorer processes left behind.
+/// Removes the export directories that killed explorer processes left behind, including one that had this process's
+/// PID.
 fn remove_stale_dirs(parent: &Path) {
     let current_pid = std::process::id().cast_signed();
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {

@@ -5,10 +5,11 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// Maximum size of the request line and headers. The page's requests need less than 2 KiB.
+/// Maximum size of the request line and headers. Requests from the explorer's web page need less than 2 KiB.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 const MAX_HEADERS: usize = 64;
-/// Maximum size of a request body. It fits two center points with 10,000 digits per coordinate.
+/// Maximum size of a request body. The largest request holds two points in the complex plane, each with up to 10,000
+/// digits per coordinate.
 const MAX_BODY_BYTES: usize = 64 << 10;
 /// Time limit for receiving a complete request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -20,6 +21,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct HttpRequest {
     pub(super) method: String,
     pub(super) path: String,
+    /// The `Host` header, or an empty string if there is none.
     pub(super) host: String,
     /// The `Origin` header, if present.
     pub(super) origin: Option<String>,
@@ -34,6 +36,7 @@ pub(super) struct ResponseHead {
 }
 
 impl ResponseHead {
+    /// The head of a successful streaming response.
     pub(super) const STREAM: Self = Self { status: "200 OK", content_type: "application/octet-stream" };
 
     pub(super) const fn error(status: &'static str) -> Self {
@@ -51,20 +54,20 @@ const COMMON_HEADERS: &str = "Connection: close\r\nCache-Control: no-store\r\nRe
 /// Reads a request. On failure, returns the error response to send.
 pub(super) fn read_request(stream: &mut TcpStream) -> Result<HttpRequest, ResponseHead> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
-    let mut bytes = Vec::new();
+    let mut received = Vec::new();
     let mut buffer = [0; 4096];
     loop {
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        let result = if remaining.is_zero() {
+        let remaining_time = deadline.saturating_duration_since(Instant::now());
+        let result = if remaining_time.is_zero() {
             Ok(0)
         } else {
-            stream.set_read_timeout(Some(remaining)).and_then(|()| stream.read(&mut buffer))
+            stream.set_read_timeout(Some(remaining_time)).and_then(|()| stream.read(&mut buffer))
         };
         match result {
-            Ok(len @ 1..) => bytes.extend(&buffer[..len]),
+            Ok(len @ 1..) => received.extend(&buffer[..len]),
             _ => return Err(ResponseHead::error("408 Request Timeout")),
         }
-        if let Some(request) = parse_request(&bytes)? {
+        if let Some(request) = parse_request(&received)? {
             return Ok(request);
         }
     }
@@ -161,8 +164,8 @@ mod tests {
     fn request_parses_only_when_complete() {
         let bytes =
             b"POST /x HTTP/1.1\r\nHost: localhost:1\r\nOrigin: http://localhost:1\r\nContent-Length: 3\r\n\r\nabc";
-        for end in 0..bytes.len() {
-            assert_eq!(parse_request(&bytes[..end]), Ok(None), "{end}");
+        for prefix_len in 0..bytes.len() {
+            assert_eq!(parse_request(&bytes[..prefix_len]), Ok(None), "{prefix_len}");
         }
         let request = parse_request(bytes).unwrap().unwrap();
         assert_eq!(
@@ -174,11 +177,11 @@ mod tests {
 
     #[test]
     fn oversized_or_malformed_requests_are_rejected() {
-        let status = |text: &str| parse_request(text.as_bytes()).unwrap_err().status;
-        assert!(status(&format!("GET /{} HTTP/1.1\r\n", "x".repeat(20_000))).starts_with("431"));
-        assert!(status("GET / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n").starts_with("413"));
-        assert!(status("GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n").starts_with("411"));
-        assert!(status("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n").starts_with("400"));
-        assert!(status("\0\0\0").starts_with("400"));
+        let error_status = |text: &str| parse_request(text.as_bytes()).unwrap_err().status;
+        assert!(error_status(&format!("GET /{} HTTP/1.1\r\n", "x".repeat(20_000))).starts_with("431"));
+        assert!(error_status("GET / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n").starts_with("413"));
+        assert!(error_status("GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n").starts_with("411"));
+        assert!(error_status("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n").starts_with("400"));
+        assert!(error_status("\0\0\0").starts_with("400"));
     }
 }

@@ -1,7 +1,9 @@
 //! The web server and front end of `titan explore`, an interactive map of the Mandelbrot set.
 //!
-//! Hosts compute the iteration counts of tiles through the public API ([`titan::Parts`]). This crate schedules, caches and colors the
-//! tiles, and streams them to the browser. The entry point is [`Explorer`].
+//! Hosts compute the iteration counts of tiles as the tasks of a [`titan::Parts`] batch. This crate schedules, caches
+//! and colors the tiles, and streams them to the browser. The entry point is [`Explorer`].
+//!
+//! A *page* is a browser tab that shows the explorer. A *view* is the region that a page currently displays.
 //!
 //! # Layout
 //! - [`listener`] accepts connections on the loopback interface. [`http`] reads requests and writes responses.
@@ -9,7 +11,8 @@
 //! - [`view`] validates a requested view, and [`view_stream`] streams its tiles, coarsest first.
 //! - [`tile_scheduler`] caches tiles and decides which to compute next. [`tile_service`] submits them to the hosts.
 //! - [`status_feed`] streams the status of the hosts, and counts the open pages.
-//! - [`export`] renders images and videos with `titan run`. [`minibrot`] finds the nearest minibrot.
+//! - [`export`] renders images and videos with `titan run`.
+//! - [`minibrot`] finds the nearest minibrot, which is a small copy of the Mandelbrot set.
 //! - [`startup`] loads the initial location and the palettes. [`browser`] opens the page.
 //! - `page/` holds the static HTML, CSS and JavaScript.
 
@@ -47,8 +50,8 @@ use tile_service::TileService;
 /// Interval between checks of whether all pages have been closed.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Upper bounds for the cluster's timeouts. The explorer is interactive, so the tiles of an unresponsive host must be
-/// reassigned quickly.
+// Upper bounds for the cluster's `heartbeat`, `unhealthy_after` and `lease` settings. The explorer is interactive, so
+// the tiles of an unresponsive host must be reassigned quickly.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_UNHEALTHY_AFTER: Duration = Duration::from_secs(4);
 const MAX_LEASE: Duration = Duration::from_secs(60);

@@ -1,7 +1,7 @@
 //! Accepts HTTP connections on a loopback port.
 //!
 //! If too many connections have not sent a request yet, the oldest one is closed. Idle clients therefore cannot lock
-//! out the page.
+//! out the user's browser.
 
 use std::collections::VecDeque;
 use std::io::{self, Read};
@@ -27,6 +27,8 @@ const LISTEN_BACKLOG: i32 = 2_048;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Read timeout for draining a rejected request.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of bytes to drain from a rejected request.
+const MAX_DRAIN_BYTES: u64 = 1 << 20;
 
 /// A listening socket on the loopback interface.
 pub(super) struct HttpListener {
@@ -67,7 +69,7 @@ impl HttpListener {
         self.port
     }
 
-    /// Returns the URL of the page.
+    /// Returns the URL of the explorer's web page.
     pub(super) fn page_url(&self, app: &ExplorerApp) -> String {
         format!("http://127.0.0.1:{}{}", self.port, app.root_path())
     }
@@ -127,6 +129,6 @@ fn send_error(stream: &mut TcpStream, error_response: ResponseHead) {
         .and_then(|()| stream.set_read_timeout(Some(DRAIN_TIMEOUT)))
         .is_ok()
     {
-        let _ = stream.take(1 << 20).read_to_end(&mut Vec::new());
+        let _ = stream.take(MAX_DRAIN_BYTES).read_to_end(&mut Vec::new());
     }
 }

@@ -1,4 +1,5 @@
-//! Finds the minibrot nearest to the center of a view. The search runs on the local machine.
+//! Finds the minibrot (a small copy of the Mandelbrot set) nearest to the center of a view. The search runs on the
+//! local machine.
 
 use std::io;
 use std::net::TcpStream;
@@ -13,12 +14,14 @@ use serde_json::{Value, json};
 use super::http;
 use super::view::{MAX_ITERATIONS, ViewRequest};
 
-/// Interval between checks that the page is still connected.
+/// Interval between checks that the browser is still connected.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The suggested iteration limit is the minibrot's period times this factor, which is enough to show its outline.
+/// The suggested iteration limit is this factor times the minibrot's period (the cycle length of the orbit at its
+/// center). That limit is enough to show its outline.
 const ITERATIONS_PER_PERIOD: u32 = 100;
 
-/// Returns the minibrot's location, or null if there is none. Fails if the page disconnects first.
+/// Returns the minibrot's location and a suggested iteration limit as JSON, or null if none is found. Fails if the
+/// browser disconnects first.
 pub(super) fn find(view: &ViewRequest, stream: &TcpStream) -> io::Result<Value> {
     let cancel = CancelFlag::default();
     let (sender, receiver) = mpsc::channel();

@@ -1,4 +1,4 @@
-//! The location and the palettes that the explorer starts with.
+//! Loads the palettes and the initial location (center, width and iteration limit) of the explorer.
 
 use std::path::Path;
 
@@ -22,13 +22,17 @@ const REFERENCE_IMAGE_SIZE: &str = "1600x900";
 /// The values of `--location`, `--entry`, `--palette` and `--gradient`.
 #[derive(Debug)]
 pub struct StartupOptions {
+    /// The path of a file that describes the initial location.
     pub location: Option<String>,
+    /// The name or number of the entry to use, if the location file has several.
     pub entry: Option<String>,
-    pub palette: Vec<String>,
+    /// Palette names or gradient files. The first one is selected initially.
+    pub palettes: Vec<String>,
+    /// The name or number of the gradient to use from each Ultra Fractal `.ugr` file.
     pub gradient: Option<String>,
 }
 
-/// A palette that the page can select.
+/// A palette that the user can select in the browser.
 pub(super) struct PaletteChoice {
     pub(super) colorizer: Colorizer,
     /// The arguments that `titan run` needs in addition to `--palette`.
@@ -39,18 +43,18 @@ pub(super) struct PaletteChoice {
 pub struct StartupConfig {
     /// The palettes, keyed by their `--palette` value.
     palettes: SortedMap<String, PaletteChoice>,
-    /// The response to the page's `startup` request.
-    pub(super) json: Value,
+    /// The response to the browser's `startup` request.
+    pub(super) response_json: Value,
 }
 
 impl StartupConfig {
     /// Reads and validates the files that `options` refer to.
     pub fn load(options: &StartupOptions, warn: fn(&str)) -> Result<Self, Error> {
-        let mut user_palettes = options.palette.clone();
+        let mut user_palettes = options.palettes.clone();
         let mut location = Value::Null;
         if let Some(path) = &options.location {
             let kernel_options = [
-                ("location", Some(read_option_value("location", path)?)),
+                ("location", Some(resolve_option_value("location", path)?)),
                 ("entry", options.entry.clone()),
                 ("size", Some(REFERENCE_IMAGE_SIZE.to_owned())),
             ];
@@ -58,6 +62,7 @@ impl StartupConfig {
             let rotation_warning =
                 scene.is_rotated().then(|| "--location: the explorer ignores the rotation".to_owned());
             scene.notices.iter().chain(&rotation_warning).for_each(|notice| warn(notice));
+            // A location file that defines its own colors also serves as a palette.
             user_palettes.extend(scene.has_custom_palette().then(|| path.clone()));
             let iterations = scene.params.max_iterations.min(MAX_ITERATIONS);
             location = json!({ "center": scene.center, "width": scene.width, "iterations": iterations });
@@ -68,10 +73,11 @@ impl StartupConfig {
             if palettes.contains_key(name) {
                 continue;
             }
-            let is_ugr = Path::new(name).extension().is_some_and(|extension| extension.eq_ignore_ascii_case("ugr"));
-            let gradient = options.gradient.clone().filter(|_| is_ugr);
+            let is_ultra_fractal_file =
+                Path::new(name).extension().is_some_and(|extension| extension.eq_ignore_ascii_case("ugr"));
+            let gradient = options.gradient.clone().filter(|_| is_ultra_fractal_file);
             let colorizer = Colorizer::new(&plan_request([
-                ("palette", Some(read_option_value("palette", name)?)),
+                ("palette", Some(resolve_option_value("palette", name)?)),
                 ("gradient", gradient.clone()),
             ]));
             let colorizer = colorizer
@@ -84,7 +90,7 @@ impl StartupConfig {
         }
         Ok(Self {
             palettes,
-            json: json!({ "location": location, "palettes": palette_previews, "palette": user_palettes.first() }),
+            response_json: json!({ "location": location, "palettes": palette_previews, "palette": user_palettes.first() }),
         })
     }
 
@@ -93,13 +99,14 @@ impl StartupConfig {
     }
 }
 
+/// Builds a kernel request from option names and values, omitting the options that are `None`.
 fn plan_request<const N: usize>(options: [(&str, Option<String>); N]) -> PlanRequest {
     let options = options.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
     PlanRequest { options, ..PlanRequest::default() }
 }
 
 /// Resolves the value of a kernel option. Returns the file's content if the value names a file.
-fn read_option_value(option: &str, value: &str) -> Result<String, Error> {
+fn resolve_option_value(option: &str, value: &str) -> Result<String, Error> {
     let spec = Mandelbrot.options().iter().find(|spec| spec.name == option).expect("the kernel has this option");
     file_option::resolve_value(spec, value, Anchor { base_dir: Path::new(""), home: None })
         .map_err(|error| Error::usage(format!("--{option} {value}: {error}")))

@@ -1,5 +1,5 @@
-//! Streams the status of the hosts to each open page. These long-lived connections also reveal whether any page is
-//! still open.
+//! Streams the status of the hosts to each open page (a browser tab that shows the explorer). These long-lived
+//! connections also reveal whether any page is still open.
 
 use std::io;
 use std::net::TcpStream;
@@ -31,7 +31,8 @@ struct OpenPages {
 }
 
 impl HostStatusFeed {
-    /// Returns true if all pages have been closed for at least `duration`. Returns false if no page was ever opened.
+    /// Returns true if all pages have been closed for at least `duration`. Returns false if no page has been opened
+    /// yet.
     pub(super) fn is_idle_for(&self, duration: Duration) -> bool {
         let pages = self.lock();
         pages.count == 0 && pages.last_closed_at.is_some_and(|closed_at| closed_at.elapsed() >= duration)

@@ -1,4 +1,6 @@
 //! Submits the tiles that views need to the hosts, and wakes the waiting request handlers when results arrive.
+//!
+//! A *page* is a browser tab that shows the explorer, and a *view* is the region that a page displays.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -12,7 +14,7 @@ use titan_platform::sync::lock;
 use super::tile_scheduler::{TileError, TileRequest, TileScheduler};
 
 /// Amount of work to keep in flight for each slot, so that slots do not idle during network round trips. It equals
-/// eight tiles at one sample per pixel.
+/// eight tiles of 128 × 128 pixels at one sample per pixel.
 const IN_FLIGHT_SAMPLES_PER_SLOT: u64 = 8 * 128 * 128;
 /// Maximum time that [`ViewHandle::wait_for`] blocks without a state change, so that its caller can check for a
 /// disconnect.
@@ -22,6 +24,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) struct TileService {
     state: Mutex<TileServiceState>,
     state_changed: Condvar,
+    /// The running batch, in which each tile is one part (task).
     parts: Parts,
     last_view_id: AtomicU64,
 }
@@ -31,6 +34,7 @@ pub(super) struct TileServiceState {
     pub(super) scheduler: TileScheduler,
     /// The sequence number and view ID of each page's latest view, by page ID.
     latest_views: SortedMap<u64, (u64, u64)>,
+    /// The error that stopped the batch, if any.
     failure: Option<Error>,
 }
 
@@ -92,8 +96,8 @@ impl TileService {
         self.parts.hosts()
     }
 
-    /// Opens a view for a page. It supersedes the page's views with a lower `sequence`, even if their requests arrive
-    /// later.
+    /// Opens a view for a page. `sequence` is the order in which the page issued its views. The view supersedes those
+    /// with a lower `sequence`, even if their HTTP requests arrive later.
     pub(super) fn open_view(&self, page_id: u64, sequence: u64) -> ViewHandle<'_> {
         let view_id = self.last_view_id.fetch_add(1, Ordering::Relaxed) + 1;
         let mut state = self.lock();
@@ -109,11 +113,11 @@ impl TileService {
 
     /// Cancels the tiles that no view needs anymore, and submits pending tiles up to the in-flight limit.
     fn dispatch(&self, state: &mut TileServiceState) {
-        state.scheduler.take_unneeded().into_iter().for_each(|part_id| self.parts.cancel(part_id));
-        let slots: u32 = self.parts.hosts().iter().map(|host| host.slots).sum();
-        let max_cost = u64::from(slots.max(1)) * IN_FLIGHT_SAMPLES_PER_SLOT;
+        state.scheduler.take_unneeded_parts().into_iter().for_each(|part_id| self.parts.cancel(part_id));
+        let total_slots: u32 = self.parts.hosts().iter().map(|host| host.slots).sum();
+        let max_cost = u64::from(total_slots.max(1)) * IN_FLIGHT_SAMPLES_PER_SLOT;
         while let Some(request) = state.scheduler.next_request(max_cost) {
-            let part_id = self.parts.add(&request.params, request.task_index());
+            let part_id = self.parts.add(&request.kernel_params, request.task_index());
             state.scheduler.record_submitted(part_id, request);
         }
     }
@@ -144,7 +148,7 @@ impl ViewHandle<'_> {
             if !self.is_latest(&state) {
                 return Err(TileError::Superseded);
             }
-            if let Some(error) = state.scheduler.error(self.view_id) {
+            if let Some(error) = state.scheduler.view_error(self.view_id) {
                 return Err(error.clone());
             }
             if let Some(value) = poll(&mut state.scheduler) {

@@ -1,10 +1,14 @@
 //! Parses and validates view requests. They are untrusted input, so their sizes and iteration limits are bounded.
+//!
+//! A *sheet* ([`MapSheet`]) is a large virtual image at one zoom level, divided into tiles. A *view* is the rectangle
+//! of a sheet that a browser tab displays.
 
 use kernels::OptionError;
 use kernels::mandelbrot::sheet::{DetailLevel, MapSheet, SHEET_SIDE_PIXELS};
 use serde::Deserialize;
 
-/// Maximum number of pixels in a view at four samples per pixel. It is about four times the size of a 4K screen.
+/// Maximum number of pixels in a view with four samples per pixel, which is about four 4K screens. The limit for other
+/// sample counts is scaled to allow the same total number of samples.
 const MAX_PIXELS: u64 = 1 << 25;
 /// The highest iteration limit that a page may request.
 pub(super) const MAX_ITERATIONS: u32 = 1 << 23;
@@ -33,7 +37,8 @@ pub(super) struct ViewRequest {
     /// Whether the server may adjust the iteration limit to suit the view.
     #[serde(rename = "is_auto")]
     pub(super) is_auto_limit: bool,
-    /// The iteration count at which the palette starts, or `None` to use the lowest count in the view.
+    /// The iteration count at which the palette started in earlier views of this sheet, if any. Only deep zooms set
+    /// this, because all of their counts are far above zero.
     #[serde(rename = "from_count")]
     pub(super) palette_start: Option<u32>,
     pub(super) palette: String,
@@ -41,22 +46,25 @@ pub(super) struct ViewRequest {
     pub(super) samples: u32,
 }
 
-/// The location and scale of a sheet: its center, and the width that `columns` pixels cover.
+/// The location and scale of a sheet.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SheetGeometry {
+    /// The center of the sheet in the complex plane.
     pub(super) center: String,
+    /// The distance in the complex plane that `columns` pixels cover.
     pub(super) width: String,
+    /// The width in pixels of the view for which the sheet was created.
     pub(super) columns: u32,
 }
 
 /// The reason why a request is rejected. The page displays the message.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InvalidRequest {
-    #[error("invalid {request} request: {source}")]
-    Json { request: &'static str, source: serde_json::Error },
+    #[error("invalid {request_name} request: {source}")]
+    Json { request_name: &'static str, source: serde_json::Error },
     #[error("the view is outside the tile grid")]
-    OutsideGrid,
+    OutsideSheet,
     #[error("the view is too large; choose fewer samples per pixel")]
     TooLarge,
     #[error("the iteration limit must be between 1 and {MAX_ITERATIONS}")]
@@ -71,9 +79,9 @@ pub(super) enum InvalidRequest {
 
 impl ViewRequest {
     /// Parses and validates a view.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, InvalidRequest> {
+    pub(super) fn parse(body: &[u8]) -> Result<Self, InvalidRequest> {
         let view: Self =
-            serde_json::from_slice(bytes).map_err(|source| InvalidRequest::Json { request: "view", source })?;
+            serde_json::from_slice(body).map_err(|source| InvalidRequest::Json { request_name: "view", source })?;
         view.validate()?;
         Ok(view)
     }
@@ -83,7 +91,7 @@ impl ViewRequest {
         let is_inside =
             |offset: u32, size: u32| size > 0 && offset.checked_add(size).is_some_and(|end| end <= SHEET_SIDE_PIXELS);
         if !is_inside(self.offset.0, self.size.0) || !is_inside(self.offset.1, self.size.1) {
-            return Err(InvalidRequest::OutsideGrid);
+            return Err(InvalidRequest::OutsideSheet);
         }
         if u64::from(self.size.0) * u64::from(self.size.1) * u64::from(self.samples.max(1)) > MAX_PIXELS * 4 {
             return Err(InvalidRequest::TooLarge);
@@ -105,13 +113,14 @@ impl ViewRequest {
 
     /// Returns the column and row of each visible tile at a level of detail, nearest to the center first.
     pub(super) fn visible_tiles(&self, DetailLevel { tile_pixels, .. }: DetailLevel) -> Vec<(u32, u32)> {
-        let range = |offset: u32, size: u32| offset / tile_pixels..(offset + size).div_ceil(tile_pixels);
-        let columns = range(self.offset.0, self.size.0);
-        let rows = range(self.offset.1, self.size.1);
+        let tile_range = |offset: u32, size: u32| offset / tile_pixels..(offset + size).div_ceil(tile_pixels);
+        let columns = tile_range(self.offset.0, self.size.0);
+        let rows = tile_range(self.offset.1, self.size.1);
         let mut tiles: Vec<(u32, u32)> =
             rows.flat_map(|row| columns.clone().map(move |column| (column, row))).collect();
-        let distance_to_center =
-            |tile: u32, offset: u32, size: u32| (tile * tile_pixels + tile_pixels / 2).abs_diff(offset + size / 2);
+        let distance_to_center = |tile_index: u32, offset: u32, size: u32| {
+            (tile_index * tile_pixels + tile_pixels / 2).abs_diff(offset + size / 2)
+        };
         titan_collections::sort_by_key(&mut tiles, |(column, row)| {
             distance_to_center(*column, self.offset.0, self.size.0).pow(2)
                 + distance_to_center(*row, self.offset.1, self.size.1).pow(2)
@@ -169,10 +178,10 @@ pub(super) mod tests {
 
     #[test]
     fn invalid_views_are_rejected() {
-        let too_deep = json!({ "sheet": { "center": "0,0", "width": "1e-99999", "columns": 800 } });
+        let too_deep_zoom = json!({ "sheet": { "center": "0,0", "width": "1e-99999", "columns": 800 } });
         let malformed_sheet = json!({ "sheet": { "center": "0", "width": "3", "columns": 0 } });
         for overrides in [
-            too_deep,
+            too_deep_zoom,
             malformed_sheet,
             json!({ "at": [16000, 0] }),
             json!({ "at": [4294967295_u32, 0] }),

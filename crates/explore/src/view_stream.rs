@@ -1,7 +1,10 @@
 //! Streams the tiles of a view to the page.
 //!
-//! A low-resolution preview is computed first, and determines the iteration limit and the start of the palette. Tiles
-//! are then sent as they complete.
+//! A *page* is a browser tab that shows the explorer. Its *view* is the visible rectangle of a *sheet* ([`MapSheet`]),
+//! a large virtual image at one zoom level.
+//!
+//! A low-resolution preview is computed first. Its escape counts (the iterations after which the samples diverge)
+//! determine the iteration limit and the count at which the palette starts. Tiles are then sent as they complete.
 //!
 //! Each message consists of two little-endian `u32` lengths, followed by a JSON header and pixel data of those lengths.
 
@@ -22,9 +25,9 @@ use super::view::{MAX_ITERATIONS, ViewRequest};
 /// Above this iteration limit, tiles can be slow, so a coarse pass is computed first.
 const SLOW_ITERATIONS_THRESHOLD: u32 = 5_000;
 /// The automatic iteration limit is never lowered below this value.
-const MIN_AUTO_LIMIT: u32 = 1_000;
-/// The limit doubles if more than 1% of the escaped samples escape late, meaning closer to the limit than to the lowest
-/// count.
+const MIN_AUTO_ITERATION_LIMIT: u32 = 1_000;
+/// The iteration limit doubles if more than one in this many escaped samples escape late, meaning that their count is
+/// closer to the limit than to the lowest count.
 const LATE_ESCAPE_DIVISOR: usize = 100;
 /// The limit is lowered if it exceeds the highest escape count by more than this factor.
 const MAX_HEADROOM_FACTOR: u32 = 16;
@@ -34,14 +37,16 @@ const NO_ESCAPE_GROWTH_FACTOR: u32 = 8;
 /// The state of the streaming response to one view request.
 struct ViewStream<'a> {
     view: &'a ViewRequest,
-    handle: ViewHandle<'a>,
-    stream: &'a mut TcpStream,
+    view_handle: ViewHandle<'a>,
+    connection: &'a mut TcpStream,
     colorizer: &'a Colorizer,
     /// The arguments to append to the `titan run` command that the page displays.
     extra_args: &'a [String],
     /// A hash of the sheet's location and scale.
     sheet_id: u64,
-    is_deep: bool,
+    /// Whether the view is zoomed in beyond the precision of `f64`. All escape counts are then high, so the palette
+    /// starts at the lowest count instead of at zero.
+    is_deep_zoom: bool,
     max_iterations: u32,
     /// Whether `max_iterations` may still be adjusted.
     is_auto_limit: bool,
@@ -55,23 +60,23 @@ pub(super) fn stream_view(
     view: &ViewRequest,
     colorizer: &Colorizer,
     extra_args: &[String],
-    stream: &mut TcpStream,
+    connection: &mut TcpStream,
 ) -> io::Result<()> {
-    http::start_response(stream, ResponseHead::STREAM)?;
+    http::start_response(connection, ResponseHead::STREAM)?;
     let mut hasher = DefaultHasher::new();
-    let is_deep = build_sheet(view, view.iterations).is_deep();
+    let is_deep_zoom = build_sheet(view, view.iterations).is_deep();
     view.sheet.hash(&mut hasher);
     let view_stream = ViewStream {
         view,
-        handle: tile_service.open_view(view.page_id, view.sequence),
-        stream,
+        view_handle: tile_service.open_view(view.page_id, view.sequence),
+        connection,
         colorizer,
         extra_args,
         sheet_id: hasher.finish(),
-        is_deep,
+        is_deep_zoom,
         max_iterations: view.iterations,
         is_auto_limit: view.is_auto_limit,
-        palette_start: if is_deep { view.palette_start } else { Some(0) },
+        palette_start: if is_deep_zoom { view.palette_start } else { Some(0) },
     };
     view_stream.run()
 }
@@ -82,7 +87,7 @@ fn build_sheet(view: &ViewRequest, max_iterations: u32) -> MapSheet {
 
 impl ViewStream<'_> {
     fn run(mut self) -> io::Result<()> {
-        let message = loop {
+        let error_message = loop {
             match self.try_render() {
                 Ok(true) => return self.send(&json!({ "done": true }), &[]),
                 Ok(false) => {}
@@ -90,13 +95,13 @@ impl ViewStream<'_> {
                 Err(ViewStreamError::Disconnected(error)) => return Err(error),
             }
         };
-        self.send(&json!({ "problem": message }), &[])
+        self.send(&json!({ "problem": error_message }), &[])
     }
 
     /// Renders the view with the current iteration limit. Returns false if the preview changed the limit, in which case
     /// the caller must try again.
     fn try_render(&mut self) -> Result<bool, ViewStreamError> {
-        let is_slow = self.is_deep || self.max_iterations > SLOW_ITERATIONS_THRESHOLD;
+        let is_slow = self.is_deep_zoom || self.max_iterations > SLOW_ITERATIONS_THRESHOLD;
         let finest_level = FULL_RESOLUTION_LEVELS[self.view.samples.isqrt() as usize - 1];
         let levels = [
             Some(PREVIEW_LEVEL),
@@ -104,15 +109,16 @@ impl ViewStream<'_> {
             Some(FULL_RESOLUTION_LEVELS[0]),
             (finest_level != FULL_RESOLUTION_LEVELS[0]).then_some(finest_level),
         ];
-        let keys: Vec<TileKey> = levels.into_iter().flatten().flat_map(|level| self.visible_tiles(level)).collect();
+        let keys: Vec<TileKey> = levels.into_iter().flatten().flat_map(|level| self.visible_tile_keys(level)).collect();
         let params: Arc<[u8]> = build_sheet(self.view, self.max_iterations).encode().into();
-        self.handle.request_tiles(keys.iter().map(|&key| TileRequest {
+        self.view_handle.request_tiles(keys.iter().map(|&key| TileRequest {
             key,
             max_iterations: self.max_iterations,
-            params: Arc::clone(&params),
+            kernel_params: Arc::clone(&params),
         }));
         let preview = self.wait_for_level(PREVIEW_LEVEL)?;
-        if !self.tune_to_preview(&preview) {
+        let is_limit_unchanged = self.tune_to_preview(&preview);
+        if !is_limit_unchanged {
             return Ok(false);
         }
         self.send_settings()?;
@@ -124,7 +130,7 @@ impl ViewStream<'_> {
         Ok(true)
     }
 
-    fn visible_tiles(&self, level: DetailLevel) -> impl Iterator<Item = TileKey> {
+    fn visible_tile_keys(&self, level: DetailLevel) -> impl Iterator<Item = TileKey> {
         self.view.visible_tiles(level).into_iter().map(move |position| TileKey {
             sheet_id: self.sheet_id,
             level,
@@ -133,28 +139,28 @@ impl ViewStream<'_> {
     }
 
     fn wait_for_level(&mut self, level: DetailLevel) -> Result<Vec<ComputedTile>, ViewStreamError> {
-        let keys = self.visible_tiles(level).collect::<Vec<_>>();
+        let keys = self.visible_tile_keys(level).collect::<Vec<_>>();
         let max_iterations = self.max_iterations;
         loop {
             match self
-                .handle
-                .wait_for(|scheduler| keys.iter().map(|key| scheduler.get(*key, max_iterations)).collect())?
+                .view_handle
+                .wait_for(|scheduler| keys.iter().map(|key| scheduler.cached_tile(*key, max_iterations)).collect())?
             {
                 Some(tiles) => return Ok(tiles),
-                None => http::check_connected(self.stream)?,
+                None => http::check_connected(self.connection)?,
             }
         }
     }
 
     /// Chooses the iteration limit and the palette start from the preview tiles. Returns false if the limit changed.
     fn tune_to_preview(&mut self, preview: &[ComputedTile]) -> bool {
-        let escaped_counts = preview.iter().flat_map(|tile| tile.counts.escaped_counts());
+        let escaped_counts = preview.iter().flat_map(|tile| tile.iteration_counts.escaped_counts());
         let counts: Vec<u32> = escaped_counts.filter(|&count| count < self.max_iterations).collect();
         let mut new_limit =
             if self.is_auto_limit { choose_iteration_limit(&counts, self.max_iterations) } else { self.max_iterations };
         if self.is_auto_limit && counts.is_empty() && self.max_iterations == MAX_ITERATIONS {
-            // No sample escaped at the highest limit, so the view is inside the set. A low limit renders the same image
-            // faster.
+            // No sample escaped at the highest limit, so the view is inside the Mandelbrot set. The requested limit
+            // renders the same image faster.
             new_limit = self.view.iterations;
             self.is_auto_limit = false;
         }
@@ -162,7 +168,7 @@ impl ViewStream<'_> {
             self.max_iterations = new_limit;
             return false;
         }
-        if self.is_deep {
+        if self.is_deep_zoom {
             let min_count = counts.iter().min().copied().unwrap_or_default();
             self.palette_start = Some(self.palette_start.map_or(min_count, |previous| previous.min(min_count)));
         }
@@ -172,11 +178,11 @@ impl ViewStream<'_> {
     /// Sends the chosen settings, and the `titan run` command that renders the same image.
     fn send_settings(&mut self) -> Result<(), ViewStreamError> {
         let palette_start = self.palette_start.unwrap_or_default();
-        let command = super::export::image_command(
+        let command = super::export::image_shell_command(
             self.extra_args,
             &self.view.kernel_options(self.max_iterations, palette_start),
         );
-        let palette_start = self.is_deep.then_some(palette_start);
+        let palette_start = self.is_deep_zoom.then_some(palette_start);
         let settings = json!({ "iterations": self.max_iterations, "from_count": palette_start, "command": command });
         Ok(self.send(&settings, &[])?)
     }
@@ -184,27 +190,30 @@ impl ViewStream<'_> {
     /// Sends tiles as they complete, until all tiles of `finest_level` have been sent.
     fn send_tiles(
         &mut self,
-        mut remaining: Vec<TileKey>,
+        mut remaining_keys: Vec<TileKey>,
         colorizer: &Colorizer,
         finest_level: DetailLevel,
     ) -> Result<(), ViewStreamError> {
         let max_iterations = self.max_iterations;
-        while remaining.iter().any(|key| key.level == finest_level) {
-            let ready = self.handle.wait_for(|scheduler| {
-                let ready: Vec<_> =
-                    remaining.iter().filter_map(|key| Some((*key, scheduler.get(*key, max_iterations)?))).collect();
-                (!ready.is_empty()).then_some(ready)
+        while remaining_keys.iter().any(|key| key.level == finest_level) {
+            let ready_tiles = self.view_handle.wait_for(|scheduler| {
+                let ready_tiles: Vec<_> = remaining_keys
+                    .iter()
+                    .filter_map(|key| Some((*key, scheduler.cached_tile(*key, max_iterations)?)))
+                    .collect();
+                (!ready_tiles.is_empty()).then_some(ready_tiles)
             })?;
-            let Some(ready) = ready else {
-                http::check_connected(self.stream)?;
+            let Some(ready_tiles) = ready_tiles else {
+                http::check_connected(self.connection)?;
                 continue;
             };
-            remaining.retain(|key| !ready.iter().any(|(sent, _)| supersedes(sent, key)));
-            for (TileKey { level, position, .. }, ComputedTile { counts, host }) in ready {
-                let pixels = colorizer.colorize(&counts, level.samples_per_axis());
+            remaining_keys.retain(|key| !ready_tiles.iter().any(|(sent, _)| supersedes(sent, key)));
+            for (TileKey { level, position, .. }, ComputedTile { iteration_counts, host_name }) in ready_tiles {
+                let pixels = colorizer.colorize(&iteration_counts, level.samples_per_axis());
                 let side_pixels = level.tile_samples / level.samples_per_axis();
+                // `across` is the width that the tile covers on the sheet, and `side` is the width of its pixel data.
                 self.send(
-                    &json!({ "tile": position, "across": level.tile_pixels, "side": side_pixels, "host": &*host }),
+                    &json!({ "tile": position, "across": level.tile_pixels, "side": side_pixels, "host": &*host_name }),
                     &pixels,
                 )?;
             }
@@ -215,7 +224,7 @@ impl ViewStream<'_> {
     fn send(&mut self, header: &Value, pixels: &[u8]) -> io::Result<()> {
         let header = header.to_string();
         let lengths = [header.len() as u32, pixels.len() as u32].map(u32::to_le_bytes);
-        http::write(self.stream, &[lengths.as_flattened(), header.as_bytes(), pixels].concat())
+        http::write(self.connection, &[lengths.as_flattened(), header.as_bytes(), pixels].concat())
     }
 }
 
@@ -239,18 +248,20 @@ enum ViewStreamError {
     Disconnected(#[from] io::Error),
 }
 
-/// Chooses an iteration limit from the escape `counts` that were computed with `limit`. Few counts should be near the
-/// new limit, but it should not be far above all of them.
+/// Chooses an iteration limit from the escape `counts` that were computed with `limit`. Raises the limit if many counts
+/// are near it, and lowers it to four times the highest count if it is far above all of them.
 fn choose_iteration_limit(counts: &[u32], limit: u32) -> u32 {
-    // In a deep view, no sample escapes for thousands of iterations, so lateness is measured from the lowest count.
+    // In a deep zoom, no sample escapes for thousands of iterations, so lateness is measured from the lowest count.
     let Some((&min_count, &max_count)) = counts.iter().min().zip(counts.iter().max()) else {
         return limit.saturating_mul(NO_ESCAPE_GROWTH_FACTOR).min(MAX_ITERATIONS);
     };
     let late_escapes = counts.iter().filter(|&&count| count > min_count + (limit - min_count) / 2).count();
-    // If even the lowest count is close to the limit, slower samples were probably cut off.
+    // If even the lowest count is in the top eighth of the range, many samples probably escape only after the limit.
     match late_escapes > counts.len() / LATE_ESCAPE_DIVISOR || min_count > limit - limit / 8 {
         true => limit.saturating_mul(2).min(MAX_ITERATIONS),
-        false if limit / MAX_HEADROOM_FACTOR > max_count => max_count.saturating_mul(4).max(MIN_AUTO_LIMIT).min(limit),
+        false if limit / MAX_HEADROOM_FACTOR > max_count => {
+            max_count.saturating_mul(4).max(MIN_AUTO_ITERATION_LIMIT).min(limit)
+        }
         false => limit,
     }
 }
@@ -279,7 +290,7 @@ mod tests {
         assert_eq!(choose_iteration_limit(&[70_000, 72_000, 80_000], 100_000), 100_000);
         assert_eq!(choose_iteration_limit(&counts, 100_000), 3996);
         assert_eq!(choose_iteration_limit(&[997, 997, 998], 1000), 2000);
-        assert_eq!(choose_iteration_limit(&[5], 100_000), MIN_AUTO_LIMIT);
+        assert_eq!(choose_iteration_limit(&[5], 100_000), MIN_AUTO_ITERATION_LIMIT);
         assert_eq!(choose_iteration_limit(&[], 1000), 8000, "points may escape later");
         assert_eq!(choose_iteration_limit(&[MAX_ITERATIONS - 1], MAX_ITERATIONS), MAX_ITERATIONS);
     }

@@ -5,9 +5,9 @@
 //! | [`ExecutableKind::Agent`] | `titan-agent` | `titan-agent-TARGET` |
 //! | [`ExecutableKind::Full`] | the current executable | `titan-TARGET` |
 //!
-//! The files are looked up next to the current executable and in the data directory. The full program includes the
-//! agent, so it is uploaded instead unless there is a standalone agent that was built from the same sources. A host's
-//! `agent` key overrides this search.
+//! The files are looked up next to the current executable and in Titan's data directory. The standalone agent is used
+//! only if it was built from the same sources as the current executable. Otherwise the full program, which includes the
+//! agent, takes precedence. A host's `agent` key in the cluster file overrides this search.
 
 use std::ffi::OsString;
 use std::fs;
@@ -59,6 +59,7 @@ pub struct SharedLibrary {
 /// A platform that the agent can be built for.
 struct AgentTarget {
     name: &'static str,
+    /// The output of `uname -sm` on this platform.
     uname: &'static str,
     /// `e_machine` in an ELF header.
     elf_machine: u16,
@@ -81,6 +82,7 @@ const MAX_LIBRARY_BYTES: u64 = 256 << 20;
 pub struct BinaryCache {
     agents: OnceCell<Vec<HostBinary>>,
     full_programs: OnceCell<Vec<HostBinary>>,
+    /// The executables that hosts name in their `agent` key, by path.
     overrides: tokio::sync::Mutex<SortedMap<PathBuf, HostBinary>>,
 }
 
@@ -99,7 +101,7 @@ impl BinaryCache {
                 ExecutableKind::Agent => &self.agents,
                 ExecutableKind::Full => &self.full_programs,
             };
-            return cell.get_or_try_init(|| run_blocking(move || find(kind))).await.cloned();
+            return cell.get_or_try_init(|| run_blocking(move || load_binaries(kind))).await.cloned();
         };
         let mut overrides = self.overrides.lock().await;
         if let Some(binary) = overrides.get(path) {
@@ -133,13 +135,14 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 /// Loads the executable of the given kind for each target that has one.
-pub fn find(kind: ExecutableKind) -> Result<Vec<HostBinary>, LaunchError> {
+pub fn load_binaries(kind: ExecutableKind) -> Result<Vec<HostBinary>, LaunchError> {
     let locator = ExecutableLocator::for_current_process();
     let mut binaries = Vec::new();
     for target in &TARGETS {
         let Some(binary) = locator.find(target, kind)? else { continue };
         tracing::debug!(?kind, path = %binary.path.display(), target = target.name, "chose the file to upload");
-        // An agent from the same build as the current executable uses a subset of its libraries.
+        // An agent for the native target comes from the same build as the current executable, so the current
+        // executable's libraries include all that the agent needs.
         let libraries = if locator.current_exe_for(target).is_some() { read_libraries() } else { Vec::new() };
         binaries.push(HostBinary { libraries, ..binary });
     }
@@ -158,9 +161,9 @@ struct ExecutableLocator {
 
 impl ExecutableLocator {
     fn for_current_process() -> Self {
-        let program = executable::path().ok();
-        let program_dir = program.as_deref().and_then(Path::parent).map(Path::to_owned);
-        let program_owner = program.and_then(|path| path.metadata().ok()).map(|metadata| metadata.uid());
+        let program_path = executable::path().ok();
+        let program_dir = program_path.as_deref().and_then(Path::parent).map(Path::to_owned);
+        let program_owner = program_path.and_then(|path| path.metadata().ok()).map(|metadata| metadata.uid());
         Self {
             current_exe: executable::linux_agent_binary().map(|path| (path, titan_platform::machine::target())),
             search_dirs: program_dir
@@ -175,19 +178,25 @@ impl ExecutableLocator {
         let agent_name = format!("titan-agent-{}", target.name);
         let program_name = format!("titan-{}", target.name);
         if kind == ExecutableKind::Agent {
-            let native_agents =
+            // The name without a target suffix is only valid for the native target.
+            let native_agent_paths =
                 self.current_exe_for(target).into_iter().flat_map(|_| self.trusted_files("titan-agent"));
-            let mut candidates = native_agents.chain(self.trusted_files(&agent_name));
+            let mut candidates = native_agent_paths.chain(self.trusted_files(&agent_name));
             if let Some(binary) = candidates.find_map(|path| read_matching_agent(&path, target)) {
                 return Ok(Some(binary));
             }
         }
         // An agent built from other sources is the last resort. If it is incompatible, the handshake rejects it with a
         // hint on how to replace it.
-        let mut fallbacks = self.trusted_files(&program_name).chain(self.trusted_files(&agent_name));
-        self.current_exe_for(target).cloned().or_else(|| fallbacks.next()).map(|path| read_binary(&path)).transpose()
+        let mut fallback_paths = self.trusted_files(&program_name).chain(self.trusted_files(&agent_name));
+        self.current_exe_for(target)
+            .cloned()
+            .or_else(|| fallback_paths.next())
+            .map(|path| read_binary(&path))
+            .transpose()
     }
 
+    /// Returns the path of the current executable if it was built for `target`.
     fn current_exe_for(&self, target: &AgentTarget) -> Option<&PathBuf> {
         self.current_exe.as_ref().filter(|(_, name)| name == target.name).map(|(path, _)| path)
     }
@@ -270,6 +279,7 @@ fn read_binary(path: &Path) -> Result<HostBinary, LaunchError> {
 /// Returns the target of a 64-bit little-endian ELF file.
 fn elf_target(bytes: &[u8]) -> Option<&'static AgentTarget> {
     const ELF64_LE_MAGIC: &[u8] = b"\x7fELF\x02\x01";
+    // `e_machine` is at offset 18 of the header.
     let machine = u16::from_le_bytes([*bytes.get(18)?, *bytes.get(19)?]);
     TARGETS.iter().find(|target| bytes.starts_with(ELF64_LE_MAGIC) && target.elf_machine == machine)
 }
@@ -279,6 +289,7 @@ fn elf_target(bytes: &[u8]) -> Option<&'static AgentTarget> {
 fn is_truncated(elf: &[u8]) -> bool {
     const SECTION_HEADER_BYTES: u64 = 64;
     let Some(header) = elf.first_chunk::<64>() else { return true };
+    // `e_shoff` is at offset 40 of the header, and `e_shnum` at offset 60.
     let table_offset = u64::from_le_bytes(std::array::from_fn(|index| header[40 + index]));
     let section_count = u16::from_le_bytes([header[60], header[61]]);
     table_offset.saturating_add(u64::from(section_count) * SECTION_HEADER_BYTES) > elf.len() as u64
@@ -383,7 +394,7 @@ mod tests {
         let (dir, locator) = install(&[("titan-agent", NATIVE, CURRENT_HASH)]);
         let path = dir.path().join("titan-agent");
         let mut bytes = fs::read(&path).unwrap();
-        // One section header, which starts where the file ends.
+        // Set `e_shoff` and `e_shnum` to declare one section header that starts where the file ends.
         bytes[40] = bytes.len() as u8;
         bytes[60] = 1;
         fs::write(&path, &bytes).unwrap();

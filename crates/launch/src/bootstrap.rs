@@ -14,7 +14,7 @@ use titan_config::cluster::Host;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::binaries::{BinaryCache, ExecutableKind, HostBinary};
-use super::upload::{AgentUpload, UploadEncoding};
+use super::upload::{HostUpload, UploadEncoding};
 use super::{AgentLink, HostShell, LaunchContext, LaunchError, LaunchStats, gateway, script};
 
 /// Maximum amount of unmarked output, such as that of shell startup files, before the launch fails.
@@ -29,7 +29,8 @@ const MAX_FACTS: usize = 100;
 #[derive(Debug, Clone)]
 pub struct AgentSettings {
     host_name: String,
-    pub(super) agent: Option<PathBuf>,
+    /// The local executable to upload, if the host's `agent` key overrides the default.
+    pub(super) agent_path: Option<PathBuf>,
     pub(super) env: BTreeMap<String, String>,
     pub(super) workdir: Option<PathBuf>,
 }
@@ -38,7 +39,7 @@ impl AgentSettings {
     pub fn from_host(host: &Host) -> Self {
         Self {
             host_name: host.name.clone(),
-            agent: host.agent.clone(),
+            agent_path: host.agent.clone(),
             env: host.task_env(),
             workdir: host.workdir.clone(),
         }
@@ -46,26 +47,34 @@ impl AgentSettings {
 }
 
 /// Waits for `shell` to open and starts an agent in it. The agent executable is loaded concurrently with the login.
+///
+/// `rendezvous` is the agent's command-line argument: the unique name by which a later connection finds the agent.
 pub(crate) async fn start_agent(
     shell: impl Future<Output = Result<HostShell, LaunchError>>,
     settings: &AgentSettings,
     context: &LaunchContext,
     rendezvous: &str,
 ) -> Result<AgentLink, LaunchError> {
-    let binaries = context.binaries.for_host(settings.agent.as_deref(), executable_kind_for(rendezvous));
+    let binaries = context.binaries.for_host(settings.agent_path.as_deref(), executable_kind_for(rendezvous));
     let (shell, binaries) = tokio::join!(shell, binaries);
     let mut shell = shell?;
     let binaries = binaries?;
     let marker = random_marker();
     let AgentSettings { env, workdir, .. } = settings;
-    let locale = context
+    let locale_var = context
         .locale
         .as_ref()
         .map(|locale| (host_environment::LOCALE_VARIABLE.to_owned(), locale.encode_for_host(env)));
     let host_env = env.iter().map(|(name, value)| (name.clone(), value.clone()));
-    let env = std::mem::take(&mut shell.forwarded_env).into_iter().chain(host_env).chain(locale).collect();
-    let start_script =
-        script::start_script(&marker, rendezvous, &binaries, &env, workdir.as_deref(), context.ssh.start_timeout);
+    let exported_env = std::mem::take(&mut shell.forwarded_env).into_iter().chain(host_env).chain(locale_var).collect();
+    let start_script = script::start_script(
+        &marker,
+        rendezvous,
+        &binaries,
+        &exported_env,
+        workdir.as_deref(),
+        context.ssh.start_timeout,
+    );
     let mut line_reader = MarkedLineReader::new(&marker);
     let sent_bytes = match run_start_script(&mut shell, &mut line_reader, &start_script, &binaries, settings).await {
         Ok(sent_bytes) => sent_bytes,
@@ -76,14 +85,18 @@ pub(crate) async fn start_agent(
         writer: shell.writer,
         stderr: shell.stderr,
         guard: shell.guard,
-        stats: LaunchStats { login: shell.login_time, sent_bytes: Some(sent_bytes) },
+        stats: LaunchStats { login_time: shell.login_time, sent_bytes: Some(sent_bytes) },
     })
 }
 
-/// Returns the kind of executable that accepts `name` as its argument. The standalone agent includes neither the
-/// gateway nor the host daemon.
-fn executable_kind_for(name: &str) -> ExecutableKind {
-    if is_rendezvous_name(name) && name != gateway::MODE_ARG { ExecutableKind::Agent } else { ExecutableKind::Full }
+/// Returns the kind of executable that accepts the argument `rendezvous`. Special values select the gateway or the host
+/// daemon, which only the full program includes.
+fn executable_kind_for(rendezvous: &str) -> ExecutableKind {
+    if is_rendezvous_name(rendezvous) && rendezvous != gateway::MODE_ARG {
+        ExecutableKind::Agent
+    } else {
+        ExecutableKind::Full
+    }
 }
 
 /// An error while communicating with a script.
@@ -96,6 +109,8 @@ pub enum BootstrapError {
 }
 
 /// Sends the start script and uploads the files that it requests. Returns the number of bytes uploaded.
+///
+/// Each line from the script starts with a keyword, which the [`script`] module documents.
 async fn run_start_script(
     shell: &mut HostShell,
     line_reader: &mut MarkedLineReader,
@@ -110,32 +125,35 @@ async fn run_start_script(
         let line = line_reader.next_line(&mut shell.reader).await?;
         shell.mark_logged_in();
         let (keyword, rest) = line.split_once(' ').unwrap_or((&line, ""));
-        let sent_bytes = completed_upload_bytes + upload.as_ref().map_or(0, AgentUpload::sent_bytes);
+        let sent_bytes = completed_upload_bytes + upload.as_ref().map_or(0, HostUpload::sent_bytes);
         match keyword {
+            // The agent was already cached, or has just been installed.
             "have" | "placed" => return Ok(sent_bytes),
+            // The script requests the agent, identified by the host's `uname`, or a library, identified by its index.
             "want" | "library" => {
                 let unexpected_line =
                     || BootstrapError::Launch(LaunchError::unexpected_output(&settings.host_name, &line));
-                let (encoding, file) = match rest.split_once(' ') {
-                    Some(("gzip", file)) => (UploadEncoding::Gzip, file),
-                    Some(("plain", file)) => (UploadEncoding::Plain, file),
+                let (encoding, file_id) = match rest.split_once(' ') {
+                    Some(("gzip", file_id)) => (UploadEncoding::Gzip, file_id),
+                    Some(("plain", file_id)) => (UploadEncoding::Plain, file_id),
                     _ => return Err(unexpected_line()),
                 };
                 let payload = if keyword == "want" {
-                    let binary = binaries.iter().find(|binary| binary.uname == file);
-                    &binary.ok_or_else(|| BootstrapError::Launch(LaunchError::missing_agent(file)))?.payload
+                    let binary = binaries.iter().find(|binary| binary.uname == file_id);
+                    &binary.ok_or_else(|| BootstrapError::Launch(LaunchError::missing_agent(file_id)))?.payload
                 } else {
                     // Only the executable for Titan's own target has libraries.
                     let mut libraries = binaries.iter().flat_map(|binary| &binary.libraries);
-                    &file.parse().ok().and_then(|index| libraries.nth(index)).ok_or_else(unexpected_line)?.payload
+                    &file_id.parse().ok().and_then(|index| libraries.nth(index)).ok_or_else(unexpected_line)?.payload
                 };
                 completed_upload_bytes = sent_bytes;
                 send_next_chunk(upload.insert(payload.start_upload(encoding)), shell).await;
             }
+            // The script acknowledges a chunk.
             "got" if let Some(upload) = &mut upload => send_next_chunk(upload, shell).await,
             "target" => return Err(BootstrapError::Launch(LaunchError::missing_agent(rest))),
             "nowhere" => return Err(BootstrapError::Launch(LaunchError::no_usable_cache_dir(rest))),
-            "failed" => return Err(BootstrapError::Launch(LaunchError::install_failed(rest))),
+            "failed" => return Err(BootstrapError::Launch(LaunchError::start_script_failed(rest))),
             _ => return Err(BootstrapError::Launch(LaunchError::unexpected_output(&settings.host_name, &line))),
         }
     }
@@ -153,7 +171,7 @@ impl HostShell {
 
 /// Sends the next chunk of an upload. Write errors are ignored, because the script's next line may report the actual
 /// cause.
-async fn send_next_chunk(upload: &mut AgentUpload, shell: &mut HostShell) {
+async fn send_next_chunk(upload: &mut HostUpload, shell: &mut HostShell) {
     let _ = upload.send_next_chunk(&mut shell.writer).await;
 }
 
@@ -170,7 +188,7 @@ pub async fn probe(
     settings: &AgentSettings,
     binaries: &BinaryCache,
 ) -> Result<BTreeMap<String, String>, LaunchError> {
-    let binaries = binaries.for_host(settings.agent.as_deref(), ExecutableKind::Agent).await?;
+    let binaries = binaries.for_host(settings.agent_path.as_deref(), ExecutableKind::Agent).await?;
     query_facts(shell, |marker| script::probe_script(marker, &binaries)).await
 }
 
@@ -178,7 +196,7 @@ pub async fn probe(
 /// is set.
 ///
 /// Fails if `delete` is set and a running batch uses one of the directories.
-pub async fn clean(shell: &mut HostShell, delete: bool) -> Result<Vec<(String, u64)>, LaunchError> {
+pub async fn list_or_delete_caches(shell: &mut HostShell, delete: bool) -> Result<Vec<(String, u64)>, LaunchError> {
     let facts = query_facts(shell, |marker| script::clean_script(marker, delete)).await?;
     if facts.contains_key("busy") {
         return Err(LaunchError::unreachable("cache not removed: a batch is running on this host"));
@@ -231,17 +249,23 @@ fn random_marker() -> String {
 
 /// Extracts the lines that start with a marker from a shell's output, skipping any noise around them.
 pub(super) struct MarkedLineReader {
+    /// The marker, followed by a space.
     marker: Vec<u8>,
     /// Bytes that have been read but not parsed. Any bytes after the script's last line are the agent's output.
     buffer: Vec<u8>,
     /// All output so far that was not part of a marked line.
     noise: Vec<u8>,
-    has_read_line: bool,
+    has_read_marked_line: bool,
 }
 
 impl MarkedLineReader {
     pub(super) fn new(marker: &str) -> Self {
-        Self { marker: format!("{marker} ").into_bytes(), buffer: Vec::new(), noise: Vec::new(), has_read_line: false }
+        Self {
+            marker: format!("{marker} ").into_bytes(),
+            buffer: Vec::new(),
+            noise: Vec::new(),
+            has_read_marked_line: false,
+        }
     }
 
     pub(super) async fn next_line(
@@ -273,7 +297,7 @@ impl MarkedLineReader {
         let line = String::from_utf8_lossy(&text[..length.min(MAX_LINE_BYTES)]).into_owned();
         let end = start + self.marker.len() + length + 1;
         self.noise.extend(self.buffer.drain(..end).take(start));
-        self.has_read_line = true;
+        self.has_read_marked_line = true;
         Some(line)
     }
 
@@ -285,7 +309,9 @@ impl MarkedLineReader {
         let stderr = shell.stderr.wait_for_text().await;
         let noise = String::from_utf8_lossy(&self.noise);
         match (&shell.ssh_login, &shell.host_command) {
-            (Some(login), _) if !self.has_read_line && login.has_failed() => login.diagnose(&stderr).await,
+            (Some(login), _) if !self.has_read_marked_line && login.has_logged_known_error() => {
+                login.diagnose(&stderr).await
+            }
             (_, Some(command)) => LaunchError::command_exited(command, &stderr, &noise),
             _ => LaunchError::shell_exited(&stderr, &noise),
         }

@@ -13,7 +13,7 @@ use titan_store::system::boxed;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
-use super::control_dir::{GRACEFUL_PREFIX, PidFile};
+use super::control_dir::{GRACEFUL_PID_FILE_PREFIX, PidFile};
 use super::{BoxFuture, ControlDirectory, HostShell, LaunchError, LinkGuard};
 
 /// Maximum amount of stderr to retain. Older output is discarded, because the cause of a failure is printed last.
@@ -26,7 +26,7 @@ const MAX_LARGE_PIPE_CONNECTIONS: usize = 8;
 /// Time between SIGTERM and SIGKILL.
 const TERMINATE_TIMEOUT: Duration = Duration::from_secs(5);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long to wait for stderr to close, since an error message may arrive after stdout has closed.
+/// How long to wait for stderr to close. An error message may still arrive there after stdout has closed.
 const EOF_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The most recent stderr output of a process.
@@ -76,19 +76,20 @@ struct ChildGuard {
     /// `None` once [`ChildGuard::terminate`] has moved the child to a background thread.
     child: Option<Child>,
     stop_mode: StopMode,
-    _pid_file: Option<PidFile>,
+    /// Registers the child to be stopped if Titan crashes.
+    pid_file: Option<PidFile>,
 }
 
 impl ChildGuard {
-    /// Sends SIGTERM to `group`, and spawns a thread that sends SIGKILL if the child does not exit in time.
-    fn terminate(&mut self, group: Pid) {
-        let (Some(mut child), pid_file) = (self.child.take(), self._pid_file.take()) else { return };
-        let _ = kill_process_group(group, Signal::TERM);
+    /// Sends SIGTERM to `process_group`, and spawns a thread that sends SIGKILL if the child does not exit in time.
+    fn terminate(&mut self, process_group: Pid) {
+        let (Some(mut child), pid_file) = (self.child.take(), self.pid_file.take()) else { return };
+        let _ = kill_process_group(process_group, Signal::TERM);
         let wait_for_exit = move || {
             let deadline = Instant::now() + TERMINATE_TIMEOUT;
             while matches!(child.try_wait(), Ok(None)) {
                 if Instant::now() >= deadline {
-                    let _ = kill_process_group(group, Signal::KILL);
+                    let _ = kill_process_group(process_group, Signal::KILL);
                 }
                 std::thread::sleep(EXIT_POLL_INTERVAL);
             }
@@ -100,7 +101,7 @@ impl ChildGuard {
 }
 
 impl LinkGuard for ChildGuard {
-    fn closed(&mut self) -> BoxFuture<'_, bool> {
+    fn wait_until_closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let Some(child) = &mut self.child else { return false };
             child.wait().await.is_ok_and(|status| status.code().is_some())
@@ -110,7 +111,8 @@ impl LinkGuard for ChildGuard {
 
 impl Drop for ChildGuard {
     fn drop(&mut self) {
-        // `Child::id` returns `None` once the child has been reaped, because its pid may have been reused.
+        // `Child::id` returns `None` once the child has been reaped. No signal may be sent then, because another
+        // process may have reused the pid.
         let pid = self.child.as_ref().and_then(Child::id).and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
         let Some(pid) = pid else { return };
         match self.stop_mode {
@@ -149,7 +151,7 @@ pub(super) fn enlarge_pipes(pipes: [BorrowedFd<'_>; 2]) {
     }
 }
 
-/// Spawns `command` with piped stdio.
+/// Spawns `command` with piped stdio. `program` is the name to use in error messages.
 ///
 /// If `control_dir` is given, the process is registered there so that it is killed even if Titan crashes.
 pub(crate) fn spawn_shell(
@@ -173,15 +175,15 @@ pub(super) fn spawn_shell_with(
     let streams = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
     let ((stdin, stdout), stderr) = streams.expect("all three streams are piped");
     enlarge_pipes([stdin.as_fd(), stdout.as_fd()]);
-    let prefix = if stop_mode == StopMode::Graceful { GRACEFUL_PREFIX } else { "child" };
+    let pid_file_prefix = if stop_mode == StopMode::Graceful { GRACEFUL_PID_FILE_PREFIX } else { "child" };
     let pid_file = control_dir
         .zip(child.id())
-        .map(|(control_dir, pid)| control_dir.register_process(&format!("{prefix}-{pid}"), pid));
+        .map(|(control_dir, pid)| control_dir.register_process(&format!("{pid_file_prefix}-{pid}"), pid));
     Ok(HostShell {
         reader: Box::new(stdout),
         writer: Box::new(stdin),
         stderr: StderrTail::capture(stderr),
-        guard: Box::new(ChildGuard { child: Some(child), stop_mode, _pid_file: pid_file }),
+        guard: Box::new(ChildGuard { child: Some(child), stop_mode, pid_file }),
         forwarded_env: BTreeMap::new(),
         login_time: Duration::ZERO,
         started_at,

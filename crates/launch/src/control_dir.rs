@@ -32,7 +32,7 @@ done
 rm -rf "$1"
 wait"#;
 /// The name prefix of PID files whose process the guard stops with SIGTERM instead of SIGKILL.
-pub(super) const GRACEFUL_PREFIX: &str = "gentle";
+pub(super) const GRACEFUL_PID_FILE_PREFIX: &str = "gentle";
 /// How long to wait for the guard process to finish before killing it.
 const GUARD_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,38 +40,38 @@ const GUARD_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct ControlDirectory {
     path: PathBuf,
-    guard: Child,
+    guard_process: Child,
 }
 
 impl ControlDirectory {
-    /// Creates the directory and registers it in `temporaries`. Returns `None` if no host uses ssh or belongs to a
-    /// pool.
+    /// Creates the directory and registers it in `temp_files`. Returns `None` if no host uses ssh, Slurm or Kubernetes.
     pub(crate) fn for_cluster(
         cluster: &Cluster,
         name: &str,
-        temporaries: Option<&TempFileRegistry>,
+        temp_files: Option<&TempFileRegistry>,
     ) -> Result<Option<Self>, Error> {
         if !cluster.hosts.iter().any(|host| matches!(host.reach, Reach::Ssh { .. }) || host.pool().is_some()) {
             return Ok(None);
         }
-        Self::new(&cluster.ssh, name, temporaries).map(Some)
+        Self::new(&cluster.ssh, name, temp_files).map(Some)
     }
 
-    pub(super) fn new(options: &SshOptions, name: &str, temporaries: Option<&TempFileRegistry>) -> Result<Self, Error> {
+    /// Creates the directory `titan-{name}` in the first suitable parent directory.
+    pub(super) fn new(options: &SshOptions, name: &str, temp_files: Option<&TempFileRegistry>) -> Result<Self, Error> {
         let runtime_dir = titan_platform::directories::runtime().filter(|dir| dir.is_dir());
-        let candidates = match &options.control_directory {
+        let parent_candidates = match &options.control_directory {
             Some(dir) => vec![dir.clone()],
             None => runtime_dir.into_iter().chain([PathBuf::from("/tmp"), PathBuf::from("/var/tmp")]).collect(),
         };
         let mut last_error = String::new();
-        for parent in candidates {
+        for parent in parent_candidates {
             let dir = parent.join(format!("titan-{name}"));
             if !fits_socket_path(&dir) {
                 last_error = format!("{} is too long for a socket path", dir.display());
                 continue;
             }
             let create_dir = || Self::create(dir.clone());
-            match temporaries.map_or_else(create_dir, |temporaries| temporaries.create(&dir, create_dir)) {
+            match temp_files.map_or_else(create_dir, |temp_files| temp_files.create(&dir, create_dir)) {
                 Ok(control_dir) => return Ok(control_dir),
                 Err(error) => last_error = format!("{}: {error}", dir.display()),
             }
@@ -87,7 +87,7 @@ impl ControlDirectory {
         command.args(["-c", GUARD_SCRIPT, "titan-guard"]).arg(&path).process_group(0);
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         match command.spawn() {
-            Ok(guard) => Ok(Self { path, guard }),
+            Ok(guard_process) => Ok(Self { path, guard_process }),
             Err(error) => {
                 let _ = fs::remove_dir(&path);
                 Err(error)
@@ -95,6 +95,7 @@ impl ControlDirectory {
         }
     }
 
+    /// Returns the path of the entry `name` in this directory.
     pub(crate) fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
@@ -107,7 +108,8 @@ impl ControlDirectory {
         PidFile { path, pid }
     }
 
-    /// Registers a shell command for the guard to run when Titan exits, even if Titan is killed.
+    /// Registers a shell command for the guard to run when Titan exits, even if Titan is killed. Returns `None` if the
+    /// hook's files cannot be written.
     ///
     /// Each distinct `command` runs once, with all of its registered arguments appended unquoted.
     pub(super) fn register_exit_hook(&self, command: &str, argument: &str) -> Option<ExitHook> {
@@ -123,24 +125,28 @@ impl ControlDirectory {
 
 impl Drop for ControlDirectory {
     fn drop(&mut self) {
-        drop(self.guard.stdin.take());
+        // Closing the guard's stdin makes it clean up and exit.
+        drop(self.guard_process.stdin.take());
         let deadline = Instant::now() + GUARD_EXIT_TIMEOUT;
-        while matches!(self.guard.try_wait(), Ok(None)) && Instant::now() < deadline {
+        while matches!(self.guard_process.try_wait(), Ok(None)) && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let _ = self.guard.kill();
-        let _ = self.guard.wait();
+        let _ = self.guard_process.kill();
+        let _ = self.guard_process.wait();
         let _ = fs::remove_dir_all(&self.path);
     }
 }
 
-/// A command that the guard runs when Titan exits. Dropping the handle does not cancel the command.
+/// A handle to one argument of a command that the guard runs when Titan exits. The argument stays registered if the
+/// handle is dropped.
 #[derive(Debug)]
 pub(super) struct ExitHook {
+    /// The file from which the guard reads the argument.
     path: PathBuf,
 }
 
 impl ExitHook {
+    /// Unregisters the argument. The guard does not run a command that has no arguments left.
     pub(super) fn cancel(self) {
         let _ = fs::remove_file(self.path);
     }

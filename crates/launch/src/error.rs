@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use titan_config::text::printable;
 
 use super::binaries::target_name;
-use super::script::{NO_LOADER, shell_quote};
+use super::script::{MISSING_LOADER_PREFIX, shell_quote};
 use super::ssh_errors::{self, MAX_QUOTED_CHARS};
 
 /// A failure to start or connect to an agent.
@@ -21,13 +21,14 @@ pub struct LaunchError {
     pub kind: LaunchErrorKind,
 }
 
-/// Whether a retry can succeed.
+/// The category of a launch error, which determines whether a retry can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LaunchErrorKind {
     /// Retrying cannot help until the user fixes the cause.
     Permanent,
-    /// The host's name, key or login was rejected. This is permanent for a host that has never connected. Otherwise,
-    /// DNS, a VPN or the directory service may be down temporarily.
+    /// The host's name, its key or the login was rejected. This counts as permanent if the host has never connected. If
+    /// the host has connected before, the cause may be a temporary outage of DNS, a VPN or a user directory such as
+    /// LDAP.
     Rejected,
     /// The host is unreachable, but may recover.
     Unreachable,
@@ -37,7 +38,8 @@ pub enum LaunchErrorKind {
     Busy,
 }
 
-/// Messages that a host's loader or shell prints when it cannot execute the agent, as `(pattern, reason, hint)`.
+/// Messages that a host's loader or shell prints when it cannot execute the agent, as `(pattern, reason, hint)`. In a
+/// pattern, `%` separates substrings that must all occur in the same line.
 const EXEC_FAILURES: &[(&str, &str, &str)] = &[
     ("GLIBC_", "the host's C library (glibc) is too old for this agent", STATIC_AGENT_HINT),
     // Printed by C libraries that emulate glibc.
@@ -103,7 +105,8 @@ impl LaunchError {
     /// The shell exited before it had started the agent.
     pub fn shell_exited(stderr: &str, stdout: &str) -> Self {
         let output = format!("{stdout}\n{stderr}");
-        if let Some(error) = ssh_errors::detect_nologin(&output).or_else(|| Self::detect_exec_failure(&output)) {
+        if let Some(error) = ssh_errors::detect_boot_or_shutdown(&output).or_else(|| Self::detect_exec_failure(&output))
+        {
             return error;
         }
         let reason = match truncated_last_line(&output) {
@@ -119,10 +122,11 @@ impl LaunchError {
     /// A host's `command` exited before its shell had started the agent.
     pub(crate) fn command_exited(command: &[String], stderr: &str, stdout: &str) -> Self {
         let output = format!("{stdout}\n{stderr}");
-        if let Some(error) = ssh_errors::detect_nologin(&output) {
+        if let Some(error) = ssh_errors::detect_boot_or_shutdown(&output) {
             return error;
         }
-        // Advice such as "See 'kubectl exec --help'" may follow the error.
+        // Prefer the last line that mentions an error, because advice such as "See 'kubectl exec --help'" may follow
+        // it.
         let error_line = output.lines().rfind(|line| line.to_ascii_lowercase().contains("error"));
         let reason = match truncated_last_line(error_line.unwrap_or(&output)) {
             Some(line) => format!("{} failed: {line}", command[0]),
@@ -139,7 +143,7 @@ impl LaunchError {
         Self::new(reason, Some(hint), LaunchErrorKind::Unreachable)
     }
 
-    /// The agent exited before it had sent its hello message.
+    /// The agent exited before it had sent its handshake message.
     pub fn agent_exited(stderr: &str) -> Self {
         let detail = truncated_last_line(stderr).unwrap_or_else(|| "no error output".to_owned());
         Self::detect_exec_failure(stderr).unwrap_or_else(|| {
@@ -149,7 +153,7 @@ impl LaunchError {
 
     /// Returns an error if `output` shows that the host cannot execute the agent.
     fn detect_exec_failure(output: &str) -> Option<Self> {
-        if let Some((_, loader)) = output.split_once(NO_LOADER) {
+        if let Some((_, loader)) = output.split_once(MISSING_LOADER_PREFIX) {
             let loader = loader.lines().next().unwrap_or_default().trim();
             let reason = format!("the agent's dynamic loader {loader} is missing on the host");
             return Some(Self::new(reason, Some(STATIC_AGENT_HINT.to_owned()), LaunchErrorKind::Permanent));
@@ -180,8 +184,8 @@ impl LaunchError {
         Self::new(reason, Some(hint.to_owned()), LaunchErrorKind::Permanent)
     }
 
-    /// The start script failed to install the agent or to enter the `workdir`.
-    pub(crate) fn install_failed(reason: &str) -> Self {
+    /// The script that starts the agent failed to install it or to enter the host's `workdir`.
+    pub(crate) fn start_script_failed(reason: &str) -> Self {
         // The hint does not apply to `workdir` errors.
         let hint =
             (!reason.contains("workdir")).then(|| "check the host's disk space and the network connection".to_owned());
@@ -195,7 +199,7 @@ impl LaunchError {
         Self::new(reason, Some(hint.to_owned()), LaunchErrorKind::Permanent)
     }
 
-    /// The start script printed a line that is not part of the protocol.
+    /// The script that starts the agent printed a line that is not part of the protocol.
     pub(crate) fn unexpected_output(host: &str, line: &str) -> Self {
         let line: String = line.chars().take(100).collect();
         Self::new(
@@ -238,7 +242,8 @@ impl LaunchError {
 pub fn install_hint(target: &str) -> String {
     const SCRIPT: &str = "packaging/install-agent";
     let architecture = target.trim_end_matches("-linux");
-    // The sources remain available after `cargo install`, unless Cargo's cache has been cleaned.
+    // Prefer the script's absolute path in the source tree. That path still exists after `cargo install`, unless
+    // Cargo's cache has been cleaned.
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap_or(Path::new("")).join(SCRIPT);
     match script.to_str().filter(|_| script.is_file()) {
         Some(script) => format!("build and install the agent: {} {architecture}", shell_quote(script)),
@@ -284,16 +289,22 @@ mod tests {
     }
 
     #[test]
-    fn rc_file_permission_error_is_not_exec_failure() {
-        let rc_error = "bash: /etc/profile.d/site.sh: Permission denied\n";
-        assert_eq!(LaunchError::agent_exited(rc_error).kind, LaunchErrorKind::Unreachable, "the connection was lost");
-        let noexec_error = format!("{rc_error}sh: 66: exec: /home/me/.cache/titan/agent-1f: Permission denied\n");
+    fn startup_file_permission_error_is_not_exec_failure() {
+        let startup_file_error = "bash: /etc/profile.d/site.sh: Permission denied\n";
+        assert_eq!(
+            LaunchError::agent_exited(startup_file_error).kind,
+            LaunchErrorKind::Unreachable,
+            "expected a retryable error"
+        );
+        let noexec_error =
+            format!("{startup_file_error}sh: 66: exec: /home/me/.cache/titan/agent-1f: Permission denied\n");
         assert!(LaunchError::agent_exited(&noexec_error).reason.contains("cannot execute the agent"));
     }
 
     #[test]
     fn missing_loader_suggests_static_agent() {
-        let stderr = format!("sh: exec: line 66: /root/agent-1: not found\n{NO_LOADER}/lib/ld-linux-aarch64.so.1\n");
+        let stderr =
+            format!("sh: exec: line 66: /root/agent-1: not found\n{MISSING_LOADER_PREFIX}/lib/ld-linux-aarch64.so.1\n");
         let error = LaunchError::agent_exited(&stderr);
         assert_eq!(error.reason, "the agent's dynamic loader /lib/ld-linux-aarch64.so.1 is missing on the host");
         let hint = error.hint.unwrap();

@@ -1,10 +1,11 @@
-//! Fuzzes the parser for the output that a host's shell prints before the agent starts.
+//! Fuzzes the parser for the output that a host's shell prints before the agent starts. The parser returns the lines
+//! that start with a marker, here `mark`, and buffers all other output.
 
 use titan_fuzz::{check, draw, mutate, with_memory_limit};
 
 use super::bootstrap::MarkedLineReader;
 
-/// Allows for twice the limit on unmarked output, plus the overhead of growing the buffers.
+/// Allows for the parser's two size-limited buffers, plus the overhead of growing them.
 const MEMORY_LIMIT_BYTES: usize = 4 << 20;
 
 fn arbitrary_output() -> Vec<u8> {
@@ -25,10 +26,10 @@ fn marked_lines_in_shell_output() {
     check!(|| {
         let output = arbitrary_output();
         with_memory_limit(MEMORY_LIMIT_BYTES + 4 * output.len(), || {
-            let mut lines = MarkedLineReader::new("mark");
+            let mut line_reader = MarkedLineReader::new("mark");
             let mut stream = &output[..];
             runtime.block_on(async {
-                while let Ok(line) = lines.next_line(&mut stream).await {
+                while let Ok(line) = line_reader.next_line(&mut stream).await {
                     assert!(!line.contains('\n'));
                 }
             });

@@ -1,4 +1,5 @@
-//! The client side of [`titan_proto::helper`], which sends requests to a host outside an agent session.
+//! The client side of [`titan_proto::helper`]. In *helper mode*, an agent runs no tasks and only answers requests, such
+//! as to list or download the files on its host.
 
 use std::io;
 use std::time::Duration;
@@ -51,13 +52,14 @@ pub fn storage_host(host: &Host) -> Host {
 }
 
 impl HelperClient {
+    /// Starts an agent in helper mode on `host`.
     pub async fn connect(host: &Host, context: &LaunchContext) -> Result<Self, HelperError> {
         let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &context.ssh);
         Ok(Self(launcher.launch(context, helper::HELPER_MODE_ARG).await?))
     }
 
     pub async fn send(&mut self, request: &HelperRequest) -> Result<(), HelperError> {
-        let frame = helper::encode_frame(request).map_err(|error| HelperError::RequestFailed(error.to_string()))?;
+        let frame = helper::encode_message(request).map_err(|error| HelperError::RequestFailed(error.to_string()))?;
         let writer = &mut self.0.writer;
         let result = timeout(STALL_TIMEOUT, async { writer.write_all(&frame).await.and(writer.flush().await) }).await;
         self.map_io_error(result.unwrap_or_else(|elapsed| Err(elapsed.into()))).await
@@ -66,9 +68,9 @@ impl HelperClient {
     pub async fn receive(&mut self, time_limit: Duration) -> Result<HelperReply, HelperError> {
         let reader = &mut self.0.reader;
         let read_reply = async {
-            let mut prefix = [0; 4];
-            reader.read_exact(&mut prefix).await?;
-            let mut bytes = vec![0; helper::parse_length(prefix).ok_or(io::ErrorKind::InvalidData)?];
+            let mut length_prefix = [0; 4];
+            reader.read_exact(&mut length_prefix).await?;
+            let mut bytes = vec![0; helper::parse_length(length_prefix).ok_or(io::ErrorKind::InvalidData)?];
             reader.read_exact(&mut bytes).await?;
             codec::decode_compact(&bytes).map_err(io::Error::other)
         };

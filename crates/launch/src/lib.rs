@@ -19,20 +19,21 @@
 //! - [`login_limiter`]: limits the concurrent logins to each sshd.
 //!
 //! # Allocations
-//! - The engine's driver decides when it needs the hosts of a pool, and an [`Allocator`] requests them from the
-//!   scheduler.
-//! - A local `srun` job exits when its connection closes. An `sbatch` job or a pod keeps running: its main process is a
-//!   *placeholder* script, which starts a shell for each connection. The agent therefore belongs to the job rather than
-//!   to the step or `exec` session that connected to it.
-//! - Once the scheduler reports that a job has ended, its tasks are rescheduled without waiting for the lease to
-//!   expire.
+//! - A *pool* is a group of hosts that Slurm or Kubernetes allocates on demand. The batch engine decides when it needs
+//!   these hosts, and an [`Allocator`] requests them from the scheduler.
+//! - A job that a local `srun` started exits when its connection closes. An `sbatch` job or a pod keeps running: its
+//!   main process is a *placeholder* script, which starts a shell for each connection. The agent therefore belongs to
+//!   the job rather than to the Slurm step or `kubectl exec` session that connected to it.
+//! - Once the scheduler reports that a job has ended, its tasks are rescheduled without waiting for the agent's lease
+//!   to expire.
 //! - A *gateway* process on a login node runs all Slurm commands over one ssh session, because sshd allows only ten
 //!   sessions per connection. The leader of a detached batch starts the gateway through the login node's host daemon.
 //! - If Titan is killed, the guard process cancels its jobs and pods. The leader of a detached batch has no guard
 //!   process, because the next leader adopts its jobs and pods.
 //!
 //! # Logins
-//! Titan tries its own ssh login before the user's ControlMaster, which may be stale or closed at any time.
+//! Titan first tries to open its own ssh connection. The user's ControlMaster is only a fallback, because it may be
+//! stale, or may be closed at any time.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "self-explanatory items of this internal crate are undocumented")]
@@ -103,7 +104,7 @@ pub struct LaunchContext {
     /// Distinguishes the batch from other batches with the same ID.
     pub batch_token: String,
     pub batch_dir: Option<PathBuf>,
-    /// How long an allocation without a running agent waits for a connection.
+    /// The duration of an agent's lease. An allocation without a running agent waits this long for a connection.
     pub lease: Duration,
     /// The working directory of local processes. If `None`, they inherit Titan's.
     pub working_dir: Option<PathBuf>,
@@ -112,13 +113,14 @@ pub struct LaunchContext {
 impl LaunchContext {
     /// Creates the context for launching agents on the hosts of `cluster`.
     ///
-    /// The control socket directory is named after `name` and registered in `temporaries`.
-    pub fn new(cluster: &Cluster, name: &str, temporaries: Option<&TempFileRegistry>) -> Result<Self, Error> {
+    /// The control socket directory is named after `name` and registered in `temp_files`. `name` also serves as the
+    /// batch ID until [`Self::for_batch`] replaces it.
+    pub fn new(cluster: &Cluster, name: &str, temp_files: Option<&TempFileRegistry>) -> Result<Self, Error> {
         Ok(Self {
             binaries: BinaryCache::default(),
             login_limiter: LoginLimiter::default(),
             gateways: GatewayPool::default(),
-            control_dir: ControlDirectory::for_cluster(cluster, name, temporaries)?,
+            control_dir: ControlDirectory::for_cluster(cluster, name, temp_files)?,
             ssh: cluster.ssh.clone(),
             locale: None,
             batch_id: name.to_owned(),
@@ -147,7 +149,7 @@ fn derive_token(secret: u64) -> String {
     sha256_hex(&secret.to_le_bytes())[..16].to_owned()
 }
 
-/// A connection to an agent. The first message on it is the agent's hello.
+/// A connection to an agent. The agent sends the first message, which starts the handshake.
 pub struct AgentLink {
     pub reader: Box<dyn AsyncRead + Send + Unpin>,
     pub writer: Box<dyn AsyncWrite + Send + Unpin>,
@@ -161,14 +163,15 @@ pub struct AgentLink {
 /// Owns the local processes of a connection, and kills them when dropped.
 pub trait LinkGuard: Send {
     /// Waits until the remote end closes the connection. Returns `true` if the local process exited without a signal.
-    fn closed(&mut self) -> BoxFuture<'_, bool>;
+    fn wait_until_closed(&mut self) -> BoxFuture<'_, bool>;
 }
 
 /// Metrics of a launch, for progress output and reports.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct LaunchStats {
     /// The time it took to open a shell, or zero if the launcher does not use one.
-    pub login: Duration,
+    #[serde(rename = "login")]
+    pub login_time: Duration,
     /// The number of bytes uploaded to install the agent. `None` if the launcher never uploads an agent.
     pub sent_bytes: Option<u64>,
 }
@@ -213,6 +216,7 @@ pub struct HostShell {
     pub forwarded_env: BTreeMap<String, String>,
     /// The duration of the login, or zero while it is in progress.
     pub login_time: Duration,
+    /// When Titan started to open the shell, including the login.
     pub started_at: Instant,
     /// Held until the shell's first output shows that the login has completed.
     pub login_permit: Option<LoginPermit>,
@@ -229,12 +233,9 @@ pub trait Transport: Send + Sync {
         &self,
         cluster: &Cluster,
         name: &str,
-        temporaries: Option<&TempFileRegistry>,
+        temp_files: Option<&TempFileRegistry>,
     ) -> Result<LaunchContext, Error> {
-        Ok(LaunchContext {
-            locale: TaskLocale::for_cluster(cluster),
-            ..LaunchContext::new(cluster, name, temporaries)?
-        })
+        Ok(LaunchContext { locale: TaskLocale::for_cluster(cluster), ..LaunchContext::new(cluster, name, temp_files)? })
     }
 
     fn launcher(&self, host: &Host, options: &SshOptions) -> Arc<dyn Launcher>;

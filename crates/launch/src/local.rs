@@ -25,10 +25,10 @@ impl LocalLauncher {
     }
 
     fn spawn_agent(&self, context: &LaunchContext, rendezvous: &str) -> Result<AgentLink, LaunchError> {
-        let AgentSettings { agent, env, workdir, .. } = &self.settings;
+        let AgentSettings { agent_path, env, workdir, .. } = &self.settings;
         let command =
-            agent.as_ref().map_or_else(|| executable::command(None), |agent| Ok(std::process::Command::new(agent)));
-        // The command does not need to be detached, because the agent creates its own session.
+            agent_path.as_ref().map_or_else(|| executable::command(None), |path| Ok(std::process::Command::new(path)));
+        // There is no need for `setsid` here, because the agent starts a new session itself.
         let mut command = Command::from(command.map_err(|error| LaunchError::spawn_failed("titan", &error))?);
         let program = command.as_std().get_program().to_owned();
         command.arg(AGENT_SUBCOMMAND).arg(rendezvous).envs(env);
@@ -38,6 +38,7 @@ impl LocalLauncher {
         if let Some(limit) = self.open_file_limit {
             command.env(fd_limit::ORIGINAL_LIMIT_VARIABLE, limit.to_string());
         }
+        // The host's `workdir` is relative to the directory in which Titan runs local processes.
         let workdir = workdir.as_ref().map(|dir| match &context.working_dir {
             Some(base_dir) => base_dir.join(dir),
             None => dir.clone(),

@@ -32,7 +32,8 @@ impl TaskLocale {
         Self(locale_vars)
     }
 
-    /// Returns the locale that was passed to this host daemon, in the format of [`Self::encode_for_host`].
+    /// Returns the locale that Titan passed to this process when starting it as a host daemon. The locale is read from
+    /// an environment variable, in the format of [`Self::encode_for_host`].
     pub fn inherited() -> Option<Self> {
         let lines = std::env::var(host_environment::LOCALE_VARIABLE).ok()?;
         let variables = lines.lines().filter_map(|line| line.split_once('='));

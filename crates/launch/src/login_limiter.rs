@@ -26,10 +26,10 @@ pub struct LoginLimiter {
 pub type LoginPermit = OwnedSemaphorePermit;
 
 impl LoginLimiter {
-    /// Waits until fewer than `max_logins` logins to `sshd` are in progress.
-    pub(crate) async fn acquire(&self, sshd: &str, max_logins: u32) -> LoginPermit {
+    /// Waits until fewer than `max_logins` logins are in progress to the sshd that `sshd_key` identifies.
+    pub(crate) async fn acquire(&self, sshd_key: &str, max_logins: u32) -> LoginPermit {
         let new_semaphore = || Arc::new(Semaphore::new(max_logins.max(1) as usize));
-        let semaphore = Arc::clone(lock(&self.semaphores).entry(sshd.to_owned()).or_insert_with(new_semaphore));
+        let semaphore = Arc::clone(lock(&self.semaphores).entry(sshd_key.to_owned()).or_insert_with(new_semaphore));
         semaphore.acquire_owned().await.expect("the semaphore is never closed")
     }
 }

@@ -15,24 +15,29 @@ use titan_platform::sync::lock;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 
-/// Minimum interval between checks of a deadline that a prompt is extending.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum interval between checks of a [`LaunchDeadline`] while an active prompt keeps postponing it.
+const MIN_DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A callback that receives the host's name before a prompt, and `None` after it. It must not block.
 pub type PromptListener = fn(Option<&str>);
 
 struct PromptState {
+    /// `None` while prompts are disabled.
     listener: Option<PromptListener>,
-    /// The start of the current prompt.
-    active_since: Option<Instant>,
+    /// When the active prompt started. `None` if no prompt is active.
+    prompt_started_at: Option<Instant>,
     /// The total duration of the finished prompts.
     total_duration: Duration,
     /// The number of prompts that have timed out.
     timeout_count: u32,
 }
 
-static STATE: Mutex<PromptState> =
-    Mutex::new(PromptState { listener: None, active_since: None, total_duration: Duration::ZERO, timeout_count: 0 });
+static STATE: Mutex<PromptState> = Mutex::new(PromptState {
+    listener: None,
+    prompt_started_at: None,
+    total_duration: Duration::ZERO,
+    timeout_count: 0,
+});
 static TERMINAL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Enables prompts.
@@ -50,8 +55,8 @@ pub fn is_enabled() -> bool {
     lock(&STATE).listener.is_some()
 }
 
-/// An active prompt, with exclusive use of the terminal. Dropping an unfinished prompt restores the terminal's
-/// settings.
+/// An active prompt, with exclusive use of the terminal. Dropping it restores the terminal's settings, unless
+/// [`Self::mark_finished`] was called.
 pub(super) struct TerminalPrompt {
     terminal: File,
     saved_settings: Termios,
@@ -78,7 +83,7 @@ impl TerminalLock {
         let listener = lock(&STATE).listener.filter(|_| io::stderr().is_terminal())?;
         let terminal = File::options().read(true).write(true).open("/dev/tty").ok().filter(is_foreground)?;
         let saved_settings = tcgetattr(&terminal).ok()?;
-        lock(&STATE).active_since = Some(Instant::now());
+        lock(&STATE).prompt_started_at = Some(Instant::now());
         listener(Some(host));
         Some(TerminalPrompt { terminal, saved_settings, listener, is_finished: false, _lock: self.0 })
     }
@@ -105,7 +110,7 @@ impl Drop for TerminalPrompt {
             let _ = self.terminal.write_all(b"\n");
         }
         let mut state = lock(&STATE);
-        let duration = state.active_since.take().map(|since| since.elapsed()).unwrap_or_default();
+        let duration = state.prompt_started_at.take().map(|started_at| started_at.elapsed()).unwrap_or_default();
         state.total_duration += duration;
         drop(state);
         (self.listener)(None);
@@ -118,7 +123,7 @@ fn is_foreground(terminal: &File) -> bool {
 
 fn total_prompt_time() -> Duration {
     let state = lock(&STATE);
-    state.total_duration + state.active_since.map(|since| since.elapsed()).unwrap_or_default()
+    state.total_duration + state.prompt_started_at.map(|started_at| started_at.elapsed()).unwrap_or_default()
 }
 
 /// A deadline for connecting to a host. Time spent at prompts does not count, because prompts have their own timeout.
@@ -130,6 +135,7 @@ pub struct LaunchDeadline {
 }
 
 impl LaunchDeadline {
+    /// Returns a deadline that expires after `duration`, plus any time spent at prompts.
     pub fn after(duration: Duration) -> Self {
         Self { expires_at: Instant::now() + duration, initial_prompt_time: Some(total_prompt_time()) }
     }
@@ -152,10 +158,11 @@ impl LaunchDeadline {
         loop {
             let previous_expiry = self.effective_expiry();
             let result = timeout_at(wake_at, &mut future).await;
+            // A timeout is final only if no prompt has postponed the deadline meanwhile.
             if result.is_ok() || self.effective_expiry() == previous_expiry {
                 return result;
             }
-            wake_at = self.effective_expiry().max(Instant::now() + CHECK_INTERVAL);
+            wake_at = self.effective_expiry().max(Instant::now() + MIN_DEADLINE_CHECK_INTERVAL);
         }
     }
 

@@ -28,15 +28,15 @@ use titan_platform::bundle::{EXTENSION, LOADER};
 
 use super::binaries::HostBinary;
 
-/// The free space that a cache directory needs in addition to the agent's size.
+/// The free space, in KiB, that a cache directory needs in addition to the agent's size.
 const SPARE_KIB: usize = 1 << 10;
 
 /// The prefix of the line that the script prints if the agent's dynamic loader is missing. The shell's own message is
 /// just "not found", and may be localized.
-pub(super) const NO_LOADER: &str = "titan: no loader ";
+pub(super) const MISSING_LOADER_PREFIX: &str = "titan: no loader ";
 
-/// The candidate cache directories in shell syntax, in order of preference.
-const CANDIDATES: &str = r#""${XDG_CACHE_HOME:-$HOME/.cache}/titan" "/var/tmp/titan-$u" "/tmp/titan-$u" "/dev/shm/titan-$u" "/run/user/$u/titan""#;
+/// The candidate cache directories in shell syntax, in order of preference. `$u` is the user ID.
+const CACHE_DIR_CANDIDATES: &str = r#""${XDG_CACHE_HOME:-$HOME/.cache}/titan" "/var/tmp/titan-$u" "/tmp/titan-$u" "/dev/shm/titan-$u" "/run/user/$u/titan""#;
 
 /// Returns the script that starts an agent.
 ///
@@ -50,6 +50,23 @@ const CANDIDATES: &str = r#""${XDG_CACHE_HOME:-$HOME/.cache}/titan" "/var/tmp/ti
 ///
 /// The script aborts if an upload takes longer than `upload_timeout`. On hosts where `timeout` kills only its direct
 /// child, a chunk in progress can delay the abort by another `upload_timeout`.
+///
+/// # Shell functions
+/// - `receive PATH` receives an uploaded file, verifies it and installs it at `PATH`.
+/// - `take` appends the chunks to the temporary file, and prints the checksum from the last header.
+/// - `within COMMAND` runs a command with the upload timeout.
+/// - `whole` succeeds if the temporary file has the expected checksum or size.
+/// - `runs COMMAND` succeeds if the agent passes its self-check when started with that command.
+/// - `library INDEX NAME SIZE HASH` requests and installs one shared library.
+/// - `become COMMAND` replaces the shell with the agent. If `exec` fails, `miss_loader` reports a missing dynamic
+///   loader. bash skips the exit trap in that case, so the script sets `execfail` to make bash continue.
+///
+/// # Shell variables
+/// - `d`: the cache directory; `f`: the agent's path; `x`: the temporary file that receives an upload.
+/// - `z`: the upload's encoding; `s`: its expected checksum; `l`: the method by which `within` enforces the timeout.
+/// - `v`: the message to print before the agent starts.
+///
+/// [`prologue`] and [`SHELL_FUNCTIONS`] define the other names.
 pub(crate) fn start_script(
     marker: &str,
     rendezvous: &str,
@@ -59,7 +76,7 @@ pub(crate) fn start_script(
     upload_timeout: Duration,
 ) -> String {
     let exports: String = env.iter().map(|(name, value)| format!("export {name}={}\n", shell_quote(value))).collect();
-    let enter = workdir.map(|dir| {
+    let enter_workdir = workdir.map(|dir| {
         let dir = match dir.strip_prefix("~") {
             Ok(relative) => format!(r#""$HOME"/{}"#, shell_quote(&relative.to_string_lossy())),
             Err(_) => shell_quote(&dir.to_string_lossy()),
@@ -71,7 +88,7 @@ pub(crate) fn start_script(
 {prologue}
 u=$(id -u)
 find_cached
-{enter}x=
+{enter_workdir}x=
 trap '' 13
 trap '[ -z "$x" ] || rm -f "$x"' 0
 trap 'exit 1' 1 2 15
@@ -87,7 +104,7 @@ fi
 f="$d/agent-$h"
 set -- "$f"
 case "$t" in
-{bundles}esac
+{library_cases}esac
 trap - 0 1 2 13 15
 say "$v"
 become "$@"
@@ -110,10 +127,10 @@ say library "$z" "$1"
 receive "$f.{EXTENSION}/$2"
 }}
 take() {{
-within='within() {{ case "$l" in pipe) piped "$@";; new) timeout {seconds} "$@";; old) timeout -t {seconds} "$@";; *) "$@";; esac; }}
+within='within() {{ case "$l" in pipe) piped "$@";; new) timeout {timeout_secs} "$@";; old) timeout -t {timeout_secs} "$@";; *) "$@";; esac; }}
 piped() {{ {{
 {{ sh -c "echo \$\$ >&4; exec \"\$@\" 4>&-" sh "$@" 4>&1 >&5 5>&-; echo "$?"; }} |
-sh -c "read p; read -t {seconds} r || {{ kill \$p; r=1; }}; exit \$r"
+sh -c "read p; read -t {timeout_secs} r || {{ kill \$p; r=1; }}; exit \$r"
 }} 5>&1; }}'
 pieces='taken() {{ within head -c "$k" 3>&-; }}
 while read -r k z s; do
@@ -150,24 +167,26 @@ exit 126
 }}
 miss_loader() {{
 l=$(head -c 4096 "$1" | tr '\000' '\n' | grep '^/.*ld' | head -n 1)
-[ -z "$l" ] || [ -e "$l" ] || echo "{NO_LOADER}$l"
+[ -z "$l" ] || [ -e "$l" ] || echo "{MISSING_LOADER_PREFIX}$l"
 }}
-{functions}
+{shell_functions}
 titan_start; }}
 "#,
         prologue = prologue(marker, binaries),
-        functions = functions(),
-        enter = enter.unwrap_or_default(),
-        seconds = upload_timeout.as_secs().max(1),
-        bundles = binaries.iter().filter(|binary| !binary.libraries.is_empty()).map(bundle_case).collect::<String>(),
+        shell_functions = shell_functions(),
+        enter_workdir = enter_workdir.unwrap_or_default(),
+        timeout_secs = upload_timeout.as_secs().max(1),
+        library_cases =
+            binaries.iter().filter(|binary| !binary.libraries.is_empty()).map(library_upload_case).collect::<String>(),
     )
 }
 
 /// Returns the `case` branch that handles a host with incompatible libraries. It requests the agent's own libraries and
-/// loader, and sets the positional parameters to a command that uses them.
-fn bundle_case(binary: &HostBinary) -> String {
+/// loader, stores them in a directory next to the agent, and sets the positional parameters to a command that uses
+/// them.
+fn library_upload_case(binary: &HostBinary) -> String {
     let libraries = binary.libraries.iter().enumerate();
-    let uploads: String = libraries
+    let upload_commands: String = libraries
         .map(|(index, library)| {
             format!("library {index} {} {} {}\n", shell_quote(&library.name), library.payload.len(), library.hash)
         })
@@ -176,7 +195,7 @@ fn bundle_case(binary: &HostBinary) -> String {
         r#"'{}') if ! runs "$f"; then
 set -- "$f.{EXTENSION}/{LOADER}" --library-path "$f.{EXTENSION}" "$f"
 if ! runs "$@"; then
-{uploads}fi
+{upload_commands}fi
 fi;;
 "#,
         binary.uname
@@ -199,24 +218,27 @@ say fact cores "$(nproc 2>/dev/null || grep -c ^processor /proc/cpuinfo)"
 while read k v w; do [ "$k" = MemTotal: ] && say fact memory_kib "$v"; done </proc/meminfo
 read v w </proc/loadavg && say fact load "$v"
 fi
-g=$({gpus} | tr '\n' '{LINE_SEPARATOR}')
+g=$({detect_gpus} | tr '\n' '{LINE_SEPARATOR}')
 [ -z "$g" ] || say fact gpus "$g"
 find_cached
 say fact cached "${{d:-no}}"
 say end
 }}
-{functions}
+{shell_functions}
 titan_probe; }}
 "#,
-        gpus = format_args!(" {}", titan_agent::gpu::detect::DETECTION_SCRIPT),
+        detect_gpus = format_args!(" {}", titan_agent::gpu::detect::DETECTION_SCRIPT),
+        // Unlike the start script, continue if there is no agent for the host's platform.
         prologue = prologue(marker, binaries).replace("say target \"$t\"; exit 0", "h=none; n=0"),
-        functions = functions(),
+        shell_functions = shell_functions(),
     )
 }
 
 /// Returns a command that removes the agent with the given hash, and its libraries, from all cache directories.
 pub fn remove_agent_command(hash: &str) -> String {
-    format!(r#"u=$(id -u); for d in {CANDIDATES}; do rm -rf "$d/agent-{hash}" "$d/agent-{hash}.{EXTENSION}"; done"#)
+    format!(
+        r#"u=$(id -u); for d in {CACHE_DIR_CANDIDATES}; do rm -rf "$d/agent-{hash}" "$d/agent-{hash}.{EXTENSION}"; done"#
+    )
 }
 
 /// Returns a script that lists Titan's cache directories on a host. It prints `fact cacheN KIB PATH` for each
@@ -224,7 +246,7 @@ pub fn remove_agent_command(hash: &str) -> String {
 ///
 /// If `delete` is set, the script also deletes the files that Titan has created there. Other files are preserved.
 pub(crate) fn clean_script(marker: &str, delete: bool) -> String {
-    let (remove, in_use_check) = if delete { (REMOVE_CACHE, SKIP_IF_IN_USE) } else { (":", "") };
+    let (remove_cache, skip_if_in_use) = if delete { (REMOVE_CACHE, SKIP_IF_IN_USE) } else { (":", "") };
     format!(
         r#"{{ titan_clean() {{
 {prologue}
@@ -232,23 +254,23 @@ u=$(id -u)
 i=0
 for d in CANDIDATES; do
 if ours "$d"; then
-{look}
+{skip_if_in_use}
 i=$((i + 1))
 k=$(du -sk "$d" 2>/dev/null | {{ read a b; echo "$a"; }})
 say fact "cache$i" "${{k:-0}} $d"
-{remove}
+{remove_cache}
 fi
 done
 say end
 }}
-{functions}
+{shell_functions}
 titan_clean; }}
 "#,
+        // This script needs no agent, so continue on any platform.
         prologue = prologue(marker, &[]).replace("say target \"$t\"; exit 0", "h=none; n=0"),
-        functions = functions(),
-        look = in_use_check,
+        shell_functions = shell_functions(),
     )
-    .replace("CANDIDATES", CANDIDATES)
+    .replace("CANDIDATES", CACHE_DIR_CANDIDATES)
 }
 
 /// Deletes Titan's files from the cache directory `$d`. The `chmod` is needed because tasks may have created read-only
@@ -258,9 +280,10 @@ rm -rf "$d/blobs" "$d/kept" "$d/projects" "$d/venvs" "$d/hashes" "$d/locks" "$d"
 rmdir "$d" 2>/dev/null"#;
 
 /// Skips the cache directory `$d` if an agent is running from it, because the agent's tasks may need the cached files.
+/// A running agent is recognized by its argument `watched`.
 ///
-/// Also skips it while a Titan 0.2.0 host daemon has a batch, because such a daemon can only be restarted from its
-/// cached executable.
+/// Also skips the directory while a Titan 0.2.0 host daemon has a batch, because that version's daemon can only be
+/// restarted from its cached executable. Those daemons store their batches in the `deputies` directories.
 const SKIP_IF_IN_USE: &str = r#"b=no
 for p in $(ls -l /proc/[0-9]*/exe 2>/dev/null | grep -F -e " -> $d/agent-" | sed 's|.* /proc/\([0-9]*\)/exe -> .*|\1|'); do
 tr '\000' ' ' 2>/dev/null <"/proc/$p/cmdline" | grep -q ' watched ' && b=yes
@@ -270,12 +293,18 @@ for p in "${XDG_STATE_HOME:-$HOME/.local/state}/titan/deputies" "/var/tmp/titan-
 done
 if [ $b = yes ]; then say fact busy yes; continue; fi"#;
 
-fn functions() -> String {
-    SHELL_FUNCTIONS.replace("SPARE", &SPARE_KIB.to_string()).replace("CANDIDATES", CANDIDATES)
+/// Returns [`SHELL_FUNCTIONS`] with its placeholders filled in.
+fn shell_functions() -> String {
+    SHELL_FUNCTIONS.replace("SPARE", &SPARE_KIB.to_string()).replace("CANDIDATES", CACHE_DIR_CANDIDATES)
 }
 
-/// Returns the start of every script. It defines `say`, which prints a marked line, and sets `h` and `n` to the hash
-/// and size of the agent for the host's platform.
+/// Returns the start of every script. It defines the function `say`, which prints a line with the marker, and these
+/// variables:
+///
+/// - `m`: the marker; `um`: the user's original umask.
+/// - `w`: a suffix for temporary files that is unique across hosts.
+/// - `t`: the host's platform, as printed by `uname -sm`.
+/// - `h`, `n`: the hash and size of the agent for that platform.
 fn prologue(marker: &str, binaries: &[HostBinary]) -> String {
     let cases: String = binaries
         .iter()
@@ -295,7 +324,7 @@ esac"#
     )
 }
 
-/// Shell functions that all scripts share.
+/// Shell functions that all scripts share. `CANDIDATES` and `SPARE` are placeholders for Rust constants.
 ///
 /// - `ours DIR` succeeds if `DIR` is not a symlink, belongs to the user and is inaccessible to others. The setgid bit
 ///   (`S`) is allowed, because it grants no access.

@@ -12,8 +12,8 @@ struct KnownSshError {
     /// The text to search for in each line. `%` separates substrings that must all occur in the line.
     pattern: &'static str,
     summary: &'static str,
-    /// Advice for the user. `{}` is replaced with the ssh destination, and `{forget}` with the command that removes the
-    /// old host key.
+    /// Advice for the user, or empty if there is none. `{}` is replaced with the ssh destination, and `{forget}` with
+    /// the command that removes the old host key.
     hint: &'static str,
     kind: LaunchErrorKind,
 }
@@ -31,38 +31,48 @@ const fn known_error(
 const KNOWN_ERRORS: &[KnownSshError] = &[
     known_error(
         "IDENTIFICATION HAS CHANGED",
-        CHANGED_HOST_KEY,
+        CHANGED_HOST_KEY_SUMMARY,
         "if the change is expected, remove the old key: {forget}, then run: ssh {} true",
         LaunchErrorKind::Rejected,
     ),
     known_error(
         "host key is known for",
-        UNKNOWN_HOST_KEY,
+        UNKNOWN_HOST_KEY_SUMMARY,
         "verify and accept the host key: ssh {} true",
         LaunchErrorKind::Rejected,
     ),
     known_error(
         "Host key verification failed",
-        UNKNOWN_HOST_KEY,
+        UNKNOWN_HOST_KEY_SUMMARY,
         "verify and accept the host key: ssh {} true",
         LaunchErrorKind::Rejected,
     ),
     known_error(
         "Too many authentication failures",
-        TOO_MANY_KEYS,
+        TOO_MANY_KEYS_SUMMARY,
         "specify the correct key in ~/.ssh/config (IdentityFile, IdentitiesOnly yes)",
         LaunchErrorKind::Rejected,
     ),
     known_error(
         "Permission denied",
-        AUTH_FAILED,
+        AUTH_FAILED_SUMMARY,
         "install your key with ssh-copy-id {}; to use a password, open an ssh ControlMaster connection, \
          or run Titan without --no-prompt and with stderr on a terminal",
         LaunchErrorKind::Rejected,
     ),
-    known_error("Temporary failure in name resolution", DNS_FAILURE, DNS_FAILURE_HINT, LaunchErrorKind::Transient),
+    known_error(
+        "Temporary failure in name resolution",
+        DNS_FAILURE_SUMMARY,
+        DNS_FAILURE_HINT,
+        LaunchErrorKind::Transient,
+    ),
     // musl's wording of the same error.
-    known_error("Could not resolve hostname %: Try again", DNS_FAILURE, DNS_FAILURE_HINT, LaunchErrorKind::Transient),
+    known_error(
+        "Could not resolve hostname %: Try again",
+        DNS_FAILURE_SUMMARY,
+        DNS_FAILURE_HINT,
+        LaunchErrorKind::Transient,
+    ),
     known_error(
         "Could not resolve hostname",
         "unknown hostname",
@@ -110,44 +120,49 @@ const KNOWN_ERRORS: &[KnownSshError] = &[
         "if sshd limits concurrent logins, lower max_logins in [ssh]",
         LaunchErrorKind::Busy,
     ),
-    known_error("Connection closed by", CONNECTION_CLOSED, CONNECTION_CLOSED_HINT, LaunchErrorKind::Busy),
-    known_error("Connection reset by", CONNECTION_CLOSED, CONNECTION_CLOSED_HINT, LaunchErrorKind::Busy),
+    known_error("Connection closed by", CONNECTION_CLOSED_SUMMARY, CONNECTION_CLOSED_HINT, LaunchErrorKind::Busy),
+    known_error("Connection reset by", CONNECTION_CLOSED_SUMMARY, CONNECTION_CLOSED_HINT, LaunchErrorKind::Busy),
 ];
 
-const CHANGED_HOST_KEY: &str = "the host key has changed";
-const UNKNOWN_HOST_KEY: &str = "unknown host key";
-const TOO_MANY_KEYS: &str = "ssh offered too many keys";
-const AUTH_FAILED: &str = "authentication failed (no key was accepted, or a password is required)";
-const DNS_FAILURE: &str = "temporary DNS failure";
+const CHANGED_HOST_KEY_SUMMARY: &str = "the host key has changed";
+const UNKNOWN_HOST_KEY_SUMMARY: &str = "unknown host key";
+const TOO_MANY_KEYS_SUMMARY: &str = "ssh offered too many keys";
+const AUTH_FAILED_SUMMARY: &str = "authentication failed (no key was accepted, or a password is required)";
+const DNS_FAILURE_SUMMARY: &str = "temporary DNS failure";
 const DNS_FAILURE_HINT: &str = "check the local network connection and any required VPN, then run: ssh {} true";
-const CONNECTION_CLOSED: &str = "sshd closed the connection";
+const CONNECTION_CLOSED_SUMMARY: &str = "sshd closed the connection";
 const CONNECTION_CLOSED_HINT: &str = "for details, run: ssh {} true";
 
 /// Why a login was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RefusalCause {
-    /// Authentication failed. A second factor counts as a password.
+    /// Authentication failed. The fields indicate which methods the server accepts. A second factor counts as a
+    /// password.
     Credentials {
         accepts_key: bool,
         accepts_password: bool,
     },
     UnknownHostKey,
+    /// The host key has changed, or ssh offered too many keys.
     Other,
 }
 
 impl RefusalCause {
     /// Classifies an error returned by [`diagnose`]. Returns `None` if the error is not a refused login.
     pub(super) fn from_error(error: &LaunchError) -> Option<Self> {
-        if let Some((_, message)) = error.reason.split_once(AUTH_FAILED) {
+        if let Some((_, message)) = error.reason.split_once(AUTH_FAILED_SUMMARY) {
             // After an authentication failure, ssh lists the methods that the server accepts. Without that list, the
             // message refers to a different permission error, such as an unreadable local file.
             let (_, methods) = message.split_once("Permission denied (")?;
             let accepts_password = ["password", "keyboard-interactive"].iter().any(|method| methods.contains(method));
             return Some(Self::Credentials { accepts_key: methods.contains("publickey"), accepts_password });
         }
-        let causes =
-            [(UNKNOWN_HOST_KEY, Self::UnknownHostKey), (CHANGED_HOST_KEY, Self::Other), (TOO_MANY_KEYS, Self::Other)];
-        causes.into_iter().find(|(reason, _)| error.reason.contains(reason)).map(|(_, cause)| cause)
+        let causes = [
+            (UNKNOWN_HOST_KEY_SUMMARY, Self::UnknownHostKey),
+            (CHANGED_HOST_KEY_SUMMARY, Self::Other),
+            (TOO_MANY_KEYS_SUMMARY, Self::Other),
+        ];
+        causes.into_iter().find(|(summary, _)| error.reason.contains(summary)).map(|(_, cause)| cause)
     }
 }
 
@@ -164,8 +179,8 @@ pub(super) fn find_matching_line<'a>(pattern: &str, text: &'a str) -> Option<&'a
 }
 
 /// Returns an error if `output` shows that the host refuses logins because it is booting or shutting down.
-pub(super) fn detect_nologin(output: &str) -> Option<LaunchError> {
-    // Only the pam_nologin entries have no hint.
+pub(super) fn detect_boot_or_shutdown(output: &str) -> Option<LaunchError> {
+    // The messages of pam_nologin, which blocks logins during boot and shutdown, are the only entries without a hint.
     let mut nologin_errors = KNOWN_ERRORS.iter().filter(|error| error.hint.is_empty());
     let (error, line) = nologin_errors.find_map(|error| Some((error, find_matching_line(error.pattern, output)?)))?;
     Some(LaunchError::new(format!("{}: {}", error.summary, shorten_message(line)), None, error.kind))
@@ -193,7 +208,7 @@ pub(super) fn diagnose(destination: &str, log: &str, stderr: &str) -> LaunchErro
     let log_match = KnownSshError::find_in(log);
     let stderr_match = KnownSshError::find_in(stderr);
     let best_match = match log_match {
-        // These errors only mean that the peer closed the connection, so prefer a more specific error from stderr.
+        // A `Busy` error only means that the peer closed the connection, so prefer a more specific error from stderr.
         Some((KnownSshError { kind: LaunchErrorKind::Busy, .. }, _)) => stderr_match.or(log_match),
         _ => log_match.or(stderr_match),
     };
@@ -205,16 +220,17 @@ pub(super) fn diagnose(destination: &str, log: &str, stderr: &str) -> LaunchErro
             LaunchErrorKind::Unreachable,
         );
     };
-    let line = match matched_error.pattern {
-        // The matched line is only a heading. Quote the later line that names the host.
+    let detail_line = match matched_error.pattern {
+        // The matched line is only a heading. Quote the later line "Host key for HOST has changed and you have
+        // requested strict checking" instead.
         "IDENTIFICATION HAS CHANGED" => {
             log.lines().chain(stderr.lines()).find(|line| line.contains("you have requested"))
         }
         // The banner that sshd printed before closing the connection may give the reason.
-        _ if matched_error.summary == CONNECTION_CLOSED => last_line(stderr).or(Some(line)),
+        _ if matched_error.summary == CONNECTION_CLOSED_SUMMARY => last_line(stderr).or(Some(line)),
         _ => Some(line),
     };
-    let detail = line.map(|line| format!(": {}", shorten_message(line))).unwrap_or_default();
+    let detail = detail_line.map(|line| format!(": {}", shorten_message(line))).unwrap_or_default();
     let hint = matched_error
         .hint
         .replace("{forget}", &remove_key_command(&format!("{log}\n{stderr}")))
@@ -285,29 +301,29 @@ mod tests {
 
     #[test]
     fn distinguishes_refused_login_from_unreachable_host() {
-        let cause = |log: &str| RefusalCause::from_error(&diagnose_log(log));
+        let cause_of = |log: &str| RefusalCause::from_error(&diagnose_log(log));
         let key_only = RefusalCause::Credentials { accepts_key: true, accepts_password: false };
         let password_only = RefusalCause::Credentials { accepts_key: false, accepts_password: true };
-        assert_eq!(cause("me@a: Permission denied (publickey,gssapi-with-mic)."), Some(key_only));
-        assert_eq!(cause("me@a: Permission denied (keyboard-interactive)."), Some(password_only));
-        assert_eq!(cause("Host key verification failed."), Some(RefusalCause::UnknownHostKey));
+        assert_eq!(cause_of("me@a: Permission denied (publickey,gssapi-with-mic)."), Some(key_only));
+        assert_eq!(cause_of("me@a: Permission denied (keyboard-interactive)."), Some(password_only));
+        assert_eq!(cause_of("Host key verification failed."), Some(RefusalCause::UnknownHostKey));
         assert_eq!(
-            cause("Received disconnect from a port 22:2: Too many authentication failures"),
+            cause_of("Received disconnect from a port 22:2: Too many authentication failures"),
             Some(RefusalCause::Other)
         );
-        assert_eq!(cause("ssh: connect to host a port 22: Permission denied"), None);
-        assert_eq!(cause("ssh: Could not resolve hostname a: Name or service not known"), None);
+        assert_eq!(cause_of("ssh: connect to host a port 22: Permission denied"), None);
+        assert_eq!(cause_of("ssh: Could not resolve hostname a: Name or service not known"), None);
     }
 
     #[test]
     fn distinguishes_unknown_hostname_from_temporary_dns_failure() {
-        let kind =
+        let kind_of =
             |message: &str| diagnose_log(&format!("ssh: Could not resolve hostname render2: {message}\r\n")).kind;
-        assert_eq!(kind("Name or service not known"), LaunchErrorKind::Rejected);
-        assert_eq!(kind("No address associated with hostname"), LaunchErrorKind::Rejected);
-        assert_eq!(kind("Temporary failure in name resolution"), LaunchErrorKind::Transient);
-        assert_eq!(kind("Try again"), LaunchErrorKind::Transient);
-        assert_eq!(kind("Name does not resolve"), LaunchErrorKind::Rejected);
+        assert_eq!(kind_of("Name or service not known"), LaunchErrorKind::Rejected);
+        assert_eq!(kind_of("No address associated with hostname"), LaunchErrorKind::Rejected);
+        assert_eq!(kind_of("Temporary failure in name resolution"), LaunchErrorKind::Transient);
+        assert_eq!(kind_of("Try again"), LaunchErrorKind::Transient);
+        assert_eq!(kind_of("Name does not resolve"), LaunchErrorKind::Rejected);
     }
 
     #[test]

@@ -66,11 +66,11 @@ impl UploadPayload {
         &self.bytes
     }
 
-    /// Starts an upload to a host that accepts `encoding`.
-    pub(super) fn start_upload(&self, encoding: UploadEncoding) -> AgentUpload {
-        AgentUpload {
+    /// Starts an upload to a host that accepts the given encoding.
+    pub(super) fn start_upload(&self, accepted_encoding: UploadEncoding) -> HostUpload {
+        HostUpload {
             payload: self.clone(),
-            encoding,
+            accepted_encoding,
             fast_link_threshold: FAST_LINK_THRESHOLD,
             offset: 0,
             sent_bytes: 0,
@@ -105,22 +105,22 @@ impl UploadPayload {
 }
 
 /// The state of an upload to one host.
-pub(super) struct AgentUpload {
+pub(super) struct HostUpload {
     payload: UploadPayload,
-    encoding: UploadEncoding,
+    accepted_encoding: UploadEncoding,
     /// [`FAST_LINK_THRESHOLD`], unless a test overrides it.
     pub(super) fast_link_threshold: Duration,
     /// The position of the next chunk in the uncompressed payload.
     offset: usize,
     /// The number of bytes sent so far, after compression.
     sent_bytes: u64,
-    /// The time at which the upload started.
+    /// When sending of the first chunk started. `None` before that.
     started_at: Option<Instant>,
     /// Dropping this cancels the background compression, unless it has already started.
     compression_guard: Option<oneshot::Sender<()>>,
 }
 
-impl AgentUpload {
+impl HostUpload {
     /// Returns the number of bytes sent so far.
     pub(super) fn sent_bytes(&self) -> u64 {
         self.sent_bytes
@@ -136,7 +136,9 @@ impl AgentUpload {
         if rest.is_empty() {
             return Ok(());
         }
-        let (encoding, raw_len) = match (self.encoding, &self.started_at) {
+        // If the host accepts gzip, the first chunk only measures the link's speed. Any other chunk contains all
+        // remaining data.
+        let (encoding, uncompressed_len) = match (self.accepted_encoding, &self.started_at) {
             (UploadEncoding::Plain, _) => (UploadEncoding::Plain, rest.len()),
             (UploadEncoding::Gzip, None) => (UploadEncoding::Plain, rest.len().min(CHUNK_BYTES)),
             (UploadEncoding::Gzip, Some(started_at)) if started_at.elapsed() < self.fast_link_threshold => {
@@ -146,23 +148,24 @@ impl AgentUpload {
         };
         if self.started_at.is_none() {
             self.started_at = Some(Instant::now());
-            self.compression_guard = (raw_len < rest.len()).then(|| self.schedule_compression());
+            self.compression_guard = (uncompressed_len < rest.len()).then(|| self.schedule_compression());
         } else if encoding == UploadEncoding::Plain {
             // The link is fast, so cancel the compression.
             self.compression_guard = None;
         }
         let blocks: Vec<&[u8]> = match encoding {
             UploadEncoding::Gzip => payload.compressed_tail().await.iter().map(Vec::as_slice).collect(),
-            UploadEncoding::Plain => vec![&rest[..raw_len]],
+            UploadEncoding::Plain => vec![&rest[..uncompressed_len]],
         };
         let encoded_len: usize = blocks.iter().map(|block| block.len()).sum();
-        let cksum_suffix = if raw_len == rest.len() { format!(" {}", payload.checksum().await) } else { String::new() };
+        let cksum_suffix =
+            if uncompressed_len == rest.len() { format!(" {}", payload.checksum().await) } else { String::new() };
         writer.write_all(format!("{encoded_len} {}{cksum_suffix}\n", encoding.as_str()).as_bytes()).await?;
         for block in blocks {
             writer.write_all(block).await?;
         }
         writer.flush().await?;
-        self.offset += raw_len;
+        self.offset += uncompressed_len;
         self.sent_bytes += encoded_len as u64;
         Ok(())
     }
@@ -172,14 +175,14 @@ impl AgentUpload {
     fn schedule_compression(&self) -> oneshot::Sender<()> {
         let payload = self.payload.clone();
         let fast_link_threshold = self.fast_link_threshold;
-        let (guard, cancelled) = oneshot::channel();
+        let (cancel_tx, cancel_rx) = oneshot::channel();
         tokio::spawn(boxed(async move {
             payload.checksum().await;
-            if tokio::time::timeout(fast_link_threshold, cancelled).await.is_err() {
+            if tokio::time::timeout(fast_link_threshold, cancel_rx).await.is_err() {
                 payload.compressed_tail().await;
             }
         }));
-        guard
+        cancel_tx
     }
 }
 
@@ -201,9 +204,9 @@ fn gzip(bytes: &[u8]) -> Vec<u8> {
 fn cksum(bytes: &[u8]) -> u32 {
     let mut digest = CKSUM.digest();
     digest.update(bytes);
-    let length = bytes.len().to_le_bytes();
-    let significant_len = length.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    digest.update(&length[..significant_len]);
+    let length_le_bytes = bytes.len().to_le_bytes();
+    let significant_len = length_le_bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    digest.update(&length_le_bytes[..significant_len]);
     digest.finalize()
 }
 

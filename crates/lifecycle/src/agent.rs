@@ -1,4 +1,6 @@
 //! Entry points for the copies of this program that Titan starts as an agent, a gateway or a host daemon.
+//!
+//! A gateway runs several processes on a login node over a single ssh session.
 
 use std::process::ExitCode;
 
@@ -16,12 +18,13 @@ pub fn agent_args() -> Option<Vec<String>> {
 ///
 /// Returns `None` if Titan did not generate the arguments, since a program may define its own `agent` subcommand.
 pub fn run(args: &[String]) -> Option<ExitCode> {
-    if args.first().is_some_and(|name| name == gateway::MODE_ARG) {
+    if args.first().is_some_and(|first_arg| first_arg == gateway::MODE_ARG) {
         return Some(gateway::main());
     }
     #[cfg(target_os = "linux")]
-    if let Some(code) = titan_control::daemon::process::main(args) {
-        return Some(code);
+    if let Some(exit_code) = titan_control::daemon::process::main(args) {
+        return Some(exit_code);
     }
+    // Titan always passes an agent its rendezvous name, which identifies the agent's socket.
     args.iter().any(|arg| is_rendezvous_name(arg)).then(titan_agent::main)
 }

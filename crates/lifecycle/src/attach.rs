@@ -40,8 +40,8 @@ impl BatchHandle {
     ) -> Result<Self, Error> {
         let (InitialBatchState { id, mut specification, journal }, detach_record) =
             block_on(client::find_remote_batch(cluster, id_prefix))?;
-        if let Ok(existing) = store.resolve(id.as_str()) {
-            return Ok(Self::new(existing, frontend));
+        if let Ok(existing_batch) = store.resolve(id.as_str()) {
+            return Ok(Self::new(existing_batch, frontend));
         }
         specification.batch.working_dir = std::env::current_dir()?;
         specification.batch.root = specification.batch.working_dir.clone();
@@ -53,7 +53,7 @@ impl BatchHandle {
 
 /// Returns true if a download may write to the project directory.
 fn writes_project_files(Batch { jobs, output, .. }: &Batch) -> bool {
-    let has_outputs = |job: &Job| !job.is_command() || !job.outputs.is_empty() || job.sync.is_some();
-    let log_paths = [&output.results_dir, &output.joblog_path, &output.report_path, &output.metrics_path];
-    jobs.iter().any(has_outputs) || log_paths.iter().any(|path| path.is_some())
+    let writes_files = |job: &Job| !job.is_command() || !job.outputs.is_empty() || job.sync.is_some();
+    let log_and_report_paths = [&output.results_dir, &output.joblog_path, &output.report_path, &output.metrics_path];
+    jobs.iter().any(writes_files) || log_and_report_paths.iter().any(|path| path.is_some())
 }

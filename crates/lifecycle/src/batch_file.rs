@@ -11,6 +11,7 @@ use titan_spec::batch_file::{self, BatchFileContext, JobEntry, only};
 
 use crate::error::LifecycleError;
 
+/// The batch file to load, and the options for reading it.
 #[derive(Debug)]
 pub struct BatchFileRequest<'a> {
     pub path: &'a Path,
@@ -25,14 +26,15 @@ pub struct BatchFileRequest<'a> {
 pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<Batch, LifecycleError> {
     let mut file = batch_file::read(request.path, &request.context)?;
     let file_info = file.info(request.path, request.display_path);
-    if let Some(name) = request.only {
-        file = only::select(file, name).map_err(Error::from)?;
+    if let Some(job_or_task) = request.only {
+        file = only::select(file, job_or_task).map_err(Error::from)?;
     }
     let root = fs::canonicalize(&file.base_dir)
         .map_err(|source| LifecycleError::BaseDirMissing { path: file.base_dir.clone(), source })?;
     let mut jobs = Vec::new();
     let mut errors = ErrorCollector::default();
     for JobEntry { job, spans, .. } in std::mem::take(&mut file.entries) {
+        // Build the kernel array only to validate its parameters while their location in the file is still known.
         if let RunSpec::KernelPerTask { .. } = &job.run
             && let Err(error) = KernelArray::new(&job)
         {

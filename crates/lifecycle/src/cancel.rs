@@ -52,30 +52,31 @@ pub struct CancelOutcome {
 impl BatchHandle {
     /// Cancels the batch and waits until it has stopped.
     ///
-    /// Calls `execute` if a manager has to run in order to collect the outputs of services.
+    /// Calls `execute` if the batch is interrupted and a manager has to run to collect the outputs of its services.
     pub fn cancel(&self, execute: ExecuteFn<'_>) -> Result<CancelOutcome, LifecycleError> {
-        let path = &self.stored.path;
-        if EndMarker::read(path).is_some() && !self.is_detached() {
-            self.release_allocations();
+        let batch_dir = &self.stored.path;
+        if EndMarker::read(batch_dir).is_some() && !self.is_detached() {
+            self.cancel_leftover_allocations();
         }
-        let cancel =
+        let send_cancel_request =
             async |client: BatchClient| client.request(&BatchRequest::Cancel, &RequiredInputs::default()).await;
-        let end_marker = match self.request("cancel", cancel)? {
+        let end_marker = match self.with_client("cancel", send_cancel_request)? {
             RequestDelivery::Committed => block_on(self.wait_until_stopped())?,
             RequestDelivery::NoManager => None,
         };
-        let end_marker = match end_marker.or_else(|| EndMarker::read(path)) {
+        let end_marker = match end_marker.or_else(|| EndMarker::read(batch_dir)) {
             Some(end_marker) => end_marker,
             None => self.cancel_interrupted(execute)?,
         };
-        Ok(CancelOutcome { has_remote_results: self.release_if_empty(&end_marker)?, end_marker })
+        Ok(CancelOutcome { has_remote_results: self.remove_from_hosts_if_empty(&end_marker)?, end_marker })
     }
 
-    /// Describes the files that `titan fetch` would download.
+    /// Describes the files that tasks have left on the hosts, which `titan fetch` can download.
     pub fn describe_retained_files(&self) -> Vec<String> {
         let specification = self.partial_specification().ok();
-        let summary = specification
-            .and_then(|specification| FileSummary::read(&self.stored.path, &specification.batch, false).ok());
+        let summary = specification.and_then(|specification| {
+            FileSummary::read(&self.stored.path, &specification.batch, /* is_idle */ false).ok()
+        });
         summary.map(|summary| summary.retained_file_messages(&self.stored.command("fetch"))).unwrap_or_default()
     }
 
@@ -87,7 +88,7 @@ impl BatchHandle {
     /// Waits for the batch to stop. Returns `None` if the manager was interrupted before it could stop the batch.
     async fn wait_until_stopped(&self) -> Result<Option<EndMarker>, LifecycleError> {
         let client = BatchClient::new(&self.stored);
-        let stopped = async {
+        let wait_for_exit = async {
             timeout(STOP_TIMEOUT, client.wait_for_exit()).await.unwrap_or_else(|_| {
                 let message = "the request is recorded, but the batch has not stopped yet";
                 Err(Error::local(message).with_hint(format!("check its state: {}", self.stored.command("status"))))
@@ -95,12 +96,12 @@ impl BatchHandle {
         };
         let delayed_notice = async {
             sleep(NOTICE_DELAY).await;
-            let manager = client.owner().process().map_or_else(|| "the hosts".to_owned(), ToString::to_string);
-            self.frontend.progress(&format!("waiting for {manager} to cancel the batch"));
+            let owner = client.owner().process().map_or_else(|| "the hosts".to_owned(), ToString::to_string);
+            self.frontend.progress(&format!("waiting for {owner} to cancel the batch"));
             std::future::pending().await
         };
         let result = tokio::select! {
-            result = stopped => result,
+            result = wait_for_exit => result,
             never = delayed_notice => never,
         };
         result.map_err(|source| LifecycleError::Request {
@@ -113,14 +114,14 @@ impl BatchHandle {
 
     /// Removes a cancelled batch from its hosts if there is nothing to download. Returns `true` if results remain on
     /// the hosts.
-    fn release_if_empty(&self, end_marker: &EndMarker) -> Result<bool, Error> {
+    fn remove_from_hosts_if_empty(&self, end_marker: &EndMarker) -> Result<bool, Error> {
         let Some(detach_record) = DetachRecord::read(&self.stored.path) else { return Ok(false) };
         // The logs of services count as results.
         let has_services = self.partial_specification()?.batch.jobs.iter().any(|job| job.service.is_some());
         if has_services || end_marker.completion.completed + end_marker.completion.failed > 0 {
             return Ok(true);
         }
-        // If a download holds the directory lock, that download will release the batch.
+        // Opening fails if a download holds the directory lock. That download will remove the batch from its hosts.
         let Ok(opened) =
             self.store().open_for_transfer(&self.stored, &|legacy| self.frontend.convert_legacy_hosts(legacy))
         else {
@@ -140,7 +141,7 @@ impl BatchHandle {
         let messages = [vec![self.describe_outcome(end_marker)], self.describe_retained_files()].concat();
         output_files::write_messages(&self.stored.path, &messages)?;
         block_on(async {
-            self.release(&detach_record).await;
+            self.remove_from_hosts(&detach_record).await;
             Ok(false)
         })
     }
@@ -152,7 +153,7 @@ impl BatchHandle {
             return Ok(end_marker);
         }
         let opened = self.open_for_hosts()?;
-        self.stop_agents(&opened);
+        self.shut_down_agents_or_warn(&opened);
         let OpenedBatch { directory, specification, recovered } = opened;
         let counts = recovered.counts();
         let completion = BatchCompletion {
@@ -173,7 +174,7 @@ impl BatchHandle {
             .any(|outcome| specification.batch.jobs[outcome.task.job.0 as usize].is_command())
         {
             directory.journal().append([JournalEntry::CancelRequested], None);
-            directory.keep_unprinted().map_err(cancel_error)?;
+            directory.keep_unprinted_results().map_err(cancel_error)?;
         }
         let EndMarker { state, exit_code, at_ms, .. } = end_marker;
         directory
@@ -182,18 +183,18 @@ impl BatchHandle {
         Ok(end_marker)
     }
 
-    /// Runs a manager to cancel a killed batch if its services have output files.
+    /// Cancels an interrupted batch by running a manager, but only if one of its services has output files.
     ///
     /// A service delivers its outputs only when it is stopped gracefully, which requires a manager.
     fn collect_service_outputs(&self, execute: ExecuteFn<'_>) -> Result<(), LifecycleError> {
         let mut open_batch = OpenBatch::from_existing(self, self.open_for_hosts()?, RunMode::Resumed);
         let OpenBatch { batch, directory, recovered, .. } = &mut open_batch;
-        let has_outputs = batch.jobs.iter().any(|job| job.service.is_some() && job.has_output_files());
-        if !has_outputs || recovered.exit.is_some() || recovered.is_cancel_requested || !batch.root.is_dir() {
+        let has_service_outputs = batch.jobs.iter().any(|job| job.service.is_some() && job.has_output_files());
+        if !has_service_outputs || recovered.exit.is_some() || recovered.is_cancel_requested || !batch.root.is_dir() {
             return Ok(());
         }
         batch.add_hosts(&recovered.added_hosts);
-        // The manager also delivers any results that have not been printed yet.
+        // The manager also prints any results that were not printed before. Reset all other output settings.
         let tag = if *batch.output.mode.tag() == LineTag::None { LineTag::None } else { LineTag::Values };
         let mut mode = TaskOutputMode::grouped(OutputOrder::Completion, tag);
         if batch.output.mode.is_muted() || batch.output.json {
@@ -201,7 +202,7 @@ impl BatchHandle {
         }
         batch.output = OutputSettings { mode, verbosity: Verbosity::Quiet, ..OutputSettings::default() };
         directory.journal().append([JournalEntry::CancelRequested], None);
-        recovered.add(JournalEntry::CancelRequested, true);
+        recovered.apply(JournalEntry::CancelRequested, /* is_synced */ true);
         match execute(open_batch) {
             // Abort the cancellation on a local error, so that `titan resume` can still deliver the outputs.
             Err(error) if error.kind() == ErrorKind::Local => return Err(error),
@@ -211,9 +212,10 @@ impl BatchHandle {
         Ok(())
     }
 
-    /// Cancels the Slurm jobs and pods of a finished batch, in case their scheduler was unreachable when the batch
+    /// Cancels the Slurm jobs and pods of a finished batch, in case Slurm or Kubernetes was unreachable when the batch
     /// finished.
-    fn release_allocations(&self) {
+    fn cancel_leftover_allocations(&self) {
+        // Only a pool that acquires its hosts on demand has an idle timeout.
         let is_on_demand = |host: &Host| host.pool().is_some_and(|pool| pool.idle.is_some());
         if self
             .partial_specification()
@@ -221,22 +223,22 @@ impl BatchHandle {
             && let Ok(mut opened) = self.open_for_hosts()
         {
             opened.specification.batch.cluster.hosts.retain(is_on_demand);
-            self.stop_agents(&opened);
+            self.shut_down_agents_or_warn(&opened);
         }
     }
 
-    /// Stops the agents that are still running. Warns about unreachable agents, which exit only when their lease
+    /// Shuts down the agents that are still running. Warns about unreachable agents, which exit only when their lease
     /// expires.
-    fn stop_agents(&self, opened: &OpenedBatch) {
-        let unreachable = match block_on(shut_down_agents(opened)) {
-            Ok(unreachable) if unreachable.is_empty() => return,
-            Ok(unreachable) => unreachable,
+    fn shut_down_agents_or_warn(&self, opened: &OpenedBatch) {
+        let unreachable_hosts = match block_on(shut_down_agents(opened)) {
+            Ok(unreachable_hosts) if unreachable_hosts.is_empty() => return,
+            Ok(unreachable_hosts) => unreachable_hosts,
             Err(error) => return self.frontend.warn(&error.to_string()),
         };
         let display_name = |host: &&Host| printable(&host.pool().map_or_else(|| host.name.clone(), |pool| pool.name));
-        let mut names: Vec<String> = unreachable.iter().map(display_name).collect();
+        let mut names: Vec<String> = unreachable_hosts.iter().map(display_name).collect();
         names.dedup();
-        let retry_hint = match unreachable.iter().any(|host| host.pool().is_some()) {
+        let retry_hint = match unreachable_hosts.iter().any(|host| host.pool().is_some()) {
             true => format!("\n  to cancel its jobs or pods sooner, run again: {}", self.stored.command("cancel")),
             false => String::new(),
         };
@@ -255,8 +257,9 @@ async fn shut_down_agents(
     let context =
         LaunchContext::new(cluster, directory.id().as_str(), Some(&directory.temp_files()))?.for_batch(directory);
     let secret = specification.secret;
+    // Agents obey the manager with the highest epoch, so use a higher one than the batch's last manager.
     let epoch = Epoch(recovered.epoch.0 + 1);
-    let shut_down = move |host: Host, context: Arc<LaunchContext>| async move {
+    let shut_down_on_host = move |host: Host, context: Arc<LaunchContext>| async move {
         // The working directory may have been deleted, and is not needed to reach the agent.
         let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &context.ssh);
         if let Some(allocator) = launcher.allocator() {
@@ -268,18 +271,19 @@ async fn shut_down_agents(
         shut_down_agent(link, agent, epoch).await;
         Ok(())
     };
-    let results = on_each_host(cluster, &Arc::new(context), shut_down).await;
+    let results = on_each_host(cluster, &Arc::new(context), shut_down_on_host).await;
     Ok(cluster.hosts.iter().zip(results).filter(|(_, (_, result))| result.is_err()).map(|(host, _)| host).collect())
 }
 
-/// Imports the output and retained-file records of interrupted tasks from a detached batch's snapshot.
+/// Copies the output of interrupted attempts, and the lists of files left on the hosts, from the downloaded snapshot of
+/// a detached batch to the batch's local directory.
 ///
-/// `titan logs` and `titan fetch` need them after the batch has been removed from its hosts.
-fn import_interrupted_output(snapshot: &Path, directory: &BatchDir) -> Result<(), Error> {
+/// `titan logs` and `titan fetch` need both after the batch has been removed from its hosts.
+fn import_interrupted_output(snapshot_dir: &Path, directory: &BatchDir) -> Result<(), Error> {
     let existing_reports = RetainedFileIndex::read(directory.path())?.reports;
-    view::read_journal(snapshot, |entry| match &entry {
+    view::read_journal(snapshot_dir, |entry| match &entry {
         JournalEntry::Timeline { event: TimelineEvent::AttemptWasted { attempt, .. }, .. }
-            if retained_output::move_discarded(snapshot, directory.path(), *attempt) =>
+            if retained_output::move_discarded(snapshot_dir, directory.path(), *attempt) =>
         {
             directory.journal().append([entry], None);
         }

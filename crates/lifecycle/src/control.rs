@@ -23,30 +23,30 @@ use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
 use crate::related_batches;
 
-/// A callback that sends requests with a client. It is boxed so that `run_requests` is not monomorphized for each
+/// A callback that sends requests with a client. It is boxed so that `with_client_boxed` is not monomorphized for each
 /// caller.
 type RequestFn<'a> = Box<dyn FnOnce(BatchClient) -> Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>> + 'a>;
 
-/// Each method returns once the change is in the batch's journal. `operation` is the verb in the error message "cannot
-/// {operation} batch k3f9".
+/// Each public method returns once its change is in the batch's journal. The `operation` parameter is the verb in the
+/// error message "cannot {operation} batch k3f9".
 impl BatchHandle {
     pub fn send(&self, operation: &'static str, action: ControlAction) -> Result<(), LifecycleError> {
         let is_retry = matches!(action, ControlAction::Retry(_));
-        self.request(operation, async |client| {
+        self.with_client(operation, async |client| {
             match client.request(&action.into(), &RequiredInputs::default()).await? {
                 RequestDelivery::NoManager if is_retry => {
                     let reason = if self.has_finished() { "it has finished" } else { "it is not running" };
                     Err(Error::usage(reason)
                         .with_hint(format!("run: {}", self.stored.resume_command(" --retry-failed"))))
                 }
-                delivery => self.require_manager(delivery),
+                delivery => self.require_committed(delivery),
             }
         })
     }
 
     pub fn add_host(&self, operation: &'static str, batch: &Batch, host: &Host) -> Result<(), LifecycleError> {
         let ports = batch.cluster.scheduler.ports;
-        self.request(operation, async |client| self.require_manager(client.add_host(host, ports).await?))
+        self.with_client(operation, async |client| self.require_committed(client.add_host(host, ports).await?))
     }
 
     /// Adds tasks to a batch that has a single job.
@@ -56,9 +56,9 @@ impl BatchHandle {
         batch: &Batch,
         values: &[ValueRow],
     ) -> Result<(), LifecycleError> {
-        self.request(operation, async |client| {
-            let files = collect_input_files(&client, batch, &batch.jobs[0], values).await?;
-            self.require_manager(send_values(&client, values, files).await?)
+        self.with_client(operation, async |client| {
+            let input_files = collect_input_files(&client, batch, &batch.jobs[0], values).await?;
+            self.require_committed(send_values(&client, values, input_files).await?)
         })
     }
 
@@ -85,7 +85,7 @@ impl BatchHandle {
                 .with_hint(format!("cancel the batch, then start it again: {}", stored.command("cancel")))
         })?;
         let update = BatchRequest::UpdateServices(changes);
-        handle.request(OPERATION, async |client| {
+        handle.with_client(OPERATION, async |client| {
             match client.request(&update, &inputs::for_services(batch)).await {
                 Ok(RequestDelivery::Committed) => Ok(()),
                 Ok(RequestDelivery::NoManager) => {
@@ -97,23 +97,23 @@ impl BatchHandle {
         Ok(Some(handle))
     }
 
-    /// Calls `requests` with a client for this batch.
+    /// Calls `send_requests` with a client for this batch, and blocks until it finishes.
     ///
-    /// If the front end interrupts the call, the error states whether the requests took effect.
-    pub(crate) fn request<T>(
+    /// If a shutdown request, such as Ctrl-C, interrupts the call, the error states whether the requests took effect.
+    pub(crate) fn with_client<T>(
         &self,
         operation: &'static str,
-        requests: impl AsyncFnOnce(BatchClient) -> Result<T, Error>,
+        send_requests: impl AsyncFnOnce(BatchClient) -> Result<T, Error>,
     ) -> Result<T, LifecycleError> {
         let mut output = None;
-        self.run_requests(
+        self.with_client_boxed(
             operation,
-            Box::new(|client| Box::pin(async { requests(client).await.map(|value| output = Some(value)) })),
+            Box::new(|client| Box::pin(async { send_requests(client).await.map(|value| output = Some(value)) })),
         )?;
         Ok(output.expect("output is set when the requests succeed"))
     }
 
-    fn run_requests(&self, operation: &'static str, requests: RequestFn<'_>) -> Result<(), LifecycleError> {
+    fn with_client_boxed(&self, operation: &'static str, send_requests: RequestFn<'_>) -> Result<(), LifecycleError> {
         let request_error = |source, shutdown_reason| LifecycleError::Request {
             operation,
             batch: self.stored.id.clone(),
@@ -122,16 +122,16 @@ impl BatchHandle {
         };
         let result = block_on(async {
             let mut shutdown = self.frontend.listen_for_shutdown()?;
-            let (client, interrupt) = self.interruptible_client();
-            let mut requests = requests(client);
+            let (client, interrupt_sender) = self.interruptible_client();
+            let mut pending_requests = send_requests(client);
             let shutdown_reason = tokio::select! {
-                result = &mut requests => return result.map_err(|error| request_error(error, None)),
+                result = &mut pending_requests => return result.map_err(|error| request_error(error, None)),
                 shutdown_reason = shutdown.next() => shutdown_reason,
             };
-            interrupt.send_replace(true);
+            interrupt_sender.send_replace(true);
             // Poll once more. A request in flight sees the interrupt and fails immediately, so a future that is still
             // pending was only preparing its request.
-            let result = timeout(Duration::ZERO, requests).await;
+            let result = timeout(Duration::ZERO, pending_requests).await;
             let result = result.unwrap_or_else(|_| Err(Error::local("interrupted; the request was withdrawn")));
             result.map_err(|error| request_error(error, Some(shutdown_reason)))
         });
@@ -143,7 +143,8 @@ impl BatchHandle {
         EndMarker::read(&self.stored.path).is_some()
     }
 
-    fn require_manager(&self, delivery: RequestDelivery) -> Result<(), Error> {
+    /// Returns an error with a hint if no manager was running to commit the request.
+    fn require_committed(&self, delivery: RequestDelivery) -> Result<(), Error> {
         match delivery {
             RequestDelivery::Committed => Ok(()),
             RequestDelivery::NoManager if self.has_finished() => Err(Error::usage("it has finished")
@@ -167,38 +168,39 @@ async fn collect_input_files(
     }
     let first_index = client.count_tasks().await? as u32;
     let inputs = inputs::for_added_values(batch, job, values, first_index).map_err(Error::from)?;
-    let Some(path) = inputs.missing.first() else { return Ok(inputs) };
-    let error = Error::usage(format!("input '{}' does not exist", printable(&path.to_string_lossy())));
+    let Some(missing_path) = inputs.missing.first() else { return Ok(inputs) };
+    let error = Error::usage(format!("input '{}' does not exist", printable(&missing_path.to_string_lossy())));
     Err(error.with_hint("paths are relative to the directory in which the map was started"))
 }
 
-/// Sends the values, split into requests of at most [`MAX_REQUEST_BYTES`].
+/// Sends the values, split into requests of at most [`MAX_REQUEST_BYTES`]. The first request carries `input_files`.
 async fn send_values(
     client: &BatchClient,
     values: &[ValueRow],
-    mut files: RequiredInputs,
+    mut input_files: RequiredInputs,
 ) -> Result<RequestDelivery, Error> {
     let mut sent_count = 0;
     loop {
         let mut request_bytes = 0;
-        let fits = |row: &&ValueRow| {
+        let fits_in_request = |row: &&ValueRow| {
             request_bytes += encoded_row_bytes(row);
             request_bytes <= MAX_REQUEST_BYTES
         };
-        let chunk: Vec<ValueRow> = values[sent_count..].iter().take_while(fits).cloned().collect();
+        let chunk: Vec<ValueRow> = values[sent_count..].iter().take_while(fits_in_request).cloned().collect();
         let chunk_len = chunk.len();
-        let error = match client.request(&ControlAction::AddValues(chunk).into(), &std::mem::take(&mut files)).await {
-            Ok(RequestDelivery::Committed) if sent_count + chunk_len < values.len() => {
-                sent_count += chunk_len;
-                continue;
-            }
-            Ok(RequestDelivery::Committed) => return Ok(RequestDelivery::Committed),
-            Ok(RequestDelivery::NoManager) if sent_count == 0 => return Ok(RequestDelivery::NoManager),
-            Ok(RequestDelivery::NoManager) => Error::usage("it has stopped"),
-            Err(error) => error,
-        };
-        let progress =
+        let error =
+            match client.request(&ControlAction::AddValues(chunk).into(), &std::mem::take(&mut input_files)).await {
+                Ok(RequestDelivery::Committed) if sent_count + chunk_len < values.len() => {
+                    sent_count += chunk_len;
+                    continue;
+                }
+                Ok(RequestDelivery::Committed) => return Ok(RequestDelivery::Committed),
+                Ok(RequestDelivery::NoManager) if sent_count == 0 => return Ok(RequestDelivery::NoManager),
+                Ok(RequestDelivery::NoManager) => Error::usage("it has stopped"),
+                Err(error) => error,
+            };
+        let progress_suffix =
             if sent_count > 0 { format!(" (after adding the first {sent_count} tasks)") } else { String::new() };
-        return Err(Error { problem: error.problem + &progress, ..error });
+        return Err(Error { problem: error.problem + &progress_suffix, ..error });
     }
 }

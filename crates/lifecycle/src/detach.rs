@@ -19,7 +19,8 @@ use crate::initial_allocations;
 use crate::run::{BatchRun, RunMode};
 
 impl BatchRun<'_> {
-    /// Starts a new batch on its hosts, without running a manager locally.
+    /// Starts a new batch on its hosts, without running a manager locally. `placement` selects the hosts of the manager
+    /// replicas.
     pub async fn detach(
         self,
         placement: &ReplicaPlacement,
@@ -33,13 +34,14 @@ impl BatchRun<'_> {
         let Self { handle, mode, prepared, .. } = self;
         let cluster = &prepared.batch().cluster;
         let directory = prepared.directory();
-        let mut report = |message: &str| presenter.show(MessageLevel::Info, message);
-        describe_excluded_host(cluster).inspect(|message| report(message));
+        let mut report_progress = |message: &str| presenter.show(MessageLevel::Info, message);
+        describe_excluded_host(cluster).inspect(|message| report_progress(message));
         let client = BatchClient::new(&handle.stored);
         let result = tokio::select! {
-            result = client.prepare_detached_start(&reject_legacy, prepared, placement, &mut report) => result,
+            result = client.prepare_detached_start(&reject_legacy, prepared, placement, &mut report_progress) => result,
             reason = shutdown.next() => return Err(handle.interrupted_error(LifecycleStep::StartDetached, reason)),
         };
+        // Do not keep a new batch that was rejected as invalid.
         if matches!(mode, RunMode::New) && result.as_ref().is_err_and(|error| error.kind == ErrorKind::Usage) {
             directory.discard();
         }
@@ -47,7 +49,7 @@ impl BatchRun<'_> {
         presenter.clear();
         let detach_record = handle.commit_handover(handover).await?;
         tokio::select! {
-            result = initial_allocations::check(&client, &detach_record, cluster, &*handle.frontend) => result?,
+            result = initial_allocations::check_accepted(&client, &detach_record, cluster, &*handle.frontend) => result?,
             _ = shutdown.next() => {}
         }
         Ok(detach_record)
@@ -57,46 +59,49 @@ impl BatchRun<'_> {
 impl BatchHandle {
     /// Detaches a running or interrupted batch.
     pub fn detach(&self, placement: &ReplicaPlacement) -> Result<DetachRecord, LifecycleError> {
-        let path = &self.stored.path;
-        if let Some(end_marker) = EndMarker::read(path).filter(|_| lock::batch_holder(path).is_none()) {
-            return Err(LifecycleError::DetachFinished(self.describe_outcome(&end_marker)));
+        let batch_dir = &self.stored.path;
+        if let Some(end_marker) = EndMarker::read(batch_dir).filter(|_| lock::batch_holder(batch_dir).is_none()) {
+            return Err(LifecycleError::CannotDetachFinished(self.describe_outcome(&end_marker)));
         }
         let cluster = self.specification()?.batch.cluster;
         self.check_manager_hosts(&cluster, placement)?;
         describe_excluded_host(&cluster).inspect(|message| self.frontend.warn(message));
-        self.request("detach", async |client| client.check_local_manager().await)?;
+        self.with_client("detach", async |client| client.ensure_local_manager_responds().await)?;
         block_on(async {
             let mut shutdown = self.frontend.listen_for_shutdown()?;
             let client = self.client();
             let store = self.store();
-            let convert = |legacy: &LegacySpecification<'_>| self.frontend.convert_legacy(legacy);
-            let mut report = |message: &str| self.frontend.progress(message);
+            let convert_legacy = |legacy: &LegacySpecification<'_>| self.frontend.convert_legacy(legacy);
+            let mut report_progress = |message: &str| self.frontend.progress(message);
             let handover = tokio::select! {
-                result = client.prepare_detach(&store, &convert, placement, &mut report) => result?,
+                result = client.prepare_detach(&store, &convert_legacy, placement, &mut report_progress) => result?,
                 reason = shutdown.next() => return Err(self.interrupted_error(LifecycleStep::Detach, reason)),
             };
             self.commit_handover(handover).await
         })
     }
 
-    /// Checks that the hosts can take over the batch. This runs before the current manager is asked to stop.
+    /// Checks that the hosts can take over the batch, and that each host named in `placement` can run a manager
+    /// replica.
+    ///
+    /// This check runs before the current manager is asked to stop.
     fn check_manager_hosts(&self, cluster: &Cluster, placement: &ReplicaPlacement) -> Result<(), LifecycleError> {
         if !cluster.hosts.iter().any(can_run_detached) {
-            return Err(LifecycleError::DetachLocal(Box::new(self.stored.clone())));
+            return Err(LifecycleError::CannotDetachLocalOnly(Box::new(self.stored.clone())));
         }
         let ReplicaPlacement::Hosts(names) = placement else { return Ok(()) };
-        let daemons = daemon_hosts(cluster);
-        match names.iter().find(|name| daemons.iter().all(|host| host.name != **name)) {
-            Some(name) => Err(LifecycleError::UnknownManager {
+        let candidates = daemon_hosts(cluster);
+        match names.iter().find(|name| candidates.iter().all(|host| host.name != **name)) {
+            Some(name) => Err(LifecycleError::InvalidManagerHost {
                 batch: self.stored.id.clone(),
                 host: printable(name),
-                candidates: daemons.iter().map(|host| printable(&host.name)).collect(),
+                candidates: candidates.iter().map(|host| printable(&host.name)).collect(),
             }),
             None => Ok(()),
         }
     }
 
-    /// Commits a handover, and prints the batch's ID.
+    /// Completes the handover of the batch to its hosts, and prints the batch's ID.
     async fn commit_handover(&self, handover: PreparedHandover) -> Result<DetachRecord, LifecycleError> {
         let detach_record = handover.commit(&mut |message| self.frontend.warn(message)).await?;
         self.frontend.print(self.stored.id.as_str()).map_err(LifecycleError::Stdout)?;

@@ -13,43 +13,48 @@ use titan_store::shutdown::ShutdownReason;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LifecycleError {
-    /// An error from a lower layer, which carries its own kind and hint.
+    /// An error from another crate of Titan, which carries its own kind and hint.
     #[error("{}", .0.problem)]
-    Engine(Error),
+    Other(Error),
     #[error(transparent)]
     ConfigFile(#[from] ConfigError),
     #[error(transparent)]
     Hosts(HostError),
     #[error("no batches found")]
     NoBatches,
+    /// The directory that a batch file's relative paths start from is not accessible.
     #[error("cannot access directory {}: {source}", path.display())]
     BaseDirMissing { path: PathBuf, source: io::Error },
-    /// `command` is the subcommand that the hint suggests for continuing the batch.
+    /// The working directory or the root of a stored batch is not accessible. `command` is the subcommand that the hint
+    /// suggests for continuing the batch.
     #[error("cannot access the batch's working directory {}: {source}", path.display())]
     ProjectDirMissing { batch: Box<StoredBatch>, command: &'static str, path: PathBuf, source: io::Error },
     #[error("cannot resume batch {}: it is detached and managed by its hosts", .0.id)]
-    ResumeDetached(Box<StoredBatch>),
+    CannotResumeDetached(Box<StoredBatch>),
     #[error("cannot add values to batch {0}: -a only applies to a batch that was interrupted while reading a pipe")]
     NoInterruptedPipe(BatchId),
     #[error("cannot use the new inputs: {0}")]
-    NewInputs(#[source] io::Error),
+    CannotUseNewInputs(#[source] io::Error),
     /// Contains the description of the finished batch.
     #[error("{0}")]
-    DetachFinished(String),
+    CannotDetachFinished(String),
     #[error("cannot detach batch {}: all of its hosts depend on the local machine", .0.id)]
-    DetachLocal(Box<StoredBatch>),
+    CannotDetachLocalOnly(Box<StoredBatch>),
     #[error("--managers: '{host}' is not a host that can manage batch {batch}")]
-    UnknownManager { batch: BatchId, host: String, candidates: Vec<String> },
+    InvalidManagerHost { batch: BatchId, host: String, candidates: Vec<String> },
     /// Contains the error message of each host.
     #[error("no usable workers: {0}")]
     NoWorkers(String),
     /// Contains Slurm's rejection message for each pool.
     #[error("no usable workers:\n  {}", .0.join("\n  "))]
     PoolsRejected(Vec<String>),
+    /// The hosts no longer have a detached batch. `is_adopted` is true if another machine started that batch.
     #[error("the batch no longer exists on its hosts")]
     BatchLost { batch: Box<StoredBatch>, is_adopted: bool },
+    /// A local file could not be written.
     #[error("cannot write: {0}")]
     Write(#[source] io::Error),
+    /// A local file could not be written while downloading the results of a detached batch.
     #[error("cannot write: {source}")]
     Download { batch: Box<StoredBatch>, source: io::Error },
     #[error("cannot write to stdout: {0}")]
@@ -63,11 +68,14 @@ pub enum LifecycleError {
     Interrupted { batch: Box<StoredBatch>, step: LifecycleStep, shutdown_reason: ShutdownReason },
 }
 
-/// A step that runs outside the driver and can be interrupted by a signal.
+/// A step that a signal can interrupt while this process is not running any tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LifecycleStep {
+    /// Installing the batch's Python environment.
     InstallVenv,
+    /// Starting a new batch on its hosts.
     StartDetached,
+    /// Handing a running or interrupted batch over to its hosts.
     Detach,
 }
 
@@ -99,7 +107,7 @@ impl LifecycleError {
 impl Diagnostic for LifecycleError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::Engine(error) | Self::Request { source: error, .. } => error.kind,
+            Self::Other(error) | Self::Request { source: error, .. } => error.kind,
             Self::NoWorkers(_) | Self::PoolsRejected(_) | Self::BatchLost { .. } => ErrorKind::Hosts,
             Self::Write(_) | Self::Download { .. } | Self::Stdout(_) | Self::Cancel { .. } => ErrorKind::Local,
             _ => ErrorKind::Usage,
@@ -109,22 +117,22 @@ impl Diagnostic for LifecycleError {
     fn hint(&self) -> Option<String> {
         use io::ErrorKind::{NotFound, QuotaExceeded, StorageFull};
         Some(match self {
-            Self::Engine(error) | Self::Request { source: error, .. } => error.remedy.clone()?,
+            Self::Other(error) | Self::Request { source: error, .. } => error.remedy.clone()?,
             Self::Hosts(error) => error.hint()?,
             Self::ProjectDirMissing { batch, command, .. } => format!(
                 "restore the directory, or make that path a symlink to its new location, then run: {}; or cancel the batch: {}",
                 batch.command(command),
                 batch.command("cancel")
             ),
-            Self::ResumeDetached(batch) => format!("attach to download its results: {}", batch.command("attach")),
+            Self::CannotResumeDetached(batch) => format!("attach to download its results: {}", batch.command("attach")),
             Self::NoInterruptedPipe(_) => "omit -a, or run the values as a new batch with 'titan map'".to_owned(),
-            Self::DetachLocal(batch) => {
+            Self::CannotDetachLocalOnly(batch) => {
                 format!(
                     "to run the batch in the background on the local machine, use: {}",
                     batch.resume_command(" --detach")
                 )
             }
-            Self::UnknownManager { candidates, .. } => format!("choose from: {}", candidates.join(", ")),
+            Self::InvalidManagerHost { candidates, .. } => format!("choose from: {}", candidates.join(", ")),
             Self::BatchLost { is_adopted: true, .. } => {
                 "the machine that started the batch may already have downloaded the results; check that machine"
                     .to_owned()
@@ -150,7 +158,7 @@ impl Diagnostic for LifecycleError {
 
 impl From<Error> for LifecycleError {
     fn from(error: Error) -> Self {
-        Self::Engine(error)
+        Self::Other(error)
     }
 }
 

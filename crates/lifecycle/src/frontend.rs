@@ -12,9 +12,9 @@ use titan_spec::batch::{Batch, BatchFileInfo};
 use titan_store::shutdown::ShutdownReceiver;
 use titan_store::specification::{BatchSpecification, LegacySpecification, reject_legacy};
 
-/// Displays messages and supplies shutdown requests. Messages have no prefix and no trailing newline.
+/// Displays messages and supplies shutdown requests. Messages have no `titan:` prefix and no trailing newline.
 ///
-/// The supertraits are required so that the public `titan::Tasks` keeps its auto traits.
+/// The public `titan::Tasks` holds a front end, and needs these supertraits to keep its auto traits.
 pub trait Frontend: Send + Sync + RefUnwindSafe {
     /// Shows information about a batch that is about to run, unless the batch is quiet.
     fn notice(&self, _batch: &Batch, _message: &str) {}
@@ -30,6 +30,8 @@ pub trait Frontend: Send + Sync + RefUnwindSafe {
     }
 
     /// Starts listening for shutdown requests, such as signals. Called inside a Tokio runtime.
+    ///
+    /// The default implementation never requests a shutdown.
     fn listen_for_shutdown(&self) -> Result<ShutdownReceiver, Error> {
         Ok(ShutdownReceiver::channel().1)
     }
@@ -37,8 +39,8 @@ pub trait Frontend: Send + Sync + RefUnwindSafe {
     /// Called after the runtime that was listening for shutdown requests has exited.
     fn stop_listening(&self) {}
 
-    /// Converts a format 1 specification. That format stores a command line, which only the command-line front end can
-    /// parse.
+    /// Converts a batch specification that Titan 0.1.0 stored. That legacy format contains a command line, which only
+    /// the command-line front end can parse.
     fn convert_legacy(&self, legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
         reject_legacy(legacy)
     }
@@ -48,7 +50,7 @@ pub trait Frontend: Send + Sync + RefUnwindSafe {
         reject_legacy(legacy)
     }
 
-    /// Extracts the batch file info from the body of a format 1 specification.
+    /// Extracts the path and hash of the batch file from the encoded body of a legacy specification.
     fn legacy_batch_file_info(&self, _body: &[u8]) -> Option<BatchFileInfo> {
         None
     }
@@ -65,10 +67,11 @@ pub enum MessageLevel {
 
 /// Presents one run of a batch: its progress, its results and its summary.
 pub trait Presenter {
-    /// Returns the driver's observer, which must keep the run's [`BatchMonitor`](crate::BatchMonitor) up to date.
+    /// Returns the observer that receives the run's notifications. It must keep the run's
+    /// [`BatchMonitor`](crate::BatchMonitor) up to date.
     fn observer(&mut self) -> &mut dyn BatchObserver;
 
-    /// Returns the tally of the run's monitor.
+    /// Returns the running totals of tasks and hosts that the run's monitor keeps.
     fn tally(&self) -> &BatchTally;
 
     fn show(&self, level: MessageLevel, message: &str);

@@ -35,7 +35,7 @@ pub struct BatchHandle {
 
 /// The current state of a batch, in a local directory.
 pub struct LocalBatchState {
-    /// The stored batch. Its path points to `snapshot` if there is one.
+    /// The stored batch. If `snapshot` is set, the batch's path is the snapshot's directory.
     pub batch: StoredBatch,
     /// A temporary local copy of a detached batch's state.
     pub snapshot: Option<DetachedBatchSnapshot>,
@@ -47,12 +47,14 @@ impl BatchHandle {
     }
 
     /// Finds a batch by its ID, an ID prefix or its name. Returns the most recent batch if `name` is `None`.
+    ///
+    /// `store_dir` overrides the default directory that contains all batches.
     pub fn find(
-        batch_dir: Option<&Path>,
+        store_dir: Option<&Path>,
         name: Option<&str>,
         frontend: Arc<dyn Frontend>,
     ) -> Result<Self, LifecycleError> {
-        let store = BatchStore::locate_existing(batch_dir)?;
+        let store = BatchStore::locate_existing(store_dir)?;
         let stored = match name {
             Some(name) => store.resolve(name)?,
             None => store.list().into_iter().next().ok_or(LifecycleError::NoBatches)?,
@@ -73,7 +75,7 @@ impl BatchHandle {
         self.stored.specification(&|legacy| self.frontend.convert_legacy(legacy))
     }
 
-    /// Like [`Self::specification`], but converts only the hosts of a format 1 batch.
+    /// Like [`Self::specification`], but for a batch that Titan 0.1.0 stored, only the hosts are filled in.
     pub fn partial_specification(&self) -> Result<BatchSpecification, Error> {
         self.stored.specification(&|legacy| self.frontend.convert_legacy_hosts(legacy))
     }
@@ -83,44 +85,45 @@ impl BatchHandle {
         self.interruptible_client().0
     }
 
-    /// Like [`Self::client`], but also returns a sender that withdraws the client's pending requests.
+    /// Like [`Self::client`], but also returns a sender. Sending `true` withdraws the client's pending requests.
     pub(crate) fn interruptible_client(&self) -> (BatchClient, watch::Sender<bool>) {
-        let (interrupt, is_interrupted) = watch::channel(false);
+        let (interrupt_sender, is_interrupted) = watch::channel(false);
         let frontend = Arc::clone(&self.frontend);
-        let user = UserHooks { notify: Arc::new(move |notice| frontend.progress(notice)), is_interrupted };
-        (BatchClient::new(&self.stored).with_user_hooks(user), interrupt)
+        let user_hooks = UserHooks { notify: Arc::new(move |notice| frontend.progress(notice)), is_interrupted };
+        (BatchClient::new(&self.stored).with_user_hooks(user_hooks), interrupt_sender)
     }
 
-    /// Describes how the batch's files differ from those of a local run.
+    /// Returns warnings about the tasks' files, such as conflicting outputs and files that were left on the hosts.
     ///
     /// Stale output files are reported only if `is_idle` is true, because a running batch may still replace them.
-    pub fn describe_files(&self, is_idle: bool) -> Result<Vec<String>, Error> {
+    pub fn file_warnings(&self, is_idle: bool) -> Result<Vec<String>, Error> {
         let batch = self.specification()?.batch;
         let summary = FileSummary::read(&self.stored.path, &batch, is_idle)?;
-        let label = |task: TaskId| match batch.kind {
+        let task_label = |task: TaskId| match batch.kind {
             BatchKind::File(_) => format!("{} {}", batch.jobs[task.job.0 as usize].name, u64::from(task.index) + 1),
             BatchKind::Command | BatchKind::Kernel => (u64::from(task.index) + 1).to_string(),
         };
-        Ok([summary.conflict_messages(&batch.kind, &label), summary.warnings(&self.stored.command("fetch"))].concat())
+        Ok([summary.conflict_messages(&batch.kind, &task_label), summary.warnings(&self.stored.command("fetch"))]
+            .concat())
     }
 
     /// Renders the HTML report.
     pub fn html_report(&self) -> Result<String, Error> {
         let batch_spec = self.specification().ok().map(|specification| specification.batch);
-        let state = self.current_state()?;
+        let local_state = self.current_state()?;
         let mut view = BatchView::load(&self.stored)?;
-        if let Some(progress) = state.snapshot.as_ref().and_then(|snapshot| BatchProgress::read(&snapshot.path)) {
+        if let Some(progress) = local_state.snapshot.as_ref().and_then(|snapshot| BatchProgress::read(&snapshot.path)) {
             view.progress = progress;
         }
-        titan_report::render_html(&self.stored, batch_spec, &state.batch.path, &view)
+        titan_report::render_html(&self.stored, batch_spec, &local_state.batch.path, &view)
     }
 
     pub fn status(&self) -> Result<BatchView, Error> {
         block_on(self.client().status())
     }
 
-    /// Returns a local directory with the batch's journal and retained output, downloading them if the batch is
-    /// detached.
+    /// Returns a local directory with the batch's journal and the stored output of its tasks, downloading them if the
+    /// batch is detached.
     pub fn current_state(&self) -> Result<LocalBatchState, Error> {
         let snapshot = if self.is_detached() { block_on(self.client().snapshot())? } else { None };
         let path = snapshot.as_ref().map_or(&self.stored.path, |snapshot| &snapshot.path).clone();
@@ -133,30 +136,34 @@ impl BatchHandle {
         let titan_manager::BatchCompletion { completed, failed, cancelled, .. } = end_marker.completion;
         let name = batch.header.as_ref().map_or("", |header| header.name.as_str());
         let total = pluralize(completed + failed + cancelled, "task");
-        let mut line = format!("batch {} ({}) has finished: {}", batch.id, printable(name), end_marker.state.as_str());
-        let _ = write!(line, ", {completed} of {total} COMPLETED");
+        let mut description =
+            format!("batch {} ({}) has finished: {}", batch.id, printable(name), end_marker.state.as_str());
+        let _ = write!(description, ", {completed} of {total} COMPLETED");
         if failed > 0 {
-            let _ = write!(line, ", {failed} FAILED");
+            let _ = write!(description, ", {failed} FAILED");
             if end_marker.state != BatchLifecycle::Cancelled {
-                let _ = write!(line, " (retry with: {})", batch.resume_command(" --retry-failed"));
+                let _ = write!(description, " (retry with: {})", batch.resume_command(" --retry-failed"));
             }
         } else if cancelled > 0 && end_marker.state == BatchLifecycle::Failed {
-            let _ = write!(line, " (run the remaining tasks with: {})", batch.resume_command(" --retry-failed"));
+            let _ = write!(description, " (run the remaining tasks with: {})", batch.resume_command(" --retry-failed"));
         }
         if batch.has_unprinted_results() {
-            let _ =
-                write!(line, "\n  some of its results were not printed; print them with: {}", batch.command("resume"));
+            let _ = write!(
+                description,
+                "\n  some of its results were not printed; print them with: {}",
+                batch.command("resume")
+            );
         }
-        line
+        description
     }
 
     /// Removes the batch from its hosts. Call this only after all results have been downloaded.
-    pub(crate) async fn release(&self, detach_record: &DetachRecord) {
-        let unreachable = BatchClient::new(&self.stored).release(detach_record).await;
-        if !unreachable.is_empty() {
+    pub(crate) async fn remove_from_hosts(&self, detach_record: &DetachRecord) {
+        let unreachable_hosts = BatchClient::new(&self.stored).release_from_hosts(detach_record).await;
+        if !unreachable_hosts.is_empty() {
             self.frontend.warn(&format!(
                 "cannot reach {}, which may still have a copy of the batch; run 'titan clean' later to remove the copy",
-                printable(&unreachable.join(", "))
+                printable(&unreachable_hosts.join(", "))
             ));
         }
     }

@@ -1,6 +1,6 @@
 //! Waits for Slurm to accept or reject a detached batch's initial allocation requests.
 //!
-//! This shows configuration errors to the user before they disconnect.
+//! Waiting lets the user see configuration errors before disconnecting.
 
 use std::time::Duration;
 
@@ -19,11 +19,12 @@ use crate::frontend::Frontend;
 
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Maps the name of each pooled host to the name of its pool.
+/// Maps the name of each host that belongs to a pool to the name of that pool. A pool is a group of hosts that Titan
+/// allocates, such as Slurm nodes.
 type PoolNames<'c> = SortedMap<&'c str, String>;
 
 /// Warns about each pool that Slurm has rejected. Fails if no usable host remains.
-pub(super) async fn check(
+pub(super) async fn check_accepted(
     client: &BatchClient,
     detach_record: &DetachRecord,
     cluster: &Cluster,
@@ -34,17 +35,17 @@ pub(super) async fn check(
     if pool_names.is_empty() {
         return Ok(());
     }
-    let response = client.wait_for_status(detach_record, |progress| have_pools_responded(progress, &pool_names));
+    let wait_for_responses = client.wait_for_status(detach_record, |progress| can_stop_waiting(progress, &pool_names));
     // The batch is already detached, so failing to get its status is not an error.
-    let Ok(Ok(progress)) = timeout(RESPONSE_TIMEOUT, response).await else { return Ok(()) };
+    let Ok(Ok(progress)) = timeout(RESPONSE_TIMEOUT, wait_for_responses).await else { return Ok(()) };
     let rejected_pools = workers_by_pool(&progress, &pool_names)
         .into_iter()
-        .filter(|(_, workers)| have_all_failed(&progress, workers.iter().copied()));
+        .filter(|(_, workers)| all_down_or_batch_finished(&progress, workers.iter().copied()));
     let rejections: Vec<String> = rejected_pools
         .filter_map(|(pool, workers)| Some(printable(&format!("{pool}: {}", workers[0].reason.as_ref()?))))
         .collect();
-    if have_all_failed(&progress, &progress.workers)
-        && progress.end.as_ref().is_none_or(|end_marker| end_marker.completion.reason == FinishReason::NoWorkers)
+    if all_down_or_batch_finished(&progress, &progress.workers)
+        && progress.end_marker.as_ref().is_none_or(|end_marker| end_marker.completion.reason == FinishReason::NoWorkers)
     {
         return Err(LifecycleError::PoolsRejected(rejections));
     }
@@ -65,22 +66,28 @@ fn workers_by_pool<'l>(
     pools
 }
 
-fn host_state(worker: &WorkerProgress) -> HostStatus {
+fn host_status(worker: &WorkerProgress) -> HostStatus {
     HostStatus::from_name(&worker.state).0
 }
 
 /// Returns `true` if all of `workers` are down, or if the batch has already finished.
-fn have_all_failed<'w>(progress: &BatchProgress, workers: impl IntoIterator<Item = &'w WorkerProgress>) -> bool {
-    progress.end.is_some() || workers.into_iter().all(|worker| host_state(worker) == HostStatus::Down)
+fn all_down_or_batch_finished<'w>(
+    progress: &BatchProgress,
+    workers: impl IntoIterator<Item = &'w WorkerProgress>,
+) -> bool {
+    progress.end_marker.is_some() || workers.into_iter().all(|worker| host_status(worker) == HostStatus::Down)
 }
 
-fn have_pools_responded(progress: &BatchProgress, pool_names: &PoolNames<'_>) -> bool {
-    let is_accepted = |worker: &&WorkerProgress| matches!(host_state(worker), HostStatus::Healthy | HostStatus::Queued);
+/// Returns `true` once Slurm has accepted or rejected each pool, or once all tasks have started.
+fn can_stop_waiting(progress: &BatchProgress, pool_names: &PoolNames<'_>) -> bool {
+    let is_accepted =
+        |worker: &&WorkerProgress| matches!(host_status(worker), HostStatus::Healthy | HostStatus::Queued);
     let has_responded = |workers: &Vec<&WorkerProgress>| {
-        workers.iter().any(is_accepted) || have_all_failed(progress, workers.iter().copied())
+        workers.iter().any(is_accepted) || all_down_or_batch_finished(progress, workers.iter().copied())
     };
     let pools = workers_by_pool(progress, pool_names);
-    // A pool requests no allocation while the other hosts have capacity for all tasks.
+    // A pool requests no allocation while the other hosts have capacity for all tasks, so its response would never
+    // arrive.
     let all_tasks_started =
         progress.running > 0 && progress.running + progress.completed + progress.failed == progress.total;
     all_tasks_started || (!pools.is_empty() && pools.values().all(has_responded))

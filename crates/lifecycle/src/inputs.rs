@@ -33,7 +33,8 @@ pub(crate) fn take_initial_snapshot(
     directory: &BatchDir,
     frontend: &dyn Frontend,
 ) -> Result<(), LifecycleError> {
-    // For backward compatibility, a missing `--base` file fails the tasks rather than the whole batch.
+    // For backward compatibility, a missing shared input (`titan map --base`) fails the tasks rather than the whole
+    // batch.
     let is_required =
         matches!(batch.kind, BatchKind::File(_)) || batch.jobs.iter().any(|job| job.sync.is_some() || job.has_venv);
     match InputSnapshot::is_needed(batch).then(|| take_snapshot(batch, directory, frontend)) {
@@ -46,22 +47,29 @@ pub(crate) fn take_initial_snapshot(
 }
 
 fn take_snapshot(batch: &Batch, directory: &BatchDir, frontend: &dyn Frontend) -> Result<(), LifecycleError> {
-    let mut report = |job: &Job, shared_files: &SharedFiles| {
+    let mut report_shared_files = |job: &Job, shared_files: &SharedFiles| {
         describe_shared_files(job, shared_files).iter().for_each(|line| frontend.notice(batch, line));
     };
-    snapshot::take(batch, directory.path(), &mut report).map(drop).map_err(|error| Error::from(error).into())
+    snapshot::take(batch, directory.path(), &mut report_shared_files)
+        .map(drop)
+        .map_err(|error| Error::from(error).into())
 }
 
+/// Returns the notices about a job's shared inputs: their size, exclusions, and files that may surprise the user.
 fn describe_shared_files(job: &Job, SharedFiles { files, excluded_paths, git_error }: &SharedFiles) -> Vec<String> {
     let mut lines = Vec::new();
     if job.sync.is_some() {
-        let (count, bytes) = listing::count_files_and_bytes(files);
+        let (file_count, total_bytes) = listing::count_files_and_bytes(files);
         let exclusions = if excluded_paths.is_empty() {
             String::new()
         } else {
             format!("; leaving out {}", format_path_list(excluded_paths))
         };
-        lines.push(format!("syncing {} ({}){exclusions}", pluralize(count as u64, "file"), human_size(bytes)));
+        lines.push(format!(
+            "syncing {} ({}){exclusions}",
+            pluralize(file_count as u64, "file"),
+            human_size(total_bytes)
+        ));
     }
     if let Some(error) = git_error {
         lines.push(format!(
@@ -69,35 +77,37 @@ fn describe_shared_files(job: &Job, SharedFiles { files, excluded_paths, git_err
             printable(&error.to_string())
         ));
     }
-    let checkpoint = job
+    // A checkpoint path without placeholders is the same for all tasks, so any task number gives the same result.
+    let checkpoint_path = job
         .checkpoint
         .as_ref()
         .filter(|checkpoint| !checkpoint.path.has_placeholders())
         .and_then(|checkpoint| checkpoint.expand_path(&[], 1).ok());
     let is_uploaded = |path: &Vec<u8>| {
-        let is_inside = |file: &InputFile| {
+        let is_at_or_below_path = |file: &InputFile| {
             parent_dirs(&file.task_path).chain([&file.task_path[..]]).any(|ancestor| ancestor == path)
         };
-        files.iter().any(|file| file.kind != InputFileKind::Directory && is_inside(file))
+        files.iter().any(|file| file.kind != InputFileKind::Directory && is_at_or_below_path(file))
     };
-    if let Some(path) = checkpoint.filter(is_uploaded) {
+    if let Some(path) = checkpoint_path.filter(is_uploaded) {
         lines.push(format!(
             "every task starts from the local checkpoint {}; to start from the beginning, delete or exclude it",
             format_path_list([&path])
         ));
     }
-    let symlinks: Vec<&Vec<u8>> =
+    let external_symlinks: Vec<&Vec<u8>> =
         files.iter().filter(|file| file.is_external_symlink()).map(|file| &file.task_path).collect();
-    if !symlinks.is_empty() {
+    if !external_symlinks.is_empty() {
         lines.push(format!(
             "sending symlinks without their targets, which are elsewhere: {}",
-            format_path_list(symlinks)
+            format_path_list(external_symlinks)
         ));
     }
     lines
 }
 
-/// Reports the inputs that have changed since the batch started, and makes the batch use the given `version` of them.
+/// Reports the inputs that have changed since the batch started, and makes the batch use the given `version` of its
+/// shared inputs. Per-task inputs always have their new version.
 pub(crate) fn select_version(
     batch: &Batch,
     directory: &BatchDir,
@@ -124,7 +134,7 @@ pub(crate) fn select_version(
             return Ok(());
         }
     };
-    let InputChanges { modified, added, unavailable, .. } = &changes;
+    let InputChanges { modified, added, unrecoverable, .. } = &changes;
     if modified.is_empty() && added.is_empty() {
         return Ok(());
     }
@@ -134,15 +144,15 @@ pub(crate) fn select_version(
             batch,
             &format!("{summary}; the remaining tasks get the new version (for the old one, use --inputs old)"),
         );
-        changes.accept_edited_outputs(directory.path()).map_err(LifecycleError::NewInputs)?;
+        changes.accept_edited_outputs(directory.path()).map_err(LifecycleError::CannotUseNewInputs)?;
         return take_snapshot(batch, directory, frontend);
     }
     frontend.notice(
         batch,
         &format!("{summary}; the remaining tasks get the old version (for the new one, use --inputs new)"),
     );
-    if !unavailable.is_empty() {
-        let paths = format_path_list(unavailable);
+    if !unrecoverable.is_empty() {
+        let paths = format_path_list(unrecoverable);
         frontend.notice(
             batch,
             &format!(

@@ -10,12 +10,14 @@
 //! a batch are made in this crate.
 //!
 //! # Layout
-//! - [`start`], [`resume`] and [`attach`] open a batch. [`batch_file`] builds one from a file.
+//! - [`start`], [`resume`] and [`attach`] open a batch: they lock its directory and load its state.
+//! - [`batch_file`] builds a batch from a batch file.
 //! - [`run`] runs an open batch and records its outcome. [`monitor`] publishes its status.
 //! - [`logs`] writes `--results` and `--joblog`. [`output_files`] names the files that capture background output.
 //! - [`handle`] finds and inspects a stored batch. [`control`], [`cancel`] and [`detach`] modify it.
 //! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file.
-//! - [`kernel`] validates a kernel run. [`initial_allocations`] checks that Slurm accepts a detached batch.
+//! - [`kernel`] validates a kernel run.
+//! - [`initial_allocations`] checks that Slurm accepts the first allocation requests of a detached batch.
 //! - [`agent`] has the entry points for the copies of the program that Titan starts.
 
 #![forbid(unsafe_code)]

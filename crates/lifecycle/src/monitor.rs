@@ -13,45 +13,49 @@ use titan_report::metrics::MetricsFile;
 /// Interval between writes of the status file.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Tracks the progress of a run, and periodically writes the status file and the metrics file.
 pub struct BatchMonitor {
+    /// Running totals of the tasks and hosts.
     pub tally: BatchTally,
-    pub names: TaskNames,
+    pub task_names: TaskNames,
     /// The directory of the status file. `None` for an ephemeral batch, which other processes cannot find.
     status_dir: Option<PathBuf>,
-    metrics: Option<MetricsFile>,
+    metrics_file: Option<MetricsFile>,
     next_status_at: Instant,
 }
 
 impl BatchMonitor {
-    pub(crate) fn new(prepared: &PreparedBatch<'_>, is_stored: bool) -> Self {
+    pub(crate) fn new(prepared: &PreparedBatch<'_>, is_persistent: bool) -> Self {
         let batch = prepared.batch();
-        let metrics = batch.output.metrics_path.as_ref().map(|path| {
+        let metrics_file = batch.output.metrics_path.as_ref().map(|path| {
             let stored = prepared.directory().to_stored();
             MetricsFile::new(&stored, batch.working_dir.join(path)).with_previous_progress(&stored)
         });
         Self {
             tally: BatchTally::from_recovered(batch, prepared.host_names(), prepared.recovered()),
-            names: TaskNames::new(batch, prepared.jobs()),
-            status_dir: is_stored.then(|| prepared.directory().path().to_owned()),
-            metrics,
+            task_names: TaskNames::new(batch, prepared.jobs()),
+            status_dir: is_persistent.then(|| prepared.directory().path().to_owned()),
+            metrics_file,
             next_status_at: Instant::now() + STATUS_INTERVAL,
         }
     }
 
     /// Forces the next [`Self::tick`] to write the status.
-    pub fn expire_status(&mut self) {
+    pub fn make_status_due(&mut self) {
         self.next_status_at = Instant::now();
     }
 
-    /// Writes the status if it is due. Returns the reason why the batch is blocked if the new status has one.
+    /// Writes the status file if it is due.
+    ///
+    /// Returns the reason why the batch is blocked, if it is. Always returns `None` if no write was due.
     pub fn tick(&mut self, manager: &Manager) -> Option<String> {
         self.tally.apply_controls(manager.controls());
         let status_dir = self.status_dir.as_ref().filter(|_| Instant::now() >= self.next_status_at)?;
         self.next_status_at = Instant::now() + STATUS_INTERVAL;
-        let status = batch_progress(&self.tally, manager, |task| self.names.label(task));
+        let status = batch_progress(&self.tally, manager, |task| self.task_names.label(task));
         // If this fails, other processes read the previous status.
         let _ = status.write(status_dir);
-        self.metrics.iter_mut().for_each(|metrics| metrics.tick(&status));
+        self.metrics_file.iter_mut().for_each(|metrics| metrics.tick(&status));
         status.blocked_reason
     }
 }

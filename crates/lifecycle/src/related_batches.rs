@@ -23,14 +23,15 @@ pub(crate) fn find<'a>(
     candidates.into_iter().filter_map(move |other| {
         let BatchKind::File(file) = &batch.kind else { return None };
         other.header.as_ref().filter(|header| header.name == batch.name)?;
-        let file_info = other.batch_file_info(|body| frontend.legacy_batch_file_info(body))?;
+        let other_file = other.batch_file_info(|body| frontend.legacy_batch_file_info(body))?;
         let canonical_path = |file_info: &BatchFileInfo| file_info.path.canonicalize().ok();
-        let is_same_file = file_info.path == file.path
-            || canonical_path(&file_info).is_some_and(|path| canonical_path(file) == Some(path));
-        is_same_file.then_some((other, file_info))
+        let is_same_file = other_file.path == file.path
+            || canonical_path(&other_file).is_some_and(|path| canonical_path(file) == Some(path));
+        is_same_file.then_some((other, other_file))
     })
 }
 
+/// Returns `true` if no local process is running or detaching the batch.
 fn is_idle(batch: &StoredBatch) -> bool {
     BatchOwner::detect(&batch.path).process().is_none()
 }
@@ -51,22 +52,24 @@ pub(crate) fn suggest_reuse(batch: &Batch, store: &BatchStore, frontend: &dyn Fr
     if batch.settings.reuse_results || batch.output.verbosity.is_quiet() || batch.output.json || has_only_services {
         return;
     }
-    let Some((newest, file_info)) = find(batch, store, frontend).find(|(other, _)| is_idle(other)) else { return };
-    let Some(overview) = BatchOverview::load(&newest).filter(|overview| overview.completed > 0) else { return };
-    if file_info.content_hash != file.content_hash || overview.state != BatchLifecycle::Completed {
+    let Some((earlier_batch, earlier_file)) = find(batch, store, frontend).find(|(other, _)| is_idle(other)) else {
+        return;
+    };
+    let Some(overview) = BatchOverview::load(&earlier_batch).filter(|overview| overview.completed > 0) else { return };
+    if earlier_file.content_hash != file.content_hash || overview.state != BatchLifecycle::Completed {
         let message = format!(
             "an earlier run of {} completed {} (batch {}); use --reuse to skip unchanged tasks, or --fresh to run all \
              tasks and hide this message",
             file.display_path.display(),
             pluralize(overview.completed, "task"),
-            newest.id
+            earlier_batch.id
         );
         frontend.notice(batch, &message);
     }
 }
 
-/// Warns about batches that write the same outputs as `batch`: those that are running, and those newer than
-/// `resumed_id`.
+/// Warns about other batches of the same file, which write the same outputs as `batch`: those that are running, and, if
+/// `batch` is being resumed, those newer than `resumed_id`.
 pub(crate) fn warn_about_conflicts(
     batch: &Batch,
     store: &BatchStore,
@@ -77,18 +80,19 @@ pub(crate) fn warn_about_conflicts(
     if batch.output.verbosity.is_quiet() {
         return;
     }
-    let name = file.display_path.display();
+    let file_name = file.display_path.display();
+    // Batches are listed newest first, so all those before the resumed batch are newer.
     let mut is_newer = resumed_id.is_some();
     for (StoredBatch { id, path, .. }, _) in find(batch, store, frontend) {
         if Some(&id) == resumed_id {
             is_newer = false;
-        } else if let Some(holder) = BatchOwner::detect(&path).process() {
+        } else if let Some(process) = BatchOwner::detect(&path).process() {
             frontend.warn(&format!(
-                "{holder} is already running {name} as batch {id}; both batches write the same outputs"
+                "{process} is already running {file_name} as batch {id}; both batches write the same outputs"
             ));
         } else if is_newer {
             frontend.warn(&format!(
-                "batch {id} is a newer run of {name}; the remaining tasks of the resumed batch will save their outputs \
+                "batch {id} is a newer run of {file_name}; the remaining tasks of the resumed batch will save their outputs \
                  beside the newer ones"
             ));
         }

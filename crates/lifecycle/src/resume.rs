@@ -24,14 +24,16 @@ use crate::{kernel, related_batches};
 
 #[derive(Debug, Default)]
 pub struct ResumeOptions {
+    /// Whether to run the failed tasks again.
     pub retry_failed: bool,
-    /// Defaults to the old version. A retry defaults to the new version, because it usually follows a fix.
+    /// The version of the shared inputs to use. Defaults to the old version, or with `retry_failed` to the new version,
+    /// because a retry usually follows a fix.
     pub inputs: Option<InputVersion>,
-    /// The values that an interrupted pipe did not deliver.
+    /// A file with the remaining values of a batch that was interrupted while it was reading its values from a pipe.
     pub more_values: Option<File>,
     /// Hosts to use instead of the batch's original hosts.
     pub hosts: Option<HostSelection>,
-    /// Overrides the number of slots on each of the batch's original hosts.
+    /// The `--jobs` option, which overrides the number of slots on each of the batch's original hosts.
     pub jobs: Option<Jobs>,
 }
 
@@ -42,15 +44,15 @@ pub enum ResumeOutcome {
 }
 
 impl BatchHandle {
-    /// Opens the batch to run its remaining tasks. `adjust` may change its settings for this run.
+    /// Opens the batch to run its remaining tasks. `adjust_batch` may change the batch's settings for this run.
     pub fn resume(
         &self,
         options: ResumeOptions,
-        adjust: &dyn Fn(&mut Batch) -> Result<(), Error>,
+        adjust_batch: &dyn Fn(&mut Batch) -> Result<(), Error>,
     ) -> Result<ResumeOutcome, LifecycleError> {
         let Self { stored, frontend } = self;
         if self.is_detached() {
-            return Err(LifecycleError::ResumeDetached(Box::new(stored.clone())));
+            return Err(LifecycleError::CannotResumeDetached(Box::new(stored.clone())));
         }
         let store = self.store();
         let mut open_batch = OpenBatch::from_existing(
@@ -70,8 +72,9 @@ impl BatchHandle {
         if options.more_values.is_some() && !SavedPipe::is_incomplete(directory.path()) {
             return Err(LifecycleError::NoInterruptedPipe(stored.id.clone()));
         }
-        adjust(batch)?;
-        // A batch with unprinted results was cancelled, and its `--on-finish` command already ran then.
+        adjust_batch(batch)?;
+        // Only a cancelled batch has unprinted results, and its `--on-finish` command already ran when it was
+        // cancelled.
         batch.output.on_finish.take_if(|_| stored.has_unprinted_results());
         self.check_project_dirs(batch, "resume")?;
         match options.hosts {
@@ -87,8 +90,10 @@ impl BatchHandle {
         let default_version = if options.retry_failed { InputVersion::New } else { InputVersion::Old };
         inputs::select_version(batch, directory, recovered, options.inputs.unwrap_or(default_version), &**frontend)?;
         related_batches::warn_about_conflicts(batch, &store, Some(&stored.id), &**frontend);
-        open_batch.options.reuse = related_batches::reusable_results(batch, &store, &**frontend).resumed();
-        open_batch.options.retries_failed = options.retry_failed && !open_batch.recovered.is_cancel_requested;
+        open_batch.engine_options.reuse =
+            related_batches::reusable_results(batch, &store, &**frontend).for_resumed_batch();
+        open_batch.engine_options.should_retry_failed =
+            options.retry_failed && !open_batch.recovered.is_cancel_requested;
         Ok(ResumeOutcome::Open(Box::new(open_batch)))
     }
 
@@ -111,9 +116,10 @@ impl BatchHandle {
     }
 }
 
-/// Returns the newest batch that is idle and unfinished.
+/// Returns the newest unfinished batch that is neither running nor detached.
 ///
-/// With `retry_failed`, returns the newest idle batch instead if that batch has failed.
+/// With `retry_failed`, a failed batch takes precedence if it is the newest of all batches that are neither running nor
+/// detached.
 pub fn default_batch_to_resume(store: &BatchStore, retry_failed: bool) -> Option<StoredBatch> {
     let is_idle = |batch: &StoredBatch| matches!(BatchOwner::detect(&batch.path), BatchOwner::Unowned);
     let has_failed = |batch: &StoredBatch| {
@@ -128,19 +134,20 @@ pub fn default_batch_to_resume(store: &BatchStore, retry_failed: bool) -> Option
     failed_batch.or_else(|| idle_batches.find(|batch| EndMarker::read(&batch.path).is_none()))
 }
 
-/// Reopens the saved input of a pipe, unless the journal already contains all of its values.
+/// Reopens the saved copy of the pipe from which the batch read its values. Does nothing if the batch had no such pipe,
+/// or if the journal already contains all of the values.
 fn reopen_pipe(
     batch: &Batch,
     directory: &BatchDir,
     recovered: &RecoveredState,
     more_values: Option<File>,
 ) -> Result<(), Error> {
-    let lists = batch.jobs.iter().zip(0..).find_map(|(job, index)| match &job.values {
+    let lists_and_job = batch.jobs.iter().zip(0..).find_map(|(job, index)| match &job.values {
         JobValues::Lists(lists) => Some((lists, JobId(index))),
         _ => None,
     });
-    let Some((lists, job)) = lists else { return Ok(()) };
-    let is_closed = recovered.is_closed(job) && !SavedPipe::is_incomplete(directory.path());
-    let Some(name) = lists.pipe_name().filter(|_| !is_closed) else { return Ok(()) };
-    directory.reopen_pipe(lists, more_values).map_err(|error| read_error(name, &error))
+    let Some((lists, job)) = lists_and_job else { return Ok(()) };
+    let has_all_values = recovered.is_closed(job) && !SavedPipe::is_incomplete(directory.path());
+    let Some(pipe_name) = lists.pipe_name().filter(|_| !has_all_values) else { return Ok(()) };
+    directory.reopen_pipe(lists, more_values).map_err(|error| read_error(pipe_name, &error))
 }

@@ -27,6 +27,7 @@ use crate::monitor::BatchMonitor;
 /// How this process runs the batch that it has opened.
 #[derive(Debug)]
 pub enum RunMode {
+    /// This process created the batch, and stores it so that it can be resumed.
     New,
     /// The batch is new, has no journal, and ends when this process exits.
     Ephemeral,
@@ -45,7 +46,7 @@ pub struct OpenBatch {
     pub recovered: RecoveredState,
     pub mode: RunMode,
     pub(crate) log_mode: LogMode,
-    pub(crate) options: EngineOptions,
+    pub(crate) engine_options: EngineOptions,
 }
 
 /// A batch that is ready to run: its tasks are restored, but no host has been contacted yet.
@@ -53,9 +54,11 @@ pub struct BatchRun<'a> {
     pub handle: &'a BatchHandle,
     pub mode: &'a RunMode,
     pub prepared: PreparedBatch<'a>,
+    /// Whether this run retries the tasks that failed in earlier runs.
     pub retry_failed: bool,
     log_mode: LogMode,
-    reuse: ReuseCache,
+    /// The results of earlier batches that tasks may reuse.
+    reuse_cache: ReuseCache,
 }
 
 /// The result of a run. A run that hits a local write error returns a [`LifecycleError`] instead.
@@ -75,25 +78,32 @@ impl OpenBatch {
             recovered: opened.recovered,
             mode,
             log_mode: LogMode::Resume,
-            options: EngineOptions::default(),
+            engine_options: EngineOptions::default(),
         }
     }
 
     /// Restores the tasks. This consumes the recovered state, so it must be called only once.
     pub fn prepare(&mut self) -> Result<BatchRun<'_>, LifecycleError> {
         let recovered = std::mem::take(&mut self.recovered);
-        let mut options = std::mem::take(&mut self.options);
+        let mut options = std::mem::take(&mut self.engine_options);
         if !self.batch.output.verbosity.is_quiet() {
             let frontend = Arc::clone(&self.handle.frontend);
             options.on_warning = Arc::new(move |message| frontend.warn(message));
         }
-        let reuse = options.reuse.clone();
-        let retry_failed = options.retries_failed;
+        let reuse_cache = options.reuse.clone();
+        let retry_failed = options.should_retry_failed;
         let prepared = match self.mode {
             RunMode::Download(_) => PreparedBatch::for_download(&self.batch, &self.directory, recovered)?,
             _ => PreparedBatch::new(&self.batch, &self.directory, recovered, options)?,
         };
-        Ok(BatchRun { handle: &self.handle, mode: &self.mode, prepared, retry_failed, log_mode: self.log_mode, reuse })
+        Ok(BatchRun {
+            handle: &self.handle,
+            mode: &self.mode,
+            prepared,
+            retry_failed,
+            log_mode: self.log_mode,
+            reuse_cache,
+        })
     }
 }
 
@@ -102,7 +112,7 @@ impl BatchRun<'_> {
     pub fn monitor(&self) -> BatchMonitor {
         let mut monitor = BatchMonitor::new(&self.prepared, !matches!(self.mode, RunMode::Ephemeral));
         if let RunMode::Download(_) = self.mode {
-            // Assume that hosts are healthy until the leader reports otherwise.
+            // Assume that hosts are healthy until the batch's remote manager reports otherwise.
             monitor.tally.hosts.iter_mut().for_each(|host| host.state = HostStatus::Healthy);
         }
         monitor
@@ -115,18 +125,18 @@ impl BatchRun<'_> {
         mut shutdown: ShutdownReceiver,
     ) -> Result<FinishedRun, LifecycleError> {
         self.install_venv(presenter, &mut shutdown).await?;
-        let Self { handle, mode, prepared, log_mode, reuse, .. } = self;
+        let Self { handle, mode, prepared, log_mode, reuse_cache, .. } = self;
         let finalizer = RunFinalizer {
             handle,
             mode,
             batch: prepared.batch(),
             directory: prepared.directory(),
             is_first_run: prepared.is_new(),
-            reuse,
+            reuse_cache,
         };
         let had_retained_files = prepared.recovered().has_retained_files;
-        let logs = TaskLogs::open(&prepared, log_mode).map_err(titan_config::Error::from)?;
-        let reporter = logs.wrap(presenter.take_reporter()?);
+        let task_logs = TaskLogs::open(&prepared, log_mode).map_err(titan_config::Error::from)?;
+        let reporter = task_logs.wrap(presenter.take_reporter()?);
         let mut run_report = match mode {
             RunMode::Download(detach_record) => {
                 let client = BatchClient::new(&handle.stored);
@@ -138,7 +148,7 @@ impl BatchRun<'_> {
         presenter.clear();
         run_report.has_retained_files |= had_retained_files;
         if presenter.has_panicked() {
-            // Report the panic alone, since any other errors are probably caused by it.
+            // Report only the panic, because it probably caused any other errors.
             run_report.shutdown_reason = Some(ShutdownReason::Bug);
             run_report.write_error = None;
         }
@@ -168,14 +178,15 @@ impl BatchRun<'_> {
     }
 }
 
-/// Records and publishes the outcome of a run after the driver has exited.
+/// Records and publishes the outcome of a run after its event loop has exited.
 struct RunFinalizer<'a> {
     handle: &'a BatchHandle,
     mode: &'a RunMode,
     batch: &'a Batch,
     directory: &'a BatchDir,
+    /// Whether no manager has run the batch before.
     is_first_run: bool,
-    reuse: ReuseCache,
+    reuse_cache: ReuseCache,
 }
 
 impl RunFinalizer<'_> {
@@ -192,43 +203,50 @@ impl RunFinalizer<'_> {
             return Ok(FinishedRun { outcome, run_report });
         }
         let output_report = std::mem::take(&mut run_report.output_report);
-        let files =
+        let file_summary =
             FileSummary::after_run(self.directory, self.batch, run_report.has_retained_files, output_report).await;
-        let never_started = self.is_first_run && presenter.tally().current_hosts().all(|host| host.has_permanent_error);
-        let batch_exit = outcome::exit_record(&run_report, never_started);
+        let no_host_was_usable =
+            self.is_first_run && presenter.tally().current_hosts().all(|host| host.has_permanent_error);
+        let batch_exit = outcome::exit_record(&run_report, no_host_was_usable);
         if let Some(batch_exit) = batch_exit.filter(|_| !matches!(self.mode, RunMode::Ephemeral)) {
             self.directory.record_exit(batch_exit).map_err(LifecycleError::Write)?;
         }
-        let has_outputs = run_report.shutdown_reason.is_none() && run_report.write_error.is_none();
+        let should_list_outputs = run_report.shutdown_reason.is_none() && run_report.write_error.is_none();
         let summary = RunSummary {
             batch_id: self.directory.id().as_str(),
-            name: &self.batch.name,
+            batch_name: &self.batch.name,
             outcome,
             completion: run_report.completion,
             tally: presenter.tally(),
             ended_at: Instant::now(),
             delivery: Some(DeliverySummary {
-                reused_tasks: self.reuse.reused_count(),
+                reused_tasks: self.reuse_cache.reused_count(),
                 kernel_report: run_report.sink_reports.as_deref().and_then(<[_]>::first),
-                outputs: run_report.output_files.as_deref().ok().filter(|_| has_outputs).unwrap_or_default(),
-                files: &files,
+                output_paths: run_report
+                    .output_files
+                    .as_deref()
+                    .ok()
+                    .filter(|_| should_list_outputs)
+                    .unwrap_or_default(),
+                files: &file_summary,
             }),
         };
         presenter.show_outcome(&summary, &run_report, batch_exit.is_some_and(|batch_exit| batch_exit.is_final));
         let publish_result = self.publish_summary(&summary, &run_report, presenter).await;
         if let RunMode::Download(detach_record) = self.mode {
-            self.handle.release(detach_record).await;
+            self.handle.remove_from_hosts(detach_record).await;
         }
         let result = publish_result
             .and_then(|()| run_report.take_local_error().map_or(Ok(()), |error| Err(LifecycleError::Write(error))));
         let exit_code = result.as_ref().map_or_else(LifecycleError::exit_code, |()| outcome.exit_code());
-        let report_result = titan_report::write_final_reports(self.batch, self.directory, exit_code);
+        let final_reports_result = titan_report::write_final_reports(self.batch, self.directory, exit_code);
         result?;
-        report_result?;
+        final_reports_result?;
         Ok(FinishedRun { outcome, run_report })
     }
 
-    /// Checks how a download ended. The batch stays on its hosts unless all results were delivered.
+    /// Fails if the hosts have lost the batch or a result could not be written. Marks an interrupted download as
+    /// detached, so that the batch stays on its hosts.
     fn check_download(&self, detach_record: &DetachRecord, run_report: &mut RunReport) -> Result<(), LifecycleError> {
         let batch = Box::new(self.handle.stored.clone());
         if run_report.disposition == BatchDisposition::Lost {
@@ -252,8 +270,8 @@ impl RunFinalizer<'_> {
         presenter: &dyn Presenter,
     ) -> Result<(), LifecycleError> {
         let output = &self.batch.output;
-        // For a detached batch, the leader has already run the `--on-finish` command. An interrupted batch has not
-        // finished yet.
+        // The remote manager of a detached batch has already run the `--on-finish` command. The command must not run
+        // for an interrupted batch either, because that batch has not finished.
         let should_run_hook = !matches!(self.mode, RunMode::Download(_)) && run_report.shutdown_reason.is_none();
         if let Some(command) = output.on_finish.as_ref().filter(|_| should_run_hook)
             && let Err(error) = on_finish::run(command, &self.batch.working_dir, &summary.to_json()).await

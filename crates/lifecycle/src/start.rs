@@ -19,6 +19,7 @@ use crate::{inputs, related_batches};
 
 #[derive(Default)]
 pub struct StartOptions<'a> {
+    /// The `--batch-dir` option, which overrides the default directory that contains all batches.
     pub batch_dir: Option<&'a Path>,
     /// The command line or program name that is shown in batch listings.
     pub command_line: String,
@@ -29,7 +30,7 @@ pub struct StartOptions<'a> {
     pub engine_options: EngineOptions,
 }
 
-/// A newly created batch. Its inputs are not snapshotted yet, so the caller may still add to them.
+/// A newly created batch. Its inputs are not snapshotted yet, so the caller may still add input files.
 pub struct NewBatch(pub OpenBatch);
 
 impl NewBatch {
@@ -40,7 +41,7 @@ impl NewBatch {
     ) -> Result<Self, LifecycleError> {
         let store = BatchStore::locate(options.batch_dir)?;
         related_batches::warn_about_conflicts(&batch, &store, None, &*frontend);
-        let reuse = related_batches::reusable_results(&batch, &store, &*frontend);
+        let reuse_cache = related_batches::reusable_results(&batch, &store, &*frontend);
         if options.suggest_reuse {
             related_batches::suggest_reuse(&batch, &store, &*frontend);
         }
@@ -50,13 +51,15 @@ impl NewBatch {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             started_at_ms: now_ms(),
         };
+        // `RandomState` is randomly seeded, which makes the hash unpredictable.
         let secret = RandomState::new().hash_one(header.started_at_ms);
         let specification = BatchSpecification { header, secret, batch };
-        let limits = specification.batch.cluster.state;
-        // A batch of kernel parts is not persisted: its results are useless without the program that requested them.
+        let retention = specification.batch.cluster.state;
+        // A batch with a part receiver computes kernel tasks (parts) on a program's request. It is not persisted,
+        // because the results are useless without that program.
         let (mode, directory) = match options.engine_options.part_receiver {
-            Some(_) => (RunMode::Ephemeral, store.create_ephemeral(secret, limits)?),
-            None => (RunMode::New, store.create(&specification, limits)?),
+            Some(_) => (RunMode::Ephemeral, store.create_ephemeral(secret, retention)?),
+            None => (RunMode::New, store.create(&specification, retention)?),
         };
         Ok(Self(OpenBatch {
             handle: BatchHandle::new(directory.to_stored(), frontend),
@@ -65,7 +68,7 @@ impl NewBatch {
             recovered: RecoveredState::default(),
             mode,
             log_mode: if options.append_to_logs { LogMode::Append } else { LogMode::Replace },
-            options: EngineOptions { reuse, ..options.engine_options },
+            engine_options: EngineOptions { reuse: reuse_cache, ..options.engine_options },
         }))
     }
 

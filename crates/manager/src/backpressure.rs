@@ -1,6 +1,6 @@
 //! Delays tasks while too much output is waiting to be printed.
 //!
-//! Backpressure is not journaled: the next manager's sinks derive it from the results that they still have to print.
+//! Backpressure is not journaled: when a batch is resumed, it is derived from the results that remain to be printed.
 
 use serde::{Deserialize, Serialize};
 use titan_proto::id::TaskId;
@@ -11,7 +11,8 @@ pub enum Backpressure {
     /// Any task may start.
     #[default]
     Off,
-    /// Later tasks of the same job must wait, because the job's output is buffered behind an earlier task.
+    /// Tasks that follow this one in the same job must wait, because too much of the job's output is buffered until an
+    /// earlier task has been printed.
     After(TaskId),
     /// All tasks must wait until the reader of Titan's output catches up.
     All,
@@ -26,6 +27,7 @@ impl Backpressure {
         }
     }
 
+    /// Returns a message for the user that explains why tasks are waiting.
     pub(crate) fn reason(self) -> Option<&'static str> {
         match self {
             Self::Off => None,

@@ -23,7 +23,7 @@ pub struct ManagerConfig {
     pub lease: Duration,
     /// Maximum interval between two heartbeats.
     pub heartbeat_interval: Duration,
-    /// Number of lost attempts after which a task fails.
+    /// A task fails once this many of its running attempts have been lost with their worker.
     pub crash_limit: u32,
     /// Number of workers that must be HEALTHY before the first task starts.
     pub min_workers: u32,
@@ -33,8 +33,8 @@ pub struct ManagerConfig {
     pub waits_for_initial_hosts: bool,
     /// Duration of a host's first quarantine. Zero disables quarantines.
     pub quarantine_duration: Duration,
-    /// Whether stragglers at the end of a job get a speculative second attempt. Applies only to tasks whose attempts
-    /// may overlap.
+    /// Whether unusually slow tasks (stragglers) at the end of a job get a speculative second attempt. Applies only to
+    /// tasks whose attempts may overlap.
     pub speculates: bool,
     /// Whether this manager only replays the records of a leader, which owns the workers.
     pub is_follower: bool,
@@ -80,7 +80,8 @@ pub enum HaltCondition {
     /// Number of COMPLETED tasks.
     Completed(u64),
     /// Number of tasks that are COMPLETED or FAILED.
-    Ended(u64),
+    #[serde(rename = "Ended")]
+    Finished(u64),
 }
 
 impl Default for ManagerConfig {
@@ -116,7 +117,7 @@ impl ManagerConfig {
 
     /// Returns true if a worker is too busy for new tasks. If a limit is set, a worker that has not reported its load
     /// yet counts as too busy.
-    pub(crate) fn throttles(&self, worker: &Worker) -> bool {
+    pub(crate) fn should_throttle(&self, worker: &Worker) -> bool {
         let Some(load) = worker.load else { return self.has_load_limits() };
         let max_load_hundredths = self.max_load.map(|limit| match limit {
             LoadLimit::Absolute(hundredths) => u64::from(hundredths),
@@ -128,8 +129,8 @@ impl ManagerConfig {
 
     /// Returns the time without contact after which a session is closed.
     ///
-    /// The timeout exceeds a short lease. With a lease of zero, nothing else would close a session whose network has
-    /// failed.
+    /// This is the lease, but at least `unhealthy_after` plus one heartbeat interval. The timeout applies even if the
+    /// lease is zero, because nothing else would close a session whose network has failed.
     pub fn session_timeout(&self) -> Duration {
         self.lease.max(self.unhealthy_after + self.heartbeat_interval)
     }

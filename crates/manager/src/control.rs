@@ -36,8 +36,8 @@ pub enum ControlCommand {
     Undrain(Vec<HostId>),
     /// Sets the number of slots of these hosts.
     SetSlots(Vec<HostId>, u32),
-    /// Adds tasks with these values to the batch's only job. They get their indexes once the job has read all of its
-    /// own input.
+    /// Adds tasks with these values to a batch that has a single job. The tasks get their indexes once the job has read
+    /// all of its own input.
     AddValues(Vec<ParameterValues>),
 }
 
@@ -49,15 +49,17 @@ pub type ParameterValues = Vec<Vec<u8>>;
 pub struct ControlState {
     /// Whether the batch is paused.
     pub is_paused: bool,
-    /// Hosts that get no tasks, including those that are down.
+    /// Hosts that get no tasks. Includes `dead_hosts`.
     pub drained_hosts: SortedSet<HostId>,
     /// Hosts that the user has declared dead.
-    pub down_hosts: SortedSet<HostId>,
+    pub dead_hosts: SortedSet<HostId>,
     /// Slot counts that override the configured ones.
     pub slot_overrides: SortedMap<HostId, u32>,
+    /// Tasks that the user has cancelled.
     pub(crate) cancelled_tasks: SortedSet<TaskId>,
     /// Added values that have not become tasks yet, grouped by request.
     pub(crate) pending_additions: VecDeque<(RequestId, Vec<ParameterValues>)>,
+    /// The most recently applied requests, oldest first.
     recent_requests: VecDeque<RequestId>,
 }
 
@@ -68,22 +70,24 @@ impl ControlState {
     }
 
     /// Returns the added values that have not become tasks yet.
-    pub fn added_values(&self) -> impl Iterator<Item = &ParameterValues> {
+    pub fn pending_values(&self) -> impl Iterator<Item = &ParameterValues> {
         self.pending_additions.iter().flat_map(|(_, values)| values)
     }
 
-    pub(crate) fn mark_appended(&mut self, request: RequestId) {
+    /// Removes the values that a request added, because they have become tasks.
+    pub(crate) fn remove_pending_addition(&mut self, request: RequestId) {
         self.pending_additions.retain(|(other, _)| *other != request);
     }
 
-    pub(crate) fn apply(&mut self, request: RequestId, control: &ControlCommand) {
-        // Resuming an interrupted download replays its last records.
+    pub(crate) fn apply(&mut self, request: RequestId, command: &ControlCommand) {
+        // A request can be applied twice: if the download of a detached batch's journal is interrupted, the next
+        // download replays the last records. The request's values must still be added only once.
         let is_duplicate = self.has_applied(request);
         if self.recent_requests.len() == MAX_RECENT_REQUESTS {
             self.recent_requests.pop_front();
         }
         self.recent_requests.push_back(request);
-        match control {
+        match command {
             ControlCommand::Cancel(tasks) => self.cancelled_tasks.extend(tasks),
             ControlCommand::Retry(_) => {}
             ControlCommand::Pause => self.is_paused = true,
@@ -91,11 +95,11 @@ impl ControlState {
             ControlCommand::Drain(hosts) => self.drained_hosts.extend(hosts),
             ControlCommand::DeclareDead(hosts) => {
                 self.drained_hosts.extend(hosts);
-                self.down_hosts.extend(hosts);
+                self.dead_hosts.extend(hosts);
             }
             ControlCommand::Undrain(hosts) => {
                 self.drained_hosts.retain(|host| !hosts.contains(host));
-                self.down_hosts.retain(|host| !hosts.contains(host));
+                self.dead_hosts.retain(|host| !hosts.contains(host));
             }
             ControlCommand::SetSlots(hosts, slots) => {
                 self.slot_overrides.extend(hosts.iter().map(|host| (*host, *slots)));

@@ -1,4 +1,4 @@
-//! Effects: the actions that the manager asks its driver to perform.
+//! Effects: the actions that the manager asks its driver (the caller, which does all I/O) to perform.
 //!
 //! The driver performs effects in order, so a record is journaled before the acknowledgment that follows it is sent.
 
@@ -26,14 +26,14 @@ pub enum ManagerEffect {
     AcceptResult { attempt: AttemptId, task: TaskId, is_empty: bool },
     /// Discard an attempt's result, which may be partial.
     DiscardResult { attempt: AttemptId },
-    /// Write the output files in a task's accepted result to their destinations, then send
+    /// Extract the output files from a task's accepted result to their destinations, then send
     /// [`crate::ManagerEvent::Committed`].
     Commit { task: TaskId },
-    /// Notify the job's sink that a finished task will run again, then send [`crate::ManagerEvent::Reopened`].
+    /// Drop the old result of a finished task that will run again, then send [`crate::ManagerEvent::Reopened`].
     Reopen { task: TaskId },
     /// Append to the journal.
     Record(ManagerRecord),
-    /// Deliver a task's outcome to its job's sink.
+    /// Deliver a task's outcome to the consumer of its job's results.
     Deliver(TaskOutcome),
     /// Close a worker's connection. The manager has already removed the worker.
     CloseSession { worker: WorkerId },
@@ -65,11 +65,11 @@ pub struct TaskOutcome {
 }
 
 impl TaskOutcome {
-    /// Returns true if this outcome needs a journal entry.
+    /// Returns true if this outcome needs its own journal record.
     ///
-    /// Tasks that never started and are CANCELLED only because the batch stops need none. The entry for the end of the
+    /// Tasks that never started and are CANCELLED only because the batch stops need none. The journaled end of the
     /// batch covers all of them.
-    pub fn is_journaled(&self) -> bool {
+    pub fn must_be_journaled(&self) -> bool {
         self.state != TaskLifecycle::Cancelled || self.attempt_count > 0 || self.reason.is_some()
     }
 }
@@ -182,7 +182,8 @@ pub enum ManagerReport {
     /// A host can run fewer tasks at once than it has slots. `reason` names the scarce resource. May be reported
     /// repeatedly.
     SlotsReduced { host: HostId, usable_slots: u32, slots: u32, reason: String },
-    /// A host's quarantine has ended. If `is_early` is set, the cause is that no other host can run a pending task.
+    /// A host's quarantine has ended. If `is_early` is set, it was cut short because no other host can run a pending
+    /// task.
     QuarantineLifted { host: HostId, is_early: bool },
     /// No host is up. The batch waits up to `timeout` for one to connect.
     NoHostsUp { timeout: Duration },
@@ -201,13 +202,14 @@ pub enum ManagerReport {
     HealthyAgain { host: HostId },
     /// A worker's session was lost. `requeued_count` is the number of requeued tasks.
     WorkerLost { host: HostId, requeued_count: u32 },
-    /// A worker gets no tasks, because its memory per slot is too small for every job.
+    /// A worker gets no tasks, because its memory per slot (`slot_bytes`) is less than any job requires.
     InsufficientMemory { host: HostId, slot_bytes: u64, required_bytes: u64 },
     /// A service replica is ready at this endpoint.
     ReplicaReady { task: TaskId, attempt: AttemptId, host: HostId, endpoint: ServiceEndpoint },
     /// A service replica is no longer ready.
     ReplicaUnready { task: TaskId, attempt: AttemptId },
-    /// An attempt was preempted or found its GPU occupied. Its task is requeued without using up a retry.
+    /// An attempt was preempted if `is_preempted` is set, and otherwise found its GPU occupied. Its task is requeued
+    /// without using up a retry.
     Requeued { task: TaskId, host: HostId, is_preempted: bool },
     /// The user has changed the batch.
     Control(ControlCommand),

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedSet;
-use titan_proto::id::{JobId, TaskId};
+use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{HeldAttempt, JobPayload, ToManager};
 
 use crate::backpressure::Backpressure;
@@ -54,8 +54,8 @@ impl Allocation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ResourceRequest {
-    /// Number of cores. If zero, the task needs only a slot, but counts as one core against tasks that do request
-    /// cores.
+    /// Number of cores. If zero, the task can start without a free core, but still counts as using one when other tasks
+    /// request cores.
     pub cpus: u32,
     /// Memory to reserve, or zero for none.
     pub memory_bytes: u64,
@@ -106,7 +106,8 @@ pub enum RerunPolicy {
 pub struct JobDependency {
     /// The upstream job, which must have been submitted earlier.
     pub job: JobId,
-    /// Whether task group `i` waits only for upstream group `i`. Otherwise each task waits for the entire upstream job.
+    /// Whether each group of tasks (see [`JobSpec::group_size`]) waits only for the upstream group with the same index.
+    /// Otherwise each task waits for the entire upstream job.
     #[serde(rename = "each")]
     pub is_per_task: bool,
     /// Whether FAILED and CANCELLED upstream tasks satisfy the dependency. Otherwise they cancel the dependent task.
@@ -153,7 +154,7 @@ pub struct JobSpec {
 pub struct ServiceSpec {
     /// Number of replicas that must be ready before dependent tasks start.
     pub min_ready: u32,
-    /// Whether the service holds data from tasks, which is lost when a replica restarts.
+    /// Whether tasks store data in the service. The data is lost when a replica restarts.
     pub is_stateful: bool,
     /// Services whose addresses the replicas receive at startup. If one of these addresses changes, the replicas are
     /// restarted.
@@ -190,7 +191,7 @@ pub enum ManagerEvent {
     /// the batch could finish before the last one arrives.
     Submit(Vec<JobSpec>),
     /// Adds tasks to an open job.
-    Grow { job: JobId, new_tasks: u32 },
+    Grow { job: JobId, new_task_count: u32 },
     /// Marks a job's number of tasks as final.
     Close { job: JobId },
     /// A host's agent is being launched for the first time. All hosts are announced before the first job, so that the
@@ -202,7 +203,7 @@ pub enum ManagerEvent {
     /// Releases a worker that is no longer needed. Ignored if the worker still has attempts.
     ReleaseWorker { worker: WorkerId },
     /// Launching a host's agent failed and will be retried.
-    StartFailed { host: HostId },
+    LaunchFailed { host: HostId },
     /// The driver has given up on a host for this batch.
     HostDown { host: HostId },
     /// All processes that earlier agents of this batch started on a host have exited.
@@ -216,7 +217,7 @@ pub enum ManagerEvent {
         /// Whether all attempts that earlier agents of this batch ran on the host are known to have exited, apart from
         /// `held_attempts`.
         is_host_clean: bool,
-        /// Attempts of a previous manager that the agent still holds and offers for adoption.
+        /// Attempts of a previous manager that the agent still holds, and that this manager may adopt.
         held_attempts: Vec<HeldAttempt>,
     },
     /// A worker has sent a message, which also counts as a heartbeat.
@@ -250,7 +251,7 @@ pub enum ManagerEvent {
     Tick,
     /// Replaces the set of draining hosts; the empty set ends draining.
     ///
-    /// A draining host gets no new attempts, and its queued attempts are recalled. Its replicas move to other hosts
+    /// A draining host gets no new attempts, and its queued attempts are taken back. Its replicas move to other hosts
     /// once no running task uses them, except for those of stateful services.
     Drain { hosts: SortedSet<HostId> },
     /// Replaces the set of tasks that wait because of unprinted output.
@@ -259,7 +260,7 @@ pub enum ManagerEvent {
     /// commit.
     CommitAborted { task: TaskId },
     /// The result of an attempt could not be stored locally. The next manager reruns the task.
-    StoreFailed { attempt: titan_proto::id::AttemptId },
+    StoreFailed { attempt: AttemptId },
     /// Applies a user's command. The tasks and hosts that it refers to must exist.
     Control { request: RequestId, control: ControlCommand },
     /// [`crate::ManagerEffect::Reopen`] has finished.

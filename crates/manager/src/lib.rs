@@ -1,7 +1,7 @@
 //! Decides which worker runs which task, and what the outcome of an attempt means for its task.
 //!
 //! The manager is a deterministic state machine without a clock, threads or I/O: the same events always produce the
-//! same effects. This allows it to be simulated, replayed and replicated.
+//! same effects. This allows it to be simulated, replayed and replicated. Its caller, the *driver*, does all I/O.
 //!
 //! # Layout
 //! - [`event`] and [`effect`]: the input and output of [`Manager::handle`], the only function that changes the state.
@@ -23,12 +23,12 @@
 //!
 //! # Recovery
 //! [`Manager::resumed`] documents how each component is restored. The journal records the host of every attempt. Until
-//! that host reports, the task counts as running, so a dead host delays only its own tasks. Decisions that depend on
+//! that host reconnects, the task counts as running, so a dead host delays only its own tasks. Decisions that depend on
 //! all tasks (starts under `--halt`, speculation, moving a service) wait for all of these hosts, for at most
 //! [`ManagerConfig::unhealthy_after`].
 //!
-//! Wall clocks measure only the gap between two managers. Clock skew can therefore shift the end of a delay by up to
-//! the delay's length, but never affects a lease.
+//! Wall clocks are used only to measure the time that has passed between a manager and its successor. Clock skew can
+//! therefore shift the end of a delay by up to the delay's length, but never affects a lease.
 //!
 //! # Fencing
 //! A job's [`RerunPolicy`] determines when two attempts may overlap; the first to complete wins. A host failure does
@@ -37,8 +37,8 @@
 //!
 //! # Control commands
 //! Each [`ControlCommand`] is journaled as one record. Recovery restores the recent request IDs, so that duplicate
-//! requests are detected. A retried task starts only after its sink has dropped the old result. Added values wait until
-//! the job has read all of its own input, and a second record then assigns their task indexes.
+//! requests are detected. A retried task starts only after the driver has dropped its old result. Parameter values that
+//! the user adds wait until the job has read all of its own input, and a second record then assigns their task indexes.
 
 #![forbid(unsafe_code)]
 

@@ -9,7 +9,7 @@ use crate::worker::Worker;
 /// Number of fractional bits in a fixed-point ratio.
 pub(crate) const RATIO_FRACTION_BITS: u32 = 32;
 
-/// The sort key that a policy assigns to a worker. The lowest rank is preferred.
+/// The sort key that a policy assigns to a worker: a primary value and a tie-breaker. The lowest rank is preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct WorkerRank(u64, u64);
 
@@ -62,7 +62,7 @@ impl PlacementPolicy {
         match self {
             // All workers rank equally. The worker table tracks whose turn it is.
             Self::RoundRobin => WorkerRank::MIN,
-            // At equal utilization, the larger worker has more free slots.
+            // The slot count is inverted so that, at equal utilization, the larger worker wins. It has more free slots.
             Self::LeastLoaded => WorkerRank(
                 fixed_point_ratio(worker.assigned_count(), worker.usable_slots),
                 u64::from(u32::MAX - worker.usable_slots),

@@ -7,7 +7,7 @@ use titan_proto::command::{GPU_RESOURCE, THOUSANDTHS_PER_GPU};
 
 use crate::event::{LabelConstraint, ResourceRequest, WorkerCapacity};
 
-/// The value of one GPU in [`ResourceUsage::gpu_units`]. It is large enough that rounding never admits an extra task.
+/// Number of fixed-point units that make up one GPU. It is large enough that rounding never admits an extra task.
 pub(crate) const UNITS_PER_GPU: u64 = 1 << 30;
 
 /// The resources that a worker's attempts use.
@@ -18,11 +18,12 @@ pub(crate) struct ResourceUsage {
     pub(crate) memory_bytes: u64,
     /// Quantities of custom resources, by name. Entries are removed when they reach zero.
     pub(crate) resources: BTreeMap<String, u32>,
+    /// GPUs in use, in fixed point with [`UNITS_PER_GPU`].
     pub(crate) gpu_units: u64,
-    /// Number of attempts that need more than a slot and one core.
-    pub(crate) large_attempts: u32,
+    /// Number of attempts for which [`ResourceRequest::needs_extra_resources`] is true.
+    pub(crate) extra_resource_attempt_count: u32,
     /// Number of attempts that do not occupy a slot.
-    pub(crate) slotless_attempts: u32,
+    pub(crate) slotless_attempt_count: u32,
 }
 
 impl ResourceUsage {
@@ -30,8 +31,8 @@ impl ResourceUsage {
         self.cores += request.cores();
         self.memory_bytes += request.memory_bytes;
         self.gpu_units += request.gpu_units();
-        self.large_attempts += u32::from(request.is_large());
-        self.slotless_attempts += u32::from(request.is_slotless);
+        self.extra_resource_attempt_count += u32::from(request.needs_extra_resources());
+        self.slotless_attempt_count += u32::from(request.is_slotless);
         for (name, quantity) in request.resources.iter().filter(|(_, quantity)| **quantity > 0) {
             *self.resources.entry(name.clone()).or_default() += quantity;
         }
@@ -41,8 +42,8 @@ impl ResourceUsage {
         self.cores -= request.cores();
         self.memory_bytes -= request.memory_bytes;
         self.gpu_units -= request.gpu_units();
-        self.large_attempts -= u32::from(request.is_large());
-        self.slotless_attempts -= u32::from(request.is_slotless);
+        self.extra_resource_attempt_count -= u32::from(request.needs_extra_resources());
+        self.slotless_attempt_count -= u32::from(request.is_slotless);
         for (name, quantity) in request.resources.iter().filter(|(_, quantity)| **quantity > 0) {
             let in_use = self.resources.get_mut(name).expect("a released resource was acquired earlier");
             *in_use -= quantity;
@@ -63,17 +64,22 @@ impl ResourceRequest {
         self.cpus.max(u32::from(!self.is_slotless))
     }
 
-    /// Returns the GPU units that one attempt uses. A fractional request cannot span devices, so 0.4 GPUs count as 0.5.
+    /// Returns the GPU units that one attempt uses.
+    ///
+    /// A fractional request cannot span devices, so it is rounded up to `1/n` of a GPU. For example, only two requests
+    /// for 0.4 GPUs fit on one device, so each counts as 0.5.
     pub(crate) fn gpu_units(&self) -> u64 {
         match self.gpu_thousandths {
+            // GPUs may also be requested as a custom resource.
             0 => UNITS_PER_GPU * u64::from(self.resources.get(GPU_RESOURCE).copied().unwrap_or(0)),
             fraction @ ..THOUSANDTHS_PER_GPU => UNITS_PER_GPU / u64::from(THOUSANDTHS_PER_GPU / fraction),
-            multiple => UNITS_PER_GPU * u64::from(multiple.div_ceil(THOUSANDTHS_PER_GPU)),
+            thousandths => UNITS_PER_GPU * u64::from(thousandths.div_ceil(THOUSANDTHS_PER_GPU)),
         }
     }
 
-    /// Returns true if the request needs more than a slot and one core. Such tasks are never queued on a worker.
-    pub(crate) fn is_large(&self) -> bool {
+    /// Returns true if the request asks for several cores, or for any memory, GPUs or custom resources. Such tasks are
+    /// never queued on a worker.
+    pub(crate) fn needs_extra_resources(&self) -> bool {
         self.cpus > 1
             || self.memory_bytes > 0
             || self.gpu_thousandths > 0

@@ -33,27 +33,35 @@ pub enum SavedState {
     Interrupted,
     /// A replica has become ready.
     ReplicaReady { task: TaskId, attempt: AttemptId, endpoint: ServiceEndpoint },
-    /// The service's attempts up to and including `last_attempt` were started with an address that has since changed.
+    /// The service's attempts up to and including `last_attempt` were given the address of another service, and that
+    /// address has changed.
     ReplicasOutdated { job: JobId, last_attempt: AttemptId },
-    /// A replica has exhausted its restarts during an update.
+    /// A replica has exhausted its restarts during an update, and waits for the next update instead of failing.
     ReplicaSuspended { task: TaskId, reason: String },
     /// The latest update of a service has finished.
     UpdateFinished { job: JobId },
-    /// A service is shutting down for a reason other than an interruption of the batch. If `is_retired` is set, its
-    /// replicas become COMPLETED.
+    /// A service is shutting down for a reason other than an interruption of the batch. If `is_retired` is set, the
+    /// service is no longer needed, and its replicas become COMPLETED.
     ServiceShutDown { job: JobId, is_retired: bool },
 }
 
 /// The attempt counters and retry state of a task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedRetries {
+    /// Number of attempts that were started and have ended.
     pub(crate) finished_attempts: u32,
+    /// Number of attempts that failed through the task's fault.
     pub(crate) failures: u32,
+    /// Number of attempts that were running when their worker was lost.
     pub(crate) losses: u32,
+    /// Number of times that the task's inputs had changed when an attempt was about to start.
     pub(crate) input_changes: u32,
+    /// Number of times that the task was running when its worker's allocation expired.
     pub(crate) allocation_expiries: u32,
+    /// Host that the next attempt avoids if possible.
     pub(crate) avoided_host: Option<HostId>,
     pub(crate) last_failure: Option<AttemptInfo>,
+    /// Time until the retry is due.
     pub(crate) remaining_delay: Duration,
 }
 

@@ -19,7 +19,7 @@ pub enum TaskLifecycle {
     Cancelled,
 }
 
-/// The number of tasks in each state, and their current total.
+/// The current number of tasks, in total and by state. PENDING tasks are included only in the total.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct TaskCounts {

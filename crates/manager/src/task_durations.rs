@@ -11,8 +11,8 @@ const MIN_SAMPLES: usize = 3;
 const STRAGGLER_FACTOR: u32 = 2;
 /// Minimum time that a task must have run to be worth a speculative attempt.
 const MIN_STRAGGLER_THRESHOLD: Duration = Duration::from_secs(1);
-/// Approximate amount of work to queue for each slot. This is long enough for new tasks to arrive over any link,
-/// including a journal sync.
+/// Approximate amount of work to queue for each slot. This is long enough for new tasks to arrive over any network
+/// link, even if they must first wait for a journal sync.
 const TARGET_QUEUE_TIME: Duration = Duration::from_millis(200);
 /// Maximum number of queued attempts per slot, however short the tasks are.
 pub const MAX_QUEUE_DEPTH: u32 = 512;

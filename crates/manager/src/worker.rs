@@ -8,7 +8,7 @@ use crate::event::{HostId, ResourceRequest, WorkerCapacity, WorkerId};
 use crate::resources::{ResourceUsage, UNITS_PER_GPU};
 
 /// Maximum number of queued attempts on a worker, unless it has more slots than this. The limit bounds both the send
-/// buffer and the list of attempts that an agent reports after a takeover.
+/// buffer and the list of attempts that an agent reports to a new manager.
 const MAX_QUEUED_ATTEMPTS: u32 = 8_192;
 
 /// The health of a worker. Only HEALTHY workers get new tasks.
@@ -20,13 +20,13 @@ pub enum WorkerHealth {
     Unhealthy,
 }
 
-/// The stages that an unresponsive worker passes through. Any contact makes it healthy again.
+/// The internal, more detailed form of [`WorkerHealth`]. Any contact makes a worker healthy again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Liveness {
     Healthy,
     Unhealthy,
     /// UNHEALTHY for so long that the batch no longer waits for it.
-    Absent,
+    TimedOut,
 }
 
 /// A connected agent.
@@ -41,13 +41,13 @@ pub(crate) struct Worker {
     pub(crate) last_seen: Timestamp,
     /// All attempts that the worker may still hold, including cancelled ones.
     pub(crate) attempts: SortedSet<AttemptId>,
-    /// Number of recall requests that the worker has not answered yet.
+    /// Number of recalls (requests to give back a queued attempt) that the worker has not answered yet.
     pub(crate) pending_recalls: u32,
     /// Resources that the attempts use.
     pub(crate) usage: ResourceUsage,
     /// The most recently reported load.
     pub(crate) load: Option<WorkerLoad>,
-    /// The number of GPUs that foreign processes occupy, and a description of those processes.
+    /// The number of GPUs that other processes on the host occupy, and a description of those processes.
     pub(crate) occupied_gpus: (u32, String),
     /// Jobs whose definitions have been sent to the worker.
     pub(crate) known_jobs: SortedSet<JobId>,
@@ -58,6 +58,7 @@ pub(crate) struct Worker {
 /// Load that a worker reports.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WorkerLoad {
+    /// Load average × 100.
     pub(crate) load_hundredths: u32,
     pub(crate) free_memory_bytes: u64,
 }
@@ -86,7 +87,7 @@ impl Worker {
 
     /// Returns the number of assigned attempts that need a slot, whether running or queued.
     pub(crate) fn assigned_count(&self) -> u32 {
-        self.attempts.len() as u32 - self.usage.slotless_attempts
+        self.attempts.len() as u32 - self.usage.slotless_attempt_count
     }
 
     pub(crate) fn free_slots(&self) -> u32 {
@@ -103,7 +104,8 @@ impl Worker {
         self.queue_len().saturating_sub(self.pending_recalls)
     }
 
-    pub(crate) fn slot_bytes(&self) -> u64 {
+    /// Returns the worker's memory per slot.
+    pub(crate) fn slot_memory_bytes(&self) -> u64 {
         self.capacity.memory_bytes / u64::from(self.capacity.slots)
     }
 
@@ -140,7 +142,8 @@ impl Worker {
     /// Returns true if a task with this request may be queued on the worker. The agent starts a queued task as soon as
     /// a slot is free, so a slot must be all that the task needs.
     pub(crate) fn may_queue(&self, request: &ResourceRequest) -> bool {
-        !request.is_large() && (request.cpus == 0 || self.usage.large_attempts == 0)
+        // A task that requests a core is sure to find one only if no attempt holds extra resources.
+        !request.needs_extra_resources() && (request.cpus == 0 || self.usage.extra_resource_attempt_count == 0)
     }
 
     /// Returns the additional cores and bytes of memory that the worker would need to run the request now.
@@ -160,8 +163,8 @@ pub(crate) struct AssignedAttempt {
     pub(crate) phase: AttemptPhase,
     /// Time at which the worker reported the attempt as started.
     pub(crate) started_at: Option<Timestamp>,
-    /// Whether this is an adopted attempt that has already exited, so that only its outcome is outstanding. It uses
-    /// none of the worker's resources.
+    /// Whether the attempt had already exited when it was adopted from a previous manager, so that only its outcome is
+    /// outstanding. It uses none of the worker's resources.
     pub(crate) has_exited: bool,
 }
 

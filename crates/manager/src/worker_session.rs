@@ -1,7 +1,7 @@
 //! The manager's side of a session with a worker.
 //!
-//! Tracks the worker's attempts and rejects messages that violate the protocol. It performs no I/O, so the driver and
-//! the simulator can share it.
+//! A [`WorkerSession`] tracks the worker's attempts and rejects messages that violate the protocol. It performs no I/O,
+//! so both real connections and the simulator can use it.
 
 use std::io;
 
@@ -31,12 +31,17 @@ pub trait ResultStore {
     /// Stores the next bytes of an attempt's checkpoint.
     fn append_checkpoint(&mut self, attempt: AttemptId, data: &[u8]);
 
-    /// Commits the appended bytes as the task's checkpoint if their length and CRC-32 match. Returns true on a match.
+    /// Commits the appended bytes as the task's checkpoint if they match `length_and_crc`, which is `None` if the agent
+    /// abandoned the checkpoint. Returns true on a match.
     ///
     /// # Errors
     /// Local storage has failed.
-    fn finish_checkpoint(&mut self, attempt: AttemptId, task: TaskId, checksum: Option<(u64, u32)>)
-    -> io::Result<bool>;
+    fn finish_checkpoint(
+        &mut self,
+        attempt: AttemptId,
+        task: TaskId,
+        length_and_crc: Option<(u64, u32)>,
+    ) -> io::Result<bool>;
 }
 
 /// An error while storing the bytes of a result.
@@ -76,14 +81,14 @@ pub enum ProtocolViolation {
 pub enum FrameContent {
     /// A message to pass to the manager.
     Message(ToManager),
-    /// The frame only shows that the worker is alive.
+    /// The frame has no message for the manager, but shows that the worker is alive.
     Heartbeat,
 }
 
 /// The state of an assigned attempt's result.
 #[derive(Debug)]
 enum ResultState {
-    /// The attempt may send its result, and checkpoints of this task.
+    /// The attempt may send its result and checkpoints. The value is the attempt's task.
     Open(TaskId),
     /// The attempt's result is discarded, and this outcome replaces the one that it reports.
     Discarded(AttemptOutcome),
@@ -111,20 +116,21 @@ impl WorkerSession {
     ///
     /// # Errors
     /// The message is too long. Nothing is sent in that case.
-    pub fn send(&mut self, message: &ToAgent, results: &mut impl ResultStore) -> Result<(), CodecError> {
+    pub fn send(&mut self, message: &ToAgent, store: &mut impl ResultStore) -> Result<(), CodecError> {
         let bytes = codec::encode(message)?;
         match message {
             ToAgent::Start { attempt, task, .. } | ToAgent::Adopt { attempt, task, .. } => {
                 self.attempts.insert(*attempt, ResultState::Open(*task));
             }
-            ToAgent::Acknowledge { attempt } => self.remove_attempt(*attempt, results),
+            ToAgent::Acknowledge { attempt } => self.remove_attempt(*attempt, store),
             _ => {}
         }
         self.session.send(bytes);
         Ok(())
     }
 
-    /// Discards the result of an attempt that was just adopted. The attempt's outcome becomes CANCELLED.
+    /// Discards the result of an attempt that was just adopted from a previous manager. The attempt's outcome becomes
+    /// CANCELLED.
     pub fn discard_result(&mut self, attempt: AttemptId) {
         self.attempts.insert(attempt, ResultState::Discarded(AttemptOutcome::Cancelled));
     }
@@ -137,20 +143,21 @@ impl WorkerSession {
         &mut self,
         now: Timestamp,
         frame: Frame,
-        results: &mut impl ResultStore,
+        store: &mut impl ResultStore,
     ) -> Result<FrameContent, ProtocolViolation> {
         match self.session.on_frame(now, frame)? {
             IncomingPayload::Control(bytes) => {
                 match codec::decode(&bytes)? {
-                    // An attempt that was not adopted may still send these messages, so they are not a violation.
+                    // Ignore these messages unless the attempt is open. They are not a violation, because an agent may
+                    // still send them for an attempt of a previous manager that was not adopted.
                     ToManager::FilesRetained(RetainedFiles { attempt, task, .. })
                     | ToManager::Checkpoint { attempt, task, .. }
                         if self.task_if_open(attempt) != Some(task) =>
                     {
                         Ok(FrameContent::Heartbeat)
                     }
-                    message @ ToManager::Checkpoint { attempt, task, checksum } => {
-                        Ok(match results.finish_checkpoint(attempt, task, checksum) {
+                    message @ ToManager::Checkpoint { attempt, task, length_and_crc } => {
+                        Ok(match store.finish_checkpoint(attempt, task, length_and_crc) {
                             Ok(true) => FrameContent::Message(message),
                             Ok(false) => FrameContent::Heartbeat,
                             Err(error) => FrameContent::Message(ToManager::Warning {
@@ -158,14 +165,14 @@ impl WorkerSession {
                             }),
                         })
                     }
-                    message => self.on_message(message, results).map(FrameContent::Message),
+                    message => self.on_message(message, store).map(FrameContent::Message),
                 }
             }
             IncomingPayload::Bulk { stream: stream_id, data } => {
                 match AttemptId::from_checkpoint_stream_id(stream_id) {
-                    Some(attempt) if self.task_if_open(attempt).is_some() => results.append_checkpoint(attempt, &data),
+                    Some(attempt) if self.task_if_open(attempt).is_some() => store.append_checkpoint(attempt, &data),
                     Some(_) => {}
-                    None => self.on_result_data(AttemptId::from_stream_id(stream_id), &data, results)?,
+                    None => self.on_result_data(AttemptId::from_stream_id(stream_id), &data, store)?,
                 }
                 Ok(FrameContent::Heartbeat)
             }
@@ -173,19 +180,18 @@ impl WorkerSession {
         }
     }
 
+    /// Returns an attempt's task if the attempt is in [`ResultState::Open`].
     fn task_if_open(&self, attempt: AttemptId) -> Option<TaskId> {
         if let ResultState::Open(task) = self.attempts.get(&attempt)? { Some(*task) } else { None }
     }
 
-    fn on_message(
-        &mut self,
-        message: ToManager,
-        results: &mut impl ResultStore,
-    ) -> Result<ToManager, ProtocolViolation> {
+    /// Updates the attempt that a message concerns, if any. Returns the message to pass to the manager, in which the
+    /// attempt's outcome may have been replaced.
+    fn on_message(&mut self, message: ToManager, store: &mut impl ResultStore) -> Result<ToManager, ProtocolViolation> {
         let (attempt, outcome, process) = match message {
             ToManager::Finished { attempt, outcome, process } => (attempt, outcome, process),
             ToManager::Recalled { attempt } => {
-                self.remove_attempt(attempt, results);
+                self.remove_attempt(attempt, store);
                 return Ok(message);
             }
             other => return Ok(other),
@@ -195,9 +201,9 @@ impl WorkerSession {
             (None | Some(ResultState::Finished), _) => return Err(ProtocolViolation::UnexpectedOutcome(attempt)),
             (Some(ResultState::Discarded(_)), _) if outcome == AttemptOutcome::Cancelled => outcome,
             (Some(ResultState::Discarded(replacement)), _) => replacement,
-            (Some(ResultState::Open(_)), Some(summary)) => results.finish(attempt, outcome, summary),
+            (Some(ResultState::Open(_)), Some(summary)) => store.finish(attempt, outcome, summary),
             (Some(ResultState::Open(_)), None) => {
-                results.abandon(attempt);
+                store.abandon(attempt);
                 outcome
             }
         };
@@ -208,27 +214,27 @@ impl WorkerSession {
         &mut self,
         attempt: AttemptId,
         data: &[u8],
-        results: &mut impl ResultStore,
+        store: &mut impl ResultStore,
     ) -> Result<(), ProtocolViolation> {
         match self.attempts.get(&attempt) {
             Some(ResultState::Open(_)) => {}
             Some(ResultState::Discarded(_)) => return Ok(()),
             Some(ResultState::Finished) | None => return Err(ProtocolViolation::UnexpectedResult(attempt)),
         }
-        match results.append(attempt, data) {
+        match store.append(attempt, data) {
             Ok(()) => Ok(()),
             Err(error @ ResultStoreError::Protocol(_)) => Err(ProtocolViolation::Rejected(error)),
             Err(error @ ResultStoreError::Local(_)) => {
-                results.abandon(attempt);
+                store.abandon(attempt);
                 self.attempts.insert(attempt, ResultState::Discarded(AttemptOutcome::failed(error.to_string())));
                 Ok(())
             }
         }
     }
 
-    fn remove_attempt(&mut self, attempt: AttemptId, results: &mut impl ResultStore) {
+    fn remove_attempt(&mut self, attempt: AttemptId, store: &mut impl ResultStore) {
         if self.attempts.remove(&attempt).is_some() {
-            results.abandon(attempt);
+            store.abandon(attempt);
         }
     }
 }
@@ -262,7 +268,7 @@ mod tests {
 
         fn finish(&mut self, attempt: AttemptId, outcome: AttemptOutcome, summary: ResultSummary) -> AttemptOutcome {
             let stored_bytes = self.buffers.get(&attempt).map_or(0, Vec::len);
-            if stored_bytes as u64 == summary.bytes { outcome } else { AttemptOutcome::failed("damaged") }
+            if stored_bytes as u64 == summary.size_bytes { outcome } else { AttemptOutcome::failed("damaged") }
         }
 
         fn append_checkpoint(&mut self, _attempt: AttemptId, _data: &[u8]) {}
@@ -279,7 +285,7 @@ mod tests {
     /// Feeds frames to a session whose worker was assigned attempt 1.
     struct SessionHarness {
         session: WorkerSession,
-        results: LimitedStore,
+        store: LimitedStore,
         sequence: u64,
     }
 
@@ -287,28 +293,28 @@ mod tests {
         AttemptId { epoch: Epoch(1), number }
     }
 
-    fn completed(bytes: u64) -> AttemptOutcome {
-        AttemptOutcome::Completed(ResultSummary { bytes, crc: 0, compute_us: 0 })
+    fn completed(size_bytes: u64) -> AttemptOutcome {
+        AttemptOutcome::Completed(ResultSummary { size_bytes, crc: 0, compute_us: 0 })
     }
 
     impl SessionHarness {
         fn new() -> Self {
             let session = WorkerSession::new(Session::new(Timestamp::default(), Duration::from_secs(1)));
-            let mut harness = Self { session, results: LimitedStore::default(), sequence: 0 };
+            let mut harness = Self { session, store: LimitedStore::default(), sequence: 0 };
             let task = TaskId { job: JobId(0), index: 0 };
             let start = ToAgent::Start { attempt: attempt(1), task, attempt_count: 1, payload: TaskPayload::JobKernel };
-            harness.session.send(&start, &mut harness.results).unwrap();
+            harness.session.send(&start, &mut harness.store).unwrap();
             harness
         }
 
         fn receive_frame(&mut self, kind: FrameKind, payload: Vec<u8>) -> Result<FrameContent, String> {
             self.sequence += 1;
             let frame = Frame { kind, sequence: self.sequence, ack_sequence: 0, payload: payload.into() };
-            self.session.on_frame(Timestamp::default(), frame, &mut self.results).map_err(|error| error.to_string())
+            self.session.on_frame(Timestamp::default(), frame, &mut self.store).map_err(|error| error.to_string())
         }
 
-        fn receive_data(&mut self, number: u32, data: &[u8]) -> Result<FrameContent, String> {
-            let payload = [&attempt(number).stream_id().to_le_bytes()[..], data].concat();
+        fn receive_data(&mut self, attempt_number: u32, data: &[u8]) -> Result<FrameContent, String> {
+            let payload = [&attempt(attempt_number).stream_id().to_le_bytes()[..], data].concat();
             self.receive_frame(FrameKind::Bulk, payload)
         }
 
@@ -316,8 +322,8 @@ mod tests {
             self.receive_frame(FrameKind::Control, codec::encode(message).unwrap())
         }
 
-        fn receive_outcome(&mut self, number: u32, outcome: AttemptOutcome) -> Result<AttemptOutcome, String> {
-            let message = ToManager::Finished { attempt: attempt(number), outcome, process: None };
+        fn receive_outcome(&mut self, attempt_number: u32, outcome: AttemptOutcome) -> Result<AttemptOutcome, String> {
+            let message = ToManager::Finished { attempt: attempt(attempt_number), outcome, process: None };
             match self.receive_message(&message)? {
                 FrameContent::Message(ToManager::Finished { outcome, .. }) => Ok(outcome),
                 other => panic!("{other:?}"),
@@ -359,22 +365,22 @@ mod tests {
         let mut harness = SessionHarness::new();
         harness.receive_data(1, b"abc").unwrap();
         assert_eq!(harness.receive_outcome(1, AttemptOutcome::Cancelled), Ok(AttemptOutcome::Cancelled));
-        assert!(harness.results.buffers.is_empty());
+        assert!(harness.store.buffers.is_empty());
         let mut harness = SessionHarness::new();
         harness.receive_data(1, b"abc").unwrap();
         harness.receive_message(&ToManager::Recalled { attempt: attempt(1) }).unwrap();
-        assert!(harness.results.buffers.is_empty());
+        assert!(harness.store.buffers.is_empty());
     }
 
     #[test]
-    fn only_protocol_errors_close_the_session() {
+    fn only_protocol_errors_close_session() {
         let mut harness = SessionHarness::new();
         harness.receive_data(1, b"a").unwrap();
-        harness.results.is_full = true;
+        harness.store.is_full = true;
         harness.receive_data(1, b"b").unwrap();
-        harness.results.is_full = false;
+        harness.store.is_full = false;
         harness.receive_data(1, b"c").unwrap();
-        assert!(harness.results.buffers.is_empty());
+        assert!(harness.store.buffers.is_empty());
         assert_eq!(
             harness.receive_outcome(1, completed(3)),
             Ok(AttemptOutcome::failed("cannot store the task's output locally: no room"))
@@ -382,7 +388,7 @@ mod tests {
         let mut harness = SessionHarness::new();
         harness.session.discard_result(attempt(1));
         harness.receive_data(1, b"abcde").unwrap();
-        assert!(harness.results.buffers.is_empty());
+        assert!(harness.store.buffers.is_empty());
         assert_eq!(harness.receive_outcome(1, completed(5)), Ok(AttemptOutcome::Cancelled));
         assert_eq!(SessionHarness::new().receive_data(1, b"abcde").map(drop), Err("too much".to_owned()));
     }

@@ -10,7 +10,7 @@ use rustix::io::retry_on_intr;
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
 /// Stack size of an [`ExitWaiter`] thread, which only blocks in a syscall.
-const STACK_BYTES: usize = 64 << 10;
+const WAITER_STACK_BYTES: usize = 64 << 10;
 /// Polling interval while a child is stopped by a signal.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -19,6 +19,7 @@ pub fn pollable_fd(pid: Pid) -> io::Result<OwnedFd> {
     crate::os::spawn::open_pidfd(pid).map_or_else(|| Ok(ExitWaiter::new(wait_without_reaping)?.watch(pid)), Ok)
 }
 
+/// Blocks until a child has exited, and leaves it as a zombie for the caller to reap.
 pub(crate) fn wait_without_reaping(pid: Pid) {
     let wait = || waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
     // On macOS, `waitid` also returns when the child has stopped rather than exited.
@@ -32,16 +33,19 @@ pub(crate) fn wait_without_reaping(pid: Pid) {
 /// Create it before spawning the child. A failure to create the thread then cannot leave a child running unwatched.
 pub(crate) struct ExitWaiter {
     pid_sender: mpsc::Sender<Pid>,
+    /// The read end of a pipe that the thread closes when the child has exited.
     exit_reader: PipeReader,
 }
 
 impl ExitWaiter {
-    /// Starts the thread. The thread exits without calling `wait` if the waiter is dropped before [`Self::watch`] is
-    /// called.
+    /// Starts the thread, which passes the pid from [`Self::watch`] to `wait`. `wait` must block until that child has
+    /// exited.
+    ///
+    /// If the waiter is dropped before `watch` is called, the thread exits without calling `wait`.
     pub(crate) fn new(wait: impl FnOnce(Pid) + Send + 'static) -> io::Result<Self> {
         let (exit_reader, exit_writer) = io::pipe()?;
         let (pid_sender, pid_receiver) = mpsc::channel();
-        thread::Builder::new().name("exit".to_owned()).stack_size(STACK_BYTES).spawn(move || {
+        thread::Builder::new().name("exit".to_owned()).stack_size(WAITER_STACK_BYTES).spawn(move || {
             if let Ok(pid) = pid_receiver.recv() {
                 wait(pid);
             }

@@ -5,7 +5,8 @@ use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 
 pub use crate::os::descriptors::close_others_on_exec;
 
-/// Duplicates an inherited descriptor. The duplicate is closed on exec.
+/// Duplicates an inherited descriptor. The duplicate is closed on exec, and its number is at least 3, so that it cannot
+/// take the place of a standard stream.
 pub fn duplicate(fd: RawFd) -> io::Result<OwnedFd> {
     #[expect(unsafe_code, reason = "no safe function takes a raw descriptor")]
     // SAFETY: the call fails if `fd` is not open. Otherwise it returns a new descriptor that has no other owner.

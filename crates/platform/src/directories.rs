@@ -33,6 +33,7 @@ fn from_env_or_home(variable: &str, default_subdir: &str) -> Option<PathBuf> {
     from_env(variable).or_else(|| Some(dirs::home_dir()?.join(default_subdir)))
 }
 
-fn from_env(name: &str) -> Option<PathBuf> {
-    std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute())
+/// Reads a path from an environment variable. A relative path is ignored, as the XDG specification requires.
+fn from_env(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).map(PathBuf::from).filter(|path| path.is_absolute())
 }

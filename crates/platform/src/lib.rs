@@ -73,6 +73,6 @@ pub struct SpareProcesses {
 pub enum OomScope {
     /// The task exceeded its own memory limit.
     Task,
-    /// The machine, or a cgroup that contains the agent, ran out of memory.
+    /// The machine, or a cgroup that contains the whole Titan agent, ran out of memory.
     Machine,
 }

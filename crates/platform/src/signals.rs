@@ -19,7 +19,7 @@ pub fn from_linux_number(number: i32) -> Option<Signal> {
     match number {
         10 => Some(Signal::USR1),
         12 => Some(Signal::USR2),
-        // The other signals that can stop a service have the same number everywhere.
+        // The other signals that a user can choose for stopping a service have the same number on every system.
         _ => Signal::from_named_raw(number),
     }
 }
@@ -73,7 +73,8 @@ impl SignalMaskGuard {
         let mut full_set = MaybeUninit::uninit();
         let mut previous_mask = MaybeUninit::zeroed();
         #[expect(unsafe_code, reason = "neither std nor rustix sets a thread's signal mask")]
-        // SAFETY: both pointers are valid for a signal set, and each call initializes one.
+        // SAFETY: both pointers are valid for a signal set. `sigfillset` initializes `full_set`, and `pthread_sigmask`
+        // initializes `previous_mask`.
         unsafe {
             libc::sigfillset(full_set.as_mut_ptr());
             libc::pthread_sigmask(libc::SIG_SETMASK, full_set.as_ptr(), previous_mask.as_mut_ptr());

@@ -22,7 +22,7 @@ use rustix::process::{Pid, Rlimit};
 use crate::os::spawn::{Reaper, spawn_child};
 
 /// The size of the unit in which `ru_maxrss` is reported: bytes on macOS, and KiB on Linux.
-const MAX_RSS_UNIT_BYTES: u64 = if cfg!(target_vendor = "apple") { 1 } else { 1 << 10 };
+const RUSAGE_RSS_UNIT_BYTES: u64 = if cfg!(target_vendor = "apple") { 1 } else { 1 << 10 };
 
 type PipeEnds = (PipeReader, PipeWriter);
 
@@ -87,7 +87,7 @@ impl ProgramSpec<'_> {
             rlim_cur: limit.current.unwrap_or(libc::RLIM_INFINITY),
             rlim_max: limit.maximum.unwrap_or(libc::RLIM_INFINITY),
         });
-        let parent_priority =
+        let parent_niceness =
             (self.nice_increment != 0).then(|| rustix::process::getpriority_process(None).unwrap_or(0));
         let prepared = PreparedExec {
             program: self,
@@ -95,7 +95,7 @@ impl ProgramSpec<'_> {
             environment: to_pointer_array(self.environment.iter().map(AsRef::as_ref)),
             stdio_fds,
             open_file_limit,
-            priority: parent_priority.map(|priority| priority.saturating_add(self.nice_increment)),
+            niceness: parent_niceness.map(|niceness| niceness.saturating_add(self.nice_increment)),
         };
         debug_assert!(stdio_fds.iter().all(|fd| *fd > 2), "{stdio_fds:?}");
         let process = spawn_child(&prepared)?;
@@ -103,7 +103,7 @@ impl ProgramSpec<'_> {
         Ok(SpawnedProcess { pipes: pipes.map(|pipe| pipe.map(|(reader, _)| OwnedFd::from(reader).into())), ..process })
     }
 
-    /// Copies the borrowed environment entries into the spec. The result has no `stdin` and no `cgroup_procs`.
+    /// Copies the borrowed environment entries into the spec, and resets `stdin` and `cgroup_procs` to `None`.
     pub fn into_owned(self) -> ProgramSpec<'static> {
         let environment = self.environment.into_iter().map(|entry| Cow::Owned(entry.into_owned())).collect();
         ProgramSpec { environment, stdin: None, cgroup_procs: None, ..self }
@@ -164,7 +164,7 @@ pub struct ExitInfo {
     pub cpu_time: Duration,
     /// The peak resident memory of the largest process.
     ///
-    /// This is never less than the agent's resident memory at spawn time, because the child shares that memory until
+    /// This is never less than the parent's resident memory at spawn time, because the child shares that memory until
     /// `exec`.
     pub max_rss_bytes: u64,
 }
@@ -178,6 +178,7 @@ impl SpawnedProcess {
     }
 }
 
+/// Waits for a child to exit, reaps it, and returns its exit status and resource usage.
 pub(crate) fn wait_with_usage(pid: Pid) -> io::Result<ExitInfo> {
     let mut status = 0;
     let mut usage = MaybeUninit::<libc::rusage>::zeroed();
@@ -197,7 +198,7 @@ pub(crate) fn wait_with_usage(pid: Pid) -> io::Result<ExitInfo> {
     Ok(ExitInfo {
         status: ExitStatus::from_raw(status),
         cpu_time: timeval_to_duration(usage.ru_utime) + timeval_to_duration(usage.ru_stime),
-        max_rss_bytes: usage.ru_maxrss.unsigned_abs() * MAX_RSS_UNIT_BYTES,
+        max_rss_bytes: usage.ru_maxrss.unsigned_abs() * RUSAGE_RSS_UNIT_BYTES,
     })
 }
 
@@ -218,7 +219,8 @@ pub(crate) struct PreparedExec<'p> {
     /// The descriptors that become stdin, stdout and stderr. All are greater than 2.
     stdio_fds: [RawFd; 3],
     open_file_limit: Option<libc::rlimit>,
-    priority: Option<i32>,
+    /// The absolute niceness to set, or `None` to keep the inherited one.
+    niceness: Option<i32>,
 }
 
 impl PreparedExec<'_> {
@@ -231,8 +233,8 @@ impl PreparedExec<'_> {
         // pointer.
         unsafe {
             let mut empty_mask = MaybeUninit::<libc::sigset_t>::uninit();
-            if let Some(priority) = self.priority {
-                libc::setpriority(libc::PRIO_PROCESS, 0, priority);
+            if let Some(niceness) = self.niceness {
+                libc::setpriority(libc::PRIO_PROCESS, 0, niceness);
             }
             let is_set_up = libc::setpgid(0, 0) == 0
                 && (0..).zip(self.stdio_fds).all(|(target_fd, fd)| libc::dup2(fd, target_fd) == target_fd)

@@ -32,7 +32,8 @@ fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
-/// Spawns a bash script, and waits until it prints its first line.
+/// Spawns a bash script, and waits until it prints its first line. Returns the process, its tree and the rest of its
+/// stdout.
 fn spawn_script(script: &CStr) -> (SpawnedProcess, ProcessTree, BufReader<File>) {
     let program = ProgramSpec {
         path: c"/bin/bash".into(),
@@ -71,10 +72,10 @@ fn container_monitor_finishes_cleanup_after_signal() {
     let directory = tempfile::tempdir().unwrap();
     let monitor = directory.path().join("conmon");
     std::os::unix::fs::symlink("/bin/sh", &monitor).unwrap();
-    // The fake `conmon` waits for EOF on stdin, which arrives when the signal kills the root. It then simulates
-    // removing a container.
-    let helper = "(echo started; while read -r _; do :; done; sleep 0.1; echo removed); echo exited";
-    let script = format!("exec 3> >(exec setsid {} -c '{helper}'); exec sleep 600", monitor.display());
+    // The fake `conmon` (Podman's container monitor) waits for EOF on stdin, which arrives when the signal kills the
+    // script's main process. The monitor then simulates removing a container.
+    let monitor_script = "(echo started; while read -r _; do :; done; sleep 0.1; echo removed); echo exited";
+    let script = format!("exec 3> >(exec setsid {} -c '{monitor_script}'); exec sleep 600", monitor.display());
     for signal in [Signal::TERM, Signal::KILL] {
         let (process, tree, stdout) = spawn_script(&std::ffi::CString::new(script.as_str()).unwrap());
         tree.signal(signal);
@@ -95,7 +96,7 @@ fn exit_fd_reports_exit_but_not_stop() {
     drop(child.stdin.take());
     assert!(is_readable(&exit_fd, TIMEOUT));
     assert_eq!(tree::peak_resident_bytes(pid).unwrap(), None);
-    assert!(child.wait().unwrap().success(), "the child was not reaped");
+    assert!(child.wait().unwrap().success(), "watching for the exit must not reap the child");
 }
 
 #[test]
@@ -104,7 +105,7 @@ fn machine_info_is_plausible() {
     assert!(machine::available_memory_bytes().unwrap() > 0);
     assert!(machine::load_average().unwrap() >= 0.0);
     assert!(machine::uptime() > Duration::ZERO);
-    assert_eq!(machine::boot_id().unwrap().len(), 36);
+    assert_eq!(machine::boot_id().unwrap().len(), 36, "the boot ID is a UUID");
     assert!(network::addresses().unwrap().iter().any(std::net::IpAddr::is_loopback));
 }
 
@@ -113,12 +114,12 @@ fn copies_syncs_and_locates_renamed_file() {
     let directory = tempfile::tempdir().unwrap();
     let [old_path, new_path] = ["before", "after"].map(|name| directory.path().canonicalize().unwrap().join(name));
     let mut source = fs::anonymous_file().unwrap();
-    let mut target = File::create(&old_path).unwrap();
+    let mut destination = File::create(&old_path).unwrap();
     source.write_all(b"content").and_then(|()| source.rewind()).unwrap();
-    fs::copy(&mut source, &mut target).and_then(|()| fs::sync(&target)).unwrap();
+    fs::copy(&mut source, &mut destination).and_then(|()| fs::sync(&destination)).unwrap();
     std::fs::rename(old_path, &new_path).unwrap();
-    assert_eq!(fs::path_of(&target).unwrap(), new_path);
-    assert_eq!(target.metadata().unwrap().mode() & 0o777, 0o666 & !fs::umask().unwrap());
+    assert_eq!(fs::path_of(&destination).unwrap(), new_path);
+    assert_eq!(destination.metadata().unwrap().mode() & 0o777, 0o666 & !fs::umask().unwrap());
 
     let (reader, writer) = std::io::pipe().unwrap();
     fs::copy_to_pipe(&mut File::open(new_path).unwrap(), &OwnedFd::from(writer).into(), 4).unwrap();
@@ -148,6 +149,7 @@ fn command_reexecutes_current_program() {
 
 #[test]
 fn command_ignores_terminal_signals() {
+    // The Rust runtime ignores SIGPIPE at startup.
     assert!(signals::is_ignored(libc::SIGPIPE) && !signals::is_ignored(libc::SIGUSR2));
     let mut command = Command::new("/bin/sh");
     signals::ignore_terminal_signals(command.args(["-c", "kill -INT $$; kill -HUP $$"]));

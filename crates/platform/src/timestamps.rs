@@ -10,7 +10,7 @@ use std::time::SystemTime;
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-/// The probe result for each device ID.
+/// The cached answer of [`are_updated_by_mmap`] for each device ID.
 static PROBE_CACHE: Mutex<Vec<(u64, bool)>> = Mutex::new(Vec::new());
 
 /// Returns true if the file system at `path` is known not to update timestamps on writes through `mmap`.
@@ -22,9 +22,10 @@ pub fn are_unreliable(path: &Path) -> bool {
 
 /// Returns true if a regular file's content can change without its timestamps changing.
 ///
-/// This can happen on any file system if a process has mapped the file and has already written to the mapping.
-pub fn can_miss_writes(file: &Path) -> bool {
-    are_unreliable(file) || crate::fs::is_in_use(file)
+/// Besides the file systems that [`are_unreliable`] detects, this can happen to any file that is open for writing: once
+/// a process has written to a mapped page, its later writes to that page update no timestamp.
+pub fn can_miss_writes(path: &Path) -> bool {
+    are_unreliable(path) || crate::fs::has_writer(path)
 }
 
 /// Returns true if writes through `mmap` update the timestamps of files in `directory`. On tmpfs, for example, they do
@@ -34,17 +35,18 @@ pub fn can_miss_writes(file: &Path) -> bool {
 pub fn are_updated_by_mmap(directory: &Path) -> bool {
     let Ok(device) = fs::metadata(directory).map(|metadata| metadata.dev()) else { return false };
     let mut cache = PROBE_CACHE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some((_, result)) = cache.iter().find(|(cached_device, _)| *cached_device == device) {
-        return *result;
+    if let Some((_, updates_timestamps)) = cache.iter().find(|(cached_device, _)| *cached_device == device) {
+        return *updates_timestamps;
     }
     let path = directory.join(format!("probe-{:x}", RandomState::new().hash_one(0)));
-    let result = probe(&path);
+    let probe_result = probe_mmap_write(&path);
     let _ = fs::remove_file(path);
-    result.inspect(|result| cache.push((device, *result))).unwrap_or(false)
+    probe_result.inspect(|updates_timestamps| cache.push((device, *updates_timestamps))).unwrap_or(false)
 }
 
+/// Creates a file at `path`, writes to it through `mmap`, and returns true if its modification time changed.
 #[expect(unsafe_code, reason = "the standard library cannot map files")]
-fn probe(path: &Path) -> io::Result<bool> {
+fn probe_mmap_write(path: &Path) -> io::Result<bool> {
     let mut file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
     file.write_all(&[0])?;
     file.set_modified(SystemTime::UNIX_EPOCH)?;

@@ -1,8 +1,8 @@
 //! Implements `titan fetch`: downloads the files that tasks wrote but that never reached the project.
 //!
-//! Such files are in the caches of the hosts, or in the batch directory if a task's outputs could not all be committed
-//! at their paths. Each task gets a directory with the files of its last attempt, and a subdirectory for each earlier
-//! attempt.
+//! Such files are either *retained* in the cache of a host, or *undelivered*: stored in the batch directory, because a
+//! task's outputs could not all be moved to their paths in the project. Each task gets a directory with the files of
+//! its last attempt, and a subdirectory for each earlier attempt.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,17 +25,18 @@ use titan_store::dir::{FETCHED_DIR, UNDELIVERED_DIR};
 use titan_store::retained_files::{RetainedFileIndex, file_label, retention_key};
 use titan_store::{StoredBatch, checkpoints, create_private_dir_all, write_private_file};
 
-/// Subdirectory for the outputs of a task that completed after an earlier fetch created its directory. The name also
-/// identifies these outputs in the fetch manifest.
+/// Subdirectory for a task's undelivered outputs, if an earlier fetch has already created the task's directory. The
+/// name also stands for these outputs in the manifest; see [`FetchRequest::manifest_path`].
 const LAST_ATTEMPT_DIR: &str = "attempt-last";
 
 /// The files to download, and their destination.
 #[derive(Debug)]
 pub struct FetchRequest<'a> {
     pub batch: &'a StoredBatch,
-    /// The directory that contains the batch's journal. For a detached batch, this is a snapshot of the journal.
+    /// The directory that contains the batch's journal, or a local copy of the journal if the batch is detached.
     pub journal_dir: &'a Path,
-    pub secret: u64,
+    /// The batch's secret, which is hashed to get the key under which hosts retain the batch's files.
+    pub batch_secret: u64,
     /// The batch's jobs. For jobs with a checkpoint, the earlier attempts of completed tasks are downloaded too.
     pub jobs: &'a [Job],
     pub cluster: &'a Cluster,
@@ -47,18 +48,18 @@ pub struct FetchRequest<'a> {
 /// The outcome of a download.
 #[derive(Debug, Default)]
 pub struct FetchOutcome {
-    pub fetched: Vec<FetchedTask>,
+    pub fetched_attempts: Vec<FetchedAttempt>,
     /// Directories that already existed and were not modified.
     pub existing_dirs: Vec<PathBuf>,
     /// Messages that explain why some files are missing.
     pub errors: Vec<String>,
-    /// Whether the files of failed attempts were skipped, because their tasks have completed.
-    pub has_superseded: bool,
+    /// Whether the files of failed attempts were skipped, because later attempts completed the same tasks.
+    pub has_skipped_attempts: bool,
 }
 
 /// The downloaded files of one attempt of a task.
 #[derive(Debug)]
-pub struct FetchedTask {
+pub struct FetchedAttempt {
     pub task: TaskId,
     pub directory: PathBuf,
     pub file_count: u64,
@@ -68,12 +69,12 @@ pub struct FetchedTask {
 /// The locations from which the files of one task can be fetched.
 #[derive(Default)]
 struct TaskFileSources {
-    /// For each attempt, the index of its host in [`FetchInventory::hosts`].
-    attempts: SortedMap<AttemptId, usize>,
+    /// For each attempt with retained files, the index of its host in [`FetchInventory::connections`].
+    host_index_by_attempt: SortedMap<AttemptId, usize>,
     /// The task's checkpoint archive in the batch directory.
-    checkpoint: Option<PathBuf>,
-    /// The archive of the task's uncommitted outputs in the batch directory.
-    undelivered: Option<PathBuf>,
+    checkpoint_archive: Option<PathBuf>,
+    /// The archive of the task's undelivered outputs in the batch directory.
+    undelivered_archive: Option<PathBuf>,
     /// The attempt that the undelivered outputs belong to.
     undelivered_attempt: Option<AttemptId>,
 }
@@ -81,22 +82,24 @@ struct TaskFileSources {
 /// The reachable hosts, and the files that are available for each task.
 #[derive(Default)]
 struct FetchInventory {
-    hosts: Vec<(String, HelperClient)>,
-    tasks: SortedMap<TaskId, TaskFileSources>,
+    /// The name of each reachable host, and the connection to it.
+    connections: Vec<(String, HelperClient)>,
+    sources_by_task: SortedMap<TaskId, TaskFileSources>,
     /// The error for each host that could not be queried.
     unreachable_hosts: SortedMap<String, HelperError>,
 }
 
 impl FetchRequest<'_> {
+    /// Downloads the files. Failures of single hosts or tasks are reported in [`FetchOutcome::errors`].
     pub async fn run(self) -> Result<FetchOutcome, Error> {
         let retained_index = RetainedFileIndex::read(self.journal_dir)?.with_checkpointed_jobs(self.jobs);
         let launch_context = LaunchContext::new(self.cluster, &format!("fetch-{}", std::process::id()), None)?;
-        let mut inventory = self.discover(&retained_index, &launch_context).await;
+        let mut inventory = self.build_inventory(&retained_index, &launch_context).await;
         let mut outcome = FetchOutcome {
             errors: self.describe_missing_files(&retained_index, &inventory),
             ..FetchOutcome::default()
         };
-        for (task, mut sources) in std::mem::take(&mut inventory.tasks) {
+        for (task, mut sources) in std::mem::take(&mut inventory.sources_by_task) {
             let directory = self.destination.join(file_label(self.batch.id.as_str(), &retained_index.jobs, task));
             let manifest_path = self.manifest_path(&directory);
             let mut manifest = String::new();
@@ -107,29 +110,29 @@ impl FetchRequest<'_> {
                     continue;
                 };
                 sources
-                    .attempts
+                    .host_index_by_attempt
                     .retain(|attempt, _| !previous_manifest.lines().any(|line| line == attempt.to_string()));
-                sources.undelivered.take_if(|_| previous_manifest.lines().any(|line| line == LAST_ATTEMPT_DIR));
-                sources.checkpoint = None;
+                sources.undelivered_archive.take_if(|_| previous_manifest.lines().any(|line| line == LAST_ATTEMPT_DIR));
+                sources.checkpoint_archive = None;
                 manifest = previous_manifest;
-                if sources.attempts.is_empty() && sources.undelivered.is_none() {
+                if sources.host_index_by_attempt.is_empty() && sources.undelivered_archive.is_none() {
                     outcome.existing_dirs.push(directory);
                     continue;
                 }
             }
-            manifest.extend(sources.attempts.keys().map(|attempt| format!("{attempt}\n")));
-            manifest.extend(sources.undelivered.as_ref().map(|_| format!("{LAST_ATTEMPT_DIR}\n")));
+            manifest.extend(sources.host_index_by_attempt.keys().map(|attempt| format!("{attempt}\n")));
+            manifest.extend(sources.undelivered_archive.as_ref().map(|_| format!("{LAST_ATTEMPT_DIR}\n")));
             sources.undelivered_attempt = retained_index.received_attempts.get(&task).copied();
-            match self.download(task, sources, &mut inventory.hosts, &directory).await {
+            match self.download(task, sources, &mut inventory.connections, &directory).await {
                 Ok(downloads) => {
                     let _ = create_private_dir_all(parent_dir(&manifest_path))
                         .and_then(|()| write_private_file(&manifest_path, manifest.as_bytes()));
-                    outcome.fetched.extend(downloads);
+                    outcome.fetched_attempts.extend(downloads);
                 }
                 Err(error) => outcome.errors.push(format!("cannot fetch {}", error_with_path(&directory, &error))),
             }
         }
-        outcome.has_superseded = retained_index
+        outcome.has_skipped_attempts = retained_index
             .reports
             .iter()
             .any(|(_, report)| !self.is_selected(&retained_index, report.task, report.attempt))
@@ -137,13 +140,13 @@ impl FetchRequest<'_> {
         Ok(outcome)
     }
 
-    /// Returns the path of the fetch manifest, which lists the attempts already downloaded into `directory`.
+    /// Returns the path of the *manifest*, a text file that lists the attempts already downloaded into `directory`.
     fn manifest_path(&self, directory: &Path) -> PathBuf {
-        let absolute = std::path::absolute(directory).unwrap_or_default();
+        let absolute_dir = std::path::absolute(directory).unwrap_or_default();
         self.batch
             .path
             .join(FETCHED_DIR)
-            .join(BlobId(Sha256::digest(absolute.as_os_str().as_encoded_bytes()).into()).to_string())
+            .join(BlobId(Sha256::digest(absolute_dir.as_os_str().as_encoded_bytes()).into()).to_string())
     }
 
     fn is_selected(&self, retained_index: &RetainedFileIndex, task: TaskId, attempt: AttemptId) -> bool {
@@ -151,33 +154,40 @@ impl FetchRequest<'_> {
     }
 
     /// Finds the files of the selected tasks, on the hosts and in the batch directory.
-    async fn discover(&self, retained_index: &RetainedFileIndex, launch_context: &LaunchContext) -> FetchInventory {
+    async fn build_inventory(
+        &self,
+        retained_index: &RetainedFileIndex,
+        launch_context: &LaunchContext,
+    ) -> FetchInventory {
         let mut inventory = FetchInventory::default();
-        // A pod's files are deleted with it.
+        // Skip pods, because a pod's files are deleted with it.
         let hosts = self.cluster.hosts.iter().filter(|host| host.pod().is_none());
-        let (nodes, other_hosts): (Vec<&Host>, Vec<&Host>) =
+        let (slurm_nodes, other_hosts): (Vec<&Host>, Vec<&Host>) =
             hosts.partition(|host| matches!(host.reach, Reach::Slurm(_)));
-        let mut storage_hosts: Vec<Host> = nodes.iter().copied().map(storage_host).collect();
+        // Slurm nodes share their home directory with a login node or with this machine, so query that host first.
+        let mut storage_hosts: Vec<Host> = slurm_nodes.iter().copied().map(storage_host).collect();
         storage_hosts.dedup_by(|a, b| a.reach == b.reach);
         let hosts = other_hosts.into_iter().cloned().chain(storage_hosts);
         self.query_hosts(hosts.collect(), retained_index, launch_context, &mut inventory).await;
         // Allocate a Slurm node only if its files were not found in the shared home directory.
         let incomplete_hosts: SortedSet<&str> = self.hosts_with_missing_files(retained_index, &inventory).collect();
-        let nodes = nodes.into_iter().filter(|node| incomplete_hosts.contains(node.name.as_str())).cloned();
-        self.query_hosts(nodes.collect(), retained_index, launch_context, &mut inventory).await;
-        let local_archives = |directory: &str| {
+        let slurm_nodes = slurm_nodes.into_iter().filter(|node| incomplete_hosts.contains(node.name.as_str())).cloned();
+        self.query_hosts(slurm_nodes.collect(), retained_index, launch_context, &mut inventory).await;
+        let list_local_archives = |directory: &str| {
             let files = fs::read_dir(self.batch.path.join(directory)).into_iter().flatten().flatten();
             let files = files.filter_map(|file| Some((TaskId::parse(file.file_name().to_str()?)?, file.path())));
             files.filter(|(task, _)| self.tasks.as_ref().is_none_or(|tasks| tasks.contains(task)))
         };
-        local_archives(checkpoints::CHECKPOINTS_DIR)
-            .for_each(|(task, path)| inventory.tasks.entry(task).or_default().checkpoint = Some(path));
-        local_archives(UNDELIVERED_DIR)
-            .for_each(|(task, path)| inventory.tasks.entry(task).or_default().undelivered = Some(path));
+        list_local_archives(checkpoints::CHECKPOINTS_DIR).for_each(|(task, path)| {
+            inventory.sources_by_task.entry(task).or_default().checkpoint_archive = Some(path);
+        });
+        list_local_archives(UNDELIVERED_DIR).for_each(|(task, path)| {
+            inventory.sources_by_task.entry(task).or_default().undelivered_archive = Some(path);
+        });
         inventory
     }
 
-    /// Adds the attempts for which `hosts` have retained files to `inventory`.
+    /// Queries `hosts`, and extends `inventory` with the selected attempts whose files they retain.
     async fn query_hosts(
         &self,
         hosts: Vec<Host>,
@@ -187,7 +197,7 @@ impl FetchRequest<'_> {
     ) {
         let query = async |host: &Host| {
             let mut helper = HelperClient::connect(host, launch_context).await?;
-            let attempts = list_retained(&mut helper, retention_key(self.secret)).await?;
+            let attempts = list_retained(&mut helper, retention_key(self.batch_secret)).await?;
             Ok::<_, HelperError>((helper, attempts))
         };
         for (host, response) in hosts.iter().zip(join_all(hosts.iter().map(query)).await) {
@@ -196,11 +206,16 @@ impl FetchRequest<'_> {
                     for (task, attempt) in
                         attempts.into_iter().filter(|&(task, attempt)| self.is_selected(retained_index, task, attempt))
                     {
-                        inventory.tasks.entry(task).or_default().attempts.insert(attempt, inventory.hosts.len());
+                        inventory
+                            .sources_by_task
+                            .entry(task)
+                            .or_default()
+                            .host_index_by_attempt
+                            .insert(attempt, inventory.connections.len());
                     }
-                    inventory.hosts.push((host.name.clone(), helper));
+                    inventory.connections.push((host.name.clone(), helper));
                 }
-                Err(reason) => drop(inventory.unreachable_hosts.insert(host.name.clone(), reason)),
+                Err(error) => drop(inventory.unreachable_hosts.insert(host.name.clone(), error)),
             }
         }
     }
@@ -211,8 +226,12 @@ impl FetchRequest<'_> {
         retained_index: &'l RetainedFileIndex,
         inventory: &FetchInventory,
     ) -> impl Iterator<Item = &'l str> {
-        let is_found =
-            |task, attempt| inventory.tasks.get(&task).is_some_and(|sources| sources.attempts.contains_key(&attempt));
+        let is_found = |task, attempt| {
+            inventory
+                .sources_by_task
+                .get(&task)
+                .is_some_and(|sources| sources.host_index_by_attempt.contains_key(&attempt))
+        };
         let reports = retained_index
             .reports
             .iter()
@@ -230,73 +249,78 @@ impl FetchRequest<'_> {
             Some(_) => format!("{host}: some kept files have expired or were deleted"),
             None => format!("{host}: the host has kept files, but is not among the selected hosts"),
         });
-        inventory.unreachable_hosts.iter().map(|(host, reason)| format!("{host}: {reason}")).chain(messages).collect()
+        inventory.unreachable_hosts.iter().map(|(host, error)| format!("{host}: {error}")).chain(messages).collect()
     }
 
-    /// Downloads the newest files into `directory`, unless it already exists, and each other attempt into a
-    /// subdirectory.
+    /// Downloads the files of a task's newest attempt into `directory`, and those of each other attempt into a
+    /// subdirectory. If `directory` already exists, all attempts go into subdirectories.
     ///
     /// Undelivered outputs are merged with the retained files of the same attempt.
     async fn download(
         &self,
         task: TaskId,
         mut sources: TaskFileSources,
-        hosts: &mut [(String, HelperClient)],
+        connections: &mut [(String, HelperClient)],
         directory: &Path,
-    ) -> io::Result<Vec<FetchedTask>> {
-        let mut fetched = Vec::new();
-        let mut receive = async |(attempt, index): (AttemptId, usize), unpacker: &mut ArchiveUnpacker| {
-            let (name, helper) = &mut hosts[index];
-            let request = HelperRequest::DownloadRetained { key: retention_key(self.secret), task, attempt };
+    ) -> io::Result<Vec<FetchedAttempt>> {
+        let mut fetched_attempts = Vec::new();
+        let mut receive_attempt = async |(attempt, host_index): (AttemptId, usize), unpacker: &mut ArchiveUnpacker| {
+            let (host_name, helper) = &mut connections[host_index];
+            let request =
+                HelperRequest::DownloadRetained { retention_key: retention_key(self.batch_secret), task, attempt };
             receive_archive(helper, &request, unpacker)
                 .await
-                .map_err(|error| io::Error::other(format!("{name}: {error}")))?
+                .map_err(|error| io::Error::other(format!("{host_name}: {error}")))?
         };
-        // A host's retained files already include the checkpoint.
-        let checkpoint = sources.checkpoint.as_ref().filter(|_| sources.attempts.is_empty());
-        if let Some(archive) = sources.undelivered.as_ref().or(checkpoint) {
+        // A host's retained files include the checkpoint, so the local archive is needed only if no host has any.
+        let checkpoint_archive =
+            sources.checkpoint_archive.as_ref().filter(|_| sources.host_index_by_attempt.is_empty());
+        if let Some(archive) = sources.undelivered_archive.as_ref().or(checkpoint_archive) {
             let target_dir = if directory.exists() { directory.join(LAST_ATTEMPT_DIR) } else { directory.to_owned() };
-            let retained_attempt =
-                sources.undelivered_attempt.and_then(|attempt| Some((attempt, sources.attempts.remove(&attempt)?)));
+            let retained_attempt = sources
+                .undelivered_attempt
+                .and_then(|attempt| Some((attempt, sources.host_index_by_attempt.remove(&attempt)?)));
             let unpack = async |unpacker: &mut ArchiveUnpacker| {
                 if let Some(retained_attempt) = retained_attempt {
-                    receive(retained_attempt, unpacker).await?;
+                    receive_attempt(retained_attempt, unpacker).await?;
                 }
                 unpacker.unpack_all(File::open(archive)?)
             };
-            fetched.push(unpack_atomically(task, target_dir, unpack).await?);
+            fetched_attempts.push(unpack_atomically(task, target_dir, unpack).await?);
         }
-        for (&attempt, &index) in sources.attempts.iter().rev() {
+        for (&attempt, &host_index) in sources.host_index_by_attempt.iter().rev() {
             let target_dir =
                 if directory.exists() { directory.join(format!("attempt-{attempt}")) } else { directory.to_owned() };
             if !target_dir.exists() {
-                fetched.push(
-                    unpack_atomically(task, target_dir, async |unpacker| receive((attempt, index), unpacker).await)
-                        .await?,
+                fetched_attempts.push(
+                    unpack_atomically(task, target_dir, async |unpacker| {
+                        receive_attempt((attempt, host_index), unpacker).await
+                    })
+                    .await?,
                 );
             }
         }
-        Ok(fetched)
+        Ok(fetched_attempts)
     }
 }
 
-/// Unpacks an archive into a temporary directory, and renames it to `directory` on success.
+/// Runs `unpack` on a temporary directory, and renames that directory to `directory` on success.
 async fn unpack_atomically(
     task: TaskId,
     directory: PathBuf,
     unpack: impl AsyncFnOnce(&mut ArchiveUnpacker) -> io::Result<()>,
-) -> io::Result<FetchedTask> {
+) -> io::Result<FetchedAttempt> {
     let partial_dir = directory.with_added_extension("partial");
     let _ = fs::remove_dir_all(&partial_dir);
     fs::create_dir_all(&partial_dir)?;
     let mut unpacker = ArchiveUnpacker::new(&partial_dir);
     let result = unpack(&mut unpacker).await.and_then(|()| fs::rename(&partial_dir, &directory));
     result.inspect_err(|_| drop(fs::remove_dir_all(&partial_dir)))?;
-    Ok(FetchedTask { task, directory, file_count: unpacker.file_count, total_bytes: unpacker.total_bytes })
+    Ok(FetchedAttempt { task, directory, file_count: unpacker.file_count, total_bytes: unpacker.total_bytes })
 }
 
-async fn list_retained(helper: &mut HelperClient, key: u64) -> Result<Vec<(TaskId, AttemptId)>, HelperError> {
-    helper.send(&HelperRequest::ListRetained { key }).await?;
+async fn list_retained(helper: &mut HelperClient, retention_key: u64) -> Result<Vec<(TaskId, AttemptId)>, HelperError> {
+    helper.send(&HelperRequest::ListRetained { retention_key }).await?;
     let mut attempts = Vec::new();
     while let HelperReply::Retained(page) = helper.receive(STALL_TIMEOUT).await? {
         attempts.extend(page);
@@ -306,7 +330,8 @@ async fn list_retained(helper: &mut HelperClient, key: u64) -> Result<Vec<(TaskI
 
 /// Sends `request` and unpacks the archive in the reply.
 ///
-/// The reply is drained even after a local I/O error, so that the connection stays usable.
+/// The outer error is a failure of the host or the connection, and the inner error a failure to unpack. After the
+/// latter, the rest of the reply is still read, so that the connection stays usable.
 async fn receive_archive(
     helper: &mut HelperClient,
     request: &HelperRequest,

@@ -16,8 +16,8 @@ use titan_agent::files::archive::UMASK;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::parent_dir;
 use titan_manager::journal::{
-    CommittedContent, CommittedFile, FileAttributes, JobName, JournalEntry, OutputCaveat, OutputNote, OutputNoteKind,
-    TaskIdentity,
+    CommittedContent, CommittedFile, FileAttributes, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote,
+    OutputNoteKind, TaskIdentity,
 };
 use titan_manager::{ManagerRecord, TaskLifecycle};
 use titan_platform::sync::lock;
@@ -41,7 +41,8 @@ const MAX_BATCHES: usize = 20;
 pub(crate) struct ReusedFile {
     pub(crate) file: CommittedFile,
     pub(crate) attributes: Option<FileAttributes>,
-    /// The path of a copy to restore, if a later task has replaced the file or changed its attributes.
+    /// The file to restore the output from, if a later task of an earlier batch has changed the output's content or
+    /// attributes.
     pub(crate) restore_from: Option<PathBuf>,
 }
 
@@ -49,7 +50,8 @@ pub(crate) struct ReusedFile {
 #[derive(Debug, Clone)]
 pub struct ReusedResult {
     pub(crate) files: Vec<ReusedFile>,
-    /// The caveats about paths at which stale files could be mistaken for the task's outputs.
+    /// The earlier task's warnings, by path: inputs that it deleted, declared outputs that it did not write, and output
+    /// patterns that may also match older files.
     pub(crate) caveats: Vec<(Vec<u8>, OutputCaveat)>,
 }
 
@@ -59,15 +61,16 @@ pub struct ReuseCache(Option<Arc<Mutex<ReuseState>>>);
 
 #[derive(Debug)]
 struct ReuseState {
+    /// The project directory.
     root: PathBuf,
     /// The results that have not been reused yet, by task identity.
     candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>>,
-    /// The results of reused tasks, until their sink calls [`ReuseCache::take_result`].
+    /// The results of reused tasks that have not been committed yet. [`ReuseCache::take_result`] removes them.
     pending_results: SortedMap<TaskId, ReusedResult>,
-    /// The directory and the outputs of each earlier batch, followed by the directory of the current batch.
-    batches: Vec<(PathBuf, BatchOutputs)>,
-    /// The attributes that earlier tasks set on each path. Any other attributes were set by the user.
-    task_attributes: SortedMap<Vec<u8>, Vec<FileAttributes>>,
+    /// The directory and the outputs of each earlier batch. The last entry is the current batch, without outputs.
+    outputs_by_batch_dir: Vec<(PathBuf, BatchOutputs)>,
+    /// The modes and modification times that earlier tasks gave each path. Any other values were set by the user.
+    attributes_by_path: SortedMap<Vec<u8>, Vec<FileAttributes>>,
     reused_count: u64,
     /// The jobs with at least one task that was not reused in this batch.
     executed_jobs: SortedSet<JobId>,
@@ -80,9 +83,9 @@ impl ReuseCache {
     pub fn from_batches<'b>(batches: impl Iterator<Item = &'b StoredBatch>, root: &Path) -> Self {
         let mut candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>> = SortedMap::new();
         // The task indices that newer batches have run, by job name.
-        let mut newer_tasks: SortedMap<String, SortedSet<u32>> = SortedMap::new();
+        let mut newer_indices_by_job: SortedMap<String, SortedSet<u32>> = SortedMap::new();
         let mut earlier_batches = Vec::new();
-        let mut attributes: SortedMap<Vec<u8>, Vec<FileAttributes>> = SortedMap::new();
+        let mut attributes_by_path: SortedMap<Vec<u8>, Vec<FileAttributes>> = SortedMap::new();
         for batch in batches.take(MAX_BATCHES) {
             let mut results = BatchResults::default();
             // A read error only means that fewer results are reused.
@@ -90,37 +93,37 @@ impl ReuseCache {
             let mut outputs = BatchOutputs::new();
             let is_written =
                 |file: &&CommittedFile| !file.content.is_unchanged() && file.content != CommittedContent::Deleted;
-            for file in results.committed.values().flatten().filter(is_written) {
+            for file in results.committed_files.values().flatten().filter(is_written) {
                 outputs.extend(parent_dirs(&file.path).map(|parent| (parent.to_vec(), None)));
                 outputs.insert((file.path.clone(), file.content.blob()));
             }
             earlier_batches.push((batch.path.clone(), outputs));
             let mut batch_candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>> = SortedMap::new();
             for (task, identity, result) in results.reusable_results() {
-                let newer_indices = newer_tasks.get(results.job_name(task.job));
-                if !result.files.is_empty() || newer_indices.is_none_or(|tasks| !tasks.contains(&task.index)) {
+                let newer_indices = newer_indices_by_job.get(results.job_name(task.job));
+                if !result.files.is_empty() || newer_indices.is_none_or(|indices| !indices.contains(&task.index)) {
                     batch_candidates.entry(identity).or_default().push(result);
                 }
             }
             for (job_index, job) in (0..).zip(&results.jobs) {
                 let task_id = |index| TaskId { job: JobId(job_index), index };
                 let tasks = results.identities.range(task_id(0)..=task_id(u32::MAX));
-                newer_tasks.entry(job.name.clone()).or_default().extend(tasks.map(|(task, _)| task.index));
+                newer_indices_by_job.entry(job.name.clone()).or_default().extend(tasks.map(|(task, _)| task.index));
             }
             for ((_, path), task_attributes) in results.attributes {
-                attributes.entry(path).or_default().push(task_attributes);
+                attributes_by_path.entry(path).or_default().push(task_attributes);
             }
             // The newest batch with a given identity takes precedence.
-            batch_candidates.into_iter().for_each(|(identity, results)| {
-                candidates.entry(identity).or_insert(results);
+            batch_candidates.into_iter().for_each(|(identity, identical_results)| {
+                candidates.entry(identity).or_insert(identical_results);
             });
         }
         Self(Some(Arc::new(Mutex::new(ReuseState {
             root: root.to_owned(),
             candidates,
             pending_results: SortedMap::new(),
-            batches: earlier_batches,
-            task_attributes: attributes,
+            outputs_by_batch_dir: earlier_batches,
+            attributes_by_path,
             reused_count: 0,
             executed_jobs: SortedSet::new(),
             is_resumed: false,
@@ -129,21 +132,26 @@ impl ReuseCache {
 
     /// Marks the batch as resumed. All jobs then count as executed, because a previous process may have run their
     /// tasks.
-    pub fn resumed(self) -> Self {
+    pub fn for_resumed_batch(self) -> Self {
         if let Some(state) = &self.0 {
             lock(state).is_resumed = true;
         }
         self
     }
 
-    /// Registers the current batch, which is stored in `directory`, and adds the identities of equivalent earlier
-    /// snapshots to `snapshot` as aliases.
-    pub fn start(&self, batch: &Batch, directory: &Path, snapshot: Option<&mut InputSnapshot>) {
+    /// Registers the current batch, which is stored in `batch_dir`.
+    ///
+    /// Also finds the earlier batches whose inputs differ from `snapshot` only by their own outputs, and records them
+    /// in `snapshot`, so that their tasks can be reused too.
+    pub fn register_current_batch(&self, batch: &Batch, batch_dir: &Path, snapshot: Option<&mut InputSnapshot>) {
         let Some(mut state) = self.0.as_deref().map(lock) else { return };
         if let Some(snapshot) = snapshot {
-            state.batches.iter().for_each(|(earlier_dir, outputs)| snapshot.add_aliases(batch, earlier_dir, outputs));
+            state
+                .outputs_by_batch_dir
+                .iter()
+                .for_each(|(earlier_dir, outputs)| snapshot.add_aliases(batch, earlier_dir, outputs));
         }
-        state.batches.push((directory.to_owned(), BatchOutputs::new()));
+        state.outputs_by_batch_dir.push((batch_dir.to_owned(), BatchOutputs::new()));
     }
 
     /// Tries to reuse an earlier result with one of `identities`. Returns `false` if the task has to run.
@@ -175,21 +183,22 @@ impl ReuseCache {
 }
 
 impl ReuseState {
+    /// Removes an earlier result with `identity`, and returns it if all of its files are still available.
     fn take_candidate(&mut self, identity: TaskIdentity, order_only_deps: &[JobId]) -> Option<ReusedResult> {
         if order_only_deps.iter().any(|job| self.is_resumed || self.executed_jobs.contains(job)) {
             return None;
         }
         let result = self.candidates.get_mut(&identity)?.pop()?;
-        let files = result.files.iter().map(|file| self.locate(file)).collect::<Option<_>>()?;
+        let files = result.files.iter().map(|file| self.check_available(file)).collect::<Option<_>>()?;
         Some(ReusedResult { files, caveats: result.caveats.clone() })
     }
 
-    /// Checks that an earlier output is still available. Returns `None` if it is neither intact nor restorable.
-    fn locate(&self, reused: &ReusedFile) -> Option<ReusedFile> {
-        let path = self.root.join(path_from_bytes(&reused.file.path));
-        let is_intact = match reused.file.content {
+    /// Returns an earlier output, ready to be committed, or `None` if it is neither intact nor restorable.
+    fn check_available(&self, reused_file: &ReusedFile) -> Option<ReusedFile> {
+        let path = self.root.join(path_from_bytes(&reused_file.file.path));
+        let is_intact = match reused_file.file.content {
             CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) => {
-                return self.locate_file(reused, blob, path);
+                return self.check_file_available(reused_file, blob, path);
             }
             CommittedContent::Symlink(blob) | CommittedContent::UnchangedSymlink(blob) => {
                 content_at(&path).is_ok_and(|current_content| current_content == CommittedContent::Symlink(blob))
@@ -200,34 +209,44 @@ impl ReuseState {
             }
             CommittedContent::Deleted => true,
         };
-        is_intact.then(|| reused.clone())
+        is_intact.then(|| reused_file.clone())
     }
 
-    fn locate_file(
+    /// Like [`Self::check_available`], for a regular file at `path` whose content should have the hash `blob`.
+    fn check_file_available(
         &self,
         ReusedFile { file, attributes, .. }: &ReusedFile,
         blob: BlobId,
         path: PathBuf,
     ) -> Option<ReusedFile> {
         let current_blob = hash_file(&path).ok()?;
-        let current = listing::attributes(&path.metadata().ok()?);
-        let task_attributes = self.task_attributes.get(&file.path).map_or(&[][..], Vec::as_slice);
-        let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(current);
-        attributes.mode &= !*UMASK | current.mode;
+        let current_attributes = listing::file_attributes(&path.metadata().ok()?);
+        let task_attributes = self.attributes_by_path.get(&file.path).map_or(&[][..], Vec::as_slice);
+        let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(current_attributes);
+        // Do not restore permissions that the umask forbids, unless the file already has them.
+        attributes.mode &= !*UMASK | current_attributes.mode;
         // Preserve a `chmod` or `touch` by the user.
-        if task_attributes.iter().all(|recorded| recorded.mode != current.mode) {
-            attributes.mode = current.mode;
+        if task_attributes.iter().all(|earlier_attributes| earlier_attributes.mode != current_attributes.mode) {
+            attributes.mode = current_attributes.mode;
         }
-        if current_blob == blob && task_attributes.iter().all(|recorded| recorded.mtime_ns != current.mtime_ns) {
-            attributes.mtime_ns = current.mtime_ns;
+        if current_blob == blob
+            && task_attributes
+                .iter()
+                .all(|earlier_attributes| earlier_attributes.mtime_ns != current_attributes.mtime_ns)
+        {
+            attributes.mtime_ns = current_attributes.mtime_ns;
         }
-        let is_output =
-            || self.batches.iter().any(|(_, outputs)| outputs.contains(&(file.path.clone(), Some(current_blob))));
+        let was_written_by_earlier_batch = || {
+            self.outputs_by_batch_dir
+                .iter()
+                .any(|(_, outputs)| outputs.contains(&(file.path.clone(), Some(current_blob))))
+        };
         let restore_from = if current_blob == blob {
-            (attributes != current).then_some(path)
-        } else if is_output() && !path.is_symlink() {
-            let mut copies = self.batches.iter().map(|(batch, _)| VersionStore::new(batch).path(blob));
-            Some(copies.find(|copy| hash_file(copy).is_ok_and(|hash| hash == blob))?)
+            (attributes != current_attributes).then_some(path)
+        } else if was_written_by_earlier_batch() && !path.is_symlink() {
+            let mut stored_paths =
+                self.outputs_by_batch_dir.iter().map(|(batch_dir, _)| VersionStore::new(batch_dir).path(blob));
+            Some(stored_paths.find(|stored_path| hash_file(stored_path).is_ok_and(|hash| hash == blob))?)
         } else {
             return None;
         };
@@ -238,10 +257,11 @@ impl ReuseState {
 /// The task results of one batch, as read from its journal.
 #[derive(Default)]
 struct BatchResults {
-    jobs: Vec<JobName>,
+    jobs: Vec<JobDisplayInfo>,
     identities: SortedMap<TaskId, TaskIdentity>,
-    completed: SortedMap<TaskId, bool>,
-    committed: SortedMap<TaskId, Vec<CommittedFile>>,
+    /// For each finished task, `true` if it completed, and `false` if it failed or was cancelled.
+    is_completed_by_task: SortedMap<TaskId, bool>,
+    committed_files: SortedMap<TaskId, Vec<CommittedFile>>,
     attributes: SortedMap<(TaskId, Vec<u8>), FileAttributes>,
     caveats: SortedMap<TaskId, Vec<(Vec<u8>, OutputCaveat)>>,
     /// Tasks with an output that was not committed at its own path.
@@ -253,16 +273,16 @@ impl BatchResults {
         match entry {
             JournalEntry::ManagerStarted { jobs, .. } => self.jobs = jobs,
             JournalEntry::TaskIdentified { task, identity } => drop(self.identities.insert(task, identity)),
-            JournalEntry::FilesCommitted { task, files } => self.committed.entry(task).or_default().extend(files),
+            JournalEntry::FilesCommitted { task, files } => self.committed_files.entry(task).or_default().extend(files),
             JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted), .. } => {
-                self.committed.remove(&accepted.task);
+                self.committed_files.remove(&accepted.task);
             }
             JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. } => {
-                self.completed.insert(outcome.task, outcome.state == TaskLifecycle::Completed);
+                self.is_completed_by_task.insert(outcome.task, outcome.state == TaskLifecycle::Completed);
             }
             JournalEntry::Reopened { task } => {
-                self.completed.remove(&task);
-                self.committed.remove(&task);
+                self.is_completed_by_task.remove(&task);
+                self.committed_files.remove(&task);
             }
             JournalEntry::Output(OutputNote { task, path, kind: OutputNoteKind::Attributes(attributes) }) => {
                 self.attributes.insert((task, path), attributes);
@@ -272,7 +292,7 @@ impl BatchResults {
                 path,
                 kind:
                     OutputNoteKind::Caveat(
-                        caveat @ (OutputCaveat::Deleted | OutputCaveat::NotWritten | OutputCaveat::Collection),
+                        caveat @ (OutputCaveat::Deleted | OutputCaveat::NotWritten | OutputCaveat::MayMatchOldFiles),
                     ),
             }) => {
                 self.caveats.entry(task).or_default().push((path, caveat));
@@ -290,13 +310,13 @@ impl BatchResults {
             | JournalEntry::ServiceUpdated { .. }
             | JournalEntry::CancelRequested
             | JournalEntry::HostAdded(_)
-            | JournalEntry::ServiceFiles { .. }
+            | JournalEntry::ServiceFilesChanged { .. }
             | JournalEntry::Timeline { .. } => {}
         }
     }
 
-    fn files(&self, task: TaskId) -> impl Iterator<Item = ReusedFile> {
-        self.committed.get(&task).into_iter().flatten().map(move |file| {
+    fn reused_files(&self, task: TaskId) -> impl Iterator<Item = ReusedFile> {
+        self.committed_files.get(&task).into_iter().flatten().map(move |file| {
             let attributes = self.attributes.get(&(task, file.path.clone())).copied();
             ReusedFile { file: file.clone(), attributes, restore_from: None }
         })
@@ -306,9 +326,10 @@ impl BatchResults {
         self.jobs.get(job.0 as usize).map_or("", |job| &job.name)
     }
 
-    /// Returns the identity and result of each task whose entire group has completed.
+    /// Returns the identity and result of each task whose entire group is reusable.
     ///
-    /// The tasks of a group share one result, which contains the files of all of them.
+    /// A *group* is a run of `group_size` consecutive tasks of a job. Its tasks share one result, which contains the
+    /// files of all of them.
     fn reusable_results(&self) -> Vec<(TaskId, TaskIdentity, Arc<ReusedResult>)> {
         let group_size = |job: JobId| self.jobs.get(job.0 as usize).map_or(1, |job| job.group_size.max(1));
         let mut results = Vec::new();
@@ -317,11 +338,11 @@ impl BatchResults {
             groups.entry((task.job, task.index / group_size(task.job))).or_default().push(*task);
         }
         for ((job, _), tasks) in groups {
-            let is_completed = |task: &TaskId| {
-                self.completed.get(task) == Some(&true) && !self.tasks_with_displaced_outputs.contains(task)
+            let is_reusable = |task: &TaskId| {
+                self.is_completed_by_task.get(task) == Some(&true) && !self.tasks_with_displaced_outputs.contains(task)
             };
-            if tasks.len() as u32 == group_size(job) && tasks.iter().all(is_completed) {
-                let files = tasks.iter().flat_map(|task| self.files(*task)).collect();
+            if tasks.len() as u32 == group_size(job) && tasks.iter().all(is_reusable) {
+                let files = tasks.iter().flat_map(|task| self.reused_files(*task)).collect();
                 let caveats = tasks.iter().filter_map(|task| self.caveats.get(task)).flatten().cloned().collect();
                 let result = Arc::new(ReusedResult { files, caveats });
                 results.extend(tasks.iter().map(|task| (*task, self.identities[task], Arc::clone(&result))));

@@ -1,4 +1,5 @@
-//! The state that a replica's handles and tasks share.
+//! The state that a replica's handles share with its two tasks: the network task, and the storage task, which runs the
+//! consensus algorithm and writes the log.
 
 use std::sync::Arc;
 
@@ -18,9 +19,9 @@ pub struct RaftStatus {
     /// The leader of the current term, if known.
     pub leader: Option<ReplicaId>,
     /// The number of committed entries that this replica can read. It never decreases while the process runs.
-    pub committed: u64,
-    /// The reason why this replica has withdrawn from the group, or `None` if it is active.
-    pub error: Option<String>,
+    pub committed_count: u64,
+    /// The reason why this replica has temporarily left the group, such as a disk error, or `None` if it is active.
+    pub withdrawal_reason: Option<String>,
     /// The peers without a working connection, in configuration order.
     pub unreachable_peers: Vec<ReplicaId>,
 }
@@ -32,7 +33,7 @@ pub(crate) struct ReplicaContext {
     pub(crate) status: watch::Sender<RaftStatus>,
     pub(crate) inbox: Arc<WatchCell<StorageInbox>>,
     /// Notified when a small proposal is queued. The network task batches these notifications before it wakes the
-    /// storage task.
+    /// storage task. A large proposal wakes the storage task directly.
     pub(crate) proposal_queued: Arc<Notify>,
     pub(crate) peers: Vec<RaftPeer>,
     /// The leadership of the current term, until [`crate::Raft::wait_for_leadership`] takes it.
@@ -41,6 +42,7 @@ pub(crate) struct ReplicaContext {
 
 pub(crate) struct RaftPeer {
     pub(crate) id: ReplicaId,
+    /// One link per [`Lane`]: one for control messages, and one for log entries.
     links: [PeerLink; 2],
 }
 
@@ -95,7 +97,7 @@ impl ReplicaContext {
     }
 
     /// Modifies the status, and notifies subscribers if it changed.
-    pub(crate) fn publish(&self, modify: impl FnOnce(&mut RaftStatus)) {
+    pub(crate) fn update_status(&self, modify: impl FnOnce(&mut RaftStatus)) {
         self.status.send_if_modified(|status| {
             let previous = status.clone();
             modify(status);

@@ -28,7 +28,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 pub struct RaftConfig {
     /// The ID of this replica.
     pub id: ReplicaId,
-    /// The IDs of all replicas, including this one. In a new group, the first replica in the list starts the election.
+    /// The IDs of all replicas, including this one. In a new group, the first replica in the list starts the first
+    /// election.
     pub replicas: Vec<ReplicaId>,
     /// The seed for randomized election timeouts. All replicas may use the same seed.
     pub seed: u64,
@@ -61,5 +62,5 @@ pub trait ReplicaEnvironment: Send + Sync {
     fn uptime(&self) -> Duration;
 
     /// Connects to a peer. The peer must pass its end of the stream to [`Raft::serve`](crate::Raft::serve).
-    fn connect(&self, to: ReplicaId) -> BoxFuture<'_, io::Result<BoxedStream>>;
+    fn connect(&self, peer: ReplicaId) -> BoxFuture<'_, io::Result<BoxedStream>>;
 }

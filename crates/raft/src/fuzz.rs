@@ -21,14 +21,14 @@ fn config() -> RaftConfig {
     RaftConfig { id: 1, replicas: vec![1, 2, 3], seed: 0 }
 }
 
-/// Returns the frame payloads of a random valid log, and the headers of its committed entries.
-fn random_payloads() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
+/// Generates a valid log. Returns the payloads of its frames, and the record headers of its committed entries.
+fn random_log() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let mut changes = vec![LogChange::Owner(LogOwner::from_config(&config()))];
     let mut headers = Vec::new();
     for index in 1..=draw::below(6) as u64 {
         let header = draw::bytes(30);
         let body = RecordPart::External { offset: 0, length: 4, crc: crc32fast::hash(b"data") };
-        changes.push(LogChange::Vote { term: index, vote: 2 });
+        changes.push(LogChange::Vote { term: index, voted_for: 2 });
         changes.push(LogChange::Entry { index, term: index, header: RecordPart::Inline(header.clone().into()), body });
         changes.push(LogChange::Commit { index });
         headers.push(header);
@@ -38,19 +38,20 @@ fn random_payloads() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
 
 /// Encodes the payloads as a log file, with simulated syncs after random frames.
 fn encode_log_file(payloads: &[Vec<u8>]) -> Vec<u8> {
-    let mut file = FORMAT.header().to_vec();
+    let mut file_bytes = FORMAT.header().to_vec();
     let mut synced_bytes = 0;
     for payload in payloads.iter().filter(|payload| payload.len() <= FORMAT.max_payload_bytes) {
-        FORMAT.encode_frame(file.len() as u64, synced_bytes, payload, &mut file);
-        synced_bytes = if draw::one_in(2) { file.len() as u64 } else { synced_bytes };
+        FORMAT.encode_frame(file_bytes.len() as u64, synced_bytes, payload, &mut file_bytes);
+        synced_bytes = if draw::one_in(2) { file_bytes.len() as u64 } else { synced_bytes };
     }
-    file
+    file_bytes
 }
 
-/// Starts a replica from a log file, and returns the headers of its committed entries.
-fn committed_headers(file: &[u8]) -> std::io::Result<Vec<Vec<u8>>> {
+/// Starts a replica from a log file, and returns the record headers of its committed entries. Fails if the log is
+/// rejected or the body of an entry cannot be read.
+fn committed_headers(file_bytes: &[u8]) -> std::io::Result<Vec<Vec<u8>>> {
     let disk = Arc::new(TestDisk::default());
-    disk.file(LOG_FILE).append(file)?;
+    disk.file(LOG_FILE).append(file_bytes)?;
     disk.file(DATA_FILE).append(b"data")?;
     let (raft, _tasks) = start(config(), TestReplicaHost::standalone(disk))?;
     raft.read(0, usize::MAX)?.iter().map(|entry| entry.body().map(|_| entry.header.to_vec())).collect()
@@ -59,11 +60,11 @@ fn committed_headers(file: &[u8]) -> std::io::Result<Vec<Vec<u8>>> {
 #[test]
 fn corrupt_log_is_rejected_or_yields_prefix() {
     check!(|| {
-        let (payloads, written_headers) = random_payloads();
-        let mut file = encode_log_file(&payloads);
-        mutate::bytes(&mut file);
+        let (payloads, written_headers) = random_log();
+        let mut file_bytes = encode_log_file(&payloads);
+        mutate::bytes(&mut file_bytes);
         with_memory_limit(MEMORY_LIMIT_BYTES, || {
-            if let Ok(headers) = committed_headers(&file) {
+            if let Ok(headers) = committed_headers(&file_bytes) {
                 assert!(written_headers.starts_with(&headers), "{headers:?} were never written");
             }
         });
@@ -73,17 +74,18 @@ fn corrupt_log_is_rejected_or_yields_prefix() {
 #[test]
 fn valid_frames_with_arbitrary_payloads_do_not_panic() {
     check!(|| {
-        let (mut payloads, _) = random_payloads();
+        let (mut payloads, _) = random_log();
         let position = draw::below(payloads.len());
         mutate::bytes(&mut payloads[position]);
-        let file = encode_log_file(&payloads);
-        with_memory_limit(MEMORY_LIMIT_BYTES, || drop(committed_headers(&file)));
+        let file_bytes = encode_log_file(&payloads);
+        with_memory_limit(MEMORY_LIMIT_BYTES, || drop(committed_headers(&file_bytes)));
     });
 }
 
 /// Returns random bytes that are likely to decode as a message, with indexes and terms small enough to occur in a short
 /// log.
 fn random_message_bytes() -> Vec<u8> {
+    // The first two bytes encode the term and the message type. The remaining bytes encode the fields.
     let mut bytes = vec![draw::below(4) as u8, draw::below(7) as u8];
     bytes.extend((0..16).map(|_| draw::pick(&[0, 0, 0, 1, 1, 1, 2, 3])));
     if draw::one_in(8) {
@@ -101,6 +103,7 @@ fn arbitrary_message_sequences_do_not_panic() {
         let mut inbox = StorageInbox::default();
         for _ in 0..60 {
             if let Ok(message) = RaftMessage::decode(&random_message_bytes()) {
+                // Skip the four-byte length prefix, which `decode` does not expect.
                 assert_eq!(RaftMessage::decode(&message.encode()[4..]).unwrap(), message);
                 inbox.push(draw::pick(&[2, 3]), message);
             }

@@ -16,13 +16,14 @@ pub struct RaftTasks {
     /// Runs the consensus algorithm and blocks on the disk, so it needs its own thread. It needs no tokio runtime, and
     /// finishes when `network` is dropped.
     pub storage: BoxFuture<'static, ()>,
-    /// Maintains connections and produces ticks. It needs a tokio runtime, and never finishes.
+    /// Maintains connections and produces the ticks of the Raft clock. It needs a tokio runtime, and never finishes.
     pub network: BoxFuture<'static, ()>,
 }
 
 /// Loads a replica's log, and returns a handle to the replica and the tasks that run it.
 ///
-/// This blocks on disk I/O. A replica that cannot write to its disk starts in the withdrawn state.
+/// This blocks on disk I/O. A replica that cannot write to its disk starts *withdrawn*: it does not participate in the
+/// group until it can write again.
 ///
 /// # Errors
 /// Fails if the configuration is invalid, or if the log is unreadable, is corrupt or belongs to another replica.
@@ -45,7 +46,7 @@ impl Raft {
     }
 
     /// Waits until this replica is the leader and has committed an entry in its own term. At that point,
-    /// [`RaftStatus::committed`] includes all entries that earlier leaders committed.
+    /// [`RaftStatus::committed_count`] includes all entries that earlier leaders committed.
     ///
     /// Returns at most once per term. Cancel-safe.
     pub async fn wait_for_leadership(&self) -> Leadership {
@@ -55,23 +56,24 @@ impl Raft {
             .await
     }
 
-    /// Reads consecutive committed entries, starting at the zero-based position `from`.
+    /// Reads consecutive committed entries, starting at the zero-based `start_position`.
     ///
-    /// Returns about `max_bytes` of entries, not counting large bodies, and at least one entry if any is available. The
-    /// first entry of each term has an empty header.
+    /// Returns about `max_bytes` of entries, and at least one entry if any is available. Large entry bodies do not
+    /// count toward the limit, because [`StoredRecord::body`] reads them on demand. The first entry of each term is a
+    /// marker with an empty [`StoredRecord::header`].
     ///
     /// This blocks on disk I/O, but never waits for a sync. It also works while the replica is withdrawn.
-    pub fn read(&self, from: u64, max_bytes: usize) -> io::Result<Vec<StoredRecord>> {
-        self.0.log.read_committed(from, max_bytes)
+    pub fn read(&self, start_position: u64, max_bytes: usize) -> io::Result<Vec<StoredRecord>> {
+        self.0.log.read_committed(start_position, max_bytes)
     }
 
-    /// Receives messages on a connection that the authenticated peer `from` has opened. Returns `Ok` when a newer
+    /// Receives messages on a connection that the authenticated `peer` has opened. Returns `Ok` when a newer
     /// connection replaces it or the replica stops.
     ///
     /// # Errors
     /// Fails if the connection breaks or times out, or if the peer is unknown or violates the protocol.
-    pub async fn serve(&self, from: ReplicaId, stream: BoxedStream) -> io::Result<()> {
-        network::serve(&self.0, from, stream).await
+    pub async fn serve(&self, peer: ReplicaId, stream: BoxedStream) -> io::Result<()> {
+        network::serve(&self.0, peer, stream).await
     }
 }
 

@@ -20,8 +20,8 @@ pub const LEASE_DURATION: Duration = Duration::from_secs(1);
 
 const MAX_UNCOMMITTED_BYTES: usize = 256 << 20;
 /// Maximum size of a proposal that is delayed for a group commit. Larger proposals are appended immediately, because
-/// their sender waits for the commit before it sends more.
-const MAX_GROUP_COMMIT_BYTES: usize = 16 << 10;
+/// their proposer waits for the commit before it proposes more.
+const MAX_DELAYED_PROPOSAL_BYTES: usize = 16 << 10;
 
 /// The right to append to the log during one term. Dropping it does not resign.
 #[derive(Clone)]
@@ -29,31 +29,36 @@ pub struct Leadership(Arc<LeadershipInner>);
 
 struct LeadershipInner {
     environment: Arc<dyn ReplicaEnvironment>,
+    /// The input of the storage task, which appends the proposed records to the log.
     inbox: Arc<WatchCell<StorageInbox>>,
+    /// Notified to wake the storage task after the group commit delay.
     proposal_queued: Arc<Notify>,
-    term: WatchCell<TermState>,
-    /// The highest committed sequence number. It changes only while `term` is locked, so that a commit cannot overwrite
-    /// an error.
-    committed: watch::Sender<Result<u64, Arc<io::Error>>>,
+    state: WatchCell<TermState>,
+    /// The sequence number of the latest committed proposal. It changes only while `state` is locked, so that a commit
+    /// cannot overwrite an error.
+    committed_sequence: watch::Sender<Result<u64, Arc<io::Error>>>,
 }
 
 #[derive(Default)]
 struct TermState {
     /// Records that the storage task has not appended yet.
     queued_records: VecDeque<LogRecord>,
-    uncommitted: VecDeque<PendingProposal>,
+    uncommitted_proposals: VecDeque<UncommittedProposal>,
     uncommitted_bytes: usize,
+    /// The sequence number of the latest proposal.
     last_sequence: u64,
     /// Log index of the last proposed record. It is known in advance because nothing else appends during the term.
     last_index: u64,
+    /// The uptime (see [`ReplicaEnvironment::uptime`]) at which the lease expires.
     lease_expiry: Duration,
     loss: Option<LeadershipLoss>,
 }
 
-struct PendingProposal {
+struct UncommittedProposal {
     sequence: u64,
+    /// Log index of the proposal's last record.
     last_index: u64,
-    bytes: usize,
+    size_bytes: usize,
 }
 
 struct LeadershipLoss {
@@ -68,28 +73,29 @@ impl Leadership {
     /// may survive, even part of a proposal. The leader resigns if a record exceeds [`MAX_RECORD_BYTES`] or more than
     /// 256 MiB are uncommitted.
     pub fn propose(&self, records: Vec<LogRecord>) -> u64 {
-        let bytes = OVERHEAD_BYTES + records.iter().map(|record| OVERHEAD_BYTES + record.size_bytes()).sum::<usize>();
+        let size_bytes =
+            OVERHEAD_BYTES + records.iter().map(|record| OVERHEAD_BYTES + record.size_bytes()).sum::<usize>();
         if records.iter().any(|record| record.size_bytes() > MAX_RECORD_BYTES) {
             self.resign(io::Error::new(io::ErrorKind::InvalidInput, "a record is too long for the replicated log"));
         }
-        let mut term = self.0.term.lock();
-        term.last_sequence += 1;
-        let sequence = term.last_sequence;
-        if term.loss.is_some() {
+        let mut state = self.0.state.lock();
+        state.last_sequence += 1;
+        let sequence = state.last_sequence;
+        if state.loss.is_some() {
             return sequence;
         }
-        let last_index = term.last_index + records.len() as u64;
-        term.last_index = last_index;
-        term.queued_records.extend(records);
-        term.uncommitted.push_back(PendingProposal { sequence, last_index, bytes });
-        term.uncommitted_bytes += bytes;
-        let is_overloaded = term.uncommitted_bytes > MAX_UNCOMMITTED_BYTES;
-        drop(term);
+        let last_index = state.last_index + records.len() as u64;
+        state.last_index = last_index;
+        state.queued_records.extend(records);
+        state.uncommitted_proposals.push_back(UncommittedProposal { sequence, last_index, size_bytes });
+        state.uncommitted_bytes += size_bytes;
+        let is_overloaded = state.uncommitted_bytes > MAX_UNCOMMITTED_BYTES;
+        drop(state);
         if is_overloaded {
             self.resign(io::Error::other(format!("more than {} MiB are uncommitted", MAX_UNCOMMITTED_BYTES >> 20)));
         }
-        match bytes {
-            ..=MAX_GROUP_COMMIT_BYTES => self.0.proposal_queued.notify_one(),
+        match size_bytes {
+            ..=MAX_DELAYED_PROPOSAL_BYTES => self.0.proposal_queued.notify_one(),
             _ => self.wake_storage_task(),
         }
         sequence
@@ -97,22 +103,22 @@ impl Leadership {
 
     /// Subscribes to the highest committed sequence number. The value becomes an error once the leadership is lost.
     pub fn committed(&self) -> watch::Receiver<Result<u64, Arc<io::Error>>> {
-        self.0.committed.subscribe()
+        self.0.committed_sequence.subscribe()
     }
 
     /// Waits until this replica holds the lease. Never returns once the leadership is lost.
     pub async fn wait_for_lease(&self) {
-        let is_held = |term: &TermState| term.loss.is_none() && self.0.environment.uptime() < term.lease_expiry;
-        self.0.term.wait_for(|term| is_held(term).then_some(())).await;
+        let is_held = |state: &TermState| state.loss.is_none() && self.0.environment.uptime() < state.lease_expiry;
+        self.0.state.wait_for(|state| is_held(state).then_some(())).await;
     }
 
     /// Waits until the leadership is lost, and returns the reason.
     pub async fn lost(&self) -> Arc<io::Error> {
-        self.0.term.wait_for(|term| term.loss.as_ref().map(|loss| loss.reason.clone())).await
+        self.0.state.wait_for(|state| state.loss.as_ref().map(|loss| loss.reason.clone())).await
     }
 
-    /// Gives up the leadership immediately, and makes the replica withdraw. Does nothing if the leadership is already
-    /// lost.
+    /// Gives up the leadership immediately, and makes the replica withdraw (leave the group temporarily). Does nothing
+    /// if the leadership is already lost.
     pub fn resign(&self, reason: io::Error) {
         self.record_loss(LeadershipLoss { reason: Arc::new(reason), is_resignation: true });
         self.wake_storage_task();
@@ -123,50 +129,50 @@ impl Leadership {
         let environment = context.environment.clone();
         let inbox = context.inbox.clone();
         let proposal_queued = context.proposal_queued.clone();
-        let term = WatchCell::new(TermState { last_index, ..TermState::default() });
+        let state = WatchCell::new(TermState { last_index, ..TermState::default() });
         Self(Arc::new(LeadershipInner {
             environment,
             inbox,
             proposal_queued,
-            term,
-            committed: watch::Sender::new(Ok(0)),
+            state,
+            committed_sequence: watch::Sender::new(Ok(0)),
         }))
     }
 
     /// Takes about `max_bytes` of queued records, and wakes the storage task again if more remain.
     pub(crate) fn take_records(&self, max_bytes: usize) -> Vec<LogRecord> {
-        let mut term = self.0.term.lock();
+        let mut state = self.0.state.lock();
         let mut records = Vec::new();
-        let mut bytes = 0;
-        while let Some(record) = term.queued_records.pop_front_if(|_| bytes < max_bytes) {
-            bytes += OVERHEAD_BYTES + record.size_bytes();
+        let mut taken_bytes = 0;
+        while let Some(record) = state.queued_records.pop_front_if(|_| taken_bytes < max_bytes) {
+            taken_bytes += OVERHEAD_BYTES + record.size_bytes();
             records.push(record);
         }
-        let has_more = !term.queued_records.is_empty();
-        drop(term);
+        let has_more = !state.queued_records.is_empty();
+        drop(state);
         if has_more {
             self.wake_storage_task();
         }
         records
     }
 
-    /// Acknowledges the proposals up to a log index.
+    /// Marks as committed the proposals whose records all lie at or before a log index, and notifies the subscribers.
     pub(crate) fn commit(&self, index: u64) {
-        let mut term = self.0.term.lock();
-        let mut sequence = None;
-        while let Some(proposal) = term.uncommitted.pop_front_if(|proposal| proposal.last_index <= index) {
-            term.uncommitted_bytes -= proposal.bytes;
-            sequence = Some(proposal.sequence);
+        let mut state = self.0.state.lock();
+        let mut committed_sequence = None;
+        while let Some(proposal) = state.uncommitted_proposals.pop_front_if(|proposal| proposal.last_index <= index) {
+            state.uncommitted_bytes -= proposal.size_bytes;
+            committed_sequence = Some(proposal.sequence);
         }
-        if let Some(sequence) = sequence {
-            self.0.committed.send_modify(|committed| *committed = Ok(sequence));
+        if let Some(committed_sequence) = committed_sequence {
+            self.0.committed_sequence.send_modify(|committed| *committed = Ok(committed_sequence));
         }
     }
 
     /// Extends the lease. `confirmed_at` is an uptime at which a majority still followed this leader.
     pub(crate) fn renew_lease(&self, confirmed_at: Duration) {
-        if self.0.term.lock().lease_expiry < confirmed_at + LEASE_DURATION {
-            self.0.term.update(|term| term.lease_expiry = confirmed_at + LEASE_DURATION);
+        if self.0.state.lock().lease_expiry < confirmed_at + LEASE_DURATION {
+            self.0.state.update(|state| state.lease_expiry = confirmed_at + LEASE_DURATION);
         }
     }
 
@@ -176,22 +182,22 @@ impl Leadership {
     }
 
     pub(crate) fn is_lost(&self) -> bool {
-        self.0.term.lock().loss.is_some()
+        self.0.state.lock().loss.is_some()
     }
 
-    /// Returns the reason for the resignation as an error if the leader has resigned.
+    /// Fails with the reason for the resignation if the leader has resigned.
     pub(crate) fn check_resignation(&self) -> Result<(), Arc<io::Error>> {
-        match &self.0.term.lock().loss {
+        match &self.0.state.lock().loss {
             Some(LeadershipLoss { reason, is_resignation: true }) => Err(reason.clone()),
             _ => Ok(()),
         }
     }
 
     fn record_loss(&self, loss: LeadershipLoss) {
-        self.0.term.update(|term| {
-            if term.loss.is_none() {
-                self.0.committed.send_modify(|committed| *committed = Err(loss.reason.clone()));
-                *term = TermState { last_sequence: term.last_sequence, loss: Some(loss), ..TermState::default() };
+        self.0.state.update(|state| {
+            if state.loss.is_none() {
+                self.0.committed_sequence.send_modify(|committed| *committed = Err(loss.reason.clone()));
+                *state = TermState { last_sequence: state.last_sequence, loss: Some(loss), ..TermState::default() };
             }
         });
     }

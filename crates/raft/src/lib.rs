@@ -8,16 +8,18 @@
 //! automatically once it can write again. A replica that has lost its files must never rejoin, because it no longer
 //! knows how it voted.
 //!
-//! The log is never compacted. Downloading a batch reads the log from the start, and the log is deleted with the batch.
+//! The log is never compacted. It holds the journal of a single batch, is read from the start when the user downloads
+//! the batch's results, and is deleted with the batch.
 //!
 //! The consensus algorithm comes from raft-rs, which does no I/O and is therefore cheap to simulate. The alternative,
 //! openraft, had no stable release of its runtime crates. This crate is built only for Linux: the raft-rs build script
-//! has no `protoc` binary for Apple silicon, and a Mac is never a host.
+//! has no `protoc` binary for Apple silicon, and replicas never run on a Mac.
 //!
 //! # Layout
 //! - `handle`, `leadership`, `environment`: the public API.
 //! - `storage_task`: the task that writes the log, withdraws and rejoins. It drives raft-rs through `node`.
-//! - `network`: the task that maintains connections and produces ticks. `wire` defines the message format.
+//! - `network`: the task that maintains connections and produces the ticks of the Raft clock. `wire` defines the
+//!   message format.
 //! - `context`, `queue`, `watch_cell`: the state that the handles and tasks share.
 //! - `log`: the on-disk log.
 

@@ -1,7 +1,9 @@
-//! The network task, which maintains the connections to peers and drives the timers of the storage task.
+//! The network task, which maintains the connections to peers. It also drives the timers of the storage task, which
+//! runs the consensus algorithm.
 //!
-//! A connection carries messages in one direction. The sender writes a greeting followed by length-prefixed messages,
-//! and writes a zero length as a keepalive when idle. The receiver writes one keepalive byte per interval. Either end
+//! A replica opens one connection to each peer per [`Lane`]: one for control messages, and one for log entries. A
+//! connection carries messages in one direction. The sender writes a greeting followed by length-prefixed messages, and
+//! writes a zero length as a keepalive when idle. The receiver writes one keepalive byte per interval. Either end
 //! closes the connection when it stops receiving data, because TCP can take minutes to detect a dead peer or to recover
 //! from an outage.
 
@@ -81,6 +83,7 @@ async fn batch_proposals(context: Arc<ReplicaContext>) {
     }
 }
 
+/// Keeps the outgoing connection to `peer` on `lane` open, and reconnects with exponential backoff.
 async fn maintain_connection(context: &ReplicaContext, peer: &RaftPeer, lane: Lane) {
     let link = peer.link(lane);
     let mut retry_interval = MIN_RETRY_INTERVAL;
@@ -89,14 +92,14 @@ async fn maintain_connection(context: &ReplicaContext, peer: &RaftPeer, lane: La
         match with_timeout(CONNECT_TIMEOUT, connect(context, peer.id, lane)).await {
             Ok(stream) => {
                 update_link_status(context, peer, lane, Ok(()));
-                let Err(error) = send(link, stream).await;
+                let Err(error) = run_outgoing_connection(link, stream).await;
                 update_link_status(context, peer, lane, Err(error));
                 retry_interval = MIN_RETRY_INTERVAL;
             }
             Err(error) => tracing::debug!(replica = context.config.id, peer = peer.id, %error, "cannot connect"),
         }
-        // Always wait for the minimum interval. Otherwise, two replicas whose connections fail immediately would keep
-        // waking each other in a busy loop.
+        // Always wait for the minimum interval. A connection from the peer cuts the rest of the backoff short, so two
+        // replicas whose connections fail immediately would otherwise keep waking each other in a busy loop.
         sleep(MIN_RETRY_INTERVAL).await;
         let _ = timeout_at(started + retry_interval, link.peer_connected.notified()).await;
         retry_interval = MAX_RETRY_INTERVAL.min(2 * retry_interval);
@@ -104,22 +107,23 @@ async fn maintain_connection(context: &ReplicaContext, peer: &RaftPeer, lane: La
 }
 
 /// Opens a connection and waits for the first keepalive, which confirms that the peer has accepted it.
-async fn connect(context: &ReplicaContext, to: ReplicaId, lane: Lane) -> io::Result<BoxedStream> {
-    let mut stream = context.environment.connect(to).await?;
+async fn connect(context: &ReplicaContext, peer_id: ReplicaId, lane: Lane) -> io::Result<BoxedStream> {
+    let mut stream = context.environment.connect(peer_id).await?;
     stream.write_all(&lane.greeting()).await?;
     stream.flush().await?;
     stream.read_u8().await?;
     Ok(stream)
 }
 
+/// Records that an outgoing connection was established (`Ok`) or lost (`Err`), and discards its queued messages.
 fn update_link_status(context: &ReplicaContext, peer: &RaftPeer, lane: Lane, result: io::Result<()>) {
     peer.link(lane).outbox.lock().reset(result.is_ok());
-    context.inbox.update(|inbox| inbox.has_link_change = true);
+    context.inbox.update(|inbox| inbox.has_connection_change = true);
     let mut has_changed = false;
-    context.publish(|status| {
-        let unreachable = context.peers.iter().filter(|peer| !peer.is_reachable()).map(|peer| peer.id).collect();
-        has_changed = status.unreachable_peers != unreachable;
-        status.unreachable_peers = unreachable;
+    context.update_status(|status| {
+        let unreachable_peers = context.peers.iter().filter(|peer| !peer.is_reachable()).map(|peer| peer.id).collect();
+        has_changed = status.unreachable_peers != unreachable_peers;
+        status.unreachable_peers = unreachable_peers;
     });
     let replica = context.config.id;
     let peer = peer.id;
@@ -132,7 +136,7 @@ fn update_link_status(context: &ReplicaContext, peer: &RaftPeer, lane: Lane, res
 
 /// Sends queued messages until the connection fails. Writes need no timeout, because missing keepalives reveal a dead
 /// receiver.
-async fn send(link: &PeerLink, stream: BoxedStream) -> io::Result<Infallible> {
+async fn run_outgoing_connection(link: &PeerLink, stream: BoxedStream) -> io::Result<Infallible> {
     let (mut reader, writer) = tokio::io::split(stream);
     let read_keepalives = async {
         loop {
@@ -196,9 +200,10 @@ async fn read_messages(
     mut reader: impl AsyncRead + Unpin,
 ) -> io::Result<Infallible> {
     loop {
-        let mut length = [0; 4];
-        read_exact(&mut reader, &mut length).await?;
-        match u32::from_le_bytes(length) as usize {
+        let mut length_prefix = [0; 4];
+        read_exact(&mut reader, &mut length_prefix).await?;
+        match u32::from_le_bytes(length_prefix) as usize {
+            // A zero length is a keepalive.
             0 => {}
             length @ ..=MAX_MESSAGE_BYTES => {
                 let mut bytes = vec![0; length];
@@ -216,14 +221,16 @@ async fn read_exact(reader: &mut (impl AsyncRead + Unpin), mut buffer: &mut [u8]
     while !buffer.is_empty() {
         match with_timeout(IDLE_TIMEOUT, reader.read(buffer)).await? {
             0 => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection")),
-            count => buffer = &mut buffer[count..],
+            read_bytes => buffer = &mut buffer[read_bytes..],
         }
     }
     Ok(())
 }
 
-async fn with_timeout<T>(limit: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(limit, operation).await.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the peer does not respond"))?
+async fn with_timeout<T>(duration: Duration, operation: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(duration, operation)
+        .await
+        .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the peer does not respond"))?
 }
 
 fn protocol_error(message: String) -> io::Error {

@@ -17,10 +17,11 @@ use crate::wire::{Lane, MessageBody, RaftMessage};
 use crate::{Leadership, LogRecord, ReplicaId};
 
 const HEARTBEAT_TICKS: usize = 3;
-/// Ticks without contact after which a leader steps down and a follower starts granting votes.
+/// Ticks without contact with a majority after which a leader steps down. A follower that has not heard from the leader
+/// for this long starts granting votes.
 const QUORUM_TICKS: usize = 15;
 /// Minimum election timeout. It exceeds [`QUORUM_TICKS`], so that the other followers already grant votes when the
-/// first candidate asks.
+/// first candidate requests them.
 const MIN_ELECTION_TICKS: usize = 17;
 pub(crate) const MAX_ELECTION_TICKS: usize = 25;
 /// Minimum number of ticks before a candidate retries after a vote was rejected.
@@ -36,9 +37,9 @@ const MAX_BATCH_BYTES: usize = 4 << 20;
 pub(crate) struct RaftNode {
     context: Arc<ReplicaContext>,
     raw_node: RawNode<LogStore>,
-    leader: Option<LeaderState>,
+    leader_state: Option<LeaderState>,
     rng: SplitMix64,
-    election_ticks: usize,
+    election_timeout_ticks: usize,
 }
 
 /// The state that exists only while this replica is the leader.
@@ -46,8 +47,8 @@ struct LeaderState {
     term: u64,
     /// The send time of the latest heartbeat that each peer has acknowledged.
     heartbeat_acks: Vec<(ReplicaId, Duration)>,
-    /// The commit index at the previous tick.
-    announced_commit: u64,
+    /// The commit index at the previous tick, which has already been announced to the followers.
+    announced_commit_index: u64,
     /// Set once an entry of this term is committed.
     leadership: Option<Leadership>,
 }
@@ -55,9 +56,10 @@ struct LeaderState {
 impl LeaderState {
     /// Returns the latest uptime at which a majority is known to have followed this leader.
     fn quorum_confirmed_at(&self, replica_count: usize, now: Duration) -> Option<Duration> {
-        let mut times: Vec<_> = self.heartbeat_acks.iter().map(|&(_, sent_at)| sent_at.min(now)).chain([now]).collect();
-        times.sort_unstable();
-        times.into_iter().nth_back(replica_count / 2)
+        let mut confirmation_times: Vec<_> =
+            self.heartbeat_acks.iter().map(|&(_, sent_at)| sent_at.min(now)).chain([now]).collect();
+        confirmation_times.sort_unstable();
+        confirmation_times.into_iter().nth_back(replica_count / 2)
     }
 }
 
@@ -80,24 +82,25 @@ impl RaftNode {
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let raw_node = RawNode::new(&config, store, &logger).expect("the configuration is valid");
         let rng = SplitMix64::seed_from_u64(context.config.seed ^ (config.id << 48) ^ (raw_node.raft.term << 24));
-        Self { context, raw_node, leader: None, rng, election_ticks: MIN_ELECTION_TICKS }
+        Self { context, raw_node, leader_state: None, rng, election_timeout_ticks: MIN_ELECTION_TICKS }
     }
 
-    /// Processes a batch of inputs with one sync of the log. If this fails, the replica must withdraw.
+    /// Processes a batch of inputs with one sync of the log. If this fails, the replica must withdraw (leave the group
+    /// temporarily).
     pub(crate) fn process_inbox(&mut self, inbox: StorageInbox) -> Result<(), Arc<io::Error>> {
         self.leadership().map_or(Ok(()), Leadership::check_resignation)?;
-        let is_network_idle = inbox.messages.is_empty();
+        let has_no_messages = inbox.messages.is_empty();
         for (from, message) in inbox.messages {
             self.receive(from, message);
         }
-        if inbox.has_link_change {
-            self.handle_link_change();
+        if inbox.has_connection_change {
+            self.handle_connection_change();
         }
         if inbox.has_tick {
             self.tick();
         }
         // Do not campaign in response to a message, because that would repeat the campaign on every round trip.
-        if (is_network_idle || inbox.has_tick) && self.should_campaign_early() {
+        if (has_no_messages || inbox.has_tick) && self.should_campaign_early() {
             let _ = self.raw_node.campaign();
         }
         self.update_role()?;
@@ -116,7 +119,7 @@ impl RaftNode {
 
     /// Ends the leadership, if any, and asks the most up-to-date follower to take over.
     pub(crate) fn step_down(&mut self, reason: Arc<io::Error>) {
-        self.revoke(reason);
+        self.revoke_leadership(reason);
         let raft = &self.raw_node.raft;
         let matched_index = |id: ReplicaId| raft.prs().get(id.into()).map(|progress| progress.matched);
         let successor =
@@ -127,14 +130,14 @@ impl RaftNode {
         }
     }
 
-    pub(crate) fn revoke(&self, reason: Arc<io::Error>) {
+    pub(crate) fn revoke_leadership(&self, reason: Arc<io::Error>) {
         if let Some(leadership) = self.leadership() {
             leadership.revoke(reason);
         }
     }
 
     fn leadership(&self) -> Option<&Leadership> {
-        self.leader.as_ref()?.leadership.as_ref()
+        self.leader_state.as_ref()?.leadership.as_ref()
     }
 
     fn receive(&mut self, from: ReplicaId, message: RaftMessage) {
@@ -142,26 +145,30 @@ impl RaftNode {
         let last_index = raft.raft_log.last_index();
         let is_current_term = message.term == raft.term;
         match message.body {
-            // raft-rs panics on the next three cases. They occur only if a peer is faulty or this replica has lost its
-            // files.
-            MessageBody::Heartbeat { commit, .. } if message.term >= raft.term && commit > last_index => return,
+            // Drop the messages of the next three arms, because raft-rs would panic on them. They occur only if a peer
+            // is faulty or this replica has lost its files.
+            MessageBody::Heartbeat { commit_index, .. } if message.term >= raft.term && commit_index > last_index => {
+                return;
+            }
             MessageBody::AppendResponse { index, .. } if is_current_term && index > last_index => return,
             MessageBody::VoteResponse { .. } if raft.raft_log.persisted < last_index => return,
-            // A rejection may indicate a split vote. Retry early, because a second full timeout would double the time
-            // without a leader.
+            // A rejection may indicate a split vote. Advance the election timer to retry early, because a second full
+            // timeout would double the time without a leader.
             MessageBody::VoteResponse { is_pre_vote: false, is_granted: false, .. }
                 if is_current_term && raft.state == StateRole::Candidate =>
             {
                 raft.election_elapsed = MIN_ELECTION_TICKS - MIN_SPLIT_VOTE_TICKS;
-                self.election_ticks = random_election_ticks(&mut self.rng);
+                self.election_timeout_ticks = random_election_ticks(&mut self.rng);
             }
             MessageBody::HeartbeatResponse { sent_ns, .. } if is_current_term => {
-                if let Some(leader) = self.leader.as_mut().filter(|leader| leader.term == message.term) {
-                    leader.heartbeat_acks.retain(|&(peer, _)| peer != from);
-                    leader.heartbeat_acks.push((from, Duration::from_nanos(sent_ns)));
+                if let Some(leader_state) =
+                    self.leader_state.as_mut().filter(|leader_state| leader_state.term == message.term)
+                {
+                    leader_state.heartbeat_acks.retain(|&(peer, _)| peer != from);
+                    leader_state.heartbeat_acks.push((from, Duration::from_nanos(sent_ns)));
                 }
-                // raft-rs would respond with another append. If the bulk lane is down or backlogged, that only adds
-                // duplicates, so just mark the peer as active.
+                // raft-rs would respond with another append. If the connection for appends (the bulk lane) is down or
+                // backlogged, that only adds duplicates, so just mark the peer as active.
                 let outbox = self.context.peer(from).map(|peer| peer.link(Lane::Bulk).outbox.lock());
                 if outbox.is_some_and(|outbox| !outbox.is_connected() || outbox.queued_bytes() > 0)
                     && let Some(progress) = raft.mut_prs().get_mut(from.into())
@@ -176,7 +183,7 @@ impl RaftNode {
         let _ = self.raw_node.step(message.into_raft(from, self.context.config.id));
     }
 
-    fn handle_link_change(&mut self) {
+    fn handle_connection_change(&mut self) {
         for peer in self.context.peers.iter().filter(|peer| !peer.is_reachable()) {
             self.raw_node.report_unreachable(peer.id.into());
         }
@@ -188,44 +195,46 @@ impl RaftNode {
         // raft-rs picks its election timeout with an unseeded RNG. It reads the timeout only during a tick, so
         // overriding it here keeps elections deterministic.
         if self.raw_node.raft.election_elapsed == 0 {
-            self.election_ticks = random_election_ticks(&mut self.rng);
+            self.election_timeout_ticks = random_election_ticks(&mut self.rng);
         }
-        self.raw_node.raft.set_randomized_election_timeout(self.election_ticks);
+        self.raw_node.raft.set_randomized_election_timeout(self.election_timeout_ticks);
         self.raw_node.tick();
         // If the commit index has advanced, announce it with a heartbeat, unless this tick has just sent one.
         let committed = self.raw_node.raft.raft_log.committed;
-        if let Some(leader) = &mut self.leader
-            && std::mem::replace(&mut leader.announced_commit, committed) < committed
+        if let Some(leader_state) = &mut self.leader_state
+            && std::mem::replace(&mut leader_state.announced_commit_index, committed) < committed
             && self.raw_node.raft.heartbeat_elapsed() > 0
         {
             self.raw_node.ping();
         }
     }
 
-    /// Returns true if this replica should campaign without waiting for the election timeout. The first replica does so
-    /// if the group is new or has only one member, because there is then no leader to wait for.
+    /// Returns true if this replica should campaign without waiting for the election timeout. The first replica in the
+    /// configuration does so if the group is new or has only one member, because there is then no leader to wait for.
     fn should_campaign_early(&self) -> bool {
         let raft = &self.raw_node.raft;
         let config = &self.context.config;
         let is_new_group = raft.raft_log.last_index() == 0 && [INVALID_ID, raft.id].contains(&raft.vote);
         // A candidate is waiting for its peers to sync their votes, and a new campaign would discard those votes.
-        let is_waiting = raft.leader_id != INVALID_ID || raft.state == StateRole::Candidate;
-        config.replicas[0] == config.id && (is_new_group || config.replicas.len() == 1) && !is_waiting
+        let has_leader_or_is_candidate = raft.leader_id != INVALID_ID || raft.state == StateRole::Candidate;
+        config.replicas[0] == config.id && (is_new_group || config.replicas.len() == 1) && !has_leader_or_is_candidate
     }
 
-    /// Updates `self.leader` to match the current role in raft-rs.
+    /// Updates `self.leader_state` to match the current role in raft-rs. Fails if this replica has just stopped being
+    /// the leader and had also resigned.
     fn update_role(&mut self) -> Result<(), Arc<io::Error>> {
         let term = self.raw_node.raft.term;
         let is_leader = self.raw_node.raft.state == StateRole::Leader;
         if let Some(LeaderState { term: old_term, leadership: Some(leadership), .. }) =
-            self.leader.take_if(|leader| !is_leader || leader.term != term)
+            self.leader_state.take_if(|leader_state| !is_leader || leader_state.term != term)
         {
             let reason = if term == old_term { "lost contact with a majority" } else { "been replaced" };
             leadership.revoke(Arc::new(io::Error::other(format!("the leader has {reason}"))));
             leadership.check_resignation()?;
         }
-        if is_leader && self.leader.is_none() {
-            self.leader = Some(LeaderState { term, heartbeat_acks: Vec::new(), announced_commit: 0, leadership: None });
+        if is_leader && self.leader_state.is_none() {
+            self.leader_state =
+                Some(LeaderState { term, heartbeat_acks: Vec::new(), announced_commit_index: 0, leadership: None });
             // Acquire the lease without waiting for the first regular heartbeat.
             self.raw_node.ping();
         }
@@ -245,24 +254,25 @@ impl RaftNode {
             entries: records.into_iter().map(to_entry).collect(),
             ..Default::default()
         };
-        self.raw_node.step(proposal).expect("a leader without a size limit or a transfer accepts every proposal");
+        self.raw_node.step(proposal).expect("no size limit or leadership transfer is configured to reject proposals");
     }
 
+    /// Carries out the work that raft-rs has pending (a `Ready`): sends messages and persists entries.
     fn handle_ready(&mut self) -> io::Result<()> {
         let mut ready = self.raw_node.ready();
         // Only a leader has messages at this point. Sending them before the sync lets the followers sync in parallel.
-        let mut unreachable_peers = self.send(ready.take_messages());
+        let mut unreachable_peers = self.queue_messages(ready.take_messages());
         if ready.must_sync() {
-            // Acknowledge earlier entries now, so that they do not wait for this sync.
+            // Publish the entries that are already committed, so that their proposers do not wait for this sync.
             self.publish_commit();
             let hard_state = self.raw_node.raft.hard_state();
             self.raw_node.mut_store().persist(&hard_state, ready.take_entries())?;
         }
-        unreachable_peers.extend(self.send(ready.take_persisted_messages()));
+        unreachable_peers.extend(self.queue_messages(ready.take_persisted_messages()));
         let mut light_ready = self.raw_node.advance_append(ready);
         self.raw_node.advance_apply();
-        unreachable_peers.extend(self.send(light_ready.take_messages()));
-        // Report these last, because the node must not be stepped between `ready` and `advance_append`.
+        unreachable_peers.extend(self.queue_messages(light_ready.take_messages()));
+        // Report unreachable peers last, because raft-rs must not receive input between `ready` and `advance_append`.
         for peer in unreachable_peers {
             self.raw_node.report_unreachable(peer);
         }
@@ -270,7 +280,7 @@ impl RaftNode {
     }
 
     /// Queues messages, and returns the peers for which an append was dropped.
-    fn send(&self, messages: Vec<eraftpb::Message>) -> Vec<u64> {
+    fn queue_messages(&self, messages: Vec<eraftpb::Message>) -> Vec<u64> {
         let now_ns = self.context.environment.uptime().as_nanos() as u64;
         let mut unreachable_peers = Vec::new();
         for message in messages {
@@ -284,16 +294,18 @@ impl RaftNode {
         unreachable_peers
     }
 
-    /// Makes committed entries readable, and only then acknowledges them.
+    /// Makes committed entries readable, and only then reports the commit to their proposers.
     fn publish_commit(&self) {
         let log = &self.raw_node.raft.raft_log;
         let committed = self.context.log.commit(log.committed.min(log.persisted));
-        self.context.publish(|status| status.committed = committed);
+        self.context.update_status(|status| status.committed_count = committed);
         if let Some(leadership) = self.leadership() {
             leadership.commit(committed);
         }
     }
 
+    /// Publishes the commit index, term and leader. On the leader, this also creates the [`Leadership`] once an entry
+    /// of the term is committed, and renews the lease.
     fn publish_status(&mut self) {
         self.publish_commit();
         let ReplicaContext { config, environment, unclaimed_leadership, .. } = &*self.context;
@@ -301,7 +313,7 @@ impl RaftNode {
         let term = raft.term;
         let leader = (raft.leader_id != INVALID_ID).then_some(raft.leader_id as ReplicaId);
         let mut previous = (term, leader);
-        self.context.publish(|status| {
+        self.context.update_status(|status| {
             previous = (status.term, status.leader);
             status.term = term;
             status.leader = leader;
@@ -311,13 +323,13 @@ impl RaftNode {
             Some(leader) => tracing::info!(replica = config.id, term, leader, "a leader is elected"),
             None => tracing::info!(replica = config.id, term, role = ?raft.state, "waiting for an election"),
         }
-        let Some(leader) = &mut self.leader else { return };
-        if leader.leadership.is_none() && raft.commit_to_current_term() {
-            leader.leadership = Some(Leadership::new(&self.context, raft.raft_log.last_index()));
-            unclaimed_leadership.update(|unclaimed| unclaimed.clone_from(&leader.leadership));
+        let Some(leader_state) = &mut self.leader_state else { return };
+        if leader_state.leadership.is_none() && raft.commit_to_current_term() {
+            leader_state.leadership = Some(Leadership::new(&self.context, raft.raft_log.last_index()));
+            unclaimed_leadership.update(|unclaimed| unclaimed.clone_from(&leader_state.leadership));
         }
-        if let Some(leadership) = &leader.leadership
-            && let Some(confirmed_at) = leader.quorum_confirmed_at(config.replicas.len(), environment.uptime())
+        if let Some(leadership) = &leader_state.leadership
+            && let Some(confirmed_at) = leader_state.quorum_confirmed_at(config.replicas.len(), environment.uptime())
         {
             leadership.renew_lease(confirmed_at);
         }

@@ -1,12 +1,13 @@
-//! The bounded queues between the network task and the storage task. Raft tolerates lost messages, so a full queue
-//! drops them.
+//! The bounded queues between the network task and the storage task, which runs the consensus algorithm. Raft tolerates
+//! lost messages, so a full queue drops them.
 
 use std::collections::VecDeque;
 
 use crate::ReplicaId;
 use crate::wire::{Lane, RaftMessage};
 
-/// Returns the queue capacity for a lane. The bulk lane can hold a full window of in-flight appends with large records.
+/// Returns the queue capacity for a lane (a class of messages with its own connection). The bulk lane carries log
+/// entries, and can hold the maximum number of in-flight appends, even if their records are large.
 fn capacity_bytes(lane: Lane) -> usize {
     match lane {
         Lane::Control => 256 << 10,
@@ -18,12 +19,12 @@ fn capacity_bytes(lane: Lane) -> usize {
 #[derive(Debug, Default)]
 pub(crate) struct StorageInbox {
     pub(crate) messages: Vec<(ReplicaId, RaftMessage)>,
-    lane_bytes: [usize; 2],
+    queued_bytes_by_lane: [usize; 2],
     /// Whether a tick is due. Ticks are coalesced, because a burst of them after a slow sync would trigger a spurious
     /// election.
     pub(crate) has_tick: bool,
     /// Whether a connection to a peer was established or lost.
-    pub(crate) has_link_change: bool,
+    pub(crate) has_connection_change: bool,
     /// Whether the leader has queued proposals or resigned.
     pub(crate) has_leader_request: bool,
     /// Whether the network task has been dropped.
@@ -34,15 +35,15 @@ impl StorageInbox {
     pub(crate) fn push(&mut self, from: ReplicaId, message: RaftMessage) {
         let lane = message.lane();
         let message_bytes = message.memory_bytes();
-        if self.lane_bytes[lane as usize] + message_bytes <= capacity_bytes(lane) {
-            self.lane_bytes[lane as usize] += message_bytes;
+        if self.queued_bytes_by_lane[lane as usize] + message_bytes <= capacity_bytes(lane) {
+            self.queued_bytes_by_lane[lane as usize] += message_bytes;
             self.messages.push((from, message));
         }
     }
 
     /// Takes all pending messages and events. Returns `None` if there are none.
     pub(crate) fn take(&mut self) -> Option<Self> {
-        let has_event = self.has_tick || self.has_link_change || self.has_leader_request || self.is_closed;
+        let has_event = self.has_tick || self.has_connection_change || self.has_leader_request || self.is_closed;
         (has_event || !self.messages.is_empty()).then(|| std::mem::take(self))
     }
 }

@@ -1,5 +1,5 @@
-//! The storage task, which runs a [`RaftNode`]. It withdraws from the group after a disk error or a resignation, and
-//! periodically tries to rejoin.
+//! The storage task, which runs a [`RaftNode`]. After a disk error or a resignation as leader, the task withdraws the
+//! replica from the group, and periodically tries to rejoin.
 
 use std::io;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use crate::queue::StorageInbox;
 /// Ticks between attempts to rejoin. It exceeds the election timeout, so that another replica takes over first.
 const REJOIN_BACKOFF_TICKS: usize = MAX_ELECTION_TICKS + 5;
 
+/// A file that is filled and then truncated to test for free disk space.
 const PROBE_FILE: &str = "raft.probe";
 /// The free disk space that a replica needs to join the group.
 const PROBE_BYTES: usize = 256 << 10;
@@ -23,7 +24,10 @@ pub(crate) struct StorageTask {
 
 enum Participation {
     Active(Box<RaftNode>),
-    Withdrawn { remaining_ticks: usize },
+    /// The replica ignores all messages, and tries to rejoin after `remaining_ticks`.
+    Withdrawn {
+        remaining_ticks: usize,
+    },
 }
 
 impl StorageTask {
@@ -40,7 +44,7 @@ impl StorageTask {
     }
 
     pub(crate) async fn run(mut self) {
-        // Start with an empty inbox, so that a new group begins its election without waiting for a tick.
+        // Process an empty inbox first, so that a new group starts its election without waiting for a tick.
         let mut inbox = StorageInbox::default();
         while !inbox.is_closed {
             self.process_inbox(inbox);
@@ -73,6 +77,7 @@ impl StorageTask {
         }
     }
 
+    /// Opens the log for writing. Fails unless the disk has [`PROBE_BYTES`] of free space.
     fn open_store(&self) -> io::Result<LogStore> {
         let ReplicaContext { config, environment, log, .. } = &*self.context;
         log.load(config, &**environment)?;
@@ -87,19 +92,19 @@ impl StorageTask {
     fn withdraw(&mut self, reason: &io::Error) {
         self.participation = Participation::Withdrawn { remaining_ticks: REJOIN_BACKOFF_TICKS };
         let reason = reason.to_string();
-        if self.context.status.borrow().error.as_ref() != Some(&reason) {
+        if self.context.status.borrow().withdrawal_reason.as_ref() != Some(&reason) {
             tracing::info!(replica = self.context.config.id, reason, "withdrew from the Raft group");
         }
         self.publish_status(Some(reason));
     }
 
-    fn publish_status(&self, error: Option<String>) {
-        let (term, committed) = self.context.log.term_and_committed();
-        self.context.publish(|status| {
+    fn publish_status(&self, withdrawal_reason: Option<String>) {
+        let (term, committed) = self.context.log.term_and_committed_count();
+        self.context.update_status(|status| {
             status.term = term;
             status.leader = None;
-            status.committed = committed;
-            status.error = error;
+            status.committed_count = committed;
+            status.withdrawal_reason = withdrawal_reason;
         });
     }
 }
@@ -107,8 +112,8 @@ impl StorageTask {
 impl Drop for StorageTask {
     fn drop(&mut self) {
         if let Participation::Active(node) = &mut self.participation {
-            node.revoke(Arc::new(io::Error::other("the replica has stopped")));
+            node.revoke_leadership(Arc::new(io::Error::other("the replica has stopped")));
         }
-        self.context.publish(|status| status.leader = None);
+        self.context.update_status(|status| status.leader = None);
     }
 }

@@ -18,7 +18,9 @@ const HANDOVER_CONTEXT: &[u8] = b"CampaignTransfer";
 /// election or a lease renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lane {
+    /// Carries votes, heartbeats and all responses.
     Control,
+    /// Carries log entries and handovers.
     Bulk,
 }
 
@@ -44,6 +46,7 @@ pub(crate) struct EntryId {
     term: u64,
 }
 
+/// A log entry in an append message. Its index follows from its position in the message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WireEntry {
     term: u64,
@@ -54,35 +57,39 @@ pub(crate) struct WireEntry {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MessageBody {
     Append {
-        previous: EntryId,
-        commit: u64,
+        /// The entry that precedes `entries` in the leader's log.
+        previous_entry: EntryId,
+        commit_index: u64,
         entries: Vec<WireEntry>,
     },
     AppendResponse {
+        /// The index of the last entry that matches the leader's log, or the previous index of a rejected append.
         index: u64,
-        commit: u64,
+        commit_index: u64,
+        /// Set if the append was rejected: the latest entry at which the two logs may still agree.
         conflict: Option<EntryId>,
     },
     /// `sent_ns` is the leader's uptime when it sent the heartbeat. The response echoes it, which lets the leader renew
     /// its lease.
     Heartbeat {
-        commit: u64,
+        commit_index: u64,
         sent_ns: u64,
     },
     HeartbeatResponse {
-        commit: u64,
+        commit_index: u64,
         sent_ns: u64,
     },
-    Vote {
+    VoteRequest {
         is_pre_vote: bool,
+        /// Whether the election was triggered by a [`Self::Handover`].
         is_handover: bool,
-        last: EntryId,
-        commit: EntryId,
+        last_entry: EntryId,
+        last_committed: EntryId,
     },
     VoteResponse {
         is_pre_vote: bool,
         is_granted: bool,
-        commit: EntryId,
+        last_committed: EntryId,
     },
     /// Transfers leadership by asking the receiver to start an election immediately.
     Handover,
@@ -125,15 +132,18 @@ impl RaftMessage {
         let is_valid_id =
             |id: &EntryId| id.index < MAX_TERM_OR_INDEX && id.term <= self.term && (id.index == 0) == (id.term == 0);
         let is_body_valid = match &self.body {
-            MessageBody::Append { previous, entries, .. } => {
+            MessageBody::Append { previous_entry, entries, .. } => {
+                // Terms start at 1, never decrease along the log, and never exceed the sender's term.
                 let terms = entries.iter().map(|entry| entry.term);
-                is_valid_id(previous)
-                    && [previous.term.max(1)].into_iter().chain(terms).chain([self.term]).is_sorted()
+                is_valid_id(previous_entry)
+                    && [previous_entry.term.max(1)].into_iter().chain(terms).chain([self.term]).is_sorted()
                     && entries.iter().all(|entry| entry.header.len() + entry.body.len() <= MAX_RECORD_BYTES)
             }
             MessageBody::AppendResponse { conflict, .. } => conflict.as_ref().is_none_or(is_valid_id),
-            MessageBody::Vote { last, commit, .. } => is_valid_id(last) && is_valid_id(commit),
-            MessageBody::VoteResponse { commit, .. } => is_valid_id(commit),
+            MessageBody::VoteRequest { last_entry, last_committed, .. } => {
+                is_valid_id(last_entry) && is_valid_id(last_committed)
+            }
+            MessageBody::VoteResponse { last_committed, .. } => is_valid_id(last_committed),
             MessageBody::Heartbeat { .. } | MessageBody::HeartbeatResponse { .. } | MessageBody::Handover => true,
         };
         is_body_valid && (1..MAX_TERM_OR_INDEX).contains(&self.term)
@@ -141,38 +151,38 @@ impl RaftMessage {
 
     /// Converts an outgoing raft-rs message. Returns `None` for message types that this crate does not use.
     pub(crate) fn from_raft(message: eraftpb::Message, now_ns: u64) -> Option<Self> {
-        let eraftpb::Message { msg_type, term, index, commit, reject, .. } = message;
+        let eraftpb::Message { msg_type, term, index, commit: commit_index, reject, .. } = message;
         let entry_id = EntryId { index, term: message.log_term };
-        let commit_id = EntryId { index: commit, term: message.commit_term };
+        let commit_id = EntryId { index: commit_index, term: message.commit_term };
         let body = match msg_type {
             MessageType::MsgAppend => {
                 let convert =
                     |entry: eraftpb::Entry| WireEntry { term: entry.term, header: entry.context, body: entry.data };
                 MessageBody::Append {
-                    previous: entry_id,
-                    commit,
+                    previous_entry: entry_id,
+                    commit_index,
                     entries: message.entries.into_iter().map(convert).collect(),
                 }
             }
             MessageType::MsgAppendResponse => {
                 let conflict = reject.then_some(EntryId { index: message.reject_hint, ..entry_id });
-                MessageBody::AppendResponse { index, commit, conflict }
+                MessageBody::AppendResponse { index, commit_index, conflict }
             }
-            MessageType::MsgHeartbeat => MessageBody::Heartbeat { commit, sent_ns: now_ns },
+            MessageType::MsgHeartbeat => MessageBody::Heartbeat { commit_index, sent_ns: now_ns },
             MessageType::MsgHeartbeatResponse => MessageBody::HeartbeatResponse {
-                commit,
+                commit_index,
                 sent_ns: u64::from_le_bytes(message.context[..].try_into().ok()?),
             },
-            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => MessageBody::Vote {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => MessageBody::VoteRequest {
                 is_pre_vote: msg_type == MessageType::MsgRequestPreVote,
                 is_handover: message.context == HANDOVER_CONTEXT,
-                last: entry_id,
-                commit: commit_id,
+                last_entry: entry_id,
+                last_committed: commit_id,
             },
             MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => MessageBody::VoteResponse {
                 is_pre_vote: msg_type == MessageType::MsgRequestPreVoteResponse,
                 is_granted: !reject,
-                commit: commit_id,
+                last_committed: commit_id,
             },
             _ => return None,
         };
@@ -182,10 +192,10 @@ impl RaftMessage {
     pub(crate) fn into_raft(self, from: ReplicaId, to: ReplicaId) -> eraftpb::Message {
         let mut message = eraftpb::Message { from: from.into(), to: to.into(), term: self.term, ..Default::default() };
         message.msg_type = match self.body {
-            MessageBody::Append { previous, commit, entries } => {
-                message.index = previous.index;
-                message.log_term = previous.term;
-                message.commit = commit;
+            MessageBody::Append { previous_entry, commit_index, entries } => {
+                message.index = previous_entry.index;
+                message.log_term = previous_entry.term;
+                message.commit = commit_index;
                 let convert = |(WireEntry { term, header, body }, index)| eraftpb::Entry {
                     index,
                     term,
@@ -193,12 +203,12 @@ impl RaftMessage {
                     data: body,
                     ..Default::default()
                 };
-                message.entries = entries.into_iter().zip(previous.index + 1..).map(convert).collect();
+                message.entries = entries.into_iter().zip(previous_entry.index + 1..).map(convert).collect();
                 MessageType::MsgAppend
             }
-            MessageBody::AppendResponse { index, commit, conflict } => {
+            MessageBody::AppendResponse { index, commit_index, conflict } => {
                 message.index = index;
-                message.commit = commit;
+                message.commit = commit_index;
                 if let Some(conflict) = conflict {
                     message.reject = true;
                     message.reject_hint = conflict.index;
@@ -206,30 +216,30 @@ impl RaftMessage {
                 }
                 MessageType::MsgAppendResponse
             }
-            MessageBody::Heartbeat { commit, sent_ns } => {
-                // raft-rs copies the context into its response.
-                message.commit = commit;
+            MessageBody::Heartbeat { commit_index, sent_ns } => {
+                // raft-rs copies `message.context` into its response, which is how `sent_ns` is echoed.
+                message.commit = commit_index;
                 message.context = Bytes::copy_from_slice(&sent_ns.to_le_bytes());
                 MessageType::MsgHeartbeat
             }
-            MessageBody::HeartbeatResponse { commit, .. } => {
-                message.commit = commit;
+            MessageBody::HeartbeatResponse { commit_index, .. } => {
+                message.commit = commit_index;
                 MessageType::MsgHeartbeatResponse
             }
-            MessageBody::Vote { is_pre_vote, is_handover, last, commit } => {
-                message.index = last.index;
-                message.log_term = last.term;
-                message.commit = commit.index;
-                message.commit_term = commit.term;
+            MessageBody::VoteRequest { is_pre_vote, is_handover, last_entry, last_committed } => {
+                message.index = last_entry.index;
+                message.log_term = last_entry.term;
+                message.commit = last_committed.index;
+                message.commit_term = last_committed.term;
                 if is_handover {
                     message.context = Bytes::from_static(HANDOVER_CONTEXT);
                 }
                 if is_pre_vote { MessageType::MsgRequestPreVote } else { MessageType::MsgRequestVote }
             }
-            MessageBody::VoteResponse { is_pre_vote, is_granted, commit } => {
+            MessageBody::VoteResponse { is_pre_vote, is_granted, last_committed } => {
                 message.reject = !is_granted;
-                message.commit = commit.index;
-                message.commit_term = commit.term;
+                message.commit = last_committed.index;
+                message.commit_term = last_committed.term;
                 if is_pre_vote { MessageType::MsgRequestPreVoteResponse } else { MessageType::MsgRequestVoteResponse }
             }
             MessageBody::Handover => MessageType::MsgTimeoutNow,

@@ -1,4 +1,7 @@
 //! Analyzes a batch's history: host utilization, stragglers and groups of failures.
+//!
+//! A *straggler* is a task that took much longer than the rest of its job. A *lane* is one row of a host in the
+//! report's timeline, and shows attempts that ran one after another.
 
 use std::path::Path;
 
@@ -17,9 +20,9 @@ const MAX_FAILURE_GROUPS: usize = 50;
 const MAX_TASKS_PER_GROUP: usize = 20;
 /// Maximum number of lines shown from a failed task's stderr.
 const MAX_STDERR_LINES: usize = 8;
-/// Number of bytes at the end of stderr from which those lines are taken.
+/// Number of bytes at the end of stderr from which the shown lines are taken.
 const MAX_STDERR_BYTES: usize = 4_000;
-/// Maximum number of stragglers per job. A straggler is a task that took much longer than the rest of its job.
+/// Maximum number of stragglers per job.
 const MAX_STRAGGLERS: usize = 5;
 /// How late the end of an attempt may be recorded. Attempts that overlap by no more than this can share a lane.
 const MAX_RECORD_LAG_MS: u64 = 20;
@@ -44,64 +47,68 @@ pub(super) struct JobStats {
 #[derive(Debug)]
 pub(super) struct TaskFailureGroup {
     pub(super) reason: String,
+    /// `"FAILED"` or `"CANCELLED"`.
     pub(super) state: &'static str,
-    pub(super) count: usize,
-    pub(super) tasks: Vec<String>,
-    pub(super) hosts: Vec<String>,
+    pub(super) task_count: usize,
+    /// The labels of the first [`MAX_TASKS_PER_GROUP`] tasks.
+    pub(super) task_labels: Vec<String>,
+    pub(super) host_names: Vec<String>,
     /// The end of the stderr of one of the tasks.
-    pub(super) stderr: String,
+    pub(super) stderr_tail: String,
+    /// A shell command that reruns the first task.
     pub(super) rerun_command: Option<String>,
 }
 
 /// The slot usage and attempt counts of a host.
 #[derive(Debug, Default, Clone)]
 pub(super) struct HostUsage {
-    /// The host's slot count. Falls back to `lanes` if the journal does not record it.
-    pub(super) slots: usize,
-    /// The number of timeline lanes (rows) that the host's tasks occupy.
-    pub(super) lanes: usize,
-    /// The number of lanes for services, which occupy no slots. They are drawn below the task lanes.
-    pub(super) service_lanes: usize,
+    /// Falls back to `task_lane_count` if the journal does not record the host's slots.
+    pub(super) slot_count: usize,
+    pub(super) task_lane_count: usize,
+    /// Services occupy no slots. Their lanes are drawn below the task lanes.
+    pub(super) service_lane_count: usize,
     /// Time spent running attempts, summed over all slots.
     pub(super) busy_ms: u64,
     /// The part of `busy_ms` spent on attempts that were lost, stopped or superseded.
     pub(super) wasted_ms: u64,
-    pub(super) completed: usize,
-    pub(super) failed: usize,
-    pub(super) faults: usize,
+    pub(super) completed_count: usize,
+    pub(super) failed_attempt_count: usize,
+    /// The number of failures that were attributed to the host instead of a task.
+    pub(super) fault_count: usize,
 }
 
 #[derive(Debug)]
 pub(super) struct BatchAnalysis {
-    pub(super) hosts: Vec<HostUsage>,
+    /// The usage of each host, indexed by host ID.
+    pub(super) host_usage: Vec<HostUsage>,
     /// The lane of each attempt on its host, in the order of `BatchHistory::attempts`.
-    pub(super) lanes: Vec<usize>,
+    pub(super) attempt_lanes: Vec<usize>,
     pub(super) job_stats: Vec<JobStats>,
-    pub(super) failures: Vec<TaskFailureGroup>,
+    pub(super) failure_groups: Vec<TaskFailureGroup>,
     pub(super) critical_path: Vec<CriticalPathStep>,
 }
 
 impl BatchAnalysis {
-    pub(super) fn new(history: &BatchHistory, directory: &Path) -> Self {
-        let (hosts, lanes) = assign_lanes(history);
+    pub(super) fn new(history: &BatchHistory, journal_dir: &Path) -> Self {
+        let (host_usage, attempt_lanes) = assign_lanes(history);
         Self {
-            hosts,
-            lanes,
+            host_usage,
+            attempt_lanes,
             job_stats: compute_job_stats(history),
-            failures: group_failures(history, directory),
+            failure_groups: group_failures(history, journal_dir),
             critical_path: find_critical_path(history),
         }
     }
 
     pub(super) fn total_slots(&self) -> usize {
-        self.hosts.iter().map(|host| host.slots).sum()
+        self.host_usage.iter().map(|host| host.slot_count).sum()
     }
 
     /// Returns the combined usage of all hosts.
     fn total_usage(&self) -> HostUsage {
-        let sum = |field: fn(&HostUsage) -> u64| self.hosts.iter().map(field).sum();
+        let sum = |field: fn(&HostUsage) -> u64| self.host_usage.iter().map(field).sum();
         HostUsage {
-            slots: self.total_slots(),
+            slot_count: self.total_slots(),
             busy_ms: sum(|host| host.busy_ms),
             wasted_ms: sum(|host| host.wasted_ms),
             ..HostUsage::default()
@@ -111,51 +118,51 @@ impl BatchAnalysis {
     /// Returns a short prose summary of the most important findings.
     pub(super) fn summary(&self, history: &BatchHistory) -> String {
         let total = self.total_usage();
-        let [used_percent, wasted_percent] = total.utilization_percent(history);
-        let mut parts = vec![match self.hosts.iter().any(|host| host.lanes > 0) {
-            true => format!("Utilization was {used_percent:.0}% across {}", pluralize(total.slots as u64, "slot")),
-            false if self.hosts.iter().any(|host| host.service_lanes > 0) => "Only services ran".to_owned(),
+        let [used_percent, wasted_percent] = total.used_and_wasted_percent(history);
+        let mut findings = vec![match self.host_usage.iter().any(|host| host.task_lane_count > 0) {
+            true => format!("Utilization was {used_percent:.0}% across {}", pluralize(total.slot_count as u64, "slot")),
+            false if self.host_usage.iter().any(|host| host.service_lane_count > 0) => "Only services ran".to_owned(),
             false => return "No tasks have started yet.".to_owned(),
         }];
         if wasted_percent >= 1.0 {
-            parts.push(format!("{wasted_percent:.0}% of slot time was wasted on lost or stopped attempts"));
+            findings.push(format!("{wasted_percent:.0}% of slot time was wasted on lost or stopped attempts"));
         }
-        let worst_job = self
+        let job_with_widest_gap = self
             .job_stats
             .iter()
             .filter(|stats| !stats.stragglers.is_empty())
             .max_by_key(|stats| straggler_gap_ms(stats));
-        if let Some(stats) = worst_job {
-            let job =
+        if let Some(stats) = job_with_widest_gap {
+            let job_suffix =
                 if history.jobs.len() > 1 { format!(" in job {}", history.job_name(stats.job)) } else { String::new() };
             let tasks = pluralize(stats.stragglers.len() as u64, "task");
-            parts.push(format!(
-                "{tasks}{job} took up to {} longer than the rest",
-                human_duration(millis(straggler_gap_ms(stats)))
+            findings.push(format!(
+                "{tasks}{job_suffix} took up to {} longer than the rest",
+                human_duration(duration_from_ms(straggler_gap_ms(stats)))
             ));
         }
         let failed_count: usize =
-            self.failures.iter().filter(|group| group.state == "FAILED").map(|group| group.count).sum();
+            self.failure_groups.iter().filter(|group| group.state == "FAILED").map(|group| group.task_count).sum();
         if failed_count > 0 {
-            parts.push(format!("{} FAILED", pluralize(failed_count as u64, "task")));
+            findings.push(format!("{} FAILED", pluralize(failed_count as u64, "task")));
         }
-        let worst_host = self.hosts.iter().enumerate().max_by_key(|(_, host)| host.faults);
-        if let Some((index, host)) = worst_host.filter(|(_, host)| host.faults > 0) {
-            let times = if host.faults == 1 { "once".to_owned() } else { format!("{} times", host.faults) };
-            parts.push(format!("{} failed {times}", history.host_name(index as u32)));
+        let host_with_most_faults = self.host_usage.iter().enumerate().max_by_key(|(_, host)| host.fault_count);
+        if let Some((index, host)) = host_with_most_faults.filter(|(_, host)| host.fault_count > 0) {
+            let times = if host.fault_count == 1 { "once".to_owned() } else { format!("{} times", host.fault_count) };
+            findings.push(format!("{} failed {times}", history.host_name(index as u32)));
         }
-        parts.join("; ") + "." + self.scaling_advice(history)
+        findings.join("; ") + "." + self.scaling_advice(history)
     }
 
     /// Returns a sentence on whether more hosts would help, or an empty string if that is unclear.
     fn scaling_advice(&self, history: &BatchHistory) -> &'static str {
         let total = self.total_usage();
         let attempt_count = history.attempts.iter().filter(|attempt| !history.is_service(attempt)).count();
-        match total.utilization_percent(history).iter().sum::<f64>() {
-            busy_percent if busy_percent > 85.0 && attempt_count > total.slots * 4 => {
+        match total.used_and_wasted_percent(history).iter().sum::<f64>() {
+            busy_percent if busy_percent > 85.0 && attempt_count > total.slot_count * 4 => {
                 " The batch would finish sooner with more hosts."
             }
-            busy_percent if busy_percent < 50.0 && attempt_count > total.slots => {
+            busy_percent if busy_percent < 50.0 && attempt_count > total.slot_count => {
                 " Adding hosts is unlikely to speed up the batch."
             }
             _ => "",
@@ -164,26 +171,26 @@ impl BatchAnalysis {
 }
 
 impl HostUsage {
-    /// Adds an attempt that occupied a slot for `used_ms`.
-    fn add(&mut self, attempt: &AttemptRecord, used_ms: u64) {
-        self.busy_ms += used_ms;
+    /// Adds an attempt that occupied a slot for `slot_time_ms`.
+    fn add_attempt(&mut self, attempt: &AttemptRecord, slot_time_ms: u64) {
+        self.busy_ms += slot_time_ms;
         match attempt.status {
-            AttemptStatus::Completed => self.completed += 1,
-            AttemptStatus::Failed | AttemptStatus::Retried => self.failed += 1,
+            AttemptStatus::Completed => self.completed_count += 1,
+            AttemptStatus::Failed | AttemptStatus::Retried => self.failed_attempt_count += 1,
             AttemptStatus::Running => {}
             // These attempts did not fail, but produced no result.
-            AttemptStatus::Lost | AttemptStatus::Stopped | AttemptStatus::Superseded => self.wasted_ms += used_ms,
+            AttemptStatus::Lost | AttemptStatus::Stopped | AttemptStatus::Superseded => self.wasted_ms += slot_time_ms,
         }
     }
 
-    /// Returns the percentages of slot time that were used and wasted, in that order.
-    pub(super) fn utilization_percent(&self, history: &BatchHistory) -> [f64; 2] {
-        let capacity_ms = self.slots.max(1) as f64 * history.active_ms() as f64;
+    /// Returns the percentages of the available slot time that were used productively and wasted, in that order.
+    pub(super) fn used_and_wasted_percent(&self, history: &BatchHistory) -> [f64; 2] {
+        let capacity_ms = self.slot_count.max(1) as f64 * history.active_ms() as f64;
         [self.busy_ms - self.wasted_ms, self.wasted_ms].map(|time_ms| (100.0 * time_ms as f64 / capacity_ms).min(100.0))
     }
 }
 
-pub(super) fn millis(ms: u64) -> std::time::Duration {
+pub(super) fn duration_from_ms(ms: u64) -> std::time::Duration {
     std::time::Duration::from_millis(ms)
 }
 
@@ -191,45 +198,48 @@ pub(super) fn millis(ms: u64) -> std::time::Duration {
 ///
 /// Returns the usage of each host and the lane of each attempt.
 fn assign_lanes(history: &BatchHistory) -> (Vec<HostUsage>, Vec<usize>) {
-    let mut hosts = vec![HostUsage::default(); history.hosts.len()];
+    let mut hosts = vec![HostUsage::default(); history.host_names.len()];
     for (host, slots) in &history.annotations.max_slots {
-        hosts.get_mut(host.0 as usize).into_iter().for_each(|host| host.slots = *slots as usize);
+        hosts.get_mut(host.0 as usize).into_iter().for_each(|host| host.slot_count = *slots as usize);
     }
     // For each host, its task lanes and its service lanes, keyed by the end time of their last attempt.
-    let mut lane_ends: Vec<[SortedMap<u64, Vec<usize>>; 2]> = vec![Default::default(); history.hosts.len()];
+    let mut lane_ends_by_host: Vec<[SortedMap<u64, Vec<usize>>; 2]> =
+        vec![Default::default(); history.host_names.len()];
     let mut lanes = Vec::with_capacity(history.attempts.len());
     for attempt in &history.attempts {
-        let index = attempt.host as usize;
-        let (Some(host), Some([lane_ends, service_lane_ends])) = (hosts.get_mut(index), lane_ends.get_mut(index))
+        let host_index = attempt.host as usize;
+        let (Some(host), Some([lane_ends, service_lane_ends])) =
+            (hosts.get_mut(host_index), lane_ends_by_host.get_mut(host_index))
         else {
             lanes.push(0);
             continue;
         };
         if history.is_service(attempt) {
-            let lane =
-                take_free_lane(service_lane_ends, attempt.start_ms + MAX_RECORD_LAG_MS).unwrap_or(host.service_lanes);
-            host.service_lanes = host.service_lanes.max(lane + 1);
+            let lane = take_free_lane(service_lane_ends, attempt.start_ms + MAX_RECORD_LAG_MS)
+                .unwrap_or(host.service_lane_count);
+            host.service_lane_count = host.service_lane_count.max(lane + 1);
             service_lane_ends.entry(attempt.end_ms).or_default().push(lane);
             lanes.push(lane);
-            host.add(attempt, 0);
+            host.add_attempt(attempt, 0);
             continue;
         }
         // Once every slot has a lane, an overlap can only come from late timestamps, so reuse a lane regardless.
-        let is_full = host.slots > 0 && host.lanes >= host.slots;
+        let is_full = host.slot_count > 0 && host.task_lane_count >= host.slot_count;
         let free_by_ms = if is_full { u64::MAX } else { attempt.start_ms + MAX_RECORD_LAG_MS };
-        let lane = take_free_lane(lane_ends, free_by_ms).unwrap_or(host.lanes);
-        host.lanes = host.lanes.max(lane + 1);
+        let lane = take_free_lane(lane_ends, free_by_ms).unwrap_or(host.task_lane_count);
+        host.task_lane_count = host.task_lane_count.max(lane + 1);
         lane_ends.entry(attempt.end_ms).or_default().push(lane);
         lanes.push(lane);
-        host.add(attempt, attempt.duration_ms());
+        host.add_attempt(attempt, attempt.duration_ms());
     }
+    // Move each host's service lanes below its task lanes, whose number is known only now.
     for (lane, attempt) in lanes.iter_mut().zip(&history.attempts).filter(|(_, attempt)| history.is_service(attempt)) {
-        *lane += hosts.get(attempt.host as usize).map_or(0, |host| host.lanes);
+        *lane += hosts.get(attempt.host as usize).map_or(0, |host| host.task_lane_count);
     }
-    for fault in &history.faults {
-        hosts.get_mut(fault.host as usize).into_iter().for_each(|host| host.faults += 1);
+    for fault in &history.host_faults {
+        hosts.get_mut(fault.host as usize).into_iter().for_each(|host| host.fault_count += 1);
     }
-    hosts.iter_mut().filter(|host| host.slots == 0).for_each(|host| host.slots = host.lanes);
+    hosts.iter_mut().filter(|host| host.slot_count == 0).for_each(|host| host.slot_count = host.task_lane_count);
     (hosts, lanes)
 }
 
@@ -254,7 +264,7 @@ fn compute_job_stats(history: &BatchHistory) -> Vec<JobStats> {
             attempts.iter().map(|attempt| attempt.max_rss_bytes).filter(|bytes| *bytes > 0).collect();
         memory_bytes.sort_unstable();
         // A service runs for as long as it is needed, so it is never a straggler.
-        let stragglers = if history.services.contains(&job) { Vec::new() } else { find_stragglers(&attempts) };
+        let stragglers = if history.service_jobs.contains(&job) { Vec::new() } else { find_stragglers(&attempts) };
         JobStats {
             job,
             durations_ms: attempts.iter().map(|attempt| attempt.duration_ms()).collect(),
@@ -268,12 +278,14 @@ fn compute_job_stats(history: &BatchHistory) -> Vec<JobStats> {
 /// Returns the few attempts that took much longer than all others, longest first. `attempts` must be sorted by
 /// duration.
 fn find_stragglers(attempts: &[&AttemptRecord]) -> Vec<AttemptRecord> {
+    // Split the slowest attempts at the widest gap between neighboring durations. The attempts above that gap are
+    // stragglers if the gap is large, both in absolute terms and relative to the duration below it.
     let first_candidate = attempts.len().saturating_sub(MAX_STRAGGLERS).max(attempts.len() / 2).max(1);
-    let gap_before = |index: usize| attempts[index].duration_ms() - attempts[index - 1].duration_ms();
-    let widest_gap_index = (first_candidate..attempts.len()).max_by_key(|index| gap_before(*index));
+    let gap_before_ms = |index: usize| attempts[index].duration_ms() - attempts[index - 1].duration_ms();
+    let widest_gap_index = (first_candidate..attempts.len()).max_by_key(|index| gap_before_ms(*index));
     let first_straggler = widest_gap_index
         .filter(|_| attempts.len() >= MIN_TASKS_FOR_STRAGGLERS)
-        .filter(|index| gap_before(*index) >= MIN_STRAGGLER_GAP_MS.max(attempts[*index - 1].duration_ms() / 2));
+        .filter(|index| gap_before_ms(*index) >= MIN_STRAGGLER_GAP_MS.max(attempts[*index - 1].duration_ms() / 2));
     first_straggler.map(|index| attempts[index..].iter().rev().map(|attempt| **attempt).collect()).unwrap_or_default()
 }
 
@@ -284,7 +296,8 @@ fn straggler_gap_ms(stats: &JobStats) -> u64 {
         - other_count.checked_sub(1).map_or(0, |last| stats.durations_ms[last])
 }
 
-fn group_failures(history: &BatchHistory, directory: &Path) -> Vec<TaskFailureGroup> {
+/// Groups the unsuccessful tasks by reason and state. Failed groups come before cancelled ones, then larger groups first.
+fn group_failures(history: &BatchHistory, journal_dir: &Path) -> Vec<TaskFailureGroup> {
     let mut groups: SortedMap<(&str, bool), Vec<&super::history::UnsuccessfulTask>> = SortedMap::new();
     for task in history.unsuccessful_tasks.values() {
         let is_failed = task.outcome.state == titan_manager::TaskLifecycle::Failed;
@@ -301,12 +314,16 @@ fn group_failures(history: &BatchHistory, directory: &Path) -> Vec<TaskFailureGr
         TaskFailureGroup {
             reason: reason.to_owned(),
             state: if is_cancelled { "CANCELLED" } else { "FAILED" },
-            count: tasks.len(),
-            tasks: tasks.iter().take(MAX_TASKS_PER_GROUP).map(|task| history.task_label(task.outcome.task)).collect(),
-            hosts: hosts.iter().map(|host| history.host_name(*host).to_owned()).collect(),
-            stderr: tasks
+            task_count: tasks.len(),
+            task_labels: tasks
                 .iter()
-                .map(|task| read_stderr_tail(directory, task.outcome.task, task.outcome.attempt))
+                .take(MAX_TASKS_PER_GROUP)
+                .map(|task| history.task_label(task.outcome.task))
+                .collect(),
+            host_names: hosts.iter().map(|host| history.host_name(*host).to_owned()).collect(),
+            stderr_tail: tasks
+                .iter()
+                .map(|task| read_stderr_tail(journal_dir, task.outcome.task, task.outcome.attempt))
                 .find(|text| !text.is_empty())
                 .unwrap_or_default(),
             rerun_command: if is_cancelled { None } else { history.rerun_command(tasks[0].outcome.task) },
@@ -315,16 +332,16 @@ fn group_failures(history: &BatchHistory, directory: &Path) -> Vec<TaskFailureGr
     groups.into_iter().take(MAX_FAILURE_GROUPS).map(to_group).collect()
 }
 
-fn read_stderr_tail(directory: &Path, task: TaskId, attempt: Option<titan_proto::id::AttemptId>) -> String {
+fn read_stderr_tail(journal_dir: &Path, task: TaskId, attempt: Option<titan_proto::id::AttemptId>) -> String {
     let mut tail: Vec<u8> = Vec::new();
-    let read_result = retained_output::open(directory, task, attempt).map(|result| {
-        for_each_output_record(result, |channel, bytes| {
+    let read_result = retained_output::open(journal_dir, task, attempt).map(|stored_output| {
+        for_each_output_record(stored_output, |channel, bytes| {
             if channel == CaptureChannel::Stderr {
                 tail.extend_from_slice(bytes);
-                let excess = tail.len().saturating_sub(MAX_STDERR_BYTES);
-                tail.drain(..excess);
+                let excess_bytes = tail.len().saturating_sub(MAX_STDERR_BYTES);
+                tail.drain(..excess_bytes);
             }
-            Ok(true)
+            Ok(true) // Continue reading.
         })
     });
     if !matches!(read_result, Some(Ok(()))) {
@@ -354,7 +371,7 @@ mod tests {
             wasted_entry(2, 4_000, WasteReason::Failed, 5_000),
         ]);
         let analysis = BatchAnalysis::new(&history, Path::new("/nowhere"));
-        assert_eq!(analysis.hosts[0].utilization_percent(&history), [25.0, 12.5]);
+        assert_eq!(analysis.host_usage[0].used_and_wasted_percent(&history), [25.0, 12.5]);
         let summary = analysis.summary(&history);
         assert!(
             summary.starts_with(
@@ -366,11 +383,11 @@ mod tests {
 
     #[test]
     fn services_use_no_slots_and_get_separate_lanes() {
-        let finished_entry = |job, number, (start_ms, end_ms)| {
+        let finished_entry = |job, attempt_number, (start_ms, end_ms)| {
             let outcome = TaskOutcome {
                 task: TaskId { job: JobId(job), index: 0 },
                 state: TaskLifecycle::Completed,
-                attempt: Some(attempt_id(number)),
+                attempt: Some(attempt_id(attempt_number)),
                 attempt_count: 1,
                 host: Some(HOST),
                 has_result: true,
@@ -380,17 +397,18 @@ mod tests {
             JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, summary: None }, at_ms: end_ms }
         };
         let joined = timeline_entry(TimelineEvent::HostJoined { host: HOST, slots: 2 }, 1_000);
-        let first = finished_entry(1, 2, (1_000, 3_000));
-        let second = finished_entry(2, 3, (3_000, 5_000));
+        let first_task = finished_entry(1, 2, (1_000, 3_000));
+        let second_task = finished_entry(2, 3, (3_000, 5_000));
         let service = finished_entry(0, 1, (1_000, 5_000));
-        let mut history = build_history([joined, first, second, service]);
-        history.services.insert(JobId(0));
+        let mut history = build_history([joined, first_task, second_task, service]);
+        history.service_jobs.insert(JobId(0));
         history.attempts.sort_unstable_by_key(|attempt| (attempt.start_ms, attempt.end_ms));
         let analysis = BatchAnalysis::new(&history, Path::new("/nowhere"));
         let summary = analysis.summary(&history);
         assert!(summary.starts_with("Utilization was 50% across 2 slots."), "{summary}");
-        assert_eq!((analysis.lanes, analysis.hosts[0].lanes), (vec![0, 1, 0], 1));
-        let path_jobs: Vec<u32> = analysis.critical_path.iter().map(|step| step.attempt.task.job.0).collect();
-        assert_eq!(path_jobs, [1, 2]);
+        assert_eq!((analysis.attempt_lanes, analysis.host_usage[0].task_lane_count), (vec![0, 1, 0], 1));
+        let critical_path_jobs: Vec<u32> =
+            analysis.critical_path.iter().map(|step| step.last_attempt.task.job.0).collect();
+        assert_eq!(critical_path_jobs, [1, 2]);
     }
 }

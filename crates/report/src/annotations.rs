@@ -1,4 +1,5 @@
-//! Collects the timeline events that annotate the attempts, such as wait reasons and host outages.
+//! Collects the timeline events that annotate the attempts, such as host outages and the reasons why tasks were
+//! waiting.
 //!
 //! Titan 0.1.0 did not record these events.
 
@@ -6,25 +7,26 @@ use titan_collections::SortedMap;
 use titan_manager::HostId;
 use titan_manager::journal::TimelineEvent;
 
-/// Times are Unix milliseconds.
+/// The annotations of a batch's timeline. Times are Unix milliseconds.
 #[derive(Debug, Default)]
 pub(super) struct TimelineAnnotations {
     /// The reasons why tasks were waiting. Each list applies from its timestamp until the next one.
     pub(super) wait_reasons: Vec<(u64, Vec<String>)>,
     pub(super) outages: Vec<HostOutage>,
-    /// The host and start time of each speculative attempt.
+    /// The host and start time of each speculative attempt, which duplicates a task that is slow on another host.
     pub(super) speculative_attempts: Vec<(HostId, u64)>,
     /// The highest slot count that each host joined with.
     pub(super) max_slots: SortedMap<HostId, u32>,
-    /// The reason and start time of each outage that has not ended yet.
+    /// The description and start time of each outage that has not ended yet.
     open_outages: SortedMap<HostId, (&'static str, u64)>,
 }
 
-/// A period during which a host was disconnected or quarantined.
+/// A period during which a host was disconnected, or quarantined (excluded from scheduling because of its failures).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct HostOutage {
     pub(super) host: HostId,
-    pub(super) reason: &'static str,
+    /// A phrase that follows the host's name in the report, such as "was disconnected".
+    pub(super) description: &'static str,
     pub(super) start_ms: u64,
     pub(super) end_ms: u64,
 }
@@ -39,9 +41,9 @@ impl TimelineAnnotations {
             }
             TimelineEvent::HostAvailable(host) => {
                 let outage = self.open_outages.remove(&host);
-                self.outages.extend(outage.map(|(reason, start_ms)| HostOutage {
+                self.outages.extend(outage.map(|(description, start_ms)| HostOutage {
                     host,
-                    reason,
+                    description,
                     start_ms,
                     end_ms: at_ms,
                 }));
@@ -60,15 +62,16 @@ impl TimelineAnnotations {
         }
     }
 
-    /// Ends the current wait and all open outages. Called at the end of each manager run and of the journal.
+    /// Ends the current wait reasons and all open outages at `at_ms`. Called at the end of each manager run, and at the
+    /// end of the journal.
     pub(super) fn close(&mut self, at_ms: u64) {
         if self.wait_reasons.last().is_some_and(|(_, reasons)| !reasons.is_empty()) {
             self.wait_reasons.push((at_ms, Vec::new()));
         }
         let open_outages = std::mem::take(&mut self.open_outages);
-        self.outages.extend(open_outages.into_iter().map(|(host, (reason, start_ms))| HostOutage {
+        self.outages.extend(open_outages.into_iter().map(|(host, (description, start_ms))| HostOutage {
             host,
-            reason,
+            description,
             start_ms,
             end_ms: at_ms.max(start_ms),
         }));
@@ -91,8 +94,8 @@ mod tests {
         annotations.add(TimelineEvent::HostAvailable(host), 60);
         annotations.close(70);
         assert_eq!(annotations.wait_reasons, [(10, reasons), (30, vec![])]);
-        let spans: Vec<(u64, u64)> =
+        let outage_intervals: Vec<(u64, u64)> =
             annotations.outages.iter().map(|outage| (outage.start_ms, outage.end_ms)).collect();
-        assert_eq!(spans, [(20, 30), (50, 60)]);
+        assert_eq!(outage_intervals, [(20, 30), (50, 60)]);
     }
 }

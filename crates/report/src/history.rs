@@ -6,7 +6,7 @@ use std::path::Path;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::{Error, templates};
-use titan_manager::journal::{JobName, JournalEntry, TimelineEvent, WasteReason};
+use titan_manager::journal::{JobDisplayInfo, JournalEntry, TimelineEvent, WasteReason};
 use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_proto::command::{CommandArg, ProcessExit};
 use titan_proto::id::{AttemptId, JobId, TaskId};
@@ -41,6 +41,7 @@ pub(super) enum AttemptStatus {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct AttemptRecord {
     pub(super) task: TaskId,
+    /// The ID of the host.
     pub(super) host: u32,
     pub(super) start_ms: u64,
     pub(super) end_ms: u64,
@@ -62,56 +63,61 @@ pub(super) struct UnsuccessfulTask {
     pub(super) reason: String,
 }
 
-/// A host failure that was not caused by a task.
+/// A failure that was attributed to a host instead of a task.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct HostFaultRecord {
+    /// The ID of the host.
     pub(super) host: u32,
     pub(super) at_ms: u64,
 }
 
-/// The attempts, failures and other events of a batch.
+/// The attempts, failures and other events of a batch. Times are Unix milliseconds.
 #[derive(Debug, Default)]
 pub(super) struct BatchHistory {
-    pub(super) hosts: Vec<String>,
-    pub(super) jobs: Vec<JobName>,
+    /// Indexed by host ID.
+    pub(super) host_names: Vec<String>,
+    pub(super) jobs: Vec<JobDisplayInfo>,
     pub(super) attempts: Vec<AttemptRecord>,
     pub(super) unsuccessful_tasks: SortedMap<TaskId, UnsuccessfulTask>,
-    pub(super) faults: Vec<HostFaultRecord>,
+    pub(super) host_faults: Vec<HostFaultRecord>,
     /// The start time of each manager run.
     pub(super) manager_starts_ms: Vec<u64>,
     pub(super) last_event_ms: u64,
     /// Total time during which no manager was running.
     paused_ms: u64,
     manager_runs: ManagerRuns,
+    /// The bytes sent to and received from each host.
     pub(super) traffic: TrafficTotals,
     pub(super) annotations: TimelineAnnotations,
+    /// The batch's specification, if it could be read.
     pub(super) batch: Option<Batch>,
     /// Jobs that are services, which do not occupy slots.
-    pub(super) services: SortedSet<JobId>,
+    pub(super) service_jobs: SortedSet<JobId>,
     /// When each unfinished attempt was assigned to its host.
     assigned_at_ms: HashMap<AttemptId, u64>,
-    /// Durations of failed attempts whose failure entry has not been read yet.
+    /// Durations that the journal recorded before the failure of their attempt. Each is removed when that failure is
+    /// read.
     failed_durations_ms: HashMap<AttemptId, u64>,
     /// Indexes into `attempts` of the failed attempts that have no recorded duration.
-    missing_durations: HashMap<AttemptId, usize>,
-    /// Attempts that were running when the manager was killed, and whose outcome is unknown.
+    attempts_without_duration: HashMap<AttemptId, usize>,
+    /// Attempts that were running when their manager was killed, and whose outcome is not known yet.
     orphaned_attempts: HashMap<AttemptId, AttemptRecord>,
     /// Index into `attempts` of each task's last failed attempt.
     last_failed_attempts: HashMap<TaskId, usize>,
-    /// The input values of the unsuccessful tasks.
-    values: HashMap<TaskId, Vec<Vec<u8>>>,
+    /// The input values of the unsuccessful tasks, for their rerun commands.
+    unsuccessful_task_values: HashMap<TaskId, Vec<Vec<u8>>>,
 }
 
 impl BatchHistory {
     /// Reads a batch's journal. `view` supplies the attempts that are currently running.
-    pub(super) fn read(directory: &Path, batch: Option<Batch>, view: &BatchView) -> Result<Self, Error> {
+    pub(super) fn read(journal_dir: &Path, batch: Option<Batch>, view: &BatchView) -> Result<Self, Error> {
         let jobs = batch.iter().flat_map(|batch| &batch.jobs).zip(0..);
-        let services = jobs.filter(|(job, _)| job.service.is_some()).map(|(_, index)| JobId(index)).collect();
-        let mut history = Self { batch, services, ..Self::default() };
-        view::read_journal(directory, |entry| history.add_entry(entry))?;
+        let service_jobs = jobs.filter(|(job, _)| job.service.is_some()).map(|(_, index)| JobId(index)).collect();
+        let mut history = Self { batch, service_jobs, ..Self::default() };
+        view::read_journal(journal_dir, |entry| history.add_entry(entry))?;
         match view.state {
-            BatchLifecycle::Running => history.add_running(&view.progress.workers),
-            _ => BatchProgress::orphaned_attempt_entries(directory, &history.hosts)
+            BatchLifecycle::Running => history.add_running_attempts(&view.progress.workers),
+            _ => BatchProgress::orphaned_attempt_entries(journal_dir, &history.host_names)
                 .into_iter()
                 .for_each(|entry| history.add_entry(entry)),
         }
@@ -125,7 +131,7 @@ impl BatchHistory {
         history.attempts.sort_unstable_by_key(|attempt| (attempt.start_ms, attempt.end_ms));
         // Values are only needed for the rerun commands of unsuccessful tasks, so load them in a second pass.
         if !history.unsuccessful_tasks.is_empty() {
-            view::read_journal(directory, |entry| {
+            view::read_journal(journal_dir, |entry| {
                 let (first_task, values) = match entry {
                     JournalEntry::ValuesRead { task, values } => (task, vec![values]),
                     JournalEntry::Manager {
@@ -133,7 +139,7 @@ impl BatchHistory {
                     } => (first_task, values),
                     _ => return,
                 };
-                history.values.extend(
+                history.unsuccessful_task_values.extend(
                     first_task
                         .and_following()
                         .zip(values)
@@ -147,22 +153,24 @@ impl BatchHistory {
     fn add_entry(&mut self, entry: JournalEntry) {
         self.traffic.add(&entry);
         match entry {
-            JournalEntry::ManagerStarted { hosts, jobs, boot, retries_failed, at_ms, .. } => {
-                self.hosts = hosts;
+            JournalEntry::ManagerStarted { host_names, jobs, boot, should_retry_failed, at_ms, .. } => {
+                self.host_names = host_names;
                 self.jobs = jobs;
                 self.annotations.close(self.last_event_ms);
                 self.manager_runs.record_start(&boot, at_ms);
-                if retries_failed {
+                if should_retry_failed {
                     self.unsuccessful_tasks.clear();
                 }
             }
-            JournalEntry::HostAdded(host) => drop(host.add_to(&mut self.hosts)),
+            JournalEntry::HostAdded(host) => drop(host.add_to(&mut self.host_names)),
             JournalEntry::Downloaded { entries_position, .. } => self.manager_runs.record_download(entries_position),
+            // An exit that follows downloaded entries ends the download of a detached batch, not a manager run.
             JournalEntry::ManagerExited { at_ms, .. } if !self.manager_runs.is_downloading() => {
                 self.record_event_time(at_ms);
             }
             JournalEntry::Manager { record: ManagerRecord::Saved(_), .. } => {}
-            // A download also writes these records, so they do not imply that a manager was running.
+            // Downloading a detached batch also writes these records, so their times do not show that a manager was
+            // running.
             JournalEntry::Manager {
                 record:
                     ManagerRecord::JobGrown { .. } | ManagerRecord::JobClosed { .. } | ManagerRecord::ValuesAppended { .. },
@@ -170,7 +178,7 @@ impl BatchHistory {
             } => {}
             JournalEntry::Manager { record, at_ms } => {
                 self.record_event_time(at_ms);
-                self.add_record(record, at_ms);
+                self.add_manager_record(record, at_ms);
             }
             JournalEntry::Timeline {
                 event: TimelineEvent::AttemptWasted { task, attempt, host, ran_ms, reason },
@@ -181,9 +189,10 @@ impl BatchHistory {
                     WasteReason::Failed => return self.set_failed_duration(attempt, ran_ms),
                     WasteReason::Lost => AttemptStatus::Lost,
                     WasteReason::Stopped => AttemptStatus::Stopped,
-                    WasteReason::Slower => AttemptStatus::Superseded,
+                    WasteReason::Superseded => AttemptStatus::Superseded,
                 };
-                // A manager that adopted an orphaned attempt does not know how long it had already run.
+                // A manager that took over an orphaned attempt does not know how long it had already run, so prefer the
+                // start time that was recorded when the attempt was orphaned.
                 let original_start_ms = self.orphaned_attempts.remove(&attempt).map(|orphan| orphan.start_ms);
                 let start_ms = original_start_ms.unwrap_or(at_ms.saturating_sub(ran_ms));
                 self.add_attempt(task, host.0, start_ms..at_ms, status);
@@ -213,13 +222,13 @@ impl BatchHistory {
 
     /// Records the duration of a failed attempt. The journal may contain the duration before or after the failure.
     fn set_failed_duration(&mut self, attempt: AttemptId, ran_ms: u64) {
-        match self.missing_durations.remove(&attempt).and_then(|index| self.attempts.get_mut(index)) {
-            Some(record) => record.start_ms = record.end_ms.saturating_sub(ran_ms),
+        match self.attempts_without_duration.remove(&attempt).and_then(|index| self.attempts.get_mut(index)) {
+            Some(failed_attempt) => failed_attempt.start_ms = failed_attempt.end_ms.saturating_sub(ran_ms),
             None => drop(self.failed_durations_ms.insert(attempt, ran_ms)),
         }
     }
 
-    fn add_record(&mut self, record: ManagerRecord, at_ms: u64) {
+    fn add_manager_record(&mut self, record: ManagerRecord, at_ms: u64) {
         match record {
             ManagerRecord::AttemptAssigned { attempt, .. } => drop(self.assigned_at_ms.insert(attempt, at_ms)),
             ManagerRecord::AttemptFailed { task, attempt, host, is_task_fault, .. } => {
@@ -231,14 +240,15 @@ impl BatchHistory {
                 let start_ms = match self.failed_durations_ms.remove(&attempt) {
                     Some(ran_ms) => at_ms.saturating_sub(ran_ms),
                     None => {
-                        self.missing_durations.insert(attempt, self.attempts.len());
+                        self.attempts_without_duration.insert(attempt, self.attempts.len());
                         assigned_at_ms
                     }
                 };
+                // Assume a retry. `add_task_outcome` changes the status if this was the task's last attempt.
                 self.add_attempt(task, host.0, start_ms..at_ms, AttemptStatus::Retried);
             }
             ManagerRecord::Control { .. } => {}
-            ManagerRecord::HostFault { host } => self.faults.push(HostFaultRecord { host: host.0, at_ms }),
+            ManagerRecord::HostFault { host } => self.host_faults.push(HostFaultRecord { host: host.0, at_ms }),
             ManagerRecord::TaskFinished { outcome, summary } => {
                 self.add_task_outcome(outcome, summary.map(|summary| summary.compute_us), at_ms);
             }
@@ -251,6 +261,7 @@ impl BatchHistory {
         }
     }
 
+    /// Records a finished task. `compute_us` is used as its duration if it ran no process, as with a kernel task.
     fn add_task_outcome(&mut self, outcome: TaskOutcome, compute_us: Option<u64>, at_ms: u64) {
         if let Some(attempt) = outcome.attempt {
             self.orphaned_attempts.remove(&attempt);
@@ -289,11 +300,11 @@ impl BatchHistory {
 
     /// Adds the attempts that are currently running. `workers` may be stale, so attempts that the journal shows as
     /// completed are skipped.
-    fn add_running(&mut self, workers: &[WorkerProgress]) {
+    fn add_running_attempts(&mut self, workers: &[WorkerProgress]) {
         self.last_event_ms = self.last_event_ms.max(now_ms());
-        let mut running = SortedMap::new();
+        let mut running_starts_ms = SortedMap::new();
         for worker in workers {
-            let Some(host) = self.hosts.iter().position(|host| *host == worker.host) else { continue };
+            let Some(host) = self.host_names.iter().position(|host| *host == worker.host) else { continue };
             for TaskProgress { job, task, attempt, elapsed_seconds, .. } in &worker.running {
                 if let Some(attempt) = AttemptId::parse(attempt) {
                     self.orphaned_attempts.remove(&attempt);
@@ -301,32 +312,33 @@ impl BatchHistory {
                 let task = TaskId { job: JobId(*job), index: *task };
                 let host = host as u32;
                 let start_ms = self.last_event_ms.saturating_sub((elapsed_seconds * 1e3) as u64);
-                running.insert((task, host), start_ms);
+                running_starts_ms.insert((task, host), start_ms);
             }
         }
         for completed in self.attempts.iter().filter(|attempt| attempt.status == AttemptStatus::Completed) {
-            running.remove(&(completed.task, completed.host));
+            running_starts_ms.remove(&(completed.task, completed.host));
         }
-        for ((task, host), start_ms) in running {
+        for ((task, host), start_ms) in running_starts_ms {
             self.add_attempt(task, host, start_ms..self.last_event_ms, AttemptStatus::Running);
         }
     }
 
-    /// Returns the total time during which a manager was running.
+    /// Returns the total time during which a manager was running. The result is at least 1, so that it can be a
+    /// divisor.
     pub(super) fn active_ms(&self) -> u64 {
         self.last_event_ms.saturating_sub(self.first_event_ms()).saturating_sub(self.paused_ms).max(1)
     }
 
     /// Estimates the start times of retried attempts that have no recorded duration.
     ///
-    /// An attempt may have been queued after its assignment, so it is assumed to start no earlier than the end of the
-    /// previous attempt on its host.
+    /// Their start time is initially the time of their assignment. An attempt may have waited in a queue after that, so
+    /// it is assumed to start no earlier than the end of the previous attempt on its host.
     fn estimate_failed_start_times(&mut self) {
-        let missing_durations: HashSet<usize> = self.missing_durations.values().copied().collect();
-        let mut last_end_by_host = vec![0; self.hosts.len()];
+        let indexes_without_duration: HashSet<usize> = self.attempts_without_duration.values().copied().collect();
+        let mut last_end_ms_by_host = vec![0; self.host_names.len()];
         for (index, attempt) in self.attempts.iter_mut().enumerate() {
-            let Some(last_end_ms) = last_end_by_host.get_mut(attempt.host as usize) else { continue };
-            if missing_durations.contains(&index) && attempt.status == AttemptStatus::Retried {
+            let Some(last_end_ms) = last_end_ms_by_host.get_mut(attempt.host as usize) else { continue };
+            if indexes_without_duration.contains(&index) && attempt.status == AttemptStatus::Retried {
                 attempt.start_ms = attempt.start_ms.max(*last_end_ms).min(attempt.end_ms);
             }
             *last_end_ms = attempt.end_ms;
@@ -334,7 +346,7 @@ impl BatchHistory {
     }
 
     pub(super) fn host_name(&self, host: u32) -> &str {
-        self.hosts.get(host as usize).map_or("?", String::as_str)
+        self.host_names.get(host as usize).map_or("?", String::as_str)
     }
 
     pub(super) fn job_name(&self, job: JobId) -> &str {
@@ -342,7 +354,7 @@ impl BatchHistory {
     }
 
     pub(super) fn is_service(&self, attempt: &AttemptRecord) -> bool {
-        self.services.contains(&attempt.task.job)
+        self.service_jobs.contains(&attempt.task.job)
     }
 
     pub(super) fn task_label(&self, task: TaskId) -> String {
@@ -364,22 +376,31 @@ impl BatchHistory {
                 }
                 _ => String::new(),
             };
-            let file = templates::shell::join_quoted(&[file.path.to_string_lossy().into_owned().into_bytes()]);
-            return Some(format!("titan batch --only {}{task_suffix} {}", job.name, String::from_utf8_lossy(&file)));
+            let quoted_path = templates::shell::join_quoted(&[file.path.to_string_lossy().into_owned().into_bytes()]);
+            return Some(format!(
+                "titan batch --only {}{task_suffix} {}",
+                job.name,
+                String::from_utf8_lossy(&quoted_path)
+            ));
         }
-        let values = self.values.get(&task).cloned().unwrap_or_default();
+        let values = self.unsuccessful_task_values.get(&task).cloned().unwrap_or_default();
         let is_command = matches!(job.run, RunSpec::Command(_) | RunSpec::Shell(_));
         let args = is_command.then(|| expand_command(&job.run, &values, u64::from(task.index) + 1))?;
         let args: Vec<Vec<u8>> = args.iter().map(CommandArg::preview).collect();
         // Redact the values of environment variables, which may be passwords.
-        let env = job.env.iter().map(|variable| format!("{}=… ", String::from_utf8_lossy(&variable.name)));
+        let env_assignments = job.env.iter().map(|variable| format!("{}=… ", String::from_utf8_lossy(&variable.name)));
         let working_dir =
             templates::shell::join_quoted(&[batch.working_dir.to_string_lossy().into_owned().into_bytes()]);
         let working_dir = String::from_utf8_lossy(&working_dir).into_owned();
-        let line = templates::shell::join_quoted(&args);
-        Some(format!("cd {working_dir} && {}{}", env.collect::<String>(), String::from_utf8_lossy(&line)))
+        let command_line = templates::shell::join_quoted(&args);
+        Some(format!(
+            "cd {working_dir} && {}{}",
+            env_assignments.collect::<String>(),
+            String::from_utf8_lossy(&command_line)
+        ))
     }
 
+    /// Returns how many consecutive tasks of the job share one task number, such as the tiles of one image.
     fn group_size(&self, job: JobId) -> u32 {
         self.jobs.get(job.0 as usize).map_or(1, |job| job.group_size.max(1))
     }
@@ -402,15 +423,15 @@ pub(super) mod tests {
         JournalEntry::Timeline { event, at_ms }
     }
 
-    pub(crate) fn wasted_entry(number: u32, ran_ms: u64, reason: WasteReason, at_ms: u64) -> JournalEntry {
-        let task = TaskId { job: JobId(0), index: number };
-        let attempt = attempt_id(number);
+    pub(crate) fn wasted_entry(attempt_number: u32, ran_ms: u64, reason: WasteReason, at_ms: u64) -> JournalEntry {
+        let task = TaskId { job: JobId(0), index: attempt_number };
+        let attempt = attempt_id(attempt_number);
         timeline_entry(TimelineEvent::AttemptWasted { task, attempt, host: HOST, ran_ms, reason }, at_ms)
     }
 
-    pub(crate) fn failed_entry(number: u32, at_ms: u64) -> JournalEntry {
-        let task = TaskId { job: JobId(0), index: number };
-        let attempt = attempt_id(number);
+    pub(crate) fn failed_entry(attempt_number: u32, at_ms: u64) -> JournalEntry {
+        let task = TaskId { job: JobId(0), index: attempt_number };
+        let attempt = attempt_id(attempt_number);
         let reason = String::new();
         JournalEntry::Manager {
             record: ManagerRecord::AttemptFailed { task, attempt, host: HOST, reason, is_task_fault: true },
@@ -420,8 +441,11 @@ pub(super) mod tests {
 
     /// Builds the history of a single-host batch that starts at 1,000 ms.
     pub(crate) fn build_history(entries: impl IntoIterator<Item = JournalEntry>) -> BatchHistory {
-        let mut history =
-            BatchHistory { hosts: vec!["a".to_owned()], manager_starts_ms: vec![1_000], ..BatchHistory::default() };
+        let mut history = BatchHistory {
+            host_names: vec!["a".to_owned()],
+            manager_starts_ms: vec![1_000],
+            ..BatchHistory::default()
+        };
         entries.into_iter().for_each(|entry| history.add_entry(entry));
         history.estimate_failed_start_times();
         history
@@ -438,10 +462,10 @@ pub(super) mod tests {
             duration_after_failure,
             failed_entry(3, 5_000),
         ]);
-        let spans: Vec<(u64, u64)> =
+        let intervals: Vec<(u64, u64)> =
             history.attempts.iter().map(|attempt| (attempt.start_ms, attempt.end_ms)).collect();
         assert_eq!(
-            spans,
+            intervals,
             [(1_700, 2_000), (2_600, 3_000), (5_000, 5_000)],
             "the last attempt has no recorded duration"
         );

@@ -5,9 +5,10 @@
 //! `--metrics`.
 //!
 //! # Layout
-//! - [`history`] reads the attempts from the journal. [`annotations`] adds wait reasons and host outages, and
-//!   [`manager_runs`] tracks when a manager was running.
-//! - [`analysis`] derives utilization, stragglers and groups of failures. [`critical_path`] finds the critical path.
+//! - [`history`] reads the attempts from the journal. [`annotations`] adds host outages and the reasons why tasks were
+//!   waiting, and [`manager_runs`] tracks when a manager was running.
+//! - [`analysis`] derives utilization, unusually slow tasks and groups of failures.
+//! - [`critical_path`] finds the chain of tasks that determined the duration of the batch.
 //! - [`page`] and [`tables`] are the HTML templates. [`timeline_data`] builds the JSON that `page.js` draws.
 //! - [`metrics`] writes the metrics file, both during and after a run.
 
@@ -45,19 +46,21 @@ use analysis::BatchAnalysis;
 use history::BatchHistory;
 use metrics::MetricsFile;
 
-/// How long a finished batch waits for progress when it writes its report to a pipe.
+/// Maximum time to wait for a stalled reader when the final report is written to a pipe.
 const PIPE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Renders the report of a batch whose journal is in `directory`. Rerun commands are omitted if `batch_spec` is `None`.
+/// Renders the report of a batch whose journal is in `journal_dir`.
+///
+/// If `batch_spec` is `None`, the report omits the commands for rerunning failed tasks.
 pub fn render_html(
     batch: &StoredBatch,
     batch_spec: Option<Batch>,
-    directory: &Path,
+    journal_dir: &Path,
     view: &BatchView,
 ) -> Result<String, Error> {
     let is_legacy = batch.specification(&reject_legacy).is_err();
-    let history = BatchHistory::read(directory, batch_spec, view)?;
-    let analysis = BatchAnalysis::new(&history, directory);
+    let history = BatchHistory::read(journal_dir, batch_spec, view)?;
+    let analysis = BatchAnalysis::new(&history, journal_dir);
     Ok(page::render(batch, view, &history, &analysis, is_legacy).into_string())
 }
 
@@ -97,7 +100,8 @@ pub fn write_final_reports(batch: &Batch, directory: &BatchDir, exit_code: u8) -
         result.map_err(|error| Error::local(format!("cannot write {error}")))
     });
     if let Some(path) = report_path {
-        // A legacy specification cannot be read here, so fall back to `batch`, which was converted when it was opened.
+        // A specification that Titan 0.1.0 stored cannot be read here. Fall back to `batch`, which the front end
+        // converted when it opened the batch.
         let batch_spec =
             stored.specification(&reject_legacy).map_or_else(|_| batch.clone(), |specification| specification.batch);
         let html = render_html(&stored, Some(batch_spec), &stored.path, &view)?;

@@ -1,12 +1,15 @@
-//! Tracks the periods during which a manager ran the batch, and the gaps caused by interruptions and handovers.
+//! Tracks the periods during which a manager ran the batch (runs), and the pauses between them.
 //!
-//! A download does not count as a run.
+//! A pause occurs when the batch is interrupted or handed over to its hosts. A *download* copies the journal entries of
+//! a detached batch from its hosts to the local journal, and does not count as a run.
 
 use titan_manager::journal::BootId;
 
 /// Minimum interval between two stored event times.
 const EVENT_RESOLUTION_MS: u64 = 100;
 
+/// The runs that a journal records.
+///
 /// Times are Unix milliseconds. They are not monotonic, because downloaded entries keep their original timestamps.
 #[derive(Debug, Default)]
 pub(super) struct ManagerRuns {
@@ -14,75 +17,84 @@ pub(super) struct ManagerRuns {
     /// Sampled times of journal events, used to find when each run was last active.
     event_times_ms: Vec<u64>,
     is_downloading: bool,
-    has_resumed_locally: bool,
+    /// Whether the download position was just reset, which shows that the next start entry belongs to a local manager
+    /// and not to a download.
+    is_next_start_local_manager: bool,
 }
 
+/// A manager start entry in the journal.
 #[derive(Debug)]
 struct ManagerRun {
     started_at_ms: u64,
     /// Whether the manager ran on the hosts of a detached batch.
     is_remote: bool,
+    /// Whether Titan 0.2.0 may have written this entry for a download, without running a manager.
     may_be_download: bool,
+    /// Whether a later download position has confirmed `may_be_download`.
     is_download: bool,
 }
 
 impl ManagerRuns {
     pub(super) fn record_start(&mut self, boot: &BootId, started_at_ms: u64) {
         let is_remote = *boot == BootId::Replicated;
-        // Titan 0.2.0 logged a manager start for each download. That entry always follows a remote run or another
+        // Titan 0.2.0 wrote a manager start entry for each download. That entry always follows a remote run or another
         // download.
         let follows_remote = self.runs.last().is_some_and(|run| run.is_remote || run.is_download);
-        let may_be_download = !is_remote && follows_remote && !std::mem::take(&mut self.has_resumed_locally);
+        let may_be_download = !is_remote && follows_remote && !std::mem::take(&mut self.is_next_start_local_manager);
         self.runs.push(ManagerRun { started_at_ms, is_remote, may_be_download, is_download: false });
+        // A local start ends any download, whereas a remote start is itself one of the downloaded entries.
         self.is_downloading &= is_remote;
     }
 
-    /// Records that the replicated log was downloaded up to `position`. A manager resets the position to 0 when it
-    /// starts locally.
+    /// Records that the journal of a detached batch was downloaded up to `position`. A manager resets the position to 0
+    /// when it starts locally.
     pub(super) fn record_download(&mut self, position: u64) {
         self.is_downloading = position > 0;
-        self.has_resumed_locally = position == 0;
+        self.is_next_start_local_manager = position == 0;
         if let Some(local_run) = self.runs.iter_mut().rev().find(|run| !run.is_remote) {
             local_run.is_download |= local_run.may_be_download && position > 0;
         }
     }
 
-    /// Returns `true` if the latest entries were downloaded. An exit entry that follows then marks the end of the
+    /// Returns `true` if the latest entries were downloaded. In that case, a following exit entry marks the end of the
     /// download, not of a run.
     pub(super) fn is_downloading(&self) -> bool {
         self.is_downloading
     }
 
     pub(super) fn record_event(&mut self, at_ms: u64) {
-        if self.event_times_ms.last().is_none_or(|last| at_ms.abs_diff(*last) >= EVENT_RESOLUTION_MS) {
+        if self.event_times_ms.last().is_none_or(|last_ms| at_ms.abs_diff(*last_ms) >= EVENT_RESOLUTION_MS) {
             self.event_times_ms.push(at_ms);
         }
     }
 
     /// Returns the start time of each run, in ascending order.
     pub(super) fn start_times_ms(&self) -> Vec<u64> {
-        let mut start_times: Vec<u64> =
+        let mut start_times_ms: Vec<u64> =
             self.runs.iter().filter(|run| !run.is_download).map(|run| run.started_at_ms).collect();
-        titan_collections::sort(&mut start_times);
-        start_times
+        titan_collections::sort(&mut start_times_ms);
+        start_times_ms
     }
 
     /// Returns the total time during which no manager was running.
     pub(super) fn paused_ms(&self) -> u64 {
-        let start_times = self.start_times_ms();
-        let mut events = [&self.event_times_ms[..], &start_times].concat();
-        titan_collections::sort(&mut events);
-        let pause_before = |start_ms: &u64| {
-            let previous = events.partition_point(|at_ms| at_ms < start_ms).checked_sub(1);
-            previous.map_or(0, |previous| start_ms - events[previous])
+        let start_times_ms = self.start_times_ms();
+        let mut activity_times_ms = [&self.event_times_ms[..], &start_times_ms].concat();
+        titan_collections::sort(&mut activity_times_ms);
+        let pause_before_ms = |start_ms: &u64| {
+            let previous = activity_times_ms.partition_point(|at_ms| at_ms < start_ms).checked_sub(1);
+            previous.map_or(0, |previous| start_ms - activity_times_ms[previous])
         };
-        start_times.iter().skip(1).map(pause_before).sum()
+        start_times_ms.iter().skip(1).map(pause_before_ms).sum()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    /// Any nonzero download position.
+    const DOWNLOADED_POSITION: u64 = 9;
+    const RESET_POSITION: u64 = 0;
 
     #[test]
     fn gap_between_runs_counts_as_pause() {
@@ -98,14 +110,14 @@ mod tests {
     fn detached_run_does_not_count_as_pause() {
         let mut runs = ManagerRuns::default();
         runs.record_start(&BootId::Replicated, 1_000);
-        // The entries are downloaded later, with their original times.
+        // A download writes a local start entry. The downloaded entries follow it, with their original times.
         runs.record_start(&"here".into(), 90_000);
         runs.record_start(&BootId::Replicated, 3_000);
         [4_000, 80_000].iter().for_each(|at_ms| runs.record_event(*at_ms));
-        runs.record_download(9);
+        runs.record_download(DOWNLOADED_POSITION);
         assert!(runs.is_downloading());
         assert_eq!((runs.start_times_ms(), runs.paused_ms()), (vec![1_000, 3_000], 2_000));
-        // Local retries count as running.
+        // A later local manager counts as a run, with a pause after the last remote event at 80,000 ms.
         runs.record_start(&"here".into(), 95_000);
         assert!(!runs.is_downloading());
         assert_eq!(runs.paused_ms(), 2_000 + 15_000);
@@ -117,9 +129,9 @@ mod tests {
         for started_at_ms in [1_000, 50_000] {
             runs.record_start(&"here".into(), started_at_ms);
             runs.record_start(&BootId::Replicated, started_at_ms + 500);
-            runs.record_download(9);
+            runs.record_download(DOWNLOADED_POSITION);
             assert!(runs.is_downloading());
-            runs.record_download(0);
+            runs.record_download(RESET_POSITION);
         }
         assert_eq!(runs.start_times_ms(), [1_000, 1_500, 50_000, 50_500]);
     }

@@ -18,7 +18,7 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 pub struct MetricsFile {
     path: PathBuf,
     batch_id: String,
-    name: String,
+    batch_name: String,
     started_at_ms: u64,
     /// The progress made by earlier runs of the batch.
     previous_progress: BatchProgress,
@@ -35,13 +35,11 @@ pub(crate) struct RunExit {
 impl MetricsFile {
     pub fn new(batch: &StoredBatch, path: PathBuf) -> Self {
         let header = batch.header.clone().unwrap_or_default();
-        let name = header.name;
-        let started_at_ms = header.started_at_ms;
         Self {
             path,
             batch_id: batch.id.to_string(),
-            name,
-            started_at_ms,
+            batch_name: header.name,
+            started_at_ms: header.started_at_ms,
             previous_progress: BatchProgress::default(),
             next_write_at: None,
         }
@@ -65,19 +63,23 @@ impl MetricsFile {
 
     /// Replaces the file atomically.
     pub(crate) fn write(&self, progress: &BatchProgress, exit: Option<RunExit>) -> io::Result<()> {
-        // Use a zero timeout so that a slow reader of a device cannot block the batch.
+        // If the path is a device, a write can block. Use a zero timeout so that the write cannot stall the batch.
         write_atomically(&self.path, &self.batch_id, self.render(progress, exit).as_bytes(), Duration::ZERO)
     }
 
+    /// Returns the contents of the file. `exit` is `None` while the batch is running.
     fn render(&self, progress: &BatchProgress, exit: Option<RunExit>) -> String {
-        let batch_labels =
-            format!("batch=\"{}\",name=\"{}\"", escape_label_value(&self.batch_id), escape_label_value(&self.name));
+        let batch_labels = format!(
+            "batch=\"{}\",name=\"{}\"",
+            escape_label_value(&self.batch_id),
+            escape_label_value(&self.batch_name)
+        );
         let mut encoder = PrometheusEncoder { batch_labels, text: String::new() };
         encoder.add_task_metrics(progress, self.previous_progress.retries);
         if exit.is_none() {
             encoder.add_host_gauges(&progress.workers);
         }
-        encoder.add_host_counters(&self.add_previous_totals(&progress.workers));
+        encoder.add_host_counters(&self.workers_with_previous_totals(&progress.workers));
         let start_samples = [(String::new(), self.started_at_ms as f64 / 1e3)];
         encoder.add_family(
             "titan_batch_start_time_seconds",
@@ -100,7 +102,7 @@ impl MetricsFile {
     }
 
     /// Returns `workers` with the totals of earlier runs added to their counters.
-    fn add_previous_totals(&self, workers: &[WorkerProgress]) -> Vec<WorkerProgress> {
+    fn workers_with_previous_totals(&self, workers: &[WorkerProgress]) -> Vec<WorkerProgress> {
         let mut workers = workers.to_vec();
         for worker in &mut workers {
             if let Some(previous) = self.previous_progress.workers.iter().find(|previous| previous.host == worker.host)
@@ -123,32 +125,39 @@ struct PrometheusEncoder {
 
 impl PrometheusEncoder {
     /// Adds a metric family. Each sample consists of its additional labels, which may be empty, and its value.
-    fn add_family(&mut self, name: &str, kind: &str, help: &str, samples: impl IntoIterator<Item = (String, f64)>) {
+    fn add_family(
+        &mut self,
+        name: &str,
+        metric_type: &str,
+        help: &str,
+        samples: impl IntoIterator<Item = (String, f64)>,
+    ) {
         let Self { batch_labels, text } = self;
-        let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
+        let _ = write!(text, "# HELP {name} {help}\n# TYPE {name} {metric_type}\n");
         for (labels, value) in samples {
             let separator = if labels.is_empty() { "" } else { "," };
             let _ = writeln!(text, "{name}{{{batch_labels}{separator}{labels}}} {value}");
         }
     }
 
+    /// Adds a metric family with one sample for each worker, labeled with the worker's host.
     fn add_host_family(
         &mut self,
         name: &str,
-        kind: &str,
+        metric_type: &str,
         help: &str,
         workers: &[WorkerProgress],
-        value: impl Fn(&WorkerProgress) -> f64,
+        value_of: impl Fn(&WorkerProgress) -> f64,
     ) {
         let sample =
-            |worker: &WorkerProgress| (format!("host=\"{}\"", escape_label_value(&worker.host)), value(worker));
-        self.add_family(name, kind, help, workers.iter().map(sample));
+            |worker: &WorkerProgress| (format!("host=\"{}\"", escape_label_value(&worker.host)), value_of(worker));
+        self.add_family(name, metric_type, help, workers.iter().map(sample));
     }
 
     fn add_task_metrics(&mut self, progress: &BatchProgress, previous_retries: u64) {
         let BatchProgress { total, scheduled, running, completed, failed, cancelled, .. } = *progress;
         let pending = total.saturating_sub(scheduled + running + completed + failed + cancelled);
-        let states = [
+        let counts_by_state = [
             ("pending", pending),
             ("scheduled", scheduled),
             ("running", running),
@@ -156,10 +165,10 @@ impl PrometheusEncoder {
             ("failed", failed),
             ("cancelled", cancelled),
         ];
-        let states = states.map(|(state, count)| (format!("state=\"{state}\""), count as f64));
-        self.add_family("titan_tasks", "gauge", "Number of tasks in the batch, by state.", states);
-        let retries = [(String::new(), (previous_retries + progress.retries) as f64)];
-        self.add_family("titan_task_retries_total", "counter", "Total number of task retries.", retries);
+        let state_samples = counts_by_state.map(|(state, count)| (format!("state=\"{state}\""), count as f64));
+        self.add_family("titan_tasks", "gauge", "Number of tasks in the batch, by state.", state_samples);
+        let retry_samples = [(String::new(), (previous_retries + progress.retries) as f64)];
+        self.add_family("titan_task_retries_total", "counter", "Total number of task retries.", retry_samples);
     }
 
     /// Adds the per-host gauges, which are only meaningful while the batch is running.
@@ -174,8 +183,8 @@ impl PrometheusEncoder {
     }
 
     fn add_host_counters(&mut self, workers: &[WorkerProgress]) {
-        let mut add_counter = |name: &str, help: &str, value: &dyn Fn(&WorkerProgress) -> u64| {
-            self.add_host_family(name, "counter", help, workers, |worker| value(worker) as f64);
+        let mut add_counter = |name: &str, help: &str, value_of: &dyn Fn(&WorkerProgress) -> u64| {
+            self.add_host_family(name, "counter", help, workers, |worker| value_of(worker) as f64);
         };
         add_counter("titan_host_tasks_completed_total", "Total tasks completed by the host.", &|worker| {
             worker.completed
@@ -186,8 +195,8 @@ impl PrometheusEncoder {
         add_counter("titan_host_sent_bytes_total", "Total bytes uploaded to the host.", &|worker| {
             worker.traffic.sent_bytes
         });
-        let received = |worker: &WorkerProgress| worker.traffic.received_bytes;
-        add_counter("titan_host_received_bytes_total", "Total bytes downloaded from the host.", &received);
+        let received_bytes = |worker: &WorkerProgress| worker.traffic.received_bytes;
+        add_counter("titan_host_received_bytes_total", "Total bytes downloaded from the host.", &received_bytes);
     }
 }
 
@@ -203,11 +212,18 @@ mod tests {
 
     fn metrics_file(previous_progress: BatchProgress) -> MetricsFile {
         let batch_id = "k3f9".to_owned();
-        let name = "night\nly".to_owned();
-        MetricsFile { path: "x".into(), batch_id, name, started_at_ms: 1_500, previous_progress, next_write_at: None }
+        let batch_name = "night\nly".to_owned();
+        MetricsFile {
+            path: "x".into(),
+            batch_id,
+            batch_name,
+            started_at_ms: 1_500,
+            previous_progress,
+            next_write_at: None,
+        }
     }
 
-    fn worker() -> WorkerProgress {
+    fn sample_worker() -> WorkerProgress {
         WorkerProgress {
             host: "a\"b\\c".to_owned(),
             state: "healthy".to_owned(),
@@ -221,8 +237,13 @@ mod tests {
 
     #[test]
     fn metrics_have_escaped_batch_and_host_labels() {
-        let progress =
-            BatchProgress { total: 3, completed: 2, running: 1, workers: vec![worker()], ..BatchProgress::default() };
+        let progress = BatchProgress {
+            total: 3,
+            completed: 2,
+            running: 1,
+            workers: vec![sample_worker()],
+            ..BatchProgress::default()
+        };
         let text = metrics_file(BatchProgress::default()).render(&progress, None);
         for line in [
             "titan_tasks{batch=\"k3f9\",name=\"night\\nly\",state=\"completed\"} 2",
@@ -237,11 +258,11 @@ mod tests {
 
     #[test]
     fn counters_include_totals_of_previous_runs() {
-        let progress = BatchProgress { retries: 1, workers: vec![worker()], ..BatchProgress::default() };
+        let progress = BatchProgress { retries: 1, workers: vec![sample_worker()], ..BatchProgress::default() };
         let text = metrics_file(progress.clone()).render(&progress, None);
         for (name, value) in [("task_retries", 2), ("host_tasks_completed", 4), ("host_sent_bytes", 14)] {
-            let is_counter = |line: &&str| line.starts_with(&format!("titan_{name}_total{{"));
-            let line = text.lines().find(is_counter).unwrap();
+            let is_sample_line = |line: &&str| line.starts_with(&format!("titan_{name}_total{{"));
+            let line = text.lines().find(is_sample_line).unwrap();
             assert!(line.ends_with(&format!("}} {value}")), "{line}");
         }
     }

@@ -5,7 +5,7 @@ use titan_config::text::{pluralize, printable};
 use titan_config::units::{human_duration, human_size};
 use titan_proto::id::TaskId;
 
-use super::analysis::{HostUsage, JobStats, TaskFailureGroup, millis};
+use super::analysis::{HostUsage, JobStats, TaskFailureGroup, duration_from_ms};
 use super::critical_path::CriticalPathStep;
 use super::history::BatchHistory;
 
@@ -31,17 +31,17 @@ pub(super) fn failures_section(groups: &[TaskFailureGroup]) -> Markup {
         @for group in groups {
             article {
                 h3 {
-                    (pluralize(group.count as u64, "task")) " " (group.state)
-                    @if !group.hosts.is_empty() { " on " (group.hosts.join(", ")) }
+                    (pluralize(group.task_count as u64, "task")) " " (group.state)
+                    @if !group.host_names.is_empty() { " on " (group.host_names.join(", ")) }
                     ": " (printable(&group.reason))
                 } "\n"
                 p {
-                    @if group.count == 1 { "Task " } @else { "Tasks " }
-                    (group.tasks.join(", ")) @if group.count > group.tasks.len() { ", …" }
+                    @if group.task_count == 1 { "Task " } @else { "Tasks " }
+                    (group.task_labels.join(", ")) @if group.task_count > group.task_labels.len() { ", …" }
                 } "\n"
-                @if !group.stderr.is_empty() { pre { (printable_lines(&group.stderr)) } "\n" }
+                @if !group.stderr_tail.is_empty() { pre { (printable_lines(&group.stderr_tail)) } "\n" }
                 @if let Some(command) = &group.rerun_command {
-                    @let subject = if group.count == 1 { "this task" } else { "one of these tasks" };
+                    @let subject = if group.task_count == 1 { "this task" } else { "one of these tasks" };
                     p { "To rerun " (subject) ": " code { (printable_lines(command)) } } "\n"
                 }
             } "\n"
@@ -56,9 +56,9 @@ pub(super) fn critical_path_section(history: &BatchHistory, steps: &[CriticalPat
         ol { "\n"
             @for step in steps {
                 li {
-                    @if step.task_count == 1 { (task_name(history, step.attempt.task)) }
-                    @else { (step.task_count) " consecutive tasks in job " (history.job_name(step.attempt.task.job)) }
-                    ": " (format_duration(step.duration_ms)) " on " (history.host_name(step.attempt.host))
+                    @if step.task_count == 1 { (task_name(history, step.last_attempt.task)) }
+                    @else { (step.task_count) " consecutive tasks in job " (history.job_name(step.last_attempt.task.job)) }
+                    ": " (format_duration(step.duration_ms)) " on " (history.host_name(step.last_attempt.host))
                     @if step.idle_ms > 1_000 { ", after waiting " (format_duration(step.idle_ms)) }
                 } "\n"
             }
@@ -103,39 +103,50 @@ fn quantile(values: &[u64], q: f64) -> Option<u64> {
     values.get(((values.len() as f64 * q).ceil() as usize).max(1) - 1).copied()
 }
 
-/// Draws the distribution of sorted durations.
+/// Draws a histogram of sorted durations as an SVG that is 24 units high, with 4 units of width per bin.
 fn histogram(durations_ms: &[u64]) -> Markup {
-    let (Some(&min), Some(&max)) = (durations_ms.first(), durations_ms.last()) else { return Markup::default() };
-    let bin_width_ms = (max - min) / BIN_COUNT as u64 + 1;
+    let (Some(&min_ms), Some(&max_ms)) = (durations_ms.first(), durations_ms.last()) else { return Markup::default() };
+    let bin_width_ms = (max_ms - min_ms) / BIN_COUNT as u64 + 1;
     let mut bins = [0_usize; BIN_COUNT + 1];
-    durations_ms.iter().for_each(|duration_ms| bins[((duration_ms - min) / bin_width_ms) as usize] += 1);
+    durations_ms.iter().for_each(|duration_ms| bins[((duration_ms - min_ms) / bin_width_ms) as usize] += 1);
     let max_count = bins.iter().copied().max().unwrap_or(1);
-    let label = format!("Histogram of task durations from {} to {}", format_duration(min), format_duration(max));
+    let label = format!("Histogram of task durations from {} to {}", format_duration(min_ms), format_duration(max_ms));
     html! { svg.bins viewBox={ "0 0 " (bins.len() * 4) " 24" } role="img" aria-label=(label) {
         @for (index, count) in bins.into_iter().enumerate().filter(|(_, count)| *count > 0) {
             @let height = (24.0 * (count as f64 / max_count as f64)).max(1.0);
-            // maud has no self-closing tags. Only numbers are inserted.
+            // maud cannot emit the self-closing `<rect/>`. Skipping its escaping is safe, because only numbers are
+            // inserted.
             (PreEscaped(format!(r#"<rect x="{}" y="{:.1}" width="3" height="{height:.1}"/>"#, index * 4, 24.0 - height)))
         }
     } }
 }
 
 pub(super) fn hosts_section(history: &BatchHistory, hosts: &[HostUsage]) -> Markup {
-    let host_row = |host: &HostUsage, index| {
-        let HostUsage { slots, lanes, completed, failed, faults, .. } = host;
-        let [used, wasted] = host
-            .utilization_percent(history)
-            .map(|percent| if *lanes > 0 { format!("{percent:.0}%") } else { "–".to_owned() });
-        let sent = history.traffic.sent_bytes(index).map_or("unknown".to_owned(), human_size);
-        let received = human_size(history.traffic.received_bytes(index));
+    let host_row = |host: &HostUsage, host_id| {
+        let HostUsage { slot_count, task_lane_count, completed_count, failed_attempt_count, fault_count, .. } = host;
+        let [used_percent, wasted_percent] = host
+            .used_and_wasted_percent(history)
+            .map(|percent| if *task_lane_count > 0 { format!("{percent:.0}%") } else { "–".to_owned() });
+        let uploaded_size = history.traffic.sent_bytes(host_id).map_or("unknown".to_owned(), human_size);
+        let downloaded_size = human_size(history.traffic.received_bytes(host_id));
         row(
             HOST_COLUMNS,
-            &[&history.host_name(index), slots, &used, &wasted, completed, failed, faults, &sent, &received],
+            &[
+                &history.host_name(host_id),
+                slot_count,
+                &used_percent,
+                &wasted_percent,
+                completed_count,
+                failed_attempt_count,
+                fault_count,
+                &uploaded_size,
+                &downloaded_size,
+            ],
         )
     };
     html! { section {
         h2 { "Hosts" } "\n"
-        (table(HOST_COLUMNS, &html! { @for (host, index) in hosts.iter().zip(0..) { (host_row(host, index)) } }))
+        (table(HOST_COLUMNS, &html! { @for (host, host_id) in hosts.iter().zip(0..) { (host_row(host, host_id)) } }))
     } }
 }
 
@@ -148,13 +159,14 @@ fn row(columns: &[&str], cells: &[&dyn Render]) -> Markup {
     html! { tr { @for (column, cell) in columns.iter().zip(cells) { td data-head=(column) { (cell) } } } "\n" }
 }
 
+/// Returns the task's name for use in a sentence. In a batch with a single job, the label is only a number.
 fn task_name(history: &BatchHistory, task: TaskId) -> String {
     let label = history.task_label(task);
     if history.jobs.len() > 1 { label } else { format!("task {label}") }
 }
 
 fn format_duration(duration_ms: u64) -> String {
-    human_duration(millis(duration_ms))
+    human_duration(duration_from_ms(duration_ms))
 }
 
 /// Makes control characters visible, except for line breaks.

@@ -1,7 +1,7 @@
 //! Builds the JSON from which `page.js` draws the timeline.
 //!
-//! Attempts are drawn as bars in the lanes of their hosts, or aggregated into time buckets if there are too many. All
-//! times are milliseconds since the start of the batch.
+//! Attempts are drawn as bars in the lanes (rows) of their hosts, or aggregated into time buckets if there are too
+//! many. All times are milliseconds since the start of the batch.
 
 use serde_json::{Value, json};
 use titan_collections::SortedMap;
@@ -9,8 +9,8 @@ use titan_collections::SortedMap;
 use super::analysis::BatchAnalysis;
 use super::history::{AttemptRecord, AttemptStatus, BatchHistory};
 
-/// Maximum number of attempts, and of markers of each kind, that are drawn individually. Beyond this, attempts are
-/// aggregated.
+/// Maximum number of items of each kind that are drawn individually. With more attempts, all attempts are aggregated.
+/// Excess markers, such as host faults, are omitted.
 const MAX_DRAWN_ITEMS: usize = 5_000;
 /// Number of time buckets into which attempts are aggregated.
 const BUCKET_COUNT: usize = 500;
@@ -28,30 +28,35 @@ pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalys
         let label = history.task_label(task);
         json!([host, lane, task.job.0, status_index(attempt.status), start_offset_ms, attempt.duration_ms(), label])
     };
-    let bars = history.attempts.iter().zip(&analysis.lanes).filter(|_| !is_aggregated).map(bar_to_json);
-    let (mut running, sums) = aggregate(history, total_ms, is_aggregated);
+    let bars = history.attempts.iter().zip(&analysis.attempt_lanes).filter(|_| !is_aggregated).map(bar_to_json);
+    let (mut busy_slots, breakdown) = aggregate_busy_slots(history, total_ms, is_aggregated);
     // Timestamps are rounded to milliseconds, so short tasks can appear to overlap. Clamp to the number of slots.
-    let slots = analysis.total_slots() as f64;
-    running.iter_mut().for_each(|count| *count = count.min(slots));
-    let hosts = analysis.hosts.iter().zip(0..);
-    let hosts =
-        hosts.map(|(host, index)| json!([history.host_name(index), host.lanes + host.service_lanes, host.slots]));
-    let faults = history.faults.iter().map(|fault| json!([fault.host, offset_ms(fault.at_ms)]));
+    let total_slots = analysis.total_slots() as f64;
+    busy_slots.iter_mut().for_each(|count| *count = count.min(total_slots));
+    let hosts = analysis.host_usage.iter().zip(0..);
+    let hosts = hosts.map(|(host, index)| {
+        json!([history.host_name(index), host.task_lane_count + host.service_lane_count, host.slot_count])
+    });
+    let faults = history.host_faults.iter().map(|fault| json!([fault.host, offset_ms(fault.at_ms)]));
     let outages = annotations
         .outages
         .iter()
-        .map(|outage| json!([outage.host, outage.reason, offset_ms(outage.start_ms), offset_ms(outage.end_ms)]));
+        .map(|outage| json!([outage.host, outage.description, offset_ms(outage.start_ms), offset_ms(outage.end_ms)]));
     json!({
+        // The duration of the timeline.
         "span": total_ms,
         "hosts": hosts.collect::<Vec<_>>(),
         "jobs": history.jobs.iter().map(|job| &job.name).collect::<Vec<_>>(),
         "bars": bars.collect::<Vec<_>>(),
-        "sums": sums,
-        "running": running,
+        "sums": breakdown,
+        "running": busy_slots,
         "faults": faults.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
+        // The start time of each manager run.
         "began": history.manager_starts_ms.iter().map(|at_ms| offset_ms(*at_ms)).collect::<Vec<_>>(),
         "waits": annotations.wait_reasons.iter().take(MAX_DRAWN_ITEMS).map(|(at_ms, reasons)| json!([offset_ms(*at_ms), reasons])).collect::<Vec<_>>(),
+        // Host outages.
         "out": outages.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
+        // Speculative attempts, which duplicate a task that is slow on another host.
         "helps": annotations.speculative_attempts.iter().take(MAX_DRAWN_ITEMS).map(|(host, at_ms)| json!([host, offset_ms(*at_ms)])).collect::<Vec<_>>(),
     })
 }
@@ -72,11 +77,11 @@ fn status_index(status: AttemptStatus) -> u8 {
 /// Returns the average number of busy slots in each time bucket.
 ///
 /// If `with_breakdown` is true, the second list splits those averages by host, job and status. Otherwise it is empty.
-fn aggregate(history: &BatchHistory, total_ms: u64, with_breakdown: bool) -> (Vec<f64>, Vec<Value>) {
+fn aggregate_busy_slots(history: &BatchHistory, total_ms: u64, with_breakdown: bool) -> (Vec<f64>, Vec<Value>) {
     let origin_ms = history.first_event_ms();
     let bucket_ms = total_ms as f64 / BUCKET_COUNT as f64;
-    let mut running = vec![0.0; BUCKET_COUNT];
-    let mut sums: SortedMap<(u32, usize, u32, u8), f64> = SortedMap::new();
+    let mut busy_slots = vec![0.0; BUCKET_COUNT];
+    let mut breakdown: SortedMap<(u32, usize, u32, u8), f64> = SortedMap::new();
     for attempt in history.attempts.iter().filter(|attempt| !history.is_service(attempt)) {
         let [start_ms, end_ms] = [attempt.start_ms, attempt.end_ms].map(|at_ms| at_ms.saturating_sub(origin_ms) as f64);
         let buckets = (start_ms / bucket_ms) as usize..=((end_ms / bucket_ms) as usize).min(BUCKET_COUNT - 1);
@@ -84,14 +89,14 @@ fn aggregate(history: &BatchHistory, total_ms: u64, with_breakdown: bool) -> (Ve
             let bucket_start_ms = bucket as f64 * bucket_ms;
             let bucket_end_ms = (bucket + 1) as f64 * bucket_ms;
             let occupancy = (end_ms.min(bucket_end_ms) - start_ms.max(bucket_start_ms)).max(0.0) / bucket_ms;
-            running[bucket] += occupancy;
+            busy_slots[bucket] += occupancy;
             if with_breakdown {
                 let key = (attempt.host, bucket, attempt.task.job.0, status_index(attempt.status));
-                *sums.entry(key).or_default() += occupancy;
+                *breakdown.entry(key).or_default() += occupancy;
             }
         }
     }
     let round = |value: f64| (value * 100.0).round() / 100.0;
-    let sum_to_json = |((host, bucket, job, status), occupancy)| json!([host, bucket, job, status, round(occupancy)]);
-    (running.into_iter().map(round).collect(), sums.into_iter().map(sum_to_json).collect())
+    let entry_to_json = |((host, bucket, job, status), occupancy)| json!([host, bucket, job, status, round(occupancy)]);
+    (busy_slots.into_iter().map(round).collect(), breakdown.into_iter().map(entry_to_json).collect())
 }

@@ -20,9 +20,9 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 #[derive(Debug, thiserror::Error)]
 pub enum FileOptionError {
     #[error("not a built-in name or an existing file; did you mean '{0}'?")]
-    Misspelled(&'static str),
+    MisspelledName(&'static str),
     #[error("not a built-in name or an existing file; valid names: {}", names.join(", "))]
-    Unknown { names: &'static [&'static str] },
+    UnknownName { names: &'static [&'static str] },
     // Strip the "(os error N)" suffix, which does not help users.
     #[error(
         "cannot read {file}: {} (hint: specify a readable file)",
@@ -30,45 +30,50 @@ pub enum FileOptionError {
     )]
     Read { file: String, source: io::Error },
     #[error("{file} contains no parameters (hint: use a PNG rendered by Titan 0.3 or later, or by Kalles Fraktaler)")]
-    NoComment { file: String },
+    PngWithoutParameters { file: String },
     #[error("{file} contains no parameters (hint: only PNG images store them; see --save-location)")]
-    NotPng { file: String },
+    NonPngImage { file: String },
     #[error("{file} is larger than {} (hint: check that this is the right file)", human_size(MAX_FILE_BYTES))]
     TooLarge { file: String },
 }
 
 /// Returns `true` if the option accepts a file name.
-pub fn accepts_file(spec: &OptionSpec) -> bool {
-    spec.value_name.ends_with("FILE")
+pub fn accepts_file(option: &OptionSpec) -> bool {
+    option.value_name.ends_with("FILE")
 }
 
 /// Resolves the value of a file option to the text that the kernel receives.
 ///
-/// A built-in name is returned unchanged. Any other value is treated as a path and replaced with the file's contents.
-pub fn resolve_value(spec: &OptionSpec, value: &str, anchor: Anchor<'_>) -> Result<String, FileOptionError> {
-    // A multi-line value is already the contents of a file: a dry run prints the option in that form.
-    if spec.choices.contains(&value) || value.contains('\n') {
+/// A built-in name, meaning one of the option's `choices`, is returned unchanged. Any other value is treated as a path,
+/// resolved against the directories in `anchor`, and replaced with the file's contents.
+pub fn resolve_value(option: &OptionSpec, value: &str, anchor: Anchor<'_>) -> Result<String, FileOptionError> {
+    // A multi-line value is already a file's contents. It comes from the command that a dry run prints, in which files
+    // are inlined.
+    if option.choices.contains(&value) || value.contains('\n') {
         return Ok(value.to_owned());
     }
     let path = anchor.resolve(Path::new(value));
-    if !spec.choices.is_empty() && !path.exists() {
-        let suggestion = closest_match(value, spec.choices.iter().copied());
-        return Err(suggestion.map_or(FileOptionError::Unknown { names: spec.choices }, FileOptionError::Misspelled));
+    if !option.choices.is_empty() && !path.exists() {
+        let suggestion = closest_match(value, option.choices.iter().copied());
+        return Err(
+            suggestion.map_or(FileOptionError::UnknownName { names: option.choices }, FileOptionError::MisspelledName)
+        );
     }
     let file = printable(value);
     let bytes = read_with_limit(&path).map_err(|source| FileOptionError::Read { file: file.clone(), source })?;
     // A PNG image stores its render parameters in a comment.
     if bytes.starts_with(&png::SIGNATURE) {
-        return png::read_comment(&bytes).map(|text| text + "\n").ok_or(FileOptionError::NoComment { file });
+        return png::read_comment(&bytes).map(|text| text + "\n").ok_or(FileOptionError::PngWithoutParameters { file });
     }
     // JPEG, WebP and TIFF signatures.
     if [&b"\xff\xd8\xff"[..], b"RIFF", b"II*\0", b"MM\0*"].iter().any(|signature| bytes.starts_with(signature)) {
-        return Err(FileOptionError::NotPng { file });
+        return Err(FileOptionError::NonPngImage { file });
     }
     if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(FileOptionError::TooLarge { file });
     }
-    // Lossy decoding is safe: only names and comments in the file can contain non-ASCII characters.
+    // Lossy decoding is safe: non-ASCII characters can occur only in the file's names and comments, not in the
+    // parameter values.
     Ok(String::from_utf8_lossy(&titan_config::encoding::normalize_text(bytes)).into_owned() + "\n")
 }
 

@@ -10,17 +10,22 @@ use titan_config::Diagnostic;
 use titan_config::paths::{is_temp_file_name, resolve_path};
 use titan_proto::files::{has_glob, unescape_glob};
 
-/// Returns all paths that match `pattern`, sorted bytewise.
+/// Returns all paths that match `pattern`, sorted bytewise. A relative pattern is matched against the files under
+/// `root`, and yields relative paths.
 ///
-/// A hidden file matches only if the corresponding pattern component starts with a dot.
+/// A hidden file matches only if the corresponding pattern component starts with a dot. Titan's temporary files never
+/// match.
 pub fn expand(root: &Path, pattern: &[u8]) -> Vec<Vec<u8>> {
     let components: Vec<&[u8]> = pattern.split(|byte| *byte == b'/').collect();
-    let literal_count =
+    // Start the search in the directory that the leading wildcard-free components name. The last component is always
+    // matched against directory entries, so that only existing files are returned.
+    let literal_component_count =
         components.iter().take_while(|component| !has_glob(component)).count().min(components.len() - 1);
-    let start_dir = unescape_glob(&components[..literal_count].join(&b'/'));
-    let start_dir = if literal_count == 1 && start_dir.is_empty() { b"/".to_vec() } else { start_dir };
+    let start_dir = unescape_glob(&components[..literal_component_count].join(&b'/'));
+    // In an absolute pattern such as `/*`, the first component is empty and stands for `/`.
+    let start_dir = if literal_component_count == 1 && start_dir.is_empty() { b"/".to_vec() } else { start_dir };
     let mut matches = Vec::new();
-    collect_matches(root, &start_dir, &components[literal_count..], &mut matches);
+    collect_matches(root, &start_dir, &components[literal_component_count..], &mut matches);
     titan_collections::sort(&mut matches);
     matches.dedup();
     matches

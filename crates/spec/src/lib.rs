@@ -1,4 +1,4 @@
-//! The specification of a batch: the commands or kernels to run, their values and files, and the hosts to run them on.
+//! The specification of a batch: the commands or kernels to run, their parameter values and files, and their hosts.
 //!
 //! # Layout
 //! - [`batch`]: the stored form of a batch and its jobs, and the builder that validates a job.

@@ -35,7 +35,8 @@ fn invalid_value(subject: &'static str, text: &str, hint: &'static str) -> Optio
 /// Parses a halt policy: `never`, or a mode and a condition such as `now,fail=1`.
 pub fn parse_halt(text: &str) -> Result<HaltPolicy, OptionParseError> {
     if text == "never" {
-        return Ok(HaltPolicy { is_immediate: false, condition: HaltCondition::Ended(u64::MAX) });
+        // No batch has this many tasks, so the condition is never met.
+        return Ok(HaltPolicy { is_immediate: false, condition: HaltCondition::Finished(u64::MAX) });
     }
     let (mode, condition_text) = text.split_once(',').ok_or(OptionParseErrorKind::HaltSyntax)?;
     let is_immediate = match mode {
@@ -44,17 +45,17 @@ pub fn parse_halt(text: &str) -> Result<HaltPolicy, OptionParseError> {
         _ => return Err(invalid_value("halt mode", mode, HALT_SYNTAX)),
     };
     let (metric, number) = condition_text.split_once('=').ok_or(OptionParseErrorKind::HaltSyntax)?;
-    let percent = number.strip_suffix('%');
+    let percent_text = number.strip_suffix('%');
     let parse_count =
         || number.parse().ok().filter(|count: &u64| *count > 0).ok_or(invalid_value("task count", number, HALT_SYNTAX));
-    let condition = match (metric, percent) {
+    let condition = match (metric, percent_text) {
         ("fail", Some(percent)) => {
             let percent = percent.parse().ok().filter(|percent: &u32| (1..=100).contains(percent));
             HaltCondition::FailedPercent(percent.ok_or(invalid_value("percentage", number, HALT_SYNTAX))?)
         }
         ("fail", None) => HaltCondition::Failed(parse_count()?),
         ("success", None) => HaltCondition::Completed(parse_count()?),
-        ("done", None) => HaltCondition::Ended(parse_count()?),
+        ("done", None) => HaltCondition::Finished(parse_count()?),
         _ => return Err(invalid_value("halt condition", condition_text, HALT_SYNTAX)),
     };
     Ok(HaltPolicy { is_immediate, condition })
@@ -71,6 +72,7 @@ pub fn parse_load(text: &str) -> Result<LoadLimit, OptionParseError> {
     if !(value > 0.0 && value <= 1e6) {
         return Err(error());
     }
+    // `LoadLimit::Absolute` stores the load average in hundredths.
     Ok(if is_percent { LoadLimit::PercentOfCores(value as u32) } else { LoadLimit::Absolute((value * 100.0) as u32) })
 }
 
@@ -125,7 +127,7 @@ mod tests {
         );
         assert_eq!(
             parse_halt("soon,done=3"),
-            Ok(HaltPolicy { is_immediate: false, condition: HaltCondition::Ended(3) })
+            Ok(HaltPolicy { is_immediate: false, condition: HaltCondition::Finished(3) })
         );
         for input in ["", "now", "now,", "later,fail=1", "now,fail", "now,fail=0", "now,fail=101%", "now,success=5%"] {
             assert!(parse_halt(input).is_err(), "{input}");
@@ -143,13 +145,12 @@ mod tests {
 
     #[test]
     fn parses_plain_negated_and_valued_labels() {
-        let constraint = |label: &str, value: Option<&str>, negated| LabelConstraint {
-            label: label.to_owned(),
-            value: value.map(str::to_owned),
-            negated,
-        };
-        let expected =
-            vec![constraint("a", None, false), constraint("b", None, true), constraint("k", Some("v"), false)];
+        let plain = |label: &str| LabelConstraint { label: label.to_owned(), value: None, negated: false };
+        let expected = vec![
+            plain("a"),
+            LabelConstraint { negated: true, ..plain("b") },
+            LabelConstraint { value: Some("v".to_owned()), ..plain("k") },
+        ];
         assert_eq!(parse_where("a,!b,k=v"), Ok(LabelConstraints(expected)));
         for input in ["", "a,", "!", "!!a", "=v"] {
             assert!(parse_where(input).is_err(), "{input}");

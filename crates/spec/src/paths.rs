@@ -1,8 +1,8 @@
 //! The input and output paths that a job declares.
 //!
-//! Each declared file has a *local path* on the user's machine, and a *task path* relative to the task directory. The
-//! two are equal unless the declaration contains the anchor `/./`: `/data/./x/y` has the local path `/data/x/y` and the
-//! task path `x/y`.
+//! Each declared file has a *local path* on the user's machine, and a *task path* relative to the *task directory*, in
+//! which the task runs on its host. The two paths are equal unless the declaration contains the marker `/./`, called
+//! the *anchor*: `/data/./x/y` has the local path `/data/x/y` and the task path `x/y`.
 
 use std::ffi::OsStr;
 use std::fs::Metadata;
@@ -41,7 +41,8 @@ pub struct DeclaredInput {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeclaredOutput {
     pub pattern: OutputPattern,
-    /// The local destination directory. Empty for the batch's root directory.
+    /// The local destination directory. Empty for the batch's base directory, which relative paths are resolved
+    /// against.
     pub local_dir: PathBuf,
 }
 
@@ -76,8 +77,8 @@ impl DeclaredInput {
         Ok(Self { prefix_len: local_path.len() - task_path.len(), local_path, is_glob, destination: None })
     }
 
-    /// Parses an input that all tasks share. Unlike other inputs, it may cover the entire task directory: `.` or
-    /// `DIR/./`.
+    /// Parses an input that all tasks share. Unlike other inputs, it may have an empty task path (`.` or `DIR/./`), in
+    /// which case the directory's contents fill the task directory.
     pub fn new_shared(text: &[u8], is_glob: bool) -> Result<Self, PathError> {
         let (local_dir, task_path) = split_at_anchor(text);
         if text.is_empty() || !task_path.is_empty() {
@@ -87,10 +88,10 @@ impl DeclaredInput {
         Ok(Self { prefix_len: local_path.len(), local_path, is_glob: false, destination: None })
     }
 
-    /// Creates an input for a file at any local path.
+    /// Creates an input for a file at any local path, even an absolute one or one that contains `..`.
     ///
-    /// If the path cannot be mapped into the task directory, the file name alone becomes the task path. Fails if there
-    /// is no file name either.
+    /// If the path cannot be mapped into the task directory, its last component becomes the task path. Fails if the
+    /// path does not end in a file name.
     pub fn from_any_path(text: &[u8]) -> Result<Self, PathError> {
         if let Ok(input) = Self::new(text, false) {
             return Ok(input);
@@ -118,7 +119,8 @@ impl DeclaredOutput {
         Ok(Self { pattern: OutputPattern { text: task_path, is_glob }, local_dir })
     }
 
-    /// Returns the implicit output of a synced job that declares no outputs.
+    /// Returns an output that matches every file in the task directory. This is the default for a `--sync` job that
+    /// declares no outputs.
     pub fn all_files() -> Self {
         Self { pattern: OutputPattern::everything(), local_dir: PathBuf::new() }
     }
@@ -158,7 +160,7 @@ pub fn printable_path(path: &[u8]) -> String {
 
 /// Splits a declared path at its anchor into the local directory and the normalized task path.
 ///
-/// The directory is empty if there is no anchor. A leading anchor yields the root directory, written as `/.`.
+/// The directory is empty if there is no anchor. A leading anchor yields the file system root, written as `/.`.
 fn split_at_anchor(text: &[u8]) -> (&[u8], Vec<u8>) {
     let anchor_offset = text.windows(ANCHOR.len()).position(|window| window == ANCHOR);
     let (local_dir, task_path) = match anchor_offset {
@@ -203,8 +205,9 @@ fn validate_task_path(text: &[u8], task_path: &[u8]) -> Result<(), PathError> {
     })
 }
 
-/// The size and modification time of a file. Both are preserved when the file is uploaded to the hosts of a detached
-/// batch.
+/// The size and modification time of a file, used to detect changes.
+///
+/// Uploading a file to the hosts of a detached batch preserves both, so the uploaded copy has the same version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileVersion {
     #[serde(rename = "bytes")]
@@ -229,6 +232,7 @@ impl FileVersion {
     }
 }
 
+/// A file that tasks read in chunks was modified after its [`FileVersion`] was recorded.
 #[derive(Debug, thiserror::Error)]
 #[error("'{}' has changed since it was split into chunks", printable_path(path_to_bytes(path)))]
 pub struct FileChanged {
@@ -248,6 +252,8 @@ impl Diagnostic for UnreadableInput {}
 mod tests {
     use super::*;
 
+    const NOT_GLOB: bool = false;
+
     #[test]
     fn anchor_separates_local_dir_from_task_path() {
         for (text, local_path, task_path) in [
@@ -258,26 +264,28 @@ mod tests {
             ("dir/", "dir", "dir"),
             ("/./etc/hosts", "/./etc/hosts", "etc/hosts"),
         ] {
-            let input = DeclaredInput::new(text.as_bytes(), false).unwrap();
+            let input = DeclaredInput::new(text.as_bytes(), NOT_GLOB).unwrap();
             assert_eq!(
                 (&input.local_path[..], &input.local_path[input.prefix_len..]),
                 (local_path.as_bytes(), task_path.as_bytes()),
                 "{text}"
             );
         }
-        let output = DeclaredOutput::new(b"/out/./a/b", false).unwrap();
+        let output = DeclaredOutput::new(b"/out/./a/b", NOT_GLOB).unwrap();
         assert_eq!(output.local_path(b"a/b"), PathBuf::from("/out/a/b"));
     }
 
     #[test]
     fn paths_outside_task_directory_are_rejected_with_hint() {
         assert_eq!(
-            DeclaredInput::new(b"/data/a.mov", false).unwrap_err().to_string(),
+            DeclaredInput::new(b"/data/a.mov", NOT_GLOB).unwrap_err().to_string(),
             "'/data/a.mov' is outside the current directory: insert '/./' before the part of the path to recreate in \
              the task directory, as in /data/./a.mov"
         );
-        assert!(DeclaredInput::new(b"../a", false).unwrap_err().to_string().contains(".././a"));
-        assert!(DeclaredInput::new(b"/data/./../a", false).unwrap_err().to_string().contains("the part after '/./'"));
-        assert_eq!(DeclaredInput::new(b"", false).unwrap_err().to_string(), "the path is empty");
+        assert!(DeclaredInput::new(b"../a", NOT_GLOB).unwrap_err().to_string().contains(".././a"));
+        assert!(
+            DeclaredInput::new(b"/data/./../a", NOT_GLOB).unwrap_err().to_string().contains("the part after '/./'")
+        );
+        assert_eq!(DeclaredInput::new(b"", NOT_GLOB).unwrap_err().to_string(), "the path is empty");
     }
 }

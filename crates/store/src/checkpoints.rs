@@ -28,14 +28,16 @@ pub struct Checkpoints {
     batch_dir: PathBuf,
     /// The newest attempt that has saved a checkpoint, for each task. An older attempt may still be running on a host
     /// that was unreachable, and must not overwrite that checkpoint.
-    latest_writers: Arc<Mutex<SortedMap<TaskId, AttemptId>>>,
+    latest_attempts: Arc<Mutex<SortedMap<TaskId, AttemptId>>>,
 }
 
 /// A checkpoint that is being received. Its temporary file is deleted on drop.
 #[derive(Debug)]
 pub struct IncomingCheckpoint {
     attempt: AttemptId,
+    /// The path of the temporary file.
     path: PathBuf,
+    /// The open temporary file, or the error from creating or writing it.
     file: io::Result<IncrementalSyncFile>,
     received_bytes: u64,
     crc: crc32fast::Hasher,
@@ -43,13 +45,15 @@ pub struct IncomingCheckpoint {
 
 impl Checkpoints {
     pub fn new(batch_dir: &Path) -> Self {
-        Self { batch_dir: batch_dir.to_owned(), latest_writers: Arc::default() }
+        Self { batch_dir: batch_dir.to_owned(), latest_attempts: Arc::default() }
     }
 
+    /// Returns the path of a task's checkpoint, if the task has one.
     pub fn find(&self, task: TaskId) -> Option<PathBuf> {
         Some(checkpoint_path(&self.batch_dir, task)).filter(|path| path.exists())
     }
 
+    /// Starts receiving a checkpoint from `attempt` into a temporary file.
     pub fn receive(&self, attempt: AttemptId) -> IncomingCheckpoint {
         let spool_dir = self.batch_dir.join(SPOOL_DIR);
         let path = spool_dir.join(format!("{attempt}.checkpoint"));
@@ -57,8 +61,8 @@ impl Checkpoints {
         IncomingCheckpoint { attempt, path, file, received_bytes: 0, crc: crc32fast::Hasher::new() }
     }
 
-    /// Installs `incoming` as the task's checkpoint. Returns `false` if it is incomplete or a newer attempt has already
-    /// saved one.
+    /// Installs `incoming` as the task's checkpoint. Returns `false` if its length or CRC is not as expected, or if a
+    /// newer attempt has already saved a checkpoint.
     pub fn commit(
         &self,
         mut incoming: IncomingCheckpoint,
@@ -69,20 +73,21 @@ impl Checkpoints {
         if incoming.received_bytes != expected_bytes || incoming.crc.clone().finalize() != expected_crc {
             return Ok(false);
         }
+        // Return any deferred write error, and close the file.
         std::mem::replace(&mut incoming.file, Err(io::ErrorKind::NotFound.into()))?.flush()?;
         disk::sync(&incoming.path)?;
         create_private_dir_all(&self.batch_dir.join(CHECKPOINTS_DIR))?;
-        let mut latest_writers = lock(&self.latest_writers);
-        if latest_writers.get(&task).is_some_and(|writer| *writer > incoming.attempt) {
+        let mut latest_attempts = lock(&self.latest_attempts);
+        if latest_attempts.get(&task).is_some_and(|latest_attempt| *latest_attempt > incoming.attempt) {
             return Ok(false);
         }
-        latest_writers.insert(task, incoming.attempt);
+        latest_attempts.insert(task, incoming.attempt);
         fs::rename(&incoming.path, checkpoint_path(&self.batch_dir, task)).map(|()| true)
     }
 
     /// Deletes the checkpoint of a task that has completed.
     pub fn remove(&self, task: TaskId) {
-        lock(&self.latest_writers).remove(&task);
+        lock(&self.latest_attempts).remove(&task);
         let _ = fs::remove_file(checkpoint_path(&self.batch_dir, task));
     }
 }

@@ -15,8 +15,9 @@ use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use super::create_private_dir_all;
 use super::lock::open_lock_file;
 
-/// Subdirectory of the batch directory that holds one cursor file per kind of output.
+/// Subdirectory of the batch directory that holds the cursor files, one for each kind of printed output.
 pub const CURSORS_DIR: &str = "cursors";
+/// Name of the cursor file for task results.
 const RESULTS_FILE: &str = "results";
 
 /// Size of a slot, which holds six integers and their checksum. It divides the disk sector size, so a slot write is
@@ -25,14 +26,17 @@ const SLOT_BYTES: usize = 64;
 /// Increment by which the file grows.
 const GROWTH_BYTES: usize = 4 << 10;
 
+/// The contents of a slot in a [`CursorFile`]. The meaning of the integers depends on the kind of output.
 pub type CursorSlot = [u64; 6];
 
-/// A file of fixed-size slots. Slot 0 is set while a process is writing output; the other slots record its progress.
+/// A file of fixed-size records, called slots. Slot 0 is occupied while a process is writing output; the other slots
+/// record its progress.
 #[derive(Debug)]
 pub struct CursorFile {
     path: PathBuf,
     file: File,
     slot_count: usize,
+    /// Whether slot 0 is occupied.
     is_writing: bool,
 }
 
@@ -51,11 +55,11 @@ impl CursorFile {
         self.file.try_lock().is_ok()
     }
 
-    /// Returns all slots except slot 0, and whether the previous writer was killed. If it was, the slots may not
-    /// reflect its last write.
+    /// Returns the slots from index 1 onward (`None` for an empty slot), and whether the previous process was killed
+    /// while writing output. If it was, the slots may not reflect its last write.
     pub fn load(&mut self) -> io::Result<(Vec<Option<CursorSlot>>, bool)> {
         let mut bytes = Vec::new();
-        self.reserve(0)?;
+        self.ensure_allocated(0)?;
         self.file.read_to_end(&mut bytes).map_err(|error| error_with_path(&self.path, &error))?;
         let mut slots = bytes.as_chunks().0.iter().map(decode_slot);
         let was_killed = slots.next().flatten().is_some();
@@ -63,7 +67,7 @@ impl CursorFile {
         Ok((slots.collect(), was_killed))
     }
 
-    /// Sets or clears slot 0. Pass `true` before writing output, and `false` once the slots are final.
+    /// Fills or clears slot 0. Pass `true` before writing output, and `false` once the other slots are up to date.
     pub fn set_writing(&mut self, is_writing: bool) -> io::Result<()> {
         if self.is_writing != is_writing {
             self.store(0, is_writing.then_some([0; 6]))?;
@@ -72,12 +76,13 @@ impl CursorFile {
         Ok(())
     }
 
+    /// Overwrites the slot at `index`. `None` clears it.
     pub fn store(&self, index: usize, slot: Option<CursorSlot>) -> io::Result<()> {
         self.write_at(index, &slot.map_or([0; SLOT_BYTES], encode_slot))
     }
 
-    /// Allocates disk space for a slot.
-    fn reserve(&mut self, index: usize) -> io::Result<()> {
+    /// Grows the file until it includes the slot at `index`.
+    fn ensure_allocated(&mut self, index: usize) -> io::Result<()> {
         while self.slot_count <= index {
             self.write_at(self.slot_count, &[0; GROWTH_BYTES])?;
             self.slot_count += GROWTH_BYTES / SLOT_BYTES;
@@ -104,6 +109,7 @@ fn encode_slot(slot: CursorSlot) -> [u8; SLOT_BYTES] {
     bytes
 }
 
+/// Returns `None` if the checksum does not match, which is also the case for an empty (zeroed) slot.
 fn decode_slot(bytes: &[u8; SLOT_BYTES]) -> Option<CursorSlot> {
     let slot = std::array::from_fn(|index| u64::from_le_bytes(bytes.as_chunks().0[index]));
     (encode_slot(slot) == *bytes).then_some(slot)
@@ -112,6 +118,7 @@ fn decode_slot(bytes: &[u8; SLOT_BYTES]) -> Option<CursorSlot> {
 /// Identifies a result. The attempt is `None` if the task failed without running.
 pub type ResultId = (TaskId, Option<AttemptId>);
 
+/// Extracts the result ID from a slot. The attempt is stored as `epoch << 32 | number`, or as 0 if there is none.
 fn decode_result_id([job, task, attempt, ..]: CursorSlot) -> ResultId {
     let attempt = (attempt > 0).then_some(AttemptId { epoch: Epoch((attempt >> 32) as u32), number: attempt as u32 });
     (TaskId { job: JobId(job as u32), index: task as u32 }, attempt)
@@ -122,14 +129,15 @@ pub fn started_results(batch_dir: &Path) -> SortedSet<ResultId> {
     read_slots(batch_dir, RESULTS_FILE).into_iter().map(decode_result_id).collect()
 }
 
-/// Stands in for the attempt ID to record that a task's cancellation was printed, because the journal has no entry for
-/// that.
-const CANCELLATION_SENTINEL: Option<AttemptId> = Some(AttemptId { epoch: Epoch(u32::MAX), number: u32::MAX });
+/// A fake attempt ID. A cursor with this ID records that the task's cancellation was printed, because the journal has
+/// no entry for that.
+const CANCELLATION_SENTINEL_ATTEMPT: Option<AttemptId> = Some(AttemptId { epoch: Epoch(u32::MAX), number: u32::MAX });
 
 /// How far one result has been printed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PrintCursor {
-    /// Bytes written to stdout and to stderr, including tags.
+    /// Number of bytes written to stdout (index 0) and to stderr (index 1), including any line prefixes that Titan
+    /// added.
     pub printed_bytes: [u64; 2],
     /// When the task finished. Stored because the printed output may include this timestamp.
     pub ended_at_ms: u64,
@@ -139,13 +147,14 @@ pub struct PrintCursor {
 #[derive(Debug)]
 pub struct PrintCursors {
     pub file: CursorFile,
+    /// The slot index and the cursor of each result.
     active: SortedMap<ResultId, (usize, PrintCursor)>,
     free_slots: Vec<usize>,
 }
 
 impl PrintCursors {
-    /// Loads the cursors for which `is_needed` returns `true`. Also returns whether the previous process was killed
-    /// after it started printing.
+    /// Loads the cursors for which `is_needed` returns `true`, and erases the others. Also returns whether the previous
+    /// process was killed after it started printing.
     pub fn open(batch_dir: &Path, is_needed: &dyn Fn(ResultId) -> bool) -> io::Result<(Self, bool)> {
         let mut file = CursorFile::open(batch_dir, RESULTS_FILE)?;
         let (slots, was_killed) = file.load()?;
@@ -154,7 +163,7 @@ impl PrintCursors {
         for (index, slot) in (1..).zip(slots) {
             if let Some(slot @ [.., ended_at_ms, stdout, stderr]) = slot {
                 let id = decode_result_id(slot);
-                if (id.1 == CANCELLATION_SENTINEL || is_needed(id)) && !active.contains_key(&id) {
+                if (id.1 == CANCELLATION_SENTINEL_ATTEMPT || is_needed(id)) && !active.contains_key(&id) {
                     active.insert(id, (index, PrintCursor { printed_bytes: [stdout, stderr], ended_at_ms }));
                     continue;
                 }
@@ -169,17 +178,18 @@ impl PrintCursors {
         self.active.get(&id).map(|(_, cursor)| *cursor)
     }
 
+    /// Returns the lowest task ID among the results that have a cursor.
     pub fn first_task(&self) -> Option<TaskId> {
-        self.active.keys().find(|(_, attempt)| *attempt != CANCELLATION_SENTINEL).map(|(task, _)| *task)
+        self.active.keys().find(|(_, attempt)| *attempt != CANCELLATION_SENTINEL_ATTEMPT).map(|(task, _)| *task)
     }
 
-    pub fn mark_cancelled(&mut self, task: TaskId) -> io::Result<()> {
-        self.reserve((task, CANCELLATION_SENTINEL), 0)?;
-        self.advance((task, CANCELLATION_SENTINEL), 0, 0)
+    pub fn mark_cancellation_printed(&mut self, task: TaskId) -> io::Result<()> {
+        self.reserve((task, CANCELLATION_SENTINEL_ATTEMPT), 0)?;
+        self.advance((task, CANCELLATION_SENTINEL_ATTEMPT), 0, 0)
     }
 
-    pub fn is_cancelled(&self, task: TaskId) -> bool {
-        self.active.contains_key(&(task, CANCELLATION_SENTINEL))
+    pub fn is_cancellation_printed(&self, task: TaskId) -> bool {
+        self.active.contains_key(&(task, CANCELLATION_SENTINEL_ATTEMPT))
     }
 
     /// Returns the cursor of a result that is about to be printed. Its slot is preallocated, so advancing it works on a
@@ -190,29 +200,35 @@ impl PrintCursors {
         }
         let index = self.free_slots.pop().unwrap_or(self.active.len() + 1);
         let cursor = PrintCursor { printed_bytes: [0; 2], ended_at_ms };
-        self.file.reserve(index)?;
+        self.file.ensure_allocated(index)?;
         self.active.insert(id, (index, cursor));
         Ok(cursor)
     }
 
-    pub fn advance(&mut self, id @ (task, attempt): ResultId, stream: usize, bytes: usize) -> io::Result<()> {
+    /// Records that `written_bytes` more bytes of a result were written to stdout (`stream_index` 0) or stderr (1).
+    pub fn advance(
+        &mut self,
+        id @ (task, attempt): ResultId,
+        stream_index: usize,
+        written_bytes: usize,
+    ) -> io::Result<()> {
         let (index, cursor) = self.active.get_mut(&id).expect("a cursor is reserved before it advances");
-        cursor.printed_bytes[stream] += bytes as u64;
+        cursor.printed_bytes[stream_index] += written_bytes as u64;
         let attempt = attempt.map_or(0, |attempt| u64::from(attempt.epoch.0) << 32 | u64::from(attempt.number));
         let [stdout, stderr] = cursor.printed_bytes;
         self.file
             .store(*index, Some([task.job.0.into(), task.index.into(), attempt, cursor.ended_at_ms, stdout, stderr]))
     }
 
-    /// Frees a task's cursors once the journal records that the task was reported. That entry makes the slots stale, so
-    /// they do not have to be erased on disk.
+    /// Frees a task's cursors once the journal records that its result was printed completely. That journal entry makes
+    /// the slots stale, so they do not have to be erased on disk.
     pub fn release(&mut self, task: TaskId) {
-        while let Some(id) = self.first_result_of(task) {
+        while let Some(id) = self.find_result_id(task) {
             self.free_slots.extend(self.active.remove(&id).map(|(index, _)| index));
         }
     }
 
-    fn first_result_of(&self, task: TaskId) -> Option<ResultId> {
+    fn find_result_id(&self, task: TaskId) -> Option<ResultId> {
         self.active.range((task, None)..).next().map(|(id, _)| *id).filter(|id| id.0 == task)
     }
 }

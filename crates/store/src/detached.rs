@@ -1,4 +1,7 @@
 //! The local record of a detached batch. Writing this record commits the handover of the batch to its hosts.
+//!
+//! After a download or an abandoned handover, some host daemons may still have a copy of the batch. These are listed in
+//! *leftover* records, which have the same format, so that they can be cleaned up later.
 
 use std::path::Path;
 use std::{fs, io};
@@ -10,10 +13,10 @@ use titan_config::cluster::{Host, SshOptions};
 use super::progress::BatchProgress;
 use super::{disk, read_json, replace_file};
 
-// The first two file names and the serialized field names below are part of the on-disk format.
+// The names of record files and the serialized field names below are part of the on-disk format.
 const RECORD_FILE: &str = "deputies.json";
-const LEFTOVER_PREFIX: &str = "deputies-left";
-const STATUS_FILE: &str = "remote-status.json";
+const LEFTOVER_FILE_PREFIX: &str = "deputies-left";
+const CACHED_PROGRESS_FILE: &str = "remote-status.json";
 
 /// The hosts that run a detached batch, and how to reach them.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -27,7 +30,8 @@ pub struct DetachRecord {
     pub ssh: SshOptions,
     /// Random number from which the names of the host daemons are derived.
     pub secret: u64,
-    /// The batch ID, if another machine started the batch. In that case the daemons are located by ID.
+    /// The batch ID, if another machine started the batch. In that case, the daemons are located by this ID instead of
+    /// by `secret`.
     #[serde(rename = "adopted")]
     pub adopted_id: Option<String>,
     #[serde(default)]
@@ -55,29 +59,30 @@ impl DetachRecord {
         batch_dir.join(RECORD_FILE).try_exists()
     }
 
-    /// Returns one of the records from [`Self::read_leftovers`], if there are any.
+    /// Returns the last of the records from [`Self::read_leftovers`], if there are any.
     pub fn last_leftover(batch_dir: &Path) -> Option<Self> {
         Self::read_leftovers(batch_dir).pop()
     }
 
-    /// Returns the daemons that may still have a copy of the batch, as one record per committed or abandoned handover.
+    /// Returns the leftover records. There is at most one for each committed or abandoned handover.
     pub fn read_leftovers(batch_dir: &Path) -> Vec<Self> {
         Self::leftover_files(batch_dir).into_values().collect()
     }
 
+    /// Returns the leftover records, keyed by file name.
     fn leftover_files(batch_dir: &Path) -> SortedMap<String, Self> {
         let names = fs::read_dir(batch_dir)
             .into_iter()
             .flatten()
             .flatten()
             .filter_map(|entry| entry.file_name().into_string().ok());
-        let names = names.filter(|name| name.starts_with(LEFTOVER_PREFIX) && name.ends_with(".json"));
+        let names = names.filter(|name| name.starts_with(LEFTOVER_FILE_PREFIX) && name.ends_with(".json"));
         names.filter_map(|name| read_json(&batch_dir.join(&name)).map(|leftover| (name, leftover))).collect()
     }
 
     /// Writes the record atomically and durably.
     pub fn write(&self, batch_dir: &Path) -> io::Result<()> {
-        let _ = fs::remove_file(batch_dir.join(STATUS_FILE));
+        let _ = fs::remove_file(batch_dir.join(CACHED_PROGRESS_FILE));
         self.write_as(batch_dir, RECORD_FILE)
     }
 
@@ -89,18 +94,22 @@ impl DetachRecord {
         Ok(())
     }
 
-    /// Makes the batch local again, and records the unreachable hosts for `titan clean`.
+    /// Deletes the record, which makes the batch local again. Lists the unreachable hosts in a leftover record for
+    /// `titan clean`.
     pub fn release(&self, batch_dir: &Path, unreachable_hosts: &[String]) {
         self.set_leftover(batch_dir, unreachable_hosts);
         let _ = fs::remove_file(batch_dir.join(RECORD_FILE));
-        let _ = fs::remove_file(batch_dir.join(STATUS_FILE));
+        let _ = fs::remove_file(batch_dir.join(CACHED_PROGRESS_FILE));
     }
 
-    /// Records the hosts whose daemons may still have a copy of the batch that needs to be cleaned up.
+    /// Writes this handover's leftover record, which lists `unreachable_hosts`. Deletes that record if no such host
+    /// remains.
     pub fn set_leftover(&self, batch_dir: &Path, unreachable_hosts: &[String]) {
         let replicas: Vec<Host> = self.hosts().filter(|host| unreachable_hosts.contains(&host.name)).cloned().collect();
-        let existing = Self::leftover_files(batch_dir).into_iter().find(|(_, leftover)| leftover.secret == self.secret);
-        let name = existing.map_or_else(|| format!("{LEFTOVER_PREFIX}-{:016x}.json", self.secret), |(name, _)| name);
+        let existing_file =
+            Self::leftover_files(batch_dir).into_iter().find(|(_, leftover)| leftover.secret == self.secret);
+        let name =
+            existing_file.map_or_else(|| format!("{LEFTOVER_FILE_PREFIX}-{:016x}.json", self.secret), |(name, _)| name);
         let _ = match replicas.is_empty() {
             true => fs::remove_file(batch_dir.join(name)),
             false => Self { replicas, workers: Vec::new(), ..self.clone() }.write_as(batch_dir, &name),
@@ -116,14 +125,15 @@ impl DetachRecord {
         self.replicas.iter().map(|host| host.name.clone()).collect()
     }
 
-    /// Returns the status that the hosts last reported.
-    pub(crate) fn cached_status(batch_dir: &Path) -> Option<BatchProgress> {
-        read_json(&batch_dir.join(STATUS_FILE))
+    /// Returns the progress that the hosts last reported.
+    pub(crate) fn cached_progress(batch_dir: &Path) -> Option<BatchProgress> {
+        read_json(&batch_dir.join(CACHED_PROGRESS_FILE))
     }
 
-    pub fn cache_status(batch_dir: &Path, status: &BatchProgress) {
-        if let (true, Ok(bytes)) = (batch_dir.join(RECORD_FILE).exists(), serde_json::to_vec(status)) {
-            let _ = replace_file(&batch_dir.join(STATUS_FILE), &bytes);
+    /// Saves the progress that the hosts reported, if the batch is still detached. Errors are ignored.
+    pub fn cache_progress(batch_dir: &Path, progress: &BatchProgress) {
+        if let (true, Ok(bytes)) = (batch_dir.join(RECORD_FILE).exists(), serde_json::to_vec(progress)) {
+            let _ = replace_file(&batch_dir.join(CACHED_PROGRESS_FILE), &bytes);
         }
     }
 }

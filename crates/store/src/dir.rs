@@ -1,5 +1,5 @@
-//! The directory of one batch, including its journal and spool. The directory outlives the process once the batch has
-//! started.
+//! The directory of one batch, including its journal and its [`Spool`] of task results. Once the batch has started, the
+//! directory outlives the process.
 
 use std::fs::{self, DirBuilder, File};
 use std::hash::{BuildHasher, RandomState};
@@ -30,7 +30,7 @@ use crate::system::System;
 use crate::versions::VersionStore;
 use crate::{shutdown, values};
 
-/// Subdirectory that holds the snapshot of the shared inputs.
+/// Subdirectory that holds a snapshot of the input files that tasks share.
 pub const SNAPSHOT_DIR: &str = "snapshot";
 /// Subdirectory that holds results whose output files could not all be moved to their destinations, one file per task.
 pub const UNDELIVERED_DIR: &str = "undelivered";
@@ -53,9 +53,9 @@ pub struct BatchDir {
     spool: Spool,
     /// The pipe that supplies the batch's values, if any.
     saved_pipe: OnceLock<SavedPipe>,
-    /// The batch's random secret.
+    /// See [`Self::secret`].
     secret: u64,
-    /// Set once the batch has started. Otherwise the directory is removed on drop.
+    /// Set once the batch has started. While it is unset, the directory is removed on drop.
     keep_on_drop: AtomicBool,
     /// Declared last, so that the lock is released after the journal is closed.
     _lock: ExclusiveLock,
@@ -113,7 +113,7 @@ impl BatchDir {
         result.inspect_err(|_| drop(fs::remove_dir_all(&path)))
     }
 
-    /// Creates a working directory for a manager whose log is stored elsewhere. It is removed on drop.
+    /// Creates a working directory for a manager whose journal is stored elsewhere. It is removed on drop.
     pub fn create_scratch(
         system: &Arc<dyn System>,
         id: BatchId,
@@ -173,22 +173,26 @@ impl BatchDir {
             problem: format!("cannot resume batch {id}: {}", error.problem),
         })?;
         let mut recovered = RecoveredState::default();
-        let journal = BatchJournal::open(system, path, |entry, is_synced| recovered.add(entry, is_synced));
+        let journal = BatchJournal::open(system, path, |entry, is_synced| recovered.apply(entry, is_synced));
         let with_journal_path =
             |error| error_with_path(&path.join(super::journal::JOURNAL_FILE), &io::Error::other(error));
         let journal = journal.map_err(|error| resume_error(&with_journal_path(error)))?;
         specification.batch.apply_updates(&recovered);
-        journal.write(BatchProgress::orphaned_attempt_entries(path, &recovered.hosts), None);
+        journal.append_and_flush(BatchProgress::orphaned_attempt_entries(path, &recovered.host_names), None);
         remove_stale_temp_files(path, id);
         let directory = Self::new(system, id.clone(), path, specification.secret, journal, lock);
         let directory = directory.map_err(|error| resume_error(&error))?;
         directory.keep_on_drop.store(true, Ordering::Relaxed);
         if specification.batch.jobs.iter().any(Job::is_command) {
-            directory.spool.retain_output();
+            directory.spool.enable_output_retention();
         }
-        let superseded =
+        // Also load the results of failures that the user retried before they were printed.
+        let superseded_attempts =
             recovered.superseded_failures.iter().filter_map(|(task, outcome)| Some((*task, outcome.attempt?)));
-        directory.spool.load(recovered.result_attempts().chain(superseded)).map_err(|error| resume_error(&error))?;
+        directory
+            .spool
+            .load(recovered.result_attempts().chain(superseded_attempts))
+            .map_err(|error| resume_error(&error))?;
         directory.verify_results(&mut recovered).map_err(|error| resume_error(&error))?;
         if path.join(JOURNAL_FAILED_MARKER).exists() {
             // The last journal entries may be missing, so recover as if the machine had crashed.
@@ -199,23 +203,26 @@ impl BatchDir {
 
     /// Verifies the spooled results that the resumed batch depends on.
     ///
-    /// A task whose result is missing runs again. A corrupt result is an error, unless it was never reported or came
-    /// from a kernel; in those cases the task also runs again.
+    /// A task whose result is missing runs again. So does a task with a corrupt result, if a kernel produced the result
+    /// or its journal entry may not have been synced. Any other corrupt result is an error.
     fn verify_results(&self, recovered: &mut RecoveredState) -> io::Result<()> {
         let spool = &self.spool;
-        if (recovered.boot != self.boot() || recovered.boot == BootId::Unknown) && recovered.boot != BootId::Replicated
+        if (recovered.boot != self.boot_id() || recovered.boot == BootId::Unknown)
+            && recovered.boot != BootId::Replicated
         {
-            // Partial results are not synced, so they cannot be trusted after a reboot.
-            spool.remove_partials();
+            // The results of unfinished attempts are not synced, so they cannot be trusted if the machine may have
+            // rebooted.
+            spool.remove_unassigned_files();
         }
-        recovered.partially_reused_tasks().into_iter().for_each(|task| self.reopen(recovered, task));
+        // Rerun the tasks for which reusing another batch's result was interrupted.
+        recovered.partially_reused_tasks().into_iter().for_each(|task| self.reopen_task(recovered, task));
         for result in recovered.required_results() {
-            match spool.verify(result.task, result.summary) {
+            match spool.verify_and_sync(result.task, result.summary) {
                 Ok(()) => {}
-                Err(StoredResultError::Missing) => self.reopen(recovered, result.task),
-                Err(_) if !result.is_synced || result.is_computed => {
+                Err(StoredResultError::Missing) => self.reopen_task(recovered, result.task),
+                Err(_) if !result.is_synced || result.is_kernel_result => {
                     spool.remove(result.task);
-                    self.reopen(recovered, result.task);
+                    self.reopen_task(recovered, result.task);
                 }
                 Err(error) => {
                     let path = spool.path(result.task);
@@ -227,24 +234,25 @@ impl BatchDir {
         Ok(())
     }
 
-    /// Reopens the tasks whose results are no longer in the spool.
+    /// Marks the tasks whose results are no longer in the spool to run again.
     ///
-    /// Used when retrying failed tasks. A task that failed only because its output files could not be moved into place
-    /// does not have to run again while its result is still spooled.
+    /// This matters when failed tasks are retried. A task that failed only because its output files could not be moved
+    /// into place does not have to run again while its result is still spooled.
     pub fn reopen_tasks_without_results(&self, recovered: &mut RecoveredState) {
         for result in recovered.required_results() {
             if !self.spool.has_result(result.task) {
-                self.reopen(recovered, result.task);
+                self.reopen_task(recovered, result.task);
             }
         }
     }
 
     /// Marks a task to run again. The change is journaled, so that later managers do not expect the old result either.
-    pub fn reopen(&self, recovered: &mut RecoveredState, task: TaskId) {
+    pub fn reopen_task(&self, recovered: &mut RecoveredState, task: TaskId) {
         recovered.reopen(task);
         self.journal.append([JournalEntry::Reopened { task }], None);
         if recovered.download_positions.0 > 0 {
-            // If the batch is still on its hosts, the next download fetches the result again.
+            // Rewind the download position of the results (the entries keep theirs). If the batch is still on its
+            // hosts, the next download then fetches this result again.
             recovered.download_positions.0 = 0;
             self.journal.append(
                 [JournalEntry::Downloaded { results_position: 0, entries_position: recovered.download_positions.1 }],
@@ -258,7 +266,8 @@ impl BatchDir {
         &self.id
     }
 
-    /// Returns the batch's random secret. It stays the same when the batch is resumed.
+    /// Returns the random number from which the batch's tokens and keys are derived. It stays the same when the batch
+    /// is resumed.
     pub fn secret(&self) -> u64 {
         self.secret
     }
@@ -285,9 +294,9 @@ impl BatchDir {
         &self.system
     }
 
-    /// Returns the boot ID to record in the journal. A later manager uses it to decide whether flushed but uncommitted
-    /// entries may have been lost.
-    pub fn boot(&self) -> BootId {
+    /// Returns the boot ID to record in the journal. A later manager compares it with its own to detect a reboot, which
+    /// may have lost entries that were written but not synced.
+    pub fn boot_id(&self) -> BootId {
         match self.journal.recovery_scope() {
             RecoveryScope::SameMachine => self.system.boot_id().into(),
             RecoveryScope::AnyReplica { .. } => BootId::Replicated,
@@ -298,15 +307,15 @@ impl BatchDir {
         self.temp_files.clone()
     }
 
-    /// Starts saving the pipe that supplies the batch's values in this directory.
+    /// Starts saving the piped input, which supplies the batch's values, to this directory.
     pub fn attach_pipe(&self, saved_pipe: SavedPipe) -> io::Result<()> {
         saved_pipe.save_to(&self.path)?;
         self.saved_pipe.get_or_init(|| saved_pipe);
         Ok(())
     }
 
-    /// Reopens the pipe input that a previous process saved, if `lists` has a pipe. `more_input` is appended to the
-    /// saved input.
+    /// Reopens the piped input that a previous process saved, if one of the sources in `lists` is a pipe. `more_input`
+    /// is appended to the saved input.
     pub fn reopen_pipe(&self, lists: &ValueLists, more_input: Option<File>) -> io::Result<()> {
         let Some(name) = lists.pipe_name().filter(|_| SavedPipe::exists(&self.path)) else { return Ok(()) };
         self.attach_pipe(SavedPipe::reopen(name, values::pipe_framing(lists), &self.path, more_input)?)
@@ -317,7 +326,8 @@ impl BatchDir {
         self.saved_pipe.get()
     }
 
-    /// Commits a manager's first journal entry. From then on, a resumable directory is no longer removed on drop.
+    /// Commits a manager's first journal entry. From then on, the directory is no longer removed on drop, provided that
+    /// it has a specification from which the batch can be resumed.
     pub async fn record_start(&self, start_entry: JournalEntry) -> io::Result<()> {
         super::end_marker::remove(&self.path);
         let _ = fs::remove_file(self.path.join(UNPRINTED_MARKER));
@@ -335,19 +345,20 @@ impl BatchDir {
 
     /// Makes [`BatchDir::record_exit`] keep the files that a resume needs to print the remaining results. The journal
     /// must already contain a cancel request.
-    pub fn keep_unprinted(&self) -> io::Result<()> {
+    pub fn keep_unprinted_results(&self) -> io::Result<()> {
         super::create_private_file(&self.path.join(UNPRINTED_MARKER)).map(drop)
     }
 
-    /// Records that the manager has stopped. If the batch has finished permanently, also writes the end marker and
+    /// Records that the manager has stopped. If the batch has finished permanently, also writes the [`EndMarker`] and
     /// deletes the files that only a resume would need.
     pub fn record_exit(&self, exit: BatchExit) -> io::Result<()> {
         let BatchExit { completion, exit_code, is_final, state, ended_at_ms } = exit;
         let at_ms = ended_at_ms.unwrap_or_else(super::now_ms);
+        // A signal may also have killed the pipe's writer, so EOF proves complete input only if there was no signal.
         if !shutdown::signal_received() {
             self.saved_pipe().iter().for_each(|saved_pipe| saved_pipe.mark_complete());
         }
-        self.journal.write([JournalEntry::ManagerExited { completion, exit_code, is_final, at_ms }], None);
+        self.journal.append_and_flush([JournalEntry::ManagerExited { completion, exit_code, is_final, at_ms }], None);
         self.journal.sync()?;
         BatchProgress::remove(&self.path);
         if is_final {
@@ -355,7 +366,7 @@ impl BatchDir {
         }
         if is_final && !self.path.join(UNPRINTED_MARKER).exists() {
             self.spool.clean_up();
-            // Failed tasks may still be retried.
+            // Keep the snapshot for a failed batch, whose tasks may still be retried.
             if state != BatchLifecycle::Failed {
                 let _ = fs::remove_dir_all(self.path.join(SNAPSHOT_DIR));
             }
@@ -367,7 +378,7 @@ impl BatchDir {
                 VersionStore::new(&self.path).trim();
             }
             let _ = fs::remove_file(self.path.join(JOURNAL_FAILED_MARKER));
-            // A halted batch can still be resumed, and then needs its input.
+            // A batch that `--halt` stopped can still be resumed, and then needs its input.
             if !matches!(completion.reason, FinishReason::Halted(_)) {
                 SavedPipe::remove(&self.path);
             }
@@ -436,10 +447,10 @@ mod tests {
         let start_entry = JournalEntry::ManagerStarted {
             epoch,
             boot,
-            hosts: Vec::new(),
+            host_names: Vec::new(),
             jobs: Vec::new(),
             plan_hash,
-            retries_failed: false,
+            should_retry_failed: false,
             at_ms: 0,
         };
         tokio::runtime::Builder::new_current_thread()
@@ -464,8 +475,9 @@ mod tests {
         drop(batch);
         assert!(!temp_file.exists() && foreign_file.exists());
         assert!(temp_files.create(&temp_file, || Ok(())).is_err(), "the registry is closed");
-        let remaining: Vec<_> = fs::read_dir(&store_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-        assert_eq!(remaining, [".lock"]);
+        let remaining_names: Vec<_> =
+            fs::read_dir(&store_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+        assert_eq!(remaining_names, [".lock"]);
     }
 
     #[test]
@@ -475,14 +487,14 @@ mod tests {
         let batch = create_test_batch(temp_dir.path());
         start_epoch(&batch, 1);
         let id = batch.id().clone();
-        let stored = store.resolve(id.as_str()).unwrap();
-        let error = store.open(&stored, &reject_legacy).unwrap_err();
+        let stored_batch = store.resolve(id.as_str()).unwrap();
+        let error = store.open(&stored_batch, &reject_legacy).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Usage);
         let message = error.problem;
         assert!(message.contains(&format!("titan process {} on ", std::process::id())), "{message}");
-        assert_eq!(batch_holder(&stored.path).unwrap().pid, std::process::id());
+        assert_eq!(batch_holder(&stored_batch.path).unwrap().pid, std::process::id());
         drop(batch);
-        let opened = store.open(&stored, &reject_legacy).unwrap();
+        let opened = store.open(&stored_batch, &reject_legacy).unwrap();
         assert_eq!((opened.recovered.epoch, opened.directory.id()), (Epoch(1), &id));
     }
 
@@ -502,10 +514,10 @@ mod tests {
                 ended_at_ms: None,
             })
             .unwrap();
-        let stored = store.resolve(batch.id().as_str()).unwrap();
+        let stored_batch = store.resolve(batch.id().as_str()).unwrap();
         drop(batch);
-        assert!(!stored.path.join(SPOOL_DIR).exists());
-        let opened = store.open(&stored, &reject_legacy).unwrap();
+        assert!(!stored_batch.path.join(SPOOL_DIR).exists());
+        let opened = store.open(&stored_batch, &reject_legacy).unwrap();
         assert!(opened.recovered.exit.is_some_and(|exit| exit.is_final && exit.completion == completion));
     }
 
@@ -516,21 +528,22 @@ mod tests {
         let batch = create_test_batch(temp_dir.path());
         start_epoch(&batch, 1);
         start_epoch(&batch, 2);
-        let stored = store.resolve(batch.id().as_str()).unwrap();
+        let stored_batch = store.resolve(batch.id().as_str()).unwrap();
         drop(batch);
-        let journal_path = stored.path.join("journal");
+        let journal_path = stored_batch.path.join("journal");
         let mut bytes = fs::read(&journal_path).unwrap();
+        // Corrupt the first entry, which follows the 16-byte file header.
         bytes[50] ^= 1;
         fs::write(&journal_path, &bytes).unwrap();
-        let error = store.open(&stored, &reject_legacy).unwrap_err();
+        let error = store.open(&stored_batch, &reject_legacy).unwrap_err();
         assert_eq!(error.kind, ErrorKind::Local);
         assert!(error.problem.contains("journal: the file is corrupt at byte 16"), "the error must give the offset");
         assert_eq!(fs::read(&journal_path).unwrap(), bytes);
     }
 
-    /// Reopens a batch that has a corrupt result. Returns `true` if the result is discarded so that its task runs
-    /// again, and `false` if opening fails.
-    fn reruns_task_with_corrupt_result(process: Option<ProcessExit>) -> bool {
+    /// Opens a batch that has a corrupt result. Returns `true` if the result is discarded so that its task runs again,
+    /// and `false` if opening fails. `process_exit` is `None` for a kernel task, which has no process.
+    fn reruns_task_with_corrupt_result(process_exit: Option<ProcessExit>) -> bool {
         let temp_dir = tempfile::tempdir().unwrap();
         let store = BatchStore::new(temp_dir.path());
         let batch = create_test_batch(temp_dir.path());
@@ -543,21 +556,21 @@ mod tests {
             attempt_count: 1,
             host: None,
             has_result: true,
-            process,
+            process: process_exit,
             reason: None,
         };
-        let summary = Some(ResultSummary { bytes: 5, crc: 1, compute_us: 1 });
+        let summary = Some(ResultSummary { size_bytes: 5, crc: 1, compute_us: 1 });
         let finished_entry =
             JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, summary }, at_ms: 0 };
         for entry in [finished_entry, JournalEntry::ValuesRead { task, values: Vec::new() }] {
-            batch.journal().write([entry], None);
+            batch.journal().append_and_flush([entry], None);
             batch.journal().sync().unwrap();
         }
         let result_path = batch.spool().path(task);
         fs::write(&result_path, "").unwrap();
-        let stored = store.resolve(batch.id().as_str()).unwrap();
+        let stored_batch = store.resolve(batch.id().as_str()).unwrap();
         drop(batch);
-        match store.open(&stored, &reject_legacy) {
+        match store.open(&stored_batch, &reject_legacy) {
             Ok(opened) => {
                 assert!(opened.recovered.required_results().is_empty() && !result_path.exists());
                 true

@@ -11,7 +11,8 @@ use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::{error_with_path, parent_dir};
 use titan_platform::fs::{FSYNC_FLUSHES_DISK, sync_file_system};
 
-/// Maximum number of concurrent syncs. A file system can cover several of them with one write to its own journal.
+/// Maximum number of concurrent syncs. Concurrency helps because a file system can complete several syncs with one
+/// write to its own journal.
 const MAX_SYNC_THREADS: usize = 8;
 /// Maximum number of files to sync individually. Each sync costs about as much as a small write, so above this limit
 /// the whole file system is synced instead.
@@ -45,19 +46,19 @@ fn sync_paths(paths: &[&Path]) -> io::Result<()> {
     // On this platform, `fsync` does not flush the disk cache. A full flush is slow but covers the whole device, so do
     // one per device.
     let device_id = |path: &Path| File::open(path).and_then(|file| file.metadata()).ok().map(|metadata| metadata.dev());
-    let by_device: SortedMap<Option<u64>, &Path> = paths.iter().map(|path| (device_id(path), *path)).collect();
-    by_device.into_values().try_for_each(sync)
+    let path_per_device: SortedMap<Option<u64>, &Path> = paths.iter().map(|path| (device_id(path), *path)).collect();
+    path_per_device.into_values().try_for_each(sync)
 }
 
 fn fsync_concurrently(paths: &[&Path]) -> io::Result<()> {
     let fsync = |file: &File| Ok(retry_on_intr(|| rustix::fs::fsync(file))?);
     let sync_chunk = |chunk: &[&Path]| chunk.iter().try_for_each(|path| sync_with(path, fsync));
     thread::scope(|scope| {
-        let threads = paths.chunks(paths.len().div_ceil(MAX_SYNC_THREADS)).map(|chunk| {
+        let spawn_results = paths.chunks(paths.len().div_ceil(MAX_SYNC_THREADS)).map(|chunk| {
             let thread = thread::Builder::new().spawn_scoped(scope, move || sync_chunk(chunk));
             thread.map_err(|_| chunk)
         });
-        threads.collect::<Vec<_>>().into_iter().try_for_each(|spawn_result| match spawn_result {
+        spawn_results.collect::<Vec<_>>().into_iter().try_for_each(|spawn_result| match spawn_result {
             Ok(thread) => thread.join().expect("sync threads do not panic"),
             // Spawning failed, so sync this chunk on the current thread.
             Err(chunk) => sync_chunk(chunk),
@@ -82,16 +83,16 @@ pub fn sync(path: &Path) -> io::Result<()> {
     sync_with(path, titan_platform::fs::sync)
 }
 
-fn sync_with(path: &Path, sync: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
-    match File::open(path).and_then(|file| sync(&file)) {
+fn sync_with(path: &Path, sync_file: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
+    match File::open(path).and_then(|file| sync_file(&file)) {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) if is_unsyncable(&error) && path.is_dir() => Ok(()),
+        Err(error) if is_sync_unsupported_or_denied(&error) && path.is_dir() => Ok(()),
         Err(error) => Err(error_with_path(path, &error)),
     }
 }
 
-fn is_unsyncable(error: &io::Error) -> bool {
+fn is_sync_unsupported_or_denied(error: &io::Error) -> bool {
     let unsupported = [Errno::INVAL, Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOSYS, Errno::ACCESS];
     Errno::from_io_error(error).is_some_and(|errno| unsupported.contains(&errno))
 }
@@ -105,7 +106,7 @@ mod tests {
     fn unsupported_sync_is_ignored_only_for_directories() {
         let proc_dir = Path::new("/proc/self");
         let error = File::open(proc_dir).unwrap().sync_all().unwrap_err();
-        assert!(is_unsyncable(&error), "{error}");
+        assert!(is_sync_unsupported_or_denied(&error), "{error}");
         sync(proc_dir).unwrap();
         sync_parent_dirs([&proc_dir.join("status")]).unwrap();
         assert!(sync(&proc_dir.join("status")).is_err());

@@ -12,7 +12,7 @@ const READ_BUFFER_BYTES: usize = 256 << 10;
 
 /// Hashes the current contents of the file at `path`.
 pub fn hash_file(path: &Path) -> io::Result<BlobId> {
-    digest_file(&File::open(path)?).map(|(blob, _)| blob)
+    hash_open_file(&File::open(path)?).map(|(hash, _)| hash)
 }
 
 /// Returns the SHA-256 of `bytes` as 64 hexadecimal digits.
@@ -20,19 +20,19 @@ pub fn sha256_hex(bytes: &[u8]) -> String {
     Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Returns the content identity of a symlink, which is a hash of its target path.
+/// Returns the value that identifies a symlink's content in the journal: a hash of its target path.
 pub fn symlink_content(target: &[u8]) -> CommittedContent {
     CommittedContent::Symlink(BlobId(Sha256::new().chain_update(b"symlink\0").chain_update(target).finalize().into()))
 }
 
 /// Returns the hash of a file's contents and its length in bytes.
-pub fn digest_file(file: &File) -> io::Result<(BlobId, u64)> {
-    digest_reader(file, file.metadata()?.len())
+pub fn hash_open_file(file: &File) -> io::Result<(BlobId, u64)> {
+    hash_reader(file, file.metadata()?.len())
 }
 
-/// Like [`digest_file`], but for any reader. `expected_bytes` only sizes the read buffer.
-pub fn digest_reader(mut reader: impl Read, expected_bytes: u64) -> io::Result<(BlobId, u64)> {
-    let buffer_bytes = expected_bytes.clamp(1 << 10, READ_BUFFER_BYTES as u64);
+/// Like [`hash_open_file`], but for any reader. `size_hint_bytes` only sizes the read buffer.
+pub fn hash_reader(mut reader: impl Read, size_hint_bytes: u64) -> io::Result<(BlobId, u64)> {
+    let buffer_bytes = size_hint_bytes.clamp(1 << 10, READ_BUFFER_BYTES as u64);
     let mut hasher = Sha256::new();
     let mut total_bytes = 0;
     let mut buffer = vec![0; buffer_bytes as usize];

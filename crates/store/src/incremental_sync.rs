@@ -12,7 +12,7 @@ use std::thread;
 use titan_agent::fd_limit;
 use titan_platform::fs::{path_of, start_writeback, sync};
 
-/// Writeback is started each time this many bytes have accumulated.
+/// Writeback from the page cache to the disk is started each time this many new bytes have accumulated.
 const WRITEBACK_INTERVAL_BYTES: u64 = 4 << 20;
 /// The disk's own write cache is flushed each time this many bytes have been written.
 const SYNC_INTERVAL_BYTES: u64 = 32 << 20;
@@ -30,18 +30,20 @@ static OPEN_FILE_COUNT: AtomicUsize = AtomicUsize::new(0);
 #[derive(Debug)]
 pub struct IncrementalSyncFile {
     descriptor: DescriptorState,
+    /// The directory that contains the file.
     dir: PathBuf,
+    /// The file's length, including the bytes that it already had when it was wrapped.
     written_bytes: u64,
     /// The offset up to which writeback has been started.
-    writeback_bytes: u64,
+    writeback_offset: u64,
     /// The file's length when the last background sync was requested.
-    synced_bytes: u64,
+    last_sync_offset: u64,
 }
 
 #[derive(Debug)]
 enum DescriptorState {
     Open(CountedFile),
-    /// Closed until the next write.
+    /// The file at this path is closed until the next write.
     Closed(PathBuf),
 }
 
@@ -75,8 +77,8 @@ impl IncrementalSyncFile {
             descriptor,
             dir,
             written_bytes: initial_bytes,
-            writeback_bytes: initial_bytes,
-            synced_bytes: initial_bytes,
+            writeback_offset: initial_bytes,
+            last_sync_offset: initial_bytes,
         }
     }
 
@@ -85,7 +87,7 @@ impl IncrementalSyncFile {
     /// This syncs the directory instead of the file. The OS reports a writeback error to only one of the callers that
     /// sync a file, and that must be the final sync, whose result is checked.
     fn start_background_sync(&mut self) {
-        self.synced_bytes = self.written_bytes;
+        self.last_sync_offset = self.written_bytes;
         if Arc::strong_count(&SYNC_THREAD_TOKEN) <= MAX_SYNC_THREADS {
             let dir = self.dir.clone();
             let token = Arc::clone(&SYNC_THREAD_TOKEN);
@@ -121,13 +123,13 @@ impl Write for IncrementalSyncFile {
         };
         let length = file.write(bytes)?;
         self.written_bytes += length as u64;
-        if let Some(pending_bytes) = NonZeroU64::new(self.written_bytes - self.writeback_bytes)
+        if let Some(pending_bytes) = NonZeroU64::new(self.written_bytes - self.writeback_offset)
             .filter(|pending_bytes| pending_bytes.get() >= WRITEBACK_INTERVAL_BYTES)
         {
-            start_writeback(file, self.writeback_bytes, pending_bytes);
-            self.writeback_bytes = self.written_bytes;
+            start_writeback(file, self.writeback_offset, pending_bytes);
+            self.writeback_offset = self.written_bytes;
         }
-        if self.written_bytes - self.synced_bytes >= SYNC_INTERVAL_BYTES {
+        if self.written_bytes - self.last_sync_offset >= SYNC_INTERVAL_BYTES {
             self.start_background_sync();
         }
         if OPEN_FILE_COUNT.load(Ordering::Relaxed) > fd_limit::max_cached_fds() {

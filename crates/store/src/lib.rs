@@ -4,7 +4,7 @@
 //! - This file: the directory that holds all batches, and batch lookup.
 //! - [`dir`]: one batch's directory; [`lock`]: its locks; [`temp_files`]: its temporary files in other locations.
 //! - [`specification`]: the batch as submitted; [`journal`]: the log of its execution.
-//! - [`spool`]: results that await their sink, and retained task output.
+//! - [`spool`]: task results that still have to be printed or saved, and the output that `titan logs` shows.
 //! - [`cursors`]: how much of each result has been printed.
 //! - [`service_logs`]: the output of service replicas.
 //! - [`checkpoints`]: the latest checkpoint of each task.
@@ -12,12 +12,12 @@
 //! - [`owner`]: who runs a batch; [`detached`]: the hosts that run a detached batch.
 //! - [`request`]: requests to a batch's owner; [`mailbox`]: their delivery to a local owner.
 //! - [`shutdown`]: reasons to stop a batch early.
-//! - [`progress`]: a running batch's progress; [`end_marker`]: a finished batch's outcome; [`view`]: the status of either.
+//! - [`progress`]: a running batch's progress; [`end_marker`]: a finished batch's outcome; [`view`]: reads either.
 //! - [`traffic`]: bytes exchanged with each host.
 //! - [`disk`]: syncs files that must survive a power failure; [`incremental_sync`]: files with incremental writeback.
 //! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
-//! - [`versions`]: file versions that are no longer in the project; [`hash`]: content hashes.
-//! - [`system`]: threads, log files and clocks, which the simulation replaces.
+//! - [`versions`]: earlier versions of project files that tasks may still need; [`hash`]: content hashes.
+//! - [`system`]: threads, log files and clocks, behind a trait so that the simulator can replace them.
 //! - `prune`: removes old batches.
 //!
 //! # Ownership
@@ -25,25 +25,29 @@
 //! leader. A local owner receives requests as files, because a socket would not work between login nodes that share the
 //! directory.
 //!
-//! # The log
-//! `BatchLog` has three implementations, chosen when the batch is opened: a no-op log (for `titan explore`, where a sync
-//! takes longer than rendering a tile), a local write-ahead log, and a replicated log. Appending never blocks; it returns
-//! a position to wait for.
+//! # The journal
+//! The journal's entries are stored in a `BatchLog`. It has three implementations, chosen when the batch is opened: a
+//! no-op log (for `titan explore`, where a sync takes longer than rendering a tile), a local write-ahead log, and a
+//! replicated log. Appending never blocks; it returns a log position, and the caller can wait until that is committed.
 //!
 //! - A busy log, local or replicated, delays each sync by 10 ms to cover more entries.
 //! - A result is synced before the entry that refers to it. `titan run` skips that sync for tasks that took less than a
 //!   second, because they can be recomputed.
-//! - With a local log, an attempt can start before its entry is synced. The epoch is synced first, so the next manager
-//!   recognizes an unknown attempt as stale. With Raft, an attempt starts only after its entry is committed.
-//! - Output files stay in the spool until their move into place is logged, so a crash cannot mix the files of two attempts.
-//! - A job is closed only after all its values have been read, so a job with truncated input never counts as completed.
+//! - With a local log, an attempt can start before its entry is synced. The manager's epoch, which is part of each
+//!   attempt ID, is synced first, so the next manager recognizes an attempt that has no entry as stale. With Raft, an
+//!   attempt starts only after its entry is committed.
+//! - Output files stay in the spool until the journal records that they were moved to their destinations, so a crash
+//!   cannot mix the files of two attempts.
+//! - A job's task count becomes final only after all its values have been read, so a job with truncated input never
+//!   counts as completed.
 //!
 //! # Formats
 //! A batch is stored as JSON instead of as command-line arguments, so that options can change between releases. New
-//! fields have defaults. On resume, tasks are regenerated from the JSON and checked against a hash in the log.
+//! fields have defaults. On resume, tasks are regenerated from the JSON and checked against a hash in the journal.
 //!
-//! The CLI converts format 1, and [`specification`] migrates format 2. Format 4 only adds kinds of log entries. A leader
-//! omits those entries for a format 3 batch, because the other replicas may not understand them.
+//! The current batch format is 4. The CLI converts batches in format 1, and [`specification`] migrates format 2.
+//! Format 4 differs from format 3 only by new kinds of journal entries. A Raft leader omits those entries for a
+//! format 3 batch, because the other replicas may not understand them.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "internal crate: self-explanatory items are not documented")]
@@ -166,8 +170,8 @@ impl BatchStore {
         self.create_with(options, || BatchDir::create(&self.system, &self.dir, specification))
     }
 
-    /// Creates the directory for a batch that lasts only as long as this process. The batch has no log, and cannot be
-    /// listed or resumed.
+    /// Creates the directory for a batch that lasts only as long as this process. The batch has no journal, and cannot
+    /// be listed or resumed. See [`BatchDir::secret`] for `secret`.
     pub fn create_ephemeral(&self, secret: u64, options: StateOptions) -> Result<BatchDir, Error> {
         self.create_with(options, || BatchDir::create_ephemeral(&self.system, &self.dir, secret))
     }
@@ -217,8 +221,8 @@ impl BatchStore {
     /// Fails if the batch is unreadable, detached or in use by another process.
     pub fn open(&self, batch: &StoredBatch, convert: LegacyConverter<'_>) -> Result<OpenedBatch, Error> {
         let opened = self.open_for_transfer(batch, convert)?;
-        // Check while holding the batch lock. A handover takes its own lock first and then checks the batch lock, so at
-        // least one side sees the other.
+        // Check for a handover (`titan detach`) only now, while holding the batch lock. A handover takes its own lock
+        // first and then checks the batch lock, so at least one of the two processes sees the other's lock.
         match lock::handover_holder(&batch.path) {
             Some(holder) => Err(Error::usage(format!("batch {} is being detached by {holder}", batch.id))),
             None if DetachRecord::read(&batch.path).is_some() => {
@@ -230,7 +234,7 @@ impl BatchStore {
         }
     }
 
-    /// Opens a batch without becoming its manager: to hand it over, or to download its results.
+    /// Opens a batch without becoming its manager: to hand it over to its hosts, or to download its results from them.
     pub fn open_for_transfer(&self, batch: &StoredBatch, convert: LegacyConverter<'_>) -> Result<OpenedBatch, Error> {
         BatchDir::open(&self.system, &batch.id, &batch.path, convert)
     }
@@ -243,8 +247,8 @@ impl BatchStore {
         batches
     }
 
-    /// Returns the batch directories that the current user owns. Other users may have write access to the store, and a
-    /// planted directory could list any of this user's files for cleanup.
+    /// Returns the batch directories that the current user owns. Other users may have write access to the store. They
+    /// could plant a directory that lists this user's files as its temporary files, which pruning would then delete.
     fn batch_dirs(&self) -> impl Iterator<Item = (BatchId, PathBuf)> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let batch_dirs = entries.filter_map(|entry| Some((BatchId::parse(entry.file_name().to_str()?)?, entry.path())));
@@ -254,8 +258,8 @@ impl BatchStore {
     /// Finds a batch by its ID, its name or a unique ID prefix.
     pub fn resolve(&self, query: &str) -> Result<StoredBatch, Error> {
         let batches = self.list();
-        if let Some(exact) = batches.iter().find(|batch| batch.id.as_str() == query) {
-            return Ok(exact.clone());
+        if let Some(exact_match) = batches.iter().find(|batch| batch.id.as_str() == query) {
+            return Ok(exact_match.clone());
         }
         let prefix_matches: Vec<&StoredBatch> =
             batches.iter().filter(|batch| batch.id.as_str().starts_with(query)).collect();
@@ -265,7 +269,7 @@ impl BatchStore {
         let best_name_match = || name_matches().find(|batch| batch.is_running()).or_else(|| name_matches().next());
         match (&prefix_matches[..], best_name_match()) {
             (_, Some(batch)) => Ok(batch.clone()),
-            ([only], None) if !query.is_empty() => Ok((*only).clone()),
+            ([only_match], None) if !query.is_empty() => Ok((*only_match).clone()),
             ([_, _, ..], None) if !query.is_empty() => {
                 let ids: Vec<&str> = prefix_matches.iter().map(|batch| batch.id.as_str()).collect();
                 let message = format!("'{}' matches more than one batch: {}", printable(query), ids.join(", "));
@@ -296,12 +300,14 @@ impl StoredBatch {
     pub fn is_running(&self) -> bool {
         match BatchOwner::detect(&self.path) {
             BatchOwner::Process(_) | BatchOwner::Handover(_) => true,
-            BatchOwner::Hosts(_) => DetachRecord::cached_status(&self.path).is_none_or(|status| status.end.is_none()),
+            BatchOwner::Hosts(_) => {
+                DetachRecord::cached_progress(&self.path).is_none_or(|progress| progress.end_marker.is_none())
+            }
             BatchOwner::Unowned => false,
         }
     }
 
-    /// Reads the batch's specification, without taking its lock.
+    /// Reads the batch's specification, without taking the batch lock.
     pub fn specification(&self, convert: LegacyConverter<'_>) -> Result<BatchSpecification, Error> {
         BatchSpecification::read(&self.path, convert)
     }
@@ -347,8 +353,8 @@ impl StoredBatch {
         format!("titan {subcommand}{batch_dir_option} {}", self.id)
     }
 
-    /// Returns the batch file that the batch was created from, if any. `convert` extracts it from a legacy
-    /// specification.
+    /// Describes the batch file (the input of `titan batch`) that the batch was created from, if any. `convert`
+    /// extracts that information from a specification that an older release wrote.
     pub fn batch_file_info(&self, convert: impl Fn(&[u8]) -> Option<BatchFileInfo>) -> Option<BatchFileInfo> {
         specification::read_batch_file_info(&self.path, convert)
     }

@@ -11,7 +11,7 @@ use titan_config::paths::error_with_path;
 
 /// The file that is locked by the process that has the batch open.
 const LOCK_FILE: &str = "lock";
-/// The file that `titan detach` locks during a handover.
+/// The file that `titan detach` locks while it hands the batch over to its hosts.
 const HANDOVER_LOCK_FILE: &str = "handover";
 
 /// How long to wait for a lock whose holder cannot be identified.
@@ -46,8 +46,8 @@ pub(super) struct ExclusiveLock(File);
 impl ExclusiveLock {
     /// Acquires the lock, or returns its current holder.
     ///
-    /// Calls `wait` between attempts while readers hold a shared lock, or while a new holder has not written its
-    /// identity yet.
+    /// Calls `wait` and tries again while another process probes the lock by briefly taking a shared lock, or while a
+    /// new holder has not written its identity yet.
     fn acquire(path: &Path, mut wait: impl FnMut()) -> io::Result<Result<Self, LockHolder>> {
         let mut file = open_lock_file(path)?;
         let deadline = Instant::now() + ACQUIRE_TIMEOUT;
@@ -83,8 +83,8 @@ pub(super) fn lock_batch(batch_dir: &Path) -> io::Result<Result<ExclusiveLock, L
     ExclusiveLock::acquire(&batch_dir.join(LOCK_FILE), || thread::sleep(RETRY_INTERVAL))
 }
 
-/// The lock that is held during a handover. It prevents other processes from resuming or detaching the batch, and keeps
-/// a paused manager paused.
+/// The lock that is held during a handover. It prevents other processes from resuming or detaching the batch. A manager
+/// that has paused for the handover stays paused while this lock is held.
 #[derive(Debug)]
 pub struct HandoverLock {
     path: PathBuf,
@@ -133,6 +133,7 @@ fn current_holder(path: &Path) -> Option<LockHolder> {
     }
 }
 
+/// Parses the `PID HOST` text of a lock file.
 fn read_holder(lock: &mut File) -> LockHolder {
     let mut text = String::new();
     let _ = lock.take(1_000).read_to_string(&mut text);
@@ -140,8 +141,8 @@ fn read_holder(lock: &mut File) -> LockHolder {
     LockHolder { pid: pid.parse().unwrap_or(0), host: titan_config::text::printable(host) }
 }
 
-/// Acquires the lock of a batch that no process has open. Returns `None` if the batch's process died before creating
-/// the lock file. Fails if the lock is held or its state cannot be determined.
+/// Acquires the lock of a batch that no process has open. Returns `None` if there is no lock file, because the batch's
+/// process died before creating it. Fails if the lock is held or its state cannot be determined.
 pub(super) fn lock_if_abandoned(batch_dir: &Path) -> io::Result<Option<File>> {
     // On NFS a file can be locked exclusively only if it was opened for writing.
     match File::options().read(true).write(true).open(batch_dir.join(LOCK_FILE)) {
@@ -156,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shared_lock_with_stale_name_is_not_reported_as_holder() {
+    fn shared_lock_with_stale_identity_is_not_reported_as_holder() {
         let batch_dir = tempfile::tempdir().unwrap();
         let path = batch_dir.path().join(LOCK_FILE);
         fs::write(&path, "4242 killed").unwrap();
@@ -167,11 +168,11 @@ mod tests {
     }
 
     #[test]
-    fn acquire_waits_for_new_holder_to_write_its_name() {
+    fn acquire_waits_for_new_holder_to_write_its_identity() {
         let batch_dir = tempfile::tempdir().unwrap();
         let path = batch_dir.path().join(LOCK_FILE);
-        let winner = open_lock_file(&path).unwrap();
-        winner.lock().unwrap();
+        let new_holder = open_lock_file(&path).unwrap();
+        new_holder.lock().unwrap();
         let result = ExclusiveLock::acquire(&path, || fs::write(&path, "4242 laptop").unwrap()).unwrap();
         assert_eq!(result.unwrap_err(), LockHolder { pid: 4242, host: "laptop".to_owned() });
     }
@@ -180,7 +181,7 @@ mod tests {
     fn drop_unlocks_despite_inherited_descriptor() {
         let batch_dir = tempfile::tempdir().unwrap();
         let lock = lock_batch(batch_dir.path()).unwrap().unwrap();
-        let _inherited = lock.0.try_clone().unwrap();
+        let _inherited_descriptor = lock.0.try_clone().unwrap();
         drop(lock);
         assert_eq!(batch_holder(batch_dir.path()), None);
     }

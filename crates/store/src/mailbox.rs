@@ -1,4 +1,5 @@
-//! Delivers requests to the process that runs a batch, using files in the batch directory.
+//! Delivers requests from clients to the process that runs a batch (the server), using files in the batch directory.
+//! The server forwards each request to its driver, the event loop that runs the manager.
 //!
 //! Unlike a socket, this also works between machines that share the directory, such as a cluster's login nodes. A
 //! client creates `ID.request`. The server creates `ID.response` and then removes the request. Both files are created
@@ -26,15 +27,17 @@ use crate::system::boxed;
 const MAILBOX_DIR: &str = "requests";
 const REQUEST_EXTENSION: &str = "request";
 const RESPONSE_EXTENSION: &str = "response";
+/// Extension of a request file that is still being written.
 const UNSENT_EXTENSION: &str = "new";
 /// ID prefix of a request that its client keeps locked. Titan 0.3.0 clients do not lock their requests.
 const LOCKED_PREFIX: &str = "locked-";
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CLIENT_POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// How long a finished batch waits for clients to read their responses. A killed client never does.
+/// How long a finished batch waits for clients to read their responses. The wait needs a limit, because a killed client
+/// never reads its response.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of requests that are handled concurrently. Additional requests wait in the directory.
-const MAX_IN_PROGRESS: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 
 /// Creates an empty mailbox. Clients of a previous server notice that their requests were removed, and resend them.
 pub(super) fn create(batch_dir: &Path) -> io::Result<()> {
@@ -46,7 +49,8 @@ pub(super) fn remove(batch_dir: &Path) {
     let _ = fs::remove_dir_all(batch_dir.join(MAILBOX_DIR));
 }
 
-/// Returns `false` if no process is running the batch, or if that process is a Titan release without a mailbox.
+/// Returns `true` if the batch has a mailbox. It has none if no process is running the batch, or if that process is an
+/// older Titan release.
 pub fn exists(batch_dir: &Path) -> bool {
     batch_dir.join(MAILBOX_DIR).is_dir()
 }
@@ -55,7 +59,7 @@ pub fn exists(batch_dir: &Path) -> bool {
 ///
 /// Waiting for the clients matters because a request may have stopped the batch, and the mailbox is removed right
 /// afterward.
-pub async fn serve_during<T>(batch_dir: &Path, driver: RequestSender, run: impl Future<Output = T>) -> T {
+pub async fn serve_during<T>(batch_dir: &Path, request_sender: RequestSender, run: impl Future<Output = T>) -> T {
     let run_and_drain = async {
         let outcome = run.await;
         let is_in_use = || fs::read_dir(batch_dir.join(MAILBOX_DIR)).is_ok_and(|mut files| files.next().is_some());
@@ -67,27 +71,27 @@ pub async fn serve_during<T>(batch_dir: &Path, driver: RequestSender, run: impl 
     };
     tokio::select! {
         outcome = run_and_drain => outcome,
-        never = serve(batch_dir, driver) => match never {},
+        never = serve(batch_dir, request_sender) => match never {},
     }
 }
 
 /// Passes requests to the driver until the future is dropped.
-pub(crate) async fn serve(batch_dir: &Path, driver: RequestSender) -> Infallible {
+pub(crate) async fn serve(batch_dir: &Path, request_sender: RequestSender) -> Infallible {
     let mut handlers = JoinSet::new();
     let mut in_progress = SortedSet::new();
-    let mut busy_until = Instant::now();
+    let mut fast_poll_until = Instant::now();
     loop {
-        // Poll faster right after a request, because a ping is usually followed by another request.
-        let interval = if Instant::now() < busy_until { CLIENT_POLL_INTERVAL } else { SERVER_POLL_INTERVAL };
+        // Poll faster right after a request, because a client often pings the server and then sends its actual request.
+        let interval = if Instant::now() < fast_poll_until { CLIENT_POLL_INTERVAL } else { SERVER_POLL_INTERVAL };
         tokio::select! {
             Some(Ok(path)) = handlers.join_next() => {
                 in_progress.remove(&path);
-                busy_until = Instant::now() + SERVER_POLL_INTERVAL;
+                fast_poll_until = Instant::now() + SERVER_POLL_INTERVAL;
             }
             () = sleep(interval) => {
                 for path in pending_requests(batch_dir) {
-                    if in_progress.len() < MAX_IN_PROGRESS && in_progress.insert(path.clone()) {
-                        handlers.spawn(boxed(handle_request(path, driver.clone())));
+                    if in_progress.len() < MAX_CONCURRENT_REQUESTS && in_progress.insert(path.clone()) {
+                        handlers.spawn(boxed(handle_request(path, request_sender.clone())));
                     }
                 }
             }
@@ -100,12 +104,13 @@ fn pending_requests(batch_dir: &Path) -> SortedSet<PathBuf> {
     paths.filter(|path| path.extension().is_some_and(|extension| extension == REQUEST_EXTENSION)).collect()
 }
 
-async fn handle_request(path: PathBuf, driver: RequestSender) -> PathBuf {
+/// Handles the request in the file at `path`, and removes that file. Returns `path`, to identify the finished request.
+async fn handle_request(path: PathBuf, request_sender: RequestSender) -> PathBuf {
     let response = match fs::read(&path).map(|bytes| serde_json::from_slice(&bytes)) {
         Ok(Ok(request)) => tokio::select! {
             biased;
             () = async { while !is_withdrawn(&path) { sleep(CLIENT_POLL_INTERVAL).await } } => None,
-            response = driver.call(request) => response,
+            response = request_sender.call(request) => response,
         },
         Ok(Err(_)) => {
             Some(Err(RequestRejection::new("the batch is run by a version of Titan that lacks this request")))
@@ -140,7 +145,8 @@ pub async fn call(batch_dir: &Path, request: &BatchRequest) -> io::Result<Option
     };
     loop {
         sleep(CLIENT_POLL_INTERVAL).await;
-        // Checked first, so that a response written just before the server exits is not missed.
+        // Check this before reading the response, so that a response written just before the server exits is not
+        // missed.
         let is_pending = files.path(REQUEST_EXTENSION).exists() && lock::batch_holder(batch_dir).is_some();
         match fs::read(files.path(RESPONSE_EXTENSION)) {
             Ok(bytes) => return Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -154,7 +160,7 @@ fn write_json(path: &Path, message: &impl Serialize) -> io::Result<()> {
     replace_file(path, &serde_json::to_vec(message)?)
 }
 
-/// The files of one request, removed on drop.
+/// The files of one request, identified by their common path without an extension. They are removed on drop.
 struct RequestFiles(PathBuf);
 
 impl RequestFiles {
@@ -201,12 +207,12 @@ mod tests {
 
     /// Sends a request to a fake driver that replies with `response`, or stops without replying if it is `None`.
     async fn call_driver(batch_dir: &Path, response: Option<BatchResponse>) -> Option<BatchResponse> {
-        let (sender, mut calls) = RequestSender::channel();
+        let (sender, mut receiver) = RequestSender::channel();
         let driver = async {
-            let call = calls.recv().await.unwrap();
-            assert_eq!(call.request, BatchRequest::Cancel);
+            let envelope = receiver.recv().await.unwrap();
+            assert_eq!(envelope.request, BatchRequest::Cancel);
             if let Some(response) = response {
-                call.reply.send(response).unwrap();
+                envelope.reply.send(response).unwrap();
             }
         };
         tokio::select! {
@@ -227,10 +233,12 @@ mod tests {
     #[tokio::test]
     async fn response_is_delivered_when_request_stops_batch() {
         let (batch_dir, _lock) = running_batch();
-        let (sender, mut calls) = RequestSender::channel();
+        let (sender, mut receiver) = RequestSender::channel();
         let server = async {
-            serve_during(batch_dir.path(), sender, async { calls.recv().await.unwrap().reply.send(Ok(())).unwrap() })
-                .await;
+            serve_during(batch_dir.path(), sender, async {
+                receiver.recv().await.unwrap().reply.send(Ok(())).unwrap();
+            })
+            .await;
             remove(batch_dir.path());
         };
         assert_eq!(tokio::join!(call(batch_dir.path(), &BatchRequest::Cancel), server).0.unwrap(), Some(Ok(())));
@@ -257,26 +265,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn killed_clients_request_never_reaches_driver() {
+    async fn request_of_killed_client_never_reaches_driver() {
         let (batch_dir, _lock) = running_batch();
-        let (sender, mut calls) = RequestSender::channel();
+        let (sender, mut receiver) = RequestSender::channel();
         let files = RequestFiles::new(batch_dir.path());
         files.send(&BatchRequest::Cancel).unwrap().unlock().unwrap();
         handle_request(files.path(REQUEST_EXTENSION), sender).await;
-        assert!(calls.recv().await.is_none());
+        assert!(receiver.recv().await.is_none());
         assert_eq!(fs::read_dir(batch_dir.path().join(MAILBOX_DIR)).unwrap().count(), 0);
     }
 
     #[tokio::test]
     async fn queued_request_is_withdrawn_when_client_exits() {
         let (batch_dir, _lock) = running_batch();
-        let (sender, mut calls) = RequestSender::channel();
+        let (sender, mut receiver) = RequestSender::channel();
         let wait_for_withdrawal = async {
-            let mut queued = tokio::select! {
+            let mut envelope = tokio::select! {
                 response = call(batch_dir.path(), &BatchRequest::Cancel) => panic!("{response:?}"),
-                queued = calls.recv() => queued.unwrap(),
+                envelope = receiver.recv() => envelope.unwrap(),
             };
-            queued.reply.closed().await;
+            envelope.reply.closed().await;
         };
         tokio::select! {
             () = wait_for_withdrawal => {}
@@ -287,10 +295,10 @@ mod tests {
     #[tokio::test]
     async fn legacy_client_without_lock_receives_response() {
         let (batch_dir, _lock) = running_batch();
-        let (sender, mut calls) = RequestSender::channel();
+        let (sender, mut receiver) = RequestSender::channel();
         let path = batch_dir.path().join(MAILBOX_DIR).join("1.request");
         write_json(&path, &BatchRequest::Cancel).unwrap();
-        let driver = async { calls.recv().await.unwrap().reply.send(Ok(())).unwrap() };
+        let driver = async { receiver.recv().await.unwrap().reply.send(Ok(())).unwrap() };
         assert!(tokio::join!(handle_request(path, sender), driver).0.with_extension(RESPONSE_EXTENSION).exists());
     }
 

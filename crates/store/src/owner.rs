@@ -21,8 +21,8 @@ pub enum BatchOwner {
 
 impl BatchOwner {
     pub fn detect(batch_dir: &Path) -> Self {
-        // Ownership passes from a process to a handover to the hosts. Checking in the same order cannot miss an owner
-        // during a transition.
+        // Ownership passes from a process to a handover to the hosts. Check them in that order, so that a concurrent
+        // transition cannot make the batch appear unowned.
         let local_owner = lock::batch_holder(batch_dir)
             .map(Self::Process)
             .or_else(|| lock::handover_holder(batch_dir).map(Self::Handover));
@@ -49,11 +49,14 @@ mod tests {
     use super::*;
 
     fn detach(batch_dir: &Path) -> DetachRecord {
-        let replicas = Vec::new();
-        let workers = Vec::new();
-        let ssh = SshOptions::default();
-        let record =
-            DetachRecord { replicas, workers, ssh, secret: 1, adopted_id: None, protocol: DaemonProtocol::Raft };
+        let record = DetachRecord {
+            replicas: Vec::new(),
+            workers: Vec::new(),
+            ssh: SshOptions::default(),
+            secret: 1,
+            adopted_id: None,
+            protocol: DaemonProtocol::Raft,
+        };
         record.write(batch_dir).unwrap();
         record
     }

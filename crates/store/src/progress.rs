@@ -19,14 +19,18 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 /// A snapshot of a batch's progress.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct BatchProgress {
+    /// Total number of tasks.
     pub total: u64,
     /// Whether more tasks may still be added, so that `total` is not final.
     pub is_growing: bool,
+    /// Number of tasks in the SCHEDULED state. The next four fields likewise count the tasks in the states that they
+    /// name.
     pub scheduled: u64,
     pub running: u64,
     pub completed: u64,
     pub failed: u64,
     pub cancelled: u64,
+    /// Number of attempts that were retried.
     pub retries: u64,
     /// Time since the batch was started or resumed.
     #[serde(rename = "seconds")]
@@ -44,8 +48,7 @@ pub struct BatchProgress {
     /// Why tasks are waiting, one phrase per reason.
     #[serde(rename = "waits")]
     pub wait_reasons: Vec<String>,
-    /// Why the batch currently cannot finish, including how long that will last and how to avoid it. Also listed in
-    /// `wait_reasons`.
+    /// Why the batch currently cannot make progress, as a message for the user. Also listed in `wait_reasons`.
     #[serde(rename = "blocked", default, skip_serializing_if = "Option::is_none")]
     pub blocked_reason: Option<String>,
     /// The state of the Raft group, if the batch is detached.
@@ -54,7 +57,8 @@ pub struct BatchProgress {
     pub failures: Vec<FailureSummary>,
     /// The outcome of a finished batch whose results are still on its hosts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub end: Option<EndMarker>,
+    #[serde(rename = "end")]
+    pub end_marker: Option<EndMarker>,
 }
 
 /// The state of a detached batch's manager replicas.
@@ -62,7 +66,7 @@ pub struct BatchProgress {
 pub struct RaftGroupProgress {
     pub leader: Option<String>,
     pub has_quorum: bool,
-    /// The replicas that are not participating, as (name, reason) pairs.
+    /// The manager replicas that are not participating, as (host name, reason) pairs.
     #[serde(rename = "missing")]
     pub unavailable: Vec<(String, String)>,
 }
@@ -71,7 +75,9 @@ pub struct RaftGroupProgress {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WorkerProgress {
     pub host: String,
+    /// The name of the host's state, such as `healthy` or `draining`.
     pub state: String,
+    /// Number of tasks that completed on this host.
     pub completed: u64,
     /// Number of failures on this host that were not caused by a task.
     #[serde(default)]
@@ -79,6 +85,7 @@ pub struct WorkerProgress {
     /// Bytes sent to and received from the host.
     #[serde(default)]
     pub traffic: HostTraffic,
+    /// The host's last error, if the host is unavailable.
     pub reason: Option<String>,
     pub running: Vec<TaskProgress>,
 }
@@ -90,7 +97,7 @@ pub struct ServiceReplicaProgress {
     pub service: String,
     /// The replica's number, starting at 1.
     pub replica: u32,
-    /// `ready`, or the state of the replica's task.
+    /// One of `waiting`, `starting`, `ready`, `ended` and `FAILED`.
     pub state: String,
     pub host: Option<String>,
     /// The replica's address, if it is ready.
@@ -105,10 +112,13 @@ pub struct ServiceReplicaProgress {
 /// The most recent output of a service replica.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServiceLogTail {
+    /// The service's job ID.
     pub job: u32,
+    /// The index of the replica's task within the job.
     pub task: u32,
     /// Length of the current log file. It only grows until the log is rotated.
-    pub bytes: u64,
+    #[serde(rename = "bytes")]
+    pub file_bytes: u64,
     /// The last bytes of the log. Invalid UTF-8 is replaced with question marks.
     #[serde(rename = "end")]
     pub tail: String,
@@ -117,10 +127,13 @@ pub struct ServiceLogTail {
 /// A running attempt of a task.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct TaskProgress {
+    /// The job's ID.
     pub job: u32,
+    /// The task's index within the job.
     pub task: u32,
     /// The task's display name.
     pub label: String,
+    /// The attempt's ID, as text.
     pub attempt: String,
     /// How long the task has been running.
     #[serde(rename = "seconds")]
@@ -131,10 +144,12 @@ pub struct TaskProgress {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct FailureSummary {
     pub reason: String,
+    /// The state of the tasks: `FAILED` or `CANCELLED`.
     pub state: String,
     pub count: u64,
     /// The labels of the first few tasks in the group.
-    pub tasks: Vec<String>,
+    #[serde(rename = "tasks")]
+    pub task_labels: Vec<String>,
 }
 
 impl BatchProgress {
@@ -153,17 +168,17 @@ impl BatchProgress {
     }
 
     /// Returns a journal entry for each attempt that was running in the last snapshot written by a killed process.
-    /// `hosts` lists the batch's host names in ID order.
-    pub fn orphaned_attempt_entries(batch_dir: &Path, hosts: &[String]) -> Vec<JournalEntry> {
-        let modified = fs::metadata(progress_path(batch_dir)).and_then(|metadata| metadata.modified()).ok();
+    /// `host_names` is indexed by host ID.
+    pub fn orphaned_attempt_entries(batch_dir: &Path, host_names: &[String]) -> Vec<JournalEntry> {
+        let modified_at = fs::metadata(progress_path(batch_dir)).and_then(|metadata| metadata.modified()).ok();
         let at_ms =
-            modified.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).map(|time| time.as_millis());
+            modified_at.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok()).map(|time| time.as_millis());
         let (Some(at_ms), Some(progress)) = (at_ms, Self::read(batch_dir)) else { return Vec::new() };
         let to_entry = |worker: &WorkerProgress, task: &TaskProgress| {
             let event = TimelineEvent::AttemptOrphaned {
                 task: TaskId { job: JobId(task.job), index: task.task },
                 attempt: AttemptId::parse(&task.attempt)?,
-                host: HostId(hosts.iter().position(|host| *host == worker.host)? as u32),
+                host: HostId(host_names.iter().position(|host| *host == worker.host)? as u32),
                 ran_ms: (task.elapsed_seconds * 1e3) as u64,
             };
             Some(JournalEntry::Timeline { event, at_ms: at_ms as u64 })

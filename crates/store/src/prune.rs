@@ -17,7 +17,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_COMPLETED_BATCHES: usize = 100;
 /// How long failed and cancelled batches are retained.
 const UNSUCCESSFUL_RETENTION: Duration = DAY.saturating_mul(30);
-/// How long resumable batches are retained.
+/// How long unfinished batches, which can still be resumed, are retained.
 const UNFINISHED_RETENTION: Duration = DAY.saturating_mul(90);
 
 /// Determines how long a batch is retained.
@@ -27,17 +27,19 @@ enum RetentionClass {
     NeverStarted,
     Unfinished,
     Completed,
+    /// The batch failed or was cancelled.
     Unsuccessful,
 }
 
 /// Removes expired batches and the temporary files of killed processes. The caller must hold the store lock.
 pub(super) fn prune_batches(store: &BatchStore, options: StateOptions) {
-    let mut completed: Vec<(Duration, std::path::PathBuf)> = Vec::new();
+    let mut completed_batches: Vec<(Duration, std::path::PathBuf)> = Vec::new();
     for (id, path) in store.batch_dirs() {
+        // Skip batches that another process has open.
         let Ok(_lock) = lock_if_abandoned(&path) else { continue };
         remove_stale_temp_files(&path, &id);
         let class = classify(&path);
-        let age = idle_time(&path);
+        let age = batch_age(&path);
         let retention = match class {
             RetentionClass::NeverStarted => Duration::ZERO,
             RetentionClass::Unfinished => UNFINISHED_RETENTION,
@@ -47,11 +49,11 @@ pub(super) fn prune_batches(store: &BatchStore, options: StateOptions) {
         if age >= retention {
             let _ = fs::remove_dir_all(&path);
         } else if class == RetentionClass::Completed {
-            completed.push((age, path));
+            completed_batches.push((age, path));
         }
     }
-    titan_collections::sort(&mut completed);
-    for (_, path) in completed.iter().skip(MAX_COMPLETED_BATCHES) {
+    titan_collections::sort(&mut completed_batches);
+    for (_, path) in completed_batches.iter().skip(MAX_COMPLETED_BATCHES) {
         let _ = fs::remove_dir_all(path);
     }
 }
@@ -68,11 +70,11 @@ fn classify(batch_dir: &Path) -> RetentionClass {
     }
 }
 
-/// Returns the time since the batch's journal or end marker was last modified.
-fn idle_time(batch_dir: &Path) -> Duration {
-    let modified = |file: &str| fs::metadata(batch_dir.join(file)).and_then(|metadata| metadata.modified()).ok();
+/// Returns a batch's age, which is the time since its journal or end marker was last modified.
+fn batch_age(batch_dir: &Path) -> Duration {
+    let modified_at = |file: &str| fs::metadata(batch_dir.join(file)).and_then(|metadata| metadata.modified()).ok();
     let last_modified =
-        modified(end_marker::END_MARKER_FILE).into_iter().chain(modified(super::journal::JOURNAL_FILE)).max();
+        modified_at(end_marker::END_MARKER_FILE).into_iter().chain(modified_at(super::journal::JOURNAL_FILE)).max();
     #[expect(clippy::disallowed_methods, reason = "retention periods are measured in wall-clock time")]
     let now = SystemTime::now();
     last_modified.and_then(|last_modified| now.duration_since(last_modified).ok()).unwrap_or_default()
@@ -91,7 +93,7 @@ mod tests {
         let batch_dir = store_dir.join(id);
         fs::create_dir(&batch_dir).unwrap();
         #[expect(clippy::disallowed_methods, reason = "backdates file modification times")]
-        let modified = SystemTime::now() - age;
+        let modified_at = SystemTime::now() - age;
         let mut files = vec![("lock", String::new()), ("journal", "x".repeat(20))];
         let completion = BatchCompletion { reason: FinishReason::Done, completed: 1, failed: 0, cancelled: 0 };
         let marker_json =
@@ -99,7 +101,7 @@ mod tests {
         files.extend(state.map(|state| ("ended", marker_json(state))));
         for (name, text) in files {
             fs::write(batch_dir.join(name), text).unwrap();
-            File::options().write(true).open(batch_dir.join(name)).unwrap().set_modified(modified).unwrap();
+            File::options().write(true).open(batch_dir.join(name)).unwrap().set_modified(modified_at).unwrap();
         }
     }
 
@@ -118,10 +120,10 @@ mod tests {
         }
         let store = BatchStore::new(temp_dir.path());
         let new_batch = create_test_batch(temp_dir.path());
-        let mut remaining: Vec<_> = store.batch_dirs().map(|(id, _)| id.to_string()).collect();
-        remaining.retain(|id| id != new_batch.id().as_str());
-        remaining.sort();
-        assert_eq!(remaining, ["cancelled1", "completed1", "failed1", "unfinished1"]);
+        let mut remaining_ids: Vec<_> = store.batch_dirs().map(|(id, _)| id.to_string()).collect();
+        remaining_ids.retain(|id| id != new_batch.id().as_str());
+        remaining_ids.sort();
+        assert_eq!(remaining_ids, ["cancelled1", "completed1", "failed1", "unfinished1"]);
     }
 
     #[test]
@@ -133,8 +135,8 @@ mod tests {
         }
         let store = BatchStore::new(temp_dir.path());
         prune_batches(&store, StateOptions::default());
-        let mut remaining: Vec<_> = store.batch_dirs().map(|(id, _)| id.to_string()).collect();
-        remaining.sort();
-        assert_eq!((remaining.len(), remaining.last().unwrap().as_str()), (MAX_COMPLETED_BATCHES, "b0099"));
+        let mut remaining_ids: Vec<_> = store.batch_dirs().map(|(id, _)| id.to_string()).collect();
+        remaining_ids.sort();
+        assert_eq!((remaining_ids.len(), remaining_ids.last().unwrap().as_str()), (MAX_COMPLETED_BATCHES, "b0099"));
     }
 }

@@ -1,7 +1,8 @@
 //! Requests from clients to a batch's manager, whether it runs locally or on the hosts.
 //!
-//! The driver validates a request, appends it to the log, and replies once it is committed. To add a request, add a
-//! variant here and handle it in `driver/requests.rs`; no transport needs to change.
+//! The driver (the event loop that runs the manager) validates a request, appends it to the journal, and replies once
+//! it is committed. To add a request, add a variant here and handle it in the engine's `driver/requests.rs`; no
+//! transport needs to change.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -15,7 +16,7 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Capacity of the driver's request queue.
 const MAX_QUEUED_REQUESTS: usize = 16;
-/// Maximum sum of [`encoded_row_bytes`] in one request. A request must fit into a single log record.
+/// Maximum sum of [`encoded_row_bytes`] in one request. A request must fit into a single journal record.
 pub const MAX_REQUEST_BYTES: usize = 768 << 10;
 
 /// Returns the encoded size of the values of one added task.
@@ -32,10 +33,10 @@ pub enum BatchRequest {
     Cancel,
     /// Starts a rolling update of each service that differs from its running version.
     UpdateServices(Vec<ServiceUpdate>),
-    /// First step of a handover: reads all remaining values into the log.
+    /// First step of handing the batch over to its hosts: reads all remaining task values into the journal.
     ReadAllValues,
-    /// Second step of a handover: waits for running tasks to finish, except on `adopted_hosts`, then pauses until the
-    /// handover is committed or abandoned.
+    /// Second step of a handover: waits for running tasks to finish, then pauses until the handover is committed or
+    /// abandoned. Tasks on `adopted_hosts` are not awaited, because the next manager takes them over while they run.
     Pause { adopted_hosts: Vec<String> },
     /// Applies an action to the running batch. A request whose ID was already applied is ignored.
     Control { id: RequestId, action: ControlAction },
@@ -51,22 +52,26 @@ pub enum ControlAction {
     CancelTasks(Vec<String>),
     /// Retries the given failed tasks, or all failed tasks if the list is empty.
     Retry(Vec<String>),
+    /// Stops starting new tasks.
     Pause,
     Unpause,
+    /// Stops starting new tasks on the named hosts.
     Drain(Vec<String>),
     Undrain(Vec<String>),
-    /// Declares hosts dead.
+    /// Declares the named hosts dead.
     Down(Vec<String>),
+    /// Sets the number of slots of the named hosts.
     Slots {
         hosts: Vec<String>,
         slots: u32,
     },
-    /// Adds a host. For a detached batch, `daemon` describes how the manager replicas reach it.
+    /// Adds a host. For a detached batch, `daemon` is an encoded description of how the manager replicas reach the
+    /// host's daemon.
     AddHost {
         host: Box<Host>,
         daemon: Vec<u8>,
     },
-    /// Adds one task per row to a map.
+    /// Adds one task per row to a `titan map` batch.
     AddValues(Vec<ValueRow>),
 }
 

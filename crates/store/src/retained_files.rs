@@ -5,7 +5,7 @@ use std::path::Path;
 use sha2::{Digest, Sha256};
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
-use titan_manager::journal::{JobName, JournalEntry, TimelineEvent, WasteReason};
+use titan_manager::journal::{JobDisplayInfo, JournalEntry, TimelineEvent, WasteReason};
 use titan_manager::{ManagerRecord, TaskLifecycle};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
@@ -13,45 +13,48 @@ use titan_spec::batch::Job;
 
 use super::view;
 
-/// Returns the key under which hosts retain a batch's files. The key is a hash, so it does not reveal the batch's
-/// secret.
-pub fn retention_key(secret: u64) -> u64 {
-    let hash = Sha256::new().chain_update("kept").chain_update(secret.to_le_bytes()).finalize();
+/// Returns the key under which hosts retain a batch's files. The key is a hash, so it does not reveal `batch_secret`.
+pub fn retention_key(batch_secret: u64) -> u64 {
+    let hash = Sha256::new().chain_update("kept").chain_update(batch_secret.to_le_bytes()).finalize();
     u64::from_le_bytes(*hash.first_chunk().expect("a SHA-256 hash has at least 8 bytes"))
 }
 
 /// Returns a task's label for use in file names: `BATCH-NUMBER`, or `BATCH-JOB-NUMBER` if the batch has several jobs.
-pub fn file_label(batch_id: &str, jobs: &[JobName], task: TaskId) -> String {
+pub fn file_label(batch_id: &str, jobs: &[JobDisplayInfo], task: TaskId) -> String {
     let label = view::task_label(jobs, task);
-    // The tasks of a kernel run share one output, so drop the "(2 of 4)" suffix.
-    let run_label =
-        label.strip_suffix(')').and_then(|label| label.rsplit_once(" (")).map_or(&*label, |(run_label, _)| run_label);
-    format!("{batch_id}-{}", run_label.replace([' ', '/'], "-"))
+    // A label that ends like "(2 of 4)" belongs to a group of kernel tasks. The group shares one output, so drop that
+    // suffix.
+    let group_label = label
+        .strip_suffix(')')
+        .and_then(|label| label.rsplit_once(" ("))
+        .map_or(&*label, |(group_label, _)| group_label);
+    format!("{batch_id}-{}", group_label.replace([' ', '/'], "-"))
 }
 
 /// The retained files that hosts have reported. A host that lost its connection may have unreported ones.
 #[derive(Debug, Default)]
 pub struct RetainedFileIndex {
-    pub jobs: Vec<JobName>,
+    pub jobs: Vec<JobDisplayInfo>,
     /// Each report, with the name of its host.
     pub reports: Vec<(String, RetainedFiles)>,
-    /// The attempt that completed each task.
+    /// For each completed task, the attempt that completed it, or `None` if no attempt is recorded.
     completing_attempts: SortedMap<TaskId, Option<AttemptId>>,
     /// The attempt whose outputs were last received, for each task.
     pub received_attempts: SortedMap<TaskId, AttemptId>,
     /// Tasks that had an attempt on an agent that was lost. Such an attempt may have left unreported files.
     lost_tasks: SortedSet<TaskId>,
-    /// Jobs that use checkpoints. Each of their attempts continues the previous one, so no attempt is superseded.
+    /// Jobs that use checkpoints. In these jobs, an attempt continues the work of the previous one, so it does not make
+    /// the previous attempt's files obsolete.
     checkpointed_jobs: SortedSet<JobId>,
 }
 
 /// Totals over a set of retained files.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct RetainedFileTotals {
-    pub tasks: u64,
-    pub files: u64,
-    pub bytes: u64,
-    pub hosts: SortedSet<String>,
+    pub task_count: u64,
+    pub file_count: u64,
+    pub total_bytes: u64,
+    pub host_names: SortedSet<String>,
     /// The path of one large file, to show as an example.
     pub example_path: String,
 }
@@ -63,7 +66,9 @@ impl RetainedFileIndex {
         // An agent resends its recent reports to a new manager, so deduplicate them by attempt.
         let mut reported_attempts = SortedSet::new();
         view::read_journal(batch_dir, |entry| match entry {
-            JournalEntry::ManagerStarted { hosts, jobs, .. } => (host_names, index.jobs) = (hosts, jobs),
+            JournalEntry::ManagerStarted { host_names: initial_host_names, jobs, .. } => {
+                (host_names, index.jobs) = (initial_host_names, jobs);
+            }
             JournalEntry::HostAdded(host) => drop(host.add_to(&mut host_names)),
             JournalEntry::Timeline { event: TimelineEvent::FilesRetained { host, files }, .. }
                 if reported_attempts.insert(files.attempt) =>
@@ -75,8 +80,8 @@ impl RetainedFileIndex {
             {
                 index.completing_attempts.insert(outcome.task, outcome.attempt);
             }
-            JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted), .. } => {
-                index.received_attempts.insert(accepted.task, accepted.attempt);
+            JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted_result), .. } => {
+                index.received_attempts.insert(accepted_result.task, accepted_result.attempt);
             }
             JournalEntry::Timeline {
                 event: TimelineEvent::AttemptWasted { task, reason: WasteReason::Lost, .. },
@@ -105,15 +110,15 @@ impl RetainedFileIndex {
     }
 
     /// Returns the number of completed, checkpointed tasks whose earlier attempts may have left files on a host.
-    pub fn resumed_task_count(&self) -> u64 {
-        let reported = self
+    pub fn checkpoint_resumed_task_count(&self) -> u64 {
+        let earlier_attempt_reports = self
             .reports
             .iter()
             .filter(|(_, report)| self.was_completed_by_another_attempt(report.task, report.attempt));
-        let lost = self.lost_tasks.iter().filter(|task| self.completing_attempts.contains_key(task));
-        let tasks = reported
+        let completed_lost_tasks = self.lost_tasks.iter().filter(|task| self.completing_attempts.contains_key(task));
+        let tasks = earlier_attempt_reports
             .map(|(_, report)| &report.task)
-            .chain(lost)
+            .chain(completed_lost_tasks)
             .filter(|task| self.checkpointed_jobs.contains(&task.job));
         tasks.collect::<SortedSet<_>>().len() as u64
     }
@@ -122,13 +127,14 @@ impl RetainedFileIndex {
     pub fn totals(&self, is_selected: impl Fn(&str) -> bool) -> RetainedFileTotals {
         let reports = self.reports.iter().filter(|(host, _)| is_selected(host));
         let current_reports = || reports.clone().filter(|(_, report)| !self.is_superseded(report.task, report.attempt));
-        let largest = current_reports().min_by_key(|(_, report)| (std::cmp::Reverse(report.bytes), report.task));
+        let largest_report =
+            current_reports().min_by_key(|(_, report)| (std::cmp::Reverse(report.total_bytes), report.task));
         RetainedFileTotals {
-            tasks: current_reports().map(|(_, report)| report.task).collect::<SortedSet<_>>().len() as u64,
-            files: current_reports().fold(0, |sum, (_, report)| report.files.saturating_add(sum)),
-            bytes: current_reports().fold(0, |sum, (_, report)| report.bytes.saturating_add(sum)),
-            hosts: current_reports().map(|(host, _)| host.clone()).collect(),
-            example_path: largest.map(|(_, report)| report.largest_path.clone()).unwrap_or_default(),
+            task_count: current_reports().map(|(_, report)| report.task).collect::<SortedSet<_>>().len() as u64,
+            file_count: current_reports().fold(0, |sum, (_, report)| report.file_count.saturating_add(sum)),
+            total_bytes: current_reports().fold(0, |sum, (_, report)| report.total_bytes.saturating_add(sum)),
+            host_names: current_reports().map(|(host, _)| host.clone()).collect(),
+            example_path: largest_report.map(|(_, report)| report.largest_path.clone()).unwrap_or_default(),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Service logs, stored in the batch directory. Each replica has a current file and one rotated file, both of bounded
-//! size.
+//! Service logs, stored in the batch directory. Each replica of a service runs as a task, and is identified by its task
+//! ID. It has a current log file and one rotated file, both of bounded size.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -45,13 +45,14 @@ impl ServiceLogWriter {
         file.write_all(&[gap_notice.as_bytes(), text].concat())
     }
 
+    /// Opens a replica's current log file, after rotating it if it is full. Returns the file and its length.
     fn open_or_rotate(&self, task: TaskId) -> io::Result<(File, u64)> {
         fs::create_dir_all(&self.dir)?;
-        let [older, newer] = log_paths_in(&self.dir, task);
-        if fs::metadata(&newer).is_ok_and(|metadata| metadata.len() >= MAX_FILE_BYTES) {
-            fs::rename(&newer, older)?;
+        let [rotated_path, current_path] = log_paths_in(&self.dir, task);
+        if fs::metadata(&current_path).is_ok_and(|metadata| metadata.len() >= MAX_FILE_BYTES) {
+            fs::rename(&current_path, rotated_path)?;
         }
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(newer)?;
+        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(current_path)?;
         let file_bytes = file.metadata()?.len();
         Ok((file, file_bytes))
     }
@@ -66,14 +67,14 @@ pub fn log_paths(batch_dir: &Path, task: TaskId) -> [PathBuf; 2] {
 pub fn read_tails(batch_dir: &Path, tasks: &[TaskId]) -> Vec<ServiceLogTail> {
     let max_bytes = MAX_TAIL_BYTES.min(MAX_TOTAL_TAIL_BYTES / tasks.len().max(1) as u64);
     let read_tail = |task: &TaskId| {
-        let [(_, older), (file_bytes, newer)] =
+        let [(_, rotated_tail), (file_bytes, current_tail)] =
             log_paths(batch_dir, *task).map(|path| read_file_tail(&path, max_bytes).unwrap_or_default());
-        let bytes_from_older = older.len().min((max_bytes as usize).saturating_sub(newer.len()));
-        let bytes = [&older[older.len() - bytes_from_older..], &newer].concat();
+        let rotated_tail_bytes = rotated_tail.len().min((max_bytes as usize).saturating_sub(current_tail.len()));
+        let bytes = [&rotated_tail[rotated_tail.len() - rotated_tail_bytes..], &current_tail].concat();
         let to_text =
             |chunk: std::str::Utf8Chunk<'_>| format!("{}{}", chunk.valid(), "?".repeat(chunk.invalid().len()));
         let tail = bytes.utf8_chunks().map(to_text).collect();
-        ServiceLogTail { job: task.job.0, task: task.index, bytes: file_bytes, tail }
+        ServiceLogTail { job: task.job.0, task: task.index, file_bytes, tail }
     };
     tasks.iter().map(read_tail).filter(|log| !log.tail.is_empty()).collect()
 }
@@ -102,12 +103,12 @@ mod tests {
     fn tail_spans_rotated_file_and_replaces_invalid_utf8() {
         let batch_dir = tempfile::tempdir().unwrap();
         let task = TaskId { job: JobId(1), index: 0 };
-        let mut logs = ServiceLogWriter::new(batch_dir.path());
-        logs.write(task, &vec![b'x'; MAX_FILE_BYTES as usize], 0).unwrap();
-        logs.write(task, b"caf\xe9\n", 0).unwrap();
+        let mut writer = ServiceLogWriter::new(batch_dir.path());
+        writer.write(task, &vec![b'x'; MAX_FILE_BYTES as usize], 0).unwrap();
+        writer.write(task, b"caf\xe9\n", 0).unwrap();
         let [log] = <[ServiceLogTail; 1]>::try_from(read_tails(batch_dir.path(), &[task, TaskId { index: 1, ..task }]))
             .unwrap();
-        assert_eq!((log.bytes, log.tail.len() as u64), (5, MAX_TAIL_BYTES));
+        assert_eq!((log.file_bytes, log.tail.len() as u64), (5, MAX_TAIL_BYTES));
         assert!(log.tail.ends_with("xxcaf?\n"));
     }
 
@@ -116,14 +117,15 @@ mod tests {
         let batch_dir = tempfile::tempdir().unwrap();
         let task = TaskId { job: JobId(1), index: 0 };
         let chunk = vec![b'x'; 1 << 20];
-        let mut logs = ServiceLogWriter::new(batch_dir.path());
+        let mut writer = ServiceLogWriter::new(batch_dir.path());
         for _ in 0..20 {
-            logs.write(task, &chunk, 0).unwrap();
+            writer.write(task, &chunk, 0).unwrap();
         }
-        logs = ServiceLogWriter::new(batch_dir.path());
-        logs.write(task, b"the end", 7).unwrap();
-        let [older, newer] = log_paths(batch_dir.path(), task).map(|path| fs::read(path).unwrap());
-        assert_eq!(older.len() as u64, MAX_FILE_BYTES);
-        assert!(newer.len() < 8 << 20 && newer.ends_with(b"\n[7 bytes omitted]\nthe end"));
+        writer = ServiceLogWriter::new(batch_dir.path());
+        writer.write(task, b"the end", 7).unwrap();
+        let [rotated_contents, current_contents] =
+            log_paths(batch_dir.path(), task).map(|path| fs::read(path).unwrap());
+        assert_eq!(rotated_contents.len() as u64, MAX_FILE_BYTES);
+        assert!(current_contents.len() < 8 << 20 && current_contents.ends_with(b"\n[7 bytes omitted]\nthe end"));
     }
 }

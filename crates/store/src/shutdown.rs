@@ -27,7 +27,7 @@ pub enum ShutdownReason {
     Hangup,
     Interrupt,
     Terminate,
-    /// The program that runs the batch no longer wants its results.
+    /// The program that embeds Titan no longer needs the batch's results.
     Dropped,
     /// One of Titan's threads panicked.
     Bug,

@@ -3,6 +3,9 @@
 //! The file consists of a magic number, a version byte and two sections: a header for listings, and a body with the
 //! batch itself. Each section is prefixed with its length (u64, little-endian) and its CRC-32. The body is JSON. New
 //! keys have defaults, so files from earlier releases remain readable.
+//!
+//! There are two separate version numbers. The *body version* (the version byte) identifies the body's encoding. The
+//! *batch format* (a key in the body) covers all of the batch's stored data, including its task results.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -24,9 +27,9 @@ use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, RunSpec};
 pub const SPECIFICATION_FILE: &str = "specification";
 /// The first bytes of the file, followed by the version byte.
 const MAGIC: &[u8] = b"TITANSP";
-/// Version of the body's encoding.
+/// The current body version.
 const BODY_VERSION: u8 = 2;
-/// Format version of the stored batch as a whole, including its task results.
+/// The current batch format.
 const BATCH_FORMAT: u8 = 4;
 /// Size of the length and CRC-32 that precede each section.
 const SECTION_PREFIX_BYTES: usize = 12;
@@ -49,15 +52,15 @@ pub struct BatchHeader {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct BatchSpecification {
     pub header: BatchHeader,
-    /// The batch's random secret.
+    /// The random number from which the batch's tokens and keys are derived.
     pub secret: u64,
     pub batch: Batch,
 }
 
-/// The second section of the file.
+/// The second section of the file. `B` is the batch, or the part of it that a reader needs.
 #[derive(Serialize, Deserialize)]
 struct SpecificationBody<B> {
-    /// Absent in format 2.
+    /// The batch format. `None` means format 2, which did not have this key.
     format: Option<u8>,
     secret: u64,
     batch: B,
@@ -66,7 +69,7 @@ struct SpecificationBody<B> {
 /// A specification written by an older Titan release, with its body still encoded.
 #[derive(Debug)]
 pub struct LegacySpecification<'s> {
-    pub version: u8,
+    pub body_version: u8,
     pub header: BatchHeader,
     pub body: &'s [u8],
     pub batch_dir: &'s Path,
@@ -123,11 +126,11 @@ impl BatchSpecification {
                 path.display()
             ))
         };
-        let (version, header, body) = parse_sections(&bytes).ok_or_else(corrupt_error)?;
-        if version < BODY_VERSION {
-            let mut converted = convert(&LegacySpecification { version, header, body, batch_dir })?;
-            migrate_from_format_2(&mut converted.batch);
-            return Ok(converted);
+        let (body_version, header, body) = parse_sections(&bytes).ok_or_else(corrupt_error)?;
+        if body_version < BODY_VERSION {
+            let mut specification = convert(&LegacySpecification { body_version, header, body, batch_dir })?;
+            migrate_from_format_2(&mut specification.batch);
+            return Ok(specification);
         }
         Self::decode(header, body).ok_or_else(corrupt_error)
     }
@@ -136,7 +139,7 @@ impl BatchSpecification {
         let SpecificationBody { format, secret, mut batch } = serde_json::from_slice(body).ok()?;
         match format {
             None => migrate_from_format_2(&mut batch),
-            // Format 4 only adds kinds of log entries.
+            // Format 3 needs no migration, because format 4 only adds kinds of journal entries.
             Some(3 | BATCH_FORMAT) => {}
             Some(_) => return None,
         }
@@ -150,21 +153,21 @@ impl BatchSpecification {
     }
 }
 
-/// Returns the format version of a batch, given the contents of its specification file.
+/// Returns the batch format, given the contents of a specification file.
 pub fn parse_format(bytes: &[u8]) -> Option<u8> {
     Some(serde_json::from_slice::<SpecificationBody<IgnoredAny>>(parse_sections(bytes)?.2).ok()?.format.unwrap_or(2))
 }
 
-/// Makes a format 2 batch keep its original rendering behavior. Format 3 changed the arithmetic, defaults and colors of
-/// renders, and the frame encoding of videos.
+/// Makes a format 2 batch keep its original rendering behavior, by setting the `FORMAT_2` option of its rendering
+/// kernels. Format 3 changed their arithmetic, defaults and colors, and the frame encoding of videos.
 fn migrate_from_format_2(batch: &mut Batch) {
-    let is_render = |kernel: &str| [Mandelbrot.name(), Zoom.name()].contains(&kernel);
+    let is_render_kernel = |kernel: &str| [Mandelbrot.name(), Zoom.name()].contains(&kernel);
     for job in &mut batch.jobs {
         match &mut job.run {
-            RunSpec::Kernel(run) if is_render(&run.kernel) => {
+            RunSpec::Kernel(run) if is_render_kernel(&run.kernel) => {
                 run.options.insert(FORMAT_2.to_owned(), String::new());
             }
-            RunSpec::KernelPerTask { kernel, options } if is_render(kernel) => {
+            RunSpec::KernelPerTask { kernel, options } if is_render_kernel(kernel) => {
                 options.push((FORMAT_2.to_owned(), Template::default()));
             }
             _ => {}
@@ -172,7 +175,8 @@ fn migrate_from_format_2(batch: &mut Batch) {
     }
 }
 
-/// Returns the batch file that the batch was created from, if any. `convert` extracts it from a legacy body.
+/// Describes the batch file (the input of `titan batch`) that the batch was created from, if any. `convert` extracts
+/// that information from a legacy body.
 pub(super) fn read_batch_file_info(
     batch_dir: &Path,
     convert: impl Fn(&[u8]) -> Option<BatchFileInfo>,
@@ -182,8 +186,8 @@ pub(super) fn read_batch_file_info(
         kind: BatchKind,
     }
     let bytes = std::fs::read(batch_dir.join(SPECIFICATION_FILE)).ok()?;
-    let (version, _, body) = parse_sections(&bytes)?;
-    if version < BODY_VERSION {
+    let (body_version, _, body) = parse_sections(&bytes)?;
+    if body_version < BODY_VERSION {
         return convert(body);
     }
     match serde_json::from_slice::<SpecificationBody<BatchKindOnly>>(body).ok()?.batch.kind {
@@ -192,13 +196,13 @@ pub(super) fn read_batch_file_info(
     }
 }
 
-/// Splits a specification file into its version, its decoded header and its encoded body.
+/// Splits a specification file into its body version, its decoded header and its encoded body.
 fn parse_sections(bytes: &[u8]) -> Option<(u8, BatchHeader, &[u8])> {
-    let (version, rest) = bytes.strip_prefix(MAGIC)?.split_first()?;
+    let (body_version, rest) = bytes.strip_prefix(MAGIC)?.split_first()?;
     let (header, rest) = split_section(rest)?;
     let (body, rest) = split_section(rest)?;
-    let is_valid = (1..=BODY_VERSION).contains(version) && rest.is_empty();
-    is_valid.then(|| Some((*version, codec::decode_large(header).ok()?, body)))?
+    let is_valid = (1..=BODY_VERSION).contains(body_version) && rest.is_empty();
+    is_valid.then(|| Some((*body_version, codec::decode_large(header).ok()?, body)))?
 }
 
 /// Splits off the first section and verifies its checksum. Returns the section and the remaining bytes.
@@ -214,14 +218,14 @@ impl BatchHeader {
     /// if the file does not exist.
     pub(super) fn read(batch_dir: &Path) -> Option<(SystemTime, Option<Self>)> {
         let file = File::open(batch_dir.join(SPECIFICATION_FILE)).ok()?;
-        let modified = file.metadata().ok()?.modified().ok()?;
+        let modified_at = file.metadata().ok()?.modified().ok()?;
         let mut bytes = Vec::new();
         let read_result =
             file.take((MAGIC.len() + 1 + SECTION_PREFIX_BYTES + MAX_HEADER_BYTES) as u64).read_to_end(&mut bytes);
         let header = read_result
             .ok()
             .and_then(|_| codec::decode_large(split_section(bytes.strip_prefix(MAGIC)?.get(1..)?)?.0).ok());
-        Some((modified, header))
+        Some((modified_at, header))
     }
 }
 
@@ -246,25 +250,25 @@ mod tests {
     #[test]
     fn large_specification_round_trips() {
         let temp_dir = tempfile::tempdir().unwrap();
-        let large = specification_with_arg(&vec![0xff; 2 << 20]);
-        large.write(temp_dir.path()).unwrap();
-        assert_eq!(BatchSpecification::read(temp_dir.path(), &reject_legacy).unwrap(), large);
+        let specification = specification_with_arg(&vec![0xff; 2 << 20]);
+        specification.write(temp_dir.path()).unwrap();
+        assert_eq!(BatchSpecification::read(temp_dir.path(), &reject_legacy).unwrap(), specification);
         let (_, header) = BatchHeader::read(temp_dir.path()).unwrap();
-        assert_eq!(header, Some(large.header));
+        assert_eq!(header, Some(specification.header));
         assert!(BatchHeader::read(&temp_dir.path().join("none")).is_none());
     }
 
     #[test]
     fn truncated_or_corrupt_specification_is_rejected() {
-        let small = specification_with_arg(b"echo");
-        let encoded = small.encode().unwrap();
-        assert_eq!(BatchSpecification::from_bytes(&encoded), Some(small));
+        let specification = specification_with_arg(b"echo");
+        let encoded = specification.encode().unwrap();
+        assert_eq!(BatchSpecification::from_bytes(&encoded), Some(specification));
         for offset in 0..encoded.len() {
             assert_eq!(BatchSpecification::from_bytes(&encoded[..offset]), None, "truncated at {offset}");
             for bit in 0..8 {
-                let mut corrupt = encoded.clone();
-                corrupt[offset] ^= 1 << bit;
-                assert_eq!(BatchSpecification::from_bytes(&corrupt), None, "bit {bit} of {offset}");
+                let mut corrupt_bytes = encoded.clone();
+                corrupt_bytes[offset] ^= 1 << bit;
+                assert_eq!(BatchSpecification::from_bytes(&corrupt_bytes), None, "bit {bit} of {offset}");
             }
         }
     }

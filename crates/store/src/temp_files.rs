@@ -25,7 +25,7 @@ pub struct TempFileRegistry(Arc<Mutex<TempFileRegistryState>>);
 struct TempFileRegistryState {
     manifest: File,
     paths: SortedSet<PathBuf>,
-    /// Set once the batch has finished. No more paths can be created after that.
+    /// Set by [`TempFileRegistry::remove_all`]. No more paths can be created after that.
     is_closed: bool,
 }
 
@@ -47,9 +47,9 @@ impl TempFileRegistry {
         }
         // The leading NUL terminates a previous entry that a full disk may have truncated.
         state.manifest.write_all(&[b"\0", path.as_os_str().as_bytes(), b"\0"].concat())?;
-        let created = create()?;
+        let value = create()?;
         state.paths.insert(path.to_owned());
-        Ok(created)
+        Ok(value)
     }
 
     /// Stops tracking a path that no longer exists.
@@ -89,6 +89,7 @@ mod tests {
     fn cleanup_removes_only_files_of_killed_batch() {
         let temp_dir = tempfile::tempdir().unwrap();
         let running_batch = create_test_batch(temp_dir.path());
+        // The killed batch has the ID "dead". Only paths whose file names contain that ID are removed.
         let dead_batch_dir = temp_dir.path().join("dead");
         fs::create_dir(&dead_batch_dir).unwrap();
         let owned_file = temp_dir.path().join("tmp-dead");

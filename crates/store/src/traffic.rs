@@ -7,6 +7,7 @@ use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
 /// Traffic totals, keyed by host ID.
 #[derive(Debug, Default)]
 pub struct TrafficTotals {
+    /// Sum of each host's `BytesTransferred` events.
     recorded_traffic: SortedMap<u32, HostTraffic>,
     /// Total size of the results of the tasks that completed on each host.
     result_bytes: SortedMap<u32, u64>,
@@ -22,7 +23,7 @@ impl TrafficTotals {
                 record: ManagerRecord::TaskFinished { outcome, summary: Some(summary) }, ..
             } => {
                 if let Some(host) = outcome.host {
-                    *self.result_bytes.entry(host.0).or_default() += summary.bytes;
+                    *self.result_bytes.entry(host.0).or_default() += summary.size_bytes;
                 }
             }
             _ => {}
@@ -31,18 +32,18 @@ impl TrafficTotals {
 
     /// Returns the bytes sent to a host, or `None` if the journal has no traffic entries. Titan 0.1.0 did not write
     /// any.
-    pub fn sent_bytes(&self, host: u32) -> Option<u64> {
+    pub fn sent_bytes(&self, host_id: u32) -> Option<u64> {
         (!self.recorded_traffic.is_empty())
-            .then(|| self.recorded_traffic.get(&host).map_or(0, |traffic| traffic.sent_bytes))
+            .then(|| self.recorded_traffic.get(&host_id).map_or(0, |traffic| traffic.sent_bytes))
     }
 
     /// Returns the bytes received from a host.
     ///
-    /// The total size of the host's results is a lower bound. It applies if traffic was not recorded, or if the process
-    /// was killed before it recorded the latest traffic.
-    pub fn received_bytes(&self, host: u32) -> u64 {
-        let recorded_bytes = self.recorded_traffic.get(&host).map_or(0, |traffic| traffic.received_bytes);
-        recorded_bytes.max(self.result_bytes.get(&host).copied().unwrap_or(0))
+    /// The recorded traffic is too low if the journal has no traffic entries, or if the process was killed before it
+    /// recorded the latest traffic. The total size of the host's results is therefore used as a lower bound.
+    pub fn received_bytes(&self, host_id: u32) -> u64 {
+        let recorded_bytes = self.recorded_traffic.get(&host_id).map_or(0, |traffic| traffic.received_bytes);
+        recorded_bytes.max(self.result_bytes.get(&host_id).copied().unwrap_or(0))
     }
 }
 

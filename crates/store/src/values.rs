@@ -1,4 +1,5 @@
-//! Reads a job's values from its sources, one of which may be the batch's saved pipe.
+//! Reads a job's values from its sources: literal values, files or piped input. At most one source is a [`SavedPipe`],
+//! which is saved to disk while it is read.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
@@ -37,24 +38,27 @@ pub fn open(
             values,
         });
     }
+    // A linked source is paired with the previous source value by value, instead of forming all combinations.
     let open_with_link_flag =
         |source: &ListSource| Ok((open_source(lists, &source.kind, base_dir, saved_pipe)?, source.is_linked));
     let sources = lists.sources.iter().map(open_with_link_flag).collect::<Result<_, Error>>()?;
-    let mut tasks = combine(sources, &lists.read_options, warn)?;
+    let mut task_inputs = combine(sources, &lists.read_options, warn)?;
+    // Titan 0.1.0 split values into columns only after combining the sources.
     if let Some(separator) = lists.legacy_options.as_ref().and_then(|legacy| legacy.separator.clone()) {
-        let columns = ColumnFormat::literal(separator);
-        let split = move |values: ValueRow| values.iter().flat_map(|value| columns.split(value)).collect();
-        tasks.values = Box::new(tasks.values.map(move |values| values.map(&split)));
+        let column_format = ColumnFormat::literal(separator);
+        let split_into_columns =
+            move |values: ValueRow| values.iter().flat_map(|value| column_format.split(value)).collect();
+        task_inputs.values = Box::new(task_inputs.values.map(move |values| values.map(&split_into_columns)));
     }
-    if let Some(seed) = lists.shuffle_seed.filter(|_| tasks.early_error.is_none()) {
-        let values = shuffled(tasks.values, seed)?;
-        tasks.task_count = Some(values.len() as u64);
-        tasks.values = Box::new(values.into_iter().map(Ok));
+    if let Some(seed) = lists.shuffle_seed.filter(|_| task_inputs.early_error.is_none()) {
+        let values = shuffle_rows(task_inputs.values, seed)?;
+        task_inputs.task_count = Some(values.len() as u64);
+        task_inputs.values = Box::new(values.into_iter().map(Ok));
     }
-    Ok(lists.apply_packing(tasks))
+    Ok(lists.apply_packing(task_inputs))
 }
 
-/// Returns the framing with which the pipe source is saved.
+/// Returns how the data of the pipe source is delimited.
 pub fn pipe_framing(lists: &ValueLists) -> PipeFraming {
     match &lists.split_rules {
         Some(split_rules) => PipeFraming::Chunks { final_byte: split_rules.terminator_byte() },
@@ -62,12 +66,12 @@ pub fn pipe_framing(lists: &ValueLists) -> PipeFraming {
     }
 }
 
-/// Splits the source into chunks, resuming after the chunk `after` if it is given.
+/// Splits the job's only source into chunks, one per task. Starts after `previous_chunk` if it is given.
 pub fn read_chunks(
     lists: &ValueLists,
     base_dir: &Path,
     saved_pipe: Option<&SavedPipe>,
-    after: Option<InputChunk>,
+    previous_chunk: Option<InputChunk>,
 ) -> Result<ValueRows, Error> {
     let source = lists.sources.first().map(|source| &source.kind);
     let (split_rules, name, input): (_, _, Box<dyn SkipRead + Send>) = match (&lists.split_rules, source, saved_pipe) {
@@ -82,9 +86,9 @@ pub fn read_chunks(
         _ => return Err(Error::usage("the saved input of the batch is missing")),
     };
     let saved_pipe = saved_pipe.cloned();
-    Ok(Box::new(split_rules.chunks(input, after).map(move |chunk| {
+    Ok(Box::new(split_rules.chunks(input, previous_chunk).map(move |chunk| {
         let chunk = chunk.map_err(|source| ValuesError::Split { name: name.clone(), source })?;
-        saved_pipe.iter().for_each(|saved_pipe| saved_pipe.retain(&chunk));
+        saved_pipe.iter().for_each(|saved_pipe| saved_pipe.retain_chunk(&chunk));
         Ok(chunk.to_values())
     })))
 }
@@ -101,7 +105,7 @@ fn open_source(
             let reader = open_file(base_dir, path).map_err(|error| read_error(&path.display().to_string(), &error))?;
             (printable(&path.to_string_lossy()), true, Box::new(reader))
         }
-        ListSourceKind::Text { name, text } => (name.clone(), false, Box::new(Cursor::new(text.clone()))),
+        ListSourceKind::BufferedPipe { name, text } => (name.clone(), false, Box::new(Cursor::new(text.clone()))),
         ListSourceKind::Pipe { name } => match saved_pipe {
             Some(saved_pipe) => (name.clone(), false, Box::new(BufReader::new(saved_pipe.reader()))),
             None => (name.clone(), false, Box::new(BufReader::new(UnsavedPipe))),
@@ -142,12 +146,12 @@ impl Read for UnsavedPipe {
 }
 
 /// Shuffles the rows. The order for a given seed must never change, because a resumed batch shuffles its values again.
-fn shuffled(values: ValueRows, seed: u64) -> Result<Vec<ValueRow>, Error> {
-    let mut rows = values.collect::<Result<Vec<_>, _>>()?;
+fn shuffle_rows(rows: ValueRows, seed: u64) -> Result<Vec<ValueRow>, Error> {
+    let mut rows = rows.collect::<Result<Vec<_>, _>>()?;
     let mut rng = SplitMix64::seed_from_u64(seed);
-    for last in (1..rows.len()).rev() {
-        let other = rng.next_u64() % (last as u64 + 1);
-        rows.swap(last, other as usize);
+    for i in (1..rows.len()).rev() {
+        let j = rng.next_u64() % (i as u64 + 1);
+        rows.swap(i, j as usize);
     }
     Ok(rows)
 }
@@ -158,9 +162,9 @@ mod tests {
 
     #[test]
     fn shuffle_order_is_stable_across_releases() {
-        for (seed, order) in [(0, b"6329814705"), (42, b"0958647213"), (u64::MAX, b"3427508196")] {
+        for (seed, expected_order) in [(0, b"6329814705"), (42, b"0958647213"), (u64::MAX, b"3427508196")] {
             let digits = (b'0'..=b'9').map(|digit| Ok(vec![vec![digit]]));
-            assert_eq!(shuffled(Box::new(digits), seed).unwrap().concat().concat(), order);
+            assert_eq!(shuffle_rows(Box::new(digits), seed).unwrap().concat().concat(), expected_order);
         }
     }
 }

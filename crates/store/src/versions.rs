@@ -1,8 +1,8 @@
 //! Stores file versions that tasks may still need: files that are no longer in the project, and copies of small files
 //! that the user might edit.
 //!
-//! Versions live in the batch directory and are named by content hash, as in a host cache. A symlink is stored as a
-//! regular file that contains its target.
+//! Versions live in the batch directory and are named by their content hash ([`BlobId`]), like the files in an agent's
+//! cache. A symlink is stored as a regular file that contains its target.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -25,7 +25,7 @@ pub const VERSIONS_DIR: &str = "versions";
 /// Maximum total size of the versions that are retained for `--reuse` after the batch finishes.
 const MAX_RETAINED_BYTES: u64 = 16 << 20;
 /// Smaller files are counted as this size when a size limit is enforced.
-pub const MIN_FILE_BYTES: u64 = 4 << 10;
+pub const MIN_COUNTED_FILE_BYTES: u64 = 4 << 10;
 
 /// A content-addressed store of file versions in a batch directory.
 #[derive(Debug, Clone)]
@@ -56,7 +56,7 @@ impl VersionStore {
     }
 
     /// Like [`Self::add`], but fails instead of copying if a hard link is not possible.
-    pub fn link(&self, blob: BlobId, from: &Path) -> io::Result<PathBuf> {
+    pub fn add_hard_link(&self, blob: BlobId, from: &Path) -> io::Result<PathBuf> {
         let to = self.path(blob);
         create_atomically(&to, |temp_path| fs::hard_link(from, temp_path)).map(|()| to)
     }
@@ -66,21 +66,21 @@ impl VersionStore {
         create_atomically(&self.path(blob), |temp_path| copy_unsynced(from, temp_path).map(drop))
     }
 
-    /// Marks a task's version of `path` as outdated, so that dependent tasks get the project's current file instead.
-    /// The stored copy is not removed, because other paths may share it.
-    pub fn mark_outdated(&self, task: TaskId, path: &[u8]) -> io::Result<()> {
-        let (marker, content) = self.outdated_marker(task, path);
-        create_atomically(&marker, |temp_path| fs::write(temp_path, content))
+    /// Marks the version of `output_path` that `task` wrote as outdated, so that dependent tasks get the project's
+    /// current file instead. The stored version is not removed, because other files may have the same content.
+    pub fn mark_outdated(&self, task: TaskId, output_path: &[u8]) -> io::Result<()> {
+        let (marker_path, content) = self.outdated_marker(task, output_path);
+        create_atomically(&marker_path, |temp_path| fs::write(temp_path, content))
     }
 
-    pub fn is_outdated(&self, task: TaskId, path: &[u8]) -> bool {
-        self.outdated_marker(task, path).0.exists()
+    pub fn is_outdated(&self, task: TaskId, output_path: &[u8]) -> bool {
+        self.outdated_marker(task, output_path).0.exists()
     }
 
-    /// Returns the path and contents of the marker for an outdated version. Like every file in the store, the marker is
-    /// named by its hash.
-    fn outdated_marker(&self, task: TaskId, path: &[u8]) -> (PathBuf, Vec<u8>) {
-        let content = [format!("outdated\0{task}\0").as_bytes(), path].concat();
+    /// Returns the path and contents of the marker file for an outdated version. Like every file in the store, the
+    /// marker is named by the hash of its contents.
+    fn outdated_marker(&self, task: TaskId, output_path: &[u8]) -> (PathBuf, Vec<u8>) {
+        let content = [format!("outdated\0{task}\0").as_bytes(), output_path].concat();
         (self.path(BlobId(Sha256::digest(&content).into())), content)
     }
 
@@ -103,12 +103,13 @@ impl VersionStore {
     /// Deletes the largest versions until the rest fit in [`MAX_RETAINED_BYTES`]. Called once no task of the batch can
     /// run again.
     pub(crate) fn trim(&self) {
-        let size = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.len()).max(MIN_FILE_BYTES);
-        let mut files: Vec<(u64, PathBuf)> = self.files().map(|path| (size(&path), path)).collect();
+        let counted_bytes =
+            |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.len()).max(MIN_COUNTED_FILE_BYTES);
+        let mut files: Vec<(u64, PathBuf)> = self.files().map(|path| (counted_bytes(&path), path)).collect();
         titan_collections::sort(&mut files);
         let mut total_bytes = 0;
-        for (bytes, path) in files {
-            total_bytes += bytes;
+        for (size_bytes, path) in files {
+            total_bytes += size_bytes;
             if total_bytes > MAX_RETAINED_BYTES {
                 let _ = fs::remove_file(path);
             }
@@ -143,7 +144,8 @@ fn copy_unsynced(from: &Path, to: &Path) -> io::Result<File> {
     Ok(copy)
 }
 
-/// Creates `path` atomically, unless it exists.
+/// Creates `path` atomically, unless it exists. `write` must create the temporary path that it receives, which is then
+/// renamed to `path`.
 fn create_atomically(path: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
     if path.symlink_metadata().is_ok() {
         return Ok(());

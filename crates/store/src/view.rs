@@ -9,7 +9,7 @@ use titan_config::Error;
 use titan_config::paths::error_with_path;
 use titan_config::text::{pluralize, printable};
 use titan_manager::journal::recovered::ManagerExit;
-use titan_manager::journal::{self, HostTraffic, JobName, JournalEntry, RecoveredState};
+use titan_manager::journal::{self, HostTraffic, JobDisplayInfo, JournalEntry, RecoveredState};
 use titan_manager::{ControlCommand, HostId, ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
 
@@ -44,20 +44,21 @@ pub struct BatchOverview {
     pub completed: u64,
     pub failed: u64,
     pub total: u64,
+    /// Whether more tasks may still be added, so that `total` is not final.
     pub is_growing: bool,
     pub exit_code: Option<u8>,
 }
 
 impl BatchView {
-    /// Loads the view from local files only. For a detached batch, this uses the status that its hosts last reported.
+    /// Loads the view from local files only. For a detached batch, this uses the progress that its hosts last reported.
     pub fn load(batch: &StoredBatch) -> Result<Self, Error> {
         let owner = BatchOwner::detect(&batch.path);
         if let BatchOwner::Hosts(record) = &owner {
-            let status = match DetachRecord::cached_status(&batch.path) {
-                Some(status) => status,
+            let progress = match DetachRecord::cached_progress(&batch.path) {
+                Some(progress) => progress,
                 None => BatchProgress { workers: Vec::new(), ..Self::from_journal(batch, None)?.progress },
             };
-            return Ok(Self::from_remote(record, status));
+            return Ok(Self::from_remote(record, progress));
         }
         match (owner.process().cloned(), BatchProgress::read(&batch.path)) {
             (holder @ Some(_), Some(progress)) => Ok(Self {
@@ -71,11 +72,11 @@ impl BatchView {
         }
     }
 
-    /// Builds the view of a detached batch from the status that its hosts reported.
+    /// Builds the view of a detached batch from the progress that its hosts reported.
     pub fn from_remote(record: &DetachRecord, progress: BatchProgress) -> Self {
-        let state = progress.end.as_ref().map_or(BatchLifecycle::Running, |end| end.state);
-        let end = progress.end.as_ref();
-        let last_exit = end.map(|&EndMarker { completion, exit_code, at_ms, .. }| ManagerExit {
+        let state = progress.end_marker.as_ref().map_or(BatchLifecycle::Running, |end_marker| end_marker.state);
+        let end_marker = progress.end_marker.as_ref();
+        let last_exit = end_marker.map(|&EndMarker { completion, exit_code, at_ms, .. }| ManagerExit {
             completion,
             exit_code,
             is_final: true,
@@ -103,7 +104,7 @@ impl BatchView {
         let last_exit = summary.recovered.exit.filter(|_| holder.is_none());
         let mut progress = summary.progress();
         if holder.is_some() && summary.recovered.exit.is_none() {
-            // The process has not written its first status yet.
+            // The process has not written its first progress snapshot yet.
             progress.workers.iter_mut().for_each(|worker| worker.state = "starting".to_owned());
         }
         Ok(Self { state, holder, manager_hosts: Vec::new(), last_exit, progress })
@@ -124,11 +125,11 @@ impl BatchOverview {
         }
         let progress = match owner {
             BatchOwner::Process(_) | BatchOwner::Handover(_) => BatchProgress::read(&batch.path),
-            BatchOwner::Hosts(_) => DetachRecord::cached_status(&batch.path),
+            BatchOwner::Hosts(_) => DetachRecord::cached_progress(&batch.path),
             BatchOwner::Unowned => None,
         };
-        if let Some(BatchProgress { completed, failed, total, is_growing, end, .. }) = progress {
-            let (state, exit_code) = end.map(|end| (end.state, end.exit_code)).unzip();
+        if let Some(BatchProgress { completed, failed, total, is_growing, end_marker, .. }) = progress {
+            let (state, exit_code) = end_marker.map(|end_marker| (end_marker.state, end_marker.exit_code)).unzip();
             let state = state.unwrap_or(BatchLifecycle::Running);
             return Some(Self { state, completed, failed, total, is_growing, exit_code });
         }
@@ -150,6 +151,7 @@ impl BatchOverview {
     }
 }
 
+/// Determines the state of a batch that is not running.
 fn derive_state(last_exit: Option<ManagerExit>, marker: Option<&EndMarker>) -> BatchLifecycle {
     match (last_exit, marker) {
         (_, Some(marker)) => marker.state,
@@ -175,7 +177,7 @@ pub fn read_journal(batch_dir: &Path, mut visit: impl FnMut(JournalEntry)) -> Re
 /// Replays a batch's journal and returns the resulting state.
 pub fn recover_state(batch_dir: &Path) -> Result<RecoveredState, Error> {
     let mut recovered = RecoveredState::default();
-    read_journal(batch_dir, |entry| recovered.add(entry, true)).map(|()| recovered)
+    read_journal(batch_dir, |entry| recovered.apply(entry, true)).map(|()| recovered)
 }
 
 fn read_error(cause: &dyn std::fmt::Display) -> Error {
@@ -183,31 +185,35 @@ fn read_error(cause: &dyn std::fmt::Display) -> Error {
 }
 
 /// Returns a task's display name, such as `7` or `frame 2 (2 of 4)`.
-pub fn task_label(names: &[JobName], task: TaskId) -> String {
-    let unnamed = JobName::default();
-    let JobName { name, group_size } = names.get(task.job.0 as usize).unwrap_or(&unnamed);
+///
+/// A job's consecutive tasks can form groups, such as the tiles of one frame. The number then counts groups, and the
+/// suffix gives the task's position in its group.
+pub fn task_label(jobs: &[JobDisplayInfo], task: TaskId) -> String {
+    let unnamed_job = JobDisplayInfo::default();
+    let JobDisplayInfo { name, group_size } = jobs.get(task.job.0 as usize).unwrap_or(&unnamed_job);
     let group_size = (*group_size).max(1);
     let number = u64::from(task.index / group_size) + 1;
     let position = task.index % group_size + 1;
     let suffix = if group_size > 1 { format!(" ({position} of {group_size})") } else { String::new() };
-    if names.len() <= 1 { format!("{number}{suffix}") } else { format!("{name} {number}{suffix}") }
+    if jobs.len() <= 1 { format!("{number}{suffix}") } else { format!("{name} {number}{suffix}") }
 }
 
-/// Resolves a selector of the form `17`, `JOB` or `JOB:17`. If it names a group of tasks, returns the first one.
-pub fn find_task(jobs: &[JobName], task_count: impl Fn(JobId) -> u32, selector: &str) -> Result<TaskId, Error> {
+/// Resolves a task selector of the form `17`, `JOB` or `JOB:17`. Numbers start at 1. If the selector names a group of
+/// tasks, returns the group's first task.
+pub fn find_task(jobs: &[JobDisplayInfo], task_count: impl Fn(JobId) -> u32, selector: &str) -> Result<TaskId, Error> {
     let is_number = selector.bytes().all(|byte| byte.is_ascii_digit());
-    let (job, number) = match selector.rsplit_once(':') {
-        Some((job, number)) => (Some(job), number),
+    let (job_name, number) = match selector.rsplit_once(':') {
+        Some((job_name, number)) => (Some(job_name), number),
         None if is_number => (None, selector),
         None => (Some(selector), "1"),
     };
     let usage_error = |message: String, hint: String| Err(Error::usage(message).with_hint(hint));
-    let names: Vec<&str> = jobs.iter().map(|job| job.name.as_str()).collect();
-    let job_index = match job {
-        Some(name) => names.iter().position(|candidate| *candidate == name),
-        None if names.len() == 1 => Some(0),
+    let job_names: Vec<&str> = jobs.iter().map(|job| job.name.as_str()).collect();
+    let job_index = match job_name {
+        Some(name) => job_names.iter().position(|candidate| *candidate == name),
+        None if job_names.len() == 1 => Some(0),
         None => {
-            let hint = format!("use JOB:{selector}, where JOB is one of: {}", names.join(", "));
+            let hint = format!("use JOB:{selector}, where JOB is one of: {}", job_names.join(", "));
             return usage_error(
                 format!("task '{}' is ambiguous: the batch has several jobs", printable(selector)),
                 hint,
@@ -217,7 +223,7 @@ pub fn find_task(jobs: &[JobName], task_count: impl Fn(JobId) -> u32, selector: 
     let Some(job_index) = job_index else {
         return usage_error(
             format!("job '{}' not found", printable(selector)),
-            format!("use one of these jobs: {}", names.join(", ")),
+            format!("use one of these jobs: {}", job_names.join(", ")),
         );
     };
     let job = JobId(job_index as u32);
@@ -226,10 +232,10 @@ pub fn find_task(jobs: &[JobName], task_count: impl Fn(JobId) -> u32, selector: 
     match index.filter(|index| *index < task_count(job)) {
         Some(index) => Ok(TaskId { job, index }),
         None => {
-            let tasks = pluralize(u64::from(task_count(job) / group_size), "task");
+            let task_count_text = pluralize(u64::from(task_count(job) / group_size), "task");
             usage_error(
                 format!("task '{}' not found", printable(selector)),
-                format!("the job has {tasks}, numbered from 1"),
+                format!("the job has {task_count_text}, numbered from 1"),
             )
         }
     }
@@ -240,8 +246,8 @@ pub fn find_task(jobs: &[JobName], task_count: impl Fn(JobId) -> u32, selector: 
 pub struct JournalSummary {
     recovered: RecoveredState,
     traffic: TrafficTotals,
-    /// Number of attempts of each task that failed through the task's own fault.
-    failed_attempts: SortedMap<TaskId, u64>,
+    /// For each task, the number of attempts that failed because of the task and not because of its host.
+    failed_attempt_counts: SortedMap<TaskId, u64>,
     failed_tasks: SortedMap<TaskId, TaskOutcome>,
     first_entry_ms: Option<u64>,
     last_entry_ms: Option<u64>,
@@ -259,7 +265,7 @@ impl JournalSummary {
         self.last_entry_ms = timestamp_ms.or(self.last_entry_ms);
         self.traffic.add(&entry);
         match &entry {
-            JournalEntry::ManagerStarted { retries_failed: true, .. } => self.failed_tasks.clear(),
+            JournalEntry::ManagerStarted { should_retry_failed: true, .. } => self.failed_tasks.clear(),
             JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. } => match outcome.state {
                 TaskLifecycle::Completed => drop(self.failed_tasks.remove(&outcome.task)),
                 TaskLifecycle::Failed => drop(self.failed_tasks.insert(outcome.task, outcome.clone())),
@@ -268,7 +274,7 @@ impl JournalSummary {
             JournalEntry::Manager {
                 record: ManagerRecord::AttemptFailed { task, is_task_fault: true, .. }, ..
             } => {
-                *self.failed_attempts.entry(*task).or_default() += 1;
+                *self.failed_attempt_counts.entry(*task).or_default() += 1;
             }
             JournalEntry::Manager {
                 record: ManagerRecord::Control { control: ControlCommand::Retry(tasks), .. },
@@ -278,22 +284,22 @@ impl JournalSummary {
             }
             _ => {}
         }
-        self.recovered.add(entry, true);
+        self.recovered.apply(entry, true);
     }
 
-    /// Returns the progress, and the outcome if the batch has finished permanently.
-    pub fn status(&self) -> BatchProgress {
-        let end = self.recovered.exit.filter(|last_exit| last_exit.is_final).map(|last_exit| {
+    /// Returns the progress, including the outcome if the batch has finished permanently.
+    pub fn progress_with_outcome(&self) -> BatchProgress {
+        let end_marker = self.recovered.exit.filter(|last_exit| last_exit.is_final).map(|last_exit| {
             let ManagerExit { completion, exit_code, at_ms, .. } = last_exit;
             EndMarker { state: derive_state(Some(last_exit), None), completion, exit_code, at_ms }
         });
-        BatchProgress { end, ..self.progress() }
+        BatchProgress { end_marker, ..self.progress() }
     }
 
     fn progress(&self) -> BatchProgress {
         let mut counts = self.recovered.counts();
-        // A detached batch that was cancelled without results is never downloaded, so only its final entry has the task
-        // count.
+        // If a detached batch is cancelled before it has any results, its journal entries are never downloaded. Only
+        // the manager's exit entry then has the task count.
         if let Some(ManagerExit { completion, is_final: true, .. }) = self.recovered.exit.filter(|_| counts.total == 0)
         {
             counts.total = completion.cancelled;
@@ -307,13 +313,13 @@ impl JournalSummary {
             reason: reason.to_owned(),
             state: "FAILED".to_owned(),
             count: tasks.len() as u64,
-            tasks: tasks
+            task_labels: tasks
                 .iter()
                 .take(MAX_LISTED_FAILURES)
-                .map(|task| task_label(&self.recovered.job_names, *task))
+                .map(|task| task_label(&self.recovered.job_display_info, *task))
                 .collect(),
         });
-        let workers = self.recovered.hosts.iter().zip(0_u32..).map(|(host, host_id)| WorkerProgress {
+        let workers = self.recovered.host_names.iter().zip(0_u32..).map(|(host, host_id)| WorkerProgress {
             host: host.clone(),
             state: "ended".to_owned(),
             completed: self.recovered.host_counts(HostId(host_id)).completed,
@@ -326,9 +332,8 @@ impl JournalSummary {
             running: Vec::new(),
         });
         // The last attempt of a failed task was not retried.
-        let retry_count = |(task, failed_attempts): (&TaskId, &u64)| {
-            failed_attempts - u64::from(self.failed_tasks.contains_key(task))
-        };
+        let retry_count =
+            |(task, failure_count): (&TaskId, &u64)| failure_count - u64::from(self.failed_tasks.contains_key(task));
         let is_paused =
             self.recovered.controls.is_paused && self.recovered.exit.is_none_or(|last_exit| !last_exit.is_final);
         let elapsed_ms =
@@ -339,7 +344,7 @@ impl JournalSummary {
             completed: counts.completed,
             failed: counts.failed,
             cancelled: counts.cancelled,
-            retries: self.failed_attempts.iter().map(retry_count).sum(),
+            retries: self.failed_attempt_counts.iter().map(retry_count).sum(),
             elapsed_seconds: elapsed_ms as f64 / 1e3,
             workers: workers.collect(),
             wait_reasons: is_paused
@@ -361,13 +366,19 @@ mod tests {
 
     #[test]
     fn failure_without_attempt_does_not_reduce_retry_count() {
-        let [attempted, unattempted] = [0, 1].map(|job| TaskId { job: JobId(job), index: 0 });
+        let [attempted_task, unattempted_task] = [0, 1].map(|job| TaskId { job: JobId(job), index: 0 });
         let host = HostId(0);
         let attempt_failed = |number| {
             let attempt = AttemptId { epoch: Epoch(1), number };
-            ManagerRecord::AttemptFailed { task: attempted, attempt, host, reason: String::new(), is_task_fault: true }
+            ManagerRecord::AttemptFailed {
+                task: attempted_task,
+                attempt,
+                host,
+                reason: String::new(),
+                is_task_fault: true,
+            }
         };
-        let task_ended = |task| {
+        let task_failed = |task| {
             let outcome = TaskOutcome {
                 task,
                 state: TaskLifecycle::Failed,
@@ -381,9 +392,13 @@ mod tests {
             ManagerRecord::TaskFinished { outcome, summary: None }
         };
         let mut summary = JournalSummary::default();
-        for record in
-            [attempt_failed(1), attempt_failed(2), attempt_failed(3), task_ended(attempted), task_ended(unattempted)]
-        {
+        for record in [
+            attempt_failed(1),
+            attempt_failed(2),
+            attempt_failed(3),
+            task_failed(attempted_task),
+            task_failed(unattempted_task),
+        ] {
             summary.add(JournalEntry::Manager { record, at_ms: 0 });
         }
         assert_eq!(summary.progress().retries, 2);
@@ -391,10 +406,10 @@ mod tests {
 
     #[test]
     fn task_labels_match_progress_display() {
-        let job_name = |name: &str, group_size| JobName { name: name.to_owned(), group_size };
+        let job_info = |name: &str, group_size| JobDisplayInfo { name: name.to_owned(), group_size };
         let task = |job, index| TaskId { job: JobId(job), index };
-        assert_eq!(task_label(&[job_name("map", 1)], task(0, 6)), "7");
-        let jobs = [job_name("frame", 4), job_name("join", 1)];
+        assert_eq!(task_label(&[job_info("map", 1)], task(0, 6)), "7");
+        let jobs = [job_info("frame", 4), job_info("join", 1)];
         assert_eq!([task_label(&jobs, task(0, 5)), task_label(&jobs, task(1, 0))], ["frame 2 (2 of 4)", "join 1"]);
     }
 }

@@ -4,13 +4,14 @@
 //! Frames follow. Each adds about eight bytes of overhead to its payload, and consists of:
 //! - the byte [`FRAME_MARKER`]
 //! - the length of the payload (never 0), as LEB128
-//! - the number of preceding bytes that were not yet known to be synced when the frame was written, as LEB128
+//! - the unsynced byte count, as LEB128: the number of preceding bytes that were not yet known to be synced when the
+//!   frame was written
 //! - the CRC-32 of the frame's offset in the file, the fields above and the payload
 //! - the payload
 //!
-//! Disks reorder writes, so a crash can tear any unsynced frame and leave later ones intact. The unsynced byte count
-//! distinguishes this from corruption: if a later frame shows that an invalid frame had been synced, the file is
-//! corrupt.
+//! Disks reorder writes, so a crash can leave any unsynced frame partly written, while later ones are intact. The
+//! unsynced byte count distinguishes this from corruption: if a later frame shows that an invalid frame had been
+//! synced, the file is corrupt.
 
 /// Length of the file header.
 pub const HEADER_BYTES: usize = 16;
@@ -18,7 +19,7 @@ pub const HEADER_BYTES: usize = 16;
 const FRAME_MARKER: u8 = 0xf5;
 const MAX_LEB128_BYTES: usize = 10;
 const CRC_BYTES: usize = 4;
-/// Maximum combined length of the fields that precede a payload.
+/// Maximum length of a frame's prefix: the fields that precede the payload.
 pub(crate) const MAX_PREFIX_BYTES: usize = 1 + 2 * MAX_LEB128_BYTES + CRC_BYTES;
 
 /// The parameters that identify a type of log, such as the journal or the Raft log.
@@ -44,7 +45,7 @@ pub enum WalReadError {
         /// The version of the file.
         version: u32,
     },
-    /// A frame is invalid although it had been synced, so it cannot be a torn write.
+    /// A frame is invalid although it had been synced, so a crash during the write cannot be the cause.
     #[error("the file is corrupt at byte {offset}, although later entries are intact")]
     CorruptFrame {
         /// Offset of the frame.
@@ -65,7 +66,7 @@ pub struct WalFrame<'b> {
     pub offset: u64,
     /// Offset just past the end of the frame.
     pub end_offset: u64,
-    /// Length of the file that was known to be synced when the frame was written.
+    /// Number of bytes at the start of the file that were known to be synced when the frame was written.
     pub synced_bytes: u64,
     /// The data that was appended to the log.
     pub payload: &'b [u8],
@@ -108,7 +109,7 @@ impl WalFormat {
 
     /// Encodes a frame and appends it to `output`.
     ///
-    /// `offset` is the frame's position in the file, and `synced_bytes` is the length of the file's synced prefix.
+    /// `offset` is the frame's position in the file, and `synced_bytes` is how much of the file is known to be synced.
     ///
     /// # Panics
     /// Panics if the payload exceeds `max_payload_bytes`.

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-/// Number of syncs per `RATE_WINDOW` above which syncs are delayed. Delays stop when the rate falls to half of this.
+/// Syncs are delayed once there are more than this many in one [`RATE_WINDOW`]. The delays stop after a window with at
+/// most half as many syncs, or after an idle period.
 const MAX_IMMEDIATE_SYNCS: u32 = 8;
 const RATE_WINDOW: Duration = Duration::from_millis(100);
 const SYNC_DELAY: Duration = Duration::from_millis(10);
@@ -14,26 +15,26 @@ const SYNC_DELAY: Duration = Duration::from_millis(10);
 pub struct GroupCommit {
     window_start: Duration,
     syncs_in_window: u32,
-    is_busy: bool,
+    is_under_load: bool,
 }
 
 impl GroupCommit {
     /// Starts measuring at `now`, which may come from any monotonic clock.
     pub fn new(now: Duration) -> Self {
-        Self { window_start: now, syncs_in_window: 0, is_busy: false }
+        Self { window_start: now, syncs_in_window: 0, is_under_load: false }
     }
 
     /// Records a sync request. Returns how long to delay the sync, or `None` to sync immediately.
     pub fn next_sync_delay(&mut self, now: Duration) -> Option<Duration> {
         let elapsed = now.saturating_sub(self.window_start);
         if elapsed > RATE_WINDOW {
-            self.is_busy &= self.syncs_in_window > MAX_IMMEDIATE_SYNCS / 2 && elapsed < 2 * RATE_WINDOW;
+            self.is_under_load &= self.syncs_in_window > MAX_IMMEDIATE_SYNCS / 2 && elapsed < 2 * RATE_WINDOW;
             self.window_start = now;
             self.syncs_in_window = 0;
         }
         self.syncs_in_window += 1;
-        self.is_busy |= self.syncs_in_window > MAX_IMMEDIATE_SYNCS;
-        self.is_busy.then_some(SYNC_DELAY)
+        self.is_under_load |= self.syncs_in_window > MAX_IMMEDIATE_SYNCS;
+        self.is_under_load.then_some(SYNC_DELAY)
     }
 }
 

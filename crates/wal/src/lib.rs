@@ -1,9 +1,9 @@
-//! A write-ahead log of checksummed frames in an append-only file, used by the journal and the Raft log.
+//! A write-ahead log of checksummed frames in an append-only file, used by a batch's journal and by the Raft log.
 //!
-//! Syncs are batched over many frames. A crash can only lose unsynced frames; any other data loss is reported as a
+//! One sync (`fsync`) covers many frames. A crash can only lose unsynced frames; any other data loss is reported as a
 //! [`WalReadError`].
 //!
-//! To open a log, [`scan`] it and pass the length of its intact prefix to [`WalWriter::open`].
+//! To open a log, [`scan`] it and pass [`WalExtent::intact_bytes`] to [`WalWriter::open`].
 
 mod frame;
 mod group_commit;

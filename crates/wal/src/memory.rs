@@ -11,8 +11,8 @@ pub struct MemoryStorage(Mutex<MemoryFileState>);
 
 #[derive(Debug, Default)]
 struct MemoryFileState {
-    bytes: Vec<u8>,
-    synced_bytes: usize,
+    content: Vec<u8>,
+    synced_len: usize,
     /// Number of appends and syncs that will still succeed, or `None` for no limit.
     remaining_writes: Option<u32>,
 }
@@ -28,22 +28,23 @@ impl MemoryFileState {
 
 impl MemoryStorage {
     /// Returns a copy of the file's content.
-    pub fn bytes(&self) -> Vec<u8> {
-        self.lock().bytes.clone()
+    pub fn content(&self) -> Vec<u8> {
+        self.lock().content.clone()
     }
 
-    /// Simulates a full disk after the next `writes` appends and syncs. Pass `None` to clear the fault.
-    pub fn fail_after(&self, writes: Option<u32>) {
-        self.lock().remaining_writes = writes;
+    /// Simulates a disk that becomes full after `successful_writes` more appends or syncs. Pass `None` to clear the
+    /// fault.
+    pub fn fail_after(&self, successful_writes: Option<u32>) {
+        self.lock().remaining_writes = successful_writes;
     }
 
     /// Simulates a power loss. `corrupt` may modify or truncate the unsynced bytes.
     pub fn simulate_power_loss(&self, corrupt: impl FnOnce(&mut Vec<u8>)) {
         let state = &mut *self.lock();
-        let mut unsynced = state.bytes.split_off(state.synced_bytes);
+        let mut unsynced = state.content.split_off(state.synced_len);
         corrupt(&mut unsynced);
-        state.bytes.append(&mut unsynced);
-        state.synced_bytes = state.bytes.len();
+        state.content.append(&mut unsynced);
+        state.synced_len = state.content.len();
     }
 
     fn lock(&self) -> MutexGuard<'_, MemoryFileState> {
@@ -53,12 +54,12 @@ impl MemoryStorage {
 
 impl WalStorage for MemoryStorage {
     fn size(&self) -> io::Result<u64> {
-        Ok(self.lock().bytes.len() as u64)
+        Ok(self.lock().content.len() as u64)
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         let state = self.lock();
-        let bytes = state.bytes.get(offset as usize..).and_then(|rest| rest.get(..buffer.len()));
+        let bytes = state.content.get(offset as usize..).and_then(|rest| rest.get(..buffer.len()));
         buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
@@ -66,22 +67,22 @@ impl WalStorage for MemoryStorage {
     fn append(&self, bytes: &[u8]) -> io::Result<()> {
         let mut state = self.lock();
         let result = state.consume_write_budget();
-        // Simulate a torn write on failure.
-        state.bytes.extend_from_slice(if result.is_ok() { bytes } else { &bytes[..bytes.len() / 2] });
+        // A failed append is a torn write: only the first half of the bytes is stored.
+        state.content.extend_from_slice(if result.is_ok() { bytes } else { &bytes[..bytes.len() / 2] });
         result
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.lock();
         state.consume_write_budget()?;
-        state.synced_bytes = state.bytes.len();
+        state.synced_len = state.content.len();
         Ok(())
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {
         let mut state = self.lock();
-        state.bytes.truncate(size as usize);
-        state.synced_bytes = state.synced_bytes.min(size as usize);
+        state.content.truncate(size as usize);
+        state.synced_len = state.synced_len.min(size as usize);
         Ok(())
     }
 }

@@ -1,15 +1,16 @@
-//! Reads a log sequentially in constant memory, and distinguishes a torn tail from corruption.
+//! Reads a log sequentially in constant memory, and distinguishes corruption from a torn write: an incomplete tail that
+//! a crash left behind.
 
 use crate::frame::{HEADER_BYTES, MAX_PREFIX_BYTES, WalFormat, WalFrame, WalReadError};
 
 const READ_AHEAD_BYTES: usize = 256 << 10;
 
-/// The valid and synced lengths of a log file.
+/// How much of a log file is intact, and how much is synced.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct WalExtent {
-    /// Length of the valid prefix. Anything after it is a torn write.
+    /// Length of the intact part at the start of the file. Anything after it is a torn write.
     pub intact_bytes: u64,
-    /// Length of the prefix that is known to have been synced.
+    /// Length of the part at the start of the file that is known to have been synced.
     pub synced_bytes: u64,
 }
 
@@ -36,7 +37,8 @@ pub fn scan<E: From<WalReadError>>(
         extent = WalExtent { intact_bytes: frame.end_offset, synced_bytes: frame.synced_bytes };
         visit(frame)?;
     }
-    // Any remaining bytes are a torn write, unless a later frame shows that they had been synced.
+    // Any remaining bytes are a torn write, unless a later frame shows that they had been synced. Frame boundaries are
+    // unknown from here on, so try every offset.
     for offset in extent.intact_bytes + 1..file_len {
         if window.read_frame(format, offset)?.is_some_and(|frame| frame.synced_bytes > extent.intact_bytes) {
             return Err(WalReadError::CorruptFrame { offset: extent.intact_bytes }.into());
@@ -49,6 +51,7 @@ pub fn scan<E: From<WalReadError>>(
 struct ReadWindow<R> {
     read_at: R,
     file_len: u64,
+    /// File offset of the first byte of `buffer`.
     start_offset: u64,
     buffer: Vec<u8>,
 }

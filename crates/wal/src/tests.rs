@@ -1,4 +1,4 @@
-//! Tests of intact, torn and corrupt logs.
+//! Tests of logs that are intact, torn (partly written before a crash) or corrupt.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt;
@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 
 const FORMAT: WalFormat = WalFormat { magic: *b"TITANJNL", version: 2, max_payload_bytes: 1 << 20 };
-/// An offset inside the payload of the first frame, if that frame is short.
+/// An offset inside the payload of the first frame, provided that the payload is only a few bytes long.
 const FIRST_PAYLOAD_OFFSET: usize = HEADER_BYTES + 8;
 
 /// Encodes a log in which each frame was synced before the next was written.
@@ -58,20 +58,21 @@ fn wrong_magic_or_version_is_rejected() {
 
 #[test]
 fn trailing_zeros_are_ignored() {
-    let intact = encode_log(&[b"one".to_vec(), b"two".to_vec()]);
-    let (_, extent) = scan_log(&[&intact[..], &[0; 4_096]].concat()).unwrap();
-    assert_eq!(extent.intact_bytes, intact.len() as u64);
+    let intact_log = encode_log(&[b"one".to_vec(), b"two".to_vec()]);
+    let (_, extent) = scan_log(&[&intact_log[..], &[0; 4_096]].concat()).unwrap();
+    assert_eq!(extent.intact_bytes, intact_log.len() as u64);
 }
 
 #[test]
 fn invalid_frame_is_corruption_only_if_synced() {
-    let mut unsynced = encode_log(&[b"one".to_vec()]);
-    FORMAT.encode_frame(unsynced.len() as u64, HEADER_BYTES as u64, b"two", &mut unsynced);
-    unsynced[FIRST_PAYLOAD_OFFSET] ^= 1;
-    assert_eq!(read_payloads(&unsynced), Ok(vec![]));
-    let mut synced = encode_log(&[b"one".to_vec(), b"two".to_vec()]);
-    synced[FIRST_PAYLOAD_OFFSET] ^= 1;
-    assert_eq!(read_payloads(&synced), Err(WalReadError::CorruptFrame { offset: HEADER_BYTES as u64 }));
+    let mut unsynced_log = encode_log(&[b"one".to_vec()]);
+    // The second frame records that only the header was synced when it was written.
+    FORMAT.encode_frame(unsynced_log.len() as u64, HEADER_BYTES as u64, b"two", &mut unsynced_log);
+    unsynced_log[FIRST_PAYLOAD_OFFSET] ^= 1;
+    assert_eq!(read_payloads(&unsynced_log), Ok(vec![]));
+    let mut synced_log = encode_log(&[b"one".to_vec(), b"two".to_vec()]);
+    synced_log[FIRST_PAYLOAD_OFFSET] ^= 1;
+    assert_eq!(read_payloads(&synced_log), Err(WalReadError::CorruptFrame { offset: HEADER_BYTES as u64 }));
 }
 
 #[test]
@@ -103,21 +104,21 @@ fn arbitrary_payloads() -> impl Strategy<Value = Vec<Vec<u8>>> {
 proptest! {
     #[test]
     fn truncated_log_yields_prefix_of_frames(payloads in arbitrary_payloads(), cut_index in any::<prop::sample::Index>()) {
-        let intact = encode_log(&payloads);
-        let truncated = &intact[..cut_index.index(intact.len() + 1)];
-        let recovered = read_payloads(truncated).unwrap();
+        let intact_log = encode_log(&payloads);
+        let truncated_log = &intact_log[..cut_index.index(intact_log.len() + 1)];
+        let recovered = read_payloads(truncated_log).unwrap();
         prop_assert_eq!(&recovered[..], &payloads[..recovered.len()]);
-        prop_assert!(truncated.len() < intact.len() || recovered.len() == payloads.len());
+        prop_assert!(truncated_log.len() < intact_log.len() || recovered.len() == payloads.len());
     }
 
     #[test]
     fn flipped_bit_is_reported_or_drops_last_frame(
         payloads in arbitrary_payloads(), byte_index in any::<prop::sample::Index>(), bit in 0..8_u8,
     ) {
-        let mut corrupted = encode_log(&payloads);
-        let offset = byte_index.index(corrupted.len());
-        corrupted[offset] ^= 1 << bit;
-        if let Ok(recovered) = read_payloads(&corrupted) {
+        let mut corrupt_log = encode_log(&payloads);
+        let offset = byte_index.index(corrupt_log.len());
+        corrupt_log[offset] ^= 1 << bit;
+        if let Ok(recovered) = read_payloads(&corrupt_log) {
             prop_assert_eq!(&recovered[..], &payloads[..payloads.len() - 1]);
         }
     }
@@ -128,10 +129,10 @@ proptest! {
     ) {
         let storage = Arc::new(MemoryStorage::default());
         storage.append(&[encode_log(&payloads), torn_tail].concat()).unwrap();
-        let (_, extent) = scan_log(&storage.bytes()).unwrap();
+        let (_, extent) = scan_log(&storage.content()).unwrap();
         let mut writer = WalWriter::open(storage.clone(), FORMAT, extent.intact_bytes).unwrap();
         writer.append(b"next");
         writer.flush().unwrap();
-        prop_assert_eq!(read_payloads(&storage.bytes()).unwrap().len(), payloads.len() + 1);
+        prop_assert_eq!(read_payloads(&storage.content()).unwrap().len(), payloads.len() + 1);
     }
 }

@@ -18,7 +18,8 @@ pub struct WalWriter {
     format: WalFormat,
     /// Encoded frames that have not been flushed yet.
     buffer: Vec<u8>,
-    written_bytes: u64,
+    /// Length of the log, including the frames in `buffer`.
+    appended_bytes: u64,
     synced_bytes: u64,
 }
 
@@ -32,8 +33,8 @@ impl WalWriter {
             storage.append(&format.header())?;
         }
         storage.sync()?;
-        let written_bytes = intact_bytes.max(HEADER_BYTES as u64);
-        Ok(Self { storage, format, buffer: Vec::new(), written_bytes, synced_bytes: written_bytes })
+        let appended_bytes = intact_bytes.max(HEADER_BYTES as u64);
+        Ok(Self { storage, format, buffer: Vec::new(), appended_bytes, synced_bytes: appended_bytes })
     }
 
     /// Buffers a frame and returns its end offset in the file.
@@ -43,9 +44,9 @@ impl WalWriter {
     pub fn append(&mut self, payload: &[u8]) -> u64 {
         assert!(!payload.is_empty(), "a frame needs a payload");
         let previous_len = self.buffer.len();
-        self.format.encode_frame(self.written_bytes, self.synced_bytes, payload, &mut self.buffer);
-        self.written_bytes += (self.buffer.len() - previous_len) as u64;
-        self.written_bytes
+        self.format.encode_frame(self.appended_bytes, self.synced_bytes, payload, &mut self.buffer);
+        self.appended_bytes += (self.buffer.len() - previous_len) as u64;
+        self.appended_bytes
     }
 
     /// Writes all buffered frames with a single [`WalStorage::append`].
@@ -62,17 +63,18 @@ impl WalWriter {
     pub fn sync(&mut self) -> io::Result<u64> {
         self.flush()?;
         self.storage.sync()?;
-        self.synced_bytes = self.written_bytes;
+        self.synced_bytes = self.appended_bytes;
         Ok(self.synced_bytes)
     }
 
-    /// Records that another thread has synced the first `bytes` of the file.
-    pub fn record_synced(&mut self, bytes: u64) {
-        self.synced_bytes = self.synced_bytes.max(bytes.min(self.written_bytes - self.buffer.len() as u64));
+    /// Records that another thread has synced the file up to the length `synced_bytes`.
+    pub fn record_synced(&mut self, synced_bytes: u64) {
+        let flushed_bytes = self.appended_bytes - self.buffer.len() as u64;
+        self.synced_bytes = self.synced_bytes.max(synced_bytes.min(flushed_bytes));
     }
 
     /// Returns the length of the log, including buffered frames.
-    pub fn written_bytes(&self) -> u64 {
-        self.written_bytes
+    pub fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
     }
 }

@@ -1,7 +1,7 @@
-//! Compression of band-aligned tiles.
+//! Compresses a tile's pixels on the host that rendered them, and copies the compressed data into the final PNG file.
 //!
-//! A band is a run of PNG rows that is deflated independently. If tiles consist of complete bands, the hosts compress
-//! them, and the sink only concatenates the compressed data.
+//! A band is a group of consecutive PNG rows that is deflated independently. If every tile consists of complete bands,
+//! the hosts can compress their tiles, and assembling the image only requires concatenating the compressed data.
 //!
 //! In the result of such a tile, the RGB data is replaced by a table and then the compressed bands. The table holds
 //! each band's length and checksum (both u32, little-endian).
@@ -44,9 +44,10 @@ pub(super) fn copy_to_png(
     results.read_at(tile, table_offset, &mut table)?;
     let mut next_offset = table_offset + table.len() as u64;
     let mut deflated = Vec::new();
+    // Split the table into 4-byte numbers, and those into one pair per band.
     for (band_index, entry) in (0..).zip(table.as_chunks::<4>().0.as_chunks::<2>().0) {
         let [length, checksum] = entry.map(u32::from_le_bytes);
-        if u64::from(length) > params.result_bytes(rect) {
+        if u64::from(length) > params.max_result_bytes_for(rect) {
             return Err(io::Error::other("a compressed band exceeds the size of its tile"));
         }
         let band_offset = next_offset;

@@ -23,7 +23,8 @@ pub(super) struct ColorOptions {
 impl ColorOptions {
     pub(super) fn from_request(request: &PlanRequest) -> Result<Self, OptionError> {
         let gradient_name = request.options.get("gradient").map(|name| name.trim());
-        // `--palette` holds either a name or the contents of a file. Only the latter contains a newline.
+        // `--palette` holds either the name of a built-in palette or the contents of a palette file. Only file contents
+        // contain a newline.
         let mut palette = match request.options.get("palette").filter(|text| text.contains('\n')) {
             Some(text) => palette_file::parse(text, gradient_name)?,
             None if gradient_name.is_some() => return Err(palette_file::no_gradients_error()),
@@ -31,14 +32,16 @@ impl ColorOptions {
                 PaletteConfig::new(PaletteSource::Builtin(parse_choice(request, "palette", palettes::BUILTIN_NAMES)?))
             }
         };
+        // A batch that was stored in format 2 keeps its original colors, which always use the default mapping.
         if request.options.contains_key(FORMAT_2) {
             palette.mapping = ColorMapping::DEFAULT;
         }
-        // A palette saved by Titan includes its density and offset, which serve as defaults.
-        let settings = FileSettings::from_lines(request.options.get("palette").map_or("", String::as_str));
+        // A palette file written by Titan also records `--color-density` and `--color-offset`. Use those values unless
+        // the request sets the options itself.
+        let saved_settings = FileSettings::from_lines(request.options.get("palette").map_or("", String::as_str));
         let mut request = request.clone();
         for name in ["color-density", "color-offset"] {
-            if let Some(value) = metadata::saved_option(&settings, name) {
+            if let Some(value) = metadata::saved_option(&saved_settings, name) {
                 request.options.entry(name.to_owned()).or_insert(value);
             }
         }
@@ -73,21 +76,26 @@ impl ColorOptions {
 
     /// Returns the color mapping for a still image.
     pub(super) fn image_mapping(&self) -> ColorMapping {
-        self.apply_overrides(self.palette.mapping)
+        self.apply_density_and_offset_options(self.palette.mapping)
     }
 
-    /// Returns the color mapping for a video. A mapping from a palette file is ignored, because it suits only one zoom
-    /// depth.
+    /// Returns the color mapping for a video.
+    ///
+    /// A mapping that a palette file specifies suits only one zoom depth, so it is replaced by a mapping that depends
+    /// only on the gradient's number of color stops.
     pub(super) fn video_mapping(&self) -> ColorMapping {
         let has_custom_mapping = self.palette.mapping != ColorMapping::DEFAULT;
-        self.apply_overrides(if has_custom_mapping {
+        self.apply_density_and_offset_options(if has_custom_mapping {
             palette_file::mapping_for_stop_count(&self.palette.source)
         } else {
             ColorMapping::DEFAULT
         })
     }
 
-    fn apply_overrides(&self, ColorMapping { transfer, density, offset }: ColorMapping) -> ColorMapping {
+    fn apply_density_and_offset_options(
+        &self,
+        ColorMapping { transfer, density, offset }: ColorMapping,
+    ) -> ColorMapping {
         ColorMapping { transfer, density: density * self.density, offset: (offset + self.offset).rem_euclid(1.0) }
     }
 }

@@ -1,8 +1,9 @@
-//! Builds the lookup table (LUT) of a cyclic color gradient by monotone cubic interpolation between its stops.
+//! Builds the lookup table (LUT) of a cyclic color gradient by monotone cubic interpolation between its color stops.
 //!
 //! The computation uses only +, -, * and / on f64, so the table is bit-identical on every machine.
 
-/// Number of entries in a lookup table. At this size, adjacent entries differ by about one level of a channel.
+/// Number of entries in a lookup table. At this size, an 8-bit channel changes by only about 1 between adjacent
+/// entries.
 pub(super) const LUT_SIZE: usize = 4096;
 
 /// Maximum number of stops in a gradient.
@@ -24,8 +25,9 @@ pub(super) fn build_lut(stops: &[ColorStop]) -> GradientLut {
     lut
 }
 
-/// Returns the stop at index `i + offset`, wrapping around at both ends. Wrapping shifts the position by a full cycle,
-/// so it may be below 0 or above 1.
+/// Returns the position and color of the stop at index `i + offset`, wrapping around at both ends of `stops`.
+///
+/// Wrapping shifts the position by a full cycle, so the returned position may be below 0 or above 1.
 fn cyclic_stop(stops: &[ColorStop], i: usize, offset: isize) -> (f64, [f64; 3]) {
     let count = stops.len() as isize;
     let index = i as isize + offset;
@@ -51,6 +53,7 @@ fn interpolate(stops: &[ColorStop], slopes: &[[f64; 3]], position: f64) -> u32 {
     let last = stops.len() - 1;
     let (i, position) = match stops.iter().rposition(|stop| stop.0 <= position) {
         Some(i) => (i, position),
+        // A position before the first stop lies in the segment that starts at the last stop of the previous cycle.
         None => (last, position + 1.0),
     };
     let start_stop = cyclic_stop(stops, i, 0);
@@ -67,6 +70,7 @@ fn interpolate(stops: &[ColorStop], slopes: &[[f64; 3]], position: f64) -> u32 {
     channels[0] | channels[1] << 8 | channels[2] << 16
 }
 
+/// A channel's value at one end of a spline segment, and its slope with respect to the spline parameter t.
 struct HermiteKnot {
     value: f64,
     slope: f64,

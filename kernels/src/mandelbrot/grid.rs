@@ -1,18 +1,20 @@
-//! Maps pixel coordinates to the complex plane. Every host must compute this mapping bit for bit.
+//! Maps an image's samples to points of the complex plane. This mapping must be bit-identical on every host.
 //!
-//! Pixel (i, j) of a W x H image is at:
+//! A sample is a point at which the fractal is evaluated; a pixel has one or more. In a grid of W x H samples, sample
+//! (i, j) is at:
 //!
 //! ```text
 //! re = center.re + (i + 0.5 - W/2) * spacing
 //! im = center.im - (j + 0.5 - H/2) * spacing
 //! ```
 //!
-//! Here `spacing = width / W`. All arithmetic is in f64, and the multiplication and addition are never fused. In a
-//! rotated image, the two offsets from the center are rotated before they are multiplied by the spacing.
+//! Here `spacing = plane_width / W`, where `plane_width` is the image's width in the complex plane. All arithmetic is
+//! in f64, and the multiplication and addition are never fused. In a rotated image, the two offsets from the center are
+//! rotated before they are multiplied by the spacing.
 
 use crate::raster::Size;
 
-/// A rectangle of pixels.
+/// A rectangle of pixels, or of samples if the image has several samples per pixel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rect {
     /// Column of the left edge.
@@ -66,6 +68,7 @@ impl Rotation {
     pub fn from_degrees(angle: f64) -> Self {
         let angle = angle.rem_euclid(360.0);
         let (sin, cos) = libm::sincos((angle % 90.0).to_radians());
+        // Apply the remaining quarter turns by swapping sine and cosine, which involves no rounding.
         (0..(angle / 90.0) as u32).fold(Self { sin, cos }, |Self { sin, cos }, _| Self { sin: cos, cos: -sin })
     }
 
@@ -80,20 +83,21 @@ impl Rotation {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SampleGrid {
     center: ComplexPoint,
+    /// Distance between adjacent samples in the complex plane.
     spacing: f64,
-    half_width: f64,
-    half_height: f64,
+    half_column_count: f64,
+    half_row_count: f64,
     rotation: Rotation,
 }
 
 impl SampleGrid {
-    /// Creates a grid of `size` samples around `center` that spans `width` along the real axis.
-    pub fn new(center: ComplexPoint, width: f64, size: Size) -> Self {
+    /// Creates an unrotated grid of `size` samples around `center` that spans `plane_width` along the real axis.
+    pub fn new(center: ComplexPoint, plane_width: f64, size: Size) -> Self {
         Self {
             center,
-            spacing: width / f64::from(size.width),
-            half_width: f64::from(size.width) / 2.0,
-            half_height: f64::from(size.height) / 2.0,
+            spacing: plane_width / f64::from(size.width),
+            half_column_count: f64::from(size.width) / 2.0,
+            half_row_count: f64::from(size.height) / 2.0,
             rotation: Rotation::NONE,
         }
     }
@@ -107,8 +111,8 @@ impl SampleGrid {
     /// Returns the real and imaginary parts of the sample in column `i` and row `j`.
     #[inline(always)]
     pub fn point(&self, i: u32, j: u32) -> (f64, f64) {
-        let right = f64::from(i) + 0.5 - self.half_width;
-        let up = self.half_height - (f64::from(j) + 0.5);
+        let right = f64::from(i) + 0.5 - self.half_column_count;
+        let up = self.half_row_count - (f64::from(j) + 0.5);
         let (re, im) = self.rotation.to_plane(right, up);
         (self.center.re + re * self.spacing, self.center.im + im * self.spacing)
     }

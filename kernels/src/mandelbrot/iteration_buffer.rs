@@ -1,10 +1,14 @@
 //! Stores the smooth iteration counts of a tile, so that the tile can be recolored without iterating again.
 //!
-//! Coloring uses the same code as for still images. The encoding is little-endian and has three sections:
+//! A smooth count is a sample's integer iteration count plus a continuous correction that avoids color banding. To
+//! color the samples, the buffer passes them to a [`TilePainter`], which also colors still images.
+//!
+//! The encoding is little-endian and has three sections:
 //!
 //! 1. The minimum count (u32).
-//! 2. Each sample's count as an offset from the minimum. All offsets take 1, 2 or 4 bytes, depending on the largest.
-//! 3. Each sample's residual (u16): its smooth count minus its integer count.
+//! 2. Each sample's offset: `count - minimum + 1`, or 0 if the sample is inside the set. Every offset has
+//!    the same size, which is 1, 2 or 4 bytes depending on the largest offset.
+//! 3. Each sample's residual (u16): its smooth count minus its integer count, in fixed point.
 //!
 //! A tile that is entirely inside the set has an empty encoding.
 
@@ -24,12 +28,13 @@ use crate::{CancelFlag, OptionError, PlanRequest};
 
 /// Fixed-point scale of residuals: the number of units per iteration.
 const RESIDUAL_SCALE: f64 = 4096.0;
-/// Added to a stored smooth count to reconstruct the iteration total that a painter expects.
+/// Converts a stored smooth count back to a value for [`PixelBatch::total_iterations`].
 ///
-/// With a final |z|² of [`SMOOTH_BAILOUT_SQUARED`], [`smooth_count`] subtracts exactly this value: log2(log2(65536)) - 5.
+/// The painter recomputes the smooth count with [`smooth_count`], which adds exactly 1 if the final |z|² is
+/// [`SMOOTH_BAILOUT_SQUARED`]. This bias cancels that addition.
 const ITERATION_BIAS: f64 = -1.0;
 /// The final |z|² that is reported to the painter for every stored sample.
-const FINAL_MAGNITUDES: [f64; MAX_BATCH_LEN] = [SMOOTH_BAILOUT_SQUARED; MAX_BATCH_LEN];
+const FINAL_MAGNITUDES_SQUARED: [f64; MAX_BATCH_LEN] = [SMOOTH_BAILOUT_SQUARED; MAX_BATCH_LEN];
 
 /// The smooth iteration counts of a square tile, in row-major order.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,6 +76,8 @@ impl IterationBuffer {
     }
 
     /// Returns true if the buffer can be displayed with the limit `max_iterations` without being recomputed.
+    ///
+    /// A limit above the buffer's own is valid only if every sample has already escaped.
     pub fn is_valid_for_limit(&self, max_iterations: u32) -> bool {
         max_iterations <= self.max_iterations || self.counts.iter().all(|&count| count < self.max_iterations)
     }
@@ -99,7 +106,7 @@ impl IterationBuffer {
         bytes
     }
 
-    /// Decodes a task result. Returns `None` if `bytes` is not a buffer of this size.
+    /// Decodes a task result. Returns `None` if `bytes` does not encode a buffer of `side_samples`² samples.
     pub fn decode(bytes: &[u8], side_samples: u32, max_iterations: u32) -> Option<Self> {
         let mut buffer = Self::new(side_samples, max_iterations);
         if bytes.is_empty() {
@@ -119,6 +126,7 @@ impl IterationBuffer {
             let decoded = offset.checked_sub(1).map_or(max_iterations, |delta| min_count.saturating_add(delta));
             *count = decoded.min(max_iterations);
         };
+        // The size of an offset is not stored, but follows from the size of the section.
         match offsets.len() / sample_count {
             _ if offsets.len() % sample_count > 0 => return None,
             1 => counts.zip(offsets.iter().map(|offset| u32::from(*offset))).for_each(store_count),
@@ -135,41 +143,37 @@ impl IterationBuffer {
     fn paint(&self, rect: Rect, painter: &mut TilePainter<'_>) {
         let mut indices = [0; MAX_BATCH_LEN];
         let mut counts = [0; MAX_BATCH_LEN];
-        let mut iteration_totals = [0.0; MAX_BATCH_LEN];
+        let mut total_iterations = [0.0; MAX_BATCH_LEN];
         let mut batch_len = 0;
         for row in 0..rect.height {
             let row_start = ((rect.top + row) * self.side_samples + rect.left) as usize;
             let row_samples =
                 self.counts[row_start..].iter().zip(&self.residuals[row_start..]).take(rect.width as usize);
-            for (pixel, (&iterations, &residual)) in (u64::from(row) * u64::from(rect.width)..).zip(row_samples) {
-                if iterations == self.max_iterations {
-                    painter.paint_interior(pixel);
+            for (index, (&count, &residual)) in (u64::from(row) * u64::from(rect.width)..).zip(row_samples) {
+                if count == self.max_iterations {
+                    painter.paint_interior(index);
                     continue;
                 }
-                indices[batch_len] = pixel;
-                counts[batch_len] = iterations;
-                iteration_totals[batch_len] =
-                    f64::from(iterations) + f64::from(residual) / RESIDUAL_SCALE + ITERATION_BIAS;
+                indices[batch_len] = index;
+                counts[batch_len] = count;
+                total_iterations[batch_len] = f64::from(count) + f64::from(residual) / RESIDUAL_SCALE + ITERATION_BIAS;
                 batch_len += 1;
                 if batch_len == MAX_BATCH_LEN {
                     painter.paint_batch(PixelBatch {
                         indices: &indices,
                         counts: &counts,
-                        total_iterations: &iteration_totals,
-                        magnitudes_squared: &FINAL_MAGNITUDES,
+                        total_iterations: &total_iterations,
+                        magnitudes_squared: &FINAL_MAGNITUDES_SQUARED,
                     });
                     batch_len = 0;
                 }
             }
         }
-        let indices = &indices[..batch_len];
-        let counts = &counts[..batch_len];
-        let iteration_totals = &iteration_totals[..batch_len];
         painter.paint_batch(PixelBatch {
-            indices,
-            counts,
-            total_iterations: iteration_totals,
-            magnitudes_squared: &FINAL_MAGNITUDES[..batch_len],
+            indices: &indices[..batch_len],
+            counts: &counts[..batch_len],
+            total_iterations: &total_iterations[..batch_len],
+            magnitudes_squared: &FINAL_MAGNITUDES_SQUARED[..batch_len],
         });
     }
 }
@@ -201,7 +205,9 @@ impl Painter for IterationBuffer {
 pub struct Colorizer {
     palette_source: PaletteSource,
     palette: Arc<Palette>,
+    /// Samples with at least this count are colored as inside the set.
     max_iterations: u32,
+    /// The iteration count at which the palette starts.
     palette_start: u32,
 }
 
@@ -244,6 +250,7 @@ impl Colorizer {
                 && buffer.side_samples.is_multiple_of(samples_per_axis)
         );
         let side_pixels = buffer.side_samples / samples_per_axis;
+        // The center and width are placeholders, because the samples come from `buffer` instead of being iterated.
         let params = ImageParams {
             center: ComplexPoint::new(0.0, 0.0),
             width: 1.0,
@@ -278,25 +285,25 @@ mod tests {
     use super::*;
 
     const SIDE_SAMPLES: u32 = 4;
-    const FINISH_LIMIT_FILE: u32 = 1000;
+    const MAX_ITERATIONS: u32 = 1000;
 
     proptest! {
         #[test]
         fn encoding_round_trips_and_decode_never_panics(
-            entries in proptest::collection::vec((prop_oneof![0..9u32, 0..=FINISH_LIMIT_FILE], any::<u16>()), 16),
+            samples in proptest::collection::vec((prop_oneof![0..9u32, 0..=MAX_ITERATIONS], any::<u16>()), 16),
             bytes in proptest::collection::vec(any::<u8>(), 0..120),
         ) {
-            let decode = |bytes: &[u8]| IterationBuffer::decode(bytes, SIDE_SAMPLES, FINISH_LIMIT_FILE);
-            let mut buffer = IterationBuffer::new(SIDE_SAMPLES, FINISH_LIMIT_FILE);
-            for (index, (count, residual)) in entries.into_iter().enumerate() {
+            let decode = |bytes: &[u8]| IterationBuffer::decode(bytes, SIDE_SAMPLES, MAX_ITERATIONS);
+            let mut buffer = IterationBuffer::new(SIDE_SAMPLES, MAX_ITERATIONS);
+            for (index, (count, residual)) in samples.into_iter().enumerate() {
                 buffer.counts[index] = count;
-                buffer.residuals[index] = if count < FINISH_LIMIT_FILE { residual } else { 0 };
+                buffer.residuals[index] = if count < MAX_ITERATIONS { residual } else { 0 };
             }
             let encoded = buffer.encode();
             prop_assert!(encoded.is_empty() || decode(&encoded[..encoded.len() - 1]).is_none());
             prop_assert_eq!(decode(&encoded), Some(buffer));
             if let Some(buffer) = decode(&bytes) {
-                prop_assert!(buffer.counts.iter().all(|count| *count <= FINISH_LIMIT_FILE));
+                prop_assert!(buffer.counts.iter().all(|count| *count <= MAX_ITERATIONS));
             }
         }
     }

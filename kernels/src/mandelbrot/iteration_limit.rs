@@ -1,4 +1,4 @@
-//! Chooses an iteration limit by probing a sparse grid of points in the image.
+//! Chooses an iteration limit by iterating a sparse grid of the image's points, called probes.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::shortcuts::never_escapes;
 use crate::CancelFlag;
 use crate::raster::Size;
 
-/// The message that follows the kernel's name if the search is slow.
+/// Shown after the kernel's name if choosing the limit takes long.
 pub(super) const PLANNING_MESSAGE: &str = "is choosing an iteration limit; pass --iterations N to skip this step";
 
 /// Columns and rows of probe points.
@@ -19,15 +19,17 @@ const PROBE_GRID: Size = Size::new(24, 14);
 const INITIAL_SEARCH_LIMIT: u32 = 1 << 10;
 /// The highest limit that the search tries.
 const MAX_SEARCH_LIMIT: u32 = 1 << 23;
-/// The search stops once at most 1 in this many escaped probes needed the last doubling of the limit.
+/// The search stops once at most 1 in this many escaped probes is late, meaning that its count exceeds half the current
+/// limit.
 const LATE_ESCAPE_DIVISOR: usize = 100;
 /// An image is unresolved if more than 1 in this many probes reach the limit but would escape with a higher one.
 const UNRESOLVED_DIVISOR: usize = 10;
 
-/// Returns the column and row of each probe, spread over a sample grid of this size.
+/// Returns the column and row of each probe of a deep zoom, spread over a grid of `size` samples.
 fn probe_positions(size: Size) -> impl Iterator<Item = (u32, u32)> {
-    let coordinate =
-        |index: u32, probes: u32, extent: u32| ((index * 2 + 1) * extent.div_ceil(probes * 2).max(1)).min(extent - 1);
+    let coordinate = |index: u32, probe_count: u32, extent: u32| {
+        ((index * 2 + 1) * extent.div_ceil(probe_count * 2).max(1)).min(extent - 1)
+    };
     (0..PROBE_GRID.width * PROBE_GRID.height).map(move |probe| {
         (
             coordinate(probe % PROBE_GRID.width, PROBE_GRID.width, size.width),
@@ -38,7 +40,7 @@ fn probe_positions(size: Size) -> impl Iterator<Item = (u32, u32)> {
 
 /// Returns the iteration counts of the probes of a deep zoom. Probes that do not escape have the count `limit`.
 pub(super) fn probe_deep_counts(
-    deep: &PerturbationReference,
+    reference: &PerturbationReference,
     location: &DeepLocation,
     params: &ImageParams,
     limit: u32,
@@ -46,13 +48,13 @@ pub(super) fn probe_deep_counts(
 ) -> Result<Vec<u32>, Cancelled> {
     let offsets = probe_positions(params.sample_grid_size())
         .map(|(column, row)| location.pixel_offset(column, row, params.sample_grid_size(), params.rotation()));
-    Ok(deep.iterate_pixels(Simd::selected(), offsets, limit, cancel)?.iter().map(|escape| escape.count).collect())
+    Ok(reference.iterate_pixels(Simd::selected(), offsets, limit, cancel)?.iter().map(|escape| escape.count).collect())
 }
 
 /// Searches for an iteration limit by iterating an image's probes with increasing limits.
 pub(super) struct LimitSearch<'p> {
     params: &'p ImageParams,
-    /// The part of the reference orbit that the search has computed so far.
+    /// For a deep zoom, the high-precision orbit of the center, as far as the search has computed it.
     pub(super) orbit: Option<Arc<ReferenceOrbit>>,
 }
 
@@ -79,16 +81,18 @@ impl<'p> LimitSearch<'p> {
         self.search().0
     }
 
-    /// Returns the image's current limit, or a higher one if the current limit leaves the image unresolved.
+    /// Returns the image's current limit, or a higher one if the current limit leaves the image unresolved (see
+    /// [`UNRESOLVED_DIVISOR`]).
     pub(super) fn raise_limit_if_unresolved(&mut self) -> u32 {
         let current_limit = self.params.max_iterations;
         let (escaped_counts, probe_count) = self.escaped_counts(current_limit);
+        // Skip the search if so few probes reach the limit that the image cannot be unresolved.
         if probe_count - escaped_counts.len() <= probe_count / UNRESOLVED_DIVISOR {
             return current_limit;
         }
-        let (limit, counts) = self.search();
+        let (suggested_limit, counts) = self.search();
         if counts.iter().filter(|count| **count >= current_limit).count() > probe_count / UNRESOLVED_DIVISOR {
-            limit
+            suggested_limit
         } else {
             current_limit
         }
@@ -97,26 +101,29 @@ impl<'p> LimitSearch<'p> {
     /// Returns the counts of the probes that escape within `limit`, and the total number of probes.
     fn escaped_counts(&mut self, limit: u32) -> (Vec<u32>, usize) {
         let (mut counts, probe_count) =
-            self.probe(limit, &CancelFlag::default()).expect("the cancel flag is never set");
+            self.iterate_probes(limit, &CancelFlag::default()).expect("the cancel flag is never set");
         counts.retain(|count| *count < limit);
         (counts, probe_count as usize)
     }
 
     /// Iterates the probes up to `limit`. Returns their counts and the total number of probes.
-    fn probe(&mut self, limit: u32, cancel: &CancelFlag) -> Result<(Vec<u32>, u32), Cancelled> {
+    ///
+    /// The counts may omit probes that are proven to be inside the set.
+    fn iterate_probes(&mut self, limit: u32, cancel: &CancelFlag) -> Result<(Vec<u32>, u32), Cancelled> {
         let params = self.params;
         let size = self.params.sample_grid_size();
         let probe_count = PROBE_GRID.width * PROBE_GRID.height;
         if let Some(location) = &params.deep_location {
             let orbit_length = params.orbit_length(limit);
             let orbit = location.compute_orbit(self.orbit.take(), orbit_length, cancel)?;
-            let deep = PerturbationReference::from_orbit(
+            let reference = PerturbationReference::from_orbit(
                 Arc::clone(self.orbit.insert(orbit)),
                 location.max_offset(size),
                 orbit_length,
             );
-            return Ok((probe_deep_counts(&deep, location, params, limit, cancel)?, probe_count));
+            return Ok((probe_deep_counts(&reference, location, params, limit, cancel)?, probe_count));
         }
+        // Without a deep zoom, the probes are the samples of a tiny image with the same aspect ratio.
         let columns = ((f64::from(probe_count) * f64::from(size.width) / f64::from(size.height)).sqrt() as u32)
             .clamp(1, probe_count);
         let rect = Rect { left: 0, top: 0, width: columns, height: probe_count / columns };
@@ -126,9 +133,10 @@ impl<'p> LimitSearch<'p> {
         Ok((collector.0, columns * rect.height))
     }
 
-    /// Doubles the limit until few probes need the last doubling. Returns the limit to use and the counts of the
-    /// escaped probes.
+    /// Doubles the limit until few probes escape late (see [`LATE_ESCAPE_DIVISOR`]). Returns the limit to use and the
+    /// counts of the escaped probes.
     fn search(&mut self) -> (u32, Vec<u32>) {
+        // A deep zoom is so narrow that it is entirely inside the set if its center is safely inside.
         if self.params.deep_location.is_some() && never_escapes(self.params.center.re, self.params.center.im) {
             return (INITIAL_SEARCH_LIMIT, Vec::new());
         }

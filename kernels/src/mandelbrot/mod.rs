@@ -1,5 +1,5 @@
-//! The `mandelbrot` kernel, an escape-time renderer for z <- z² + c. Each task renders one tile, and the sink assembles
-//! the tiles into an image.
+//! The `mandelbrot` kernel, an escape-time renderer for z <- z² + c. Each task renders one tile on a host, and the
+//! tiles are then assembled into an image.
 //!
 //! # Modules
 //!
@@ -8,12 +8,14 @@
 //! - Planning: `iteration_limit` chooses an iteration limit, `tiling` divides the image, and `plan` describes the
 //!   tasks.
 //! - Iteration: `grid` maps samples to the complex plane. `escape` iterates them in f64, skipping the interior points
-//!   that `shortcuts` detects. `deep` iterates deep zooms by perturbation.
+//!   that `shortcuts` detects. `deep` handles deep zooms by perturbation, which iterates each sample's offset from one
+//!   high-precision reference orbit.
 //! - Color: `palettes` converts iteration counts to colors with a `gradient`, which may come from a `palette_file`.
 //! - Rendering: `render` produces a tile's result in the layout that `tile` defines. It applies `shading` and
 //!   `supersampling`, and `bands` compresses the pixels.
-//! - Output: `sink` writes the image, `tile_files` writes individual tiles, and `preview` downscales them.
-//! - Video: `zoom` is the kernel for zoom videos, whose colors follow a `ramp`.
+//! - Output: `sink` assembles the tiles into the image, `tile_files` writes each tile to its own file, and `preview`
+//!   downscales tiles for the live preview.
+//! - Video: `zoom` is the kernel for zoom videos, and `ramp` maps their iteration counts to gradient positions.
 //! - Explorer: `sheet` computes the tiles of `titan explore`, each as an `iteration_buffer` that can be recolored.
 
 mod bands;
@@ -92,7 +94,7 @@ impl Kernel for Mandelbrot {
 
     fn plan(&self, request: &PlanRequest) -> Result<Box<dyn KernelPlan>, OptionError> {
         let FractalScene { params, location_text, notices, orbit, .. } = FractalScene::from_request(request)?;
-        Ok(Box::new(ImagePlan { params, outputs: request.outputs.clone(), location_text, notices, orbit }))
+        Ok(Box::new(ImagePlan { params, requested_outputs: request.outputs.clone(), location_text, notices, orbit }))
     }
 
     fn planning_message(&self) -> &'static str {
@@ -100,8 +102,9 @@ impl Kernel for Mandelbrot {
     }
 
     fn load(&self, params: &[u8]) -> Result<Box<dyn Compute>, ComputeError> {
-        if let Some(renderer) = SheetRenderer::decode(params) {
-            return Ok(Box::new(renderer?));
+        // The tasks of `titan explore` also use this kernel, but have their own parameter encoding.
+        if let Some(decode_result) = SheetRenderer::decode(params) {
+            return Ok(Box::new(decode_result?));
         }
         Ok(Box::new(TileRenderer::new(ImageParams::decode(params)?, Simd::selected())))
     }

@@ -3,9 +3,10 @@
 use super::{palettes, views};
 use crate::{OptionSpec, OutputKind, OutputSpec};
 
-/// Internal option that is set when resuming a batch stored in format 1 or 2.
+/// Name of an internal option that is set when resuming a batch that an earlier release stored in on-disk format 2 or
+/// older.
 ///
-/// It selects the arithmetic, defaults, colors and encodings of those formats, so that results from before and after an
+/// It selects the arithmetic, defaults, colors and encodings of that release, so that results from before and after an
 /// upgrade match.
 pub const FORMAT_2: &str = "format-2";
 
@@ -18,9 +19,10 @@ pub(super) const TILES_DIR_OUTPUT: &str = "tiles-dir";
 /// Name of the option for the NumPy file of iteration counts.
 pub(super) const COUNTS_OUTPUT: &str = "counts";
 
-/// Name of the option for the `.kfr` location file.
+/// Name of the option for the location file, which is written in the `.kfr` format of the renderer Kalles Fraktaler.
 pub(super) const LOCATION_OUTPUT: &str = "save-location";
 
+// The next five options have their own constants because the kernel for zoom videos shares them.
 pub(super) const ENTRY: OptionSpec = OptionSpec {
     name: "entry",
     value_name: "NAME",

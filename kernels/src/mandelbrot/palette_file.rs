@@ -10,14 +10,14 @@ use super::palettes::{BASE_OFFSET, BUILTIN_NAMES, CYCLES_PER_DOUBLING, ColorMapp
 use crate::OptionError;
 use crate::option_parser::{option_error, parse_list_item};
 
-/// Number of positions in an Ultra Fractal gradient.
+/// Length of an Ultra Fractal gradient, in the units of its `index` values.
 const UGR_POSITIONS: i32 = 400;
-/// Number of positions in a Kalles Fraktaler gradient.
+/// Length of a Kalles Fraktaler gradient, in the units of its `ColorOffset` setting.
 const KFP_POSITIONS: f64 = 1024.0;
-/// Gradients with more stops than this look noisy at the default density.
+/// Gradients with more color stops than this look noisy at the default density (rate of repetition).
 const MAX_STOPS_PER_CYCLE: f64 = 32.0;
 
-/// A palette together with its color mapping, which a palette file may specify.
+/// A palette together with its mapping from iteration counts to gradient positions, which a palette file may specify.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct PaletteConfig {
     pub(super) source: PaletteSource,
@@ -71,27 +71,30 @@ fn gradient_from_stops(mut stops: Vec<ColorStop>) -> Option<PaletteSource> {
 /// Parses a `.map` or `.gpl` file, whose lines start with red, green and blue. Lines that do not start with a digit are
 /// titles or comments.
 fn parse_map(text: &str) -> Result<Vec<ColorStop>, OptionError> {
-    let lines = (1..)
+    let numbered_lines = (1..)
         .zip(text.lines())
         .flat_map(|(line_number, line)| line.split('\r').map(move |line| (line_number, line.trim())));
     let parse_line = |(line_number, line): (u32, &str)| {
+        // 0x1A is the end-of-file marker of DOS text files.
         let channels = line.split([' ', '\t', ',', ';', '\u{1a}']).filter(|token| !token.is_empty());
         parse_rgb(channels)
             .ok_or_else(|| invalid_palette_error(format!("line {line_number}: expected three integers from 0 to 255")))
     };
-    let lines = lines.filter(|(_, line)| line.starts_with(|first: char| first.is_ascii_digit()));
-    lines.map(parse_line).collect::<Result<_, _>>().map(evenly_spaced_stops)
+    let color_lines = numbered_lines.filter(|(_, line)| line.starts_with(|first: char| first.is_ascii_digit()));
+    color_lines.map(parse_line).collect::<Result<_, _>>().map(evenly_spaced_stops)
 }
 
-/// Parses a Kalles Fraktaler palette. `colors` lists the channels of each color in BGR order, and `settings` holds the
-/// mapping.
-fn parse_kfp(colors: &str, settings: &FileSettings) -> Option<PaletteConfig> {
-    let channels: Vec<&str> = colors.split(',').map(str::trim).filter(|token| !token.is_empty()).collect();
+/// Parses a Kalles Fraktaler palette. `channel_list` holds the comma-separated channels of each color in BGR order, and
+/// `settings` holds the mapping.
+fn parse_kfp(channel_list: &str, settings: &FileSettings) -> Option<PaletteConfig> {
+    let channels: Vec<&str> = channel_list.split(',').map(str::trim).filter(|token| !token.is_empty()).collect();
     let colors = channels.chunks(3).map(|bgr| parse_rgb(bgr.iter().rev().copied())).collect::<Option<_>>()?;
     let source = gradient_from_stops(evenly_spaced_stops(colors))?;
     let get_number = |name: &str| settings.get(name)?.parse().ok().filter(|number: &f64| number.is_finite());
     let density = 1.0 / (KFP_POSITIONS * get_number("IterDiv").filter(|divisor| *divisor > 0.0).unwrap_or(1.0));
+    // Coloring always adds `BASE_OFFSET`, so subtract it here to reproduce the file's offset.
     let offset = (get_number("ColorOffset").unwrap_or(0.0) / KFP_POSITIONS - BASE_OFFSET).rem_euclid(1.0);
+    // A file that has `IterDiv` but no `ColorMethod` uses method 0.
     let mapping = match settings.get("ColorMethod").or(settings.get("IterDiv").and(Some("0"))) {
         Some("0") => ColorMapping { transfer: TransferFunction::Linear, density, offset },
         Some("1") => ColorMapping { transfer: TransferFunction::SquareRoot, density, offset },
@@ -99,7 +102,7 @@ fn parse_kfp(colors: &str, settings: &FileSettings) -> Option<PaletteConfig> {
             let density = density * std::f64::consts::LN_2 / CYCLES_PER_DOUBLING;
             ColorMapping { transfer: TransferFunction::Logarithm, density, offset }
         }
-        // Titan has no equivalent of the other methods. Most of them use a distance estimate.
+        // Titan has no equivalent of the other methods, most of which color by the estimated distance to the set.
         _ => ColorMapping { offset, ..mapping_for_stop_count(&source) },
     };
     Some(PaletteConfig { source, mapping })
@@ -143,14 +146,14 @@ fn split_ugr_gradients(text: &str) -> Vec<(String, String)> {
     let text: String = text.lines().map(strip_quoted).collect();
     let parse_entry = |entry: &str| {
         let lowercase = entry.to_ascii_lowercase();
-        let (head, section) = lowercase.split_once("gradient:").filter(|(_, section)| section.contains("index="))?;
-        let name = entry[..head.rfind('{').unwrap_or(0)].trim_end().lines().last().unwrap_or_default();
+        let (header, section) = lowercase.split_once("gradient:").filter(|(_, section)| section.contains("index="))?;
+        let name = entry[..header.rfind('{').unwrap_or(0)].trim_end().lines().last().unwrap_or_default();
         Some((name.trim().to_owned(), section.split("opacity:").next()?.to_owned()))
     };
     text.split('}').filter_map(parse_entry).collect()
 }
 
-/// Parses the `index=N color=BGR` pairs of a `gradient:` section.
+/// Parses the `index=N color=C` pairs of a `gradient:` section. Each color is 0xBBGGRR, written in decimal.
 fn parse_ugr(section: &str) -> Option<Vec<ColorStop>> {
     let mut stops = Vec::new();
     let mut position = None;
@@ -170,14 +173,14 @@ fn parse_ugr(section: &str) -> Option<Vec<ColorStop>> {
 
 /// Formats a palette as one line: the name of a built-in palette, or `TRANSFER DENSITY OFFSET POSITION=RRGGBB...`.
 pub(super) fn format_saved(PaletteConfig { source, mapping }: &PaletteConfig) -> String {
-    let stops = match source {
+    let formatted_stops = match source {
         PaletteSource::Builtin(index) => return BUILTIN_NAMES[*index].to_owned(),
         PaletteSource::Custom(stops) => {
             stops.iter().map(|(position, [r, g, b])| format!(" {position}={r:02x}{g:02x}{b:02x}"))
         }
     };
     let ColorMapping { transfer, density, offset } = *mapping;
-    format!("{} {density} {offset}{}", TransferFunction::ALL[transfer as usize].1, stops.collect::<String>())
+    format!("{} {density} {offset}{}", TransferFunction::ALL[transfer as usize].1, formatted_stops.collect::<String>())
 }
 
 /// Parses a line written by [`format_saved`].
@@ -205,8 +208,8 @@ mod tests {
 
     use super::*;
 
-    fn parse_stops(text: &str, gradient: Option<&str>) -> Result<Vec<ColorStop>, String> {
-        match parse(text, gradient).map_err(|error| error.to_string())?.source {
+    fn parse_stops(text: &str, gradient_name: Option<&str>) -> Result<Vec<ColorStop>, String> {
+        match parse(text, gradient_name).map_err(|error| error.to_string())?.source {
             PaletteSource::Custom(stops) => Ok(stops),
             builtin => panic!("{builtin:?}"),
         }

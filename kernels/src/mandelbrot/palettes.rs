@@ -1,7 +1,8 @@
 //! The built-in palettes, and the conversion of iteration counts to colors.
 //!
-//! By default, a palette indexes a cyclic gradient with the logarithm of the smooth iteration count. The arithmetic
-//! uses neither fused operations nor a library's `log`, so colors are bit-identical on every machine.
+//! By default, a palette indexes a cyclic gradient with the logarithm of the smooth iteration count (see
+//! [`smooth_count`]). The arithmetic uses neither fused operations nor a library's `log`, so colors are bit-identical
+//! on every machine.
 
 use super::escape::{PixelBatch, TWO_POW_52, round_to_u64};
 use super::gradient::{self, ColorStop, GradientLut, LUT_SIZE};
@@ -14,7 +15,7 @@ pub(super) const MAX_BATCH_LEN: usize = 64;
 pub static BUILTIN_NAMES: &[&str] = &["ultra", "titan", "gray", "fire", "ice", "twilight", "ink", "relief"];
 
 /// Number of palettes at the start of [`BUILTIN_NAMES`] that color each sample independently, as videos require. The
-/// rest apply distance shading.
+/// rest are shaded: they compare adjacent samples to darken points near the set.
 const UNSHADED_PALETTE_COUNT: usize = 6;
 
 /// Names of the palettes that videos support.
@@ -23,10 +24,10 @@ pub(super) static VIDEO_PALETTE_NAMES: &[&str] = BUILTIN_NAMES.split_at(UNSHADED
 /// Gradient cycles per doubling of the iteration count.
 pub(super) const CYCLES_PER_DOUBLING: f64 = 0.5;
 
-/// Gradient cycles per unit of the square root of the iteration count.
+/// Gradient cycles per unit of the square root of the iteration count, for [`Palette::LegacyVideoGradient`].
 const CYCLES_PER_SQRT: f64 = 0.1;
 
-/// Gradient position of an iteration count of 1, chosen so that points far from the set are dark.
+/// Added to every gradient position, so that points far from the set, whose counts are close to 1, are dark.
 pub(super) const BASE_OFFSET: f64 = 0.8125;
 
 const ULTRA: &[ColorStop] = &[
@@ -101,7 +102,8 @@ impl TransferFunction {
         [(Self::Logarithm, "log"), (Self::Linear, "linear"), (Self::SquareRoot, "sqrt")];
 }
 
-/// Maps an iteration count to the position `transfer(count) * density + offset` in a gradient, in cycles.
+/// Maps an iteration count to the position `transfer(count) * density + offset + BASE_OFFSET` in a gradient, measured
+/// in cycles.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct ColorMapping {
     pub(super) transfer: TransferFunction,
@@ -124,10 +126,12 @@ pub(super) enum Palette {
     Modulo,
     /// A gradient indexed by the mapping's transfer function.
     Gradient(GradientLut, ColorMapping),
-    /// A gradient indexed by a piecewise-linear ramp, which replaces the mapping's transfer function.
+    /// A video's gradient, indexed by a piecewise-linear function of the count instead of the mapping's transfer
+    /// function.
     RampGradient(GradientLut, ColorMapping, PaletteRamp),
-    /// A gradient indexed by the square root of the count.
-    SqrtGradient(GradientLut),
+    /// The gradient of a video that an earlier release started. It is indexed by the square root of the count, and has
+    /// no configurable mapping.
+    LegacyVideoGradient(GradientLut),
 }
 
 impl Palette {
@@ -150,10 +154,12 @@ impl Palette {
     }
 
     /// Creates the palette of a video, in which a point keeps its color at every zoom depth.
+    ///
+    /// `ramp` maps counts to gradient positions. It is `None` only for a video that an earlier release started.
     pub(super) fn for_video(source: &PaletteSource, mapping: ColorMapping, ramp: Option<PaletteRamp>) -> Self {
         match (Self::new(source, mapping), ramp) {
             (Self::Gradient(lut, mapping), Some(ramp)) => Self::RampGradient(lut, mapping, ramp),
-            (Self::Gradient(lut, _), None) => Self::SqrtGradient(lut),
+            (Self::Gradient(lut, _), None) => Self::LegacyVideoGradient(lut),
             (other, _) => other,
         }
     }
@@ -183,7 +189,7 @@ impl Palette {
                     colorize_smooth((lut, mapping), batch, max_iterations, colors, f64::sqrt);
                 }
             },
-            Self::SqrtGradient(lut) => {
+            Self::LegacyVideoGradient(lut) => {
                 colorize_smooth((lut, &ColorMapping::DEFAULT), batch, max_iterations, colors, |count| {
                     count.sqrt() * CYCLES_PER_SQRT
                 });
@@ -203,6 +209,7 @@ fn modulo_color(count: u32) -> u32 {
     channel(5) | channel(13) << 8 | channel(23) << 16
 }
 
+/// Colors `batch` with the gradient in `lut`, applying `transfer` to each sample's smooth count.
 #[inline(always)]
 fn colorize_smooth(
     (lut, mapping): (&[u32; LUT_SIZE], &ColorMapping),
@@ -227,12 +234,15 @@ fn colorize_smooth(
     }
 }
 
-/// Returns the smooth (normalized) iteration count, which is at least 1. `magnitude_squared` is the final |z|².
+/// Returns the smooth iteration count: a continuous version of the count that avoids color banding. The result is at
+/// least 1. `magnitude_squared` is the final |z|².
 ///
 /// One more iteration squares |z|², which adds 1 to both `total_iterations` and log2(log2(|z|²)). Their difference is
 /// therefore continuous across the image.
 #[inline(always)]
 pub(super) fn smooth_count(total_iterations: f64, magnitude_squared: f64) -> f64 {
+    // The final |z|² is normally between 2^16 and 2^32, so the double logarithm is between 4 and 5. Adding 5 keeps the
+    // result close to `total_iterations`.
     let count = total_iterations + 5.0 - log2(log2(magnitude_squared));
     if count > 1.0 { count } else { 1.0 }
 }
@@ -246,6 +256,7 @@ pub(super) fn smooth_count(total_iterations: f64, magnitude_squared: f64) -> f64
 fn log2(value: f64) -> f64 {
     const MANTISSA_MASK: u64 = (1 << 52) - 1;
     let bits = value.to_bits();
+    // Convert the exponent bits to a float by placing them in the mantissa of 2^52, then remove 2^52 and the bias.
     let exponent = f64::from_bits(TWO_POW_52.to_bits() | bits >> 52) - (TWO_POW_52 + 1023.0);
     let t = f64::from_bits(bits & MANTISSA_MASK | 1f64.to_bits()) - 1.0;
     let cubic = 0.442_418_578_542 + t * (-0.269_578_014_949 + t * (0.150_533_196_599 + t * -0.044_873_955_263));
@@ -299,12 +310,13 @@ mod tests {
 
     #[test]
     fn palettes_have_distinct_colors_and_black_interior() {
-        let mut seen = vec![0];
+        // Black is reserved for the interior.
+        let mut seen_colors = vec![0];
         for (palette_index, name) in BUILTIN_NAMES.iter().enumerate() {
             assert_eq!(sample_color(palette_index, MAX_ITERATIONS, 1.0), 0, "{name}");
             let exterior_color = sample_color(palette_index, 17, 70000.0);
-            assert!(!seen.contains(&exterior_color), "{name}");
-            seen.push(exterior_color);
+            assert!(!seen_colors.contains(&exterior_color), "{name}");
+            seen_colors.push(exterior_color);
         }
     }
 

@@ -15,22 +15,25 @@ use crate::raster::{Size, png};
 /// Magic bytes of an encoding that consists of the fixed-size header only.
 const BASIC_MAGIC: [u8; 4] = *b"MBT1";
 
-/// Magic bytes of a header that is followed by the samples per axis, then optionally the palette start and a deep-zoom
-/// location.
+/// Magic bytes of an encoding whose header is followed by the samples per axis, then optionally by the palette start
+/// and a deep-zoom location.
 const EXTENDED_MAGIC: [u8; 4] = *b"MBT2";
 
 /// Like [`EXTENDED_MAGIC`], with a custom gradient directly after the header.
 const GRADIENT_MAGIC: [u8; 4] = *b"MBT3";
 
-/// Magic bytes of an optional prefix, which holds the rotation and the color mapping and precedes the header.
-const STYLE_MAGIC: [u8; 4] = *b"MBT4";
+/// Magic bytes of the optional style prefix, which holds the rotation and the color mapping and precedes the header.
+const STYLE_PREFIX_MAGIC: [u8; 4] = *b"MBT4";
 
-/// Sample spacing below which perturbation replaces plain f64 iteration: 2^14 times the rounding error of one
-/// iteration. See "Numerical accuracy" in `docs/guides/rendering.md` for the measured error.
+/// Sample spacing below which plain f64 iteration is replaced by perturbation, which iterates each sample's offset from
+/// a high-precision reference orbit.
+///
+/// The value is 2^14 times the rounding error of one iteration. See "Numerical accuracy" in `docs/guides/rendering.md`
+/// for the measured error.
 const MIN_F64_SPACING: f64 = 1.0 / (1u64 << 38) as f64;
 
-/// Maximum length of the reference orbit for an image that f64 could still resolve. Later iterations have only the
-/// accuracy of f64.
+/// Maximum length of the reference orbit if f64 can still distinguish the image's samples. The cap limits memory;
+/// iterations beyond it have only the accuracy of f64.
 const MAX_SHALLOW_ORBIT_LENGTH: u32 = 1 << 20;
 
 // Bits of the header's flags byte.
@@ -41,7 +44,13 @@ const HAS_PALETTE_START: u8 = 4;
 /// Size of an encoded color stop: an f64 position and three channels.
 const STOP_BYTES: usize = 11;
 
-/// Size of the header, which every encoding has.
+/// Size of the header, which every encoding has. Its fields, by byte offset:
+///
+/// - 0: the magic bytes.
+/// - 4: the center's real and imaginary parts, and the width (three f64).
+/// - 28: the image's width and height, the numbers of tile columns and rows, and the iteration limit (five u32).
+/// - 48: the index of the built-in palette.
+/// - 49: the flags.
 const HEADER_BYTES: usize = 50;
 
 /// Maximum width or height of an image.
@@ -80,6 +89,7 @@ pub struct ImageParams {
     pub(super) palette_start: Option<u32>,
     /// Counterclockwise rotation of the image's content.
     pub(super) rotation_degrees: f64,
+    /// How iteration counts map to positions in the palette's gradient.
     pub(super) mapping: ColorMapping,
 }
 
@@ -93,7 +103,8 @@ impl ImageParams {
         Rotation::from_degrees(self.rotation_degrees)
     }
 
-    /// Returns true if iterating in f64 would produce too many wrong counts.
+    /// Returns true if iterating in f64 would produce too many wrong counts. As the zoom deepens, this usually happens
+    /// well before f64 fails to distinguish adjacent samples.
     pub(super) fn needs_perturbation(&self) -> bool {
         self.exceeds_f64_precision() || self.width / f64::from(self.sample_grid_size().width) < MIN_F64_SPACING
     }
@@ -103,7 +114,7 @@ impl ImageParams {
         if self.exceeds_f64_precision() { limit } else { limit.min(MAX_SHALLOW_ORBIT_LENGTH) }
     }
 
-    /// Returns the maximum memory for the reference orbit and its approximation steps.
+    /// Returns the maximum memory for the reference orbit and the table that is derived from it to skip iterations.
     pub(super) fn orbit_bytes(&self) -> u64 {
         self.deep_location
             .as_ref()
@@ -122,14 +133,15 @@ impl ImageParams {
 
     /// Returns the maximum size of any tile's result.
     pub(super) fn max_result_bytes(&self) -> u64 {
-        self.result_bytes(self.tiling.largest_rect())
+        self.max_result_bytes_for(self.tiling.largest_rect())
     }
 
     /// Returns the maximum size of the result for a tile that covers `rect`.
-    pub(super) fn result_bytes(&self, rect: Rect) -> u64 {
+    pub(super) fn max_result_bytes_for(&self, rect: Rect) -> u64 {
         let layout = TileLayout { pixel_count: rect.area(), has_counts: self.has_counts };
-        // The size of a complete PNG file is an upper bound, because its per-band overhead exceeds that of the band
-        // table.
+        // A band-aligned tile's result holds compressed PNG bands (groups of rows) and a table of their lengths and
+        // checksums. The size of a complete PNG file is an upper bound, because a file has more overhead per band than
+        // the table.
         if self.tiling.is_band_aligned {
             layout.rgb_offset(0) + png::max_file_bytes(rect.size())
         } else {
@@ -156,9 +168,9 @@ impl ImageParams {
                 format!("width and height must be between 1 and {MAX_SIDE_PIXELS} pixels, got {columns}x{rows}");
             return Err(option_error("size", reason, "expected WIDTHxHEIGHT, such as 4096x4096"));
         }
-        let pixels = self.tiling.size.area();
-        if pixels > MAX_PIXELS {
-            let reason = format!("{columns}x{rows} is {pixels} pixels, but the maximum is {MAX_PIXELS}");
+        let pixel_count = self.tiling.size.area();
+        if pixel_count > MAX_PIXELS {
+            let reason = format!("{columns}x{rows} is {pixel_count} pixels, but the maximum is {MAX_PIXELS}");
             return Err(option_error("size", reason, "use a smaller size; the largest square is 131072x131072"));
         }
         Ok(())
@@ -171,6 +183,7 @@ impl ImageParams {
             let reason = format!("{re},{im} is out of range: each coordinate must be within {MAX_COORDINATE} of 0");
             return Err(option_error("center", reason, "expected RE,IM, such as -0.746,0.102"));
         }
+        // The width of a deep zoom may underflow f64. Its exact value is part of `deep_location`.
         if self.deep_location.is_some() {
             return Ok(());
         }
@@ -236,7 +249,7 @@ impl ImageParams {
         let mut bytes = Vec::with_capacity(HEADER_BYTES);
         if self.rotation_degrees != 0.0 || self.mapping != ColorMapping::DEFAULT {
             let ColorMapping { transfer, density, offset } = self.mapping;
-            bytes.extend(STYLE_MAGIC);
+            bytes.extend(STYLE_PREFIX_MAGIC);
             bytes.extend([self.rotation_degrees, density, offset].iter().flat_map(|number| number.to_le_bytes()));
             bytes.push(transfer as u8);
         }
@@ -258,9 +271,9 @@ impl ImageParams {
         for number in [size.width, size.height, tile_grid.width, tile_grid.height, self.max_iterations] {
             bytes.extend(number.to_le_bytes());
         }
-        let flag = |is_set, flag| if is_set { flag } else { 0 };
-        let flags = flag(self.has_counts, HAS_COUNTS) | flag(self.tiling.is_band_aligned, IS_BAND_ALIGNED);
-        bytes.extend([palette_index as u8, flags | flag(self.palette_start.is_some(), HAS_PALETTE_START)]);
+        let flag_if = |is_set, flag| if is_set { flag } else { 0 };
+        let flags = flag_if(self.has_counts, HAS_COUNTS) | flag_if(self.tiling.is_band_aligned, IS_BAND_ALIGNED);
+        bytes.extend([palette_index as u8, flags | flag_if(self.palette_start.is_some(), HAS_PALETTE_START)]);
         if let Some(stops) = stops {
             bytes.extend((stops.len() as u32).to_le_bytes());
             bytes.extend(stops.iter().flat_map(|(position, color)| position.to_le_bytes().into_iter().chain(*color)));
@@ -278,17 +291,22 @@ impl ImageParams {
     /// # Errors
     /// Returns an error if the bytes are malformed or a value is out of range.
     pub fn decode(bytes: &[u8]) -> Result<Self, ParamsError> {
-        let (rotation_degrees, mapping, bytes) = match bytes.strip_prefix(&STYLE_MAGIC) {
-            Some(bytes) => decode_style(bytes).ok_or(ParamsError::Invalid { field: "rotation or color mapping" })?,
+        let (rotation_degrees, mapping, bytes) = match bytes.strip_prefix(&STYLE_PREFIX_MAGIC) {
+            Some(bytes) => {
+                decode_style(bytes).ok_or(ParamsError::InvalidField { field: "rotation or color mapping" })?
+            }
             None => (0.0, ColorMapping::DEFAULT, bytes),
         };
-        let too_short = ParamsError::TooShort { minimum: HEADER_BYTES, actual: bytes.len() };
-        let (header, mut tail) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(too_short)?;
+        let too_short_error = ParamsError::TooShort { minimum: HEADER_BYTES, actual: bytes.len() };
+        let (header, mut tail) = bytes.split_first_chunk::<HEADER_BYTES>().ok_or(too_short_error)?;
         let magic = read_field(header, 0);
         let palette = match magic == GRADIENT_MAGIC {
-            true => PaletteSource::Custom(decode_stops(&mut tail).ok_or(ParamsError::Invalid { field: "gradient" })?),
+            true => {
+                PaletteSource::Custom(decode_stops(&mut tail).ok_or(ParamsError::InvalidField { field: "gradient" })?)
+            }
             false => PaletteSource::Builtin(decode_index(header[48], palettes::BUILTIN_NAMES.len(), "palette")?),
         };
+        // Only three flag bits are defined, so a valid flags byte is less than 8.
         let flags = decode_index(header[49], 8, "flag")? as u8;
         let mut palette_start = None;
         let (samples_per_axis, deep_location) = match (magic, tail.split_first_chunk()) {
@@ -301,7 +319,7 @@ impl ImageParams {
                 }
                 let location_bytes = Some(tail).filter(|location_bytes| !location_bytes.is_empty());
                 let location = location_bytes
-                    .map(|encoded| DeepLocation::decode(encoded).ok_or(ParamsError::Invalid { field: "location" }))
+                    .map(|encoded| DeepLocation::decode(encoded).ok_or(ParamsError::InvalidField { field: "location" }))
                     .transpose()?;
                 (u32::from_le_bytes(*samples_per_axis), location)
             }
@@ -335,7 +353,8 @@ impl ImageParams {
     }
 }
 
-/// Decodes the rotation in degrees and the color mapping. Also returns the remaining bytes.
+/// Decodes the style prefix after its magic bytes. Returns the rotation in degrees, the color mapping and the remaining
+/// bytes.
 fn decode_style(bytes: &[u8]) -> Option<(f64, ColorMapping, &[u8])> {
     let (numbers, rest) = bytes.split_first_chunk::<24>()?;
     let [degrees, density, offset] = std::array::from_fn(|i| f64::from_le_bytes(numbers.as_chunks().0[i]));
@@ -362,7 +381,11 @@ fn decode_stops(bytes: &mut &[u8]) -> Option<Vec<ColorStop>> {
 
 /// Converts `value` to an index, which must be less than `value_count`.
 fn decode_index(value: u8, value_count: usize, field: &'static str) -> Result<usize, ParamsError> {
-    if usize::from(value) < value_count { Ok(value.into()) } else { Err(ParamsError::Unknown { field, value }) }
+    if usize::from(value) < value_count {
+        Ok(value.into())
+    } else {
+        Err(ParamsError::UnknownFieldValue { field, value })
+    }
 }
 
 #[cfg(test)]
@@ -406,7 +429,7 @@ pub(super) mod tests {
         assert!(validation_error(|p| p.width = f64::INFINITY).starts_with("--width: inf"));
         assert!(
             validation_error(|p| p.width = 1e-15).starts_with("--width: 1e-15 is too narrow"),
-            "there is no deep-zoom location"
+            "without a deep-zoom location, f64 must be able to distinguish the samples"
         );
         assert!(validation_error(|p| p.center.im = f64::NAN).starts_with("--center: -0.5,NaN"));
         assert!(validation_error(|p| p.tiling.size.height = 0).starts_with("--size: width and height"));

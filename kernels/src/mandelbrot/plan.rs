@@ -14,16 +14,21 @@ use crate::raster::npy::{self, ElementType};
 use crate::raster::png;
 use crate::{KernelPlan, OutputFactory, ResultSink};
 
-/// Memory that every task needs in addition to its result: the palette's lookup table, the queues and the stack.
+/// Memory that every task needs in addition to its result: the palette's lookup table, the iteration loop's pixel
+/// queues and the stack.
 const BASE_MEMORY_BYTES: u64 = 512 * 1024;
 
 /// The plan for rendering one image.
 pub(super) struct ImagePlan {
     pub(super) params: ImageParams,
-    pub(super) outputs: BTreeSet<String>,
-    /// The parameters, formatted as a location file.
+    /// Names of the outputs to write.
+    pub(super) requested_outputs: BTreeSet<String>,
+    /// The parameters, formatted as a file that `--location` accepts. `None` if the batch's storage format predates
+    /// such files.
     pub(super) location_text: Option<String>,
+    /// Messages for the user about settings that Titan chose automatically or ignored.
     pub(super) notices: Vec<String>,
+    /// The high-precision reference orbit of a deep zoom, if planning already computed it.
     pub(super) orbit: Option<Arc<ReferenceOrbit>>,
 }
 
@@ -60,12 +65,13 @@ impl KernelPlan for ImagePlan {
     }
 
     fn result_bytes(&self, task: u32) -> u64 {
-        self.params.result_bytes(self.params.tiling.rect(task))
+        self.params.max_result_bytes_for(self.params.tiling.rect(task))
     }
 
     fn task_memory_bytes(&self) -> u64 {
         let orbit_bytes = self.params.orbit_bytes();
-        let sample_bytes = match self.params.samples_per_axis {
+        // Supersampling buffers the samples of one pixel row at a time.
+        let supersampling_bytes = match self.params.samples_per_axis {
             1 => 0,
             samples_per_axis => {
                 u64::from(self.params.tiling.largest_rect().width * samples_per_axis * samples_per_axis)
@@ -73,6 +79,7 @@ impl KernelPlan for ImagePlan {
             }
         };
         let largest_tile = self.params.tiling.largest_rect();
+        // Shading buffers the entire tile plus a one-pixel border, or one pixel row's samples when supersampling.
         let shading_bytes = match (self.params.palette.is_shaded(), self.params.samples_per_axis) {
             (false, _) => 0,
             (true, 1) => shading::scratch_bytes(u64::from(largest_tile.width + 2) * u64::from(largest_tile.height + 2)),
@@ -80,10 +87,11 @@ impl KernelPlan for ImagePlan {
                 shading::scratch_bytes(u64::from(largest_tile.width * samples_per_axis * samples_per_axis))
             }
         };
-        self.params.max_result_bytes() + BASE_MEMORY_BYTES + orbit_bytes + sample_bytes + shading_bytes
+        self.params.max_result_bytes() + BASE_MEMORY_BYTES + orbit_bytes + supersampling_bytes + shading_bytes
     }
 
     fn smaller_tasks_hint(&self) -> &'static str {
+        // The reference orbit of a deep zoom grows with the iteration limit, regardless of the tile size.
         if self.params.exceeds_f64_precision() { "use fewer --iterations" } else { "use --tiles auto" }
     }
 
@@ -102,11 +110,16 @@ impl KernelPlan for ImagePlan {
             (TILES_DIR_OUTPUT, tile_files_bytes),
             (COUNTS_OUTPUT, npy::file_bytes(ElementType::U32, size)),
         ];
-        estimates.into_iter().filter(|(name, _)| self.outputs.contains(*name)).collect()
+        estimates.into_iter().filter(|(name, _)| self.requested_outputs.contains(*name)).collect()
     }
 
     fn create_sink(&self, outputs: Box<dyn OutputFactory>) -> io::Result<Box<dyn ResultSink>> {
-        Ok(Box::new(ImageSink::new(self.params.clone(), self.location_text.as_deref(), &self.outputs, outputs)?))
+        Ok(Box::new(ImageSink::new(
+            self.params.clone(),
+            self.location_text.as_deref(),
+            &self.requested_outputs,
+            outputs,
+        )?))
     }
 }
 
@@ -117,8 +130,8 @@ mod tests {
     use crate::mandelbrot::tile;
 
     fn plan_with_outputs(outputs: &[&str]) -> ImagePlan {
-        let outputs = outputs.iter().map(|&name| name.to_owned()).collect();
-        ImagePlan { params: small_image(), outputs, location_text: None, notices: Vec::new(), orbit: None }
+        let requested_outputs = outputs.iter().map(|&name| name.to_owned()).collect();
+        ImagePlan { params: small_image(), requested_outputs, location_text: None, notices: Vec::new(), orbit: None }
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::raster::png::{self, PngWriter};
 use crate::raster::{Size, in_memory_png};
 use crate::{PreviewPatch, ResultReader};
 
-/// Width and height of the grid of source pixels (filter taps) that are averaged for each preview pixel.
+/// Each preview pixel averages a square grid of source pixels, called filter taps. This is the grid's width and height.
 const TAPS_PER_AXIS: u32 = 4;
 
 /// Downscales a tile to its part of a preview that fits within `max_size`.
@@ -22,22 +22,23 @@ pub(super) fn downscale_tile(
     results: &dyn ResultReader,
     max_size: Size,
 ) -> io::Result<Option<PreviewPatch>> {
-    let size = params.tiling.size;
+    let image_size = params.tiling.size;
     let rect = params.tiling.rect(tile);
-    let preview_size = fit_within(size, max_size);
-    let columns = preview_range(preview_size.width, size.width, rect.left..rect.left + rect.width);
-    let rows = preview_range(preview_size.height, size.height, rect.top..rect.top + rect.height);
+    let preview_size = fit_within(image_size, max_size);
+    let columns = preview_range(preview_size.width, image_size.width, rect.left..rect.left + rect.width);
+    let rows = preview_range(preview_size.height, image_size.height, rect.top..rect.top + rect.height);
     if columns.is_empty() || rows.is_empty() {
         return Ok(None);
     }
     let mut rgb = Vec::new();
     let mut reader = TileRowReader { params, tile, rect, results, cached_band: None };
+    // Taps that fall into a neighboring tile are clamped to the edge of this tile.
     for preview_y in rows.clone() {
         let mut sums = vec![[0_u32; RGB_BYTES as usize]; columns.len()];
-        for y in filter_taps(preview_y, preview_size.height, size.height) {
+        for y in filter_taps(preview_y, preview_size.height, image_size.height) {
             let row = reader.read_row(y.clamp(rect.top, rect.top + rect.height - 1) - rect.top)?;
             for (preview_x, sum) in columns.clone().zip(&mut sums) {
-                for x in filter_taps(preview_x, preview_size.width, size.width) {
+                for x in filter_taps(preview_x, preview_size.width, image_size.width) {
                     let offset =
                         (x.clamp(rect.left, rect.left + rect.width - 1) - rect.left) as usize * RGB_BYTES as usize;
                     // Average the squares of the sRGB values, which approximate linear light.
@@ -47,9 +48,8 @@ pub(super) fn downscale_tile(
         }
         rgb.extend(sums.iter().flatten().map(|sum| (sum / TAPS_PER_AXIS.pow(2)).isqrt() as u8));
     }
-    let preview_size = (preview_size.width, preview_size.height);
     Ok(Some(PreviewPatch {
-        preview_size,
+        preview_size: (preview_size.width, preview_size.height),
         offset: (columns.start, rows.start),
         size: (columns.len() as u32, rows.len() as u32),
         rgb,
@@ -86,7 +86,9 @@ fn preview_range(preview_len: u32, source_len: u32, source_range: Range<u32>) ->
     first_at_or_after(source_range.start)..first_at_or_after(source_range.end)
 }
 
-/// Reads rows of RGB pixels from a tile's result, decompressing them if necessary.
+/// Reads rows of RGB pixels from a tile's result.
+///
+/// If the host compressed the tile, the result consists of bands: groups of rows that are decompressed as a unit.
 struct TileRowReader<'a> {
     params: &'a ImageParams,
     tile: u32,
@@ -97,6 +99,7 @@ struct TileRowReader<'a> {
 }
 
 impl TileRowReader<'_> {
+    /// Returns the RGB data of `row`, which is counted from the top of the tile.
     fn read_row(&mut self, row: u32) -> io::Result<Vec<u8>> {
         let row_bytes = self.rect.width as usize * RGB_BYTES as usize;
         if !self.params.tiling.is_band_aligned {

@@ -1,4 +1,4 @@
-//! A piecewise-linear mapping from iteration counts to gradient positions.
+//! A piecewise-linear mapping from iteration counts to positions in a cyclic color gradient.
 //!
 //! Videos use it because the counts in their frames range from tens to millions.
 
@@ -7,7 +7,8 @@ use std::str::FromStr;
 
 const MAX_CONTROL_POINTS: usize = 1 << 18;
 
-/// A non-decreasing, piecewise-linear function from iteration counts (1 or more) to gradient positions.
+/// A non-decreasing, piecewise-linear function from iteration counts (1 or more) to gradient positions, measured in
+/// cycles of the gradient.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct PaletteRamp {
     /// Control points as `(count, position)`, in ascending order. Never empty.
@@ -25,10 +26,12 @@ impl PaletteRamp {
         (is_valid && (1..=MAX_CONTROL_POINTS).contains(&points.len())).then_some(Self { points })
     }
 
-    /// Returns the gradient position for `count`.
+    /// Returns the gradient position for `count`. The position is constant before the first control point and after the
+    /// last.
     ///
-    /// `segment_hint` is the segment to try first, and is updated to the segment that was used. Adjacent samples
-    /// usually fall in the same segment, so this avoids most binary searches.
+    /// Segment `i` starts at control point `i`. `segment_hint` is the segment to try first, and is updated to the
+    /// segment that was used. Adjacent samples usually fall in the same segment, so the hint avoids most binary
+    /// searches.
     #[inline]
     pub(super) fn position_at(&self, count: f64, segment_hint: &mut usize) -> f64 {
         let points = &self.points[..];

@@ -11,10 +11,11 @@ use super::{bands, escape, iteration_limit, shading, supersampling};
 use crate::simd::Simd;
 use crate::{CancelFlag, Compute, ComputeError, SharedOnceCell};
 
-/// In images narrower than this, the palette starts at the minimum iteration count by default.
+/// If an image is narrower than this in the complex plane, its palette starts at the minimum iteration count by
+/// default.
 ///
-/// Such images use perturbation at every resolution, so their colors do not depend on the resolution.
-const AUTO_PALETTE_START_WIDTH: f64 = 1e-14;
+/// Such an image is rendered as a deep zoom at every resolution, so its colors do not depend on the resolution.
+const MAX_WIDTH_FOR_AUTO_PALETTE_START: f64 = 1e-14;
 
 /// A callback that passes the iteration results for a rectangle of samples to a painter.
 type SampleSource<'a> = dyn Fn(Rect, &mut TilePainter<'_>) -> Result<(), ComputeError> + 'a;
@@ -25,10 +26,12 @@ pub struct TileRenderer {
     params: ImageParams,
     palette: Arc<Palette>,
     simd: Simd,
+    /// For a deep zoom, the high-precision orbit of the center, relative to which all samples are iterated.
     reference: SharedOnceCell<PerturbationReference>,
-    /// The minimum iteration count among the probes of a deep zoom.
+    /// For a deep zoom, the minimum iteration count among a sparse grid of probe points.
     min_count: SharedOnceCell<u32>,
-    preloaded: PreloadedOrbit,
+    /// The reference orbit that planning already computed, if any.
+    preloaded_orbit: PreloadedOrbit,
 }
 
 impl TileRenderer {
@@ -52,29 +55,30 @@ impl TileRenderer {
             simd: Simd::selected(),
             reference,
             min_count: SharedOnceCell::default(),
-            preloaded: PreloadedOrbit::default(),
+            preloaded_orbit: PreloadedOrbit::default(),
         }
     }
 
     /// Builds a tile's uncompressed result from the samples that `source` provides.
     pub(super) fn render_tile(
         &self,
-        task: u32,
+        tile_index: u32,
         source: &SampleSource<'_>,
         cancel: &CancelFlag,
     ) -> Result<Vec<u8>, ComputeError> {
-        let layout = self.params.tile_layout(task);
-        let rect = self.params.tiling.rect(task);
+        let layout = self.params.tile_layout(tile_index);
+        let rect = self.params.tiling.rect(tile_index);
         let mut result = vec![0; layout.total_bytes() as usize];
         let count_range = self.palette_start(cancel)?..self.params.max_iterations;
-        // Both closures paint a rectangle of samples and return the sum of their iteration counts.
-        let paint_samples = |rect, layout, result: &mut [u8], smooth_counts: &mut [f64]| {
+        // Both closures paint a rectangle of samples and return the sum of their iteration counts. `paint_rect` also
+        // applies shading if the palette requires it.
+        let paint_unshaded = |rect, layout, result: &mut [u8], smooth_counts: &mut [f64]| {
             let mut painter = TilePainter::new(&self.palette, count_range.clone(), layout, result, smooth_counts);
             source(rect, &mut painter).map(|()| painter.count_sum())
         };
         let paint_rect = |rect, layout, result: &mut [u8]| match self.params.palette.is_shaded() {
-            true => shading::shade(&self.params, rect, layout, result, paint_samples),
-            false => paint_samples(rect, layout, result, &mut []),
+            true => shading::shade(&self.params, rect, layout, result, paint_unshaded),
+            false => paint_unshaded(rect, layout, result, &mut []),
         };
         let count_sum = match self.params.samples_per_axis {
             1 => paint_rect(rect, layout, &mut result)?,
@@ -88,14 +92,16 @@ impl TileRenderer {
     fn palette_start(&self, cancel: &CancelFlag) -> Result<u32, ComputeError> {
         match (self.params.palette_start, &self.params.deep_location) {
             (Some(count), _) => Ok(count),
-            (None, Some(location)) if self.params.width < AUTO_PALETTE_START_WIDTH => self.min_count(location, cancel),
+            (None, Some(location)) if self.params.width < MAX_WIDTH_FOR_AUTO_PALETTE_START => {
+                self.estimate_min_count(location, cancel)
+            }
             (None, _) => Ok(0),
         }
     }
 
-    /// Estimates the minimum iteration count of a deep zoom, where all samples share many thousands of initial
-    /// iterations.
-    fn min_count(&self, location: &DeepLocation, cancel: &CancelFlag) -> Result<u32, ComputeError> {
+    /// Estimates the minimum iteration count of a deep zoom, in which even the first sample to escape needs many
+    /// thousands of iterations.
+    fn estimate_min_count(&self, location: &DeepLocation, cancel: &CancelFlag) -> Result<u32, ComputeError> {
         let reference = self.reference(location, cancel)?;
         let limit = self.params.max_iterations;
         let probe_counts = || iteration_limit::probe_deep_counts(&reference, location, &self.params, limit, cancel);
@@ -105,14 +111,14 @@ impl TileRenderer {
         Ok(*min_count)
     }
 
-    /// Returns the reference orbit and its approximation steps, computing them on first use.
+    /// Returns the reference orbit and its table for skipping iterations, computing both on first use.
     fn reference(
         &self,
         location: &DeepLocation,
         cancel: &CancelFlag,
     ) -> Result<Arc<PerturbationReference>, ComputeError> {
         let orbit_length = self.params.orbit_length(self.params.max_iterations);
-        let compute_orbit = || location.compute_orbit(self.preloaded.take(), orbit_length, cancel);
+        let compute_orbit = || location.compute_orbit(self.preloaded_orbit.take(), orbit_length, cancel);
         let build_reference = || {
             Ok(PerturbationReference::from_orbit(
                 compute_orbit()?,
@@ -135,9 +141,9 @@ impl TileRenderer {
         match &params.deep_location {
             None => escape::compute(self.simd, &params.sample_grid(), rect, max_iterations, painter, cancel)?,
             Some(location) => {
-                let part =
+                let region =
                     RenderRegion { size: params.sample_grid_size(), rotation: params.rotation(), rect, max_iterations };
-                deep::compute(self.simd, &*self.reference(location, cancel)?, location, part, painter, cancel)?;
+                deep::compute(self.simd, &*self.reference(location, cancel)?, location, region, painter, cancel)?;
             }
         }
         Ok(())
@@ -146,7 +152,7 @@ impl TileRenderer {
 
 impl Compute for TileRenderer {
     fn preload(&self, precomputed: &[u8]) {
-        self.preloaded.set(precomputed);
+        self.preloaded_orbit.set(precomputed);
     }
 
     fn compute(&self, task: u32, cancel: &CancelFlag) -> Result<Vec<u8>, ComputeError> {

@@ -22,7 +22,7 @@ use crate::option_parser::{
 use crate::raster::Size;
 use crate::{OptionError, PlanRequest};
 
-/// The minimum width in the complex plane.
+/// Minimum width of an image in the complex plane.
 const MIN_WIDTH: &str = "1e-5000";
 
 /// An image with all options resolved.
@@ -35,11 +35,12 @@ pub struct FractalScene {
     /// The parameters that hosts need to render the image.
     pub params: ImageParams,
     pub(super) color_options: ColorOptions,
-    /// The parameters, formatted as a location file. `None` for batches stored in format 2.
+    /// The parameters, formatted as a `--location` file. `None` for a batch that an earlier release stored (see
+    /// [`FORMAT_2`]).
     pub(super) location_text: Option<String>,
     /// Messages about settings that Titan chose automatically or ignored.
     pub notices: Vec<String>,
-    /// The reference orbit, if the search for an iteration limit computed one.
+    /// The high-precision reference orbit of a deep zoom, if the search for an iteration limit computed one.
     pub(super) orbit: Option<Arc<ReferenceOrbit>>,
 }
 
@@ -52,18 +53,20 @@ impl FractalScene {
         Self::with_default_view(cli_request, views::NAMES[0])
     }
 
+    /// Like [`Self::from_request`], but uses the preset `default_view` if `--view` is not set.
     pub(super) fn with_default_view(cli_request: &PlanRequest, default_view: &str) -> Result<Self, OptionError> {
-        let mut location = LocationFile::from_request(cli_request, parse_size(cli_request)?)?;
-        // Location files specify a height, so the width depends on the aspect ratio. Titan's own files also specify the
-        // image size, so parse those again with that size.
-        if let Some(size) = location.options.get("size").filter(|_| !cli_request.options.contains_key("size")) {
-            location = LocationFile::from_request(
+        let mut location_file = LocationFile::from_request(cli_request, parse_size(cli_request)?)?;
+        // A location file specifies the view's height, so the view's width depends on the image's aspect ratio. A file
+        // saved by Titan also specifies the image size. Unless `--size` overrides that size, parse the file again with
+        // it.
+        if let Some(size) = location_file.options.get("size").filter(|_| !cli_request.options.contains_key("size")) {
+            location_file = LocationFile::from_request(
                 cli_request,
                 parse_dimensions(size)
                     .ok_or_else(|| invalid_value_error("size", size, "correct the --location file"))?,
             )?;
         }
-        let LocationFile { options, mut notices } = location;
+        let LocationFile { options, mut notices } = location_file;
         notices
             .extend(cli_request.options.get("palette").and_then(|text| palette_file::unsupported_feature_notice(text)));
         if cli_request.options.contains_key("view") && cli_request.options.contains_key("location") {
@@ -97,24 +100,25 @@ impl FractalScene {
         let color_options = ColorOptions::from_request(request)?;
         let mut params = build_params(request, coordinates, &color_options, view.max_iterations)?;
         let is_format_2 = request.options.contains_key(FORMAT_2);
-        let sets_location =
+        let sets_center_or_width =
             |request: &PlanRequest| ["center", "width"].iter().any(|name| request.options.contains_key(*name));
         let requested_limit = parse_iteration_limit(request, cli_request)?;
-        let has_custom_location = sets_location(request);
-        // The limit of a file or preset suits only its own location, so it may be raised if the location is overridden.
-        let may_raise = match requested_limit {
+        let has_custom_center_or_width = sets_center_or_width(request);
+        // The iteration limit from a file or preset suits only the original center and width, so it may be raised if
+        // either is overridden. An explicit `--iterations` is never raised.
+        let may_raise_limit = match requested_limit {
             Some(IterationLimit::Fixed(limit)) => {
                 params.max_iterations = limit;
-                sets_location(cli_request) && !cli_request.options.contains_key("iterations")
+                sets_center_or_width(cli_request) && !cli_request.options.contains_key("iterations")
             }
-            _ => has_custom_location,
+            _ => has_custom_center_or_width,
         };
         let mut search = LimitSearch::new(&params);
         let default_limit = params.max_iterations;
         let limit = match requested_limit {
             Some(IterationLimit::Auto) => search.find_limit(),
-            None if has_custom_location && params.exceeds_f64_precision() => search.find_limit(),
-            _ if may_raise && !is_format_2 => {
+            None if has_custom_center_or_width && params.exceeds_f64_precision() => search.find_limit(),
+            _ if may_raise_limit && !is_format_2 => {
                 let limit = search.raise_limit_if_unresolved();
                 let notice =
                     format!("raised the iteration limit from {default_limit} to {limit}; use --iterations N to set it");
@@ -170,6 +174,7 @@ fn parse_iteration_limit(
     }
 }
 
+/// Builds and validates the image's parameters. `max_iterations` is provisional: the caller may replace it.
 fn build_params(
     request: &PlanRequest,
     coordinates: ViewCoordinates<'_>,
@@ -179,7 +184,8 @@ fn build_params(
     let ViewCoordinates { center, width } = coordinates;
     let mapping = color_options.image_mapping();
     let parse_angle = |text: &str| parse_number(text).filter(|angle: &f64| angle.is_finite());
-    // Non-logarithmic mappings come from Kalles Fraktaler, which maps absolute iteration counts to colors.
+    // Non-logarithmic mappings come from palettes of Kalles Fraktaler, another renderer, whose palettes always start at
+    // count 0.
     let default_palette_start = (mapping.transfer != TransferFunction::Logarithm).then_some(0);
     let mut params = ImageParams {
         center: parse_point(center)
@@ -206,6 +212,7 @@ fn build_params(
         mapping,
     };
     params.tiling = choose_tiling(request, &params)?;
+    // A batch from an earlier release switches to arbitrary precision only when f64 cannot distinguish the samples.
     if params.exceeds_f64_precision() || params.needs_perturbation() && !request.options.contains_key(FORMAT_2) {
         params.deep_location = parse_deep_location(center, width, params.sample_grid_size().width)?;
     }
@@ -218,9 +225,10 @@ fn parse_size(request: &PlanRequest) -> Result<Size, OptionError> {
         .unwrap_or(Size::square(4096)))
 }
 
-/// Parses the location of a deep zoom in arbitrary precision.
+/// Parses the center and width of a deep zoom in arbitrary precision.
 ///
-/// Returns `None` if the center is not a pair of finite numbers, or the width is not positive.
+/// Returns `None` if the center is not a pair of finite numbers, or if the width is not positive or far too large. The
+/// validation of the parameters reports those cases.
 pub(super) fn parse_deep_location(
     center: &str,
     width_text: &str,
@@ -234,15 +242,16 @@ pub(super) fn parse_deep_location(
         )
     };
     let width = match Decimal::parse(width_text) {
-        // If f64 rounds the width to 0, `Decimal` rejected it only because its exponent is too small.
+        // If f64 parses the text as 0 but `Decimal` rejects it, the exponent is too small even for `Decimal`.
         None if parse_number(width_text) == Some(0.0) && !width_text.starts_with('-') => return Err(too_narrow_error()),
         width => width.filter(Decimal::is_positive),
     };
-    let parts = center.split(',').map(|part| Decimal::parse(part.trim())).collect::<Option<Vec<_>>>();
-    let (Some(width), Some([re, im])) = (width, parts.as_deref()) else { return Ok(None) };
+    let center_parts = center.split(',').map(|part| Decimal::parse(part.trim())).collect::<Option<Vec<_>>>();
+    let (Some(width), Some([re, im])) = (width, center_parts.as_deref()) else { return Ok(None) };
     let min_width = Decimal::parse(MIN_WIDTH).expect("the minimum width is a valid decimal");
     match width.log2_ratio(&min_width) {
-        Some(octaves) if octaves > -1e-9 => Ok(DeepLocation::new([re, im], &width, columns)),
+        Some(log2_ratio) if log2_ratio > -1e-9 => Ok(DeepLocation::new([re, im], &width, columns)),
+        // A width that is too large to represent has no ratio. Do not report it as too narrow.
         _ if parse_number(width_text).is_some_and(|width: f64| width > 1.0) => Ok(None),
         _ => Err(too_narrow_error()),
     }
@@ -251,13 +260,15 @@ pub(super) fn parse_deep_location(
 /// Returns the tiling that `--tiles` specifies. For `auto`, validates the image size first.
 fn choose_tiling(request: &PlanRequest, params: &ImageParams) -> Result<Tiling, OptionError> {
     let hint = "expected COLSxROWS, such as 8x8, or auto";
-    let parse_tiles = |text: &str| if text == "auto" { Some(None) } else { parse_dimensions(text).map(Some) };
-    if let Some(Some(tiles)) = parse_option(request, "tiles", parse_tiles, hint)? {
-        return Ok(Tiling::new(params.tiling.size, tiles));
+    // `Some(None)` stands for `auto`.
+    let parse_tile_grid = |text: &str| if text == "auto" { Some(None) } else { parse_dimensions(text).map(Some) };
+    if let Some(Some(tile_grid)) = parse_option(request, "tiles", parse_tile_grid, hint)? {
+        return Ok(Tiling::new(params.tiling.size, tile_grid));
     }
     params.validate_size()?;
     let bytes_per_pixel = tile::RGB_BYTES + if params.has_counts { tile::COUNT_BYTES } else { 0 };
-    // The files in `--tiles-dir` are written from uncompressed pixels.
+    // The files in `--tiles-dir` are written from uncompressed pixels, so the hosts must not compress the tiles into
+    // PNG bands.
     let allow_bands = !request.outputs.contains(TILES_DIR_OUTPUT);
     Ok(Tiling::auto(params.tiling.size, request.slots, bytes_per_pixel, allow_bands))
 }
@@ -278,6 +289,9 @@ fn parse_point(text: &str) -> Option<ComplexPoint> {
 mod tests {
     use super::super::options::{IMAGE_OUTPUT, OPTIONS};
     use super::*;
+
+    /// Number of presets at the start of `views::NAMES` that are not deep zooms.
+    const SHALLOW_PRESET_COUNT: usize = 7;
 
     fn try_resolve_params(request: &PlanRequest) -> Result<ImageParams, OptionError> {
         FractalScene::from_request(request).map(|scene| scene.params)
@@ -361,7 +375,7 @@ mod tests {
 
     #[test]
     fn shallow_presets_use_f64_at_maximum_size() {
-        for view in &views::NAMES[..7] {
+        for view in &views::NAMES[..SHALLOW_PRESET_COUNT] {
             assert_eq!(
                 resolve_params(&[("view", view), ("size", "131072x131072"), ("samples", "256")]).deep_location,
                 None
@@ -375,7 +389,7 @@ mod tests {
         let params = resolve_params(&options);
         assert!(
             (1..100 << 20).contains(&params.orbit_bytes()),
-            "the orbit of a shallow image is capped despite a high limit"
+            "the orbit of a shallow zoom must stay below 100 MiB despite the high iteration limit"
         );
         assert_eq!(resolve_params(&[&options[..], &[(FORMAT_2, "")]].concat()).deep_location, None);
     }
@@ -407,14 +421,14 @@ mod tests {
 
     #[test]
     fn location_text_restores_all_parameters() {
-        let kfp = "IterDiv: 3\nColorOffset: 77\nColors: 0,0,0,255,128,0,9,9,9,\n";
+        let palette_text = "IterDiv: 3\nColorOffset: 77\nColors: 0,0,0,255,128,0,9,9,9,\n";
         for options in [
             &[][..],
             &[("view", "flake"), ("size", "33x17"), ("samples", "4"), ("from-count", "5"), ("palette", "ink")],
             &[
                 ("width", "0.12345678901234"),
                 ("rotate", "-12.5"),
-                ("palette", kfp),
+                ("palette", palette_text),
                 ("color-density", "3"),
                 ("color-offset", "-0.1"),
             ],

@@ -1,7 +1,8 @@
 //! Distance shading, which darkens samples near the set.
 //!
-//! The smooth iteration count rises more steeply toward the set. Its finite difference between adjacent samples
-//! therefore estimates the distance at any zoom depth, without computing a derivative.
+//! The smooth iteration count, a continuous version of the count, rises more steeply toward the set. Its finite
+//! difference between adjacent samples therefore estimates the distance at any zoom depth, without computing a
+//! derivative.
 
 use super::grid::Rect;
 use super::params::ImageParams;
@@ -15,18 +16,18 @@ const HALF_BRIGHTNESS_SLOPE: f64 = 3.0;
 
 /// Renders the samples in `rect` into `result` with distance shading. Returns the sum of their iteration counts.
 ///
-/// `paint` renders unshaded samples into a scratch buffer. It also stores their smooth counts, which are infinite
+/// `paint_unshaded` renders the samples into a scratch buffer. It also stores their smooth counts, which are infinite
 /// inside the set.
 pub(super) fn shade(
     params: &ImageParams,
     rect: Rect,
     layout: TileLayout,
     result: &mut [u8],
-    paint: impl FnOnce(Rect, TileLayout, &mut [u8], &mut [f64]) -> Result<u64, ComputeError>,
+    paint_unshaded: impl FnOnce(Rect, TileLayout, &mut [u8], &mut [f64]) -> Result<u64, ComputeError>,
 ) -> Result<u64, ComputeError> {
     let samples_per_axis = params.samples_per_axis;
-    // Differences are taken within a block of samples. With supersampling, a block is one pixel, because its samples
-    // are computed together. Otherwise it is the entire image.
+    // A sample is compared only with neighbors in the same block. With supersampling, a block is one pixel's samples,
+    // because those are always computed together. Otherwise the entire image is one block.
     let block = if samples_per_axis > 1 { Size::square(samples_per_axis) } else { params.sample_grid_size() };
     let (left, width) = expand_to_neighbors(rect.left, rect.width, block.width);
     let (top, height) = expand_to_neighbors(rect.top, rect.height, block.height);
@@ -34,29 +35,31 @@ pub(super) fn shade(
     let padded_layout = TileLayout { pixel_count: padded_rect.area(), has_counts: true };
     let mut unshaded = vec![0; padded_layout.total_bytes() as usize];
     let mut smooth_counts = vec![0.0; padded_rect.area() as usize];
-    paint(padded_rect, padded_layout, &mut unshaded, &mut smooth_counts)?;
+    paint_unshaded(padded_rect, padded_layout, &mut unshaded, &mut smooth_counts)?;
     let index_of = |column: u32, row: u32| u64::from(row - top) * u64::from(width) + u64::from(column - left);
     let mut count_sum = 0;
     for row in rect.top..rect.top + rect.height {
         for column in rect.left..rect.left + rect.width {
-            let sample = index_of(column, row);
-            let difference_to = |other: u64| smooth_counts[other as usize] - smooth_counts[sample as usize];
+            let sample_index = index_of(column, row);
+            let difference_to =
+                |other_index: u64| smooth_counts[other_index as usize] - smooth_counts[sample_index as usize];
             let dx = difference_to(index_of(neighbor(column, block.width), row));
             let dy = difference_to(index_of(column, neighbor(row, block.height)));
+            // Multiplying by `samples_per_axis` converts the slope per sample to the slope per pixel.
             let brightness = HALF_BRIGHTNESS_SLOPE
                 / (HALF_BRIGHTNESS_SLOPE + (dx * dx + dy * dy).sqrt() * f64::from(samples_per_axis));
-            let pixel = u64::from(row - rect.top) * u64::from(rect.width) + u64::from(column - rect.left);
-            let color = &unshaded[padded_layout.rgb_offset(sample) as usize..][..RGB_BYTES as usize];
+            let result_index = u64::from(row - rect.top) * u64::from(rect.width) + u64::from(column - rect.left);
+            let color = &unshaded[padded_layout.rgb_offset(sample_index) as usize..][..RGB_BYTES as usize];
             // Inside the set, the color is already black and stays black.
             let shaded = color.iter().map(|&value| (f64::from(value) * brightness + 0.5) as u8);
-            result[layout.rgb_offset(pixel) as usize..]
+            result[layout.rgb_offset(result_index) as usize..]
                 .iter_mut()
                 .zip(shaded)
                 .for_each(|(channel, value)| *channel = value);
-            let count = &unshaded[padded_layout.count_offset(sample) as usize..][..COUNT_BYTES as usize];
-            count_sum += u64::from(u32::from_le_bytes(count.try_into().expect("a count is 4 bytes long")));
+            let count_bytes = &unshaded[padded_layout.count_offset(sample_index) as usize..][..COUNT_BYTES as usize];
+            count_sum += u64::from(u32::from_le_bytes(count_bytes.try_into().expect("a count is 4 bytes long")));
             if layout.has_counts {
-                result[layout.count_offset(pixel) as usize..][..count.len()].copy_from_slice(count);
+                result[layout.count_offset(result_index) as usize..][..count_bytes.len()].copy_from_slice(count_bytes);
             }
         }
     }
@@ -68,13 +71,13 @@ pub(super) fn scratch_bytes(sample_count: u64) -> u64 {
     HEADER_BYTES + sample_count * (COUNT_BYTES + RGB_BYTES + size_of::<f64>() as u64)
 }
 
-/// Returns the coordinate that `sample` is compared with along one axis: the next one, or the previous one at the end
+/// Returns the coordinate of the sample to compare with along one axis: the next sample, or the previous one at the end
 /// of a block.
-fn neighbor(sample: u32, block_len: u32) -> u32 {
-    match (sample + 1) % block_len {
-        0 if block_len == 1 => sample,
-        0 => sample - 1,
-        _ => sample + 1,
+fn neighbor(coordinate: u32, block_len: u32) -> u32 {
+    match (coordinate + 1) % block_len {
+        0 if block_len == 1 => coordinate,
+        0 => coordinate - 1,
+        _ => coordinate + 1,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The tiled map behind `titan explore`.
+//! Computes the tiles of the interactive map that `titan explore` shows.
 //!
 //! A sheet is a large virtual image at one zoom level. Only its visible tiles are computed, each at the requested level
 //! of detail. Hosts return an [`IterationBuffer`] per tile, so changing the palette needs no recomputation.
@@ -28,15 +28,15 @@ pub struct DetailLevel {
     pub tile_samples: u32,
 }
 
-/// One sample per 256 pixels, for a quick first preview.
+/// One sample per 16x16 pixels, for a quick first preview.
 pub const PREVIEW_LEVEL: DetailLevel = DetailLevel { tile_pixels: 1024, tile_samples: 64 };
-/// One sample per 16 pixels.
+/// One sample per 4x4 pixels.
 pub const COARSE_LEVEL: DetailLevel = DetailLevel { tile_pixels: 512, tile_samples: 128 };
 /// The levels with 1, 4, 9 and 16 samples per pixel.
 pub const FULL_RESOLUTION_LEVELS: [DetailLevel; 4] =
     [full_resolution_level(1), full_resolution_level(2), full_resolution_level(3), full_resolution_level(4)];
 
-/// All supported levels, in the order of their task indices.
+/// All supported levels. Each tile of each level is a task, and the tasks are numbered level by level in this order.
 const DETAIL_LEVELS: [DetailLevel; 6] = [
     PREVIEW_LEVEL,
     COARSE_LEVEL,
@@ -71,30 +71,32 @@ impl DetailLevel {
 pub struct MapSheet(ImageParams);
 
 impl MapSheet {
-    /// Creates the sheet around a viewport that is `columns` pixels wide. `center` and `width` use the syntax of
-    /// `titan run mandelbrot`.
+    /// Creates the sheet around a viewport that is `viewport_columns` pixels wide. `center` and `width` describe the
+    /// viewport in the complex plane, in the syntax of `titan run mandelbrot`.
     ///
     /// # Errors
     /// Returns an error if a value is invalid.
-    pub fn new(center: &str, width: &str, columns: u32, max_iterations: u32) -> Result<Self, OptionError> {
+    pub fn new(center: &str, width: &str, viewport_columns: u32, max_iterations: u32) -> Result<Self, OptionError> {
+        // Resolve the viewport like a still image, then enlarge it to a sheet with the same pixel spacing.
         let options = [
             ("center", center.to_owned()),
             ("width", width.to_owned()),
-            ("size", format!("{columns}x1")),
+            ("size", format!("{viewport_columns}x1")),
             ("samples", (FINEST_SAMPLES_PER_AXIS * FINEST_SAMPLES_PER_AXIS).to_string()),
             ("iterations", max_iterations.to_string()),
             ("tiles", "1x1".to_owned()),
         ];
         let options: BTreeMap<_, _> = options.map(|(name, value)| (name.to_owned(), value)).into();
-        let viewport = FractalScene::from_request(&PlanRequest { options, ..PlanRequest::default() })?.params;
+        let viewport_params = FractalScene::from_request(&PlanRequest { options, ..PlanRequest::default() })?.params;
         let mut params = ImageParams {
-            width: viewport.width * (f64::from(SHEET_SIDE_PIXELS) / f64::from(columns)),
+            width: viewport_params.width * (f64::from(SHEET_SIDE_PIXELS) / f64::from(viewport_columns)),
             tiling: Tiling::single_tile(Size::square(SHEET_SIDE_PIXELS)),
-            ..viewport
+            ..viewport_params
         };
         if params.deep_location.is_none() && params.exceeds_f64_precision() {
             // The sheet extends farther from the origin than the viewport, and f64 is coarser there.
-            params.deep_location = scene::parse_deep_location(center, width, columns * FINEST_SAMPLES_PER_AXIS)?;
+            params.deep_location =
+                scene::parse_deep_location(center, width, viewport_columns * FINEST_SAMPLES_PER_AXIS)?;
         }
         params.validate()?;
         Ok(Self(params))
@@ -105,7 +107,7 @@ impl MapSheet {
         [&MAGIC[..], &self.0.encode()].concat()
     }
 
-    /// Returns true if the sheet is rendered by perturbation.
+    /// Returns true if the sheet is a deep zoom, which needs more precision than f64 has.
     pub fn is_deep(&self) -> bool {
         self.0.deep_location.is_some()
     }
@@ -134,6 +136,7 @@ impl MapSheet {
 #[derive(Debug)]
 pub(super) struct SheetRenderer {
     params: ImageParams,
+    /// For a deep zoom, the high-precision orbit of the center, which all tiles share.
     reference: SharedOnceCell<PerturbationReference>,
     simd: Simd,
 }
@@ -157,13 +160,13 @@ impl Compute for SheetRenderer {
             MapSheet::tile_for_task(task).map_err(|task_count| ComputeError::NoSuchTask { task, task_count })?;
         let tile_samples = level.tile_samples;
         let max_iterations = self.params.max_iterations;
-        let size = Size::square(tile_samples * level.tiles_per_axis());
+        let sheet_size_samples = Size::square(tile_samples * level.tiles_per_axis());
         let rect =
             Rect { left: column * tile_samples, top: row * tile_samples, width: tile_samples, height: tile_samples };
         let mut buffer = IterationBuffer::new(tile_samples, max_iterations);
         match &self.params.deep_location {
             None => {
-                let grid = SampleGrid::new(self.params.center, self.params.width, size);
+                let grid = SampleGrid::new(self.params.center, self.params.width, sheet_size_samples);
                 escape::compute(self.simd, &grid, rect, max_iterations, &mut buffer, cancel)?;
             }
             Some(location) => {
@@ -176,11 +179,13 @@ impl Compute for SheetRenderer {
                     )?)
                 };
                 let reference = self.reference.get_or_try_init(cancel, build_reference)?;
+                // The stored sample spacing is that of the finest level, so scale it to this level.
                 let location = location.with_scaled_spacing(
                     f64::from(FINEST_SAMPLES_PER_AXIS * level.tile_pixels) / f64::from(tile_samples),
                 );
-                let part = RenderRegion { size, rotation: self.params.rotation(), rect, max_iterations };
-                deep::compute(self.simd, &reference, &location, part, &mut buffer, cancel)?;
+                let region =
+                    RenderRegion { size: sheet_size_samples, rotation: self.params.rotation(), rect, max_iterations };
+                deep::compute(self.simd, &reference, &location, region, &mut buffer, cancel)?;
             }
         }
         Ok(buffer.encode())
@@ -194,14 +199,19 @@ mod tests {
     use crate::Kernel;
     use crate::mandelbrot::Mandelbrot;
     use crate::mandelbrot::options::IMAGE_OUTPUT;
+    use crate::mandelbrot::tile::HEADER_BYTES;
     use crate::option_parser::test_request;
 
     /// Matches the size of the still image in `render_image_tile`.
     const VIEWPORT_COLUMNS: u32 = 256;
+    /// Column and row of the full-resolution tile that lies just above and to the left of the sheet's center.
+    const TILE_BEFORE_CENTER: u32 = 63;
+    /// Largest difference in a color channel that still counts as a match.
+    const CHANNEL_TOLERANCE: u8 = 3;
 
     /// Renders the sheet's tile that lies just above and to the left of the center, as RGB.
     fn render_sheet_tile(sheet: &MapSheet, level: DetailLevel, colorizer: &Colorizer) -> Vec<u8> {
-        let task = MapSheet::task_index(level, 63, 63).unwrap();
+        let task = MapSheet::task_index(level, TILE_BEFORE_CENTER, TILE_BEFORE_CENTER).unwrap();
         let result = Mandelbrot.load(&sheet.encode()).unwrap().compute(task, &CancelFlag::default()).unwrap();
         let pixels = colorizer.colorize(
             &IterationBuffer::decode(&result, level.tile_samples, sheet.0.max_iterations).unwrap(),
@@ -215,7 +225,7 @@ mod tests {
         let options = [options, &[("size", "256x256"), ("tiles", "2x2")]].concat();
         let plan = Mandelbrot.plan(&test_request(&options, &[IMAGE_OUTPUT]));
         let renderer = Mandelbrot.load(&plan.unwrap().params()).unwrap();
-        renderer.compute(0, &CancelFlag::default()).unwrap()[8..].to_vec()
+        renderer.compute(0, &CancelFlag::default()).unwrap()[HEADER_BYTES as usize..].to_vec()
     }
 
     fn colorizer_for(palette: &str) -> Colorizer {
@@ -234,7 +244,9 @@ mod tests {
                 let options = [("center", center), ("width", width), ("iterations", iterations)];
                 let expected =
                     render_image_tile(&[&options[..], &[("palette", palette), ("samples", samples)]].concat());
-                let mismatches = actual.iter().zip(&expected).filter(|(a, b)| a.abs_diff(**b) > 3).count();
+                let mismatches =
+                    actual.iter().zip(&expected).filter(|(a, b)| a.abs_diff(**b) > CHANNEL_TOLERANCE).count();
+                // Fewer than 0.5% of the channel values may differ.
                 assert!(
                     mismatches * 200 < actual.len(),
                     "{center} {palette} {samples}: {mismatches} of {}",
@@ -252,7 +264,8 @@ mod tests {
         let colorizer = colorizer_for("ultra").with_count_range(2000, view.max_iterations);
         let actual = render_sheet_tile(&sheet, FULL_RESOLUTION_LEVELS[0], &colorizer);
         let expected = render_image_tile(&[("view", "amulet"), ("from-count", "2000")]);
-        let mismatches = actual.iter().zip(&expected).filter(|(a, b)| a.abs_diff(**b) > 3).count();
+        let mismatches = actual.iter().zip(&expected).filter(|(a, b)| a.abs_diff(**b) > CHANNEL_TOLERANCE).count();
+        // Fewer than 1% of the channel values may differ.
         assert!(mismatches * 100 < actual.len(), "{mismatches} of {}", actual.len());
     }
 

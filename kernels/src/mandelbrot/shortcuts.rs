@@ -1,16 +1,17 @@
-//! Closed-form tests that classify a point before it is iterated.
+//! Closed-form tests that classify a point c before it is iterated.
 //!
-//! Points in the main cardioid or the period-2 bulb need no iteration. Points very close to the circle |c| = 2 need an
-//! escape check after every iteration.
+//! Points in the Mandelbrot set's main cardioid or period-2 bulb never escape, so they need no iteration. Points very
+//! close to the bailout circle |c| = 2 need an escape check after every iteration.
 
-/// How far below zero the cardioid or bulb polynomial must be for a point to count as interior.
+/// The cardioid and the bulb each have a polynomial that is negative inside the shape. A point counts as interior only
+/// if the polynomial is below zero by this margin.
 ///
 /// Rounding perturbs an orbit by about 2^-52 per iteration. With this margin, the orbit is attracted strongly enough to
 /// damp that error.
 const INTERIOR_MARGIN: f64 = 1.0 / 65536.0;
 
 /// Maximum difference between |c|² and 4 for a point to count as near the bailout circle.
-const BAILOUT_RIM_HALF_WIDTH: f64 = 1.0 / (1u64 << 40) as f64;
+const BAILOUT_CIRCLE_TOLERANCE: f64 = 1.0 / (1u64 << 40) as f64;
 
 /// Returns true if the point is safely inside the main cardioid or the period-2 bulb, and so never escapes.
 #[inline(always)]
@@ -18,20 +19,20 @@ pub(super) fn never_escapes(re: f64, im: f64) -> bool {
     let cusp_dx = re - 0.25;
     let im_squared = im * im;
     let q = cusp_dx * cusp_dx + im_squared;
-    let cardioid = q * (q + cusp_dx) - 0.25 * im_squared;
+    let cardioid_polynomial = q * (q + cusp_dx) - 0.25 * im_squared;
     let bulb_dx = re + 1.0;
-    let bulb = bulb_dx * bulb_dx + im_squared - 0.0625;
-    (cardioid < -INTERIOR_MARGIN) | (bulb < -INTERIOR_MARGIN)
+    let bulb_polynomial = bulb_dx * bulb_dx + im_squared - 0.0625;
+    (cardioid_polynomial < -INTERIOR_MARGIN) | (bulb_polynomial < -INTERIOR_MARGIN)
 }
 
 /// Returns true if |c| is so close to 2 that rounding could bring an escaped orbit back to |z|² <= 4.
 ///
 /// For any other c, an orbit that reaches |z|² > 4 stays outside: |z² + c| >= |z|² - |c|, which exceeds |z| by at least
-/// about 2^-47, far more than the rounding error. A block of iterations therefore needs only one escape check, at its
-/// end.
+/// about 2^-47, far more than the rounding error. The iteration loop can then run several iterations and check for
+/// escape only after the last.
 #[inline(always)]
 pub(super) fn is_near_bailout_circle(re: f64, im: f64) -> bool {
-    (re * re + im * im - 4.0).abs() < BAILOUT_RIM_HALF_WIDTH
+    (re * re + im * im - 4.0).abs() < BAILOUT_CIRCLE_TOLERANCE
 }
 
 #[cfg(test)]
@@ -58,17 +59,17 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(400))]
 
         #[test]
-        fn no_false_positives_near_cardioid_boundary(t in 0.0..6.3f64, depth in 0.0..3e-4f64) {
-            let (re, im) = cardioid_point(t, 1.0 - depth);
+        fn no_false_positives_near_cardioid_boundary(t in 0.0..6.3f64, inset in 0.0..3e-4f64) {
+            let (re, im) = cardioid_point(t, 1.0 - inset);
             if never_escapes(re, im) {
                 prop_assert_eq!(iteration_count(re, im), MAX_ITERATIONS);
             }
         }
 
         #[test]
-        fn no_false_positives_near_bulb_boundary(t in 0.0..6.3f64, depth in 0.0..3e-4f64) {
-            let re = 0.25 * (1.0 - depth) * t.cos() - 1.0;
-            let im = 0.25 * (1.0 - depth) * t.sin();
+        fn no_false_positives_near_bulb_boundary(t in 0.0..6.3f64, inset in 0.0..3e-4f64) {
+            let re = 0.25 * (1.0 - inset) * t.cos() - 1.0;
+            let im = 0.25 * (1.0 - inset) * t.sin();
             if never_escapes(re, im) {
                 prop_assert_eq!(iteration_count(re, im), MAX_ITERATIONS);
             }
@@ -77,6 +78,7 @@ mod tests {
         #[test]
         fn points_outside_cardioid_and_bulb_are_not_interior(t in 0.0..6.3f64, excess in 1e-9..0.5f64) {
             let (re, im) = cardioid_point(t, 1.0 + excess);
+            // A point outside the cardioid may still be in the bulb, the disk of radius 0.25 around -1.
             prop_assert!(!never_escapes(re, im) || (re + 1.0).hypot(im) < 0.25);
         }
     }
@@ -93,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn needle_tip_is_near_bailout_circle() {
+    fn detects_only_points_very_near_bailout_circle() {
         assert!(is_near_bailout_circle(-2.0, 0.0) && is_near_bailout_circle(0.0, 2.0));
         assert!(!is_near_bailout_circle(-2.0 + 1e-9, 0.0) && !is_near_bailout_circle(f64::INFINITY, 0.0));
     }

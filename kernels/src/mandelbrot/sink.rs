@@ -1,9 +1,10 @@
-//! Assembles tiles, which arrive in any order, into the image and the counts file, which are written from top to
-//! bottom.
+//! Assembles tiles into the image and the file of iteration counts. Tiles arrive in any order, but both files are
+//! written from top to bottom.
 //!
-//! A band of rows is written once every tile that overlaps it is completed or reported missing. Only then is the band
-//! read from the stored results, so memory use is limited to one group of bands even if the first tile arrives last.
-//! Band-aligned tiles arrive already compressed by the hosts.
+//! The image is written in bands: full-width strips of rows that PNG compression handles independently. A band is ready
+//! once every tile that overlaps it is completed or reported missing. Only then is the band read from the stored
+//! results, in a group of several bands. Memory use is therefore limited to one group, even if the first tile arrives
+//! last. If the tiles are band-aligned, the hosts have already compressed the bands.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufWriter, Write};
@@ -39,10 +40,10 @@ const MISSING_COUNT: [u8; 4] = u32::MAX.to_le_bytes();
 
 type BufferedOutput = BufWriter<Box<dyn Write + Send>>;
 
-/// Writes the outputs of a still image.
+/// Receives the tiles of a still image and writes its outputs.
 pub(super) struct ImageSink {
     params: ImageParams,
-    outputs: Box<dyn OutputFactory>,
+    output_factory: Box<dyn OutputFactory>,
     writes_tile_files: bool,
     png_writer: Option<PngWriter<BufferedOutput>>,
     counts_writer: Option<BufferedOutput>,
@@ -51,7 +52,9 @@ pub(super) struct ImageSink {
     next_row: u32,
     /// Buffers for the bands of a group, reused to avoid allocating and zeroing them for every group.
     band_buffers: Vec<Vec<u8>>,
+    /// Number of pixels in the completed tiles.
     total_pixels: u64,
+    /// Sum of the iteration counts in the completed tiles.
     total_iterations: u64,
 }
 
@@ -60,11 +63,11 @@ impl ImageSink {
         params: ImageParams,
         location_text: Option<&str>,
         requested_outputs: &BTreeSet<String>,
-        mut outputs: Box<dyn OutputFactory>,
+        mut output_factory: Box<dyn OutputFactory>,
     ) -> io::Result<Self> {
         let size = params.tiling.size;
         let mut open = |name: &str| -> io::Result<Option<BufferedOutput>> {
-            requested_outputs.contains(name).then(|| outputs.create(name, None).map(BufWriter::new)).transpose()
+            requested_outputs.contains(name).then(|| output_factory.create(name, None).map(BufWriter::new)).transpose()
         };
         let png_writer =
             open(IMAGE_OUTPUT)?.map(|file| PngWriter::with_comment(file, size, location_text)).transpose()?;
@@ -77,7 +80,7 @@ impl ImageSink {
             npy::write_header(counts_writer, ElementType::U32, size)?;
         }
         Ok(Self {
-            outputs,
+            output_factory,
             writes_tile_files: requested_outputs.contains(TILES_DIR_OUTPUT),
             png_writer,
             counts_writer,
@@ -90,10 +93,10 @@ impl ImageSink {
         })
     }
 
-    /// Writes the bands that have become complete, a group at a time.
-    fn write_complete_bands(&mut self, results: &dyn ResultReader) -> io::Result<()> {
+    /// Writes the bands that are ready, a group at a time.
+    fn write_ready_bands(&mut self, results: &dyn ResultReader) -> io::Result<()> {
         loop {
-            let group = self.next_complete_group();
+            let group = self.next_ready_group();
             if group.is_empty() {
                 return Ok(());
             }
@@ -102,14 +105,14 @@ impl ImageSink {
     }
 
     /// Returns the row ranges of the next bands that are ready to write, up to the size of one group.
-    fn next_complete_group(&self) -> Vec<Range<u32>> {
+    fn next_ready_group(&self) -> Vec<Range<u32>> {
         let size @ Size { height, .. } = self.params.tiling.size;
         let band_rows = png::band_rows(size);
         let mut bands = Vec::new();
         let mut start = self.next_row;
         while start < height && bands.len() < bands_per_group(size) {
             let rows = start..height.min(start + band_rows);
-            if !self.is_complete(rows.clone()) {
+            if !self.is_ready_to_write(rows.clone()) {
                 break;
             }
             start = rows.end;
@@ -118,7 +121,8 @@ impl ImageSink {
         bands
     }
 
-    fn is_complete(&self, rows: Range<u32>) -> bool {
+    /// Returns true if every tile that overlaps the pixel rows `rows` is completed or missing.
+    fn is_ready_to_write(&self, rows: Range<u32>) -> bool {
         let mut tile_rows = self.params.tiling.tile_rows_overlapping(rows);
         tile_rows.all(|row| {
             self.params.tiling.tiles_in_row(row).all(|tile| self.tile_states[tile as usize] != TaskResultState::Pending)
@@ -130,11 +134,11 @@ impl ImageSink {
             self.write_image_bands(group, results)?;
         }
         let reader = BandReader { params: &self.params, tile_states: &self.tile_states, results };
-        let mut band = Vec::new();
+        let mut counts_buffer = Vec::new();
         for rows in group {
             let Some(counts_writer) = &mut self.counts_writer else { break };
-            reader.read_counts(rows.clone(), &mut band)?;
-            counts_writer.write_all(&band)?;
+            reader.read_counts(rows.clone(), &mut counts_buffer)?;
+            counts_writer.write_all(&counts_buffer)?;
         }
         self.next_row = group.last().map_or(self.next_row, |rows| rows.end);
         Ok(())
@@ -157,11 +161,13 @@ impl ImageSink {
         let reader = BandReader { params: &self.params, tile_states: &self.tile_states, results };
         let mut stripes = Vec::new();
         for rows in group {
+            // Band-aligned tiles span the full width, so a tile's row is also its index.
             let tile = self.params.tiling.tile_rows_overlapping(rows.clone()).start;
             if self.tile_states[tile as usize] == TaskResultState::Missing {
                 reader.read_rgb(rows.clone(), &mut stripes)?;
                 png_writer.write_bands(&[&stripes])?;
             } else if self.params.tiling.rect(tile).top == rows.start {
+                // A tile's first band triggers the copy of all its bands, so its later bands need no work.
                 bands::copy_to_png(&self.params, tile, None, results, png_writer)?;
             }
         }
@@ -171,20 +177,21 @@ impl ImageSink {
 
 impl ResultSink for ImageSink {
     fn on_completed(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()> {
+        // A result's header is the sum of the tile's iteration counts.
         let mut header = [0; HEADER_BYTES as usize];
         results.read_at(task, 0, &mut header)?;
         self.total_iterations = self.total_iterations.saturating_add(u64::from_le_bytes(header));
         self.total_pixels += self.params.tile_layout(task).pixel_count;
         if self.writes_tile_files {
-            tile_files::write(&self.params, task, results, self.outputs.as_mut())?;
+            tile_files::write(&self.params, task, results, self.output_factory.as_mut())?;
         }
         self.tile_states[task as usize] = TaskResultState::Completed;
-        self.write_complete_bands(results)
+        self.write_ready_bands(results)
     }
 
     fn on_missing(&mut self, task: u32, results: &dyn ResultReader) -> io::Result<()> {
         self.tile_states[task as usize] = TaskResultState::Missing;
-        self.write_complete_bands(results)
+        self.write_ready_bands(results)
     }
 
     fn preview(&self, task: u32, results: &dyn ResultReader, max_size: (u32, u32)) -> io::Result<Option<PreviewPatch>> {
@@ -268,8 +275,8 @@ impl BandReader<'_> {
                     .for_each(|(value, (x, y))| *value = placeholder(x, y));
             }
             let left_offset = rect.left as usize * BYTES;
-            let band_rows = band.chunks_exact_mut(row_bytes).skip((top - rows.start) as usize);
-            for (band_row, tile_row) in band_rows.zip(tile_data.chunks_exact(tile_row_bytes)) {
+            let destination_rows = band.chunks_exact_mut(row_bytes).skip((top - rows.start) as usize);
+            for (band_row, tile_row) in destination_rows.zip(tile_data.chunks_exact(tile_row_bytes)) {
                 band_row[left_offset..left_offset + tile_row_bytes].copy_from_slice(tile_row);
             }
         }

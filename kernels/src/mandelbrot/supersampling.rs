@@ -9,7 +9,7 @@ use crate::ComputeError;
 /// Maximum width and height of a pixel's sample grid.
 pub(super) const MAX_SAMPLES_PER_AXIS: u32 = 16;
 
-/// Converts an 8-bit sRGB channel to linear light, scaled to `0..=65535`.
+/// Lookup table from an 8-bit sRGB channel to linear light, scaled to `0..=65535`.
 pub(super) static SRGB_TO_LINEAR: LazyLock<[u32; 256]> = LazyLock::new(|| {
     std::array::from_fn(|value| {
         let value = value as f64 / 255.0;
@@ -35,10 +35,10 @@ pub(super) fn linear_to_srgb(linear: u32) -> u8 {
 }
 
 /// Renders a tile into `result` with `samples_per_axis`² samples per pixel. Returns the sum of the samples' iteration
-/// counts.
+/// counts. If the layout includes counts, each pixel gets the minimum count of its samples.
 ///
-/// `paint` is called once per pixel row. It renders a strip of samples into a scratch buffer and returns the sum of
-/// their counts.
+/// `paint` is called once per pixel row. It renders that row's strip of samples into a scratch buffer and returns the
+/// sum of their counts.
 pub(super) fn supersample(
     samples_per_axis: u32,
     rect: Rect,
@@ -59,32 +59,34 @@ pub(super) fn supersample(
         strip.fill(0);
         count_sum += paint(strip_rect(row), strip_layout, &mut strip)?;
         for column in 0..rect.width {
-            let pixel = u64::from(row) * u64::from(rect.width) + u64::from(column);
+            let pixel_index = u64::from(row) * u64::from(rect.width) + u64::from(column);
             let sample_indices = (0..samples_per_axis * samples_per_axis).map(|i| {
                 u64::from(i / samples_per_axis) * u64::from(rect.width * samples_per_axis)
                     + u64::from(column * samples_per_axis + i % samples_per_axis)
             });
             let mut linear_sums = [0; RGB_BYTES as usize];
-            let mut min_count = [u8::MAX; COUNT_BYTES as usize];
-            for sample in sample_indices {
-                let offset = strip_layout.rgb_offset(sample) as usize;
+            let mut min_count_bytes = [u8::MAX; COUNT_BYTES as usize];
+            for sample_index in sample_indices {
+                let offset = strip_layout.rgb_offset(sample_index) as usize;
                 linear_sums
                     .iter_mut()
                     .zip(&strip[offset..])
                     .for_each(|(sum, value)| *sum += SRGB_TO_LINEAR[usize::from(*value)]);
                 if layout.has_counts {
-                    let count = strip[strip_layout.count_offset(sample) as usize..]
+                    let count_bytes = strip[strip_layout.count_offset(sample_index) as usize..]
                         .first_chunk()
                         .expect("every sample has a count");
-                    min_count = u32::from_le_bytes(min_count).min(u32::from_le_bytes(*count)).to_le_bytes();
+                    min_count_bytes =
+                        u32::from_le_bytes(min_count_bytes).min(u32::from_le_bytes(*count_bytes)).to_le_bytes();
                 }
             }
             let color = linear_sums.map(|sum| {
                 linear_to_srgb((sum + samples_per_axis * samples_per_axis / 2) / (samples_per_axis * samples_per_axis))
             });
-            result[layout.rgb_offset(pixel) as usize..][..color.len()].copy_from_slice(&color);
+            result[layout.rgb_offset(pixel_index) as usize..][..color.len()].copy_from_slice(&color);
             if layout.has_counts {
-                result[layout.count_offset(pixel) as usize..][..min_count.len()].copy_from_slice(&min_count);
+                result[layout.count_offset(pixel_index) as usize..][..min_count_bytes.len()]
+                    .copy_from_slice(&min_count_bytes);
             }
         }
     }

@@ -1,10 +1,12 @@
-//! The binary layout of a tile's result, and the painter that fills it.
+//! The binary layout of a tile's result, and [`TilePainter`], which colors samples and stores them in that layout.
 //!
 //! A result has three sections. Numbers are little-endian, and pixels are in row-major order.
 //!
 //! 1. A header: the sum of the tile's iteration counts (u64).
 //! 2. Each pixel's iteration count (u32), if counts were requested.
 //! 3. Each pixel's red, green and blue.
+//!
+//! Shading and supersampling use the same layout for their scratch buffers, in which each sample counts as a pixel.
 
 use std::ops::Range;
 
@@ -20,10 +22,11 @@ pub(super) const COUNT_BYTES: u64 = 4;
 /// Size of a pixel's color.
 pub(crate) const RGB_BYTES: u64 = 3;
 
-/// The byte offsets of the sections in a tile's result.
+/// Computes the byte offsets of the sections in a tile's result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TileLayout {
     pub(super) pixel_count: u64,
+    /// True if the result includes each pixel's iteration count.
     pub(super) has_counts: bool,
 }
 
@@ -52,17 +55,19 @@ pub(super) struct TilePainter<'a> {
     /// Iteration count at which the palette starts.
     palette_start: f64,
     count_sum: u64,
+    /// The result's section of iteration counts, which is empty if counts were not requested.
     counts: &'a mut [[u8; COUNT_BYTES as usize]],
     rgb: &'a mut [[u8; RGB_BYTES as usize]],
-    /// Smooth iteration counts for distance shading, or empty if they are not needed.
+    /// Smooth (continuous) iteration counts, from which shading estimates the distance to the set. Empty if the palette
+    /// is not shaded.
     smooth_counts: &'a mut [f64],
 }
 
 impl<'a> TilePainter<'a> {
     /// Creates a painter that writes to `result`, which must be zeroed and have the size of `layout`.
     ///
-    /// `count_range` extends from the start of the palette to the iteration limit. Unless `smooth_counts` is empty, it
-    /// receives each sample's smooth count, which is infinite inside the set.
+    /// `count_range` extends from the count at which the palette starts to the iteration limit. Unless `smooth_counts`
+    /// is empty, it receives each sample's smooth count, which is infinite inside the set.
     pub(super) fn new(
         palette: &'a Palette,
         count_range: Range<u32>,
@@ -108,6 +113,7 @@ impl<'a> TilePainter<'a> {
     /// Paints at most [`MAX_BATCH_LEN`] samples.
     #[inline(always)]
     fn paint_chunk(&mut self, batch: PixelBatch<'_>) {
+        // Colors depend on the number of iterations beyond `palette_start`.
         let mut shifted_totals = [0.0; MAX_BATCH_LEN];
         shifted_totals
             .iter_mut()
@@ -124,8 +130,8 @@ impl<'a> TilePainter<'a> {
             self.count_sum += u64::from(count);
             let [red, green, blue, _] = color.to_le_bytes();
             self.rgb[index] = [red, green, blue];
-            if let Some(slot) = self.counts.get_mut(index) {
-                *slot = count.to_le_bytes();
+            if let Some(stored_count) = self.counts.get_mut(index) {
+                *stored_count = count.to_le_bytes();
             }
         }
     }
@@ -151,11 +157,11 @@ impl Painter for TilePainter<'_> {
     fn paint_interior(&mut self, index: u64) {
         // The interior is black, and the RGB data is already zeroed.
         self.count_sum += u64::from(self.max_iterations);
-        if let Some(slot) = self.counts.get_mut(index as usize) {
-            *slot = self.max_iterations.to_le_bytes();
+        if let Some(stored_count) = self.counts.get_mut(index as usize) {
+            *stored_count = self.max_iterations.to_le_bytes();
         }
-        if let Some(slot) = self.smooth_counts.get_mut(index as usize) {
-            *slot = f64::INFINITY;
+        if let Some(stored_smooth_count) = self.smooth_counts.get_mut(index as usize) {
+            *stored_smooth_count = f64::INFINITY;
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Divides an image into tiles, which are numbered in row-major order.
 //!
-//! The tiles either form a grid of nearly equal rectangles, or are full-width strips of complete PNG bands, which hosts
-//! can compress.
+//! The tiles either form a grid of nearly equal rectangles, or are band-aligned. A band is a group of PNG rows that is
+//! compressed independently. Band-aligned tiles are full-width strips of complete bands, so the hosts can compress
+//! them.
 
 use std::ops::Range;
 
@@ -14,17 +15,17 @@ pub(super) const MAX_TILES: u64 = 1 << 20;
 /// Minimum number of tile columns and rows in an automatic grid, if the image has that many pixels.
 const MIN_AUTO_TILES_PER_AXIS: u32 = 4;
 
-/// Target number of tiles per slot, so that all slots finish at about the same time.
+/// Target number of tiles per slot (capacity for one running task), so that all slots finish at about the same time.
 const AUTO_TILES_PER_SLOT: u64 = 4;
 
 /// Target number of tiles for a large image, so that finished rows can be written while others are computed.
 const AUTO_TARGET_TILES: u64 = 64;
 
 /// Tiles of at most this area are not subdivided to reach [`AUTO_TARGET_TILES`].
-const AUTO_TARGET_TILE_PIXELS: u64 = 1 << 16;
+const SMALL_TILE_PIXELS: u64 = 1 << 16;
 
 /// Tiles of at most this area are not subdivided to reach [`AUTO_TILES_PER_SLOT`].
-const MIN_AUTO_TILE_PIXELS: u64 = 1 << 10;
+const TINY_TILE_PIXELS: u64 = 1 << 10;
 
 /// Maximum size of a tile's result in an automatic tiling.
 const MAX_AUTO_TILE_BYTES: u64 = 12_000_000;
@@ -54,6 +55,7 @@ impl Tiling {
     /// Chooses a tiling for `slots` concurrent tasks. The tiles are band-aligned if `allow_bands` is set and the image
     /// has enough bands.
     pub fn auto(size: Size, slots: u32, bytes_per_pixel: u64, allow_bands: bool) -> Self {
+        // First try strips of bands, starting with as many tiles as the smallest grid has.
         let mut tiling = Self { size, tile_grid: Size::square(1), is_band_aligned: allow_bands };
         let band_count = tiling.row_group_count();
         tiling.tile_grid.height = band_count.min(MIN_AUTO_TILES_PER_AXIS * MIN_AUTO_TILES_PER_AXIS);
@@ -63,6 +65,7 @@ impl Tiling {
         if allow_bands && !tiling.is_too_coarse(slots, bytes_per_pixel) {
             return tiling;
         }
+        // Otherwise use a grid, which can be divided more finely.
         let mut tiling = Self::new(
             size,
             Size::new(MIN_AUTO_TILES_PER_AXIS.min(size.width), MIN_AUTO_TILES_PER_AXIS.min(size.height)),
@@ -73,13 +76,15 @@ impl Tiling {
         tiling
     }
 
+    /// Returns true if an automatic tiling should use more and smaller tiles.
     fn is_too_coarse(&self, slots: u32, bytes_per_pixel: u64) -> bool {
         let tile_count = u64::from(self.tile_count());
         let tile_pixels = self.largest_rect().area();
         let is_too_large = tile_pixels * bytes_per_pixel > MAX_AUTO_TILE_BYTES;
-        let has_too_few_tiles = tile_count < AUTO_TARGET_TILES && tile_pixels > AUTO_TARGET_TILE_PIXELS;
+        let has_too_few_tiles = tile_count < AUTO_TARGET_TILES && tile_pixels > SMALL_TILE_PIXELS;
         let has_too_few_for_slots =
-            tile_count < AUTO_TILES_PER_SLOT * u64::from(slots) && tile_pixels > MIN_AUTO_TILE_PIXELS;
+            tile_count < AUTO_TILES_PER_SLOT * u64::from(slots) && tile_pixels > TINY_TILE_PIXELS;
+        // Subdividing doubles the number of tiles, which must stay within `MAX_TILES`.
         tile_count < MAX_TILES / 2 && (is_too_large || has_too_few_tiles || has_too_few_for_slots)
     }
 
@@ -95,7 +100,8 @@ impl Tiling {
         }
     }
 
-    /// Returns the height of a row group: a run of pixel rows that is never split between tiles.
+    /// Returns the height of a row group: consecutive pixel rows that are never split between tiles. A row group is one
+    /// band if the tiling is band-aligned, and one row otherwise.
     fn rows_per_group(&self) -> u32 {
         if self.is_band_aligned { png::band_rows(self.size) } else { 1 }
     }

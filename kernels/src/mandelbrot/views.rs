@@ -1,7 +1,7 @@
 //! The preset locations that `--view` selects.
 //!
-//! The five deep zooms come from rust-fractal-core. `starfish` is also a Kalles Fraktaler benchmark, and `flake` is by
-//! Dinkydau.
+//! The five deep zooms come from the rust-fractal-core project. `starfish` is also a benchmark of the renderer Kalles
+//! Fraktaler, and `flake` is credited to the fractal artist Dinkydau.
 
 /// A named region of the complex plane.
 #[derive(Debug, Clone, Copy, PartialEq)]

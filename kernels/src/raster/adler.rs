@@ -5,7 +5,9 @@ const MODULUS: u32 = 65521;
 /// The checksum of a byte sequence, together with the sequence's length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AdlerChecksum {
+    /// One plus the sum of all bytes, modulo [`MODULUS`].
     low: u32,
+    /// The sum of the values that `low` had after each byte, modulo [`MODULUS`].
     high: u32,
     length: u64,
 }
@@ -37,15 +39,16 @@ impl AdlerChecksum {
 
     /// Returns the checksum of this sequence followed by `next`, like zlib's `adler32_combine`.
     ///
-    /// Both low sums start at 1, so one of those 1s is subtracted. The high sum accumulates the low sum after every
-    /// byte, so it gains this sequence's byte total once per byte of `next`.
+    /// Both `low` values include an initial 1, so subtracting 1 from `self.low` gives the sum of this sequence's bytes.
+    /// In the combined sequence, `low` is larger by that sum after each byte of `next`. Therefore `high` grows by that
+    /// sum times the length of `next`.
     pub(super) fn combine(self, next: Self) -> Self {
         let modulus = u64::from(MODULUS);
-        let low = u64::from(self.low) + modulus - 1;
-        let length = next.length % modulus;
-        let high = u64::from(self.high) + u64::from(next.high) + low % modulus * length;
+        let byte_sum = u64::from(self.low) + modulus - 1;
+        let next_length = next.length % modulus;
+        let high = u64::from(self.high) + u64::from(next.high) + byte_sum % modulus * next_length;
         Self {
-            low: ((low + u64::from(next.low)) % modulus) as u32,
+            low: ((byte_sum + u64::from(next.low)) % modulus) as u32,
             high: (high % modulus) as u32,
             length: self.length + next.length,
         }

@@ -6,32 +6,33 @@ pub(super) const MAX_BITS_PER_FLUSH: u32 = 56;
 /// Appends a bit stream to a byte vector.
 pub(super) struct BitWriter<'a> {
     out: &'a mut Vec<u8>,
-    pending: u64,
-    pending_count: u32,
+    /// Bits that have not been written to `out` yet. The oldest is the least significant.
+    pending_bits: u64,
+    pending_bit_count: u32,
 }
 
 impl<'a> BitWriter<'a> {
     pub(super) fn new(out: &'a mut Vec<u8>) -> Self {
-        Self { out, pending: 0, pending_count: 0 }
+        Self { out, pending_bits: 0, pending_bit_count: 0 }
     }
 
     /// Buffers the low `bit_count` bits of `bits` until the next [`BitWriter::flush`]. All higher bits must be zero.
     #[inline(always)]
     pub(super) fn push_bits(&mut self, bits: u64, bit_count: u32) {
-        self.pending |= bits << self.pending_count;
-        self.pending_count += bit_count;
-        debug_assert!(self.pending_count < 64, "pushed more than MAX_BITS_PER_FLUSH bits without a flush");
+        self.pending_bits |= bits << self.pending_bit_count;
+        self.pending_bit_count += bit_count;
+        debug_assert!(self.pending_bit_count < 64, "pushed more than MAX_BITS_PER_FLUSH bits without a flush");
     }
 
     /// Writes all complete bytes, leaving fewer than 8 bits in the buffer.
     #[inline(always)]
     pub(super) fn flush(&mut self) {
-        let complete_bytes = (self.pending_count / 8) as usize;
+        let complete_byte_count = (self.pending_bit_count / 8) as usize;
         let old_len = self.out.len();
-        self.out.extend_from_slice(&self.pending.to_le_bytes());
-        self.out.truncate(old_len + complete_bytes);
-        self.pending >>= complete_bytes * 8;
-        self.pending_count %= 8;
+        self.out.extend_from_slice(&self.pending_bits.to_le_bytes());
+        self.out.truncate(old_len + complete_byte_count);
+        self.pending_bits >>= complete_byte_count * 8;
+        self.pending_bit_count %= 8;
     }
 
     /// Pushes bits and flushes.
@@ -42,12 +43,12 @@ impl<'a> BitWriter<'a> {
 
     /// Pads with zero bits to the next byte boundary.
     pub(super) fn align(&mut self) {
-        self.write_bits(0, (8 - self.pending_count % 8) % 8);
+        self.write_bits(0, (8 - self.pending_bit_count % 8) % 8);
     }
 
     /// Appends raw bytes. The stream must be byte-aligned; see [`BitWriter::align`].
     pub(super) fn write_bytes(&mut self, bytes: &[u8]) {
-        debug_assert_eq!(self.pending_count, 0, "the stream must be byte-aligned");
+        debug_assert_eq!(self.pending_bit_count, 0, "the stream must be byte-aligned");
         self.out.extend_from_slice(bytes);
     }
 }

@@ -1,13 +1,15 @@
-//! A minimal deflate encoder for filtered image data: run-length matches and a dynamic Huffman code per block.
+//! A minimal deflate encoder for filtered PNG image data, with a dynamic Huffman code per block.
 //!
-//! PNG filtering turns smooth images into noise around zero. In such data, the only useful matches repeat the previous
-//! byte or pixel. The match search is therefore cheap, and writing the codes takes most of the time.
+//! PNG filtering turns smooth images into noise around zero. In such data, the only useful matches (deflate's
+//! back-references) are runs: stretches that repeat the previous byte or pixel. The match search is therefore cheap,
+//! and writing the codes takes most of the time.
 
 use super::bit_writer::{BitWriter, MAX_BITS_PER_FLUSH};
 use super::huffman::{HuffmanCode, canonical_codes, code_lengths};
 use super::runs::{ByteRun, MIN_MATCH_LENGTH, find_runs, match_lengths};
 
-/// Maximum length of a literal, length or distance code. Chosen so that four literals fit between two flushes.
+/// Maximum length in bits of a literal/length or distance code. Chosen so that the codes of four literals fit in the
+/// [`BitWriter`]'s buffer.
 const MAX_CODE_LENGTH: u8 = 14;
 const _: () = assert!(4 * MAX_CODE_LENGTH as u32 <= MAX_BITS_PER_FLUSH);
 
@@ -15,10 +17,10 @@ const _: () = assert!(4 * MAX_CODE_LENGTH as u32 <= MAX_BITS_PER_FLUSH);
 const MAX_HEADER_CODE_LENGTH: u8 = 7;
 
 /// Size of the literal/length alphabet: 256 literals, the end-of-block marker and 29 match lengths.
-const LITERAL_SYMBOL_COUNT: usize = 286;
+const LITERAL_LENGTH_SYMBOL_COUNT: usize = 286;
 const END_OF_BLOCK: usize = 256;
 
-/// Size of the distance alphabet. Only distances 1 to 3 are needed.
+/// Size of the distance alphabet. Only distances up to 3, the size of a pixel, are needed.
 const DISTANCE_SYMBOL_COUNT: usize = 3;
 
 /// An empty fixed-Huffman block with the final flag set, which terminates a deflate stream.
@@ -45,10 +47,11 @@ impl<'a> SegmentWriter<'a> {
     pub(super) fn write_block(&mut self, block: &[u8]) {
         let runs = find_runs(block);
         let codes = BlockCodes::new(block, &runs);
-        if codes.encoded_bits > 8 * block.len() as u64 {
+        if codes.encoded_bit_count > 8 * block.len() as u64 {
             self.write_stored_blocks(block);
             return;
         }
+        // The block header: not the final block (1 bit), and compressed with dynamic Huffman codes (2 bits).
         self.writer.write_bits(0b100, 3);
         write_header(&codes, &mut self.writer);
         write_symbols(block, &runs, &codes, &mut self.writer);
@@ -57,6 +60,7 @@ impl<'a> SegmentWriter<'a> {
     fn write_stored_blocks(&mut self, block: &[u8]) {
         for chunk in block.chunks(MAX_STORED_BLOCK_BYTES) {
             let length = chunk.len() as u16;
+            // The block header: not the final block (1 bit), and stored without compression (2 bits).
             self.writer.write_bits(0, 3);
             self.writer.align();
             self.writer.write_bytes(&length.to_le_bytes());
@@ -75,40 +79,41 @@ impl<'a> SegmentWriter<'a> {
 
 /// The Huffman codes of a block.
 struct BlockCodes {
-    literals: Vec<HuffmanCode>,
-    distances: Vec<HuffmanCode>,
+    /// The codes of the literal/length alphabet, indexed by symbol.
+    literal_length_codes: Vec<HuffmanCode>,
+    distance_codes: Vec<HuffmanCode>,
     /// Size of the block when encoded with these codes, excluding the header.
-    encoded_bits: u64,
+    encoded_bit_count: u64,
 }
 
 impl BlockCodes {
     fn new(block: &[u8], runs: &[ByteRun]) -> Self {
-        let mut literal_counts = [0; LITERAL_SYMBOL_COUNT];
-        let mut distance_counts = [0; DISTANCE_SYMBOL_COUNT];
+        let mut literal_length_frequencies = [0; LITERAL_LENGTH_SYMBOL_COUNT];
+        let mut distance_frequencies = [0; DISTANCE_SYMBOL_COUNT];
         let mut byte_counts: ByteCounts = [[0; 256]; 4];
         let mut extra_bit_count = 0;
         for (literal_bytes, run) in split_at_runs(block, runs) {
             count_bytes(literal_bytes, &mut byte_counts);
             for match_length in match_lengths(run) {
                 let symbol = length_symbol(match_length);
-                literal_counts[symbol.index] += 1;
-                distance_counts[distance_symbol(run)] += 1;
+                literal_length_frequencies[symbol.index] += 1;
+                distance_frequencies[distance_symbol(run)] += 1;
                 extra_bit_count += u64::from(symbol.extra_bit_count);
             }
         }
-        for (byte, count) in literal_counts[..256].iter_mut().enumerate() {
+        for (byte, count) in literal_length_frequencies[..256].iter_mut().enumerate() {
             *count = byte_counts.iter().map(|table| table[byte]).sum();
         }
-        literal_counts[END_OF_BLOCK] = 1;
-        let literal_lengths = code_lengths(&literal_counts, MAX_CODE_LENGTH);
-        let distance_lengths = code_lengths(&distance_counts, MAX_CODE_LENGTH);
-        let encoded_bits = total_code_bits(&literal_counts, &literal_lengths)
-            + total_code_bits(&distance_counts, &distance_lengths)
+        literal_length_frequencies[END_OF_BLOCK] = 1;
+        let literal_length_code_lengths = code_lengths(&literal_length_frequencies, MAX_CODE_LENGTH);
+        let distance_code_lengths = code_lengths(&distance_frequencies, MAX_CODE_LENGTH);
+        let encoded_bit_count = total_code_bits(&literal_length_frequencies, &literal_length_code_lengths)
+            + total_code_bits(&distance_frequencies, &distance_code_lengths)
             + extra_bit_count;
         Self {
-            literals: canonical_codes(&literal_lengths),
-            distances: canonical_codes(&distance_lengths),
-            encoded_bits,
+            literal_length_codes: canonical_codes(&literal_length_code_lengths),
+            distance_codes: canonical_codes(&distance_code_lengths),
+            encoded_bit_count,
         }
     }
 }
@@ -147,20 +152,22 @@ fn count_bytes(bytes: &[u8], counts: &mut ByteCounts) {
 
 /// The deflate encoding of a match length: a symbol, followed by extra bits.
 struct LengthSymbol {
+    /// The symbol's index in the literal/length alphabet.
     index: usize,
     extra_value: u64,
     extra_bit_count: u32,
 }
 
+/// Encodes a match length according to the table in RFC 1951, section 3.2.5.
 fn length_symbol(length: usize) -> LengthSymbol {
-    let excess_length = length - MIN_MATCH_LENGTH;
-    match excess_length {
-        0..8 => LengthSymbol { index: END_OF_BLOCK + 1 + excess_length, extra_value: 0, extra_bit_count: 0 },
-        255 => LengthSymbol { index: LITERAL_SYMBOL_COUNT - 1, extra_value: 0, extra_bit_count: 0 },
+    let length_above_min = length - MIN_MATCH_LENGTH;
+    match length_above_min {
+        0..8 => LengthSymbol { index: END_OF_BLOCK + 1 + length_above_min, extra_value: 0, extra_bit_count: 0 },
+        255 => LengthSymbol { index: LITERAL_LENGTH_SYMBOL_COUNT - 1, extra_value: 0, extra_bit_count: 0 },
         _ => {
-            let extra_bit_count = excess_length.ilog2() - 2;
-            let index = END_OF_BLOCK + 1 + 4 * extra_bit_count as usize + (excess_length >> extra_bit_count);
-            LengthSymbol { index, extra_value: excess_length as u64 & ((1 << extra_bit_count) - 1), extra_bit_count }
+            let extra_bit_count = length_above_min.ilog2() - 2;
+            let index = END_OF_BLOCK + 1 + 4 * extra_bit_count as usize + (length_above_min >> extra_bit_count);
+            LengthSymbol { index, extra_value: length_above_min as u64 & ((1 << extra_bit_count) - 1), extra_bit_count }
         }
     }
 }
@@ -170,24 +177,27 @@ fn distance_symbol(run: ByteRun) -> usize {
     run.distance - 1
 }
 
-/// Writes a dynamic block's header: the literal and distance code lengths, which are themselves Huffman-coded.
+/// Writes a dynamic block's header: the lengths of the literal/length and distance codes, which are themselves
+/// Huffman-coded.
 fn write_header(block_codes: &BlockCodes, writer: &mut BitWriter<'_>) {
     let all_lengths: Vec<u8> =
-        block_codes.literals.iter().chain(&block_codes.distances).map(|code| code.length).collect();
+        block_codes.literal_length_codes.iter().chain(&block_codes.distance_codes).map(|code| code.length).collect();
     let items = run_length_encode(&all_lengths);
     let mut frequencies = [0; 19];
     for item in &items {
         frequencies[usize::from(item.symbol)] += 1;
     }
     let header_codes = canonical_codes(&code_lengths(&frequencies, MAX_HEADER_CODE_LENGTH));
-    let header_code_count = CODE_LENGTH_ORDER
+    // The header omits trailing unused codes, but must list at least four.
+    let listed_code_count = CODE_LENGTH_ORDER
         .iter()
         .rposition(|&symbol| header_codes[symbol].length > 0)
         .map_or(4, |last| (last + 1).max(4));
-    writer.write_bits(LITERAL_SYMBOL_COUNT as u64 - 257, 5);
+    // HLIT, HDIST and HCLEN (RFC 1951, section 3.2.7): the number of codes of each alphabet, minus its minimum.
+    writer.write_bits(LITERAL_LENGTH_SYMBOL_COUNT as u64 - 257, 5);
     writer.write_bits(DISTANCE_SYMBOL_COUNT as u64 - 1, 5);
-    writer.write_bits(header_code_count as u64 - 4, 4);
-    for &symbol in &CODE_LENGTH_ORDER[..header_code_count] {
+    writer.write_bits(listed_code_count as u64 - 4, 4);
+    for &symbol in &CODE_LENGTH_ORDER[..listed_code_count] {
         writer.write_bits(u64::from(header_codes[symbol].length), 3);
     }
     for item in items {
@@ -197,7 +207,8 @@ fn write_header(block_codes: &BlockCodes, writer: &mut BitWriter<'_>) {
     }
 }
 
-/// A symbol of the code-length alphabet: either one code length or a repeat instruction.
+/// A symbol of the code-length alphabet (either one code length or a repeat instruction), with the extra bits that hold
+/// its repeat count.
 struct HeaderItem {
     symbol: u8,
     extra_value: u8,
@@ -239,18 +250,18 @@ fn run_length_encode(lengths: &[u8]) -> Vec<HeaderItem> {
 #[inline(always)]
 fn write_symbols(block: &[u8], runs: &[ByteRun], codes: &BlockCodes, writer: &mut BitWriter<'_>) {
     for (literal_bytes, run) in split_at_runs(block, runs) {
-        write_literals(literal_bytes, &codes.literals, writer);
+        write_literals(literal_bytes, &codes.literal_length_codes, writer);
         for length in match_lengths(run) {
             let symbol = length_symbol(length);
-            let length_code = codes.literals[symbol.index];
-            let distance_code = codes.distances[distance_symbol(run)];
+            let length_code = codes.literal_length_codes[symbol.index];
+            let distance_code = codes.distance_codes[distance_symbol(run)];
             writer.push_bits(u64::from(length_code.bits), u32::from(length_code.length));
             writer.push_bits(symbol.extra_value, symbol.extra_bit_count);
             writer.push_bits(u64::from(distance_code.bits), u32::from(distance_code.length));
             writer.flush();
         }
     }
-    let end_code = codes.literals[END_OF_BLOCK];
+    let end_code = codes.literal_length_codes[END_OF_BLOCK];
     writer.write_bits(u64::from(end_code.bits), u32::from(end_code.length));
 }
 
@@ -307,7 +318,7 @@ mod tests {
 
     /// Generates data that resembles filtered pixels: mostly small values, with runs.
     fn filtered_data() -> impl Strategy<Value = Vec<u8>> {
-        let chunk = (any::<u8>(), 1..700usize, 0..4u8).prop_map(|(byte, length, kind)| match kind {
+        let chunk = (any::<u8>(), 1..700usize, 0..4u8).prop_map(|(byte, length, pattern)| match pattern {
             0 => vec![byte; length],
             1 => (0..length).map(|i| byte.wrapping_add((i % 3) as u8)).collect(),
             2 => (0..length).map(|i| (i * i) as u8 & 7).collect(),

@@ -6,6 +6,7 @@ const PIXEL_BYTES: usize = 3;
 /// A row's filter is chosen by sampling [`SAMPLE_BYTES`] bytes out of every `SAMPLE_STRIDE_BYTES`.
 const SAMPLE_STRIDE_BYTES: usize = 384;
 
+/// Number of consecutive bytes in each sample.
 const SAMPLE_BYTES: usize = 96;
 
 /// A PNG filter type. The discriminants are defined by the PNG specification.
@@ -30,6 +31,7 @@ const FILTERS: [PngFilter; 3] = [PngFilter::Paeth, PngFilter::Up, PngFilter::Sub
 pub(super) fn append_filtered_row(row: &[u8], above: Option<&[u8]>, out: &mut Vec<u8>) {
     let (filter, above) = match above {
         Some(above) => (choose_filter(row, above), above),
+        // `Sub` never reads the row above, so `row` serves as a placeholder of the right length.
         None => (PngFilter::Sub, row),
     };
     out.push(filter as u8);
@@ -43,8 +45,8 @@ pub(super) fn append_filtered_row(row: &[u8], above: Option<&[u8]>, out: &mut Ve
 fn choose_filter(row: &[u8], above: &[u8]) -> PngFilter {
     let mut best_filter = PngFilter::Up;
     let mut min_cost = u64::MAX;
-    // Do not use `min_by_key` here: its closure is not inlined, so it would be compiled without the caller's target
-    // features.
+    // Do not use `min_by_key` here: its closure is not inlined, so it would be compiled without the SIMD instructions
+    // that the caller enables with `target_feature`.
     for filter in FILTERS {
         let cost = estimate_cost(filter, row, above);
         if cost < min_cost {
@@ -75,6 +77,7 @@ fn estimate_cost(filter: PngFilter, row: &[u8], above: &[u8]) -> u64 {
 #[inline(always)]
 fn apply(filter: PngFilter, row: &[u8], above: &[u8], out: &mut [u8]) {
     let first_pixel_len = row.len().min(PIXEL_BYTES);
+    // The first pixel has no left neighbor, so `Sub` predicts zero and `Paeth` reduces to `Up`.
     for i in 0..first_pixel_len {
         let prediction = if filter == PngFilter::Sub { 0 } else { above[i] };
         out[i] = row[i].wrapping_sub(prediction);
@@ -122,7 +125,7 @@ fn paeth(left: u8, up: u8, up_left: u8) -> u8 {
 mod tests {
     use super::*;
 
-    fn filter_sample_row(filter: PngFilter) -> Vec<u8> {
+    fn filter_test_row(filter: PngFilter) -> Vec<u8> {
         let row = [10, 20, 30, 11, 22, 33, 12];
         let above = [9, 18, 27, 10, 20, 30, 255];
         let mut out = vec![0; row.len()];
@@ -132,9 +135,9 @@ mod tests {
 
     #[test]
     fn filters_subtract_predictions() {
-        assert_eq!(filter_sample_row(PngFilter::Sub), [10, 20, 30, 1, 2, 3, 1]);
-        assert_eq!(filter_sample_row(PngFilter::Up), [1, 2, 3, 1, 2, 3, 13]);
-        assert_eq!(filter_sample_row(PngFilter::Paeth), [1, 2, 3, 1, 2, 3, 13]);
+        assert_eq!(filter_test_row(PngFilter::Sub), [10, 20, 30, 1, 2, 3, 1]);
+        assert_eq!(filter_test_row(PngFilter::Up), [1, 2, 3, 1, 2, 3, 13]);
+        assert_eq!(filter_test_row(PngFilter::Paeth), [1, 2, 3, 1, 2, 3, 13]);
     }
 
     #[test]

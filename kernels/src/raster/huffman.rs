@@ -4,6 +4,7 @@
 /// A symbol's code. The bits are stored reversed, so that they can be written least significant bit first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct HuffmanCode {
+    /// The code, in the low `length` bits.
     pub(super) bits: u16,
     pub(super) length: u8,
 }
@@ -16,6 +17,7 @@ pub(super) struct HuffmanCode {
 /// length is the number of times it occurs in those items, directly or within a package.
 pub(super) fn code_lengths(frequencies: &[u32], max_length: u8) -> Vec<u8> {
     let mut lengths = vec![0; frequencies.len()];
+    // Each leaf is a `(weight, symbol)` pair, where the weight is the symbol's frequency.
     let mut leaves: Vec<(u64, u16)> = Vec::new();
     for (symbol, &frequency) in frequencies.iter().enumerate().filter(|(_, frequency)| **frequency > 0) {
         leaves.push((u64::from(frequency), symbol as u16));
@@ -30,6 +32,7 @@ pub(super) fn code_lengths(frequencies: &[u32], max_length: u8) -> Vec<u8> {
     let rounds = package_merge(&leaves, max_length);
     let mut selected_count = 2 * leaves.len() - 2;
     for round in rounds.iter().rev() {
+        // The selected leaves are the lightest ones. Each selected package selects two items of the previous round.
         let leaf_count = round[..selected_count].iter().filter(|item| !item.is_package).count();
         for (_, symbol) in &leaves[..leaf_count] {
             lengths[usize::from(*symbol)] += 1;
@@ -70,16 +73,17 @@ fn package_merge(leaves: &[(u64, u16)], max_length: u8) -> Vec<Vec<MergeItem>> {
 
 /// Assigns canonical codes, given each symbol's code length.
 pub(super) fn canonical_codes(lengths: &[u8]) -> Vec<HuffmanCode> {
-    let mut next_code = first_code_per_length(lengths);
+    let mut next_code_per_length = first_code_per_length(lengths);
     let assign_code = |&length: &u8| {
-        let code = next_code[usize::from(length)];
-        next_code[usize::from(length)] += u16::from(length > 0);
+        let code = next_code_per_length[usize::from(length)];
+        next_code_per_length[usize::from(length)] += u16::from(length > 0);
         let bits = if length == 0 { 0 } else { code.reverse_bits() >> (16 - length) };
         HuffmanCode { bits, length }
     };
     lengths.iter().map(assign_code).collect()
 }
 
+/// Returns the smallest canonical code of each length, indexed by length (RFC 1951, section 3.2.2).
 fn first_code_per_length(lengths: &[u8]) -> [u16; 16] {
     let mut counts = [0u16; 16];
     let mut first_codes = [0u16; 16];
@@ -118,9 +122,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lengths_are_limited_and_complete(frequencies in proptest::collection::vec(0..1_000_000u32, 2..286)) {
+        fn code_is_length_limited_and_complete(frequencies in proptest::collection::vec(0..1_000_000u32, 2..286)) {
             let lengths = code_lengths(&frequencies, 9);
             let used_symbol_count = frequencies.iter().filter(|frequency| **frequency > 0).count();
+            // A code is complete if the sum of 2^-length over its symbols is 1. Here the sum is scaled by 2^9 = 512.
             let kraft_sum: u32 = lengths.iter().filter(|length| **length > 0).map(|length| 512u32 >> length).sum();
             prop_assert!(lengths.iter().all(|&length| length <= 9));
             prop_assert!(lengths.iter().zip(&frequencies).all(|(length, frequency)| (*length > 0) == (*frequency > 0)));

@@ -6,8 +6,8 @@ use super::Size;
 
 /// Encodes 8-bit grayscale or RGB pixels. The color type is inferred from the length of `pixels`.
 ///
-/// This uses the same settings as the `image` crate, but avoids depending on it: its color management code takes longer
-/// to compile than all the kernels.
+/// This uses the same settings as the `image` crate. That crate is not used, because its color management code takes
+/// longer to compile than all the kernels.
 ///
 /// # Errors
 /// Fails if writing to `file` fails.
@@ -27,6 +27,7 @@ pub(crate) fn write(file: impl Write, size: Size, pixels: &[u8]) -> io::Result<(
 
 /// Returns an upper bound on the file size of an image with `rows` rows of `row_bytes` bytes each.
 pub(crate) fn max_file_bytes(rows: u64, row_bytes: u64) -> u64 {
+    // Each row starts with one byte for its filter type. The other terms allow for deflate and PNG overhead.
     let raw_bytes = rows * (row_bytes + 1);
     raw_bytes + raw_bytes / 1000 + 1024
 }
@@ -51,18 +52,20 @@ mod tests {
 
     #[test]
     fn round_trips_within_size_bound() {
-        let noise = |len: u32| (0..len).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect::<Vec<_>>();
-        let tiny = Size::new(7, 5);
-        let large = Size::new(300, 200);
-        for (size, pixel_bytes) in [(tiny, 35), (tiny, 105), (large, 60_000), (large, 180_000)] {
-            let pixels = noise(pixel_bytes);
+        let generate_noise =
+            |len: u32| (0..len).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect::<Vec<_>>();
+        let tiny_size = Size::new(7, 5);
+        let large_size = Size::new(300, 200);
+        // Each size is tested as grayscale (one byte per pixel) and as RGB (three).
+        for (size, data_len) in [(tiny_size, 35), (tiny_size, 105), (large_size, 60_000), (large_size, 180_000)] {
+            let pixels = generate_noise(data_len);
             let mut file = Vec::new();
             write(&mut file, size, &pixels).unwrap();
-            assert_eq!(read(&file, pixel_bytes.into()).unwrap(), pixels);
-            assert!(file.len() as u64 <= max_file_bytes(size.height.into(), u64::from(pixel_bytes / size.height)));
+            assert_eq!(read(&file, data_len.into()).unwrap(), pixels);
+            assert!(file.len() as u64 <= max_file_bytes(size.height.into(), u64::from(data_len / size.height)));
             assert!(
-                read(&file, u64::from(pixel_bytes) + 1).is_err()
-                    && read(&file[..file.len() / 2], pixel_bytes.into()).is_err()
+                read(&file, u64::from(data_len) + 1).is_err()
+                    && read(&file[..file.len() / 2], data_len.into()).is_err()
             );
         }
     }

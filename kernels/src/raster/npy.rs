@@ -40,37 +40,38 @@ impl ElementType {
 }
 
 /// Returns the total file size for an array with the given element type and dimensions.
-pub fn file_bytes(element: ElementType, size: Size) -> u64 {
-    HEADER_BYTES as u64 + size.area() * element.size_bytes()
+pub fn file_bytes(element_type: ElementType, size: Size) -> u64 {
+    HEADER_BYTES as u64 + size.area() * element_type.size_bytes()
 }
 
 /// Writes an array's header. The caller must then write the elements in row-major order.
 ///
 /// # Errors
 /// Fails if writing to `out` fails.
-pub fn write_header(out: &mut impl Write, element: ElementType, Size { width, height }: Size) -> io::Result<()> {
-    let dtype = element.dtype();
+pub fn write_header(out: &mut impl Write, element_type: ElementType, Size { width, height }: Size) -> io::Result<()> {
+    let dtype = element_type.dtype();
     let dictionary = format!("{{'descr': '{dtype}', 'fortran_order': False, 'shape': ({height}, {width}), }}");
+    // The dictionary follows a two-byte length field. It is padded with spaces and ends with a newline.
     let dictionary_len = HEADER_BYTES - MAGIC.len() - 2;
     out.write_all(&MAGIC)?;
     out.write_all(&(dictionary_len as u16).to_le_bytes())?;
-    writeln!(out, "{dictionary:<padded$}", padded = dictionary_len - 1)
+    writeln!(out, "{dictionary:<padded_len$}", padded_len = dictionary_len - 1)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn encode_header(element: ElementType, size: Size) -> Vec<u8> {
+    fn encode_header(element_type: ElementType, size: Size) -> Vec<u8> {
         let mut header = Vec::new();
-        write_header(&mut header, element, size).unwrap();
+        write_header(&mut header, element_type, size).unwrap();
         header
     }
 
     #[test]
     fn header_matches_numpy_format() {
-        for (element, dtype) in [(ElementType::U32, "<u4"), (ElementType::F64, "<f8")] {
-            let header = encode_header(element, Size::new(640, 480));
+        for (element_type, dtype) in [(ElementType::U32, "<u4"), (ElementType::F64, "<f8")] {
+            let header = encode_header(element_type, Size::new(640, 480));
             assert_eq!(header[..10], *b"\x93NUMPY\x01\x00\x76\x00");
             let text = std::str::from_utf8(&header[10..]).unwrap();
             let dictionary = format!("{{'descr': '{dtype}', 'fortran_order': False, 'shape': (480, 640), }}");

@@ -1,8 +1,8 @@
 //! A streaming PNG encoder for RGB images that compresses horizontal bands in parallel.
 //!
-//! Each band of [`band_rows`] rows is filtered and deflated independently, and is stored as one IDAT chunk. Bands end
-//! with a sync flush, so they concatenate into a single zlib stream. This lets hosts compress the bands that they
-//! render, and the file's bytes still depend only on the pixels.
+//! Each band of [`band_rows`] rows is filtered and deflated independently, and is stored as one IDAT chunk. A band ends
+//! with a sync flush, which pads it to a byte boundary, so bands concatenate into a single zlib stream. Each host can
+//! therefore compress the bands that it renders, and the file's bytes are the same wherever a band is compressed.
 //!
 //! The `png` crate is as fast on one core, but cannot use more than one core per image.
 
@@ -36,14 +36,16 @@ pub const SIGNATURE: [u8; 8] = *b"\x89PNG\r\n\x1a\n";
 /// The zlib header: deflate, 32 KiB window, fastest compression level.
 const ZLIB_HEADER: [u8; 2] = [0x78, 0x01];
 
-/// The text chunk keyword under which the Kalles Fraktaler renderer stores its parameters.
+/// The keyword of the text chunk that holds the comment. Kalles Fraktaler, another fractal renderer, stores its
+/// parameters under this keyword.
 const COMMENT_KEYWORD: &str = "Comment";
 
 /// Reads the `Comment` text chunk of a PNG file. `file` only needs to extend to the start of the pixel data.
 pub fn read_comment(file: &[u8]) -> Option<String> {
     let reader = png::Decoder::new(io::Cursor::new(file)).read_info().ok()?;
     let info = reader.info();
-    let plain_texts = info.uncompressed_latin1_text.iter().map(|chunk| (&chunk.keyword, Some(chunk.text.clone())));
+    let uncompressed_texts =
+        info.uncompressed_latin1_text.iter().map(|chunk| (&chunk.keyword, Some(chunk.text.clone())));
     let compressed_texts = info.compressed_latin1_text.iter().map(|chunk| {
         let mut owned_chunk = chunk.clone();
         (&chunk.keyword, owned_chunk.decompress_text().and_then(|()| owned_chunk.get_text()).ok())
@@ -52,7 +54,7 @@ pub fn read_comment(file: &[u8]) -> Option<String> {
         let mut owned_chunk = chunk.clone();
         (&chunk.keyword, owned_chunk.decompress_text().and_then(|()| owned_chunk.get_text()).ok())
     });
-    plain_texts
+    uncompressed_texts
         .chain(compressed_texts)
         .chain(utf8_texts)
         .find(|(keyword, _)| keyword.eq_ignore_ascii_case(COMMENT_KEYWORD))?
@@ -67,6 +69,7 @@ pub fn band_rows(Size { width, height }: Size) -> u32 {
 
 /// Returns an upper bound on the file size: the uncompressed rows plus the overhead of chunks and deflate blocks.
 pub fn max_file_bytes(size: Size) -> u64 {
+    // Each row starts with one byte for its filter type.
     let raw_bytes = (u64::from(size.width) * PIXEL_BYTES + 1) * u64::from(size.height);
     raw_bytes + raw_bytes / 1000 + 1024 * (u64::from(size.height) / u64::from(band_rows(size)) + 1)
 }
@@ -75,7 +78,9 @@ pub fn max_file_bytes(size: Size) -> u64 {
 #[derive(Default)]
 pub(crate) struct CompressedBand {
     pub(crate) deflated: Vec<u8>,
+    /// The checksum and length of the band after filtering and before compression.
     adler: AdlerChecksum,
+    /// The filtered rows of the current deflate block.
     filtered: Vec<u8>,
 }
 
@@ -83,6 +88,7 @@ pub(crate) struct CompressedBand {
 pub struct PngWriter<W> {
     out: W,
     row_bytes: usize,
+    /// The running checksum of all bands written so far, which the zlib stream ends with.
     adler: AdlerChecksum,
     /// One buffer per band of the largest `write_bands` call so far. Reusing them avoids allocating and zeroing memory
     /// on every call.
@@ -175,8 +181,8 @@ impl CompressedBand {
             Simd::Portable | Simd::Neon => self.compress_generic(rgb, row_bytes),
             #[cfg(target_arch = "x86_64")]
             #[expect(unsafe_code, reason = "calls a `target_feature` function after runtime detection")]
-            // SAFETY: `or_fallback` only returns instruction sets that the CPU supports, and both of these include AVX2
-            // and BMI2.
+            // SAFETY: `or_fallback` only returns instruction sets that the CPU supports, and both `Avx2` and `Avx512`
+            // imply AVX2 and BMI2.
             Simd::Avx2 | Simd::Avx512 => unsafe { self.compress_avx2(rgb, row_bytes) },
             #[cfg(not(target_arch = "x86_64"))]
             Simd::Avx2 | Simd::Avx512 => {
@@ -185,8 +191,8 @@ impl CompressedBand {
         }
     }
 
-    /// Compiles `compress_generic` with AVX2, which vectorizes filtering and the run search, and BMI2, which speeds up
-    /// shifts.
+    /// Compiles `compress_generic` with AVX2 and BMI2. AVX2 vectorizes the row filters and the search for repeated
+    /// bytes, and BMI2 speeds up bit shifts.
     #[cfg(target_arch = "x86_64")]
     #[target_feature(enable = "avx2,bmi2")]
     fn compress_avx2(&mut self, rgb: &[u8], row_bytes: usize) {
@@ -249,12 +255,13 @@ mod tests {
         bytes
     }
 
+    /// Generates RGB data that mixes gradients and noise, in proportions that depend on `seed`.
     fn test_pixels(width: u32, height: u32, seed: u32) -> Vec<u8> {
-        let channel = |i: u32| {
+        let byte_at = |i: u32| {
             (i / width * (seed & 7) + (i % width) * (seed >> 3 & 7) + (i.wrapping_mul(i).wrapping_mul(seed >> 6) >> 20))
                 as u8
         };
-        (0..width * height * 3).map(channel).collect()
+        (0..width * height * 3).map(byte_at).collect()
     }
 
     proptest! {

@@ -7,7 +7,7 @@ const MAX_MATCH_LENGTH: usize = 258;
 /// Shorter runs are cheaper to encode as literals.
 const MIN_RUN_LENGTH: usize = 8;
 
-/// The match distances to search: the previous byte, and the same channel of the previous pixel.
+/// The match distances to search: 1 for the previous byte, and 3 for the same channel of the previous RGB pixel.
 const DISTANCES: [usize; 2] = [1, 3];
 
 /// Number of bytes compared at once, one per bit of a `u64` mask.
@@ -30,11 +30,13 @@ pub(super) fn find_runs(block: &[u8]) -> Vec<ByteRun> {
         let byte_run_mask = run_start_mask(block, offset, DISTANCES[0]);
         let pixel_run_mask = run_start_mask(block, offset, DISTANCES[1]);
         if byte_run_mask | pixel_run_mask == 0 {
+            // A run that starts near the end of the window is not visible yet, so the next window overlaps this one.
             offset += WINDOW_BYTES - MIN_RUN_LENGTH + 1;
             continue;
         }
         let first_bit = (byte_run_mask | pixel_run_mask).trailing_zeros();
         let start = offset + first_bit as usize;
+        // Prefer a byte run if both kinds start at this position.
         let distance = DISTANCES[usize::from(byte_run_mask >> first_bit & 1 == 0)];
         let length = common_prefix_length(&block[start..], &block[start - distance..]);
         runs.push(ByteRun { start, length, distance });
@@ -43,18 +45,19 @@ pub(super) fn find_runs(block: &[u8]) -> Vec<ByteRun> {
     runs
 }
 
-/// Returns a bitmask of the positions in the window at `offset` where [`MIN_RUN_LENGTH`] consecutive bytes match at
-/// `distance`.
+/// Returns a bitmask of the [`WINDOW_BYTES`] positions starting at `offset`. A bit is set if a run of at least
+/// [`MIN_RUN_LENGTH`] bytes with the given `distance` starts at that position and reaches that length within the
+/// window.
 #[inline(always)]
 fn run_start_mask(block: &[u8], offset: usize, distance: usize) -> u64 {
     let window_at = |offset: usize| {
         block[offset..].first_chunk::<WINDOW_BYTES>().expect("a full window remains").as_chunks::<8>().0
     };
     let current = window_at(offset);
-    let previous = window_at(offset - distance);
+    let earlier = window_at(offset - distance);
     let mut equal_mask = 0;
-    for (word_index, (current, previous)) in current.iter().zip(previous).enumerate() {
-        equal_mask |= zero_byte_mask(u64::from_le_bytes(*current) ^ u64::from_le_bytes(*previous)) << (8 * word_index);
+    for (word_index, (current, earlier)) in current.iter().zip(earlier).enumerate() {
+        equal_mask |= zero_byte_mask(u64::from_le_bytes(*current) ^ u64::from_le_bytes(*earlier)) << (8 * word_index);
     }
     // Keep only the bits that start a sequence of two set bits, then four, then eight.
     let equal_2_mask = equal_mask & equal_mask >> 1;
@@ -66,16 +69,17 @@ fn run_start_mask(block: &[u8], offset: usize, distance: usize) -> u64 {
 #[inline(always)]
 fn zero_byte_mask(bytes: u64) -> u64 {
     const LOW_BITS: u64 = 0x7f7f_7f7f_7f7f_7f7f;
-    // Set the high bit of each zero byte. The multiplication then gathers those eight bits into the top byte.
+    // Set the high bit of each zero byte: adding `LOW_BITS` to a byte's low seven bits carries into its high bit unless
+    // all seven are zero. The multiplication then gathers the eight high bits into the top byte.
     let high_bits = !(((bytes & LOW_BITS) + LOW_BITS) | bytes | LOW_BITS);
     (high_bits >> 7).wrapping_mul(0x0102_0408_1020_4080) >> 56
 }
 
 fn common_prefix_length(a: &[u8], b: &[u8]) -> usize {
+    // Compare eight bytes at a time, and then the rest byte by byte.
     let words = a.as_chunks::<8>().0.iter().zip(b.as_chunks::<8>().0);
-    let word_prefix_length = 8 * words.take_while(|(a, b)| a == b).count();
-    word_prefix_length
-        + a[word_prefix_length..].iter().zip(&b[word_prefix_length..]).take_while(|(a, b)| a == b).count()
+    let aligned_length = 8 * words.take_while(|(a, b)| a == b).count();
+    aligned_length + a[aligned_length..].iter().zip(&b[aligned_length..]).take_while(|(a, b)| a == b).count()
 }
 
 /// Splits a run into valid match lengths. Each match is as long as possible without leaving a remainder shorter than

@@ -1,4 +1,4 @@
-//! Maps field values to colors by linear interpolation between color stops.
+//! Maps simulated values to colors by linear interpolation between evenly spaced color stops.
 //!
 //! Only basic arithmetic (+, -, *, /) is used, so images are identical on every platform.
 
@@ -44,14 +44,14 @@ impl ColorScale {
         if !value.is_finite() {
             return NON_FINITE_COLOR;
         }
-        let last_stop = self.stops.len() - 1;
+        let last_stop_index = self.stops.len() - 1;
         let range = self.max - self.min;
         let normalized = if range > 0.0 { (value - self.min) / range } else { self.empty_range_position };
-        let position = normalized.clamp(0.0, 1.0) * last_stop as f64;
-        let stop = (position as usize).min(last_stop - 1);
-        let from_color = self.stops[stop];
-        let to_color = self.stops[stop + 1];
-        let fraction = position - stop as f64;
+        let position = normalized.clamp(0.0, 1.0) * last_stop_index as f64;
+        let stop_index = (position as usize).min(last_stop_index - 1);
+        let from_color = self.stops[stop_index];
+        let to_color = self.stops[stop_index + 1];
+        let fraction = position - stop_index as f64;
         std::array::from_fn(|channel| {
             let from = f64::from(from_color[channel]);
             let to = f64::from(to_color[channel]);

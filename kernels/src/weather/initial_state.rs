@@ -1,5 +1,5 @@
-//! Generates a member's initial state: water at rest, with a few bumps that all members share and a few long waves that
-//! differ between members.
+//! Generates the initial state of an ensemble member (one of several simulations): water at rest, with a few bumps that
+//! all members share and a few long waves that differ between members.
 //!
 //! Bumps and waves are piecewise polynomials with random coefficients. This avoids `sin`, whose results vary between
 //! platforms.
@@ -11,7 +11,7 @@ use crate::raster::Size;
 
 const BUMP_COUNT: usize = 3;
 
-/// Maximum combined height of all bumps above the mean depth.
+/// Maximum combined height of all bumps above the mean depth, which is 1.
 pub(super) const MAX_TOTAL_BUMP_HEIGHT: f64 = 0.5;
 
 /// Minimum and maximum radius of a bump, as a fraction of the domain's shorter side.
@@ -42,14 +42,14 @@ pub(super) fn depths(params: &WeatherParams, member: u32, cancel: &CancelFlag) -
     let dx = cell_size(params.grid);
     let cell_center = |i: u32| (f64::from(i) + 0.5) * dx;
     let mut depths = Vec::with_capacity(params.cell_count() as usize);
-    for j in 0..rows {
+    for row in 0..rows {
         if cancel.is_set() {
             return None;
         }
-        depths.extend((0..columns).map(|i| {
-            let bump_height: f64 = bumps.iter().map(|bump| bump.height_at(cell_center(i), cell_center(j))).sum();
+        depths.extend((0..columns).map(|column| {
+            let bump_height: f64 = bumps.iter().map(|bump| bump.height_at(cell_center(column), cell_center(row))).sum();
             let wave_height: f64 =
-                waves.iter().map(|wave| wave.x_profile[i as usize] * wave.y_profile[j as usize]).sum();
+                waves.iter().map(|wave| wave.x_profile[column as usize] * wave.y_profile[row as usize]).sum();
             1.0 + bump_height + wave_height
         }));
     }
@@ -59,7 +59,7 @@ pub(super) fn depths(params: &WeatherParams, member: u32, cancel: &CancelFlag) -
 /// A circular mound of water.
 struct Bump {
     center: (f64, f64),
-    /// Width and height of the domain.
+    /// Width and height of the simulated domain, whose edges wrap around.
     domain_size: (f64, f64),
     radius: f64,
     height: f64,
@@ -77,8 +77,8 @@ impl Bump {
 }
 
 /// Returns the shortest distance along an axis that wraps around after `period`.
-fn periodic_distance(distance: f64, period: f64) -> f64 {
-    let distance = distance.abs();
+fn periodic_distance(offset: f64, period: f64) -> f64 {
+    let distance = offset.abs();
     if distance > period - distance { period - distance } else { distance }
 }
 
@@ -104,14 +104,14 @@ struct StandingWave {
 
 fn generate_waves(params: &WeatherParams, member: u32) -> Vec<StandingWave> {
     let mut rng = StreamRng::new(params.seed, SHARED_STREAM + 1 + u64::from(member));
-    let max_height = params.perturb * MAX_TOTAL_WAVE_HEIGHT / WAVE_COUNT as f64;
+    let max_height = params.max_perturbation * MAX_TOTAL_WAVE_HEIGHT / WAVE_COUNT as f64;
     let mut random_wave = |_| {
         let height = rng.next_in_range(-max_height, max_height);
         let mut random_profile = |cell_count: u32, height: f64| {
-            let crests = f64::from(rng.next_count(MAX_CRESTS));
+            let crest_count = f64::from(rng.next_from_one_to(MAX_CRESTS));
             let phase = rng.next_f64();
             let sample =
-                |i: u32| height * parabolic_sine(crests * ((f64::from(i) + 0.5) / f64::from(cell_count)) + phase);
+                |i: u32| height * parabolic_sine(crest_count * ((f64::from(i) + 0.5) / f64::from(cell_count)) + phase);
             (0..cell_count).map(sample).collect()
         };
         StandingWave {
@@ -154,27 +154,32 @@ mod tests {
 
     #[test]
     fn perturbation_stays_within_requested_amplitude() {
-        for perturb in [1e-6, 0.01, 1.0] {
-            let params = WeatherParams { perturb, ..small_params() };
-            let unperturbed_depths = initial_depths(&WeatherParams { perturb: 0.0, ..small_params() }, 0);
+        for max_perturbation in [1e-6, 0.01, 1.0] {
+            let params = WeatherParams { max_perturbation, ..small_params() };
+            let unperturbed_depths = initial_depths(&WeatherParams { max_perturbation: 0.0, ..small_params() }, 0);
             for member in 0..20 {
                 let member_depths = initial_depths(&params, member);
                 let max_difference =
                     member_depths.iter().zip(&unperturbed_depths).map(|(a, b)| (a - b).abs()).fold(0.0, f64::max);
-                assert!(max_difference > perturb / 100.0 && max_difference <= perturb, "{max_difference} of {perturb}");
                 assert!(
-                    member_depths.iter().all(|&depth| depth > 0.0 && depth < 1.0 + MAX_TOTAL_BUMP_HEIGHT + perturb)
+                    max_difference > max_perturbation / 100.0 && max_difference <= max_perturbation,
+                    "{max_difference} of {max_perturbation}"
+                );
+                assert!(
+                    member_depths
+                        .iter()
+                        .all(|&depth| depth > 0.0 && depth < 1.0 + MAX_TOTAL_BUMP_HEIGHT + max_perturbation)
                 );
             }
         }
     }
 
     #[test]
-    fn depends_on_seed_and_on_member_only_if_perturbed() {
+    fn state_varies_by_seed_and_by_member_if_perturbed() {
         let params = small_params();
         assert_ne!(initial_depths(&params, 0), initial_depths(&params, 1));
         assert_ne!(initial_depths(&params, 0), initial_depths(&WeatherParams { seed: 8, ..small_params() }, 0));
-        let unperturbed_params = WeatherParams { perturb: 0.0, ..small_params() };
+        let unperturbed_params = WeatherParams { max_perturbation: 0.0, ..small_params() };
         assert_eq!(initial_depths(&unperturbed_params, 0), initial_depths(&unperturbed_params, 1));
     }
 }

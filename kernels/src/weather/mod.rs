@@ -1,12 +1,13 @@
 //! The `weather` kernel: an ensemble of shallow-water simulations with slightly different initial states.
 //!
-//! Each task simulates one ensemble member. The sink computes the mean and spread (standard deviation) across members.
+//! Each task runs one simulation, which is called an ensemble member. The results are then combined into the mean and
+//! the spread (standard deviation) across members.
 //!
 //! # Layout
 //! - `options` parses the command-line options into [`params`], and `plan` describes the resulting tasks.
 //! - `initial_state` generates a member's initial state from the random numbers of `rng`.
 //! - `model` advances the state in time, using the numerical fluxes from `flux`.
-//! - `sink` accumulates the members with `statistics`, and renders the result with `colormap`.
+//! - `sink` combines the members' results with `statistics`, and renders images of them with `colormap`.
 
 mod colormap;
 mod flux;
@@ -73,30 +74,30 @@ struct EnsembleSimulator {
 
 impl Compute for EnsembleSimulator {
     fn compute(&self, task: u32, cancel: &CancelFlag) -> Result<Vec<u8>, ComputeError> {
-        let task_count = self.params.members;
+        let task_count = self.params.member_count;
         if task >= task_count {
             return Err(ComputeError::NoSuchTask { task, task_count });
         }
         let mut model = ShallowWaterModel::new(&self.params, task, cancel)?;
-        for step in 0..self.params.steps {
+        for step in 0..self.params.step_count {
             model.step(step, self.simd, cancel)?;
             if (step + 1).is_multiple_of(STEPS_PER_STABILITY_CHECK) {
                 check_stability(&model, task, step + 1)?;
             }
         }
-        check_stability(&model, task, self.params.steps)?;
+        check_stability(&model, task, self.params.step_count)?;
         Ok(model.into_depths().into_iter().flat_map(f64::to_le_bytes).collect())
     }
 }
 
 /// Fails if the simulation has become unstable: some depth is no longer finite and positive.
-fn check_stability(model: &ShallowWaterModel, member: u32, steps: u32) -> Result<(), ComputeError> {
+fn check_stability(model: &ShallowWaterModel, member: u32, completed_steps: u32) -> Result<(), ComputeError> {
     if model.is_stable() {
         return Ok(());
     }
     let reason = format!(
-        "member {member} became unstable after {steps} steps (the water depth in a cell is no longer a positive \
-         number); use a smaller --perturb"
+        "member {member} became unstable after {completed_steps} steps (the water depth in a cell is no longer a \
+         positive number); use a smaller --perturb"
     );
     Err(ComputeError::NoResult { reason })
 }

@@ -1,9 +1,10 @@
 //! A rotating shallow-water model on a grid of square cells with periodic boundaries.
 //!
-//! Each time step sweeps all rows and then all columns, and the order alternates between steps (Strang splitting;
-//! LeVeque 2002, ch. 19). The sweeps conserve mass, because each flux from [`super::flux`] is subtracted from one cell
-//! and added to its neighbor. The Coriolis force is then applied as a Cayley rotation, which needs no trigonometric
-//! functions and preserves the magnitude of the momentum.
+//! Each time step consists of two one-dimensional updates (sweeps): one along the rows and one along the columns. Their
+//! order alternates between steps (Strang splitting; LeVeque, *Finite Volume Methods for Hyperbolic Problems*, 2002,
+//! ch. 19). The sweeps conserve mass, because each flux from [`super::flux`] is subtracted from one cell and added to
+//! its neighbor. The Coriolis force is then applied as a rotation of the momentum. The rotation is computed with the
+//! Cayley transform, which needs no trigonometric functions and preserves the magnitude of the momentum.
 
 use super::flux::{LineLayout, compute_fluxes};
 use super::initial_state;
@@ -11,11 +12,11 @@ use super::params::WeatherParams;
 use crate::kernel::{CancelFlag, Cancelled};
 use crate::simd::Simd;
 
-/// Maximum number of cells that a wave may travel in one time step. The CFL stability limit is 1.
+/// Maximum number of cells that a wave may travel in one time step. The scheme is stable up to 1 (the CFL condition).
 const COURANT_NUMBER: f64 = 0.8;
 
-/// The Coriolis parameter, in units where the domain's shorter side and the long-wave speed are both 1. With this
-/// value, eddies a quarter the size of that side persist.
+/// The Coriolis parameter, in units where the domain's shorter side and the speed of long waves are both 1. With this
+/// value, eddies that are a quarter as wide as the shorter side persist.
 pub(super) const CORIOLIS: f64 = 4.0;
 
 /// Number of ghost cells at each end of a row. They are copied from the opposite end to make the row periodic.
@@ -35,7 +36,8 @@ pub(super) struct ShallowWaterModel {
     buffers: SweepBuffers,
 }
 
-/// Scratch buffers for the sweeps. Each holds one line of cells or fluxes.
+/// Scratch buffers for the sweeps. Each buffer holds one line: the three fields of one grid row (or their fluxes),
+/// stored one after another as [`LineLayout`] describes.
 struct SweepBuffers {
     /// A sliding window of four adjacent lines.
     lines: [Vec<f64>; 4],
@@ -49,12 +51,13 @@ struct SweepBuffers {
 
 /// Returns a time step that satisfies the CFL condition for the most extreme possible initial state.
 ///
-/// Let c be the wave celerity, the square root of the depth. The invariant u ± 2c is constant across a simple wave
-/// (LeVeque 2002, ch. 13). Starting from rest, the wave speed |u| + c therefore stays below 2 max(c) - min(c).
+/// Let c be the celerity: the speed of a wave relative to the water, which is the square root of the depth. The
+/// invariant u ± 2c is constant across a simple wave (LeVeque 2002, ch. 13). Starting from rest, the wave speed |u| + c
+/// therefore stays below 2 max(c) - min(c).
 pub(super) fn time_step(params: &WeatherParams) -> f64 {
-    let max_perturbation = params.perturb * initial_state::MAX_TOTAL_WAVE_HEIGHT;
-    let max_celerity = (1.0 + initial_state::MAX_TOTAL_BUMP_HEIGHT + max_perturbation).sqrt();
-    let min_celerity = (1.0 - max_perturbation).sqrt();
+    let max_wave_height = params.max_perturbation * initial_state::MAX_TOTAL_WAVE_HEIGHT;
+    let max_celerity = (1.0 + initial_state::MAX_TOTAL_BUMP_HEIGHT + max_wave_height).sqrt();
+    let min_celerity = (1.0 - max_wave_height).sqrt();
     COURANT_NUMBER * initial_state::cell_size(params.grid) / (2.0 * max_celerity - min_celerity)
 }
 
@@ -130,6 +133,7 @@ impl ShallowWaterModel {
         self.apply_coriolis(cancel)
     }
 
+    /// Returns the offset between consecutive fields in a line buffer.
     fn stride(&self) -> usize {
         self.columns + 2 * GHOST_CELLS
     }
@@ -139,14 +143,15 @@ impl ShallowWaterModel {
     fn sweep_rows(&mut self, cancel: &CancelFlag) -> Result<(), Cancelled> {
         let columns = self.columns;
         let stride = self.stride();
-        let layout = LineLayout { stride, count: columns + 1, dt_over_dx: self.dt_over_dx };
+        let layout = LineLayout { stride, flux_count: columns + 1, dt_over_dx: self.dt_over_dx };
         let SweepBuffers { lines: [line, ..], fluxes: [flux, _], .. } = &mut self.buffers;
-        let rows = self.h.chunks_exact_mut(columns).zip(self.hu.chunks_exact_mut(columns));
-        for ((h, hu), hv) in rows.zip(self.hv.chunks_exact_mut(columns)) {
+        let h_and_hu_rows = self.h.chunks_exact_mut(columns).zip(self.hu.chunks_exact_mut(columns));
+        for ((h, hu), hv) in h_and_hu_rows.zip(self.hv.chunks_exact_mut(columns)) {
             if cancel.is_set() {
                 return Err(Cancelled);
             }
             load_line(h, hu, hv, line, stride, GHOST_CELLS);
+            // Fill the ghost cells at both ends.
             for field in line.chunks_exact_mut(stride) {
                 field.copy_within(columns..columns + GHOST_CELLS, 0);
                 field.copy_within(GHOST_CELLS..2 * GHOST_CELLS, columns + GHOST_CELLS);
@@ -161,12 +166,15 @@ impl ShallowWaterModel {
 
     /// Applies the vertical fluxes. All columns are updated together, one row at a time. The sliding window holds the
     /// values of four rows from before the update.
+    ///
+    /// In this direction `hv` is the normal momentum and `hu` the transverse one, so the two are passed in swapped
+    /// order.
     #[inline(always)]
     fn sweep_columns(&mut self, cancel: &CancelFlag) -> Result<(), Cancelled> {
         let columns = self.columns;
         let rows = self.rows;
         let stride = self.stride();
-        let layout = LineLayout { stride, count: columns, dt_over_dx: self.dt_over_dx };
+        let layout = LineLayout { stride, flux_count: columns, dt_over_dx: self.dt_over_dx };
         let SweepBuffers { lines, first_line, fluxes: [flux_in, flux_out], first_flux } = &mut self.buffers;
         let h = &mut self.h;
         let hu = &mut self.hu;
@@ -209,8 +217,8 @@ impl ShallowWaterModel {
     #[inline(always)]
     fn apply_coriolis(&mut self, cancel: &CancelFlag) -> Result<(), Cancelled> {
         let (cosine, sine) = self.rotation;
-        let rows = self.hu.chunks_exact_mut(self.columns).zip(self.hv.chunks_exact_mut(self.columns));
-        for (hu, hv) in rows {
+        let momentum_rows = self.hu.chunks_exact_mut(self.columns).zip(self.hv.chunks_exact_mut(self.columns));
+        for (hu, hv) in momentum_rows {
             if cancel.is_set() {
                 return Err(Cancelled);
             }
@@ -222,8 +230,8 @@ impl ShallowWaterModel {
     }
 }
 
-/// Converts depths and momenta to depths and velocities, and stores each field in the buffer `line` starting at
-/// `offset`.
+/// Converts a row's depths and momenta to depths and velocities, and stores them in the buffer `line`. The fields of
+/// `line` are `stride` apart, and the first `offset` values of each field are skipped.
 #[inline(always)]
 fn load_line(
     h: &[f64],
@@ -233,15 +241,15 @@ fn load_line(
     stride: usize,
     offset: usize,
 ) {
-    let count = h.len();
+    let cell_count = h.len();
     let (line_h, rest) = line.split_at_mut(stride);
     let (line_u, line_v) = rest.split_at_mut(stride);
-    let line_h = &mut line_h[offset..][..count];
-    let line_u = &mut line_u[offset..][..count];
-    let line_v = &mut line_v[offset..][..count];
-    let normal_momentum = &normal_momentum[..count];
-    let transverse_momentum = &transverse_momentum[..count];
-    for i in 0..count {
+    let line_h = &mut line_h[offset..][..cell_count];
+    let line_u = &mut line_u[offset..][..cell_count];
+    let line_v = &mut line_v[offset..][..cell_count];
+    let normal_momentum = &normal_momentum[..cell_count];
+    let transverse_momentum = &transverse_momentum[..cell_count];
+    for i in 0..cell_count {
         let inverse_depth = 1.0 / h[i];
         line_h[i] = h[i];
         line_u[i] = normal_momentum[i] * inverse_depth;

@@ -46,7 +46,7 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
     },
 ];
 
-/// The options that name outputs.
+/// The options that set the paths of outputs.
 pub(super) static OUTPUTS: &[OutputSpec] = &[OutputSpec {
     name: OUTPUT_DIR_OPTION,
     short: Some('o'),
@@ -62,14 +62,21 @@ pub(super) static OUTPUTS: &[OutputSpec] = &[OutputSpec {
 pub(super) fn parse_params(request: &PlanRequest) -> Result<WeatherParams, OptionError> {
     let integer_hint = "expected an integer";
     let params = WeatherParams {
-        members: parse_option(request, "members", parse_number, &format!("{integer_hint}, such as 20"))?.unwrap_or(20),
+        member_count: parse_option(request, "members", parse_number, &format!("{integer_hint}, such as 20"))?
+            .unwrap_or(20),
         grid: parse_option(request, "grid", parse_dimensions, "expected WIDTHxHEIGHT, such as 256x256")?
             .unwrap_or(Size::new(256, 256)),
-        steps: parse_option(request, "steps", parse_number, &format!("{integer_hint}, such as 1000"))?.unwrap_or(1000),
+        step_count: parse_option(request, "steps", parse_number, &format!("{integer_hint}, such as 1000"))?
+            .unwrap_or(1000),
         seed: parse_option(request, "seed", parse_number, &format!("{integer_hint} from 0 to {}", u64::MAX))?
             .unwrap_or(1),
-        perturb: parse_option(request, "perturb", parse_number, "expected a number from 0 to 1, such as 0.01")?
-            .unwrap_or(0.01),
+        max_perturbation: parse_option(
+            request,
+            "perturb",
+            parse_number,
+            "expected a number from 0 to 1, such as 0.01",
+        )?
+        .unwrap_or(0.01),
     };
     params.check_ranges()?;
     Ok(params)
@@ -93,7 +100,13 @@ mod tests {
     fn uses_defaults_without_options() {
         assert_eq!(
             parse(&[]),
-            WeatherParams { members: 20, grid: Size::new(256, 256), steps: 1000, seed: 1, perturb: 0.01 }
+            WeatherParams {
+                member_count: 20,
+                grid: Size::new(256, 256),
+                step_count: 1000,
+                seed: 1,
+                max_perturbation: 0.01
+            }
         );
     }
 
@@ -101,7 +114,13 @@ mod tests {
     fn parses_every_option() {
         let seed = u64::MAX.to_string();
         let options = [("members", "3"), ("grid", " 64X32 "), ("steps", "0"), ("seed", &seed), ("perturb", "1e-3")];
-        let expected = WeatherParams { members: 3, grid: Size::new(64, 32), steps: 0, seed: u64::MAX, perturb: 1e-3 };
+        let expected = WeatherParams {
+            member_count: 3,
+            grid: Size::new(64, 32),
+            step_count: 0,
+            seed: u64::MAX,
+            max_perturbation: 1e-3,
+        };
         assert_eq!(parse(&options), expected);
     }
 

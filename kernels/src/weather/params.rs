@@ -1,4 +1,6 @@
-//! The weather kernel's parameters, with their validation and fixed-size binary encoding.
+//! The parameters of the weather kernel, with their validation and fixed-size binary encoding.
+//!
+//! The kernel runs an ensemble: a set of shallow-water simulations (members) with slightly different initial states.
 
 use std::ops::RangeInclusive;
 
@@ -20,22 +22,22 @@ const GRID_SIDE_RANGE: RangeInclusive<u32> = 8..=4096;
 
 const MAX_STEPS: u32 = 1_000_000;
 
-/// Size of one cell's surface height in a task result: a little-endian `f64`.
-pub(super) const HEIGHT_BYTES: u64 = 8;
+/// Size of one cell's water depth in a task result: a little-endian `f64`.
+pub(super) const DEPTH_BYTES: u64 = 8;
 
 /// The parameters that a host needs to simulate any ensemble member.
 #[derive(Debug, Clone, PartialEq)]
 pub struct WeatherParams {
     /// Number of ensemble members.
-    pub members: u32,
+    pub member_count: u32,
     /// Grid size in cells.
     pub grid: Size,
     /// Number of time steps.
-    pub steps: u32,
+    pub step_count: u32,
     /// Random seed for the initial state and its perturbations.
     pub seed: u64,
     /// Maximum perturbation of a member's initial state, as a fraction of the mean depth.
-    pub perturb: f64,
+    pub max_perturbation: f64,
 }
 
 impl WeatherParams {
@@ -43,9 +45,9 @@ impl WeatherParams {
         self.grid.area()
     }
 
-    /// Returns the size of a member's result, which holds each cell's height in row-major order.
+    /// Returns the size of a member's result, which holds each cell's water depth in row-major order.
     pub(super) fn result_bytes(&self) -> u64 {
-        self.cell_count() * HEIGHT_BYTES
+        self.cell_count() * DEPTH_BYTES
     }
 
     /// Checks that all parameters are in range.
@@ -53,10 +55,13 @@ impl WeatherParams {
     /// # Errors
     /// Returns an error for the first invalid option.
     pub fn check_ranges(&self) -> Result<(), OptionError> {
-        let Self { members, grid, steps, perturb, .. } = *self;
-        if !MEMBER_COUNT_RANGE.contains(&members) {
-            let reason =
-                format!("{members} is not between {} and {}", MEMBER_COUNT_RANGE.start(), MEMBER_COUNT_RANGE.end());
+        let Self { member_count, grid, step_count, max_perturbation, .. } = *self;
+        if !MEMBER_COUNT_RANGE.contains(&member_count) {
+            let reason = format!(
+                "{member_count} is not between {} and {}",
+                MEMBER_COUNT_RANGE.start(),
+                MEMBER_COUNT_RANGE.end()
+            );
             return Err(option_error(
                 "members",
                 reason,
@@ -69,12 +74,12 @@ impl WeatherParams {
             let reason = format!("width and height must be between {min} and {max} cells, got {grid}");
             return Err(option_error("grid", reason, "expected WIDTHxHEIGHT, such as 256x256"));
         }
-        if steps > MAX_STEPS {
-            let reason = format!("{steps} exceeds the maximum of {MAX_STEPS}");
+        if step_count > MAX_STEPS {
+            let reason = format!("{step_count} exceeds the maximum of {MAX_STEPS}");
             return Err(option_error("steps", reason, "use fewer steps, such as 1000"));
         }
-        if !(0.0..=1.0).contains(&perturb) {
-            let reason = format!("{perturb} is not between 0 and 1");
+        if !(0.0..=1.0).contains(&max_perturbation) {
+            let reason = format!("{max_perturbation} is not between 0 and 1");
             return Err(option_error("perturb", reason, "use 0.01 for a small perturbation, or 0 for none"));
         }
         Ok(())
@@ -84,11 +89,11 @@ impl WeatherParams {
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(ENCODED_BYTES);
         bytes.extend(MAGIC);
-        for number in [self.members, self.grid.width, self.grid.height, self.steps] {
+        for number in [self.member_count, self.grid.width, self.grid.height, self.step_count] {
             bytes.extend(number.to_le_bytes());
         }
         bytes.extend(self.seed.to_le_bytes());
-        bytes.extend(self.perturb.to_le_bytes());
+        bytes.extend(self.max_perturbation.to_le_bytes());
         bytes
     }
 
@@ -102,13 +107,13 @@ impl WeatherParams {
         if bytes[..4] != MAGIC {
             return Err(ParamsError::UnknownFormat { kernel: "weather" });
         }
-        let read_u32 = |i: usize| u32::from_le_bytes(read_field(bytes, 4 + 4 * i));
+        let read_u32 = |field_index: usize| u32::from_le_bytes(read_field(bytes, 4 + 4 * field_index));
         let params = Self {
-            members: read_u32(0),
+            member_count: read_u32(0),
             grid: Size::new(read_u32(1), read_u32(2)),
-            steps: read_u32(3),
+            step_count: read_u32(3),
             seed: u64::from_le_bytes(read_field(bytes, 20)),
-            perturb: f64::from_le_bytes(read_field(bytes, 28)),
+            max_perturbation: f64::from_le_bytes(read_field(bytes, 28)),
         };
         params.check_ranges()?;
         Ok(params)
@@ -122,7 +127,7 @@ pub(super) mod tests {
 
     /// Returns the parameters of a small ensemble, as a base for tests.
     pub(in crate::weather) fn small_params() -> WeatherParams {
-        WeatherParams { members: 3, grid: Size::new(24, 16), steps: 20, seed: 7, perturb: 0.01 }
+        WeatherParams { member_count: 3, grid: Size::new(24, 16), step_count: 20, seed: 7, max_perturbation: 0.01 }
     }
 
     fn validation_error(modify: impl FnOnce(&mut WeatherParams)) -> String {
@@ -135,17 +140,17 @@ pub(super) mod tests {
 
     #[test]
     fn range_errors_name_invalid_option() {
-        assert_eq!(validation_error(|p| p.members = 0), "--members: 0 is not between 1 and 10000");
-        assert!(validation_error(|p| p.members = 10_001).starts_with("--members: 10001"));
+        assert_eq!(validation_error(|p| p.member_count = 0), "--members: 0 is not between 1 and 10000");
+        assert!(validation_error(|p| p.member_count = 10_001).starts_with("--members: 10001"));
         assert_eq!(
             validation_error(|p| p.grid.width = 7),
             "--grid: width and height must be between 8 and 4096 cells, got 7x16"
         );
         assert!(validation_error(|p| p.grid.height = 4097).starts_with("--grid: width and height"));
-        assert_eq!(validation_error(|p| p.steps = 1_000_001), "--steps: 1000001 exceeds the maximum of 1000000");
-        assert_eq!(validation_error(|p| p.perturb = 1.5), "--perturb: 1.5 is not between 0 and 1");
-        assert!(validation_error(|p| p.perturb = f64::NAN).starts_with("--perturb: NaN"));
-        assert!(validation_error(|p| p.perturb = -1e-9).starts_with("--perturb: -"));
+        assert_eq!(validation_error(|p| p.step_count = 1_000_001), "--steps: 1000001 exceeds the maximum of 1000000");
+        assert_eq!(validation_error(|p| p.max_perturbation = 1.5), "--perturb: 1.5 is not between 0 and 1");
+        assert!(validation_error(|p| p.max_perturbation = f64::NAN).starts_with("--perturb: NaN"));
+        assert!(validation_error(|p| p.max_perturbation = -1e-9).starts_with("--perturb: -"));
     }
 
     proptest! {

@@ -1,15 +1,15 @@
-//! The weather kernel's plan: one task per ensemble member, with estimates of memory and disk usage.
+//! The weather kernel's plan: one task per simulation (ensemble member), with estimates of memory and disk usage.
 
 use std::io;
 
 use super::options::OUTPUT_DIR_OPTION;
-use super::params::{HEIGHT_BYTES, WeatherParams};
+use super::params::{DEPTH_BYTES, WeatherParams};
 use super::sink::EnsembleSink;
 use crate::raster::npy::{self, ElementType};
 use crate::raster::png;
 use crate::{KernelPlan, OutputFactory, ResultSink};
 
-/// Number of fields in the model: depth and two momentum components. Each field is as large as a result.
+/// Number of arrays in the model: depth and two momentum components. Each is as large as a task's result.
 const FIELD_COUNT: u64 = 3;
 
 /// An upper bound on the size of the model's scratch buffers, in grid rows.
@@ -28,12 +28,12 @@ impl KernelPlan for EnsemblePlan {
     }
 
     fn task_count(&self) -> u32 {
-        self.params.members
+        self.params.member_count
     }
 
     fn describe_task(&self, task: u32) -> String {
-        let WeatherParams { grid, steps, .. } = self.params;
-        format!("{task}\tmember {task}\t{grid} cells, {steps} steps")
+        let WeatherParams { grid, step_count, .. } = self.params;
+        format!("{task}\tmember {task}\t{grid} cells, {step_count} steps")
     }
 
     fn result_bytes(&self, _task: u32) -> u64 {
@@ -41,7 +41,8 @@ impl KernelPlan for EnsemblePlan {
     }
 
     fn task_memory_bytes(&self) -> u64 {
-        let row_bytes = u64::from(self.params.grid.width) * HEIGHT_BYTES;
+        let row_bytes = u64::from(self.params.grid.width) * DEPTH_BYTES;
+        // The model's arrays, plus one more for the result.
         (FIELD_COUNT + 1) * self.params.result_bytes() + SCRATCH_ROWS * row_bytes + OVERHEAD_BYTES
     }
 
@@ -55,6 +56,7 @@ impl KernelPlan for EnsemblePlan {
 
     fn output_bytes(&self) -> Vec<(&'static str, u64)> {
         let grid = self.params.grid;
+        // One PNG and one `.npy` file for the mean, and the same for the standard deviation.
         vec![(OUTPUT_DIR_OPTION, 2 * (png::max_file_bytes(grid) + npy::file_bytes(ElementType::F64, grid)))]
     }
 

@@ -34,7 +34,7 @@ impl StreamRng {
     }
 
     /// Returns an integer in `1..=max`.
-    pub(super) fn next_count(&mut self, max: u32) -> u32 {
+    pub(super) fn next_from_one_to(&mut self, max: u32) -> u32 {
         1 + (self.next_u64() % u64::from(max)) as u32
     }
 }
@@ -63,7 +63,7 @@ mod tests {
         let samples: Vec<f64> = (0..10_000).map(|_| rng.next_f64()).collect();
         assert!(samples.iter().all(|x| (0.0..1.0).contains(x)));
         assert!((samples.iter().sum::<f64>() / 10_000.0 - 0.5).abs() < 0.02);
-        assert!((0..100).all(|_| (1..=3).contains(&rng.next_count(3))));
+        assert!((0..100).all(|_| (1..=3).contains(&rng.next_from_one_to(3))));
     }
 
     #[test]

@@ -1,14 +1,15 @@
-//! Accumulates member results into the ensemble's mean and spread, and writes the output files.
+//! Combines the results of an ensemble's simulations (members) into their mean and spread (standard deviation), and
+//! writes the output files.
 //!
 //! Results arrive in any order, but floating-point sums depend on the order of their terms. Members are therefore added
 //! in index order, each as soon as all earlier members have completed or been reported missing. Results are read in
-//! chunks, so only two full fields are in memory regardless of the ensemble size.
+//! chunks, so only two fields (arrays with one value per grid cell) are in memory, regardless of the ensemble size.
 
 use std::io::{self, BufWriter, Write};
 
 use super::colormap::ColorScale;
 use super::options::OUTPUT_DIR_OPTION;
-use super::params::{HEIGHT_BYTES, WeatherParams};
+use super::params::{DEPTH_BYTES, WeatherParams};
 use super::statistics::RunningStatistics;
 use crate::raster::Size;
 use crate::raster::npy::{self, ElementType};
@@ -23,7 +24,7 @@ const RESTING_DEPTH: f64 = 1.0;
 
 type OutputWriter = BufWriter<Box<dyn Write + Send>>;
 
-/// Sink that writes the mean and the spread of an ensemble.
+/// Receives the members' results, and writes their mean and spread.
 pub(super) struct EnsembleSink {
     params: WeatherParams,
     member_states: Vec<TaskResultState>,
@@ -47,7 +48,7 @@ impl FieldFiles {
         Ok(Self { png_file: open_output("png")?, npy_file: open_output("npy")? })
     }
 
-    /// Writes `values` to both files.
+    /// Writes `values` to the `.npy` file as numbers, and to the PNG file as the colors of `scale`.
     fn write(mut self, size: Size, values: &[f64], scale: ColorScale) -> io::Result<()> {
         npy::write_header(&mut self.npy_file, ElementType::F64, size)?;
         values.iter().try_for_each(|value| self.npy_file.write_all(&value.to_le_bytes()))?;
@@ -65,7 +66,7 @@ impl FieldFiles {
 impl EnsembleSink {
     pub(super) fn new(params: &WeatherParams, mut outputs: Box<dyn OutputFactory>) -> io::Result<Self> {
         Ok(Self {
-            member_states: vec![TaskResultState::Pending; params.members as usize],
+            member_states: vec![TaskResultState::Pending; params.member_count as usize],
             next_member: 0,
             statistics: RunningStatistics::new(params.cell_count() as usize),
             mean_files: FieldFiles::create("mean", outputs.as_mut())?,
@@ -88,13 +89,13 @@ impl EnsembleSink {
     }
 
     fn add_member(&mut self, member: u32, results: &dyn ResultReader) -> io::Result<()> {
-        let result_bytes = self.params.result_bytes();
-        let mut buffer = vec![0; READ_CHUNK_BYTES.min(result_bytes) as usize];
-        for offset in (0..result_bytes).step_by(buffer.len()) {
-            let chunk = &mut buffer[..READ_CHUNK_BYTES.min(result_bytes - offset) as usize];
+        let result_len = self.params.result_bytes();
+        let mut buffer = vec![0; READ_CHUNK_BYTES.min(result_len) as usize];
+        for offset in (0..result_len).step_by(buffer.len()) {
+            let chunk = &mut buffer[..READ_CHUNK_BYTES.min(result_len - offset) as usize];
             results.read_at(member, offset, chunk)?;
             let values = chunk.as_chunks().0.iter().map(|bytes| f64::from_le_bytes(*bytes));
-            self.statistics.add_chunk((offset / HEIGHT_BYTES) as usize, values);
+            self.statistics.add_chunk((offset / DEPTH_BYTES) as usize, values);
         }
         self.statistics.finish_field();
         Ok(())
@@ -119,7 +120,7 @@ impl ResultSink for EnsembleSink {
         let grid = self.params.grid;
         self.mean_files.write(grid, &mean, ColorScale::diverging(RESTING_DEPTH, &mean))?;
         self.spread_files.write(grid, &spread, ColorScale::sequential(&spread))?;
-        let cell_updates = member_count * u64::from(self.params.steps) * self.params.cell_count();
+        let cell_updates = member_count * u64::from(self.params.step_count) * self.params.cell_count();
         Ok(SinkReport { totals: vec![("members", member_count), ("updates", cell_updates)] })
     }
 }

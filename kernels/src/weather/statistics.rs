@@ -1,5 +1,5 @@
-//! Computes the per-cell mean and standard deviation of a sequence of fields with Welford's online algorithm. Identical
-//! fields yield a standard deviation of exactly 0.
+//! Computes the per-cell mean and standard deviation of a sequence of fields (arrays with one value per grid cell) with
+//! Welford's online algorithm. Identical fields yield a standard deviation of exactly 0.
 //!
 //! See Welford, *Technometrics* 4, 1962, and Knuth, *The Art of Computer Programming*, volume 2, §4.2.2.
 
@@ -46,6 +46,7 @@ impl RunningStatistics {
             return (self.mean, self.squared_deviations);
         }
         let count = f64::from(self.field_count);
+        // Convert the sums to standard deviations in place.
         self.squared_deviations.iter_mut().for_each(|sum| *sum = (*sum / count).sqrt());
         (self.mean, self.squared_deviations)
     }
@@ -55,7 +56,7 @@ impl RunningStatistics {
 mod tests {
     use super::*;
 
-    fn mean_and_spread(fields: &[[f64; 2]]) -> (Vec<f64>, Vec<f64>) {
+    fn mean_and_std_dev(fields: &[[f64; 2]]) -> (Vec<f64>, Vec<f64>) {
         let mut statistics = RunningStatistics::new(2);
         for field in fields {
             statistics.add_chunk(0, field[..1].iter().copied());
@@ -67,7 +68,7 @@ mod tests {
 
     #[test]
     fn computes_mean_and_population_standard_deviation() {
-        let (mean, spread) = mean_and_spread(&[
+        let (mean, std_dev) = mean_and_std_dev(&[
             [2.0, 0.0],
             [4.0, 0.0],
             [4.0, 3.0],
@@ -77,18 +78,18 @@ mod tests {
             [7.0, 3.0],
             [9.0, 3.0],
         ]);
-        assert_eq!((mean, spread), (vec![5.0, 1.5], vec![2.0, 1.5]));
+        assert_eq!((mean, std_dev), (vec![5.0, 1.5], vec![2.0, 1.5]));
     }
 
     #[test]
-    fn identical_fields_have_zero_spread() {
+    fn identical_fields_have_zero_standard_deviation() {
         let field = [1.0 / 3.0, 0.1];
-        assert_eq!(mean_and_spread(&[field; 7]), (field.to_vec(), vec![0.0, 0.0]));
+        assert_eq!(mean_and_std_dev(&[field; 7]), (field.to_vec(), vec![0.0, 0.0]));
     }
 
     #[test]
     fn empty_input_yields_nan() {
-        let (mean, spread) = mean_and_spread(&[]);
-        assert!(mean.iter().chain(&spread).all(|value| value.is_nan()));
+        let (mean, std_dev) = mean_and_std_dev(&[]);
+        assert!(mean.iter().chain(&std_dev).all(|value| value.is_nan()));
     }
 }

@@ -22,9 +22,9 @@ fn total_mass(depths: &[f64]) -> f64 {
     let mut sum = 0.0f64;
     let mut compensation = 0.0;
     for &depth in depths {
-        let next = sum + depth;
-        compensation += if sum.abs() >= depth.abs() { (sum - next) + depth } else { (depth - next) + sum };
-        sum = next;
+        let next_sum = sum + depth;
+        compensation += if sum.abs() >= depth.abs() { (sum - next_sum) + depth } else { (depth - next_sum) + sum };
+        sum = next_sum;
     }
     sum + compensation
 }
@@ -35,9 +35,9 @@ fn to_bits(depths: &[f64]) -> Vec<u64> {
 
 #[test]
 fn conserves_mass_over_1000_steps() {
-    for (grid, perturb) in [(Size::new(32, 32), 0.01), (Size::new(40, 24), 0.5), (Size::new(8, 31), 0.0)] {
-        let params = WeatherParams { grid, steps: 1000, perturb, ..small_params() };
-        let initial_mass = total_mass(&simulate(&WeatherParams { steps: 0, ..params.clone() }, 1));
+    for (grid, max_perturbation) in [(Size::new(32, 32), 0.01), (Size::new(40, 24), 0.5), (Size::new(8, 31), 0.0)] {
+        let params = WeatherParams { grid, step_count: 1000, max_perturbation, ..small_params() };
+        let initial_mass = total_mass(&simulate(&WeatherParams { step_count: 0, ..params.clone() }, 1));
         let final_mass = total_mass(&simulate(&params, 1));
         assert!(
             ((final_mass - initial_mass) / initial_mass).abs() < 1e-12,
@@ -66,7 +66,7 @@ fn output_is_identical_across_instruction_sets() {
 }
 
 #[test]
-fn members_and_seeds_differ() {
+fn different_members_and_seeds_yield_different_depths() {
     let first_member = simulate(&small_params(), 0);
     assert_ne!(first_member, simulate(&small_params(), 1));
     assert_ne!(first_member, simulate(&WeatherParams { seed: 8, ..small_params() }, 0));
@@ -74,14 +74,14 @@ fn members_and_seeds_differ() {
 
 #[test]
 fn unperturbed_members_are_identical() {
-    let params = WeatherParams { perturb: 0.0, ..small_params() };
+    let params = WeatherParams { max_perturbation: 0.0, ..small_params() };
     assert_eq!(to_bits(&simulate(&params, 0)), to_bits(&simulate(&params, 2)));
 }
 
-/// Simulates `steps` time steps from the initial depths `depth(column, row)`, and returns the final depths.
-fn simulate_from_depths(params: &WeatherParams, depth: impl Fn(usize, usize) -> f64, steps: u32) -> Vec<f64> {
+/// Simulates `steps` time steps from the depths `initial_depth(column, row)`, and returns the final depths.
+fn simulate_from_depths(params: &WeatherParams, initial_depth: impl Fn(usize, usize) -> f64, steps: u32) -> Vec<f64> {
     let mut model = ShallowWaterModel::new(params, 0, &CancelFlag::default()).unwrap();
-    model.set_depths(depth);
+    model.set_depths(initial_depth);
     for step in 0..steps {
         model.step(step, Simd::selected(), &CancelFlag::default()).unwrap();
     }
@@ -95,19 +95,21 @@ fn still_water_stays_still() {
 
 #[test]
 fn small_wave_matches_linear_theory_on_both_axes() {
-    // Starting from rest, a cosine of wavenumber k has the relative amplitude (f² + k² cos ωt) / ω², where ω² = f² + k²
-    // (Vallis, Atmospheric and Oceanic Fluid Dynamics, 2017, ch. 3).
+    // Starting from rest, a cosine of wavenumber k has the relative amplitude (f² + k² cos ωt) / ω², where f is the
+    // Coriolis parameter and ω² = f² + k² (Vallis, Atmospheric and Oceanic Fluid Dynamics, 2017, ch. 3).
     let params = WeatherParams { grid: Size::new(64, 64), ..small_params() };
     let k = 2.0 * std::f64::consts::PI;
     let f = model::CORIOLIS;
     let omega = (f * f + k * k).sqrt();
-    let shape = |i: usize| (k * (i as f64 + 0.5) / 64.0).cos();
+    let cosine_profile = |i: usize| (k * (i as f64 + 0.5) / 64.0).cos();
     for steps in [20, 57, 100] {
         let time = f64::from(steps) * model::time_step(&params);
         let expected = (f * f + k * k * (omega * time).cos()) / (omega * omega);
-        let row_wave_depths = simulate_from_depths(&params, |column, _| 1.0 + 1e-4 * shape(column), steps);
-        let column_wave_depths = simulate_from_depths(&params, |_, row| 1.0 + 1e-4 * shape(row), steps);
-        let projection = |depth: f64, i: usize| (depth - 1.0) * shape(i) / (1e-4 * 32.0 * 64.0);
+        let row_wave_depths = simulate_from_depths(&params, |column, _| 1.0 + 1e-4 * cosine_profile(column), steps);
+        let column_wave_depths = simulate_from_depths(&params, |_, row| 1.0 + 1e-4 * cosine_profile(row), steps);
+        // One cell's contribution to the relative amplitude. The divisor is the initial amplitude, times the sum of the
+        // squared profile along one line (32), times the number of lines (64).
+        let projection = |depth: f64, i: usize| (depth - 1.0) * cosine_profile(i) / (1e-4 * 32.0 * 64.0);
         let row_amplitude: f64 =
             row_wave_depths.iter().enumerate().map(|(cell, &depth)| projection(depth, cell % 64)).sum();
         let column_amplitude: f64 =
@@ -123,8 +125,8 @@ fn small_wave_matches_linear_theory_on_both_axes() {
 #[test]
 fn waves_persist_without_growing() {
     let grid = Size::new(64, 64);
-    let initial_depths = simulate(&WeatherParams { steps: 0, grid, ..small_params() }, 0);
-    let final_depths = simulate(&WeatherParams { steps: 400, grid, ..small_params() }, 0);
+    let initial_depths = simulate(&WeatherParams { step_count: 0, grid, ..small_params() }, 0);
+    let final_depths = simulate(&WeatherParams { step_count: 400, grid, ..small_params() }, 0);
     let min_and_max =
         |depths: &[f64]| depths.iter().fold((f64::MAX, 0.0f64), |(min, max), &depth| (min.min(depth), max.max(depth)));
     let (_, initial_max) = min_and_max(&initial_depths);
@@ -135,7 +137,8 @@ fn waves_persist_without_growing() {
 #[test]
 fn maximum_perturbation_remains_stable() {
     for seed in 0..20 {
-        let params = WeatherParams { grid: Size::new(48, 32), steps: 300, seed, perturb: 1.0, ..small_params() };
+        let params =
+            WeatherParams { grid: Size::new(48, 32), step_count: 300, seed, max_perturbation: 1.0, ..small_params() };
         for member in 0..3 {
             assert!(simulate(&params, member).iter().all(|&depth| depth > 0.0));
         }

@@ -1,6 +1,6 @@
-//! A randomized differential test of the file model. Titan runs a random DAG of tasks on a random project. The expected
-//! result comes from running the same tasks sequentially with `sh`, and `git` determines which files belong to the
-//! project.
+//! A randomized differential test of the file model, the rules in `docs/guides/projects.md` for transferring files to
+//! and from tasks. Titan runs a random DAG of tasks on a random project. The expected result comes from running the
+//! same tasks sequentially with `sh`, and `git` determines which files belong to the project.
 //!
 //! `TITAN_FILE_SEEDS=FROM..TO` selects the seeds. Task directories are on disk for even seeds, and on tmpfs for odd
 //! seeds.
@@ -41,7 +41,9 @@ fn selected_seeds() -> Range<u64> {
     range.expect("TITAN_FILE_SEEDS must be FROM..TO, such as 0..100")
 }
 
-fn check_seeds(parity: SeedParity, scratch_parent: &Path) {
+/// Runs and checks the scenario of each selected seed with this parity. Task directories are created below
+/// `scratch_parent_dir`.
+fn check_seeds(parity: SeedParity, scratch_parent_dir: &Path) {
     if !has_programs(&["git", scenario::PYTHON]) {
         return;
     }
@@ -50,9 +52,9 @@ fn check_seeds(parity: SeedParity, scratch_parent: &Path) {
     for seed_chunk in
         selected_seeds().filter(|seed| seed % 2 == parity as u64).collect::<Vec<_>>().chunks(SEEDS_PER_HOME)
     {
-        let scratch_dir = tempfile::tempdir_in(scratch_parent).unwrap();
+        let scratch_dir = tempfile::tempdir_in(scratch_parent_dir).unwrap();
         let env = TestEnv::new();
-        write_shell_cluster(&env, &["alpha", "beta"], 1);
+        write_shell_cluster(&env, &["alpha", "beta"], /* slots */ 1);
         for seed in seed_chunk {
             println!("seed {seed}");
             let scenario = scenario::FileScenario::generate(*seed);

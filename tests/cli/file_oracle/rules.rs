@@ -1,4 +1,7 @@
-//! Checks the observable results of a scenario against the rules of the file model.
+//! Checks the observable results of a scenario against the rules of the file model in `docs/guides/projects.md`.
+//!
+//! Two tasks are *independent* if neither is a predecessor of the other. If they write different versions of a file,
+//! titan saves one version under another name, as a *conflict copy*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,12 +37,13 @@ struct FileModelChecker<'a> {
 
 impl FileModelChecker<'_> {
     /// Counts one check of `case`, and returns an error that includes `detail` if `condition` is false.
-    fn require(&mut self, case: &'static str, condition: bool, detail: impl std::fmt::Debug) -> Result<(), String> {
+    fn check_case(&mut self, case: &'static str, condition: bool, detail: impl std::fmt::Debug) -> Result<(), String> {
         *self.check_counts.entry(case).or_default() += 1;
         if condition { Ok(()) } else { Err(format!("{case}: {detail:?}\nproject: {:?}", self.run.final_project)) }
     }
 
-    /// Returns `true` if titan printed `warning` for `path`. A truncated list of paths counts as a match.
+    /// Returns `true` if titan printed `warning` for `path`. A list of paths that ends in "and N more" may omit `path`,
+    /// so it counts as a match.
     fn has_warning_for(&self, warning: &str, path: &str) -> bool {
         self.run.stderr.lines().any(|line| line.contains(warning) && (line.contains(path) || line.ends_with(" more")))
     }
@@ -48,24 +52,26 @@ impl FileModelChecker<'_> {
     fn conflict_copy_path(&self, task: &ScenarioTask, path: &str) -> Option<&str> {
         let mut conflicts = self.run.summary["conflicts"].as_array().unwrap().iter();
         conflicts.find(|conflict| {
-            conflict["job"] == task.job && conflict["task"] == task.index && conflict["path"] == path
+            conflict["job"] == task.job_index && conflict["task"] == task.index && conflict["path"] == path
         })?["saved_as"]
             .as_str()
     }
 
+    /// Returns `true` if the simulated user edited `path` while the batch ran. The directory `w/new` does not exist
+    /// initially, so an edit of a file in it also counts as an edit of the directory.
     fn was_edited_locally(&self, path: &str) -> bool {
         let mut edited_paths = self.scenario.tasks.iter().filter_map(|task| task.local_edit);
         edited_paths.any(|edited_path| edited_path == path || (path == "w/new" && edited_path.starts_with(path)))
     }
 
-    /// A task must start with the result of running its predecessors. If those conflict, each of its files must be a
-    /// version that was uploaded or that a predecessor wrote.
+    /// A task must start with the result of running its predecessors. If that result depends on their order, each of
+    /// the task's files must be a version that was uploaded or that a predecessor wrote.
     fn check_task_inputs(&mut self) -> Result<(), String> {
         for task in &self.scenario.tasks {
             let actual = self.run.task_start_tree(task);
             if self.scenario.is_deterministic(&task.predecessors) {
                 let expected = self.run.run_sequentially(self.scenario, &task.predecessors);
-                self.require(
+                self.check_case(
                     "inputs",
                     actual == expected,
                     (task.name(), difference(&actual, &expected), difference(&expected, &actual)),
@@ -79,39 +85,42 @@ impl FileModelChecker<'_> {
                 let actual = without_directories(actual);
                 let unknown_file =
                     actual.iter().find(|(_, node)| !known_versions.clone().any(|version| version == *node));
-                self.require("inputs after a conflict", unknown_file.is_none(), (task.name(), unknown_file))?;
+                self.check_case("inputs after a conflict", unknown_file.is_none(), (task.name(), unknown_file))?;
             }
         }
         Ok(())
     }
 
-    /// Without conflicts, the final project must match a sequential run, apart from caches, local edits and reported
-    /// deletions.
+    /// If the order of the tasks does not matter and the user edited none of their outputs, the final project must
+    /// match a sequential run, apart from caches, local edits and reported deletions.
     fn check_project_matches_sequential_run(&mut self) -> Result<(), String> {
         let tasks = &self.scenario.tasks;
         let run = self.run;
         let all_task_ids: BTreeSet<usize> = (0..tasks.len()).collect();
         if !self.scenario.is_deterministic(&all_task_ids)
-            || tasks.iter().flat_map(|task| &task.writes).any(|path| self.was_edited_locally(path))
+            || tasks.iter().flat_map(|task| &task.written_paths).any(|path| self.was_edited_locally(path))
         {
             return Ok(());
         }
+        // Files that were not uploaded stay in the project, unless a task overwrites them.
         let mut expected = difference(&run.initial_project, &run.uploaded_files);
         let ignored_files = expected.clone();
         expected.extend(run.run_sequentially(self.scenario, &all_task_ids));
         expected.retain(|path, _| !path.starts_with(CACHE_DIR));
-        let is_deleted = |path: &String| {
+        // Titan only reports deletions, so a file that the sequential run deleted may remain in the project.
+        let is_reported_deletion = |path: &String| {
             expected.get(path) == ignored_files.get(path) && self.has_warning_for("tasks deleted", path)
         };
-        let mut differences = [difference(&expected, &run.final_project), difference(&run.final_project, &expected)];
-        differences
+        let mut tree_differences =
+            [difference(&expected, &run.final_project), difference(&run.final_project, &expected)];
+        tree_differences
             .iter_mut()
-            .for_each(|tree| tree.retain(|path, _| !self.was_edited_locally(path) && !is_deleted(path)));
-        self.require("equal trees", differences.iter().all(FileTree::is_empty), &differences)
+            .for_each(|tree| tree.retain(|path, _| !self.was_edited_locally(path) && !is_reported_deletion(path)));
+        self.check_case("equal trees", tree_differences.iter().all(FileTree::is_empty), &tree_differences)
     }
 
-    /// Each version that a task wrote must be in the project, saved as a conflict copy or fetchable, unless a successor
-    /// replaced it.
+    /// Each version that a task wrote must be in the project, saved as a conflict copy, or available through
+    /// `titan fetch`, unless a successor replaced it.
     fn check_every_version_is_retrievable(&mut self) -> Result<(), String> {
         let tasks = &self.scenario.tasks;
         let run = self.run;
@@ -121,8 +130,9 @@ impl FileModelChecker<'_> {
                 let detail = (task.name(), path, node);
                 let final_node = run.final_project.get(path);
                 let mut writers = (0..tasks.len()).filter(|writer| written_by_task[*writer].contains_key(path));
-                // Independent tasks that wrote equivalent contents to the same path without causing a conflict.
-                let concurrent_writers: Vec<usize> = writers
+                // Independent tasks that wrote the same path without causing a conflict. For a file, their contents
+                // must be identical. For a symlink, any target counts.
+                let independent_writers: Vec<usize> = writers
                     .clone()
                     .filter(|&other| {
                         let has_same_contents = matches!(node, FileTreeNode::Symlink(_))
@@ -133,14 +143,14 @@ impl FileModelChecker<'_> {
                     })
                     .collect();
                 if CACHE_FILES.contains(&path.as_str()) {
-                    self.require(
+                    self.check_case(
                         "cached",
                         final_node.is_none() && run.fetched_files(task).get(path) == Some(node),
                         &detail,
                     )?;
                 } else if let Some(copy_path) = self.conflict_copy_path(task, path) {
-                    self.require("conflict", run.final_project.get(copy_path) == Some(node), &detail)?;
-                    self.require(
+                    self.check_case("conflict", run.final_project.get(copy_path) == Some(node), &detail)?;
+                    self.check_case(
                         "complete set",
                         difference(&written_by_task[task_id], &run.fetched_files(task)).is_empty(),
                         &detail,
@@ -149,19 +159,20 @@ impl FileModelChecker<'_> {
                     tasks[writer].predecessors.contains(&task_id)
                         && self.conflict_copy_path(&tasks[writer], path).is_none()
                 }) {
+                    // A successor replaced this version, so there is nothing to check.
                     *self.check_counts.entry("newer version").or_default() += 1;
-                } else if !concurrent_writers.is_empty() {
-                    // No warning is required if one of the tasks only touched the file, which just sets the mtime as in
-                    // a local run.
-                    let is_unchanged_by = |writer: usize| {
+                } else if !independent_writers.is_empty() {
+                    // Titan must warn that several tasks wrote the file, unless one task of each pair only changed its
+                    // mtime.
+                    let contents_unchanged_by = |writer: usize| {
                         run.task_start_tree(&tasks[writer]).get(path).map(node_contents) == Some(node_contents(node))
                     };
-                    let is_only_touched = concurrent_writers.iter().all(|&other| {
+                    let is_only_touched = independent_writers.iter().all(|&other| {
                         file_mode(node).is_some()
                             && file_mode(node) == file_mode(&written_by_task[other][path])
-                            && (is_unchanged_by(task_id) || is_unchanged_by(other))
+                            && (contents_unchanged_by(task_id) || contents_unchanged_by(other))
                     });
-                    self.require(
+                    self.check_case(
                         "shared",
                         is_only_touched || self.has_warning_for("several tasks wrote", path),
                         &detail,
@@ -170,7 +181,7 @@ impl FileModelChecker<'_> {
                     let has_local_append = self.was_edited_locally(path)
                         && final_node
                             .is_some_and(|final_node| node_contents(final_node).starts_with(node_contents(node)));
-                    self.require("in place", final_node == Some(node) || has_local_append, &detail)?;
+                    self.check_case("in place", final_node == Some(node) || has_local_append, &detail)?;
                 }
             }
         }
@@ -182,7 +193,7 @@ impl FileModelChecker<'_> {
     fn check_local_files_survive(&mut self) -> Result<(), String> {
         let run = self.run;
         for (task, path) in self.scenario.tasks.iter().filter_map(|task| Some((task, task.local_edit?))) {
-            self.require(
+            self.check_case(
                 "local edit",
                 node_contents(&run.final_project[path]).contains(&format!("edit {}", task.name())),
                 path,
@@ -192,11 +203,11 @@ impl FileModelChecker<'_> {
             let is_preserved_in = |tree: &FileTree| {
                 tree.get(path).is_some_and(|final_node| node_contents(final_node).starts_with(node_contents(node)))
             };
-            let was_changed = run.uploaded_files.contains_key(path)
+            let was_changed_by_task = run.uploaded_files.contains_key(path)
                 && self.written_by_task.iter().any(|files| files.contains_key(path));
-            self.require(
+            self.check_case(
                 "local file",
-                was_changed || is_preserved_in(&run.final_project) || is_preserved_in(&run.backups),
+                was_changed_by_task || is_preserved_in(&run.final_project) || is_preserved_in(&run.backups),
                 path,
             )?;
         }
@@ -213,8 +224,9 @@ impl FileModelChecker<'_> {
             };
             (0..self.written_by_task.len()).filter(wrote_final_version).collect()
         });
+        // The rule applies only if tasks wrote both final files, and the writer of the log is unambiguous.
         let ([_, ..], [wal_writer]) = (&database_writers[..], &wal_writers[..]) else { return Ok(()) };
-        self.require(
+        self.check_case(
             "journal",
             database_writers.iter().any(|database_writer| self.scenario.are_ordered(*database_writer, *wal_writer)),
             (&database_writers, wal_writer),
@@ -222,6 +234,7 @@ impl FileModelChecker<'_> {
     }
 }
 
+/// Returns the text of a file, the target of a symlink, or an empty string for a directory.
 fn node_contents(node: &FileTreeNode) -> &str {
     match node {
         FileTreeNode::File { text, .. } | FileTreeNode::Symlink(text) => text,

@@ -16,6 +16,7 @@ pub(super) struct ScenarioRun<'a> {
     pub(super) stderr: String,
     /// The JSON output of the `titan fetch` command that titan suggested, or `null` if it suggested none.
     fetch_report: Value,
+    /// The batch's JSON summary.
     pub(super) summary: Value,
     /// The project before the batch started.
     pub(super) initial_project: FileTree,
@@ -32,9 +33,12 @@ fn run_sh_checked(env: &TestEnv, script: &str) {
 }
 
 impl<'a> ScenarioRun<'a> {
-    /// Creates the project in the directory `p` and runs the batch. The directory `c` holds the batch file, the task
-    /// scripts and all snapshots.
+    /// Creates the project in the directory `p` and runs the batch, with its task directories in `scratch_dir`.
+    ///
+    /// The control directory `c`, which tasks know as `$CONTROL`, holds the batch file, the task scripts, and all
+    /// snapshots of directories.
     pub(super) fn execute(env: &'a TestEnv, scratch_dir: &Path, scenario: &FileScenario) -> Self {
+        // `c/sent` becomes a copy of the project without the files that titan should not upload.
         let remove_excluded_files =
             if scenario.is_synced { "git ls-files -zoi --exclude-standard | xargs -0 rm -f" } else { "rm .gitignore" };
         let setup_script = &scenario.setup_script;
@@ -59,6 +63,7 @@ impl<'a> ScenarioRun<'a> {
             ScenarioMode::Hosts => run_titan("batch b.toml --json --cluster ../c.toml"),
             ScenarioMode::Resumed(_) => {
                 run_titan("batch b.toml --json --local -j2").assert_exit_code(1);
+                // `--inputs old` keeps the simulated local edits from reaching the remaining tasks.
                 run_titan("resume --retry-failed --inputs old")
             }
             ScenarioMode::Detached => {
@@ -97,11 +102,11 @@ impl<'a> ScenarioRun<'a> {
 
     /// Returns the files that `titan fetch` downloaded for a task.
     pub(super) fn fetched_files(&self, task: &ScenarioTask) -> FileTree {
-        let matches_task = |entry: &&Value| entry["job"] == task.job && entry["task"] == task.index;
-        let fetch_dir = self.fetch_report["tasks"]
+        let matches_task = |entry: &&Value| entry["job"] == task.job_index && entry["task"] == task.index;
+        let fetch_dir_name = self.fetch_report["tasks"]
             .as_array()
             .and_then(|tasks| tasks.iter().find(matches_task)?["directory"].as_str());
-        fetch_dir.map(|name| tree::read(&self.env.path("c").join(name))).unwrap_or_default()
+        fetch_dir_name.map(|name| tree::read(&self.env.path("c").join(name))).unwrap_or_default()
     }
 
     /// Runs tasks sequentially with `sh` in a copy of the uploaded files, and returns the resulting tree.

@@ -17,6 +17,7 @@ pub(super) enum FileTreeNode {
         /// The modification time, if a task set it explicitly.
         explicit_mtime: Option<i64>,
     },
+    /// A symlink and its target.
     Symlink(String),
     Directory {
         mode: u32,

@@ -1,4 +1,4 @@
-//! Reuses installed agents across runs, because uploading them would take most of a run's CPU time.
+//! Reuses installed agent executables across chaos runs, because uploading them would take most of a run's CPU time.
 
 use std::fs::{self, DirEntry};
 use std::path::Path;
@@ -9,17 +9,18 @@ use titan_tests::testbed::TestHost;
 /// Titan's cache directory on a host, relative to the home directory.
 const HOST_CACHE_DIR: &str = ".cache/titan";
 
-/// A directory of hard links to installed agents. Link errors are ignored, because titan uploads any missing agent.
+/// A directory of hard links to agent executables. Errors in creating a link are ignored, because titan uploads any
+/// missing agent.
 pub(super) struct AgentCache(TempDir);
 
 impl AgentCache {
     pub(super) fn new() -> Self {
-        // Hard links cannot cross file systems, so use the same one as the testbeds.
+        // Hard links cannot cross file systems, so use `/tmp`, which also holds the files of the simulated hosts.
         Self(TempDir::with_prefix_in("chaos-", "/tmp").unwrap())
     }
 
-    /// Saves the agents installed on `host`, which must be idle. If the host ran a daemon, this includes the full titan
-    /// executable.
+    /// Saves the agents installed on `host`, which must be idle. If the host ran a detached batch, one of them is the
+    /// full titan executable.
     pub(super) fn save(&self, host: &TestHost) {
         hard_link_agents(&host.home_source().join(HOST_CACHE_DIR), self.0.path());
     }

@@ -1,4 +1,5 @@
-//! Injects and heals faults. Each fault is healed by its own thread, so that a blocked titan command cannot prolong it.
+//! Injects faults into hosts, and later heals (reverts) them. Each fault is healed by its own thread, so that a blocked
+//! titan command cannot prolong the fault.
 
 use std::collections::BTreeMap;
 use std::thread::{self, Scope, ScopedJoinHandle};
@@ -16,7 +17,7 @@ pub(super) struct FaultInjector<'scope, 'env> {
     scope: &'scope Scope<'scope, 'env>,
     /// The thread that heals the latest fault of each host, keyed by host name.
     healers: BTreeMap<&'env str, ScopedJoinHandle<'scope, Outage>>,
-    /// The faults that are known to be healed.
+    /// The periods during which hosts had faults. A fault is added once its healer thread has been joined.
     outages: Vec<Outage>,
 }
 
@@ -40,7 +41,7 @@ impl<'scope, 'env> FaultInjector<'scope, 'env> {
         let healer = self.scope.spawn(move || {
             thread::sleep(duration);
             match fault {
-                // The supervisor restarts the daemon.
+                // Nothing to heal: the daemon's supervisor process restarts the daemon.
                 HostFault::KillDaemon => {}
                 HostFault::FreezeDaemon => drop(host.thaw_matching(SERVE_PATTERN)),
                 HostFault::Partition => host.heal_partition(),
@@ -52,7 +53,7 @@ impl<'scope, 'env> FaultInjector<'scope, 'env> {
         self.healers.insert(host.name(), healer);
     }
 
-    /// Records a fault that the caller has injected and healed.
+    /// Records the outage of a fault that the caller injected and healed without this injector.
     pub(super) fn record_outage(&mut self, outage: Outage) {
         self.outages.push(outage);
     }

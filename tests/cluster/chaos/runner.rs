@@ -1,4 +1,8 @@
-//! Executes one schedule on a dedicated testbed, and passes the resulting history to the oracle.
+//! Executes one chaos schedule on its own simulated hosts, and passes the resulting history to [`oracle`], which checks
+//! it against Titan's guarantees.
+//!
+//! A task blocks just before its end if its number is above the *finish limit*. The runner raises that limit step by
+//! step, so that the batch cannot outrun the schedule. Titan commands refer to the batch by its name, `map`.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -14,7 +18,7 @@ use titan_tests::testbed::{HostSpec, TestHost, Testbed, poll_until, wait_until};
 
 use super::agent_cache::AgentCache;
 use super::faults::FaultInjector;
-use super::oracle::{self, AcknowledgedCancel, LEASE, Outage, PausePeriod, RunHistory};
+use super::oracle::{self, AcknowledgedBatchCancel, LEASE, Outage, PausePeriod, RunHistory};
 use super::schedule::{
     ChaosAction, ChaosSchedule, HostFault, InputMode, MANAGER_HOSTS, OutputFileMode, StateDiskKind, TargetRole,
     WORKER_HOST,
@@ -22,9 +26,10 @@ use super::schedule::{
 use super::user::SimulatedUser;
 use super::{data, tasks};
 
-/// A run's hosts are mostly idle, so it needs fewer budget units than other testbeds of the same size.
+/// A run's share of the concurrency budget for heavy tests. One unit normally stands for one host, but the four hosts
+/// of a run are mostly idle.
 const BUDGET_UNITS: usize = 2;
-/// Number of tasks by which the batch may run ahead of the next step.
+/// Number of tasks that may finish in addition to those that the next step waits for.
 const LOOKAHEAD_TASKS: usize = 6;
 /// How long to wait for `titan detach` once a fault has been injected. The detach may be waiting for tasks that only
 /// later steps unblock.
@@ -33,19 +38,19 @@ const DETACH_TIMEOUT_AFTER_FAULT: Duration = Duration::from_secs(10);
 /// Executes `schedule`. On failure, returns a report with the schedule, the transcript and the logs.
 pub(super) fn run_schedule(schedule: &ChaosSchedule, agent_cache: &AgentCache) -> Result<(), String> {
     let _permit = BudgetPermit::acquire(BUDGET_UNITS);
-    let cluster = create_cluster(schedule.disk_kind, agent_cache);
+    let cluster = create_cluster(schedule.state_disk_kind, agent_cache);
     let mut user = SimulatedUser::new(&cluster);
     let mut manager_logs = String::new();
     let result = catch_unwind(AssertUnwindSafe(|| {
         thread::scope(|scope| {
             let mut runner = ScheduleRunner::new(&cluster, schedule, &mut user, FaultInjector::new(scope));
             runner.run_steps();
-            // Fetch the logs now, because the final download deletes them from the hosts.
+            // Fetch the logs now, because downloading the batch's results in `finish` deletes the logs from the hosts.
             manager_logs = fetch_manager_logs(&cluster).stdout_text();
-            oracle::check(&runner.finish())
+            oracle::find_violations(&runner.finish())
         })
     }));
-    let failure = match result {
+    let failure_summary = match result {
         Ok(violations) if violations.is_empty() => {
             cluster.testbed.hosts().iter().for_each(|host| agent_cache.save(host));
             return Ok(());
@@ -59,17 +64,17 @@ pub(super) fn run_schedule(schedule: &ChaosSchedule, agent_cache: &AgentCache) -
     }
     let event_log: String = tasks::read_events(&cluster.testbed).iter().map(|event| format!("{event}\n")).collect();
     Err(format!(
-        "{failure}\n--- schedule\n{schedule}--- transcript\n{}\n--- task records\n{event_log}\
+        "{failure_summary}\n--- schedule\n{schedule}--- transcript\n{}\n--- task records\n{event_log}\
          --- titan logs --managers\n{manager_logs}{}",
         user.transcript.join("\n"),
         latest_logs.stderr
     ))
 }
 
-fn create_cluster(disk_kind: StateDiskKind, agent_cache: &AgentCache) -> TestCluster {
+fn create_cluster(state_disk_kind: StateDiskKind, agent_cache: &AgentCache) -> TestCluster {
     let testbed = Testbed::with_hosts(MANAGER_HOSTS.into_iter().chain([WORKER_HOST]).map(HostSpec::new));
     testbed.hosts().iter().for_each(|host| agent_cache.install(host));
-    if disk_kind == StateDiskKind::SmallTmpfs {
+    if state_disk_kind == StateDiskKind::SmallTmpfs {
         MANAGER_HOSTS.iter().for_each(|host| testbed.host(host).mount_state_disk());
     }
     tasks::create_event_files(&testbed);
@@ -88,12 +93,14 @@ struct ScheduleRunner<'scope, 'env, 'user, 'cluster> {
     schedule: &'env ChaosSchedule,
     user: &'user mut SimulatedUser<'cluster>,
     faults: FaultInjector<'scope, 'env>,
-    /// The last known leader.
+    /// The name of the last host known to be the leader, which is the manager replica that runs the manager.
     leader: &'static str,
     /// Whether a rebooted host is waiting for `titan attach` to restart its daemon.
-    needs_attach: bool,
-    cancel: Option<AcknowledgedCancel>,
+    needs_reattach: bool,
+    /// The request that cancelled the entire batch, if any.
+    batch_cancel: Option<AcknowledgedBatchCancel>,
     pauses: Vec<PausePeriod>,
+    /// The number of the task that was cancelled individually, if any.
     cancelled_task: Option<usize>,
 }
 
@@ -110,8 +117,8 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
             user,
             faults,
             leader: MANAGER_HOSTS[0],
-            needs_attach: false,
-            cancel: None,
+            needs_reattach: false,
+            batch_cancel: None,
             pauses: Vec::new(),
             cancelled_task: None,
         }
@@ -122,7 +129,7 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
         tasks::set_finish_limit(&self.cluster.testbed, LOOKAHEAD_TASKS);
         self.start_batch();
         for step in &self.schedule.steps {
-            self.wait_for_finished_tasks(step.after_finished_tasks);
+            self.wait_for_finished_tasks(step.finished_task_threshold);
             self.user.log(&format!("step: {:?}", step.action));
             self.perform(step.action);
         }
@@ -133,28 +140,30 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
     }
 
     fn start_batch(&mut self) {
-        let cluster_file = ClusterFileBuilder::with_hosts(&[&MANAGER_HOSTS[..], &[WORKER_HOST]].concat(), "")
+        let agent_faults = "";
+        let cluster_file = ClusterFileBuilder::with_hosts(&[&MANAGER_HOSTS[..], &[WORKER_HOST]].concat(), agent_faults)
             .scheduler_setting(&format!("lease = '{}s'", LEASE.as_secs()));
-        let cluster_file = match self.schedule.file_mode {
+        let cluster_file = match self.schedule.output_file_mode {
             OutputFileMode::Declared => cluster_file.short_heartbeat(),
             OutputFileMode::None | OutputFileMode::Synced => cluster_file.short_health_timeout(),
         };
         data::write_inputs(self.cluster, self.schedule.task_count());
         let cluster_path = self.cluster.write_cluster_file(&cluster_file);
         let script = tasks::task_script(self.schedule);
-        let managers = MANAGER_HOSTS.join(",");
+        let manager_hosts_arg = MANAGER_HOSTS.join(",");
         if !self.schedule.has_action(ChaosAction::RetryFirstTask) {
-            tasks::fix_first_task(&self.cluster.testbed);
+            tasks::allow_first_task_to_succeed(&self.cluster.testbed);
         }
         let initial_task_count =
             self.schedule.task_count() - usize::from(self.schedule.has_action(ChaosAction::AddLastTask));
         let values: Vec<String> = (1..=initial_task_count).map(|value| value.to_string()).collect();
         let mut args = vec!["map", "--cluster", cluster_path.to_str().unwrap(), "-j1"];
         if self.schedule.has_action(ChaosAction::AddWorker) {
-            args.extend(["--hosts", &managers]);
+            // Start without the worker host, so that a later step can add it.
+            args.extend(["--hosts", &manager_hosts_arg]);
         }
         if self.schedule.starts_detached {
-            args.extend(["--detach", "--managers", &managers]);
+            args.extend(["--detach", "--managers", &manager_hosts_arg]);
         }
         args.extend(data::map_args(self.schedule).into_iter().chain(["-s", &script]));
         let mut stdin = Stdio::null();
@@ -168,24 +177,25 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
         self.user.start_batch(&args, stdin);
     }
 
-    /// Waits until `count` tasks have finished, and lets the batch run at most [`LOOKAHEAD_TASKS`] tasks further.
-    fn wait_for_finished_tasks(&mut self, count: usize) {
-        let finish_limit = count + LOOKAHEAD_TASKS;
+    /// Waits until `finished_count` tasks have finished, and allows at most [`LOOKAHEAD_TASKS`] more to finish.
+    fn wait_for_finished_tasks(&mut self, finished_count: usize) {
+        let finish_limit = finished_count + LOOKAHEAD_TASKS;
         tasks::set_finish_limit(&self.cluster.testbed, finish_limit);
-        wait_until(WAIT_TIMEOUT, &format!("{count} tasks have finished"), || {
+        wait_until(WAIT_TIMEOUT, &format!("{finished_count} tasks have finished"), || {
             self.poll();
             let events = tasks::read_events(&self.cluster.testbed);
             // Also stop waiting once a task beyond the limit has started. That task blocks its slot, so the retries of
             // a failed host's tasks may have nowhere to run.
-            events.iter().filter(|event| !event.is_start).count() >= count
+            events.iter().filter(|event| !event.is_start).count() >= finished_count
                 || events.iter().any(|event| event.task > finish_limit)
         });
     }
 
+    /// Polls the user's commands, and runs `titan attach` for a rebooted host once all faults are healed.
     fn poll(&mut self) {
         self.user.poll();
-        if self.needs_attach && self.user.is_detached() && self.faults.all_healed() {
-            self.needs_attach = false;
+        if self.needs_reattach && self.user.is_detached() && self.faults.all_healed() {
+            self.needs_reattach = false;
             self.user.reattach();
         }
     }
@@ -196,7 +206,7 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
                 let host = self.resolve_target(target);
                 self.faults.inject(host, fault, duration);
                 self.user.log(&format!("injected {fault:?} on {}", host.name()));
-                self.needs_attach |= fault == HostFault::PowerOff;
+                self.needs_reattach |= fault == HostFault::PowerOff;
             }
             // The next poll resumes the batch.
             ChaosAction::KillAndResume => self.user.kill_foreground(),
@@ -232,7 +242,7 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
                     self.poll();
                     self.cluster.batch_status()["tasks"]["failed"] == 1
                 });
-                tasks::fix_first_task(&self.cluster.testbed);
+                tasks::allow_first_task_to_succeed(&self.cluster.testbed);
                 self.run_control_command(&["retry", "map"], Some("no task has failed"));
             }
             ChaosAction::DeclareWorkerDead => self.declare_worker_dead(),
@@ -266,19 +276,19 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
         let report = output.assert_exit_code(0).single_json_object();
         let completed_count =
             report["tasks"]["completed"].as_u64().expect("`titan cancel` must report the task counts") as usize;
-        self.cancel = Some(AcknowledgedCancel { time, completed_count });
+        self.batch_cancel = Some(AcknowledgedBatchCancel { time, completed_count });
     }
 
     /// Runs a command that modifies the batch. If the command fails, it is retried once the cluster is stable.
     ///
-    /// The retry must succeed, or fail with `duplicate_error` because the first request took effect after all.
-    fn run_control_command(&mut self, args: &[&str], duplicate_error: Option<&str>) {
+    /// The retry must succeed, or fail with `already_applied_error` because the first request took effect after all.
+    fn run_control_command(&mut self, args: &[&str], already_applied_error: Option<&str>) {
         if self.user.run_titan(args).exit_code == 0 {
             return;
         }
         self.wait_until_stable();
         let output = self.user.run_titan(args);
-        if !duplicate_error.is_some_and(|message| output.stderr.contains(message)) {
+        if !already_applied_error.is_some_and(|message| output.stderr.contains(message)) {
             output.assert_exit_code(0);
         }
     }
@@ -295,7 +305,7 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
         }
     }
 
-    /// Powers off the worker until `titan host down` succeeds, then brings it back.
+    /// Powers off [`WORKER_HOST`] and declares it dead with `titan host down`, then powers it on and undrains it.
     fn declare_worker_dead(&mut self) {
         self.wait_until_stable();
         let host = self.cluster.testbed.host(WORKER_HOST);
@@ -312,7 +322,7 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
             start,
             end: tasks::now(),
         });
-        self.needs_attach = true;
+        self.needs_reattach = true;
         self.run_control_command(&["host", "undrain", "map", WORKER_HOST], None);
     }
 
@@ -333,12 +343,13 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
         wait_until(WAIT_TIMEOUT, "the batch has a manager", || {
             self.poll();
             let status = self.cluster.batch_status();
+            // A detached batch has a leader, and a foreground batch has the PID of its titan process.
             status["leader"].is_string() || status["pid"].is_number()
         });
     }
 
-    /// Drains `host`, or pauses the entire batch if `host` is `None`. This sleeps on purpose: the oracle checks that no
-    /// task starts during that time.
+    /// Drains `host`, or pauses the entire batch if `host` is `None`, for 1.5 times `duration`. This sleeps on purpose:
+    /// the oracle checks that no task starts during that time.
     fn pause(&mut self, host: Option<&'static str>, duration: Duration) {
         let [pause_args, unpause_args] = match host {
             Some(host) => ["drain", "undrain"].map(|verb| vec!["host", verb, "map", host]),
@@ -354,7 +365,7 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
         self.run_control_command(&unpause_args, None);
     }
 
-    /// Allows all started tasks to finish, except the batch's last two tasks, which later steps need.
+    /// Allows all started tasks to finish, except the batch's last two tasks, which later steps may cancel or add.
     fn unblock_started_tasks(&self) {
         let last_started_task =
             tasks::read_events(&self.cluster.testbed).iter().map(|event| event.task).max().unwrap_or(0);
@@ -386,14 +397,14 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
     /// Lets the batch finish, and collects its history.
     fn finish(mut self) -> RunHistory {
         tasks::set_finish_limit(&self.cluster.testbed, self.schedule.task_count());
-        let exit_code = self.user.finish(self.cancel.is_some());
+        let exit_code = self.user.finish(self.batch_cancel.is_some());
         // Titan exits with 1 if a task was cancelled, and with 0 otherwise.
         let expected_exit_code = i32::from(self.cancelled_task.is_some());
         assert!(
-            self.cancel.is_some() || exit_code == Some(expected_exit_code),
+            self.batch_cancel.is_some() || exit_code == Some(expected_exit_code),
             "the batch finished with exit code {exit_code:?}"
         );
-        let leftover_processes = self.leftover_processes();
+        let leftover_processes = self.collect_leftover_processes();
         let rows = self.user.run_titan(&["export", "--json", "map"]).assert_exit_code(0).json_lines();
         let completed_rows = rows.iter().filter(|row| row["state"] == "COMPLETED");
         // The export numbers tasks from 0.
@@ -403,21 +414,22 @@ impl<'scope, 'env, 'user, 'cluster> ScheduleRunner<'scope, 'env, 'user, 'cluster
             task_count: self.schedule.task_count(),
             events: tasks::read_events(&self.cluster.testbed),
             outages: self.faults.wait_until_healed().to_vec(),
-            cancel: self.cancel,
+            batch_cancel: self.batch_cancel,
             pauses: self.pauses,
             cancelled_task: self.cancelled_task,
             final_state: self.cluster.batch_status()["state"].as_str().unwrap_or_default().to_owned(),
             completed_tasks,
-            printed_tasks: self.user.printed_tasks(),
-            output_files: (self.schedule.file_mode != OutputFileMode::None)
+            tasks_with_stdout: self.user.tasks_with_stdout(),
+            output_files: (self.schedule.output_file_mode != OutputFileMode::None)
                 .then(|| data::read_output_files(self.cluster)),
             leftover_processes,
         }
     }
 
-    /// Returns the processes that are still running after the lease has expired. Until then, a host that titan could
-    /// not reach may keep its processes.
-    fn leftover_processes(&self) -> Vec<String> {
+    /// Waits for all processes on the hosts and on the client (`laptop`) to exit, and describes those that remain. The
+    /// wait outlasts the lease, because a host that titan could not reach may keep its processes until the lease
+    /// expires.
+    fn collect_leftover_processes(&self) -> Vec<String> {
         let testbed = &self.cluster.testbed;
         let mut leftovers = Vec::new();
         poll_until(LEASE + SIGKILL_CLEANUP_TIMEOUT, || {

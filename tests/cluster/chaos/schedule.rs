@@ -1,11 +1,12 @@
-//! Generates the schedule of a chaos run as a pure function of a seed.
+//! Generates the schedule of a chaos run as a pure function of a seed. A schedule is a sequence of user actions and
+//! faults that the test performs on a running batch.
 
 use std::fmt;
 use std::time::Duration;
 
 use titan_random::SeededRng;
 
-/// The hosts that run the manager replicas.
+/// The hosts that run tasks and, once the batch is detached, also a manager replica each.
 pub(super) const MANAGER_HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 /// The host that only runs tasks.
 pub(super) const WORKER_HOST: &str = "delta";
@@ -14,12 +15,14 @@ const TRAILING_TASK_COUNT: usize = 12;
 
 /// The configuration of a run's batch, and the steps to perform while it is running.
 pub(super) struct ChaosSchedule {
-    /// How long each task sleeps. Tasks are numbered from 1.
+    /// How long each task sleeps, in task order.
     pub(super) task_durations: Vec<Duration>,
+    /// Whether the batch is started with `--detach`. Otherwise, it runs in a foreground titan process until a step
+    /// detaches it.
     pub(super) starts_detached: bool,
-    pub(super) disk_kind: StateDiskKind,
+    pub(super) state_disk_kind: StateDiskKind,
     pub(super) input_mode: InputMode,
-    pub(super) file_mode: OutputFileMode,
+    pub(super) output_file_mode: OutputFileMode,
     pub(super) steps: Vec<ChaosStep>,
 }
 
@@ -37,11 +40,12 @@ pub(super) enum InputMode {
 /// How the tasks return their output files. Tasks that write output files also read an input file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OutputFileMode {
+    /// The tasks write no files.
     None,
-    /// Declared with `-o`. Titan may start a second attempt of such a task once its host is unhealthy, so these runs
-    /// use a health timeout that is longer than any fault.
+    /// The files are declared with `-o`. Titan may start a second, overlapping attempt of such a task once its host is
+    /// unhealthy. To prevent that, these runs use a health timeout that is longer than any fault.
     Declared,
-    /// Downloaded by `--sync`.
+    /// The files are not declared, and titan downloads them because of `--sync`.
     Synced,
 }
 
@@ -55,12 +59,14 @@ pub(super) enum StateDiskKind {
     SmallTmpfs,
 }
 
+/// An action, and the point in the batch's progress at which to perform it.
 pub(super) struct ChaosStep {
     /// The number of tasks that must finish before the action is performed.
-    pub(super) after_finished_tasks: usize,
+    pub(super) finished_task_threshold: usize,
     pub(super) action: ChaosAction,
 }
 
+/// Something that the test does to a running batch: a fault or a user command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChaosAction {
     /// Injects a fault for the given duration. Later steps do not wait for it to heal.
@@ -79,11 +85,12 @@ pub(super) enum ChaosAction {
     Attach(Duration),
     /// Starts a read-only command with the given arguments.
     Query(&'static [&'static str]),
-    /// Drains the given host for a while, or pauses the entire batch if the host is `None`.
+    /// Drains the given host, or pauses the entire batch if the host is `None`. The running tasks stay blocked for the
+    /// given duration, and the pause then lasts half as long again.
     Pause(Option<&'static str>, Duration),
     /// Changes the number of slots of the given host.
     SetSlots(&'static str, u32),
-    /// Cancels the second-to-last task, which cannot have finished yet.
+    /// Cancels the second-to-last task, which the test keeps from finishing until after the last step.
     CancelTask,
     /// Adds [`WORKER_HOST`] to the batch. If a schedule has this action, the batch starts without that host.
     AddWorker,
@@ -96,21 +103,27 @@ pub(super) enum ChaosAction {
     CancelBatch,
 }
 
+/// A fault on one host. The *daemon* is the process that each host of a detached batch runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HostFault {
     KillDaemon,
+    /// Suspends the daemon with SIGSTOP.
     FreezeDaemon,
+    /// Cuts the host off from the network.
     Partition,
     PowerOff,
+    /// Fills the disk that stores the state of the host's manager replica.
     FillDisk,
 }
 
 /// The host that a fault affects, identified by its role at the time of the fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TargetRole {
+    /// The manager replica that runs the manager.
     Leader,
     /// One of the two manager replicas that are not the leader, by index.
     Follower(usize),
+    /// [`WORKER_HOST`].
     Worker,
 }
 
@@ -119,16 +132,17 @@ impl ChaosSchedule {
         let rng = &mut SeededRng::new(seed);
         let task_durations: Vec<Duration> = (0..rng.between(40, 60)).map(|_| rng.millis_between(50, 300)).collect();
         let starts_detached = rng.percent_chance(40);
-        let disk_kind = if rng.percent_chance(35) { StateDiskKind::SmallTmpfs } else { StateDiskKind::Durable };
+        let state_disk_kind = if rng.percent_chance(35) { StateDiskKind::SmallTmpfs } else { StateDiskKind::Durable };
 
-        let mut actions = if starts_detached { Vec::new() } else { random_detach_actions(rng, disk_kind) };
+        let mut actions = if starts_detached { Vec::new() } else { random_detach_actions(rng, state_disk_kind) };
         for _ in 0..rng.between(3, 5) {
             actions.push(if rng.percent_chance(60) {
-                random_fault(rng, disk_kind)
+                random_fault(rng, state_disk_kind)
             } else {
                 random_read_only_action(rng)
             });
         }
+        // The control actions come from a separate generator, whose seed is the bitwise complement of `seed`.
         for control_action in random_control_actions(&mut SeededRng::new(!seed)) {
             actions.insert(rng.between(0, actions.len() as u64) as usize, control_action);
         }
@@ -140,19 +154,20 @@ impl ChaosSchedule {
         let tasks_per_step = (task_durations.len() - TRAILING_TASK_COUNT) / actions.len();
         let to_step = |(index, action)| {
             let offset = rng.between(1, tasks_per_step as u64) as usize;
-            ChaosStep { after_finished_tasks: index * tasks_per_step + offset, action }
+            ChaosStep { finished_task_threshold: index * tasks_per_step + offset, action }
         };
         let steps = actions.iter().copied().enumerate().map(to_step).collect();
         let input_mode = match actions.contains(&ChaosAction::AddLastTask) {
             true => InputMode::Values,
             false => rng.pick(&[InputMode::Values, InputMode::FileChunks, InputMode::PipeChunks]),
         };
-        // A host must become unhealthy before it can be declared dead, which rules out `OutputFileMode::Declared`.
-        let file_mode = match actions.contains(&ChaosAction::DeclareWorkerDead) {
+        // A host must become unhealthy before it can be declared dead. That rules out `OutputFileMode::Declared`, whose
+        // runs use a long health timeout.
+        let output_file_mode = match actions.contains(&ChaosAction::DeclareWorkerDead) {
             true => rng.pick(&[OutputFileMode::None, OutputFileMode::Synced]),
             false => rng.pick(&[OutputFileMode::None, OutputFileMode::Declared, OutputFileMode::Synced]),
         };
-        Self { task_durations, starts_detached, disk_kind, input_mode, file_mode, steps }
+        Self { task_durations, starts_detached, state_disk_kind, input_mode, output_file_mode, steps }
     }
 
     pub(super) fn has_action(&self, action: ChaosAction) -> bool {
@@ -165,7 +180,7 @@ impl ChaosSchedule {
 }
 
 /// Returns a sequence of actions that ends with the foreground batch being detached.
-fn random_detach_actions(rng: &mut SeededRng, disk_kind: StateDiskKind) -> Vec<ChaosAction> {
+fn random_detach_actions(rng: &mut SeededRng, state_disk_kind: StateDiskKind) -> Vec<ChaosAction> {
     let mut actions = Vec::new();
     if rng.percent_chance(20) {
         actions.push(ChaosAction::KillAndResume);
@@ -174,13 +189,14 @@ fn random_detach_actions(rng: &mut SeededRng, disk_kind: StateDiskKind) -> Vec<C
         actions.push(ChaosAction::KillDetach(rng.millis_between(0, 1_000)));
     } else if rng.percent_chance(25) {
         // The fault may make this detach fail. If it succeeds, the detach below is a no-op.
-        actions.extend([ChaosAction::StartDetach, random_fault(rng, disk_kind)]);
+        actions.extend([ChaosAction::StartDetach, random_fault(rng, state_disk_kind)]);
     }
     actions.push(if rng.percent_chance(20) { ChaosAction::KillAndDetach } else { ChaosAction::Detach });
     actions
 }
 
-fn random_fault(rng: &mut SeededRng, disk_kind: StateDiskKind) -> ChaosAction {
+fn random_fault(rng: &mut SeededRng, state_disk_kind: StateDiskKind) -> ChaosAction {
+    // The leader is listed three times, so that it gets half of the faults.
     let target = rng.pick(&[
         TargetRole::Leader,
         TargetRole::Leader,
@@ -189,13 +205,15 @@ fn random_fault(rng: &mut SeededRng, disk_kind: StateDiskKind) -> ChaosAction {
         TargetRole::Follower(1),
         TargetRole::Worker,
     ]);
-    let storage_fault = if disk_kind == StateDiskKind::SmallTmpfs && target != TargetRole::Worker {
+    let fill_disk_or_power_off = if state_disk_kind == StateDiskKind::SmallTmpfs && target != TargetRole::Worker {
         HostFault::FillDisk
     } else {
         HostFault::PowerOff
     };
-    let fault = rng.pick(&[HostFault::KillDaemon, HostFault::FreezeDaemon, HostFault::Partition, storage_fault]);
-    // Long faults outlast a leader election and `unhealthy_after`. Short faults heal in the middle of the recovery.
+    let fault =
+        rng.pick(&[HostFault::KillDaemon, HostFault::FreezeDaemon, HostFault::Partition, fill_disk_or_power_off]);
+    // Long faults can outlast a leader election and the short health timeout. Short faults heal in the middle of the
+    // recovery.
     let duration = match fault {
         HostFault::KillDaemon => Duration::ZERO,
         _ if rng.percent_chance(30) => rng.millis_between(2_000, 4_500),
@@ -204,13 +222,13 @@ fn random_fault(rng: &mut SeededRng, disk_kind: StateDiskKind) -> ChaosAction {
     ChaosAction::InjectFault(fault, target, duration)
 }
 
-/// Returns a random subset of the actions that modify a running batch.
+/// Returns a random subset of the control actions, which are the user commands that modify a running batch.
 fn random_control_actions(rng: &mut SeededRng) -> Vec<ChaosAction> {
-    let host = rng.pick(&MANAGER_HOSTS);
-    let duration = rng.millis_between(1_500, 3_000);
+    let drained_host = rng.pick(&MANAGER_HOSTS);
+    let pause_duration = rng.millis_between(1_500, 3_000);
     let set_slots = ChaosAction::SetSlots(rng.pick(&MANAGER_HOSTS), rng.pick(&[2, 3]));
     let worker_action = rng.pick(&[ChaosAction::AddWorker, ChaosAction::DeclareWorkerDead]);
-    let pauses = [None, Some(host)].map(|host| ChaosAction::Pause(host, duration));
+    let pauses = [None, Some(drained_host)].map(|host| ChaosAction::Pause(host, pause_duration));
     let other_actions =
         [set_slots, ChaosAction::CancelTask, worker_action, ChaosAction::AddLastTask, ChaosAction::RetryFirstTask];
     pauses.into_iter().chain(other_actions).filter(|_| rng.percent_chance(40)).collect()
@@ -228,10 +246,10 @@ fn random_read_only_action(rng: &mut SeededRng) -> ChaosAction {
 impl fmt::Display for ChaosSchedule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let start_mode = if self.starts_detached { "detached" } else { "in the foreground" };
-        writeln!(f, "{} tasks, started {start_mode}, {:?} disks", self.task_count(), self.disk_kind)?;
-        writeln!(f, "input: {:?}, files: {:?}", self.input_mode, self.file_mode)?;
+        writeln!(f, "{} tasks, started {start_mode}, {:?} disks", self.task_count(), self.state_disk_kind)?;
+        writeln!(f, "input: {:?}, files: {:?}", self.input_mode, self.output_file_mode)?;
         self.steps
             .iter()
-            .try_for_each(|step| writeln!(f, "after {} ends: {:?}", step.after_finished_tasks, step.action))
+            .try_for_each(|step| writeln!(f, "after {} ends: {:?}", step.finished_task_threshold, step.action))
     }
 }

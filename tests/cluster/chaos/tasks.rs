@@ -15,11 +15,11 @@ use super::schedule::{ChaosSchedule, InputMode};
 
 /// The file to which each attempt appends its start and end events.
 const EVENTS_FILE: &str = "chaos-records";
-/// The file that contains the highest task number that may finish. The limit keeps the batch from outrunning the
-/// schedule.
+/// The file that contains the highest task number that may finish. The limit keeps the batch from finishing before the
+/// test has performed all scheduled steps.
 const FINISH_LIMIT_FILE: &str = "chaos-limit";
 /// The first task fails unless this file exists.
-const FIRST_TASK_FIXED_FILE: &str = "chaos-fixed";
+const FIRST_TASK_MAY_SUCCEED_FILE: &str = "chaos-fixed";
 
 /// Creates an empty, world-writable [`EVENTS_FILE`] on each host.
 pub(super) fn create_event_files(testbed: &Testbed) {
@@ -31,15 +31,19 @@ pub(super) fn create_event_files(testbed: &Testbed) {
 }
 
 /// Returns the script for `titan map -s`. The script prefers shell builtins, to save CPU time.
+///
+/// A task logs its start, reads its input, and sleeps for its scheduled duration. It then waits until
+/// [`FINISH_LIMIT_FILE`] allows it to finish, writes its remaining output, and logs its end.
 pub(super) fn task_script(schedule: &ChaosSchedule) -> String {
     let sleep_secs: Vec<String> =
         schedule.task_durations.iter().map(|duration| format!("{:.3}", duration.as_secs_f64())).collect();
     let log_event =
         |kind: &str| format!("read now idle </proc/uptime; echo {kind} $task $host $$ $now >>/etc/ssh/{EVENTS_FILE}");
+    // Titan replaces `{}` with the task's value, and `{#}` with the task's number. The values are the task numbers.
     let task_placeholder = if schedule.input_mode == InputMode::Values { "{}" } else { "{#}" };
     let [prologue, epilogue] = data::prologue_and_epilogue(schedule);
     format!(
-        "task={task_placeholder}; test $task != 1 || test -e /etc/ssh/{FIRST_TASK_FIXED_FILE} || exit 1; \
+        "task={task_placeholder}; test $task != 1 || test -e /etc/ssh/{FIRST_TASK_MAY_SUCCEED_FILE} || exit 1; \
          read host </proc/sys/kernel/hostname; {}; {prologue}; set -- 0 {}; shift $task; sleep $1; \
          until read limit </etc/ssh/{FINISH_LIMIT_FILE} && test $task -le $limit; do sleep 0.1; done; \
          {epilogue}; {}",
@@ -57,9 +61,12 @@ pub(super) fn set_finish_limit(testbed: &Testbed, limit: usize) {
         .for_each(|host| fs::write(host.etc_ssh_dir().join(FINISH_LIMIT_FILE), format!("{limit}\n")).unwrap());
 }
 
-/// Allows the first task to succeed.
-pub(super) fn fix_first_task(testbed: &Testbed) {
-    testbed.hosts().iter().for_each(|host| fs::write(host.etc_ssh_dir().join(FIRST_TASK_FIXED_FILE), "").unwrap());
+/// Creates [`FIRST_TASK_MAY_SUCCEED_FILE`] on each host.
+pub(super) fn allow_first_task_to_succeed(testbed: &Testbed) {
+    testbed
+        .hosts()
+        .iter()
+        .for_each(|host| fs::write(host.etc_ssh_dir().join(FIRST_TASK_MAY_SUCCEED_FILE), "").unwrap());
 }
 
 /// Reads the events from all hosts, sorted by time.

@@ -1,4 +1,10 @@
 //! Faults that kill or freeze an agent, its watcher, or the processes that carry its connection.
+//!
+//! The *watcher* is the agent's parent process, which kills a hung agent and cleans up after it. The *bridge* is the
+//! process that titan starts on a host over SSH in order to connect to the agent.
+//!
+//! The batch runs on the hosts alpha and beta, and the faults affect beta. `matrix_tests!` runs each case with shell
+//! commands, with kernel tasks (image tiles), or with both.
 
 use std::time::Duration;
 use titan_tests::fault_case::fault_run::AGENT_PATTERN;
@@ -6,10 +12,11 @@ use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TimeoutProf
 use titan_tests::test_cluster::{CLEANUP_TIMEOUT, SHORT_LEASE};
 use titan_tests::testbed::{Signal, wait_until};
 
-/// How long to wait for a frozen agent to be killed, which happens soon after its lease expires.
+/// How long to wait for a frozen agent to be killed. This happens soon after its lease, the time for which it may run
+/// without contact with titan, expires.
 const LEASE_EXPIRY_TIMEOUT: Duration = SHORT_LEASE.saturating_add(CLEANUP_TIMEOUT);
 /// A substring of the command lines of both an agent and its watcher.
-const DETACHED_PATTERN: &str = " detached ";
+const AGENT_OR_WATCHER_PATTERN: &str = " detached ";
 
 titan_tests::matrix_tests! {
     agent_sigkilled: commands, kernels;
@@ -76,7 +83,7 @@ fn agent_frozen_past_lease() -> FaultCase {
 
 fn cached_agent_removed_then_connection_lost() -> FaultCase {
     FaultCase::new(|run| {
-        remove_cached_agent(run);
+        remove_cached_agent_executable(run);
         kill_ssh_client(run);
     })
 }
@@ -85,7 +92,7 @@ fn cached_agent_removed_then_agent_sigkilled() -> FaultCase {
     FaultCase {
         recovery: ExpectedRecovery::NewAttempt,
         ..FaultCase::new(|run| {
-            remove_cached_agent(run);
+            remove_cached_agent_executable(run);
             run.host("beta").kill_matching(AGENT_PATTERN);
         })
     }
@@ -95,7 +102,7 @@ fn kill_watcher(run: &mut FaultRun) {
     let host = run.host("beta");
     let mut watchers = host.processes();
     watchers.retain(|process| {
-        process.command_line().contains(DETACHED_PATTERN) && !process.command_line().ends_with(AGENT_PATTERN)
+        process.command_line().contains(AGENT_OR_WATCHER_PATTERN) && !process.command_line().ends_with(AGENT_PATTERN)
     });
     assert_eq!(watchers.len(), 1, "expected one watcher: {watchers:?}");
     host.exec(&format!("kill -KILL {}", watchers[0].pid));
@@ -105,12 +112,13 @@ fn kill_bridge(run: &mut FaultRun) {
     let host = run.host("beta");
     let mut bridges = host.processes();
     bridges.retain(|process| {
-        process.command_line().contains("/agent-") && !process.command_line().contains(DETACHED_PATTERN)
+        process.command_line().contains("/agent-") && !process.command_line().contains(AGENT_OR_WATCHER_PATTERN)
     });
     assert_eq!(bridges.len(), 1, "expected one bridge: {bridges:?}");
     host.exec(&format!("kill -KILL {}", bridges[0].pid));
 }
 
+/// Kills the local `ssh` process that is connected to beta.
 fn kill_ssh_client(run: &mut FaultRun) {
     let ssh_clients = run.cluster.testbed.client().signal_matching("-- beta", Signal::KILL);
     assert!(
@@ -127,7 +135,7 @@ fn freeze_agent(run: &mut FaultRun) -> u32 {
     agents[0].pid
 }
 
-fn remove_cached_agent(run: &mut FaultRun) {
+fn remove_cached_agent_executable(run: &mut FaultRun) {
     let output = run.host("beta").exec_as_worker("ls .cache/titan/agent-* && rm .cache/titan/agent-*");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

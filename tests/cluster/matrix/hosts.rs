@@ -1,5 +1,11 @@
 //! Faults that affect entire hosts: power failures, clock jumps, shared home directories, concurrent batches and
 //! incompatible agents.
+//!
+//! By default, the batch runs on the hosts alpha and beta, and the fault affects beta. `matrix_tests!` runs each case
+//! both with shell commands and with kernel tasks (image tiles).
+//!
+//! [`MARKER_DIR`] is the directory on each host that holds the test's own files, and does not survive a reboot.
+//! `agent_faults` is the `TITAN_TEST_FAULTS` value that makes agents block their kernel tasks midway.
 
 use std::time::Duration;
 
@@ -86,17 +92,15 @@ fn host_clock_jumps_forward_and_back() -> FaultCase {
     FaultCase {
         create_cluster_file: cluster_file_with_fake_clock,
         timeouts: TimeoutProfile::ShortHealthTimeout,
-        cleanup: FaultRun::assert_beta_stayed_healthy,
+        after_batch: FaultRun::assert_beta_stayed_healthy,
         ..FaultCase::new(|run| {
             for offset_secs in [5 * 3_600, -10 * 3_600] {
                 run.host("beta").exec(&format!("echo {offset_secs} > {MARKER_DIR}/clock"));
                 run.hold_fault_for(Duration::from_secs(4));
             }
-            let preload_count = run.host("beta").exec("grep -l clock.so /proc/[0-9]*/maps | wc -l");
-            assert!(
-                String::from_utf8_lossy(&preload_count.stdout).trim() != "0",
-                "no process has loaded the fake clock"
-            );
+            // Count the processes that have loaded the fake clock library.
+            let grep_output = run.host("beta").exec("grep -l clock.so /proc/[0-9]*/maps | wc -l");
+            assert!(String::from_utf8_lossy(&grep_output.stdout).trim() != "0", "no process has loaded the fake clock");
             run.restart_recovery_timer();
         })
     }
@@ -126,6 +130,7 @@ fn concurrent_batch_on_same_hosts() -> FaultCase {
     FaultCase { affected_hosts: &["alpha", "beta"], ..FaultCase::new(run_concurrent_batch) }
 }
 
+/// Titan refuses to use beta's agent, so only alpha runs tasks.
 fn agent_version_mismatch() -> FaultCase {
     FaultCase {
         create_cluster_file: cluster_file_with_mismatched_agent,
@@ -143,7 +148,8 @@ fn testbed_with_shared_home() -> Testbed {
     Testbed::with_hosts(THREE_HOSTS.map(|name| HostSpec::new(name).home(HomeKind::Shared)))
 }
 
-/// Runs a second batch, with the other workload, to completion on the same hosts.
+/// Runs a second batch to completion on the same hosts. It runs kernel tasks if the first batch runs commands, and vice
+/// versa.
 fn run_concurrent_batch(run: &mut FaultRun) {
     let other_workload =
         if run.workload == TestWorkload::Command { TestWorkload::Kernel } else { TestWorkload::Command };
@@ -162,11 +168,12 @@ fn run_concurrent_batch(run: &mut FaultRun) {
     );
 }
 
-fn cluster_file_with_mismatched_agent(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+/// Returns a cluster file in which beta uses an agent executable with a different build ID.
+fn cluster_file_with_mismatched_agent(cluster: &TestCluster, agent_faults: &str) -> ClusterFileBuilder {
     let agent_path = version::write_patched_titan(&cluster.testbed.client().work_dir());
-    ClusterFileBuilder::new().host("alpha", faults).host_with_setting(
+    ClusterFileBuilder::new().host("alpha", agent_faults).host_with_setting(
         "beta",
-        faults,
+        agent_faults,
         &format!("agent = {agent_path:?}"),
     )
 }
@@ -210,16 +217,16 @@ time_t time(time_t *place) {
 "#;
 
 /// Returns a cluster file in which all of titan's processes on beta preload [`FAKE_CLOCK_SOURCE`].
-fn cluster_file_with_fake_clock(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+fn cluster_file_with_fake_clock(cluster: &TestCluster, agent_faults: &str) -> ClusterFileBuilder {
     let beta = cluster.testbed.host("beta");
     create_marker_dir(beta);
     let cc_output =
         beta.exec(&format!("cc -shared -fPIC -o {MARKER_DIR}/clock.so -x c - <<'END'\n{FAKE_CLOCK_SOURCE}\nEND"));
     assert!(cc_output.status.success(), "{}", String::from_utf8_lossy(&cc_output.stderr));
     let shell_command = format!("exec env LD_PRELOAD={MARKER_DIR}/clock.so /bin/sh");
-    ClusterFileBuilder::new().host("alpha", faults).command_host(
+    ClusterFileBuilder::new().host("alpha", agent_faults).command_host(
         "beta",
         &["ssh", "-oBatchMode=yes", "beta", &shell_command],
-        faults,
+        agent_faults,
     )
 }

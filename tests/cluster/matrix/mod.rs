@@ -1,7 +1,8 @@
-//! The fault matrix. Each row injects one fault into a batch that is running over real SSH, and is named after that
-//! fault.
+//! The fault matrix, whose rows are faults and whose columns are workloads (shell commands or built-in kernels). Each
+//! test injects one fault into a batch that is running over real SSH.
 //!
-//! [`titan_tests::fault_case`] runs the rows and checks Titan's guarantees afterward.
+//! A row is a function that is named after its fault. [`titan_tests::fault_case`] runs the rows and checks Titan's
+//! guarantees afterward.
 
 mod agents;
 mod disks;

@@ -1,4 +1,10 @@
 //! Faults in SSH servers and the network: outages, partitions, packet loss, slow links and corrupted data.
+//!
+//! The batch runs on the hosts alpha and beta, and titan runs on a third machine, the *client*. Faults affect beta by
+//! default, and "inbound" and "outbound" are relative to beta. `matrix_tests!` runs each case with shell commands, with
+//! kernel tasks (image tiles), or with both.
+//!
+//! `agent_faults` is the `TITAN_TEST_FAULTS` value that makes agents block their kernel tasks midway.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,12 +18,14 @@ use super::EXIT_SIGINT;
 
 /// A file in the client's working directory that blocks logins to beta while it exists.
 const LOGIN_BLOCKER_FILE: &str = "login-blocked";
-/// The path of a proxy that delays or corrupts traffic.
-const WIRE_PROXY: &str = env!("CARGO_BIN_EXE_wire");
-/// The trigger file that makes [`WIRE_PROXY`] corrupt traffic to the host.
+/// The path of a proxy program that delays or corrupts traffic.
+const PROXY_PROGRAM: &str = env!("CARGO_BIN_EXE_wire");
+/// The name of the file whose creation makes [`PROXY_PROGRAM`] corrupt traffic to the host.
 const CORRUPT_TO_HOST_FILE: &str = "there";
-/// The trigger file that makes [`WIRE_PROXY`] corrupt traffic from the host.
+/// The name of the file whose creation makes [`PROXY_PROGRAM`] corrupt traffic from the host.
 const CORRUPT_FROM_HOST_FILE: &str = "back";
+const PACKET_LOSS_PERCENT: u32 = 20;
+const SLOW_LINK_KBIT_PER_SECOND: u32 = 1000;
 
 titan_tests::matrix_tests! {
     sshd_restarted_with_sessions_intact: commands, kernels;
@@ -68,7 +76,7 @@ fn brief_partition() -> FaultCase {
 fn partition_past_health_timeout() -> FaultCase {
     FaultCase::with_unresponsive_host(|run| {
         run.host("beta").partition();
-        wait_until_unhealthy(run);
+        wait_until_beta_unhealthy(run);
         heal_partition(run);
     })
 }
@@ -93,6 +101,7 @@ fn partition_past_lease() -> FaultCase {
             });
             run.wait_for_retries();
             let processes = run.host("beta").processes();
+            // Only commands must never run twice at once. Kernel tasks have no side effects.
             let may_run_twice = run.workload == TestWorkload::Command && !processes.is_empty();
             assert!(!may_run_twice, "a task was retried while its first attempt may still be running: {processes:?}");
             heal_partition(run);
@@ -119,9 +128,9 @@ fn outbound_partition_reruns_tiles() -> FaultCase {
 fn packet_loss() -> FaultCase {
     FaultCase {
         task_script: "seq {} 20000; echo {} >&2",
-        cleanup: |run| run.host("beta").clear_packet_filters(),
+        after_batch: |run| run.host("beta").clear_packet_filters(),
         ..FaultCase::new(|run| {
-            run.host("beta").set_packet_loss(20).expect("the kernel must support cls_bpf");
+            run.host("beta").set_packet_loss(PACKET_LOSS_PERCENT).expect("the Linux kernel must support cls_bpf");
             wait_until(WAIT_TIMEOUT, "beta retransmits", || retransmission_count(run) > 0);
         })
     }
@@ -164,8 +173,8 @@ fn titan_interrupted_and_resumed_during_partition() -> FaultCase {
         run.titan().wait_for_events("titan is trying to connect to beta", |events| {
             events.host_was_in_state("beta", "starting")
         });
-        // TCP keeps retransmitting the first titan's shutdown message, which would stop beta's tasks. Kill the old
-        // connections before the partition heals.
+        // TCP keeps retransmitting the shutdown message of the interrupted titan process, which would stop beta's
+        // tasks. Kill the old connections before the partition heals.
         run.host("beta").kill_ssh_sessions();
         heal_partition(run);
     })
@@ -174,9 +183,10 @@ fn titan_interrupted_and_resumed_during_partition() -> FaultCase {
 fn partition_while_output_spills_to_disk() -> FaultCase {
     FaultCase {
         task_script: "seq {} 1000000; echo {} >&2",
-        cleanup: |run| drop(run.host("beta").exec("umount /var/tmp && rmdir ~worker/disk")),
+        after_batch: |run| drop(run.host("beta").exec("umount /var/tmp && rmdir ~worker/disk")),
         ..FaultCase::new(|run| {
-            // The agent needs a real disk to spill to, but the host's temporary directories are all in memory.
+            // The agent needs a real disk for the output that it cannot send, but the host's temporary directories are
+            // all in memory.
             let mount_script =
                 "mkdir -m 1777 ~worker/disk && mount --bind ~worker/disk /var/tmp && stat -f -c %T /var/tmp";
             let fs_type = run.host("beta").exec(mount_script).stdout;
@@ -205,6 +215,7 @@ fn client_network_briefly_down() -> FaultCase {
     FaultCase {
         affected_hosts: &["alpha", "beta"],
         ..FaultCase::new(|run| {
+            // `br0` is the client's interface to all hosts.
             let set_link_state =
                 |state| assert!(run.cluster.testbed.command("ip").args(["link", "set", "br0", state]).status().is_ok());
             set_link_state("down");
@@ -223,9 +234,9 @@ fn slow_link_with_large_results() -> FaultCase {
     FaultCase {
         timeouts: TimeoutProfile::ShortHealthTimeout,
         task_script: "seq {} 20000; echo {} >&2",
-        cleanup: FaultRun::assert_beta_stayed_healthy,
+        after_batch: FaultRun::assert_beta_stayed_healthy,
         ..FaultCase::new(|run| {
-            run.host("beta").limit_bandwidth(1000).expect("the kernel must support tbf");
+            run.host("beta").limit_bandwidth(SLOW_LINK_KBIT_PER_SECOND).expect("the Linux kernel must support tbf");
         })
     }
 }
@@ -244,7 +255,7 @@ fn corrupted_frame_from_host() -> FaultCase {
     }
 }
 
-/// Simulates suspending the client: titan and its ssh clients are frozen, and all hosts are unreachable.
+/// Simulates suspending the client: titan and its `ssh` processes are frozen, and all hosts are unreachable.
 fn suspend_client(run: &mut FaultRun) {
     run.cluster.testbed.client().signal_matching("ssh", Signal::STOP);
     run.cluster.testbed.hosts().iter().for_each(TestHost::partition);
@@ -258,31 +269,31 @@ fn suspend_client(run: &mut FaultRun) {
 
 fn heal_partition(run: &mut FaultRun) {
     run.host("beta").heal_partition();
-    run.restart_recovery_timer_once();
+    run.ensure_recovery_timer_restarted();
 }
 
-fn wait_until_unhealthy(run: &mut FaultRun) {
+fn wait_until_beta_unhealthy(run: &mut FaultRun) {
     run.titan().wait_for_events("beta is UNHEALTHY", |events| events.host_was_in_state("beta", "unhealthy"));
 }
 
 fn drop_inbound_packets_then_heal(run: &mut FaultRun) {
-    run.host("beta").drop_inbound_packets().expect("the kernel must support cls_bpf");
+    run.host("beta").drop_inbound_packets().expect("the Linux kernel must support cls_bpf");
     heal_after_titan_reacts(run);
 }
 
 fn drop_outbound_packets_then_heal(run: &mut FaultRun) {
-    run.host("beta").drop_outbound_packets().expect("the kernel must support cls_bpf");
+    run.host("beta").drop_outbound_packets().expect("the Linux kernel must support cls_bpf");
     heal_after_titan_reacts(run);
 }
 
 /// Waits until titan reacts to a one-way partition, then removes the packet filters.
 fn heal_after_titan_reacts(run: &mut FaultRun) {
     match run.workload {
-        TestWorkload::Command => wait_until_unhealthy(run),
+        TestWorkload::Command => wait_until_beta_unhealthy(run),
         TestWorkload::Kernel => run.wait_for_retries(),
     }
     run.host("beta").clear_packet_filters();
-    run.restart_recovery_timer_once();
+    run.ensure_recovery_timer_restarted();
     run.wait_until_healthy("beta");
 }
 
@@ -293,37 +304,38 @@ fn retransmission_count(run: &FaultRun) -> u32 {
 }
 
 /// Returns a cluster file in which traffic to and from beta is delayed by 100 ms in each direction.
-fn cluster_file_with_latency(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+fn cluster_file_with_latency(cluster: &TestCluster, agent_faults: &str) -> ClusterFileBuilder {
     let address = cluster.testbed.host("beta").address();
     cluster
         .testbed
         .client()
-        .prepend_ssh_config(&format!("Host beta\n    ProxyCommand {WIRE_PROXY} delay 100 {address}:22\n"));
-    ssh_cluster_file(cluster, faults)
+        .prepend_ssh_config(&format!("Host beta\n    ProxyCommand {PROXY_PROGRAM} delay 100 {address}:22\n"));
+    ssh_cluster_file(cluster, agent_faults)
 }
 
 /// Returns a cluster file in which logins to beta block while [`LOGIN_BLOCKER_FILE`] exists.
-fn cluster_file_with_blockable_login(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+fn cluster_file_with_blockable_login(cluster: &TestCluster, agent_faults: &str) -> ClusterFileBuilder {
     let blocker_path = cluster.testbed.client().work_dir().join(LOGIN_BLOCKER_FILE);
     let proxy_command =
-        format!("while test -e {}; do sleep 0.05; done; exec {WIRE_PROXY} delay 50 %h:22", path_str(&blocker_path));
+        format!("while test -e {}; do sleep 0.05; done; exec {PROXY_PROGRAM} delay 50 %h:22", path_str(&blocker_path));
     cluster.testbed.client().prepend_ssh_config(&format!("Host beta\n    ProxyCommand sh -c '{proxy_command}'\n"));
-    ssh_cluster_file(cluster, faults)
+    ssh_cluster_file(cluster, agent_faults)
 }
 
 /// Returns a cluster file that connects to beta through a proxy that can flip a bit.
-fn cluster_file_with_corrupting_proxy(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+fn cluster_file_with_corrupting_proxy(cluster: &TestCluster, agent_faults: &str) -> ClusterFileBuilder {
     let trigger_dir = cluster.testbed.client().work_dir();
-    let args = [WIRE_PROXY, "damage", path_str(&trigger_dir), "ssh", "-oBatchMode=yes", "beta", "exec /bin/sh"];
-    ClusterFileBuilder::new().host("alpha", faults).command_host("beta", &args, faults)
+    let args = [PROXY_PROGRAM, "damage", path_str(&trigger_dir), "ssh", "-oBatchMode=yes", "beta", "exec /bin/sh"];
+    ClusterFileBuilder::new().host("alpha", agent_faults).command_host("beta", &args, agent_faults)
 }
 
 fn path_str(path: &Path) -> &str {
     path.to_str().expect("testbed paths are ASCII")
 }
 
-/// Creates a trigger file and waits until the proxy removes it, which means that the proxy has flipped a bit.
+/// Creates the file `trigger_name`, which makes the proxy flip a bit. Then waits until the proxy has done so and
+/// removed the file.
 fn corrupt_one_bit(run: &mut FaultRun, trigger_name: &str) {
-    let trigger_file = run.cluster.write(trigger_name, "");
-    wait_until(WAIT_TIMEOUT, "a bit is flipped", || !trigger_file.exists());
+    let trigger_path = run.cluster.write(trigger_name, "");
+    wait_until(WAIT_TIMEOUT, "a bit is flipped", || !trigger_path.exists());
 }

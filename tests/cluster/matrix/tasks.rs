@@ -1,4 +1,8 @@
 //! Faults caused by tasks that run out of memory, leave daemons behind, or print large amounts of output.
+//!
+//! The batch runs on the hosts alpha and beta, and the faults affect beta by default. In a task script, `{}` is the
+//! task's value, counted from 1. [`MARKER_DIR`] (`/run/matrix`) is the directory on each host that holds the test's own
+//! files.
 
 use titan_tests::fault_case::batch::MARKER_DIR;
 use titan_tests::fault_case::fault_run::AGENT_PATTERN;
@@ -83,8 +87,9 @@ fn tasks_leak_daemons_then_partition_past_lease() -> FaultCase {
 fn task_floods_stdout() -> FaultCase {
     FaultCase {
         timeouts: TimeoutProfile::ShortHealthTimeout,
+        // Only task 8 prints a large amount of output.
         task_script: "test {} -ne 8 || seq 1 3000000; seq {} 500; echo {} >&2",
-        cleanup: FaultRun::assert_beta_stayed_healthy,
+        after_batch: FaultRun::assert_beta_stayed_healthy,
         ..FaultCase::new(|_| {})
     }
 }
@@ -95,6 +100,7 @@ fn task_exceeds_memory_limit() -> FaultCase {
         is_exclusive: true,
         extra_args: &["--memory", "48M"],
         recovery: ExpectedRecovery::NewAttempt,
+        // All tasks but the first four exceed the limit, until the test creates the file `enough`.
         after_unblock_script: "test {} -le 4 || test -e /run/matrix/enough || { head -c 150M /dev/zero | tail -c 150M | sleep 60; }",
         ..FaultCase::new(exceed_memory_limit_then_retry_failed)
     }
@@ -105,12 +111,13 @@ fn host_out_of_memory() -> FaultCase {
         // Some Linux kernels count OOM kills only machine-wide, so the agents of concurrent tests would see them too.
         is_exclusive: true,
         recovery: ExpectedRecovery::NewAttempt,
+        // Tasks allocate 400 MB only on the host that has the file `small`, which is beta.
         after_unblock_script: "test ! -e /run/matrix/small || { head -c 400M /dev/zero | tail -c 400M >/dev/null || exit; }",
-        cleanup: |run| {
+        after_batch: |run| {
             assert!(
-                run.previous_events.contains("killed by the OOM killer: beta ran out of memory"),
+                run.event_history.contains("killed by the OOM killer: beta ran out of memory"),
                 "{}",
-                run.previous_events
+                run.event_history
             );
             run.host("beta").remove_memory_limit();
         },
@@ -122,8 +129,9 @@ fn host_out_of_memory() -> FaultCase {
     }
 }
 
-/// Simulates the OOM killer by sending SIGKILL to exactly one process of each affected task.
+/// Simulates the OOM killer by sending SIGKILL to exactly one process of each task that is running on beta.
 fn sigkill_affected_tasks(run: &mut FaultRun) {
+    // Each task writes its PID to a file that is named after its value, which is its zero-based ID plus one.
     let pid_files: Vec<String> = run.affected_tasks().iter().map(|task| format!("{MARKER_DIR}/{}", task + 1)).collect();
     let output = run.host("beta").exec(&format!("kill -KILL $(cat {})", pid_files.join(" ")));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -1,5 +1,8 @@
-//! Faults in which titan itself is killed, interrupted, frozen or loses its terminal. The batch is then resumed or
-//! continued.
+//! Faults in which titan itself is killed, interrupted, frozen or loses its terminal. The batch is then resumed with
+//! `titan resume`, or the frozen process is woken with SIGCONT.
+//!
+//! The batch runs on the hosts alpha and beta. The *lease* is how long their agents keep running without contact with
+//! titan. `matrix_tests!` runs each case with shell commands, with kernel tasks (image tiles), or with both.
 
 use std::time::Duration;
 use titan_random::SeededRng;
@@ -70,7 +73,7 @@ fn titan_sigkilled_then_resumed_by_other_version() -> FaultCase {
     FaultCase::new(resume_with_other_version)
 }
 
-/// The other version counts as having different kernels, so the running tiles are retried.
+/// Titan assumes that another version has different built-in kernels, so it retries the running tiles.
 fn titan_sigkilled_then_resumed_by_other_version_reruns_tiles() -> FaultCase {
     FaultCase { recovery: ExpectedRecovery::NewAttempt, ..FaultCase::new(resume_with_other_version) }
 }
@@ -105,8 +108,8 @@ fn titan_frozen_past_lease() -> FaultCase {
         ..FaultCase::new(|run| {
             run.titan().send_signal(Signal::STOP);
             wait_for_lease_expiry(run);
-            // The fault affects both hosts, so blocked tasks could otherwise fill every slot while a retry is still
-            // queued.
+            // Unblock the tasks now. The tasks of both hosts need a retry, and blocked tasks could otherwise fill every
+            // slot while one of those retries is still queued.
             run.unblock_tasks();
             run.titan().send_signal(Signal::CONT);
             run.restart_recovery_timer();
@@ -120,7 +123,7 @@ fn kill_and_resume_repeatedly(run: &mut FaultRun) {
     let mut rng = SeededRng::new(seed);
     for _ in 0..KILL_COUNT {
         // A resumed titan reports at least six events, for two hosts and four running tasks. Killing it after one to
-        // six events therefore covers every phase of the takeover.
+        // six events therefore covers every phase of reconnecting to the hosts and adopting their tasks.
         let event_count = rng.pick(&[1, 2, 3, 4, 5, 6]);
         run.titan()
             .wait_for_events(&format!("titan reports {event_count} events"), |events| events.count() >= event_count);
@@ -137,6 +140,7 @@ fn signal_and_resume(run: &mut FaultRun, signal: Signal, expected_exit_code: i32
 }
 
 fn close_terminal_and_resume(run: &mut FaultRun) {
+    // The original process has no terminal, so replace it with one that has a controlling terminal.
     run.kill_titan();
     let terminal = PseudoTerminal::open();
     let mut command = run.cluster.testbed.command("setsid");

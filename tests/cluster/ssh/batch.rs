@@ -3,7 +3,7 @@
 
 use std::process::Stdio;
 
-use super::{run_titan, start_cluster};
+use super::{NO_FAULTS, run_titan, start_cluster};
 use titan_tests::test_cluster::{
     BLOCKING_SCRIPT, CLEANUP_TIMEOUT, ClusterFileBuilder, SIGKILL_CLEANUP_TIMEOUT, TestCluster,
 };
@@ -22,11 +22,12 @@ fn spawn_blocked_map(cluster: &TestCluster, options: &[&str], script: &str) -> T
     for host in cluster.testbed.hosts() {
         host.exec("mkdir -m 777 /run/tasks");
     }
-    // Only the first task to start on each host skips blocking. The task number cannot identify that task, because a
-    // task whose input has arrived overtakes earlier tasks that are still waiting for theirs.
+    // Only the first task to start on each host can create `/run/tasks/first`, so all later tasks block. The task
+    // number cannot identify that first task, because a task whose input has arrived overtakes earlier tasks that are
+    // still waiting for theirs.
     let script = format!("mkdir /run/tasks/first 2>/dev/null || {BLOCKING_SCRIPT}; {script}");
     let cluster_path = cluster.write_cluster_file(
-        &ClusterFileBuilder::with_hosts(&HOSTS, "").short_lease().scheduler_setting("min_workers = 3"),
+        &ClusterFileBuilder::with_hosts(&HOSTS, NO_FAULTS).short_lease().scheduler_setting("min_workers = 3"),
     );
     let inputs = input_paths();
     let args = ["map", "--cluster", cluster_path.to_str().unwrap(), "-j2", "-v"]
@@ -37,6 +38,8 @@ fn spawn_blocked_map(cluster: &TestCluster, options: &[&str], script: &str) -> T
     let mut process = TestProcess::spawn(cluster.titan_command(args).stdin(Stdio::null()));
     // Each of the three hosts starts one task that completes and two that block.
     process.wait_for_stderr_count(3 + 6, " started on ");
+    // Remove the directory so that it does not count as a leftover. `chmod 0` keeps a task from creating `first` again
+    // during the removal.
     for host in cluster.testbed.hosts() {
         host.exec("chmod 0 /run/tasks && rm -r /run/tasks");
     }
@@ -55,6 +58,8 @@ fn start_cluster_with_inputs() -> Option<TestCluster> {
 fn outputs_survive_agent_crash_partition_and_power_loss() {
     let Some(cluster) = start_cluster_with_inputs() else { return };
     let mut process = spawn_blocked_map(&cluster, &["-i", "{}", "-o", "out/{/}"], "tr a-z A-Z < {} > out/{/}");
+    // Each host fails in a different way: gamma is partitioned temporarily, alpha's agent is killed, and beta loses
+    // power. Only the agent has the argument `watched` in its command line.
     cluster.testbed.host("gamma").partition();
     process.wait_for_stderr("gamma: no heartbeat for");
     cluster.testbed.host("alpha").kill_matching("watched");
@@ -66,8 +71,8 @@ fn outputs_survive_agent_crash_partition_and_power_loss() {
     let outputs = cluster.read_files_in("out");
     assert_eq!(outputs.len(), INPUT_COUNT);
     for input in input_paths() {
-        let name = input.trim_start_matches("in/");
-        assert_eq!(outputs[name], input.to_uppercase().repeat(1_000).into_bytes(), "{input}");
+        let file_name = input.trim_start_matches("in/");
+        assert_eq!(outputs[file_name], input.to_uppercase().repeat(1_000).into_bytes(), "{input}");
     }
     cluster.assert_no_leftovers(SIGKILL_CLEANUP_TIMEOUT);
 }
@@ -75,6 +80,8 @@ fn outputs_survive_agent_crash_partition_and_power_loss() {
 #[test]
 fn non_idempotent_tasks_print_once_despite_host_loss() {
     let Some(cluster) = start_cluster_with_inputs() else { return };
+    // The tasks declare no files, so titan must assume that they have side effects. `--no-stage-check` allows values
+    // that name local files without being declared as inputs.
     let process = spawn_blocked_map(&cluster, &["--no-stage-check", "--results", "results"], "echo {}");
     cluster.testbed.host("beta").power_off();
     cluster.unblock_tasks(&HOSTS);
@@ -86,6 +93,7 @@ fn non_idempotent_tasks_print_once_despite_host_loss() {
     assert_eq!(lines, expected);
 }
 
+/// Three dependent jobs: render six frames, compute a checksum of each frame, and print all checksums.
 const BATCH_FILE: &str = r#"
 [[job]]
 name = "frame"
@@ -113,15 +121,16 @@ fn batch_file_on_three_hosts_matches_local_run() {
     cluster.write("b.toml", BATCH_FILE);
     let local_stdout = run_titan(&cluster, &["batch", "b.toml", "--local"]).assert_exit_code(0).stdout_text();
     assert_eq!(local_stdout.lines().count(), 6);
-    let frames = cluster.read_files_in("frames");
-    let sums = cluster.read_files_in("sums");
+    let local_frames = cluster.read_files_in("frames");
+    let local_sums = cluster.read_files_in("sums");
+    // Delete the local run's outputs, so that the remote run has to produce them again.
     for dir in ["frames", "sums"] {
         std::fs::remove_dir_all(cluster.testbed.client().work_dir().join(dir)).unwrap();
     }
-    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, ""));
+    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, NO_FAULTS));
     let remote_output =
         run_titan(&cluster, &["batch", "b.toml", "--cluster", cluster_path.to_str().unwrap()]).assert_exit_code(0);
     assert_eq!(remote_output.stdout_text(), local_stdout);
-    assert_eq!((cluster.read_files_in("frames"), cluster.read_files_in("sums")), (frames, sums));
+    assert_eq!((cluster.read_files_in("frames"), cluster.read_files_in("sums")), (local_frames, local_sums));
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }

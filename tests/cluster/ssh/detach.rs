@@ -1,54 +1,60 @@
-//! Tests for detached batches, including image and video renders that lose a host midway.
+//! Tests for detached batches, which keep running on their hosts after titan exits. They include image and video
+//! renders that lose a host midway.
 
 use titan_tests::program;
 use titan_tests::test_cluster::{BLOCK_UNTIL_FINISH, BLOCKING_SCRIPT, ClusterFileBuilder, SIGKILL_CLEANUP_TIMEOUT};
 use titan_tests::test_env::ProcessOutput;
 
-use super::{run_titan, start_cluster, wait_for_running_tasks};
+use super::{NO_FAULTS, run_titan, start_cluster, wait_for_running_tasks};
 
 const HOSTS: [&str; 2] = ["alpha", "beta"];
+/// Total number of slots: two on each host.
+const TOTAL_SLOTS: u64 = 4;
 
 #[test]
 fn detached_batch_survives_host_power_loss() {
     let Some(cluster) = start_cluster(2) else { return };
-    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, "").short_lease());
+    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, NO_FAULTS).short_lease());
     let cluster_args = ["--cluster", cluster_path.to_str().unwrap()];
     let script = format!("{BLOCKING_SCRIPT}; echo {{}}");
     let map_args = ["--detach", "-k", "-j2", "-s", &script, ":::", "1", "2", "3", "4", "5", "6", "7", "8", "9"];
     run_titan(&cluster, &[&["map"], &cluster_args[..], &map_args].concat()).assert_exit_code(0);
-    wait_for_running_tasks(&cluster, 4);
+    wait_for_running_tasks(&cluster, TOTAL_SLOTS);
     cluster.testbed.host("beta").power_off();
     cluster.unblock_tasks(&HOSTS);
     let output = run_titan(&cluster, &["attach"]).assert_exit_code(0);
     assert_eq!(output.stdout_text(), "1\n2\n3\n4\n5\n6\n7\n8\n9\n", "{}", output.stderr);
+    // The batch's files remain on beta until the host is back and `titan clean` removes them.
     cluster.testbed.host("beta").power_on();
     run_titan(&cluster, &["clean"]).assert_exit_code(0);
-    cluster.assert_no_leftover_processes(SIGKILL_CLEANUP_TIMEOUT);
+    cluster.assert_no_leftovers_except_client_files(SIGKILL_CLEANUP_TIMEOUT);
 }
 
 #[test]
-fn library_client_detaches_batch_and_later_process_attaches() {
+fn program_embedding_titan_detaches_batch_and_attaches_later() {
     let Some(cluster) = start_cluster(2) else { return };
+    // Two `part` tasks block and then each write a file. The `join` task concatenates the two files.
     let batch_file = format!(
         "[[job]]\nname = 'part'\narray = {{ n = [1, 2] }}\nshell = '{BLOCKING_SCRIPT}; echo {{n}} > part-{{n}}'\noutputs = ['part-{{n}}']\n\
          [[job]]\nname = 'join'\ninputs = [{{ job = 'part' }}]\nshell = 'cat part-* > all'\noutputs = ['all']\n"
     );
     cluster.write("jobs.toml", &batch_file);
-    let run_pipeline = |args: &[&str]| {
+    // `pipeline` is an example program that uses titan as a library. Its `finish` command attaches to the batch.
+    let run_pipeline_example = |args: &[&str]| {
         let mut command = cluster.testbed.command(program::example_path("pipeline"));
         ProcessOutput::from(command.args(args).current_dir(cluster.testbed.client().work_dir()).output().unwrap())
             .assert_exit_code(0)
     };
-    let batch_id = run_pipeline(&["detach", "jobs.toml", "alpha", "beta"]).stdout_text().trim().to_owned();
+    let batch_id = run_pipeline_example(&["detach", "jobs.toml", "alpha", "beta"]).stdout_text().trim().to_owned();
     wait_for_running_tasks(&cluster, 2);
     cluster.unblock_tasks(&HOSTS);
     assert!(
-        run_pipeline(&["finish", &batch_id])
+        run_pipeline_example(&["finish", &batch_id])
             .stdout_text()
             .ends_with("join 1: Completed \nCompleted: 3 of 3 tasks completed\n")
     );
     assert_eq!(std::fs::read_to_string(cluster.testbed.client().work_dir().join("all")).unwrap(), "1\n2\n");
-    cluster.assert_no_leftover_processes(SIGKILL_CLEANUP_TIMEOUT);
+    cluster.assert_no_leftovers_except_client_files(SIGKILL_CLEANUP_TIMEOUT);
 }
 
 #[test]
@@ -68,6 +74,8 @@ fn deep_zoom_image_matches_local_render_after_host_loss() {
     );
 }
 
+/// Renders `render_args` locally to `local_file`, then to `remote_file` in a detached batch during which beta is
+/// powered off. Asserts that the two files are identical.
 fn assert_matches_local_render_after_host_loss(render_args: &[&str], [local_file, remote_file]: [&str; 2]) {
     let Some(cluster) = start_cluster(2) else { return };
     run_titan(&cluster, &[render_args, &["-o", local_file]].concat()).assert_exit_code(0);
@@ -78,13 +86,14 @@ fn assert_matches_local_render_after_host_loss(render_args: &[&str], [local_file
         &[render_args, &["--cluster", cluster_path.to_str().unwrap(), "--detach", "-o", remote_file]].concat(),
     )
     .assert_exit_code(0);
-    wait_for_running_tasks(&cluster, 4);
+    wait_for_running_tasks(&cluster, TOTAL_SLOTS);
     cluster.testbed.host("beta").power_off();
     cluster.unblock_tasks(&HOSTS);
     run_titan(&cluster, &["attach"]).assert_exit_code(0);
-    let read = |name: &str| std::fs::read(cluster.testbed.client().work_dir().join(name)).unwrap();
-    assert!(read(local_file) == read(remote_file));
+    let read_work_file = |name: &str| std::fs::read(cluster.testbed.client().work_dir().join(name)).unwrap();
+    assert!(read_work_file(local_file) == read_work_file(remote_file));
+    // The batch's files remain on beta until the host is back and `titan clean` removes them.
     cluster.testbed.host("beta").power_on();
     run_titan(&cluster, &["clean"]).assert_exit_code(0);
-    cluster.assert_no_leftover_processes(SIGKILL_CLEANUP_TIMEOUT);
+    cluster.assert_no_leftovers_except_client_files(SIGKILL_CLEANUP_TIMEOUT);
 }

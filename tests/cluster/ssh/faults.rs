@@ -1,6 +1,9 @@
 //! Tests that a render completes and cleans up when a host, its network or its agent fails midway.
+//!
+//! A host that misses its heartbeats becomes `unhealthy`. Once titan considers the host's agent lost, the host's state
+//! changes to `restarting`. `BLOCK_UNTIL_FINISH` holds each render midway until the test calls `finish`.
 
-use super::start_cluster;
+use super::{EXIT_NO_USABLE_HOSTS, start_cluster};
 use std::time::Duration;
 use titan_tests::test_cluster::{
     BLOCK_UNTIL_FINISH, BatchProcessOutput, CLEANUP_TIMEOUT, ClusterFileBuilder, SHORT_LEASE,
@@ -9,13 +12,13 @@ use titan_tests::testbed::{self, Signal, wait_until};
 
 const TWO_HOSTS: [&str; 2] = ["alpha", "beta"];
 const THREE_HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
-/// Substring of every agent's command line.
+/// Substring of the agent's command line that identifies the agent among a host's processes.
 const AGENT_PATTERN: &str = " watched";
 /// Time limit for a disconnected host to clean up. It includes the lease, because cleanup starts only when the lease
 /// expires.
 const LEASE_CLEANUP_TIMEOUT: Duration = SHORT_LEASE.saturating_add(CLEANUP_TIMEOUT);
 
-/// Returns `true` if a tile that started on `host` was restarted and completed on another host.
+/// Returns `true` if a tile that started on `host` did not complete there, and was started again.
 fn has_reassigned_tile(output: &BatchProcessOutput, host: &str) -> bool {
     let completed_on_host = output.events.tasks_completed_on(host);
     output
@@ -57,6 +60,7 @@ fn host_resumes_after_brief_partition() {
     let completed_before = process.events().tasks_completed_on("beta").len();
     cluster.testbed.host("beta").heal_partition();
     cluster.unblock_tasks(&["beta"]);
+    // beta has two slots, so more than two further completions show that it is receiving new tiles.
     process.wait_for_events("beta completes more tiles", |events| {
         events.tasks_completed_on("beta").len() > completed_before + 2
     });
@@ -75,6 +79,7 @@ fn killed_agent_is_restarted() {
     assert_eq!(cluster.testbed.host("beta").kill_matching(AGENT_PATTERN).len(), 1, "each host should run one agent");
     process.wait_for_events("beta is lost", |events| events.host_was_in_state("beta", "restarting"));
     cluster.unblock_tasks(&["beta"]);
+    // beta has two slots, so more than two further completions show that it is receiving new tiles.
     process.wait_for_events("beta completes more tiles", |events| {
         events.tasks_completed_on("beta").len() > completed_before + 2
     });
@@ -106,7 +111,8 @@ fn tiles_are_reassigned_when_sshd_stops_permanently() {
 #[test]
 fn thawed_agent_causes_no_duplicate_completions() {
     let Some(cluster) = start_cluster(2) else { return };
-    // The last tile is blocked separately, so that alpha cannot finish the batch while beta is frozen.
+    // All tiles block until `unblock_tasks` creates `/etc/ssh/finish`. The last tile, 63, also waits for
+    // `/etc/ssh/last`, so that alpha cannot finish the batch while beta is frozen.
     let faults = "block:0..:/etc/ssh/finish,block:63:/etc/ssh/last";
     let mut process = cluster.spawn_render(&ClusterFileBuilder::with_hosts(&TWO_HOSTS, faults).short_health_timeout());
     process.wait_for_events("beta runs two tiles", |events| events.tasks_running_on("beta").len() == 2);
@@ -121,6 +127,7 @@ fn thawed_agent_causes_no_duplicate_completions() {
     });
     host.thaw_matching(AGENT_PATTERN);
     process.wait_for_events("beta is healthy again", |events| events.is_healthy("beta"));
+    // Unblock the last tile. `assert_render_succeeded` checks that each tile completed exactly once.
     cluster.testbed.hosts().iter().for_each(|host| std::fs::write(host.etc_ssh_dir().join("last"), "").unwrap());
     let output = process.finish();
     output.assert_render_succeeded();
@@ -138,6 +145,7 @@ fn stale_agent_exits_when_thawed() {
     let frozen_pid = host.freeze_matching(AGENT_PATTERN)[0].pid;
     process.wait_for_events("beta is lost", |events| events.host_was_in_state("beta", "restarting"));
     process.wait_for_events("a new agent is running on beta", |events| events.is_healthy("beta"));
+    // Thaw the old agent. The leftover check below fails unless that agent exits.
     host.exec(&format!("kill -{} {frozen_pid}", Signal::CONT.as_raw()));
     let output = process.finish();
     output.assert_render_succeeded();
@@ -158,7 +166,7 @@ fn losing_all_hosts_fails_with_one_error_per_host() {
     host.stop_sshd();
     host.kill_ssh_sessions();
     let output = process.finish();
-    output.assert_exit_code(3);
+    output.assert_exit_code(EXIT_NO_USABLE_HOSTS);
     assert_eq!(output.image, None);
     let messages = output.events.messages();
     let (_, host_errors) =
@@ -167,16 +175,17 @@ fn losing_all_hosts_fails_with_one_error_per_host() {
         let lines: Vec<&str> = host_errors.lines().filter(|line| line.starts_with(&format!("  {host}: "))).collect();
         assert!(lines.len() == 1 && lines[0].contains(reason), "{host_errors}");
     }
-    assert_eq!(output.summary["exit_code"], 3, "{}", output.summary);
+    assert_eq!(output.summary["exit_code"], EXIT_NO_USABLE_HOSTS, "{}", output.summary);
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }
 
 #[test]
-fn batch_finishes_after_client_sleeps_past_lease() {
+fn batch_finishes_after_client_is_suspended_past_lease() {
     let Some(cluster) = start_cluster(2) else { return };
     let mut process =
         cluster.spawn_render(&ClusterFileBuilder::with_hosts(&TWO_HOSTS, BLOCK_UNTIL_FINISH).short_lease());
     process.wait_until_midway(&TWO_HOSTS);
+    // Stopping titan simulates a suspended laptop. The agents exit when their leases expire.
     process.send_signal(Signal::STOP);
     let host_process_count = || cluster.testbed.hosts().iter().flat_map(testbed::TestHost::processes).count();
     wait_until(LEASE_CLEANUP_TIMEOUT, "the agents have exited", || host_process_count() == 0);

@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use super::{run_map, run_titan, start_cluster};
+use super::{EXIT_USAGE_ERROR, run_map, run_titan, start_cluster};
 use titan_tests::test_cluster::CLEANUP_TIMEOUT;
 
 const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
@@ -11,11 +11,12 @@ const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 #[test]
 fn output_files_from_three_hosts_match_local_run() {
     let Some(cluster) = start_cluster(3) else { return };
-    let names: Vec<String> = (0..12).map(|number| format!("in/{number} it's.txt")).collect();
-    for name in &names {
-        cluster.write(name, &name.repeat(1_000));
+    // The space and the apostrophe test the quoting of file names.
+    let input_paths: Vec<String> = (0..12).map(|number| format!("in/{number} it's.txt")).collect();
+    for input_path in &input_paths {
+        cluster.write(input_path, &input_path.repeat(1_000));
     }
-    let values = names.iter().map(String::as_str);
+    let values = input_paths.iter().map(String::as_str);
     let script = "tr a-z A-Z < {} > out/{/}; cksum < out/{/}";
     let options = ["-k", "-i", "{}", "-o", "out/{/}", "-s", script, ":::"];
     let args: Vec<&str> = options.into_iter().chain(values).collect();
@@ -32,11 +33,13 @@ fn output_files_from_three_hosts_match_local_run() {
 fn input_is_uploaded_once_and_cached_across_batches() {
     let Some(cluster) = start_cluster(1) else { return };
     cluster.write("data", &"0123456789abcdef".repeat(1 << 16));
+    // Two batches of three tasks use the same file, which must result in one entry in the host's cache (`blobs`).
+    // `-n0` runs one task per value without appending the value to the command.
     let args = ["-n0", "--base", "data", "-i", "data", "wc", "-c", "data", ":::", "1", "2", "3"];
     for _ in 0..2 {
         assert_eq!(run_map(&cluster, &["alpha"], &args).assert_exit_code(0).stdout_text(), "1048576 data\n".repeat(3));
-        let blob_count = cluster.testbed.host("alpha").exec("ls /home/worker/.cache/titan/blobs/* | wc -l");
-        assert_eq!(String::from_utf8_lossy(&blob_count.stdout).trim(), "1");
+        let count_output = cluster.testbed.host("alpha").exec("ls /home/worker/.cache/titan/blobs/* | wc -l");
+        assert_eq!(String::from_utf8_lossy(&count_output.stdout).trim(), "1");
     }
     // Titan must detect a corrupted cache entry and upload the file again.
     let corruption_script = "for f in /home/worker/.cache/titan/blobs/*/*; do printf X | dd of=$f conv=notrunc; done";
@@ -53,13 +56,15 @@ fn undeclared_input_is_reported_before_tasks_start() {
     let script_path = cluster.write("x.sh", "#!/bin/sh\ncat \"$1\"\n");
     std::fs::set_permissions(&script_path, PermissionsExt::from_mode(0o755)).unwrap();
     let map_on_alpha = |args: &[&str]| run_map(&cluster, &["alpha"], args);
-    let error_text = "is a local file, but tasks run on alpha: add";
+    let common_message = "is a local file, but tasks run on alpha: add";
+    // Both a value and a program are rejected if they name a local file that would not be uploaded.
     map_on_alpha(&["cat", ":::", "a.mov"])
-        .assert_exit_code(2)
-        .assert_stderr_contains(&format!("'a.mov' {error_text} -i {{}} to upload the file, or --sync"));
+        .assert_exit_code(EXIT_USAGE_ERROR)
+        .assert_stderr_contains(&format!("'a.mov' {common_message} -i {{}} to upload the file, or --sync"));
     map_on_alpha(&["-i", "{}", "./x.sh", ":::", "a.mov"])
-        .assert_exit_code(2)
-        .assert_stderr_contains(&format!("'./x.sh' {error_text} --base ./x.sh"));
+        .assert_exit_code(EXIT_USAGE_ERROR)
+        .assert_stderr_contains(&format!("'./x.sh' {common_message} --base ./x.sh"));
+    // The batch runs once both files are declared, or if `--no-stage-check` disables the check.
     assert_eq!(
         map_on_alpha(&["-i", "{}", "--base", "./x.sh", "./x.sh", ":::", "a.mov"]).assert_exit_code(0).stdout_text(),
         "x"
@@ -75,9 +80,11 @@ fn undeclared_input_is_reported_before_tasks_start() {
 fn full_disk_reassigns_tasks_or_fails_without_other_hosts() {
     let Some(cluster) = start_cluster(2) else { return };
     cluster.write("large", &"x".repeat(8 << 20));
+    // The 8 MiB input does not fit in alpha's 1 MiB `/tmp`, so all tasks must run on beta.
     cluster.testbed.host("alpha").exec("mount -t tmpfs -o size=1m none /tmp");
     let args = ["-n0", "-j1", "-i", "large", "-s", "echo $TITAN_HOST", ":::", "1", "2", "3", "4"];
     assert_eq!(run_map(&cluster, &["alpha", "beta"], &args).assert_exit_code(0).stdout_text(), "beta\n".repeat(4));
+    // With alpha as the only host, the task fails.
     let args = ["-n0", "-i", "large", "true", ":::", "1"];
     run_map(&cluster, &["alpha"], &args).assert_exit_code(1).assert_stderr_contains("No space left on device");
 }

@@ -1,6 +1,7 @@
-//! Tests for `titan hosts`, `titan init`, and the syntax for selecting hosts.
+//! Tests for `titan hosts`, which probes each host by logging in to it, for `titan init`, and for the syntax of the
+//! host option `-S`.
 
-use super::{run_titan, start_cluster, start_cluster_with};
+use super::{EXIT_NO_USABLE_HOSTS, EXIT_USAGE_ERROR, NO_FAULTS, run_titan, start_cluster, start_cluster_with};
 use std::fs;
 use std::process::Stdio;
 use std::time::Instant;
@@ -10,7 +11,8 @@ use titan_tests::test_cluster::{
 use titan_tests::test_env::{TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::{HostSpec, Signal, wait_until};
 
-/// Starts a cluster in which alpha works, beta refuses key authentication, and gamma is powered off.
+/// Starts a cluster in which beta refuses key authentication and gamma is powered off. Only alpha is usable, although
+/// its shell prints messages at login.
 fn start_partly_unusable_cluster() -> Option<TestCluster> {
     start_cluster_with([
         HostSpec::new("alpha").noisy_rc_files(),
@@ -35,6 +37,7 @@ fn hosts_prints_table_without_uploading_agent() {
     cluster.assert_hosts_untouched();
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 
+    // A render on alpha uploads the agent, so the table then shows it as cached on alpha only.
     cluster.spawn_render_with_args(&["-S", "alpha"]).finish().assert_render_succeeded();
     let table = run_hosts().stdout_text();
     assert!(table.lines().nth(1).is_some_and(|line| line.ends_with("  cached")), "{table}");
@@ -45,12 +48,14 @@ fn hosts_prints_table_without_uploading_agent() {
 fn hosts_reports_same_status_in_json_and_table() {
     let Some(cluster) = start_partly_unusable_cluster() else { return };
     let cluster_path = cluster.write_cluster_file(
-        &ClusterFileBuilder::with_hosts(&["alpha", "beta", "gamma"], "").ssh_setting("connect_timeout = '5s'"),
+        &ClusterFileBuilder::with_hosts(&["alpha", "beta", "gamma"], NO_FAULTS).ssh_setting("connect_timeout = '5s'"),
     );
     let cluster_path = cluster_path.to_str().unwrap();
+    // `titan hosts` exits with code 1 if only some of the hosts are usable.
     let output = run_titan(&cluster, &["hosts", "--json", "--cluster", cluster_path]).assert_exit_code(1);
     assert_eq!(output.stderr, "");
     let report = output.single_json_object();
+    // The `titan` key holds the version of the JSON format.
     assert_eq!((&report["titan"], &report["type"]), (&1.into(), &"hosts".into()));
     let hosts = report["hosts"].as_array().unwrap();
     assert_eq!(hosts.iter().map(|host| &host["host"]).collect::<Vec<_>>(), ["alpha", "beta", "gamma"]);
@@ -65,7 +70,8 @@ fn hosts_reports_same_status_in_json_and_table() {
     let table = run_titan(&cluster, &["hosts", "--cluster", cluster_path]).stdout_text();
     assert!(table.lines().nth(1).is_some_and(|line| line.starts_with("alpha ")), "{table}");
     assert!(table.contains("beta: authentication failed") && table.contains("gamma: connection timed out"), "{table}");
-    run_titan(&cluster, &["hosts", "-S", "beta,nobody"]).assert_exit_code(3);
+    // Neither beta nor the unknown host `nobody` is usable.
+    run_titan(&cluster, &["hosts", "-S", "beta,nobody"]).assert_exit_code(EXIT_NO_USABLE_HOSTS);
     cluster.assert_hosts_untouched();
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }
@@ -81,9 +87,10 @@ fn init_writes_cluster_file_used_by_later_commands() {
 
     run_titan(&cluster, &["hosts"]).assert_exit_code(0).assert_stderr_contains("cluster.toml");
     // `titan init` never overwrites an existing file.
-    run_titan(&cluster, &["init", "alpha"]).assert_exit_code(2);
+    run_titan(&cluster, &["init", "alpha"]).assert_exit_code(EXIT_USAGE_ERROR);
     assert_eq!(fs::read_to_string(&cluster_path).unwrap(), original_contents);
 
+    // Without host options, a render uses the hosts in the new cluster file.
     let no_args: [&str; 0] = [];
     let output = cluster.spawn_render_with_args(&no_args).finish();
     output.assert_render_succeeded();
@@ -97,9 +104,11 @@ fn host_argument_accepts_user_port_and_slots() {
     let output = cluster.spawn_render_with_args(&["-S", "alpha,beta"]).finish();
     output.assert_render_succeeded();
     assert_eq!(output.summary["hosts"].as_array().unwrap().len(), 2, "{}", output.summary);
+    // The testbed's login account is `worker`, and 10.213.1.2 is beta's address.
     cluster.spawn_render_with_args(&["-S", "worker@alpha:22", "-S", "10.213.1.2"]).finish().assert_render_succeeded();
 
-    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&["alpha", "beta"], ""));
+    // `1/alpha` selects only alpha from the cluster file, and limits it to one slot.
+    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&["alpha", "beta"], NO_FAULTS));
     let cluster_path = cluster_path.to_str().unwrap();
     let output = cluster.spawn_render_with_args(&["-S", "1/alpha", "--cluster", cluster_path]).finish();
     output.assert_render_succeeded();
@@ -109,7 +118,7 @@ fn host_argument_accepts_user_port_and_slots() {
 
     // The error for a misspelled host suggests the closest name.
     run_titan(&cluster, &["hosts", "-S", "alfa", "--cluster", cluster_path])
-        .assert_exit_code(2)
+        .assert_exit_code(EXIT_USAGE_ERROR)
         .assert_stderr_contains("alfa")
         .assert_stderr_contains("alpha");
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
@@ -138,8 +147,9 @@ fn interrupted_probe_leaves_no_leftovers() {
 fn next_run_removes_leftovers_of_killed_probe() {
     let Some(cluster) = start_partly_unusable_cluster() else { return };
     let process = spawn_hanging_probe(&cluster);
+    // Dropping the process kills it with SIGKILL.
     drop(process);
-    cluster.assert_no_leftover_processes(SIGKILL_CLEANUP_TIMEOUT);
+    cluster.assert_no_leftovers_except_client_files(SIGKILL_CLEANUP_TIMEOUT);
     cluster.spawn_render_with_args(&["-S", "alpha"]).finish().assert_render_succeeded();
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }

@@ -1,7 +1,7 @@
 //! Tests for logging in to hosts: every login shell with its rc files, jump hosts, and the error and hint for each kind
 //! of login failure.
 
-use super::{start_cluster_with, start_testbed, start_testbed_with};
+use super::{EXIT_NO_USABLE_HOSTS, NO_FAULTS, start_cluster_with, start_testbed, start_testbed_with};
 use titan_tests::test_cluster::{
     BLOCK_UNTIL_FINISH, CLEANUP_TIMEOUT, ClusterFileBuilder, TestCluster, reference_image,
 };
@@ -16,19 +16,23 @@ fn start_cluster_with_failing_logins() -> Option<TestCluster> {
         HostSpec::new("unknown"),
         HostSpec::new("changed"),
         HostSpec::new("silent").without_sshd(),
+        // Connections to `hole` time out, because its packets are dropped.
         HostSpec::new("hole").powered_off(),
+        // The shell on `swallow` exits in its rc file, before it runs titan's command.
         HostSpec::new("swallow").home_file(".bashrc", "exec true\n"),
     ])?;
-    let known_hosts = testbed.client().ssh_dir().join("known_hosts");
-    let contents = std::fs::read_to_string(&known_hosts).unwrap();
+    // Make the client forget the key of `unknown`, and give `changed` a key that differs from the recorded one.
+    let known_hosts_path = testbed.client().ssh_dir().join("known_hosts");
+    let contents = std::fs::read_to_string(&known_hosts_path).unwrap();
     let filtered_contents: String =
         contents.lines().filter(|line| !line.starts_with("unknown")).map(|line| format!("{line}\n")).collect();
-    std::fs::write(&known_hosts, filtered_contents).unwrap();
+    std::fs::write(&known_hosts_path, filtered_contents).unwrap();
     testbed.host("changed").change_host_key();
     Some(TestCluster::with_testbed(testbed))
 }
 
-/// The expected login failures, as `(host, reason, hint)`.
+/// The expected login failures, as `(host, start of the reason, part of the hint)`. The testbed has no host named
+/// `nobody`.
 const LOGIN_FAILURES: [(&str, &str, &str); 8] = [
     ("nologin", "the account has no login shell", "chsh"),
     ("password", "authentication failed", "ssh-copy-id password"),
@@ -62,7 +66,7 @@ fn failed_logins_are_reported_with_reason_and_hint() {
     let Some(cluster) = start_cluster_with_failing_logins() else { return };
     let failing_hosts = LOGIN_FAILURES.map(|(host, ..)| host);
     // The failing hosts are skipped as long as one host works.
-    let cluster_file = ClusterFileBuilder::with_hosts(&failing_hosts, "").host("good", BLOCK_UNTIL_FINISH);
+    let cluster_file = ClusterFileBuilder::with_hosts(&failing_hosts, NO_FAULTS).host("good", BLOCK_UNTIL_FINISH);
     let output = cluster.render_with_hosts_down(&cluster_file, &failing_hosts);
     output.assert_render_succeeded();
     assert_eq!(output.host_summary("good")["completed"], reference_image::TILE_COUNT);
@@ -73,8 +77,8 @@ fn failed_logins_are_reported_with_reason_and_hint() {
     }
 
     // Without a working host, the batch fails.
-    let output = cluster.render(&ClusterFileBuilder::with_hosts(&failing_hosts, ""));
-    output.assert_exit_code(3);
+    let output = cluster.render(&ClusterFileBuilder::with_hosts(&failing_hosts, NO_FAULTS));
+    output.assert_exit_code(EXIT_NO_USABLE_HOSTS);
     assert_eq!(output.image, None);
     let messages = output.events.messages();
     let (_, host_errors) = messages.split_once("error: no usable workers:\n").unwrap_or_else(|| panic!("{messages}"));
@@ -88,6 +92,7 @@ fn failed_logins_are_reported_with_reason_and_hint() {
 
 #[test]
 fn login_dropped_by_max_startups_is_retried() {
+    // sshd drops new connections while two are still unauthenticated. Six aliases of that host log in concurrently.
     let Some(testbed) = start_testbed_with([HostSpec::new("alpha").sshd_option("MaxStartups 2:100:2")]) else { return };
     let aliases = ["a1", "a2", "a3", "a4", "a5", "a6"];
     let address = testbed.host("alpha").address();
@@ -106,7 +111,7 @@ fn host_behind_jump_host_works() {
     let Some(testbed) = start_testbed(2) else { return };
     testbed.client().prepend_ssh_config("Host beta\n    ProxyJump alpha\n");
     let cluster = TestCluster::with_testbed(testbed);
-    let output = cluster.render(&ClusterFileBuilder::with_hosts(&["beta"], ""));
+    let output = cluster.render(&ClusterFileBuilder::with_hosts(&["beta"], NO_FAULTS));
     output.assert_render_succeeded();
     assert_eq!(output.host_summary("beta")["completed"], reference_image::TILE_COUNT);
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
@@ -121,6 +126,8 @@ fn login_failure_through_jump_host_reports_root_cause() {
         HostSpec::new("delta"),
     ];
     let Some(testbed) = start_testbed_with(specs) else { return };
+    // The jump host alpha works, but its target beta refuses connections. The jump host gamma refuses the login, so
+    // its target delta is never contacted.
     testbed.client().prepend_ssh_config("Host beta\n    ProxyJump alpha\nHost delta\n    ProxyJump gamma\n");
     let cluster = TestCluster::with_testbed(testbed);
     let output = cluster.render_with_hosts_down(

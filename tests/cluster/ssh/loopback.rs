@@ -1,5 +1,6 @@
 //! Tests that use an sshd on a loopback port, so they can run without root.
 
+use super::NO_FAULTS;
 use std::path::Path;
 use std::time::Duration;
 use titan_tests::program::titan_path;
@@ -17,6 +18,7 @@ fn is_allowed_leftover(path: &Path) -> bool {
         || path.ancestors().any(|dir| dir.ends_with("titan/batches"))
 }
 
+/// Starts rendering the reference image on the loopback host. `faults` lists the faults to inject into its agent.
 fn spawn_render(sshd: &LoopbackSshd, faults: &str) -> BatchProcess {
     let work_dir = sshd.client_dirs().work_dir();
     let cluster_path = work_dir.join("cluster.toml");
@@ -36,12 +38,12 @@ fn render_matches_local_run_and_uploads_agent_once() {
     }
     let sshd = LoopbackSshd::start();
     let baseline = TestbedSnapshot::capture(&sshd);
-    let first = spawn_render(&sshd, "").finish();
-    first.assert_render_succeeded();
-    assert!(first.host_summary(LOOPBACK_HOST)["sent_bytes"].as_u64() > Some(0), "{}", first.summary);
-    let second = spawn_render(&sshd, "").finish();
-    second.assert_render_succeeded();
-    assert_eq!(second.host_summary(LOOPBACK_HOST)["sent_bytes"], 0, "{}", second.summary);
+    let first_run = spawn_render(&sshd, NO_FAULTS).finish();
+    first_run.assert_render_succeeded();
+    assert!(first_run.host_summary(LOOPBACK_HOST)["sent_bytes"].as_u64() > Some(0), "{}", first_run.summary);
+    let second_run = spawn_render(&sshd, NO_FAULTS).finish();
+    second_run.assert_render_succeeded();
+    assert_eq!(second_run.host_summary(LOOPBACK_HOST)["sent_bytes"], 0, "{}", second_run.summary);
     baseline.assert_restored(&sshd, Duration::from_secs(10), is_allowed_leftover);
 }
 
@@ -71,5 +73,6 @@ fn hosts_command_creates_no_files() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{stdout}{stderr}");
     assert!(stdout.lines().nth(1).is_some_and(|line| line.starts_with(LOOPBACK_HOST)), "{stdout}");
+    // No path is exempt from this check, not even the agent cache.
     baseline.assert_restored(&sshd, Duration::from_secs(10), |_| false);
 }

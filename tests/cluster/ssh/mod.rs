@@ -1,4 +1,8 @@
-//! End-to-end tests that run titan against real sshd servers. Each host has its own network namespace.
+//! End-to-end tests that run titan against real sshd servers.
+//!
+//! The tests use a [`Testbed`]: a private network of simulated SSH hosts, plus a client machine on which titan runs.
+//! Default hosts are named alpha, beta, gamma and so on. A [`TestCluster`] wraps a testbed with helpers that run titan
+//! and check for leftover processes and files.
 
 mod advertise;
 mod batch;
@@ -33,6 +37,13 @@ use titan_tests::test_cluster::{ClusterFileBuilder, TestCluster};
 use titan_tests::test_env::{ProcessOutput, WAIT_TIMEOUT};
 use titan_tests::testbed::{HostSpec, Testbed, should_skip, wait_until};
 
+/// An empty list of faults to inject into a host's agent.
+const NO_FAULTS: &str = "";
+/// Titan's exit code for an invalid argument or a refused request.
+const EXIT_USAGE_ERROR: i32 = 2;
+/// Titan's exit code if no host can run tasks.
+const EXIT_NO_USABLE_HOSTS: i32 = 3;
+
 /// Starts a testbed with `host_count` default hosts.
 ///
 /// Returns `None` if this machine cannot run a testbed. In that case, the test is reported as skipped.
@@ -62,23 +73,24 @@ fn run_titan(cluster: &TestCluster, args: &[&str]) -> ProcessOutput {
 
 /// Runs `titan map` on `hosts` and waits for it to exit.
 fn run_map(cluster: &TestCluster, hosts: &[&str], args: &[&str]) -> ProcessOutput {
-    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(hosts, ""));
+    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(hosts, NO_FAULTS));
     run_titan(cluster, &[&["map", "--cluster", cluster_path.to_str().unwrap()], args].concat())
 }
 
-/// Waits until the most recent batch has exactly `running` running tasks.
+/// Waits until the most recent batch has exactly `running_count` running tasks.
 #[track_caller]
-fn wait_for_running_tasks(cluster: &TestCluster, running: u64) {
-    wait_for_completed_and_running(cluster, 0, running);
+fn wait_for_running_tasks(cluster: &TestCluster, running_count: u64) {
+    wait_for_completed_and_running(cluster, 0, running_count);
 }
 
-/// Waits until the most recent batch has at least `completed` completed tasks and exactly `running` running tasks.
+/// Waits until the most recent batch has at least `completed_count` completed tasks and exactly `running_count` running
+/// tasks.
 #[track_caller]
-fn wait_for_completed_and_running(cluster: &TestCluster, completed: u64, running: u64) {
-    wait_until(WAIT_TIMEOUT, &format!("{completed} tasks are completed and {running} running"), || {
+fn wait_for_completed_and_running(cluster: &TestCluster, completed_count: u64, running_count: u64) {
+    wait_until(WAIT_TIMEOUT, &format!("{completed_count} tasks are completed and {running_count} running"), || {
         let status = run_titan(cluster, &["status", "--json"]).json_lines();
         status.first().is_some_and(|batch| {
-            batch["tasks"]["completed"].as_u64() >= Some(completed) && batch["tasks"]["running"] == running
+            batch["tasks"]["completed"].as_u64() >= Some(completed_count) && batch["tasks"]["running"] == running_count
         })
     });
 }

@@ -15,8 +15,9 @@ use super::{run_titan, start_cluster_with};
 const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 const SWEEP_ARGS: &str = "--sync --venv --gpus 1 python train.py --lr {} ::: 0.1 0.01 0.001";
 
-/// Training script that runs two steps and saves a checkpoint between them. After the checkpoint, it blocks for as long
-/// as `~/hold` exists.
+/// Training script that runs two steps and saves a checkpoint between them. It prints `resumed` if it finds the
+/// checkpoint of an earlier attempt. If `~/hold` exists after the first step, the script writes to that file and blocks
+/// until the file is removed.
 const TRAIN_SCRIPT: &str = r#"import os, pathlib, sys, time
 import numpy as np
 from model import step
@@ -44,13 +45,16 @@ checkpoint.unlink()
 /// A Python project on the client of a three-host cluster.
 struct SweepProject {
     cluster: TestCluster,
-    /// The hash of each result file from a run without Titan, keyed by path.
+    /// The hash of each result file from a direct run without titan, keyed by path.
     expected_hashes: BTreeMap<String, String>,
 }
 
 impl SweepProject {
+    /// Starts the cluster, creates the project, and runs the sweep directly to record the expected results. Returns
+    /// `None` if the test is skipped.
     fn new() -> Option<Self> {
         let wheel_dir = numpy_wheel_dir().filter(|_| has_programs(&["uv", "git"]))?;
+        // A fake `nvidia-smi` on each host's `PATH` makes titan detect GPUs.
         let cluster =
             start_cluster_with(HOSTS.map(|name| HostSpec::new(name).home_file("bin/nvidia-smi", NVIDIA_SMI)))?;
         cluster
@@ -61,14 +65,15 @@ impl SweepProject {
         let path_setting = "env = { PATH = '/home/worker/bin:/usr/bin:/bin' }";
         let host_tables = HOSTS.map(|name| format!("[[host]]\nssh = '{name}'\nslots = 1\n{path_setting}\n")).concat();
         cluster.write("cluster.toml", &(ClusterFileBuilder::new().short_lease().to_toml() + &host_tables));
-        let uv_table =
+        let uv_settings =
             format!("[tool.uv]\nno-index = true\nfind-links = ['{}']\npython-downloads = 'never'", wheel_dir.display());
         cluster.write(
             "pyproject.toml",
-            &format!("[project]\nname = 'sweep'\nversion = '1'\ndependencies = ['numpy']\n{uv_table}"),
+            &format!("[project]\nname = 'sweep'\nversion = '1'\ndependencies = ['numpy']\n{uv_settings}"),
         );
         cluster.write("model/__init__.py", "def step(weights, rate):\n    return weights - rate * (weights - 1)\n");
         cluster.write("train.py", TRAIN_SCRIPT);
+        // Git ignores `.env` and the old result, so titan must not upload them.
         cluster.write(".gitignore", ".env\n.venv\nresults/\n__pycache__\n");
         cluster.write(".env", "TOKEN=secret");
         cluster.write("results/old/weights.npy", "old");
@@ -76,11 +81,13 @@ impl SweepProject {
         project.run_sh("git init -q && uv sync -q --python /usr/bin/python3 && git add .");
         project.run_sh("for lr in 0.1 0.01 0.001; do LOCAL_RUN=1 CUDA_VISIBLE_DEVICES=0 .venv/bin/python train.py --lr $lr || exit; done");
         project.expected_hashes = project.result_hashes();
+        // Each of the three runs writes a weights file and a symlink. The seventh file is the old result.
         assert_eq!(project.expected_hashes.len(), 7);
         project.run_sh("rm -r results/0.*");
         Some(project)
     }
 
+    /// Runs a shell script in the project directory, asserts that it succeeds, and returns its stdout.
     fn run_sh(&self, script: &str) -> String {
         let mut shell = self.cluster.testbed.command("sh");
         ProcessOutput::from(
@@ -95,7 +102,7 @@ impl SweepProject {
         hashes
             .lines()
             .filter_map(|line| line.split_once("  "))
-            .map(|(hash, name)| (name.to_owned(), hash.to_owned()))
+            .map(|(hash, path)| (path.to_owned(), hash.to_owned()))
             .collect()
     }
 
@@ -108,6 +115,7 @@ impl SweepProject {
         let hosts = self.cluster.testbed.hosts();
         hosts.iter().for_each(|host| assert!(host.exec_as_worker("touch hold").status.success()));
         let process = TestProcess::spawn(&mut self.map_command(options));
+        // A blocked task writes to `hold`, which makes the file non-empty.
         wait_until(WAIT_TIMEOUT, "a task is blocked on each host", || {
             hosts.iter().all(|host| host.exec_as_worker("test -s hold").status.success())
         });
@@ -130,11 +138,13 @@ fn sweep_matches_direct_run_attached_and_detached() {
         .assert_stderr_contains("leaving out .env, .git/, .venv/, results/")
         .assert_stderr_count(3, "installing the packages of uv.lock");
     assert_eq!(project.result_hashes(), project.expected_hashes);
+    // The script's absolute symlink arrives as a relative one, and Git sees no change besides the staged files.
     assert_eq!(
         project.run_sh("readlink results/0.1/latest; git status --porcelain | grep -v '^A '; true"),
         "weights.npy\n"
     );
 
+    // Repeat the sweep as a detached batch. The hosts reuse the Python environments from the first batch.
     project.run_sh("rm -r results/0.*");
     TestProcess::spawn(&mut project.map_command("--detach"))
         .wait()
@@ -142,9 +152,10 @@ fn sweep_matches_direct_run_attached_and_detached() {
         .assert_stderr_excludes("installing");
     run_titan(&project.cluster, &["attach"]).assert_exit_code(0);
     assert_eq!(project.result_hashes(), project.expected_hashes);
-    project.cluster.assert_no_leftover_processes(CLEANUP_TIMEOUT);
-    // `/tmp` on the hosts is a tmpfs, so titan copies the project into each host's cache instead. The copies remain
-    // there for the next batch.
+    project.cluster.assert_no_leftovers_except_client_files(CLEANUP_TIMEOUT);
+    // `/tmp` on the hosts is a tmpfs, so titan puts its copies of the project in each host's cache instead, unless the
+    // whole testbed is on a tmpfs too. The copies remain there for the next batch, but the scratch directories must be
+    // gone.
     let list_cache_dirs = |host: &TestHost| {
         String::from_utf8(host.exec_as_worker("ls -d .cache/titan/titan-* .cache/titan/projects").stdout).unwrap()
     };
@@ -158,6 +169,7 @@ fn sweep_survives_host_loss() {
     let Some(project) = SweepProject::new() else { return };
     let process = project.spawn_blocked_sweep("");
     project.power_off_beta_and_unblock_others();
+    // Without `--checkpoint`, beta's task starts over on another host, so no task prints `resumed`.
     assert_eq!(process.wait().assert_exit_code(0).stdout_text(), "");
     assert_eq!(project.result_hashes(), project.expected_hashes);
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use super::{run_titan, start_cluster};
+use super::{NO_FAULTS, run_titan, start_cluster};
 use titan_prerequisites::has_programs;
 use titan_tests::test_cluster::{CLEANUP_TIMEOUT, ClusterFileBuilder, SIGKILL_CLEANUP_TIMEOUT, TestCluster};
 use titan_tests::test_env::{TestProcess, WAIT_TIMEOUT};
@@ -13,15 +13,15 @@ use titan_tests::testbed::wait_until;
 const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 
 /// Writes a batch file and a cluster file with three hosts. Returns the arguments that run the batch.
-fn prepare_batch(cluster: &TestCluster, text: &str) -> Vec<String> {
-    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, ""));
-    let batch_path = cluster.write("b.toml", text);
+fn prepare_batch(cluster: &TestCluster, batch_text: &str) -> Vec<String> {
+    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&HOSTS, NO_FAULTS));
+    let batch_path = cluster.write("b.toml", batch_text);
     ["batch", "--cluster", cluster_path.to_str().unwrap(), batch_path.to_str().unwrap()].map(str::to_owned).to_vec()
 }
 
-/// Like [`prepare_batch`], but uses the batch file `name` from `examples/`.
-fn prepare_example(cluster: &TestCluster, name: &str) -> Vec<String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(name);
+/// Like [`prepare_batch`], but uses the batch file `file_name` from `examples/`.
+fn prepare_example(cluster: &TestCluster, file_name: &str) -> Vec<String> {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples").join(file_name);
     let text = std::fs::read_to_string(path).unwrap();
     // Run the service on alpha, and the jobs that use it on the other two hosts.
     let text = text.replace("[[service]]\n", "[[service]]\nwhere = \"name=alpha\"\n");
@@ -42,6 +42,8 @@ fn tasks_populate_remote_database_and_dump_is_downloaded() {
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }
 
+/// A batch with three nginx replicas and 60 tasks that each fetch a page, then print it with their number. All tasks
+/// except the first four block until `unblock_tasks` creates `/etc/ssh/finish`.
 const NGINX_BATCH: &str = r#"
 [[service]]
 name = "web"
@@ -71,6 +73,7 @@ fn replicated_web_service_survives_host_power_loss() {
     }
     let Some(cluster) = start_cluster(3) else { return };
     let mut args = prepare_batch(&cluster, NGINX_BATCH);
+    // Shorten the timeouts, so that titan detects the loss of a host quickly.
     args.extend(["--heartbeat", "500ms", "--unhealthy-after", "2s", "--lease", "10s"].map(str::to_owned));
     let mut process = TestProcess::spawn(&mut cluster.titan_command(&args));
     for replica in ["web 1", "web 2", "web 3"] {
@@ -81,8 +84,8 @@ fn replicated_web_service_survives_host_power_loss() {
     cluster.unblock_tasks(&HOSTS);
     let output = process.wait().assert_exit_code(0);
     let stdout = output.stdout_text();
-    let numbers: BTreeSet<&str> = stdout.lines().filter_map(|line| line.split(' ').nth(1)).collect();
-    assert!(numbers.len() == 60 && stdout.lines().all(|line| line.starts_with("hello ")), "{stdout}");
+    let task_numbers: BTreeSet<&str> = stdout.lines().filter_map(|line| line.split(' ').nth(1)).collect();
+    assert!(task_numbers.len() == 60 && stdout.lines().all(|line| line.starts_with("hello ")), "{stdout}");
     cluster.testbed.host("beta").power_on();
     cluster.assert_no_leftovers(SIGKILL_CLEANUP_TIMEOUT);
 }
@@ -100,6 +103,7 @@ fn tasks_consume_shared_redis_queue() {
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }
 
+/// A batch with no jobs, and three web server replicas that serve the uploaded directory `pages`.
 const HTTPD_BATCH: &str = r#"
 [[service]]
 name = "web"
@@ -128,6 +132,7 @@ fn detached_service_stays_up_and_can_be_redeployed() {
     };
     let fetch_pages = || -> Vec<String> {
         let fetch_page = |replica: serde_json::Value| {
+            // The `at` key holds the replica's address and port.
             let wget_command =
                 format!("busybox timeout 5 busybox wget -q -O - http://{}/", replica["at"].as_str().unwrap());
             String::from_utf8(cluster.testbed.hosts()[0].exec_as_worker(&wget_command).stdout).unwrap()
@@ -140,6 +145,7 @@ fn detached_service_stays_up_and_can_be_redeployed() {
     let read_logs = || run_titan(&cluster, &["logs", batch_id.trim(), "web"]).assert_exit_code(0).stdout_text();
     let expected_logs = "1 | serves\n2 | serves\n3 | serves\n";
     wait_until(WAIT_TIMEOUT, "the client can read the logs of all replicas", || read_logs() == expected_logs);
+    // Repeating the command with a changed input redeploys the service.
     cluster.write("pages/index.html", "another\n");
     assert_eq!(
         run_titan(&cluster, &args).assert_exit_code(0).stdout_text(),
@@ -147,6 +153,7 @@ fn detached_service_stays_up_and_can_be_redeployed() {
         "the running batch should be reused"
     );
     wait_until(WAIT_TIMEOUT, "all replicas serve the new page", || fetch_pages() == ["another\n"; 3]);
+    // A service runs until it is cancelled, so none of the three replicas counts as a completed task.
     run_titan(&cluster, &["cancel", batch_id.trim()]).assert_exit_code(0);
     run_titan(&cluster, &["attach"]).assert_exit_code(1).assert_stderr_contains("0 of 3 tasks, downloaded in");
     cluster.assert_no_leftovers(SIGKILL_CLEANUP_TIMEOUT);

@@ -1,5 +1,6 @@
-//! Tests for the testbed itself, using plain ssh instead of titan. They check that hosts match their specs, that
-//! injected faults take effect, and that teardown is complete.
+//! Tests for the testbed itself, a simulated network of SSH hosts and a client machine named `laptop`. They use plain
+//! ssh instead of titan, and check that hosts match their specs, that injected faults take effect, and that teardown is
+//! complete.
 
 use super::{start_testbed, start_testbed_with};
 use std::collections::BTreeSet;
@@ -34,6 +35,7 @@ fn run_ssh_checked(testbed: &Testbed, host: &str, remote_command: &str) -> Strin
 fn hosts_are_reachable_by_name() {
     let Some(testbed) = start_testbed(3) else { return };
     for host in ["alpha", "beta", "gamma"] {
+        // ssh logs in as the user `worker`. `exec` and `exec_as_worker` bypass ssh, and run as root and as `worker`.
         assert_eq!(
             run_ssh_checked(&testbed, host, "hostname; whoami; pwd; echo $HOME"),
             format!("{host}\nworker\n/home/worker\n/home/worker")
@@ -59,9 +61,10 @@ fn every_login_shell_works_with_noisy_rc_files() {
         let stdout = trimmed_text(&output.stdout);
         let stderr = trimmed_text(&output.stderr);
         assert!(stdout.ends_with("marker /home/worker"), "{shell:?}: {stdout} {stderr}");
-        let is_noisy = *shell != LoginShell::Dash;
-        assert_eq!(stdout.starts_with("Welcome"), is_noisy, "{shell:?}: {stdout}");
-        assert_eq!(stderr.contains("You have mail."), is_noisy, "{shell:?}: {stderr}");
+        // dash reads no rc file.
+        let expects_rc_output = *shell != LoginShell::Dash;
+        assert_eq!(stdout.starts_with("Welcome"), expects_rc_output, "{shell:?}: {stdout}");
+        assert_eq!(stderr.contains("You have mail."), expects_rc_output, "{shell:?}: {stderr}");
         let passwd_entry = trimmed_text(&host.exec("getent passwd worker").stdout);
         assert!(passwd_entry.ends_with(shell.find_path().unwrap().to_str().unwrap()), "{passwd_entry}");
     }
@@ -80,13 +83,14 @@ fn hosts_refuse_logins_as_configured() {
     };
     assert_eq!(run_ssh(&testbed, "nologin", "true").status.code(), Some(1));
 
+    // Key authentication fails, but a login with the password succeeds.
     assert!(
         trimmed_text(&run_ssh(&testbed, "password", "true").stderr).contains("Permission denied (publickey,password)")
     );
-    let askpass = testbed.client().work_dir().join("askpass");
-    titan_tests::program::write_executable(&askpass, format!("#!/bin/sh\necho {WORKER_PASSWORD}\n").as_bytes());
+    let askpass_path = testbed.client().work_dir().join("askpass");
+    titan_tests::program::write_executable(&askpass_path, format!("#!/bin/sh\necho {WORKER_PASSWORD}\n").as_bytes());
     let mut password_login = testbed.command("ssh");
-    password_login.env("SSH_ASKPASS", &askpass).env("SSH_ASKPASS_REQUIRE", "force").args(["password", "hostname"]);
+    password_login.env("SSH_ASKPASS", &askpass_path).env("SSH_ASKPASS_REQUIRE", "force").args(["password", "hostname"]);
     assert_eq!(trimmed_text(&password_login.output().unwrap().stdout), "password");
 
     assert!(trimmed_text(&run_ssh(&testbed, "silent", "true").stderr).contains("Connection refused"));
@@ -97,6 +101,7 @@ fn hosts_refuse_logins_as_configured() {
     testbed.host("off").power_on();
     assert_eq!(run_ssh_checked(&testbed, "off", "hostname"), "off");
 
+    // The host `odd` accepts the login and shows its `/etc/hosts` as a banner, but its rc file replaces the shell.
     let output = run_ssh(&testbed, "odd", "echo never");
     assert!(
         output.status.success() && output.stdout.is_empty(),
@@ -145,6 +150,7 @@ fn power_loss_hangs_sessions_and_preserves_only_home() {
     let host = testbed.host("alpha");
     run_ssh_checked(&testbed, "alpha", "touch kept /tmp/lost");
     let mut session = testbed.ssh_command("alpha", "echo up; sleep 1000").stdout(Stdio::piped()).spawn().unwrap();
+    // Wait for the three bytes of "up\n".
     session.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).unwrap();
     host.power_off();
     assert!(host.processes().is_empty() && host.files().is_empty());
@@ -158,9 +164,10 @@ fn power_loss_hangs_sessions_and_preserves_only_home() {
 
 #[test]
 fn network_can_simulate_low_bandwidth_and_high_latency() {
+    const BANDWIDTH_KBIT_PER_SECOND: u32 = 8000;
     let Some(testbed) = start_testbed(1) else { return };
     let host = testbed.host("alpha");
-    host.limit_bandwidth(8000).unwrap();
+    host.limit_bandwidth(BANDWIDTH_KBIT_PER_SECOND).unwrap();
     let start = Instant::now();
     run_ssh_checked(&testbed, "alpha", "head -c 1000000 /dev/zero");
     assert!(
@@ -169,6 +176,7 @@ fn network_can_simulate_low_bandwidth_and_high_latency() {
         start.elapsed()
     );
 
+    // `wire` is a test proxy. Here it delays all data by 200 ms.
     testbed
         .client()
         .prepend_ssh_config(&format!("Host *\n    ProxyCommand {} delay 200 %h:%p\n", env!("CARGO_BIN_EXE_wire")));
@@ -184,14 +192,15 @@ fn snapshot_detects_leftover_processes_and_files() {
     let ignore_nothing = |_: &Path| false;
     baseline.assert_restored(&testbed, Duration::ZERO, ignore_nothing);
 
+    // Leave files and a process on both alpha and the client. beta stays untouched.
     run_ssh_checked(
         &testbed,
         "alpha",
         "mkdir -p .cache/x; touch /dev/shm/f; setsid sleep 4321 </dev/null >/dev/null 2>&1 &",
     );
     fs::write(testbed.client().runtime_dir().join("socket"), "").unwrap();
-    let mut orphan = testbed.command("sleep").arg("5432").spawn().unwrap();
-    let expected = [
+    let mut client_process = testbed.command("sleep").arg("5432").spawn().unwrap();
+    let expected_fragments = [
         "alpha: process",
         "sleep 4321",
         "alpha: new file /home/worker/.cache/x",
@@ -202,14 +211,15 @@ fn snapshot_detects_leftover_processes_and_files() {
     ];
     wait_until(WAIT_TIMEOUT, "all leftovers are detected", || {
         let differences = baseline.differences(&TestbedSnapshot::capture(&testbed), ignore_nothing);
-        expected.iter().all(|fragment| differences.contains(fragment)) && !differences.contains("beta")
+        expected_fragments.iter().all(|fragment| differences.contains(fragment)) && !differences.contains("beta")
     });
 
+    // Remove all leftovers except `.cache/x`, which the final check ignores.
     testbed.host("alpha").kill_matching("sleep 4321");
     testbed.exec("alpha", "rm /dev/shm/f");
     fs::remove_file(testbed.client().runtime_dir().join("socket")).unwrap();
-    orphan.kill().unwrap();
-    orphan.wait().unwrap();
+    client_process.kill().unwrap();
+    client_process.wait().unwrap();
     baseline.assert_restored(&testbed, WAIT_TIMEOUT, |path| path.starts_with("/home/worker/.cache"));
 }
 
@@ -225,6 +235,7 @@ fn client_has_isolated_home_and_tracks_its_processes() {
         let home = home.display();
         format!("{home}\n{home}\nlaptop\n{home}")
     });
+    // The child starts as a wrapper script that enters the client's namespaces. It must keep its PID through `exec`.
     let mut child = testbed.command("sleep").arg("1000").spawn().unwrap();
     wait_until(WAIT_TIMEOUT, "the wrapper has executed `sleep`", || {
         testbed
@@ -260,7 +271,7 @@ fn processes_using(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn dropped_testbed_leaves_no_leftovers() {
+fn dropping_testbed_removes_all_its_resources() {
     let baseline = devices_and_mounts();
     let Some(testbed) = start_testbed(2) else { return };
     let dir = testbed.dir().to_owned();
@@ -277,7 +288,8 @@ fn dropped_testbed_leaves_no_leftovers() {
     assert_eq!(devices_and_mounts(), baseline);
 }
 
-/// Environment variable that is set when the test below re-executes itself as a child process.
+/// Environment variable that is set when [`testbed_is_removed_when_test_is_killed`] re-executes itself as a child
+/// process.
 const CHILD_MODE_ENV_VAR: &str = "RIG_SELF_VICTIM";
 
 /// Runs in the child process. Starts a testbed and a loopback sshd, prints their directories, and blocks until killed.
@@ -322,6 +334,7 @@ fn loopback_sshd_works_without_namespaces() {
         return;
     }
     let sshd = LoopbackSshd::start();
+    // A login works both through the `ssh` wrapper that `sshd.command` puts on `PATH`, and with the config file alone.
     let remote_command = "cd; pwd; echo $XDG_CACHE_HOME";
     let home = sshd.host_dirs().home();
     let expected = format!("{}\n{}", home.display(), sshd.host_dirs().cache_dir().display());
@@ -335,10 +348,12 @@ fn loopback_sshd_works_without_namespaces() {
         .unwrap();
     assert_eq!(trimmed_text(&output.stdout), expected, "{}", trimmed_text(&output.stderr));
 
+    // A snapshot detects an open session, a background process and a temporary file.
     let baseline = TestbedSnapshot::capture(&sshd);
     let mut session = sshd.command("ssh");
     session.args([LOOPBACK_HOST, "echo up; exec cat"]);
     let mut session = session.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    // Wait for the three bytes of "up\n".
     session.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).unwrap();
     let port = sshd.port();
     let dir = sshd.dir().to_owned();
@@ -348,6 +363,7 @@ fn loopback_sshd_works_without_namespaces() {
         let differences = baseline.differences(&TestbedSnapshot::capture(&sshd), |_| false);
         ["exec cat", "sleep 4321", "tmp/f"].iter().all(|fragment| differences.contains(fragment))
     });
+    // Dropping the sshd kills all its processes, closes its port and removes its directory.
     drop(sshd);
     assert!(processes_using(&dir).is_empty(), "{:?}", processes_using(&dir));
     assert!(!session.wait().unwrap().success(), "sessions should be killed on drop");

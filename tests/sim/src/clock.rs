@@ -11,9 +11,11 @@ use tokio::time::Instant;
 const START_UNIX_TIME: Duration = Duration::from_secs(1_700_000_000);
 
 thread_local! {
+    /// Virtual time at which this thread's simulation started.
     static STARTED_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
+/// Starts this thread's wall clock at [`START_UNIX_TIME`].
 pub(crate) fn start() {
     STARTED_AT.set(Some(Instant::now()));
 }

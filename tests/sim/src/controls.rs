@@ -10,25 +10,27 @@ use crate::scenario::{ControlRequest, SchedulingHold};
 use crate::workload;
 use crate::world::SimWorld;
 
-/// Sends a control request and records it in the oracle. Returns a label for the coverage counts.
+/// Sends a control request and records it in the oracle.
+///
+/// Returns a label for the result, such as "ok", under which the simulation's summary counts the request.
 pub(crate) async fn send(
     world: &SimWorld,
     client: &BatchClient,
     control: ControlRequest,
 ) -> Result<&'static str, Error> {
     let SimWorld { oracle, scenario, .. } = world;
-    let request = async |action: ControlAction| client.request(&action.into(), &RequiredInputs::default()).await;
+    let send_action = async |action: ControlAction| client.request(&action.into(), &RequiredInputs::default()).await;
     let delivery = match control {
         ControlRequest::Hold(hold) => {
             oracle.record_hold_request(hold);
-            let delivery = request(match hold {
+            let pending_delivery = send_action(match hold {
                 SchedulingHold::Pause => ControlAction::Pause,
                 SchedulingHold::Drain(machine) => ControlAction::Drain(vec![machine.name()]),
                 SchedulingHold::Cancel(task) => {
                     ControlAction::CancelTasks(vec![format!("job{}:{}", task.job.0, task.index + 1)])
                 }
             });
-            delivery.await.inspect(|delivery| {
+            pending_delivery.await.inspect(|delivery| {
                 if *delivery == RequestDelivery::Committed {
                     oracle.record_hold_ack(hold);
                 }
@@ -37,28 +39,30 @@ pub(crate) async fn send(
         ControlRequest::Release => {
             let Some(drained_hosts) = oracle.record_release_request() else { return Ok("not needed") };
             for machine in drained_hosts {
-                // Ignore errors: the spare host may not have been added to the batch.
-                let _ = request(ControlAction::Undrain(vec![machine.name()])).await;
+                // Ignore errors: a scenario can drain a host that the user has not added to the batch yet.
+                let _ = send_action(ControlAction::Undrain(vec![machine.name()])).await;
             }
-            request(ControlAction::Unpause).await?
+            send_action(ControlAction::Unpause).await?
         }
         ControlRequest::Retry => {
             oracle.record_retry_request();
-            let delivery = request(ControlAction::Retry(Vec::new())).await;
-            if matches!(delivery, Ok(RequestDelivery::Committed) | Err(Error { kind: ErrorKind::Asked, .. })) {
+            // An empty list selects all failed tasks.
+            let delivery = send_action(ControlAction::Retry(Vec::new())).await;
+            if matches!(delivery, Ok(RequestDelivery::Committed) | Err(Error { kind: ErrorKind::Usage, .. })) {
                 oracle.record_retry_response();
             }
             delivery?
         }
         ControlRequest::Slots(machine, slots) => {
-            request(ControlAction::Slots { hosts: vec![machine.name()], slots }).await?
+            send_action(ControlAction::Slots { hosts: vec![machine.name()], slots }).await?
         }
         ControlRequest::AddHost(machine) => client.add_host(&workload::build_host(scenario, machine), None).await?,
         ControlRequest::AddValues => {
             let job = &scenario.jobs[0];
-            let added_indices =
+            // If the job's tasks read input files, upload those of the added tasks with the request.
+            let input_indices =
                 (job.tasks.len() - job.added_task_count..job.tasks.len()).filter(|_| job.files.has_input);
-            let files = added_indices.map(|index| world.project.path().join(input_path(index as u32))).collect();
+            let files = input_indices.map(|index| world.project.path().join(input_path(index as u32))).collect();
             let inputs = RequiredInputs { files, ..RequiredInputs::default() };
             let delivery =
                 client.request(&ControlAction::AddValues(workload::added_values(job)).into(), &inputs).await?;
@@ -72,7 +76,7 @@ pub(crate) async fn send(
                 return Ok("not needed");
             };
             oracle.record_down_request(machine);
-            request(ControlAction::Down(vec![machine.name()])).await?
+            send_action(ControlAction::Down(vec![machine.name()])).await?
         }
     };
     Ok(if delivery == RequestDelivery::Committed { "ok" } else { "no manager" })

@@ -17,6 +17,7 @@ use titan_random::SeededRng;
 use titan_wal::WalStorage;
 use tokio::time::Instant;
 
+/// Extension that is added to a disk's root directory while [`SimDisk::hide`] is in effect.
 const HIDDEN_EXTENSION: &str = "hidden";
 
 thread_local! {
@@ -24,17 +25,17 @@ thread_local! {
     static FULL_DIRECTORIES: RefCell<Vec<(PathBuf, Arc<SimDisk>)>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Returns true if a write to `fd` must fail because its disk is full.
+/// Returns true if a write to `fd` must fail because its disk is full, and records the failure on that disk.
 pub fn should_fail_write(fd: RawFd) -> bool {
-    let is_on_full_disk = |(directory, disk): &(PathBuf, Arc<SimDisk>)| {
-        // If the state is locked, this write is a log append, which injects its own failures.
+    let fails_write = |(directory, disk): &(PathBuf, Arc<SimDisk>)| {
+        // If the state is already locked, this write comes from a `SimLog`, which injects its own failures.
         let Ok(mut state) = disk.state.try_lock() else { return false };
         let is_full = fs::read_link(format!("/proc/self/fd/{fd}")).is_ok_and(|path| path.starts_with(directory));
-        state.failed_writes += u32::from(is_full);
+        state.failed_write_count += u32::from(is_full);
         state.write_failure_times.extend((is_full && *directory == disk.root).then(Instant::now));
         is_full
     };
-    FULL_DIRECTORIES.try_with(|full_directories| full_directories.borrow().iter().any(is_on_full_disk)).unwrap_or(false)
+    FULL_DIRECTORIES.try_with(|full_directories| full_directories.borrow().iter().any(fails_write)).unwrap_or(false)
 }
 
 #[derive(Debug)]
@@ -46,16 +47,19 @@ pub(crate) struct SimDisk {
 #[derive(Debug)]
 struct DiskState {
     rng: SeededRng,
-    /// Number of active faults that keep the disk full.
-    active_fills: u32,
-    failed_writes: u32,
+    /// Number of active faults that make log appends fail.
+    append_fault_count: u32,
+    /// Number of failed writes, including log appends.
+    failed_write_count: u32,
     /// Times at which writes to non-log files failed while the entire disk was full.
     write_failure_times: Vec<Instant>,
+    /// True while [`SimDisk::hide`] is in effect.
     is_hidden: bool,
     /// Logs by inode, because the inode survives a rename. Holding the file open prevents inode reuse.
     logs: BTreeMap<u64, TrackedLog>,
 }
 
+/// A write-ahead log, and the length of its prefix that survives a power loss.
 #[derive(Debug)]
 struct TrackedLog {
     file: Arc<dyn WalStorage>,
@@ -68,8 +72,8 @@ impl SimDisk {
             root,
             state: Mutex::new(DiskState {
                 rng,
-                active_fills: 0,
-                failed_writes: 0,
+                append_fault_count: 0,
+                failed_write_count: 0,
                 write_failure_times: Vec::new(),
                 is_hidden: false,
                 logs: BTreeMap::new(),
@@ -105,13 +109,13 @@ impl SimDisk {
         }
     }
 
-    /// Makes log appends fail until [`Self::free`] is called.
-    pub(crate) fn fill(&self) {
-        lock(&self.state).active_fills += 1;
+    /// Makes log appends fail until [`Self::restore_log_appends`] is called.
+    pub(crate) fn fail_log_appends(&self) {
+        lock(&self.state).append_fault_count += 1;
     }
 
-    pub(crate) fn free(&self) {
-        lock(&self.state).active_fills -= 1;
+    pub(crate) fn restore_log_appends(&self) {
+        lock(&self.state).append_fault_count -= 1;
     }
 
     /// Makes all writes under `directory`, except log appends, fail for `duration`.
@@ -121,12 +125,13 @@ impl SimDisk {
         FULL_DIRECTORIES.with_borrow_mut(|full_directories| full_directories.retain(|(path, _)| path != directory));
     }
 
-    pub(crate) fn first_write_failure_since(&self, since: Instant) -> Option<Instant> {
-        lock(&self.state).write_failure_times.iter().copied().find(|failed_at| *failed_at >= since)
+    /// Returns the time of the first non-log write that failed at or after `start` because the entire disk was full.
+    pub(crate) fn first_write_failure_since(&self, start: Instant) -> Option<Instant> {
+        lock(&self.state).write_failure_times.iter().copied().find(|failed_at| *failed_at >= start)
     }
 
-    pub(crate) fn failed_writes(&self) -> u32 {
-        lock(&self.state).failed_writes
+    pub(crate) fn failed_write_count(&self) -> u32 {
+        lock(&self.state).failed_write_count
     }
 
     /// Simulates a power loss by truncating each log at a random point in its unsynced tail.
@@ -134,7 +139,8 @@ impl SimDisk {
     /// Sometimes the file keeps its length instead, and the lost data is replaced with zeros.
     pub(crate) fn lose_power(&self) -> io::Result<()> {
         let DiskState { rng, logs, .. } = &mut *lock(&self.state);
-        // Draw once for all logs: they are iterated by inode number, which differs between runs.
+        // Draw once for all logs: they are iterated by inode number, which differs between runs. In a third of the
+        // draws, none of the unsynced data survives.
         let surviving_percent = rng.between(0, 150).saturating_sub(50);
         let is_zero_padded = rng.percent_chance(30);
         for log in logs.values_mut() {
@@ -161,8 +167,11 @@ pub(crate) fn list_files_recursively(root: &Path) -> Vec<PathBuf> {
     let mut directories = vec![root.to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            let is_directory = entry.file_type().is_ok_and(|file_type| file_type.is_dir());
-            if is_directory { &mut directories } else { &mut files }.push(entry.path());
+            if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
+                directories.push(entry.path());
+            } else {
+                files.push(entry.path());
+            }
         }
     }
     files.sort();
@@ -193,6 +202,7 @@ struct SimLog {
 }
 
 impl SimLog {
+    /// Fails while the disk is hidden, so that the destructors of a killed process cannot modify the log.
     fn check_access(&self) -> io::Result<()> {
         if lock(&self.disk.state).is_hidden { Err(io::Error::other("the process was killed")) } else { Ok(()) }
     }
@@ -216,10 +226,10 @@ impl WalStorage for SimLog {
     fn append(&self, bytes: &[u8]) -> io::Result<()> {
         self.check_access()?;
         let mut state = lock(&self.disk.state);
-        if state.active_fills == 0 || bytes.is_empty() {
+        if state.append_fault_count == 0 || bytes.is_empty() {
             return self.file.append(bytes);
         }
-        state.failed_writes += 1;
+        state.failed_write_count += 1;
         // Simulate a torn write: a random prefix reaches the file before the error.
         self.file.append(&bytes[..state.rng.between(0, bytes.len() as u64 - 1) as usize])?;
         Err(io::ErrorKind::StorageFull.into())

@@ -14,7 +14,7 @@ use crate::transport::ensure_daemon;
 use crate::user::SimUser;
 use crate::world::{ProcessRole, SimWorld};
 
-/// Time after which the supervisor restarts a killed daemon.
+/// Time after which a killed host daemon is restarted, as its supervisor process would do.
 pub(crate) const RESTART_DELAY: Duration = Duration::from_secs(1);
 
 /// Injects `fault` on the target machines, and returns once it has been repaired.
@@ -28,6 +28,7 @@ pub(crate) async fn inject(
     let machines = match target {
         FaultTarget::Machine(machine) => vec![machine],
         FaultTarget::Manager => vec![world.oracle.manager_machine()],
+        // The first machine is the local one.
         FaultTarget::AllHosts => world.scenario.machines().skip(1).collect(),
     };
     info!(?machines, ?duration, "FAULT {fault:?}");
@@ -37,9 +38,11 @@ pub(crate) async fn inject(
         // Titan does not sync the partial output of running tasks in an attached batch. After a local power loss, it
         // therefore reruns those tasks, which violates `OracleRule::Rerun`. Until that output is synced, inject a crash
         // instead, which loses no data.
-        let loses_output = machine == MachineId::LOCAL && world.scenario.has_output() && !user.is_detached();
+        let loses_output = machine == MachineId::LOCAL && world.scenario.has_any_output() && !user.is_detached();
         let fault = if fault == SimFault::PowerLoss && loses_output { SimFault::Crash } else { fault };
-        world.oracle.count_event(format!("fault: {}", format!("{fault:?}").split('(').next().unwrap_or_default()));
+        let fault_debug = format!("{fault:?}");
+        let variant_name = fault_debug.split('(').next().unwrap_or_default();
+        world.oracle.count_event(format!("fault: {variant_name}"));
         injections.spawn_local(inject_on_machine(Arc::clone(&world), fault, machine, duration));
     }
     injections.join_all().await;
@@ -51,7 +54,8 @@ async fn inject_on_machine(world: Arc<SimWorld>, fault: SimFault, machine: Machi
     let outgoing: Vec<Route> = peers().map(|peer| (machine, peer)).collect();
     let incoming: Vec<Route> = peers().map(|peer| (peer, machine)).collect();
     let all_routes = [&outgoing[..], &incoming].concat();
-    // These faults can lose the record that a result was printed, even after the printing process has exited.
+    // Titan records on the local disk which results it has printed. These faults can lose that record, even after the
+    // printing process has exited.
     if machine == MachineId::LOCAL
         && matches!(fault, SimFault::PowerLoss | SimFault::FullDisk | SimFault::FullLocalDisk)
     {
@@ -89,15 +93,15 @@ async fn inject_on_machine(world: Arc<SimWorld>, fault: SimFault, machine: Machi
             tokio::join!(partition(&world, &all_routes, duration), kill(|| world.processes(machine, |_| true)));
         }
         SimFault::FullDisk => {
-            world.disk(machine).fill();
+            world.disk(machine).fail_log_appends();
             sleep(duration).await;
-            world.disk(machine).free();
+            world.disk(machine).restore_log_appends();
         }
         SimFault::FullLocalDisk => {
             let disk = world.disk(machine);
-            disk.fill();
+            disk.fail_log_appends();
             world.disk(machine).fill_directory(disk.root(), duration).await;
-            disk.free();
+            disk.restore_log_appends();
         }
         SimFault::FullProjectDisk => {
             world.oracle.record_project_disk_full();

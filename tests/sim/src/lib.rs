@@ -1,5 +1,7 @@
-//! Runs Titan's real driver, handover, replication and request code on one thread, in virtual time, under a seeded
-//! schedule of user actions and faults.
+//! Runs Titan's production code on one thread, in virtual time, under a seeded schedule of user actions and faults.
+//!
+//! This covers the manager and its event loop, the handover of a batch to its hosts, journal replication, and requests
+//! to a running batch. An oracle observes each run and reports violations of Titan's guarantees.
 //!
 //! - `scenario`, `workload`, `project`: generate the cluster, the batch and its input files from a seed.
 //! - `simulation`: runs a scenario.

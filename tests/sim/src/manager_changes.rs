@@ -1,4 +1,7 @@
-//! Applies the manager changes (resume, detach, failover and attach) of a differential scenario.
+//! Applies a scenario's manager changes: resume, detach, failover and attach.
+//!
+//! A scenario with such changes first runs without them, which is called the baseline run. Both runs must produce the
+//! same results.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,22 +16,25 @@ use crate::transport::ensure_daemon;
 use crate::user::SimUser;
 use crate::world::{ProcessRole, SimWorld};
 
-/// Timeout for one change. If the batch never reaches the change, the comparison with the baseline reports the cause.
+/// Timeout for one change. If the batch never makes enough progress to trigger the change, the later comparison with
+/// the baseline run reports the cause.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Applies the scenario's changes in order. `total_progress` is the final progress count of the baseline run.
+/// Applies the scenario's changes in order.
+///
+/// `total_progress` is the number of command starts, signals and exits in the baseline run. Each change waits for a
+/// percentage of that number.
 pub(crate) async fn apply_all(world: &Arc<SimWorld>, user: &Arc<SimUser>, total_progress: u64) {
-    for &PlannedChange { kind, progress_percent, delay } in &world.scenario.changes {
+    for &PlannedChange { kind, progress_percent, delay } in &world.scenario.manager_changes {
         let change = async {
             world.oracle.wait_for_progress((total_progress * progress_percent).div_ceil(100)).await;
             sleep(delay).await;
             if !user.is_finished() {
                 info!("CHANGE {kind:?}");
-                world.oracle.count_event(format!(
-                    "change: {}",
-                    format!("{kind:?}").split(['(', ' ']).next().unwrap_or_default()
-                ));
+                let kind_debug = format!("{kind:?}");
+                let variant_name = kind_debug.split(['(', ' ']).next().unwrap_or_default();
+                world.oracle.count_event(format!("change: {variant_name}"));
                 apply(world, user, kind).await;
             }
         };
@@ -52,6 +58,7 @@ async fn apply(world: &Arc<SimWorld>, user: &Arc<SimUser>, kind: PlannedChangeKi
             }
         }
         PlannedChangeKind::Failover => {
+            // Wait until a manager has started on one of the hosts.
             while world.oracle.manager_machine() == MachineId::LOCAL && user.is_detached() {
                 sleep(POLL_INTERVAL).await;
             }

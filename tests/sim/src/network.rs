@@ -44,10 +44,12 @@ struct SimPipe {
     /// Segments with their arrival times. An empty segment marks EOF.
     segments: VecDeque<(Instant, Bytes)>,
     buffered_bytes: usize,
+    /// True while a partition blocks the route.
     is_blocked: bool,
     is_write_closed: bool,
     is_read_closed: bool,
     status: PipeStatus,
+    /// The pipe for the opposite direction of the same connection.
     reverse: Weak<Mutex<SimPipe>>,
     read_waker: Option<Waker>,
     write_waker: Option<Waker>,
@@ -56,13 +58,14 @@ struct SimPipe {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PipeStatus {
     Open,
-    /// One machine crashed or lost power. Its peer notices only on the first write after that machine is reachable
-    /// again.
+    /// One machine crashed or lost power. Its peer notices this only when it writes while the route is no longer
+    /// blocked.
     HalfOpen,
     Reset,
 }
 
 impl SimPipe {
+    /// Queues a segment, which arrives after a random latency. Empty `bytes` mark EOF.
     fn push(&mut self, bytes: Bytes) {
         self.buffered_bytes += bytes.len();
         // Delay EOF by at least 1 ms, so that even a local peer cannot see it while a killed process is still being
@@ -76,12 +79,13 @@ impl SimPipe {
         }
     }
 
-    fn close(&mut self) {
+    fn close_for_writing(&mut self) {
         if !std::mem::replace(&mut self.is_write_closed, true) && self.status == PipeStatus::Open {
             self.push(Bytes::new());
         }
     }
 
+    /// Sets the status and discards all data in flight. Does nothing if the pipe has already been reset.
     fn set_status(&mut self, status: PipeStatus) {
         if self.status != PipeStatus::Reset {
             self.status = status;
@@ -104,7 +108,7 @@ impl SimNetwork {
     /// Waits for one round trip between two machines, retrying for as long as they are partitioned.
     pub(crate) async fn round_trip(&self, from: MachineId, to: MachineId) {
         loop {
-            let latency_ms = lock(&self.0).latency_ms((from, to));
+            let latency_ms = lock(&self.0).route_max_latency_ms((from, to));
             sleep(Duration::from_millis(1 + latency_ms)).await;
             if [(from, to), (to, from)].iter().all(|route| !lock(&self.0).blocked_routes.contains_key(route)) {
                 return;
@@ -148,6 +152,7 @@ impl SimNetwork {
         self.set_status(machine, PipeStatus::HalfOpen);
     }
 
+    /// Sets the status of all pipes between `machine` and other machines.
     fn set_status(&self, machine: MachineId, status: PipeStatus) {
         for pipe in lock(&self.0).pipes.iter().filter_map(Weak::upgrade) {
             let mut pipe = lock(&pipe);
@@ -159,7 +164,7 @@ impl SimNetwork {
 }
 
 impl NetworkState {
-    fn latency_ms(&self, (from, to): Route) -> u64 {
+    fn route_max_latency_ms(&self, (from, to): Route) -> u64 {
         if from == to { 0 } else { self.max_latency_ms }
     }
 
@@ -167,7 +172,7 @@ impl NetworkState {
         let pipe = Arc::new(Mutex::new(SimPipe {
             route,
             rng: self.rng.fork(),
-            max_latency_ms: self.latency_ms(route),
+            max_latency_ms: self.route_max_latency_ms(route),
             segments: VecDeque::new(),
             buffered_bytes: 0,
             is_blocked: self.blocked_routes.contains_key(&route),
@@ -199,7 +204,7 @@ pub(crate) struct SimSocket {
 
 impl SimSocket {
     fn new(incoming: &Arc<Mutex<SimPipe>>, outgoing: &Arc<Mutex<SimPipe>>) -> Self {
-        let reader = SimReadHalf { pipe: Arc::clone(incoming), timer: Box::pin(sleep_until(Instant::now())) };
+        let reader = SimReadHalf { pipe: Arc::clone(incoming), arrival_timer: Box::pin(sleep_until(Instant::now())) };
         Self { reader, writer: SimWriteHalf(Arc::clone(outgoing)) }
     }
 
@@ -226,27 +231,28 @@ impl CloseWatcher {
 
 pub(crate) struct SimReadHalf {
     pipe: Arc<Mutex<SimPipe>>,
-    timer: Pin<Box<Sleep>>,
+    /// Fires when the first queued segment arrives.
+    arrival_timer: Pin<Box<Sleep>>,
 }
 
 impl AsyncRead for SimReadHalf {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { pipe, timer } = self.get_mut();
+        let Self { pipe, arrival_timer } = self.get_mut();
         let pipe = &mut *lock(pipe);
         if pipe.status == PipeStatus::Reset {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         }
         pipe.read_waker = Some(cx.waker().clone());
         // A half-open connection has lost bytes, so no later segment can be delivered.
-        let is_open = pipe.status == PipeStatus::Open && !pipe.is_blocked;
-        let Some((arrival, bytes)) = pipe.segments.front_mut().filter(|_| is_open) else {
+        let can_deliver = pipe.status == PipeStatus::Open && !pipe.is_blocked;
+        let Some((arrival, bytes)) = pipe.segments.front_mut().filter(|_| can_deliver) else {
             return Poll::Pending;
         };
         if *arrival > Instant::now() {
-            if timer.deadline() != *arrival {
-                timer.as_mut().reset(*arrival);
+            if arrival_timer.deadline() != *arrival {
+                arrival_timer.as_mut().reset(*arrival);
             }
-            ready!(timer.as_mut().poll(cx));
+            ready!(arrival_timer.as_mut().poll(cx));
         }
         let length = bytes.len().min(buffer.remaining());
         buffer.put_slice(&bytes[..length]);
@@ -304,13 +310,13 @@ impl AsyncWrite for SimWriteHalf {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        lock(&self.0).close();
+        lock(&self.0).close_for_writing();
         Poll::Ready(Ok(()))
     }
 }
 
 impl Drop for SimWriteHalf {
     fn drop(&mut self) {
-        lock(&self.0).close();
+        lock(&self.0).close_for_writing();
     }
 }

@@ -1,15 +1,15 @@
-//! The result of one simulation, which the child process sends to the runner as JSON.
+//! The result of one simulation, and the rules that a simulation can violate.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// The result of one simulation.
+/// The result of one simulation. The `simulate` binary runs each seed in a child process, which prints this as JSON.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct SimulationOutcome {
     /// The first rule violation, if any.
     pub violation: Option<RuleViolation>,
-    /// How often each kind of event occurred.
+    /// How often each kind of event occurred, such as a fault or a failover. Tests use this to check coverage.
     pub counts: BTreeMap<String, u64>,
 }
 
@@ -22,14 +22,14 @@ pub struct RuleViolation {
     pub detail: String,
 }
 
-/// A guarantee that the simulation checks.
+/// A guarantee that the oracle checks in every simulation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum OracleRule {
     /// Every task reaches a final state, and results that were acknowledged before a cancellation are delivered.
     LostTask,
     /// A task's reported state matches its executions. A task is reported twice only after a crash.
     Result,
-    /// A task receives the correct value, and its output is complete and comes from a single attempt.
+    /// A task receives the correct parameter value, and its output is complete and comes from a single attempt.
     Output,
     /// Each result's bytes are printed exactly once, unless the local disk fails.
     Stdout,

@@ -28,6 +28,7 @@ use crate::trace::with_process_name;
 #[derive(Clone)]
 pub(crate) struct BootInfo {
     pub(crate) machine: MachineId,
+    /// A random ID that changes with each boot.
     pub(crate) id: String,
     pub(crate) started_at: Instant,
     pub(crate) disk: Arc<SimDisk>,
@@ -37,21 +38,28 @@ pub(crate) struct SimProcess {
     name: Arc<str>,
     boot: BootInfo,
     oracle: Arc<Oracle>,
-    delays: MaxDelays,
+    max_delays: MaxDelays,
     rng: Mutex<SeededRng>,
-    tasks: Mutex<Vec<AbortHandle>>,
+    /// The tokio tasks that run the process's threads, including its main future.
+    thread_handles: Mutex<Vec<AbortHandle>>,
     is_alive: AtomicBool,
 }
 
 impl SimProcess {
-    pub(crate) fn new(name: &str, boot: BootInfo, oracle: Arc<Oracle>, delays: MaxDelays, rng: SeededRng) -> Arc<Self> {
+    pub(crate) fn new(
+        name: &str,
+        boot: BootInfo,
+        oracle: Arc<Oracle>,
+        max_delays: MaxDelays,
+        rng: SeededRng,
+    ) -> Arc<Self> {
         Arc::new(Self {
             name: name.into(),
             boot,
             oracle,
-            delays,
+            max_delays,
             rng: Mutex::new(rng),
-            tasks: Mutex::default(),
+            thread_handles: Mutex::default(),
             is_alive: AtomicBool::new(true),
         })
     }
@@ -59,7 +67,7 @@ impl SimProcess {
     /// Runs `main` after a random startup delay. When `main` returns, all threads of the process are aborted.
     pub(crate) fn start(self: &Arc<Self>, main: impl Future<Output = ()> + 'static) {
         let process = Arc::clone(self);
-        let delay = lock(&self.rng).millis_between(1, self.delays.process_start_ms);
+        let delay = lock(&self.rng).millis_between(1, self.max_delays.process_start_ms);
         self.spawn(async move {
             sleep(delay).await;
             main.await;
@@ -67,18 +75,19 @@ impl SimProcess {
         });
     }
 
+    /// Runs `future` as a thread of this process, unless the process has exited.
     fn spawn(&self, future: impl Future<Output = ()> + 'static) {
         if self.is_alive() {
             let name = Arc::clone(&self.name);
             let mut future = Box::pin(future);
-            let task = spawn_local(poll_fn(move |cx| with_process_name(&name, || future.as_mut().poll(cx))));
-            lock(&self.tasks).push(task.abort_handle());
+            let handle = spawn_local(poll_fn(move |cx| with_process_name(&name, || future.as_mut().poll(cx))));
+            lock(&self.thread_handles).push(handle.abort_handle());
         }
     }
 
     fn abort(&self) {
         self.is_alive.store(false, Ordering::Relaxed);
-        lock(&self.tasks).drain(..).for_each(|task| task.abort());
+        lock(&self.thread_handles).drain(..).for_each(|handle| handle.abort());
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -92,18 +101,21 @@ impl SimProcess {
 
 /// Kills the selected processes of one machine at the same instant, as SIGKILL does.
 ///
-/// Dropping their futures runs destructors, which would not run after SIGKILL. The disk is hidden during the drop, so
-/// that those destructors cannot delete files.
+/// `select_processes` is called just before the kill, once no other tokio task can run.
+///
+/// Dropping a process's futures runs destructors, which would not run after SIGKILL. The machine's disk is made
+/// inaccessible during the drop, so that those destructors cannot delete files.
 pub(crate) async fn kill(select_processes: impl FnOnce() -> Vec<Arc<SimProcess>>) {
+    // Serialize kills, because a disk cannot be hidden twice.
     static KILL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     let _kill_guard = KILL_LOCK.lock().await;
     wait_until_idle().await;
     let processes: Vec<_> = select_processes().into_iter().filter(|process| process.is_alive()).collect();
-    let Some(first) = processes.first() else { return };
-    let hidden_disk = first.boot.disk.hide();
+    let Some(first_process) = processes.first() else { return };
+    let hidden_disk = first_process.boot.disk.hide();
     for process in &processes {
         info!("killing {}", process.name);
-        lock(&process.tasks).drain(..).for_each(|task| task.abort());
+        lock(&process.thread_handles).drain(..).for_each(|handle| handle.abort());
     }
     wait_until_idle().await;
     drop(hidden_disk);
@@ -120,8 +132,8 @@ impl fmt::Debug for SimProcess {
 async fn run_with_wakeup_delays(mut thread: BoxFuture<'static, ()>, mut rng: SeededRng, max_delay_ms: u64) {
     while poll_fn(|cx| Poll::Ready(thread.as_mut().poll(cx))).await.is_pending() {
         // Stay pending until the waker that `thread` has just registered fires.
-        let mut is_woken = false;
-        poll_fn(|_| if std::mem::replace(&mut is_woken, true) { Poll::Ready(()) } else { Poll::Pending }).await;
+        let mut has_yielded = false;
+        poll_fn(|_| if std::mem::replace(&mut has_yielded, true) { Poll::Ready(()) } else { Poll::Pending }).await;
         if rng.percent_chance(50) {
             sleep(rng.millis_between(1, max_delay_ms)).await;
         }
@@ -139,7 +151,7 @@ impl System for SimProcess {
 
     fn spawn_thread(&self, _name: &str, thread: BoxFuture<'static, ()>) -> io::Result<()> {
         let mut rng = lock(&self.rng).fork();
-        let MaxDelays { thread_start_ms, thread_wake_ms, .. } = self.delays;
+        let MaxDelays { thread_start_ms, thread_wake_ms, .. } = self.max_delays;
         self.spawn(async move {
             sleep(rng.millis_between(0, thread_start_ms)).await;
             if thread_wake_ms == 0 { thread.await } else { run_with_wakeup_delays(thread, rng, thread_wake_ms).await }
@@ -148,7 +160,7 @@ impl System for SimProcess {
     }
 
     fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
-        let delay = lock(&self.rng).millis_between(1, 1 + self.delays.thread_wake_ms);
+        let delay = lock(&self.rng).millis_between(1, 1 + self.max_delays.thread_wake_ms);
         self.spawn(async move {
             sleep(delay).await;
             work();

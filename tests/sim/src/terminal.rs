@@ -1,4 +1,4 @@
-//! Forwards the user-visible output of a foreground process to the oracle.
+//! Forwards the user-visible output of a foreground process to the oracle, which checks it.
 
 use std::io;
 use std::sync::Arc;
@@ -19,10 +19,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::world::SimWorld;
 
-/// Limits that the output of a few tasks exceeds.
+/// Limits on unprinted output that a few tasks exceed.
 const SMALL_BACKLOG: BacklogLimits = BacklogLimits { max_ready_bytes: 500, max_held_bytes: 1_000 };
-/// Limits that no simulated batch reaches.
+/// Limits on unprinted output that no simulated batch reaches.
 const LARGE_BACKLOG: BacklogLimits = BacklogLimits { max_ready_bytes: 1 << 30, max_held_bytes: 1 << 30 };
+/// Maximum time for which one call to `wait_writable` sleeps.
 const MAX_WRITABLE_WAIT: Duration = Duration::from_millis(20);
 
 pub(crate) struct SimTerminal {
@@ -73,19 +74,21 @@ impl ResultReporter for SimTerminal {
         ))
     }
 
-    fn on_task_finished(&mut self, task: &TaskRecord, spool: &Spool) -> io::Result<()> {
+    fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let mut output = Vec::new();
-        task.for_each_output_chunk(spool, |_, chunk| io::Write::write_all(&mut output, chunk))?;
-        self.world.oracle.check_printed(&task.outcome, &task.invocation.values, &output);
-        self.world.oracle.record_delivery(&task.outcome, &output);
+        record.for_each_output_chunk(spool, |_, chunk| io::Write::write_all(&mut output, chunk))?;
+        self.world.oracle.check_printed(&record.outcome, &record.invocation.values, &output);
+        self.world.oracle.record_delivery(&record.outcome, &output);
         Ok(())
     }
 }
 
+/// A stdout pipe whose reader may pause at random, so that writes would block.
 struct SimStdout {
     world: Arc<SimWorld>,
     /// Decides when a slow reader pauses, and for how long. `None` if the reader never pauses.
     slow_reader_rng: Option<SeededRng>,
+    /// The end of the reader's current pause.
     full_until: Instant,
 }
 

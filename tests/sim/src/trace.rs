@@ -12,7 +12,8 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 thread_local! {
-    /// Name of the process that is being polled. `None` in tasks that the production code spawns directly.
+    /// Name of the simulated process that is being polled. `None` in tokio tasks that the production code spawns
+    /// directly.
     static CURRENT_PROCESS: RefCell<Option<Arc<str>>> = const { RefCell::new(None) };
 }
 
@@ -28,12 +29,12 @@ pub(crate) fn with_process_name<T>(name: &Arc<str>, body: impl FnOnce() -> T) ->
 pub(crate) struct TracePrinter {
     started_at: Instant,
     /// The temporary directory. It is stripped from the output, because its name differs between runs of the same seed.
-    root: String,
+    temp_dir: String,
 }
 
 impl TracePrinter {
-    pub(crate) fn new(root: &Path) -> Self {
-        Self { started_at: Instant::now(), root: root.display().to_string() }
+    pub(crate) fn new(temp_dir: &Path) -> Self {
+        Self { started_at: Instant::now(), temp_dir: temp_dir.display().to_string() }
     }
 }
 
@@ -51,11 +52,11 @@ impl Subscriber for TracePrinter {
             };
         });
         let crate_name = event.metadata().target().split("::").next().unwrap_or_default().trim_start_matches("titan_");
-        let process = CURRENT_PROCESS.with_borrow(Clone::clone).unwrap_or_default();
+        let process_name = CURRENT_PROCESS.with_borrow(Clone::clone).unwrap_or_default();
         let seconds = self.started_at.elapsed().as_secs_f64();
-        let text = text.replace(&self.root, "");
+        let text = text.replace(&self.temp_dir, "");
         // Ignore a broken pipe, so that the trace can be piped into `head`.
-        let _ = writeln!(io::stdout(), "{seconds:8.3} {process:<18.18} {crate_name:<7}{text}");
+        let _ = writeln!(io::stdout(), "{seconds:8.3} {process_name:<18.18} {crate_name:<7}{text}");
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

@@ -25,7 +25,8 @@ use crate::outcome::OracleRule;
 use crate::scenario::MachineId;
 use crate::world::{LISTEN_BACKLOG, ProcessRole, SimWorld};
 
-const DAEMON_PREFIX: &str = "daemon";
+/// Prefix that distinguishes the names of host daemons from those of agents.
+const DAEMON_NAME_PREFIX: &str = "daemon";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Opens connections from one machine to the others, in place of ssh.
@@ -65,15 +66,19 @@ struct SimLauncher {
 }
 
 impl Launcher for SimLauncher {
-    fn launch<'a>(&'a self, _: &'a LaunchContext, name: &'a str) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
+    fn launch<'a>(
+        &'a self,
+        _: &'a LaunchContext,
+        process_name: &'a str,
+    ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
         Box::pin(async move {
             let Self { world, from, to } = self;
             world.network.round_trip(*from, *to).await;
             let (local_socket, remote_socket) = world.network.connect(*from, *to);
-            if name.starts_with(DAEMON_PREFIX) {
-                let _ = ensure_daemon(world, *to, name).client_sender.try_send(into_stream(remote_socket));
+            if process_name.starts_with(DAEMON_NAME_PREFIX) {
+                let _ = ensure_daemon(world, *to, process_name).client_sender.try_send(into_stream(remote_socket));
             } else {
-                world.connect_agent(*to, name, remote_socket);
+                world.connect_agent(*to, process_name, remote_socket);
             }
             let guard = Box::new(local_socket.close_watcher());
             let stderr = StderrTail::capture(tokio::io::empty());
@@ -93,7 +98,8 @@ impl Launcher for SimLauncher {
 }
 
 impl LinkGuard for CloseWatcher {
-    fn closed(&mut self) -> BoxFuture<'_, bool> {
+    fn wait_until_closed(&mut self) -> BoxFuture<'_, bool> {
+        // `true` reports that the simulated ssh process exited normally, rather than by a signal.
         Box::pin(async {
             self.wait().await;
             true
@@ -110,9 +116,12 @@ pub(crate) struct DaemonSockets {
     world: Arc<SimWorld>,
     machine: MachineId,
     pub(crate) name: String,
+    /// Passes client connections, which are opened through [`SimLauncher`], to the daemon.
     client_sender: mpsc::Sender<BoxedStream>,
+    /// Passes connections from other daemons to `peer_receiver`.
     peer_sender: mpsc::Sender<(NodeId, BoxedStream)>,
     peer_receiver: tokio::sync::Mutex<mpsc::Receiver<(NodeId, BoxedStream)>>,
+    /// The daemons that run the batch. `None` until this daemon has been configured.
     membership: Mutex<Option<Membership>>,
 }
 
@@ -123,18 +132,15 @@ pub(crate) fn ensure_daemon(world: &Arc<SimWorld>, machine: MachineId, name: &st
     }
     let (client_sender, client_receiver) = mpsc::channel(LISTEN_BACKLOG);
     let (peer_sender, peer_receiver) = mpsc::channel(LISTEN_BACKLOG);
-    let name = name.to_owned();
-    let peer_receiver = peer_receiver.into();
-    let membership = Mutex::default();
-    let directory = world.disk(machine).root().join(&name);
+    let directory = world.disk(machine).root().join(name);
     let sockets = Arc::new(DaemonSockets {
         world: Arc::clone(world),
         machine,
-        name,
+        name: name.to_owned(),
         client_sender,
         peer_sender,
-        peer_receiver,
-        membership,
+        peer_receiver: peer_receiver.into(),
+        membership: Mutex::default(),
     });
     let process = world.new_process(machine, "daemon", ProcessRole::Daemon(Arc::clone(&sockets)));
     let world = Arc::clone(world);
@@ -175,6 +181,7 @@ impl DaemonSockets {
         let (local_id, machine, name) =
             lock(&self.membership).as_ref().and_then(resolve_peer).ok_or(io::ErrorKind::NotFound)?;
         self.world.network.round_trip(self.machine, machine).await;
+        // A daemon refuses connections from its peers until it has been configured.
         let peer = self.world.find_daemon(machine, &name).filter(|peer| lock(&peer.membership).is_some());
         let peer = peer.ok_or(io::ErrorKind::ConnectionRefused)?;
         let (local_socket, remote_socket) = self.world.network.connect(self.machine, machine);
@@ -187,6 +194,7 @@ impl DaemonSockets {
 
 impl DaemonNetwork for DaemonSockets {
     fn listen(&self, _: Option<Ports>) -> BoxFuture<'_, io::Result<ListenerInfo>> {
+        // The address and port are placeholders, because `connect_to` finds a peer by its host name.
         Box::pin(async { Ok(ListenerInfo { addresses: vec![Ipv4Addr::LOCALHOST.into()], port: 1, now_ms: now_ms() }) })
     }
 

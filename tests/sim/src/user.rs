@@ -1,5 +1,4 @@
-//! The simulated user. Each command is a process on the local machine that calls the engine and the client as the CLI
-//! does.
+//! The simulated user. Each command is a process on the local machine that calls Titan's libraries as the CLI does.
 
 use std::fs::File;
 use std::io;
@@ -15,8 +14,7 @@ use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::tasks::inputs::RequiredInputs;
 use titan_manager::journal::RecoveredState;
 use titan_platform::sync::lock;
-use titan_project::snapshot;
-use titan_project::snapshot::InputSnapshot;
+use titan_project::snapshot::{self, InputSnapshot};
 use titan_spec::batch::update::diff_services;
 use titan_spec::batch::{Batch, JobValues};
 use titan_store::detached::DetachRecord;
@@ -46,13 +44,13 @@ pub(crate) struct SimUser {
     /// The batch, cached because the simulation polls it.
     cached_batch: Mutex<Option<StoredBatch>>,
     foreground: Mutex<Option<ForegroundProcess>>,
-    /// True if releasing the batch failed on some hosts, in which case the CLI suggests `titan clean`.
+    /// True if the downloaded batch could not be removed from some hosts, in which case the CLI suggests `titan clean`.
     needs_clean: AtomicBool,
 }
 
-/// The foreground process, which delivers results and receives Ctrl-C.
+/// The foreground process, which prints results and receives Ctrl-C.
 struct ForegroundProcess {
-    signals: mpsc::UnboundedSender<ShutdownReason>,
+    shutdown_sender: mpsc::UnboundedSender<ShutdownReason>,
     interrupted_at: Option<Instant>,
 }
 
@@ -66,24 +64,27 @@ impl SimUser {
         })
     }
 
-    /// Starts a command. Returns `None` if the local machine is off or an identical request is still in progress.
+    /// Starts a command.
+    ///
+    /// Returns `None` if the local machine is off, or if the command is a cancel, update or control request and an
+    /// identical one is still in progress.
     pub(crate) fn start(self: &Arc<Self>, command: UserCommand) -> Option<Arc<SimProcess>> {
         let is_request = matches!(command, UserCommand::Cancel | UserCommand::Update | UserCommand::Control(_));
         if !self.world.is_up(MachineId::LOCAL) || (is_request && self.is_running(|other| other == command)) {
             return None;
         }
         // Derive a short name, such as `Pause` or `CancelTask`, from the innermost variant. Tests match these names.
-        let name =
+        let command_name =
             format!("{command:?}").replace("Control(", "").replace("Hold(Cancel", "CancelTask").replace("Hold(", "");
-        let name = name.split([' ', '(', ')']).next().unwrap_or_default().to_owned();
-        let process = self.world.new_process(MachineId::LOCAL, &name, ProcessRole::User(command));
+        let command_name = command_name.split([' ', '(', ')']).next().unwrap_or_default().to_owned();
+        let process = self.world.new_process(MachineId::LOCAL, &command_name, ProcessRole::User(command));
         let user = Arc::clone(self);
         let store = self.store().with_system(Arc::clone(&process) as _);
         process.start(async move {
             info!("started");
             let result = user.execute(command, &store).await;
             info!(?result, "exited");
-            user.world.oracle.count_event(format!("{name}: {}", result.unwrap_or("failed")));
+            user.world.oracle.count_event(format!("{command_name}: {}", result.unwrap_or("failed")));
         });
         Some(process)
     }
@@ -93,7 +94,7 @@ impl SimUser {
         if let Some(foreground) = lock(&self.foreground).as_mut().filter(|process| process.interrupted_at.is_none()) {
             info!("Ctrl-C");
             foreground.interrupted_at = Some(Instant::now());
-            let _ = foreground.signals.send(ShutdownReason::Interrupt);
+            let _ = foreground.shutdown_sender.send(ShutdownReason::Interrupt);
         }
     }
 
@@ -117,6 +118,7 @@ impl SimUser {
         self.batch().is_some_and(|batch| DetachRecord::read(&batch.path).is_some())
     }
 
+    /// Returns true if the batch has finished, all results are printed, and it is no longer detached.
     pub(crate) fn is_finished(&self) -> bool {
         self.batch().is_some_and(|batch| is_fully_delivered(&batch) && DetachRecord::read(&batch.path).is_none())
     }
@@ -149,6 +151,7 @@ impl SimUser {
         BatchStore::new(&self.world.disk(MachineId::LOCAL).root().join("batches"))
     }
 
+    /// Returns the simulation's only batch, or `None` if it has not been submitted yet.
     fn batch(&self) -> Option<StoredBatch> {
         let mut batch = lock(&self.cached_batch);
         if !batch.as_ref().is_some_and(|batch| batch.path.exists()) {
@@ -165,7 +168,10 @@ impl SimUser {
         EngineOptions { transport: new_transport(&self.world, MachineId::LOCAL), ..EngineOptions::default() }
     }
 
-    /// Executes a command, and returns a label for the coverage counts.
+    /// Executes a command.
+    ///
+    /// Returns a label for the result, such as "ok", under which the simulation's summary counts the command. The
+    /// methods for the individual commands return the same labels.
     async fn execute(&self, command: UserCommand, store: &BatchStore) -> Result<&'static str, Error> {
         let started_at = Instant::now();
         let result = match (command, self.batch()) {
@@ -177,14 +183,15 @@ impl SimUser {
             (UserCommand::Detach { managers }, Some(batch)) => self.detach(store, &batch, managers).await,
             (UserCommand::Attach, Some(batch)) => self.attach(store, &batch).await,
             (UserCommand::Resume, Some(batch)) => self.resume(store, &batch).await,
-            (UserCommand::Status, Some(batch)) => self.status(&batch).await,
+            (UserCommand::Status, Some(batch)) => self.check_status(&batch).await,
             (UserCommand::Cancel, Some(batch)) => self.cancel(&batch).await,
             (UserCommand::Update, Some(batch)) => self.update(&batch).await,
             (UserCommand::Control(control), Some(batch)) => {
                 controls::send(&self.world, &self.client(&batch), control).await
             }
         };
-        // The other commands may be rejected when they race with another process or with batch completion.
+        // Only these commands must succeed in the absence of faults. The others may be rejected when they race with
+        // another process or with batch completion.
         let must_succeed = matches!(command, UserCommand::Run | UserCommand::Status | UserCommand::Cancel);
         if let Some(error) =
             result.as_ref().err().filter(|_| must_succeed && self.world.oracle.is_stable_since(started_at))
@@ -196,6 +203,7 @@ impl SimUser {
         result
     }
 
+    /// Creates the batch. Starts it detached if `placement` is given, and runs it in the foreground otherwise.
     async fn submit(&self, store: &BatchStore, placement: Option<ReplicaPlacement>) -> Result<&'static str, Error> {
         let batch = workload::build_batch(&self.world.scenario, self.world.project.path())?;
         let header = BatchHeader { name: batch.name.clone(), started_at_ms: now_ms(), ..BatchHeader::default() };
@@ -209,10 +217,10 @@ impl SimUser {
             PreparedBatch::new(&specification.batch, &directory, RecoveredState::default(), self.engine_options())?;
         let Some(placement) = placement else { return self.run_foreground(prepared, &directory).await };
         let client = self.client(&store.resolve(directory.id().as_str())?);
-        let mut guard = self.exit_guard(ProcessDuty::HandOver);
+        let mut exit_guard = self.new_exit_guard(ProcessDuty::HandOver);
         let handover = client.prepare_detached_start(&reject_legacy, prepared, &placement, &mut log_progress).await?;
         handover.commit(&mut log_progress).await?;
-        guard.exited_cleanly = true;
+        exit_guard.exited_cleanly = true;
         Ok("ok")
     }
 
@@ -222,7 +230,7 @@ impl SimUser {
         }
         let OpenedBatch { directory, specification, recovered } = store.open(batch, &reject_legacy)?;
         open_pipe(&specification.batch, &directory)?;
-        // The agents had no manager until now, which counts as a disruption.
+        // The agents had no manager until now. The oracle must tolerate the effects of this, as it does after a fault.
         self.world.oracle.record_disruption(Duration::ZERO);
         self.run_foreground(
             PreparedBatch::new(&specification.batch, &directory, recovered, self.engine_options())?,
@@ -233,34 +241,39 @@ impl SimUser {
 
     async fn run_foreground(&self, prepared: PreparedBatch<'_>, directory: &BatchDir) -> Result<&'static str, Error> {
         let mut shutdown_receiver = self.enter_foreground();
-        let mut guard = self.exit_guard(ProcessDuty::RunTasks);
+        let mut exit_guard = self.new_exit_guard(ProcessDuty::RunTasks);
         let run_report = prepared.run(&mut self.terminal(), Box::new(self.terminal()), &mut shutdown_receiver).await?;
         let label = record_exit(&self.world.oracle, directory, &run_report)?;
-        guard.exited_cleanly = run_report.write_error.is_none();
-        if label == "stopped" && run_report.shutdown_reason.is_none() && !guard.has_disk_failed() {
+        exit_guard.exited_cleanly = run_report.write_error.is_none();
+        if label == "stopped" && run_report.shutdown_reason.is_none() && !exit_guard.has_disk_failed() {
             self.world.oracle.fail(OracleRule::Command, format!("the batch stopped without a reason: {run_report:?}"));
         }
         Ok(label)
     }
 
-    async fn detach(&self, store: &BatchStore, batch: &StoredBatch, managers: usize) -> Result<&'static str, Error> {
+    async fn detach(
+        &self,
+        store: &BatchStore,
+        batch: &StoredBatch,
+        manager_count: usize,
+    ) -> Result<&'static str, Error> {
         self.world.oracle.record_detach_request();
         let client = self.client(batch);
-        let mut guard = self.exit_guard(ProcessDuty::HandOver);
+        let mut exit_guard = self.new_exit_guard(ProcessDuty::HandOver);
         let result = match client
-            .prepare_detach(store, &reject_legacy, &ReplicaPlacement::Count(managers), &mut log_progress)
+            .prepare_detach(store, &reject_legacy, &ReplicaPlacement::Count(manager_count), &mut log_progress)
             .await
         {
             Ok(handover) => handover.commit(&mut log_progress).await,
             Err(error) => Err(error),
         };
-        guard.exited_cleanly = true;
+        exit_guard.exited_cleanly = true;
         // Without a fault, a detach may fail only if it races with another command or with batch completion.
-        let is_race = |error: &Error| {
+        let is_race_error = |error: &Error| {
             ["already", "finished", "stopping", "exited"].iter().any(|keyword| error.problem.contains(keyword))
         };
         if let Some(error) =
-            result.as_ref().err().filter(|error| !is_race(error) && self.world.oracle.was_never_disrupted())
+            result.as_ref().err().filter(|error| !is_race_error(error) && self.world.oracle.was_never_disrupted())
         {
             self.world.oracle.fail(OracleRule::Detach, format!("detach failed although nothing else did: {error}"));
         }
@@ -268,13 +281,13 @@ impl SimUser {
     }
 
     async fn attach(&self, store: &BatchStore, batch: &StoredBatch) -> Result<&'static str, Error> {
-        let (client, Some(detach_record)) = (self.client(batch), DetachRecord::read(&batch.path)) else {
-            return Ok("not detached");
-        };
+        let client = self.client(batch);
+        let Some(detach_record) = DetachRecord::read(&batch.path) else { return Ok("not detached") };
         let OpenedBatch { directory, specification, recovered } = store.open_for_transfer(batch, &reject_legacy)?;
+        // If the batch is already marked as finished locally, it only remains to be removed from its hosts.
         if EndMarker::read(&batch.path).is_none() {
             let mut shutdown_receiver = self.enter_foreground();
-            let mut guard = self.exit_guard(ProcessDuty::DeliverResults);
+            let mut exit_guard = self.new_exit_guard(ProcessDuty::DeliverResults);
             let prepared = PreparedBatch::for_download(&specification.batch, &directory, recovered)?;
             let mut run_report = client
                 .download(
@@ -288,29 +301,30 @@ impl SimUser {
             if run_report.disposition == BatchDisposition::Lost {
                 self.world.oracle.fail(OracleRule::LostTask, "the hosts have lost the batch");
             }
+            // After Ctrl-C, the batch keeps running on its hosts.
             if run_report.shutdown_reason.is_some() {
                 run_report.disposition = BatchDisposition::Detached;
             }
             let label = record_exit(&self.world.oracle, &directory, &run_report)?;
-            guard.exited_cleanly = run_report.write_error.is_none();
+            exit_guard.exited_cleanly = run_report.write_error.is_none();
             if label != "ok" {
                 return Ok(label);
             }
         }
-        if !client.release(&detach_record).await.is_empty() {
+        if !client.release_from_hosts(&detach_record).await.is_empty() {
             self.needs_clean.store(true, Ordering::Relaxed);
         }
         Ok("ok")
     }
 
-    async fn status(&self, batch: &StoredBatch) -> Result<&'static str, Error> {
+    async fn check_status(&self, batch: &StoredBatch) -> Result<&'static str, Error> {
         self.world.oracle.check_status(self.client(batch).status().await?.progress.completed);
         Ok("ok")
     }
 
     async fn cancel(&self, batch: &StoredBatch) -> Result<&'static str, Error> {
         self.world.oracle.record_cancel_request();
-        self.request(batch, &BatchRequest::Cancel, Oracle::record_cancel_ack).await
+        self.send_request(batch, &BatchRequest::Cancel, Oracle::record_cancel_ack).await
     }
 
     async fn update(&self, batch: &StoredBatch) -> Result<&'static str, Error> {
@@ -321,10 +335,11 @@ impl SimUser {
             &workload::build_jobs(scenario, version),
         )
         .map_err(Error::usage)?;
-        self.request(batch, &BatchRequest::UpdateServices(changes), |oracle| oracle.record_update_ack(version)).await
+        self.send_request(batch, &BatchRequest::UpdateServices(changes), |oracle| oracle.record_update_ack(version))
+            .await
     }
 
-    async fn request(
+    async fn send_request(
         &self,
         batch: &StoredBatch,
         request: &BatchRequest,
@@ -337,9 +352,10 @@ impl SimUser {
         Ok("ok")
     }
 
+    /// Makes the calling command the foreground process, and returns the receiver of its Ctrl-C signal.
     fn enter_foreground(&self) -> ShutdownReceiver {
-        let (signals, shutdown_receiver) = ShutdownReceiver::channel();
-        *lock(&self.foreground) = Some(ForegroundProcess { signals, interrupted_at: None });
+        let (shutdown_sender, shutdown_receiver) = ShutdownReceiver::channel();
+        *lock(&self.foreground) = Some(ForegroundProcess { shutdown_sender, interrupted_at: None });
         shutdown_receiver
     }
 
@@ -347,20 +363,21 @@ impl SimUser {
         SimTerminal::new(&self.world)
     }
 
-    fn exit_guard(&self, duty: ProcessDuty) -> ExitGuard<'_> {
-        let initial_failed_writes = self.world.disk(MachineId::LOCAL).failed_writes();
+    fn new_exit_guard(&self, duty: ProcessDuty) -> ExitGuard<'_> {
+        let initial_failed_write_count = self.world.disk(MachineId::LOCAL).failed_write_count();
         let batch_path = self.batch().map(|batch| batch.path).unwrap_or_default();
         ExitGuard {
             user: self,
             duty,
             started_at: Instant::now(),
-            initial_failed_writes,
+            initial_failed_write_count,
             batch_path,
             exited_cleanly: false,
         }
     }
 }
 
+/// Returns true if the batch has finished and all of its results have been printed.
 fn is_fully_delivered(batch: &StoredBatch) -> bool {
     EndMarker::read(&batch.path).is_some() && !batch.has_unprinted_results()
 }
@@ -382,10 +399,11 @@ fn open_pipe(batch: &Batch, directory: &BatchDir) -> io::Result<()> {
     directory.attach_pipe(saved_pipe)
 }
 
-/// Records how a run or a download exited, and returns a label for the coverage counts.
+/// Records how a run or a download exited, in the batch directory and in the oracle. Returns the command's result
+/// label.
 fn record_exit(oracle: &Oracle, directory: &BatchDir, run_report: &RunReport) -> io::Result<&'static str> {
-    let never_started = false;
-    let Some(exit_record) = outcome::exit_record(run_report, never_started) else {
+    let hosts_never_usable = false;
+    let Some(exit_record) = outcome::exit_record(run_report, hosts_never_usable) else {
         return Ok(if run_report.disposition == BatchDisposition::Detached { "left running" } else { "stopped" });
     };
     directory.record_exit(exit_record)?;
@@ -396,9 +414,9 @@ fn record_exit(oracle: &Oracle, directory: &BatchDir, run_report: &RunReport) ->
 /// The responsibility of a user process, which determines the effects of killing it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ProcessDuty {
-    /// Runs the manager and delivers results.
+    /// Runs the manager and prints results.
     RunTasks,
-    /// Only delivers results.
+    /// Only downloads and prints results.
     DeliverResults,
     /// Hands the batch over to the host daemons.
     HandOver,
@@ -410,14 +428,17 @@ struct ExitGuard<'a> {
     user: &'a SimUser,
     duty: ProcessDuty,
     started_at: Instant,
-    initial_failed_writes: u32,
+    /// Number of writes that had failed on the local disk when the guard was created.
+    initial_failed_write_count: u32,
     batch_path: std::path::PathBuf,
+    /// Remains false if the process is killed, returns early with an error, or fails to write a result.
     exited_cleanly: bool,
 }
 
 impl ExitGuard<'_> {
+    /// Returns true if a write to the local disk has failed since the guard was created.
     fn has_disk_failed(&self) -> bool {
-        self.user.world.disk(MachineId::LOCAL).failed_writes() > self.initial_failed_writes
+        self.user.world.disk(MachineId::LOCAL).failed_write_count() > self.initial_failed_write_count
     }
 }
 
@@ -440,10 +461,10 @@ impl Drop for ExitGuard<'_> {
             // A result that cannot be stored stops the batch, but the process exits only after its other tasks have
             // stopped. The interruption therefore dates from the first failed write.
             let write_failed_at = self.user.world.disk(MachineId::LOCAL).first_write_failure_since(self.started_at);
-            let interrupted_at = interrupted_at.into_iter().chain(write_failed_at).min();
-            interrupted_at
-                .or(self.has_disk_failed().then(Instant::now))
-                .inspect(|since| oracle.record_interruption(*since));
+            let stopping_since = interrupted_at.into_iter().chain(write_failed_at).min();
+            if let Some(stopping_since) = stopping_since.or(self.has_disk_failed().then(Instant::now)) {
+                oracle.record_interruption(stopping_since);
+            }
             if !self.exited_cleanly {
                 oracle.record_disruption(Duration::ZERO);
             }

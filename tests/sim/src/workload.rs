@@ -1,4 +1,7 @@
-//! Converts a scenario into the batch that the user submits. Each command has the form `task VERSION VALUE`.
+//! Converts a scenario into the batch that the user submits.
+//!
+//! Each command has the form `task VERSION VALUE`. `VERSION` changes with each service update, and `VALUE` is the
+//! task's parameter value.
 
 use std::path::Path;
 use std::time::Duration;
@@ -27,6 +30,7 @@ use crate::scenario::{JobKind, JobPlan, MachineId, SimScenario, ValueSource};
 
 /// The `VERSION` argument before any service update.
 pub(crate) const INITIAL_VERSION: u32 = 0;
+/// Time that a command has to exit after it is asked to stop, before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the `VERSION` and `VALUE` arguments of a command.
@@ -39,10 +43,11 @@ pub(crate) fn parse_command(payload: &TaskPayload) -> (u32, String) {
 /// Creates the batch for the project in `directory`.
 pub(crate) fn build_batch(scenario: &SimScenario, directory: &Path) -> io::Result<Batch> {
     let mut jobs = build_jobs(scenario, INITIAL_VERSION);
+    // Only a batch with a single job splits its input into chunks.
     jobs[0].stdin = match scenario.jobs[0].source {
         ValueSource::FileChunks => {
-            let version = FileVersion::from_metadata(&fs::metadata(directory.join(SOURCE_FILE))?);
-            StdinSpec::FileChunk { path: SOURCE_FILE.into(), version }
+            let file_version = FileVersion::from_metadata(&fs::metadata(directory.join(SOURCE_FILE))?);
+            StdinSpec::FileChunk { path: SOURCE_FILE.into(), version: file_version }
         }
         ValueSource::PipeChunks => StdinSpec::PipeChunk,
         ValueSource::Array | ValueSource::Arguments | ValueSource::File => StdinSpec::Null,
@@ -73,8 +78,8 @@ pub(crate) fn build_batch(scenario: &SimScenario, directory: &Path) -> io::Resul
 pub(crate) fn build_host(scenario: &SimScenario, machine: MachineId) -> Host {
     let reach = match machine {
         MachineId::LOCAL => Reach::Local,
-        // Use ssh, because the leader restarts daemons only on ssh hosts. The simulated transport ignores the
-        // destination.
+        // Declare an ssh host, because the leader of a detached batch restarts host daemons only on ssh hosts. The
+        // simulated transport ignores the destination.
         _ => Reach::Ssh { destination: String::new(), user: None, port: None },
     };
     Host { slots: Slots::Exactly(scenario.slots[machine.0]), ..Host::new(machine.name(), reach) }
@@ -102,6 +107,7 @@ fn build_cluster(scenario: &SimScenario) -> Cluster {
     cluster
 }
 
+/// Creates the batch's jobs, with `version` as the `VERSION` argument of their commands.
 pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
     let mut value_template = Template::default();
     value_template.push_placeholder(Placeholder::Values {
@@ -130,6 +136,7 @@ pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
         sync: plan.files.syncs_project.then(ProjectSync::default),
         retry_wait: plan.retry_wait,
         retries: Some(plan.retries),
+        // Declaring outputs already lets a task's attempts overlap, so only the other idempotent jobs set a policy.
         rerun: (plan.kind == JobKind::Idempotent && !plan.files.declares_output).then_some(RerunPolicy::Anytime),
         dependencies: plan
             .dependency
@@ -142,7 +149,7 @@ pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
     scenario.jobs.iter().enumerate().map(build_job).collect()
 }
 
-/// Returns the values of the tasks that the user adds.
+/// Returns one row of values for each task that the user adds to the running batch.
 pub(crate) fn added_values(JobPlan { tasks, added_task_count, .. }: &JobPlan) -> Vec<Vec<Vec<u8>>> {
     (tasks.len() - added_task_count..tasks.len()).map(|index| vec![task_value(index as u32).into_bytes()]).collect()
 }
@@ -154,25 +161,25 @@ fn input_specs(JobPlan { files, .. }: &JobPlan) -> Vec<InputSpec> {
 
 /// Returns the template `PREFIX{#}`, where `{#}` is the task number.
 fn numbered_path(prefix: &str) -> Template {
-    let mut pattern = Template::from(prefix.as_bytes());
-    pattern.push_placeholder(Placeholder::TaskNumber);
-    pattern
+    let mut template = Template::from(prefix.as_bytes());
+    template.push_placeholder(Placeholder::TaskNumber);
+    template
 }
 
 fn chunk_split_rules() -> SplitRules {
-    let records = RecordFormat::Delimited { end: b"\n".to_vec(), start: Vec::new() };
-    SplitRules { records, header: HeaderRule::Lines(0), min_bytes: 0, record_multiple: LINES_PER_CHUNK }
+    let record_format = RecordFormat::Delimited { end_marker: b"\n".to_vec(), start_marker: Vec::new() };
+    SplitRules { record_format, header: HeaderRule::Lines(0), min_chunk_bytes: 0, record_multiple: LINES_PER_CHUNK }
 }
 
 fn list_values(kind: ListSourceKind, split_rules: Option<SplitRules>) -> JobValues {
     let sources = vec![ListSource { kind, is_linked: false }];
     let read_options = ValueReadOptions {
         delimiter: ValueDelimiter::AnyLineEnding,
-        skips_empty: false,
-        columns: None,
+        skips_empty_values: false,
+        column_format: None,
         has_header: false,
         rows_per_task: 1,
-        links_all: false,
+        links_all_sources: false,
         filter: RowFilter::default(),
     };
     JobValues::Lists(ValueLists {
@@ -189,6 +196,7 @@ fn list_values(kind: ListSourceKind, split_rules: Option<SplitRules>) -> JobValu
 fn service_settings(plan: &JobPlan) -> ServiceSettings {
     ServiceSettings {
         ports: Vec::new(),
+        // A service that stops slowly is ready only once all its replicas are. Other services need one ready replica.
         min_ready: plan.shutdown_delay.map_or(1, |_| plan.tasks.len() as u32),
         readiness_probe: ProbeSpec::Started,
         ready_timeout: Duration::from_secs(60),

@@ -33,14 +33,14 @@ pub(crate) struct SimWorld {
 struct SimMachine {
     boot: BootInfo,
     /// Number of active faults that keep the machine powered off.
-    active_outages: u32,
+    outage_count: u32,
     processes: Vec<(ProcessRole, Arc<SimProcess>)>,
 }
 
 /// The program that a simulated process runs.
 pub(crate) enum ProcessRole {
     User(UserCommand),
-    Agent { name: String, listener: mpsc::Sender<SimSocket> },
+    Agent { name: String, connection_sender: mpsc::Sender<SimSocket> },
     Daemon(Arc<DaemonSockets>),
 }
 
@@ -54,13 +54,17 @@ impl SimWorld {
     pub(crate) fn new(scenario: SimScenario, directory: &Path) -> io::Result<Arc<Self>> {
         let mut rng = SeededRng::new(scenario.seed.rotate_left(32));
         let scenario = Arc::new(scenario);
-        let create_machine = |id: MachineId| {
-            let root = directory.join(id.name());
+        let create_machine = |machine_id: MachineId| {
+            let root = directory.join(machine_id.name());
             fs::create_dir_all(&root)?;
             let disk = Arc::new(SimDisk::new(root, rng.fork()));
-            let boot =
-                BootInfo { machine: id, id: format!("{:016x}", rng.next_u64()), started_at: Instant::now(), disk };
-            Ok(Mutex::new(SimMachine { boot, active_outages: 0, processes: Vec::new() }))
+            let boot = BootInfo {
+                machine: machine_id,
+                id: format!("{:016x}", rng.next_u64()),
+                started_at: Instant::now(),
+                disk,
+            };
+            Ok(Mutex::new(SimMachine { boot, outage_count: 0, processes: Vec::new() }))
         };
         let project = Arc::new(SimProject::create(&scenario, directory.join(MachineId::LOCAL.name()).join("project"))?);
         Ok(Arc::new(Self {
@@ -86,27 +90,27 @@ impl SimWorld {
     }
 
     pub(crate) fn is_up(&self, machine: MachineId) -> bool {
-        lock(&self.machines[machine.0]).active_outages == 0
+        lock(&self.machines[machine.0]).outage_count == 0
     }
 
     pub(crate) fn power_off(&self, machine: MachineId) {
-        lock(&self.machines[machine.0]).active_outages += 1;
+        lock(&self.machines[machine.0]).outage_count += 1;
     }
 
     pub(crate) fn power_on(&self, machine: MachineId) {
         let mut machine = lock(&self.machines[machine.0]);
-        machine.active_outages -= 1;
+        machine.outage_count -= 1;
         machine.boot.id = format!("{:016x}", self.fork_rng().next_u64());
         machine.boot.started_at = Instant::now();
     }
 
     /// Creates a process without starting it.
-    pub(crate) fn new_process(&self, id: MachineId, name: &str, role: ProcessRole) -> Arc<SimProcess> {
-        let mut machine = lock(&self.machines[id.0]);
-        assert_eq!(machine.active_outages, 0, "processes start only on machines that are up");
-        let name = format!("{id:?}/{name}");
+    pub(crate) fn new_process(&self, machine_id: MachineId, name: &str, role: ProcessRole) -> Arc<SimProcess> {
+        let mut machine = lock(&self.machines[machine_id.0]);
+        assert_eq!(machine.outage_count, 0, "processes start only on machines that are up");
+        let name = format!("{machine_id:?}/{name}");
         let oracle = Arc::clone(&self.oracle);
-        let process = SimProcess::new(&name, machine.boot.clone(), oracle, self.scenario.delays, self.fork_rng());
+        let process = SimProcess::new(&name, machine.boot.clone(), oracle, self.scenario.max_delays, self.fork_rng());
         machine.processes.push((role, Arc::clone(&process)));
         process
     }
@@ -122,12 +126,13 @@ impl SimWorld {
         processes.iter().filter(|(role, _)| predicate(role)).map(|(_, process)| Arc::clone(process)).collect()
     }
 
+    /// Returns the sockets of the host daemons that are running on `machine`.
     pub(crate) fn daemons(&self, machine: MachineId) -> Vec<Arc<DaemonSockets>> {
-        let live_sockets = |(role, process): &(ProcessRole, Arc<SimProcess>)| match role {
+        let sockets_if_alive = |(role, process): &(ProcessRole, Arc<SimProcess>)| match role {
             ProcessRole::Daemon(sockets) if process.is_alive() => Some(Arc::clone(sockets)),
             _ => None,
         };
-        lock(&self.machines[machine.0]).processes.iter().filter_map(live_sockets).collect()
+        lock(&self.machines[machine.0]).processes.iter().filter_map(sockets_if_alive).collect()
     }
 
     pub(crate) fn find_daemon(&self, machine: MachineId, name: &str) -> Option<Arc<DaemonSockets>> {
@@ -136,26 +141,27 @@ impl SimWorld {
 
     /// Passes a connection to the agent called `name`, starting the agent if it is not running.
     pub(crate) fn connect_agent(&self, machine: MachineId, name: &str, connection: SimSocket) {
-        let existing_listener =
-            lock(&self.machines[machine.0]).processes.iter().find_map(|(role, process)| match role {
-                ProcessRole::Agent { name: agent_name, listener } if agent_name == name && process.is_alive() => {
-                    Some(listener.clone())
-                }
-                _ => None,
-            });
-        let listener = existing_listener.unwrap_or_else(|| {
-            let (listener, connections) = mpsc::channel(LISTEN_BACKLOG);
-            let role = ProcessRole::Agent { name: name.to_owned(), listener: listener.clone() };
+        let existing_sender = lock(&self.machines[machine.0]).processes.iter().find_map(|(role, process)| match role {
+            ProcessRole::Agent { name: agent_name, connection_sender } if agent_name == name && process.is_alive() => {
+                Some(connection_sender.clone())
+            }
+            _ => None,
+        });
+        let connection_sender = existing_sender.unwrap_or_else(|| {
+            let (connection_sender, connection_receiver) = mpsc::channel(LISTEN_BACKLOG);
+            let role = ProcessRole::Agent { name: name.to_owned(), connection_sender: connection_sender.clone() };
             let scenario = Arc::clone(&self.scenario);
             let oracle = Arc::clone(&self.oracle);
             let rng = self.fork_rng();
-            // The cache outlives the batch by design, so it is stored outside the disk that is checked for leftovers.
+            // The agent's file cache outlives the batch by design. It is stored outside the simulated disk, because
+            // that disk must be empty after the batch.
             let cache_dir = self.disk(machine).root().with_extension("cache").join("blobs");
-            let agent = async move { SimAgent::new(machine, scenario, oracle, rng, cache_dir).run(connections).await };
+            let agent =
+                async move { SimAgent::new(machine, scenario, oracle, rng, cache_dir).run(connection_receiver).await };
             self.new_process(machine, "agent", role).start(agent);
-            listener
+            connection_sender
         });
         // If the backlog is full, the connection is dropped.
-        let _ = listener.try_send(connection);
+        let _ = connection_sender.try_send(connection);
     }
 }

@@ -1,11 +1,17 @@
-//! Runs the `simulate` binary. `.ci/full` runs many more seeds, and `.ci/mutations` checks that they find bugs.
+//! Runs the `simulate` binary. `.ci/full` runs many more seeds, and `.ci/mutations` checks that the simulation finds
+//! known bugs.
+//!
+//! Tests that name specific seeds are regression tests. The simulation itself checks the behavior in the test's name.
+//! The assertions on its trace mainly ensure that the seed still reaches the situation under test.
 
 #![cfg(target_os = "linux")]
 
 use std::process::Command;
 
+/// Summary entries that show that each kind of control request succeeded at least once.
 const CONTROL_EVENTS: [&str; 7] =
     ["AddValues: ok", "Pause: ok", "Drain: ok", "CancelTask: ok", "Slots: ok", "AddHost: ok", "Retry: ok"];
+/// Summary entries that show that manager changes, files, delays and local faults were exercised.
 const FEATURE_EVENTS: [&str; 9] = [
     "compared with a baseline",
     "change: Resume",

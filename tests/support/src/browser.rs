@@ -17,13 +17,14 @@ use titan_prerequisites::{can_unshare, has_programs};
 
 use crate::budget::BudgetPermit;
 
-/// Shell script that starts Chromium with the DevTools pipe on file descriptors 3 and 4.
+/// Shell script that starts Chromium with the DevTools pipe on file descriptors 3 and 4, connected to the script's
+/// stdin and stdout. `$0` is the profile directory.
 const LAUNCH_SCRIPT: &str = "exec chromium --headless=new --no-sandbox --disable-gpu --disable-dev-shm-usage --no-first-run \
     --remote-debugging-pipe --user-data-dir=\"$0\" about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
 /// Timeout for a DevTools response or a condition on the page. Rendering is slow on a loaded machine.
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Number of concurrency budget units that a browser test needs.
+/// Number of units that a browser test takes from the [budget](crate::budget), which limits concurrent heavy tests.
 const BUDGET_UNITS: usize = 6;
 
 /// Checks that Chromium can run in a network namespace, then acquires a share of the concurrency budget.
@@ -48,8 +49,10 @@ pub struct Viewport {
 #[derive(Debug)]
 pub struct Browser {
     child: Child,
-    requests: ChildStdin,
+    request_pipe: ChildStdin,
+    /// Responses and events from the browser, in order of arrival.
     messages: Receiver<Value>,
+    /// The DevTools session of the page. `None` until the page is attached.
     session_id: Option<String>,
     last_request_id: u64,
     console_errors: Vec<String>,
@@ -57,7 +60,8 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Launches a browser. `shell` must run `/bin/sh` in the environment and namespaces that the browser should use.
+    /// Launches a browser. `shell` must be a `/bin/sh` command without arguments, set up with the environment and
+    /// namespaces that the browser should use.
     #[track_caller]
     pub fn launch(shell: Command, viewport: Viewport) -> Self {
         Self::try_launch(shell, viewport).expect("failed to launch Chromium")
@@ -68,12 +72,12 @@ impl Browser {
         let command =
             shell.args(["-c", LAUNCH_SCRIPT]).arg(profile_dir.path()).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().map_err(|error| error.to_string())?;
-        let requests = child.stdin.take().expect("stdin is piped");
-        let mut output = BufReader::new(child.stdout.take().expect("stdout is piped"));
+        let request_pipe = child.stdin.take().expect("stdin is piped");
+        let mut stdout = BufReader::new(child.stdout.take().expect("stdout is piped"));
         let (sender, messages) = mpsc::channel();
         thread::spawn(move || {
             let mut buffer = Vec::new();
-            while let Ok(1..) = output.read_until(0, &mut buffer) {
+            while let Ok(1..) = stdout.read_until(0, &mut buffer) {
                 buffer.pop();
                 let value = serde_json::from_slice(&buffer).expect("DevTools messages are JSON");
                 if sender.send(value).is_err() {
@@ -82,15 +86,13 @@ impl Browser {
                 buffer.clear();
             }
         });
-        let session_id = None;
-        let console_errors = Vec::new();
         let mut browser = Self {
             child,
-            requests,
+            request_pipe,
             messages,
-            session_id,
+            session_id: None,
             last_request_id: 0,
-            console_errors,
+            console_errors: Vec::new(),
             _profile_dir: profile_dir,
         };
         // Chromium accepts requests before its initial page exists, so create a page explicitly.
@@ -158,10 +160,10 @@ impl Browser {
         self.dispatch_mouse_event("mouseReleased", to, json!({ "button": "left", "clickCount": 1 }));
     }
 
-    /// Sends a mouse wheel event at `position`. A negative value scrolls up.
+    /// Sends a mouse wheel event at `position`. A negative `delta_pixels` scrolls up.
     #[track_caller]
-    pub fn scroll(&mut self, position: [f64; 2], pixels: f64) {
-        self.dispatch_mouse_event("mouseWheel", position, json!({ "deltaX": 0, "deltaY": pixels }));
+    pub fn scroll(&mut self, position: [f64; 2], delta_pixels: f64) {
+        self.dispatch_mouse_event("mouseWheel", position, json!({ "deltaX": 0, "deltaY": delta_pixels }));
     }
 
     fn dispatch_mouse_event(&mut self, event_type: &str, [x, y]: [f64; 2], mut params: Value) {
@@ -195,18 +197,20 @@ impl Browser {
         &self.console_errors
     }
 
+    /// Like [`try_call`](Self::try_call), but panics on failure.
     #[track_caller]
     fn call(&mut self, method: &str, params: &Value) -> Value {
         self.try_call(method, params).unwrap_or_else(|error| panic!("{method}: {error}"))
     }
 
+    /// Calls a DevTools method and returns its result. Records any console errors that arrive before the response.
     fn try_call(&mut self, method: &str, params: &Value) -> Result<Value, String> {
         self.last_request_id += 1;
         let mut request = json!({ "id": self.last_request_id, "method": method, "params": params });
         if let Some(session_id) = &self.session_id {
             request["sessionId"] = session_id.as_str().into();
         }
-        let write_result = self.requests.write_all(format!("{request}\0").as_bytes());
+        let write_result = self.request_pipe.write_all(format!("{request}\0").as_bytes());
         write_result.map_err(|error| format!("the browser has exited: {error}"))?;
         loop {
             let mut message = self.messages.recv_timeout(BROWSER_TIMEOUT).map_err(|_| "the browser did not respond")?;
@@ -231,7 +235,7 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         // On a graceful shutdown, Chromium stops its own child processes. Killing it immediately could orphan them.
-        let _ = self.requests.write_all(b"{\"id\":0,\"method\":\"Browser.close\"}\0");
+        let _ = self.request_pipe.write_all(b"{\"id\":0,\"method\":\"Browser.close\"}\0");
         crate::testbed::poll_until(BROWSER_TIMEOUT, || matches!(self.child.try_wait(), Ok(Some(_)) | Err(_)));
         let _ = self.child.kill();
         let _ = self.child.wait();

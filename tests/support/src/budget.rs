@@ -1,6 +1,7 @@
 //! A concurrency budget that limits how many heavy tests run at once, so that CPU contention does not cause timeouts.
 //!
-//! One unit represents one busy host. Each unit is a file lock, so the budget is shared across test processes.
+//! The budget is divided into units. One unit stands for the CPU load of one simulated host. A test holds a unit by
+//! locking a file, so the budget is shared across test processes.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -17,6 +18,7 @@ const UNITS_PER_CORE: usize = 5;
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 thread_local! {
+    /// The locked unit files of the test that runs on this thread, if it holds a permit.
     static HELD_LOCKS: RefCell<Weak<Vec<File>>> = const { RefCell::new(Weak::new()) };
 }
 
@@ -43,6 +45,7 @@ impl BudgetPermit {
     }
 }
 
+/// Blocks until `units` unit files are locked, or all of them if the budget is smaller. Returns the locked files.
 fn lock_units(units: usize) -> Vec<File> {
     // Build titan now, so that compilation does not count against the test's timeouts.
     program::titan_path();

@@ -1,4 +1,4 @@
-//! Helpers for testing the web page of `titan explore`.
+//! Helpers for testing the web page of `titan explore`, an interactive viewer of the Mandelbrot set.
 
 use std::path::Path;
 use std::process::Command;
@@ -31,6 +31,7 @@ pub fn spawn_explorer(command: &mut Command) -> (TestProcess, String) {
 #[track_caller]
 pub fn capture_view(browser: &mut Browser) -> (RgbImage, String) {
     browser.wait_for_condition(IS_RENDERED_SCRIPT);
+    // Clear the previous command, then open the Save panel, which shows the command for the current view.
     browser.evaluate("document.getElementById('command').textContent = ''");
     browser.evaluate("document.querySelector('[data-panel=keep]').click()");
     browser.wait_for_condition("document.getElementById('command').textContent.startsWith('titan run ')");
@@ -42,7 +43,7 @@ pub fn capture_view(browser: &mut Browser) -> (RgbImage, String) {
 /// Asserts that the image at `path` matches `screenshot`.
 ///
 /// Fewer than 1% of the pixels may differ, because the two renders round coordinates differently, which affects points
-/// near the boundary of the set.
+/// near the boundary of the Mandelbrot set.
 #[track_caller]
 pub fn assert_images_similar(screenshot: &RgbImage, path: &Path) {
     let rendered_image = image::open(path).expect("failed to read the image").into_rgb8();

@@ -12,13 +12,14 @@ use tempfile::NamedTempFile;
 
 use crate::sandbox::{self, Sandbox};
 
-/// During startup, the control plane uses about as much CPU as this many hosts.
+/// This cluster's share of the [budget](crate::budget) for heavy tests. During startup, the control plane uses about as
+/// much CPU as this many simulated hosts.
 const BUDGET_UNITS: usize = 5;
 
 /// A running cluster. Its daemons and pods are killed on drop.
 ///
-/// In commands that run in the cluster's sandbox, kubectl acts as the administrator unless the caller sets
-/// `KUBECONFIG`.
+/// The cluster dereferences to its [`Sandbox`], which runs commands inside the cluster's namespaces. In those commands,
+/// kubectl acts as the administrator unless the caller sets `KUBECONFIG`.
 pub struct KubernetesCluster {
     sandbox: Sandbox,
 }

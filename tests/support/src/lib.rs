@@ -3,7 +3,7 @@
 //! Environments in which titan runs:
 //!
 //! - [`test_env`]: an isolated environment on the local machine.
-//! - [`testbed`]: SSH hosts in network namespaces.
+//! - [`testbed`]: simulated SSH hosts, each in its own Linux namespaces.
 //! - [`test_cluster`]: runs titan on a testbed.
 //! - [`fault_case`]: injects a fault into a batch that runs on a test cluster.
 //! - [`slurm_cluster`], [`kubernetes_cluster`], [`podman`]: real schedulers and container engines.
@@ -14,11 +14,11 @@
 //! - [`program`]: builds and locates the executables under test.
 //! - [`budget`]: limits how many heavy tests run at once.
 //! - [`browser`], [`explore_page`]: drive Chromium and the web page of `titan explore`.
-//! - [`project_fixtures`]: input files for project tests.
+//! - [`project_fixtures`]: input files for tests that upload a whole project to the hosts.
 //! - [`local_comparison`]: compares remote results with a local run.
 //!
-//! The `bin` directory contains two helper programs: `older` simulates an older kernel, and `wire` delays or corrupts
-//! traffic.
+//! The `bin` directory contains two helper programs: `older` simulates an older Linux kernel, and `wire` delays or
+//! corrupts traffic.
 
 pub mod browser;
 pub mod budget;

@@ -10,9 +10,11 @@ use crate::sandbox::{self, Sandbox};
 use crate::test_env::TestProcess;
 use crate::test_env::process::send_signal;
 
+/// Podman's share of the [budget](crate::budget), which limits how many heavy tests run at once.
 const BUDGET_UNITS: usize = 2;
 
-/// A podman instance. Its containers, and all commands started in its sandbox, are killed on drop.
+/// A podman instance. It dereferences to its [`Sandbox`], which runs commands inside podman's namespaces. Those
+/// commands and all containers are killed on drop.
 pub struct Podman {
     sandbox: Sandbox,
 }
@@ -30,10 +32,11 @@ impl Podman {
 
     /// Sends a signal to a program that was started with [`Sandbox::command`].
     ///
-    /// The spawned process forks to enter the PID namespace, so the program is its only child.
+    /// `process` is an `nsenter` wrapper, which forks to enter the PID namespace. The program is the wrapper's only
+    /// child.
     pub fn send_signal_to_program(process: &TestProcess, signal: Signal) {
-        let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", process.pid()));
-        send_signal(children.expect("the command is running").trim().parse().expect("invalid child PID"), signal);
+        let child_pid_text = fs::read_to_string(format!("/proc/{0}/task/{0}/children", process.pid()));
+        send_signal(child_pid_text.expect("the command is running").trim().parse().expect("invalid child PID"), signal);
     }
 
     /// Runs podman, asserts that it succeeds, and returns its stdout.

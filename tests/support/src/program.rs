@@ -11,7 +11,8 @@ const TITAN_BIN_ENV_VAR: &str = "TITAN_BIN";
 /// File name of the standalone agent executable.
 const AGENT_FILE_NAME: &str = "titan-agent";
 
-/// Returns the path of the titan executable, building it first if necessary.
+/// Returns the path of the titan executable. The first call builds titan if necessary, and sets up the signal
+/// dispositions and umask that titan inherits from this process.
 pub fn titan_path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
@@ -19,17 +20,20 @@ pub fn titan_path() -> &'static Path {
         // Use a fixed umask, because tests check file permissions and the default differs between distributions.
         rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
         match std::env::var_os(TITAN_BIN_ENV_VAR) {
-            // Tests change their working directory, so resolve a relative path against the workspace root.
+            // Tests change their working directory, so resolve a relative path against the workspace root, which is the
+            // parent of this crate's directory.
             Some(path) => Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path),
             None => {
-                stripped_copy(ensure_built(), AGENT_FILE_NAME);
-                stripped_copy(ensure_built(), "titan")
+                // The agent must be in the same directory as titan. See `agent_path`.
+                create_stripped_copy(ensure_built(), AGENT_FILE_NAME);
+                create_stripped_copy(ensure_built(), "titan")
             }
         }
     })
 }
 
-/// Returns the path of the executable that titan uploads to hosts with the local architecture.
+/// Returns the path of the executable that titan uploads to hosts with the local architecture: the standalone agent
+/// next to titan if there is one, or else titan itself.
 pub fn agent_path() -> PathBuf {
     let names = [AGENT_FILE_NAME.to_owned(), format!("{AGENT_FILE_NAME}-{}", titan_platform::machine::target())];
     names
@@ -58,18 +62,18 @@ fn prevent_inheriting_ignored_signals() {
 /// matters because tests upload the file to many hosts.
 ///
 /// Returns the original path if `strip` is unavailable or fails.
-fn stripped_copy(dir: &Path, name: &str) -> PathBuf {
-    let program = dir.join(name);
+fn create_stripped_copy(dir: &Path, name: &str) -> PathBuf {
+    let original_path = dir.join(name);
     let stripped_dir = dir.join("without-symbols");
     let temp_path = stripped_dir.join(format!("{name}.{}", std::process::id()));
     let stripped_path = stripped_dir.join(name);
     std::fs::create_dir_all(&stripped_dir).expect("the target directory is writable");
-    match Command::new("strip").arg("-o").arg(&temp_path).arg(&program).status() {
+    match Command::new("strip").arg("-o").arg(&temp_path).arg(&original_path).status() {
         Ok(status) if status.success() => {
             std::fs::rename(&temp_path, &stripped_path).expect("failed to rename the stripped copy");
             stripped_path
         }
-        _ => program,
+        _ => original_path,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Fixtures for project tests: a fake `nvidia-smi`, and Python wheels.
+//! Fixtures for tests that run a user's project on the hosts: a fake `nvidia-smi`, and Python wheels.
 
 use std::path::PathBuf;
 
@@ -14,6 +14,7 @@ esac
 
 /// Returns the path of the setuptools wheel that `.ci/run` downloads, or `None` if the test is skipped.
 pub fn setuptools_wheel() -> Option<PathBuf> {
+    // All wheels are downloaded into the same directory.
     let mut wheels = std::fs::read_dir(numpy_wheel_dir()?).ok()?.flatten();
     let wheel = wheels.find(|wheel| wheel.file_name().to_string_lossy().starts_with("setuptools-"));
     require(wheel.is_some(), "a wheel of setuptools (pip download -d $TITAN_TEST_WHEELS setuptools)")

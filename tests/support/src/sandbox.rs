@@ -32,11 +32,11 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// Starts the setup script and waits until it is ready.
+    /// Runs `setup_script` in new namespaces, and waits until the script reports that the engine is ready.
     ///
-    /// Returns `None` if the test is skipped, for example because `required_program` is missing from the installation
-    /// directory.
-    pub(crate) fn start(script: &str, required_program: &str, budget_units: usize) -> Option<Self> {
+    /// Returns `None` if the test is skipped, for example because `required_program` does not exist in the directory
+    /// that [`CONTAINERS_ENV_VAR`] names.
+    pub(crate) fn start(setup_script: &str, required_program: &str, budget_units: usize) -> Option<Self> {
         let install_dir = env::var_os(CONTAINERS_ENV_VAR).and_then(|dir| path::absolute(dir).ok());
         let install_dir = install_dir.filter(|dir| dir.join(required_program).exists());
         let can_run = is_root()
@@ -49,7 +49,7 @@ impl Sandbox {
             tempfile::Builder::new().prefix("engine-").tempdir().expect("failed to create a temporary directory");
         let env_vars = [(CONTAINERS_ENV_VAR, install_dir.as_path()), ("STATE", state_dir.path())];
         let env_vars = env_vars.map(|(name, path)| (name, path.display().to_string()));
-        let mut holder = NamespaceHolder::spawn(&UNSHARE_ARGS, script, &env_vars, state_dir.path());
+        let mut holder = NamespaceHolder::spawn(&UNSHARE_ARGS, setup_script, &env_vars, state_dir.path());
         // Preserve the logs if the script fails and `wait_until_ready` panics.
         state_dir.disable_cleanup(true);
         holder.wait_until_ready();
@@ -57,13 +57,13 @@ impl Sandbox {
         Some(Self { _holder: holder, state_dir, _permit: permit })
     }
 
-    /// Returns the path of a file in the script's `$STATE` directory.
+    /// Returns the path of a file in the setup script's `$STATE` directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.state_dir.path().join(name)
     }
 
-    /// Returns a command that runs `program` in `env`, inside the engine's namespaces and with the engine's client on
-    /// `PATH`.
+    /// Returns a command that runs `program` in `env`, inside the engine's namespaces and with the engine's CLI
+    /// (kubectl or podman) on `PATH`.
     pub fn command(&self, env: &TestEnv, program: impl AsRef<Path>) -> Command {
         let mut command = env.command("/bin/sh");
         command.arg(self.path("enter")).arg(program.as_ref());

@@ -1,5 +1,5 @@
-//! A real Slurm cluster that tests use as an unprivileged user. It runs either in local namespaces or on a testbed
-//! host. `slurm.sh` contains its configuration.
+//! A real Slurm cluster that tests use as an unprivileged user. It runs either in local namespaces or on a simulated
+//! SSH host ([`TestHost`]). `slurm.sh` contains its configuration.
 
 use std::fs;
 use std::io::Read;
@@ -19,10 +19,11 @@ use crate::testbed::{TestHost, wait_until};
 const REQUIRED_PROGRAMS: [&str; 6] = ["slurmctld", "slurmd", "srun", "ip", "nsenter", "setpriv"];
 const SETUP_SCRIPT: &str = include_str!("slurm.sh");
 const LIST_JOBS_COMMAND: &str = "squeue --all --noheader --format='%T %j'";
-/// Sets up the namespaces, starts Slurm, and kills every process in the namespaces when stdin closes.
+/// Sets up the namespaces, starts Slurm, and prints `up`. When stdin closes, kills every process in the namespaces. The
+/// arguments are the state directory, the number of nodes and the text of [`SETUP_SCRIPT`].
 ///
 /// The veth pair is needed because Slurm resolves host names only if a non-loopback interface exists.
-const HOLDER_SCRIPT: &str = r#"set -e
+const NAMESPACE_HOLDER_SCRIPT: &str = r#"set -e
 hostname localhost
 ip link set lo up
 ip link add v0 type veth peer name v1
@@ -42,42 +43,49 @@ done"#;
 /// A Slurm cluster on the same machine as titan. The cluster stops on drop.
 #[derive(Debug)]
 pub struct SlurmCluster {
-    user: OtherUserEnv,
+    user_env: OtherUserEnv,
     uid: u32,
     state_dir: TempDir,
-    holder: Child,
+    /// The shell that runs [`NAMESPACE_HOLDER_SCRIPT`] and keeps the namespaces alive.
+    namespace_holder: Child,
     _permit: BudgetPermit,
 }
 
 impl SlurmCluster {
     /// Starts a cluster with nodes named n1, n2 and so on. Returns `None` if the test is skipped.
     pub fn start(node_count: usize) -> Option<Self> {
-        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        static NEXT_UID_OFFSET: AtomicU32 = AtomicU32::new(0);
         if !(is_root() && has_programs(&REQUIRED_PROGRAMS) && can_unshare(&["--net", "--uts", "--mount"], "true")) {
             return None;
         }
         let permit = BudgetPermit::acquire(node_count + 1);
-        let uid = 100_000 + std::process::id() % 10_000 * 100 + NEXT_ID.fetch_add(1, Ordering::Relaxed);
-        let user = OtherUserEnv::create(uid)?;
+        // Give each cluster its own UID, even across concurrent test processes.
+        let uid = 100_000 + std::process::id() % 10_000 * 100 + NEXT_UID_OFFSET.fetch_add(1, Ordering::Relaxed);
+        let user_env = OtherUserEnv::create(uid)?;
         let state_dir = tempfile::tempdir().unwrap();
         fs::set_permissions(state_dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
-        let passwd = format!("root:x:0:0::/root:/bin/sh\nuser:x:{uid}:{uid}::{}:/bin/sh\n", user.env.home().display());
+        let passwd =
+            format!("root:x:0:0::/root:/bin/sh\nuser:x:{uid}:{uid}::{}:/bin/sh\n", user_env.env.home().display());
         fs::write(state_dir.path().join("passwd"), passwd).unwrap();
-        let mut holder = Command::new("unshare");
-        holder.args(["--net", "--uts", "--mount", "sh", "-c", HOLDER_SCRIPT, "holder"]).arg(state_dir.path());
-        holder.args([&node_count.to_string(), SETUP_SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut holder = holder.spawn().unwrap();
-        holder.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).expect("failed to start Slurm");
-        Some(Self { user, uid, state_dir, holder, _permit: permit })
+        let mut unshare_command = Command::new("unshare");
+        unshare_command
+            .args(["--net", "--uts", "--mount", "sh", "-c", NAMESPACE_HOLDER_SCRIPT, "holder"])
+            .arg(state_dir.path());
+        unshare_command.args([&node_count.to_string(), SETUP_SCRIPT]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut namespace_holder = unshare_command.spawn().unwrap();
+        // Wait for the three bytes of "up\n".
+        namespace_holder.stdout.as_mut().unwrap().read_exact(&mut [0; 3]).expect("failed to start Slurm");
+        Some(Self { user_env, uid, state_dir, namespace_holder, _permit: permit })
     }
 
     /// Returns the test environment of the unprivileged user.
     pub fn env(&self) -> &TestEnv {
-        &self.user.env
+        &self.user_env.env
     }
 
+    /// Adds the arguments that make `nsenter` enter the cluster's namespaces. The caller appends the program to run.
     fn enter_namespaces(&self, mut nsenter: Command) -> Command {
-        nsenter.args(["--net", "--uts", "--mount", "--target", &self.holder.id().to_string()]);
+        nsenter.args(["--net", "--uts", "--mount", "--target", &self.namespace_holder.id().to_string()]);
         nsenter.arg(format!("--wd={}", self.env().path("").display()));
         nsenter.env("SLURM_CONF", self.state_dir.path().join("slurm.conf"));
         nsenter
@@ -87,13 +95,13 @@ impl SlurmCluster {
     pub fn command(&self, program: &str) -> Command {
         let mut command = self.enter_namespaces(self.env().command("nsenter"));
         command.args([format!("--setuid={}", self.uid), format!("--setgid={}", self.uid)]).arg(program);
-        command.env("titan", self.user.executable());
+        command.env("titan", self.user_env.executable());
         command
     }
 
     /// Returns a command that runs titan as the user.
     pub fn titan_command(&self, args: &[&str]) -> Command {
-        let mut command = self.command(self.user.executable().to_str().unwrap());
+        let mut command = self.command(self.user_env.executable().to_str().unwrap());
         command.args(args);
         command
     }
@@ -119,7 +127,7 @@ impl SlurmCluster {
             .stdout_text()
     }
 
-    /// Returns the state and the name of each job.
+    /// Returns one `STATE NAME` line for each job in the queue.
     pub fn jobs(&self) -> Vec<String> {
         self.run_as_admin(LIST_JOBS_COMMAND).lines().map(str::to_owned).collect()
     }
@@ -137,12 +145,12 @@ impl Drop for SlurmCluster {
             failure_report::print_preserved_dir(self.state_dir.path());
             self.state_dir.disable_cleanup(true);
         }
-        drop(self.holder.stdin.take());
-        let _ = self.holder.wait();
+        drop(self.namespace_holder.stdin.take());
+        let _ = self.namespace_holder.wait();
     }
 }
 
-/// A Slurm cluster on one testbed host, which acts as the login node and as every compute node.
+/// A Slurm cluster on one simulated SSH host, which acts as the login node and as every compute node.
 pub struct SlurmLoginNode<'h>(pub &'h TestHost);
 
 impl<'h> SlurmLoginNode<'h> {
@@ -166,7 +174,7 @@ impl<'h> SlurmLoginNode<'h> {
         ProcessOutput::from(self.0.exec(script)).assert_exit_code(0).stdout_text()
     }
 
-    /// Returns the state and the name of each job.
+    /// Returns one `STATE NAME` line for each job in the queue.
     pub fn jobs(&self) -> Vec<String> {
         self.run_as_admin(LIST_JOBS_COMMAND).lines().map(str::to_owned).collect()
     }

@@ -1,7 +1,9 @@
-//! Decides when queued attempts are dispatched to the executors.
+//! Decides when queued attempts are dispatched to the executors, which run them.
 //!
 //! Normally, an attempt is dispatched when a slot is free. Two optimizations reduce the overhead for very short tasks:
-//! fast kernel tasks are started in bursts, and fast commands are dispatched early to wait for a slot.
+//!
+//! - Fast kernel tasks are dispatched in *bursts* of many tasks per slot.
+//! - Fast commands are dispatched *early*, and then wait for a slot in the executor.
 
 use std::collections::VecDeque;
 
@@ -16,7 +18,8 @@ use super::{
 
 /// Maximum number of fast kernel tasks in a burst, per slot.
 pub(super) const MAX_BURST_PER_SLOT: usize = 128;
-/// Maximum total size of a burst. If the agent crashes, any task in the burst could be the cause.
+/// Maximum number of tasks in a burst, across all slots. If the agent crashes, any task in the burst could be the
+/// cause, so this limits the number of suspects.
 const MAX_BURST_SIZE: usize = 1_024;
 /// Maximum number of fast commands per slot that are dispatched early. A slot's thread takes the next of these without
 /// involving the event loop.
@@ -25,7 +28,7 @@ pub(super) const MAX_WAITING_PER_SLOT: usize = 16;
 impl Agent {
     pub(super) fn dispatch_queued(&mut self, now: Timestamp, effects: &mut Vec<AgentEffect>) {
         // The lease may have expired while the agent was suspended. Start nothing until the manager renews it.
-        if !self.lease.is_zero() && now.since(self.lease_renewed_at) >= self.lease {
+        if !self.lease_duration.is_zero() && now.since(self.lease_renewed_at) >= self.lease_duration {
             return;
         }
         let burst_size = self.burst_size();
@@ -42,7 +45,7 @@ impl Agent {
                 return;
             };
             if can_start_now {
-                self.mark_started(attempt, task, attempt_kind(&payload, attempt_count), effects);
+                self.record_and_report_start(attempt, task, attempt_kind(&payload, attempt_count), effects);
             } else {
                 self.awaiting_slot.insert(attempt, task);
             }
@@ -53,7 +56,7 @@ impl Agent {
     /// Returns the queue index of the next attempt to dispatch.
     ///
     /// An attempt may overtake those that are waiting for inputs, unless there is only one slot: users choose a single
-    /// slot to run tasks in order. Replicas occupy no slot, so they never block the queue.
+    /// slot to run tasks in order. Service replicas occupy no slot, so they never block the queue.
     fn next_dispatchable(&self) -> Option<usize> {
         let blocks_queue = |queued: &QueuedAttempt| self.slots == 1 && !self.service_jobs.contains(&queued.task.job);
         let index = self.queue.iter().position(|queued| !queued.waits_for_inputs || blocks_queue(queued))?;
@@ -62,22 +65,22 @@ impl Agent {
 
     /// Starts all queued service replicas whose inputs are available. Replicas do not wait for slots.
     fn start_replicas(&mut self, effects: &mut Vec<AgentEffect>) {
-        let is_ready_replica =
+        let is_startable_replica =
             |queued: &QueuedAttempt| self.service_jobs.contains(&queued.task.job) && !queued.waits_for_inputs;
-        if self.service_jobs.is_empty() || self.has_exited || !self.queue.iter().any(is_ready_replica) {
+        if self.service_jobs.is_empty() || self.has_exited || !self.queue.iter().any(is_startable_replica) {
             return;
         }
-        let (replicas, others): (VecDeque<_>, _) =
-            std::mem::take(&mut self.queue).into_iter().partition(is_ready_replica);
-        self.queue = others;
+        let (replicas, other_attempts): (VecDeque<_>, _) =
+            std::mem::take(&mut self.queue).into_iter().partition(is_startable_replica);
+        self.queue = other_attempts;
         for QueuedAttempt { attempt, task, attempt_count, payload, .. } in replicas {
-            self.mark_started(attempt, task, AttemptKind::Replica, effects);
+            self.record_and_report_start(attempt, task, AttemptKind::Replica, effects);
             effects.push(AgentEffect::Start { attempt, task, attempt_count, payload, waits_for_slot: false });
         }
     }
 
     /// Records an attempt as running and notifies the manager.
-    pub(super) fn mark_started(
+    pub(super) fn record_and_report_start(
         &mut self,
         attempt: AttemptId,
         task: TaskId,
@@ -93,6 +96,7 @@ impl Agent {
         self.running_by_kind[kind as usize] += 1;
     }
 
+    /// Returns true if all running attempts, apart from service replicas, are of this `kind`.
     fn all_running_are(&self, kind: AttemptKind) -> bool {
         self.running_by_kind[kind as usize] == self.running_count()
     }
@@ -102,20 +106,20 @@ impl Agent {
     /// This applies to fast commands when the queue is long and only commands are running. It saves waking a slot's
     /// thread for each command.
     fn can_dispatch_early(&self, queued: &QueuedAttempt) -> bool {
-        let slots = self.capacity as usize;
+        let usable_slots = self.capacity as usize;
         matches!(queued.payload, TaskPayload::Command(_))
             && queued.attempt_count <= 1
             && self.average_command_time < FAST_COMMAND_THRESHOLD
-            && self.awaiting_slot.len() < slots * MAX_WAITING_PER_SLOT
+            && self.awaiting_slot.len() < usable_slots * MAX_WAITING_PER_SLOT
             && self.all_running_are(AttemptKind::Command)
-            && self.queue.len() >= slots * MAX_WAITING_PER_SLOT
+            && self.queue.len() >= usable_slots * MAX_WAITING_PER_SLOT
     }
 
     /// Returns how many fast kernel tasks may be in flight at once, or 0 if no burst should start now.
     ///
     /// Dispatching such tasks individually would take longer than computing them, so the threads work through a burst
     /// instead. A new burst starts once half of the previous one has finished. A burst takes at most half of the queue,
-    /// so that the manager can still recall the rest if the tasks turn out to be slow.
+    /// so that the manager can still move the rest to other hosts if the tasks turn out to be slow.
     fn burst_size(&self) -> usize {
         let max_size = (self.queue.len() / 2).min(self.capacity as usize * MAX_BURST_PER_SLOT).min(MAX_BURST_SIZE);
         if self.average_kernel_time < FAST_KERNEL_THRESHOLD && self.running_count() <= max_size / 2 {
@@ -125,12 +129,12 @@ impl Agent {
         }
     }
 
-    /// Returns the limit on running attempts below which `queued` may start: the capacity, or more during a burst.
+    /// Returns the concurrency limit that applies to `queued`: the number of usable slots, or more during a burst.
     fn concurrency_limit(&self, queued: &QueuedAttempt, burst_size: usize) -> usize {
         let can_burst = attempt_kind(&queued.payload, queued.attempt_count) == AttemptKind::Kernel
             && self.all_running_are(AttemptKind::Kernel);
-        let slots = self.capacity as usize;
-        if can_burst { slots.max(burst_size) } else { slots }
+        let usable_slots = self.capacity as usize;
+        if can_burst { usable_slots.max(burst_size) } else { usable_slots }
     }
 }
 

@@ -19,10 +19,10 @@ pub enum AgentEvent {
     Message(ToAgent),
     /// The manager acknowledged a frame that the agent sent at time `at`.
     ///
-    /// This proves that the manager heard from the agent no earlier than `at`. The lease is therefore renewed from
-    /// `at`, regardless of when the acknowledgment arrived.
+    /// This proves that the manager was in contact with the agent at or after `at`, but not how much later. The renewed
+    /// lease therefore starts at `at`, regardless of when the acknowledgment arrived.
     LeaseRenewed { at: Timestamp },
-    /// Fetching an attempt's input files has succeeded or failed.
+    /// The reply to [`AgentEffect::StageInputs`]: fetching an attempt's input files has succeeded or failed.
     InputsStaged {
         attempt: AttemptId,
         /// The attempt's outcome if the inputs could not be fetched. In that case, the attempt never starts.
@@ -38,7 +38,8 @@ pub enum AgentEvent {
     },
     /// A service replica has passed its readiness check.
     ReplicaReady { attempt: AttemptId, endpoint: ServiceEndpoint },
-    /// An attempt has a message for the user: a warning, or a report of retained files or killed processes.
+    /// An attempt has a message for the user: a warning, or a report of killed processes or of files that stay on the
+    /// host.
     Notice { attempt: AttemptId, message: ToManager },
     /// An attempt has finished.
     AttemptFinished { attempt: AttemptId, completion: AttemptCompletion },
@@ -62,7 +63,7 @@ pub enum AgentEvent {
 /// How an attempt finished, as reported by its executor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AttemptCompletion {
-    /// A kernel computed its result.
+    /// A kernel computed its result. `crc` is the CRC-32 of `result`.
     KernelSucceeded { result: Bytes, crc: u32, compute_time: Duration },
     /// The attempt failed without a result.
     Failed { reason: String },
@@ -99,16 +100,18 @@ pub enum AgentEffect {
     /// Send an attempt's result, followed by its outcome.
     SendResult {
         attempt: AttemptId,
+        /// The result of a kernel task. Empty for a command, whose output was already streamed.
         result: Bytes,
         /// The message to send after the last byte of the result.
         outcome: ToManager,
     },
-    /// Append entries to a file set.
+    /// Append entries to a file set, which is a list of input files.
     AddFileEntries { set: FileSetId, entries: Vec<FileEntry> },
-    /// Fetch the files in `sets`. Answered by [`AgentEvent::InputsStaged`].
+    /// Fetch the files in `sets` from the manager to the host. Answered by [`AgentEvent::InputsStaged`].
     StageInputs { attempt: AttemptId, sets: Vec<FileSetId> },
     /// Complete the download of a file chunk.
     FinishChunk {
+        /// The ID of the stream that carried the chunk.
         stream: u64,
         /// Why the manager could not send the chunk, or `None` on success.
         failure: Option<String>,
@@ -122,11 +125,11 @@ pub enum AgentEffect {
     Start {
         attempt: AttemptId,
         task: TaskId,
-        /// The 1-based count of this task's attempts.
+        /// Number of attempts of this task so far, including this one.
         attempt_count: u32,
         /// The task-specific input that supplements the job's payload.
         payload: TaskPayload,
-        /// Whether the attempt is dispatched early and must wait for a free slot.
+        /// Whether all slots may still be busy, so that the attempt must wait in its executor for a free one.
         waits_for_slot: bool,
     },
     /// Remove an attempt that is still waiting for a slot. Answered by [`AgentEvent::WithdrawReply`].
@@ -161,7 +164,7 @@ pub enum AgentExitReason {
     Goodbye,
     /// The connection was closed, and the agent does not wait for another.
     ConnectionClosed,
-    /// A manager started a new session without adopting the agent's attempts.
+    /// A manager started a new session without taking over the agent's attempts.
     Superseded,
     /// The agent had no contact with the manager for the duration of the lease.
     LeaseExpired,

@@ -19,7 +19,7 @@ fn session_config(slots: u32, heartbeat_ms: u64, lease_ms: u64) -> SessionConfig
         heartbeat_ms,
         lease_ms,
         exits_on_disconnect: lease_ms == 0,
-        cache_bytes: 0,
+        max_cache_bytes: 0,
         reports_load: false,
         retention_key: 6,
         remaining_time_ms: None,
@@ -53,6 +53,7 @@ impl AgentHarness {
         self.handle(AgentEvent::Message(message))
     }
 
+    /// Sends the agent the first attempt of kernel task `number`. The attempt has the same number.
     fn enqueue(&mut self, number: u32) -> Vec<AgentEffect> {
         self.receive(ToAgent::Start {
             attempt: attempt(number),
@@ -62,6 +63,7 @@ impl AgentHarness {
         })
     }
 
+    /// Completes an attempt as a slow kernel task whose result is `result_bytes` long.
     fn complete(&mut self, number: u32, result_bytes: usize) -> Vec<AgentEffect> {
         let completion = AttemptCompletion::KernelSucceeded {
             result: vec![0; result_bytes].into(),
@@ -85,7 +87,7 @@ fn task(index: u32) -> TaskId {
     TaskId { job: JobId(0), index }
 }
 
-/// Returns the numbers of the attempts that `effects` dispatch to an executor.
+/// Returns the numbers of the attempts for which `effects` contains an [`AgentEffect::Start`].
 fn started_attempts(effects: &[AgentEffect]) -> Vec<u32> {
     effects
         .iter()
@@ -144,42 +146,44 @@ fn fast_kernel_tasks_start_in_bursts() {
     let burst_size = MAX_BURST_PER_SLOT as u32;
     let mut harness = AgentHarness::new(1);
     harness.enqueue(1);
-    // A retry may have crashed an agent before, so it must not join a burst.
+    // Attempt 2 is a retry. Its task may have crashed an agent before, so it must not join a burst.
     harness.receive(ToAgent::Start {
         attempt: attempt(2),
         task: task(2),
         attempt_count: 2,
         payload: TaskPayload::JobKernel,
     });
-    let total = 5 * burst_size;
-    (3..=total).for_each(|number| assert_eq!(started_attempts(&harness.enqueue(number)), []));
+    let attempt_total = 5 * burst_size;
+    (3..=attempt_total).for_each(|number| assert_eq!(started_attempts(&harness.enqueue(number)), []));
     assert_eq!(complete_instantly(&mut harness, 1), [2]);
     assert_eq!(complete_instantly(&mut harness, 2), (3..3 + burst_size).collect::<Vec<_>>());
     let mut started_count = 2 + burst_size;
-    for number in 3..=total {
-        let still_running = harness.agent.running_count() as u32 - 1;
-        let queued = total - started_count;
-        let newly_started = complete_instantly(&mut harness, number).len() as u32;
+    for number in 3..=attempt_total {
+        let still_running_count = harness.agent.running_count() as u32 - 1;
+        let queued_count = attempt_total - started_count;
+        let newly_started_count = complete_instantly(&mut harness, number).len() as u32;
         // A new burst starts only after half of the previous one has finished, and takes at most half of the queue.
         assert!(
-            newly_started == 0 || still_running <= burst_size / 2 && still_running + newly_started <= 1.max(queued / 2),
-            "started {newly_started} of {queued} queued with {still_running} still running"
+            newly_started_count == 0
+                || still_running_count <= burst_size / 2
+                    && still_running_count + newly_started_count <= 1.max(queued_count / 2),
+            "started {newly_started_count} of {queued_count} queued with {still_running_count} still running"
         );
-        started_count += newly_started;
+        started_count += newly_started_count;
         assert!(
             harness.agent.running_count() as u32 <= burst_size,
             "{} running after attempt {number} finished",
             harness.agent.running_count()
         );
     }
-    assert_eq!((started_count, harness.agent.running_count()), (total, 0));
-    // Slow kernel tasks are limited by the slot count again.
-    harness.enqueue(total + 1);
-    harness.complete(total + 1, 0);
-    (total + 2..=total + 200).for_each(|number| drop(harness.enqueue(number)));
+    assert_eq!((started_count, harness.agent.running_count()), (attempt_total, 0));
+    // After a slow task has raised the average run time, the slot count limits the concurrency again.
+    harness.enqueue(attempt_total + 1);
+    harness.complete(attempt_total + 1, 0);
+    (attempt_total + 2..=attempt_total + 200).for_each(|number| drop(harness.enqueue(number)));
     assert_eq!(
-        (harness.agent.running_count(), started_attempts(&harness.complete(total + 2, 0))),
-        (1, vec![total + 3])
+        (harness.agent.running_count(), started_attempts(&harness.complete(attempt_total + 2, 0))),
+        (1, vec![attempt_total + 3])
     );
 }
 
@@ -213,7 +217,7 @@ fn harness_with_fast_commands() -> (AgentHarness, Vec<AgentEffect>) {
 
 fn fast_command_completion() -> AttemptCompletion {
     let process = ProcessExit { exit_code: Some(0), signal: None, wall_us: 1_000, cpu_us: 0, max_rss_bytes: 0 };
-    let outcome = AttemptOutcome::Completed(ResultSummary { bytes: 0, crc: 0, compute_us: 1_000 });
+    let outcome = AttemptOutcome::Completed(ResultSummary { size_bytes: 0, crc: 0, compute_us: 1_000 });
     AttemptCompletion::CommandFinished { outcome, process: Some(process), streamed_bytes: 0 }
 }
 
@@ -225,6 +229,7 @@ fn fast_commands_are_dispatched_early_and_announced_on_start() {
         _ => None,
     };
     let awaiting_slot: Vec<u32> = effects.iter().filter_map(waiting_attempt).collect();
+    // Attempt 2 takes the free slot, so the attempts from 3 onward wait.
     let next_queued = 3 + MAX_WAITING_PER_SLOT as u32;
     assert_eq!(awaiting_slot, (3..next_queued).collect::<Vec<_>>());
     assert_eq!(harness.agent.running_count(), 1);
@@ -257,14 +262,15 @@ fn command_awaiting_slot_supports_recall_cancel_and_takeover() {
         [],
         "the new manager reschedules attempt 7"
     );
+    // The takeover also tried to withdraw attempt 5, which has started but has not reported that yet.
     assert_eq!(harness.handle(AgentEvent::WithdrawReply { attempt: attempt(5), was_withdrawn: false }), []);
-    let held = harness.agent.held_attempts();
-    assert!(held.contains(&(attempt(5), task(5), HeldAttemptState::Running)), "{held:?}");
-    assert!(held.iter().all(|(held_attempt, ..)| *held_attempt != attempt(7)), "{held:?}");
+    let held_attempts = harness.agent.held_attempts();
+    assert!(held_attempts.contains(&(attempt(5), task(5), HeldAttemptState::Running)), "{held_attempts:?}");
+    assert!(held_attempts.iter().all(|(held_attempt, ..)| *held_attempt != attempt(7)), "{held_attempts:?}");
     assert_eq!(
         harness.handle(AgentEvent::AttemptStarted { attempt: attempt(5) }),
         [],
-        "attempt 5 was already reported as held"
+        "attempt 5 already counts as running"
     );
 }
 
@@ -304,6 +310,7 @@ fn unacknowledged_results_apply_backpressure() {
 #[test]
 fn agent_exits_when_lease_expires() {
     let mut harness = AgentHarness::new(1);
+    // The lease lasts 60 seconds.
     for _ in 0..59 {
         assert_eq!(harness.tick_after_secs(1), []);
     }
@@ -323,7 +330,9 @@ fn lease_check_is_deferred_one_tick_after_suspension() {
 #[test]
 fn zero_lease_lasts_until_connection_closes() {
     let mut harness = AgentHarness::new(1);
-    harness.receive(ToAgent::Configure(session_config(1, 1, 0)));
+    let heartbeat_ms = 1;
+    let lease_ms = 0;
+    harness.receive(ToAgent::Configure(session_config(1, heartbeat_ms, lease_ms)));
     for _ in 0..1_000 {
         assert_eq!(harness.tick_after_secs(1), []);
     }
@@ -373,8 +382,13 @@ fn retained_files_notice_is_resent_on_adoption() {
     let mut harness = AgentHarness::new(1);
     let attempt = attempt(1);
     let task = task(1);
-    let message =
-        ToManager::FilesRetained(RetainedFiles { attempt, task, files: 1, bytes: 1, largest_path: "log".to_owned() });
+    let message = ToManager::FilesRetained(RetainedFiles {
+        attempt,
+        task,
+        file_count: 1,
+        total_bytes: 1,
+        largest_path: "log".to_owned(),
+    });
     harness.enqueue(1);
     harness.handle(AgentEvent::Notice { attempt, message: message.clone() });
     harness.complete(1, 0);

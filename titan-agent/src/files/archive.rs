@@ -1,6 +1,7 @@
 //! Serializes directory trees as a stream of records, and unpacks such streams.
 //!
-//! The format is used for task outputs, checkpoints, retained files and Python packages.
+//! Each path is encoded as a [`FileEntry`] record. For a regular file, records with its content follow. The format is
+//! used for task outputs, checkpoints, files that `titan fetch` retrieves, and Python packages.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -115,37 +116,40 @@ pub(crate) fn find_entry_error(root: &Path, rel_path: &[u8]) -> Option<ArchiveEn
 /// Packs a single path, without its descendants. Symlink targets are made relative. Special files and symlinks that
 /// point outside `root` are skipped.
 ///
-/// `input` is the task input at the same path, if any. The receiver compares the packed mode with the input's mode to
-/// detect a change, so they are equal if and only if the file still has that mode.
+/// `content_source` is [`ContentSource::InlineUnchanged`] if the path is an input that the task did not modify, and
+/// [`ContentSource::Inline`] otherwise.
+///
+/// `input` is the task input at the same path, if any. The receiver detects a mode change by comparing the packed mode
+/// with `input.mode`, so the two are equal if and only if the file still has the input's mode.
 ///
 /// # Errors
 /// Fails if the path cannot be read or `sink` returns an error.
 pub fn pack_entry(
     root: &Path,
     rel_path: &[u8],
-    content: ContentSource,
+    content_source: ContentSource,
     input: Option<&FileEntry>,
     sink: RecordSink<'_>,
 ) -> io::Result<()> {
-    let source = root.join(as_path(rel_path));
-    let with_context = |error| error_with_path(rel_path, &error);
-    let mut metadata = fs::symlink_metadata(&source).map_err(with_context)?;
-    let is_unchanged_dir = metadata.is_dir() && content == ContentSource::InlineUnchanged;
+    let abs_path = root.join(as_path(rel_path));
+    let with_path = |error| error_with_path(rel_path, &error);
+    let mut metadata = fs::symlink_metadata(&abs_path).map_err(with_path)?;
+    let is_unchanged_dir = metadata.is_dir() && content_source == ContentSource::InlineUnchanged;
     let mut file = None;
     let kind = if metadata.is_dir() {
         FileEntryKind::Directory
     } else if metadata.is_symlink() {
-        let Some(target) = relative_symlink_target(root, rel_path, &fs::read_link(&source).map_err(with_context)?)
+        let Some(target) = relative_symlink_target(root, rel_path, &fs::read_link(&abs_path).map_err(with_path)?)
         else {
             return Ok(());
         };
         FileEntryKind::Symlink { target }
     } else if metadata.is_file() {
         let flags = rustix::fs::OFlags::NOFOLLOW.bits().cast_signed();
-        let source_file = OpenOptions::new().read(true).custom_flags(flags).open(&source).map_err(with_context)?;
-        metadata = source_file.metadata().map_err(with_context)?;
-        file = Some(source_file.take(metadata.len()));
-        FileEntryKind::File { bytes: metadata.len(), content }
+        let opened_file = OpenOptions::new().read(true).custom_flags(flags).open(&abs_path).map_err(with_path)?;
+        metadata = opened_file.metadata().map_err(with_path)?;
+        file = Some(opened_file.take(metadata.len()));
+        FileEntryKind::File { size_bytes: metadata.len(), content: content_source }
     } else {
         return Ok(());
     };
@@ -154,30 +158,34 @@ pub fn pack_entry(
     let mode_mask = if kind == FileEntryKind::Directory { 0o777 } else { 0o7777 };
     let actual_mode = metadata.mode() & mode_mask;
     let requested_mode = infer_requested_mode(actual_mode, *UMASK);
-    let is_exact = DEFAULT_MODES.contains(&actual_mode) && actual_mode & *UMASK != 0 && !metadata.is_symlink();
+    // The receiver applies its own umask to a default mode. If the mode has bits that this host's umask would have
+    // cleared, the program set it explicitly, and the receiver must use it as is.
+    let needs_exact_flag = DEFAULT_MODES.contains(&actual_mode) && actual_mode & *UMASK != 0 && !metadata.is_symlink();
     let mode = match input {
         Some(_) if is_unchanged_dir => actual_mode | UNCHANGED_DIR_FLAG,
-        _ if is_exact => actual_mode | EXACT_MODE_FLAG,
+        _ if needs_exact_flag => actual_mode | EXACT_MODE_FLAG,
+        // The receiver compares the packed mode with `input.mode`, so packing `requested_mode` could report a false
+        // change or hide a real one.
         Some(input) if [actual_mode, requested_mode].contains(&(input.mode & mode_mask)) => actual_mode,
         _ => requested_mode,
     };
     let entry = FileEntry { path: rel_path.to_vec(), mode, mtime_ns, kind };
     let encoded = encode_entry(&entry).filter(|_| entry.validation_error().is_none());
-    sink(CaptureChannel::Entry, &encoded.ok_or_else(|| with_context(io::Error::other("the path is too long")))?)?;
+    sink(CaptureChannel::Entry, &encoded.ok_or_else(|| with_path(io::Error::other("the path is too long")))?)?;
     let Some(mut file) = file else { return Ok(()) };
     let mut buffer = vec![0; READ_BUFFER_BYTES];
     while file.limit() > 0 {
         match file.read(&mut buffer) {
-            Ok(0) => return Err(with_context(io::Error::other("the file was truncated during the transfer"))),
+            Ok(0) => return Err(with_path(io::Error::other("the file was truncated during the transfer"))),
             Ok(len) => sink(CaptureChannel::Content, &buffer[..len])?,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(with_context(error)),
+            Err(error) => return Err(with_path(error)),
         }
     }
     Ok(())
 }
 
-/// Packs an annotation, which is an entry without content, such as a removal.
+/// Packs an annotation: an entry that describes no file on disk, such as the record that a task deleted an input.
 pub(crate) fn pack_annotation(entry: &FileEntry, sink: RecordSink<'_>) -> io::Result<()> {
     encode_entry(entry).map_or(Ok(()), |encoded| sink(CaptureChannel::Entry, &encoded))
 }
@@ -231,7 +239,8 @@ impl ArchiveUnpacker {
         Self { allowed_paths: Some(paths), ..self }
     }
 
-    /// Unpacks the next chunk of the archive. Ignores stdout and stderr records.
+    /// Unpacks the next chunk of the archive. Ignores stdout and stderr records, which share the stream with a task's
+    /// output files.
     ///
     /// # Errors
     /// Fails if the archive is malformed or a file cannot be written.
@@ -261,7 +270,8 @@ impl ArchiveUnpacker {
         }
     }
 
-    /// Finishes the current file by setting its modification time.
+    /// Finishes the file that is being written, if any, by setting its modification time. Call this after the last
+    /// chunk.
     ///
     /// # Errors
     /// Fails if the archive ends in the middle of a file.
@@ -313,6 +323,7 @@ impl ArchiveUnpacker {
         parent_dirs(&entry.path).try_for_each(|parent| create_dir(parent, 0o777))?;
         let dest = self.root.join(as_path(&entry.path));
         if entry.kind != FileEntryKind::Directory {
+            // Remove any existing file. An entry that replaces an earlier one must not be counted twice.
             match dest.symlink_metadata().and_then(|old_metadata| fs::remove_file(&dest).map(|()| old_metadata)) {
                 Ok(old_metadata) => {
                     self.total_bytes =
@@ -323,12 +334,10 @@ impl ArchiveUnpacker {
         }
         match &entry.kind {
             FileEntryKind::Directory => create_dir(&entry.path, entry.mode),
-            FileEntryKind::Symlink { target: link_target } => {
-                symlink(std::ffi::OsString::from_vec(link_target.clone()), dest)
-            }
-            FileEntryKind::File { bytes, .. } => {
+            FileEntryKind::Symlink { target } => symlink(std::ffi::OsString::from_vec(target.clone()), dest),
+            FileEntryKind::File { size_bytes, .. } => {
                 let file = OpenOptions::new().write(true).create_new(true).mode(entry.mode & 0o777).open(dest)?;
-                self.current_file = Some((file, entry.clone(), *bytes));
+                self.current_file = Some((file, entry.clone(), *size_bytes));
                 Ok(())
             }
         }

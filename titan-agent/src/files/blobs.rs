@@ -1,8 +1,11 @@
-//! A content-addressed store for the blobs that the agent has downloaded.
+//! A content-addressed store for the blobs (file contents, identified by hash) that the agent has downloaded.
 //!
 //! Blobs are committed atomically. When the store exceeds its size limit, it evicts the least recently used blobs,
 //! except those that this agent needs or that another agent used recently. Blobs are sharded over 256 subdirectories,
 //! because file systems slow down when one directory holds around 100,000 files.
+//!
+//! A blob's modification time serves two purposes: the seconds record its last use, and the nanoseconds hold a marker
+//! that its hash was verified (see [`verified_marker_nanos`]).
 
 use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{self, Read, Write};
@@ -25,18 +28,18 @@ const READ_BUFFER_BYTES: usize = 256 << 10;
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Minimum interval between updates of a blob's last-use time. Must be well below [`EVICTION_GRACE_PERIOD`].
 const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
-/// Age at which a partial blob is considered abandoned.
+/// Age at which a partial (not fully downloaded) blob is considered abandoned.
 const ABANDONED_AGE: Duration = Duration::from_secs(24 * 3_600);
 
 /// Name prefix of the directories that hold partial blobs.
-const INCOMING_DIR_PREFIX: &str = ".incoming-";
+const PARTIAL_DIR_PREFIX: &str = ".incoming-";
 
 /// A directory of blobs, each named after its hash. Several agents may share it.
 #[derive(Debug)]
 pub(super) struct BlobStore {
     pub(super) dir: PathBuf,
     /// The directory for this agent's partial blobs. It is removed when the agent exits.
-    incoming_dir: PathBuf,
+    partial_dir: PathBuf,
     max_bytes: u64,
     /// Estimated size of all blobs, or `None` until the first commit measures it.
     total_bytes: Option<u64>,
@@ -66,15 +69,15 @@ pub(super) fn candidate_dirs(scratch_dirs: Vec<PathBuf>) -> Vec<PathBuf> {
 
 /// Returns the name of an agent's directory for partial blobs. The name includes the hostname, because several hosts
 /// may share a store.
-fn incoming_dir_name(agent_pid: u32) -> String {
-    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    format!("{INCOMING_DIR_PREFIX}{host}-{agent_pid}")
+fn partial_dir_name(agent_pid: u32) -> String {
+    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    format!("{PARTIAL_DIR_PREFIX}{hostname}-{agent_pid}")
 }
 
 /// Removes the partial blobs of an agent that has exited.
 pub(crate) fn remove_partial_blobs(agent_pid: u32) {
     if let Some(dir) = persistent_dir() {
-        let _ = fs::remove_dir_all(dir.join(incoming_dir_name(agent_pid)));
+        let _ = fs::remove_dir_all(dir.join(partial_dir_name(agent_pid)));
     }
 }
 
@@ -92,10 +95,10 @@ pub(super) struct PartialBlob {
 impl BlobStore {
     /// Opens the store in `dir`, creating the directory and its parent if needed. Both must be private to this user.
     pub(super) fn open(dir: PathBuf, max_bytes: u64) -> io::Result<Self> {
-        let incoming_dir = dir.join(incoming_dir_name(std::process::id()));
+        let partial_dir = dir.join(partial_dir_name(std::process::id()));
         let store = Self {
             dir,
-            incoming_dir,
+            partial_dir,
             max_bytes,
             total_bytes: None,
             eviction_threshold_bytes: max_bytes,
@@ -103,10 +106,11 @@ impl BlobStore {
         };
         store.create_dirs()?;
         let is_abandoned = |entry: &DirEntry| entry.metadata().is_ok_and(|metadata| age(&metadata) > ABANDONED_AGE);
-        // Remove abandoned partial blobs. An agent's watcher process normally does this, unless it was killed too.
+        // Remove abandoned partial blobs. The process that supervises an agent normally removes them when the agent
+        // exits, but that process may have been killed too.
         for subdir in fs::read_dir(&store.dir)?.flatten() {
-            let is_incoming = subdir.file_name().as_encoded_bytes().starts_with(INCOMING_DIR_PREFIX.as_bytes());
-            if is_incoming && is_abandoned(&subdir) {
+            let is_partial_dir = subdir.file_name().as_encoded_bytes().starts_with(PARTIAL_DIR_PREFIX.as_bytes());
+            if is_partial_dir && is_abandoned(&subdir) {
                 let files = fs::read_dir(subdir.path()).into_iter().flatten().flatten();
                 files.filter(is_abandoned).for_each(|file| drop(fs::remove_file(file.path())));
                 let _ = fs::remove_dir(subdir.path());
@@ -129,22 +133,22 @@ impl BlobStore {
 
     /// Returns true if the blob is present and intact, and marks it as recently used. Deletes the blob if it is
     /// corrupt.
-    pub(super) fn check_blob(&mut self, id: BlobId, expected_bytes: u64) -> bool {
+    pub(super) fn verify_blob(&mut self, id: BlobId, expected_bytes: u64) -> bool {
         let path = blob_path(&self.dir, id);
         let Ok(metadata) = fs::metadata(&path) else {
-            // Another process may have deleted the blob since it was verified.
+            // The blob may have been verified earlier and then deleted by another process.
             self.verified_blobs.remove(&id);
             return false;
         };
-        let is_marked = metadata.mtime_nsec() == i64::from(verified_marker_nanos());
+        let has_verified_marker = metadata.mtime_nsec() == i64::from(verified_marker_nanos());
         // A file system with coarse timestamps truncates the marker to zero, so fall back to the in-memory set.
-        let is_verified = is_marked || (metadata.mtime_nsec() == 0 && self.verified_blobs.contains(&id));
+        let is_verified = has_verified_marker || (metadata.mtime_nsec() == 0 && self.verified_blobs.contains(&id));
         let hash_matches = || File::open(&path).and_then(|file| hash_file(&file)).is_ok_and(|hash| hash == id);
         if metadata.len() != expected_bytes || !(is_verified || hash_matches()) {
             let _ = fs::remove_file(&path);
             return false;
         }
-        if !is_marked || age(&metadata) >= TOUCH_INTERVAL {
+        if !has_verified_marker || age(&metadata) >= TOUCH_INTERVAL {
             File::open(&path).iter().for_each(mark_verified);
         }
         self.verified_blobs.insert(id);
@@ -152,12 +156,13 @@ impl BlobStore {
     }
 
     pub(super) fn create_partial(&self, id: BlobId) -> io::Result<PartialBlob> {
-        let path = self.incoming_dir.join(format!(".{id}"));
+        let path = self.partial_dir.join(format!(".{id}"));
         let create = || OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-        if !private_dir::is_private(&self.incoming_dir) {
+        if !private_dir::is_private(&self.partial_dir) {
             self.create_dirs()?;
-            private_dir::ensure(&self.incoming_dir)?;
+            private_dir::ensure(&self.partial_dir)?;
         }
+        // If an earlier download left a file behind, remove it and retry.
         let file = create().or_else(|error| fs::remove_file(&path).map_or(Err(error), |()| create()))?;
         Ok(PartialBlob { id, path, file, hasher: Sha256::new(), written_bytes: 0, is_committed: false })
     }
@@ -174,8 +179,8 @@ impl BlobStore {
         fs::rename(&partial.path, path)?;
         partial.is_committed = true;
         self.verified_blobs.insert(partial.id);
-        self.total_bytes = self.total_bytes.map(|bytes| bytes + partial.written_bytes);
-        if self.total_bytes.is_none_or(|bytes| bytes > self.eviction_threshold_bytes) {
+        self.total_bytes = self.total_bytes.map(|total_bytes| total_bytes + partial.written_bytes);
+        if self.total_bytes.is_none_or(|total_bytes| total_bytes > self.eviction_threshold_bytes) {
             let total_bytes = self.evict(is_in_use)?;
             self.total_bytes = Some(total_bytes);
             // Eviction scans the entire store. If it freed too little, raise the threshold to avoid a scan on every
@@ -185,7 +190,8 @@ impl BlobStore {
         Ok(true)
     }
 
-    /// Removes the least recently used blobs until the store is within its limit. Returns the remaining size in bytes.
+    /// Removes the least recently used blobs until the store is within its limit or only protected blobs remain.
+    /// Returns the store's new size in bytes.
     fn evict(&mut self, is_in_use: impl Fn(BlobId) -> bool) -> io::Result<u64> {
         let mut blobs: Vec<(SystemTime, u64, BlobId)> = Vec::new();
         for entry in self.entries()? {
@@ -194,8 +200,8 @@ impl BlobStore {
             }
         }
         titan_collections::sort(&mut blobs);
-        let mut total_bytes: u64 = blobs.iter().map(|(_, bytes, _)| bytes).sum();
-        for (last_used, bytes, id) in blobs {
+        let mut total_bytes: u64 = blobs.iter().map(|(_, size_bytes, _)| size_bytes).sum();
+        for (last_used, size_bytes, id) in blobs {
             if total_bytes <= self.max_bytes {
                 break;
             }
@@ -207,7 +213,7 @@ impl BlobStore {
                 && fs::remove_file(blob_path(&self.dir, id)).is_ok()
             {
                 self.verified_blobs.remove(&id);
-                total_bytes -= bytes;
+                total_bytes -= size_bytes;
             }
         }
         Ok(total_bytes)
@@ -231,7 +237,7 @@ impl Drop for PartialBlob {
 }
 
 /// Returns the path of a blob in the first store that has it. If none does, returns its path in the first store.
-pub(crate) fn find_path(dirs: &[PathBuf], id: BlobId) -> PathBuf {
+pub(crate) fn find_blob_path(dirs: &[PathBuf], id: BlobId) -> PathBuf {
     let mut paths = dirs.iter().map(|dir| blob_path(dir, id));
     paths.clone().find(|path| path.exists()).or_else(|| paths.next()).unwrap_or_default()
 }
@@ -274,8 +280,10 @@ fn verified_marker_nanos() -> u32 {
 
 /// Marks a blob as verified and recently used.
 fn mark_verified(file: &File) {
-    let seconds = wall_clock().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs().saturating_sub(1);
-    let _ = file.set_modified(SystemTime::UNIX_EPOCH + Duration::new(seconds, verified_marker_nanos()));
+    // Go back one second, so that adding the marker does not produce a time in the future.
+    let mtime_secs =
+        wall_clock().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs().saturating_sub(1);
+    let _ = file.set_modified(SystemTime::UNIX_EPOCH + Duration::new(mtime_secs, verified_marker_nanos()));
 }
 
 #[cfg(test)]
@@ -315,10 +323,10 @@ mod tests {
         let (_parent, dir) = temp_store_dir();
         let id = insert(&mut BlobStore::open(dir.clone(), 100).unwrap(), b"content");
         let mut next_store = BlobStore::open(dir.clone(), 100).unwrap();
-        assert!(next_store.check_blob(id, 7));
+        assert!(next_store.verify_blob(id, 7));
         fs::write(blob_path(&dir, id), b"CONTENT").unwrap();
         let mut next_store = BlobStore::open(dir.clone(), 100).unwrap();
-        assert!(!next_store.check_blob(id, 7));
+        assert!(!next_store.verify_blob(id, 7));
         assert!(!blob_path(&dir, id).exists());
     }
 
@@ -328,9 +336,9 @@ mod tests {
         let mut store = BlobStore::open(dir.clone(), 100).unwrap();
         let id = insert(&mut store, b"content");
         fs::remove_dir_all(dir.parent().unwrap()).unwrap();
-        assert!(!store.check_blob(id, 7));
+        assert!(!store.verify_blob(id, 7));
         assert_eq!(insert(&mut store, b"content"), id);
-        assert!(store.check_blob(id, 7));
+        assert!(store.verify_blob(id, 7));
     }
 
     #[test]
@@ -349,9 +357,9 @@ mod tests {
         partial.write(b"abcdefghij").unwrap();
         assert!(store.commit(partial, |id| id == first).unwrap());
         assert!(
-            store.check_blob(first, 10)
-                && !store.check_blob(second, 10)
-                && store.check_blob(blob_id(b"abcdefghij"), 10)
+            store.verify_blob(first, 10)
+                && !store.verify_blob(second, 10)
+                && store.verify_blob(blob_id(b"abcdefghij"), 10)
         );
     }
 }

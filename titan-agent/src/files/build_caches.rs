@@ -1,4 +1,5 @@
-//! Sends the changes that a task made to build caches such as `target/` or `node_modules/`, for use by dependent tasks.
+//! Sends the changes that a task made to build caches, such as `target/` or `node_modules/`, to the manager. The
+//! manager passes them on to dependent tasks.
 
 use std::fs::File;
 use std::io;
@@ -21,8 +22,8 @@ const MAX_SENT_BYTES: u64 = 2 << 30;
 /// The changes to one build cache. Either all of them are sent or none.
 #[derive(Debug, Default)]
 pub(crate) struct BuildCacheChanges<'c> {
-    written: Vec<&'c FileChange>,
-    deleted: Vec<&'c FileEntry>,
+    writes: Vec<&'c FileChange>,
+    deleted_inputs: Vec<&'c FileEntry>,
 }
 
 /// The reason why the changes to a build cache cannot be sent.
@@ -34,28 +35,29 @@ enum BuildCacheError {
     TooLarge,
 }
 
-/// Groups the build cache changes by cache root, and adds their size to `sent_bytes`. Omits any cache that cannot be
-/// sent, and calls `warn` for it.
+/// Groups the build cache changes by the root directory of their cache, and adds their size to `sent_bytes`, the
+/// agent's running total. Omits any cache that cannot be sent, and calls `warn` for it.
 pub(crate) fn select_sendable<'c>(
-    root: &Path,
+    task_dir: &Path,
     changes: &'c WorkspaceChanges,
     sent_bytes: &AtomicU64,
     warn: impl Fn(String),
 ) -> SortedMap<&'c [u8], BuildCacheChanges<'c>> {
     let mut caches: SortedMap<&[u8], BuildCacheChanges<'_>> = SortedMap::new();
-    for change in changes.written.iter().filter(|change| change.role == ChangeRole::Cache) {
+    for change in changes.writes.iter().filter(|change| change.role == ChangeRole::Cache) {
         if let Some(cache_root) = changes.cache_roots.root_of(&change.path) {
-            caches.entry(cache_root).or_default().written.push(change);
+            caches.entry(cache_root).or_default().writes.push(change);
         }
     }
-    for input in changes.invalidated_inputs.iter().filter(|input| changes.get(&input.path).is_none()) {
+    // An invalidated input was either modified or deleted. If the task did not write its path, it was deleted.
+    for input in changes.invalidated_inputs.iter().filter(|input| changes.find_write(&input.path).is_none()) {
         if let Some(cache_root) = changes.cache_roots.root_of(&input.path) {
-            caches.entry(cache_root).or_default().deleted.push(input);
+            caches.entry(cache_root).or_default().deleted_inputs.push(input);
         }
     }
     caches.retain(|cache_root, cache_changes| {
-        let Err(reason) = cache_changes.reserve(root, sent_bytes) else { return true };
-        warn(format!("later tasks do not get the changes in {}: {reason}", as_path(cache_root).display()));
+        let Err(error) = cache_changes.validate_and_reserve(task_dir, sent_bytes) else { return true };
+        warn(format!("later tasks do not get the changes in {}: {error}", as_path(cache_root).display()));
         false
     });
     caches
@@ -63,29 +65,32 @@ pub(crate) fn select_sendable<'c>(
 
 impl BuildCacheChanges<'_> {
     /// Checks that every changed file can be packed, and adds their size to `sent_bytes` if it stays within the limit.
-    fn reserve(&self, root: &Path, sent_bytes: &AtomicU64) -> Result<(), BuildCacheError> {
-        for change in &self.written {
-            let abs_path = root.join(as_path(&change.path));
-            let check_readable =
+    fn validate_and_reserve(&self, task_dir: &Path, sent_bytes: &AtomicU64) -> Result<(), BuildCacheError> {
+        for change in &self.writes {
+            let abs_path = task_dir.join(as_path(&change.path));
+            let find_open_error =
                 || (!abs_path.is_symlink()).then(|| File::open(&abs_path))?.err().map(ArchiveEntryError::Unreadable);
-            if let Some(source) = archive::find_entry_error(root, &change.path).or_else(check_readable) {
+            if let Some(source) = archive::find_entry_error(task_dir, &change.path).or_else(find_open_error) {
                 return Err(BuildCacheError::Entry { path: as_path(&change.path).to_owned(), source });
             }
         }
-        let bytes: u64 = self.written.iter().map(|change| change.bytes.max(MIN_ACCOUNTED_BYTES)).sum();
+        let size_bytes: u64 = self.writes.iter().map(|change| change.size_bytes.max(MIN_ACCOUNTED_BYTES)).sum();
         let add_within_limit =
-            |current_bytes: u64| current_bytes.checked_add(bytes).filter(|total| *total <= MAX_SENT_BYTES);
+            |current_bytes: u64| current_bytes.checked_add(size_bytes).filter(|total| *total <= MAX_SENT_BYTES);
         sent_bytes
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add_within_limit)
             .map(drop)
             .map_err(|_| BuildCacheError::TooLarge)
     }
 
-    pub(crate) fn pack(&self, root: &Path, cache_root: &[u8], sink: RecordSink<'_>) -> io::Result<()> {
+    /// Writes the changes to `sink` as archive records: a marker for the cache, the deletions, then the written paths.
+    pub(crate) fn pack(&self, task_dir: &Path, cache_root: &[u8], sink: RecordSink<'_>) -> io::Result<()> {
         archive::pack_annotation(&FileEntry::cache_annotation(cache_root), sink)?;
-        self.deleted.iter().try_for_each(|&input| archive::pack_annotation(&input.clone().into_removal(), sink))?;
-        self.written
+        self.deleted_inputs
             .iter()
-            .try_for_each(|change| archive::pack_entry(root, &change.path, ContentSource::Inline, None, sink))
+            .try_for_each(|&input| archive::pack_annotation(&input.clone().into_removal(), sink))?;
+        self.writes
+            .iter()
+            .try_for_each(|change| archive::pack_entry(task_dir, &change.path, ContentSource::Inline, None, sink))
     }
 }

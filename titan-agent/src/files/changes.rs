@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use titan_proto::files::{CACHE_MARKER_FILES, is_cache_name, is_disposable_cache, is_in_git_dir, parent_dirs};
+use titan_proto::files::{CACHE_MARKER_FILES, is_cache_or_git_name, is_disposable_cache, is_in_git_dir, parent_dirs};
 
 use super::archive::join_path;
 use super::materialize::as_path;
@@ -14,9 +14,11 @@ use super::materialize::as_path;
 /// A file, directory or symlink that a task created or modified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct FileChange {
+    /// The path, relative to the task directory.
     pub(crate) path: Vec<u8>,
     pub(crate) is_dir: bool,
-    pub(crate) bytes: u64,
+    /// The size of a regular file, or 0 for any other file type.
+    pub(crate) size_bytes: u64,
     pub(crate) role: ChangeRole,
 }
 
@@ -25,8 +27,8 @@ pub(crate) struct FileChange {
 pub(crate) enum ChangeRole {
     /// An ordinary file, which `--sync` downloads.
     Output,
-    /// Part of a Git directory, or of a build cache or virtual environment that did not come from the project. It is
-    /// retained on the host.
+    /// Part of a Git directory, or of a build cache or virtual environment that was not uploaded with the user's
+    /// project. It stays on the host instead of being downloaded.
     Cache,
     /// Part of a cache that is cheap to rebuild, such as `__pycache__`. It is deleted.
     Disposable,
@@ -51,6 +53,8 @@ pub(crate) struct ChangeCollector<'a> {
 }
 
 impl<'a> ChangeCollector<'a> {
+    /// Creates a collector for the task directory `root`. `inherited_caches` are the roots of the build caches that the
+    /// task received from its dependencies.
     pub(crate) fn new(root: &'a Path, inherited_caches: impl IntoIterator<Item = Vec<u8>>) -> Self {
         let mut collector = Self { root, cache_roots: BuildCacheRoots::default(), changes: Vec::new() };
         // The task may have replaced an inherited cache with an ordinary directory.
@@ -72,11 +76,12 @@ impl<'a> ChangeCollector<'a> {
         {
             self.cache_roots.0.insert(rel_path.to_vec());
         }
-        self.add_existing(rel_path, metadata);
+        self.add_modified_input(rel_path, metadata);
     }
 
-    /// Records a change to an existing input, which cannot be the root of a new build cache.
-    pub(crate) fn add_existing(&mut self, rel_path: &[u8], metadata: &Metadata) {
+    /// Records a change to a path that existed as an input. Unlike [`Self::add`], this never treats the path as a new
+    /// build cache.
+    pub(crate) fn add_modified_input(&mut self, rel_path: &[u8], metadata: &Metadata) {
         let role = if is_disposable(rel_path) {
             ChangeRole::Disposable
         } else if self.cache_roots.root_of(rel_path).is_some() {
@@ -84,15 +89,15 @@ impl<'a> ChangeCollector<'a> {
         } else {
             ChangeRole::Output
         };
-        let bytes = if metadata.is_file() { metadata.len() } else { 0 };
-        self.changes.push(FileChange { path: rel_path.to_vec(), is_dir: metadata.is_dir(), bytes, role });
+        let size_bytes = if metadata.is_file() { metadata.len() } else { 0 };
+        self.changes.push(FileChange { path: rel_path.to_vec(), is_dir: metadata.is_dir(), size_bytes, role });
     }
 
     fn is_cache_root(&self, rel_path: &[u8], metadata: &Metadata) -> bool {
         let name = rel_path.rsplit(|byte| *byte == b'/').next().unwrap_or_default();
-        let has_marker_file =
-            || CACHE_MARKER_FILES.iter().any(|marker| self.root.join(as_path(rel_path)).join(marker).exists());
-        is_cache_name(name) || (metadata.is_dir() && has_marker_file())
+        let has_cache_marker_file =
+            || CACHE_MARKER_FILES.iter().any(|file_name| self.root.join(as_path(rel_path)).join(file_name).exists());
+        is_cache_or_git_name(name) || (metadata.is_dir() && has_cache_marker_file())
     }
 
     /// Returns the changes, sorted by path, and the build cache roots.
@@ -102,6 +107,7 @@ impl<'a> ChangeCollector<'a> {
     }
 }
 
+/// Returns true if the path is part of a cache that is cheap to rebuild, such as `__pycache__`.
 pub(crate) fn is_disposable(rel_path: &[u8]) -> bool {
     rel_path.split(|byte| *byte == b'/').any(is_disposable_cache)
 }
@@ -117,9 +123,8 @@ pub(crate) fn walk(root: &Path, mut visit: impl FnMut(&[u8], &Metadata)) {
             fs::read_dir(&abs_dir)
         });
         for entry in entries.into_iter().flatten().flatten() {
-            let (rel_path, Ok(metadata)) = (join_path(&dir, entry.file_name().as_bytes()), entry.metadata()) else {
-                continue;
-            };
+            let rel_path = join_path(&dir, entry.file_name().as_bytes());
+            let Ok(metadata) = entry.metadata() else { continue };
             visit(&rel_path, &metadata);
             if metadata.is_dir() {
                 stack.push(rel_path);

@@ -32,11 +32,11 @@ pub(crate) struct OutputPaths {
 }
 
 impl OutputPaths {
-    /// Splits `paths` into those that can be packed and those that must be skipped.
-    pub(crate) fn partition(root: &Path, mut paths: SortedSet<Vec<u8>>) -> Self {
+    /// Splits `paths` into those that can be sent and those that must be skipped, such as sockets.
+    pub(crate) fn partition(task_dir: &Path, mut paths: SortedSet<Vec<u8>>) -> Self {
         let mut skipped = Vec::new();
         paths.retain(|rel_path| {
-            let Some(source) = find_entry_error(root, rel_path) else { return true };
+            let Some(source) = find_entry_error(task_dir, rel_path) else { return true };
             skipped.push(OutputError::Skipped { path: as_path(rel_path).to_owned(), source });
             false
         });
@@ -44,15 +44,16 @@ impl OutputPaths {
     }
 }
 
-/// Finds the paths of all declared outputs. An error fails the task.
-pub(crate) fn find_outputs(root: &Path, outputs: &[OutputPattern]) -> Result<OutputPaths, OutputError> {
+/// Finds the paths of all declared outputs. Fails if any output has no path that can be sent, which fails the task.
+pub(crate) fn find_outputs(task_dir: &Path, outputs: &[OutputPattern]) -> Result<OutputPaths, OutputError> {
     let mut all_outputs = OutputPaths::default();
     for output in outputs {
+        // The leading directories of the pattern, which contain all of its matches.
         let base_dir = output.base_dir();
-        if !is_within(root, &root.join(as_path(&base_dir))) {
+        if !is_within(task_dir, &task_dir.join(as_path(&base_dir))) {
             return Err(OutputError::EscapingDirectory { directory: as_path(&base_dir).to_owned() });
         }
-        let OutputPaths { paths, skipped } = OutputPaths::partition(root, expand_pattern(root, output)?);
+        let OutputPaths { paths, skipped } = OutputPaths::partition(task_dir, expand_pattern(task_dir, output)?);
         if paths.is_empty() {
             let missing_error = || OutputError::Missing { pattern: as_path(&display_name(output)).to_owned() };
             return Err(skipped.into_iter().next().unwrap_or_else(missing_error));
@@ -69,17 +70,17 @@ fn display_name(output: &OutputPattern) -> Vec<u8> {
 }
 
 /// Returns the paths that match `output`, including the contents of matching directories.
-fn expand_pattern(root: &Path, output: &OutputPattern) -> io::Result<SortedSet<Vec<u8>>> {
+fn expand_pattern(task_dir: &Path, output: &OutputPattern) -> io::Result<SortedSet<Vec<u8>>> {
     let mut paths = SortedSet::new();
     if !output.is_glob {
-        return list_recursive(root, &output.text, &mut paths).map(|()| paths);
+        return list_recursive(task_dir, &output.text, &mut paths).map(|()| paths);
     }
     let mut stack = vec![output.base_dir()];
     while let Some(dir) = stack.pop() {
-        for rel_path in list_dir(root, &dir)? {
+        for rel_path in list_dir(task_dir, &dir)? {
             if output.matches(&rel_path) {
-                list_recursive(root, &rel_path, &mut paths)?;
-            } else if fs::symlink_metadata(root.join(as_path(&rel_path))).is_ok_and(|metadata| metadata.is_dir()) {
+                list_recursive(task_dir, &rel_path, &mut paths)?;
+            } else if fs::symlink_metadata(task_dir.join(as_path(&rel_path))).is_ok_and(|metadata| metadata.is_dir()) {
                 stack.push(rel_path);
             }
         }

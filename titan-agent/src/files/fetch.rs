@@ -1,7 +1,10 @@
-//! Downloads missing blobs from the manager.
+//! Downloads missing blobs (file contents, identified by hash) from the manager.
 //!
-//! Blobs are requested in chunks, in the order in which attempts need them, with a limit on the data in flight. A
-//! failed download fails only the attempts that need that blob.
+//! An attempt's inputs are described by file sets: one that its job shares, and one of its own. The attempt is *staged*
+//! once the blobs of all its sets are in a store on this host.
+//!
+//! Blobs are requested in chunks, in the order in which attempts need them, with a limit on the data in flight. The
+//! data of each chunk arrives on its own stream. A failed download fails only the attempts that need that blob.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,17 +29,17 @@ use crate::{cache, capacity};
 const MAX_IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// Maximum number of chunks that have been requested but not yet received.
 const MAX_IN_FLIGHT_CHUNKS: usize = 256;
-/// After a file set is checked against the stores, the result is trusted for this long per blob in the set. Rechecking
-/// is necessary only because the user may delete the cache.
-const CHECK_INTERVAL_PER_BLOB: Duration = Duration::from_millis(1);
+/// How long a check that a file set's blobs are stored remains valid, per blob in the set. Rechecking is necessary only
+/// because the user may delete a store.
+const RECHECK_INTERVAL_PER_BLOB: Duration = Duration::from_millis(1);
 
 /// Tracks the file sets that attempts need, and downloads their missing blobs.
 #[derive(Default)]
 pub struct BlobFetcher {
-    host: String,
+    host_name: String,
     /// The store directories that have not been tried yet, in order of preference.
     candidate_dirs: VecDeque<PathBuf>,
-    max_bytes: u64,
+    max_store_bytes: u64,
     /// The stores opened so far. New blobs are written to the last one.
     stores: Vec<BlobStore>,
     /// The errors of the store directories that could not be opened or written to.
@@ -56,7 +59,7 @@ pub struct BlobFetcher {
     /// The outstanding chunk requests, by stream ID.
     in_flight: SortedMap<u64, ChunkRequest>,
     in_flight_bytes: u64,
-    next_stream: u64,
+    next_stream_id: u64,
     /// The events to return from the current call to [`Self::handle`].
     events: Vec<FetchEvent>,
 }
@@ -80,7 +83,7 @@ struct FileSetState {
 struct BlobDownload {
     /// The lowest stream ID that can belong to this download. Lower IDs may still deliver chunks of an abandoned
     /// download of the same blob.
-    first_stream: u64,
+    first_stream_id: u64,
     total_bytes: u64,
     /// Number of bytes requested so far, which is the offset of the next chunk.
     requested_bytes: u64,
@@ -97,9 +100,10 @@ struct ChunkRequest {
 }
 
 impl BlobFetcher {
-    /// Creates a fetcher that stores at most `max_bytes` in each of the `candidate_dirs`.
-    pub fn new(host: String, candidate_dirs: Vec<PathBuf>, max_bytes: u64) -> Self {
-        Self { host, candidate_dirs: candidate_dirs.into(), max_bytes, ..Self::default() }
+    /// Creates a fetcher that stores blobs in the first usable one of the `candidate_dirs`. Each store is limited to
+    /// `max_store_bytes`.
+    pub fn new(host_name: String, candidate_dirs: Vec<PathBuf>, max_store_bytes: u64) -> Self {
+        Self { host_name, candidate_dirs: candidate_dirs.into(), max_store_bytes, ..Self::default() }
     }
 
     /// Handles a command and returns the resulting events.
@@ -107,8 +111,8 @@ impl BlobFetcher {
         match command {
             FetchCommand::AddEntries { set, entries } => self.file_sets.entry(set).or_default().extend(entries),
             FetchCommand::Stage { attempt, sets } => self.stage(attempt, sets),
-            FetchCommand::ChunkData { stream, data } => self.on_chunk_data(stream, &data),
-            FetchCommand::ChunkFinished { stream, failure } => self.on_chunk_finished(stream, failure),
+            FetchCommand::ChunkData { stream_id, data } => self.on_chunk_data(stream_id, &data),
+            FetchCommand::ChunkFinished { stream_id, failure } => self.on_chunk_finished(stream_id, failure),
             FetchCommand::Release { attempt } => self.release(attempt),
             FetchCommand::Delete(path) => cache::force_remove(&path),
         }
@@ -116,6 +120,8 @@ impl BlobFetcher {
         std::mem::take(&mut self.events)
     }
 
+    /// Starts downloading the missing blobs of an attempt. Reports the result immediately if there is nothing to wait
+    /// for.
     fn stage(&mut self, attempt: AttemptId, set_ids: Vec<FileSetId>) {
         let error = self.lookup_sets(&set_ids).find_map(|set| set.validation_error.clone());
         if let Some(error) = error {
@@ -126,44 +132,44 @@ impl BlobFetcher {
         let result = set_ids.iter().try_for_each(|set_id| self.queue_missing_blobs(*set_id));
         self.attempt_sets.insert(attempt, set_ids);
         match result {
-            Ok(()) => self.report_if_staged(attempt),
+            Ok(()) => self.report_staged_or_wait(attempt),
             Err(outcome) => self.fail_attempt(attempt, outcome),
         }
     }
 
-    /// Queues downloads for the missing blobs of a file set. Checks are rate-limited, so the cost per attempt does not
-    /// grow with the size of a job's set.
-    fn queue_missing_blobs(&mut self, id: FileSetId) -> Result<(), AttemptOutcome> {
+    /// Queues downloads for the missing blobs of a file set. The larger the set, the less often the stores are
+    /// rechecked for it, so the average cost per attempt does not grow with the size of a job's set.
+    fn queue_missing_blobs(&mut self, set_id: FileSetId) -> Result<(), AttemptOutcome> {
         let is_recently_checked = |set: &FileSetState| {
             set.checked_at
-                .is_some_and(|checked_at| checked_at.elapsed() < CHECK_INTERVAL_PER_BLOB * set.blobs.len() as u32)
+                .is_some_and(|checked_at| checked_at.elapsed() < RECHECK_INTERVAL_PER_BLOB * set.blobs.len() as u32)
         };
-        if self.missing_blobs.contains_key(&id)
-            || self.file_sets.get(&id).is_none_or(|set| set.blobs.is_empty() || is_recently_checked(set))
+        if self.missing_blobs.contains_key(&set_id)
+            || self.file_sets.get(&set_id).is_none_or(|set| set.blobs.is_empty() || is_recently_checked(set))
         {
             return Ok(());
         }
         if self.stores.is_empty() && !self.open_next_store() {
-            return Err(self.storage_failure());
+            return Err(self.storage_failure_outcome());
         }
-        let set = self.file_sets.get_mut(&id).expect("the file set was found above");
+        let set = self.file_sets.get_mut(&set_id).expect("the file set was found above");
         if !std::mem::replace(&mut set.is_ref_counted, true) {
             set.blobs.keys().for_each(|blob| *self.ref_counts.entry(*blob).or_default() += 1);
         }
-        for (&blob, &bytes) in &set.blobs {
+        for (&blob, &size_bytes) in &set.blobs {
             match self.downloads.entry(blob) {
                 titan_collections::MapEntry::Vacant(_)
-                    if self.stores.iter_mut().any(|store| store.check_blob(blob, bytes)) =>
+                    if self.stores.iter_mut().any(|store| store.verify_blob(blob, size_bytes)) =>
                 {
                     continue;
                 }
                 titan_collections::MapEntry::Vacant(entry) => {
-                    entry.insert(BlobDownload::new(self.next_stream, bytes));
+                    entry.insert(BlobDownload::new(self.next_stream_id, size_bytes));
                     self.request_queue.push_back(blob);
                 }
                 titan_collections::MapEntry::Occupied(_) => {}
             }
-            self.missing_blobs.entry(id).or_default().insert(blob);
+            self.missing_blobs.entry(set_id).or_default().insert(blob);
         }
         set.checked_at = Some(Instant::now());
         Ok(())
@@ -188,7 +194,9 @@ impl BlobFetcher {
         }
     }
 
-    fn report_if_staged(&mut self, attempt: AttemptId) {
+    /// Emits [`FetchEvent::Staged`] if all of the attempt's blobs are stored, and otherwise marks the attempt as
+    /// waiting.
+    fn report_staged_or_wait(&mut self, attempt: AttemptId) {
         let set_ids = &self.attempt_sets[&attempt];
         if set_ids.iter().any(|set_id| self.missing_blobs.contains_key(set_id)) {
             self.waiting_attempts.insert(attempt);
@@ -199,13 +207,16 @@ impl BlobFetcher {
             store_dirs: self.stores.iter().map(|store| store.dir.clone()).collect(),
             ..StagedInputs::default()
         };
-        for (id, set) in set_ids.iter().filter_map(|id| Some((id, self.file_sets.get(id)?))) {
-            match id {
+        for (set_id, set) in set_ids.iter().filter_map(|set_id| Some((set_id, self.file_sets.get(set_id)?))) {
+            match set_id {
                 FileSetId::Job(_) => staged.shared_inputs = Some(Arc::clone(&set.entries)),
                 FileSetId::Attempt(_) => {
                     for entry in set.entries.iter() {
+                        // Entries with reserved paths are not files to create in the task directory.
                         match (&entry.path[..], &entry.kind) {
                             (STDIN_CHUNK_PATH, _) => staged.stdin_segments.push(entry.clone()),
+                            // The target is the directory in which a manager on this machine stores past versions of
+                            // input files. It serves as an additional blob store.
                             (VERSION_STORE_PATH, FileEntryKind::Symlink { target }) => {
                                 staged.store_dirs.push(as_path(target).to_owned());
                             }
@@ -226,7 +237,7 @@ impl BlobFetcher {
     /// Opens a store in the next usable candidate directory. Returns false if none remains.
     fn open_next_store(&mut self) -> bool {
         while let Some(dir) = self.candidate_dirs.pop_front() {
-            match BlobStore::open(dir.clone(), self.max_bytes) {
+            match BlobStore::open(dir.clone(), self.max_store_bytes) {
                 Ok(store) => {
                     self.stores.push(store);
                     return true;
@@ -243,27 +254,32 @@ impl BlobFetcher {
         let error_count = self.store_errors.len();
         self.store_errors.extend(self.stores.last().map(|store| format_store_error(&store.dir, error)));
         if !self.open_next_store() {
-            let outcome = self.storage_failure();
+            let outcome = self.storage_failure_outcome();
             // Forget the error, because the current store may have space again for the next blob.
             self.store_errors.truncate(error_count);
             return self.fail_download(blob, &outcome);
         }
         self.request_queue = self.downloads.keys().copied().collect();
         for download in self.downloads.values_mut() {
-            *download = BlobDownload::new(self.next_stream, download.total_bytes);
+            *download = BlobDownload::new(self.next_stream_id, download.total_bytes);
         }
     }
 
-    fn storage_failure(&self) -> AttemptOutcome {
-        AttemptOutcome::host_degraded(format!("cannot store files on {}: {}", self.host, self.store_errors.join("; ")))
+    fn storage_failure_outcome(&self) -> AttemptOutcome {
+        AttemptOutcome::host_degraded(format!(
+            "cannot store files on {}: {}",
+            self.host_name,
+            self.store_errors.join("; ")
+        ))
     }
 
-    fn on_chunk_data(&mut self, stream: u64, data: &[u8]) {
-        let Some(request) = self.in_flight.get_mut(&stream) else { return };
+    fn on_chunk_data(&mut self, stream_id: u64, data: &[u8]) {
+        let Some(request) = self.in_flight.get_mut(&stream_id) else { return };
         request.received_bytes += data.len() as u64;
         let blob = request.blob;
         let is_oversized = request.received_bytes > request.requested_bytes;
-        let Some(download) = self.downloads.get_mut(&blob).filter(|download| stream >= download.first_stream) else {
+        let Some(download) = self.downloads.get_mut(&blob).filter(|download| stream_id >= download.first_stream_id)
+        else {
             return;
         };
         if is_oversized {
@@ -277,11 +293,12 @@ impl BlobFetcher {
         }
     }
 
-    fn on_chunk_finished(&mut self, stream: u64, failure: Option<String>) {
-        let Some(request) = self.in_flight.remove(&stream) else { return };
+    fn on_chunk_finished(&mut self, stream_id: u64, failure: Option<String>) {
+        let Some(request) = self.in_flight.remove(&stream_id) else { return };
         self.in_flight_bytes -= request.requested_bytes;
         let blob = request.blob;
-        let Some(download) = self.downloads.get_mut(&blob).filter(|download| stream >= download.first_stream) else {
+        let Some(download) = self.downloads.get_mut(&blob).filter(|download| stream_id >= download.first_stream_id)
+        else {
             return;
         };
         if let Some(reason) = failure {
@@ -309,10 +326,12 @@ impl BlobFetcher {
                 let completed_sets =
                     self.missing_blobs.extract(.., |_, missing| missing.remove(&blob) && missing.is_empty());
                 for (set_id, _) in completed_sets {
-                    self.attempts_waiting_for(set_id).into_iter().for_each(|attempt| self.report_if_staged(attempt));
+                    self.attempts_waiting_for(set_id)
+                        .into_iter()
+                        .for_each(|attempt| self.report_staged_or_wait(attempt));
                 }
             }
-            Ok(false) => self.fail_download(blob, &self.hash_mismatch_error(blob).into_outcome(&self.host)),
+            Ok(false) => self.fail_download(blob, &self.hash_mismatch_error(blob).into_outcome(&self.host_name)),
             Err(error) => self.switch_store(blob, &error),
         }
     }
@@ -337,6 +356,7 @@ impl BlobFetcher {
         MaterializeError::HashMismatch { path: input.map(|entry| entry.path.clone()).unwrap_or_default() }
     }
 
+    /// Forgets a finished attempt, and abandons the downloads that only this attempt needed.
     fn release(&mut self, attempt: AttemptId) {
         self.attempt_sets.remove(&attempt);
         self.waiting_attempts.remove(&attempt);
@@ -378,23 +398,23 @@ impl BlobFetcher {
                 }
             }
             let requested_bytes = (download.total_bytes - download.requested_bytes).min(MAX_BLOB_CHUNK_BYTES);
-            let stream = self.next_stream;
+            let stream_id = self.next_stream_id;
             let offset = download.requested_bytes;
-            self.next_stream += 1;
+            self.next_stream_id += 1;
             download.requested_bytes += requested_bytes;
             if download.requested_bytes == download.total_bytes {
                 self.request_queue.pop_front();
             }
-            self.in_flight.insert(stream, ChunkRequest { blob, requested_bytes, received_bytes: 0 });
+            self.in_flight.insert(stream_id, ChunkRequest { blob, requested_bytes, received_bytes: 0 });
             self.in_flight_bytes += requested_bytes;
-            self.events.push(FetchEvent::RequestChunk { stream, blob, offset, bytes: requested_bytes });
+            self.events.push(FetchEvent::RequestChunk { stream_id, blob, offset, length_bytes: requested_bytes });
         }
     }
 }
 
 impl BlobDownload {
-    fn new(first_stream: u64, total_bytes: u64) -> Self {
-        Self { first_stream, total_bytes, requested_bytes: 0, partial: None, received_bytes: 0 }
+    fn new(first_stream_id: u64, total_bytes: u64) -> Self {
+        Self { first_stream_id, total_bytes, requested_bytes: 0, partial: None, received_bytes: 0 }
     }
 }
 
@@ -406,10 +426,10 @@ impl FileSetState {
     fn extend(&mut self, entries: Vec<FileEntry>) {
         for entry in &entries {
             self.blobs.extend(required_blob(entry));
-            self.validation_error = self
-                .validation_error
-                .take()
-                .or_else(|| entry.validation_error().filter(|_| !is_safe_relative_path(&entry.path)));
+            // Only an unsafe path is an error. An input symlink may point outside the task directory.
+            if self.validation_error.is_none() {
+                self.validation_error = entry.validation_error().filter(|_| !is_safe_relative_path(&entry.path));
+            }
         }
         Arc::make_mut(&mut self.entries).extend(entries);
     }
@@ -419,7 +439,9 @@ impl FileSetState {
 /// an empty file.
 fn required_blob(entry: &FileEntry) -> Option<(BlobId, u64)> {
     match entry.kind {
-        FileEntryKind::File { bytes: bytes @ 1.., content: ContentSource::Blob(blob) } => Some((blob, bytes)),
+        FileEntryKind::File { size_bytes: size_bytes @ 1.., content: ContentSource::Blob(blob) } => {
+            Some((blob, size_bytes))
+        }
         _ => None,
     }
 }

@@ -1,7 +1,10 @@
 //! Materializes file entries: creates the files, directories and symlinks that they describe in a task directory.
 //!
+//! A file's content comes from a blob store (the agent's content-addressed cache) or, if the agent runs on the user's
+//! machine, from the user's original file.
+//!
 //! Files are cloned (reflinked) if the file system supports it, and copied otherwise. They are never hard-linked,
-//! because a task's writes must not reach the host cache or the original files. Programs such as gzip also refuse files
+//! because a task's writes must not reach the blob store or the original files. Programs such as gzip also refuse files
 //! with several links.
 
 use std::ffi::OsStr;
@@ -23,7 +26,7 @@ use crate::cache;
 /// An error creating an entry in a task directory.
 #[derive(Debug)]
 pub(crate) enum MaterializeError {
-    /// The source file of an input no longer exists.
+    /// The user's original file for an input no longer exists.
     OriginalMissing { original: PathBuf },
     /// The content of an input does not match its hash.
     HashMismatch { path: Vec<u8> },
@@ -41,7 +44,7 @@ impl MaterializeError {
         matches!(self, Self::Io { error, .. } if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
     }
 
-    pub(crate) fn into_outcome(self, host: &str) -> AttemptOutcome {
+    pub(crate) fn into_outcome(self, host_name: &str) -> AttemptOutcome {
         match self {
             Self::OriginalMissing { original } => {
                 AttemptOutcome::inputs_changed(format!("input {} no longer exists", original.display()))
@@ -51,10 +54,10 @@ impl MaterializeError {
                 as_path(&path).display()
             )),
             Self::Io { path, error } if path.is_empty() => {
-                AttemptOutcome::host_degraded(format!("cannot create a scratch directory on {host}: {error}"))
+                AttemptOutcome::host_degraded(format!("cannot create a scratch directory on {host_name}: {error}"))
             }
             Self::Io { path, error } => AttemptOutcome::host_degraded(format!(
-                "cannot create {} in the task directory on {host}: {error}",
+                "cannot create {} in the task directory on {host_name}: {error}",
                 as_path(&path).display()
             )),
         }
@@ -65,7 +68,7 @@ impl MaterializeError {
 pub(crate) struct FileRange {
     pub(crate) file: File,
     pub(crate) offset: u64,
-    pub(crate) bytes: u64,
+    pub(crate) size_bytes: u64,
     /// The file's expected modification time, or `None` if a matching time would not prove that the file is unchanged.
     pub(crate) trusted_mtime: Option<SystemTime>,
 }
@@ -112,7 +115,7 @@ pub(super) fn create_entry(
 ) -> Result<Metadata, MaterializeError> {
     let dest = root.join(as_path(&entry.path));
     let io_error = MaterializeError::io_at(&entry.path);
-    let (len_bytes, content) = match &entry.kind {
+    let (size_bytes, content) = match &entry.kind {
         FileEntryKind::Directory => {
             return create_dirs(root, &entry.path).and_then(|()| fs::symlink_metadata(&dest)).map_err(io_error);
         }
@@ -121,35 +124,39 @@ pub(super) fn create_entry(
                 .and_then(|()| fs::symlink_metadata(&dest))
                 .map_err(io_error);
         }
-        FileEntryKind::File { bytes, content } => (*bytes, content),
+        FileEntryKind::File { size_bytes, content } => (*size_bytes, content),
     };
     let mut file = create_or_replace(&dest, || create_private_file(&dest)).map_err(&io_error)?;
-    let open_original = |source: &[u8]| {
-        File::open(as_path(source)).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => MaterializeError::OriginalMissing { original: as_path(source).to_owned() },
+    let open_original = |original_path: &[u8]| {
+        File::open(as_path(original_path)).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => {
+                MaterializeError::OriginalMissing { original: as_path(original_path).to_owned() }
+            }
             _ => io_error(error),
         })
     };
     match content {
-        _ if len_bytes == 0 => {}
+        _ if size_bytes == 0 => {}
         ContentSource::Blob(blob) => {
-            File::open(blobs::find_path(store_dirs, *blob))
+            File::open(blobs::find_blob_path(store_dirs, *blob))
                 .and_then(|mut blob_file| copy(&mut blob_file, &mut file))
                 .map_err(&io_error)?;
         }
-        ContentSource::LocalFile(source) => copy(&mut open_original(source)?, &mut file).map_err(&io_error)?,
-        ContentSource::LocalBlob { blob, path: source, offset } => {
-            // Open the original before checking the store. The manager stores the old version of a file before
-            // replacing the file, so this order guarantees that one of the two has the expected content.
-            let original = open_original(source);
-            let (source_file, offset, trusts_mtime) = match File::open(blobs::find_path(store_dirs, *blob)) {
+        ContentSource::LocalFile(original_path) => {
+            copy(&mut open_original(original_path)?, &mut file).map_err(&io_error)?;
+        }
+        ContentSource::LocalBlob { blob, path: original_path, offset } => {
+            // Open the original before checking the store. Before the manager replaces an original, it saves the old
+            // version in the store. This order therefore guarantees that one of the two files has the expected content.
+            let original = open_original(original_path);
+            let (source_file, offset, trusts_mtime) = match File::open(blobs::find_blob_path(store_dirs, *blob)) {
                 Ok(blob_file) => (blob_file, 0, true),
-                Err(_) => (original?, *offset, *offset == 0 && !timestamps::can_miss_writes(as_path(source))),
+                Err(_) => (original?, *offset, *offset == 0 && !timestamps::can_miss_writes(as_path(original_path))),
             };
             let range = FileRange {
                 file: source_file,
                 offset,
-                bytes: len_bytes,
+                size_bytes,
                 trusted_mtime: trusts_mtime.then(|| entry.modified()),
             };
             if !copy_verified(range, *blob, &mut file).map_err(&io_error)? {
@@ -178,9 +185,9 @@ fn create_or_replace<T>(path: &Path, create: impl Fn() -> io::Result<T>) -> io::
 ///
 /// Skips hashing if the range covers the entire file and the modification time proves that the file is unchanged.
 fn copy_verified(range: FileRange, blob: BlobId, dest: &mut File) -> io::Result<bool> {
-    let FileRange { file: mut source, offset, bytes, trusted_mtime } = range;
+    let FileRange { file: mut source, offset, size_bytes, trusted_mtime } = range;
     let is_unchanged = |file: &File| {
-        file.metadata().is_ok_and(|metadata| metadata.len() == bytes && metadata.modified().ok() == trusted_mtime)
+        file.metadata().is_ok_and(|metadata| metadata.len() == size_bytes && metadata.modified().ok() == trusted_mtime)
     };
     if trusted_mtime.is_some() && is_unchanged(&source) {
         copy(&mut source, dest)?;
@@ -189,7 +196,7 @@ fn copy_verified(range: FileRange, blob: BlobId, dest: &mut File) -> io::Result<
         }
     } else {
         source.seek(SeekFrom::Start(offset))?;
-        io::copy(&mut source.take(bytes), dest)?;
+        io::copy(&mut source.take(size_bytes), dest)?;
     }
     dest.rewind()?;
     Ok(blobs::hash_file(dest)? == blob)

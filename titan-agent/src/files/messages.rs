@@ -1,4 +1,7 @@
 //! The commands that the fetch thread receives, and the events that it emits.
+//!
+//! The fetch thread downloads blobs (file contents, identified by hash) from the manager. It requests each blob in
+//! chunks, and the data of each chunk arrives on its own stream.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,7 +18,8 @@ pub struct StagedInputs {
     pub shared_inputs: Option<Arc<Vec<FileEntry>>>,
     /// The inputs that are specific to this task.
     pub task_inputs: Arc<Vec<FileEntry>>,
-    /// The segments of the task's stdin, if the task reads a chunk of a split file.
+    /// The entries whose contents are concatenated to form the task's stdin. Empty unless the task reads part of a
+    /// split file.
     pub stdin_segments: Vec<FileEntry>,
     /// The blob store directories. Each required blob is in one of them.
     pub store_dirs: Vec<PathBuf>,
@@ -25,17 +29,17 @@ pub struct StagedInputs {
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum FetchCommand {
-    /// Adds entries to a file set.
+    /// Adds entries to a file set, which lists the inputs of a job or of one attempt.
     AddEntries { set: FileSetId, entries: Vec<FileEntry> },
-    /// Downloads the missing blobs of the file sets that an attempt needs.
+    /// Downloads the missing blobs of the file sets that an attempt needs. Answered by [`FetchEvent::Staged`].
     Stage { attempt: AttemptId, sets: Vec<FileSetId> },
     /// Delivers data for a requested chunk.
-    ChunkData { stream: u64, data: Bytes },
+    ChunkData { stream_id: u64, data: Bytes },
     /// Ends a chunk's stream. `failure` is set if the manager could not send the chunk.
-    ChunkFinished { stream: u64, failure: Option<String> },
-    /// Releases the files of a finished attempt.
+    ChunkFinished { stream_id: u64, failure: Option<String> },
+    /// Reports that an attempt has finished, so that its file set can be dropped and its blobs evicted.
     Release { attempt: AttemptId },
-    /// Deletes a directory tree.
+    /// Deletes a directory tree, so that the event loop does not block on the deletion.
     Delete(PathBuf),
 }
 
@@ -44,7 +48,7 @@ pub enum FetchCommand {
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum FetchEvent {
     /// Requests a chunk of a blob from the manager.
-    RequestChunk { stream: u64, blob: BlobId, offset: u64, bytes: u64 },
+    RequestChunk { stream_id: u64, blob: BlobId, offset: u64, length_bytes: u64 },
     /// Reports that an attempt's inputs are available, or the attempt's outcome if they could not be fetched.
     Staged { attempt: AttemptId, result: Result<StagedInputs, AttemptOutcome> },
 }

@@ -7,12 +7,13 @@
 //! - `fetch` downloads missing blobs on a dedicated thread. `messages` defines that thread's commands and events.
 //! - `blobs` stores the downloaded blobs.
 //! - `materialize` creates inputs in a task directory.
-//! - `workspace` tracks the inputs in a task directory, using the metadata snapshots from `stamp`.
+//! - `workspace` tracks the inputs in a task directory, using the metadata snapshots from `stamp`. A *workspace* is a
+//!   task directory together with this state.
 //! - `pool` reuses workspaces within a batch, and `project_cache` reuses them across batches.
 //! - `changes` lists and classifies the files that a task wrote. `start_marker` recovers that list after a crash.
 //! - `collect` finds a task's declared outputs, and [`archive`] serializes directory trees.
-//! - `retained` stores the files that the manager did not download.
-//! - `build_caches` sends the changes in directories such as `target/`, for use by dependent tasks.
+//! - `retained` stores the files that tasks wrote but the manager did not download.
+//! - `build_caches` sends the changes in directories such as `target/` to the manager, for use by dependent tasks.
 
 pub mod archive;
 pub(crate) mod blobs;
@@ -44,14 +45,14 @@ pub use messages::{FetchCommand, FetchEvent, StagedInputs};
 /// Blobs are stored next to the agent's executable. If that directory is unavailable or full, they are stored in one of
 /// the `scratch_dirs`.
 pub(crate) fn spawn_fetch_thread(
-    host: String,
-    cache_bytes: u64,
+    host_name: String,
+    max_cache_bytes: u64,
     scratch_dirs: Vec<PathBuf>,
     on_event: impl Fn(FetchEvent) + Send + 'static,
 ) -> std::io::Result<Sender<FetchCommand>> {
     let (sender, receiver) = mpsc::channel();
     thread::Builder::new().name("files".to_owned()).spawn(move || {
-        let mut fetcher = BlobFetcher::new(host, blobs::candidate_dirs(scratch_dirs), cache_bytes);
+        let mut fetcher = BlobFetcher::new(host_name, blobs::candidate_dirs(scratch_dirs), max_cache_bytes);
         receiver.into_iter().flat_map(|command| fetcher.handle(command)).for_each(on_event);
     })?;
     Ok(sender)

@@ -1,7 +1,8 @@
-//! Reuses workspaces between the tasks of a batch.
+//! Reuses workspaces between the tasks of a batch. A workspace is a task directory with a copy of a job's shared
+//! inputs.
 //!
-//! The pool decides whether a task takes an idle workspace, copies its inputs into a new one, or waits for a workspace
-//! or for disk space.
+//! The pool decides whether an attempt takes an idle workspace, copies its inputs into a new one, or waits for a
+//! workspace or for disk space.
 
 use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -14,7 +15,7 @@ use titan_proto::files::{FileEntry, FileEntryKind};
 use super::workspace::TaskWorkspace;
 use crate::cache;
 
-/// Maximum interval between checks of whether a waiting task was stopped.
+/// Maximum interval between checks of whether a waiting attempt was stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Assumed throughput for estimating how long a copy takes.
 const COPY_BYTES_PER_SECOND: f64 = 1e9;
@@ -33,25 +34,28 @@ pub(crate) struct WorkspacePool {
 
 #[derive(Debug, Default)]
 struct WorkspacePoolState {
-    /// The idle workspaces, least recently used first.
+    /// The idle workspaces, least recently used first. Each has the ID of the user's project that it is a copy of, if
+    /// any.
     idle: Vec<(Option<ProjectId>, TaskWorkspace)>,
-    /// Number of attempts that hold a permit and will eventually release a workspace.
+    /// Number of attempts that hold a permit and will eventually give up their workspace.
     active_permits: usize,
     /// The highest value of `active_permits` so far, which limits the number of idle workspaces.
     peak_permits: usize,
     /// Total size of the copies in progress.
     copying_bytes: u64,
     is_expensive_copy_running: bool,
-    /// Total time that tasks have waited since the last expensive copy. Another copy starts once this reaches the
-    /// copy's estimated duration. Short tasks therefore share a few workspaces, while long tasks soon get one each.
+    /// Total time that attempts have waited since the last expensive copy. The next expensive copy starts once this
+    /// reaches that copy's estimated duration. Short tasks therefore share a few workspaces, while long tasks soon get
+    /// one each.
     total_wait: Duration,
 }
 
 /// Describes the workspace that an attempt needs.
 pub(crate) struct WorkspaceRequest<'a> {
+    /// The inputs that all tasks of the job share.
     pub(crate) shared_inputs: Option<&'a Arc<Vec<FileEntry>>>,
-    pub(crate) shared_bytes: u64,
-    pub(crate) task_bytes: u64,
+    pub(crate) shared_input_bytes: u64,
+    pub(crate) task_input_bytes: u64,
     pub(crate) project: Option<ProjectId>,
     /// The directory in which the workspace will be created.
     pub(crate) parent_dir: &'a Path,
@@ -68,12 +72,15 @@ pub(crate) struct WorkspacePermit {
 }
 
 pub(crate) fn total_bytes(entries: &[FileEntry]) -> u64 {
-    entries.iter().map(|entry| if let FileEntryKind::File { bytes, .. } = entry.kind { bytes } else { 0 }).sum()
+    entries
+        .iter()
+        .map(|entry| if let FileEntryKind::File { size_bytes, .. } = entry.kind { size_bytes } else { 0 })
+        .sum()
 }
 
 impl WorkspacePool {
-    /// Blocks until the attempt may proceed. Returns a permit and, if one can be reused, an idle workspace. Without
-    /// one, the caller creates a new workspace.
+    /// Blocks until the attempt may proceed. Returns a permit, and an idle workspace if one can be reused. Otherwise,
+    /// the caller must create a new workspace.
     ///
     /// Calls `should_keep_waiting` before each wait, passing whether the cause is a lack of disk space. Returns `None`
     /// if the callback returns false.
@@ -83,16 +90,19 @@ impl WorkspacePool {
         mut should_keep_waiting: impl FnMut(bool) -> bool,
     ) -> Option<(WorkspacePermit, Option<TaskWorkspace>)> {
         let file_count = request.shared_inputs.map_or(0, |shared_inputs| shared_inputs.len() as u32);
-        let copy_time = Duration::from_secs_f64(request.shared_bytes as f64 / COPY_BYTES_PER_SECOND)
+        let copy_time = Duration::from_secs_f64(request.shared_input_bytes as f64 / COPY_BYTES_PER_SECOND)
             + COPY_TIME_PER_FILE * file_count;
         let mut state = lock(&self.state);
         let permits_at_disk_full = request.was_disk_full.then_some(state.active_permits);
         loop {
             let reusable_index = state.find_idle(request);
-            let copy_bytes = request.task_bytes + if reusable_index.is_some() { 0 } else { request.shared_bytes };
-            let is_still_full =
-                reusable_index.is_none() && permits_at_disk_full.is_some_and(|permits| state.active_permits >= permits);
-            let lacks_space = is_still_full || !has_space(request.parent_dir, copy_bytes, state.copying_bytes);
+            let copy_bytes =
+                request.task_input_bytes + if reusable_index.is_some() { 0 } else { request.shared_input_bytes };
+            // After a copy has filled the disk, assume that it stays full until fewer attempts are active.
+            let is_disk_still_full = reusable_index.is_none()
+                && permits_at_disk_full.is_some_and(|earlier_permits| state.active_permits >= earlier_permits);
+            let lacks_space = is_disk_still_full || !has_space(request.parent_dir, copy_bytes, state.copying_bytes);
+            // Free disk space by deleting an idle workspace that this attempt cannot use.
             if lacks_space
                 && let Some(unneeded_index) = (0..state.idle.len()).find(|index| Some(*index) != reusable_index)
             {
@@ -142,8 +152,8 @@ impl WorkspacePool {
         WorkspacePermit { pool: Arc::clone(self), copying_bytes: 0, is_expensive_copy: false }
     }
 
-    /// Empties the pool, and returns the idle workspaces that belong to synced projects.
-    pub(crate) fn drain_projects(&self) -> Vec<(ProjectId, TaskWorkspace)> {
+    /// Empties the pool, and returns the idle workspaces that are copies of a user's project.
+    pub(crate) fn drain_project_workspaces(&self) -> Vec<(ProjectId, TaskWorkspace)> {
         let idle = std::mem::take(&mut lock(&self.state).idle);
         idle.into_iter().filter_map(|(project, workspace)| Some((project?, workspace))).collect()
     }
@@ -165,12 +175,13 @@ impl WorkspacePoolState {
     }
 }
 
-/// Returns true if `bytes` fit on the disk in addition to the copies in progress, with a margin for the outputs of
-/// running tasks.
-fn has_space(dir: &Path, bytes: u64, copying_bytes: u64) -> bool {
-    let fits =
-        |stats: rustix::fs::StatVfs| stats.f_bavail.saturating_mul(stats.f_frsize) >= copying_bytes + bytes + bytes / 8;
-    bytes < MIN_SPACE_CHECK_BYTES || rustix::fs::statvfs(dir).map_or(true, fits)
+/// Returns true if `needed_bytes` fit on the disk in addition to the copies in progress, with a margin of one eighth
+/// for the outputs of running tasks.
+fn has_space(dir: &Path, needed_bytes: u64, copying_bytes: u64) -> bool {
+    let fits = |stats: rustix::fs::StatVfs| {
+        stats.f_bavail.saturating_mul(stats.f_frsize) >= copying_bytes + needed_bytes + needed_bytes / 8
+    };
+    needed_bytes < MIN_SPACE_CHECK_BYTES || rustix::fs::statvfs(dir).map_or(true, fits)
 }
 
 impl WorkspacePermit {
@@ -188,7 +199,7 @@ impl WorkspacePermit {
     }
 
     /// Returns a workspace to the pool. The workspace must contain only shared inputs.
-    pub(crate) fn release(self, project: Option<ProjectId>, workspace: TaskWorkspace) {
+    pub(crate) fn release_workspace(self, project: Option<ProjectId>, workspace: TaskWorkspace) {
         let mut state = lock(&self.pool.state);
         state.idle.push((project, workspace));
         let evicted = (state.idle.len() > state.peak_permits).then(|| state.idle.remove(0));

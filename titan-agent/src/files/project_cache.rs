@@ -1,8 +1,8 @@
-//! Stores the idle workspaces of synced projects in the host cache, so that the next batch copies only the files that
-//! changed.
+//! Stores idle workspaces (task directories with a copy of the user's project) in the host's cache directory, so that
+//! the next batch copies only the files that changed.
 //!
-//! A workspace enters and leaves the cache by an atomic rename, so only one agent can claim it. If the scratch
-//! directory and the cache are on different file systems, the rename fails and the workspace is not cached.
+//! A workspace enters and leaves the cache by an atomic rename, so only one agent can claim it. If the workspace and
+//! the cache are on different file systems, the rename fails and the workspace is not cached.
 
 use std::fs;
 use std::hash::{BuildHasher, RandomState};
@@ -21,15 +21,18 @@ use super::stamp::MetadataStamp;
 use super::workspace::TaskWorkspace;
 use crate::cache;
 
-/// The subdirectory of the host cache. Each entry is a directory named `PROJECT-BYTES-RANDOM` that contains
-/// [`FILES_DIR`] and [`MANIFEST_FILE`].
+/// The subdirectory of the host's cache directory that holds the workspaces. Each entry is a directory named
+/// `<project ID>-<size in bytes>-<random suffix>` that contains [`FILES_DIR`] and [`MANIFEST_FILE`].
 const CACHE_SUBDIR: &str = "projects";
 const FILES_DIR: &str = "files";
 const MANIFEST_FILE: &str = "manifest";
 const MAX_AGE: Duration = Duration::from_hours(7 * 24);
 
-/// The boot token, the shared inputs and their stamps. Cached files are not synced to disk, so the boot token is used
-/// to reject them after a reboot.
+/// Describes a cached workspace: the [`machine::boot_token`], the project's file entries, and the metadata of each
+/// entry's copy.
+///
+/// Cached files are not flushed to disk, so a crash may corrupt them. The boot token changes on every reboot, which
+/// invalidates the workspace.
 type WorkspaceManifest = (String, Vec<FileEntry>, Vec<Option<MetadataStamp>>);
 
 /// Moves workspaces into the cache. Then evicts expired entries, and the oldest entries that do not fit in `max_bytes`.
@@ -51,14 +54,16 @@ pub(crate) fn store_all(workspaces: Vec<(ProjectId, TaskWorkspace)>, max_bytes: 
     let with_age = |entry_dir: PathBuf| Some((cache::age(&fs::metadata(&entry_dir).ok()?), entry_dir));
     let mut entries: Vec<(Duration, PathBuf)> = cache::dir_entries(&projects_dir).filter_map(with_age).collect();
     titan_collections::sort(&mut entries);
-    let mut retained_bytes = 0_u64;
+    let mut cached_bytes = 0_u64;
     for (age, entry_dir) in entries {
-        let bytes = file_name(&entry_dir).split('-').nth(1).and_then(|bytes| bytes.parse().ok()).unwrap_or(u64::MAX);
-        match retained_bytes.checked_add(bytes).filter(|new_total| *new_total <= max_bytes && age <= MAX_AGE) {
-            Some(new_total) => retained_bytes = new_total,
+        let size_bytes =
+            file_name(&entry_dir).split('-').nth(1).and_then(|size_bytes| size_bytes.parse().ok()).unwrap_or(u64::MAX);
+        match cached_bytes.checked_add(size_bytes).filter(|new_total| *new_total <= max_bytes && age <= MAX_AGE) {
+            Some(new_total) => cached_bytes = new_total,
             None => cache::force_remove(&entry_dir),
         }
     }
+    // This succeeds only if the directory is empty.
     let _ = fs::remove_dir(projects_dir);
 }
 
@@ -86,10 +91,11 @@ pub(crate) fn take(project: ProjectId, dest: &Path) -> Option<TaskWorkspace> {
     workspace
 }
 
+/// Reads a manifest. Returns `None` if it is corrupt or was written before the last reboot.
 fn read_manifest(path: &Path) -> Option<WorkspaceManifest> {
-    let bytes = fs::read(path).ok()?;
+    let content = fs::read(path).ok()?;
     let (_, manifest) =
-        bytes.split_first_chunk().filter(|(crc, manifest)| crc32fast::hash(manifest).to_le_bytes() == **crc)?;
+        content.split_first_chunk().filter(|(crc, manifest)| crc32fast::hash(manifest).to_le_bytes() == **crc)?;
     codec::decode_large(manifest)
         .ok()
         .filter(|(boot_token, ..): &WorkspaceManifest| *boot_token == machine::boot_token())

@@ -1,7 +1,7 @@
 //! Retains the files that tasks wrote but the manager did not download, until `titan fetch` retrieves them or they
 //! expire.
 //!
-//! The files are stored in the host cache, in `kept/BATCH_KEY/TASK_ATTEMPT`.
+//! The files are stored in the host's cache directory, under `kept/<batch key>/<task>_<attempt>`.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
@@ -32,6 +32,7 @@ pub(super) const MIN_ACCOUNTED_BYTES: u64 = 4 << 10;
 /// The retained files of one batch on this host.
 #[derive(Debug)]
 pub(crate) struct RetainedFileStore {
+    /// Identifies the batch. Unlike the batch ID, the key is unique across machines.
     pub(crate) batch_key: u64,
     /// The disk usage of all retained files, measured on first use.
     usage: Mutex<Option<RetainedUsage>>,
@@ -39,7 +40,9 @@ pub(crate) struct RetainedFileStore {
 
 #[derive(Debug)]
 struct RetainedUsage {
+    /// The directory of the current batch.
     batch_dir: PathBuf,
+    /// The limit for all batches together.
     max_bytes: u64,
     batch_bytes: u64,
     /// The directories of other batches and their sizes in bytes, newest first.
@@ -90,12 +93,12 @@ impl RetainedFileStore {
         Self { batch_key, usage: Mutex::default() }
     }
 
-    /// Moves the changed files from the task directory `root` into the host cache. Returns `None` if there are no files
-    /// to retain.
+    /// Moves the changed files from `task_dir` into the host's cache directory. Returns `None` if there are no files to
+    /// retain.
     pub(crate) fn retain(
         &self,
         attempt_key: AttemptKey,
-        root: &Path,
+        task_dir: &Path,
         mut changes: Vec<FileChange>,
         warn: impl FnOnce(String),
     ) -> io::Result<Option<RetainedFiles>> {
@@ -103,14 +106,15 @@ impl RetainedFileStore {
         if changes.iter().all(|change| change.is_dir) {
             return Ok(None);
         }
+        // The final term accounts for the attempt's own directory.
         let accounted_bytes = |changes: &[FileChange]| {
-            changes.iter().map(|change| change.bytes.max(MIN_ACCOUNTED_BYTES)).sum::<u64>() + MIN_ACCOUNTED_BYTES
+            changes.iter().map(|change| change.size_bytes.max(MIN_ACCOUNTED_BYTES)).sum::<u64>() + MIN_ACCOUNTED_BYTES
         };
         let batch_dir = {
             let mut usage = lock(&self.usage);
             let usage = match &mut *usage {
                 Some(usage) => usage,
-                empty_slot => empty_slot.insert(RetainedUsage::measure(
+                unmeasured_usage => unmeasured_usage.insert(RetainedUsage::measure(
                     cache::create_subdirectory(CACHE_SUBDIR)?,
                     self.batch_key,
                     MAX_RETAINED_BYTES,
@@ -129,35 +133,42 @@ impl RetainedFileStore {
             usage.batch_dir.clone()
         };
         let files: Vec<&FileChange> = changes.iter().filter(|change| !change.is_dir).collect();
-        let largest = files.iter().rev().max_by_key(|change| (change.role == ChangeRole::Output, change.bytes));
-        let Some(largest) = largest else { return Ok(None) };
-        move_files(root, &batch_dir.join(attempt_key.to_string()), files.iter().map(|change| &change.path[..]))?;
+        // The summary names the largest output, or the largest build cache file if there are no outputs.
+        let largest_file =
+            files.iter().rev().max_by_key(|change| (change.role == ChangeRole::Output, change.size_bytes));
+        let Some(largest_file) = largest_file else { return Ok(None) };
+        move_files(task_dir, &batch_dir.join(attempt_key.to_string()), files.iter().map(|change| &change.path[..]))?;
         Ok(Some(RetainedFiles {
             task: attempt_key.task,
             attempt: attempt_key.attempt,
-            files: files.len() as u64,
-            bytes: files.iter().map(|change| change.bytes).sum(),
-            largest_path: String::from_utf8_lossy(&largest.path).into_owned(),
+            file_count: files.len() as u64,
+            total_bytes: files.iter().map(|change| change.size_bytes).sum(),
+            largest_path: String::from_utf8_lossy(&largest_file.path).into_owned(),
         }))
     }
 }
 
 impl RetainedUsage {
-    fn measure(root: PathBuf, batch_key: u64, max_bytes: u64) -> Self {
+    fn measure(retained_dir: PathBuf, batch_key: u64, max_bytes: u64) -> Self {
         let dir_bytes = |dir: &Path| {
             let mut bytes = 0;
             walk(dir, |_, metadata| bytes += metadata.len().max(MIN_ACCOUNTED_BYTES));
             bytes
         };
-        let mut other_batches: Vec<PathBuf> = cache::dir_entries(&root).collect();
-        let mut batch_dir = root;
+        let mut other_batches: Vec<PathBuf> = cache::dir_entries(&retained_dir).collect();
+        let mut batch_dir = retained_dir;
         batch_dir.push(format!("{batch_key:016x}"));
         other_batches.retain(|dir| *dir != batch_dir);
         titan_collections::sort_by_key(&mut other_batches, |dir| {
             std::cmp::Reverse(fs::metadata(dir).and_then(|metadata| metadata.modified()).ok())
         });
-        let other_batches =
-            other_batches.into_iter().map(|dir| (dir_bytes(&dir), dir)).map(|(bytes, dir)| (dir, bytes)).collect();
+        let other_batches = other_batches
+            .into_iter()
+            .map(|dir| {
+                let size_bytes = dir_bytes(&dir);
+                (dir, size_bytes)
+            })
+            .collect();
         Self { batch_bytes: dir_bytes(&batch_dir), batch_dir, max_bytes, other_batches }
     }
 
@@ -165,19 +176,19 @@ impl RetainedUsage {
         self.batch_bytes + self.other_batches.iter().map(|(_, bytes)| bytes).sum::<u64>()
     }
 
-    /// Returns true if adding `bytes` would use at most half of the quota. Build caches are retained only under that
+    /// Returns true if the total would stay within half of `max_bytes`. Build caches are retained only under that
     /// condition, so that they do not displace outputs.
-    fn has_space_for_caches(&self, bytes: u64) -> bool {
-        self.total_bytes() + bytes <= self.max_bytes / 2
+    fn has_space_for_caches(&self, additional_bytes: u64) -> bool {
+        self.total_bytes() + additional_bytes <= self.max_bytes / 2
     }
 
-    /// Reserves `bytes` for the current batch, evicting the oldest other batches if needed. Never evicts files of the
+    /// Reserves space for the current batch, evicting the oldest other batches if needed. Never evicts files of the
     /// current batch, because they were already reported to the user.
-    fn reserve(&mut self, bytes: u64) -> io::Result<()> {
-        if self.batch_bytes + bytes > self.max_bytes {
+    fn reserve(&mut self, additional_bytes: u64) -> io::Result<()> {
+        if self.batch_bytes + additional_bytes > self.max_bytes {
             return Err(io::Error::other(format!("the batch's kept files would exceed {} GiB", self.max_bytes >> 30)));
         }
-        self.batch_bytes += bytes;
+        self.batch_bytes += additional_bytes;
         while self.total_bytes() > self.max_bytes
             && let Some((oldest, _)) = self.other_batches.pop()
         {
@@ -215,12 +226,12 @@ fn create_parents(source_root: &Path, dest_root: &Path, rel_path: &[u8]) -> io::
     })
 }
 
-fn move_file(root: &Path, dest: &Path, rel_path: &[u8]) -> io::Result<()> {
-    let source = root.join(as_path(rel_path));
+fn move_file(source_root: &Path, dest: &Path, rel_path: &[u8]) -> io::Result<()> {
+    let source = source_root.join(as_path(rel_path));
     let metadata = fs::symlink_metadata(&source)?;
     if metadata.is_symlink() {
         let target = fs::read_link(&source)?;
-        let Some(target) = relative_symlink_target(root, rel_path, &target) else {
+        let Some(target) = relative_symlink_target(source_root, rel_path, &target) else {
             // Downloads reject symlinks that point outside the directory, so save the target in a regular file instead.
             return fs::write(dest.with_added_extension("symlink"), target.as_os_str().as_bytes());
         };
@@ -234,6 +245,7 @@ fn move_file(root: &Path, dest: &Path, rel_path: &[u8]) -> io::Result<()> {
     if !metadata.is_file() || fs::rename(&source, dest).is_ok() {
         return Ok(());
     }
+    // The rename failed, for example because the cache is on another file system. Copy the file instead.
     let _ = fs::remove_file(dest);
     let copy = || {
         let mut dest_file = materialize::create_private_file(dest)?;

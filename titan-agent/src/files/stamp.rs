@@ -1,4 +1,5 @@
-//! Detects changes to a file by comparing its metadata, or its content if the metadata is inconclusive.
+//! Helpers for detecting changes to a file: a snapshot of its metadata, and a content hash for when the metadata is
+//! inconclusive.
 
 use std::fs::{File, Metadata};
 use std::io;
@@ -16,11 +17,11 @@ pub(super) type FileTime = [i64; 2];
 
 /// A snapshot of the metadata that changes when a file is modified.
 ///
-/// Manifests in the project cache store the fields in this order.
+/// Stamps are stored on disk with cached task directories, in a format that depends on the order of the fields.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MetadataStamp {
     pub(super) inode: u64,
-    pub(super) bytes: u64,
+    pub(super) size_bytes: u64,
     pub(super) mtime: FileTime,
     pub(super) ctime: FileTime,
 }
@@ -28,7 +29,7 @@ pub(crate) struct MetadataStamp {
 pub(crate) fn stamp_of(metadata: &Metadata) -> MetadataStamp {
     MetadataStamp {
         inode: metadata.ino(),
-        bytes: metadata.len(),
+        size_bytes: metadata.len(),
         mtime: [metadata.mtime(), metadata.mtime_nsec()],
         ctime: [metadata.ctime(), metadata.ctime_nsec()],
     }

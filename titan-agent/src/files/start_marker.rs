@@ -15,17 +15,18 @@ use titan_proto::files::{BlobId, FileEntry};
 use super::changes::{ChangeCollector, FileChange, walk};
 use super::stamp::{MetadataStamp, hash_path, stamp_of};
 
-pub(super) fn write_hashes<'e>(marker: &Path, inputs: impl Iterator<Item = &'e FileEntry>) -> io::Result<()> {
+/// Stores the content hashes of `inputs` in the marker file.
+pub(super) fn write_hashes<'e>(marker_path: &Path, inputs: impl Iterator<Item = &'e FileEntry>) -> io::Result<()> {
     let hashes: SortedMap<&[u8], BlobId> = inputs.filter_map(|input| Some((&input.path[..], input.blob()?))).collect();
-    fs::write(marker, codec::encode_large(&hashes).map_err(io::Error::other)?)
+    fs::write(marker_path, codec::encode_large(&hashes).map_err(io::Error::other)?)
 }
 
-/// Returns the changes in `task_dir` since `marker` was written. If the marker is missing, every file counts as
-/// changed.
-pub(crate) fn changes_since(marker: &Path, task_dir: &Path) -> Vec<FileChange> {
-    let start_time = fs::metadata(marker).ok().map(|metadata| stamp_of(&metadata).mtime);
+/// Returns the changes that were made in `task_dir` after the marker was written. If the marker is missing, every file
+/// counts as changed.
+pub(crate) fn changes_since(marker_path: &Path, task_dir: &Path) -> Vec<FileChange> {
+    let start_time = fs::metadata(marker_path).ok().map(|metadata| stamp_of(&metadata).mtime);
     let hashes: SortedMap<Vec<u8>, BlobId> =
-        fs::read(marker).ok().and_then(|bytes| codec::decode_large(&bytes).ok()).unwrap_or_default();
+        fs::read(marker_path).ok().and_then(|bytes| codec::decode_large(&bytes).ok()).unwrap_or_default();
     let is_modified = |rel_path: &[u8], metadata: &Metadata| {
         let MetadataStamp { mtime, ctime, .. } = stamp_of(metadata);
         start_time.is_none_or(|start_time| ctime > start_time || mtime >= start_time)

@@ -5,6 +5,8 @@
 //! task instead of once per task. The alternatives do not work: hard links would let a task corrupt the blob store, and
 //! overlay mounts need privileges.
 //!
+//! The scan compares each input with its *stamp*, a snapshot of the metadata that the copy had before the task ran.
+//!
 //! Metadata is inconclusive in two cases, in which the scan compares hashes instead:
 //!
 //! - The file system does not update timestamps for writes through `mmap`.
@@ -42,8 +44,9 @@ const MAX_HASHED_BYTES: u64 = 1 << 20;
 /// Maximum time to wait for the next tick of the file system's clock.
 const MAX_TICK_WAIT_MS: u32 = 20;
 
-/// The placeholder stamp of an implied directory, which was created only to hold an input or an output.
-const IMPLIED_DIR_STAMP: MetadataStamp = MetadataStamp { inode: 0, bytes: 0, mtime: [0; 2], ctime: [0; 2] };
+/// The placeholder stamp of an *implied* directory: one that is not an input itself, but was created to hold an input
+/// or an output.
+const IMPLIED_DIR_STAMP: MetadataStamp = MetadataStamp { inode: 0, size_bytes: 0, mtime: [0; 2], ctime: [0; 2] };
 
 /// A task directory, and the state of the inputs that were copied into it.
 #[derive(Debug)]
@@ -51,35 +54,37 @@ pub(crate) struct TaskWorkspace {
     pub(crate) path: PathBuf,
     /// The inputs that all tasks of the job share, sorted by path.
     pub(super) shared_inputs: Arc<Vec<FileEntry>>,
-    /// The stamp of each shared input's copy, or `None` if the input must be copied again.
+    /// The stamp of each shared input's copy, or `None` if the copy is missing or must be restored.
     pub(super) shared_stamps: Vec<Option<MetadataStamp>>,
-    /// The inputs that are specific to the current task, and its implied directories.
+    /// The inputs that are specific to the current task, and its implied directories, by path.
     task_inputs: HashMap<Vec<u8>, (FileEntry, MetadataStamp)>,
     /// The roots of the build caches that the current task inherited from its dependencies.
     inherited_caches: Vec<Vec<u8>>,
-    /// Set while a task runs. A file whose ctime is at or after this time can be modified without changing its stamp,
-    /// so the scan must hash it.
-    racy_since: Option<FileTime>,
+    /// The clock tick in which the running task started, or the earliest possible time if timestamps are unreliable. A
+    /// file whose ctime is at or after this time can be modified without changing its stamp, so the scan must hash it.
+    /// `None` while no task runs.
+    min_inconclusive_ctime: Option<FileTime>,
 }
 
 /// The changes that [`TaskWorkspace::scan`] found.
 #[derive(Debug, Default)]
 pub(crate) struct WorkspaceChanges {
-    /// The created and modified paths, sorted.
-    pub(crate) written: Vec<FileChange>,
+    /// The files, directories and symlinks that the task created or modified, sorted by path.
+    pub(crate) writes: Vec<FileChange>,
     /// The inputs that the task modified or deleted.
     pub(crate) invalidated_inputs: Vec<FileEntry>,
     pub(crate) cache_roots: BuildCacheRoots,
     /// The paths that are not intact shared inputs, which [`TaskWorkspace::reset`] deletes.
     paths_to_delete: Vec<Vec<u8>>,
-    /// The implied directories above shared inputs whose mode the task changed, each with the default mode to restore.
+    /// The implied directories that contain shared inputs and whose mode the task changed, each with the default mode
+    /// to restore.
     modes_to_restore: Vec<(Vec<u8>, u32)>,
 }
 
 impl WorkspaceChanges {
     /// Returns the change at `rel_path`, or `None` if the task did not write that path.
-    pub(crate) fn get(&self, rel_path: &[u8]) -> Option<&FileChange> {
-        self.written.binary_search_by(|change| change.path[..].cmp(rel_path)).ok().map(|index| &self.written[index])
+    pub(crate) fn find_write(&self, rel_path: &[u8]) -> Option<&FileChange> {
+        self.writes.binary_search_by(|change| change.path[..].cmp(rel_path)).ok().map(|index| &self.writes[index])
     }
 }
 
@@ -100,7 +105,7 @@ impl TaskWorkspace {
             shared_stamps,
             task_inputs: HashMap::new(),
             inherited_caches: Vec::new(),
-            racy_since: None,
+            min_inconclusive_ctime: None,
         }
     }
 
@@ -133,7 +138,7 @@ impl TaskWorkspace {
             }
             let parent = parent_dirs(&entry.path).next_back().unwrap_or_default();
             if parent != std::mem::replace(&mut last_parent, parent) {
-                self.prepare_dir(parent, &mut touched_dirs).map_err(MaterializeError::io_at(&entry.path))?;
+                self.create_writable_dir(parent, &mut touched_dirs).map_err(MaterializeError::io_at(&entry.path))?;
             }
             match entry.kind {
                 FileEntryKind::File { .. } => file_indices.push(index),
@@ -188,7 +193,7 @@ impl TaskWorkspace {
 
     /// Creates `dir` and makes it and its ancestors writable. Adds the indices of those that are shared inputs to
     /// `touched_dirs`.
-    fn prepare_dir(&self, dir: &[u8], touched_dirs: &mut SortedSet<usize>) -> io::Result<()> {
+    fn create_writable_dir(&self, dir: &[u8], touched_dirs: &mut SortedSet<usize>) -> io::Result<()> {
         for index in parent_dirs(dir).chain([dir]).filter_map(|rel_path| self.shared_index(rel_path)) {
             let entry = &self.shared_inputs[index];
             if entry.kind == FileEntryKind::Directory && touched_dirs.insert(index) && entry.mode & 0o700 != 0o700 {
@@ -205,7 +210,7 @@ impl TaskWorkspace {
         let old_stamps = std::mem::replace(&mut self.shared_stamps, vec![None; shared_inputs.len()]);
         for (entry, stamp) in old_inputs.iter().zip(old_stamps) {
             match self.shared_index(&entry.path) {
-                Some(index) if is_same_entry(entry, &shared_inputs[index]) => self.shared_stamps[index] = stamp,
+                Some(index) if have_identical_copies(entry, &shared_inputs[index]) => self.shared_stamps[index] = stamp,
                 Some(index)
                     if entry.kind == FileEntryKind::Directory
                         && shared_inputs[index].kind == FileEntryKind::Directory => {}
@@ -233,9 +238,9 @@ impl TaskWorkspace {
             self.remove_shared_copy(rel_path, &mut touched_dirs).map_err(MaterializeError::io_at(rel_path))?;
         }
         self.inherited_caches = inputs.iter().filter_map(FileEntry::annotated_cache).map(<[u8]>::to_vec).collect();
-        let new_entries = inputs.iter().filter(|entry| !entry.is_annotation());
-        for entry in new_entries.clone() {
-            let entry = FileEntry { path: self.resolve(&entry.path), ..entry.clone() };
+        let entries_to_create = inputs.iter().filter(|entry| !entry.is_annotation());
+        for entry in entries_to_create.clone() {
+            let entry = FileEntry { path: self.resolve_parent(&entry.path), ..entry.clone() };
             let parent = parent_dirs(&entry.path).next_back().unwrap_or_default();
             if parent != last_parent {
                 self.add_implied_dirs(parent, &mut touched_dirs)?;
@@ -253,7 +258,7 @@ impl TaskWorkspace {
         // A dependency of this task may have deleted a shared directory, or replaced it with a file.
         touched_dirs.retain(|index| self.shared_stamps[*index].is_some());
         self.restore_touched_dirs(touched_dirs)?;
-        for entry in new_entries.rev().filter(|entry| entry.kind == FileEntryKind::Directory) {
+        for entry in entries_to_create.rev().filter(|entry| entry.kind == FileEntryKind::Directory) {
             let new_stamp = restore_dir_metadata(&self.path, entry).map_err(MaterializeError::io_at(&entry.path))?;
             if let Some((_, stamp)) = self.task_inputs.get_mut(&entry.path) {
                 *stamp = new_stamp;
@@ -265,7 +270,7 @@ impl TaskWorkspace {
     /// Deletes the copy of a shared input that a dependency of the current task deleted.
     fn remove_shared_copy(&mut self, rel_path: &[u8], touched_dirs: &mut SortedSet<usize>) -> io::Result<()> {
         if self.invalidate_shared(rel_path) {
-            self.prepare_dir(parent_dirs(rel_path).next_back().unwrap_or_default(), touched_dirs)?;
+            self.create_writable_dir(parent_dirs(rel_path).next_back().unwrap_or_default(), touched_dirs)?;
             cache::force_remove(&self.path.join(as_path(rel_path)));
         }
         Ok(())
@@ -286,11 +291,11 @@ impl TaskWorkspace {
 
     /// Creates `dir` and its ancestors, and records those that are not inputs as implied directories.
     fn add_implied_dirs(&mut self, dir: &[u8], touched_dirs: &mut SortedSet<usize>) -> Result<(), MaterializeError> {
-        self.prepare_dir(dir, touched_dirs).map_err(MaterializeError::io_at(dir))?;
+        self.create_writable_dir(dir, touched_dirs).map_err(MaterializeError::io_at(dir))?;
         for rel_path in parent_dirs(dir).chain([dir]).filter(|rel_path| !rel_path.is_empty()) {
             let is_shared = self.shared_index(rel_path).is_some_and(|index| self.shared_stamps[index].is_some());
             let is_input = is_shared || self.task_inputs.contains_key(rel_path);
-            if !is_input || self.input(rel_path).is_some_and(|input| input.kind != FileEntryKind::Directory) {
+            if !is_input || self.find_input(rel_path).is_some_and(|input| input.kind != FileEntryKind::Directory) {
                 let mode =
                     self.path.join(as_path(rel_path)).metadata().map_err(MaterializeError::io_at(rel_path))?.mode()
                         & 0o7777;
@@ -304,13 +309,14 @@ impl TaskWorkspace {
     }
 
     /// Resolves symlinks in the parent of `rel_path`. The result is the path under which a scan reports the file.
-    pub(crate) fn resolve(&self, rel_path: &[u8]) -> Vec<u8> {
+    pub(crate) fn resolve_parent(&self, rel_path: &[u8]) -> Vec<u8> {
         match parent_dirs(rel_path).next_back() {
             Some(parent) => join_path(&self.resolve_dir(parent), &rel_path[parent.len() + 1..]),
             None => rel_path.to_vec(),
         }
     }
 
+    /// Resolves the symlinks in `dir`. Returns `dir` unchanged if they do not lead to a directory in the workspace.
     fn resolve_dir(&self, dir: &[u8]) -> Vec<u8> {
         let is_link = |ancestor: &&[u8]| !ancestor.is_empty() && self.path.join(as_path(ancestor)).is_symlink();
         let resolved = parent_dirs(dir).chain([dir]).rfind(is_link).and_then(|link| {
@@ -321,9 +327,12 @@ impl TaskWorkspace {
         resolved.unwrap_or_else(|| dir.to_vec())
     }
 
-    /// Creates the start marker at `marker`, and ensures that a scan detects every later change.
+    /// Prepares for the task to start, so that a scan detects every later change. Also creates the file `marker`, from
+    /// which another process can find the changes if the agent is killed (see [`start_marker`]).
     pub(crate) fn start_tracking(&mut self, marker: &Path) -> io::Result<()> {
+        // If the task had a checkpoint archive, it has already been unpacked and deleted.
         self.task_inputs.remove(CHECKPOINT_ARCHIVE_PATH);
+        // The file system's clock is read by recreating the marker and taking its ctime.
         let read_clock = || Ok::<_, io::Error>(stamp_of(&File::create(marker)?.metadata()?).ctime);
         let mut start_time = read_clock()?;
         let trusts_timestamps = marker.parent().is_some_and(timestamps::are_updated_by_mmap);
@@ -332,7 +341,7 @@ impl TaskWorkspace {
             for _ in 0..MAX_TICK_WAIT_MS {
                 let stamps =
                     self.shared_stamps.iter().flatten().chain(self.task_inputs.values().map(|(_, stamp)| stamp));
-                if stamps.filter(|stamp| stamp.ctime >= start_time).map(|stamp| stamp.bytes).sum::<u64>()
+                if stamps.filter(|stamp| stamp.ctime >= start_time).map(|stamp| stamp.size_bytes).sum::<u64>()
                     <= MAX_HASHED_BYTES
                 {
                     break;
@@ -341,9 +350,11 @@ impl TaskWorkspace {
                 start_time = read_clock()?;
             }
         } else {
+            // Treat every stamp as inconclusive.
             start_time = [i64::MIN; 2];
         }
         for (entry, stamp) in self.task_inputs.values_mut() {
+            // Adding entries may have changed a directory's metadata, so record its current state.
             if entry.kind == FileEntryKind::Directory
                 && let Ok(metadata) = self.path.join(as_path(&entry.path)).symlink_metadata()
             {
@@ -352,8 +363,8 @@ impl TaskWorkspace {
                     *stamp = stamp_of(&metadata);
                 }
             }
-            // Hash the copy if its timestamps may miss a write. Also hash it if the original's timestamps may, because
-            // the manager then needs the hash to detect edits to the original.
+            // Hash the copy if its timestamps may miss a write. Also hash it if the timestamps of the user's original
+            // file may miss one, because the manager then needs the hash to detect edits to the original.
             if let FileEntryKind::File { content, .. } = &mut entry.kind
                 && matches!(content, ContentSource::LocalFile(original) if stamp.ctime >= start_time || timestamps::can_miss_writes(as_path(original)))
             {
@@ -364,7 +375,7 @@ impl TaskWorkspace {
             let shared_inputs = self.shared_inputs.iter().filter(|entry| !self.task_inputs.contains_key(&entry.path));
             start_marker::write_hashes(marker, shared_inputs.chain(self.task_inputs.values().map(|(entry, _)| entry)))?;
         }
-        self.racy_since = Some(start_time);
+        self.min_inconclusive_ctime = Some(start_time);
         Ok(())
     }
 
@@ -375,7 +386,7 @@ impl TaskWorkspace {
         parent_dirs(rel_path).chain([rel_path]).any(is_cache) && self.task_inputs.contains_key(rel_path)
     }
 
-    pub(crate) fn input(&self, rel_path: &[u8]) -> Option<&FileEntry> {
+    pub(crate) fn find_input(&self, rel_path: &[u8]) -> Option<&FileEntry> {
         self.task_inputs
             .get(rel_path)
             .map(|(entry, _)| entry)
@@ -389,7 +400,7 @@ impl TaskWorkspace {
 
     /// Returns the permission bits that the task removed from and added to `dir`, in that order.
     pub(crate) fn changed_permissions(&self, dir: &[u8]) -> (u32, u32) {
-        let input = self.input(dir).filter(|entry| entry.kind == FileEntryKind::Directory);
+        let input = self.find_input(dir).filter(|entry| entry.kind == FileEntryKind::Directory);
         let old_mode = input.map_or(!*UMASK, |entry| entry.mode) & 0o777;
         let metadata = self.path.join(as_path(dir)).symlink_metadata().ok().filter(Metadata::is_dir);
         let new_mode = metadata.map_or(old_mode, |metadata| metadata.mode() & 0o777);
@@ -399,7 +410,7 @@ impl TaskWorkspace {
 
     /// Returns the input at `rel_path` if it is a symlink.
     pub(crate) fn symlink_input(&self, rel_path: &[u8]) -> Option<&FileEntry> {
-        self.input(rel_path).filter(|entry| matches!(entry.kind, FileEntryKind::Symlink { .. }))
+        self.find_input(rel_path).filter(|entry| matches!(entry.kind, FileEntryKind::Symlink { .. }))
     }
 
     fn shared_index(&self, rel_path: &[u8]) -> Option<usize> {
@@ -408,9 +419,9 @@ impl TaskWorkspace {
 
     /// Returns the indices of the shared inputs below the directory `rel_path`.
     fn descendant_indices(&self, rel_path: &[u8]) -> std::ops::Range<usize> {
-        let [start, end] = [b'/', b'/' + 1].map(|next_byte| {
-            // The descendants sort between `rel_path` + `/` and `rel_path` + the next byte value.
-            let bound = [rel_path, &[next_byte]].concat();
+        let [start, end] = [b'/', b'/' + 1].map(|byte_after_path| {
+            // The descendants are the paths from `<rel_path>/` up to `<rel_path>0`, because `0` is the byte after `/`.
+            let bound = [rel_path, &[byte_after_path]].concat();
             self.shared_inputs.partition_point(|entry| entry.path < bound)
         });
         start..end
@@ -426,11 +437,13 @@ impl TaskWorkspace {
 
     /// Returns true if the copy of `entry` is unchanged since `original_stamp` was recorded.
     fn is_intact(&self, entry: &FileEntry, original_stamp: MetadataStamp, metadata: &Metadata) -> bool {
-        let is_trusted = self.racy_since.is_none_or(|racy_since| original_stamp.ctime < racy_since);
+        let is_stamp_conclusive = self
+            .min_inconclusive_ctime
+            .is_none_or(|min_inconclusive_ctime| original_stamp.ctime < min_inconclusive_ctime);
         match &entry.kind {
             FileEntryKind::Directory => metadata.is_dir(),
             _ if stamp_of(metadata) != original_stamp => false,
-            _ if is_trusted => true,
+            _ if is_stamp_conclusive => true,
             FileEntryKind::File { .. } => {
                 hash_path(&self.path, &entry.path).is_ok_and(|blob| entry.blob() == Some(blob))
             }
@@ -440,12 +453,13 @@ impl TaskWorkspace {
         }
     }
 
-    /// Finds the changes since the inputs were added, and marks the shared inputs that must be copied again.
+    /// Finds the changes that were made after the inputs were added, and marks the shared inputs that must be copied
+    /// again.
     pub(crate) fn scan(&mut self) -> WorkspaceChanges {
         let mut collector = ChangeCollector::new(&self.path, self.inherited_caches.clone());
         let mut paths_to_delete = Vec::new();
         let mut intact_stamps = vec![None; self.shared_inputs.len()];
-        let mut intact_task_paths = HashSet::new();
+        let mut intact_task_input_paths = HashSet::new();
         let mut invalidated_inputs = Vec::new();
         let mut modes_to_restore = Vec::new();
         walk(&self.path, |rel_path, metadata| {
@@ -454,7 +468,7 @@ impl TaskWorkspace {
                 .task_inputs
                 .get(rel_path)
                 .filter(|(entry, original_stamp)| self.is_intact(entry, *original_stamp, metadata));
-            intact_task_paths.extend(intact_task_input.map(|(entry, _)| &entry.path));
+            intact_task_input_paths.extend(intact_task_input.map(|(entry, _)| &entry.path));
             let intact_shared_index = index.filter(|index| {
                 self.shared_stamps[*index]
                     .is_some_and(|original_stamp| self.is_intact(&self.shared_inputs[*index], original_stamp, metadata))
@@ -465,13 +479,17 @@ impl TaskWorkspace {
                     && original_stamp != IMPLIED_DIR_STAMP
                     && original_stamp.mtime != stamp_of(metadata).mtime
             };
-            let input = intact_task_input.map(|(entry, original_stamp)| (entry, *original_stamp));
-            if let Some((dir_input, original_stamp)) = input.or_else(|| {
-                Some((&self.shared_inputs[intact_shared_index?], self.shared_stamps[intact_shared_index?]?))
-            }) && (has_new_mode(dir_input) || has_new_mtime(original_stamp))
+            let intact_input =
+                intact_task_input.map(|(entry, original_stamp)| (entry, *original_stamp)).or_else(|| {
+                    let index = intact_shared_index?;
+                    Some((&self.shared_inputs[index], self.shared_stamps[index]?))
+                });
+            // An input directory is intact as long as it exists, but a new mode or mtime still counts as a change.
+            if let Some((dir_input, original_stamp)) = intact_input
+                && (has_new_mode(dir_input) || has_new_mtime(original_stamp))
                 && !is_disposable(rel_path)
             {
-                collector.add_existing(rel_path, metadata);
+                collector.add_modified_input(rel_path, metadata);
                 invalidated_inputs.push(dir_input.clone());
             }
             if let Some(index) = intact_shared_index {
@@ -487,6 +505,7 @@ impl TaskWorkspace {
             let is_shared_dir = metadata.is_dir() && self.is_shared_dir(rel_path);
             paths_to_delete.extend((!is_shared_dir).then(|| rel_path.to_vec()));
             if is_shared_dir && index.is_none() {
+                // An implied directory that contains shared inputs. It stays, so it needs its default mode back.
                 let default_mode = (metadata.mode() | 0o777) & !*UMASK;
                 modes_to_restore.extend((metadata.mode() != default_mode).then(|| (rel_path.to_vec(), default_mode)));
             } else if intact_task_input.is_none() {
@@ -494,35 +513,36 @@ impl TaskWorkspace {
             }
         });
         let task_inputs = self.task_inputs.values().map(|(entry, _)| entry);
-        invalidated_inputs.extend(task_inputs.filter(|entry| !intact_task_paths.contains(&entry.path)).cloned());
+        invalidated_inputs.extend(task_inputs.filter(|entry| !intact_task_input_paths.contains(&entry.path)).cloned());
         for ((entry, original_stamp), current_stamp) in
             self.shared_inputs.iter().zip(&mut self.shared_stamps).zip(intact_stamps)
         {
             invalidated_inputs.extend((original_stamp.is_some() && current_stamp.is_none()).then(|| entry.clone()));
-            // Clear the stamp if it differs, so that the next sync copies the file or restores the directory's
-            // metadata.
+            // Clear the stamp if it differs, so that `sync_shared_inputs` copies the file again or restores the
+            // directory's metadata.
             original_stamp.take_if(|original_stamp| Some(*original_stamp) != current_stamp);
         }
-        let (written, cache_roots) = collector.finish();
-        WorkspaceChanges { written, invalidated_inputs, cache_roots, paths_to_delete, modes_to_restore }
+        let (writes, cache_roots) = collector.finish();
+        WorkspaceChanges { writes, invalidated_inputs, cache_roots, paths_to_delete, modes_to_restore }
     }
 
     /// Deletes everything except the intact shared inputs. Returns false if the cleanup failed, in which case the
     /// workspace must not be reused.
     pub(crate) fn reset(&mut self, changes: &WorkspaceChanges) -> bool {
         self.task_inputs.clear();
-        self.racy_since = None;
+        self.min_inconclusive_ctime = None;
         let set_mode = |rel_path: &[u8], mode| {
             fs::set_permissions(self.path.join(as_path(rel_path)), Permissions::from_mode(mode)).is_ok()
         };
         let are_modes_restored =
             set_mode(b"", 0o700) && changes.modes_to_restore.iter().all(|(rel_path, mode)| set_mode(rel_path, *mode));
-        let remove = |rel_path: &&Vec<u8>| {
+        let try_remove = |rel_path: &&Vec<u8>| {
             let path = self.path.join(as_path(rel_path));
             cache::force_remove(&path);
             fs::symlink_metadata(&path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
         };
-        changes.paths_to_delete.iter().filter(remove).count() == changes.paths_to_delete.len() && are_modes_restored
+        let removed_count = changes.paths_to_delete.iter().filter(try_remove).count();
+        removed_count == changes.paths_to_delete.len() && are_modes_restored
     }
 }
 
@@ -533,7 +553,7 @@ fn restore_dir_metadata(root: &Path, entry: &FileEntry) -> io::Result<MetadataSt
 }
 
 /// Returns true if the copies of two entries would be identical.
-fn is_same_entry(a: &FileEntry, b: &FileEntry) -> bool {
+fn have_identical_copies(a: &FileEntry, b: &FileEntry) -> bool {
     let is_same_content = match a.kind {
         FileEntryKind::File { .. } => a.blob().is_some() && a.blob() == b.blob(),
         _ => a.kind == b.kind,

@@ -4,9 +4,11 @@ use super::device::program_name;
 pub use super::device::{GpuDevice, GpuVendor};
 use super::mig::MigPartitions;
 
-/// Shell script that queries the vendor tools. [`GpuInventory::parse`] parses its output.
+/// Shell script that queries the vendor tools. Its output consists of sections such as `[nvidia]`, which
+/// [`GpuInventory::parse`] parses.
 ///
-/// Each query has a timeout, because a broken driver can make the tools hang.
+/// Each query has a timeout, because a broken driver can make the tools hang. `timeout 9 true` only tests whether the
+/// `timeout` command is available.
 pub const DETECTION_SCRIPT: &str = r#"(
 PATH="$PATH:/usr/lib/wsl/lib:/opt/rocm/bin"
 query() { if timeout 9 true; then timeout 20 "$@"; else "$@"; fi 2>/dev/null </dev/null; }
@@ -34,8 +36,8 @@ impl GpuInventory {
     pub fn parse<'l>(lines: impl Iterator<Item = &'l str>) -> Self {
         let mut inventory = Self::default();
         let mut section = "";
-        let mut header = Vec::new();
-        let mut partitions = MigPartitions::default();
+        let mut amd_header = Vec::new();
+        let mut mig_partitions = MigPartitions::default();
         for line in lines.map(str::trim) {
             match (section, line) {
                 (_, "[nvidia]" | "[processes]" | "[mig]" | "[amd]") => {
@@ -43,24 +45,27 @@ impl GpuInventory {
                 }
                 ("[nvidia]", _) => inventory.devices.extend(parse_nvidia_device(line)),
                 ("[processes]", _) => drop(inventory.add_process(line)),
-                ("[mig]", _) => drop(partitions.parse_line(line)),
-                ("[amd]", _) if line.starts_with("device,") => header = line.split(',').collect(),
-                ("[amd]", _) => inventory.devices.extend(parse_amd_device(&header, line)),
+                ("[mig]", _) => drop(mig_partitions.parse_line(line)),
+                ("[amd]", _) if line.starts_with("device,") => amd_header = line.split(',').collect(),
+                ("[amd]", _) => inventory.devices.extend(parse_amd_device(&amd_header, line)),
                 _ => {}
             }
         }
         let expand_mig = |device: GpuDevice| match device.vendor {
-            GpuVendor::Nvidia => partitions.expand(device),
+            GpuVendor::Nvidia => mig_partitions.expand(device),
             GpuVendor::Amd => vec![device],
         };
         inventory.devices = inventory.devices.into_iter().flat_map(expand_mig).collect();
         inventory
     }
 
+    /// Returns true if any device is a Multi-Instance GPU (MIG) partition of a physical GPU.
     pub(super) fn has_mig(&self) -> bool {
         self.devices.iter().any(|device| device.mig_uuid.is_some())
     }
 
+    /// Adds a row of the `[processes]` section to its device. Returns `None` if the row is malformed or the device is
+    /// unknown.
     fn add_process(&mut self, line: &str) -> Option<()> {
         let mut fields = line.splitn(3, ',').map(str::trim);
         let uuid = fields.next()?;
@@ -72,13 +77,15 @@ impl GpuInventory {
 
     /// Returns the devices that can be assigned to tasks.
     ///
-    /// Device indices must be unique, so a host with GPUs from both vendors uses only the NVIDIA ones.
+    /// Device indices must be unique, but each vendor numbers its devices from 0. A host with GPUs from both vendors
+    /// therefore uses only the NVIDIA ones.
     pub(super) fn usable_devices(&self) -> impl Iterator<Item = &GpuDevice> {
         let vendor = self.devices.first().map(|device| device.vendor);
         self.devices.iter().filter(move |device| Some(device.vendor) == vendor)
     }
 }
 
+/// Parses a CSV row from `nvidia-smi`, which reports sizes in MiB.
 fn parse_nvidia_device(line: &str) -> Option<GpuDevice> {
     let mut fields = line.splitn(5, ',').map(str::trim);
     let index = fields.next()?.parse().ok()?;
@@ -102,8 +109,9 @@ fn parse_nvidia_device(line: &str) -> Option<GpuDevice> {
 
 /// Parses a CSV row from `rocm-smi`. Columns are looked up by name, because their order and capitalization differ
 /// between ROCm versions.
-fn parse_amd_device(header: &[&str], line: &str) -> Option<GpuDevice> {
-    let column = |name: &str| line.split(',').nth(header.iter().position(|title| title.eq_ignore_ascii_case(name))?);
+fn parse_amd_device(amd_header: &[&str], line: &str) -> Option<GpuDevice> {
+    let column =
+        |name: &str| line.split(',').nth(amd_header.iter().position(|title| title.eq_ignore_ascii_case(name))?);
     let parse_size = |name: &str| column(name).and_then(|value| value.parse().ok()).unwrap_or(0);
     Some(GpuDevice {
         vendor: GpuVendor::Amd,

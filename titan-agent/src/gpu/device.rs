@@ -15,7 +15,7 @@ pub enum GpuVendor {
     Amd,
 }
 
-/// A GPU, or a MIG instance of one.
+/// A physical GPU, or one Multi-Instance GPU (MIG) partition of it, which is called an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GpuDevice {
     /// The manufacturer.
@@ -48,6 +48,7 @@ impl GpuDevice {
         self.mig_uuid.clone().unwrap_or_else(|| self.index.to_string())
     }
 
+    /// Returns the processes on the device, except for [`SYSTEM_PROCESSES`].
     pub(super) fn user_processes(&self) -> impl Iterator<Item = &(i32, String)> {
         self.processes.iter().filter(|(_, name)| !SYSTEM_PROCESSES.contains(&name.as_str()))
     }
@@ -57,6 +58,7 @@ impl GpuDevice {
     }
 }
 
+/// Returns the file name of the program in a command line, such as `python3` for `/usr/bin/python3 train.py`.
 pub(super) fn program_name(command: &str) -> String {
     command.split(' ').next().and_then(|path| path.rsplit('/').next()).unwrap_or_default().to_owned()
 }

@@ -1,8 +1,9 @@
-//! Assigns entire or fractional GPUs to tasks, skipping GPUs that other processes occupy.
+//! Assigns entire or fractional GPUs to tasks, skipping GPUs that are *occupied*, meaning in use by processes outside
+//! Titan.
 //!
 //! The manager only counts devices. The agent picks them, because a task's environment determines which devices the
-//! task may use. If other tasks hold those devices, the task waits on this host. If processes outside Titan occupy
-//! them, the task returns to the manager's queue.
+//! task may use. If those devices are assigned to other tasks, the task waits on this host. If they are occupied, the
+//! task returns to the manager's queue.
 
 pub mod detect;
 mod device;
@@ -29,8 +30,9 @@ use visibility::{AllowedGpus, EnvLookup, canonical_id};
 const MONITOR_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum age of a snapshot before the GPUs are queried again.
 const MAX_SNAPSHOT_AGE: Duration = Duration::from_secs(1);
+/// Interval at which a waiting task checks for free devices.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a task waits for an occupied device before it is requeued. This exceeds [`MONITOR_INTERVAL`], so the
+/// How long a task waits for an occupied device before the task is requeued. This exceeds [`MONITOR_INTERVAL`], so the
 /// manager has received an updated status by then.
 const OCCUPIED_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of occupied devices that a [`GpuStatus`] lists.
@@ -39,11 +41,13 @@ const MAX_REPORTED_DEVICES: usize = 8;
 /// Tracks which GPUs are assigned to the agent's tasks.
 #[derive(Debug, Default)]
 pub(crate) struct GpuAllocator {
-    /// The number of GPUs that the cluster file or the allocation assigns to the host, if any.
+    /// The number of GPUs that the host has according to the cluster file or its allocation (such as a Slurm job), if
+    /// either specifies one.
     declared_count: OnceLock<u32>,
+    /// The latest snapshot, and the time at which it was taken.
     cached_snapshot: Mutex<Option<(Instant, Arc<GpuSnapshot>)>>,
     /// The assigned fraction of each device, in thousandths, keyed by [`canonical_id`].
-    allocated_devices: Mutex<SortedMap<String, u32>>,
+    assigned_thousandths: Mutex<SortedMap<String, u32>>,
 }
 
 /// The state of the host's GPUs at the time of a query.
@@ -51,7 +55,7 @@ pub(crate) struct GpuAllocator {
 struct GpuSnapshot {
     inventory: GpuInventory,
     /// Describes why each occupied device is unavailable, keyed by [`canonical_id`].
-    occupancy: SortedMap<String, String>,
+    occupancy_reasons: SortedMap<String, String>,
 }
 
 /// A task's GPU requirement.
@@ -69,6 +73,7 @@ pub(crate) struct GpuAssignment {
     allocator: Arc<GpuAllocator>,
     device_ids: Vec<String>,
     thousandths_per_device: u32,
+    /// The environment variables that make only the assigned devices visible to the task.
     pub(crate) env_vars: Vec<(&'static str, String)>,
 }
 
@@ -79,9 +84,10 @@ impl GpuAllocator {
         }
     }
 
-    /// Spawns a thread that calls `report` whenever the GPU status changes.
+    /// Spawns a thread that calls `report` with the initial GPU status, and again whenever the status changes.
     ///
-    /// The thread exits when `report` returns false, or after the first report if no vendor tool is installed.
+    /// The thread exits when `report` returns false, or after the first report if neither `nvidia-smi` nor `rocm-smi`
+    /// is installed.
     pub(crate) fn spawn_monitor(
         self: &Arc<Self>,
         report: impl Fn(GpuStatus) -> bool + Send + 'static,
@@ -105,21 +111,21 @@ impl GpuAllocator {
 
     fn status(&self, snapshot: &GpuSnapshot, get_env: EnvLookup<'_>) -> GpuStatus {
         let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, self.declared_count.get().copied(), get_env);
-        let allocations = lock(&self.allocated_devices);
+        let assigned_thousandths = lock(&self.assigned_thousandths);
         // Skip devices that are assigned to tasks, because the manager already accounts for them.
-        let unallocated_ids = allowed_gpus
+        let unassigned_ids = allowed_gpus
             .ids
             .iter()
             .map(|id| canonical_id(&snapshot.inventory, id))
-            .filter(|device_id| !allocations.contains_key(device_id));
-        let reasons: Vec<String> = unallocated_ids
-            .filter_map(|device_id| Some(format!("GPU {device_id} {}", snapshot.occupancy.get(&device_id)?)))
+            .filter(|device_id| !assigned_thousandths.contains_key(device_id));
+        let reasons: Vec<String> = unassigned_ids
+            .filter_map(|device_id| Some(format!("GPU {device_id} {}", snapshot.occupancy_reasons.get(&device_id)?)))
             .collect();
         let reason = reasons[..reasons.len().min(MAX_REPORTED_DEVICES)].join(", ");
         GpuStatus { total: allowed_gpus.ids.len() as u32, occupied: reasons.len() as u32, reason }
     }
 
-    /// Returns the cached snapshot if it is recent, and queries the GPUs otherwise.
+    /// Returns the cached snapshot if it is recent or the host has no GPU tool to query. Otherwise, queries the GPUs.
     fn snapshot(&self) -> Arc<GpuSnapshot> {
         let mut cache = lock(&self.cached_snapshot);
         if let Some((_, snapshot)) = cache.as_ref().filter(|(queried_at, snapshot)| {
@@ -128,18 +134,16 @@ impl GpuAllocator {
             return Arc::clone(snapshot);
         }
         // A task may start or finish during the query, so record the assigned devices both before and after it.
-        let mut allocated_devices: SortedSet<String> = lock(&self.allocated_devices).keys().cloned().collect();
+        let mut assigned_ids: SortedSet<String> = lock(&self.assigned_thousandths).keys().cloned().collect();
         let output = Command::new("/bin/sh").args(["-c", detect::DETECTION_SCRIPT]).stdin(Stdio::null()).output();
         let inventory = GpuInventory::parse(
             String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).lines(),
         );
-        allocated_devices.extend(lock(&self.allocated_devices).keys().cloned());
+        assigned_ids.extend(lock(&self.assigned_thousandths).keys().cloned());
         let agent_pids = titan_platform::tree::descendants(rustix::process::getpid());
         let agent_pids: SortedSet<i32> =
             agent_pids.into_iter().flatten().map(rustix::process::Pid::as_raw_pid).collect();
-        Arc::clone(
-            &cache.insert((Instant::now(), Arc::new(GpuSnapshot::new(inventory, &agent_pids, &allocated_devices)))).1,
-        )
+        Arc::clone(&cache.insert((Instant::now(), Arc::new(GpuSnapshot::new(inventory, &agent_pids, &assigned_ids)))).1)
     }
 
     /// Blocks until the requested devices are free, and assigns them.
@@ -149,25 +153,25 @@ impl GpuAllocator {
         self: &Arc<Self>,
         request: GpuRequest,
         get_env: EnvLookup<'_>,
-        host: &str,
-        is_stopped: impl Fn() -> bool,
+        host_name: &str,
+        is_stop_requested: impl Fn() -> bool,
     ) -> Result<GpuAssignment, AttemptOutcome> {
         let started = Instant::now();
-        while !is_stopped() {
+        while !is_stop_requested() {
             let snapshot = self.snapshot();
             let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, self.declared_count.get().copied(), get_env);
             let required_count = request.thousandths.div_ceil(THOUSANDTHS_PER_GPU) as usize;
             let allowed_count = allowed_gpus.ids.len();
             if allowed_count < required_count {
                 return Err(AttemptOutcome::host_unsuitable(format!(
-                    "the task needs {required_count} of the GPUs of {host}, but its environment allows {allowed_count} (see CUDA_VISIBLE_DEVICES)"
+                    "the task needs {required_count} of the GPUs of {host_name}, but its environment allows {allowed_count} (see CUDA_VISIBLE_DEVICES)"
                 )));
             }
             if let Some(assignment) = self.try_assign(request, &snapshot, &allowed_gpus, get_env) {
                 return Ok(assignment);
             }
             let describe_occupancy = |id: &String| {
-                Some(format!("GPU {id} {}", snapshot.occupancy.get(&canonical_id(&snapshot.inventory, id))?))
+                Some(format!("GPU {id} {}", snapshot.occupancy_reasons.get(&canonical_id(&snapshot.inventory, id))?))
             };
             if let Some(reason) = allowed_gpus
                 .ids
@@ -184,7 +188,8 @@ impl GpuAllocator {
 
     /// Assigns devices if enough of them are free.
     ///
-    /// A fractional request goes to the fullest device that still fits it, which leaves other devices entirely free.
+    /// A fractional request goes to the fullest device that can still hold it, which leaves other devices entirely
+    /// free.
     fn try_assign(
         self: &Arc<Self>,
         request: GpuRequest,
@@ -192,29 +197,31 @@ impl GpuAllocator {
         allowed_gpus: &AllowedGpus,
         get_env: EnvLookup<'_>,
     ) -> Option<GpuAssignment> {
-        let count = request.thousandths.div_ceil(THOUSANDTHS_PER_GPU) as usize;
+        let required_count = request.thousandths.div_ceil(THOUSANDTHS_PER_GPU) as usize;
         let thousandths_per_device = request.thousandths.min(THOUSANDTHS_PER_GPU);
-        let mut allocations = lock(&self.allocated_devices);
-        let used_thousandths = |device_id: &String| allocations.get(device_id).copied().unwrap_or(0);
+        let mut assigned_thousandths = lock(&self.assigned_thousandths);
+        let used_thousandths = |device_id: &String| assigned_thousandths.get(device_id).copied().unwrap_or(0);
+        // Each candidate is a device's ID as the task's environment spells it, and the device's canonical ID.
         let mut candidates: Vec<(&str, String)> =
             allowed_gpus.ids.iter().map(|id| (id.as_str(), canonical_id(&snapshot.inventory, id))).collect();
-        // A CUDA process cannot combine MIG instances, so a multi-GPU task waits for physical GPUs if it is allowed to
-        // use enough of them.
+        // A CUDA process cannot combine MIG instances (partitions of a physical GPU). A multi-GPU task therefore waits
+        // for physical GPUs, if it is allowed to use enough of them.
         let is_physical = |id: &str| !id.starts_with("MIG-");
-        if count > 1 && allowed_gpus.ids.iter().filter(|id| is_physical(id)).count() >= count {
+        if required_count > 1 && allowed_gpus.ids.iter().filter(|id| is_physical(id)).count() >= required_count {
             candidates.retain(|(id, _)| is_physical(id));
         }
         candidates.retain(|(_, device_id)| {
             used_thousandths(device_id) + thousandths_per_device <= THOUSANDTHS_PER_GPU
-                && !(request.skip_occupied && snapshot.occupancy.contains_key(device_id))
+                && !(request.skip_occupied && snapshot.occupancy_reasons.contains_key(device_id))
         });
         titan_collections::sort_by_key(&mut candidates, |(_, device_id)| {
             std::cmp::Reverse(used_thousandths(device_id))
         });
-        let (visible_ids, device_ids): (Vec<&str>, Vec<String>) = candidates.get(..count)?.iter().cloned().unzip();
-        device_ids
-            .iter()
-            .for_each(|device_id| *allocations.entry(device_id.clone()).or_default() += thousandths_per_device);
+        let (visible_ids, device_ids): (Vec<&str>, Vec<String>) =
+            candidates.get(..required_count)?.iter().cloned().unzip();
+        device_ids.iter().for_each(|device_id| {
+            *assigned_thousandths.entry(device_id.clone()).or_default() += thousandths_per_device;
+        });
         let env_vars = allowed_gpus.visibility_env_vars(&visible_ids, request.skip_occupied, get_env);
         Some(GpuAssignment { allocator: Arc::clone(self), device_ids, thousandths_per_device, env_vars })
     }
@@ -223,35 +230,34 @@ impl GpuAllocator {
 impl GpuSnapshot {
     /// Determines which devices are occupied by processes outside the agent.
     ///
-    /// `allocated_devices` are the devices that were assigned to tasks while the query ran.
-    fn new(inventory: GpuInventory, agent_pids: &SortedSet<i32>, allocated_devices: &SortedSet<String>) -> Self {
+    /// `assigned_ids` lists the devices that were assigned to tasks while the query ran.
+    fn new(inventory: GpuInventory, agent_pids: &SortedSet<i32>, assigned_ids: &SortedSet<String>) -> Self {
         let describe_occupancy = |device: &GpuDevice| {
-            let is_allocated = allocated_devices.contains(&device.id());
-            // If the agent runs in a container, the tool reports the agent's processes under host PIDs, which do not
-            // exist inside the container.
-            let may_belong_to_agent = |pid: &i32| {
-                agent_pids.contains(pid) || (is_allocated && !titan_platform::machine::process_exists(*pid))
-            };
+            let is_assigned = assigned_ids.contains(&device.id());
+            // If the agent runs in a container, the GPU tool reports the agent's processes under their PIDs outside the
+            // container. Those PIDs do not exist inside it.
+            let may_belong_to_agent =
+                |pid: &i32| agent_pids.contains(pid) || (is_assigned && !titan_platform::machine::process_exists(*pid));
             match device.user_processes().find(|(pid, _)| !may_belong_to_agent(pid)) {
                 Some((pid, name)) => Some(format!("is used by {name} (pid {pid})")),
-                None if device.exceeds_idle_memory() && !is_allocated => {
+                None if device.exceeds_idle_memory() && !is_assigned => {
                     Some("has its memory in use by another process".to_owned())
                 }
                 None => None,
             }
         };
-        let occupancy =
+        let occupancy_reasons =
             inventory.usable_devices().filter_map(|device| Some((device.id(), describe_occupancy(device)?))).collect();
-        Self { inventory, occupancy }
+        Self { inventory, occupancy_reasons }
     }
 }
 
 impl Drop for GpuAssignment {
     fn drop(&mut self) {
-        let mut allocations = lock(&self.allocator.allocated_devices);
-        self.device_ids
-            .iter()
-            .for_each(|device_id| *allocations.entry(device_id.clone()).or_default() -= self.thousandths_per_device);
-        allocations.retain(|_, thousandths| *thousandths > 0);
+        let mut assigned_thousandths = lock(&self.allocator.assigned_thousandths);
+        self.device_ids.iter().for_each(|device_id| {
+            *assigned_thousandths.entry(device_id.clone()).or_default() -= self.thousandths_per_device;
+        });
+        assigned_thousandths.retain(|_, thousandths| *thousandths > 0);
     }
 }

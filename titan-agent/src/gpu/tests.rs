@@ -20,18 +20,25 @@ card0,17163091968,9000000000,Radeon RX 6800,0x73bf,Advanced Micro Devices, Inc. 
 card1,17163091968,10854400,Radeon RX 6800,0x73bf,Advanced Micro Devices, Inc. [AMD/ATI],001
 card2,536870912,26079232,Raphael,0x164e,Advanced Micro Devices, Inc. [AMD/ATI],RAPHAEL";
 
-fn snapshot(tool_output: &str) -> GpuSnapshot {
+fn parse_snapshot(tool_output: &str) -> GpuSnapshot {
     GpuSnapshot::new(GpuInventory::parse(tool_output.lines()), &SortedSet::new(), &SortedSet::new())
 }
 
+/// Returns a function that looks up a name in `env_vars`, a space-separated list of `NAME=value` entries.
 fn env_lookup(env_vars: &str) -> impl Fn(&str) -> Option<String> {
     move |name| {
         env_vars.split(' ').find_map(|variable| variable.strip_prefix(name)?.strip_prefix('=')).map(str::to_owned)
     }
 }
 
-fn assign(allocator: &Arc<GpuAllocator>, tool_output: &str, env_vars: &str, thousandths: u32) -> Option<GpuAssignment> {
-    let snapshot = snapshot(tool_output);
+/// Requests `thousandths` of a GPU, so that 1,000 is one entire device.
+fn try_assign(
+    allocator: &Arc<GpuAllocator>,
+    tool_output: &str,
+    env_vars: &str,
+    thousandths: u32,
+) -> Option<GpuAssignment> {
+    let snapshot = parse_snapshot(tool_output);
     let get_env = env_lookup(env_vars);
     let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, None, &get_env);
     allocator.try_assign(GpuRequest { thousandths, skip_occupied: true }, &snapshot, &allowed_gpus, &get_env)
@@ -76,7 +83,9 @@ fn allowed_gpus_respect_inherited_and_configured_lists() {
         ("", Some(4), "ZE_AFFINITY_MASK=2,3", "2,3"),
     ] {
         assert_eq!(
-            AllowedGpus::resolve(&snapshot(tool_output).inventory, declared_count, &env_lookup(env_vars)).ids.join(","),
+            AllowedGpus::resolve(&parse_snapshot(tool_output).inventory, declared_count, &env_lookup(env_vars))
+                .ids
+                .join(","),
             expected,
             "{env_vars}"
         );
@@ -86,36 +95,38 @@ fn allowed_gpus_respect_inherited_and_configured_lists() {
 #[test]
 fn occupied_devices_are_skipped_and_reported() {
     let allocator = Arc::new(GpuAllocator::default());
-    let status = allocator.status(&snapshot(NVIDIA_OUTPUT), &env_lookup(""));
+    let status = allocator.status(&parse_snapshot(NVIDIA_OUTPUT), &env_lookup(""));
     assert_eq!(status, GpuStatus { total: 3, occupied: 1, reason: "GPU 1 is used by python3 (pid 1)".to_owned() });
-    assert!(assign(&allocator, NVIDIA_OUTPUT, "", 3_000).is_none());
-    assert_eq!(env_value(&assign(&allocator, NVIDIA_OUTPUT, "", 2_000).unwrap(), "CUDA_VISIBLE_DEVICES"), "0,2");
+    assert!(try_assign(&allocator, NVIDIA_OUTPUT, "", 3_000).is_none());
+    assert_eq!(env_value(&try_assign(&allocator, NVIDIA_OUTPUT, "", 2_000).unwrap(), "CUDA_VISIBLE_DEVICES"), "0,2");
     // GPU 1 is not occupied if it is assigned to a task and PID 1 belongs to the agent.
     let snapshot_with_agent_task = GpuSnapshot::new(
         GpuInventory::parse(NVIDIA_OUTPUT.lines()),
         &SortedSet::from([1]),
         &SortedSet::from(["1".to_owned()]),
     );
-    assert_eq!(snapshot_with_agent_task.occupancy, SortedMap::new());
+    assert_eq!(snapshot_with_agent_task.occupancy_reasons, SortedMap::new());
 }
 
 #[test]
 fn fractional_requests_fill_one_device_first() {
     let allocator = Arc::new(GpuAllocator::default());
-    let mut halves: Vec<_> = std::iter::from_fn(|| assign(&allocator, NVIDIA_OUTPUT, "", 500)).collect();
+    let mut halves: Vec<_> = std::iter::from_fn(|| try_assign(&allocator, NVIDIA_OUTPUT, "", 500)).collect();
     assert_eq!(
         halves.iter().map(|half| env_value(half, "CUDA_VISIBLE_DEVICES")).collect::<Vec<_>>(),
         ["0", "0", "2", "2"]
     );
+    // With half of GPU 2 released, no device is entirely free yet.
     halves.truncate(3);
-    assert!(assign(&allocator, NVIDIA_OUTPUT, "", 1_000).is_none());
+    assert!(try_assign(&allocator, NVIDIA_OUTPUT, "", 1_000).is_none());
     halves.truncate(2);
-    assert_eq!(env_value(&assign(&allocator, NVIDIA_OUTPUT, "", 1_000).unwrap(), "ZE_AFFINITY_MASK"), "2");
+    assert_eq!(env_value(&try_assign(&allocator, NVIDIA_OUTPUT, "", 1_000).unwrap(), "ZE_AFFINITY_MASK"), "2");
 }
 
 #[test]
 fn amd_indices_are_relative_to_rocr_list() {
-    let assignment = assign(&Arc::default(), AMD_OUTPUT, "", 1_000).unwrap();
+    // GPU 0 is occupied and GPU 2 is integrated graphics, so the task gets GPU 1.
+    let assignment = try_assign(&Arc::default(), AMD_OUTPUT, "", 1_000).unwrap();
     let values = ["ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"]
         .map(|name| env_value(&assignment, name));
     assert_eq!(values, ["1", "0", "0"]);

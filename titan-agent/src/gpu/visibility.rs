@@ -1,4 +1,6 @@
 //! Determines which GPUs a task may use, and builds the environment variables that hide all other GPUs from the task.
+//!
+//! An NVIDIA GPU in Multi-Instance GPU (MIG) mode is partitioned into *instances*, each of which counts as one device.
 
 use titan_proto::command::GPU_LIST_ENV;
 
@@ -6,8 +8,8 @@ use super::detect::{GpuDevice, GpuInventory, GpuVendor};
 
 const CUDA_ENV: &str = "CUDA_VISIBLE_DEVICES";
 const HIP_ENV: &str = "HIP_VISIBLE_DEVICES";
-/// ROCm applies this filter first. The indices in [`HIP_ENV`], [`CUDA_ENV`] and [`OPENCL_ENV`] are relative to the
-/// devices that pass it.
+/// AMD's ROCm platform applies this device filter first. The indices in [`HIP_ENV`], [`CUDA_ENV`] and [`OPENCL_ENV`]
+/// are relative to the devices that pass the filter.
 const ROCR_ENV: &str = "ROCR_VISIBLE_DEVICES";
 const OPENCL_ENV: &str = "GPU_DEVICE_ORDINAL";
 const INTEL_ENV: &str = "ZE_AFFINITY_MASK";
@@ -52,8 +54,8 @@ fn expand_mig(inventory: &GpuInventory, ids: Vec<String>) -> Vec<String> {
     let mut expanded_ids = Vec::new();
     for id in ids {
         let mut replacements: Vec<String> = matching_devices(inventory, &id).map(GpuDevice::id).collect();
-        // Keep an unknown MIG UUID, which may be a known instance in another format. Drop an unknown index, because
-        // Slurm may use indices for a job's MIG instances.
+        // Keep an unknown MIG UUID, which may be a known instance in another format. Drop an unknown index: Slurm may
+        // list a job's MIG instances by index, so the index need not belong to any GPU.
         if replacements.is_empty() && id.starts_with("MIG-") {
             replacements.push(id);
         } else if matching_devices(inventory, &id).any(|device| device.mig_uuid.is_none()) {
@@ -77,10 +79,11 @@ fn parse_device_list(text: &str) -> Vec<String> {
 }
 
 impl AllowedGpus {
-    /// Computes the intersection of the inherited device list and the list in [`GPU_LIST_ENV`].
+    /// Determines the allowed devices from two lists: the *inherited* list in a vendor's variable such as [`CUDA_ENV`],
+    /// and the *configured* list in [`GPU_LIST_ENV`]. If both are set, a device must be in both.
     ///
-    /// If neither list is set, allows the first `declared_count` devices, or all detected devices if no count was
-    /// declared.
+    /// If neither list is set, allows the first `declared_count` devices, or all detected devices except integrated
+    /// graphics if no count was declared.
     pub(super) fn resolve(inventory: &GpuInventory, declared_count: Option<u32>, get_env: EnvLookup<'_>) -> Self {
         let read_list = |name: &str| get_env(name).map(|text| expand_mig(inventory, parse_device_list(&text)));
         let vendor = inventory.usable_devices().next().map(|device| device.vendor);
@@ -92,8 +95,8 @@ impl AllowedGpus {
             read_list(ROCR_ENV).filter(|_| is_rocm),
             [HIP_ENV, CUDA_ENV, OPENCL_ENV].into_iter().find_map(read_list),
         ) {
-            // The runtime's indices are relative to the ROCR list. The exception is Slurm, which sets all variables to
-            // the same list.
+            // The indices in the HIP, CUDA or OpenCL runtime's list are relative to the ROCR list. The exception is
+            // Slurm, which sets all variables to the same list.
             (Some(rocr_ids), Some(runtime_ids)) if rocr_ids != runtime_ids => {
                 Some(runtime_ids.iter().filter_map(|id| rocr_ids.get(id.parse::<usize>().ok()?).cloned()).collect())
             }
@@ -104,7 +107,8 @@ impl AllowedGpus {
             }
         };
         let is_inherited = inherited_ids.is_some();
-        let is_compute_device = |device: &&GpuDevice| {
+        // A memory size of 0 means unknown, which does not rule out a device.
+        let is_discrete_gpu = |device: &&GpuDevice| {
             device.vendor == GpuVendor::Nvidia || !(1..MIN_AMD_MEMORY_BYTES).contains(&device.memory_bytes)
         };
         let ids = match (inherited_ids, read_list(GPU_LIST_ENV), declared_count) {
@@ -119,16 +123,19 @@ impl AllowedGpus {
                 inventory.usable_devices().take(declared_count as usize).map(GpuDevice::id).collect()
             }
             (None, None, Some(declared_count)) => (0..declared_count).map(|index| index.to_string()).collect(),
-            (None, None, None) => inventory.usable_devices().filter(is_compute_device).map(GpuDevice::id).collect(),
+            (None, None, None) => inventory.usable_devices().filter(is_discrete_gpu).map(GpuDevice::id).collect(),
         };
         Self { ids, is_rocm, is_inherited }
     }
 
     /// Returns the environment variables that make only the devices in `ids` visible to a task.
+    ///
+    /// If `use_pci_order` is set, CUDA is made to number the devices like `nvidia-smi`, unless the environment already
+    /// specifies a device list or an order.
     pub(super) fn visibility_env_vars(
         &self,
         ids: &[&str],
-        set_device_order: bool,
+        use_pci_order: bool,
         get_env: EnvLookup<'_>,
     ) -> Vec<(&'static str, String)> {
         let device_list = ids.join(",");
@@ -154,7 +161,7 @@ impl AllowedGpus {
         env_vars.push((INTEL_ENV, device_list));
         // By default, CUDA orders devices by speed, whereas `nvidia-smi` orders them by PCI bus ID.
         env_vars.extend(
-            (set_device_order && !self.is_inherited && get_env(CUDA_ORDER_ENV).is_none())
+            (use_pci_order && !self.is_inherited && get_env(CUDA_ORDER_ENV).is_none())
                 .then(|| (CUDA_ORDER_ENV, "PCI_BUS_ID".to_owned())),
         );
         env_vars

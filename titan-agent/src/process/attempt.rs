@@ -1,4 +1,5 @@
-//! The state of a single command attempt, from which its environment and placeholder values are derived.
+//! The state of a single command attempt, from which its environment variables and the values of placeholders in its
+//! arguments are derived.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
@@ -16,7 +17,7 @@ use super::path_search::ProgramCache;
 use super::resources::ResourceGrant;
 use super::service::ServiceReplica;
 use super::stop::StopHandle;
-use crate::executor::{AttemptEvent, AttemptReporter};
+use crate::attempt_events::{AttemptEvent, AttemptReporter};
 use crate::files::StagedInputs;
 use crate::files::retained::AttemptKey;
 
@@ -24,7 +25,7 @@ use crate::files::retained::AttemptKey;
 #[derive(Debug)]
 pub(super) struct LoadedCommandJob {
     pub(super) spec: CommandJob,
-    /// The environment that the setup script produced, or its failure. `None` until the script has run.
+    /// The environment that the job's setup script produced, or the script's failure. `None` until the script has run.
     pub(super) setup_result: Mutex<Option<Result<Arc<BaseEnvironment>, AttemptOutcome>>>,
     pub(super) program_cache: ProgramCache,
 }
@@ -41,8 +42,9 @@ pub(super) struct CommandAttempt {
     pub(super) command: CommandTask,
     pub(super) inputs: StagedInputs,
     pub(super) host: Arc<HostContext>,
+    /// Buffers the attempt's output and forwards it to the manager.
     pub(super) sink: OutputSink,
-    /// The replica, if the attempt runs a service.
+    /// The state of the service replica, if the attempt runs one.
     pub(super) replica: Option<ServiceReplica>,
     pub(super) reporter: AttemptReporter,
     pub(super) stop_handle: Arc<StopHandle>,
@@ -61,15 +63,16 @@ impl CommandAttempt {
     pub(super) fn acquire_resources(
         &self,
         environment: &TaskEnvironment,
-        is_stopped: impl Fn() -> bool,
+        is_stop_requested: impl Fn() -> bool,
     ) -> Result<ResourceGrant, AttemptOutcome> {
-        let grant = self.host.resources.acquire(&self.job.spec, &self.host.name, environment, is_stopped);
+        let grant = self.host.resources.acquire(&self.job.spec, &self.host.name, environment, is_stop_requested);
         if let Err(AttemptOutcome::Failed { reason, cause: FailureCause::GpuBusy, .. }) = &grant {
             self.warn(format!("a task is waiting for a free GPU: {reason}"));
         }
         grant
     }
 
+    /// Builds the task's environment on top of `base_env`, which comes from the agent or from the job's setup script.
     pub(super) fn task_environment(&self, base_env: Arc<BaseEnvironment>) -> Result<TaskEnvironment, AttemptOutcome> {
         let mut environment = self.common_environment(base_env)?;
         self.host.services.set_env_vars(&self.job.spec.required_services, &mut environment)?;
@@ -119,8 +122,8 @@ impl CommandAttempt {
                 self.host.services.select_address(name, port.as_deref(), round_robin_index)
             }
         };
-        // The manager's message about the service may still be in flight. With this outcome, the manager retries the
-        // task once the service is up.
+        // The manager's announcement of the service's endpoints may still be in flight. The `inputs_changed` outcome
+        // makes the manager retry the task once the service is up.
         value.ok_or_else(|| {
             AttemptOutcome::inputs_changed(format!("{placeholder} is not currently available on {}", self.host.name))
         })
@@ -128,7 +131,7 @@ impl CommandAttempt {
 
     /// Sends a replica's output to the service log instead of the task result. Returns false, and does nothing, if the
     /// attempt is not a replica.
-    pub(super) fn log_replica_output(&mut self, chunk: &[u8]) -> bool {
+    pub(super) fn try_log_replica_output(&mut self, chunk: &[u8]) -> bool {
         let Some(replica) = &mut self.replica else { return false };
         replica.append_log(chunk);
         self.reporter.report(AttemptEvent::ServiceLog(self.task, chunk.to_vec()), true);

@@ -18,7 +18,7 @@ use super::shell;
 /// The search path to use if `PATH` is unset.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
-/// Expands the argument templates and resolves the program to run. The returned spec has no cgroup.
+/// Expands the argument templates and resolves the program to run. The caller adds a cgroup to the result if needed.
 ///
 /// If `run_with_sh` is set, the program is passed to `/bin/sh`, which is how scripts without a shebang line are run.
 pub(super) fn build_program<'e>(
@@ -33,13 +33,13 @@ pub(super) fn build_program<'e>(
         CString::new(expanded).map_err(|_| AttemptOutcome::failed("a command argument contains a NUL byte"))
     };
     let mut args: Vec<CString> = arg_templates.iter().map(expand_arg).collect::<Result<_, _>>()?;
-    let mut path = resolve_program(attempt, &mut args, environment, working_dir.unwrap_or(Path::new("")))?;
+    let mut program_path = resolve_program(attempt, &mut args, environment, working_dir.unwrap_or(Path::new("")))?;
     if run_with_sh {
         let shell = CString::from(c"/bin/sh");
-        args.splice(..1, [shell.clone(), std::mem::replace(&mut path, shell)]);
+        args.splice(..1, [shell.clone(), std::mem::replace(&mut program_path, shell)]);
     }
     Ok(ProgramSpec {
-        path,
+        path: program_path,
         args,
         environment: environment.entries().map_err(|error| AttemptOutcome::failed(error.to_string()))?,
         working_dir: working_dir.map(to_c_string),
@@ -62,9 +62,9 @@ fn to_c_string(path: impl Into<PathBuf>) -> CString {
 fn open_stdin(attempt: &CommandAttempt, working_dir: Option<&Path>) -> Result<Option<File>, AttemptOutcome> {
     let Some(path) = &attempt.command.stdin else { return Ok(None) };
     let path = working_dir.unwrap_or(Path::new("")).join(OsStr::from_bytes(path));
-    let host = &attempt.host.name;
+    let host_name = &attempt.host.name;
     let to_outcome = |error| {
-        AttemptOutcome::host_unsuitable(format!("cannot open stdin file {} on {host}: {error}", path.display()))
+        AttemptOutcome::host_unsuitable(format!("cannot open stdin file {} on {host_name}: {error}", path.display()))
     };
     File::open(&path).map(Some).map_err(to_outcome)
 }
@@ -72,7 +72,7 @@ fn open_stdin(attempt: &CommandAttempt, working_dir: Option<&Path>) -> Result<Op
 /// Returns the attempt's explicit working directory, after checking that it exists. Returns `None` if the attempt runs
 /// in the agent's working directory or in a scratch directory.
 pub(super) fn resolve_working_dir(attempt: &CommandAttempt) -> Result<Option<PathBuf>, AttemptOutcome> {
-    let host = &attempt.host.name;
+    let host_name = &attempt.host.name;
     let task_override = attempt.command.workdir.clone().map(TaskWorkdir::Path);
     match task_override.as_ref().unwrap_or(&attempt.job.spec.workdir) {
         TaskWorkdir::Inherited | TaskWorkdir::Scratch => Ok(None),
@@ -81,11 +81,11 @@ pub(super) fn resolve_working_dir(attempt: &CommandAttempt) -> Result<Option<Pat
             match fs::metadata(&path) {
                 Ok(metadata) if metadata.is_dir() => Ok(Some(path)),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(AttemptOutcome::host_unsuitable(format!(
-                    "cannot change to directory {} on {host}: {error}",
+                    "cannot change to directory {} on {host_name}: {error}",
                     path.display()
                 ))),
                 _ => Err(AttemptOutcome::host_unsuitable(format!(
-                    "directory {} does not exist on {host}",
+                    "directory {} does not exist on {host_name}",
                     path.display()
                 ))),
             }
@@ -101,7 +101,7 @@ fn expand_tilde(path: &Path) -> PathBuf {
     expanded.unwrap_or_else(|| path.to_owned())
 }
 
-/// Returns true if the attempt runs in its own temporary directory.
+/// Returns true if the attempt runs in a scratch directory, which is a temporary directory of its own.
 pub(super) fn uses_scratch_dir(attempt: &CommandAttempt) -> bool {
     attempt.command.workdir.is_none() && attempt.job.spec.workdir == TaskWorkdir::Scratch
 }
@@ -125,6 +125,7 @@ fn resolve_program(
             false => attempt.job.program_cache.lookup(name, search_path, working_dir).map(to_c_string),
         }
     };
+    // Case 1: a `/bin/sh -c` script calls an exported function.
     let calls_exported_function = shell::extract_script(args.iter().map(CString::as_bytes)).is_some_and(|script| {
         environment
             .exported_function_names()
@@ -139,6 +140,7 @@ fn resolve_program(
         Ok(program) => return Ok(program),
         Err(error) => error,
     };
+    // Case 2: there is no such program, but the command itself is an exported function.
     if environment.exported_function_names().any(|function| function == name.as_bytes())
         && let Ok(bash) = lookup(c"bash")
     {
@@ -146,16 +148,23 @@ fn resolve_program(
         args.splice(..0, [c"bash", c"-c", c"\"$0\" \"$@\""].map(CString::from));
         return Ok(bash);
     }
-    Err(lookup_failure(&name.to_string_lossy(), &error, search_path, &attempt.host.name))
+    Err(lookup_error_to_outcome(&name.to_string_lossy(), &error, search_path, &attempt.host.name))
 }
 
-fn lookup_failure(name: &str, error: &ProgramLookupError, search_path: &OsStr, host: &str) -> AttemptOutcome {
+fn lookup_error_to_outcome(
+    name: &str,
+    error: &ProgramLookupError,
+    search_path: &OsStr,
+    host_name: &str,
+) -> AttemptOutcome {
     AttemptOutcome::host_unsuitable(match error {
-        ProgramLookupError::NotFound if name.contains('/') => format!("{name}: command not found on {host}"),
-        ProgramLookupError::NotFound => format!("{name}: command not found on {host} (PATH={})", search_path.display()),
+        ProgramLookupError::NotFound if name.contains('/') => format!("{name}: command not found on {host_name}"),
+        ProgramLookupError::NotFound => {
+            format!("{name}: command not found on {host_name} (PATH={})", search_path.display())
+        }
         ProgramLookupError::NotExecutable(file) => {
             let file = file.display();
-            format!("cannot start {name} on {host}: {file} is not executable: permission denied (chmod +x {file})")
+            format!("cannot start {name} on {host_name}: {file} is not executable: permission denied (chmod +x {file})")
         }
     })
 }

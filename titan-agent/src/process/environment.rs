@@ -13,8 +13,8 @@ use titan_proto::command::{SETUP_DIR_ENV, VENV_DIR_ENV};
 
 use crate::env_vars;
 
-/// Variables that tasks never inherit. They either configure the agent, or describe an outer task if Titan itself runs
-/// inside a task.
+/// Variables that tasks never inherit. Some configure the agent. The others describe the enclosing task when Titan
+/// itself is run from inside a task.
 const NON_INHERITED_VARS: [&str; 12] = [
     env_vars::LIFELINE_FD,
     crate::faults::VARIABLE,
@@ -74,7 +74,7 @@ fn format_entry(name: &OsStr, value: &OsStr) -> Option<CString> {
     CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()).ok()
 }
 
-/// Converts a name for use in an environment variable's name. For example, `web-ui` becomes `WEB_UI`.
+/// Converts the name of a service, port or resource for use in a variable name. For example, `web-ui` becomes `WEB_UI`.
 pub(super) fn to_env_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }).collect()
 }
@@ -112,6 +112,7 @@ impl TaskEnvironment {
     pub(super) fn exported_function_names(&self) -> impl Iterator<Item = &[u8]> {
         fn function_names<V>(variables: &SortedMap<OsString, V>) -> impl Iterator<Item = &[u8]> {
             let [prefix, suffix] = BASH_FUNCTION_AFFIXES.map(str::as_bytes);
+            // The names are sorted, so those that start with the prefix are adjacent.
             let names = variables.range(OsString::from(BASH_FUNCTION_AFFIXES[0])..).map(|(name, _)| name.as_bytes());
             names.map_while(move |name| name.strip_prefix(prefix)).filter_map(move |name| name.strip_suffix(suffix))
         }

@@ -1,4 +1,7 @@
-//! Runs the readiness and liveness checks of a service replica, on one thread per replica.
+//! Runs the health checks of a service replica, on one thread per replica.
+//!
+//! Each check runs a *probe* repeatedly. The readiness check waits for its probe to pass for the first time. The
+//! liveness check then detects a replica that stops working.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -21,7 +24,7 @@ use super::command;
 use super::environment::TaskEnvironment;
 use super::service::remember_ports;
 use super::stop::{ReplicaStopReason, StopHandle};
-use crate::executor::{AttemptEvent, AttemptReporter};
+use crate::attempt_events::{AttemptEvent, AttemptReporter};
 use crate::poll::wait_readable;
 
 /// Initial delay between readiness probes. The delay doubles after each failed probe.
@@ -32,7 +35,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of the status line of an HTTP response.
 const MAX_STATUS_LINE_BYTES: u64 = 1 << 10;
 
-/// Handle to the thread that checks a replica's health. The thread exits when the handle is dropped.
+/// Handle to the thread that checks a replica's health. Dropping the handle, which happens after the replica has
+/// exited, shuts down the thread.
 pub(super) struct HealthCheckThread {
     _shutdown_tx: Sender<()>,
 }
@@ -42,14 +46,19 @@ struct HealthChecker {
     endpoint: ServiceEndpoint,
     reporter: AttemptReporter,
     stop_handle: Arc<StopHandle>,
+    /// Never receives a message. Disconnects when the [`HealthCheckThread`] is dropped.
     shutdown_rx: Receiver<()>,
 }
 
 /// A probe whose address or command has been resolved for a specific replica.
 enum HealthProbe {
-    Started,
+    /// Checks nothing, so the replica is ready as soon as it has started.
+    AlwaysPass,
+    /// Passes if the address accepts TCP connections.
     Connect(SocketAddr),
-    Http { address: SocketAddr, path: String, status: u16 },
+    /// Passes if a GET request returns `expected_status`. If that is 0, any status from 200 to 399 passes.
+    Http { address: SocketAddr, path: String, expected_status: u16 },
+    /// Passes if the command succeeds.
     Command(ProgramSpec<'static>),
 }
 
@@ -60,8 +69,8 @@ enum ProbeError {
     Connect { address: SocketAddr, source: io::Error },
     #[error("no response from {address}{path}: {source}")]
     NoResponse { address: SocketAddr, path: String, source: io::Error },
-    #[error("{address}{path} returned HTTP {status}")]
-    Status { address: SocketAddr, path: String, status: u16 },
+    #[error("{address}{path} returned HTTP {actual_status}")]
+    Status { address: SocketAddr, path: String, actual_status: u16 },
     #[error("cannot run the check command: {0}")]
     Spawn(#[source] io::Error),
     #[error("the check command timed out after {} s", PROBE_TIMEOUT.as_secs())]
@@ -84,23 +93,23 @@ impl HealthCheckThread {
         let build_probe =
             |config: &ServiceProbe| HealthProbe::new(config, attempt, &replica.endpoint, environment, working_dir);
         let readiness_probe = build_probe(&service.readiness_probe)?;
-        let liveness = service
+        let liveness_check = service
             .liveness_probe
             .as_ref()
-            .map(|liveness| Ok::<_, AttemptOutcome>((build_probe(&liveness.probe)?, liveness.clone())))
+            .map(|liveness_config| {
+                Ok::<_, AttemptOutcome>((build_probe(&liveness_config.probe)?, liveness_config.clone()))
+            })
             .transpose()?;
         let (shutdown_tx, shutdown_rx) = mpsc::channel();
-        let reporter = attempt.reporter.clone();
-        let stop_handle = Arc::clone(&attempt.stop_handle);
         let checker = HealthChecker {
             task: attempt.task,
             endpoint: replica.endpoint.clone(),
-            reporter,
-            stop_handle,
+            reporter: attempt.reporter.clone(),
+            stop_handle: Arc::clone(&attempt.stop_handle),
             shutdown_rx,
         };
         let readiness_timeout = Duration::from_millis(service.ready_timeout_ms);
-        let thread_main = move || checker.run(&readiness_probe, readiness_timeout, liveness);
+        let thread_main = move || checker.run(&readiness_probe, readiness_timeout, liveness_check);
         thread::Builder::new()
             .name("checks".to_owned())
             .spawn(thread_main)
@@ -111,11 +120,13 @@ impl HealthCheckThread {
 
 impl HealthChecker {
     /// Waits for the replica to become ready, then monitors its liveness. Stops the replica if either check fails.
+    ///
+    /// `liveness_check` is the resolved probe, and the configuration that sets its interval and failure threshold.
     fn run(
         self,
         readiness_probe: &HealthProbe,
         readiness_timeout: Duration,
-        liveness: Option<(HealthProbe, LivenessProbe)>,
+        liveness_check: Option<(HealthProbe, LivenessProbe)>,
     ) {
         let started = Instant::now();
         let mut interval = INITIAL_READINESS_INTERVAL;
@@ -130,19 +141,20 @@ impl HealthChecker {
             }
             interval = (interval * 2).min(MAX_READINESS_INTERVAL);
         }
+        // Do not report the replica as ready if it exited while the last probe was running.
         if !self.sleep_unless_shut_down(Duration::ZERO) {
             return;
         }
         remember_ports(self.task, &self.endpoint);
         self.reporter.report(AttemptEvent::ReplicaReady(self.endpoint.clone()), false);
-        let Some((probe, LivenessProbe { interval_ms, failure_threshold, .. })) = liveness else { return };
-        let mut failures = 0;
+        let Some((probe, LivenessProbe { interval_ms, failure_threshold, .. })) = liveness_check else { return };
+        let mut consecutive_failures = 0;
         while self.sleep_unless_shut_down(Duration::from_millis(interval_ms)) {
             match probe.run() {
-                Ok(()) => failures = 0,
+                Ok(()) => consecutive_failures = 0,
                 Err(error) => {
-                    failures += 1;
-                    if failures >= failure_threshold {
+                    consecutive_failures += 1;
+                    if consecutive_failures >= failure_threshold {
                         return self
                             .stop_handle
                             .stop_replica(ReplicaStopReason::Unhealthy(format!("liveness check failed: {error}")));
@@ -152,7 +164,8 @@ impl HealthChecker {
         }
     }
 
-    /// Sleeps for `duration`. Returns false as soon as the replica has exited.
+    /// Sleeps for `duration` and returns true. Returns false early if the thread is shut down because its
+    /// [`HealthCheckThread`] handle was dropped.
     fn sleep_unless_shut_down(&self, duration: Duration) -> bool {
         self.shutdown_rx.recv_timeout(duration) == Err(RecvTimeoutError::Timeout)
     }
@@ -166,17 +179,18 @@ impl HealthProbe {
         environment: &TaskEnvironment,
         working_dir: Option<&Path>,
     ) -> Result<Self, AttemptOutcome> {
-        let port_address = |port: &str| {
-            let named_port = endpoint.ports.iter().find(|(name, _)| name == port);
-            let port_number =
-                named_port.ok_or_else(|| AttemptOutcome::failed(format!("the service has no port named {port}")))?.1;
+        let port_address = |port_name: &str| {
+            let named_port = endpoint.ports.iter().find(|(name, _)| name == port_name);
+            let port_number = named_port
+                .ok_or_else(|| AttemptOutcome::failed(format!("the service has no port named {port_name}")))?
+                .1;
             Ok::<_, AttemptOutcome>(SocketAddr::new(endpoint.address, port_number))
         };
         Ok(match config {
-            ServiceProbe::Started => Self::Started,
+            ServiceProbe::Started => Self::AlwaysPass,
             ServiceProbe::Connect(port) => Self::Connect(port_address(port)?),
-            ServiceProbe::Http { port, path, status } => {
-                Self::Http { address: port_address(port)?, path: path.clone(), status: *status }
+            ServiceProbe::Http { port, path, expected_status } => {
+                Self::Http { address: port_address(port)?, path: path.clone(), expected_status: *expected_status }
             }
             ServiceProbe::Command(args) => {
                 let program = command::build_program(attempt, args, environment, working_dir, false)?;
@@ -187,22 +201,25 @@ impl HealthProbe {
 
     fn run(&self) -> Result<(), ProbeError> {
         match self {
-            Self::Started => Ok(()),
+            Self::AlwaysPass => Ok(()),
             Self::Connect(address) => TcpStream::connect_timeout(address, PROBE_TIMEOUT)
                 .map(drop)
                 .map_err(|source| ProbeError::Connect { address: *address, source }),
-            Self::Http { address, path, status } => {
+            Self::Http { address, path, expected_status } => {
                 let actual_status = fetch_http_status(*address, path).map_err(|source| ProbeError::NoResponse {
                     address: *address,
                     path: path.clone(),
                     source,
                 })?;
-                let is_expected =
-                    if *status == 0 { (200..400).contains(&actual_status) } else { actual_status == *status };
+                let is_expected = if *expected_status == 0 {
+                    (200..400).contains(&actual_status)
+                } else {
+                    actual_status == *expected_status
+                };
                 if is_expected {
                     Ok(())
                 } else {
-                    Err(ProbeError::Status { address: *address, path: path.clone(), status: actual_status })
+                    Err(ProbeError::Status { address: *address, path: path.clone(), actual_status })
                 }
             }
             Self::Command(program) => run_probe_command(program),
@@ -258,8 +275,8 @@ mod tests {
 
     #[test]
     fn http_probe_passes_only_on_expected_status() {
-        let probe_http = |response, status| {
-            HealthProbe::Http { address: serve_once(response), path: "/".to_owned(), status }
+        let probe_http = |response, expected_status| {
+            HealthProbe::Http { address: serve_once(response), path: "/".to_owned(), expected_status }
                 .run()
                 .map_err(|error| error.to_string())
         };

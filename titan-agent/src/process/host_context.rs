@@ -11,18 +11,19 @@ use titan_proto::message::{MAX_REASON_CHARS, SessionConfig, ToManager};
 
 use super::resources::ResourceAllocator;
 use super::service::endpoints::EndpointRegistry;
-use crate::executor::{AttemptEvent, AttemptReporter};
+use crate::attempt_events::{AttemptEvent, AttemptReporter};
 use crate::fd_limit;
 use crate::files::pool::WorkspacePool;
 use crate::files::project_cache;
 use crate::files::retained::RetainedFileStore;
 use crate::gpu::GpuAllocator;
-use crate::scratch::ScratchRoot;
+use crate::scratch::ScratchDirs;
 
 /// Number of file descriptors to budget for each attempt.
 ///
-/// A running attempt holds its stdout and stderr pipes, both ends of its stop pipe, and a pidfd. Spawning also opens
-/// the child's ends of the pipes, the `cgroup.procs` file and, in the child only, `oom_score_adj`.
+/// A running attempt holds its stdout and stderr pipes, both ends of the pipe that delivers stop requests, and a pidfd.
+/// Spawning also opens the child's ends of the output pipes, the `cgroup.procs` file and, in the child only,
+/// `oom_score_adj`.
 pub(crate) const FDS_PER_ATTEMPT: u64 = 10;
 
 /// Maximum number of distinct warnings that an agent sends.
@@ -32,23 +33,29 @@ const MAX_WARNINGS: usize = 20;
 #[derive(Debug)]
 pub(crate) struct HostContext {
     pub(super) batch_id: String,
+    /// The name of this host.
     pub(crate) name: String,
-    pub(super) scratch: Arc<ScratchRoot>,
+    /// The agent's directory for temporary files.
+    pub(super) scratch: Arc<ScratchDirs>,
     pub(super) resources: Arc<ResourceAllocator>,
     pub(crate) services: Arc<EndpointRegistry>,
     /// The open file limit for tasks, or `None` if they inherit the agent's limit.
     pub(super) open_file_limit: Option<Rlimit>,
+    /// Task directories that later attempts can reuse.
     pub(super) workspace_pool: Arc<WorkspacePool>,
+    /// Stores the files that tasks wrote but the manager did not download.
     pub(super) retained_store: RetainedFileStore,
-    /// Total size of the cache directories that tasks have sent for use by dependent tasks.
-    pub(super) sent_cache_bytes: AtomicU64,
-    max_cache_bytes: u64,
-    /// The expiry time and total duration of the host's allocation, if it has a time limit.
+    /// Total size of the build caches, such as `target/`, that the agent has sent to the manager for use by dependent
+    /// tasks.
+    pub(super) sent_build_cache_bytes: AtomicU64,
+    /// Size limit of the host cache, the directory in which the host stores files for later batches.
+    max_host_cache_bytes: u64,
+    /// The expiry time and total duration of the host's allocation (such as a Slurm job), if it has a time limit.
     pub(super) allocation: Option<(Instant, Duration)>,
     /// Incremented each time a new manager takes over the agent.
     pub(crate) manager_generation: AtomicU64,
-    /// Attempts hold a read lock while they move files out of their directories. The agent takes the write lock when it
-    /// shuts down.
+    /// Attempts hold a read lock while they release their task directories, which involves moving files out of them.
+    /// The agent takes the write lock when it shuts down.
     pub(super) shutdown_lock: RwLock<()>,
     sent_warnings: Mutex<SortedSet<String>>,
 }
@@ -56,18 +63,19 @@ pub(crate) struct HostContext {
 impl HostContext {
     /// Creates the context, and raises the agent's open file limit to fit all slots. Tasks still run with the user's
     /// original limit.
-    pub(crate) fn new(config: SessionConfig, scratch: Arc<ScratchRoot>) -> Self {
+    pub(crate) fn new(config: SessionConfig, scratch: Arc<ScratchDirs>) -> Self {
         let SessionConfig {
             batch: batch_id,
             host,
             slots,
-            cache_bytes: max_cache_bytes,
+            max_cache_bytes: max_host_cache_bytes,
             retention_key,
             remaining_time_ms,
             ..
         } = config;
         let original_limit = fd_limit::soft_limit();
         fd_limit::raise_for_tasks(slots.into(), FDS_PER_ATTEMPT);
+        // A local agent may have inherited an already raised limit. The variable then holds the user's original one.
         let limit_from_env = std::env::var(fd_limit::ORIGINAL_LIMIT_VARIABLE).ok().and_then(|limit| limit.parse().ok());
         let open_file_limit = limit_from_env
             .or(original_limit)
@@ -86,8 +94,8 @@ impl HostContext {
             open_file_limit,
             workspace_pool: Arc::default(),
             retained_store: RetainedFileStore::new(retention_key),
-            sent_cache_bytes: AtomicU64::new(0),
-            max_cache_bytes,
+            sent_build_cache_bytes: AtomicU64::new(0),
+            max_host_cache_bytes,
             allocation,
             manager_generation: AtomicU64::new(0),
             shutdown_lock: RwLock::default(),
@@ -99,11 +107,11 @@ impl HostContext {
         &self.resources.gpus
     }
 
-    /// Waits for attempts to finish moving files, then moves idle project copies to the host cache. Attempts cannot
-    /// release their directories while the returned guard is held.
+    /// Waits for attempts to finish releasing their task directories, then moves unused copies of the user's project to
+    /// the host cache. No attempt can release its directory while the returned guard is held.
     pub(crate) fn shut_down(&self) -> RwLockWriteGuard<'_, ()> {
         let guard = self.shutdown_lock.write().unwrap_or_else(PoisonError::into_inner);
-        project_cache::store_all(self.workspace_pool.drain_projects(), self.max_cache_bytes);
+        project_cache::store_all(self.workspace_pool.drain_project_workspaces(), self.max_host_cache_bytes);
         guard
     }
 

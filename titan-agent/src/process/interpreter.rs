@@ -10,11 +10,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// Maximum length of a shebang line. This matches the kernel's limit.
+/// Maximum length of a shebang line. This matches the limit in Linux.
 const MAX_SHEBANG_BYTES: u64 = 256;
 /// Maximum number of ELF program headers to inspect.
 const MAX_PROGRAM_HEADERS: u64 = 128;
-/// Maximum number of bytes to read from the loader's path.
+/// Maximum length of the loader's path. A longer path is truncated.
 const MAX_LOADER_PATH_BYTES: u64 = 1 << 10;
 /// Type of the ELF program header that contains the loader's path.
 const PT_INTERP: u64 = 3;
@@ -44,8 +44,8 @@ impl ProgramInterpreter {
         match self {
             Self::Shebang(line) if line.ends_with(b"\r") => {
                 let interpreter = String::from_utf8_lossy(line.trim_ascii_end());
-                // Suggest perl because `sed -i` differs between Linux and macOS, and the user may fix the file on
-                // either.
+                // Suggest perl, because `sed -i` differs between Linux and macOS, and the user may fix the file on
+                // either system.
                 let hint = format!("perl -pi -e 's/\\r$//' {}", shell_quote(name));
                 let message = format!(
                     "the shebang line ends in CRLF, so the interpreter is read as '{interpreter}\\r'; fix it \
@@ -93,6 +93,7 @@ pub(super) fn may_be_script(program: &Path) -> bool {
     read_head(program).is_some_and(|head| !first_line(&head).contains(&0) && !head.starts_with(b"\x7fELF"))
 }
 
+/// Reads the start of a file: enough to hold a shebang line.
 fn read_head(program: &Path) -> Option<Vec<u8>> {
     let mut head = Vec::new();
     File::open(program).and_then(|file| file.take(MAX_SHEBANG_BYTES).read_to_end(&mut head)).ok()?;
@@ -109,26 +110,27 @@ fn read_elf_loader(file: &File) -> Option<PathBuf> {
         let mut buffer = [0; 8];
         file.read_exact_at(&mut buffer[..size_bytes], offset).ok().map(|()| u64::from_le_bytes(buffer))
     };
-    let mut magic = [0; 5];
-    file.read_exact_at(&mut magic, 0).ok()?;
-    let is_64_bit = match &magic {
+    let mut magic_and_class = [0; 5];
+    file.read_exact_at(&mut magic_and_class, 0).ok()?;
+    let is_64_bit = match &magic_and_class {
         b"\x7fELF\x02" => true,
         b"\x7fELF\x01" => false,
         _ => return None,
     };
     // Byte offsets of the fields that `elf(5)` describes: `e_*` within the file header, and `p_*` within a program
-    // header.
-    let (e_phoff, e_phentsize, e_phnum, p_offset, p_filesz, word_bytes) =
+    // header. The last value is the size of a field that holds an offset or a length.
+    let (e_phoff, e_phentsize, e_phnum, p_offset, p_filesz, word_size_bytes) =
         if is_64_bit { (32, 54, 56, 8, 32, 8) } else { (28, 42, 44, 4, 16, 4) };
-    let table_offset = read_uint(e_phoff, word_bytes)?;
-    let header_bytes = read_uint(e_phentsize, 2)?;
+    let table_offset = read_uint(e_phoff, word_size_bytes)?;
+    let header_size_bytes = read_uint(e_phentsize, 2)?;
     let header_count = read_uint(e_phnum, 2)?;
     let mut header_offsets =
-        (0..header_count.min(MAX_PROGRAM_HEADERS)).map(|index| table_offset.saturating_add(index * header_bytes));
+        (0..header_count.min(MAX_PROGRAM_HEADERS)).map(|index| table_offset.saturating_add(index * header_size_bytes));
+    // A program header starts with its 4-byte type.
     let interp_header_offset = header_offsets.find(|offset| read_uint(*offset, 4) == Some(PT_INTERP))?;
-    let path_offset = read_uint(interp_header_offset.checked_add(p_offset)?, word_bytes)?;
-    let path_bytes = read_uint(interp_header_offset.checked_add(p_filesz)?, word_bytes)?;
-    let mut path = vec![0; path_bytes.min(MAX_LOADER_PATH_BYTES) as usize];
+    let path_offset = read_uint(interp_header_offset.checked_add(p_offset)?, word_size_bytes)?;
+    let path_size_bytes = read_uint(interp_header_offset.checked_add(p_filesz)?, word_size_bytes)?;
+    let mut path = vec![0; path_size_bytes.min(MAX_LOADER_PATH_BYTES) as usize];
     file.read_exact_at(&mut path, path_offset).ok()?;
     let path = path.split(|byte| *byte == 0).next().unwrap_or_default();
     Some(PathBuf::from(OsStr::from_bytes(path)))
@@ -170,7 +172,8 @@ mod tests {
 
     /// Builds a minimal ELF file whose only program header specifies `loader`.
     fn elf_file(is_64_bit: bool, loader: &[u8]) -> Vec<u8> {
-        let (table_offset, word_bytes) = if is_64_bit { (64, 8) } else { (52, 4) };
+        let (table_offset, word_size_bytes) = if is_64_bit { (64, 8) } else { (52, 4) };
+        // The first 256 bytes hold the file header and the program header. The loader's path follows them.
         let mut bytes = vec![0; 256];
         let mut write_uint = |offset: usize, length: usize, value: u64| {
             bytes[offset..offset + length].copy_from_slice(&value.to_le_bytes()[..length]);
@@ -178,12 +181,12 @@ mod tests {
         write_uint(0, 5, u64::from_le_bytes([0x7f, b'E', b'L', b'F', if is_64_bit { 2 } else { 1 }, 0, 0, 0]));
         let [e_phoff, e_phentsize, e_phnum, p_offset, p_filesz] =
             if is_64_bit { [32, 54, 56, 8, 32] } else { [28, 42, 44, 4, 16] };
-        write_uint(e_phoff, word_bytes, table_offset);
+        write_uint(e_phoff, word_size_bytes, table_offset);
         write_uint(e_phentsize, 2, if is_64_bit { 56 } else { 32 });
         write_uint(e_phnum, 2, 1);
         write_uint(table_offset as usize, 4, PT_INTERP);
-        write_uint(table_offset as usize + p_offset, word_bytes, 256);
-        write_uint(table_offset as usize + p_filesz, word_bytes, loader.len() as u64 + 1);
+        write_uint(table_offset as usize + p_offset, word_size_bytes, 256);
+        write_uint(table_offset as usize + p_filesz, word_size_bytes, loader.len() as u64 + 1);
         [&bytes[..], loader, b"\0"].concat()
     }
 
@@ -207,6 +210,7 @@ mod tests {
         for length in 0..valid_elf.len() {
             let _ = diagnose_file(&valid_elf[..length]);
         }
+        // Corrupt each byte of the two headers, except for the magic number.
         for offset in 4..120 {
             let mut bytes = valid_elf.clone();
             bytes[offset] = 0xff;

@@ -5,7 +5,7 @@
 //!
 //! # Layout
 //! Each module depends only on the modules listed before it.
-//! - [`stop`]: signals an attempt's thread to stop; [`tree`]: terminates all processes of a task.
+//! - [`stop`]: asks an attempt's thread to stop; [`tree`]: terminates all processes of a task.
 //! - [`shell`]: extracts command names from a shell command line; [`path_search`]: looks up a program in `PATH`;
 //!   [`interpreter`]: diagnoses a missing interpreter or loader.
 //! - [`environment`]: environment variables of tasks and setup scripts; [`service`]: service replicas and endpoints.
@@ -50,8 +50,8 @@ use titan_proto::command::{CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, MAX_SLOTS};
 
+use crate::attempt_events::{AttemptEvent, AttemptListener, AttemptReporter, UNKNOWN_JOB};
 use crate::core::AttemptCompletion;
-use crate::executor::{AttemptEvent, AttemptListener, AttemptReporter, UNKNOWN_JOB};
 use crate::files::StagedInputs;
 use crate::files::retained::AttemptKey;
 use crate::slot_pool::{SlotContext, SlotPool};
@@ -66,8 +66,9 @@ use stop::{ReplicaStopReason, StopHandle};
 /// Stack size of an attempt's thread. The thread reads the task's pipes into a 64 KiB stack buffer.
 const STACK_BYTES: usize = 256 << 10;
 
-/// Output chunks of at least this size are reported immediately instead of being batched with later events.
-const MIN_UNBATCHED_BYTES: usize = 4 << 10;
+/// Output chunks of at least this size are reported immediately. Smaller chunks may be delayed and reported together
+/// with later events.
+const MIN_IMMEDIATE_OUTPUT_BYTES: usize = 4 << 10;
 
 /// Runs the attempts of command jobs on thread pools.
 pub(crate) struct CommandExecutor {
@@ -85,11 +86,11 @@ pub(crate) struct CommandExecutor {
 impl CommandExecutor {
     pub(crate) fn new(
         host: Arc<HostContext>,
-        slots: u32,
+        slot_count: u32,
         output_budget: Arc<OutputBudget>,
         listener: Arc<dyn AttemptListener>,
     ) -> Self {
-        let task_pool = SlotPool::new(slots, |_| "task".to_owned(), STACK_BYTES);
+        let task_pool = SlotPool::new(slot_count, |_| "task".to_owned(), STACK_BYTES);
         let service_pool = SlotPool::new(MAX_SLOTS, |_| "service".to_owned(), STACK_BYTES);
         Self {
             host,
@@ -102,9 +103,9 @@ impl CommandExecutor {
         }
     }
 
-    pub(crate) fn register_job(&mut self, job: JobId, spec: CommandJob) {
+    pub(crate) fn register_job(&mut self, job_id: JobId, spec: CommandJob) {
         self.jobs.insert(
-            job,
+            job_id,
             Arc::new(LoadedCommandJob { spec, setup_result: Mutex::default(), program_cache: ProgramCache::default() }),
         );
     }
@@ -132,8 +133,8 @@ impl CommandExecutor {
         let reporter = AttemptReporter { attempt: id, listener: Arc::clone(&self.listener), backlog: pool.backlog() };
         let output_reporter = reporter.clone();
         let send_output = move |bytes: Vec<u8>| {
-            let can_batch = bytes.len() < MIN_UNBATCHED_BYTES;
-            output_reporter.report(AttemptEvent::Output(bytes), can_batch);
+            let can_delay = bytes.len() < MIN_IMMEDIATE_OUTPUT_BYTES;
+            output_reporter.report(AttemptEvent::Output(bytes), can_delay);
         };
         let stop_handle = Arc::new(StopHandle::default());
         self.stop_handles.insert(id, Arc::clone(&stop_handle));
@@ -141,6 +142,7 @@ impl CommandExecutor {
             id,
             task,
             attempt_number,
+            // `run_in_slot` sets the actual slot number.
             slot: 0,
             job,
             command,
@@ -164,14 +166,15 @@ impl CommandExecutor {
         Ok(())
     }
 
-    pub(crate) fn stop(&self, attempt: AttemptId) {
+    /// Cancels an attempt that is queued or running. Does nothing if the attempt is unknown.
+    pub(crate) fn cancel(&self, attempt: AttemptId) {
         if let Some(stop_handle) = self.stop_handles.get(&attempt) {
             stop_handle.cancel();
         }
     }
 
     /// Stops a replica of a service gracefully.
-    pub(crate) fn retire(&self, attempt: AttemptId) {
+    pub(crate) fn retire_replica(&self, attempt: AttemptId) {
         if let Some(stop_handle) = self.stop_handles.get(&attempt) {
             stop_handle.stop_replica(ReplicaStopReason::Retired);
         }
@@ -187,7 +190,7 @@ impl CommandExecutor {
         is_withdrawn
     }
 
-    /// Replaces exited threads and refreshes the OOM kill counter. Must be called periodically.
+    /// Replaces the pools' exited threads, and checks for out-of-memory kills. Must be called periodically.
     pub(crate) fn run_maintenance(&self) {
         self.task_pool.replenish_threads();
         self.service_pool.replenish_threads();
@@ -201,6 +204,7 @@ impl CommandExecutor {
         self.stop_handles.contains_key(&attempt)
     }
 
+    /// Forgets a finished attempt, and replaces the pools' exited threads.
     pub(crate) fn on_finished(&mut self, attempt: AttemptId) {
         self.stop_handles.remove(&attempt);
         self.task_pool.replenish_threads();
@@ -218,11 +222,12 @@ impl CommandAttempt {
     /// Runs the attempt on the current thread. Requeues the attempt if the host is temporarily out of system resources.
     fn run_in_slot(mut self: Box<Self>, slot_context: &SlotContext<'_>) {
         self.slot = slot_context.slot;
-        // CPU affinity persists on the thread, so the thread cannot be reused for another attempt.
+        // A job that reserves CPUs pins this thread to them. The affinity persists, so the thread cannot be reused for
+        // another attempt.
         let pins_thread = self.job.spec.cpus > 0;
-        let result = match panics::catch(|| run::run_attempt(&mut self)) {
-            Ok(Ok(result)) => result,
-            Ok(Err(error)) if slot_context.should_give_up() => {
+        let completion = match panics::catch(|| run::run_attempt(&mut self)) {
+            Ok(Ok(completion)) => completion,
+            Ok(Err(error)) if slot_context.give_up_if_starved() => {
                 AttemptCompletion::without_process(capacity::starvation_outcome(&self.host.name, &error.to_string()))
             }
             Ok(Err(error)) => {
@@ -236,6 +241,7 @@ impl CommandAttempt {
         if pins_thread {
             slot_context.retire_thread();
         }
-        self.reporter.report(AttemptEvent::Finished(result), !pins_thread);
+        // Do not delay the event if the thread is pinned, because the event triggers the thread's replacement.
+        self.reporter.report(AttemptEvent::Finished(completion), !pins_thread);
     }
 }

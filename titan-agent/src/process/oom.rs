@@ -1,5 +1,5 @@
-//! Detects when the host has run out of memory. The OOM killer then picks its own victims, so a killed task is not
-//! necessarily at fault.
+//! Detects when the host has run out of memory (OOM). The Linux OOM killer then picks its own victims, so a killed task
+//! is not necessarily at fault.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -10,13 +10,14 @@ use titan_platform::sync::lock;
 /// How long an OOM kill counts as recent. The window lets all tasks that were killed together detect the same event.
 const RECENT_KILL_WINDOW: Duration = Duration::from_secs(2);
 
-/// Tracks the kernel's OOM kill counter. The counter is polled periodically, because reading it for every task would be
+/// Tracks the host's count of OOM kills. The counter is polled periodically, because reading it for every task would be
 /// too expensive.
 #[derive(Debug)]
 pub(super) struct OomDetector(Mutex<OomKillHistory>);
 
 #[derive(Debug)]
 struct OomKillHistory {
+    /// The latest value of the counter, or `None` if it is unavailable.
     kill_count: Option<u64>,
     /// When the counter was last seen to increase.
     last_kill_at: Option<Instant>,
@@ -38,6 +39,7 @@ impl OomDetector {
 }
 
 impl OomKillHistory {
+    /// Records a reading of the counter. Returns true if the counter has increased within [`RECENT_KILL_WINDOW`].
     fn observe(&mut self, kill_count: Option<u64>, now: Instant) -> bool {
         if kill_count > self.kill_count {
             self.last_kill_at = Some(now);

@@ -12,28 +12,28 @@ use super::attempt::CommandAttempt;
 use super::checkpoint::CheckpointSummary;
 use super::service::ServiceReplica;
 use super::{resources, spawn};
+use crate::attempt_events::timeout_message;
 use crate::core::AttemptCompletion;
-use crate::executor::timeout_message;
 
 /// A reason for an attempt's termination that takes precedence over its exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TerminationReason {
-    /// The attempt was cancelled.
-    Stopped,
-    /// The service is no longer needed.
+    /// The attempt was cancelled, or was asked to stop before all of its output was sent.
+    Cancelled,
+    /// The attempt runs a service replica that is no longer needed.
     Retired,
     /// The replica failed a health check.
     Unhealthy { message: String },
     /// The task exceeded its timeout.
     TimedOut,
-    /// The host's allocation is about to expire, and the task has a checkpoint to resume from.
+    /// The host's allocation (such as a Slurm job) is about to expire, and the task has a checkpoint to resume from.
     Preempted,
     /// The task exceeded its memory limit. If a cgroup enforced the limit, the actual usage is unknown and `used_bytes`
     /// equals the limit.
     MemoryLimitExceeded { used_bytes: u64 },
     /// The OOM killer killed the task because the host ran out of memory.
     HostOutOfMemory,
-    /// Output that was spilled to disk could not be read back.
+    /// Output that was buffered on disk could not be read back.
     OutputLost,
     /// The task's stdin was incomplete, or a declared output could not be collected.
     IoFailed { message: String },
@@ -42,7 +42,7 @@ pub(super) enum TerminationReason {
 /// Measurements from running an attempt's process.
 pub(super) struct CommandRunSummary {
     pub(super) wall_time: Duration,
-    pub(super) checkpoint: CheckpointSummary,
+    pub(super) checkpoint_summary: CheckpointSummary,
     /// `None` if waiting for the process failed.
     pub(super) exit_info: Option<ExitInfo>,
 }
@@ -53,10 +53,10 @@ pub(super) fn determine_outcome(
     termination: Option<&TerminationReason>,
     run_summary: &CommandRunSummary,
 ) -> AttemptCompletion {
-    let CommandRunSummary { wall_time, checkpoint, ref exit_info } = *run_summary;
-    let (bytes, crc) = attempt.sink.length_and_crc();
+    let CommandRunSummary { wall_time, checkpoint_summary, ref exit_info } = *run_summary;
+    let (size_bytes, crc) = attempt.sink.length_and_crc();
     let compute_us = saturating_micros(wall_time);
-    let summary = ResultSummary { bytes, crc, compute_us };
+    let result_summary = ResultSummary { size_bytes, crc, compute_us };
     let process_exit = exit_info.as_ref().map(|exit_info| ProcessExit {
         exit_code: exit_info.status.code(),
         signal: exit_info.status.signal(),
@@ -65,10 +65,10 @@ pub(super) fn determine_outcome(
         max_rss_bytes: exit_info.max_rss_bytes,
     });
     let task_failure =
-        |reason: String| AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(summary) };
+        |reason: String| AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(result_summary) };
     let outcome = match termination {
-        Some(TerminationReason::Stopped) => AttemptOutcome::Cancelled,
-        Some(TerminationReason::Retired) => AttemptOutcome::Completed(summary),
+        Some(TerminationReason::Cancelled) => AttemptOutcome::Cancelled,
+        Some(TerminationReason::Retired) => AttemptOutcome::Completed(result_summary),
         Some(TerminationReason::Unhealthy { message }) => {
             task_failure(format!("{message}{}", log_tail_suffix(attempt)))
         }
@@ -85,8 +85,11 @@ pub(super) fn determine_outcome(
         // Fail a task that ran for more than half of the allocation without updating its checkpoint. Requeuing it would
         // only get it preempted again.
         Some(TerminationReason::Preempted)
-            if !checkpoint.has_changed
-                && attempt.host.allocation.is_some_and(|(_, duration)| wall_time > duration / 2) =>
+            if !checkpoint_summary.has_changed
+                && attempt
+                    .host
+                    .allocation
+                    .is_some_and(|(_, allocation_duration)| wall_time > allocation_duration / 2) =>
         {
             task_failure("reached the allocation's time limit without updating its checkpoint".to_owned())
         }
@@ -103,7 +106,7 @@ pub(super) fn determine_outcome(
         }
         None => match process_exit {
             Some(ProcessExit { exit_code: Some(0), .. }) if attempt.replica.is_none() => {
-                AttemptOutcome::Completed(summary)
+                AttemptOutcome::Completed(result_summary)
             }
             Some(ProcessExit { exit_code: Some(code), .. }) => {
                 let diagnosis = spawn::diagnose_exit_code(attempt, working_dir.unwrap_or(Path::new("")), code);
@@ -118,9 +121,13 @@ pub(super) fn determine_outcome(
             _ => task_failure("the exit status is unknown".to_owned()),
         },
     };
-    // Count the checkpoint bytes too. The outcome must reach the manager after the checkpoint, or the next attempt
-    // would start without the checkpoint.
-    AttemptCompletion::CommandFinished { outcome, process: process_exit, streamed_bytes: bytes + checkpoint.sent_bytes }
+    // If any bytes were streamed, the outcome is sent after the last one, so count the checkpoint too. If the outcome
+    // overtook the checkpoint, the next attempt would start without it.
+    AttemptCompletion::CommandFinished {
+        outcome,
+        process: process_exit,
+        streamed_bytes: size_bytes + checkpoint_summary.sent_bytes,
+    }
 }
 
 /// Returns a replica's last log lines as a suffix for an error message, or an empty string for other attempts.

@@ -1,4 +1,8 @@
-//! Sends the output files of a successful task. They follow the task's stdout and stderr in the same stream.
+//! Sends the output files of a successful task to the manager. They follow the task's stdout and stderr in the same
+//! stream.
+//!
+//! The files are packed as archive entries. A *removal* entry describes the original version of an input that the task
+//! modified or deleted.
 
 use std::io;
 
@@ -23,31 +27,34 @@ pub(super) enum SendOutputsError {
     Stopped,
 }
 
-/// Collects the task's output files and writes them to the attempt's sink. Polls `is_stopped` while blocked by
-/// backpressure.
+/// Collects the task's output files and writes them to the attempt's output stream. Polls `is_stop_requested` while
+/// blocked by backpressure.
 pub(super) fn send(
     attempt: &mut CommandAttempt,
     task_dir: &mut TaskDirectory,
-    is_stopped: impl Fn() -> bool,
+    is_stop_requested: impl Fn() -> bool,
 ) -> Result<(), SendOutputsError> {
     let outputs = &attempt.command.outputs;
-    let is_synced = attempt.job.spec.project.is_some();
+    let runs_in_project_copy = attempt.job.spec.project.is_some();
     if outputs.is_empty() {
         return Ok(());
     }
     let (workspace, changes) = task_dir.scan_changes();
-    let sends_all_changes = is_synced && *outputs == [OutputPattern::everything()];
-    let OutputPaths { paths: output_paths, skipped } = if sends_all_changes {
-        let result_changes = changes.written.iter().filter(|change| change.role == ChangeRole::Output);
-        OutputPaths::partition(&workspace.path, result_changes.map(|change| change.path.clone()).collect())
+    let sends_all_changes = runs_in_project_copy && *outputs == [OutputPattern::everything()];
+    let OutputPaths { paths: output_paths, skipped: skip_warnings } = if sends_all_changes {
+        let output_changes = changes.writes.iter().filter(|change| change.role == ChangeRole::Output);
+        OutputPaths::partition(&workspace.path, output_changes.map(|change| change.path.clone()).collect())
     } else {
         collect::find_outputs(&workspace.path, outputs).map_err(SendOutputsError::Failed)?
     };
-    skipped.into_iter().for_each(|warning| attempt.warn(warning.to_string()));
-    let selected_caches = match attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
-        true => build_caches::select_sendable(&workspace.path, changes, &attempt.host.sent_cache_bytes, |message| {
-            attempt.warn(message);
-        }),
+    skip_warnings.into_iter().for_each(|warning| attempt.warn(warning.to_string()));
+    // The manager adds a reserved input path to request build caches, such as `target/`, for use by dependent tasks.
+    let sendable_caches = match attempt.inputs.task_inputs.iter().any(|input| input.path == CACHE_REQUEST_PATH) {
+        true => {
+            build_caches::select_sendable(&workspace.path, changes, &attempt.host.sent_build_cache_bytes, |message| {
+                attempt.warn(message);
+            })
+        }
         false => SortedMap::new(),
     };
 
@@ -55,48 +62,61 @@ pub(super) fn send(
     let mut was_stopped = false;
     let mut sent_paths = SortedSet::new();
     let mut write_record = |channel, bytes: &[u8]| {
-        attempt.sink.write_record_blocking(channel, bytes, &is_stopped).inspect_err(|_| was_stopped = true)
+        attempt.sink.write_record_blocking(channel, bytes, &is_stop_requested).inspect_err(|_| was_stopped = true)
     };
     let is_output = |relative_path: &[u8]| match sends_all_changes {
         true => changes.cache_roots.root_of(relative_path).is_none(),
         false => !is_in_git_dir(relative_path) && outputs.iter().any(|output| output.covers(relative_path)),
     };
-    let includes_disposable = outputs.iter().any(|output| is_disposable(&output.text));
+    // Disposable files are caches that are cheap to rebuild, such as `__pycache__`.
+    let declares_disposable_output = outputs.iter().any(|output| is_disposable(&output.text));
     let mut pack_outputs = || -> io::Result<()> {
-        let is_restricted =
+        let is_restricted_parent =
             |input: &FileEntry| input.kind == FileEntryKind::Directory && restricted_parents.contains(&input.path[..]);
-        for input in changes.invalidated_inputs.iter().filter(|input| is_output(&input.path) || is_restricted(input)) {
+        for input in
+            changes.invalidated_inputs.iter().filter(|input| is_output(&input.path) || is_restricted_parent(input))
+        {
             archive::pack_annotation(&input.clone().into_removal(), &mut write_record)?;
         }
         for relative_path in &output_paths {
-            let change = changes.get(relative_path).or_else(|| changes.get(&workspace.resolve(relative_path)));
+            let change = changes
+                .find_write(relative_path)
+                .or_else(|| changes.find_write(&workspace.resolve_parent(relative_path)));
+            // A build cache that a dependency wrote is not in the user's project, so its files count as new.
             let is_from_cache = change.is_none() && workspace.is_from_inherited_cache(relative_path);
-            let is_new = change.is_some() || is_from_cache;
-            if !is_synced
+            let is_new_or_modified = change.is_some() || is_from_cache;
+            // From a copy of the project, send only new or modified files. Skip disposable files, unless a declared
+            // output names a disposable path.
+            if !runs_in_project_copy
                 || is_from_cache
-                || change.is_some_and(|change| includes_disposable || change.role != ChangeRole::Disposable)
+                || change.is_some_and(|change| declares_disposable_output || change.role != ChangeRole::Disposable)
             {
-                let content = if is_new { ContentSource::Inline } else { ContentSource::InlineUnchanged };
+                let content = if is_new_or_modified { ContentSource::Inline } else { ContentSource::InlineUnchanged };
                 // An unchanged symlink is encoded as a removal followed by the same symlink.
-                if let Some(link) = workspace.symlink_input(relative_path).filter(|_| !is_new) {
+                if let Some(link) = workspace.symlink_input(relative_path).filter(|_| !is_new_or_modified) {
                     archive::pack_annotation(&link.clone().into_removal(), &mut write_record)?;
                 }
+                // Send each restricted parent once, before the first output in it.
                 for parent in parent_dirs(relative_path).filter(|parent| restricted_parents.remove(parent)) {
                     archive::pack_entry(
                         &workspace.path,
                         parent,
                         ContentSource::Inline,
-                        workspace.input(parent),
+                        workspace.find_input(parent),
                         &mut write_record,
                     )?;
                 }
-                let original_input =
-                    workspace.input(relative_path).filter(|_| is_new || !workspace.is_implied_dir(relative_path));
+                // An implied directory is one that the agent created only to hold an input or an output.
+                let original_input = workspace
+                    .find_input(relative_path)
+                    .filter(|_| is_new_or_modified || !workspace.is_implied_dir(relative_path));
                 archive::pack_entry(&workspace.path, relative_path, content, original_input, &mut write_record)?;
                 sent_paths.insert(change.map_or(relative_path, |change| &change.path).clone());
             }
         }
-        selected_caches.iter().try_for_each(|(cache, changes)| changes.pack(&workspace.path, cache, &mut write_record))
+        sendable_caches.iter().try_for_each(|(cache_root, cache_changes)| {
+            cache_changes.pack(&workspace.path, cache_root, &mut write_record)
+        })
     };
     pack_outputs().map_err(|error| {
         if was_stopped { SendOutputsError::Stopped } else { SendOutputsError::Failed(error.into()) }
@@ -105,10 +125,11 @@ pub(super) fn send(
     Ok(())
 }
 
-/// Returns the ancestor directories of `output_paths` that are not declared outputs and from which the task removed
-/// permissions.
+/// Returns the *restricted parents*: the ancestor directories of `output_paths` that are not declared outputs and from
+/// which the task removed permissions.
 ///
-/// Warns if the task added permissions to such a directory, because hosts are only allowed to remove them.
+/// Warns if the task added permissions to an ancestor that is not a declared output, because only the removal of
+/// permissions is applied to the user's directory.
 fn find_restricted_parents<'p>(
     attempt: &CommandAttempt,
     workspace: &TaskWorkspace,

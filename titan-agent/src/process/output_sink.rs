@@ -1,4 +1,5 @@
-//! Frames task output as records and forwards it to the manager, with backpressure.
+//! Forwards task output to the manager, with backpressure. Each *chunk* of output is prefixed with a header to form a
+//! *record*.
 //!
 //! Output is buffered in memory up to a limit, and then spills to disk up to a second limit. Once both limits are
 //! reached, tasks block when they write, but the rest of the agent keeps running. A task holds its slot until all of
@@ -14,20 +15,20 @@ use titan_platform::sync::lock;
 use titan_proto::capture::{CaptureChannel, HEADER_BYTES, MAX_RECORD_BYTES, encode_header};
 
 use super::spill::{SpillFile, SpillFileState};
-use crate::scratch::ScratchRoot;
+use crate::scratch::ScratchDirs;
 
-/// Maximum unsent or unacknowledged output in memory, across all tasks. This covers the bandwidth-delay product of any
-/// network link.
+/// Maximum unsent or unacknowledged output in memory, across all tasks. This is meant to cover the bandwidth-delay
+/// product of the link to the manager.
 const MAX_BUFFERED_BYTES: u64 = 4 << 20;
 /// How long to wait for buffer capacity before spilling to disk. If the manager is keeping up, a short wait is cheaper
 /// than disk I/O.
 const SPILL_DELAY: Duration = Duration::from_millis(5);
-/// How long the manager is considered slow after [`SPILL_DELAY`] has expired. During this period, output spills to disk
-/// immediately.
+/// How long the manager is considered slow once a wait of [`SPILL_DELAY`] has freed no capacity. During this period,
+/// output spills to disk immediately.
 const SLOW_MANAGER_PERIOD: Duration = Duration::from_millis(200);
-/// Interval at which a blocked sink checks whether it should abort.
+/// Interval at which a blocked [`OutputSink`] checks whether it should abort.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum size of a single read. A chunk of this size plus its record header fits in a pipe buffer.
+/// Maximum size of a chunk. A chunk of this size plus its record header fits in a pipe buffer.
 pub(crate) const MAX_CHUNK_BYTES: usize = MAX_RECORD_BYTES - HEADER_BYTES;
 
 /// Tracks and limits the buffered output of all tasks.
@@ -46,7 +47,7 @@ struct OutputBufferUsage {
     /// Output that the connection's thread has received and the manager has not yet acknowledged.
     unacked_bytes: u64,
     /// Number of threads that are waiting for capacity.
-    waiters: usize,
+    waiter_count: usize,
 }
 
 impl OutputBufferUsage {
@@ -57,13 +58,13 @@ impl OutputBufferUsage {
 
 impl OutputBudget {
     /// Waits up to `timeout` for usage to drop below the memory limit. Returns true if there is capacity.
-    pub(crate) fn wait_timeout(&self, timeout: Duration) -> bool {
+    pub(crate) fn wait_for_capacity(&self, timeout: Duration) -> bool {
         let is_full = |usage: &mut OutputBufferUsage| usage.is_full();
         let mut usage = lock(&self.usage);
-        usage.waiters += 1;
+        usage.waiter_count += 1;
         usage =
             self.capacity_freed.wait_timeout_while(usage, timeout, is_full).unwrap_or_else(PoisonError::into_inner).0;
-        usage.waiters -= 1;
+        usage.waiter_count -= 1;
         !usage.is_full()
     }
 
@@ -71,21 +72,21 @@ impl OutputBudget {
         lock(&self.usage).is_full()
     }
 
-    fn record_queued(&self, bytes: usize) {
-        lock(&self.usage).queued_bytes += bytes as u64;
+    fn add_queued_bytes(&self, length: usize) {
+        lock(&self.usage).queued_bytes += length as u64;
     }
 
-    /// Records that the connection's thread has received a chunk from the queue.
-    pub(crate) fn record_dequeued(&self, bytes: usize) {
-        lock(&self.usage).queued_bytes -= bytes as u64;
+    /// Updates the usage after the connection's thread has taken `length` bytes from the queue.
+    pub(crate) fn subtract_queued_bytes(&self, length: usize) {
+        lock(&self.usage).queued_bytes -= length as u64;
     }
 
-    /// Updates the amount of output that the connection's thread holds, and wakes blocked sinks if there is capacity
+    /// Updates the amount of output that the manager has not acknowledged, and wakes blocked sinks if there is capacity
     /// again.
-    pub(crate) fn set_unacked_bytes(&self, bytes: u64) {
+    pub(crate) fn set_unacked_bytes(&self, unacked_bytes: u64) {
         let mut usage = lock(&self.usage);
-        usage.unacked_bytes = bytes;
-        if usage.waiters > 0 && !usage.is_full() {
+        usage.unacked_bytes = unacked_bytes;
+        if usage.waiter_count > 0 && !usage.is_full() {
             self.capacity_freed.notify_all();
         }
     }
@@ -94,13 +95,14 @@ impl OutputBudget {
 /// Buffers the output of one attempt, and forwards it in order.
 pub(crate) struct OutputSink {
     pub(super) budget: Arc<OutputBudget>,
-    send_chunk: Box<dyn Fn(Vec<u8>) + Send>,
+    /// Queues bytes for the thread that owns the manager connection.
+    send_data: Box<dyn Fn(Vec<u8>) + Send>,
     total_bytes: u64,
     crc: crc32fast::Hasher,
     spill_file: SpillFile,
     /// The newest records, which fit neither in the memory budget nor on disk. They are forwarded after the spill
     /// file's contents.
-    unspilled_records: VecDeque<Vec<u8>>,
+    overflow_records: VecDeque<Vec<u8>>,
     /// Until this time, the manager is assumed to be slow and output spills without a delay.
     slow_until: Option<Instant>,
 }
@@ -108,18 +110,16 @@ pub(crate) struct OutputSink {
 impl OutputSink {
     pub(crate) fn new(
         budget: Arc<OutputBudget>,
-        scratch: Arc<ScratchRoot>,
-        send_chunk: Box<dyn Fn(Vec<u8>) + Send>,
+        scratch: Arc<ScratchDirs>,
+        send_data: Box<dyn Fn(Vec<u8>) + Send>,
     ) -> Self {
-        let spill_file = SpillFile::new(scratch);
-        let unspilled_records = VecDeque::new();
         Self {
             budget,
-            send_chunk,
+            send_data,
             total_bytes: 0,
             crc: crc32fast::Hasher::new(),
-            spill_file,
-            unspilled_records,
+            spill_file: SpillFile::new(scratch),
+            overflow_records: VecDeque::new(),
             slow_until: None,
         }
     }
@@ -130,22 +130,22 @@ impl OutputSink {
             return true;
         }
         if self.slow_until.is_none_or(|until| Instant::now() >= until) {
-            if self.budget.wait_timeout(timeout.min(SPILL_DELAY)) {
+            if self.budget.wait_for_capacity(timeout.min(SPILL_DELAY)) {
                 return self.flush(Duration::ZERO) && !self.budget.is_full();
             }
             self.slow_until = Some(Instant::now() + SLOW_MANAGER_PERIOD);
         }
-        if self.unspilled_records.is_empty() && self.spill_file.has_capacity(&self.budget.spilled_bytes) {
+        if self.overflow_records.is_empty() && self.spill_file.has_capacity(&self.budget.spilled_bytes) {
             return true;
         }
-        self.budget.wait_timeout(timeout);
+        self.budget.wait_for_capacity(timeout);
         self.flush(Duration::ZERO) && !self.budget.is_full()
     }
 
     /// Forwards buffered output, waiting up to `timeout` for capacity. Returns true if everything has been forwarded.
     pub(crate) fn flush(&mut self, timeout: Duration) -> bool {
         self.forward_backlog();
-        if self.is_flushed() || !self.budget.wait_timeout(timeout) {
+        if self.is_flushed() || !self.budget.wait_for_capacity(timeout) {
             return self.is_flushed();
         }
         self.forward_backlog();
@@ -153,7 +153,7 @@ impl OutputSink {
     }
 
     pub(crate) fn is_flushed(&self) -> bool {
-        self.unspilled_records.is_empty() && self.spill_file.is_empty()
+        self.overflow_records.is_empty() && self.spill_file.is_empty()
     }
 
     /// Returns true if spilled output was lost because of a disk error.
@@ -171,8 +171,8 @@ impl OutputSink {
         self.crc.update(&record);
         if self.is_flushed() && !self.budget.is_full() {
             self.forward(record);
-        } else if !self.unspilled_records.is_empty() || !self.spill_file.push(&record, &self.budget.spilled_bytes) {
-            self.unspilled_records.push_back(record);
+        } else if !self.overflow_records.is_empty() || !self.spill_file.push(&record, &self.budget.spilled_bytes) {
+            self.overflow_records.push_back(record);
         }
     }
 
@@ -216,20 +216,21 @@ impl OutputSink {
         (self.total_bytes, self.crc.clone().finalize())
     }
 
+    /// Forwards the spill file's contents and then the overflow records, until the memory budget is full.
     fn forward_backlog(&mut self) {
         while !self.budget.is_full() {
-            let next = self
+            let next_data = self
                 .spill_file
                 .pop(MAX_CHUNK_BYTES, &self.budget.spilled_bytes)
-                .or_else(|| self.unspilled_records.pop_front());
-            let Some(chunk) = next else { return };
-            self.forward(chunk);
+                .or_else(|| self.overflow_records.pop_front());
+            let Some(data) = next_data else { return };
+            self.forward(data);
         }
     }
 
-    fn forward(&self, chunk: Vec<u8>) {
-        self.budget.record_queued(chunk.len());
-        (self.send_chunk)(chunk);
+    fn forward(&self, data: Vec<u8>) {
+        self.budget.add_queued_bytes(data.len());
+        (self.send_data)(data);
     }
 }
 
@@ -246,13 +247,13 @@ mod tests {
 
     use super::*;
 
-    /// Returns a new sink, a receiver for the chunks that it forwards, and its budget.
+    /// Returns a new sink, a receiver for the data that it forwards, and its budget.
     fn create_sink(test_name: &str) -> (OutputSink, mpsc::Receiver<Vec<u8>>, Arc<OutputBudget>) {
         let budget = Arc::new(OutputBudget::default());
         let (sender, receiver) = mpsc::channel();
-        let send_chunk = move |bytes| sender.send(bytes).unwrap();
-        let scratch = Arc::new(ScratchRoot::new(&scratch_id(test_name)));
-        (OutputSink::new(Arc::clone(&budget), scratch, Box::new(send_chunk)), receiver, budget)
+        let send_data = move |bytes| sender.send(bytes).unwrap();
+        let scratch = Arc::new(ScratchDirs::new(&scratch_id(test_name)));
+        (OutputSink::new(Arc::clone(&budget), scratch, Box::new(send_data)), receiver, budget)
     }
 
     fn scratch_id(test_name: &str) -> String {
@@ -268,9 +269,9 @@ mod tests {
         let mut bytes = Vec::new();
         loop {
             let is_flushed = sink.flush(Duration::ZERO);
-            for chunk in receiver.try_iter() {
-                budget.record_dequeued(chunk.len());
-                bytes.extend(chunk);
+            for data in receiver.try_iter() {
+                budget.subtract_queued_bytes(data.len());
+                bytes.extend(data);
             }
             if is_flushed {
                 let (length, crc) = sink.length_and_crc();
@@ -292,7 +293,7 @@ mod tests {
         let chunk_indices: Vec<u8> = bytes.chunks(MAX_RECORD_BYTES).map(|record| record[HEADER_BYTES]).collect();
         assert_eq!(chunk_indices, (0..200).collect::<Vec<_>>());
         assert_eq!(budget.spilled_bytes.load(Ordering::Relaxed), 0);
-        ScratchRoot::new(&scratch_id("waits")).remove_all();
+        ScratchDirs::new(&scratch_id("waits")).remove_all();
     }
 
     #[test]
@@ -305,7 +306,8 @@ mod tests {
             chunk_index += 1;
         }
         assert!(u64::from(chunk_index) * (MAX_CHUNK_BYTES as u64) < MAX_BUFFERED_BYTES + MAX_CHUNK_BYTES as u64);
-        // Simulate a chunk that was read from the other pipe in the same poll.
+        // A caller checks for capacity once and then reads both stdout and stderr, so a second chunk can arrive while
+        // the sink is full.
         sink.write_record(CaptureChannel::Stderr, b"last");
         let started = Instant::now();
         assert!(!sink.poll_capacity(Duration::from_millis(50)));

@@ -13,22 +13,23 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Access, access};
 use titan_platform::sync::lock;
 
-/// How long a lookup stays cached. Entries expire because a program with the same name may be installed earlier in
-/// `PATH`.
+/// How long a lookup stays cached. The result expires because a program with the same name may later be installed in a
+/// directory that comes earlier in `PATH`.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Caches a job's most recent program lookup, since consecutive tasks usually run the same program.
+/// Caches a job's most recent program lookup, because consecutive tasks usually run the same program.
 #[derive(Debug, Default)]
 pub(crate) struct ProgramCache(Mutex<Option<CachedProgram>>);
 
 #[derive(Debug)]
 struct CachedProgram {
     name: OsString,
+    /// The value of `PATH` that was searched.
     search_path: OsString,
     /// The task's working directory. Set only if `search_path` has relative entries, which make the result depend on
     /// it.
     working_dir: Option<PathBuf>,
-    program: PathBuf,
+    program_path: PathBuf,
     resolved_at: Instant,
 }
 
@@ -41,8 +42,8 @@ pub(super) enum ProgramLookupError {
 }
 
 impl ProgramCache {
-    /// Returns the path of the program `name`, which is either absolute or relative to `working_dir`. Uses the cached
-    /// result if it is still valid.
+    /// Searches `search_path` for the program `name`, or uses the cached result if it is still valid. The returned path
+    /// is either absolute or relative to `working_dir`.
     pub(super) fn lookup(
         &self,
         name: &OsStr,
@@ -58,16 +59,16 @@ impl ProgramCache {
                 && cached.resolved_at.elapsed() < CACHE_TTL
         };
         if let Some(cached) =
-            cache.as_ref().filter(is_cache_hit).filter(|cached| is_executable(&working_dir.join(&cached.program)))
+            cache.as_ref().filter(is_cache_hit).filter(|cached| is_executable(&working_dir.join(&cached.program_path)))
         {
-            return Ok(cached.program.clone());
+            return Ok(cached.program_path.clone());
         }
         let program = search(name, search_path, working_dir)?;
         *cache = Some(CachedProgram {
             name: name.to_owned(),
             search_path: search_path.to_owned(),
             working_dir: search_dirs(search_path).any(Path::is_relative).then(|| working_dir.to_owned()),
-            program: program.clone(),
+            program_path: program.clone(),
             resolved_at: Instant::now(),
         });
         Ok(program)

@@ -1,4 +1,7 @@
 //! Allocates the resources that a task requests in addition to its slot: cores, GPUs, custom resources and memory.
+//!
+//! A custom resource is a named, countable resource that the user declares. Its units are identified by indices,
+//! starting at 0.
 
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -13,15 +16,16 @@ use titan_proto::message::AttemptOutcome;
 use super::environment::{TaskEnvironment, to_env_name};
 use super::oom::OomDetector;
 use crate::gpu::{GpuAllocator, GpuAssignment, GpuRequest};
-use crate::scratch::ScratchRoot;
+use crate::scratch::ScratchDirs;
 
 /// Tracks which of the host's resources are in use.
 #[derive(Debug, Default)]
 pub(crate) struct ResourceAllocator {
     /// The indices in use for each custom resource, keyed by resource name.
     allocated_indices: Mutex<SortedMap<String, SortedSet<u32>>>,
-    /// The parent of all task cgroups. Initialized by the first task that has a memory limit.
-    cgroups: OnceLock<Option<DelegatedCgroup>>,
+    /// The parent of all task cgroups, or `None` if cgroups are unavailable. Initialized by the first task that has a
+    /// memory limit.
+    parent_cgroup: OnceLock<Option<DelegatedCgroup>>,
     pub(super) oom_detector: OomDetector,
     pub(crate) gpus: Arc<GpuAllocator>,
 }
@@ -30,33 +34,39 @@ pub(crate) struct ResourceAllocator {
 #[derive(Debug)]
 pub(super) struct ResourceGrant {
     allocator: Arc<ResourceAllocator>,
-    requested_cpus: u32,
+    requested_core_count: u32,
     cores: CoreReservation,
+    /// The name and granted indices of each custom resource.
     custom_resources: Vec<(String, Vec<u32>)>,
-    gpus: Option<GpuAssignment>,
+    gpu_assignment: Option<GpuAssignment>,
 }
 
 impl ResourceAllocator {
-    /// May block until a GPU is free. The manager only counts GPUs, whereas the attempt's environment determines which
-    /// ones the attempt may use.
+    /// Acquires the cores, GPUs and custom resources that `job` requests.
+    ///
+    /// May block until a GPU is free: the manager only counts GPUs, so it can start an attempt while the particular
+    /// GPUs that the attempt's environment allows are busy.
     pub(super) fn acquire(
         self: &Arc<Self>,
         job: &CommandJob,
-        host: &str,
+        host_name: &str,
         environment: &TaskEnvironment,
-        is_stopped: impl Fn() -> bool,
+        is_stop_requested: impl Fn() -> bool,
     ) -> Result<ResourceGrant, AttemptOutcome> {
-        let gpu_count = job.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
+        // A job requests GPUs either with `--gpus` or as a custom resource. Only `--gpus` skips devices that processes
+        // outside Titan are using.
+        let gpu_resource_count =
+            job.resources.iter().find(|(name, _)| name == GPU_RESOURCE).map_or(0, |(_, count)| *count);
         let gpu_request = GpuRequest {
-            thousandths: job.gpu_thousandths.max(gpu_count.saturating_mul(THOUSANDTHS_PER_GPU)),
+            thousandths: job.gpu_thousandths.max(gpu_resource_count.saturating_mul(THOUSANDTHS_PER_GPU)),
             skip_occupied: job.gpu_thousandths > 0,
         };
         let get_env = |name: &str| environment.get(name).map(|value| value.to_string_lossy().into_owned());
-        let gpus = (gpu_request.thousandths > 0)
-            .then(|| self.gpus.assign(gpu_request, &get_env, host, is_stopped))
+        let gpu_assignment = (gpu_request.thousandths > 0)
+            .then(|| self.gpus.assign(gpu_request, &get_env, host_name, is_stop_requested))
             .transpose()?;
         let mut grant = self.acquire_non_gpu_resources(job);
-        grant.gpus = gpus;
+        grant.gpu_assignment = gpu_assignment;
         Ok(grant)
     }
 
@@ -74,10 +84,10 @@ impl ResourceAllocator {
         drop(allocated_indices);
         ResourceGrant {
             allocator: Arc::clone(self),
-            requested_cpus: job.cpus,
+            requested_core_count: job.cpus,
             cores: CoreReservation::reserve(job.cpus as usize),
             custom_resources,
-            gpus: None,
+            gpu_assignment: None,
         }
     }
 
@@ -87,24 +97,25 @@ impl ResourceAllocator {
         &self,
         attempt: AttemptId,
         max_bytes: u64,
-        scratch: &ScratchRoot,
+        scratch: &ScratchDirs,
     ) -> Option<TaskCgroup> {
-        let cgroups = (max_bytes > 0).then(|| self.cgroups.get_or_init(|| DelegatedCgroup::acquire(&scratch.id)))?;
-        cgroups.as_ref()?.create_task_cgroup(&attempt.to_string(), max_bytes).ok()
+        let parent_cgroup =
+            (max_bytes > 0).then(|| self.parent_cgroup.get_or_init(|| DelegatedCgroup::acquire(&scratch.id)))?;
+        parent_cgroup.as_ref()?.create_task_cgroup(&attempt.to_string(), max_bytes).ok()
     }
 }
 
 impl ResourceGrant {
     /// Sets the environment variables that describe the granted resources to the task.
     pub(super) fn set_env_vars(&self, environment: &mut TaskEnvironment) {
-        if self.requested_cpus > 0 && environment.get("OMP_NUM_THREADS").is_none() {
-            environment.set("OMP_NUM_THREADS", self.requested_cpus.to_string());
+        if self.requested_core_count > 0 && environment.get("OMP_NUM_THREADS").is_none() {
+            environment.set("OMP_NUM_THREADS", self.requested_core_count.to_string());
         }
         for (name, indices) in &self.custom_resources {
             let index_list = indices.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
             environment.set(format!("TITAN_RESOURCE_{}", to_env_name(name)), index_list);
         }
-        for (name, value) in self.gpus.iter().flat_map(|gpus| &gpus.env_vars) {
+        for (name, value) in self.gpu_assignment.iter().flat_map(|gpu_assignment| &gpu_assignment.env_vars) {
             environment.set(name, value);
         }
     }
@@ -127,12 +138,12 @@ impl Drop for ResourceGrant {
 }
 
 /// Formats a size, such as `3.1 GiB`.
-pub(super) fn format_bytes(bytes: u64) -> String {
+pub(super) fn format_bytes(size_bytes: u64) -> String {
     let units = [(1 << 40, "TiB"), (1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
-    let Some((unit_bytes, unit_name)) = units.into_iter().find(|(unit_bytes, _)| bytes >= *unit_bytes) else {
-        return format!("{bytes} B");
+    let Some((unit_bytes, unit_name)) = units.into_iter().find(|(unit_bytes, _)| size_bytes >= *unit_bytes) else {
+        return format!("{size_bytes} B");
     };
-    let tenths = (u128::from(bytes) * 10 + u128::from(unit_bytes) / 2) / u128::from(unit_bytes);
+    let tenths = (u128::from(size_bytes) * 10 + u128::from(unit_bytes) / 2) / u128::from(unit_bytes);
     match tenths % 10 {
         0 => format!("{} {unit_name}", tenths / 10),
         decimal_digit => format!("{}.{decimal_digit} {unit_name}", tenths / 10),

@@ -1,7 +1,8 @@
 //! Supervises one attempt from spawn to exit.
 //!
-//! The attempt's thread forwards the task's output, enforces its timeout and memory limit, and handles stop requests. A
-//! task is finished when its root process exits. Any leftover processes are then terminated.
+//! The attempt's thread forwards the task's output, enforces its timeout and memory limit, and handles stop requests,
+//! which arrive through the *stop pipe*. A task is finished when its root process exits. Any leftover processes are
+//! then terminated.
 
 use std::io::{self, PipeReader, Read};
 use std::mem::MaybeUninit;
@@ -29,12 +30,12 @@ use super::output_sink::MAX_CHUNK_BYTES;
 use super::service::ServiceReplica;
 use super::spawn::CommandStartError;
 use super::stdin_chunk::ChunkWriter;
-use super::stop::{ReplicaStopReason, is_stopped};
+use super::stop::{ReplicaStopReason, is_stop_requested};
 use super::task_dir::TaskDirectory;
 use super::tree::TaskProcessTree;
 use super::{command, resources, setup, spawn};
+use crate::attempt_events::AttemptEvent;
 use crate::core::AttemptCompletion;
-use crate::executor::AttemptEvent;
 use crate::poll::wait_readable;
 use crate::suspension::SuspendAwareStopwatch;
 
@@ -43,20 +44,21 @@ use crate::suspension::SuspendAwareStopwatch;
 /// Without cgroups, memory usage has to be polled, because an rlimit would restrict virtual address space rather than
 /// resident memory.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Polling interval while spilled output is waiting to be forwarded.
+/// Polling interval while output that spilled to disk is waiting to be forwarded.
 const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long to pause reading after one output pipe closes. A process that closes a pipe is usually exiting, and its
 /// exit ends the pause immediately.
 const PIPE_CLOSE_DELAY: Duration = Duration::from_millis(1);
 /// How long leftover processes get to exit on their own after the root process has exited.
 const LEFTOVER_GRACE_PERIOD: Duration = Duration::from_millis(50);
-/// The grace period for leftover processes that are still busy. Exiting takes longer when all cores are loaded.
+/// The grace period for leftover processes that are still running or waiting for disk I/O. Exiting takes longer when
+/// all cores are loaded.
 const BUSY_LEFTOVER_GRACE_PERIOD: Duration = Duration::from_millis(500);
 /// Polling interval while waiting for leftover processes to exit.
 const LEFTOVER_POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Time reserved for sending a task's checkpoint before the host's allocation expires.
+/// Time reserved for sending a task's checkpoint before the host's allocation (such as a Slurm job) expires.
 const CHECKPOINT_MARGIN: Duration = Duration::from_secs(60);
-/// The capture channel of each output pipe.
+/// The stream that each of the process's output pipes carries.
 const CHANNELS: [CaptureChannel; 2] = [CaptureChannel::Stdout, CaptureChannel::Stderr];
 
 /// Runs an attempt to completion.
@@ -87,10 +89,12 @@ fn run_with_stop_pipe(attempt: &mut CommandAttempt, stop_pipe: &PipeReader) -> i
         }
     };
     if let Some(mut task_dir) = task_dir {
+        // The manager stores only the outputs of a completed attempt, so treat those of any other attempt as unsent.
         if !matches!(result, Ok(AttemptCompletion::CommandFinished { outcome: AttemptOutcome::Completed(_), .. })) {
             task_dir.sent_paths.clear();
         }
-        // A service's files are temporary state. Retain them only if the service declares outputs and none were sent.
+        // Retained files stay on the host so that the user can fetch them later. A service's files are temporary state,
+        // so retain them only if the service declares outputs and none were sent.
         let should_retain_files =
             attempt.replica.is_none() || (!attempt.command.outputs.is_empty() && task_dir.sent_paths.is_empty());
         task_dir.release(attempt, was_spawned && should_retain_files);
@@ -126,7 +130,7 @@ fn start_command(
 ) -> Result<RunningCommand, CommandStartError> {
     let mut working_dir = command::resolve_working_dir(attempt)?;
     let mut environment = attempt.task_environment(setup::base_environment(attempt, stop_pipe)?)?;
-    let resources = attempt.acquire_resources(&environment, || is_stopped(stop_pipe))?;
+    let resources = attempt.acquire_resources(&environment, || is_stop_requested(stop_pipe))?;
     resources.set_env_vars(&mut environment);
     if command::uses_scratch_dir(attempt) {
         let path = task_dir.insert(TaskDirectory::prepare(attempt, stop_pipe)?).path();
@@ -139,16 +143,17 @@ fn start_command(
             std::path::absolute(working_dir.as_deref().unwrap_or(Path::new("."))).unwrap_or_default(),
         );
     }
-    let checkpoint = attempt.command.checkpoint.as_ref().zip(working_dir.as_deref());
-    let checkpoint_thread = checkpoint.map(|(checkpoint, root)| CheckpointThread::start(attempt, root, checkpoint));
+    let checkpoint_and_dir = attempt.command.checkpoint.as_ref().zip(working_dir.as_deref());
+    let checkpoint_thread =
+        checkpoint_and_dir.map(|(checkpoint, dir)| CheckpointThread::start(attempt, dir, checkpoint));
     let checkpoint_thread = checkpoint_thread.transpose().map_err(CommandStartError::ResourceShortage)?;
     let args = &attempt.command.args;
     let program = command::build_program(attempt, args, &environment, working_dir.as_deref(), false)?;
     // The task inherits this thread's CPU affinity. A pinned thread exits after the attempt, so later attempts are
     // unaffected.
     resources.pin_current_thread();
-    // Create the cgroup before spawning. The first call may move the agent to another cgroup, and a child can join the
-    // task's cgroup only if it is spawned after that move.
+    // Create the cgroup before spawning. Creating the first task cgroup may move the agent to another cgroup, and a
+    // child can join the task's cgroup only if it is spawned after that move.
     let cgroup =
         attempt.host.resources.create_memory_cgroup(attempt.id, attempt.job.spec.memory_bytes, &attempt.host.scratch);
     let try_spawn = |mut program: ProgramSpec<'_>| {
@@ -172,7 +177,7 @@ fn start_command(
     };
     let (health_checks, requested_termination) = match health_checks {
         Ok(health_checks) => (health_checks, None),
-        Err(error) => (None, Some(TerminationReason::Unhealthy { message: failure_reason(&error) })),
+        Err(outcome) => (None, Some(TerminationReason::Unhealthy { message: health_check_error_message(&outcome) })),
     };
     Ok(RunningCommand {
         process,
@@ -199,9 +204,12 @@ impl RunningCommand {
         let timeout_ms = attempt.job.spec.timeout_ms;
         let stopwatch = (timeout_ms > 0).then(SuspendAwareStopwatch::start);
         let next_deadline = |attempt: &CommandAttempt| {
-            let timeout = stopwatch.and_then(|stopwatch| stopwatch.deadline_for(Duration::from_millis(timeout_ms)));
-            let deadlines =
-                [(timeout, TerminationReason::TimedOut), (preemption_deadline(attempt), TerminationReason::Preempted)];
+            let timeout_deadline =
+                stopwatch.and_then(|stopwatch| stopwatch.deadline_for(Duration::from_millis(timeout_ms)));
+            let deadlines = [
+                (timeout_deadline, TerminationReason::TimedOut),
+                (preemption_deadline(attempt), TerminationReason::Preempted),
+            ];
             deadlines
                 .into_iter()
                 .filter_map(|(deadline, termination)| Some((deadline?, termination)))
@@ -233,18 +241,19 @@ impl RunningCommand {
             }
         }
         let wall_time = self.started.elapsed();
-        let all_exited = self.wait_for_leftovers(attempt, stop_pipe, termination.is_none());
+        let have_all_exited = self.wait_for_leftovers(attempt, stop_pipe, termination.is_none());
         // An attempt with truncated output must not count as completed, even if the process succeeded.
         let mut is_output_complete = self.drain_pipes(attempt, stop_pipe);
         // Terminate leftover processes before reaping the root, because reaping allows its PID and process group ID to
         // be reused.
-        if !all_exited {
+        if !have_all_exited {
             if termination.is_none()
-                && let Some(programs) = self.tree.format_leftover_names()
+                && let Some(program_names) = self.tree.format_leftover_names()
             {
-                attempt
-                    .reporter
-                    .report(AttemptEvent::Notice(ToManager::LeftoverProcesses { task: attempt.task, programs }), true);
+                attempt.reporter.report(
+                    AttemptEvent::Notice(ToManager::LeftoverProcesses { task: attempt.task, program_names }),
+                    true,
+                );
             }
             self.tree.terminate_leftovers(Duration::from_millis(attempt.job.spec.kill_after_ms));
         }
@@ -260,49 +269,54 @@ impl RunningCommand {
             && has_succeeded
             && let Some(task_dir) = task_dir
         {
-            match output_files::send(attempt, task_dir, || is_stopped(stop_pipe)) {
+            match output_files::send(attempt, task_dir, || is_stop_requested(stop_pipe)) {
                 Ok(()) => {}
                 Err(SendOutputsError::Failed(error)) => {
                     termination = Some(TerminationReason::IoFailed { message: error.to_string() });
                 }
-                Err(SendOutputsError::Stopped) => termination = Some(TerminationReason::Stopped),
+                Err(SendOutputsError::Stopped) => termination = Some(TerminationReason::Cancelled),
             }
         }
         is_output_complete = is_output_complete
-            && (termination == Some(TerminationReason::Stopped)
-                || attempt.sink.flush_blocking(|| is_stopped(stop_pipe)));
+            && (termination == Some(TerminationReason::Cancelled)
+                || attempt.sink.flush_blocking(|| is_stop_requested(stop_pipe)));
         if !is_output_complete {
-            termination = Some(TerminationReason::Stopped);
-        } else if attempt.sink.has_lost_data() && termination != Some(TerminationReason::Stopped) {
+            termination = Some(TerminationReason::Cancelled);
+        } else if attempt.sink.has_lost_data() && termination != Some(TerminationReason::Cancelled) {
             termination = Some(TerminationReason::OutputLost);
         }
         let has_failed = !has_succeeded || termination.is_some();
-        let checkpoint = self.checkpoint_thread.take().map(|thread| thread.finish(has_failed)).unwrap_or_default();
+        let checkpoint_summary =
+            self.checkpoint_thread.take().map(|thread| thread.finish(has_failed)).unwrap_or_default();
         determine_outcome(
             attempt,
             self.working_dir.as_deref(),
             termination.as_ref(),
-            &CommandRunSummary { wall_time, checkpoint, exit_info },
+            &CommandRunSummary { wall_time, checkpoint_summary, exit_info },
         )
     }
 
-    /// Checks whether the OOM killer killed the task, and whether the task's limit or the host's memory was exhausted.
+    /// Returns a termination reason if the out-of-memory (OOM) killer killed the task, either because the task exceeded
+    /// its own limit or because the host ran out of memory.
     fn detect_oom_kill(&self, attempt: &CommandAttempt, exit_info: Option<&ExitInfo>) -> Option<TerminationReason> {
         match self.tree.cgroup.as_ref().map(TaskCgroup::oom_scope) {
             Some(Some(OomScope::Task)) => {
                 Some(TerminationReason::MemoryLimitExceeded { used_bytes: attempt.job.spec.memory_bytes })
             }
             Some(Some(OomScope::Machine)) => Some(TerminationReason::HostOutOfMemory),
+            // The task's cgroup recorded no OOM kill.
             Some(None) => None,
-            None => (exit_info.is_some_and(was_killed) && attempt.host.resources.oom_detector.poll_recent_kill())
-                .then_some(TerminationReason::HostOutOfMemory),
+            // Without a cgroup, infer an OOM kill from the exit status and the host's OOM kill counter.
+            None => (exit_info.is_some_and(was_killed_by_sigkill)
+                && attempt.host.resources.oom_detector.poll_recent_kill())
+            .then_some(TerminationReason::HostOutOfMemory),
         }
     }
 
     /// Returns true if all processes of the task have exited. Must be called after the root process has exited.
     ///
-    /// If `allow_grace_period` is set, waits briefly for leftover processes and captures their output. Examples are
-    /// `tee` in `> >(tee log)`, or a cleanup helper.
+    /// If `allow_grace_period` is set, waits briefly for leftover processes and captures their output. Typical
+    /// leftovers are `tee` in bash's `cmd > >(tee log)`, or a cleanup helper.
     fn wait_for_leftovers(
         &mut self,
         attempt: &mut CommandAttempt,
@@ -334,7 +348,7 @@ impl RunningCommand {
         deadline: Option<Instant>,
     ) -> bool {
         let time_left = deadline.map_or(Duration::MAX, |deadline| deadline.saturating_duration_since(Instant::now()));
-        // Wait for sink capacity separately, because there is no file descriptor to poll for it.
+        // Wait for capacity in the output buffer separately, because there is no file descriptor to poll for it.
         let has_capacity = attempt.sink.poll_capacity(time_left.min(POLL_INTERVAL));
         let timeout = match has_capacity {
             false => Duration::ZERO,
@@ -350,16 +364,17 @@ impl RunningCommand {
         let output_fds =
             self.process.pipes.each_ref().map(|pipe| pipe.as_ref().filter(|_| should_read).map(AsFd::as_fd));
         let stop_fd = (!is_terminating).then(|| stop_pipe.as_fd());
-        let ready = wait_readable([Some(self.process.exit_fd.as_fd()), stop_fd, output_fds[0], output_fds[1]], timeout);
-        if ready[1] {
+        let [has_exited, has_stop_request, is_pipe_readable @ ..] =
+            wait_readable([Some(self.process.exit_fd.as_fd()), stop_fd, output_fds[0], output_fds[1]], timeout);
+        if has_stop_request {
             self.requested_termination = Some(read_stop_request(stop_pipe, attempt));
         }
         for pipe_index in [0, 1] {
-            if ready[2 + pipe_index] {
+            if is_pipe_readable[pipe_index] {
                 self.read_pipe(pipe_index, MAX_CHUNK_BYTES, attempt);
             }
         }
-        ready[0]
+        has_exited
     }
 
     /// Returns the reason to terminate the task now, if any: a stop request, an expired deadline or excess memory usage.
@@ -394,7 +409,7 @@ impl RunningCommand {
             let buffered_bytes = self.process.pipes[pipe_index].as_ref().and_then(|pipe| ioctl_fionread(pipe).ok());
             let mut remaining_bytes = buffered_bytes.unwrap_or(0) as usize;
             while remaining_bytes > 0 {
-                if !attempt.sink.wait_for_capacity(|| is_stopped(stop_pipe)) {
+                if !attempt.sink.wait_for_capacity(|| is_stop_requested(stop_pipe)) {
                     return false;
                 }
                 match self.read_pipe(pipe_index, remaining_bytes, attempt) {
@@ -406,7 +421,8 @@ impl RunningCommand {
         true
     }
 
-    /// Reads up to `max_bytes` from a pipe and forwards the data. Returns the number of bytes read.
+    /// Reads up to `max_bytes` from a pipe and forwards the data. Returns the number of bytes read, or closes the pipe
+    /// and returns 0 on EOF or an error.
     ///
     /// Never inlined, so that the large buffer occupies the stack only during this call.
     #[inline(never)]
@@ -418,7 +434,7 @@ impl RunningCommand {
         let buffer = &mut buffer[..max_bytes.min(MAX_CHUNK_BYTES)];
         let read_result = retry_on_intr(|| {
             let (chunk, _) = read(&*pipe, &mut *buffer)?;
-            if !chunk.is_empty() && !attempt.log_replica_output(chunk) {
+            if !chunk.is_empty() && !attempt.try_log_replica_output(chunk) {
                 attempt.sink.write_record(CHANNELS[pipe_index], chunk);
             }
             Ok(chunk.len())
@@ -434,13 +450,13 @@ impl RunningCommand {
     }
 }
 
-/// Reads from the stop pipe. A byte signals a [`ReplicaStopReason`], and EOF signals cancellation.
+/// Reads from the stop pipe. A byte means that a [`ReplicaStopReason`] is set, and EOF means cancellation.
 fn read_stop_request(mut stop_pipe: &PipeReader, attempt: &CommandAttempt) -> TerminationReason {
-    let has_request = stop_pipe.read(&mut [0]).is_ok_and(|length| length > 0);
-    match attempt.stop_handle.replica_stop_reason().filter(|_| has_request) {
+    let received_byte = stop_pipe.read(&mut [0]).is_ok_and(|length| length > 0);
+    match attempt.stop_handle.replica_stop_reason().filter(|_| received_byte) {
         Some(ReplicaStopReason::Retired) => TerminationReason::Retired,
         Some(ReplicaStopReason::Unhealthy(message)) => TerminationReason::Unhealthy { message },
-        None => TerminationReason::Stopped,
+        None => TerminationReason::Cancelled,
     }
 }
 
@@ -448,7 +464,7 @@ fn stop_signal(service: &ServiceConfig) -> Signal {
     titan_platform::signals::from_linux_number(service.stop_signal).unwrap_or(Signal::TERM)
 }
 
-fn failure_reason(outcome: &AttemptOutcome) -> String {
+fn health_check_error_message(outcome: &AttemptOutcome) -> String {
     match outcome {
         AttemptOutcome::Failed { reason, .. } => reason.clone(),
         _ => "cannot run the health check".to_owned(),
@@ -456,16 +472,17 @@ fn failure_reason(outcome: &AttemptOutcome) -> String {
 }
 
 /// Returns the time at which a task with a checkpoint must be stopped, so that the checkpoint is saved before the
-/// allocation expires.
+/// allocation expires. At most a third of the allocation is reserved for stopping and saving.
 fn preemption_deadline(attempt: &CommandAttempt) -> Option<Instant> {
-    let (expires_at, duration) = attempt.host.allocation.filter(|_| attempt.command.checkpoint.is_some())?;
-    expires_at
-        .checked_sub((Duration::from_millis(attempt.job.spec.kill_after_ms) + CHECKPOINT_MARGIN).min(duration / 3))
+    let (expires_at, allocation_duration) = attempt.host.allocation.filter(|_| attempt.command.checkpoint.is_some())?;
+    expires_at.checked_sub(
+        (Duration::from_millis(attempt.job.spec.kill_after_ms) + CHECKPOINT_MARGIN).min(allocation_duration / 3),
+    )
 }
 
 /// Returns true if the process was killed by SIGKILL, or exited with code 137, which is how a shell reports that its
 /// child was killed by SIGKILL.
-fn was_killed(exit_info: &ExitInfo) -> bool {
+fn was_killed_by_sigkill(exit_info: &ExitInfo) -> bool {
     let sigkill = Signal::KILL.as_raw();
     exit_info.status.signal() == Some(sigkill) || exit_info.status.code() == Some(128 + sigkill)
 }

@@ -19,7 +19,7 @@ use titan_proto::message::{AttemptOutcome, FailureCause};
 use super::attempt::CommandAttempt;
 use super::environment::{BaseEnvironment, TaskEnvironment};
 use super::spawn::CommandStartError;
-use super::stop::is_stopped;
+use super::stop::is_stop_requested;
 use super::tree::TaskProcessTree;
 use crate::files::materialize::MaterializeError;
 use crate::files::workspace::TaskWorkspace;
@@ -35,7 +35,7 @@ const STDERR_TAIL_BYTES: u64 = 8 << 10;
 /// Number of stderr lines to include in an error or warning.
 const STDERR_TAIL_LINES: usize = 3;
 
-/// Returns the base environment for the tasks of the attempt's job, running the setup script if it has not run yet.
+/// Returns the environment that the tasks of the attempt's job inherit, running the setup script if it has not run yet.
 /// Without a setup script, this is the agent's environment.
 pub(super) fn base_environment(
     attempt: &CommandAttempt,
@@ -72,13 +72,13 @@ fn wait_for_exit(
     loop {
         let stop_fd = abort_outcome.is_none().then(|| stop_pipe.as_fd());
         let timeout = kill_at.unwrap_or(started + SETUP_TIMEOUT).saturating_duration_since(Instant::now());
-        let ready = wait_readable([Some(process.exit_fd.as_fd()), stop_fd], timeout);
-        if ready[0] {
+        let [has_exited, has_stop_request] = wait_readable([Some(process.exit_fd.as_fd()), stop_fd], timeout);
+        if has_exited {
             return abort_outcome;
         }
         let now = Instant::now();
-        if abort_outcome.is_none() && (ready[1] || now >= started + SETUP_TIMEOUT) {
-            abort_outcome = Some(match ready[1] {
+        if abort_outcome.is_none() && (has_stop_request || now >= started + SETUP_TIMEOUT) {
+            abort_outcome = Some(match has_stop_request {
                 true => AttemptOutcome::Cancelled,
                 false => setup_failure(attempt, &format!(": timed out after {} s", SETUP_TIMEOUT.as_secs())),
             });
@@ -91,6 +91,7 @@ fn wait_for_exit(
     }
 }
 
+/// Builds the outcome for a failed script. `detail` is appended as is, so it must start with its own separator.
 fn setup_failure(attempt: &CommandAttempt, detail: &str) -> AttemptOutcome {
     AttemptOutcome::setup_failed(format!("setup failed on {}{detail}", attempt.host.name))
 }
@@ -100,50 +101,53 @@ fn run_script(
     setup_script: &[u8],
     stop_pipe: &PipeReader,
 ) -> Result<BaseEnvironment, CommandStartError> {
-    if is_stopped(stop_pipe) {
+    if is_stop_requested(stop_pipe) {
         return Err(AttemptOutcome::Cancelled.into());
     }
     let to_start_error = |error: io::Error| match capacity::is_resource_shortage(&error) {
         true => CommandStartError::ResourceShortage(error),
         false => AttemptOutcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.host.name)).into(),
     };
-    let scratch_dir = attempt.host.scratch.ensure_dir().map_err(to_start_error)?;
+    let scratch_dir = attempt.host.scratch.ensure_primary_dir().map_err(to_start_error)?;
     // Pass the script in a file, because it may contain secrets and command lines are visible to all users on the host.
-    let [script_path, env_path, stderr_path] = ["setup", "environment", "setup-log"]
+    let [script_path, env_dump_path, stderr_path] = ["setup", "environment", "setup-log"]
         .map(|prefix| scratch_dir.join(format!("{prefix}-{}", attempt.task.job.0)));
+    // If the user's script succeeds, the appended commands dump the resulting environment to `env_dump_path`.
     let script_contents = [setup_script, SETUP_STATUS_CHECK, b"env -0 > \"$TITAN_SETUP_FILE\""].concat();
     create_private_file(&script_path).and_then(|mut file| file.write_all(&script_contents)).map_err(to_start_error)?;
     // Redirect stderr to a file rather than a pipe, so that background processes can keep writing to it after the
     // script exits.
     let stderr = create_private_file(&stderr_path).map_err(to_start_error)?;
     let stderr_reader = stderr.try_clone().map_err(to_start_error)?;
-    let mut environment = attempt.setup_environment(&env_path)?;
-    if let Some(key) = attempt.job.spec.venv {
+    let mut environment = attempt.setup_environment(&env_dump_path)?;
+    if let Some(venv_key) = attempt.job.spec.venv {
         let missing_venv_detail =
             ": the Python environment is not installed, because the host was unavailable when the batch started";
         environment.set(
             VENV_DIR_ENV,
-            venv::find(key, &attempt.host.name).ok_or_else(|| setup_failure(attempt, missing_venv_detail))?,
+            venv::find(venv_key, &attempt.host.name).ok_or_else(|| setup_failure(attempt, missing_venv_detail))?,
         );
     }
-    if attempt.job.spec.setup_has_inputs {
+    if attempt.job.spec.copies_inputs_for_setup {
         let inputs_dir = copy_inputs(attempt)?;
-        attempt.job.spec.venv.iter().for_each(|_| environment.set(PROJECT_DIR_ENV, &inputs_dir));
+        if attempt.job.spec.venv.is_some() {
+            environment.set(PROJECT_DIR_ENV, &inputs_dir);
+        }
         environment.set(SETUP_DIR_ENV, inputs_dir);
     }
     let program = build_program(attempt, &environment, &script_path, stderr).map_err(to_start_error)?;
     let process = program.spawn().map_err(|error| to_start_error(error.into()))?;
     let tree = TaskProcessTree::new(process.pid, environment.process_markers(), None);
     let abort_outcome = wait_for_exit(attempt, &process, &tree, stop_pipe);
-    let env_dump = fs::read(&env_path).unwrap_or_default();
-    // Background processes of a successful script serve the tasks, and run until the agent exits. If the script did not
-    // complete, no tasks will run, so terminate them now.
+    let env_dump = fs::read(&env_dump_path).unwrap_or_default();
+    // A successful script may leave background processes for the tasks to use, which run until the agent exits. If the
+    // script did not complete, no tasks will run, so terminate those processes now.
     if abort_outcome.is_some() || env_dump.is_empty() {
         tree.terminate_leftovers(KILL_GRACE_PERIOD);
     }
     let status = process.wait().map_err(to_start_error)?.status;
     let script_name = script_path.to_string_lossy().into_owned();
-    [script_path, env_path, stderr_path].iter().for_each(|path| drop(fs::remove_file(path)));
+    [script_path, env_dump_path, stderr_path].iter().for_each(|path| drop(fs::remove_file(path)));
     if let Some(outcome) = abort_outcome {
         return Err(outcome.into());
     }
@@ -151,10 +155,11 @@ fn run_script(
         return Err(setup_failure(attempt, ": the script exited early; remove any 'exit' or 'return' from it").into());
     }
     let stderr_tail = read_tail(&stderr_reader);
-    let lines: Vec<&str> =
+    let last_lines_reversed: Vec<&str> =
         stderr_tail.lines().rev().filter(|line| !line.trim().is_empty()).take(STDERR_TAIL_LINES).collect();
     // Hide the script's temporary path, which differs between hosts and is meaningless to the user.
-    let stderr_summary = lines.into_iter().rev().collect::<Vec<_>>().join(" / ").replace(&*script_name, "setup");
+    let stderr_summary =
+        last_lines_reversed.into_iter().rev().collect::<Vec<_>>().join(" / ").replace(&*script_name, "setup");
     if !status.success() {
         let stderr_summary = if stderr_summary.is_empty() { "stderr was empty" } else { &stderr_summary };
         return Err(setup_failure(attempt, &format!(" ({status}): {stderr_summary}")).into());
@@ -165,20 +170,21 @@ fn run_script(
     Ok(parse_env_dump(&env_dump))
 }
 
-/// Copies the job's shared inputs for the setup script. The copy is kept until the agent exits, because the resulting
-/// environment may refer to it.
+/// Copies the input files that all tasks of the job share into a directory for the setup script. The copy is kept until
+/// the agent exits, because the resulting environment may refer to it.
 fn copy_inputs(attempt: &CommandAttempt) -> Result<PathBuf, AttemptOutcome> {
     let host = &attempt.host;
     let inputs = &attempt.inputs;
-    let parent = host.scratch.root_for_task(attempt.job.spec.project.is_some(), host.retained_store.batch_key);
+    let parent = host.scratch.ensure_dir_for_task(attempt.job.spec.project.is_some(), host.retained_store.batch_key);
     let create_result =
         parent.and_then(|parent| TaskWorkspace::create(parent.join(format!("setup-files-{}", attempt.id))));
+    // The error concerns the directory itself, so its relative path is empty.
     let mut workspace = create_result.map_err(|error| MaterializeError::io_at(b"")(error).into_outcome(&host.name))?;
-    let fill_result = inputs
+    let copy_result = inputs
         .shared_inputs
         .iter()
         .try_for_each(|shared_inputs| workspace.sync_shared_inputs(shared_inputs, &inputs.store_dirs));
-    fill_result
+    copy_result
         .inspect_err(|_| cache::force_remove(&workspace.path))
         .map_err(|error| error.into_outcome(&host.name))?;
     Ok(workspace.path)
@@ -220,7 +226,7 @@ fn read_tail(file: &File) -> String {
     String::from_utf8_lossy(if read_result.is_ok() { &tail } else { &[] }).into_owned()
 }
 
-/// Parses the output of `env -0`.
+/// Parses the output of `env -0`. Omits `_`, which the shell sets to the path of the command that it runs.
 fn parse_env_dump(env_dump: &[u8]) -> BaseEnvironment {
     let variables = env_dump.split(|byte| *byte == 0).filter_map(|variable| {
         let separator_index = variable.iter().position(|byte| *byte == b'=')?;

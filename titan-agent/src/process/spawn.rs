@@ -16,9 +16,9 @@ use super::path_search::is_executable;
 use super::shell;
 use crate::capacity;
 
-/// Maximum number of attempts to execute a file that is still open for writing (`ETXTBSY`). This can happen briefly
-/// after the file was written.
-const MAX_SPAWN_ATTEMPTS: u32 = 20;
+/// Maximum number of times to try to execute a file that is still open for writing (`ETXTBSY`). A file can be in that
+/// state briefly after it was written.
+const MAX_SPAWN_CALLS: u32 = 20;
 const SPAWN_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Exit codes with which `sh` reports that its last command was not executable (126) or not found (127).
@@ -30,7 +30,8 @@ const MAX_DIAGNOSED_COMMANDS: usize = 64;
 pub(super) enum CommandStartError {
     /// The host is temporarily out of processes, file descriptors or memory.
     ResourceShortage(io::Error),
-    /// The program is a script without a shebang line.
+    /// The program is a script without a shebang line. Contains the outcome to report if the caller does not retry with
+    /// `sh`.
     MissingShebang(AttemptOutcome),
     /// The attempt finishes with this outcome.
     Failed(AttemptOutcome),
@@ -42,11 +43,12 @@ impl From<AttemptOutcome> for CommandStartError {
     }
 }
 
+/// Spawns `program`, retrying while its file is open for writing.
 pub(super) fn spawn_with_retry(
     program: &ProgramSpec<'_>,
     attempt: &CommandAttempt,
 ) -> Result<SpawnedProcess, CommandStartError> {
-    for _ in 0..MAX_SPAWN_ATTEMPTS {
+    for _ in 0..MAX_SPAWN_CALLS {
         match program.spawn() {
             Ok(process) => return Ok(process),
             Err(SpawnError::Exec(error)) if error.kind() == io::ErrorKind::ExecutableFileBusy => {
@@ -68,12 +70,12 @@ fn program_name(attempt: &CommandAttempt) -> String {
 }
 
 fn classify_spawn_error(program: &ProgramSpec<'_>, attempt: &CommandAttempt, error: SpawnError) -> CommandStartError {
-    let host = &attempt.host.name;
-    let format_reason = |cause: &str| format!("cannot start {} on {host}: {cause}", program_name(attempt));
+    let host_name = &attempt.host.name;
+    let format_reason = |cause: &str| format!("cannot start {} on {host_name}: {cause}", program_name(attempt));
     CommandStartError::Failed(match error {
         SpawnError::Chdir(error) => {
             let working_dir = program.working_dir.as_deref().unwrap_or_default().to_string_lossy();
-            AttemptOutcome::host_unsuitable(format!("cannot change to directory {working_dir} on {host}: {error}"))
+            AttemptOutcome::host_unsuitable(format!("cannot change to directory {working_dir} on {host_name}: {error}"))
         }
         SpawnError::Setup(error) | SpawnError::Exec(error) if capacity::is_resource_shortage(&error) => {
             return CommandStartError::ResourceShortage(error);
@@ -83,7 +85,8 @@ fn classify_spawn_error(program: &ProgramSpec<'_>, attempt: &CommandAttempt, err
     })
 }
 
-/// Determines why `exec` failed, and whether the task or the host is at fault.
+/// Determines why `exec` failed, and whether the task or the host is at fault. `name` is the program's name as the user
+/// wrote it.
 fn classify_exec_error(
     program: &ProgramSpec<'_>,
     error: &io::Error,
@@ -116,8 +119,8 @@ fn classify_exec_error(
 
 /// Looks for a broken shebang line or a missing interpreter that would explain a nonzero exit code.
 ///
-/// The task's own error message is misleading in these cases. A shell reports the script as not found, and an
-/// interpreter reports a carriage return as an invalid option.
+/// The task's own error message is misleading in these cases. If the interpreter is missing, a shell reports the script
+/// as not found. If the shebang line ends in CRLF, the interpreter reports the carriage return as an invalid option.
 pub(super) fn diagnose_exit_code(attempt: &CommandAttempt, working_dir: &Path, exit_code: i32) -> Option<String> {
     let args = || attempt.command.args.iter().map(|arg| &arg.text[..]);
     let command_names: Vec<&[u8]> = match shell::extract_script(args()) {

@@ -1,4 +1,4 @@
-//! Buffers task output on disk when the memory budget is exhausted.
+//! Buffers task output on disk ("spills" it) when too much output is waiting in memory.
 //!
 //! Each attempt uses an unnamed temporary file, so nothing is left behind even if the agent is killed.
 
@@ -13,7 +13,7 @@ use rustix::fs::fstatvfs;
 use titan_platform::StorageMedium;
 use titan_platform::fs::{open_unnamed, punch_hole, storage_medium};
 
-use crate::scratch::ScratchRoot;
+use crate::scratch::ScratchDirs;
 
 /// Maximum spilled output across all tasks. This covers the output of a busy host during a brief disconnection, such as
 /// a laptop changing networks.
@@ -22,7 +22,7 @@ const MAX_SPILLED_BYTES: u64 = 1 << 30;
 const MIN_FREE_DISK_BYTES: u64 = 256 << 20;
 /// Granularity at which free disk space is checked, and at which consumed data is reclaimed.
 const BLOCK_BYTES: u64 = 1 << 20;
-/// Directory for spill files if the scratch directory is memory-backed.
+/// Directory for spill files if the agent's scratch directory is memory-backed or unusable.
 const FALLBACK_DIR: &str = "/var/tmp";
 
 /// An on-disk FIFO queue for the output of one attempt.
@@ -30,7 +30,7 @@ const FALLBACK_DIR: &str = "/var/tmp";
 /// The methods take `spilled_bytes`, a shared counter of the disk space that all spill files use.
 #[derive(Debug)]
 pub(super) struct SpillFile {
-    scratch: Arc<ScratchRoot>,
+    scratch: Arc<ScratchDirs>,
     /// Created on the first write.
     file: Option<File>,
     write_offset: u64,
@@ -50,7 +50,7 @@ pub(super) enum SpillFileState {
 }
 
 impl SpillFile {
-    pub(super) fn new(scratch: Arc<ScratchRoot>) -> Self {
+    pub(super) fn new(scratch: Arc<ScratchDirs>) -> Self {
         Self {
             scratch,
             file: None,
@@ -93,7 +93,7 @@ impl SpillFile {
         let offset = self.write_offset;
         let starts_new_block =
             offset.is_multiple_of(BLOCK_BYTES) || offset / BLOCK_BYTES != (offset + chunk.len() as u64) / BLOCK_BYTES;
-        if starts_new_block && free_bytes(file) < MIN_FREE_DISK_BYTES {
+        if starts_new_block && free_disk_bytes(file) < MIN_FREE_DISK_BYTES {
             return Err(io::ErrorKind::StorageFull.into());
         }
         file.write_all_at(chunk, offset)
@@ -122,10 +122,10 @@ impl SpillFile {
     /// stays in use until the queue is empty.
     fn reclaim_space(&mut self, spilled_bytes: &AtomicU64) {
         let Some(file) = &self.file else { return };
-        let bytes = (self.read_offset - self.reclaimed_offset) / BLOCK_BYTES * BLOCK_BYTES;
-        if punch_hole(file, self.reclaimed_offset, bytes).is_ok() {
-            self.reclaimed_offset += bytes;
-            spilled_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        let reclaimable_bytes = (self.read_offset - self.reclaimed_offset) / BLOCK_BYTES * BLOCK_BYTES;
+        if punch_hole(file, self.reclaimed_offset, reclaimable_bytes).is_ok() {
+            self.reclaimed_offset += reclaimable_bytes;
+            spilled_bytes.fetch_sub(reclaimable_bytes, Ordering::Relaxed);
         }
     }
 
@@ -140,26 +140,24 @@ impl SpillFile {
     }
 }
 
-fn free_bytes(file: &File) -> u64 {
+/// Returns the free space on the file system that holds `file`, or `u64::MAX` if it is unknown.
+fn free_disk_bytes(file: &File) -> u64 {
     fstatvfs(file).map_or(u64::MAX, |stats| stats.f_bavail.saturating_mul(stats.f_frsize))
 }
 
 /// Creates an unnamed file in the first usable directory that is backed by a disk.
-fn create_unnamed_file(scratch: &ScratchRoot) -> io::Result<File> {
-    let candidate_dirs = scratch.ensure_dir().into_iter().chain([Path::new(FALLBACK_DIR)]);
+fn create_unnamed_file(scratch: &ScratchDirs) -> io::Result<File> {
+    let candidate_dirs = scratch.ensure_primary_dir().into_iter().chain([Path::new(FALLBACK_DIR)]);
     let disk_backed_dirs = candidate_dirs.filter(|dir| storage_medium(dir) != StorageMedium::Memory);
     let mut files = disk_backed_dirs.filter_map(|dir| create_unnamed_file_in(dir, &scratch.id).ok());
     files.next().ok_or_else(|| io::ErrorKind::StorageFull.into())
 }
 
 fn create_unnamed_file_in(dir: &Path, scratch_id: &str) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    options.read(true).write(true).mode(0o600);
-    let result = open_unnamed(dir);
     // If the file system does not support unnamed files, create a named file and unlink it.
-    result.or_else(|_| {
+    open_unnamed(dir).or_else(|_| {
         let path = dir.join(format!("titan-waits-{scratch_id}-{:?}", std::thread::current().id()));
-        let file = options.create_new(true).open(&path)?;
+        let file = OpenOptions::new().read(true).write(true).mode(0o600).create_new(true).open(&path)?;
         fs::remove_file(&path)?;
         Ok(file)
     })
@@ -171,7 +169,7 @@ mod tests {
 
     #[test]
     fn reading_reclaims_disk_space() {
-        let scratch = Arc::new(ScratchRoot::new(&format!("given-back-{}", std::process::id())));
+        let scratch = Arc::new(ScratchDirs::new(&format!("given-back-{}", std::process::id())));
         let mut spill_file = SpillFile::new(Arc::clone(&scratch));
         let spilled_bytes = AtomicU64::default();
         let chunk = vec![7; BLOCK_BYTES as usize / 2];
@@ -187,7 +185,7 @@ mod tests {
         assert_eq!(spilled_bytes.load(Ordering::Relaxed), BLOCK_BYTES * remaining_blocks, "half of the data was read");
         spill_file.clear(&spilled_bytes);
         assert_eq!(spilled_bytes.load(Ordering::Relaxed), 0);
-        assert_eq!(fs::read_dir(&scratch.path).unwrap().count(), 0, "the spill file must be unnamed");
+        assert_eq!(fs::read_dir(&scratch.primary_dir).unwrap().count(), 0, "the spill file must be unnamed");
         scratch.remove_all();
     }
 }

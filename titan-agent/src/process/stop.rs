@@ -1,5 +1,5 @@
-//! Signals an attempt's thread to stop its task. The signal goes through a pipe, so that the thread can poll for it
-//! together with the task's output.
+//! Asks an attempt's thread to stop its task. The request goes through a pipe, the *stop pipe*, so that the thread can
+//! poll for it together with the task's output.
 
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::os::fd::AsFd;
@@ -26,8 +26,8 @@ pub(super) struct StopHandle(Mutex<StopHandleState>);
 #[derive(Default)]
 struct StopHandleState {
     is_cancelled: bool,
-    /// The write end of the stop pipe, while the attempt runs. Closing it signals cancellation. Writing a byte signals
-    /// that `replica_stop_reason` is set.
+    /// The write end of the stop pipe, while the attempt runs. Closing it means cancellation. Writing a byte means that
+    /// `replica_stop_reason` is set.
     pipe: Option<PipeWriter>,
     /// Only the first reason is recorded.
     replica_stop_reason: Option<ReplicaStopReason>,
@@ -75,6 +75,6 @@ impl StopHandle {
 }
 
 /// Returns true if a stop request is pending on the pipe. Does not block.
-pub(super) fn is_stopped(stop_pipe: &PipeReader) -> bool {
+pub(super) fn is_stop_requested(stop_pipe: &PipeReader) -> bool {
     wait_readable([Some(stop_pipe.as_fd())], Duration::ZERO)[0]
 }

@@ -1,5 +1,9 @@
 //! Manages an attempt's task directory: fills it with inputs, and preserves the files that the task wrote before the
 //! directory is removed or reused.
+//!
+//! A *workspace* ([`TaskWorkspace`]) is a task directory together with the state of its inputs. Workspaces are pooled,
+//! so that the inputs that a job's tasks share need not be copied for every task. The *host cache* is a directory that
+//! outlives the batch.
 
 use std::fs;
 use std::io::PipeReader;
@@ -12,8 +16,8 @@ use titan_proto::message::{AttemptOutcome, RetainedFiles, ToManager};
 
 use super::attempt::CommandAttempt;
 use super::checkpoint;
-use super::stop::is_stopped;
-use crate::executor::AttemptEvent;
+use super::stop::is_stop_requested;
+use crate::attempt_events::AttemptEvent;
 use crate::files::changes::FileChange;
 use crate::files::materialize::MaterializeError;
 use crate::files::pool::{WorkspacePermit, WorkspaceRequest, total_bytes};
@@ -28,7 +32,9 @@ pub(super) struct TaskDirectory {
     pub(super) workspace: TaskWorkspace,
     /// The agent's scratch directory on the same file system as the task directory.
     scratch_dir: PathBuf,
+    /// The pool's permission to use a workspace, or `None` if the workspace is not pooled.
     permit: Option<WorkspacePermit>,
+    /// The cached result of scanning the directory for the task's changes.
     changes: Option<WorkspaceChanges>,
     /// Paths of the outputs that were sent to the manager.
     pub(super) sent_paths: SortedSet<Vec<u8>>,
@@ -40,12 +46,14 @@ impl TaskDirectory {
         let host = &attempt.host;
         let inputs = &attempt.inputs;
         let job = &attempt.job.spec;
-        let scratch_dir = host.scratch.root_for_task(inputs.shared_inputs.is_some(), host.retained_store.batch_key);
+        let scratch_dir =
+            host.scratch.ensure_dir_for_task(inputs.shared_inputs.is_some(), host.retained_store.batch_key);
+        // Errors that concern the directory as a whole have an empty relative path.
         let scratch_dir = scratch_dir.map_err(|error| MaterializeError::io_at(b"")(error).into_outcome(&host.name))?;
         let mut request = WorkspaceRequest {
             shared_inputs: inputs.shared_inputs.as_ref(),
-            shared_bytes: inputs.shared_inputs.as_ref().map_or(0, |shared_inputs| total_bytes(shared_inputs)),
-            task_bytes: total_bytes(&inputs.task_inputs),
+            shared_input_bytes: inputs.shared_inputs.as_ref().map_or(0, |shared_inputs| total_bytes(shared_inputs)),
+            task_input_bytes: total_bytes(&inputs.task_inputs),
             project: job.project,
             parent_dir: scratch_dir,
             was_disk_full: false,
@@ -60,7 +68,7 @@ impl TaskDirectory {
                     scratch_dir.parent().unwrap_or(scratch_dir).display()
                 ));
             }
-            !is_stopped(stop_pipe)
+            !is_stop_requested(stop_pipe)
         };
         loop {
             let cached_workspace = (is_pooled && !host.workspace_pool.has_idle(&request))
@@ -109,61 +117,70 @@ impl TaskDirectory {
         (&self.workspace, changes)
     }
 
-    /// Removes the directory or returns it to the pool. If `retain_unsent` is set, any unsent files are first moved to
-    /// the host cache.
-    pub(super) fn release(mut self, attempt: &CommandAttempt, retain_unsent: bool) {
+    /// Removes the directory or returns it to the pool. If `should_retain_unsent` is set, the files that the task wrote
+    /// but that were not sent to the manager are first moved to the host cache.
+    pub(super) fn release(mut self, attempt: &CommandAttempt, should_retain_unsent: bool) {
         let host = &attempt.host;
-        let root = self.workspace.path.clone();
-        let private_parent = root.parent().unwrap_or(&root);
-        if !self.workspace.has_inputs() && fs::remove_dir(&root).is_ok() && host.scratch.recycle_parent(private_parent)
+        let task_dir_path = self.workspace.path.clone();
+        // The parent directory belongs to this task alone, and is reused for another task if it is left empty.
+        let private_parent = task_dir_path.parent().unwrap_or(&task_dir_path);
+        if !self.workspace.has_inputs()
+            && fs::remove_dir(&task_dir_path).is_ok()
+            && host.scratch.recycle_parent(private_parent)
         {
             return;
         }
         let _shutdown_guard = host.shutdown_lock.read().unwrap_or_else(PoisonError::into_inner);
         let mut changes = self.changes.take().unwrap_or_else(|| self.workspace.scan());
         let (sent_changes, unsent_changes): (Vec<FileChange>, Vec<FileChange>) =
-            std::mem::take(&mut changes.written).into_iter().partition(|change| self.sent_paths.contains(&change.path));
+            std::mem::take(&mut changes.writes).into_iter().partition(|change| self.sent_paths.contains(&change.path));
         if sent_changes.iter().any(|change| !change.is_dir) {
             // Preserve the sent outputs: they may be the only copies until the manager acknowledges the outcome.
             let files = sent_changes.iter().filter(|change| !change.is_dir).map(|change| &change.path[..]);
-            let _ = move_files(&root, &host.scratch.register_sent_dir(&self.scratch_dir, attempt.key()), files);
+            let _ =
+                move_files(&task_dir_path, &host.scratch.register_sent_dir(&self.scratch_dir, attempt.key()), files);
         }
-        if retain_unsent && let Some(retained_files) = self.retain_files(attempt, unsent_changes) {
+        if should_retain_unsent && let Some(retained_files) = self.retain_files(attempt, unsent_changes) {
             attempt.reporter.report(AttemptEvent::Notice(ToManager::FilesRetained(retained_files)), true);
         }
-        // Rename the directory, so that crash cleanup does not mistake its contents for an unfinished task's files.
+        // Rename the directory, so that the cleanup after an agent crash does not mistake its contents for an
+        // unfinished task's files.
         let is_renamed = self.workspace.rename(self.scratch_dir.join(format!("idle-{}", attempt.id))).is_ok();
         if !host.scratch.recycle_parent(private_parent) {
             cache::force_remove(private_parent);
         }
-        let _ = fs::remove_file(scratch::start_marker(&self.scratch_dir, &root));
+        // The start marker is a file with which crash cleanup distinguishes the task's changes from its inputs.
+        let _ = fs::remove_file(scratch::start_marker_path(&self.scratch_dir, &task_dir_path));
         match self.permit.take() {
             Some(permit) if is_renamed && attempt.inputs.shared_inputs.is_some() && self.workspace.reset(&changes) => {
-                permit.release(attempt.job.spec.project, self.workspace);
+                permit.release_workspace(attempt.job.spec.project, self.workspace);
             }
             _ => cache::force_remove(self.path()),
         }
     }
 
-    /// Moves `unsent_changes` to the host cache, along with any files that the task wrote to `..`.
+    /// Moves `unsent_changes` to the host cache, along with any files that the task wrote to `..`. Returns a summary of
+    /// the moved files, or `None` if there are none.
     fn retain_files(&self, attempt: &CommandAttempt, unsent_changes: Vec<FileChange>) -> Option<RetainedFiles> {
-        let key = attempt.key();
-        let retain = |root: &Path, changes| {
-            attempt.host.retained_store.retain(key, root, changes, |message| attempt.warn(message)).unwrap_or_else(
-                |error| {
+        let attempt_key = attempt.key();
+        let retain = |source_dir: &Path, changes| {
+            attempt
+                .host
+                .retained_store
+                .retain(attempt_key, source_dir, changes, |message| attempt.warn(message))
+                .unwrap_or_else(|error| {
                     attempt.warn(format!("cannot keep files that were not downloaded, so they are deleted: {error}"));
                     None
-                },
-            )
+                })
         };
         let task_dir_files = retain(self.path(), unsent_changes);
         let parent_dir_files =
-            scratch::collect_outside_files(&self.scratch_dir, self.path(), key).and_then(|directory| {
+            scratch::collect_outside_files(&self.scratch_dir, self.path(), attempt_key).and_then(|outside_dir| {
                 let retained_files = retain(
-                    &directory,
-                    changes_since(&scratch::start_marker(&self.scratch_dir, &directory), &directory),
+                    &outside_dir,
+                    changes_since(&scratch::start_marker_path(&self.scratch_dir, &outside_dir), &outside_dir),
                 );
-                cache::force_remove(&directory);
+                cache::force_remove(&outside_dir);
                 retained_files
             });
         if parent_dir_files.is_some() {
@@ -172,8 +189,8 @@ impl TaskDirectory {
             );
         }
         let merge = |left: RetainedFiles, right: RetainedFiles| RetainedFiles {
-            files: left.files + right.files,
-            bytes: left.bytes + right.bytes,
+            file_count: left.file_count + right.file_count,
+            total_bytes: left.total_bytes + right.total_bytes,
             ..left
         };
         parent_dir_files.into_iter().chain(task_dir_files).reduce(merge)
@@ -186,18 +203,20 @@ fn has_input_files(inputs: &StagedInputs) -> bool {
     inputs.shared_inputs.is_some() || inputs.task_inputs.iter().any(|input| input.kind != FileEntryKind::Directory)
 }
 
-/// Takes a copy of the job's project from the host cache, if an earlier batch left one there.
+/// Takes a copy of the user's project from the host cache, if an earlier batch left one there.
 fn take_cached_workspace(attempt: &CommandAttempt, scratch_dir: &Path) -> Option<TaskWorkspace> {
     project_cache::take(attempt.job.spec.project?, &scratch_dir.join(format!("cached-{}", attempt.id)))
 }
 
-/// Creates and populates the task directory, inside a parent directory that no other task shares.
+/// Creates and populates the task directory, inside a parent directory that no other task shares. Reuses
+/// `idle_workspace` if there is one.
 fn create_workspace(
     attempt: &CommandAttempt,
     scratch_dir: &Path,
     idle_workspace: Option<TaskWorkspace>,
 ) -> Result<TaskWorkspace, MaterializeError> {
-    let path = attempt.host.scratch.task_directory(scratch_dir, attempt.key()).map_err(MaterializeError::io_at(b""))?;
+    let path =
+        attempt.host.scratch.allocate_task_path(scratch_dir, attempt.key()).map_err(MaterializeError::io_at(b""))?;
     populate_workspace(attempt, scratch_dir, path.clone(), idle_workspace)
         .inspect_err(|_| path.parent().into_iter().for_each(cache::force_remove))
 }
@@ -215,11 +234,11 @@ fn populate_workspace(
         .checkpoint
         .iter()
         .filter_map(|config| parent_dirs(&config.path).next_back().map(<[u8]>::to_vec));
-    let directories: Vec<Vec<u8>> =
+    let required_dirs: Vec<Vec<u8>> =
         attempt.command.outputs.iter().map(OutputPattern::base_dir).chain(checkpoint_dir).collect();
     if !has_input_files(inputs) {
         let mut workspace = TaskWorkspace::create(path).map_err(to_dir_error)?;
-        return workspace.add_task_inputs(&inputs.task_inputs, &directories, &[]).map(|()| workspace);
+        return workspace.add_task_inputs(&inputs.task_inputs, &required_dirs, &[]).map(|()| workspace);
     }
     let mut workspace = match idle_workspace {
         Some(idle_workspace) => idle_workspace,
@@ -230,10 +249,10 @@ fn populate_workspace(
             .shared_inputs
             .iter()
             .try_for_each(|shared_inputs| workspace.sync_shared_inputs(shared_inputs, &inputs.store_dirs))?;
-        workspace.add_task_inputs(&inputs.task_inputs, &directories, &inputs.store_dirs)?;
+        workspace.add_task_inputs(&inputs.task_inputs, &required_dirs, &inputs.store_dirs)?;
         attempt.command.checkpoint.iter().try_for_each(|config| checkpoint::restore(&workspace.path, config))?;
         workspace
-            .start_tracking(&scratch::start_marker(scratch_dir, &path))
+            .start_tracking(&scratch::start_marker_path(scratch_dir, &path))
             .and_then(|()| workspace.rename(path.clone()))
             .map_err(&to_dir_error)
     };

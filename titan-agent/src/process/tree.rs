@@ -7,7 +7,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use titan_platform::cgroup::TaskCgroup;
 use titan_platform::tree::ProcessTree;
 
-/// Initial interval between checks for leftover processes, and the delay between SIGKILL passes.
+/// Initial interval between checks for leftover processes (those that outlive the root process), and the delay between
+/// SIGKILL passes.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The polling interval backs off to this limit, because each check scans all of the agent's descendants.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -17,7 +18,7 @@ const MAX_KILL_PASSES: u32 = 1_000;
 /// Maximum number of leftover process names to report.
 const MAX_REPORTED_NAMES: usize = 3;
 
-/// A task's processes.
+/// A task's processes: the root process that the agent spawned, and its descendants.
 #[derive(Debug)]
 pub(super) struct TaskProcessTree {
     root: Pid,
@@ -28,7 +29,8 @@ pub(super) struct TaskProcessTree {
 }
 
 impl TaskProcessTree {
-    /// Creates the tree for `root`, which must be a process group leader.
+    /// Creates the tree for `root`, which must be a process group leader. `env_markers` are the `NAME=value`
+    /// environment entries that identify the task's processes.
     pub(super) fn new(root: Pid, env_markers: Vec<Vec<u8>>, cgroup: Option<TaskCgroup>) -> Self {
         Self { root, processes: ProcessTree::new(root, env_markers), cgroup, sigterm_once: Once::new() }
     }
@@ -47,16 +49,18 @@ impl TaskProcessTree {
         let _ = kill_process(self.root, Signal::CONT);
     }
 
+    /// Sends SIGKILL to all processes of the task.
     pub(super) fn kill(&self) {
-        // Signal the processes first, because killing the cgroup would kill a container's monitor before it has cleaned
-        // up.
+        // Signal the processes first. If the task runs a container, killing the cgroup first would kill the container's
+        // monitor process before it has cleaned up.
         self.processes.signal(Signal::KILL);
         if let Some(cgroup) = &self.cgroup {
             cgroup.kill();
         }
     }
 
-    /// Returns a comma-separated list of the processes that outlived the root, or `None` if there are none.
+    /// Returns the comma-separated names of up to [`MAX_REPORTED_NAMES`] processes that outlived the root, or `None` if
+    /// there are none.
     pub(super) fn format_leftover_names(&self) -> Option<String> {
         let names: Vec<String> = match self.processes.process_names() {
             Ok(names) => names.into_iter().take(MAX_REPORTED_NAMES).collect(),

@@ -1,6 +1,7 @@
-//! The bridge: a short-lived process that exists for the duration of one connection.
+//! The bridge: a process that exists for the duration of one connection from a manager.
 //!
-//! It connects to the agent, starting one if necessary, and passes its own stdin and stdout to the agent.
+//! It connects to the agent, and passes its own stdin and stdout to the agent. If no agent is running, it first spawns
+//! a *watcher*: a detached process that starts the agent and cleans up after it.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -30,10 +31,10 @@ const READY_LINE: &str = "ready";
 
 /// Connects to the agent or starts it, passes it stdin and stdout, and waits until the agent closes the connection.
 pub(super) fn run(socket: &AgentSocket) -> io::Result<ExitCode> {
-    let (agent, watcher) = connect_or_spawn(socket)?;
-    let result = pass_streams_and_wait(socket, agent);
-    // A process without a visible parent was started from outside its container. The container's PID 1 may be a program
-    // like `sleep` that never reaps orphans, so wait for the watcher here to avoid leaving a zombie.
+    let (agent_stream, watcher) = connect_or_spawn(socket)?;
+    let result = pass_streams_and_wait(socket, agent_stream);
+    // If this process has no visible parent, it was started from outside its container. The container's PID 1 may be a
+    // program like `sleep` that never reaps orphans, so wait for the watcher here to avoid leaving a zombie.
     if let Some(mut watcher) = watcher.filter(|_| rustix::process::getppid().is_none()) {
         close_stdout();
         watcher.wait()?;
@@ -41,16 +42,18 @@ pub(super) fn run(socket: &AgentSocket) -> io::Result<ExitCode> {
     result
 }
 
-fn pass_streams_and_wait(socket: &AgentSocket, mut agent: UnixStream) -> io::Result<ExitCode> {
+fn pass_streams_and_wait(socket: &AgentSocket, mut agent_stream: UnixStream) -> io::Result<ExitCode> {
     if has_hung_up(io::stdin().as_fd())? {
-        // Another manager may already be connected to the agent. Passing dead streams would replace its connection.
+        // The manager that started this bridge has disconnected, and another one may already be connected to the agent.
+        // Passing the closed streams would replace that manager's connection.
         return Ok(ExitCode::SUCCESS);
     }
+    // Open the log now, because it is removed when the agent exits.
     let log = socket.open_log();
-    fd_passing::send_streams(&agent, io::stdin().as_fd(), io::stdout().as_fd())?;
+    fd_passing::send_streams(&agent_stream, io::stdin().as_fd(), io::stdout().as_fd())?;
     // The agent never writes to this socket, so the read blocks until the agent closes the connection.
-    let wait_result = agent.read(&mut [0]);
-    if let (Ok(_), Ok(log)) = (wait_result, log) {
+    let read_result = agent_stream.read(&mut [0]);
+    if let (Ok(_), Ok(log)) = (read_result, log) {
         print_log_tail(log);
     }
     Ok(ExitCode::SUCCESS)
@@ -67,8 +70,8 @@ fn has_hung_up(stream: BorrowedFd<'_>) -> io::Result<bool> {
 
 /// Copies the end of the agent's log to stderr. If the agent has exited, the log may explain why.
 fn print_log_tail(mut log: File) {
-    let length = log.metadata().map_or(0, |metadata| metadata.len());
-    let _ = log.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)));
+    let log_bytes = log.metadata().map_or(0, |metadata| metadata.len());
+    let _ = log.seek(SeekFrom::Start(log_bytes.saturating_sub(LOG_TAIL_BYTES)));
     let mut tail = Vec::new();
     if log.read_to_end(&mut tail).is_ok() {
         let _ = io::stderr().write_all(&tail);
@@ -104,7 +107,7 @@ fn spawn_detached(socket: &AgentSocket) -> io::Result<Option<Child>> {
     let (mut command, logout_kill_delay) = logout_resistant_command(&program)?;
     command.arg(subcommand).arg(DETACHED_ARG).args(remaining_args);
     host_environment::configure_command(&mut command, logout_kill_delay);
-    let log = socket.create_log()?;
+    let log = socket.open_log_for_append()?;
     let mut watcher = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn()?;
     let log = socket.open_log();
     let mut first_line = String::new();
@@ -115,6 +118,7 @@ fn spawn_detached(socket: &AgentSocket) -> io::Result<Option<Child>> {
         return Ok(Some(watcher));
     }
     let status = watcher.wait()?;
+    // A watcher exits successfully without starting an agent if another agent holds the socket's lock.
     if status.success() {
         return Ok(None);
     }
@@ -122,9 +126,10 @@ fn spawn_detached(socket: &AgentSocket) -> io::Result<Option<Child>> {
     Err(io::Error::other(format!("the agent exited during startup ({status})")))
 }
 
-/// Builds a command that re-executes this program as `arg0`, in a way that survives the user's last logout if possible.
+/// Builds a command that re-executes this program in a way that survives the user's last logout, if possible.
 ///
-/// Also returns how long after that logout the process will be killed, or `None` if it survives.
+/// Also returns how long after that logout the process will be killed, or `None` if it survives. `arg0` becomes the new
+/// process's `argv[0]`, unless the process has to be started through `systemd-run`.
 pub fn logout_resistant_command(arg0: &OsStr) -> io::Result<(Command, Option<Duration>)> {
     let (logout_kill_delay, needs_scope) = host_environment::logout_policy(can_create_scope);
     if !needs_scope {
@@ -135,7 +140,7 @@ pub fn logout_resistant_command(arg0: &OsStr) -> io::Result<(Command, Option<Dur
     Ok((command, logout_kill_delay))
 }
 
-/// Returns true if the user's systemd instance can create scopes.
+/// Returns true if the user's systemd instance can create scopes (units that group externally started processes).
 ///
 /// A process in a scope lives as long as that systemd instance, instead of being tied to a login session.
 fn can_create_scope() -> bool {
@@ -155,6 +160,7 @@ pub(super) fn signal_ready() {
     close_stdout();
 }
 
+/// Closes the stream behind stdout, by replacing it with `/dev/null`.
 fn close_stdout() {
     if let Ok(dev_null) = fs::File::options().write(true).open("/dev/null") {
         let _ = rustix::stdio::dup2_stdout(&dev_null);

@@ -1,6 +1,7 @@
 //! The agent's side of a connection to a manager.
 //!
-//! Each connection has a reader thread and a writer thread. Both peers start by sending a hello.
+//! Each connection has a reader thread and a writer thread. Both peers start by sending a handshake message, the
+//! *hello*.
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -36,7 +37,8 @@ pub(super) enum ManagerConnectionEvent {
 pub(super) struct ConnectionStreams {
     pub(super) input: Box<dyn Read + Send>,
     pub(super) output: Box<dyn Write + Send>,
-    /// The socket to the bridge that passed the streams, or `None` if they are the agent's own stdin and stdout.
+    /// The socket to the *bridge*, the process that passed the streams to the agent. `None` if the streams are the
+    /// agent's own stdin and stdout.
     pub(super) bridge: Option<UnixStream>,
 }
 
@@ -97,7 +99,7 @@ impl Drop for ManagerConnection {
 
 pub(super) fn spawn_thread(name: &str, body: impl FnOnce() + Send + 'static) -> Result<(), ServeError> {
     let spawned = thread::Builder::new().name(name.to_owned()).spawn(body);
-    spawned.map(drop).map_err(ServeError::Thread)
+    spawned.map(drop).map_err(ServeError::ThreadSpawn)
 }
 
 fn read_loop(mut input: impl Read, notify: impl Fn(ManagerConnectionEvent) -> bool) {
@@ -120,8 +122,8 @@ fn write_loop(mut output: impl Write, write_rx: &Receiver<Vec<u8>>, notify: impl
     while let Ok(bytes) = write_rx.recv() {
         if output.write_all(&bytes).and_then(|()| output.flush()).is_err() {
             drop(output);
-            // The manager's goodbye may still be unread, so give the reader time to drain the input. The wait is cut
-            // short if the connection is dropped.
+            // The manager's final goodbye message may still be unread, so give the reader time to drain the input.
+            // Dropping the `ManagerConnection` closes the channel, which cuts this wait short.
             let _ = write_rx.recv_timeout(DRAIN_TIMEOUT);
             notify(ManagerConnectionEvent::Closed);
             return;
@@ -136,10 +138,10 @@ fn write_loop(mut output: impl Write, write_rx: &Receiver<Vec<u8>>, notify: impl
 mod tests {
     use super::*;
 
-    /// A peer that does not read, and sends its goodbye only once the agent has stopped writing.
-    struct ClosedPeer(io::PipeWriter);
+    /// An output stream on which every write fails. When it is dropped, it writes "goodbye" to the agent's input.
+    struct BrokenOutput(io::PipeWriter);
 
-    impl Write for ClosedPeer {
+    impl Write for BrokenOutput {
         fn write(&mut self, _: &[u8]) -> io::Result<usize> {
             Err(io::ErrorKind::BrokenPipe.into())
         }
@@ -149,7 +151,7 @@ mod tests {
         }
     }
 
-    impl Drop for ClosedPeer {
+    impl Drop for BrokenOutput {
         fn drop(&mut self) {
             self.0.write_all(b"goodbye").unwrap();
         }
@@ -157,10 +159,11 @@ mod tests {
 
     #[test]
     fn input_is_drained_after_write_failure() {
-        let (input, peer) = io::pipe().unwrap();
+        let (input, input_writer) = io::pipe().unwrap();
         let (sender, events) = mpsc::channel();
         let notify = move |event| sender.send(event).is_ok();
-        let streams = ConnectionStreams { input: Box::new(input), output: Box::new(ClosedPeer(peer)), bridge: None };
+        let streams =
+            ConnectionStreams { input: Box::new(input), output: Box::new(BrokenOutput(input_writer)), bridge: None };
         let _connection = ManagerConnection::open(ManagerConnectionId(1), streams, b"hello".to_vec(), notify).unwrap();
         assert!(matches!(events.recv(), Ok(ManagerConnectionEvent::Received(bytes)) if bytes == b"goodbye"));
         assert!(matches!(events.recv(), Ok(ManagerConnectionEvent::Closed)));

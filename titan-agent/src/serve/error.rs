@@ -10,7 +10,8 @@ use titan_proto::session::SessionError;
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ServeError {
     #[error("cannot start a thread: {0}")]
-    Thread(#[source] io::Error),
+    ThreadSpawn(#[source] io::Error),
+    /// The address of the listening socket could not be determined.
     #[error(transparent)]
     Socket(io::Error),
     #[error(transparent)]
@@ -27,6 +28,7 @@ pub(super) enum ServeError {
     HandshakeTimeout,
     #[error("timed out waiting for a manager to connect")]
     ConnectTimeout,
+    /// The watcher, the parent process that cleans up after the agent, has exited.
     #[error("the agent's watchdog process exited")]
     WatcherExited,
 }

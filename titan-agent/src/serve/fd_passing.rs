@@ -1,7 +1,7 @@
-//! Passes a bridge's stdin and stdout to the agent over a Unix socket, so that the bridge does not have to copy any
-//! data.
+//! Passes stdin and stdout from a *bridge* (the process that a manager starts in order to connect) to the agent.
 //!
-//! After sending the descriptors, the bridge only waits. Either side terminates the connection by closing the socket.
+//! The descriptors are sent over a Unix socket, so that the bridge does not have to copy any data. After sending them,
+//! the bridge only waits. Either side terminates the connection by closing the socket.
 //!
 //! The message consists of one byte, with the two descriptors attached as `SCM_RIGHTS`. This format must not change,
 //! because a bridge may connect to an agent of a different build.
@@ -25,7 +25,7 @@ const MESSAGE_PAYLOAD: &[u8] = b"s";
 /// How long to wait for a connected bridge to send its descriptors.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A stream that was received from a bridge. It counts as closed once either its peer or the bridge is gone.
+/// A stream that was received from a bridge. It counts as closed once either its peer or the bridge has disconnected.
 #[derive(Debug)]
 pub(super) struct PassedStream {
     stream: OwnedFd,
@@ -62,8 +62,8 @@ pub(super) fn receive_streams(bridge: &UnixStream) -> io::Result<(PassedStream, 
 impl PassedStream {
     fn new(stream: OwnedFd, bridge: &UnixStream) -> io::Result<Self> {
         fcntl_setfd(&stream, FdFlags::CLOEXEC)?;
-        // Use non-blocking I/O so that a waiting thread can also notice that the bridge has exited. This is safe
-        // because the bridge no longer uses the stream.
+        // Use non-blocking I/O so that a waiting thread can also notice that the bridge has exited. The flag also
+        // applies to the bridge's copy of the descriptor, which is harmless because the bridge no longer uses it.
         fcntl_setfl(&stream, fcntl_getfl(&stream)? | OFlags::NONBLOCK)?;
         Ok(Self { stream, bridge: bridge.try_clone()? })
     }
@@ -114,17 +114,17 @@ mod tests {
     /// Passes a pair of streams from a bridge to an agent.
     ///
     /// Returns the peers of the two streams, the bridge's socket, and the streams that the agent received.
-    fn connect() -> ((UnixStream, UnixStream), UnixStream, (PassedStream, PassedStream)) {
-        let (bridge, agent) = UnixStream::pair().unwrap();
+    fn pass_stream_pair() -> ((UnixStream, UnixStream), UnixStream, (PassedStream, PassedStream)) {
+        let (bridge_end, agent_end) = UnixStream::pair().unwrap();
         let (input, input_peer) = UnixStream::pair().unwrap();
         let (output, output_peer) = UnixStream::pair().unwrap();
-        send_streams(&bridge, input.as_fd(), output.as_fd()).unwrap();
-        ((input_peer, output_peer), bridge, receive_streams(&agent).unwrap())
+        send_streams(&bridge_end, input.as_fd(), output.as_fd()).unwrap();
+        ((input_peer, output_peer), bridge_end, receive_streams(&agent_end).unwrap())
     }
 
     #[test]
     fn passed_streams_carry_data_in_both_directions() {
-        let ((mut input_peer, mut output_peer), _bridge, (mut input, mut output)) = connect();
+        let ((mut input_peer, mut output_peer), _bridge_end, (mut input, mut output)) = pass_stream_pair();
         input_peer.write_all(b"there").unwrap();
         output.write_all(b"back again").unwrap();
         let mut buffer = [0; 5];
@@ -139,11 +139,11 @@ mod tests {
 
     #[test]
     fn blocked_io_is_interrupted_when_bridge_closes() {
-        let (_peers, bridge, (mut input, mut output)) = connect();
+        let (_peers, bridge_end, (mut input, mut output)) = pass_stream_pair();
         thread::scope(|scope| {
             let reader = scope.spawn(move || input.read(&mut [0]));
             let writer = scope.spawn(move || output.write_all(&vec![0; 16 << 20]));
-            bridge.shutdown(Shutdown::Both).unwrap();
+            bridge_end.shutdown(Shutdown::Both).unwrap();
             assert_eq!(reader.join().unwrap().unwrap(), 0);
             assert_eq!(writer.join().unwrap().unwrap_err().kind(), io::ErrorKind::BrokenPipe);
         });
@@ -151,11 +151,11 @@ mod tests {
 
     #[test]
     fn receive_fails_without_descriptors() {
-        let (bridge, agent) = UnixStream::pair().unwrap();
-        drop(bridge);
-        assert!(receive_streams(&agent).is_err());
-        let (mut bridge, agent) = UnixStream::pair().unwrap();
-        bridge.write_all(b"hello").unwrap();
-        assert!(receive_streams(&agent).is_err());
+        let (bridge_end, agent_end) = UnixStream::pair().unwrap();
+        drop(bridge_end);
+        assert!(receive_streams(&agent_end).is_err());
+        let (mut bridge_end, agent_end) = UnixStream::pair().unwrap();
+        bridge_end.write_all(b"hello").unwrap();
+        assert!(receive_streams(&agent_end).is_err());
     }
 }

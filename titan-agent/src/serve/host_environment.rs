@@ -1,7 +1,7 @@
 //! Determines the locale for tasks, and whether the host kills the agent when the user logs out.
 //!
-//! The bridge resolves both before it starts the agent. It passes the findings to the agent in an environment variable,
-//! so that they can be reported to the user.
+//! The *bridge*, the process that starts the agent, determines both. It passes its findings to the agent in an
+//! environment variable, so that they can be reported to the user.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -19,21 +19,19 @@ pub const LOCALE_VARIABLE: &str = "TITAN_LOCALE";
 /// The variable that selects the language of messages. It is part of the locale, along with `LANG` and `LC_*`.
 const LANGUAGE: &str = "LANGUAGE";
 
-/// Sets the locale variables on the command that starts an agent, and passes it the host's [`HostEnvironment`].
+/// Sets the locale variables on the command that starts an agent, and passes a [`HostEnvironment`] to that agent.
 pub(super) fn configure_command(command: &mut Command, logout_kill_delay: Option<Duration>) {
-    let mut environment = HostEnvironment { logout_kill_delay, ..HostEnvironment::default() };
+    let mut host_environment = HostEnvironment { logout_kill_delay, ..HostEnvironment::default() };
     if let Ok(locale_lines) = std::env::var(LOCALE_VARIABLE) {
         let requested = locale_lines.lines().filter_map(|line| line.split_once('=')).collect();
         let locale = resolve_locale(requested, is_locale_available);
-        std::env::vars_os().map(|(name, _)| name).filter(|name| is_locale_variable(&name.to_string_lossy())).for_each(
-            |name| {
-                command.env_remove(name);
-            },
-        );
+        for (name, _) in std::env::vars_os().filter(|(name, _)| is_locale_variable(&name.to_string_lossy())) {
+            command.env_remove(name);
+        }
         command.envs(&locale.variables).env_remove(LOCALE_VARIABLE);
-        environment.locale_fallback = locale.fallback;
+        host_environment.locale_fallback = locale.fallback;
     }
-    command.env(HOST_ENVIRONMENT, environment.to_lines());
+    command.env(HOST_ENVIRONMENT, host_environment.to_lines());
 }
 
 /// Reads the [`HostEnvironment`] that [`configure_command`] passed to this process.
@@ -41,8 +39,10 @@ pub(super) fn from_env() -> HostEnvironment {
     HostEnvironment::from_lines(&std::env::var(HOST_ENVIRONMENT).unwrap_or_default())
 }
 
-/// Returns how long after the user's last logout an agent is killed, and whether it needs a systemd scope to live that
-/// long.
+/// Returns `(kill_delay, needs_scope)` for an agent that this process starts.
+///
+/// `kill_delay` is how long after the user's last logout the agent is killed, or `None` if it survives. `needs_scope`
+/// is true if the agent must be started in a systemd scope (`systemd-run --scope`) to live that long.
 pub(super) fn logout_policy(can_create_scope: impl FnOnce() -> bool) -> (Option<Duration>, bool) {
     // `pam_systemd` sets this variable at login. Without it, this process is not in a logind session.
     if std::env::var_os("XDG_SESSION_ID").is_none() {
@@ -53,8 +53,8 @@ pub(super) fn logout_policy(can_create_scope: impl FnOnce() -> bool) -> (Option<
         false => std::env::var("LOGNAME").or_else(|_| std::env::var("USER")).unwrap_or_default(),
     };
     let config = LogindConfig::load(Path::new("/"));
-    let has_scope = config.kills_processes_of(&user) && can_create_scope();
-    (config.logout_kill_delay(&user, logind::is_lingering(Path::new("/"), &user), has_scope), has_scope)
+    let needs_scope = config.kills_processes_of(&user) && can_create_scope();
+    (config.logout_kill_delay(&user, logind::is_lingering(Path::new("/"), &user), needs_scope), needs_scope)
 }
 
 fn is_locale_variable(name: &str) -> bool {
@@ -65,14 +65,15 @@ fn is_locale_variable(name: &str) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 struct ResolvedLocale<'a> {
     variables: SortedMap<&'a str, &'a str>,
-    /// If a requested locale is not installed: the substitute, followed by the missing locales, separated by spaces.
+    /// Set if a requested locale is not installed. Contains the name of the substitute locale, followed by the names of
+    /// the missing ones, separated by spaces.
     fallback: Option<String>,
 }
 
-/// Resolves the requested locale against those that the host has installed.
+/// Resolves the requested locale variables against the locales that the host has installed.
 ///
-/// A missing UTF-8 locale is replaced by another UTF-8 locale, preferably one that sorts by byte value. In all other
-/// cases, the substitute is `C`.
+/// If a UTF-8 locale is missing, the substitute is another UTF-8 locale, preferably `C.UTF-8`. In all other cases, the
+/// substitute is `C`. Any substitution also unsets `LANGUAGE`.
 fn resolve_locale<'a>(
     mut requested: SortedMap<&'a str, &'a str>,
     is_available: impl Fn(&SortedMap<&str, &str>) -> bool,
@@ -83,18 +84,18 @@ fn resolve_locale<'a>(
     if locale_names.is_empty() || is_available(&requested) {
         return ResolvedLocale { variables: requested, fallback: None };
     }
-    let is_installed = |name: &str| is_available(&SortedMap::from([("LANG", name)]));
-    let missing: Vec<&str> = locale_names.into_iter().filter(|name| !is_installed(name)).collect();
-    if missing.is_empty() {
+    let is_name_available = |name: &str| is_available(&SortedMap::from([("LANG", name)]));
+    let missing_names: Vec<&str> = locale_names.into_iter().filter(|name| !is_name_available(name)).collect();
+    if missing_names.is_empty() {
         return ResolvedLocale { variables: requested, fallback: None };
     }
-    let is_utf8 = missing.iter().any(|value| value.to_ascii_lowercase().replace('-', "").contains("utf8"));
+    let needs_utf8 = missing_names.iter().any(|value| value.to_ascii_lowercase().replace('-', "").contains("utf8"));
     // Before glibc 2.35, some distributions had no C.UTF-8.
-    let candidates: &[&str] = if is_utf8 { &["C.UTF-8", "en_US.UTF-8"] } else { &[] };
-    let substitute = candidates.iter().find(|name| is_installed(name)).unwrap_or(&"C");
+    let candidates: &[&str] = if needs_utf8 { &["C.UTF-8", "en_US.UTF-8"] } else { &[] };
+    let substitute = candidates.iter().find(|name| is_name_available(name)).unwrap_or(&"C");
     requested.retain(|name, _| *name != LANGUAGE);
-    requested.values_mut().filter(|value| missing.contains(value)).for_each(|value| *value = substitute);
-    ResolvedLocale { variables: requested, fallback: Some(format!("{substitute} {}", missing.join(" "))) }
+    requested.values_mut().filter(|value| missing_names.contains(value)).for_each(|value| *value = substitute);
+    ResolvedLocale { variables: requested, fallback: Some(format!("{substitute} {}", missing_names.join(" "))) }
 }
 
 /// Returns true if the locale that `variables` select is installed.
@@ -113,11 +114,11 @@ fn is_locale_available(variables: &SortedMap<&str, &str>) -> bool {
 mod tests {
     use super::*;
 
-    const GERMAN_LOCALE: [(&str, &str); 2] = [("LANG", "de_DE.UTF-8"), ("LC_TIME", "en_DK.utf8")];
+    const REQUESTED_LOCALE: [(&str, &str); 2] = [("LANG", "de_DE.UTF-8"), ("LC_TIME", "en_DK.utf8")];
 
     #[test]
     fn available_locale_is_used_unchanged() {
-        let requested = SortedMap::from(GERMAN_LOCALE);
+        let requested = SortedMap::from(REQUESTED_LOCALE);
         assert_eq!(
             resolve_locale(requested.clone(), |_| true),
             ResolvedLocale { variables: requested, fallback: None }
@@ -141,16 +142,16 @@ mod tests {
             assert!(locale.variables.values().all(|value| fallback.split(' ').next() == Some(value)));
             fallback
         };
-        assert_eq!(fallback_for(&GERMAN_LOCALE, "C.UTF-8"), "C.UTF-8 de_DE.UTF-8 en_DK.utf8");
-        assert_eq!(fallback_for(&GERMAN_LOCALE, "en_US.UTF-8"), "en_US.UTF-8 de_DE.UTF-8 en_DK.utf8");
-        assert_eq!(fallback_for(&GERMAN_LOCALE, "none"), "C de_DE.UTF-8 en_DK.utf8");
+        assert_eq!(fallback_for(&REQUESTED_LOCALE, "C.UTF-8"), "C.UTF-8 de_DE.UTF-8 en_DK.utf8");
+        assert_eq!(fallback_for(&REQUESTED_LOCALE, "en_US.UTF-8"), "en_US.UTF-8 de_DE.UTF-8 en_DK.utf8");
+        assert_eq!(fallback_for(&REQUESTED_LOCALE, "none"), "C de_DE.UTF-8 en_DK.utf8");
         assert_eq!(fallback_for(&[("LC_ALL", "de_DE@euro")], "C.UTF-8"), "C de_DE@euro");
     }
 
     #[test]
     fn only_missing_locale_categories_are_replaced() {
         let installed = ["de_DE.UTF-8", "C.UTF-8"];
-        let locale = resolve_locale(SortedMap::from(GERMAN_LOCALE), |variables| {
+        let locale = resolve_locale(SortedMap::from(REQUESTED_LOCALE), |variables| {
             variables.values().all(|value| installed.contains(value))
         });
         let variables = SortedMap::from([("LANG", "de_DE.UTF-8"), ("LC_TIME", "C.UTF-8")]);

@@ -26,11 +26,12 @@ struct InboxShared<T> {
 
 struct InboxState<T> {
     items: VecDeque<T>,
-    /// Whether the receiver must be woken without delay.
+    /// Whether the receiver must be woken without delay, because an item is not delayable or the time for batching has
+    /// passed.
     is_urgent: bool,
     /// Whether the receiver is asleep and has not been notified yet.
     receiver_needs_wakeup: bool,
-    blocked_senders: usize,
+    blocked_sender_count: usize,
     is_closed: bool,
 }
 
@@ -41,7 +42,7 @@ impl<T> Inbox<T> {
             items: VecDeque::new(),
             is_urgent: false,
             receiver_needs_wakeup: false,
-            blocked_senders: 0,
+            blocked_sender_count: 0,
             is_closed: false,
         };
         Self(Arc::new(InboxShared {
@@ -74,7 +75,7 @@ impl<T> Inbox<T> {
             state = self.0.wait_while(state, timeout - batching_window, |state| state.items.is_empty());
         }
         state.is_urgent = false;
-        if state.blocked_senders > 0 {
+        if state.blocked_sender_count > 0 {
             self.0.space_available.notify_all();
         }
         std::mem::take(&mut state.items)
@@ -109,9 +110,9 @@ impl<T> InboxSender<T> {
     pub(super) fn send_batched(&self, item: T, can_delay: bool) -> bool {
         let mut state = lock(&self.0.state);
         while state.items.len() >= self.0.capacity && !state.is_closed {
-            state.blocked_senders += 1;
+            state.blocked_sender_count += 1;
             state = self.0.space_available.wait(state).unwrap_or_else(PoisonError::into_inner);
-            state.blocked_senders -= 1;
+            state.blocked_sender_count -= 1;
         }
         if state.is_closed {
             return false;
@@ -129,6 +130,7 @@ impl<T> InboxSender<T> {
 }
 
 impl<T> InboxShared<T> {
+    /// Blocks the receiver while `condition` holds, for at most `timeout`.
     fn wait_while<'s>(
         &self,
         mut state: MutexGuard<'s, InboxState<T>>,

@@ -1,4 +1,5 @@
-//! Lets the watcher enforce the agent's lease.
+//! Lets the *watcher*, the agent's parent process, enforce the agent's lease: the time for which the agent may keep
+//! running without contact with the manager.
 //!
 //! The agent reports each renewal over a pipe, and normally exits on its own when the lease expires. If it is stopped
 //! or hung and fails to do so, the watcher kills it. The lease's clock keeps running while the machine is suspended.
@@ -16,7 +17,8 @@ use crate::poll::wait_readable;
 
 /// How long the agent has to exit on its own after its lease expires.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
-/// Maximum time between two clock checks. The timeout of `poll` does not advance while the machine is suspended.
+/// Maximum time between two clock checks. A single long `poll` would miss the expiry, because its timeout does not
+/// advance while the machine is suspended.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Size of a message: the remaining lease in milliseconds as a little-endian `u64`, or 0 if the lease never expires.
 const MESSAGE_BYTES: usize = 8;
@@ -34,7 +36,7 @@ impl LeaseReporter {
         titan_platform::descriptors::duplicate(fd).ok().map(|pipe| Self { pipe: pipe.into() })
     }
 
-    /// Reports the remaining lease duration to the watcher, or `None` if the lease never expires.
+    /// Reports the remaining lease duration to the watcher. `remaining` is `None` if the lease never expires.
     pub(super) fn report(&mut self, remaining: Option<Duration>) {
         let remaining_ms =
             remaining.map_or(0, |remaining| u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX).max(1));
@@ -48,7 +50,7 @@ impl LeaseReporter {
 pub(super) struct LeaseMonitor {
     /// `None` once the agent has closed its end.
     pipe: Option<PipeReader>,
-    /// The system uptime at which the lease and its grace period expire.
+    /// The system uptime at which the lease and its grace period expire, or `None` if the lease never expires.
     deadline: Option<Duration>,
 }
 
@@ -64,10 +66,10 @@ impl LeaseMonitor {
         Ok((monitor, writer))
     }
 
-    /// Blocks until the agent exits or has to be killed.
+    /// Blocks until the agent exits or has to be killed. Returns true if it has to be killed.
     ///
-    /// Returns true if the lease expired or the `lifeline` pipe was closed, and false if the agent exited.
-    pub(super) fn wait_for_expiry(
+    /// That is the case when the lease expires, or when the other end of the optional `lifeline` pipe is closed.
+    pub(super) fn wait_for_exit_or_expiry(
         &mut self,
         agent_exit_fd: BorrowedFd<'_>,
         lifeline: Option<BorrowedFd<'_>>,
@@ -76,11 +78,11 @@ impl LeaseMonitor {
             // Read the clock before polling the pipe. Otherwise, a renewal that arrived while this process was stopped
             // could be missed.
             let remaining = self.deadline.map_or(CHECK_INTERVAL, |deadline| deadline.saturating_sub(uptime()));
-            match wait_readable(
-                [Some(agent_exit_fd), self.pipe.as_ref().map(AsFd::as_fd), lifeline],
-                remaining.min(CHECK_INTERVAL),
-            ) {
+            let pipe_fd = self.pipe.as_ref().map(AsFd::as_fd);
+            match wait_readable([Some(agent_exit_fd), pipe_fd, lifeline], remaining.min(CHECK_INTERVAL)) {
+                // The agent has exited.
                 [true, ..] => return Ok(false),
+                // The lifeline was closed.
                 [.., true] => return Ok(true),
                 [_, true, _] => self.read_renewals()?,
                 _ if remaining.is_zero() => return Ok(true),
@@ -92,17 +94,19 @@ impl LeaseMonitor {
     fn read_renewals(&mut self) -> io::Result<()> {
         let Some(pipe) = &mut self.pipe else { return Ok(()) };
         let mut messages = [0; MESSAGE_BYTES * 64];
-        let length = pipe.read(&mut messages)?;
-        let last_message = messages[..length].chunks_exact(MESSAGE_BYTES).next_back();
+        let read_len = pipe.read(&mut messages)?;
+        let last_message = messages[..read_len].chunks_exact(MESSAGE_BYTES).next_back();
         match last_message.and_then(|message| message.try_into().ok()).map(u64::from_le_bytes) {
             Some(remaining_ms) => self.renew(Duration::from_millis(remaining_ms)),
+            // EOF: the agent has closed its end.
             None => self.pipe = None,
         }
         Ok(())
     }
 
-    fn renew(&mut self, lease: Duration) {
-        self.deadline = (!lease.is_zero()).then(|| uptime().saturating_add(lease).saturating_add(GRACE_PERIOD));
+    /// Sets the deadline to `remaining` from now, plus the grace period. Zero means that the lease never expires.
+    fn renew(&mut self, remaining: Duration) {
+        self.deadline = (!remaining.is_zero()).then(|| uptime().saturating_add(remaining).saturating_add(GRACE_PERIOD));
     }
 }
 
@@ -122,10 +126,11 @@ mod tests {
         let mut reporter = LeaseReporter { pipe: writer };
         reporter.report(Some(Duration::from_secs(600)));
         reporter.report(remaining);
+        // With an unlimited lease, only the agent's exit can end the wait.
         if remaining.is_none() {
             agent.kill().unwrap();
         }
-        let has_expired = monitor.wait_for_expiry(exit_fd.as_fd(), None).unwrap();
+        let has_expired = monitor.wait_for_exit_or_expiry(exit_fd.as_fd(), None).unwrap();
         let _ = agent.kill();
         agent.wait().unwrap();
         has_expired

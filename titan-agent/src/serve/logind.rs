@@ -19,6 +19,7 @@ pub(super) struct LogindConfig {
     kill_user_processes: bool,
     /// If non-empty, only these users' processes are killed, regardless of `kill_user_processes`.
     kill_only_users: Vec<String>,
+    /// These users' processes are never killed.
     kill_exclude_users: Vec<String>,
     /// How long the user's systemd instance keeps running after the last logout. `None` means forever.
     user_stop_delay: Option<Duration>,
@@ -26,12 +27,10 @@ pub(super) struct LogindConfig {
 
 impl Default for LogindConfig {
     fn default() -> Self {
-        let kill_only_users = Vec::new();
-        let kill_exclude_users = vec!["root".to_owned()];
         Self {
             kill_user_processes: false,
-            kill_only_users,
-            kill_exclude_users,
+            kill_only_users: Vec::new(),
+            kill_exclude_users: vec!["root".to_owned()],
             user_stop_delay: Some(Duration::from_secs(10)),
         }
     }
@@ -69,7 +68,7 @@ impl LogindConfig {
         config
     }
 
-    /// Returns true if logind kills the processes of `user` when their session ends.
+    /// Returns true if logind kills the processes of `user` when the user's login session ends.
     pub(super) fn kills_processes_of(&self, user: &str) -> bool {
         let contains_user = |users: &[String]| users.iter().any(|name| name == user);
         match contains_user(&self.kill_exclude_users) {
@@ -81,7 +80,8 @@ impl LogindConfig {
 
     /// Returns how long after the user's last logout an agent is killed, or `None` if it survives.
     ///
-    /// `has_scope` is true if the agent runs in a scope of the user's systemd instance instead of in a login session.
+    /// `is_lingering` is the result of [`is_lingering`]. `has_scope` is true if the agent runs in a scope unit of the
+    /// user's systemd instance instead of in a login session.
     pub(super) fn logout_kill_delay(&self, user: &str, is_lingering: bool, has_scope: bool) -> Option<Duration> {
         match has_scope {
             _ if !self.kills_processes_of(user) => None,
@@ -165,13 +165,13 @@ fn parse_timespan(text: &str) -> Option<Option<Duration>> {
         let (number, suffix) = rest.split_at(number_len);
         let suffix = suffix.trim_start();
         let unit_len = suffix.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(suffix.len());
-        seconds += number.parse::<f64>().ok()? * unit_seconds(&suffix[..unit_len])?;
+        seconds += number.parse::<f64>().ok()? * seconds_per_unit(&suffix[..unit_len])?;
         rest = suffix[unit_len..].trim_start();
     }
     Duration::try_from_secs_f64(seconds).ok().filter(|_| !text.is_empty()).map(Some)
 }
 
-fn unit_seconds(unit: &str) -> Option<f64> {
+fn seconds_per_unit(unit: &str) -> Option<f64> {
     Some(match unit {
         "us" | "usec" => 1e-6,
         "ms" | "msec" => 1e-3,
@@ -188,29 +188,29 @@ fn unit_seconds(unit: &str) -> Option<f64> {
 mod tests {
     use super::*;
 
-    fn parse_file(text: &str) -> LogindConfig {
+    fn parse_config(text: &str) -> LogindConfig {
         LogindConfig::parse([text])
     }
 
     #[test]
     fn comments_and_other_sections_are_ignored() {
-        let default_config = parse_file("[Login]\n#KillUserProcesses=yes\n; KillUserProcesses=yes\n");
+        let default_config = parse_config("[Login]\n#KillUserProcesses=yes\n; KillUserProcesses=yes\n");
         assert_eq!(default_config, LogindConfig::default());
         assert!(!default_config.kills_processes_of("ann"));
-        assert!(!parse_file("[Manager]\nKillUserProcesses=yes\n").kills_processes_of("ann"), "another section");
-        assert!(!parse_file("KillUserProcesses=yes\n[Login]\n").kills_processes_of("ann"), "no section");
+        assert!(!parse_config("[Manager]\nKillUserProcesses=yes\n").kills_processes_of("ann"), "another section");
+        assert!(!parse_config("KillUserProcesses=yes\n[Login]\n").kills_processes_of("ann"), "no section");
     }
 
     #[test]
     fn boolean_spellings_are_accepted_and_invalid_values_ignored() {
         for yes in ["yes", "YES", "y", "true", "T", "on", "1"] {
             assert!(
-                parse_file(&format!("[Login]\n  KillUserProcesses = {yes}  \n")).kills_processes_of("ann"),
+                parse_config(&format!("[Login]\n  KillUserProcesses = {yes}  \n")).kills_processes_of("ann"),
                 "{yes}"
             );
         }
         let override_yes_with =
-            |value: &str| parse_file(&format!("[Login]\nKillUserProcesses=yes\nKillUserProcesses={value}\n"));
+            |value: &str| parse_config(&format!("[Login]\nKillUserProcesses=yes\nKillUserProcesses={value}\n"));
         for no in ["no", "N", "false", "f", "Off", "0"] {
             assert!(!override_yes_with(no).kills_processes_of("ann"), "{no}");
         }
@@ -222,18 +222,18 @@ mod tests {
 
     #[test]
     fn user_lists_override_kill_user_processes() {
-        let kill_all = parse_file("[Login]\nKillUserProcesses=1\n");
+        let kill_all = parse_config("[Login]\nKillUserProcesses=1\n");
         assert!(kill_all.kills_processes_of("ann") && !kill_all.kills_processes_of("root"));
         let with_exclusions =
-            parse_file("[Login]\nKillUserProcesses=1\nKillExcludeUsers=\"ann\" \\\n  bob\nKillExcludeUsers=eve\n");
+            parse_config("[Login]\nKillUserProcesses=1\nKillExcludeUsers=\"ann\" \\\n  bob\nKillExcludeUsers=eve\n");
         assert!(
             !with_exclusions.kills_processes_of("ann")
                 && !with_exclusions.kills_processes_of("bob")
                 && !with_exclusions.kills_processes_of("eve")
                 && with_exclusions.kills_processes_of("root")
         );
-        assert!(parse_file("[Login]\nKillUserProcesses=1\nKillExcludeUsers=\n").kills_processes_of("root"));
-        let only_ann = parse_file("[Login]\nKillOnlyUsers=ann\n");
+        assert!(parse_config("[Login]\nKillUserProcesses=1\nKillExcludeUsers=\n").kills_processes_of("root"));
+        let only_ann = parse_config("[Login]\nKillOnlyUsers=ann\n");
         assert!(
             only_ann.kills_processes_of("ann") && !only_ann.kills_processes_of("bob"),
             "KillOnlyUsers overrides KillUserProcesses"
@@ -243,7 +243,7 @@ mod tests {
     #[test]
     fn stop_delay_is_parsed_as_systemd_timespan() {
         let stop_delay_secs = |text: &str| {
-            parse_file(&format!("[Login]\nUserStopDelaySec={text}\n")).user_stop_delay.map(|delay| delay.as_secs())
+            parse_config(&format!("[Login]\nUserStopDelaySec={text}\n")).user_stop_delay.map(|delay| delay.as_secs())
         };
         assert_eq!(["0", "90", "1min 30s", "2h", "1.5 min"].map(stop_delay_secs), [0, 90, 90, 7_200, 90].map(Some));
         assert_eq!(stop_delay_secs("infinity"), None);
@@ -256,7 +256,7 @@ mod tests {
         const NOT_LINGERING: bool = false;
         const IN_SCOPE: bool = true;
         const IN_SESSION: bool = false;
-        let config = parse_file("[Login]\nKillUserProcesses=yes\nUserStopDelaySec=30\n");
+        let config = parse_config("[Login]\nKillUserProcesses=yes\nUserStopDelaySec=30\n");
         assert_eq!(config.logout_kill_delay("ann", NOT_LINGERING, IN_SESSION), Some(Duration::ZERO));
         assert_eq!(config.logout_kill_delay("ann", NOT_LINGERING, IN_SCOPE), Some(Duration::from_secs(30)));
         assert_eq!(config.logout_kill_delay("ann", LINGERING, IN_SCOPE), None);

@@ -6,11 +6,11 @@
 //!   which it starts first if necessary.
 //! - The *agent* runs tasks. It is detached, so it survives a lost connection and accepts a new one. It exits
 //!   with the connection only under `--lease 0`, or if there is no private directory for its socket.
-//! - The *watcher* is the agent's parent. It enforces the lease even if the agent hangs, and kills the processes that a
-//!   dead agent leaves behind.
+//! - The *watcher* is the agent's parent. It kills an agent that hangs beyond its lease (the time for which it may run
+//!   without contact with the manager), and kills the processes that a dead agent leaves behind.
 //!
-//! The agent and its watcher share a lock, so acquiring that lock proves that no task of a previous agent is still
-//! running.
+//! The agent and its watcher share a file lock, which the watcher releases only after that cleanup. Acquiring the lock
+//! therefore proves that no task of a previous agent is still running.
 //!
 //! # Layout
 //! - `bridge`, `watcher`: the two supporting processes.
@@ -18,7 +18,7 @@
 //! - `host_environment`: the tasks' locale and the host's logout behavior; `logind`: parses the logind configuration.
 //! - `lease`: the pipe on which the agent reports lease renewals to the watcher.
 //! - `connection`: the I/O threads of one connection; `error`: the errors that stop the agent.
-//! - `helper`: answers requests outside a session.
+//! - `helper`: answers one-off requests that need no running agent, such as installing a Python environment.
 //! - `server`: the event loop; `inbox`: its event queue.
 
 mod bridge;
@@ -47,7 +47,8 @@ use socket::AgentSocket;
 
 /// The argument that makes the agent check whether it can run on this host, and then exit.
 ///
-/// It has the form of a rendezvous name, so that programs that embed Titan accept it.
+/// A program that embeds Titan runs the agent only if one of its arguments passes [`is_rendezvous_name`], so this
+/// argument has that form.
 pub const SELF_CHECK_ARG: &str = "000000000000000000000001";
 /// The output of a successful self-check.
 pub const SELF_CHECK_PASSED: &str = "titan-agent-ok";
@@ -55,7 +56,8 @@ pub const SELF_CHECK_PASSED: &str = "titan-agent-ok";
 /// Number of hexadecimal digits in a rendezvous name.
 const RENDEZVOUS_NAME_LEN: usize = 24;
 
-/// Returns true if `argument` has the form of a rendezvous name, which identifies an agent's socket on its host.
+/// Returns true if `argument` has the form of a *rendezvous name*: the name that identifies an agent's socket on its
+/// host.
 pub fn is_rendezvous_name(argument: &str) -> bool {
     argument.len() == RENDEZVOUS_NAME_LEN && argument.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
@@ -70,13 +72,16 @@ pub fn main() -> ExitCode {
     let _ = rustix::process::setsid();
     let args: Vec<String> = std::env::args().skip(2).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).filter(|arg| *arg != watcher::WATCHED_ARG).collect();
+    // Only the watcher sets `SCRATCH_ID`, so the variable is present exactly if this process is the agent.
     let result = match (std::env::var(env_vars::SCRATCH_ID), &args[..]) {
         (_, [titan_proto::helper::HELPER_MODE_ARG]) => helper::serve().map(|()| ExitCode::SUCCESS),
         (_, [SELF_CHECK_ARG]) => self_check(),
-        (Ok(scratch_id), [DETACHED_ARG, name]) => run_agent(&scratch_id, AgentSocket::locate(name)),
+        (Ok(scratch_id), [DETACHED_ARG, rendezvous_name]) => {
+            run_agent(&scratch_id, AgentSocket::locate(rendezvous_name))
+        }
         (Ok(scratch_id), _) => run_agent(&scratch_id, None),
-        (Err(_), [DETACHED_ARG, name]) => watcher::watch(AgentSocket::locate(name).as_ref()),
-        (Err(_), [name]) => match AgentSocket::locate(name) {
+        (Err(_), [DETACHED_ARG, rendezvous_name]) => watcher::watch(AgentSocket::locate(rendezvous_name).as_ref()),
+        (Err(_), [rendezvous_name]) => match AgentSocket::locate(rendezvous_name) {
             Some(socket) => bridge::run(&socket),
             // Without a socket, fall back to serving this process's own streams.
             None => {
@@ -92,7 +97,10 @@ pub fn main() -> ExitCode {
     })
 }
 
-/// Checks that this process can re-execute itself, which is impossible under a compatibility loader such as gcompat.
+/// Checks that this process can re-execute itself.
+///
+/// That is impossible under a compatibility loader such as gcompat, where the running executable is the loader instead
+/// of `argv[0]`.
 fn self_check() -> io::Result<ExitCode> {
     let arg0_path = std::fs::canonicalize(std::env::args_os().next().unwrap_or_default())?;
     if arg0_path != titan_platform::executable::path()? {

@@ -1,10 +1,13 @@
-//! The agent's event loop, which feeds events to the state machine and applies its effects.
+//! The agent's event loop, which feeds events to the [`Agent`] state machine and applies its effects.
 //!
-//! The loop runs on one thread and never performs blocking work. Each connection has a reader and a writer thread, and
-//! attempts run on the executors' threads.
+//! The loop runs on one thread and never performs blocking work. Each connection has a reader and a writer thread,
+//! attempts run on the executors' threads, and the *fetcher* thread downloads their input files.
+//!
+//! Two other processes support the agent. A *bridge* passes it the streams of each new connection, and the *watcher*,
+//! its parent, enforces its lease and cleans up after it.
 //!
 //! # Layout
-//! - `transport`: reads and writes frames; `handshake`: the hello exchange and manager takeovers.
+//! - `transport`: reads and writes frames; `handshake`: opens sessions, including takeovers by a new manager.
 //! - `effects`: applies the state machine's effects; `housekeeping`: periodic checks and lease propagation.
 //! - `executors`: runs attempts; `start_queue`: holds attempts that are about to start.
 //! - `service_log`: rate-limits the logs of services.
@@ -44,11 +47,11 @@ use super::inbox::{Inbox, InboxSender};
 use super::lease::LeaseReporter;
 use super::{fd_passing, socket};
 use crate::admission::ManagerSession;
+use crate::attempt_events::{AttemptEvent, AttemptListener};
 use crate::core::{Agent, AgentEvent, AgentExitReason, MAX_TICK_INTERVAL};
-use crate::executor::{AttemptEvent, AttemptListener};
 use crate::files::{FetchCommand, FetchEvent, StagedInputs};
 use crate::process::OutputBudget;
-use crate::scratch::ScratchRoot;
+use crate::scratch::ScratchDirs;
 
 /// Maximum number of queued events. When the inbox is full, the reader and executor threads block.
 const INBOX_CAPACITY: usize = 1024;
@@ -60,17 +63,20 @@ const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An event that another thread sends to the event loop.
 enum ServerEvent {
+    /// A bridge has passed the streams of a new connection.
     Accepted(ConnectionStreams),
     Connection(ManagerConnectionId, ManagerConnectionEvent),
     Attempt(AttemptId, AttemptEvent),
     Fetcher(FetchEvent),
+    /// The GPU monitor has reported the state of the host's GPUs.
     Gpus(GpuStatus),
 }
 
 /// Serves a single session over stdin and stdout, until the session or the streams are closed.
 pub(super) fn serve_stdio(scratch_id: &str) -> Result<AgentExitReason, ServeError> {
     let inbox = Inbox::new(INBOX_CAPACITY);
-    let mut server = AgentServer::new(scratch_id, inbox.sender(), false);
+    let accepts_reconnects = false;
+    let mut server = AgentServer::new(scratch_id, inbox.sender(), accepts_reconnects);
     server.open_connection(ConnectionStreams {
         input: Box::new(io::stdin()),
         output: Box::new(io::stdout()),
@@ -100,12 +106,14 @@ pub(super) fn serve_socket(listener: UnixListener, scratch_id: &str) -> Result<A
             }
         }
     })?;
-    AgentServer::new(scratch_id, inbox.sender(), true).run(&inbox, address.as_pathname())
+    let accepts_reconnects = true;
+    AgentServer::new(scratch_id, inbox.sender(), accepts_reconnects).run(&inbox, address.as_pathname())
 }
 
 /// The state of the event loop.
 struct AgentServer {
     agent: Agent,
+    /// The reliable message channel to the manager, which outlives individual connections.
     session: Session,
     /// The ID and epoch of `session`, once a manager has completed the handshake.
     manager_session: Option<ManagerSession>,
@@ -114,21 +122,25 @@ struct AgentServer {
     /// Whether a manager can reconnect after the connection is closed.
     accepts_reconnects: bool,
     first_connection_deadline: Instant,
-    /// The system uptime at which the agent's clock started. Uptime includes system sleep, during which the lease keeps
-    /// running.
+    /// The system uptime that corresponds to a [`Timestamp`] of zero. Uptime is used because it includes system sleep,
+    /// during which the lease keeps running.
     start_uptime: Duration,
     lease_reporter: Option<LeaseReporter>,
     /// The renewal time and duration of the lease that was last reported to the watcher.
     reported_lease: (Timestamp, Duration),
+    /// `None` until a manager has configured the agent.
     executors: Option<Executors>,
+    /// Sends commands to the fetcher thread. `None` until the current manager has configured the agent.
     fetcher: Option<Sender<FetchCommand>>,
-    /// The fetched inputs of attempts that have not been dispatched yet.
+    /// The fetched input files of attempts that have not been passed to `start_queue` yet.
     staged_inputs: SortedMap<AttemptId, StagedInputs>,
     /// Limits the amount of command output that the manager has not acknowledged.
     output_budget: Arc<OutputBudget>,
-    scratch: Arc<ScratchRoot>,
-    /// The agent exits if its watcher dies, because no process would be left to clean up after a crash.
+    scratch: Arc<ScratchDirs>,
+    /// The parent's PID at startup. The agent exits if its watcher dies, because no process would be left to clean up
+    /// after a crash.
     watcher_pid: Option<Pid>,
+    /// Whether the host's load average and free memory are periodically sent to the manager.
     reports_load: bool,
     load_reported_at: Timestamp,
     /// The last GPU status that was sent. It is resent after a takeover.
@@ -137,13 +149,14 @@ struct AgentServer {
     event_sender: InboxSender<ServerEvent>,
     /// Total number of bytes that each attempt has written to its output stream.
     streamed_bytes: SortedMap<AttemptId, u64>,
-    /// Buffered output of the attempts that the current manager has not adopted yet. It starts with the bytes that the
-    /// previous manager did not acknowledge.
+    /// Buffered output of a previous manager's attempts that the current manager has not adopted (taken over) yet. Each
+    /// buffer starts with the bytes that the previous manager did not acknowledge.
     unadopted_output: SortedMap<AttemptId, Vec<u8>>,
     start_queue: StartQueue,
     service_log_limiter: ServiceLogLimiter,
     /// Non-urgent messages are batched until this time.
     delay_writes_until: Timestamp,
+    /// Once set, the event loop exits.
     exit_reason: Option<AgentExitReason>,
 }
 
@@ -164,7 +177,7 @@ impl AgentServer {
             fetcher: None,
             staged_inputs: SortedMap::new(),
             output_budget: Arc::default(),
-            scratch: Arc::new(ScratchRoot::new(scratch_id)),
+            scratch: Arc::new(ScratchDirs::new(scratch_id)),
             watcher_pid: rustix::process::getppid(),
             reports_load: false,
             load_reported_at: Timestamp::default(),
@@ -186,41 +199,42 @@ impl AgentServer {
         // would never answer.
         let _ = socket_path.map(std::fs::remove_file);
         // Drop the executors so that attempts that are waiting for a slot never start.
-        let host = self.executors.take().map(|executors| executors.host);
+        let host_context = self.executors.take().map(|executors| executors.host_context);
         // If this fails, the watcher tries again and reports the error.
         let _ = tree::kill_descendants();
         // The inbox is no longer drained, so close it to unblock its senders.
         inbox.close();
-        let shutdown_guard = host.as_ref().map(|host| host.shut_down());
+        let shutdown_guard = host_context.as_ref().map(|host_context| host_context.shut_down());
         if matches!(result, Ok(AgentExitReason::Goodbye)) {
             self.scratch.discard_sent_dirs();
         }
         self.scratch.remove_all();
+        // Never release the guard, so that the attempts' threads cannot move any more files before the process exits.
         std::mem::forget(shutdown_guard);
         result
     }
 
     fn event_loop(&mut self, inbox: &Inbox<ServerEvent>) -> Result<AgentExitReason, ServeError> {
-        let mut next_tick = self.now();
+        let mut next_tick_at = self.now();
         loop {
             if let Some(reason) = self.exit_reason.take() {
                 return Ok(reason);
             }
             self.start_ready_attempts()?;
-            let wake_at = self.transmit().map_or(next_tick, |transmit_at| transmit_at.min(next_tick));
+            let wake_at = self.transmit().map_or(next_tick_at, |transmit_at| transmit_at.min(next_tick_at));
             // Handle a batch of events before transmitting, so that their replies share one write.
             let batching_delay = self.executors.as_ref().map_or(Duration::ZERO, Executors::batching_delay);
             for event in inbox.recv_batch(wake_at.since(self.now()), batching_delay) {
                 self.on_event(event)?;
             }
-            if self.now() >= next_tick {
+            if self.now() >= next_tick_at {
                 self.start_queue.tick(self.connection.is_some());
                 self.drive_agent(AgentEvent::Tick)?;
-                // After starved attempts have failed, tick again at once, so that those queued behind them do not have
-                // to wait.
+                // If attempts have just failed for lack of system resources, tick again at once, so that the attempts
+                // queued behind them do not have to wait.
                 let tick_delay = if self.fail_starved_attempts()? { Duration::ZERO } else { MAX_TICK_INTERVAL / 4 };
                 self.run_housekeeping()?;
-                next_tick = self.now() + tick_delay;
+                next_tick_at = self.now() + tick_delay;
             }
         }
     }
@@ -246,8 +260,8 @@ impl AgentServer {
                 self.gpu_status = Some(status);
                 Ok(())
             }
-            ServerEvent::Fetcher(FetchEvent::RequestChunk { stream, blob, offset, bytes }) => {
-                self.send(&ToManager::RequestBlobChunk { stream, blob, offset, bytes });
+            ServerEvent::Fetcher(FetchEvent::RequestChunk { stream_id, blob, offset, length_bytes }) => {
+                self.send(&ToManager::RequestBlobChunk { stream: stream_id, blob, offset, length_bytes });
                 Ok(())
             }
             ServerEvent::Fetcher(FetchEvent::Staged { attempt, result }) => {
@@ -267,21 +281,21 @@ impl AgentServer {
         match event {
             AttemptEvent::Started => return self.drive_agent(AgentEvent::AttemptStarted { attempt }),
             AttemptEvent::Output(bytes) => {
-                self.output_budget.record_dequeued(bytes.len());
+                self.output_budget.subtract_queued_bytes(bytes.len());
                 *self.streamed_bytes.entry(attempt).or_default() += bytes.len() as u64;
                 match self.unadopted_output.get_mut(&attempt) {
-                    Some(retained_output) => retained_output.extend(bytes),
+                    Some(buffered_output) => buffered_output.extend(bytes),
                     None => self.session.send_chunk(attempt.stream_id(), bytes.into()),
                 }
             }
             AttemptEvent::Notice(message) => return self.drive_agent(AgentEvent::Notice { attempt, message }),
             AttemptEvent::CheckpointData(bytes) => {
-                self.output_budget.record_dequeued(bytes.len());
+                self.output_budget.subtract_queued_bytes(bytes.len());
                 self.session.send_chunk(attempt.checkpoint_stream_id(), bytes.into());
             }
-            AttemptEvent::CheckpointEnd(task, checksum) => {
-                let trailer = encode(&ToManager::Checkpoint { attempt, task, checksum });
-                self.session.send_bulk(attempt.checkpoint_stream_id(), bytes::Bytes::new(), trailer);
+            AttemptEvent::CheckpointEnd(task, length_and_crc) => {
+                let trailer = encode(&ToManager::Checkpoint { attempt, task, length_and_crc });
+                self.session.send_final_chunk(attempt.checkpoint_stream_id(), bytes::Bytes::new(), trailer);
             }
             AttemptEvent::ReplicaReady(endpoint) => {
                 return self.drive_agent(AgentEvent::ReplicaReady { attempt, endpoint });
@@ -306,10 +320,10 @@ impl AgentServer {
         self.session.send(encode(message));
     }
 
-    fn send_to_fetcher(&self, request: FetchCommand) {
+    fn send_to_fetcher(&self, command: FetchCommand) {
         if let Some(fetcher) = &self.fetcher {
             // Sending fails only if the fetcher thread has panicked, in which case the process is about to exit.
-            let _ = fetcher.send(request);
+            let _ = fetcher.send(command);
         }
     }
 

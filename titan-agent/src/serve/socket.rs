@@ -1,4 +1,7 @@
-//! The Unix socket on which a detached agent accepts connections, along with its lock file and log.
+//! The Unix socket on which a detached agent accepts connections, along with the agent's log and liveness lock.
+//!
+//! The *liveness lock* is a file lock that the agent and its *watcher* (the parent process that cleans up after it)
+//! hold until both have exited.
 //!
 //! The files are in a private directory that is local to the machine and survives logout. Their name is derived from
 //! the batch and the host. Any process of the same user that knows the name may connect.
@@ -45,18 +48,18 @@ impl AgentSocket {
         let parents = PARENT_DIRS.map(Path::new).into_iter().filter(|parent| private_dir::is_safe_parent(parent));
         let dirs: Vec<PathBuf> = parents.map(|parent| parent.join(format!("titan-meet-{uid}"))).collect();
         let socket_in = |dir: &PathBuf| Self { dir: dir.clone(), name: name.to_owned() };
-        // Prefer a directory that a running agent already uses. That agent may have started while another user owned
-        // the first candidate directory.
+        // Prefer the directory that already contains this agent's liveness lock. It may not be the first candidate, if
+        // another user owned that one when the agent started.
         let mut candidates = dirs.iter().filter(|dir| private_dir::is_private(dir)).map(socket_in);
-        let existing = candidates.find(|socket| socket.path("alive").symlink_metadata().is_ok());
-        existing.or_else(|| dirs.iter().find(|dir| private_dir::ensure(dir).is_ok()).map(socket_in))
+        let existing_socket = candidates.find(|socket| socket.path("alive").symlink_metadata().is_ok());
+        existing_socket.or_else(|| dirs.iter().find(|dir| private_dir::ensure(dir).is_ok()).map(socket_in))
     }
 
-    /// Tries to acquire the liveness lock, which an agent and its watcher hold until both have exited.
+    /// Tries to acquire the liveness lock.
     ///
     /// Returns `None` if an agent of this name, or one of its tasks, may still be running.
     pub fn try_lock_liveness(&self) -> io::Result<Option<File>> {
-        let file = private_dir::create_file(&self.dir, &self.path("alive"), OpenOptions::new().write(true))?;
+        let file = private_dir::open_or_create_file(&self.dir, &self.path("alive"), OpenOptions::new().write(true))?;
         match file.try_lock() {
             Ok(()) => {}
             Err(fs::TryLockError::WouldBlock) => return Ok(None),
@@ -88,10 +91,10 @@ impl AgentSocket {
         }
     }
 
-    /// Opens the agent's log for appending. The log captures stderr, which has no other reader while the agent is
-    /// detached.
-    pub fn create_log(&self) -> io::Result<File> {
-        private_dir::create_file(&self.dir, &self.path("log"), OpenOptions::new().append(true))
+    /// Opens the agent's log for appending, and creates it if necessary. The log captures stderr, which has no other
+    /// reader while the agent is detached.
+    pub fn open_log_for_append(&self) -> io::Result<File> {
+        private_dir::open_or_create_file(&self.dir, &self.path("log"), OpenOptions::new().append(true))
     }
 
     /// Opens the agent's log for reading. The handle remains valid after the log is removed, so open it early.
@@ -115,9 +118,10 @@ impl AgentSocket {
     ///
     /// An agent counts as stale if its log is at least `min_age` old and its liveness lock is free.
     fn remove_stale(&self, min_age: Duration) {
-        let is_stale = |path: &PathBuf| path.symlink_metadata().is_ok_and(|metadata| cache::age(&metadata) >= min_age);
+        let is_old_enough =
+            |path: &PathBuf| path.symlink_metadata().is_ok_and(|metadata| cache::age(&metadata) >= min_age);
         let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
-        for log in cache::dir_entries(&self.dir).filter(is_log).filter(is_stale) {
+        for log in cache::dir_entries(&self.dir).filter(is_log).filter(is_old_enough) {
             let name = log.file_stem().unwrap_or_default().to_string_lossy().into_owned();
             let socket = Self { dir: self.dir.clone(), name };
             // Hold the lock during the removal, so that no new agent starts under this name in the meantime.
@@ -161,7 +165,7 @@ mod tests {
         assert!(is_same_user(&client) && is_same_user(&server));
         let mode = fs::metadata(socket.path("sock")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        socket.create_log().unwrap();
+        socket.open_log_for_append().unwrap();
         drop(liveness_lock);
         socket.remove();
         assert!(socket.try_lock_liveness().unwrap().is_some());
@@ -181,7 +185,7 @@ mod tests {
         drop(killed.try_lock_liveness().unwrap().unwrap());
         drop(killed.listen().unwrap());
         for socket in [&running, &killed, &starting, &exiting] {
-            socket.create_log().unwrap();
+            socket.open_log_for_append().unwrap();
         }
         exiting.remove();
         assert!(starting.path("log").exists(), "a recent log may belong to a starting agent");
@@ -203,7 +207,7 @@ mod tests {
         std::thread::scope(|scope| {
             let starter = scope.spawn(|| {
                 for _ in 0..200 {
-                    starting.create_log().unwrap();
+                    starting.open_log_for_append().unwrap();
                     starting.remove();
                     assert!(starting.try_lock_liveness().unwrap().is_some());
                     starting.remove();
@@ -220,7 +224,7 @@ mod tests {
         assert!(
             AgentSocket::locate("").is_none()
                 && AgentSocket::locate("../x").is_none()
-                && AgentSocket::locate(&"x".repeat(33)).is_none()
+                && AgentSocket::locate(&"x".repeat(MAX_NAME_CHARS + 1)).is_none()
         );
     }
 }

@@ -1,7 +1,8 @@
 //! The watcher: the agent's parent process.
 //!
-//! It starts the agent and enforces the lease. When the agent exits for any reason, the watcher kills the remaining
-//! task processes. It deliberately does nothing else, so that a failure in the agent cannot affect it.
+//! It starts the agent, and kills it if it outlives its lease. When the agent exits for any reason, the watcher kills
+//! the remaining task processes and removes leftover files. It deliberately takes no part in running tasks, so that a
+//! failure in the agent cannot affect it.
 
 use std::hash::{BuildHasher, RandomState};
 use std::os::fd::{AsFd, AsRawFd};
@@ -16,7 +17,7 @@ use titan_platform::{cgroup, child_exit, descriptors, executable, tree};
 
 use super::lease::LeaseMonitor;
 use super::socket::AgentSocket;
-use crate::scratch::ScratchRoot;
+use crate::scratch::ScratchDirs;
 use crate::{env_vars, files};
 
 /// An argument that is appended to the agent's command line only to identify it in process listings.
@@ -24,11 +25,12 @@ pub(super) const WATCHED_ARG: &str = "watched";
 
 /// Re-executes this program as the agent, waits for it to exit, and cleans up after it.
 ///
-/// Returns immediately if another agent holds the liveness lock of `socket`, or if a previous agent's tasks have not
-/// exited yet.
+/// Returns immediately if the liveness lock of `socket` is held, which means that another agent is running, or that a
+/// previous agent's tasks have not exited yet.
 pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     descriptors::close_others_on_exec();
     let liveness_lock = socket.map(AgentSocket::try_lock_liveness).transpose()?;
+    // `None` means that there is no socket, and `Some(None)` that another process holds the lock.
     if matches!(liveness_lock, Some(None)) {
         return Ok(ExitCode::SUCCESS);
     }
@@ -47,11 +49,13 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
         .arg(WATCHED_ARG)
         .env(env_vars::SCRATCH_ID, &scratch_id)
         .env(env_vars::LEASE_FD, lease_writer.as_raw_fd().to_string());
+    // The lifeline is an optional pipe that ties the agent to a Slurm allocation: the agent is killed when it closes.
     let lifeline =
         std::env::var(env_vars::LIFELINE_FD).ok().and_then(|fd| descriptors::duplicate(fd.parse().ok()?).ok());
     if lifeline.is_some() {
-        // A shell starts background processes with these signals ignored, and tasks would inherit that. Installing a
-        // handler prevents it, because `exec` resets handlers to the default.
+        // With a lifeline, a shell has started this process in the background, and therefore with SIGINT and SIGQUIT
+        // ignored. Tasks would inherit that. Installing a handler prevents it, because `exec` resets handlers to the
+        // default.
         for signal in [SIGINT, SIGQUIT] {
             signal_hook::flag::register(signal, Arc::default())?;
         }
@@ -60,15 +64,15 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     drop(lease_writer);
     ignore_termination_signals()?;
     redirect_stdio_to_null()?;
-    ScratchRoot::remove_abandoned();
+    ScratchDirs::remove_abandoned();
     files::retained::remove_expired();
     let agent_pid = agent.id();
-    // If monitoring fails, rely on the agent to enforce the lease itself.
     let exit_fd = child_exit::pollable_fd(Pid::from_child(&agent));
-    if exit_fd
-        .and_then(|exit_fd| lease_monitor.wait_for_expiry(exit_fd.as_fd(), lifeline.as_ref().map(AsFd::as_fd)))
-        .unwrap_or(false)
-    {
+    // If monitoring fails, rely on the agent to enforce the lease itself.
+    let must_kill_agent = exit_fd
+        .and_then(|exit_fd| lease_monitor.wait_for_exit_or_expiry(exit_fd.as_fd(), lifeline.as_ref().map(AsFd::as_fd)))
+        .unwrap_or(false);
+    if must_kill_agent {
         agent.kill()?;
     }
     let status = agent.wait()?;
@@ -76,7 +80,7 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
         eprintln!("titan-agent: processes of tasks may still be running: {error}");
     }
     files::remove_partial_blobs(agent_pid);
-    ScratchRoot::new(&scratch_id).remove_all();
+    ScratchDirs::new(&scratch_id).remove_all();
     cgroup::clean_up(&scratch_id);
     socket.inspect(|socket| socket.remove());
     drop(liveness_lock);
@@ -93,7 +97,8 @@ fn ignore_termination_signals() -> std::io::Result<()> {
     Ok(())
 }
 
-/// Closes this process's copies of stdin and stdout, so that the peer sees EOF as soon as the agent exits.
+/// Closes this process's copies of stdin and stdout, so that the process at their other end sees EOF as soon as the
+/// agent exits.
 fn redirect_stdio_to_null() -> std::io::Result<()> {
     let dev_null = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?;
     rustix::stdio::dup2_stdin(&dev_null)?;
@@ -101,6 +106,7 @@ fn redirect_stdio_to_null() -> std::io::Result<()> {
     Ok(())
 }
 
+/// Converts an exit status to an exit code. As in a shell, death by signal `N` becomes `128 + N`.
 fn exit_code(status: ExitStatus) -> ExitCode {
     let code = status.code().or(status.signal().map(|signal| 128 + signal)).unwrap_or(1);
     ExitCode::from(u8::try_from(code).unwrap_or(1))

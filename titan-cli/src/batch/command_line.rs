@@ -23,6 +23,7 @@ fn redact_env_values(args: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut redacted = args.to_vec();
     let mut follows_env_flag = false;
     for arg in &mut redacted {
+        // The name starts the argument after `--env`, or follows the 6 bytes of `--env=`.
         let name_start = if follows_env_flag { Some(0) } else { arg.starts_with(b"--env=").then_some(6) };
         let value_start = name_start
             .and_then(|name_start| Some(name_start + 1 + arg[name_start..].iter().position(|byte| *byte == b'=')?));

@@ -17,12 +17,13 @@ use super::{TerminalPresenter, missing_file_hint};
 use crate::background;
 use crate::progress::summary::SummaryFormatter;
 
+/// The information needed to print the messages at the end of a run.
 pub(super) struct FinalReport<'a> {
     pub(super) presenter: &'a TerminalPresenter<'a>,
     pub(super) summary: &'a RunSummary<'a>,
     pub(super) run_report: &'a RunReport,
-    /// `false` if the batch can be resumed.
-    pub(super) is_final: bool,
+    /// `true` if the batch has ended permanently, and `false` if it can be resumed.
+    pub(super) is_batch_final: bool,
 }
 
 impl FinalReport<'_> {
@@ -42,7 +43,9 @@ impl FinalReport<'_> {
             ));
         }
         if let Some(delivery) = &self.summary.delivery {
-            for conflict in delivery.files.conflict_messages(&batch.kind, &|task| progress.monitor.names.label(task)) {
+            for conflict in
+                delivery.files.conflict_messages(&batch.kind, &|task| progress.monitor.task_names.label(task))
+            {
                 progress.print_always(&format!("titan: {conflict}"));
             }
             for warning in delivery.files.warnings(&self.presenter.format_command("fetch")) {
@@ -58,7 +61,8 @@ impl FinalReport<'_> {
             .summary
             .completion
             .is_some_and(|completion| completion.completed + completion.failed + completion.cancelled == 0);
-        let summary_text = || SummaryFormatter { summary: self.summary, progress, kind: &batch.kind, mode }.format();
+        let summary_text =
+            || SummaryFormatter { summary: self.summary, progress, batch_kind: &batch.kind, mode }.format();
         match self.summary.outcome {
             BatchOutcome::Completed if has_no_tasks => progress.print_info("titan: nothing to do"),
             // A successful `titan map` prints only the output of its tasks.
@@ -67,11 +71,11 @@ impl FinalReport<'_> {
             | BatchOutcome::TasksFailed
             | BatchOutcome::Cancelled
             | BatchOutcome::InvalidValues => {
-                progress.print_info(&(summary_text() + &self.next_steps()));
+                progress.print_info(&(summary_text() + &self.format_next_steps()));
             }
             BatchOutcome::NoWorkers => {
                 self.explain_no_workers();
-                if !self.is_final {
+                if !self.is_batch_final {
                     progress.print_always(&format!(
                         "{}; or cancel with: {}",
                         self.resume_hint(),
@@ -99,10 +103,10 @@ impl FinalReport<'_> {
     fn explain_interruption(&self) {
         let TerminalPresenter { batch, progress, stored_batch, .. } = self.presenter;
         let completion = self.summary.completion;
-        let completed = completion.map_or(self.summary.tally.completed, |completion| completion.completed);
-        let total =
+        let completed = completion.map_or(self.summary.tally.completed_count, |completion| completion.completed);
+        let total_count =
             completion.map_or(completed, |completion| completion.completed + completion.failed + completion.cancelled);
-        let total = if self.run_report.has_open_jobs { "?".to_owned() } else { total.to_string() };
+        let total = if self.run_report.has_open_jobs { "?".to_owned() } else { total_count.to_string() };
         let is_cancelled = self.run_report.is_cancelled();
         if let Some(IncompleteInputNotice { message, hint }) = self.seal_incomplete_input().filter(|_| !is_cancelled) {
             progress.print_info(&format!("titan: {message}; {hint}"));
@@ -126,9 +130,11 @@ impl FinalReport<'_> {
         });
     }
 
+    /// Reports that some tasks were not run because their values could not be read, and suggests how to continue.
     fn explain_unread_values(&self, reason: &str) {
         let saved_pipe = self.presenter.directory.saved_pipe();
-        let is_unsplittable = saved_pipe.is_some_and(SavedPipe::is_unsplittable);
+        // With `--pipe`, unless the input was truncated, the error means that the data cannot be split into chunks.
+        let is_unsplittable = saved_pipe.is_some_and(SavedPipe::is_split_and_not_truncated);
         let IncompleteInputNotice { message, hint } =
             self.seal_incomplete_input().filter(|_| !is_unsplittable).unwrap_or_else(|| {
                 // Values from a pipe are saved with the batch, so the user cannot correct them and resume.
@@ -163,7 +169,8 @@ impl FinalReport<'_> {
         let mut reported_errors = HashSet::new();
         for host in tally.current_hosts() {
             let pool = batch.cluster.find_host(&host.name).and_then(Host::pool);
-            // The hosts of a pool usually fail with the same error, so list each error once per pool.
+            // The hosts of a pool (a group of Slurm nodes or Kubernetes pods) usually fail with the same error, so list
+            // each error once per pool.
             if pool.is_some_and(|pool| !reported_errors.insert((pool.name, host.last_error.clone()))) {
                 continue;
             }
@@ -187,11 +194,11 @@ impl FinalReport<'_> {
     }
 
     /// Returns hints on how to inspect and retry failed tasks, or an empty string if no task has failed.
-    fn next_steps(&self) -> String {
+    fn format_next_steps(&self) -> String {
         let TerminalPresenter { batch, progress, .. } = self.presenter;
         let tally = self.summary.tally;
         let first_failed_task =
-            tally.failures.iter().find(|group| !group.is_cancelled).and_then(|group| group.tasks.iter().min());
+            tally.failure_groups.iter().find(|group| !group.is_cancelled).and_then(|group| group.tasks.iter().min());
         let Some(task) = first_failed_task
             .filter(|_| matches!(self.summary.outcome, BatchOutcome::TasksFailed | BatchOutcome::Cancelled))
         else {
@@ -199,12 +206,12 @@ impl FinalReport<'_> {
         };
         let retry_hint =
             format!("\n  retry failed tasks with: {}", self.presenter.format_command("resume --retry-failed"));
-        let missing_file = tally.failures.iter().find_map(|group| {
+        let missing_file_suggestion = tally.failure_groups.iter().find_map(|group| {
             let job = batch.jobs.get(group.tasks.first()?.job.0 as usize)?;
             missing_file_hint::suggest(batch, job, &progress.failure_examples.get(&group.reason)?)
         });
-        let hint = missing_file.map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
-        let Some(task_arg) = progress.monitor.names.logs_argument(*task) else { return hint + &retry_hint };
+        let hint = missing_file_suggestion.map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
+        let Some(task_arg) = progress.monitor.task_names.logs_argument(*task) else { return hint + &retry_hint };
         let task_arg = shell::join_quoted(&[task_arg.into_bytes()]);
         let task_arg = printable(&String::from_utf8_lossy(&task_arg));
         format!("{hint}\n  show a task's output with: {} {task_arg}{retry_hint}", self.presenter.format_command("logs"))

@@ -46,37 +46,42 @@ pub(super) fn suggest(batch: &Batch, job: &Job, example: &FailureExample) -> Opt
     path_hint(batch, job, example).or_else(|| module_hint(batch, job, example))
 }
 
+/// Returns a hint if the task failed to import a Python module that is installed in the local virtual environment.
 fn module_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<String> {
     let module = example.stderr.lines().rev().find_map(missing_module)?;
     let venv = LocalVenv::find(&batch.root).filter(|venv| venv.has_module(module))?;
-    let fix = match (job.has_venv, &batch.kind) {
+    let advice = match (job.has_venv, &batch.kind) {
         (true, _) => "add its package to the project's dependencies or to a default dependency group",
         (false, BatchKind::File(_)) => "set venv = true",
         (false, _) => "add --venv",
     };
     let module = printable(module);
-    Some(format!("'{module}' is installed in {}, but tasks do not have it: {fix}, and start a new batch", venv.name))
+    Some(format!("'{module}' is installed in {}, but tasks do not have it: {advice}, and start a new batch", venv.name))
 }
 
-/// Extracts the name of the top-level module from a Python `No module named` error.
+/// Extracts the module name from a Python `No module named` error. Returns `None` unless it is a top-level module.
 fn missing_module(error_line: &str) -> Option<&str> {
     let name = error_line.split_once("No module named '")?.1.split('\'').next()?;
     (!name.contains(['.', '/']) && !name.is_empty()).then_some(name)
 }
 
+/// Returns a hint if the task's stderr mentions a path that exists locally, but not in the task's directory.
 fn path_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<String> {
     let lines = example.stderr.lines().rev();
     let candidates: Vec<String> = lines.flat_map(|line| missing_paths(&batch.root, &example.command, line)).collect();
     if candidates.is_empty() || workdir(batch, job) != TaskWorkdir::Scratch {
         return None;
     }
-    let task_files = command::task_files(job, &example.values, u64::from(example.index) + 1, true).unwrap_or_default();
+    let task_files =
+        command::task_files(job, &example.values, u64::from(example.task_index) + 1, /* runs_in_scratch */ true)
+            .unwrap_or_default();
     let mut inputs = list_shared_inputs(batch, job, None).unwrap_or_default().files;
     inputs.extend(listing::list(&batch.root, &task_files.inputs).unwrap_or_default());
     let normalized_candidates = || candidates.iter().map(|path| path.trim_start_matches("./"));
 
-    let files = inputs.iter().filter(|input| input.kind != InputFileKind::Directory && !input.is_external_symlink());
-    let uploaded_paths = with_parent_dirs(files.map(|input| &input.task_path[..]));
+    let uploaded_files =
+        inputs.iter().filter(|input| input.kind != InputFileKind::Directory && !input.is_external_symlink());
+    let uploaded_paths = with_parent_dirs(uploaded_files.map(|input| &input.task_path[..]));
     let is_not_uploaded = |path: &&str| {
         let matches = local_matches(&batch.root, path);
         !matches.is_empty() && !matches.iter().any(|path| uploaded_paths.contains(&path[..]))
@@ -85,13 +90,15 @@ fn path_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<Strin
         return Some(not_uploaded_hint(batch, job, path));
     }
 
+    // Otherwise, the task may have tried to write an output into a directory that exists only locally.
     let output_dirs: Vec<Vec<u8>> = task_files.outputs.iter().map(|output| output.pattern.base_dir()).collect();
     let task_dir_paths =
         with_parent_dirs(inputs.iter().map(|input| &input.task_path).chain(&output_dirs).map(Vec::as_slice));
     let is_output = |path: &&str| task_files.outputs.iter().any(|output| output.pattern.covers(path.as_bytes()));
-    let mut directories = normalized_candidates().filter(is_output).filter_map(|path| Some(path.rsplit_once('/')?.0));
+    let mut output_parent_dirs =
+        normalized_candidates().filter(is_output).filter_map(|path| Some(path.rsplit_once('/')?.0));
     let directory =
-        directories.find(|path| batch.root.join(path).is_dir() && !task_dir_paths.contains(path.as_bytes()))?;
+        output_parent_dirs.find(|path| batch.root.join(path).is_dir() && !task_dir_paths.contains(path.as_bytes()))?;
     Some(format!(
         "the directory '{}' exists on this machine, but not in the task directory: if the task writes to it, \
          run 'mkdir -p {}' first, and start a new batch",
@@ -107,11 +114,12 @@ fn local_matches(root: &Path, path: &str) -> Vec<Vec<u8>> {
     if root.join(path).exists() {
         return vec![path.into()];
     }
-    let pattern = DeclaredInput::new(path.as_bytes(), true).ok().filter(|_| path.contains('*'));
+    let pattern = DeclaredInput::new(path.as_bytes(), /* is_glob */ true).ok().filter(|_| path.contains('*'));
     let matches = pattern.and_then(|pattern| listing::list(root, &[pattern]).ok()).unwrap_or_default();
     matches.into_iter().map(|input| input.task_path).collect()
 }
 
+/// Returns a set of the given paths and all their ancestor directories.
 fn with_parent_dirs<'p>(paths: impl Iterator<Item = &'p [u8]>) -> SortedSet<&'p [u8]> {
     paths.flat_map(|path| parent_dirs(path).chain([path])).collect()
 }
@@ -122,13 +130,16 @@ fn shell_quote(path: &str) -> String {
 
 fn not_uploaded_hint(batch: &Batch, job: &Job, path: &str) -> String {
     let quoted_path = shell_quote(path);
-    let fix = match (&batch.kind, &job.sync) {
+    let advice = match (&batch.kind, &job.sync) {
         (BatchKind::File(_), None) => "add it to 'inputs', or set sync = true to send the whole directory".to_owned(),
         (BatchKind::File(_), Some(_)) => "add it to 'shared_inputs'".to_owned(),
         (_, None) => format!("add --sync to send the current directory, or --base {quoted_path}"),
         (_, Some(_)) => format!("add --base {quoted_path}"),
     };
-    format!("'{}' exists on this machine, but was not sent to the tasks: {fix}, and start a new batch", printable(path))
+    format!(
+        "'{}' exists on this machine, but was not sent to the tasks: {advice}, and start a new batch",
+        printable(path)
+    )
 }
 
 /// Returns the paths that an error message may refer to, most likely first. Each path or its parent exists locally.
@@ -142,7 +153,8 @@ fn missing_paths(root: &Path, command: &str, error_line: &str) -> Vec<String> {
     }
     let is_separator = |c: char| c.is_whitespace() || "'\"‘’`:=,;()[]".contains(c);
     let quoted_tokens = error_line.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
-    let mentioned_args = command
+    // The error may mention an argument of the command as part of a longer, absolute path.
+    let mentioned_command_args = command
         .split(is_separator)
         .filter(|arg| error_line.split(is_separator).any(|token| Path::new(token).ends_with(arg)));
     let path_tokens = error_line.split(is_separator).filter(|token| token.contains(['/', '.']));
@@ -152,13 +164,14 @@ fn missing_paths(root: &Path, command: &str, error_line: &str) -> Vec<String> {
     let is_inside_root =
         |path: &String| !path.starts_with('/') && !["", ".", "./"].contains(&path.as_str()) && !path.contains("..");
     // A Node.js package depends on other packages, so suggest all of `node_modules`.
-    let is_installed =
+    let is_node_package =
         |name: &str| ["node_modules", "node_modules/.bin"].iter().any(|dir| root.join(dir).join(name).exists());
-    let program = error_line.rsplit(": ").nth(1).filter(|_| error_line.ends_with("not found"));
-    let packages = quoted_tokens.clone().chain(program).map(|name| name.split('/').next().unwrap_or(name));
+    // A shell reports a missing program as `sh: 1: PROGRAM: not found`.
+    let missing_program = error_line.rsplit(": ").nth(1).filter(|_| error_line.ends_with("not found"));
+    let package_names = quoted_tokens.clone().chain(missing_program).map(|name| name.split('/').next().unwrap_or(name));
     let node_modules =
-        packages.filter(|name| !["", ".", ".."].contains(name) && is_installed(name)).map(|_| "node_modules");
-    let candidates = mentioned_args
+        package_names.filter(|name| !["", ".", ".."].contains(name) && is_node_package(name)).map(|_| "node_modules");
+    let candidates = mentioned_command_args
         .chain(quoted_tokens)
         .chain(path_tokens)
         .chain(node_modules)

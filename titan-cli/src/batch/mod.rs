@@ -22,8 +22,8 @@ use titan_engine::summary::RunSummary;
 use titan_engine::tally::BatchTally;
 use titan_engine::tasks::spec::PreparedTasks;
 use titan_lifecycle::{BatchRun, LifecycleError, MessageLevel, OpenBatch, Presenter, RunMode};
+use titan_manager::TaskCounts;
 use titan_manager::journal::RecoveredState;
-use titan_manager::journal::recovered::RecoveredCounts;
 use titan_proto::id::BatchId;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::paths::path_to_bytes;
@@ -31,35 +31,38 @@ use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::BatchDir;
 
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 use crate::output::reporter::TaskReporter;
 use crate::progress::ProgressDisplay;
 use crate::signals::SignalListener;
 use crate::{background, exit, panic_hook, stdio};
 use final_report::FinalReport;
 
-/// Runs, detaches or downloads a batch, and returns the exit code.
-pub(crate) fn run(mut open_batch: OpenBatch, state: &StateArgs) -> Result<u8, LifecycleError> {
+/// Runs a batch, and returns the exit code.
+///
+/// Depending on the options and on the batch's state, this may instead detach the batch to its hosts, or download the
+/// results of a batch that is already detached.
+pub(crate) fn run(mut open_batch: OpenBatch, storage: &StorageOptions) -> Result<u8, LifecycleError> {
     let path = open_batch.directory.path().to_owned();
     background::save_exit_code(&path, None);
-    block_on(run_with_presenter(&mut open_batch, state))
+    block_on(run_with_presenter(&mut open_batch, storage))
         .inspect_err(|error| background::save_exit_code(&path, Some(error.exit_code())))
 }
 
-async fn run_with_presenter(open_batch: &mut OpenBatch, state: &StateArgs) -> Result<u8, LifecycleError> {
+async fn run_with_presenter(open_batch: &mut OpenBatch, storage: &StorageOptions) -> Result<u8, LifecycleError> {
     let shutdown = SignalListener::install()?.into_shutdown_receiver();
     let run = open_batch.prepare()?;
-    let mut presenter = TerminalPresenter::new(&run, state);
+    let mut presenter = TerminalPresenter::new(&run, storage);
     let TerminalPresenter { batch, mode, stored_batch, .. } = presenter;
     let result = match background::handover_placement() {
-        Some(placement) => run.detach(placement, &presenter, shutdown).await.map(|record| {
+        Some(placement) => run.detach(placement, &presenter, shutdown).await.map(|detach_record| {
             if !batch.output.verbosity.is_quiet() {
-                announce_detached(&record, stored_batch);
+                announce_detached(&detach_record, stored_batch);
             }
             exit::SUCCESS
         }),
         None => run.execute(&mut presenter, shutdown).await.map(|finished| match (finished.outcome, mode) {
-            // The `titan attach` process that started this download determines the exit code itself.
+            // `titan attach` started this download process, and determines its own exit code.
             (BatchOutcome::Detached, RunMode::Download(_)) => exit::SUCCESS,
             (BatchOutcome::Detached, _) if !batch.output.verbosity.is_quiet() => {
                 stdio::print_stderr(&format!(
@@ -88,26 +91,29 @@ struct TerminalPresenter<'a> {
     batch: &'a Batch,
     directory: &'a BatchDir,
     stored_batch: &'a StoredBatch,
-    state: &'a StateArgs,
+    storage: &'a StorageOptions,
     mode: &'a RunMode,
     progress: ProgressDisplay,
+    /// Whether this run retries the tasks that failed in an earlier run.
     retry_failed: bool,
     /// Whether an earlier run of the batch has printed task output.
     has_printed: bool,
+    /// The kernel's advice on making tasks smaller. Shown if no host has enough memory.
     smaller_tasks_hint: Option<&'static str>,
 }
 
 impl<'a> TerminalPresenter<'a> {
-    fn new(run: &BatchRun<'a>, state: &'a StateArgs) -> Self {
+    fn new(run: &BatchRun<'a>, storage: &'a StorageOptions) -> Self {
         let BatchRun { handle, mode, prepared, retry_failed, .. } = run;
         let batch = prepared.batch();
         let directory = prepared.directory();
         let progress = ProgressDisplay::new(batch, run.monitor());
         let is_download = matches!(mode, RunMode::Download(_));
-        if let Some(summary) =
+        // Omit the line if an earlier background process has already saved its messages for `titan attach`.
+        if let Some(host_summary) =
             host_summary_line(batch).filter(|_| !(is_download && background::has_saved_stderr(directory.path())))
         {
-            progress.print_info(&format!("titan: {summary}"));
+            progress.print_info(&format!("titan: {host_summary}"));
         }
         if !prepared.is_new() && !is_download {
             progress.print_info(&format_resume_message(directory.id(), prepared.recovered()));
@@ -117,11 +123,12 @@ impl<'a> TerminalPresenter<'a> {
             batch,
             directory,
             stored_batch: &handle.stored,
-            state,
+            storage,
             mode,
             progress,
             retry_failed: *retry_failed,
-            // A download prints all output since the batch was handed over to its hosts.
+            // In a download, completed tasks do not imply earlier output: the download itself prints all the output
+            // that was produced after the batch was detached.
             has_printed: prints_output && !is_download && prepared.recovered().counts().completed > 0,
             smaller_tasks_hint: smaller_tasks_hint(prepared),
         }
@@ -129,7 +136,8 @@ impl<'a> TerminalPresenter<'a> {
 
     /// Formats a `titan` command line for this batch, including `--batch-dir` as the user passed it.
     fn format_command(&self, subcommand: &str) -> String {
-        let quoted_dir = self.state.batch_dir.as_ref().map(|path| shell::join_quoted(&[path_to_bytes(path).to_vec()]));
+        let quoted_dir =
+            self.storage.batch_dir.as_ref().map(|path| shell::join_quoted(&[path_to_bytes(path).to_vec()]));
         let batch_dir_option = quoted_dir.map(|path| format!(" --batch-dir {}", String::from_utf8_lossy(&path)));
         format!("titan {subcommand}{} {}", batch_dir_option.unwrap_or_default(), self.stored_batch.id)
     }
@@ -164,17 +172,17 @@ impl Presenter for TerminalPresenter<'_> {
         panic_hook::has_panicked()
     }
 
-    fn show_outcome(&self, summary: &RunSummary<'_>, report: &RunReport, is_final: bool) {
-        FinalReport { presenter: self, summary, run_report: report, is_final }.show();
+    fn show_outcome(&self, summary: &RunSummary<'_>, report: &RunReport, is_batch_final: bool) {
+        FinalReport { presenter: self, summary, run_report: report, is_batch_final }.show();
     }
 }
 
 /// Prints the managers of a newly detached batch, and the commands to follow or cancel it.
 pub(crate) fn announce_detached(record: &DetachRecord, batch: &StoredBatch) {
-    let names: Vec<String> = record.replica_names().iter().map(|name| printable(name)).collect();
-    let managers = match &names[..] {
+    let manager_names: Vec<String> = record.replica_names().iter().map(|name| printable(name)).collect();
+    let managers = match &manager_names[..] {
         [leading @ .., last] if !leading.is_empty() => format!("{} and {last}", leading.join(", ")),
-        _ => names.concat(),
+        _ => manager_names.concat(),
     };
     stdio::print_stderr(&format!(
         "titan: batch {} is detached, managed by {managers}\n  download results:  {}\n  show progress:     {}\n  \
@@ -190,8 +198,7 @@ pub(crate) fn announce_detached(record: &DetachRecord, batch: &StoredBatch) {
 fn host_summary_line(batch: &Batch) -> Option<String> {
     let is_interactive_or_verbose = io::IsTerminal::is_terminal(&io::stderr()) || batch.output.verbosity.level() > 0;
     match (&batch.host_summary, &batch.kind) {
-        // For `titan map`, omit the line if the hosts are the default. Otherwise, show it on a terminal or with
-        // `--verbose`.
+        // `titan map` shows the line only on a terminal or with `--verbose`, and never for the default hosts.
         (summary, BatchKind::Command) => summary.clone().filter(|_| is_interactive_or_verbose),
         (Some(summary), _) => Some(summary.clone()),
         (None, _) => Some(titan_spec::hosts::DEFAULT_HOST_SUMMARY.to_owned()),
@@ -199,7 +206,7 @@ fn host_summary_line(batch: &Batch) -> Option<String> {
 }
 
 fn format_resume_message(id: &BatchId, recovered: &RecoveredState) -> String {
-    let RecoveredCounts { total, completed, is_growing, .. } = recovered.counts();
+    let TaskCounts { total, completed, is_growing, .. } = recovered.counts();
     let total = if is_growing { "?".to_owned() } else { total.to_string() };
     format!("titan: resuming batch {id}: {completed} of {total} done")
 }

@@ -1,4 +1,4 @@
-//! `titan add`: adds values to a running map.
+//! `titan add`: adds values, and thereby tasks, to a running *map* (a batch that was started with `titan map`).
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
@@ -20,9 +20,9 @@ use crate::exit::CliError;
 use crate::stdio::warning_handler;
 
 /// Maximum number of tasks that one `titan add` command may add.
-const MAX_TASKS: usize = 1_000_000;
+const MAX_ADDED_TASKS: usize = 1_000_000;
 /// Maximum total size of the values that one `titan add` command may add.
-const MAX_BYTES: usize = 256 << 20;
+const MAX_ADDED_BYTES: usize = 256 << 20;
 /// Describes the operation in error messages, as in "cannot add values to batch k3f9".
 const OPERATION: &str = "add values to";
 
@@ -52,22 +52,22 @@ Put -- before values that start with a dash.";
 pub(super) fn run(args: &AddArgs) -> Result<u8, CliError> {
     let handle = args.target.find_batch()?;
     let batch = handle.partial_specification()?.batch;
-    let with_context = |error: Error| Error {
+    let add_error_context = |error: Error| Error {
         problem: format!("cannot {OPERATION} batch {}: {}", handle.stored.id, error.problem),
         ..error
     };
-    let existing_lists = value_lists_of_map(&batch).map_err(with_context)?;
-    let sources = parse_sources(args, existing_lists).map_err(with_context)?;
-    let (lists, pipe) = lists::open_pipes(ValueLists { sources, ..existing_lists.clone() }, MAX_BYTES as u64)?;
-    let rows = read_rows(&lists, pipe.as_ref()).map_err(with_context)?;
+    let existing_lists = value_lists_of_map(&batch).map_err(add_error_context)?;
+    let sources = parse_sources(args, existing_lists).map_err(add_error_context)?;
+    let (lists, pipe) = lists::open_pipes(ValueLists { sources, ..existing_lists.clone() }, MAX_ADDED_BYTES as u64)?;
+    let rows = read_rows(&lists, pipe.as_ref()).map_err(add_error_context)?;
     if rows.is_empty() {
-        return Err(with_context(Error::usage("the input has no values")).into());
+        return Err(add_error_context(Error::usage("the input has no values")).into());
     }
     handle.add_values(OPERATION, &batch, &rows)?;
     args.target.print_confirmation(&handle, "add", &format!("added {}", pluralize(rows.len() as u64, "task")))
 }
 
-/// Returns the batch's value lists. Fails if the batch is not a map over values.
+/// Returns the batch's value lists. Fails unless the batch is a map that takes its values from lists.
 fn value_lists_of_map(batch: &Batch) -> Result<&ValueLists, Error> {
     match &batch.jobs[..] {
         [Job { values: JobValues::Lists(lists), .. }] if lists.split_rules.is_none() => Ok(lists),
@@ -81,7 +81,7 @@ fn value_lists_of_map(batch: &Batch) -> Result<&ValueLists, Error> {
 /// Returns the value sources given on the command line. Fails if the map has a different number of sources.
 fn parse_sources(args: &AddArgs, existing_lists: &ValueLists) -> Result<Vec<ListSource>, Error> {
     let unlinked_source = |kind| ListSource { kind, is_linked: false };
-    let (positional_values, separated_sources) = sources::split_command(&args.values, OsStr::new(":::"), None);
+    let (positional_values, sources_after_separators) = sources::split_command(&args.values, OsStr::new(":::"), None);
     let mut new_sources: Vec<ListSource> =
         args.arg_files.iter().map(|path| unlinked_source(ListSourceKind::File(path.clone()))).collect();
     if !positional_values.is_empty() {
@@ -89,20 +89,21 @@ fn parse_sources(args: &AddArgs, existing_lists: &ValueLists) -> Result<Vec<List
             positional_values.into_iter().map(OsString::into_encoded_bytes).collect(),
         )));
     }
-    new_sources.extend(separated_sources);
+    new_sources.extend(sources_after_separators);
     if new_sources.is_empty() {
         new_sources.push(unlinked_source(ListSourceKind::File("-".into())));
     }
-    if existing_lists.read_options.skips_empty {
+    if existing_lists.read_options.skips_empty_values {
         sources::remove_empty_values(&mut new_sources);
     }
     let expected_count = existing_lists.sources.len();
     if new_sources.len() != expected_count {
-        let expected_label = pluralize(expected_count as u64, "input source");
+        let expected_phrase = pluralize(expected_count as u64, "input source");
         let actual_count = new_sources.len();
         let hint = format!("pass the values of each source: titan add BATCH{}", " ::: VALUE…".repeat(expected_count));
-        return Err(Error::usage(format!("the map has {expected_label}, not {actual_count}")).with_hint(hint));
+        return Err(Error::usage(format!("the map has {expected_phrase}, not {actual_count}")).with_hint(hint));
     }
+    // Linked sources are zipped instead of combined in every way. Keep the links that the map's sources have.
     new_sources
         .iter_mut()
         .zip(&existing_lists.sources)
@@ -112,8 +113,9 @@ fn parse_sources(args: &AddArgs, existing_lists: &ValueLists) -> Result<Vec<List
 
 /// Reads and validates every row up front, so that no task is added if any value is invalid.
 fn read_rows(lists: &ValueLists, pipe: Option<&SavedPipe>) -> Result<Vec<ValueRow>, Error> {
+    // This command reads the pipe only once, so the pipe does not need to buffer its input for a new batch.
     pipe.into_iter().for_each(SavedPipe::set_dry_run);
-    let task_inputs = values::open(lists, Path::new(""), pipe, &warning_handler(true))?;
+    let task_inputs = values::open(lists, Path::new(""), pipe, &warning_handler(/* is_enabled */ true))?;
     check_header(lists, &task_inputs.headers)?;
     let mut rows = Vec::new();
     let mut total_bytes = 0;
@@ -126,8 +128,9 @@ fn read_rows(lists: &ValueLists, pipe: Option<&SavedPipe>) -> Result<Vec<ValueRo
             )));
         }
         total_bytes += encoded_row_bytes(&row);
-        if rows.len() == MAX_TASKS || total_bytes > MAX_BYTES {
-            let message = format!("the values exceed {MAX_TASKS} tasks or {}", human_size(MAX_BYTES as u64));
+        if rows.len() == MAX_ADDED_TASKS || total_bytes > MAX_ADDED_BYTES {
+            let message =
+                format!("the values exceed {MAX_ADDED_TASKS} tasks or {}", human_size(MAX_ADDED_BYTES as u64));
             return Err(Error::usage(message).with_hint("add them in parts, or start another batch"));
         }
         rows.push(row);

@@ -1,4 +1,8 @@
 //! `titan attach`: shows the output and progress of a detached batch as if it were running in the foreground.
+//!
+//! The *viewer* ([`BatchViewer`]) prints the output that is saved in the batch directory. If the batch is on remote
+//! hosts, the viewer also spawns a *download process*: a second `titan attach` that fetches the results and appends to
+//! that saved output.
 
 use std::io::{self, IsTerminal};
 use std::os::fd::AsFd;
@@ -25,7 +29,7 @@ use super::frontend;
 use super::status::report_still_running;
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 use crate::output::replay::OutputReplay;
 use crate::progress::AttachedProgress;
 use crate::signals::SignalListener;
@@ -46,7 +50,7 @@ pub(crate) struct AttachArgs {
     #[arg(short = 'S', long, value_name = "LIST", help_heading = "Where to run")]
     hosts: Vec<String>,
     #[command(flatten)]
-    state: StateArgs,
+    storage: StorageOptions,
 }
 
 const ATTACH_EXAMPLES: &str = "\
@@ -67,11 +71,12 @@ const PROCESS_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const PROCESS_EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time to wait, after a signal, for the viewer to finish its current write.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// The viewer reports its progress to the download process in steps of this size.
+/// The viewer reports how much output it has printed in steps of this size. The download process uses these reports to
+/// avoid getting too far ahead.
 const REPORT_STEP_BYTES: u64 = 1 << 20;
 
 pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
-    let batch_dir = args.state.batch_dir.as_deref();
+    let batch_dir = args.storage.batch_dir.as_deref();
     let store = BatchStore::locate_existing(batch_dir)?;
     let last_locked_at =
         |batch: &StoredBatch| std::fs::metadata(batch.path.join("lock")).and_then(|metadata| metadata.modified()).ok();
@@ -81,7 +86,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
             BatchHandle::adopt(&store, &cluster, args.batch.as_deref().unwrap_or_default(), frontend::terminal())?
                 .stored
         }
-        Some(name) => store.resolve(name)?,
+        Some(selector) => store.resolve(selector)?,
         // Default to the detached batch that was started or resumed most recently.
         None => {
             store.list().into_iter().filter(background::is_detached).max_by_key(last_locked_at).ok_or_else(|| {
@@ -90,8 +95,9 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
             })?
         }
     };
+    // A `titan attach` in the background is the download process of another viewer.
     if background::is_background_process() {
-        return download(&frontend::batch_handle(batch), &args.state);
+        return download(&frontend::batch_handle(batch), &args.storage);
     }
     if !background::is_detached(&batch) {
         let message = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
@@ -102,6 +108,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
         );
         return Err(CliError::with_hint(exit::USAGE, message, hint));
     }
+    // This marker file exists if some output was printed directly to a terminal instead of being saved.
     if batch.path.join(DIRECT_DELIVERY_MARKER).exists() {
         stdio::print_stderr(&format!(
             "titan: part of batch {0} ran without --detach, so the output of that part is not shown; view that output \
@@ -114,26 +121,26 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
         titan_engine::runtime::block_on(async { client::BatchClient::new(&batch).status().await.map(drop) })?;
     }
     let progress = (!args.quiet && io::stderr().is_terminal()).then(|| {
-        let name = batch.header.as_ref().map_or("", |header| header.name.as_str());
-        Arc::new(Mutex::new(AttachedProgress::new(name)))
+        let batch_name = batch.header.as_ref().map_or("", |header| header.name.as_str());
+        Arc::new(Mutex::new(AttachedProgress::new(batch_name)))
     });
     let viewer = BatchViewer {
         batch,
         batch_dir: batch_dir.map(Path::to_owned),
         is_quiet: args.quiet,
         progress,
-        is_stopped: Arc::default(),
+        should_stop: Arc::default(),
     };
     titan_engine::runtime::block_on(run_viewer(viewer))
 }
 
 /// Downloads the results of a detached batch. Runs in a child process of the viewer, and stops when the viewer exits.
-fn download(batch: &BatchHandle, state: &StateArgs) -> Result<u8, CliError> {
+fn download(handle: &BatchHandle, storage: &StorageOptions) -> Result<u8, CliError> {
     background::monitor_viewer().map_err(|error| stdio::stdout_error(&error))?;
-    let Some(open_batch) = batch.attach()? else { return Ok(exit::SUCCESS) };
+    let Some(open_batch) = handle.attach()? else { return Ok(exit::SUCCESS) };
     let original_stderr = io::stderr().as_fd().try_clone_to_owned().map_err(|error| stdio::stdout_error(&error))?;
-    let result = crate::batch::run(open_batch, state);
-    if result.is_err() && batch.is_detached() {
+    let result = crate::batch::run(open_batch, storage);
+    if result.is_err() && handle.is_detached() {
         // Report the error on the original stderr instead of saving it with the batch's output. Later viewers must not
         // replay the error, and the disk may be full.
         let _ = rustix::stdio::dup2_stderr(original_stderr);
@@ -148,23 +155,29 @@ struct BatchViewer {
     /// The value of `--batch-dir`, which is passed on to the download process.
     batch_dir: Option<PathBuf>,
     is_quiet: bool,
+    /// The progress display. `None` with `--quiet`, or if stderr is not a terminal.
     progress: Option<Arc<Mutex<AttachedProgress>>>,
-    is_stopped: Arc<AtomicBool>,
+    /// Set when a signal arrives.
+    should_stop: Arc<AtomicBool>,
 }
 
 /// Runs the viewer until the batch finishes or a signal arrives, and returns the exit code.
 async fn run_viewer(viewer: BatchViewer) -> Result<u8, CliError> {
     let mut signals = SignalListener::install()?;
-    let BatchViewer { batch, progress, is_stopped, .. } = viewer.clone();
-    let (sender, mut receiver) = oneshot::channel();
+    let BatchViewer { batch, progress, should_stop, .. } = viewer.clone();
+    let (result_sender, mut result_receiver) = oneshot::channel();
     // Use a dedicated thread, because writes to the terminal can block.
-    let follow = move || drop(sender.send(viewer.follow()));
-    thread::Builder::new().name("follow".to_owned()).spawn(follow).map_err(|error| stdio::stdout_error(&error))?;
+    let follow_and_send_result = move || drop(result_sender.send(viewer.follow()));
+    thread::Builder::new()
+        .name("follow".to_owned())
+        .spawn(follow_and_send_result)
+        .map_err(|error| stdio::stdout_error(&error))?;
     tokio::select! {
-        result = &mut receiver => result.unwrap_or(Ok(None)).map(|code| code.unwrap_or(exit::BUG)),
+        result = &mut result_receiver => result.unwrap_or(Ok(None)).map(|code| code.unwrap_or(exit::BUG)),
         reason = signals.next() => {
-            is_stopped.store(true, Ordering::Relaxed);
-            if let Ok(Ok(Ok(Some(code)))) = tokio::time::timeout(STOP_TIMEOUT, receiver).await {
+            should_stop.store(true, Ordering::Relaxed);
+            // The batch may finish before the viewer stops. In that case, its exit code takes precedence.
+            if let Ok(Ok(Ok(Some(code)))) = tokio::time::timeout(STOP_TIMEOUT, result_receiver).await {
                 return Ok(code);
             }
             if let Some(Ok(progress)) = progress.as_ref().map(|progress| progress.try_lock()) {
@@ -193,41 +206,48 @@ impl BatchViewer {
             }
         };
         let mut lock_holder = None;
-        let mut downloader = None;
+        let mut download_process = None;
+        // The stdout and stderr byte counts that were last reported to the download process.
         let mut reported_bytes = [0; 2];
         loop {
             // Check whether the batch is running before reading its output, so that the last iteration sees all of the
             // output.
-            let is_detached = DetachRecord::read(&batch.path).is_some();
-            if is_detached && downloader.is_none() && lock::batch_holder(&batch.path).is_none() {
+            let is_on_hosts = DetachRecord::read(&batch.path).is_some();
+            if is_on_hosts && download_process.is_none() && lock::batch_holder(&batch.path).is_none() {
                 // The download process exits when this process does, because its stdin is then closed.
-                downloader = Some(
+                download_process = Some(
                     background::spawn_download(batch, self.batch_dir.as_deref())
                         .map_err(|error| stdio::stdout_error(&error))?,
                 );
             }
-            let download_status =
-                downloader.as_mut().map(Child::try_wait).transpose().map_err(|error| stdio::stdout_error(&error))?;
+            // `None` if there is no download process, and `Some(None)` while that process is running.
+            let download_status = download_process
+                .as_mut()
+                .map(Child::try_wait)
+                .transpose()
+                .map_err(|error| stdio::stdout_error(&error))?;
             let view = BatchView::load(batch)?;
             let is_running = match &download_status {
                 Some(exit_status) => exit_status.is_none(),
                 None => {
-                    is_detached || view.state == BatchLifecycle::Running || lock::batch_holder(&batch.path).is_some()
+                    is_on_hosts || view.state == BatchLifecycle::Running || lock::batch_holder(&batch.path).is_some()
                 }
             };
             if !is_running {
                 lock_holder.take().iter().for_each(wait_for_process_exit);
             }
+            // Reports the viewer's position to the download process, and returns `false` after a signal.
             let mut should_continue = |replay: &OutputReplay| {
-                let viewed_bytes = replay.consumed_bytes().map(|bytes| bytes - bytes % REPORT_STEP_BYTES);
-                if let Some(downloader) = downloader.as_mut().filter(|_| viewed_bytes != reported_bytes) {
-                    background::report_viewed_bytes(downloader, viewed_bytes);
+                let viewed_bytes =
+                    replay.consumed_bytes().map(|byte_count| byte_count - byte_count % REPORT_STEP_BYTES);
+                if let Some(download_process) = download_process.as_mut().filter(|_| viewed_bytes != reported_bytes) {
+                    background::report_viewed_bytes(download_process, viewed_bytes);
                     reported_bytes = viewed_bytes;
                 }
-                !self.is_stopped.load(Ordering::Relaxed)
+                !self.should_stop.load(Ordering::Relaxed)
             };
-            let stdout_start_offset = replay.consumed_bytes()[0];
-            if replay.has_more() {
+            let [stdout_start_offset, _] = replay.consumed_bytes();
+            if replay.has_uncopied_output() {
                 with_progress(&|progress| progress.erase());
                 replay.copy(&mut should_continue).map_err(|error| stdio::stdout_error(&error))?;
             }
@@ -236,12 +256,14 @@ impl BatchViewer {
             }
             if !is_running {
                 with_progress(&|progress| progress.finish());
+                // If the download process exited before the batch was finished and downloaded, use its exit code.
                 if let Some(exit_status) =
                     download_status.flatten().filter(|_| view.last_exit.is_none() || !view.manager_hosts.is_empty())
                 {
                     return Ok(Some(background::shell_exit_code(exit_status)));
                 }
                 if view.state != BatchLifecycle::Interrupted {
+                    // All output has been printed, so the next `titan attach` starts from the beginning again.
                     replay.rewind();
                 }
                 let code = view
@@ -258,19 +280,22 @@ impl BatchViewer {
                 }
                 let is_output_complete =
                     view.state != BatchLifecycle::Interrupted && !batch.path.join(DIRECT_DELIVERY_MARKER).exists();
+                // Incomplete output must not look like success.
                 return Ok(Some(if is_output_complete { code } else { code.max(exit::TASKS_FAILED) }));
             }
             lock_holder = lock::batch_holder(&batch.path);
             with_progress(&|progress| progress.update(&view.progress));
+            let [stdout_end_offset, _] = replay.consumed_bytes();
             // Skip the sleep while output is arriving quickly, so that the viewer does not throttle the download.
-            if replay.consumed_bytes()[0] - stdout_start_offset < REPORT_STEP_BYTES {
+            if stdout_end_offset - stdout_start_offset < REPORT_STEP_BYTES {
                 thread::sleep(POLL_INTERVAL);
             }
         }
     }
 }
 
-/// Waits for the previous lock holder to exit, because it may still write a final error message.
+/// Waits for the process that last held the batch lock to exit, because that process may still write a final error
+/// message.
 fn wait_for_process_exit(lock_holder: &LockHolder) {
     let Some(pid) = i32::try_from(lock_holder.pid).ok().and_then(Pid::from_raw) else { return };
     let is_local = rustix::system::uname().nodename().to_string_lossy() == lock_holder.host;

@@ -12,7 +12,7 @@ use titan_store::{BatchStore, StoredBatch, now_ms};
 use super::hosts::align_columns;
 use super::status::{refresh_detached_statuses, timestamp_json};
 use crate::exit::CliError;
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 
 /// List running, interrupted and finished batches
 #[derive(Debug, Args)]
@@ -21,7 +21,7 @@ use crate::options::StateArgs;
 )]
 pub(crate) struct BatchesArgs {
     #[command(flatten)]
-    state: StateArgs,
+    storage: StorageOptions,
     /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
@@ -31,14 +31,14 @@ pub(crate) struct BatchesArgs {
 const MAX_COMMAND_CHARS: usize = 60;
 
 pub(super) fn run(args: &BatchesArgs) -> Result<u8, CliError> {
-    let store = BatchStore::locate_existing(args.state.batch_dir.as_deref())?;
+    let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
     let batches = store.list();
     refresh_detached_statuses(&batches)?;
-    let batches: Vec<(StoredBatch, Option<BatchOverview>)> = batches
-        .into_iter()
-        .map(|batch| (BatchOverview::load(&batch), batch))
-        .map(|(overview, batch)| (batch, overview))
-        .collect();
+    let with_overview = |batch: StoredBatch| {
+        let overview = BatchOverview::load(&batch);
+        (batch, overview)
+    };
+    let batches: Vec<(StoredBatch, Option<BatchOverview>)> = batches.into_iter().map(with_overview).collect();
     if args.json {
         let objects: Vec<_> = batches.iter().map(|(batch, overview)| batch_json(batch, overview.as_ref())).collect();
         return crate::stdio::print_json("batches", json!({ "batches": objects }));
@@ -58,6 +58,7 @@ fn batch_json(batch: &StoredBatch, overview: Option<&BatchOverview>) -> serde_js
         "command": header.command_line,
         "state": overview.map(|overview| overview.state.as_str()),
         "started": timestamp_json(header.started_at_ms),
+        // Former name of `started`, kept for compatibility.
         "began": timestamp_json(header.started_at_ms),
         "exit_code": overview.and_then(|overview| overview.exit_code),
         "tasks": overview.map(|overview| json!({
@@ -68,13 +69,13 @@ fn batch_json(batch: &StoredBatch, overview: Option<&BatchOverview>) -> serde_js
 }
 
 fn format_table(batches: &[(StoredBatch, Option<BatchOverview>)]) -> String {
-    let format_done = |overview: &Option<BatchOverview>| match overview {
+    let format_done_cell = |overview: &Option<BatchOverview>| match overview {
         Some(BatchOverview { completed, is_growing: true, .. }) => format!("{completed}/?"),
         Some(BatchOverview { completed, total, .. }) => format!("{completed}/{total}"),
         None => "?".to_owned(),
     };
     let done_width =
-        batches.iter().map(|(_, overview)| format_done(overview).len()).max().unwrap_or(0).max("DONE".len());
+        batches.iter().map(|(_, overview)| format_done_cell(overview).len()).max().unwrap_or(0).max("DONE".len());
     let format_row = |id: String, name: String, state: &str, done: &str, age: &str, command: String| {
         vec![id, name, format!("{state:11}"), format!("{done:>done_width$}"), format!("{age:>8}"), command]
     };
@@ -85,7 +86,7 @@ fn format_table(batches: &[(StoredBatch, Option<BatchOverview>)]) -> String {
         let age = human_duration(Duration::from_millis(now_ms().saturating_sub(header.started_at_ms)));
         let state = overview.as_ref().map_or("?", |overview| overview.state.as_str());
         let command = truncate_chars(&printable(&header.command_line), MAX_COMMAND_CHARS);
-        rows.push(format_row(batch.id.to_string(), name, state, &format_done(overview), &age, command));
+        rows.push(format_row(batch.id.to_string(), name, state, &format_done_cell(overview), &age, command));
     }
     align_columns(&rows)
 }

@@ -12,7 +12,7 @@ use crate::host_options::HostOptions;
 use crate::signals::SignalListener;
 use crate::stdio::{print, print_stderr};
 
-const AFTER_HELP: &str = "\
+const BENCH_EXAMPLES: &str = "\
 Examples:
   titan bench                      run all local benchmarks (a few minutes)
   titan bench kernel --runs 3      compare the Mandelbrot kernel with the CPU's peak
@@ -25,7 +25,7 @@ The exit code is 1 if a benchmark cannot run, or if --check finds a ratio marked
 
 /// Benchmark Titan against baselines measured in the same run
 #[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP)]
+#[command(after_help = BENCH_EXAMPLES)]
 pub(crate) struct BenchArgs {
     /// Benchmarks to run [default: all]
     #[arg(value_name = "SECTION")]
@@ -34,8 +34,8 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
     /// Also benchmark xargs, GNU parallel, HyperQueue, Slurm and Dask, if installed
-    #[arg(long)]
-    peers: bool,
+    #[arg(long = "peers", value_name = "PEERS")]
+    compare_other_tools: bool,
     /// Comma-separated hosts for the 'hosts' section
     #[arg(short = 'S', long, value_name = "LIST")]
     hosts: Vec<String>,
@@ -54,7 +54,8 @@ pub(super) fn run(args: &BenchArgs) -> Result<u8, CliError> {
     let on_progress = if args.json { |_: &str| () } else { |message: &str| print_stderr(&format!("titan: {message}")) };
     let sections = args.sections.clone();
     let hosts = select_hosts(args)?;
-    let options = BenchOptions { sections, runs: args.runs, include_peers: args.peers, hosts, on_progress };
+    let options =
+        BenchOptions { sections, runs: args.runs, compare_other_tools: args.compare_other_tools, hosts, on_progress };
     let bench = Bench::new(options).map_err(|error| CliError::new(exit::CANNOT_WRITE, error))?;
     clean_up_on_signal(bench.cleanup_fn());
     let results = bench.run().map_err(|error| CliError::new(exit::TASKS_FAILED, error))?;
@@ -63,10 +64,11 @@ pub(super) fn run(args: &BenchArgs) -> Result<u8, CliError> {
     } else {
         print(results.to_table())?
     };
-    match results.total_and_severe_misses() {
-        (total, severe_misses) if args.check && severe_misses > 0 => {
-            let message =
-                format!("{severe_misses} of {total} benchmarks missed their limit by more than a factor of two");
+    match results.metric_and_severe_miss_counts() {
+        (metric_count, severe_miss_count) if args.check && severe_miss_count > 0 => {
+            let message = format!(
+                "{severe_miss_count} of {metric_count} benchmarks missed their limit by more than a factor of two"
+            );
             Err(CliError::with_hint(exit::TASKS_FAILED, message, "see the rows marked '!!' in the table"))
         }
         _ => Ok(exit::SUCCESS),
@@ -76,13 +78,13 @@ pub(super) fn run(args: &BenchArgs) -> Result<u8, CliError> {
 /// Spawns a thread that runs `cleanup` and exits the process if a signal interrupts the benchmarks.
 fn clean_up_on_signal(cleanup: impl FnOnce() + Send + 'static) {
     thread::spawn(move || {
-        let reason = titan_engine::runtime::block_on(async {
+        let shutdown_reason = titan_engine::runtime::block_on(async {
             let mut signals = SignalListener::install()?;
             Ok::<_, CliError>(signals.next().await)
         });
-        if let Ok(reason) = reason {
+        if let Ok(shutdown_reason) = shutdown_reason {
             cleanup();
-            process::exit(exit::for_shutdown(reason).into());
+            process::exit(exit::for_shutdown(shutdown_reason).into());
         }
     });
 }
@@ -90,10 +92,9 @@ fn clean_up_on_signal(cleanup: impl FnOnce() + Send + 'static) {
 /// Resolves the hosts to benchmark. Returns `None` if neither `--hosts` nor `--cluster` is set.
 fn select_hosts(args: &BenchArgs) -> Result<Option<BenchHosts>, CliError> {
     if args.cluster.is_some() || !args.hosts.is_empty() {
-        let cluster = args.cluster.clone();
-        let hosts = args.hosts.clone();
-        let HostSelection { cluster, request, .. } =
-            HostOptions { cluster, hosts, ..HostOptions::default() }.select()?;
+        let options =
+            HostOptions { cluster: args.cluster.clone(), hosts: args.hosts.clone(), ..HostOptions::default() };
+        let HostSelection { cluster, request, .. } = options.select()?;
         return Ok(Some(BenchHosts {
             cluster,
             cluster_file: request

@@ -28,34 +28,40 @@ Examples:
   titan cancel k3f9 17 23   Cancel two of its tasks";
 
 pub(super) fn run(CancelArgs { target, tasks }: &CancelArgs) -> Result<u8, CliError> {
-    let batch = target.find_batch()?;
+    let handle = target.find_batch()?;
     if !tasks.is_empty() {
-        batch.send("cancel tasks of", ControlAction::CancelTasks(tasks.clone()))?;
-        return target.print_confirmation(&batch, "cancel", "cancelled those of the named tasks that had not finished");
-    }
-    let run_batch = |mut open_batch: OpenBatch| {
-        if target.json {
-            open_batch.batch.output.mode.mute();
-        }
-        crate::batch::run(open_batch, &target.state).map(drop)
-    };
-    let CancelOutcome { end_marker, has_remote_results } = batch.cancel(&run_batch)?;
-    if target.json {
-        let BatchCompletion { completed, failed, cancelled, .. } = end_marker.completion;
-        let tasks = json!({ "completed": completed, "failed": failed, "cancelled": cancelled });
-        return print_json(
+        handle.send("cancel tasks of", ControlAction::CancelTasks(tasks.clone()))?;
+        return target.print_confirmation(
+            &handle,
             "cancel",
-            json!({ "batch": batch.stored.id.as_str(), "state": end_marker.state.as_str(), "tasks": tasks }),
+            "cancelled those of the named tasks that had not finished",
         );
     }
-    print_stderr(&format!("titan: {}", batch.describe_outcome(&end_marker)));
+    // Cancelling calls this closure if a manager has to run once more to collect the outputs of services.
+    let run_batch = |mut open_batch: OpenBatch| {
+        if target.json {
+            // With `--json`, stdout must contain only JSON.
+            open_batch.batch.output.mode.mute();
+        }
+        crate::batch::run(open_batch, &target.storage).map(drop)
+    };
+    let CancelOutcome { end_marker, has_remote_results } = handle.cancel(&run_batch)?;
+    if target.json {
+        let BatchCompletion { completed, failed, cancelled, .. } = end_marker.completion;
+        let task_counts = json!({ "completed": completed, "failed": failed, "cancelled": cancelled });
+        return print_json(
+            "cancel",
+            json!({ "batch": handle.stored.id.as_str(), "state": end_marker.state.as_str(), "tasks": task_counts }),
+        );
+    }
+    print_stderr(&format!("titan: {}", handle.describe_outcome(&end_marker)));
     if has_remote_results {
         print_stderr(&format!(
             "  its results are still on the hosts; download them with: {}",
-            batch.stored.command("attach")
+            handle.stored.command("attach")
         ));
     } else {
-        batch.describe_retained_files().iter().for_each(|message| print_stderr(&format!("titan: {message}")));
+        handle.describe_retained_files().iter().for_each(|message| print_stderr(&format!("titan: {message}")));
     }
     Ok(exit::SUCCESS)
 }

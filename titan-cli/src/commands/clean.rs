@@ -21,7 +21,7 @@ use titan_store::{BatchStore, StoredBatch, lock};
 use super::hosts::run_on_each_host;
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 use crate::stdio::{print, print_stderr};
 
 /// Remove finished batches, leftover pods and Titan's caches on the hosts
@@ -29,12 +29,12 @@ use crate::stdio::{print, print_stderr};
 #[command(after_help = CLEAN_EXAMPLES)]
 pub(crate) struct CleanArgs {
     #[command(flatten)]
-    place: HostOptions,
+    hosts: HostOptions,
     /// Show what would be removed, without removing anything
     #[arg(long, help_heading = "Output")]
     dry_run: bool,
     #[command(flatten)]
-    state: StateArgs,
+    storage: StorageOptions,
     /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
@@ -50,7 +50,8 @@ Examples:
 struct RemovedBatch {
     batch: StoredBatch,
     total_bytes: u64,
-    state: &'static str,
+    /// The name of the state in which the batch finished, such as `COMPLETED`.
+    final_state: &'static str,
 }
 
 /// The caches and pods that Titan has left on a host.
@@ -58,6 +59,7 @@ struct RemovedBatch {
 struct HostLeftovers {
     /// Cache directories, with their sizes in bytes.
     caches: Vec<(String, u64)>,
+    /// Names of Kubernetes pods.
     pods: Vec<String>,
 }
 
@@ -65,8 +67,8 @@ struct HostLeftovers {
 type HostCleanupResult = (String, Result<HostLeftovers, LaunchError>);
 
 pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
-    let store = BatchStore::locate_existing(args.state.batch_dir.as_deref())?;
-    let selection = args.place.to_request().resolve_for_cleanup(&HostSelectionEnv::from_process()?)?;
+    let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
+    let selection = args.hosts.to_request().resolve_for_cleanup(&HostSelectionEnv::from_process()?)?;
     crate::host_options::warn_of_duplicates(&selection);
     let should_remove = !args.dry_run;
     if should_remove {
@@ -75,28 +77,32 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
             Ok::<_, CliError>(())
         })?;
     }
-    let batches = remove_finished_batches(&store, should_remove);
-    let hosts = run_on_each_host(&collapse_pools(selection.cluster), "clean", move |host, context| async move {
-        if host.pod().is_some() {
-            return Ok(HostLeftovers {
-                pods: kubernetes::clean(&host, &context, should_remove).await?,
+    let removed_batches = remove_finished_batches(&store, should_remove);
+    let host_results =
+        run_on_each_host(&collapse_pools(selection.cluster), "clean", move |host, context| async move {
+            if host.pod().is_some() {
+                return Ok(HostLeftovers {
+                    pods: kubernetes::list_or_delete_orphaned_pods(&host, &context, should_remove).await?,
+                    ..HostLeftovers::default()
+                });
+            }
+            let mut shell = launcher_for(&host, &context.ssh).shell(&context).await?;
+            Ok(HostLeftovers {
+                caches: bootstrap::list_or_delete_caches(&mut shell, should_remove).await?,
                 ..HostLeftovers::default()
-            });
-        }
-        let mut shell = launcher_for(&host, &context.ssh).shell(&context).await?;
-        Ok(HostLeftovers { caches: bootstrap::clean(&mut shell, should_remove).await?, ..HostLeftovers::default() })
-    })?;
+            })
+        })?;
     match args.json {
-        true => crate::stdio::print_json("clean", format_json(&batches, &hosts, args.dry_run))?,
-        false => print(format_text(&batches, &hosts, args.dry_run))?,
+        true => crate::stdio::print_json("clean", format_json(&removed_batches, &host_results, args.dry_run))?,
+        false => print(format_text(&removed_batches, &host_results, args.dry_run))?,
     };
-    let failed_count = hosts.iter().filter(|(_, result)| result.is_err()).count();
+    let failed_count = host_results.iter().filter(|(_, result)| result.is_err()).count();
     Ok(if failed_count == 0 { exit::SUCCESS } else { exit::TASKS_FAILED })
 }
 
-/// Replaces each host pool with a single representative.
+/// Replaces each pool (a group of Slurm nodes or Kubernetes pods) with a single host that represents it.
 ///
-/// A pool with a login node is represented by that node, which shares the pool's cache. A Kubernetes pool is
+/// A Slurm pool with a login node is represented by that node, which shares the pool's cache. A Kubernetes pool is
 /// represented by one of its pods.
 fn collapse_pools(mut cluster: Cluster) -> Cluster {
     let representative = |host: Host| match host.pod() {
@@ -108,7 +114,8 @@ fn collapse_pools(mut cluster: Cluster) -> Cluster {
     cluster
 }
 
-/// Removes the copies of batches on hosts that were unreachable when the results were downloaded.
+/// Removes the copies of detached batches that remain on hosts, such as hosts that were unreachable when the results
+/// were downloaded.
 async fn remove_remote_copies(store: &BatchStore) {
     for batch in store.list() {
         for host in BatchClient::new(&batch).remove_leftovers().await {
@@ -122,65 +129,70 @@ async fn remove_remote_copies(store: &BatchStore) {
 }
 
 /// Returns the finished batches that no titan process has locked, and removes them if `should_remove` is set.
+///
+/// Skips a batch if any host may still have a copy of it, because the local batch directory lists those hosts.
 fn remove_finished_batches(store: &BatchStore, should_remove: bool) -> Vec<RemovedBatch> {
-    let unlocked = store.list().into_iter().filter(|batch| lock::batch_holder(&batch.path).is_none());
-    let removed_batches = unlocked.filter_map(|batch| {
-        let state = EndMarker::read(&batch.path)
+    let unlocked_batches = store.list().into_iter().filter(|batch| lock::batch_holder(&batch.path).is_none());
+    let removed_batches = unlocked_batches.filter_map(|batch| {
+        let final_state = EndMarker::read(&batch.path)
             .filter(|_| DetachRecord::last_leftover(&batch.path).or(DetachRecord::read(&batch.path)).is_none())?
             .state
             .as_str();
         let total_bytes = total_size_bytes(&batch.path);
         let retained_file_count =
-            RetainedFileIndex::read(&batch.path).map(|index| index.totals(|_| true).files).unwrap_or(0);
+            RetainedFileIndex::read(&batch.path).map(|index| index.totals(|_| true).file_count).unwrap_or(0);
+        // Warn about files that tasks have left on the hosts, unless the user has run `titan fetch` for this batch.
         if retained_file_count > 0 && !batch.path.join(FETCHED_DIR).exists() {
             let id = &batch.id;
-            let files = pluralize(retained_file_count, "file");
-            let phrase = if should_remove { "can no longer" } else { "could no longer" };
-            print_stderr(&format!("titan: batch {id} left {files} on its hosts, which {phrase} be fetched"));
+            let files_phrase = pluralize(retained_file_count, "file");
+            let tense = if should_remove { "can no longer" } else { "could no longer" };
+            print_stderr(&format!("titan: batch {id} left {files_phrase} on its hosts, which {tense} be fetched"));
         }
-        let is_removed = !should_remove || fs::remove_dir_all(&batch.path).is_ok();
-        is_removed.then_some(RemovedBatch { batch, total_bytes, state })
+        let should_list = !should_remove || fs::remove_dir_all(&batch.path).is_ok();
+        should_list.then_some(RemovedBatch { batch, total_bytes, final_state })
     });
     removed_batches.collect()
 }
 
-fn format_text(batches: &[RemovedBatch], hosts: &[HostCleanupResult], is_dry_run: bool) -> String {
+fn format_text(batches: &[RemovedBatch], host_results: &[HostCleanupResult], is_dry_run: bool) -> String {
     let mut lines = Vec::new();
-    for RemovedBatch { batch, total_bytes, state } in batches {
+    for RemovedBatch { batch, total_bytes, final_state } in batches {
         let name = printable(batch.header.as_ref().map_or("?", |header| &header.name));
-        lines.push(format!("batch {}  {name}  {state}  {}", batch.id, human_size(*total_bytes)));
+        lines.push(format!("batch {}  {name}  {final_state}  {}", batch.id, human_size(*total_bytes)));
     }
-    for (host, result) in hosts {
+    for (host, result) in host_results {
         match result {
             Ok(HostLeftovers { caches, pods }) => {
                 let host = printable(host);
                 lines.extend(
-                    caches.iter().map(|(path, bytes)| format!("{host}  {}  {}", printable(path), human_size(*bytes))),
+                    caches
+                        .iter()
+                        .map(|(path, size_bytes)| format!("{host}  {}  {}", printable(path), human_size(*size_bytes))),
                 );
                 lines.extend(pods.iter().map(|pod| format!("{host}  pod {pod}")));
             }
             Err(error) => lines.push(format!("{}: {}", printable(host), error.reason)),
         }
     }
-    let cache_sizes = hosts
+    let cache_sizes = host_results
         .iter()
         .filter_map(|(_, result)| result.as_ref().ok())
         .flat_map(|leftovers| &leftovers.caches)
-        .map(|(_, bytes)| bytes);
+        .map(|(_, size_bytes)| size_bytes);
     let total_bytes: u64 = batches.iter().map(|batch| batch.total_bytes).chain(cache_sizes.copied()).sum();
     let verb = if is_dry_run { "would remove" } else { "removed" };
     lines.push(format!("{verb}: {}", human_size(total_bytes)));
     lines.join("\n") + "\n"
 }
 
-fn format_json(batches: &[RemovedBatch], hosts: &[HostCleanupResult], is_dry_run: bool) -> Value {
-    let batch_to_json = |RemovedBatch { batch, total_bytes, state }: &RemovedBatch| {
+fn format_json(batches: &[RemovedBatch], host_results: &[HostCleanupResult], is_dry_run: bool) -> Value {
+    let batch_to_json = |RemovedBatch { batch, total_bytes, final_state }: &RemovedBatch| {
         let name = batch.header.as_ref().map(|header| header.name.clone());
-        json!({ "batch": batch.id.as_str(), "name": name, "state": state, "bytes": total_bytes })
+        json!({ "batch": batch.id.as_str(), "name": name, "state": final_state, "bytes": total_bytes })
     };
     let host_to_json = |(host, result): &HostCleanupResult| match result {
         Ok(HostLeftovers { caches, pods }) => {
-            let caches = caches.iter().map(|(path, bytes)| json!({ "path": path, "bytes": bytes }));
+            let caches = caches.iter().map(|(path, size_bytes)| json!({ "path": path, "bytes": size_bytes }));
             json!({ "host": host, "caches": caches.collect::<Vec<_>>(), "pods": pods, "reason": null })
         }
         Err(error) => json!({ "host": host, "caches": [], "pods": [], "reason": error.reason }),
@@ -188,7 +200,7 @@ fn format_json(batches: &[RemovedBatch], hosts: &[HostCleanupResult], is_dry_run
     json!({
         "dry_run": is_dry_run,
         "batches": batches.iter().map(batch_to_json).collect::<Vec<_>>(),
-        "hosts": hosts.iter().map(host_to_json).collect::<Vec<_>>(),
+        "hosts": host_results.iter().map(host_to_json).collect::<Vec<_>>(),
     })
 }
 

@@ -6,7 +6,7 @@ use titan_lifecycle::BatchHandle;
 
 use super::frontend;
 use crate::exit::{self, CliError};
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 use crate::stdio;
 
 /// The batch that a command changes.
@@ -16,7 +16,7 @@ pub(crate) struct TargetBatchArgs {
     #[arg(value_name = "BATCH")]
     pub(super) batch: String,
     #[command(flatten)]
-    pub(super) state: StateArgs,
+    pub(super) storage: StorageOptions,
     /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     pub(super) json: bool,
@@ -24,15 +24,20 @@ pub(crate) struct TargetBatchArgs {
 
 impl TargetBatchArgs {
     pub(super) fn find_batch(&self) -> Result<BatchHandle, CliError> {
-        frontend::find_batch(&self.state, Some(&self.batch))
+        frontend::find_batch(&self.storage, Some(&self.batch))
     }
 
-    /// Confirms that a change was recorded in the batch's journal. Prints `action` with `--json`, and `message`
+    /// Reports that a change was recorded in the batch's journal. Prints `action_name` with `--json`, and `message`
     /// otherwise.
-    pub(super) fn print_confirmation(&self, batch: &BatchHandle, action: &str, message: &str) -> Result<u8, CliError> {
-        let id = batch.stored.id.as_str();
+    pub(super) fn print_confirmation(
+        &self,
+        handle: &BatchHandle,
+        action_name: &str,
+        message: &str,
+    ) -> Result<u8, CliError> {
+        let id = handle.stored.id.as_str();
         if self.json {
-            return stdio::print_json("control", json!({ "batch": id, "action": action }));
+            return stdio::print_json("control", json!({ "batch": id, "action": action_name }));
         }
         stdio::print_stderr(&format!("titan: batch {id}: {message}"));
         Ok(exit::SUCCESS)

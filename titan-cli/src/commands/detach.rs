@@ -6,7 +6,7 @@ use titan_control::client::ReplicaPlacement;
 use super::frontend;
 use crate::batch::announce_detached;
 use crate::exit::{self, CliError};
-use crate::options::{ManagerPlacement, StateArgs, parse_managers};
+use crate::options::{ManagerPlacement, StorageOptions, parse_managers};
 use crate::stdio;
 
 /// Detach a batch, so that it keeps running on its hosts without the local machine
@@ -20,7 +20,7 @@ pub(crate) struct DetachArgs {
     #[arg(long, value_name = "N|HOSTS", value_parser = parse_managers)]
     managers: Option<ManagerPlacement>,
     #[command(flatten)]
-    state: StateArgs,
+    storage: StorageOptions,
 }
 
 const DETACH_EXAMPLES: &str = "\
@@ -29,13 +29,13 @@ Examples:
   titan attach k3f9   Attach again and download the results";
 
 pub(super) fn run(args: &DetachArgs) -> Result<u8, CliError> {
-    let batch = frontend::find_batch(&args.state, args.batch.as_deref())?;
-    let stored = &batch.stored;
-    if batch.is_detached() {
+    let handle = frontend::find_batch(&args.storage, args.batch.as_deref())?;
+    let batch = &handle.stored;
+    if handle.is_detached() {
         stdio::print_stderr(&format!(
             "titan: batch {} is already detached; attach with: {}",
-            stored.id,
-            stored.command("attach")
+            batch.id,
+            batch.command("attach")
         ));
         return Ok(exit::SUCCESS);
     }
@@ -43,6 +43,6 @@ pub(super) fn run(args: &DetachArgs) -> Result<u8, CliError> {
         Some(ManagerPlacement::Hosts(placement)) => placement,
         Some(ManagerPlacement::Local) | None => &ReplicaPlacement::Default,
     };
-    announce_detached(&batch.detach(placement)?, stored);
+    announce_detached(&handle.detach(placement)?, batch);
     Ok(exit::SUCCESS)
 }

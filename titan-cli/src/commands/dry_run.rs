@@ -22,7 +22,7 @@ use titan_spec::paths::DeclaredInput;
 use crate::exit::CliError;
 use crate::stdio::{print, print_stderr};
 
-/// Maximum number of tasks per job whose input files are counted.
+/// Maximum number of tasks per job for which a dry run counts the input files.
 pub(super) const MAX_INSPECTED_TASKS: u64 = 10_000;
 
 /// Prints a summary of the host selection, followed by one line per host.
@@ -32,50 +32,54 @@ pub(super) fn print_hosts(batch: &Batch) {
         batch.host_summary.as_deref().unwrap_or(titan_spec::hosts::DEFAULT_HOST_SUMMARY)
     ));
     for host in &batch.cluster.hosts {
-        let slots = match host.slots {
+        let slots_description = match host.slots {
             _ if host.allocated_cores().is_some() => pluralize(host.guessed_slots().into(), "slot"),
             Slots::Cores => "one slot per core".to_owned(),
-            Slots::Exactly(slots) => pluralize(slots.into(), "slot"),
-            Slots::Jobs(jobs) => format!("slots: {jobs}"),
+            Slots::Exactly(slot_count) => pluralize(slot_count.into(), "slot"),
+            Slots::Jobs(jobs_option) => format!("slots: {jobs_option}"),
         };
         let allocation_note = match &host.reach {
             Reach::Slurm(node) => {
-                let (args, via_login_node) = match host.login_node() {
+                let (slurm_args, via_login_node) = match host.login_node() {
                     Some(login_node) => {
                         (node.batch_command("titan-ID"), format!(" from {}", printable(&login_node.name)))
                     }
                     None => (node.command("titan-ID"), String::new()),
                 };
-                let args: Vec<Vec<u8>> = args.into_iter().map(String::into_bytes).collect();
+                let slurm_args: Vec<Vec<u8>> = slurm_args.into_iter().map(String::into_bytes).collect();
                 format!(
                     ", allocated on demand{via_login_node} with: {}",
-                    printable(&String::from_utf8_lossy(&shell::join_quoted(&args)))
+                    printable(&String::from_utf8_lossy(&shell::join_quoted(&slurm_args)))
                 )
             }
             _ if host.pod().is_some() => ", a Kubernetes pod that is created on demand".to_owned(),
             _ => String::new(),
         };
-        print_stderr(&format!("  {}: {slots}{allocation_note}", printable(&host.name)));
+        print_stderr(&format!("  {}: {slots_description}{allocation_note}", printable(&host.name)));
     }
 }
 
-/// Prints the number and size of the input files that all tasks of a job share. The files of a synced project are also
-/// listed individually.
+/// Prints the number and size of the input files that all tasks of a job share. With `--sync`, also lists each file
+/// that would be uploaded.
 pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliError> {
     if job.has_venv {
         print_stderr(&format!("  Python environment: from {}", PythonDependencies::read(&batch.root)?.main_file()));
     }
     match job.has_shared_inputs().then(|| list_shared_inputs(batch, job, None)) {
-        Some(Ok(shared)) => {
+        Some(Ok(shared_inputs)) => {
             let print_path = |action: &str, path: &[u8]| {
                 print_stderr(&format!("  {action:9} {}", printable(&String::from_utf8_lossy(path))));
             };
             let synced_files =
-                shared.files.iter().filter(|file| job.sync.is_some() && file.kind != InputFileKind::Directory);
+                shared_inputs.files.iter().filter(|file| job.sync.is_some() && file.kind != InputFileKind::Directory);
             synced_files.for_each(|file| print_path("send", &file.task_path));
-            shared.excluded_paths.iter().for_each(|path| print_path("leave out", path));
-            let (count, bytes) = listing::count_files_and_bytes(&shared.files);
-            print_stderr(&format!("  all tasks: {}, {}", pluralize(count as u64, "file"), human_size(bytes)));
+            shared_inputs.excluded_paths.iter().for_each(|path| print_path("leave out", path));
+            let (file_count, total_bytes) = listing::count_files_and_bytes(&shared_inputs.files);
+            print_stderr(&format!(
+                "  all tasks: {}, {}",
+                pluralize(file_count as u64, "file"),
+                human_size(total_bytes)
+            ));
         }
         Some(Err(error)) => print_stderr(&format!("  all tasks: {error}")),
         None => {}
@@ -89,8 +93,8 @@ pub(super) fn print_task(command_line: &[u8], files: &TaskFiles) -> Result<(), C
     let output_dirs: Vec<Vec<u8>> = output_dirs.into_iter().filter(|dir| !dir.is_empty()).collect();
     let mut mkdir_prefix = Vec::new();
     if !output_dirs.is_empty() {
-        let mkdir = [&b"mkdir"[..], b"-p", b"--"].map(<[u8]>::to_vec);
-        mkdir_prefix = shell::join_quoted(&[&mkdir[..], &output_dirs].concat());
+        let mkdir_args = [&b"mkdir"[..], b"-p", b"--"].map(<[u8]>::to_vec);
+        mkdir_prefix = shell::join_quoted(&[&mkdir_args[..], &output_dirs].concat());
         // Use `;` rather than `&&`, because the command line may itself contain `&` or `||`.
         mkdir_prefix.extend(b"; ");
     }
@@ -99,15 +103,15 @@ pub(super) fn print_task(command_line: &[u8], files: &TaskFiles) -> Result<(), C
 
 /// Prints the number and total size of a task's input files.
 ///
-/// Errors are ignored if the task has dependencies, because those may create the missing files.
+/// Errors are ignored if the task has dependencies, because those may create input files that do not exist yet.
 pub(super) fn print_input_summary(label: &str, root: &Path, inputs: &[DeclaredInput], has_dependencies: bool) {
     if inputs.is_empty() {
         return;
     }
     match listing::list(root, inputs) {
         Ok(files) => {
-            let (count, bytes) = listing::count_files_and_bytes(&files);
-            print_stderr(&format!("{label}: {}, {}", pluralize(count as u64, "file"), human_size(bytes)));
+            let (file_count, total_bytes) = listing::count_files_and_bytes(&files);
+            print_stderr(&format!("{label}: {}, {}", pluralize(file_count as u64, "file"), human_size(total_bytes)));
         }
         Err(_) if has_dependencies => {}
         Err(error) => print_stderr(&format!("{label}: {error}")),

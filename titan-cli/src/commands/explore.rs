@@ -19,7 +19,7 @@ use crate::stdio::{print, print_stderr};
                   titan explore --location flake.png     Continue from an earlier image")]
 pub(crate) struct ExploreArgs {
     #[command(flatten)]
-    place: HostOptions,
+    hosts: HostOptions,
     /// Start at the location in this file, as for `titan run mandelbrot`
     #[arg(long, value_name = "FILE", help_heading = None)]
     location: Option<String>,
@@ -27,10 +27,10 @@ pub(crate) struct ExploreArgs {
     #[arg(long, value_name = "NAME", requires = "location", help_heading = None)]
     entry: Option<String>,
     /// Start with this palette or gradient file. Repeat the option to add more files to the list of palettes
-    #[arg(long, value_name = "NAME|FILE", help_heading = None)]
-    palette: Vec<String>,
+    #[arg(long = "palette", value_name = "NAME|FILE", help_heading = None)]
+    palettes: Vec<String>,
     /// Gradient of each Ultra Fractal .ugr file, by name or number
-    #[arg(long, value_name = "NAME", requires = "palette", help_heading = None)]
+    #[arg(long, value_name = "NAME", requires = "palettes", help_heading = None)]
     gradient: Option<String>,
     /// Print the URL without opening a browser
     #[arg(long, help_heading = None)]
@@ -42,12 +42,12 @@ pub(crate) struct ExploreArgs {
 }
 
 pub(super) fn run(args: ExploreArgs) -> Result<u8, CliError> {
-    let ExploreArgs { place: host_options, location, entry, palette, gradient, no_open, idle_timeout } = args;
-    let startup_options = StartupOptions { location, entry, palette, gradient };
-    let startup = StartupConfig::load(&startup_options, |notice| print_stderr(&format!("titan: {notice}")))?;
+    let ExploreArgs { hosts: host_options, location, entry, palettes, gradient, no_open, idle_timeout } = args;
+    let startup_options = StartupOptions { location, entry, palettes, gradient };
+    let startup_config = StartupConfig::load(&startup_options, |notice| print_stderr(&format!("titan: {notice}")))?;
     let HostSelection { summary, cluster, .. } = host_options.select()?;
     print_stderr(&format!("titan: {}", summary.as_deref().unwrap_or(DEFAULT_HOST_SUMMARY)));
-    let explorer = Explorer::start(cluster, host_options.to_args(), startup)?;
+    let explorer = Explorer::start(cluster, host_options.to_args(), startup_config)?;
     print(format!("{}\n", explorer.url()))?;
     match explorer.port_forwarding_command() {
         Some(command) => print_stderr(&format!(
@@ -57,7 +57,7 @@ pub(super) fn run(args: ExploreArgs) -> Result<u8, CliError> {
         None => explorer.open_browser(),
     }
     print_stderr("titan: press Ctrl-C or close the page to exit");
-    let code = titan_engine::runtime::block_on(async {
+    let exit_result = titan_engine::runtime::block_on(async {
         let mut signals = SignalListener::install()?;
         tokio::select! {
             reason = signals.next() => return Ok(exit::for_shutdown(reason)),
@@ -67,7 +67,7 @@ pub(super) fn run(args: ExploreArgs) -> Result<u8, CliError> {
         Ok(exit::SUCCESS)
     });
     explorer.stop();
-    code
+    exit_result
 }
 
 #[cfg(test)]

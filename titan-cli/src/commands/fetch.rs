@@ -7,7 +7,7 @@ use serde_json::json;
 use titan_config::cluster::Cluster;
 use titan_config::text::{pluralize, printable};
 use titan_config::units::human_size;
-use titan_project::fetch::{FetchOutcome, FetchRequest, FetchedTask};
+use titan_project::fetch::{FetchOutcome, FetchRequest, FetchedAttempt};
 use titan_proto::id::TaskId;
 use titan_spec::batch::Batch;
 use titan_spec::hosts::{HostSelection, Reselection};
@@ -17,7 +17,7 @@ use super::logs::find_task;
 use super::{frontend, legacy_format};
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 use crate::signals::SignalListener;
 use crate::stdio::{print, print_stderr};
 
@@ -32,9 +32,9 @@ pub(crate) struct FetchArgs {
     #[arg(value_name = "TASK")]
     task: Option<String>,
     #[command(flatten)]
-    place: HostOptions,
+    hosts: HostOptions,
     #[command(flatten)]
-    state: StateArgs,
+    storage: StorageOptions,
     /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
@@ -52,29 +52,32 @@ Hosts keep files for 14 days, up to 10 GiB each.
 Exit codes: 0 if everything was downloaded, 1 if a host or a file is unavailable.";
 
 pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
-    let handle = frontend::find_batch(&args.state, Some(&args.batch))?;
+    let handle = frontend::find_batch(&args.storage, Some(&args.batch))?;
     let stored = &handle.stored;
     let specification = stored.current_specification(&legacy_format::convert)?;
-    let cluster = match args.place.to_request().specifies_hosts() {
-        true => args.place.select()?.cluster,
-        false => batch_cluster(&specification.batch),
+    let cluster = match args.hosts.to_request().specifies_hosts() {
+        true => args.hosts.select()?.cluster,
+        false => current_cluster_of_batch(&specification.batch),
     };
-    let state = handle.current_state()?;
-    let batch = &state.batch;
-    let tasks = args.task.as_deref().map(|selector| {
-        let recovered = view::recover_state(&batch.path)?;
-        let task = find_task(&recovered, selector)?;
-        let is_job = recovered.job_names.iter().any(|job| job.name == selector);
-        let indices = if is_job { 0..recovered.task_count(task.job) } else { task.index..task.index + 1 };
+    // For a detached batch, this downloads the journal to a temporary directory.
+    let local_copy = handle.current_state()?;
+    let local_batch = &local_copy.batch;
+    let selected_tasks = args.task.as_deref().map(|selector| {
+        let recovered_state = view::recover_state(&local_batch.path)?;
+        let task = find_task(&recovered_state, selector)?;
+        let selects_whole_job = recovered_state.job_display_info.iter().any(|job| job.name == selector);
+        let indices =
+            if selects_whole_job { 0..recovered_state.task_count(task.job) } else { task.index..task.index + 1 };
         Ok::<_, CliError>(indices.map(|index| TaskId { index, ..task }).collect())
     });
     let request = FetchRequest {
         batch: stored,
-        journal_dir: &batch.path,
-        secret: specification.secret,
+        journal_dir: &local_batch.path,
+        batch_secret: specification.secret,
         jobs: &specification.batch.jobs,
         cluster: &cluster,
-        tasks: tasks.transpose()?,
+        tasks: selected_tasks.transpose()?,
+        // An empty path is the current directory.
         destination: Path::new(""),
     };
     let outcome = titan_engine::runtime::block_on(async {
@@ -84,15 +87,15 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
             reason = signals.next() => Err(CliError::silent(exit::for_shutdown(reason))),
         }
     })?;
-    if args.json { print_outcome_json(&outcome) } else { print_outcome_text(&outcome, batch.id.as_str()) }?;
+    if args.json { print_outcome_json(&outcome) } else { print_outcome_text(&outcome, local_batch.id.as_str()) }?;
     Ok(if outcome.errors.is_empty() { exit::SUCCESS } else { exit::TASKS_FAILED })
 }
 
-/// Returns the batch's original hosts, updated from its cluster file.
+/// Returns the hosts that the batch's host options select now, plus any original hosts that are no longer selected.
 ///
 /// The cluster file is reloaded because `titan resume` also reloads it, so tasks may have run on hosts that were added
 /// later.
-fn batch_cluster(batch: &Batch) -> Cluster {
+fn current_cluster_of_batch(batch: &Batch) -> Cluster {
     let Ok(Reselection::Selected(selection)) = HostSelection::reselect(batch, None) else {
         return batch.cluster.clone();
     };
@@ -104,11 +107,11 @@ fn batch_cluster(batch: &Batch) -> Cluster {
 }
 
 fn print_outcome_text(
-    FetchOutcome { fetched, existing_dirs, errors, has_superseded }: &FetchOutcome,
+    FetchOutcome { fetched_attempts, existing_dirs, errors, has_skipped_attempts }: &FetchOutcome,
     batch_id: &str,
 ) -> Result<u8, CliError> {
     let format_path = |path: &Path| printable(&path.to_string_lossy());
-    for FetchedTask { directory, file_count, total_bytes, .. } in fetched {
+    for FetchedAttempt { directory, file_count, total_bytes, .. } in fetched_attempts {
         print(format!(
             "{}  {}, {}\n",
             format_path(directory),
@@ -120,8 +123,8 @@ fn print_outcome_text(
         .iter()
         .for_each(|path| print_stderr(&format!("titan: skipping {}: it already exists", format_path(path))));
     errors.iter().for_each(|error| print_stderr(&format!("error: {}", printable(error))));
-    if fetched.is_empty() && existing_dirs.is_empty() && errors.is_empty() {
-        let reason = match has_superseded {
+    if fetched_attempts.is_empty() && existing_dirs.is_empty() && errors.is_empty() {
+        let reason = match has_skipped_attempts {
             true => "only failed attempts of completed tasks have left files; to get them, name the task".to_owned(),
             false => format!("found no kept files of batch {batch_id}"),
         };
@@ -130,11 +133,13 @@ fn print_outcome_text(
     Ok(exit::SUCCESS)
 }
 
-fn print_outcome_json(FetchOutcome { fetched, existing_dirs, errors, .. }: &FetchOutcome) -> Result<u8, CliError> {
-    let task_to_json = |FetchedTask { task, directory, file_count, total_bytes }: &FetchedTask| json!({ "job": task.job.0, "task": task.index, "directory": directory.to_string_lossy(), "files": file_count, "bytes": total_bytes });
+fn print_outcome_json(
+    FetchOutcome { fetched_attempts, existing_dirs, errors, .. }: &FetchOutcome,
+) -> Result<u8, CliError> {
+    let attempt_to_json = |FetchedAttempt { task, directory, file_count, total_bytes }: &FetchedAttempt| json!({ "job": task.job.0, "task": task.index, "directory": directory.to_string_lossy(), "files": file_count, "bytes": total_bytes });
     let existing_paths: Vec<_> = existing_dirs.iter().map(|path| path.to_string_lossy()).collect();
     crate::stdio::print_json(
         "fetch",
-        json!({ "tasks": fetched.iter().map(task_to_json).collect::<Vec<_>>(), "existing": existing_paths, "problems": errors }),
+        json!({ "tasks": fetched_attempts.iter().map(attempt_to_json).collect::<Vec<_>>(), "existing": existing_paths, "problems": errors }),
     )
 }

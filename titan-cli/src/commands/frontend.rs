@@ -1,4 +1,5 @@
-//! The terminal implementation of [`Frontend`], and helpers that create batch handles with it.
+//! Implements [`Frontend`], the interface through which batch lifecycle code prints messages and receives signals, for
+//! the terminal. Also has helpers that create batch handles with that frontend.
 
 use std::io;
 use std::sync::Arc;
@@ -13,12 +14,13 @@ use titan_store::specification::{BatchSpecification, LegacySpecification};
 use super::legacy_format;
 use crate::batch::command_line;
 use crate::exit::CliError;
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 use crate::signals::{self, SignalListener};
 use crate::{progress, stdio};
 
 struct TerminalFrontend;
 
+/// Returns the frontend that uses this process's terminal.
 pub(crate) fn terminal() -> Arc<dyn Frontend> {
     Arc::new(TerminalFrontend)
 }
@@ -29,6 +31,7 @@ impl Frontend for TerminalFrontend {
     }
 
     fn progress(&self, message: &str) {
+        // Progress messages have the same format as warnings.
         self.warn(message);
     }
 
@@ -56,8 +59,8 @@ impl Frontend for TerminalFrontend {
         legacy_format::convert_hosts(legacy)
     }
 
-    fn legacy_batch_file_info(&self, body: &[u8]) -> Option<BatchFileInfo> {
-        legacy_format::batch_file_info(body)
+    fn legacy_batch_file_info(&self, encoded_record: &[u8]) -> Option<BatchFileInfo> {
+        legacy_format::batch_file_info(encoded_record)
     }
 }
 
@@ -65,14 +68,15 @@ pub(crate) fn batch_handle(batch: StoredBatch) -> BatchHandle {
     BatchHandle::new(batch, terminal())
 }
 
-/// Finds a batch by ID, ID prefix or name. Returns the most recent batch if `name` is `None`.
-pub(crate) fn find_batch(state: &StateArgs, name: Option<&str>) -> Result<BatchHandle, CliError> {
-    Ok(BatchHandle::find(state.batch_dir.as_deref(), name, terminal())?)
+/// Finds a batch by ID, ID prefix or name. Returns the most recent batch if `selector` is `None`.
+pub(crate) fn find_batch(storage: &StorageOptions, selector: Option<&str>) -> Result<BatchHandle, CliError> {
+    Ok(BatchHandle::find(storage.batch_dir.as_deref(), selector, terminal())?)
 }
 
-pub(crate) fn start_options(state: &StateArgs) -> StartOptions<'_> {
+/// Returns the default options for starting a batch from the current command line.
+pub(crate) fn start_options(storage: &StorageOptions) -> StartOptions<'_> {
     StartOptions {
-        batch_dir: state.batch_dir.as_deref(),
+        batch_dir: storage.batch_dir.as_deref(),
         command_line: command_line::redacted_command_line(),
         ..StartOptions::default()
     }

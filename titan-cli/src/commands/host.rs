@@ -83,43 +83,61 @@ Use this only if you know that the host is off or has rebooted. If it is merely 
 the network, its tasks are still running, and will run twice at the same time.";
 
 pub(super) fn run(args: &HostArgs) -> Result<u8, CliError> {
-    let send = |HostListArgs { target, hosts }: &HostListArgs,
-                make_action: fn(Vec<String>) -> ControlAction,
-                action_name,
-                operation,
-                confirmation: &str| {
-        let batch = target.find_batch()?;
-        batch.send(operation, make_action(hosts.clone()))?;
-        target.print_confirmation(&batch, action_name, &format!("{}: {confirmation}", printable(&hosts.join(", "))))
+    // `action_name` appears in the JSON output. `operation` completes an error message, as in "cannot drain hosts of
+    // batch k3f9".
+    let send_and_confirm = |HostListArgs { target, hosts }: &HostListArgs,
+                            make_action: fn(Vec<String>) -> ControlAction,
+                            action_name,
+                            operation,
+                            confirmation: &str| {
+        let handle = target.find_batch()?;
+        handle.send(operation, make_action(hosts.clone()))?;
+        target.print_confirmation(&handle, action_name, &format!("{}: {confirmation}", printable(&hosts.join(", "))))
     };
     match &args.command {
         HostCommand::Add { target, hosts, cluster } => add_hosts(target, hosts, cluster.clone()),
-        HostCommand::Drain(host_list) => {
-            send(host_list, ControlAction::Drain, "drain", "drain hosts of", "draining; running tasks will finish")
-        }
+        HostCommand::Drain(host_list) => send_and_confirm(
+            host_list,
+            ControlAction::Drain,
+            "drain",
+            "drain hosts of",
+            "draining; running tasks will finish",
+        ),
         HostCommand::Undrain(host_list) => {
-            send(host_list, ControlAction::Undrain, "undrain", "undrain hosts of", "back in use")
+            send_and_confirm(host_list, ControlAction::Undrain, "undrain", "undrain hosts of", "back in use")
         }
         HostCommand::Down(host_list) => {
-            send(host_list, ControlAction::Down, "down", "declare hosts dead in", "declared dead")
+            send_and_confirm(host_list, ControlAction::Down, "down", "declare hosts dead in", "declared dead")
         }
         HostCommand::Slots { target, host, slots } => {
-            let batch = target.find_batch()?;
-            batch.send("change slots in", ControlAction::Slots { hosts: vec![host.clone()], slots: *slots })?;
-            target.print_confirmation(&batch, "slots", &format!("{}: slots set to {slots}", printable(host)))
+            let handle = target.find_batch()?;
+            handle.send("change slots in", ControlAction::Slots { hosts: vec![host.clone()], slots: *slots })?;
+            target.print_confirmation(&handle, "slots", &format!("{}: slots set to {slots}", printable(host)))
         }
     }
 }
 
 /// Resolves the hosts with the batch's original host settings, and adds them one at a time.
-fn add_hosts(target: &TargetBatchArgs, hosts: &[String], cluster: Option<PathBuf>) -> Result<u8, CliError> {
+fn add_hosts(
+    target: &TargetBatchArgs,
+    hosts: &[String],
+    requested_cluster_file: Option<PathBuf>,
+) -> Result<u8, CliError> {
     let handle = target.find_batch()?;
     let batch = handle.partial_specification()?.batch;
-    let host_request = batch.host_request.clone().unwrap_or_default();
-    let cluster_file = host_request.cluster_file.map(|path| batch.working_dir.join(path)).filter(|path| path.exists());
-    let previous_cluster_file = cluster.is_none().then(|| cluster_file.zip(host_request.origin));
+    let original_request = batch.host_request.clone().unwrap_or_default();
+    let original_cluster_file =
+        original_request.cluster_file.map(|path| batch.working_dir.join(path)).filter(|path| path.exists());
+    // Without `--cluster`, reuse the batch's original cluster file instead of searching for one.
+    let previous_cluster_file =
+        requested_cluster_file.is_none().then(|| original_cluster_file.zip(original_request.origin));
     let selection_env = HostSelectionEnv { previous_cluster_file, ..HostSelectionEnv::from_process()? };
-    let options = HostOptions { cluster, hosts: hosts.to_vec(), jobs: host_request.jobs, ..HostOptions::default() };
+    let options = HostOptions {
+        cluster: requested_cluster_file,
+        hosts: hosts.to_vec(),
+        jobs: original_request.jobs,
+        ..HostOptions::default()
+    };
     for host in options.to_request().resolve(&selection_env)?.cluster.hosts {
         handle.add_host("add a host to", &batch, &host)?;
         target.print_confirmation(&handle, "add-host", &format!("{}: added", printable(&host.name)))?;

@@ -30,10 +30,10 @@ use crate::stdio::print;
 #[command(after_help = HOSTS_EXAMPLES)]
 pub(crate) struct HostsArgs {
     #[command(flatten)]
-    place: HostOptions,
+    hosts: HostOptions,
     /// Also check which hosts can reach each other, and which would manage a detached batch
-    #[arg(long, help_heading = "Output")]
-    detach: bool,
+    #[arg(long = "detach", value_name = "DETACH", help_heading = "Output")]
+    check_detach: bool,
     /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
@@ -54,7 +54,7 @@ const ROUND_TRIP_SAMPLES: usize = 3;
 struct HostProbe {
     login_time: Duration,
     round_trip_time: Duration,
-    /// Key-value pairs from the probe script, such as `cores` and `memory_kib`.
+    /// Key-value pairs, such as `cores` and `memory_kib`, printed by the shell script that probes the host.
     facts: BTreeMap<String, String>,
     is_local: bool,
 }
@@ -62,6 +62,7 @@ struct HostProbe {
 impl HostProbe {
     /// Returns whether the agent binary is cached on the host, or `None` for the local host, which needs no upload.
     fn is_agent_cached(&self) -> Option<bool> {
+        // The `cached` fact is either the cache directory or `no`.
         (!self.is_local).then(|| self.facts.get("cached").is_some_and(|dir| dir != "no"))
     }
 
@@ -71,16 +72,16 @@ impl HostProbe {
 }
 
 pub(super) fn run(args: &HostsArgs) -> Result<u8, CliError> {
-    let HostSelection { summary, cluster, .. } = args.place.select()?;
+    let HostSelection { summary, cluster, .. } = args.hosts.select()?;
     if !args.json {
         crate::stdio::print_stderr(&format!("titan: {}", summary.as_deref().unwrap_or(DEFAULT_HOST_SUMMARY)));
     }
-    let survey = match args.detach && cluster.hosts.iter().any(|host| host.reach != Reach::Local) {
+    let survey = match args.check_detach && cluster.hosts.iter().any(|host| host.reach != Reach::Local) {
         true => Some(titan_engine::runtime::block_on(async {
             let mut signals = SignalListener::install()?;
-            let mut report = |line: &str| crate::stdio::print_stderr(&format!("titan: {line}"));
+            let mut print_notice = |line: &str| crate::stdio::print_stderr(&format!("titan: {line}"));
             tokio::select! {
-                survey = survey_connectivity(&cluster, &mut report) => Ok(survey?),
+                survey = survey_connectivity(&cluster, &mut print_notice) => Ok(survey?),
                 reason = signals.next() => Err(CliError::silent(exit::for_shutdown(reason))),
             }
         })?),
@@ -89,20 +90,22 @@ pub(super) fn run(args: &HostsArgs) -> Result<u8, CliError> {
     probe_and_print(&cluster, args.json, survey.as_ref())
 }
 
-/// Probes the hosts of a resolved cluster, prints the results, and returns the exit code.
+/// Probes the hosts of a cluster, prints the results, and returns the exit code. Also prints the connectivity between
+/// the hosts if `survey` is set.
 pub(super) fn probe_and_print(
     cluster: &Cluster,
-    json: bool,
+    as_json: bool,
     survey: Option<&ConnectivitySurvey>,
 ) -> Result<u8, CliError> {
     let results = probe_each_host(cluster)?;
     let usable_count = results.iter().filter(|(_, result)| result.is_ok()).count();
-    match json {
+    match as_json {
         true => {
             let survey_json = survey.map(|ConnectivitySurvey { unreachable_peers, replicas }| {
+                // `lacks` is the former name of `unreachable`, kept for compatibility.
                 let hosts: Vec<Value> = unreachable_peers
                     .iter()
-                    .map(|(host, unreachable_peers)| json!({"host": host, "unreachable": unreachable_peers, "lacks": unreachable_peers}))
+                    .map(|(host, peers)| json!({"host": host, "unreachable": peers, "lacks": peers}))
                     .collect();
                 json!({"managers": replicas, "hosts": hosts})
             });
@@ -118,11 +121,12 @@ pub(super) fn probe_and_print(
     })
 }
 
-/// Probes all hosts. If a pool has several identical hosts, only the first is allocated and probed, and the others
-/// share its result.
+/// Probes all hosts. If a pool of Slurm nodes or Kubernetes pods has several identical hosts, only the first is
+/// allocated and probed, and the others share its result.
 fn probe_each_host(cluster: &Cluster) -> Result<Vec<HostResult<HostProbe>>, CliError> {
     let mut hosts_to_probe: Vec<Host> = Vec::new();
-    let mut probe_index = |host: &Host| {
+    // Returns the index in `hosts_to_probe` of the host whose result applies to `host`.
+    let mut find_or_add_probe = |host: &Host| {
         let is_identical =
             |previous: &Host| host.pool().is_some() && (previous.pool(), &previous.reach) == (host.pool(), &host.reach);
         if !hosts_to_probe.last().is_some_and(is_identical) {
@@ -130,29 +134,32 @@ fn probe_each_host(cluster: &Cluster) -> Result<Vec<HostResult<HostProbe>>, CliE
         }
         hosts_to_probe.len() - 1
     };
-    let indices: Vec<usize> = cluster.hosts.iter().map(&mut probe_index).collect();
+    let probe_indices: Vec<usize> = cluster.hosts.iter().map(&mut find_or_add_probe).collect();
     let cluster_to_probe = Cluster { hosts: hosts_to_probe, ..cluster.clone() };
     let results = run_on_each_host(&cluster_to_probe, "hosts", |host, context| async move {
         probe_and_release(&host, &context).await
     })?;
-    Ok(cluster.hosts.iter().zip(indices).map(|(host, index)| (host.name.clone(), results[index].1.clone())).collect())
+    Ok(cluster
+        .hosts
+        .iter()
+        .zip(probe_indices)
+        .map(|(host, index)| (host.name.clone(), results[index].1.clone()))
+        .collect())
 }
 
 /// Formats the hosts that would manage a detached batch, and the hosts that cannot reach each other.
 fn format_survey(ConnectivitySurvey { unreachable_peers, replicas }: &ConnectivitySurvey) -> String {
     let join_names = |hosts: &[String]| hosts.iter().map(|host| printable(host)).collect::<Vec<_>>().join(", ");
     let mut text = format!("\na detached batch would be managed by {}\n", join_names(replicas));
-    for (host, unreachable_peers) in
-        unreachable_peers.iter().filter(|(_, unreachable_peers)| !unreachable_peers.is_empty())
-    {
-        let _ = writeln!(text, "  {} cannot reach {}", printable(host), join_names(unreachable_peers));
+    for (host, peers) in unreachable_peers.iter().filter(|(_, peers)| !peers.is_empty()) {
+        let _ = writeln!(text, "  {} cannot reach {}", printable(host), join_names(peers));
     }
     text
 }
 
 /// Runs `action` on all hosts concurrently. Fails if a signal arrives first.
 ///
-/// `purpose` is used in the names of temporary files.
+/// `purpose` is used to name temporary resources, such as the directory for SSH control sockets.
 pub(super) fn run_on_each_host<T, F>(
     cluster: &Cluster,
     purpose: &str,
@@ -172,6 +179,7 @@ where
     })
 }
 
+/// Probes a host, then releases the Slurm node or Kubernetes pod that was allocated for the probe, if any.
 async fn probe_and_release(host: &Host, context: &LaunchContext) -> Result<HostProbe, LaunchError> {
     let launcher = launcher_for(host, &context.ssh);
     let result = probe_host(host, &*launcher, context).await;
@@ -187,10 +195,11 @@ async fn probe_host(host: &Host, launcher: &dyn Launcher, context: &LaunchContex
     if host.reach == Reach::Local && host.agent.is_none() {
         add_local_facts(&mut facts);
     } else {
+        // The host is only usable if there is an agent binary for its platform.
         context.binaries.ensure_available(host.agent.as_deref(), facts.get("uname").map_or("", String::as_str)).await?;
     }
-    if let Some(terms) = launcher.allocator().and_then(Allocator::terms) {
-        limit_to_allocation(&mut facts, &terms);
+    if let Some(allocation) = launcher.allocator().and_then(Allocator::terms) {
+        limit_to_allocation(&mut facts, &allocation);
     }
     let round_trip_time = measure_round_trip(&mut shell).await?;
     Ok(HostProbe { login_time: shell.login_time, round_trip_time, facts, is_local: host.reach == Reach::Local })
@@ -201,17 +210,19 @@ fn add_local_facts(facts: &mut BTreeMap<String, String>) {
     let load = titan_platform::machine::load_average().ok().map(|average| ("load", format!("{average:.2}")));
     let local_facts =
         [("cores", machine::cores().to_string()), ("memory_kib", (machine::memory_bytes() >> 10).to_string())];
-    for (name, value) in local_facts.into_iter().chain(load) {
-        facts.entry(name.to_owned()).or_insert(value);
+    for (key, value) in local_facts.into_iter().chain(load) {
+        facts.entry(key.to_owned()).or_insert(value);
     }
 }
 
-/// Caps the cores and memory at the size of the allocation, because the probe script reports those of the entire node.
-fn limit_to_allocation(facts: &mut BTreeMap<String, String>, terms: &AllocationTerms) {
-    let limits = [("cores", terms.cores.map(u64::from)), ("memory_kib", terms.memory_bytes.map(|bytes| bytes >> 10))];
-    for (name, limit) in limits.into_iter().filter_map(|(name, limit)| Some((name, limit?))) {
-        let node_total = facts.get(name).and_then(|value| value.parse().ok());
-        facts.insert(name.to_owned(), limit.min(node_total.unwrap_or(limit)).to_string());
+/// Caps the cores and memory at the amounts that were allocated to Titan, because the probe script reports those of the
+/// entire node.
+fn limit_to_allocation(facts: &mut BTreeMap<String, String>, allocation: &AllocationTerms) {
+    let limits =
+        [("cores", allocation.cores.map(u64::from)), ("memory_kib", allocation.memory_bytes.map(|bytes| bytes >> 10))];
+    for (key, limit) in limits.into_iter().filter_map(|(key, limit)| Some((key, limit?))) {
+        let node_total = facts.get(key).and_then(|value| value.parse().ok());
+        facts.insert(key.to_owned(), limit.min(node_total.unwrap_or(limit)).to_string());
     }
 }
 
@@ -237,10 +248,10 @@ fn format_table(results: &[HostResult<HostProbe>]) -> String {
     let header = ["HOST", "LOGIN", "ROUND TRIP", "SYSTEM", "TARGET", "CORES", "MEMORY", "LOAD", "AGENT"];
     let mut rows = vec![header.map(str::to_owned).to_vec()];
     rows.extend(results.iter().filter_map(|(name, result)| Some(table_row(name, result.as_ref().ok()?))));
-    let gpus: Vec<String> =
+    let gpu_cells: Vec<String> =
         results.iter().filter_map(|(_, result)| Some(describe_gpus(&result.as_ref().ok()?.gpus()))).collect();
-    if gpus.iter().any(|gpus| !gpus.is_empty()) {
-        rows.iter_mut().zip(["GPUS".to_owned()].into_iter().chain(gpus)).for_each(|(row, gpus)| row.push(gpus));
+    if gpu_cells.iter().any(|cell| !cell.is_empty()) {
+        rows.iter_mut().zip(["GPUS".to_owned()].into_iter().chain(gpu_cells)).for_each(|(row, cell)| row.push(cell));
     }
     let mut text = if rows.len() > 1 { align_columns(&rows) } else { String::new() };
     for (name, result) in results {
@@ -253,9 +264,9 @@ fn format_table(results: &[HostResult<HostProbe>]) -> String {
 }
 
 fn table_row(name: &str, probe: &HostProbe) -> Vec<String> {
-    let fact = |name: &str| probe.facts.get(name).map(|value| printable(value)).unwrap_or_default();
+    let fact = |key: &str| probe.facts.get(key).map(|value| printable(value)).unwrap_or_default();
     let memory = kib_fact_as_bytes(&probe.facts, "memory_kib").map(human_size).unwrap_or_default();
-    let agent = match probe.is_agent_cached() {
+    let agent_status = match probe.is_agent_cached() {
         None => "built in",
         Some(true) => "cached",
         Some(false) => "not cached",
@@ -269,7 +280,7 @@ fn table_row(name: &str, probe: &HostProbe) -> Vec<String> {
         fact("cores"),
         memory,
         fact("load"),
-        agent.to_owned(),
+        agent_status.to_owned(),
     ]
 }
 
@@ -283,8 +294,8 @@ fn describe_gpus(devices: &[GpuDevice]) -> String {
         };
         format!("{} x {}{memory}", group.len(), printable(&group[0].name))
     });
-    let in_use = devices.iter().filter(|device| device.is_in_use()).count();
-    models.chain((in_use > 0).then(|| format!("{in_use} in use"))).collect::<Vec<_>>().join(", ")
+    let in_use_count = devices.iter().filter(|device| device.is_in_use()).count();
+    models.chain((in_use_count > 0).then(|| format!("{in_use_count} in use"))).collect::<Vec<_>>().join(", ")
 }
 
 fn gpu_json(device: &GpuDevice) -> Value {
@@ -298,12 +309,13 @@ fn gpu_json(device: &GpuDevice) -> Value {
     })
 }
 
+/// Returns the name of the build target that matches a host's `uname` output, or that output itself if none matches.
 fn target_name(uname: &str) -> String {
     titan_launch::binaries::target_name(uname).map_or_else(|| uname.to_owned(), str::to_owned)
 }
 
-fn kib_fact_as_bytes(facts: &BTreeMap<String, String>, name: &str) -> Option<u64> {
-    facts.get(name)?.parse::<u64>().ok()?.checked_mul(1 << 10)
+fn kib_fact_as_bytes(facts: &BTreeMap<String, String>, key: &str) -> Option<u64> {
+    facts.get(key)?.parse::<u64>().ok()?.checked_mul(1 << 10)
 }
 
 /// Formats rows as a table, padding each column to its widest cell.
@@ -327,8 +339,8 @@ fn host_json((name, result): &HostResult<HostProbe>) -> Value {
         Ok(probe) => probe,
         Err(error) => return json!({ "host": name, "usable": false, "reason": error.reason, "hint": error.hint }),
     };
-    let fact = |name: &str| probe.facts.get(name).cloned();
-    let numeric_fact = |name: &str| probe.facts.get(name).and_then(|value| value.parse::<f64>().ok());
+    let fact = |key: &str| probe.facts.get(key).cloned();
+    let numeric_fact = |key: &str| probe.facts.get(key).and_then(|value| value.parse::<f64>().ok());
     json!({
         "host": name,
         "usable": true,

@@ -28,7 +28,7 @@ Examples:
   titan init                   Create a cluster file that lists the hosts from ~/.ssh/config as comments";
 
 const CLUSTER_FILE: &str = "cluster.toml";
-/// Lists every setting with its default. Appended to the generated file as comments.
+/// An example cluster file that lists every setting with its default. It is appended to the generated file as comments.
 const EXAMPLE_CONFIG: &str = include_str!("../../../cluster.toml.example");
 /// Maximum number of hosts to suggest from the SSH config.
 const MAX_SUGGESTED_HOSTS: usize = 100;
@@ -39,6 +39,7 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, CliError> {
         true => render_cluster_file(&suggested_hosts, "# "),
         false => render_cluster_file(&expand_and_validate_hosts(&args.hosts)?, ""),
     };
+    // Validate the text before writing it. `Trust::Named` allows every key, as for a file passed with `--cluster`.
     let cluster = Cluster::parse(&text, Path::new(CLUSTER_FILE), Trust::Named)?;
     create_cluster_file(&text)?;
     crate::stdio::print_stderr(&format!("titan: wrote ./{CLUSTER_FILE}"));
@@ -54,15 +55,16 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, CliError> {
         ));
         return Ok(exit::SUCCESS);
     }
-    let code = probe_and_print(&cluster, false, None)?;
-    if code == exit::NO_WORKERS {
+    let exit_code = probe_and_print(&cluster, /* as_json */ false, None)?;
+    if exit_code == exit::NO_WORKERS {
         crate::stdio::print_stderr(&format!(
             "titan: no host is usable; fix the hosts in ./{CLUSTER_FILE}, or remove the file: rm {CLUSTER_FILE}"
         ));
     }
-    Ok(code)
+    Ok(exit_code)
 }
 
+/// Expands comma-separated lists and ranges such as `node[01-16]`, and checks that each host is a valid destination.
 fn expand_and_validate_hosts(hosts: &[String]) -> Result<Vec<String>, CliError> {
     let mut expanded_hosts = Vec::new();
     for host in hosts.iter().flat_map(|list| ranges::split(list)) {
@@ -114,8 +116,8 @@ fn create_cluster_file(text: &str) -> Result<(), CliError> {
 
 /// Returns the host names in the user's SSH config, excluding wildcard patterns.
 fn read_ssh_config_hosts() -> Vec<String> {
-    let config_path: Option<PathBuf> = dirs::home_dir().map(|home| home.join(".ssh").join("config"));
-    let bytes = config_path.and_then(|path| fs::read(path).ok()).unwrap_or_default();
+    let ssh_config_path: Option<PathBuf> = dirs::home_dir().map(|home| home.join(".ssh").join("config"));
+    let bytes = ssh_config_path.and_then(|path| fs::read(path).ok()).unwrap_or_default();
     parse_ssh_config_hosts(&String::from_utf8_lossy(&titan_config::encoding::normalize_text(bytes)))
 }
 
@@ -153,9 +155,9 @@ mod tests {
         let cluster =
             Cluster::parse(&text, Path::new(CLUSTER_FILE), Trust::Found).expect("generated file should parse");
         assert_eq!(cluster.hosts.len(), 2, "{text}");
-        let commented = render_cluster_file(&["render1".to_owned()], "# ");
+        let text_without_active_hosts = render_cluster_file(&["render1".to_owned()], "# ");
         assert_eq!(
-            Cluster::parse(&commented, Path::new(CLUSTER_FILE), Trust::Found)
+            Cluster::parse(&text_without_active_hosts, Path::new(CLUSTER_FILE), Trust::Found)
                 .expect("generated file should parse")
                 .hosts
                 .len(),

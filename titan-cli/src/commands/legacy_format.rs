@@ -35,7 +35,7 @@ use crate::options::CommonOptions;
 
 /// Marker file in the batch directory, created by builds after 0.1.0. If it exists, values are parsed with the current
 /// rules instead of the 0.1.0 rules.
-const TABLES_MARKER_FILE: &str = "tables";
+const CURRENT_RULES_MARKER_FILE: &str = "tables";
 
 /// The record that Titan 0.1.0 stored for a batch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,13 +49,15 @@ struct LegacyBatchRecord {
     cluster_file: Option<(Vec<u8>, ClusterFileOrigin)>,
     /// Environment variables that were captured for the tasks.
     env: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The random number from which the batch's tokens and keys are derived.
     secret: u64,
+    /// Seed for the order of the values with `--shuf`.
     shuffle_seed: u64,
-    /// Column names from the sources' header lines, as read when the batch started.
+    /// Column names from the header lines of the value sources, as read when the batch started.
     column_names: Vec<Vec<u8>>,
     /// The contents of stdin, if it was read in full before the batch started.
     stdin: Option<Vec<u8>>,
-    /// Number of slots that a kernel's work was planned for.
+    /// Total number of task slots that was assumed when a kernel's work was divided into tasks.
     slots: u32,
     /// The batch file, for a batch started with `titan batch`.
     batch_file: Option<LegacyBatchFile>,
@@ -79,8 +81,8 @@ pub(crate) fn convert_hosts(legacy: &LegacySpecification<'_>) -> Result<BatchSpe
         CliCommand::Batch(args) => record.base_batch(&args.common, BatchKind::Command),
         _ => Err(unsupported_command()),
     });
-    let batch = result.unwrap_or_else(|failure| {
-        crate::stdio::print_stderr(&failure.render().unwrap_or_default());
+    let batch = result.unwrap_or_else(|error| {
+        crate::stdio::print_stderr(&error.render().unwrap_or_default());
         crate::stdio::print_stderr(
             "titan: cannot determine the batch's hosts; any tasks still running will stop when the lease expires",
         );
@@ -89,24 +91,24 @@ pub(crate) fn convert_hosts(legacy: &LegacySpecification<'_>) -> Result<BatchSpe
     Ok(BatchSpecification { header: record.header, secret: record.secret, batch })
 }
 
-/// Returns the path and hash of the batch file that a legacy batch was created from. `body` is the encoded record.
-pub(crate) fn batch_file_info(body: &[u8]) -> Option<BatchFileInfo> {
-    let file = LegacyBatchRecord::decode(body).ok()?.batch_file?;
+/// Returns the path and hash of the batch file that a legacy batch was created from.
+pub(crate) fn batch_file_info(encoded_record: &[u8]) -> Option<BatchFileInfo> {
+    let file = LegacyBatchRecord::decode(encoded_record).ok()?.batch_file?;
     let path = PathBuf::from(OsString::from_vec(file.path));
     Some(BatchFileInfo { display_path: path.clone(), path, content_hash: BlobId(Sha256::digest(&file.text).into()) })
 }
 
 impl LegacyBatchRecord {
-    fn decode(body: &[u8]) -> Result<Self, Error> {
-        codec::decode_large(body).map_err(Error::local)
+    fn decode(encoded_record: &[u8]) -> Result<Self, Error> {
+        codec::decode_large(encoded_record).map_err(Error::local)
     }
 
     /// Parses the stored command line.
     fn parse_command(&self) -> Result<CliCommand, CliError> {
         let args = self.args.iter().cloned().map(OsString::from_vec);
-        let parsed = Cli::try_parse_from(std::iter::once(OsString::from("titan")).chain(args));
-        let parsed = parsed.map_err(|error| CliError::new(exit::CANNOT_WRITE, error.to_string().trim_end()))?;
-        parsed.command.ok_or_else(unsupported_command)
+        let parse_result = Cli::try_parse_from(std::iter::once(OsString::from("titan")).chain(args));
+        let cli = parse_result.map_err(|error| CliError::new(exit::CANNOT_WRITE, error.to_string().trim_end()))?;
+        cli.command.ok_or_else(unsupported_command)
     }
 
     fn working_dir(&self) -> &Path {
@@ -123,36 +125,40 @@ impl LegacyBatchRecord {
             previous_cluster_file: Some(cluster_file),
             ..HostSelectionEnv::from_process()?
         };
-        let selection = common.place.to_request().resolve(&selection_env)?;
+        let selection = common.hosts.to_request().resolve(&selection_env)?;
         common.new_batch_with_hosts(selection, &self.header.name, kind, working_dir)
     }
 
+    /// Builds the complete batch, including its jobs.
     fn to_batch(&self, batch_dir: &Path) -> Result<Batch, CliError> {
         match self.parse_command()? {
             CliCommand::Run(args) => {
-                let run = KernelRun { slots: self.slots, ..args.kernel.kernel_run()?.clone() };
-                Ok(Batch { jobs: vec![run.into()], ..self.base_batch(&args.common, BatchKind::Kernel)? })
+                let kernel_run = KernelRun { slots: self.slots, ..args.kernel.kernel_run()?.clone() };
+                Ok(Batch { jobs: vec![kernel_run.into()], ..self.base_batch(&args.common, BatchKind::Kernel)? })
             }
             CliCommand::Map(args) => self.build_map_batch(&args, batch_dir),
-            CliCommand::Batch(args) => self.load_batch_file(&args),
+            CliCommand::Batch(args) => self.build_batch_from_file(&args),
             _ => Err(unsupported_command()),
         }
     }
 
-    fn load_batch_file(&self, args: &BatchArgs) -> Result<Batch, CliError> {
+    fn build_batch_from_file(&self, args: &BatchArgs) -> Result<Batch, CliError> {
         let batch = self.base_batch(&args.common, BatchKind::Command)?;
         let context =
             BatchFileContext { legacy_file: self.batch_file.clone(), ..BatchFileContext::for_cluster(&batch.cluster) };
-        batch::load(args, &self.working_dir().join(&args.file), batch, context)
+        batch::load_jobs(args, &self.working_dir().join(&args.file), batch, context)
     }
 
     fn build_map_batch(&self, args: &MapArgs, batch_dir: &Path) -> Result<Batch, CliError> {
         let mut batch = map::apply_options(args, self.base_batch(&args.common, BatchKind::Command)?);
-        let options = &args.values;
-        let (command, after_command) =
-            sources::split_command(&args.words, options.arg_sep.as_deref().unwrap_or(OsStr::new(":::")), None);
-        let lists = self.value_lists(args, map::collect_sources(args, after_command)?, batch_dir)?;
-        let default_placeholder = options.replace.as_deref().map_or(&b"{}"[..], OsStrExt::as_bytes);
+        let value_options = &args.values;
+        let (command, command_line_sources) = sources::split_command(
+            &args.command_and_sources,
+            value_options.arg_sep.as_deref().unwrap_or(OsStr::new(":::")),
+            None,
+        );
+        let value_lists = self.value_lists(args, map::collect_sources(args, command_line_sources)?, batch_dir)?;
+        let default_placeholder = value_options.replace.as_deref().map_or(&b"{}"[..], OsStrExt::as_bytes);
         let parser = TemplateParser {
             default_placeholder,
             column_names: &self.column_names,
@@ -161,9 +167,9 @@ impl LegacyBatchRecord {
             custom_placeholders: &[],
             plus: None,
         };
-        let env = self.env.iter().map(|(name, value)| map::checks::env_var(name, value)).collect();
+        let env = self.env.iter().map(|(name, value)| map::checks::new_env_var(name, value)).collect();
         let job = job::build(args, &batch, &command, &parser, env, None)?;
-        map::set_jobs(args, &mut batch, Job { values: JobValues::Lists(lists), ..job })?;
+        map::set_jobs(args, &mut batch, Job { values: JobValues::Lists(value_lists), ..job })?;
         Ok(batch)
     }
 
@@ -174,42 +180,44 @@ impl LegacyBatchRecord {
         mut sources: Vec<ListSource>,
         batch_dir: &Path,
     ) -> Result<ValueLists, CliError> {
-        let options = &args.values;
-        let uses_current_rules = batch_dir.join(TABLES_MARKER_FILE).exists();
+        let value_options = &args.values;
+        let uses_current_rules = batch_dir.join(CURRENT_RULES_MARKER_FILE).exists();
         let read_options = match uses_current_rules {
-            true => lists::parse_read_options(options)?,
+            true => lists::parse_read_options(value_options)?,
             false => ValueReadOptions {
-                delimiter: lists::parse_delimiter(options, false)?,
-                skips_empty: options.no_run_if_empty,
-                columns: None,
-                has_header: options.header.is_some(),
-                rows_per_task: options.max_args.map_or(1, |count| count.max(1) as usize),
-                links_all: options.link,
+                delimiter: lists::parse_delimiter(value_options, /* has_columns */ false)?,
+                skips_empty_values: value_options.no_run_if_empty,
+                column_format: None,
+                has_header: value_options.header.is_some(),
+                rows_per_task: value_options.max_args.map_or(1, |count| count.max(1) as usize),
+                links_all_sources: value_options.link,
                 filter: RowFilter::default(),
             },
         };
-        let is_single_source = sources.len() == 1 && !options.shuf;
+        // The command line names only files. Restore the sources that were actually pipes: a pipe was either read in
+        // full and stored in this record, or streamed while the batch ran. Only a single, unshuffled source can stream.
+        let allows_streaming = sources.len() == 1 && !value_options.shuf;
         let read_once_path = lists::find_pipe(&sources);
         for source in &mut sources {
             let ListSourceKind::File(path) = &source.kind else { continue };
-            let name = if path == "-" { "stdin".to_owned() } else { printable(&path.to_string_lossy()) };
-            let is_pipe = is_single_source && (read_once_path.is_some() || SavedPipe::exists(batch_dir));
+            let display_name = if path == "-" { "stdin".to_owned() } else { printable(&path.to_string_lossy()) };
+            let is_streamed_pipe = allows_streaming && (read_once_path.is_some() || SavedPipe::exists(batch_dir));
             match &self.stdin {
                 Some(text) if read_once_path.as_ref() == Some(path) => {
-                    source.kind = ListSourceKind::Text { name, text: text.clone() }
+                    source.kind = ListSourceKind::BufferedPipe { name: display_name, text: text.clone() }
                 }
-                None if is_pipe => source.kind = ListSourceKind::Pipe { name },
+                None if is_streamed_pipe => source.kind = ListSourceKind::Pipe { name: display_name },
                 _ => {}
             }
         }
         let unescape_separator =
             |separator: &OsStr| if separator == "\\t" { b"\t".to_vec() } else { separator.as_bytes().to_vec() };
         let legacy_options = (!uses_current_rules)
-            .then(|| LegacyListOptions { separator: options.colsep.as_deref().map(unescape_separator) });
+            .then(|| LegacyListOptions { separator: value_options.colsep.as_deref().map(unescape_separator) });
         Ok(ValueLists {
             sources,
             read_options,
-            shuffle_seed: options.shuf.then_some(self.shuffle_seed),
+            shuffle_seed: value_options.shuf.then_some(self.shuffle_seed),
             legacy_options,
             split_rules: None,
             packing: None,

@@ -10,18 +10,18 @@ use crate::stdio::print;
 pub(crate) fn run() -> Result<u8, CliError> {
     let mut command = Cli::command();
     command.build();
-    let mut page = Vec::new();
-    render(&command, &mut page)?;
+    let mut output = Vec::new();
+    append_page(&command, &mut output)?;
     for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
-        render(subcommand, &mut page)?;
+        append_page(subcommand, &mut output)?;
         for nested_subcommand in subcommand.get_subcommands() {
-            render(nested_subcommand, &mut page)?;
+            append_page(nested_subcommand, &mut output)?;
         }
     }
-    print(page)
+    print(output)
 }
 
-fn render(command: &clap::Command, page: &mut Vec<u8>) -> Result<(), CliError> {
-    let rendered = clap_mangen::Man::new(command.clone()).render(page);
-    rendered.map_err(|error| CliError::new(exit::CANNOT_WRITE, error))
+fn append_page(command: &clap::Command, output: &mut Vec<u8>) -> Result<(), CliError> {
+    let result = clap_mangen::Man::new(command.clone()).render(output);
+    result.map_err(|error| CliError::new(exit::CANNOT_WRITE, error))
 }

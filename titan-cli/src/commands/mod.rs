@@ -101,28 +101,29 @@ pub(crate) enum CliCommand {
 }
 
 impl CliCommand {
-    /// Returns the output options and the common options of a command that runs a batch with `--detach`.
+    /// Returns the reporting options and the common options of a command that runs a batch with `--detach`.
     ///
-    /// Returns `None` for any other command. `titan resume` has no common options.
+    /// Returns `None` for any other command. The inner `Option` is `None` for `titan resume`, which has no
+    /// [`CommonOptions`].
     fn detach_options(&self) -> Option<(&ReportingOptions, Option<&CommonOptions>)> {
         let common = match self {
             Self::Run(run::RunArgs { common, dry_run: false, .. })
             | Self::Batch(batch::BatchArgs { common, dry_run: false, check: false, .. }) => common,
             Self::Map(args) if !args.printing.dry_run => &args.common,
-            Self::Resume(args) if args.detach.detach => return Some((&args.noise, None)),
+            Self::Resume(args) if args.detach.detach => return Some((&args.reporting, None)),
             _ => return None,
         };
-        common.detach.detach.then_some((&common.noise, Some(common)))
+        common.detach.detach.then_some((&common.reporting, Some(common)))
     }
 
     /// Returns the host options, or `None` if the command does not run a batch.
     fn host_options(&self) -> Option<&HostOptions> {
         match self {
             Self::Run(run::RunArgs { common, .. }) | Self::Batch(batch::BatchArgs { common, .. }) => {
-                Some(&common.place)
+                Some(&common.hosts)
             }
-            Self::Map(args) => Some(&args.common.place),
-            Self::Resume(args) => Some(&args.place),
+            Self::Map(args) => Some(&args.common.hosts),
+            Self::Resume(args) => Some(&args.hosts),
             _ => None,
         }
     }
@@ -131,6 +132,7 @@ impl CliCommand {
 impl Cli {
     /// Runs the command, and returns its exit code.
     pub(crate) fn run(self) -> Result<u8, CliError> {
+        // Slurm's `srun` may start several copies (ranks) of this process, but only the first one must run the batch.
         if !background::is_background_process()
             && self.command.as_ref().and_then(CliCommand::host_options).is_some_and(srun_ranks::is_redundant_rank)
         {
@@ -139,13 +141,16 @@ impl Cli {
         if !self.no_prompt {
             titan_launch::prompt::enable(crate::progress::prompts::on_prompt);
         }
+        // The foreground process handles `--detach`. The background process that it starts has the same arguments, and
+        // must not detach again.
         let detach_options =
             self.command.as_ref().and_then(CliCommand::detach_options).filter(|_| !background::is_background_process());
         if let (Some(_), Some(CliCommand::Batch(args))) = (&detach_options, &self.command)
-            && let Some(code) = batch::update_services(args)?
+            && let Some(code) = batch::try_update_services(args)?
         {
             return Ok(code);
         }
+        // A resumed batch is always managed locally, so warn if `--managers` requests anything else.
         if let (Some(_), Some(CliCommand::Resume(args))) = (&detach_options, &self.command)
             && matches!(&args.detach.managers, Some(ManagerPlacement::Hosts(placement)) if *placement != ReplicaPlacement::Hosts(vec!["local".to_owned()]))
         {
@@ -153,10 +158,11 @@ impl Cli {
                 "titan: ignoring --managers: a resumed batch runs locally; move it to its hosts with 'titan detach'",
             );
         }
-        if let Some((output_options, common)) = detach_options
+        // Unless the batch will be handed over to its hosts, rerun this command in a local background process.
+        if let Some((reporting, common)) = detach_options
             && !common.is_some_and(background::try_plan_handover)
         {
-            return background::start(output_options.quiet);
+            return background::start(reporting.quiet);
         }
         match self.command {
             Some(CliCommand::Run(args)) => run::run(&args),
@@ -190,6 +196,7 @@ impl Cli {
     }
 }
 
+/// The text that `titan` prints when it is run without a command.
 const OVERVIEW: &str = "\
 Titan is a distributed job scheduler for machines you can reach over SSH.
 
@@ -200,7 +207,8 @@ Titan is a distributed job scheduler for machines you can reach over SSH.
 Run 'titan --help' to list the commands, or 'titan COMMAND -h' for options.
 ";
 
-/// Prints the version, along with the protocol version and kernel hash that an agent must match.
+/// Prints Titan's version, along with the protocol version and the hash of the built-in kernels. An agent must have the
+/// same protocol version and hash.
 pub(crate) fn print_version() -> Result<u8, CliError> {
     let kernels_hash = &titan_agent::kernels_hash()[..12];
     let version = env!("CARGO_PKG_VERSION");
@@ -216,7 +224,7 @@ pub(crate) fn is_version_requested() -> bool {
     args.len() == 1 && (args[0] == "--version" || args[0] == "-V")
 }
 
-/// Prints clap's help text or usage error, and returns a silent failure with clap's exit code.
+/// Prints clap's help text or usage error, and returns an error that carries clap's exit code but no message.
 pub(crate) fn print_clap_error(error: &clap::Error) -> CliError {
     match error.print() {
         Err(write_error) if !error.use_stderr() => stdio::stdout_error(&write_error),

@@ -13,14 +13,14 @@ Examples:
 Services keep running. The batch stays paused if it is resumed or detached.";
 
 pub(super) fn pause(target: &TargetBatchArgs) -> Result<u8, CliError> {
-    let batch = target.find_batch()?;
-    batch.send("pause", ControlAction::Pause)?;
-    let message = format!("paused; running tasks will finish; continue with: {}", batch.stored.command("unpause"));
-    target.print_confirmation(&batch, "pause", &message)
+    let handle = target.find_batch()?;
+    handle.send("pause", ControlAction::Pause)?;
+    let message = format!("paused; running tasks will finish; continue with: {}", handle.stored.command("unpause"));
+    target.print_confirmation(&handle, "pause", &message)
 }
 
 pub(super) fn unpause(target: &TargetBatchArgs) -> Result<u8, CliError> {
-    let batch = target.find_batch()?;
-    batch.send("unpause", ControlAction::Unpause)?;
-    target.print_confirmation(&batch, "unpause", "continuing")
+    let handle = target.find_batch()?;
+    handle.send("unpause", ControlAction::Unpause)?;
+    target.print_confirmation(&handle, "unpause", "continuing")
 }

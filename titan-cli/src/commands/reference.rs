@@ -21,18 +21,21 @@ commands accept are listed once, under [Shared options](#shared-options).";
 /// One row of a table of arguments or options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct OptionRow {
+    /// The help heading under which the option is listed.
     heading: String,
+    /// The long flag, such as `--json`, or the usage form of an argument that has none.
     name: String,
+    /// The complete table row.
     markdown: String,
 }
 
-/// The section of the page that documents one command or kernel.
+/// The section of the page that documents one command or subcommand.
 struct CommandSection {
     command: Command,
     /// The full command name, such as `titan run zoom`.
-    path: String,
-    /// The command whose options a kernel inherits.
-    parent: Option<String>,
+    full_name: String,
+    /// For a subcommand, the full name of the command whose options it inherits, such as `titan run`.
+    parent_name: Option<String>,
     rows: Vec<OptionRow>,
 }
 
@@ -42,15 +45,16 @@ fn render_page() -> String {
     let mut sections = Vec::new();
     for command in visible_subcommands(&root) {
         sections.push(CommandSection::new(command, None));
-        sections.extend(visible_subcommands(command).map(|kernel| CommandSection::new(kernel, Some(command))));
+        sections.extend(visible_subcommands(command).map(|subcommand| CommandSection::new(subcommand, Some(command))));
     }
-    let shared = shared_rows(&sections);
-    let index = sections.iter().map(|section| format!("| {} | {} |", link(&section.path), section.about()));
-    let mut blocks = vec![INTRODUCTION.to_owned(), table("Command", index)];
-    blocks.extend(sections.iter().flat_map(|section| section.render_blocks(&shared)));
+    let shared_options = find_shared_options(&sections);
+    let index_rows =
+        sections.iter().map(|section| format!("| {} | {} |", format_link(&section.full_name), section.about()));
+    let mut blocks = vec![INTRODUCTION.to_owned(), format_table("Command", index_rows)];
+    blocks.extend(sections.iter().flat_map(|section| section.render_blocks(&shared_options)));
     blocks.push("## Shared options".to_owned());
-    for (heading, rows) in group_by_heading(shared.iter().copied()) {
-        blocks.extend([format!("### {heading}"), table("Option", rows.iter().map(|row| row.markdown.clone()))]);
+    for (heading, rows) in group_by_heading(shared_options.iter().copied()) {
+        blocks.extend([format!("### {heading}"), format_table("Option", rows.iter().map(|row| row.markdown.clone()))]);
     }
     blocks.join("\n\n") + "\n"
 }
@@ -59,17 +63,17 @@ fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set() && command.get_name() != "help")
 }
 
-/// Returns the options under a named heading that are identical in two or more commands.
-fn shared_rows(sections: &[CommandSection]) -> Vec<&OptionRow> {
-    let mut shared = Vec::new();
-    for row in sections.iter().filter(|section| section.parent.is_none()).flat_map(|section| &section.rows) {
-        let is_grouped = !["Arguments", "Options"].contains(&row.heading.as_str());
+/// Returns the options that are identical in two or more commands. Options under clap's default headings are excluded.
+fn find_shared_options(sections: &[CommandSection]) -> Vec<&OptionRow> {
+    let mut shared_options = Vec::new();
+    for row in sections.iter().filter(|section| section.parent_name.is_none()).flat_map(|section| &section.rows) {
+        let has_custom_heading = !["Arguments", "Options"].contains(&row.heading.as_str());
         let command_count = sections.iter().filter(|section| section.rows.contains(row)).count();
-        if is_grouped && command_count > 1 && !shared.contains(&row) {
-            shared.push(row);
+        if has_custom_heading && command_count > 1 && !shared_options.contains(&row) {
+            shared_options.push(row);
         }
     }
-    shared
+    shared_options
 }
 
 /// Groups rows by heading, in order of first appearance.
@@ -86,33 +90,37 @@ fn group_by_heading<'r>(rows: impl Iterator<Item = &'r OptionRow>) -> Vec<(&'r s
 
 impl CommandSection {
     fn new(command: &Command, parent: Option<&Command>) -> Self {
-        let parent = parent.map(|parent| format!("titan {}", parent.get_name()));
-        let path = format!("{} {}", parent.as_deref().unwrap_or("titan"), command.get_name());
-        let is_inherited = |arg: &Arg| parent.is_some() && arg.is_global_set();
+        let parent_name = parent.map(|parent| format!("titan {}", parent.get_name()));
+        let full_name = format!("{} {}", parent_name.as_deref().unwrap_or("titan"), command.get_name());
+        let is_inherited = |arg: &Arg| parent_name.is_some() && arg.is_global_set();
         let args = command.get_arguments();
         let args = args.filter(|arg| !arg.is_hide_set() && arg.get_id() != "help" && !is_inherited(arg));
         let rows = args.map(OptionRow::new).collect();
-        Self { command: command.clone(), path, parent, rows }
+        Self { command: command.clone(), full_name, parent_name, rows }
     }
 
     fn about(&self) -> String {
         escape(&self.command.get_about().map(ToString::to_string).unwrap_or_default())
     }
 
-    fn render_blocks(&self, shared: &[&OptionRow]) -> Vec<String> {
-        let level = if self.parent.is_some() { "###" } else { "##" };
+    /// Renders the section as Markdown blocks. Options in `shared_options` are linked instead of listed.
+    fn render_blocks(&self, shared_options: &[&OptionRow]) -> Vec<String> {
+        let heading_prefix = if self.parent_name.is_some() { "###" } else { "##" };
         let about = self.command.get_long_about().map_or_else(|| self.about(), |about| escape(&about.to_string()));
         let usage = self.command.clone().render_usage().to_string();
-        let mut blocks = vec![format!("{level} {}", self.path), about, code_block(&usage)];
-        for (heading, rows) in group_by_heading(self.rows.iter().filter(|row| !shared.contains(row))) {
-            blocks.push(table(heading, rows.iter().map(|row| row.markdown.clone())));
+        let mut blocks = vec![format!("{heading_prefix} {}", self.full_name), about, format_code_block(&usage)];
+        for (heading, rows) in group_by_heading(self.rows.iter().filter(|row| !shared_options.contains(row))) {
+            blocks.push(format_table(heading, rows.iter().map(|row| row.markdown.clone())));
         }
-        let groups = group_by_heading(self.rows.iter().filter(|row| shared.contains(row)));
-        let links: Vec<String> = groups.iter().map(|(heading, rows)| group_link(heading, rows, shared)).collect();
+        let groups = group_by_heading(self.rows.iter().filter(|row| shared_options.contains(row)));
+        let links: Vec<String> =
+            groups.iter().map(|(heading, rows)| format_group_link(heading, rows, shared_options)).collect();
         if !links.is_empty() {
             blocks.push(format!("Shared options: {}.", links.join(", ")));
         }
-        blocks.extend(self.parent.iter().map(|parent| format!("Also accepts all options of {}.", link(parent))));
+        blocks.extend(
+            self.parent_name.iter().map(|parent| format!("Also accepts all options of {}.", format_link(parent))),
+        );
         if let Some(text) = self.command.get_after_long_help().or(self.command.get_after_help()) {
             blocks.extend(render_after_help(&text.to_string()));
         }
@@ -121,12 +129,12 @@ impl CommandSection {
 }
 
 /// Links to a group of shared options, and names the options if the command accepts only part of the group.
-fn group_link(heading: &str, rows: &[&OptionRow], shared: &[&OptionRow]) -> String {
-    if rows.len() == shared.iter().filter(|row| row.heading == heading).count() {
-        return link(heading);
+fn format_group_link(heading: &str, rows: &[&OptionRow], shared_options: &[&OptionRow]) -> String {
+    if rows.len() == shared_options.iter().filter(|row| row.heading == heading).count() {
+        return format_link(heading);
     }
     let names: Vec<String> = rows.iter().map(|row| format!("`{}`", row.name)).collect();
-    format!("{} ({})", link(heading), names.join(", "))
+    format!("{} ({})", format_link(heading), names.join(", "))
 }
 
 impl OptionRow {
@@ -135,13 +143,13 @@ impl OptionRow {
         let name = arg.get_long().map_or_else(|| arg.to_string(), |long| format!("--{long}"));
         let short = arg.get_short().filter(|_| arg.get_long().is_some());
         let short = short.map(|short| format!("-{short}, ")).unwrap_or_default();
-        let markdown = format!("| {} | {} |", escape(&format!("`{short}{arg}`")), escape(&description(arg)));
+        let markdown = format!("| {} | {} |", escape(&format!("`{short}{arg}`")), escape(&format_description(arg)));
         Self { heading: heading.to_owned(), name, markdown }
     }
 }
 
 /// Returns the help of an argument on one line, followed by its default, possible values and aliases.
-fn description(arg: &Arg) -> String {
+fn format_description(arg: &Arg) -> String {
     let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
     let mut text = help.split_whitespace().collect::<Vec<_>>().join(" ");
     let mut append_list = |label: &str, items: Vec<String>| {
@@ -176,6 +184,7 @@ fn description(arg: &Arg) -> String {
 /// Converts a command's `after_help` text to Markdown. Indented lines become code blocks, and the rest becomes
 /// paragraphs.
 fn render_after_help(text: &str) -> Vec<String> {
+    // Each block is paired with whether it is code.
     let mut blocks: Vec<(bool, String)> = Vec::new();
     for line in text.lines() {
         let (is_code, line) = line.strip_prefix("  ").map_or((false, line), |code| (true, code));
@@ -184,18 +193,21 @@ fn render_after_help(text: &str) -> Vec<String> {
             _ => blocks.push((is_code, line.to_owned())),
         }
     }
-    blocks.iter().map(|(is_code, block)| if *is_code { code_block(block) } else { escape(block.trim()) }).collect()
+    blocks
+        .iter()
+        .map(|(is_code, block)| if *is_code { format_code_block(block) } else { escape(block.trim()) })
+        .collect()
 }
 
-fn code_block(text: &str) -> String {
+fn format_code_block(text: &str) -> String {
     format!("```text\n{}\n```", text.trim_end())
 }
 
-fn table(title: &str, rows: impl Iterator<Item = String>) -> String {
+fn format_table(title: &str, rows: impl Iterator<Item = String>) -> String {
     rows.fold(format!("| {title} | Description |\n|---|---|"), |table, row| table + "\n" + &row)
 }
 
-fn link(heading: &str) -> String {
+fn format_link(heading: &str) -> String {
     format!("[{heading}](#{})", heading.to_lowercase().replace(' ', "-"))
 }
 
@@ -221,10 +233,10 @@ fn committed_page_matches_help() {
     if matches!(std::env::var("INSTA_UPDATE").as_deref(), Ok("always" | "1" | "force")) {
         fs::write(&path, &page).unwrap();
     }
-    let committed = fs::read_to_string(&path).unwrap_or_default();
-    let difference = committed.lines().zip(page.lines()).find(|(committed, generated)| committed != generated);
+    let committed_page = fs::read_to_string(&path).unwrap_or_default();
+    let difference = committed_page.lines().zip(page.lines()).find(|(old_line, new_line)| old_line != new_line);
     assert!(
-        committed == page,
+        committed_page == page,
         "docs/reference/cli.md is out of date; rerun this test with INSTA_UPDATE=always\nfirst difference: {difference:#?}"
     );
 }
@@ -239,6 +251,6 @@ fn page_lists_shared_options_once_and_omits_hidden_ones() {
 }
 
 #[test]
-fn escape_handles_only_pipes_inside_code_spans() {
+fn only_pipes_are_escaped_inside_code_spans() {
     assert_eq!(escape(r"a|b <c> *.log \n `<N|M> *`"), r"a\|b \<c> \*.log \\n `<N\|M> *`");
 }

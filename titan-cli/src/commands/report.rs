@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::frontend;
 use crate::exit::{self, CliError};
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 use crate::stdio;
 
 /// Generate an HTML report for a batch
@@ -21,7 +21,7 @@ pub(crate) struct ReportArgs {
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
-    state: StateArgs,
+    storage: StorageOptions,
 }
 
 const REPORT_EXAMPLES: &str = "\
@@ -31,7 +31,7 @@ Examples:
   titan report k3f9 -o - | ssh web 'cat > report.html'";
 
 pub(super) fn run(args: &ReportArgs) -> Result<u8, CliError> {
-    let handle = frontend::find_batch(&args.state, args.batch.as_deref())?;
+    let handle = frontend::find_batch(&args.storage, args.batch.as_deref())?;
     let html = handle.html_report()?;
     let batch = handle.stored;
     if args.output.as_ref().is_some_and(|output| output.as_os_str() == "-") {

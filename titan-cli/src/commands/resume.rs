@@ -18,7 +18,7 @@ use titan_store::{BatchStore, StoredBatch};
 use super::frontend;
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
-use crate::options::{DetachOption, ReportingOptions, StateArgs};
+use crate::options::{DetachOptions, ReportingOptions, StorageOptions};
 use crate::stdio::print_stderr;
 
 /// Resume an interrupted batch or retry its failed tasks; completed tasks are not rerun
@@ -36,18 +36,18 @@ pub(crate) struct ResumeArgs {
     inputs: Option<InputVersionArg>,
     /// Read the remaining values from FILE (- for stdin), if the batch was interrupted while reading a pipe
     #[arg(short = 'a', long = "arg-file", value_name = "FILE")]
-    more: Option<PathBuf>,
+    arg_file: Option<PathBuf>,
     /// Maximum time to wait when no host is available [default: the batch's previous setting]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true)]
     wait_for_hosts: Option<Duration>,
     #[command(flatten)]
-    pub(super) place: HostOptions,
+    pub(super) hosts: HostOptions,
     #[command(flatten)]
-    pub(super) noise: ReportingOptions,
+    pub(super) reporting: ReportingOptions,
     #[command(flatten)]
-    pub(super) detach: DetachOption,
+    pub(super) detach: DetachOptions,
     #[command(flatten)]
-    state: StateArgs,
+    storage: StorageOptions,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -75,9 +75,9 @@ titan resume runs nothing, prints any remaining output and exits with the batch'
 Exit codes are the same as for the command that started the batch.";
 
 pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
-    let store = BatchStore::locate_existing(args.state.batch_dir.as_deref())?;
-    let batch = frontend::batch_handle(match &args.batch {
-        Some(name) => store.resolve(name)?,
+    let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
+    let handle = frontend::batch_handle(match &args.batch {
+        Some(selector) => store.resolve(selector)?,
         None => match default_batch_to_resume(&store, args.retry_failed) {
             Some(batch) => batch,
             None => return report_nothing_to_resume(&store),
@@ -89,20 +89,22 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
             InputVersionArg::Old => InputVersion::Old,
             InputVersionArg::New => InputVersion::New,
         }),
-        hosts: args.place.to_request().specifies_hosts().then(|| args.place.select()).transpose()?,
-        more_values: args.more.as_deref().map(open_values).transpose()?,
-        jobs: args.place.jobs,
+        hosts: args.hosts.to_request().specifies_hosts().then(|| args.hosts.select()).transpose()?,
+        more_values: args.arg_file.as_deref().map(open_values).transpose()?,
+        jobs: args.hosts.jobs,
     };
-    match batch.resume(options, &|resumed_batch| apply_overrides(resumed_batch, &batch.stored, args))? {
-        ResumeOutcome::Finished(end_marker) => Ok(report_outcome(&batch, &end_marker)),
-        ResumeOutcome::Open(open_batch) => Ok(crate::batch::run(*open_batch, &args.state)?),
+    match handle.resume(options, &|resumed_batch| apply_overrides(resumed_batch, &handle.stored, args))? {
+        ResumeOutcome::Finished(end_marker) => Ok(report_outcome(&handle, &end_marker)),
+        ResumeOutcome::Open(open_batch) => Ok(crate::batch::run(*open_batch, &args.storage)?),
     }
 }
 
-/// Overrides the batch's stored settings with the options passed to `titan resume`.
+/// Overrides the batch's stored settings with the options passed to `titan resume`. Fails if the batch would write a
+/// kernel output to stdout and stdout cannot accept it.
 fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -> Result<(), Error> {
-    let overrides = &args.noise;
-    // If the batch was chosen by default and belongs to another directory, the user may have meant a different batch.
+    let overrides = &args.reporting;
+    // If the user named no batch and the default one was started in another directory, the user may have meant a
+    // different batch.
     if args.batch.is_none()
         && !overrides.quiet
         && std::env::current_dir().is_ok_and(|current_dir| current_dir != batch.working_dir)
@@ -125,44 +127,47 @@ fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -
         output.mode.mute();
     }
     // Resolve paths against the current directory, because the batch may run in a different one.
-    let absolute_path = |file: &Option<PathBuf>| file.as_ref().and_then(|file| std::path::absolute(file).ok());
+    let absolute_path = |path: &Option<PathBuf>| path.as_ref().and_then(|path| std::path::absolute(path).ok());
     output.report_path = absolute_path(&overrides.report).or(output.report_path.take());
     output.metrics_path = absolute_path(&overrides.metrics).or(output.metrics_path.take());
     output.on_finish = overrides.on_finish.clone().or(output.on_finish.take());
     if overrides.quiet || overrides.verbose > 0 {
         output.verbosity = Verbosity::new(overrides.quiet, overrides.verbose);
     }
-    Ok(super::run::check_stdout(batch)?)
+    Ok(super::run::check_stdout_targets(batch)?)
 }
 
+/// Explains why there is no batch to resume by default, and returns the exit code.
+///
+/// Fails if a batch is already running. Otherwise, reports the outcome of the newest batch, if there is one.
 fn report_nothing_to_resume(store: &BatchStore) -> Result<u8, CliError> {
     let batches = store.list();
-    if let Some((holder, batch)) =
+    if let Some((owner_process, batch)) =
         batches.iter().find_map(|batch| Some((BatchOwner::detect(&batch.path).process()?.clone(), batch)))
     {
-        let message = format!("no batch to resume: batch {} is already being run by {holder}", batch.id);
+        let message = format!("no batch to resume: batch {} is already being run by {owner_process}", batch.id);
         return Err(CliError::with_hint(
             exit::USAGE,
             message,
             format!("follow its progress: titan status -f {}", batch.id),
         ));
     }
-    let Some(newest) = batches.into_iter().next() else {
+    let Some(newest_batch) = batches.into_iter().next() else {
         print_stderr("titan: no batch to resume");
         return Ok(exit::SUCCESS);
     };
-    Ok(EndMarker::read(&newest.path)
-        .map_or(exit::SUCCESS, |end_marker| report_outcome(&frontend::batch_handle(newest), &end_marker)))
+    Ok(EndMarker::read(&newest_batch.path)
+        .map_or(exit::SUCCESS, |end_marker| report_outcome(&frontend::batch_handle(newest_batch), &end_marker)))
 }
 
 /// Prints the outcome of a finished batch, and returns its exit code.
-fn report_outcome(batch: &BatchHandle, end_marker: &EndMarker) -> u8 {
-    print_stderr(&format!("titan: {}", batch.describe_outcome(end_marker)));
+fn report_outcome(handle: &BatchHandle, end_marker: &EndMarker) -> u8 {
+    print_stderr(&format!("titan: {}", handle.describe_outcome(end_marker)));
     end_marker.exit_code
 }
 
-/// Opens the file that supplies the remaining values of an interrupted pipe.
+/// Opens the file with the remaining values of a batch that was interrupted while reading them from a pipe.
 fn open_values(path: &Path) -> Result<File, CliError> {
-    let file = crate::stdio::open_values(path);
-    file.map_err(|error| CliError::new(exit::USAGE, format!("cannot read values from {}: {error}", path.display())))
+    let result = crate::stdio::open_values(path);
+    result.map_err(|error| CliError::new(exit::USAGE, format!("cannot read values from {}: {error}", path.display())))
 }

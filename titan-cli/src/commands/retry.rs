@@ -28,17 +28,18 @@ Tasks that were cancelled because of these failures run too.
 If the batch is not running, use 'titan resume --retry-failed'.";
 
 pub(super) fn run(args: &RetryArgs) -> Result<u8, CliError> {
-    let batch = args.target.find_batch()?;
-    // Compare the inputs first, because the retry may finish the batch, which deletes the input snapshot.
-    let changed_inputs = batch.changed_inputs().unwrap_or_default();
-    batch.send("retry tasks of", ControlAction::Retry(args.tasks.clone()))?;
-    let code = args.target.print_confirmation(&batch, "retry", "retrying failed tasks")?;
+    let handle = args.target.find_batch()?;
+    // Check for changed input files first. The retry may finish the batch, which deletes the saved copy of the inputs
+    // that the check compares against.
+    let changed_inputs = handle.changed_inputs().unwrap_or_default();
+    handle.send("retry tasks of", ControlAction::Retry(args.tasks.clone()))?;
+    let code = args.target.print_confirmation(&handle, "retry", "retrying failed tasks")?;
     if !changed_inputs.is_empty() {
         stdio::print_stderr(&format!(
             "titan: changed since the batch started: {}; the retried tasks get the old version\n  \
              hint: if they fail again, wait for the batch to finish and run: {}",
             format_path_list(&changed_inputs),
-            batch.stored.resume_command(" --retry-failed"),
+            handle.stored.resume_command(" --retry-failed"),
         ));
     }
     Ok(code)

@@ -29,31 +29,34 @@ const SHORTENED_COMMANDS: [(&str, &[&str]); 4] = [
     ("resume", &["retry-failed", "inputs", "arg-file", "json", "quiet", "verbose"]),
 ];
 
-/// Hides a command's unlisted options from `-h`. Kernel subcommands inherit the visible options of `run`, and show all
-/// of their own options.
+/// Hides from `-h` every option that is not listed for the command in the constants above.
+///
+/// The subcommands of `run`, one per built-in kernel, inherit the visible options of `run`, and show all of their own
+/// options.
 pub(super) fn shorten(command: Command) -> Command {
     let Some((name, extra_options)) = SHORTENED_COMMANDS.into_iter().find(|(name, _)| *name == command.get_name())
     else {
         return command;
     };
     let command = command.mut_args(|arg| {
-        let is_hidden =
-            arg.get_long().is_some_and(|long| !SHARED_OPTIONS.contains(&long) && !extra_options.contains(&long));
+        let is_hidden = arg
+            .get_long()
+            .is_some_and(|long_name| !SHARED_OPTIONS.contains(&long_name) && !extra_options.contains(&long_name));
         arg.hide_short_help(is_hidden)
     });
-    add_long_help_footer(command, name).mut_subcommands(|kernel| {
+    add_short_help_footer(command, name).mut_subcommands(|kernel| {
         let command_path = format!("{name} {}", kernel.get_name());
-        add_long_help_footer(kernel, &command_path)
+        add_short_help_footer(kernel, &command_path)
     })
 }
 
 /// Appends a footer that refers to `--help`. The footer appears only in the output of `-h`.
-fn add_long_help_footer(command: Command, command_path: &str) -> Command {
-    let short = command.get_after_help().cloned().unwrap_or_default();
-    let long = command.get_after_long_help().unwrap_or(&short).clone();
+fn add_short_help_footer(command: Command, command_path: &str) -> Command {
+    let short_after_help = command.get_after_help().cloned().unwrap_or_default();
+    let long_after_help = command.get_after_long_help().unwrap_or(&short_after_help).clone();
     command
-        .after_help(format!("{short}\n\nRun 'titan {command_path} --help' to see all options."))
-        .after_long_help(long)
+        .after_help(format!("{short_after_help}\n\nRun 'titan {command_path} --help' to see all options."))
+        .after_long_help(long_after_help)
 }
 
 #[cfg(test)]
@@ -83,7 +86,7 @@ mod tests {
         for (name, extra_options) in SHORTENED_COMMANDS {
             let visible_options = short_help_options(name);
             assert!(
-                extra_options.iter().all(|option| visible_options.iter().any(|long| long == option)),
+                extra_options.iter().all(|option| visible_options.iter().any(|long_name| long_name == option)),
                 "{name}: {visible_options:?}"
             );
         }
@@ -92,11 +95,14 @@ mod tests {
     #[test]
     fn short_help_refers_to_long_help_for_hidden_options() {
         for (name, _) in SHORTENED_COMMANDS {
-            let short = command(name).render_help().to_string();
-            let long = command(name).render_long_help().to_string();
+            let short_help = command(name).render_help().to_string();
+            let long_help = command(name).render_long_help().to_string();
             let footer = format!("Run 'titan {name} --help' to see all options.");
-            assert!(short.trim_end().ends_with(&footer) && !short.contains("--wait-for-hosts <"), "{short}");
-            assert!(!long.contains(&footer) && long.contains("--wait-for-hosts <"), "{long}");
+            assert!(
+                short_help.trim_end().ends_with(&footer) && !short_help.contains("--wait-for-hosts <"),
+                "{short_help}"
+            );
+            assert!(!long_help.contains(&footer) && long_help.contains("--wait-for-hosts <"), "{long_help}");
         }
     }
 }

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use super::frontend;
 use crate::exit::{self, CliError};
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 use crate::signals::SignalListener;
 use crate::stdio::{print, print_stderr};
 
@@ -39,7 +39,7 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     exit_code: bool,
     #[command(flatten)]
-    state: StateArgs,
+    storage: StorageOptions,
     /// Print the result as a JSON object
     #[arg(long, help_heading = "Output")]
     json: bool,
@@ -60,11 +60,11 @@ To investigate a failure:
 const MAX_LISTED_TASKS: usize = 4;
 /// Polling interval of `--follow` for a local batch.
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Polling interval of `--follow` for a batch that is managed by its hosts.
+/// Polling interval of `--follow` for a detached batch that is managed by remote hosts.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) fn run(args: &StatusArgs) -> Result<u8, CliError> {
-    let handle = frontend::find_batch(&args.state, args.batch.as_deref())?;
+    let handle = frontend::find_batch(&args.storage, args.batch.as_deref())?;
     let batch = &handle.stored;
     if args.follow {
         return titan_engine::runtime::block_on(follow(args, batch));
@@ -74,30 +74,32 @@ pub(super) fn run(args: &StatusArgs) -> Result<u8, CliError> {
     Ok(exit_code(args, &view))
 }
 
-/// Concurrently refreshes the cached status of all running detached batches, and warns about those without a quorum.
+/// Concurrently refreshes the cached status of all running detached batches. Warns about each batch that is blocked
+/// because it has no quorum of manager replicas.
 pub(super) fn refresh_detached_statuses(batches: &[StoredBatch]) -> Result<(), CliError> {
-    let is_remote = |batch: &&StoredBatch| DetachRecord::read(&batch.path).is_some() && batch.is_running();
-    let remote_batches: Vec<StoredBatch> = batches.iter().filter(is_remote).cloned().collect();
-    if remote_batches.is_empty() {
+    let is_running_detached = |batch: &&StoredBatch| DetachRecord::read(&batch.path).is_some() && batch.is_running();
+    let detached_batches: Vec<StoredBatch> = batches.iter().filter(is_running_detached).cloned().collect();
+    if detached_batches.is_empty() {
         return Ok(());
     }
     titan_engine::runtime::block_on(async {
         let refresh = |batch: StoredBatch| async move {
-            let view = frontend::batch_handle(batch.clone())
+            let view_without_quorum = frontend::batch_handle(batch.clone())
                 .client()
                 .status()
                 .await
                 .ok()
-                .filter(|view| view.progress.group.as_ref().is_some_and(|group| !group.has_quorum));
-            if let Some(reason) = view.and_then(|view| view.progress.blocked_reason) {
+                .filter(|view| view.progress.group.as_ref().is_some_and(|raft_group| !raft_group.has_quorum));
+            if let Some(reason) = view_without_quorum.and_then(|view| view.progress.blocked_reason) {
                 print_stderr(&format!("titan: batch {}: {}", batch.id, printable(&reason)));
             }
         };
-        remote_batches.into_iter().map(refresh).collect::<JoinSet<()>>().join_all().await;
+        detached_batches.into_iter().map(refresh).collect::<JoinSet<()>>().join_all().await;
         Ok(())
     })
 }
 
+/// Returns the exit code of `titan status`, which reflects the batch's outcome only with `--exit-code`.
 fn exit_code(args: &StatusArgs, view: &BatchView) -> u8 {
     match view.last_exit {
         Some(last_exit) if args.exit_code => last_exit.exit_code,
@@ -117,7 +119,8 @@ async fn follow(args: &StatusArgs, batch: &StoredBatch) -> Result<u8, CliError> 
     let should_redraw = io::stdout().is_terminal() && !args.json;
     let mut previous_output = String::new();
     loop {
-        // Only the first request may print notices. Later notices would shift the lines that are redrawn.
+        // Only the client from the batch handle prints notices, so use it for the first request only. Later notices
+        // would shift the lines that are redrawn.
         let client = if previous_output.is_empty() {
             frontend::batch_handle(batch.clone()).client()
         } else {
@@ -127,6 +130,7 @@ async fn follow(args: &StatusArgs, batch: &StoredBatch) -> Result<u8, CliError> 
         let output = format_status(args, batch, &view);
         if output != previous_output {
             let erase_previous = if should_redraw && !previous_output.is_empty() {
+                // Move the cursor up to the start of the previous output, and clear the screen from there.
                 format!("\x1b[{}F\x1b[J", count_terminal_rows(&previous_output))
             } else {
                 String::new()
@@ -187,10 +191,12 @@ fn format_text(batch: &StoredBatch, view: &BatchView) -> String {
         }
     }
     let age = Duration::from_millis(now_ms().saturating_sub(header.started_at_ms));
-    let owner_suffix = view.holder.as_ref().map(|holder| format!(", run by {holder}")).unwrap_or_default();
+    let owner_suffix = view.holder.as_ref().map(|lock_holder| format!(", run by {lock_holder}")).unwrap_or_default();
     let _ = writeln!(text, "; started {} ago{owner_suffix}", human_duration(age));
-    if let Some([min, max]) = progress.eta_seconds.filter(|_| view.state == BatchLifecycle::Running) {
-        let [min, max] = [min, max].map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
+    if let Some([min_seconds, max_seconds]) = progress.eta_seconds.filter(|_| view.state == BatchLifecycle::Running) {
+        // The clamp keeps the estimates between one second and about 30 years.
+        let [min, max] = [min_seconds, max_seconds]
+            .map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
         let _ =
             writeln!(text, "  {} left", if min == max { format!("about {min}") } else { format!("{min} to {max}") });
     }
@@ -198,25 +204,29 @@ fn format_text(batch: &StoredBatch, view: &BatchView) -> String {
     write_service_replicas(&mut text, &progress.services);
     if !view.manager_hosts.is_empty() {
         let hosts = printable(&view.manager_hosts.join(", "));
-        let attach = batch.command("attach");
+        let attach_command = batch.command("attach");
         let _ = match view.last_exit {
-            None => writeln!(text, "  detached, managed by {hosts}; attach with: {attach}"),
-            Some(_) => writeln!(text, "  results are still on the hosts; download them with: {attach}"),
+            None => writeln!(text, "  detached, managed by {hosts}; attach with: {attach_command}"),
+            Some(_) => writeln!(text, "  results are still on the hosts; download them with: {attach_command}"),
         };
     }
-    if let Some(group) = progress.group.as_ref().filter(|group| group.has_quorum && view.last_exit.is_none()) {
-        let leader = group.leader.iter().map(|leader| format!("leader: {leader}"));
-        let unavailable =
-            group.unavailable.iter().map(|(host, reason)| format!("the manager replica on {host} is down: {reason}"));
-        leader.chain(unavailable).for_each(|line| text.push_str(&format!("  {}\n", printable(&line))));
+    if let Some(raft_group) =
+        progress.group.as_ref().filter(|raft_group| raft_group.has_quorum && view.last_exit.is_none())
+    {
+        let leader_line = raft_group.leader.iter().map(|leader| format!("leader: {leader}"));
+        let unavailable_lines = raft_group
+            .unavailable
+            .iter()
+            .map(|(host, reason)| format!("the manager replica on {host} is down: {reason}"));
+        leader_line.chain(unavailable_lines).for_each(|line| text.push_str(&format!("  {}\n", printable(&line))));
     }
     for reason in &progress.wait_reasons {
         let _ = writeln!(text, "  {}", printable(reason));
     }
-    for FailureSummary { reason, state, count, tasks } in &progress.failures {
-        let ellipsis = if (tasks.len() as u64) < *count { ", …" } else { "" };
+    for FailureSummary { reason, state, count, task_labels } in &progress.failures {
+        let ellipsis = if (task_labels.len() as u64) < *count { ", …" } else { "" };
         let noun = if *count == 1 { "task" } else { "tasks" };
-        let tasks = printable(&tasks.join(", "));
+        let tasks = printable(&task_labels.join(", "));
         let _ = writeln!(text, "  {count} {noun} {state}: {} ({noun} {tasks}{ellipsis})", printable(reason));
     }
     if progress.failed > 0 {
@@ -231,18 +241,19 @@ fn format_text(batch: &StoredBatch, view: &BatchView) -> String {
 /// Appends a line for each worker.
 fn write_workers(text: &mut String, view: &BatchView) {
     let progress = &view.progress;
-    let width = progress.workers.iter().map(|worker| printable(&worker.host).chars().count()).max().unwrap_or(0);
+    let host_width = progress.workers.iter().map(|worker| printable(&worker.host).chars().count()).max().unwrap_or(0);
     for WorkerProgress { host, state, completed, faults, reason, running, .. } in &progress.workers {
         let state = if view.state == BatchLifecycle::Running {
             format!("{:<12}", display_state_name(state))
         } else {
             String::new()
         };
-        let _ = write!(text, "  {:width$}  {state}{completed:5} done", printable(host));
+        let _ = write!(text, "  {:host_width$}  {state}{completed:5} done", printable(host));
         if *faults > 0 {
             let _ = write!(text, ", {}", pluralize(*faults, "host failure"));
         }
-        let task_labels =
+        let running_tasks =
+            // The clamp prevents `Duration::from_secs_f64` from panicking on a negative or huge value.
             running.iter().take(MAX_LISTED_TASKS).map(|TaskProgress { label, elapsed_seconds, .. }| {
                 format!(
                     "{} ({})",
@@ -250,10 +261,10 @@ fn write_workers(text: &mut String, view: &BatchView) {
                     human_duration(Duration::from_secs_f64(elapsed_seconds.clamp(0.0, 1e9)))
                 )
             });
-        let task_labels: Vec<String> = task_labels.collect();
-        if !task_labels.is_empty() {
+        let running_tasks: Vec<String> = running_tasks.collect();
+        if !running_tasks.is_empty() {
             let ellipsis = if running.len() > MAX_LISTED_TASKS { ", …" } else { "" };
-            let _ = write!(text, "; running {}{ellipsis}", task_labels.join(", "));
+            let _ = write!(text, "; running {}{ellipsis}", running_tasks.join(", "));
         }
         let _ =
             writeln!(text, "{}", reason.as_ref().map(|reason| format!(": {}", printable(reason))).unwrap_or_default());
@@ -284,6 +295,7 @@ fn write_service_replicas(text: &mut String, services: &[ServiceReplicaProgress]
     }
 }
 
+/// Returns the number of tasks that are not counted in any other state.
 fn pending_count(view: &BatchView) -> u64 {
     let progress = &view.progress;
     progress.total
@@ -306,13 +318,17 @@ pub(super) fn timestamp_json(unix_ms: u64) -> Value {
     json!(time.map(|time| humantime::format_rfc3339_millis(time).to_string()))
 }
 
-/// Serializes a service replica. The stored format uses the legacy key `at`, so the `address` key is added here.
-fn replica_json(replica: &ServiceReplicaProgress) -> Value {
+/// Serializes a service replica. Serde writes its address under the legacy key `at`, so the `address` key is added
+/// here.
+fn service_replica_json(replica: &ServiceReplicaProgress) -> Value {
     let mut object = json!(replica);
     object["address"] = json!(replica.address);
     object
 }
 
+/// Formats the status as JSON.
+///
+/// The keys `began`, `on` and `continue_with` are former names of the keys that precede them, kept for compatibility.
 fn format_json(batch: &StoredBatch, view: &BatchView) -> String {
     let progress = &view.progress;
     let header = batch.header.clone().unwrap_or_default();
@@ -327,13 +343,13 @@ fn format_json(batch: &StoredBatch, view: &BatchView) -> String {
             "began": timestamp_json(header.started_at_ms),
             "ended": view.last_exit.map(|last_exit| timestamp_json(last_exit.at_ms)),
             "exit_code": view.last_exit.map(|last_exit| last_exit.exit_code),
-            "pid": view.holder.as_ref().map(|holder| holder.pid),
+            "pid": view.holder.as_ref().map(|lock_holder| lock_holder.pid),
             "managers": view.manager_hosts,
-            "leader": progress.group.as_ref().and_then(|group| group.leader.as_ref()),
-            "quorum": progress.group.as_ref().map(|group| group.has_quorum),
-            "unreachable_managers": progress.group.iter().flat_map(|group| &group.unavailable).map(|(host, _)| host).collect::<Vec<_>>(),
-            "manager_host": view.holder.as_ref().map(|holder| &holder.host),
-            "on": view.holder.as_ref().map(|holder| &holder.host),
+            "leader": progress.group.as_ref().and_then(|raft_group| raft_group.leader.as_ref()),
+            "quorum": progress.group.as_ref().map(|raft_group| raft_group.has_quorum),
+            "unreachable_managers": progress.group.iter().flat_map(|raft_group| &raft_group.unavailable).map(|(host, _)| host).collect::<Vec<_>>(),
+            "manager_host": view.holder.as_ref().map(|lock_holder| &lock_holder.host),
+            "on": view.holder.as_ref().map(|lock_holder| &lock_holder.host),
             "tasks": {
                 "total": progress.total, "growing": progress.is_growing, "pending": pending_count(view), "scheduled": progress.scheduled,
                 "running": progress.running, "completed": progress.completed, "failed": progress.failed, "cancelled": progress.cancelled,
@@ -341,7 +357,7 @@ fn format_json(batch: &StoredBatch, view: &BatchView) -> String {
             "retries": progress.retries,
             "seconds": progress.elapsed_seconds,
             "workers": progress.workers,
-            "services": progress.services.iter().map(replica_json).collect::<Vec<_>>(),
+            "services": progress.services.iter().map(service_replica_json).collect::<Vec<_>>(),
             "waits": progress.wait_reasons,
             "failures": progress.failures,
             "resume_command": suggested_resume_command(batch, view),

@@ -18,11 +18,11 @@ use crate::stdio;
 /// Maximum number of local agents. Each one is a separate process with its own pipes.
 const MAX_LOCAL_AGENTS: u32 = 1024;
 
-/// Help for `--hosts`. It is not a doc comment on the field, because rustdoc would parse its brackets as links.
+/// Help for `--hosts`. If this text were a doc comment on the field, rustdoc would parse its brackets as links.
 const HOSTS_HELP: &str = "Comma-separated list of hosts. Write each host as [SLOTS/][USER@]HOST[:PORT], or as `:` for \
      localhost. A host may contain ranges, as in `node[01-16]`. With --cluster, use host names from the cluster file";
 
-/// Where to run; the same for every command.
+/// Options that select the hosts on which a command runs, and the number of concurrent tasks per host.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Where to run")]
 pub(crate) struct HostOptions {
@@ -88,7 +88,7 @@ impl HostOptions {
         let cluster =
             self.cluster.iter().flat_map(|file| ["--cluster".to_owned(), file.to_string_lossy().into_owned()]);
         let hosts = self.hosts.iter().flat_map(|list| ["--hosts".to_owned(), list.clone()]);
-        let files = self.sshloginfile.iter().map(|file| format!("--sshloginfile={}", file.display()));
+        let login_files = self.sshloginfile.iter().map(|file| format!("--sshloginfile={}", file.display()));
         let local =
             self.local.map(|count| count.map_or_else(|| "--local".to_owned(), |count| format!("--local={count}")));
         let jobs = self.jobs.map(|jobs| format!("--jobs={jobs}"));
@@ -97,7 +97,7 @@ impl HostOptions {
             None => "--slurm".to_owned(),
         });
         let kubernetes = self.kubernetes.as_ref().map(|settings| format!("--kubernetes={settings}"));
-        cluster.chain(hosts).chain(files).chain(local).chain(slurm).chain(kubernetes).chain(jobs).collect()
+        cluster.chain(hosts).chain(login_files).chain(local).chain(slurm).chain(kubernetes).chain(jobs).collect()
     }
 }
 
@@ -135,7 +135,7 @@ fn parse_kubernetes(text: &str) -> Result<String, PodError> {
     parse_partial_pod(text).map(|_| text.to_owned())
 }
 
-/// Warns if two entries appear to be the same host. This is allowed, but is probably a mistake.
+/// Warns if two entries of the host list appear to be the same host. This is allowed, but is probably a mistake.
 pub(crate) fn warn_of_duplicates(selection: &HostSelection) {
     if let Some([first, second]) = selection.cluster.find_twice().map(|names| names.map(printable)) {
         stdio::print_stderr(&format!(
@@ -145,7 +145,8 @@ pub(crate) fn warn_of_duplicates(selection: &HostSelection) {
     }
 }
 
-/// Long srun options that `--slurm` takes as its value. Titan's own options must not be listed here.
+/// Long srun options that become the value of `--slurm` if they directly follow it. Titan's own options must not be
+/// listed here.
 const SRUN_LONG_OPTIONS: [&str; 15] = [
     "--account",
     "--clusters",
@@ -164,7 +165,7 @@ const SRUN_LONG_OPTIONS: [&str; 15] = [
     "--time",
 ];
 
-/// Short srun options that `--slurm` takes as its value. Titan's own options must not be listed here.
+/// Like [`SRUN_LONG_OPTIONS`], but for short options.
 const SRUN_SHORT_OPTIONS: [&str; 6] = ["-A", "-G", "-c", "-p", "-t", "-w"];
 
 /// Rewrites `--slurm OPTIONS` as `--slurm=OPTIONS` if the next argument looks like srun options.

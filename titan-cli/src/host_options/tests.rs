@@ -21,7 +21,10 @@ const PRIVILEGED_CLUSTER: &str = "[[host]]\nssh = 'render1'\nslots = 8\n[[host]]
 /// A cluster file that is allowed even if it is auto-discovered in the current directory.
 const BASIC_CLUSTER: &str = "[[host]]\nssh = 'near'\n[[host]]\nlocal = true\nslots = 3\n";
 
-/// A simulated eight-core machine whose current and configuration directories start empty.
+/// A simulated eight-core machine.
+///
+/// Its current directory (`here`) and its configuration directory (`config`) are in `temp_dir`, and start without
+/// files.
 struct TestMachine {
     temp_dir: TempDir,
     env: HostSelectionEnv,
@@ -63,7 +66,8 @@ impl TestMachine {
             .expect("the error should have a message")
     }
 
-    /// Returns the summary line of the selection, followed by each host and its slots.
+    /// Returns the summary line of the selection, followed by each host and its slots. Paths are shown without the
+    /// prefix of the temporary directory.
     fn describe(&self, args: &[&str]) -> String {
         let selection = self.select(args);
         let hosts = selection.cluster.hosts.iter().map(|host| format!("\n{} {:?}", host.name, host.slots));
@@ -78,9 +82,9 @@ fn parse_options(args: &[&str]) -> HostOptions {
     #[derive(Parser)]
     struct TestCli {
         #[command(flatten)]
-        place: HostOptions,
+        hosts: HostOptions,
     }
-    TestCli::parse_from([&["titan"], args].concat()).place
+    TestCli::parse_from([&["titan"], args].concat()).hosts
 }
 
 #[test]
@@ -146,6 +150,7 @@ fn cluster_file_discovery_follows_precedence() {
     local-1 Exactly(4)
     local-2 Exactly(4)
     ");
+    // An empty `$TITAN_CLUSTER` counts as unset.
     machine.env.titan_cluster = Some(PathBuf::new());
     assert_eq!(machine.select(&[]).cluster.names().next(), Some("near"));
     insta::assert_snapshot!(machine.describe(&["--local"]), @"

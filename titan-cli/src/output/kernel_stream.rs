@@ -15,52 +15,68 @@ use titan_store::cursors::CursorFile;
 
 use crate::background;
 
-/// Name of the cursor file.
+/// Name of the [`CursorFile`] that records how much of the stream has been written.
 ///
-/// Its only slot holds the device and inode of the output file, the offset at which the stream starts in that file, and
-/// the minimum and maximum length of the file. The two lengths differ while a write is in progress.
+/// Its only record (a *slot* of six integers) holds the device and inode of the output file, the offset at which the
+/// stream starts in that file, and the minimum and maximum length of the file. The two lengths differ while a write is
+/// in progress. The last integer is unused.
 const CURSOR_FILE: &str = "stream";
 
 /// A writer for stdout that skips the bytes that a previous run has already written.
 pub(super) struct KernelStream {
     stdout: File,
-    skip_bytes: u64,
+    /// Number of upcoming bytes to discard, because stdout already contains them.
+    bytes_to_skip: u64,
+    /// `None` if stdout is not a regular file, or if this is a background process.
     cursor: Option<KernelStreamCursor>,
 }
 
+/// The position of the stream in the output file, which is saved for the next run.
 struct KernelStreamCursor {
-    file: CursorFile,
+    cursor_file: CursorFile,
     device: u64,
     inode: u64,
+    /// The byte offsets in the output file that contain the stream so far.
     written_range: Range<u64>,
 }
 
 impl KernelStream {
-    /// Opens stdout. With `retry_failed`, no bytes are skipped, because the stream may differ from the previous run's.
+    /// Opens stdout. If this run retries failed tasks, no bytes are skipped, because the stream may differ from the
+    /// previous run's.
     pub(super) fn open(batch_path: &Path, retry_failed: bool) -> io::Result<Self> {
         let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         let metadata = stdout.metadata()?;
         if !metadata.is_file() {
-            return Ok(Self { stdout, skip_bytes: 0, cursor: None });
+            return Ok(Self { stdout, bytes_to_skip: 0, cursor: None });
         }
         if background::is_background_process() {
             // Stdout is a file in the batch directory that contains only this stream.
-            return Ok(Self { stdout, skip_bytes: if retry_failed { 0 } else { metadata.len() }, cursor: None });
+            return Ok(Self { stdout, bytes_to_skip: if retry_failed { 0 } else { metadata.len() }, cursor: None });
         }
-        let skip_bytes = bytes_already_written(batch_path, &metadata).filter(|_| !retry_failed).unwrap_or(0);
-        let file = CursorFile::open(batch_path, CURSOR_FILE)?;
-        let written_range = metadata.len() - skip_bytes..metadata.len();
+        let bytes_to_skip = bytes_already_written(batch_path, &metadata).filter(|_| !retry_failed).unwrap_or(0);
+        let cursor_file = CursorFile::open(batch_path, CURSOR_FILE)?;
+        let written_range = metadata.len() - bytes_to_skip..metadata.len();
         Ok(Self {
             stdout,
-            skip_bytes,
-            cursor: Some(KernelStreamCursor { file, device: metadata.dev(), inode: metadata.ino(), written_range }),
+            bytes_to_skip,
+            cursor: Some(KernelStreamCursor {
+                cursor_file,
+                device: metadata.dev(),
+                inode: metadata.ino(),
+                written_range,
+            }),
         })
     }
 
+    /// Advances the cursor by `written_bytes`, and saves it. `pending_bytes` is the size of a write that is about to
+    /// start.
     fn save_cursor(&mut self, written_bytes: usize, pending_bytes: usize) -> io::Result<()> {
-        let Some(KernelStreamCursor { file, device, inode, written_range }) = &mut self.cursor else { return Ok(()) };
+        let Some(KernelStreamCursor { cursor_file, device, inode, written_range }) = &mut self.cursor else {
+            return Ok(());
+        };
         written_range.end += written_bytes as u64;
-        file.store(
+        // Use slot 1, because `CursorFile` reserves slot 0.
+        cursor_file.store(
             1,
             Some([
                 *device,
@@ -76,10 +92,10 @@ impl KernelStream {
 
 impl Write for KernelStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.skip_bytes > 0 {
-            let skipped = self.skip_bytes.min(bytes.len() as u64);
-            self.skip_bytes -= skipped;
-            return Ok(skipped as usize);
+        if self.bytes_to_skip > 0 {
+            let skipped_bytes = self.bytes_to_skip.min(bytes.len() as u64);
+            self.bytes_to_skip -= skipped_bytes;
+            return Ok(skipped_bytes as usize);
         }
         self.save_cursor(0, bytes.len())?;
         let result = self.stdout.write(bytes);
@@ -93,10 +109,10 @@ impl Write for KernelStream {
 
 /// Returns how many bytes of the stream a foreground process has written to the file with this metadata.
 ///
-/// Returns `None` if it is a different file, or if its length has changed since.
+/// Returns `None` if the stream was written to a different file, or if the file's length has changed in the meantime.
 pub(super) fn bytes_already_written(batch_path: &Path, metadata: &Metadata) -> Option<u64> {
-    let [device, inode, start, min_len, max_len, _] = *cursors::read_slots(batch_path, CURSOR_FILE).first()?;
+    let [device, inode, start_offset, min_len, max_len, _] = *cursors::read_slots(batch_path, CURSOR_FILE).first()?;
     let is_unchanged =
         [device, inode] == [metadata.dev(), metadata.ino()] && (min_len..=max_len).contains(&metadata.len());
-    is_unchanged.then(|| metadata.len() - start)
+    is_unchanged.then(|| metadata.len() - start_offset)
 }

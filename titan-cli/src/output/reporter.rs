@@ -1,4 +1,6 @@
 //! Connects the engine to stdout and stderr, and implements `--json` and `--files`.
+//!
+//! The output of a finished task is read from the [`Spool`], the batch's on-disk storage for task results.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -25,9 +27,11 @@ use super::streams::StdioConsole;
 use crate::progress::failure_examples::FailureExamples;
 use crate::progress::{PreviewArea, ProgressDisplay, RendererHandle};
 
-/// Maximum size of the output that waits for a slow reader. This includes results that arrive during a journal sync.
+/// Maximum size of the output that is ready to print, but waits for a slow reader. Results that arrive while the
+/// journal is being synced count toward this limit too.
 const MAX_READY_BYTES: u64 = 32 << 20;
-/// Maximum size of the output that waits for an earlier task. The limit is high, because reaching it leaves slots idle.
+/// Maximum size of the output that is held back until an earlier task has been printed. The limit is high, because
+/// reaching it keeps later tasks from starting, which leaves slots idle.
 const MAX_HELD_BYTES: u64 = 1 << 30;
 /// Each of the two limits is also capped at the free disk space divided by this number.
 const FREE_SPACE_DIVISOR: u64 = 16;
@@ -36,8 +40,10 @@ const FREE_SPACE_DIVISOR: u64 = 16;
 pub(crate) struct TaskReporter {
     output_mode: TaskOutputMode,
     batch_id: String,
+    /// `None` if task output is not printed, or once the engine has taken the console.
     console: Option<(StdioConsole, BacklogLimits)>,
     batch_path: PathBuf,
+    /// Whether this run retries the tasks that failed in an earlier run.
     retry_failed: bool,
     failure_examples: FailureExamples,
     /// The renderer and terminal area for a kernel's live preview, if one is shown.
@@ -82,13 +88,14 @@ impl ResultReporter for TaskReporter {
     }
 
     fn prepare_output(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
-        let has_run = record.outcome.state != TaskLifecycle::Cancelled;
-        self.failure_examples.record_if_new(record, spool)?;
+        let is_not_cancelled = record.outcome.state != TaskLifecycle::Cancelled;
+        self.failure_examples.insert_if_new(record, spool)?;
         if self.output_mode.is_json() {
             return Ok(Some((json_line(record, &self.batch_id, spool)? + "\n").into_bytes()));
         }
-        let Some(directory) = self.output_mode.stdout_dir().filter(|_| has_run) else { return Ok(None) };
-        let path = directory.join(format!("titan-{}-{}.out", self.batch_id, record.number()));
+        // With `--files`, save the task's stdout to a file, and print the file's path instead.
+        let Some(stdout_dir) = self.output_mode.stdout_dir().filter(|_| is_not_cancelled) else { return Ok(None) };
+        let path = stdout_dir.join(format!("titan-{}-{}.out", self.batch_id, record.number()));
         save_stdout(record, spool, &path).map_err(|error| error_with_path(&path, &error))?;
         Ok(Some([path.as_os_str().as_bytes(), b"\n"].concat()))
     }
@@ -112,7 +119,8 @@ impl ResultReporter for TaskReporter {
     }
 }
 
-/// Writes a task's stdout to a new private file. An existing file is from an earlier attempt of the same task.
+/// Writes a task's stdout to a new private file. Replaces an existing file, which must be from an earlier attempt of
+/// the same task.
 fn save_stdout(record: &TaskRecord, spool: &Spool, path: &Path) -> io::Result<()> {
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;

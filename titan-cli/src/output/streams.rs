@@ -69,6 +69,7 @@ impl OutputStream {
                 (&self.file).write(bytes)
             }
         };
+        // Report `EINTR` as `WouldBlock`, so that the caller retries.
         result.map_err(|error| {
             if error.kind() == io::ErrorKind::Interrupted { io::ErrorKind::WouldBlock.into() } else { error }
         })
@@ -93,14 +94,14 @@ pub(super) struct StdioConsole {
     stderr: OutputStream,
     renderer: RendererHandle,
     /// The channel whose last write to the terminal did not end with a newline.
-    unterminated_line: Option<CaptureChannel>,
+    unterminated_line_channel: Option<CaptureChannel>,
 }
 
 impl StdioConsole {
     pub(super) fn new(renderer: RendererHandle) -> io::Result<Self> {
         let stdout = OutputStream::new(io::stdout().as_fd())?;
         let stderr = OutputStream::new(io::stderr().as_fd())?;
-        Ok(Self { stdout, stderr, renderer, unterminated_line: None })
+        Ok(Self { stdout, stderr, renderer, unterminated_line_channel: None })
     }
 
     fn stream(&self, channel: CaptureChannel) -> &OutputStream {
@@ -111,7 +112,7 @@ impl StdioConsole {
     fn write_above_progress(&mut self, channel: CaptureChannel, bytes: &[u8]) -> io::Result<usize> {
         let mut terminal = self.stream(channel).file.try_clone()?;
         let buffer = bytes.to_vec();
-        self.unterminated_line = (!bytes.ends_with(b"\n")).then_some(channel);
+        self.unterminated_line_channel = (!bytes.ends_with(b"\n")).then_some(channel);
         self.renderer.write_exclusive(move || terminal.write_all(&buffer)).unwrap_or(Ok(())).map(|()| bytes.len())
     }
 }
@@ -124,6 +125,7 @@ impl Console for StdioConsole {
                 self.write_above_progress(channel, bytes)
             }
             (OutputStreamKind::Terminal, OutputStreamKind::Terminal) => Err(io::ErrorKind::WouldBlock.into()),
+            // A background download must not get too far ahead of the `titan attach` process that shows its output.
             _ if background::is_ahead_of_viewer(channel, &stream.file) => Err(io::ErrorKind::WouldBlock.into()),
             _ => stream.write(bytes),
         };
@@ -132,6 +134,7 @@ impl Console for StdioConsole {
 
     fn wait_writable(&mut self, channel: CaptureChannel) -> BoxFuture<'static, ()> {
         match self.stream(channel) {
+            // A file is always writable, so polling would return at once. The wait is for `titan attach` to catch up.
             OutputStream { kind: OutputStreamKind::File, .. } => std::thread::sleep(WAIT_TIMEOUT),
             stream => stream.wait_writable(),
         }
@@ -154,8 +157,8 @@ impl Console for StdioConsole {
     }
 
     /// Terminates an incomplete line, which the progress bars would otherwise overwrite.
-    fn end_result(&mut self) -> io::Result<()> {
-        self.unterminated_line.map_or(Ok(()), |channel| self.write_above_progress(channel, b"\n").map(drop))
+    fn end_task_output(&mut self) -> io::Result<()> {
+        self.unterminated_line_channel.map_or(Ok(()), |channel| self.write_above_progress(channel, b"\n").map(drop))
     }
 
     fn warn_possible_duplicate(&mut self) {
@@ -164,9 +167,9 @@ impl Console for StdioConsole {
 }
 
 /// Treats a broken pipe on stderr as a successful write, and prefixes unexpected stdout errors with `stdout:`.
-fn map_write_error(channel: CaptureChannel, result: io::Result<usize>, length: usize) -> io::Result<usize> {
+fn map_write_error(channel: CaptureChannel, result: io::Result<usize>, requested_bytes: usize) -> io::Result<usize> {
     result.or_else(|error| match (channel, error.kind()) {
-        (CaptureChannel::Stderr, io::ErrorKind::BrokenPipe) => Ok(length),
+        (CaptureChannel::Stderr, io::ErrorKind::BrokenPipe) => Ok(requested_bytes),
         (CaptureChannel::Stderr, _) | (_, io::ErrorKind::BrokenPipe | io::ErrorKind::WouldBlock) => Err(error),
         (_, kind) => Err(io::Error::new(kind, format!("stdout: {error}"))),
     })
@@ -180,8 +183,9 @@ mod tests {
     use super::*;
 
     fn assert_fills_without_blocking(stream: OutputStream, mut reader: impl Read) {
-        let written_bytes: usize = std::iter::from_fn(|| stream.write(&[7; 50_001]).ok()).sum();
-        assert_eq!(stream.write(&[7; 50_001]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        let data = [7; 50_001];
+        let written_bytes: usize = std::iter::from_fn(|| stream.write(&data).ok()).sum();
+        assert_eq!(stream.write(&data).unwrap_err().kind(), io::ErrorKind::WouldBlock);
         drop(stream);
         assert_eq!(reader.read_to_end(&mut Vec::new()).unwrap(), written_bytes);
     }
@@ -210,11 +214,14 @@ mod tests {
 
     #[test]
     fn broken_pipe_is_ignored_only_on_stderr() {
-        let write_to_closed_pipe =
-            |channel| map_write_error(channel, Err(io::ErrorKind::BrokenPipe.into()), 5).map_err(|error| error.kind());
+        let requested_bytes = 5;
+        let write_to_closed_pipe = |channel| {
+            map_write_error(channel, Err(io::ErrorKind::BrokenPipe.into()), requested_bytes)
+                .map_err(|error| error.kind())
+        };
         assert_eq!(
             [CaptureChannel::Stderr, CaptureChannel::Stdout].map(write_to_closed_pipe),
-            [Ok(5), Err(io::ErrorKind::BrokenPipe)]
+            [Ok(requested_bytes), Err(io::ErrorKind::BrokenPipe)]
         );
     }
 }

@@ -10,6 +10,7 @@ use super::bars::BarRenderer;
 use super::format_total;
 use super::renderer::{ProgressSnapshot, RendererHandle};
 
+/// The progress bars of a batch that another process runs.
 pub(crate) struct AttachedProgress {
     batch_name: String,
     /// `None` until the first update.
@@ -32,6 +33,7 @@ impl AttachedProgress {
     /// Erases the bars, so that other output can be written. The next update redraws them.
     pub(crate) fn erase(&self) {
         if let Some(renderer) = &self.renderer {
+            // `write_exclusive` erases the bars before it runs the closure.
             let _ = renderer.write_exclusive(|| ());
         }
     }
@@ -66,9 +68,10 @@ fn to_host_tally(worker: &WorkerProgress) -> HostTally {
         name: worker.host.clone(),
         state,
         is_quarantined,
+        // The state name is either "draining" or "drained".
         is_drained: worker.state.starts_with("drain"),
-        completed: worker.completed,
-        running: worker.running.len() as u64,
+        completed_count: worker.completed,
+        running_count: worker.running.len() as u64,
         last_error: worker.reason.clone().map(|reason| (reason, None)),
         ..HostTally::default()
     }

@@ -1,4 +1,7 @@
 //! Progress bars for a terminal: one bar for the batch, and one line for each host that fits.
+//!
+//! For a kernel, a live preview of the image may appear above the bars. The image arrives in rectangular *patches*.
+//! Every line, even one that is only text, is an indicatif [`ProgressBar`].
 
 use std::io::Write;
 use std::time::{Duration, Instant};
@@ -49,18 +52,20 @@ impl BarRenderer {
         }
     }
 
-    fn with_target(target: ProgressDrawTarget, terminal_lines: usize, title: &str, host_count: usize) -> Self {
+    fn with_target(target: ProgressDrawTarget, terminal_line_count: usize, title: &str, host_count: usize) -> Self {
         let multi_progress = MultiProgress::with_draw_target(target);
         let template = format!("{title} {{bar:30.cyan/blue}} {{wide_msg}}");
         let style = ProgressStyle::with_template(&template).expect("the template is valid");
         let total_bar = ProgressBar::hidden().with_style(style.progress_chars("━╸─"));
         let host_style = ProgressStyle::with_template("{wide_msg}").expect("the template is valid");
         // Reserve one line for the total bar and one for the cursor.
-        let max_host_lines = terminal_lines.saturating_sub(2).max(1);
-        let listed_hosts = if host_count > max_host_lines { max_host_lines - 1 } else { host_count };
-        let overflow_lines = usize::from(listed_hosts < host_count);
-        let host_bars =
-            (0..listed_hosts + overflow_lines).map(|_| ProgressBar::hidden().with_style(host_style.clone())).collect();
+        let max_host_lines = terminal_line_count.saturating_sub(2).max(1);
+        let listed_host_count = if host_count > max_host_lines { max_host_lines - 1 } else { host_count };
+        // The hosts that do not fit are summarized in one overflow line.
+        let overflow_line_count = usize::from(listed_host_count < host_count);
+        let host_bars = (0..listed_host_count + overflow_line_count)
+            .map(|_| ProgressBar::hidden().with_style(host_style.clone()))
+            .collect();
         Self {
             multi_progress,
             total_bar,
@@ -81,9 +86,9 @@ impl BarRenderer {
 
     fn start_drawing(&mut self) {
         self.has_drawn = true;
-        for line in self.preview.iter_mut().flat_map(|(_, lines)| lines) {
+        for line in self.preview.iter_mut().flat_map(|(_, preview_lines)| preview_lines) {
             *line = self.multi_progress.add(line.clone());
-            // indicatif draws a line only when it is updated, and the next tile may take a long time.
+            // indicatif draws a line only when it is updated, and the next patch may not arrive for a long time.
             line.tick();
         }
         self.total_bar = self.multi_progress.add(self.total_bar.clone());
@@ -95,6 +100,7 @@ impl BarRenderer {
 
 impl Renderer for BarRenderer {
     fn print_line(&mut self, line: &str) {
+        // Make indicatif clear the bars instead of overwriting them, so that no remnants appear beside the new line.
         self.multi_progress.set_move_cursor(false);
         if !self.is_visible() || self.multi_progress.println(line).is_err() {
             print_stderr(line);
@@ -104,7 +110,7 @@ impl Renderer for BarRenderer {
     fn show_preview(&mut self, patch: &PreviewPatch) {
         let Some(area) = self.preview_area else { return };
         let is_first_patch = self.preview.is_none();
-        let (canvas, lines) = self.preview.get_or_insert_with(|| {
+        let (canvas, preview_lines) = self.preview.get_or_insert_with(|| {
             let canvas = PreviewCanvas::new(area, Size::new(patch.preview_size.0, patch.preview_size.1));
             let style = ProgressStyle::with_template("{msg}").expect("the template is valid");
             let lines = (0..canvas.render_lines().count()).map(|_| ProgressBar::hidden().with_style(style.clone()));
@@ -113,11 +119,11 @@ impl Renderer for BarRenderer {
         });
         canvas.add_patch(patch);
         if is_first_patch && self.has_drawn {
-            for (index, line) in lines.iter_mut().enumerate() {
+            for (index, line) in preview_lines.iter_mut().enumerate() {
                 *line = self.multi_progress.insert(index, line.clone());
             }
         }
-        lines.iter().zip(canvas.render_lines()).for_each(|(line, text)| line.set_message(text));
+        preview_lines.iter().zip(canvas.render_lines()).for_each(|(line, text)| line.set_message(text));
     }
 
     fn on_interrupt(&mut self) {
@@ -161,10 +167,10 @@ impl Renderer for BarRenderer {
         self.total_bar.set_message(status_line.clone());
         let name_width = hosts.iter().map(|host| display_width(&printable(&host.name))).max().unwrap_or(0);
         // Hosts may be added while the batch runs.
-        while let Some(last) =
+        while let Some(last_bar) =
             self.host_bars.last().filter(|_| self.host_bars.len() < hosts.len().min(self.max_host_lines))
         {
-            self.host_bars.push(self.multi_progress.add(ProgressBar::hidden().with_style(last.style())));
+            self.host_bars.push(self.multi_progress.add(ProgressBar::hidden().with_style(last_bar.style())));
         }
         let has_overflow = hosts.len() > self.host_bars.len();
         for (index, bar) in self.host_bars.iter().enumerate() {
@@ -179,13 +185,13 @@ impl Renderer for BarRenderer {
     fn finish(&mut self) {
         self.multi_progress.set_move_cursor(false);
         let preview = self.preview.take();
-        let lines = preview.iter().flat_map(|(_, lines)| lines);
-        for bar in self.host_bars.iter().chain([&self.total_bar]).chain(lines) {
+        let preview_lines = preview.iter().flat_map(|(_, preview_lines)| preview_lines);
+        for bar in self.host_bars.iter().chain([&self.total_bar]).chain(preview_lines) {
             bar.finish_and_clear();
         }
         let _ = self.multi_progress.clear();
         self.is_finished = true;
-        // Leave a complete image on the terminal.
+        // If the image is complete, print it permanently, so that it stays on the terminal after the bars are removed.
         if let Some(image) = preview.filter(|_| self.has_drawn).and_then(|(canvas, _)| canvas.render_final()) {
             print_stderr(&image);
         }
@@ -197,8 +203,8 @@ fn format_host_line(host: &HostTally, name_width: usize) -> String {
     let mut line = format!(
         "  {name:name_width$}  {:12} {:3} running  {:5} done",
         host.display_state_name(),
-        host.running,
-        host.completed
+        host.running_count,
+        host.completed_count
     );
     if let (Some((reason, _)), false) = (&host.last_error, host.is_available()) {
         line.push_str("  ");
@@ -208,19 +214,19 @@ fn format_host_line(host: &HostTally, name_width: usize) -> String {
 }
 
 fn format_overflow_line(hosts: &[HostTally]) -> String {
-    let running: u64 = hosts.iter().map(|host| host.running).sum();
-    let completed: u64 = hosts.iter().map(|host| host.completed).sum();
+    let running: u64 = hosts.iter().map(|host| host.running_count).sum();
+    let completed: u64 = hosts.iter().map(|host| host.completed_count).sum();
     format!("  and {} more hosts  {running} running  {completed} done", hosts.len())
 }
 
 /// Returns the terminal area that remains for a preview above the bars, or `None` if no preview can be shown.
 pub(super) fn available_preview_area(host_count: usize) -> Option<PreviewArea> {
     let size = rustix::termios::tcgetwinsize(std::io::stderr()).ok()?;
-    let lines = usize::from(size.ws_row).checked_sub(host_count + RESERVED_LINES)?;
-    PreviewArea::detect(size.ws_col.into(), lines as u32, |name| std::env::var(name).unwrap_or_default())
+    let available_lines = usize::from(size.ws_row).checked_sub(host_count + RESERVED_LINES)?;
+    PreviewArea::detect(size.ws_col.into(), available_lines as u32, |name| std::env::var(name).unwrap_or_default())
 }
 
-/// Returns the height of the terminal in lines, or 24 if it is unknown.
+/// Returns the height of the terminal in lines, but at least 4. Returns 24 if the height is unknown.
 fn terminal_height() -> usize {
     rustix::termios::tcgetwinsize(std::io::stderr()).map_or(24, |size| usize::from(size.ws_row.max(4)))
 }
@@ -234,11 +240,13 @@ mod tests {
     use crate::progress::format_status_line;
     use titan_engine::tally::BatchTally;
 
-    fn render(host_count: usize, terminal_lines: u16) -> String {
-        let term = InMemoryTerm::new(terminal_lines, 70);
+    const TERMINAL_COLUMNS: u16 = 70;
+
+    fn render(host_count: usize, terminal_line_count: u16) -> String {
+        let term = InMemoryTerm::new(terminal_line_count, TERMINAL_COLUMNS);
         let tally = BatchTally::new((0..host_count).map(|index| format!("host{index}")));
-        let target = ProgressDrawTarget::term_like_with_hz(Box::new(term.clone()), 255);
-        let mut renderer = BarRenderer::with_target(target, usize::from(terminal_lines), "mandelbrot", host_count);
+        let target = ProgressDrawTarget::term_like_with_hz(Box::new(term.clone()), /* refresh_rate */ u8::MAX);
+        let mut renderer = BarRenderer::with_target(target, usize::from(terminal_line_count), "mandelbrot", host_count);
         renderer.started_at = Instant::now().checked_sub(FIRST_DRAW_DELAY).unwrap();
         let counts = TaskCounts { total: 16, completed: 4, running: 2, ..TaskCounts::default() };
         let snapshot =
@@ -253,8 +261,8 @@ mod tests {
     #[test]
     fn draws_total_bar_and_one_line_per_host() {
         let host_count = 2;
-        let terminal_lines = 24;
-        let screen = render(host_count, terminal_lines);
+        let terminal_line_count = 24;
+        let screen = render(host_count, terminal_line_count);
         assert_eq!(screen.lines().count(), 3, "{screen}");
         assert!(screen.starts_with("mandelbrot ━") && screen.contains("4/16"), "{screen}");
         assert!(screen.contains("  host1  starting       0 running      0 done"), "{screen}");
@@ -263,8 +271,8 @@ mod tests {
     #[test]
     fn hosts_that_do_not_fit_share_one_line() {
         let host_count = 50;
-        let terminal_lines = 10;
-        let screen = render(host_count, terminal_lines);
+        let terminal_line_count = 10;
+        let screen = render(host_count, terminal_line_count);
         assert!(screen.lines().count() <= 9, "{screen}");
         assert!(screen.contains("and 43 more hosts"), "{screen}");
     }

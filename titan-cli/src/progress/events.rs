@@ -18,12 +18,14 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
         let state = tally.hosts[host.0 as usize].state_name();
         Some(format_line("host", json!({ "host": tally.host_name(*host), "state": state, "reason": reason })))
     };
-    let task_event = |task: &TaskId, state: &str, host: Option<&HostId>, seconds: Option<f64>, reason: Option<&str>| {
-        let job = task.job.0;
-        let task = task.index;
+    let task_event = |task: &TaskId,
+                      state: &str,
+                      host: Option<&HostId>,
+                      run_secs: Option<f64>,
+                      reason: Option<&str>| {
         let host = host.map(|host| tally.host_name(*host));
         let body = json!({
-            "job": job, "task": task, "state": state, "host": host, "seconds": seconds, "reason": reason,
+            "job": task.job.0, "task": task.index, "state": state, "host": host, "seconds": run_secs, "reason": reason,
         });
         Some(format_line("task", body))
     };
@@ -55,6 +57,7 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
                 let index = task.index;
                 let host = tally.host_name(*host);
                 let address = endpoint.to_string();
+                // `ready_at` is the address of the service replica, not a time.
                 Some(format_line("service", json!({ "job": job, "task": index, "host": host, "ready_at": address })))
             }
             ManagerReport::AttemptFailed { task, host, reason, .. } => {

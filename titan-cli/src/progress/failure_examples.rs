@@ -20,7 +20,8 @@ const MAX_TAIL_BYTES: usize = 8_000;
 pub(crate) struct FailureExample {
     /// The tail of the task's stderr, without ANSI escape codes.
     pub(crate) stderr: String,
-    pub(crate) index: u32,
+    pub(crate) task_index: u32,
+    /// The values that were substituted into the task's command.
     pub(crate) values: Vec<Vec<u8>>,
     /// The task's command, quoted for pasting into a shell.
     pub(crate) command: String,
@@ -31,8 +32,9 @@ pub(crate) struct FailureExample {
 pub(crate) struct FailureExamples(Arc<Mutex<SortedMap<String, FailureExample>>>);
 
 impl FailureExamples {
-    /// Stores a finished task as an example if it is the first to fail for its reason.
-    pub(crate) fn record_if_new(&self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
+    /// Stores a finished task as an example if it is the first to fail for its reason. The task's stderr is read from
+    /// `spool`, the on-disk storage for task results.
+    pub(crate) fn insert_if_new(&self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let Some(reason) = record.outcome.reason.as_ref().filter(|_| record.outcome.state == TaskLifecycle::Failed)
         else {
             return Ok(());
@@ -51,10 +53,10 @@ impl FailureExamples {
             Ok(())
         })?;
         let stderr = console::strip_ansi_codes(&String::from_utf8_lossy(&tail)).into_owned();
-        let index = record.outcome.task.index;
+        let task_index = record.outcome.task.index;
         let values = record.invocation.values.clone();
         let command = String::from_utf8_lossy(&record.invocation.command).into_owned();
-        examples.insert(reason.clone(), FailureExample { stderr, index, values, command });
+        examples.insert(reason.clone(), FailureExample { stderr, task_index, values, command });
         Ok(())
     }
 

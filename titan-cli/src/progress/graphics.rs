@@ -12,7 +12,7 @@ use titan_collections::SortedMap;
 const KITTY_CHUNK_BYTES: usize = 4_096;
 /// Levels per color channel in the sixel palette. Every sixel terminal supports the resulting 6 × 6 × 6 colors.
 const COLOR_LEVELS: u32 = 6;
-/// Height of a sixel band, in pixels.
+/// Height of a sixel band, in pixels. One sixel character encodes one column of a band.
 const SIXEL_BAND_ROWS: usize = 6;
 
 /// A protocol for displaying images in a terminal.
@@ -57,6 +57,7 @@ impl GraphicsProtocol {
 
 fn encode_png(rgb: &[u8], size: Size) -> Vec<u8> {
     let mut png = Vec::new();
+    // The PNG writer takes the image in horizontal bands of rows, with 3 bytes per pixel.
     let bands: Vec<&[u8]> = rgb.chunks(size.width as usize * 3 * band_rows(size) as usize).collect();
     let result =
         PngWriter::new(&mut png, size).and_then(|mut writer| writer.write_bands(&bands).and_then(|()| writer.finish()));
@@ -69,22 +70,25 @@ fn encode_kitty(png: &[u8], columns: usize) -> String {
     let chunks: Vec<&[u8]> = base64.as_bytes().chunks(KITTY_CHUNK_BYTES).collect();
     let mut output = String::new();
     for (index, chunk) in chunks.iter().enumerate() {
-        let keys = if index == 0 { format!("a=T,f=100,q=2,c={columns},") } else { String::new() };
-        let has_more = u8::from(index + 1 < chunks.len());
-        let _ = write!(output, "\x1b_G{keys}m={has_more};{}\x1b\\", String::from_utf8_lossy(chunk));
+        // Transmit and display (`a=T`) a PNG (`f=100`) that is `c` columns wide, and suppress replies (`q=2`).
+        let control_keys = if index == 0 { format!("a=T,f=100,q=2,c={columns},") } else { String::new() };
+        let more_chunks_flag = u8::from(index + 1 < chunks.len());
+        let _ = write!(output, "\x1b_G{control_keys}m={more_chunks_flag};{}\x1b\\", String::from_utf8_lossy(chunk));
     }
     output
 }
 
 fn encode_sixel(rgb: &[u8], width: usize) -> String {
     let quantize = |value: u8| (u32::from(value) * (COLOR_LEVELS - 1) + 127) / 255;
-    let colors: Vec<u32> = rgb
+    let palette_indexes: Vec<u32> = rgb
         .as_chunks()
         .0
         .iter()
         .map(|&[r, g, b]| (quantize(r) * COLOR_LEVELS + quantize(g)) * COLOR_LEVELS + quantize(b))
         .collect();
-    let mut output = format!("\x1bPq\"1;1;{width};{}", colors.len() / width.max(1));
+    // Start sixel mode, and declare a 1:1 pixel aspect ratio and the image size.
+    let mut output = format!("\x1bPq\"1;1;{width};{}", palette_indexes.len() / width.max(1));
+    // Define the palette. Each channel is a percentage.
     for color in 0..COLOR_LEVELS.pow(3) {
         let percent = |level: u32| level % COLOR_LEVELS * 100 / (COLOR_LEVELS - 1);
         let _ = write!(
@@ -95,17 +99,19 @@ fn encode_sixel(rgb: &[u8], width: usize) -> String {
             percent(color)
         );
     }
-    for band in colors.chunks(width.max(1) * SIXEL_BAND_ROWS) {
+    for band in palette_indexes.chunks(width.max(1) * SIXEL_BAND_ROWS) {
         // For each color, a bit mask per column that marks the rows with that color.
-        let mut layers: SortedMap<u32, Vec<u8>> = SortedMap::new();
+        let mut masks_by_color: SortedMap<u32, Vec<u8>> = SortedMap::new();
         for (index, color) in band.iter().enumerate() {
-            layers.entry(*color).or_insert_with(|| vec![0; width])[index % width] |= 1 << (index / width);
+            masks_by_color.entry(*color).or_insert_with(|| vec![0; width])[index % width] |= 1 << (index / width);
         }
-        for (color, columns) in layers {
+        for (color, column_masks) in masks_by_color {
             let _ = write!(output, "#{color}");
-            for run in columns.chunk_by(|a, b| a == b) {
-                let _ = write!(output, "!{}{}", run.len(), char::from(b'?' + run[0]));
+            // Run-length encode the masks. A sixel character is `?` plus its mask.
+            for equal_masks in column_masks.chunk_by(|a, b| a == b) {
+                let _ = write!(output, "!{}{}", equal_masks.len(), char::from(b'?' + equal_masks[0]));
             }
+            // `$` returns to the start of the band for the next color, and `-` moves to the next band.
             output.push('$');
         }
         output.push('-');
@@ -143,7 +149,8 @@ mod tests {
         let base64 = kitty.strip_prefix("\x1b_Ga=T,f=100,q=2,c=10,m=0;").unwrap().strip_suffix("\x1b\\").unwrap();
         assert!(STANDARD.decode(base64).unwrap().starts_with(b"\x89PNG"));
         assert!(GraphicsProtocol::Iterm.encode(&rgb, size, 10).ends_with('\x07'));
-        // Red in all six rows of three columns, then in one row.
+        // Expect red (color 180) in three columns: all six rows (`~`) of the first band, and one row (`@`) of the
+        // second.
         let sixels = GraphicsProtocol::Sixel.encode(&rgb, size, 10);
         assert!(sixels.ends_with("#180!3~$-#180!3@$-\x1b\\"), "{sixels:?}");
     }

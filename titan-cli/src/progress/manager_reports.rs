@@ -7,10 +7,10 @@ use titan_manager::{ControlCommand, HostId, ManagerReport};
 use super::{DedupKey, MAX_DISPLAYED_ATTEMPT_LIMIT, MAX_REASON_CHARS, MAX_REPORTED_FAILURES, ProgressDisplay};
 
 /// Describes a control command that the user has issued, such as a pause or a drain.
-pub(crate) fn describe_control(control: &ControlCommand, host_name: impl Fn(HostId) -> String) -> String {
+pub(crate) fn describe_control(command: &ControlCommand, host_name: impl Fn(HostId) -> String) -> String {
     let host_names =
         |hosts: &[HostId]| printable(&hosts.iter().map(|host| host_name(*host)).collect::<Vec<_>>().join(", "));
-    match control {
+    match command {
         ControlCommand::Cancel(tasks) => format!("cancelling {}", pluralize(tasks.len() as u64, "task")),
         ControlCommand::Retry(tasks) => format!("retrying {}", pluralize(tasks.len() as u64, "failed task")),
         ControlCommand::AddValues(values) => format!("adding {}", pluralize(values.len() as u64, "task")),
@@ -31,13 +31,13 @@ impl ProgressDisplay {
     }
 
     fn format_host_report(&mut self, report: &ManagerReport) -> Option<String> {
-        let host_name = |host: &titan_manager::HostId| printable(self.monitor.tally.host_name(*host));
+        let host_name = |host: &HostId| printable(self.monitor.tally.host_name(*host));
         match report {
             ManagerReport::Control(control) => {
                 Some(describe_control(control, |host| self.monitor.tally.host_name(host).to_owned()))
             }
             ManagerReport::SlotsReduced { host, usable_slots, slots, reason }
-                if self.reported.insert(DedupKey::SlotsReduced(*host)) =>
+                if self.reported_events.insert(DedupKey::SlotsReduced(*host)) =>
             {
                 let usable_tasks = pluralize((*usable_slots).into(), "task");
                 Some(format!(
@@ -89,12 +89,12 @@ impl ProgressDisplay {
     }
 
     fn format_task_report(&mut self, report: &ManagerReport) -> Option<String> {
-        let host_name = |host: &titan_manager::HostId| printable(self.monitor.tally.host_name(*host));
+        let host_name = |host: &HostId| printable(self.monitor.tally.host_name(*host));
         match report {
             ManagerReport::AttemptFailed { task, host, reason, attempt_number, max_attempts, retry_after, .. } => {
                 self.failure_count += 1;
                 self.last_failed_task = Some(*task);
-                let label = self.monitor.names.label(*task);
+                let label = self.monitor.task_names.label(*task);
                 let host = host_name(host);
                 let command_suffix = self.command_suffix(*task);
                 let retry_suffix = if retry_after.is_zero() {
@@ -102,7 +102,7 @@ impl ProgressDisplay {
                 } else {
                     format!(", retrying in {}", human_duration(*retry_after))
                 };
-                // A service may be restarted indefinitely.
+                // Omit a huge limit, such as that of a service, which may be restarted indefinitely.
                 let limit_suffix = if *max_attempts > MAX_DISPLAYED_ATTEMPT_LIMIT {
                     String::new()
                 } else {
@@ -116,15 +116,16 @@ impl ProgressDisplay {
                 })
             }
             ManagerReport::ReplicaReady { task, host, endpoint, .. } => {
-                let label = self.monitor.names.label(*task);
+                let label = self.monitor.task_names.label(*task);
                 let host = host_name(host);
                 Some(format!("{} is ready on {host}: {endpoint}", printable(&label)))
             }
             ManagerReport::HostExcluded { task, host, reason } => {
                 // With a single host, the task fails, and that failure is reported instead.
-                let is_new = self.reported.insert(DedupKey::HostExcluded(*host)) && self.monitor.tally.hosts.len() > 1;
-                let label = self.monitor.names.label(*task);
-                is_new.then(|| {
+                let should_report =
+                    self.reported_events.insert(DedupKey::HostExcluded(*host)) && self.monitor.tally.hosts.len() > 1;
+                let label = self.monitor.task_names.label(*task);
+                should_report.then(|| {
                     format!(
                         "task {label} cannot run on {}: {}; trying another host",
                         host_name(host),
@@ -133,11 +134,11 @@ impl ProgressDisplay {
                 })
             }
             ManagerReport::SetupFailed { task, host, reason } => {
-                let is_new =
-                    self.reported.insert(DedupKey::SetupFailed(task.job, *host)) && self.monitor.tally.hosts.len() > 1;
+                let should_report = self.reported_events.insert(DedupKey::SetupFailed(task.job, *host))
+                    && self.monitor.tally.hosts.len() > 1;
                 let host = host_name(host);
-                let label = self.monitor.names.label(*task);
-                is_new.then(|| {
+                let label = self.monitor.task_names.label(*task);
+                should_report.then(|| {
                     format!("{host}: cannot run task {label} or other tasks of the same job: {}", printable(reason))
                 })
             }
@@ -145,31 +146,31 @@ impl ProgressDisplay {
                 let cause = if *is_preempted { "the allocation is about to expire" } else { "its GPU was taken" };
                 Some(format!(
                     "task {} on {}: requeued, because {cause}",
-                    self.monitor.names.label(*task),
+                    self.monitor.task_names.label(*task),
                     host_name(host)
                 ))
             }
             ManagerReport::Adopted { task, host, .. } if self.verbosity > 0 => Some(format!(
                 "task {} is still running on {}{}",
-                self.monitor.names.label(*task),
+                self.monitor.task_names.label(*task),
                 host_name(host),
                 self.command_suffix(*task)
             )),
             ManagerReport::Started { task, host, .. } if self.verbosity > 0 => Some(format!(
                 "task {} started on {}{}",
-                self.monitor.names.label(*task),
+                self.monitor.task_names.label(*task),
                 host_name(host),
                 self.command_suffix(*task)
             )),
             ManagerReport::Completed { task, host, run_time, .. } if self.verbosity > 0 => Some(format!(
                 "task {} on {}: done in {}",
-                self.monitor.names.label(*task),
+                self.monitor.task_names.label(*task),
                 host_name(host),
                 human_duration(*run_time)
             )),
             ManagerReport::SpeculationStarted { task, host, elapsed } if self.verbosity > 0 => Some(format!(
                 "task {} has been running for {}; starting a speculative attempt on {}",
-                self.monitor.names.label(*task),
+                self.monitor.task_names.label(*task),
                 human_duration(*elapsed),
                 host_name(host)
             )),

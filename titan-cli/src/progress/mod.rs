@@ -29,6 +29,8 @@ use titan_config::text::{printable, truncate_chars};
 use titan_config::units::{human_duration, human_size};
 use titan_engine::driver::BatchObserver;
 use titan_engine::driver::notification::Notification;
+use titan_engine::tally::progress::{describe_gpu_wait, describe_idle_hosts};
+use titan_engine::tally::{BatchTally, HostStatus};
 use titan_lifecycle::BatchMonitor;
 use titan_manager::{HostId, Manager, ManagerReport, TaskCounts, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
@@ -42,12 +44,10 @@ pub(crate) use manager_reports::describe_control;
 pub(crate) use preview::PreviewArea;
 pub(crate) use renderer::RendererHandle;
 use renderer::{ProgressSnapshot, Renderer};
-use titan_engine::tally::progress::{describe_gpu_wait, describe_idle_hosts};
-use titan_engine::tally::{BatchTally, HostStatus};
 
 /// Maximum number of failures that are reported as they occur. The rest appear only in the summary.
 const MAX_REPORTED_FAILURES: u32 = 10;
-/// An attempt limit above this is effectively unlimited, so messages omit it.
+/// If a task's maximum number of attempts is above this, it is effectively unlimited, so messages omit it.
 const MAX_DISPLAYED_ATTEMPT_LIMIT: u32 = 1_000_000;
 
 /// Maximum length of a command in a message.
@@ -56,7 +56,7 @@ const MAX_COMMAND_CHARS: usize = 120;
 const MAX_REASON_CHARS: usize = 500;
 /// Maximum length of a protocol message that is logged with `-vv`.
 const MAX_PROTOCOL_MESSAGE_CHARS: usize = 200;
-/// Maximum number of wait reasons in the status line.
+/// Maximum number of reasons that the status line lists for why tasks are waiting.
 const MAX_WAIT_REASONS: usize = 3;
 
 /// Shows the progress and messages of a running batch on stderr.
@@ -65,25 +65,28 @@ pub(crate) struct ProgressDisplay {
     pub(crate) failure_examples: FailureExamples,
     /// Lets other components write to the terminal without corrupting the progress display.
     pub(crate) renderer: RendererHandle,
-    is_json: bool,
+    prints_json_events: bool,
     is_quiet: bool,
     verbosity: u8,
+    /// Number of failures so far, for comparison with [`MAX_REPORTED_FAILURES`].
     failure_count: u32,
     /// The task with the most recent failed attempt.
     last_failed_task: Option<TaskId>,
-    reported: SortedSet<DedupKey>,
-    /// Maps the name of each host that is allocated on demand to the name of its pool.
+    reported_events: SortedSet<DedupKey>,
+    /// Maps the name of each host that is allocated on demand to the name of its pool (its group of Slurm nodes or
+    /// Kubernetes pods).
     pool_by_host: SortedMap<String, String>,
     /// The terminal area for a kernel's live preview, if one is shown.
     pub(crate) preview_area: Option<PreviewArea>,
 }
 
-/// Identifies an event that is reported only once, however often it occurs.
+/// Identifies an event that has been reported, usually so that a repeat of the event is not reported again.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum DedupKey {
     /// A host lacks a requirement of a task.
     HostExcluded(HostId),
-    /// A host cannot use all its slots. The usable number changes often, as tasks start and finish.
+    /// A host cannot use all its slots. Reported only once, because the usable number changes whenever tasks start or
+    /// finish.
     SlotsReduced(HostId),
     /// The setup of a job has failed on a host.
     SetupFailed(JobId, HostId),
@@ -91,17 +94,20 @@ enum DedupKey {
     LaunchFailed(HostId),
     /// A warning with this text. Repeats for other hosts are shown only with `--verbose`.
     HostWarning(String),
-    /// The connection to a host was lost. Reset when the host reconnects.
+    /// The connection to a host was lost. Recorded so that the reconnection is reported too, which resets this key.
     Disconnected(HostId),
-    /// A host of this pool is down for this reason. The pool's other hosts usually fail the same way.
+    /// A host in a pool is down. Holds the pool's name and the reason, because the pool's other hosts usually fail the
+    /// same way.
     PoolDown(String, String),
-    /// A host was added. A download is notified twice: by the leader and from the replicated log.
+    /// A host was added. While Titan downloads the results of a detached batch, this notification arrives twice: from
+    /// the leading manager replica, and from the replicated journal.
     HostAdded(HostId),
     /// A task has left processes running.
     StrayProcesses,
-    /// No manager replica is reachable. Reset when the download catches up.
+    /// No manager replica of a detached batch is reachable. Reset once the download of its results has caught up.
     ManagersUnreachable,
-    /// The batch is blocked. The key is the reason without its digits and details.
+    /// The batch cannot make progress. Holds the reason up to its first colon, without digits, so that changing counts
+    /// and details do not repeat the message.
     Blocked(String),
 }
 
@@ -119,26 +125,26 @@ impl ProgressDisplay {
             // Without a terminal, `titan map` prints only the output of its tasks.
             ProgressMode::Auto if batch.kind == BatchKind::Command => ProgressMode::None,
             ProgressMode::Auto => ProgressMode::Plain,
-            requested => requested,
+            requested_mode => requested_mode,
         };
         let wants_preview =
             output.progress == ProgressMode::Auto && mode == ProgressMode::Bar && batch.kind == BatchKind::Kernel;
         let preview_area = wants_preview.then(|| bars::available_preview_area(host_count)).flatten();
         let renderer: Box<dyn Renderer> = match mode {
             ProgressMode::Bar => Box::new(bars::BarRenderer::new(&batch.name, host_count, preview_area)),
-            ProgressMode::None | ProgressMode::Json => Box::new(MessageRenderer),
+            ProgressMode::None | ProgressMode::Json => Box::new(MessageOnlyRenderer),
             ProgressMode::Plain | ProgressMode::Auto => Box::new(plain::PlainRenderer::new(Instant::now())),
         };
         Self {
             monitor,
             failure_examples: FailureExamples::default(),
             renderer: RendererHandle::spawn(renderer),
-            is_json: mode == ProgressMode::Json,
+            prints_json_events: mode == ProgressMode::Json,
             is_quiet: output.verbosity.is_quiet(),
             verbosity: output.verbosity.level(),
             failure_count: 0,
             last_failed_task: None,
-            reported: SortedSet::new(),
+            reported_events: SortedSet::new(),
             pool_by_host: batch
                 .cluster
                 .hosts
@@ -151,7 +157,7 @@ impl ProgressDisplay {
 
     /// Returns `; command: …` for appending to a message about a task, or an empty string if it has no command.
     fn command_suffix(&self, task: TaskId) -> String {
-        let Some(command) = self.monitor.names.command(task) else { return String::new() };
+        let Some(command) = self.monitor.task_names.command(task) else { return String::new() };
         format!("; command: {}", truncate_chars(&printable(&String::from_utf8_lossy(&command)), MAX_COMMAND_CHARS))
     }
 
@@ -164,9 +170,10 @@ impl ProgressDisplay {
 
     /// Prints a message, even if `--quiet` is set.
     pub(crate) fn print_always(&self, line: &str) {
-        self.print_raw(if self.is_json { events::format_message(line) } else { line.to_owned() });
+        self.print_raw(if self.prints_json_events { events::format_message(line) } else { line.to_owned() });
     }
 
+    /// Prints a line as is, without wrapping it in a JSON event.
     fn print_raw(&self, line: String) {
         self.renderer.submit(move |renderer| renderer.print_line(&line));
     }
@@ -178,22 +185,23 @@ impl ProgressDisplay {
 
     /// Formats a notification as a message. Returns `None` if it should not be shown.
     fn format_notification(&mut self, notification: &Notification) -> Option<String> {
-        let host_name = |host: &titan_manager::HostId| printable(self.monitor.tally.host_name(*host));
+        let host_name = |host: &HostId| printable(self.monitor.tally.host_name(*host));
         let hint_suffix = |hint: &Option<String>| hint.as_ref().map(|hint| format!(" ({hint})")).unwrap_or_default();
         match notification {
             Notification::HostDown { host, error } => {
-                let is_new =
-                    |pool: &String| self.reported.insert(DedupKey::PoolDown(pool.clone(), error.reason.clone()));
-                let should_report = self.pool_by_host.get(self.monitor.tally.host_name(*host)).is_none_or(is_new);
+                let is_new_for_pool =
+                    |pool: &String| self.reported_events.insert(DedupKey::PoolDown(pool.clone(), error.reason.clone()));
+                let should_report =
+                    self.pool_by_host.get(self.monitor.tally.host_name(*host)).is_none_or(is_new_for_pool);
                 should_report.then(|| format!("{}: {}{}", host_name(host), error.reason, hint_suffix(&error.hint)))
             }
             Notification::SessionLost { host, reason } => {
-                let is_allocated = self.pool_by_host.contains_key(self.monitor.tally.host_name(*host));
-                let next_step = if is_allocated { "replacing it if tasks need it" } else { "restarting the agent" };
+                let is_in_pool = self.pool_by_host.contains_key(self.monitor.tally.host_name(*host));
+                let next_step = if is_in_pool { "replacing it if tasks need it" } else { "restarting the agent" };
                 Some(format!("{}: worker lost: {}; {next_step}", host_name(host), printable(reason)))
             }
             Notification::Disconnected { host, reason } => {
-                self.reported.insert(DedupKey::Disconnected(*host));
+                self.reported_events.insert(DedupKey::Disconnected(*host));
                 Some(format!("{}: {}; reconnecting while its tasks keep running", host_name(host), printable(reason)))
             }
             Notification::AllocationQueued { host, reason } => {
@@ -203,17 +211,17 @@ impl ProgressDisplay {
                 Some(format!("{}: not needed by any task at the moment", host_name(host)))
             }
             Notification::Reconnected { host }
-                if self.verbosity > 0 || self.reported.remove(&DedupKey::Disconnected(*host)) =>
+                if self.verbosity > 0 || self.reported_events.remove(&DedupKey::Disconnected(*host)) =>
             {
                 Some(format!("{}: reconnected", host_name(host)))
             }
             Notification::HostWarning { host, text }
-                if self.reported.insert(DedupKey::HostWarning(text.clone())) || self.verbosity > 0 =>
+                if self.reported_events.insert(DedupKey::HostWarning(text.clone())) || self.verbosity > 0 =>
             {
                 Some(format!("{}: {}", host_name(host), printable(text)))
             }
             Notification::LaunchFailed { host, error }
-                if self.verbosity > 0 || self.reported.insert(DedupKey::LaunchFailed(*host)) =>
+                if self.verbosity > 0 || self.reported_events.insert(DedupKey::LaunchFailed(*host)) =>
             {
                 Some(format!("{}: {}; retrying", host_name(host), error.reason))
             }
@@ -227,41 +235,46 @@ impl ProgressDisplay {
                     "{}: connected in {}, login {} ({} cores, {}, agent {}{upload_suffix})",
                     host_name(host),
                     human_duration(info.connect_time),
-                    human_duration(info.launch_stats.login),
+                    human_duration(info.launch_stats.login_time),
                     info.cores,
                     info.target,
                     info.build
                 ))
             }
             Notification::CheckpointSaved { task } if self.verbosity > 0 => {
-                Some(format!("task {}: checkpoint saved", self.monitor.names.label(*task)))
+                Some(format!("task {}: checkpoint saved", self.monitor.task_names.label(*task)))
             }
-            Notification::HostAdded { host, .. } if self.reported.insert(DedupKey::HostAdded(*host)) => {
+            Notification::HostAdded { host, .. } if self.reported_events.insert(DedupKey::HostAdded(*host)) => {
                 Some(format!("{}: added", host_name(host)))
             }
             Notification::FeedFailed { reason } => Some(format!("cannot create more tasks: {}", printable(reason))),
-            Notification::StrayProcesses { host, task, names } if self.reported.insert(DedupKey::StrayProcesses) => {
+            Notification::StrayProcesses { host, task, names }
+                if self.reported_events.insert(DedupKey::StrayProcesses) =>
+            {
                 Some(format!(
                     "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
                  or start them outside Titan; you can also start them in --setup to keep them until the batch \
                  finishes)",
-                    self.monitor.names.label(*task),
+                    self.monitor.task_names.label(*task),
                     host_name(host),
                     truncate_chars(&printable(names), MAX_COMMAND_CHARS)
                 ))
             }
-            Notification::ManagersUnreachable { reason } if self.reported.insert(DedupKey::ManagersUnreachable) => {
+            Notification::ManagersUnreachable { reason }
+                if self.reported_events.insert(DedupKey::ManagersUnreachable) =>
+            {
                 Some(format!("cannot reach any host that manages the batch: {}; retrying", printable(reason)))
             }
             Notification::Blocked { reason } => {
-                let kind = reason.chars().take_while(|c| *c != ':').filter(|c| !c.is_ascii_digit()).collect();
-                self.reported.insert(DedupKey::Blocked(kind)).then(|| printable(reason))
+                let reason_key = reason.chars().take_while(|c| *c != ':').filter(|c| !c.is_ascii_digit()).collect();
+                self.reported_events.insert(DedupKey::Blocked(reason_key)).then(|| printable(reason))
             }
             Notification::Stopping(_) => Some("stopping; press Ctrl-C again to stop immediately".to_owned()),
             Notification::Cancelling => Some("cancelled by 'titan cancel'; stopping".to_owned()),
             Notification::Manager(report) => self.format_report(report),
             Notification::TaskNotCompleted(outcome) => self.format_failed_task(outcome),
             Notification::ProtocolMessage { host, is_outgoing, message } => {
+                // The host name comes first, so an outgoing message points left.
                 let arrow = if *is_outgoing { "<-" } else { "->" };
                 Some(format!(
                     "{} {arrow} {}",
@@ -274,14 +287,15 @@ impl ProgressDisplay {
     }
 
     /// Formats the message for a task that failed without a reported failed attempt. This happens if no host meets the
-    /// task's requirements, or if the task was lost too often.
+    /// task's requirements, or if the task's worker was lost too often.
     fn format_failed_task(&mut self, outcome: &TaskOutcome) -> Option<String> {
         let reason = outcome.reason.as_ref().filter(|_| outcome.state == TaskLifecycle::Failed)?;
+        // Do not repeat a failure that was just reported as a failed attempt.
         if self.last_failed_task == Some(outcome.task) {
             return None;
         }
         self.failure_count += 1;
-        let label = self.monitor.names.label(outcome.task);
+        let label = self.monitor.task_names.label(outcome.task);
         let command_suffix = self.command_suffix(outcome.task);
         (self.failure_count <= MAX_REPORTED_FAILURES)
             .then(|| format!("task {label}: {}{command_suffix}", printable(reason)))
@@ -292,16 +306,16 @@ impl BatchObserver for ProgressDisplay {
     fn on_notification(&mut self, notification: &Notification) {
         self.monitor.tally.on_notification(notification);
         if let Notification::DownloadCaughtUp = notification {
-            self.reported.remove(&DedupKey::ManagersUnreachable);
+            self.reported_events.remove(&DedupKey::ManagersUnreachable);
         }
         if let Notification::SessionLost { host, .. } | Notification::HostJoined { host, .. } = notification {
-            self.reported.remove(&DedupKey::LaunchFailed(*host));
+            self.reported_events.remove(&DedupKey::LaunchFailed(*host));
         }
         if let Notification::Stopping(ShutdownReason::Interrupt) = notification {
             self.renderer.submit(|renderer| renderer.on_interrupt());
         }
         if let Some(event) =
-            self.is_json.then(|| events::format_notification(notification, &self.monitor.tally)).flatten()
+            self.prints_json_events.then(|| events::format_notification(notification, &self.monitor.tally)).flatten()
         {
             self.print_raw(event);
         }
@@ -325,12 +339,12 @@ impl BatchObserver for ProgressDisplay {
     }
 
     fn publish_status(&mut self, manager: &Manager) {
-        self.monitor.expire_status();
+        self.monitor.make_status_due();
         self.on_refresh(manager);
     }
 
     fn on_refresh(&mut self, manager: &Manager) {
-        let blocked_reasons = self.monitor.tick(manager);
+        let blocked_reason = self.monitor.tick(manager);
         let tally = &self.monitor.tally;
         self.renderer.tick(|| {
             let counts = manager.counts();
@@ -344,7 +358,7 @@ impl BatchObserver for ProgressDisplay {
             let status_line = format_status_line(tally, &counts) + &wait_reasons.collect::<String>();
             ProgressSnapshot { status_line, counts, hosts: tally.hosts.clone() }
         });
-        blocked_reasons.into_iter().for_each(|reason| self.on_notification(&Notification::Blocked { reason }));
+        blocked_reason.into_iter().for_each(|reason| self.on_notification(&Notification::Blocked { reason }));
     }
 }
 
@@ -361,9 +375,9 @@ pub(crate) fn print_startup_message(batch: &Batch, message: &str) {
 }
 
 /// A renderer that prints messages, but no progress.
-struct MessageRenderer;
+struct MessageOnlyRenderer;
 
-impl Renderer for MessageRenderer {}
+impl Renderer for MessageOnlyRenderer {}
 
 /// Formats the total number of tasks, or `?` if more tasks may be added.
 fn format_total(counts: &TaskCounts) -> String {
@@ -375,32 +389,32 @@ fn format_status_line(tally: &BatchTally, counts: &TaskCounts) -> String {
     if tally.is_stopping {
         return format!("{} of {} done, stopping", counts.completed, format_total(counts));
     }
-    let finished = counts.completed + counts.failed + counts.cancelled;
-    let waiting = counts.total - finished - counts.running;
-    let mut text = format!("{finished}/{}", format_total(counts));
+    let finished_count = counts.completed + counts.failed + counts.cancelled;
+    let waiting_count = counts.total - finished_count - counts.running;
+    let mut text = format!("{finished_count}/{}", format_total(counts));
     if let Some(first_started_at) = tally.first_task_started_at
-        && tally.completed > 0
+        && tally.completed_count > 0
     {
-        let rate = tally.completed as f64 / first_started_at.elapsed().as_secs_f64().max(0.001);
+        let rate = tally.completed_count as f64 / first_started_at.elapsed().as_secs_f64().max(0.001);
         text.push_str(&format!(", {rate:.1}/s"));
     }
     if counts.failed > 0 {
         text.push_str(&format!(", {} failed", counts.failed));
     }
-    if finished < counts.total && !tally.hosts.iter().any(|host| host.state == HostStatus::Healthy) {
+    if finished_count < counts.total && !tally.hosts.iter().any(|host| host.state == HostStatus::Healthy) {
         text.push_str(", no host available");
         return text;
     }
     if counts.is_growing {
         return text;
     }
-    match tally.estimate_remaining(waiting) {
-        Some(remaining) => text.push_str(&format!(", about {} left", human_duration(remaining))),
-        None if waiting == 0 && counts.running == 1 => text.push_str(", last task running"),
-        None if waiting == 0 && counts.running > 0 => {
+    match tally.estimate_remaining_time(waiting_count) {
+        Some(remaining_time) => text.push_str(&format!(", about {} left", human_duration(remaining_time))),
+        None if waiting_count == 0 && counts.running == 1 => text.push_str(", last task running"),
+        None if waiting_count == 0 && counts.running > 0 => {
             text.push_str(&format!(", last {} tasks running", counts.running));
         }
-        None if finished == counts.total => text.push_str(", writing output"),
+        None if finished_count == counts.total => text.push_str(", writing output"),
         None => {}
     }
     text

@@ -41,12 +41,13 @@ impl PreviewArea {
         (self.columns * scale, self.lines * 2 * scale)
     }
 
+    /// Returns the number of image pixels per half-block pixel, along each axis.
     fn scale(&self) -> u32 {
         if self.protocol.is_some() { GRAPHICS_SCALE } else { 1 }
     }
 }
 
-/// A preview image that is assembled from patches as they arrive.
+/// A preview image that is assembled from patches (rectangular regions) as they arrive.
 #[derive(Debug)]
 pub(super) struct PreviewCanvas {
     area: PreviewArea,
@@ -94,10 +95,10 @@ fn opaque_rgb(&Rgba([red, green, blue, alpha]): &Rgba<u8>) -> Option<[u8; 3]> {
 }
 
 /// Renders one line from pairs of a top and a bottom pixel. A `None` pixel is left blank.
-fn render_line(pairs: impl Iterator<Item = (Option<[u8; 3]>, Option<[u8; 3]>)>) -> String {
+fn render_line(pixel_pairs: impl Iterator<Item = (Option<[u8; 3]>, Option<[u8; 3]>)>) -> String {
     let mut line = String::new();
     let mut last_colors = (None, None);
-    for pair in pairs {
+    for pair in pixel_pairs {
         let (foreground, background, glyph) = match pair {
             (None, None) => (None, None, ' '),
             (None, bottom) => (bottom, None, '▄'),
@@ -105,6 +106,7 @@ fn render_line(pairs: impl Iterator<Item = (Option<[u8; 3]>, Option<[u8; 3]>)>) 
         };
         if (foreground, background) != last_colors {
             line.push_str("\x1b[0m");
+            // The ANSI SGR codes 38 and 48 set the foreground and the background color.
             for (sgr_code, color) in [(38, foreground), (48, background)] {
                 if let Some([red, green, blue]) = color {
                     let _ = write!(line, "\x1b[{sgr_code};2;{red};{green};{blue}m");
@@ -122,7 +124,9 @@ mod tests {
     use super::*;
 
     fn area_with_env(variable: &str, value: &str) -> Option<PreviewArea> {
-        PreviewArea::detect(2, 8, |name| if name == variable { value.to_owned() } else { String::new() })
+        let columns = 2;
+        let lines = 8;
+        PreviewArea::detect(columns, lines, |name| if name == variable { value.to_owned() } else { String::new() })
     }
 
     #[test]

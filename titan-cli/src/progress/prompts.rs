@@ -8,10 +8,10 @@ use titan_platform::sync::lock;
 use super::renderer::RendererHandle;
 use crate::stdio::print_stderr;
 
-/// The most recently started renderer.
+/// The renderer to pause during a prompt, which is the most recently started one.
 static ACTIVE_RENDERER: Mutex<Option<RendererHandle>> = Mutex::new(None);
 
-pub(super) fn register(renderer: &RendererHandle) {
+pub(super) fn set_active_renderer(renderer: &RendererHandle) {
     *lock(&ACTIVE_RENDERER) = Some(renderer.clone());
 }
 

@@ -9,27 +9,28 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kernels::PreviewPatch;
+use titan_engine::tally::HostTally;
 use titan_manager::TaskCounts;
 
 use crate::stdio::print_stderr;
-use titan_engine::tally::HostTally;
 
 /// Maximum time to wait for queued lines to be written when the display finishes.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long output must be idle before the user is reminded of a prompt that has scrolled away.
+/// How long output must be idle before the user is reminded of an SSH prompt that has scrolled away.
 const REMINDER_DELAY: Duration = Duration::from_millis(500);
+/// Minimum time between two reminders of the same prompt.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A style of progress display. The default methods print messages, but no progress.
 pub(super) trait Renderer: Send {
-    /// Prints a permanent line.
+    /// Prints a line that stays on the terminal, unlike the progress display.
     fn print_line(&mut self, line: &str) {
         print_stderr(line);
     }
     /// Updates the progress. Called periodically.
     fn tick(&mut self, _snapshot: &ProgressSnapshot) {}
-    /// Adds a patch to the live preview image.
+    /// Adds a patch (a rectangular region) to the live preview image.
     fn show_preview(&mut self, _patch: &PreviewPatch) {}
     /// Called after Ctrl-C, which the terminal echoes as `^C`.
     fn on_interrupt(&mut self) {}
@@ -58,9 +59,11 @@ struct PausableRenderer {
     prompt: Option<ActivePrompt>,
 }
 
+/// An SSH prompt that is waiting for the user's answer.
 struct ActivePrompt {
+    /// The message to print if other output has scrolled the prompt away.
     reminder: String,
-    /// Time of the last output since the prompt or its latest reminder.
+    /// Time of the most recent output, or `None` if nothing was printed after the prompt or its latest reminder.
     last_output_at: Option<Instant>,
     reminded_at: Option<Instant>,
 }
@@ -79,8 +82,9 @@ impl Renderer for PausableRenderer {
 
     fn tick(&mut self, snapshot: &ProgressSnapshot) {
         let Some(prompt) = &mut self.prompt else { return self.inner.tick(snapshot) };
-        let is_due = prompt.reminded_at.is_none_or(|instant| instant.elapsed() >= REMINDER_INTERVAL);
-        if prompt.last_output_at.take_if(|instant| is_due && instant.elapsed() >= REMINDER_DELAY).is_some() {
+        let is_reminder_allowed = prompt.reminded_at.is_none_or(|instant| instant.elapsed() >= REMINDER_INTERVAL);
+        if prompt.last_output_at.take_if(|instant| is_reminder_allowed && instant.elapsed() >= REMINDER_DELAY).is_some()
+        {
             prompt.reminded_at = Some(Instant::now());
             self.inner.print_line(&prompt.reminder);
         }
@@ -97,6 +101,7 @@ impl Renderer for PausableRenderer {
     }
 
     fn erase(&mut self) {
+        // The display is erased only to make room for other output.
         self.record_output();
         self.inner.erase();
     }
@@ -124,11 +129,12 @@ impl RendererHandle {
         // If the thread fails to start, nothing is displayed, but the batch still runs.
         let _ = thread::Builder::new().name("screen".to_owned()).spawn(run_actions);
         let handle = Self { actions, has_pending_tick: Arc::default() };
-        super::prompts::register(&handle);
+        super::prompts::set_active_renderer(&handle);
         handle
     }
 
-    /// Hides the progress display and prints `announcement`, before an SSH prompt.
+    /// Hides the progress display and prints `announcement`, before an SSH prompt. `reminder` is printed later if other
+    /// output follows the prompt.
     pub(super) fn pause(&self, announcement: String, reminder: String) {
         let _ = self.actions.send(Box::new(move |pausable| {
             pausable.inner.set_hidden(true);
@@ -149,7 +155,7 @@ impl RendererHandle {
         let _ = self.actions.send(Box::new(|pausable| action(pausable)));
     }
 
-    /// Prints a permanent line.
+    /// Prints a line that stays on the terminal, unlike the progress display.
     pub(crate) fn print_line(&self, line: &'static str) {
         self.submit(|renderer| renderer.print_line(line));
     }

@@ -13,7 +13,7 @@ use titan_spec::batch::BatchKind;
 use super::ProgressDisplay;
 use super::failure_examples::FailureExample;
 
-/// Maximum number of tasks that are listed for one failure group.
+/// Maximum number of tasks that are listed for one group of similar failures.
 const MAX_LISTED_TASKS: usize = 10;
 
 /// Maximum length of the command that reproduces a failure.
@@ -25,10 +25,11 @@ const MAX_EXCERPT_CHARS: usize = 200;
 /// Maximum number of output files that are listed in the headline.
 const MAX_LISTED_OUTPUTS: usize = 3;
 
+/// Formats a run's summary: a headline, one line per host, the failures, and a breakdown of the elapsed time.
 pub(crate) struct SummaryFormatter<'a> {
     pub(crate) summary: &'a RunSummary<'a>,
     pub(crate) progress: &'a ProgressDisplay,
-    pub(crate) kind: &'a BatchKind,
+    pub(crate) batch_kind: &'a BatchKind,
     pub(crate) mode: &'a RunMode,
 }
 
@@ -38,13 +39,13 @@ impl SummaryFormatter<'_> {
         let name_width =
             self.summary.tally.current_hosts().map(|host| printable(&host.name).chars().count()).max().unwrap_or(0);
         for host in self.summary.tally.current_hosts() {
-            let noun = if host.completed == 1 { "task" } else { "tasks" };
-            let mut line = format!("  {:name_width$}  {:5} {noun}", printable(&host.name), host.completed);
-            if host.failed_attempts > 0 {
-                line.push_str(&format!(", {}", pluralize(host.failed_attempts, "failed attempt")));
+            let noun = if host.completed_count == 1 { "task" } else { "tasks" };
+            let mut line = format!("  {:name_width$}  {:5} {noun}", printable(&host.name), host.completed_count);
+            if host.failed_attempt_count > 0 {
+                line.push_str(&format!(", {}", pluralize(host.failed_attempt_count, "failed attempt")));
             }
-            if host.faults > 0 {
-                line.push_str(&format!(", {}", pluralize(host.faults, "host failure")));
+            if host.fault_count > 0 {
+                line.push_str(&format!(", {}", pluralize(host.fault_count, "host failure")));
             }
             if !host.is_available() {
                 let reason = host.last_error.as_ref().map(|(reason, _)| format!(": {}", printable(reason)));
@@ -53,7 +54,7 @@ impl SummaryFormatter<'_> {
             lines.push(line);
         }
         lines.extend(self.failure_lines());
-        if *self.kind == BatchKind::Command || matches!(self.mode, RunMode::Download(_)) {
+        if *self.batch_kind == BatchKind::Command || matches!(self.mode, RunMode::Download(_)) {
             return lines.join("\n");
         }
         let breakdown = self.summary.tally.wall_time_breakdown(self.summary.ended_at);
@@ -68,21 +69,22 @@ impl SummaryFormatter<'_> {
     }
 
     fn headline(&self) -> String {
-        let seconds = self.summary.elapsed_seconds();
+        let elapsed_secs = self.summary.elapsed_seconds();
+        // `delivery` describes what the run has produced on the local machine, such as output files.
         let delivery = self.summary.delivery.as_ref();
-        let subject = match delivery.map_or(&[][..], |delivery| delivery.outputs) {
-            [] => printable(self.summary.name),
+        let subject = match delivery.map_or(&[][..], |delivery| delivery.output_paths) {
+            [] => printable(self.summary.batch_name),
             outputs => format_outputs(outputs),
         };
-        let tasks = match self.summary.completion {
+        let task_count_text = match self.summary.completion {
             Some(BatchCompletion { completed, failed, cancelled, .. }) if failed + cancelled > 0 => {
                 format!("{completed} of {}", pluralize(completed + failed + cancelled, "task"))
             }
             Some(completion) => pluralize(completion.completed, "task"),
-            None => pluralize(self.summary.tally.completed, "task"),
+            None => pluralize(self.summary.tally.completed_count, "task"),
         };
         let time_prefix = if matches!(self.mode, RunMode::Download(_)) { ", downloaded in" } else { " in" };
-        let mut line = format!("{subject}: {tasks}{time_prefix} {seconds:.2} s");
+        let mut line = format!("{subject}: {task_count_text}{time_prefix} {elapsed_secs:.2} s");
         if let Some(BatchCompletion { reason: titan_manager::FinishReason::Halted(_), cancelled, .. }) =
             self.summary.completion
         {
@@ -93,34 +95,36 @@ impl SummaryFormatter<'_> {
         {
             line.push_str(&format!(", {reused_tasks} reused"));
         }
-        if self.summary.tally.retries > 0 {
-            line.push_str(&format!(", {} retried", self.summary.tally.retries));
+        if self.summary.tally.retry_count > 0 {
+            line.push_str(&format!(", {} retried", self.summary.tally.retry_count));
         }
-        // If an earlier run did some of the work, the rate is unknown.
-        let report = delivery.and_then(|delivery| delivery.kernel_report).filter(|_| matches!(self.mode, RunMode::New));
-        for (name, total) in report.iter().flat_map(|report| &report.totals) {
-            line.push_str(&format!(", {}{name}/s", format_si(*total as f64 / seconds.max(1e-9))));
+        // Show a kernel's throughput only for a new batch. If an earlier run did some of the work, the rate is unknown.
+        let kernel_report =
+            delivery.and_then(|delivery| delivery.kernel_report).filter(|_| matches!(self.mode, RunMode::New));
+        for (name, total) in kernel_report.iter().flat_map(|report| &report.totals) {
+            line.push_str(&format!(", {}{name}/s", format_si(*total as f64 / elapsed_secs.max(1e-9))));
         }
         line
     }
 
     fn failure_lines(&self) -> Vec<String> {
-        let ProgressDisplay { monitor: BatchMonitor { tally, names, .. }, failure_examples, .. } = self.progress;
+        let ProgressDisplay { monitor: BatchMonitor { tally, task_names, .. }, failure_examples, .. } = self.progress;
         let format_group = |group: &FailureGroup| {
             let mut sorted_tasks = group.tasks.clone();
             sorted_tasks.sort_unstable();
-            let labels: Vec<String> =
-                sorted_tasks.iter().take(MAX_LISTED_TASKS).map(|task| names.label(*task)).collect();
+            let task_labels: Vec<String> =
+                sorted_tasks.iter().take(MAX_LISTED_TASKS).map(|task| task_names.label(*task)).collect();
             let ellipsis = if group.tasks.len() > MAX_LISTED_TASKS { ", …" } else { "" };
             let noun = if group.tasks.len() == 1 { "task" } else { "tasks" };
-            let hosts: Vec<String> = group.hosts.iter().map(|host| printable(tally.host_name(*host))).collect();
-            let hosts = if hosts.is_empty() { String::new() } else { format!(" on {}", hosts.join(", ")) };
+            let host_names: Vec<String> = group.hosts.iter().map(|host| printable(tally.host_name(*host))).collect();
+            let hosts_suffix =
+                if host_names.is_empty() { String::new() } else { format!(" on {}", host_names.join(", ")) };
             let mut lines = vec![format!(
-                "  {} {noun} {}{hosts}: {} ({noun} {}{ellipsis})",
+                "  {} {noun} {}{hosts_suffix}: {} ({noun} {}{ellipsis})",
                 group.tasks.len(),
                 group.state_name(),
                 printable(&group.reason) + if group.has_varying_reasons { ", and similar errors" } else { "" },
-                labels.join(", ")
+                task_labels.join(", ")
             )];
             let example = failure_examples.get(&group.reason).filter(|_| !group.is_cancelled);
             if let Some(FailureExample { stderr, command, .. }) = example {
@@ -128,14 +132,14 @@ impl SummaryFormatter<'_> {
                 lines.extend(last_line.map(|line| {
                     format!("    last line of stderr: {}", truncate_chars(&printable(line), MAX_EXCERPT_CHARS))
                 }));
-                let rerun_command = sorted_tasks.first().and_then(|task| names.rerun_command(*task));
+                let rerun_command = sorted_tasks.first().and_then(|task| task_names.rerun_command(*task));
                 let rerun_command =
                     rerun_command.unwrap_or_else(|| truncate_chars(&printable(&command), MAX_COMMAND_CHARS));
                 lines.push(format!("    reproduce with: {rerun_command}"));
             }
             lines.join("\n")
         };
-        tally.failures.iter().map(format_group).collect()
+        tally.failure_groups.iter().map(format_group).collect()
     }
 }
 
@@ -144,7 +148,7 @@ fn format_outputs(outputs: &[PathBuf]) -> String {
         outputs.iter().take(MAX_LISTED_OUTPUTS).map(|path| printable(&path.to_string_lossy())).collect();
     match outputs.len() - names.len() {
         0 => names.join(", "),
-        remaining => format!("{} and {}", names.join(", "), pluralize(remaining as u64, "more file")),
+        unlisted_count => format!("{} and {}", names.join(", "), pluralize(unlisted_count as u64, "more file")),
     }
 }
 

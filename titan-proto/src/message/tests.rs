@@ -14,16 +14,14 @@ fn attempt() -> AttemptId {
 }
 
 fn session_config() -> SessionConfig {
-    let batch = "b".to_owned();
-    let host = "h".to_owned();
     SessionConfig {
-        batch,
-        host,
+        batch: "b".to_owned(),
+        host: "h".to_owned(),
         slots: 2,
         heartbeat_ms: 3,
         lease_ms: 4,
         exits_on_disconnect: false,
-        cache_bytes: 5,
+        max_cache_bytes: 5,
         reports_load: true,
         retention_key: 6,
         remaining_time_ms: None,
@@ -45,20 +43,20 @@ fn command_job() -> CommandJob {
         memory_bytes: 9,
         resources: vec![("r".into(), 10)],
         captures_output: true,
-        service: Some(Box::new(service())),
+        service: Some(Box::new(service_config())),
         required_services: vec!["s".into()],
-        setup_has_inputs: true,
+        copies_inputs_for_setup: true,
         project: Some(crate::command::ProjectId(13)),
         venv: Some(crate::files::BlobId([11; 32])),
         gpu_thousandths: 12,
     }
 }
 
-fn service() -> ServiceConfig {
+fn service_config() -> ServiceConfig {
     ServiceConfig {
         ports: vec![ServicePort { name: "p".into(), number: 1 }],
         is_remotely_reachable: true,
-        readiness_probe: ServiceProbe::Http { port: "p".into(), path: "/".into(), status: 2 },
+        readiness_probe: ServiceProbe::Http { port: "p".into(), path: "/".into(), expected_status: 2 },
         ready_timeout_ms: 3,
         liveness_probe: Some(LivenessProbe {
             probe: ServiceProbe::Connect("p".into()),
@@ -74,24 +72,21 @@ fn endpoint() -> ServiceEndpoint {
 }
 
 fn command_task() -> CommandTask {
-    let args = vec![CommandArg { text: vec![1], placeholders: vec![(2, AgentPlaceholder::Slot)] }];
-    let outputs = vec![OutputPattern { text: vec![6], is_glob: true }];
-    let inputs = vec![FileSetId::Job(JobId(7)), FileSetId::Attempt(attempt())];
     CommandTask {
-        args,
+        args: vec![CommandArg { text: vec![1], placeholders: vec![(2, AgentPlaceholder::Slot)] }],
         number: 9,
         env: vec![(vec![3], Secret(CommandArg::from(&[4][..])))],
         workdir: None,
         stdin: Some(vec![5]),
-        inputs,
-        outputs,
+        inputs: vec![FileSetId::Job(JobId(7)), FileSetId::Attempt(attempt())],
+        outputs: vec![OutputPattern { text: vec![6], is_glob: true }],
         checkpoint: Some(crate::command::CheckpointConfig { path: vec![8], interval_ms: 10 }),
     }
 }
 
-fn entries() -> Vec<FileEntry> {
+fn file_entries() -> Vec<FileEntry> {
     let entry = |kind| FileEntry { path: vec![1], mode: 2, mtime_ns: 3, kind };
-    let file = |content| FileEntryKind::File { bytes: 4, content };
+    let file = |content| FileEntryKind::File { size_bytes: 4, content };
     vec![
         entry(file(ContentSource::Blob(BlobId([5; 32])))),
         entry(file(ContentSource::LocalFile(vec![6]))),
@@ -153,7 +148,7 @@ fn to_agent_encoding_is_stable() {
         (ToAgent::Cancel { attempt }, "040000000100000002000000"),
         (ToAgent::Acknowledge { attempt }, "050000000100000002000000"),
         (
-            ToAgent::Files { set: FileSetId::Job(JobId(3)), entries: entries() },
+            ToAgent::Files { set: FileSetId::Job(JobId(3)), entries: file_entries() },
             "060000000000000003000000050000000000000001000000000000000102000000030000000000000000000000040000000000000000000000050505050505050505050505050505050505050505050505050505050505050501000000000000000102000000030000000000000000000000040000000000000001000000010000000000000006010000000000000001020000000300000000000000000000000400000000000000020000000100000000000000010200000003000000000000000100000001000000000000000102000000030000000000000002000000010000000000000007",
         ),
         (
@@ -178,7 +173,7 @@ fn to_manager_encoding_is_stable() {
     let attempt = attempt();
     let task = TaskId { job: JobId(3), index: 4 };
     let attempts = vec![HeldAttempt { attempt, task, state: HeldAttemptState::Stopping, first_offset: 5 }];
-    let completed = AttemptOutcome::Completed(ResultSummary { bytes: 5, crc: 6, compute_us: 7 });
+    let completed = AttemptOutcome::Completed(ResultSummary { size_bytes: 5, crc: 6, compute_us: 7 });
     let golden = [
         (ToManager::Started { attempt }, "000000000100000002000000"),
         (
@@ -199,7 +194,10 @@ fn to_manager_encoding_is_stable() {
             "06000000010000000000000001000000020000000300000004000000010000000500000000000000",
         ),
         (ToManager::CapacityChanged { max_tasks: 1, reason: "x".into() }, "0700000001000000010000000000000078"),
-        (ToManager::LeftoverProcesses { task, programs: "a".into() }, "080000000300000004000000010000000000000061"),
+        (
+            ToManager::LeftoverProcesses { task, program_names: "a".into() },
+            "080000000300000004000000010000000000000061",
+        ),
         (
             ToManager::ReplicaReady { attempt, endpoint: endpoint() },
             "090000000100000002000000000000007f00000101000000000000000100000000000000700700",
@@ -211,7 +209,7 @@ fn to_manager_encoding_is_stable() {
         (ToManager::AlreadyStarted { attempt }, "030000000100000002000000"),
         (ToManager::Load { load_hundredths: 1, free_memory_bytes: 2 }, "04000000010000000200000000000000"),
         (
-            ToManager::RequestBlobChunk { stream: 1, blob: BlobId([2; 32]), offset: 3, bytes: 4 },
+            ToManager::RequestBlobChunk { stream: 1, blob: BlobId([2; 32]), offset: 3, length_bytes: 4 },
             "050000000100000000000000020202020202020202020202020202020202020202020202020202020202020203000000000000000400000000000000",
         ),
     ];
@@ -225,7 +223,7 @@ fn to_manager_encoding_is_stable() {
 fn trailing_bytes_are_rejected() {
     let mut bytes = encode(&ToAgent::Recall { attempt: attempt() }).unwrap();
     bytes.push(0);
-    assert!(matches!(decode::<ToAgent>(&bytes), Err(CodecError::TrailingBytes { extra: 1 })));
+    assert!(matches!(decode::<ToAgent>(&bytes), Err(CodecError::TrailingBytes { extra_bytes: 1 })));
 }
 
 #[test]

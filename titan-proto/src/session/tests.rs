@@ -22,7 +22,7 @@ impl TestPeer {
 
     fn receive(&mut self, now: Timestamp, bytes: &[u8]) {
         self.decoder.push(bytes);
-        while let Some(WireItem::Frame(frame)) = self.decoder.next_frame().unwrap() {
+        while let Some(WireItem::Frame(frame)) = self.decoder.next_item().unwrap() {
             match self.session.on_frame(now, frame).unwrap() {
                 IncomingPayload::Control(message) => self.received_messages.push(message.to_vec()),
                 IncomingPayload::Bulk { data, .. } => self.received_bulk.extend(data),
@@ -69,11 +69,11 @@ impl SessionPair {
 }
 
 #[test]
-fn trailer_arrives_after_last_byte_of_stream() {
+fn trailing_message_arrives_after_last_byte_of_stream() {
     let mut pair = SessionPair::new();
     let data: Vec<u8> = (0..200_000u32).map(|i| i as u8).collect();
-    pair.agent.session.send_bulk(7, data.clone().into(), b"done".to_vec());
-    pair.agent.session.send_bulk(8, Bytes::new(), b"empty".to_vec());
+    pair.agent.session.send_final_chunk(7, data.clone().into(), b"done".to_vec());
+    pair.agent.session.send_final_chunk(8, Bytes::new(), b"empty".to_vec());
     loop {
         pair.now = pair.now + Duration::from_millis(1);
         let Some(bytes) = pair.agent.session.poll_transmit(pair.now) else { break };
@@ -89,7 +89,7 @@ fn trailer_arrives_after_last_byte_of_stream() {
 #[test]
 fn control_message_overtakes_queued_bulk_data() {
     let mut pair = SessionPair::new();
-    pair.agent.session.send_bulk(7, vec![0; 10 << 20].into(), b"done".to_vec());
+    pair.agent.session.send_final_chunk(7, vec![0; 10 << 20].into(), b"done".to_vec());
     while pair.agent.session.poll_transmit(pair.now).is_some() {}
     pair.agent.session.send(b"urgent".to_vec());
     let bytes = pair.agent.session.poll_transmit(pair.now).expect("control messages bypass the pacer");
@@ -139,12 +139,12 @@ fn protocol_violations_are_rejected() {
     let mut session = Session::new(Timestamp::default(), HEARTBEAT_INTERVAL);
     let now = Timestamp::default();
     // A gap in the sequence, a duplicate frame, an ack for an unsent frame and a bulk frame without a stream ID.
-    assert_eq!(session.on_frame(now, frame(2, 0)), Err(SessionError::OutOfOrder { expected: 1, got: 2 }));
+    assert_eq!(session.on_frame(now, frame(2, 0)), Err(SessionError::OutOfOrder { expected: 1, received: 2 }));
     assert!(session.on_frame(now, frame(1, 0)).is_ok());
-    assert_eq!(session.on_frame(now, frame(1, 0)), Err(SessionError::OutOfOrder { expected: 2, got: 1 }));
-    assert_eq!(session.on_frame(now, frame(2, 1)), Err(SessionError::AckTooHigh { got: 1, sent: 0 }));
+    assert_eq!(session.on_frame(now, frame(1, 0)), Err(SessionError::OutOfOrder { expected: 2, received: 1 }));
+    assert_eq!(session.on_frame(now, frame(2, 1)), Err(SessionError::AckTooHigh { acked: 1, last_sent: 0 }));
     let truncated_frame = Frame { kind: FrameKind::Bulk, sequence: 2, ack_sequence: 0, payload: vec![1, 2].into() };
-    assert_eq!(session.on_frame(now, truncated_frame), Err(SessionError::MissingStreamId { bytes: 2 }));
+    assert_eq!(session.on_frame(now, truncated_frame), Err(SessionError::MissingStreamId { payload_len: 2 }));
 }
 
 #[test]
@@ -152,11 +152,11 @@ fn resume_rejects_regressed_ack() {
     let mut pair = SessionPair::new();
     pair.manager.session.send(b"one".to_vec());
     pair.run_until_idle();
-    assert_eq!(pair.manager.session.resume(pair.now, 0), Err(SessionError::AckRegressed { seen: 0 }));
+    assert_eq!(pair.manager.session.resume(pair.now, 0), Err(SessionError::AckRegressed { peer_last_received: 0 }));
 }
 
 #[test]
-fn goodbye_preempts_queued_messages() {
+fn goodbye_is_sent_instead_of_queued_messages() {
     let mut session = Session::new(Timestamp::default(), HEARTBEAT_INTERVAL);
     session.send(b"late".to_vec());
     session.send_goodbye();
@@ -169,13 +169,18 @@ fn goodbye_preempts_queued_messages() {
 enum SessionStep {
     ManagerSends,
     AgentSends,
+    /// The agent queues a stream of this many bytes, followed by a message.
     AgentSendsBulk(u16),
-    TransmitToAgent { is_lost: bool },
-    TransmitToManager { is_lost: bool },
+    TransmitToAgent {
+        is_lost: bool,
+    },
+    TransmitToManager {
+        is_lost: bool,
+    },
     Reconnect,
 }
 
-fn step() -> impl Strategy<Value = SessionStep> {
+fn arbitrary_step() -> impl Strategy<Value = SessionStep> {
     prop_oneof![
         Just(SessionStep::ManagerSends),
         Just(SessionStep::AgentSends),
@@ -190,29 +195,29 @@ proptest! {
     /// A connection only loses data when it breaks, so every loss is followed by a reconnect.
     #[test]
     fn delivery_is_exactly_once_across_reconnects(
-        steps in proptest::collection::vec(step(), 1..80)
+        steps in proptest::collection::vec(arbitrary_step(), 1..80)
     ) {
         let mut pair = SessionPair::new();
-        let mut manager_messages = Vec::new();
-        let mut agent_messages = Vec::new();
-        let mut agent_bulk = Vec::new();
+        let mut messages_from_manager = Vec::new();
+        let mut messages_from_agent = Vec::new();
+        let mut bulk_from_agent = Vec::new();
         for (index, step) in steps.into_iter().enumerate() {
             pair.now = pair.now + Duration::from_millis(3);
             let message = vec![index as u8];
             match step {
                 SessionStep::ManagerSends => {
                     pair.manager.session.send(message.clone());
-                    manager_messages.push(message);
+                    messages_from_manager.push(message);
                 }
                 SessionStep::AgentSends => {
                     pair.agent.session.send(message.clone());
-                    agent_messages.push(message);
+                    messages_from_agent.push(message);
                 }
                 SessionStep::AgentSendsBulk(length) => {
                     let data = vec![index as u8; usize::from(length)];
-                    agent_bulk.extend(&data);
-                    pair.agent.session.send_bulk(index as u64, data.into(), message.clone());
-                    agent_messages.push(message);
+                    bulk_from_agent.extend(&data);
+                    pair.agent.session.send_final_chunk(index as u64, data.into(), message.clone());
+                    messages_from_agent.push(message);
                 }
                 SessionStep::TransmitToAgent { is_lost } => {
                     let bytes = pair.manager.session.poll_transmit(pair.now).unwrap_or_default();
@@ -226,11 +231,11 @@ proptest! {
             }
         }
         pair.run_until_idle();
-        prop_assert_eq!(pair.agent.received_messages, manager_messages);
+        prop_assert_eq!(pair.agent.received_messages, messages_from_manager);
         pair.manager.received_messages.sort();
-        agent_messages.sort();
-        prop_assert_eq!(pair.manager.received_messages, agent_messages);
-        prop_assert_eq!(pair.manager.received_bulk, agent_bulk);
+        messages_from_agent.sort();
+        prop_assert_eq!(pair.manager.received_messages, messages_from_agent);
+        prop_assert_eq!(pair.manager.received_bulk, bulk_from_agent);
         prop_assert!(pair.manager.session.is_idle() && pair.agent.session.is_idle());
     }
 }

@@ -16,7 +16,7 @@ use titan_spec::hosts::HostSelection;
 use titan_store::end_marker::{self, EndMarker};
 use titan_store::specification::BatchSpecification;
 
-use super::runner::{BatchRunner, outside_runtime};
+use super::runner::{BatchRunner, run_outside_runtime};
 use super::warnings::WarningCollector;
 use super::{BatchError, Run, check_cluster};
 
@@ -74,7 +74,7 @@ impl Batch {
         Self::find(None, name)
     }
 
-    /// Like [`Batch::open`], for a batch that was started with a `batch_dir`.
+    /// Like [`Batch::open`], for a batch whose builder set a custom `batch_dir`.
     ///
     /// # Errors
     /// Fails if there is no such directory or batch.
@@ -95,7 +95,7 @@ impl Batch {
         if self.handle.is_detached() {
             self.check_cluster()?;
         }
-        let view = outside_runtime(|| self.handle.status())?;
+        let view = run_outside_runtime(|| self.handle.status())?;
         Ok(BatchStatus {
             state: match view.state {
                 end_marker::BatchLifecycle::Running => BatchState::Running,
@@ -113,19 +113,22 @@ impl Batch {
         })
     }
 
-    /// Makes [`Batch::resume`] and [`Batch::retry_failed`] use this cluster instead of the one that the batch started with.
+    /// Makes [`Batch::resume`] and [`Batch::retry_failed`] use `cluster` instead of the one that the batch started
+    /// with.
     #[must_use]
     pub fn with_cluster(self, cluster: &Cluster) -> Self {
         Self { cluster: Some(Arc::new(cluster.clone())), ..self }
     }
 
-    /// Runs the remaining tasks of an interrupted batch, like `titan resume`. For a finished or cancelled batch, it only yields the
-    /// results that were not delivered yet.
+    /// Runs the remaining tasks of an interrupted batch, like `titan resume`. For a finished or cancelled batch, the
+    /// returned [`Run`] yields only the results that have not been delivered yet.
     ///
-    /// If no host is usable, the run waits for the cluster's `wait_for_hosts` duration, which defaults to the lease.
+    /// If no host is usable, the run waits for the cluster's `wait_for_hosts` duration. The default is the lease: the
+    /// time for which an agent keeps running without contact with the manager.
     ///
     /// # Errors
-    /// Fails if the batch is running or detached, its working directory is missing, or [`init`](crate::init) has not been called.
+    /// Fails if the batch is running or detached, its working directory is missing, or [`init`](crate::init) has not
+    /// been called.
     pub fn resume(&self) -> Result<Run, BatchError> {
         self.resume_with(ResumeOptions::default())
     }
@@ -147,7 +150,7 @@ impl Batch {
     pub fn detach(&self) -> Result<(), BatchError> {
         if !self.handle.is_detached() {
             self.check_cluster()?;
-            outside_runtime(|| self.handle.detach(&ReplicaPlacement::Default)).map_err(BatchError)?;
+            run_outside_runtime(|| self.handle.detach(&ReplicaPlacement::Default)).map_err(BatchError)?;
         }
         Ok(())
     }
@@ -165,7 +168,7 @@ impl Batch {
             let error = Error::usage(format!("cannot attach to batch {}: it is not detached", self.id()));
             return Err(error.with_hint("if it was interrupted, resume it").into());
         }
-        Run::new(self.clone(), open_batch.map(|open_batch| self.runner(open_batch)))
+        Run::new(self.clone(), open_batch.map(|open_batch| self.create_runner(open_batch)))
     }
 
     /// Cancels the batch permanently, like `titan cancel`, and waits until it has stopped.
@@ -176,13 +179,14 @@ impl Batch {
     /// Fails if the manager of the batch does not respond, or [`init`](crate::init) has not been called.
     pub fn cancel(&self) -> Result<(), BatchError> {
         self.check_cluster()?;
-        let execute = |open_batch| {
+        let run_to_completion = |open_batch| {
             let (sender, receiver) = mpsc::channel();
-            let _batch_thread =
-                self.runner(open_batch).spawn(Box::new(NoopReporter), move |result| drop(sender.send(result)))?;
+            let _batch_thread = self
+                .create_runner(open_batch)
+                .spawn(Box::new(NoopReporter), move |result| drop(sender.send(result)))?;
             receiver.recv().map_err(Error::local)?.map(drop)
         };
-        outside_runtime(|| self.handle.cancel(&execute)).map(drop).map_err(BatchError)
+        run_outside_runtime(|| self.handle.cancel(&run_to_completion)).map(drop).map_err(BatchError)
     }
 
     /// Returns the warnings that the command line would print, as [`Tasks::warnings`](crate::Tasks::warnings) does.
@@ -203,26 +207,28 @@ impl Batch {
         Ok(batch)
     }
 
+    /// Returns the collected warnings, followed by those about the tasks' files. Stale output files are reported only
+    /// if `is_idle` is true, because a running task may still replace them.
     pub(super) fn all_warnings(&self, is_idle: bool) -> Result<Vec<String>, Error> {
-        Ok([self.warnings.to_vec(), self.handle.describe_files(is_idle)?].concat())
+        Ok([self.warnings.to_vec(), self.handle.file_warnings(is_idle)?].concat())
     }
 
-    /// Downloads the files that the hosts have retained, and returns the directories that contain them.
+    /// Downloads the files that tasks have left on the hosts, and returns one local directory per attempt.
     pub(super) fn fetch(&self, destination: &Path) -> Result<Vec<PathBuf>, Error> {
         let BatchSpecification { secret, batch: spec, .. } = &self.handle.specification()?;
         let batch = &self.handle.stored;
-        let fetch = FetchRequest {
+        let request = FetchRequest {
             batch,
             journal_dir: &batch.path,
-            secret: *secret,
+            batch_secret: *secret,
             cluster: &spec.cluster,
             jobs: &spec.jobs,
             tasks: None,
             destination,
         };
-        let outcome = outside_runtime(|| block_on(fetch.run()))?;
+        let outcome = run_outside_runtime(|| block_on(request.run()))?;
         match outcome.errors.is_empty() {
-            true => Ok(outcome.fetched.into_iter().map(|task| task.directory).collect()),
+            true => Ok(outcome.fetched_attempts.into_iter().map(|attempt| attempt.directory).collect()),
             false => Err(Error::hosts(outcome.errors.join("; "))),
         }
     }
@@ -242,15 +248,15 @@ impl Batch {
             cluster: cluster.clone(),
             request: StoredHostRequest::default(),
         });
-        let check = |batch: &mut BatchSpec| check_cluster(self.cluster.as_deref().unwrap_or(&batch.cluster));
-        let runner = match self.handle.resume(ResumeOptions { hosts, ..options }, &check).map_err(BatchError)? {
-            ResumeOutcome::Open(open_batch) => Some(self.runner(*open_batch)),
+        let check_hosts = |batch: &mut BatchSpec| check_cluster(self.cluster.as_deref().unwrap_or(&batch.cluster));
+        let runner = match self.handle.resume(ResumeOptions { hosts, ..options }, &check_hosts).map_err(BatchError)? {
+            ResumeOutcome::Open(open_batch) => Some(self.create_runner(*open_batch)),
             ResumeOutcome::Finished(_) => None,
         };
         Run::new(self.clone(), runner)
     }
 
-    fn runner(&self, open_batch: OpenBatch) -> BatchRunner {
+    fn create_runner(&self, open_batch: OpenBatch) -> BatchRunner {
         BatchRunner { open_batch, warnings: Arc::clone(&self.warnings) }
     }
 

@@ -44,7 +44,7 @@ impl BatchFile {
     /// # Errors
     /// Fails if the file is invalid, [`init`](crate::init) has not been called, or the batch directory cannot be created.
     pub fn start(self, cluster: &Cluster) -> Result<Run, BatchError> {
-        let runner = self.create(cluster)?;
+        let runner = self.create_runner(cluster)?;
         Run::new(Batch::from_runner(&runner), Some(runner))
     }
 
@@ -57,10 +57,10 @@ impl BatchFile {
         if self.reuse_results {
             return Err(Error::usage("reuse is not supported when remote hosts manage a detached batch").into());
         }
-        Batch::start_detached(self.create(cluster)?)
+        Batch::start_detached(self.create_runner(cluster)?)
     }
 
-    fn create(self, cluster: &Cluster) -> Result<BatchRunner, BatchError> {
+    fn create_runner(self, cluster: &Cluster) -> Result<BatchRunner, BatchError> {
         let mut batch = empty_batch(cluster)?;
         batch.settings.reuse_results = self.reuse_results;
         let request = BatchFileRequest {

@@ -36,6 +36,7 @@ const TEMPLATE_PARSER: TemplateParser<'static> = TemplateParser {
 #[derive(Debug, Clone)]
 pub struct Command {
     builder: JobBuilder,
+    /// The program and its arguments. Empty for a shell command, whose line is stored in `builder`.
     argv: Vec<Template>,
     batch_dir: Option<PathBuf>,
     /// The first invalid setting. Builder methods cannot fail, so it is reported when the batch starts.
@@ -108,10 +109,14 @@ impl Command {
         self
     }
 
-    /// Declares a file or directory as an input shared by all tasks. It is uploaded once per host.
+    /// Declares a file or directory as an input shared by all tasks, like `titan map --base`. It is uploaded once per
+    /// host.
     #[must_use]
     pub fn base(mut self, path: impl AsRef<Path>) -> Self {
-        let input = self.ok_or_record(DeclaredInput::new_shared(path.as_ref().as_os_str().as_bytes(), false));
+        let input = self.ok_or_record_error(DeclaredInput::new_shared(
+            path.as_ref().as_os_str().as_bytes(),
+            /* is_glob */ false,
+        ));
         self.builder.shared_inputs.get_or_insert_default().extend(input);
         self
     }
@@ -128,7 +133,7 @@ impl Command {
     /// Excludes the files that match a `.gitignore` pattern from syncing. Implies [`Command::sync`].
     #[must_use]
     pub fn exclude(mut self, pattern: impl Into<String>) -> Self {
-        let pattern = self.ok_or_record(ExcludePattern::new(pattern.into()));
+        let pattern = self.ok_or_record_error(ExcludePattern::new(pattern.into()));
         self.builder.exclude.get_or_insert_default().extend(pattern);
         self.sync()
     }
@@ -141,7 +146,7 @@ impl Command {
         self
     }
 
-    /// Sets a shell script that runs once per host before the first task. Tasks inherit its environment.
+    /// Sets a shell script that runs once per host before the first task. Tasks inherit the script's environment.
     #[must_use]
     pub fn setup(mut self, script: impl AsRef<OsStr>) -> Self {
         self.builder.job.setup = Some(script.as_ref().as_bytes().to_vec());
@@ -162,10 +167,10 @@ impl Command {
         self
     }
 
-    /// Reserves free GPUs for each task: a whole number, or a fraction such as 0.5 for tasks that share a device.
+    /// Reserves GPUs for each task: a whole number, or a fraction such as 0.5 for tasks that share a device.
     #[must_use]
     pub fn gpus(mut self, gpus: impl Into<f64>) -> Self {
-        self.builder.gpus = self.ok_or_record(GpuAmount::try_from(gpus.into()));
+        self.builder.gpus = self.ok_or_record_error(GpuAmount::try_from(gpus.into()));
         self
     }
 
@@ -285,8 +290,8 @@ impl Command {
     }
 
     /// Returns the value, or records the error and returns `None`.
-    fn ok_or_record<T>(&mut self, value: Result<T, impl Into<Error>>) -> Option<T> {
-        value.map_err(|error| self.record_error(error.into())).ok()
+    fn ok_or_record_error<T>(&mut self, result: Result<T, impl Into<Error>>) -> Option<T> {
+        result.map_err(|error| self.record_error(error.into())).ok()
     }
 
     fn record_error(&mut self, error: Error) {
@@ -295,7 +300,7 @@ impl Command {
 }
 
 fn parse_template(text: &OsStr) -> Template {
-    TEMPLATE_PARSER.parse(text.as_bytes()).expect("parsing cannot fail without headers or a value count")
+    TEMPLATE_PARSER.parse(text.as_bytes()).expect("only a parser with headers or a value count can fail")
 }
 
 #[cfg(test)]
@@ -325,8 +330,10 @@ mod tests {
 
     #[test]
     fn lenient_validation_and_rerun_policy_match_released_versions() {
+        // Released versions accept these questionable options, so the library must not start to reject them.
         let command = Command::new("x").checkpoint_interval(Duration::ZERO).output("/{%}").input("/a").cpus(5_000);
         let job = command.idempotent().into_job().unwrap();
+        // In the library, `idempotent` sets only the rerun policy.
         assert_eq!((job.rerun, job.is_idempotent), (Some(RerunPolicy::Anytime), false));
     }
 }

@@ -21,7 +21,7 @@ pub struct HostState {
     pub running: u32,
     /// The number of tasks that the host has completed.
     pub completed: u64,
-    /// The total kernel compute time of the completed tasks.
+    /// The total time that the host spent computing the completed tasks.
     pub computed: Duration,
     /// Why the host is unavailable, or why the last connection attempt failed.
     pub trouble: Option<String>,
@@ -35,9 +35,9 @@ pub(super) struct HostTracker {
 
 impl HostTracker {
     /// Resets the tracker to one default state for each host name.
-    pub(super) fn set_names(&self, names: &[String]) {
+    pub(super) fn reset(&self, host_names: &[String]) {
         let initial_state = |name: &String| HostState { name: name.clone(), ..HostState::default() };
-        *lock(&self.states) = (0..).map(HostId).zip(names.iter().map(initial_state)).collect();
+        *lock(&self.states) = (0..).map(HostId).zip(host_names.iter().map(initial_state)).collect();
     }
 
     pub(super) fn states(&self) -> Vec<HostState> {
@@ -55,28 +55,29 @@ impl HostTracker {
         lock(&self.states).get_mut(&host).map(f);
     }
 
-    pub(super) fn observe(&self, notification: &Notification) {
+    pub(super) fn on_notification(&self, notification: &Notification) {
         match notification {
             Notification::HostDown { host, error } | Notification::LaunchFailed { host, error } => {
-                self.update(*host, |host| host.trouble = Some(error.reason.clone()));
+                self.update(*host, |state| state.trouble = Some(error.reason.clone()));
             }
             Notification::SessionLost { host, reason } => {
-                self.update(*host, |host| host.trouble = Some(reason.clone()));
+                self.update(*host, |state| state.trouble = Some(reason.clone()));
             }
-            Notification::HostJoined { host, .. } => self.update(*host, |host| host.trouble = None),
-            Notification::Manager(ManagerReport::Completed { host, run_time, .. }) => self.update(*host, |host| {
-                host.completed += 1;
-                host.computed += *run_time;
+            Notification::HostJoined { host, .. } => self.update(*host, |state| state.trouble = None),
+            Notification::Manager(ManagerReport::Completed { host, run_time, .. }) => self.update(*host, |state| {
+                state.completed += 1;
+                state.computed += *run_time;
             }),
             _ => {}
         }
     }
 
-    pub(super) fn tick(&self, manager: &Manager) {
-        let mut hosts = lock(&self.states);
-        hosts.values_mut().for_each(|host| (host.is_up, host.running) = (false, 0));
+    /// Copies the health and load of each worker to its host. A host without a worker is marked as down.
+    pub(super) fn update_from_manager(&self, manager: &Manager) {
+        let mut states = lock(&self.states);
+        states.values_mut().for_each(|host| (host.is_up, host.running) = (false, 0));
         for worker in manager.workers() {
-            if let Some(host) = hosts.get_mut(&worker.host) {
+            if let Some(host) = states.get_mut(&worker.host) {
                 host.is_up = worker.health == WorkerHealth::Healthy && !worker.is_quarantined;
                 host.slots = worker.slots;
                 host.running = worker.running_count;

@@ -1,4 +1,5 @@
-//! The builder for a kernel run, which either writes an output file or returns its parts to the program.
+//! The builder for a kernel run. It either writes an output file, or returns the results of individual tasks (parts) to
+//! the program.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
@@ -67,7 +68,7 @@ impl Kernel {
         receiver.recv().map_err(|_| Error::local("the thread running the kernel panicked"))?.map_err(to_public_error)
     }
 
-    /// Encodes the options as run parameters for [`Parts::add`].
+    /// Encodes the options as the `params` argument of [`Parts::add`].
     ///
     /// # Errors
     /// Fails if the kernel does not exist or an option is invalid.
@@ -77,16 +78,18 @@ impl Kernel {
         Ok(plan_kernel_run(&KernelRun { outputs, slots: 1, ..self.run.clone() })?.params().into())
     }
 
-    /// Starts an empty batch on the cluster's hosts. The returned [`Parts`] computes individual parts of any run of
-    /// this kernel and returns their results to the program.
+    /// Starts an empty batch on the cluster's hosts. The returned [`Parts`] computes individual tasks of this kernel,
+    /// with any options, and returns their results to the program.
     ///
     /// # Errors
     /// Fails if the kernel does not exist or the batch directory cannot be created.
     pub fn start(&self, cluster: &Cluster) -> Result<Parts, Error> {
+        // Fail early if the kernel is unknown.
         self.main_output()?;
         Parts::start(&self.run.kernel, cluster, self.batch_dir.as_deref())
     }
 
+    /// Returns the kernel's main output: the first one that is written by default.
     fn main_output(&self) -> Result<&'static OutputSpec, Error> {
         let name = &self.run.kernel;
         let kernel = kernels::find(name).ok_or_else(|| Error::usage(format!("unknown kernel '{name}'")))?;

@@ -1,10 +1,11 @@
-//! The Rust API, implemented as a front end of the batch lifecycle.
+//! The Rust API, implemented as a front end for the `titan_lifecycle` crate.
 //!
 //! # Layout
 //! - This module provides [`init`], which lets the program act as its own agent.
 //! - `command`, `kernel` and `batch_file` are the batch builders.
 //! - `value` and `task_result` define the input and the result of a task.
-//! - `tasks`, `parts` and `run` deliver the results of a running batch. `hosts` tracks the state of its hosts.
+//! - `tasks`, `parts` and `run` deliver the results of a command, a kernel and any stored batch, respectively.
+//! - `hosts` tracks the state of the hosts of a running batch.
 //! - `batch` operates on a stored batch, and `error` defines the errors of those operations.
 //! - `runner` runs a batch on a thread. `warnings` collects the warnings that the command line would print.
 
@@ -49,15 +50,15 @@ static IS_INITIALIZED: AtomicBool = AtomicBool::new(false);
 /// Titan runs a copy of the program as the agent on every host, including the local machine. In those copies, this
 /// function runs tasks and never returns.
 pub fn init() {
-    if let Some(code) = agent::agent_args().and_then(|args| agent::run(&args)) {
-        process::exit(i32::from(code != ExitCode::SUCCESS));
+    if let Some(exit_code) = agent::agent_args().and_then(|args| agent::run(&args)) {
+        process::exit(i32::from(exit_code != ExitCode::SUCCESS));
     }
     IS_INITIALIZED.store(true, Ordering::Relaxed);
 }
 
 /// Checks that the cluster has hosts, and that an agent can run on each of them.
 ///
-/// A host that does not configure an agent runs a copy of this program, which requires [`init`].
+/// A host without an `agent` setting runs a copy of this program as its agent, which requires [`init`].
 fn check_cluster(cluster: &Cluster) -> Result<(), Error> {
     if cluster.hosts.is_empty() {
         return Err(Error::hosts("the cluster has no hosts").with_hint("for the local machine, use Cluster::local()"));

@@ -1,4 +1,4 @@
-//! Computes individual parts of kernel runs and returns their results to the program.
+//! Computes individual tasks (parts) of kernel runs and returns their results to the program.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -41,7 +41,7 @@ enum PartEvent {
 /// The result of a finished part.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// The ID returned by [`Parts::add`].
+    /// The number that [`Parts::add`] returned for this part.
     pub number: u32,
     /// The kernel's output, or an error message if the part failed.
     pub result: Result<Vec<u8>, String>,
@@ -62,13 +62,16 @@ impl Parts {
         Ok(Self { batch_thread, part_sender, events: Mutex::new(events) })
     }
 
-    /// Submits task number `part` of the run described by `params`, and returns an ID for the part. Get `params` from
-    /// [`Kernel::params`](super::Kernel::params).
+    /// Submits one part of the kernel run that `params` describes. `part` is the zero-based index of the part in that
+    /// run. Get `params` from [`Kernel::params`](super::Kernel::params).
+    ///
+    /// Returns a number that identifies the submission in [`Part::number`] and [`Parts::cancel`].
     pub fn add(&self, params: &Arc<[u8]>, part: u32) -> u32 {
         self.part_sender.submit(Arc::clone(params), part)
     }
 
-    /// Cancels a part. Unless the part has already finished, [`Parts::next`] never returns it.
+    /// Cancels the part with the `number` that [`Parts::add`] returned. Unless the part has already finished,
+    /// [`Parts::next`] never returns it.
     pub fn cancel(&self, number: u32) {
         self.part_sender.cancel(number);
     }
@@ -87,7 +90,7 @@ impl Parts {
 
     /// Returns the current state of each host.
     pub fn hosts(&self) -> Vec<HostState> {
-        self.batch_thread.hosts()
+        self.batch_thread.host_states()
     }
 
     /// Cancels all parts and stops the batch.
@@ -113,13 +116,13 @@ impl ResultReporter for PartReporter {
     }
 
     fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let mut bytes = Vec::new();
+        let mut output = Vec::new();
         let result = match record.outcome.state {
             // Cancelled parts are never returned to the program.
             TaskLifecycle::Cancelled => return Ok(()),
             TaskLifecycle::Completed => {
-                record.open_result(spool)?.map(|mut reader| reader.read_to_end(&mut bytes)).transpose()?;
-                Ok(bytes)
+                record.open_result(spool)?.map(|mut reader| reader.read_to_end(&mut output)).transpose()?;
+                Ok(output)
             }
             _ => Err(record.outcome.reason.clone().unwrap_or_default()),
         };
@@ -127,7 +130,7 @@ impl ResultReporter for PartReporter {
         let _ = self.0.send(PartEvent::PartFinished(Part {
             number: record.outcome.task.index,
             result,
-            host: record.host.clone(),
+            host: record.host_name.clone(),
         }));
         Ok(())
     }

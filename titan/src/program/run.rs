@@ -28,7 +28,9 @@ pub enum TaskStatus {
     Cancelled,
 }
 
-/// A finished task of a command, or a replica of a service. A reused task has no output and no exit code.
+/// A finished task of a command, or a finished replica of a service.
+///
+/// A task that was skipped because of [`BatchFile::reuse`](crate::BatchFile::reuse) has no output and no exit code.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct FinishedTask {
@@ -42,7 +44,7 @@ pub struct FinishedTask {
     pub result: TaskResult,
 }
 
-/// A running batch, and an iterator that yields its command tasks as they finish.
+/// A running batch, and an iterator that yields the tasks of its commands as they finish.
 ///
 /// The batch waits until each result has been consumed. Dropping a `Run` interrupts the batch like Ctrl-C, and blocks
 /// until its tasks have stopped; [`Batch::resume`] then delivers the remaining results. A detached batch keeps running
@@ -50,6 +52,7 @@ pub struct FinishedTask {
 #[derive(Debug)]
 pub struct Run {
     batch: Batch,
+    /// `None` if the batch had no remaining work, or once its thread has exited.
     active: Option<ActiveRun>,
 }
 
@@ -57,7 +60,8 @@ pub struct Run {
 struct ActiveRun {
     batch_thread: BatchThread,
     task_receiver: Receiver<FinishedTask>,
-    result_receiver: Receiver<RunResult>,
+    /// Receives a single message when the batch thread exits.
+    exit_receiver: Receiver<RunResult>,
 }
 
 impl Run {
@@ -65,13 +69,13 @@ impl Run {
     pub(super) fn new(batch: Batch, runner: Option<BatchRunner>) -> Result<Self, BatchError> {
         let Some(runner) = runner else { return Ok(Self { batch, active: None }) };
         // Use an unbuffered channel, so that a result counts as delivered only once the program has received it.
-        let (sender, task_receiver) = mpsc::sync_channel(0);
-        let (result_sender, result_receiver) = mpsc::channel();
+        let (task_sender, task_receiver) = mpsc::sync_channel(0);
+        let (exit_sender, exit_receiver) = mpsc::channel();
         let job_names = runner.open_batch.batch.jobs.iter().map(|job| job.name.clone()).collect();
-        let batch_thread = runner.spawn(Box::new(FinishedTaskReporter { sender, job_names }), move |result| {
-            drop(result_sender.send(result));
+        let batch_thread = runner.spawn(Box::new(FinishedTaskReporter { task_sender, job_names }), move |result| {
+            drop(exit_sender.send(result));
         })?;
-        Ok(Self { batch, active: Some(ActiveRun { batch_thread, task_receiver, result_receiver }) })
+        Ok(Self { batch, active: Some(ActiveRun { batch_thread, task_receiver, exit_receiver }) })
     }
 
     /// Returns the batch, which remains usable after this run has ended.
@@ -101,7 +105,7 @@ impl Iterator for Run {
         if let Ok(task) = self.active.as_ref()?.task_receiver.recv() {
             return Some(Ok(task));
         }
-        match self.active.take()?.result_receiver.recv() {
+        match self.active.take()?.exit_receiver.recv() {
             Ok(result) => result.err().map(|error| Err(BatchError(error))),
             Err(_) => Some(Err(Error::local("the thread running the batch panicked").into())),
         }
@@ -110,17 +114,17 @@ impl Iterator for Run {
 
 impl Drop for Run {
     fn drop(&mut self) {
-        if let Some(ActiveRun { batch_thread, task_receiver, result_receiver }) = self.active.take() {
+        if let Some(ActiveRun { batch_thread, task_receiver, exit_receiver }) = self.active.take() {
             batch_thread.stop(ShutdownReason::Interrupt);
             drop(task_receiver);
-            let _ = result_receiver.recv();
+            let _ = exit_receiver.recv();
         }
     }
 }
 
 /// Sends finished tasks to a [`Run`].
 struct FinishedTaskReporter {
-    sender: SyncSender<FinishedTask>,
+    task_sender: SyncSender<FinishedTask>,
     job_names: Vec<String>,
 }
 
@@ -133,14 +137,14 @@ impl ResultReporter for FinishedTaskReporter {
         };
         let task = record.outcome.task;
         let job = self.job_names[task.job.0 as usize].clone();
-        match self.sender.send(FinishedTask {
+        match self.task_sender.send(FinishedTask {
             job,
             index: task.index,
             status,
             result: TaskResult::read(record, spool)?,
         }) {
-            // The `Run` was dropped. Returning an error leaves the result undelivered, so the next run delivers it.
-            // That is unnecessary for a task that the interruption cancelled, because it runs again anyway.
+            // The `Run` was dropped. Returning an error leaves the result undelivered, so the next run delivers it. A
+            // cancelled task needs no error, because the resumed batch runs that task again anyway.
             Err(_) if status != TaskStatus::Cancelled => Err(io::ErrorKind::BrokenPipe.into()),
             _ => Ok(()),
         }

@@ -28,7 +28,7 @@ use super::hosts::{HostState, HostTracker};
 use super::warnings::WarningCollector;
 use super::{check_cluster, program_name};
 
-/// The batch-level output files, or the error that stopped the batch.
+/// The output files of the batch as a whole, such as a kernel's image, or the error that stopped the batch.
 pub(super) type RunResult = Result<Vec<PathBuf>, LifecycleError>;
 
 /// Returns a batch with no jobs, rooted at the current directory.
@@ -70,39 +70,51 @@ impl BatchRunner {
         on_exit: impl FnOnce(RunResult) + Send + 'static,
     ) -> Result<BatchThread, Error> {
         let (shutdown_sender, shutdown) = ShutdownReceiver::channel();
-        let hosts = HostTracker::default();
-        let batch_thread = BatchThread { shutdown_sender, hosts: hosts.clone() };
-        thread::Builder::new().name("batch".to_owned()).spawn(move || on_exit(self.run(reporter, &hosts, shutdown)))?;
+        let host_tracker = HostTracker::default();
+        let batch_thread = BatchThread { shutdown_sender, host_tracker: host_tracker.clone() };
+        thread::Builder::new()
+            .name("batch".to_owned())
+            .spawn(move || on_exit(self.run(reporter, &host_tracker, shutdown)))?;
         Ok(batch_thread)
     }
 
-    fn run(mut self, reporter: Box<dyn ResultReporter>, hosts: &HostTracker, shutdown: ShutdownReceiver) -> RunResult {
+    fn run(
+        mut self,
+        reporter: Box<dyn ResultReporter>,
+        host_tracker: &HostTracker,
+        shutdown: ShutdownReceiver,
+    ) -> RunResult {
         let run = self.open_batch.prepare()?;
-        hosts.set_names(run.prepared.host_names());
+        host_tracker.reset(run.prepared.host_names());
         let batch_dir = &run.handle.stored.path;
         let mut presenter = SilentPresenter {
             monitor: run.monitor(),
-            hosts,
+            host_tracker,
             warnings: &self.warnings,
             batch_dir,
             reporter: Some(reporter),
         };
         let FinishedRun { outcome, run_report } = block_on(run.execute(&mut presenter, shutdown))?;
         match (outcome, run_report.feed_error) {
-            (BatchOutcome::NoWorkers, _) => Err(LifecycleError::NoWorkers(hosts.describe_errors())),
-            (_, Some(reason)) => Err(Error::usage(reason).into()),
+            (BatchOutcome::NoWorkers, _) => Err(LifecycleError::NoWorkers(host_tracker.describe_errors())),
+            (_, Some(feed_error)) => Err(Error::usage(feed_error).into()),
             (_, None) => run_report.output_files.map_err(LifecycleError::Write),
         }
     }
 
-    /// Starts the batch on its hosts.
+    /// Starts the batch as a detached batch, which its hosts manage.
     pub(super) fn detach(mut self) -> Result<(), LifecycleError> {
-        outside_runtime(move || {
+        run_outside_runtime(move || {
             let run = self.open_batch.prepare()?;
-            let hosts = &HostTracker::default();
+            let host_tracker = &HostTracker::default();
             let batch_dir = &run.handle.stored.path;
-            let presenter =
-                SilentPresenter { monitor: run.monitor(), hosts, warnings: &self.warnings, batch_dir, reporter: None };
+            let presenter = SilentPresenter {
+                monitor: run.monitor(),
+                host_tracker,
+                warnings: &self.warnings,
+                batch_dir,
+                reporter: None,
+            };
             let result = block_on(run.detach(&ReplicaPlacement::Default, &presenter, ShutdownReceiver::channel().1));
             // If detaching failed, the caller gets no ID with which to resume the batch, so discard it.
             if !self.open_batch.handle.is_detached() {
@@ -113,18 +125,18 @@ impl BatchRunner {
     }
 }
 
-/// Runs `f` on a separate thread.
+/// Runs `f` on a separate thread, and waits for its result.
 ///
-/// `f` may start a Tokio runtime, which would panic if the calling thread is already inside one.
-pub(super) fn outside_runtime<T: Send>(f: impl FnOnce() -> T + Send) -> T {
+/// This lets `f` start a Tokio runtime, which would panic on a thread that is already inside one.
+pub(super) fn run_outside_runtime<T: Send>(f: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(f).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Converts an error for the functions that return [`Error`].
+/// Converts an error for the public functions that return [`Error`] rather than [`BatchError`](crate::BatchError).
 pub(super) fn to_public_error(error: LifecycleError) -> Error {
     match error {
         LifecycleError::Write(error) => error.into(),
-        // Keep the error kinds of released versions, since they are part of the public API.
+        // Keep the error kinds of released versions, because they are part of the public API.
         LifecycleError::NoWorkers(_) => Error::local(error),
         LifecycleError::Interrupted { .. } => Error::usage("the batch was cancelled"),
         error => error.into(),
@@ -135,12 +147,12 @@ pub(super) fn to_public_error(error: LifecycleError) -> Error {
 #[derive(Debug)]
 pub(super) struct BatchThread {
     shutdown_sender: UnboundedSender<ShutdownReason>,
-    hosts: HostTracker,
+    host_tracker: HostTracker,
 }
 
 impl BatchThread {
-    pub(super) fn hosts(&self) -> Vec<HostState> {
-        self.hosts.states()
+    pub(super) fn host_states(&self) -> Vec<HostState> {
+        self.host_tracker.states()
     }
 
     pub(super) fn stop(&self, reason: ShutdownReason) {
@@ -152,7 +164,7 @@ impl BatchThread {
 /// A presenter that prints nothing.
 struct SilentPresenter<'a> {
     monitor: BatchMonitor,
-    hosts: &'a HostTracker,
+    host_tracker: &'a HostTracker,
     warnings: &'a WarningCollector,
     batch_dir: &'a Path,
     reporter: Option<Box<dyn ResultReporter>>,
@@ -182,7 +194,7 @@ impl Presenter for SilentPresenter<'_> {
 impl BatchObserver for SilentPresenter<'_> {
     fn on_notification(&mut self, notification: &Notification) {
         self.monitor.tally.on_notification(notification);
-        self.hosts.observe(notification);
+        self.host_tracker.on_notification(notification);
         if let Notification::HostWarning { host, text } = notification {
             self.warnings.warn(&format!("{}: {}", self.monitor.tally.host_name(*host), printable(text)));
         }
@@ -193,12 +205,12 @@ impl BatchObserver for SilentPresenter<'_> {
     }
 
     fn publish_status(&mut self, manager: &Manager) {
-        self.monitor.expire_status();
+        self.monitor.make_status_due();
         self.on_refresh(manager);
     }
 
     fn on_refresh(&mut self, manager: &Manager) {
         self.monitor.tick(manager);
-        self.hosts.tick(manager);
+        self.host_tracker.update_from_manager(manager);
     }
 }

@@ -56,7 +56,7 @@ impl TaskResult {
             stdout,
             stderr,
             files: record.output_paths.clone(),
-            host: record.host.clone(),
+            host: record.host_name.clone(),
             wall: record.wall_time(),
         })
     }

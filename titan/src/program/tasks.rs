@@ -31,19 +31,21 @@ pub struct Tasks {
     batch_thread: BatchThread,
     /// Sends the values passed to [`Tasks::add`]. `None` once the batch has exited.
     value_sender: Option<mpsc::Sender<ValueRow>>,
-    events: Receiver<CommandEvent>,
+    events: Receiver<CommandBatchEvent>,
     /// Number of submitted tasks whose results have not been returned yet.
     pending_count: u64,
     /// Whether the iterator passed to `Command::map` may yield more values.
     has_more_initial_values: bool,
-    /// Whether the batch has cancelled a task. If so, a `BatchExited` event with the reason will follow.
+    /// Whether the batch has started to cancel its tasks because it is stopping. If so, the iterator must wait for the
+    /// `BatchExited` event, which has the reason.
     is_stopping: bool,
 }
 
 /// An event that the batch sends to [`Tasks`].
-enum CommandEvent {
+enum CommandBatchEvent {
     /// A task was created from a value of the iterator passed to `Command::map`.
     InitialValueConsumed,
+    /// The iterator passed to `Command::map` has no more values.
     InitialValuesExhausted,
     TaskFinished(Box<TaskResult>),
     BatchExited(RunResult),
@@ -60,17 +62,18 @@ impl Tasks {
         let consumed_sender = event_sender.clone();
         let exhausted_sender = event_sender.clone();
         let exit_sender = event_sender.clone();
-        let values = values.inspect(move |_| drop(consumed_sender.send(CommandEvent::InitialValueConsumed)));
-        let end_notifier =
-            std::iter::once_with(move || drop(exhausted_sender.send(CommandEvent::InitialValuesExhausted)))
+        let values = values.inspect(move |_| drop(consumed_sender.send(CommandBatchEvent::InitialValueConsumed)));
+        // An empty iterator that sends an event when it is reached, which happens after the last initial value.
+        let exhaustion_notifier =
+            std::iter::once_with(move || drop(exhausted_sender.send(CommandBatchEvent::InitialValuesExhausted)))
                 .filter_map(|()| None);
-        let rows: ValueRows = Box::new(values.chain(end_notifier).chain(added_values).map(Ok));
+        let rows: ValueRows = Box::new(values.chain(exhaustion_notifier).chain(added_values).map(Ok));
         let reporter = Box::new(TaskResultReporter(event_sender));
         let options = EngineOptions { dynamic_values: Some(rows), ..EngineOptions::default() };
         let runner = BatchRunner::create(batch, batch_dir, options).map_err(to_public_error)?;
         let batch = Batch::from_runner(&runner);
         let batch_thread =
-            runner.spawn(reporter, move |result| drop(exit_sender.send(CommandEvent::BatchExited(result))))?;
+            runner.spawn(reporter, move |result| drop(exit_sender.send(CommandBatchEvent::BatchExited(result))))?;
         Ok(Self {
             batch,
             batch_thread,
@@ -127,14 +130,15 @@ impl Iterator for Tasks {
     fn next(&mut self) -> Option<Self::Item> {
         while self.pending_count > 0 || self.has_more_initial_values || self.is_stopping {
             match self.events.recv().ok()? {
-                CommandEvent::InitialValueConsumed => self.pending_count += 1,
-                CommandEvent::InitialValuesExhausted => self.has_more_initial_values = false,
-                CommandEvent::TaskFinished(result) => {
+                CommandBatchEvent::InitialValueConsumed => self.pending_count += 1,
+                CommandBatchEvent::InitialValuesExhausted => self.has_more_initial_values = false,
+                CommandBatchEvent::TaskFinished(result) => {
                     self.pending_count -= 1;
+                    // Only a task that was cancelled by the stopping batch is unsuccessful without a reason.
                     self.is_stopping |= !result.is_completed && result.reason.is_none();
                     return Some(Ok(*result));
                 }
-                CommandEvent::BatchExited(result) => {
+                CommandBatchEvent::BatchExited(result) => {
                     self.pending_count = 0;
                     self.has_more_initial_values = false;
                     self.value_sender = None;
@@ -149,17 +153,18 @@ impl Iterator for Tasks {
 
 impl Drop for Tasks {
     fn drop(&mut self) {
+        // Closing the value channel lets a batch without unfinished tasks exit normally.
         self.value_sender = None;
         if self.pending_count > 0 || self.has_more_initial_values {
             self.batch_thread.stop(ShutdownReason::Dropped);
         }
         // Drain the channel so that the batch thread does not block on sending.
-        while !matches!(self.events.recv(), Err(_) | Ok(CommandEvent::BatchExited(_))) {}
+        while !matches!(self.events.recv(), Err(_) | Ok(CommandBatchEvent::BatchExited(_))) {}
     }
 }
 
 /// Sends task results to [`Tasks`].
-struct TaskResultReporter(SyncSender<CommandEvent>);
+struct TaskResultReporter(SyncSender<CommandBatchEvent>);
 
 impl ResultReporter for TaskResultReporter {
     fn can_deliver_later(&self) -> bool {
@@ -169,7 +174,7 @@ impl ResultReporter for TaskResultReporter {
     fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let result = TaskResult::read(record, spool)?;
         // Sending fails only if the program has dropped its `Tasks`.
-        let _ = self.0.send(CommandEvent::TaskFinished(Box::new(result)));
+        let _ = self.0.send(CommandBatchEvent::TaskFinished(Box::new(result)));
         Ok(())
     }
 }

@@ -8,6 +8,7 @@ use titan_platform::sync::lock;
 /// Maximum number of stored warnings. Any further warnings are dropped.
 const MAX_WARNINGS: usize = 1_000;
 
+/// A front end that stores warnings instead of printing them.
 #[derive(Debug, Default)]
 pub(super) struct WarningCollector(Mutex<Vec<String>>);
 

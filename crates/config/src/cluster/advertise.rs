@@ -1,4 +1,5 @@
-//! The `advertise` key of a host: the address that other host daemons use to connect to this host's daemon.
+//! The `advertise` key of a host. In a detached batch, each host runs a daemon, and this key sets the address at which
+//! the daemons of the other hosts connect to it.
 
 use std::net::IpAddr;
 
@@ -9,10 +10,11 @@ use crate::ValueError;
 /// Key under which the address is stored in [`Host::env`]. A dedicated field would break programs that construct `Host`
 /// with a struct literal.
 pub(super) const ENV_KEY: &str = "TITAN_ADVERTISE";
-const MAX_NAME_BYTES: usize = 253;
-const MAX_LABEL_BYTES: usize = 63;
+const MAX_DNS_NAME_BYTES: usize = 253;
+/// Maximum length of a DNS label, which is one dot-separated part of a name.
+const MAX_DNS_LABEL_BYTES: usize = 63;
 
-/// The address at which other hosts reach a host during a detached batch, such as the public side of a NAT.
+/// The address that a host advertises to the other hosts of a detached batch, such as the public side of a NAT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertise {
     /// DNS name or IP address (IPv6 without brackets).
@@ -22,7 +24,7 @@ pub struct Advertise {
 }
 
 impl Host {
-    /// Returns the value of the host's `advertise` key.
+    /// Returns the address that the host's `advertise` key specifies, if any.
     #[doc(hidden)]
     pub fn advertise(&self) -> Option<Advertise> {
         Advertise::parse(self.env.get(ENV_KEY)?).ok()
@@ -54,14 +56,15 @@ impl Advertise {
 fn is_dns_name(name: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);
     let is_label = |label: &str| {
-        (1..=MAX_LABEL_BYTES).contains(&label.len())
+        (1..=MAX_DNS_LABEL_BYTES).contains(&label.len())
             && !label.starts_with('-')
             && !label.ends_with('-')
             && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
     };
     // A numeric last label is a mistyped IPv4 address, which resolvers would interpret in surprising ways.
-    let ends_in_number = name.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
-    name.len() <= MAX_NAME_BYTES && name.split('.').all(is_label) && !ends_in_number
+    let last_label_is_numeric =
+        name.rsplit('.').next().is_some_and(|last| last.bytes().all(|byte| byte.is_ascii_digit()));
+    name.len() <= MAX_DNS_NAME_BYTES && name.split('.').all(is_label) && !last_label_is_numeric
 }
 
 #[cfg(test)]
@@ -93,9 +96,10 @@ mod tests {
 
     #[test]
     fn invalid_address_error_includes_location() {
-        let malformed = ["", ":7070", "ann@gate", "a b", "a..b", "a-.b", "10.0.0.256", "[gate]:1", "fe80::1%eth0"];
+        let malformed_addresses =
+            ["", ":7070", "ann@gate", "a b", "a..b", "a-.b", "10.0.0.256", "[gate]:1", "fe80::1%eth0"];
         for (addresses, expected) in [
-            (&malformed[..], "not an IP address or DNS name"),
+            (&malformed_addresses[..], "not an IP address or DNS name"),
             (&["gate:", "gate:0", "gate:65536"], "invalid port"),
             (&["0.0.0.0", "[::]:7070", "224.0.0.1"], "not the address of a single host"),
         ] {

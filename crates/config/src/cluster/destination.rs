@@ -40,7 +40,7 @@ pub enum DestinationError {
     Character {
         /// The invalid input.
         text: String,
-        /// Description of the character.
+        /// Description of the forbidden character, such as `whitespace`.
         what: &'static str,
     },
     /// The port is not a number from 1 to 65535.
@@ -107,8 +107,8 @@ fn describe_forbidden_char(c: char) -> Option<&'static str> {
 /// Splits `HOST[:PORT]`, where the host may be an IPv6 address, bare or in brackets.
 fn split_port(host_port: &str) -> Result<(&str, Option<u16>), DestinationError> {
     let ipv6_error = || DestinationError::Ipv6 { text: shorten(host_port) };
-    if let Some(bracketed) = host_port.strip_prefix('[') {
-        let (address, rest) = bracketed.split_once(']').ok_or_else(ipv6_error)?;
+    if let Some(after_open_bracket) = host_port.strip_prefix('[') {
+        let (address, rest) = after_open_bracket.split_once(']').ok_or_else(ipv6_error)?;
         let port = match rest.strip_prefix(':') {
             Some(port) => Some(parse_port(host_port, port)?),
             None if rest.is_empty() => None,
@@ -130,15 +130,17 @@ fn split_port(host_port: &str) -> Result<(&str, Option<u16>), DestinationError> 
 }
 
 fn parse_port(host_port: &str, digits: &str) -> Result<u16, DestinationError> {
-    let all_digits = digits.bytes().all(|digit| digit.is_ascii_digit());
-    let port = digits.parse().ok().filter(|port| *port != 0 && all_digits);
+    // `str::parse` alone would accept a leading `+`.
+    let is_all_digits = digits.bytes().all(|digit| digit.is_ascii_digit());
+    let port = digits.parse().ok().filter(|port| *port != 0 && is_all_digits);
     port.ok_or_else(|| DestinationError::Port { text: shorten(host_port) })
 }
 
 /// Returns `true` for an IPv6 address with an optional zone ID, such as `fe80::1%eth0`.
 fn is_ipv6(text: &str) -> bool {
-    let (address, interface) = text.split_once('%').unwrap_or((text, "lo"));
-    !interface.is_empty() && address.parse::<Ipv6Addr>().is_ok()
+    // The zone ID is optional, so an arbitrary non-empty placeholder stands in for a missing one.
+    let (address, zone_id) = text.split_once('%').unwrap_or((text, "lo"));
+    !zone_id.is_empty() && address.parse::<Ipv6Addr>().is_ok()
 }
 
 #[cfg(test)]

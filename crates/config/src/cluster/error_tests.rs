@@ -5,6 +5,7 @@ use std::path::Path;
 use super::tests::parse_error;
 use super::{Cluster, Trust};
 
+/// Returns the error report for an untrusted file, which is one that Titan auto-discovered in the current directory.
 fn untrusted_parse_error(text: &str) -> String {
     Cluster::parse(text, Path::new("./cluster.toml"), Trust::Found).unwrap_err().to_string()
 }
@@ -229,7 +230,7 @@ fn leading_dashes_and_control_characters_are_rejected() {
 }
 
 #[test]
-fn inconsistent_durations_are_reported_at_explicit_key() {
+fn inconsistent_durations_error_points_at_key_set_in_file() {
     insta::assert_snapshot!(parse_error("[scheduler]\nheartbeat = 20\nlease = 50\n"), @r#"
     error: lease = 50s must be longer than unhealthy_after + heartbeat = 50s
      --> cluster.toml:3:9
@@ -376,7 +377,7 @@ fn following_hint_makes_file_valid() {
         assert!(error.contains(hint), "{invalid_line}: no '{hint}' in:\n{error}");
         super::tests::parse(&host_table(fixed_line));
     }
-    // Older versions of Titan accepted this value, so a batch that was started with it must remain resumable.
+    // Older versions of Titan accepted `memory = 32`. It must still parse when a batch that they started is resumed.
     let parse_lenient = |line| Cluster::parse_accepted(&host_table(line), Path::new("cluster.toml"), Trust::Named);
     assert_eq!(parse_lenient("memory = 32").unwrap().hosts[0].memory, Some(32));
     for (invalid_line, hint, fixed_line) in [

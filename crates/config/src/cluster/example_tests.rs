@@ -9,7 +9,7 @@ use crate::cluster::slots::Slots;
 use crate::cluster::slurm::Asked;
 
 const EXAMPLE: &str = include_str!("../../../../cluster.toml.example");
-/// Trailing comment that marks a value as an example instead of a default.
+/// Trailing comment that marks a value in the example file as a sample value instead of the key's default.
 const NO_DEFAULT_MARKER: &str = "# no default";
 
 fn parse(text: &str) -> Cluster {
@@ -44,6 +44,7 @@ fn documented_defaults_match_code() {
             .iter()
             .any(|key| line.starts_with(key))
     };
+    // Uncomment the default values. Also uncomment the connection keys, which have no default but are required.
     let cluster = parse(&uncomment_example(|line| !line.ends_with(NO_DEFAULT_MARKER) || is_connection_key(line)));
 
     assert_eq!(cluster.scheduler, Scheduler::default());
@@ -56,6 +57,7 @@ fn documented_defaults_match_code() {
     let hosts =
         [("render1", render1), ("localhost", Reach::Local), ("c1", podman), ("slurm", slurm), ("c2", custom_command)];
     assert_eq!(cluster.hosts[..hosts.len()], hosts.map(|(name, reach)| Host::new(name, reach)));
+    // The remaining host is the Kubernetes pod, which shares its default idle timeout with Slurm nodes.
     assert_eq!(cluster.hosts[5].pool().and_then(|pool| pool.idle), Some(super::slurm::IDLE));
 }
 
@@ -86,5 +88,5 @@ fn example_documents_every_key() {
             assert!(documented_keys.contains(key), "{key} of {} is missing from the example", schema.name);
         }
     }
-    // A key under the wrong table header is caught by `fully_uncommented_example_is_valid`.
+    // This test ignores which table a key appears in. `fully_uncommented_example_is_valid` checks that.
 }

@@ -6,7 +6,7 @@ use std::path::Path;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::host::{self, HostDefaults};
+use super::host::{self, CommonHostSettings};
 use super::{Cluster, Host, Trust, scheduler, ssh, state};
 use crate::text::{printable, shorten};
 use crate::toml_file::{ConfigError, ErrorCollector, SectionReader, SectionSchema, SpannedError, parse_document};
@@ -26,14 +26,17 @@ const ROOT_SCHEMA: SectionSchema = SectionSchema {
 };
 
 impl Cluster {
-    /// Parses the text of a cluster file and reports all errors together. `path` is used only in error messages.
+    /// Parses the text of a cluster file and reports all errors together. `path` is used only in error messages, and
+    /// `trust` determines which keys are allowed.
     ///
-    /// Paths are not resolved; see [`Cluster::anchor_paths`].
+    /// Paths in the file are not resolved; call [`Cluster::anchor_paths`] to resolve them.
     pub fn parse(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
         Self::parse_with_collector(ErrorCollector::default(), text, path, trust)
     }
 
-    /// Parses the cluster file of a batch that has already started, skipping checks that older versions of Titan lacked.
+    /// Like [`Cluster::parse`], for a file that Titan already accepted when it started a batch.
+    ///
+    /// Skips the checks that older versions of Titan lacked, so that their batches remain resumable.
     pub fn parse_accepted(text: &str, path: &Path, trust: Trust) -> Result<Self, ConfigError> {
         Self::parse_with_collector(ErrorCollector::lenient(), text, path, trust)
     }
@@ -46,13 +49,14 @@ impl Cluster {
     ) -> Result<Self, ConfigError> {
         let file_name = printable(&path.to_string_lossy());
         let document = parse_document(text, &file_name)?;
-        let hosts = host_tables(&mut SectionReader::open(&ROOT_SCHEMA, &document, &mut errors));
+        // Opening the reader also records an error for each unknown top-level key.
+        let host_tables = extract_host_tables(&mut SectionReader::open(&ROOT_SCHEMA, &document, &mut errors));
         let tables = document.get_ref();
         let scheduler = read_table(tables, "scheduler", &scheduler::SCHEMA, &mut errors, scheduler::read);
         let ssh = read_table(tables, "ssh", &ssh::SCHEMA, &mut errors, |section| ssh::read(section, trust));
         let state = read_table(tables, "state", &state::SCHEMA, &mut errors, state::read);
-        let defaults = read_table(tables, "defaults", &host::DEFAULTS_SCHEMA, &mut errors, HostDefaults::read);
-        let hosts = read_hosts(hosts, &defaults, trust, &mut errors);
+        let defaults = read_table(tables, "defaults", &host::DEFAULTS_SCHEMA, &mut errors, CommonHostSettings::read);
+        let hosts = read_hosts(host_tables, &defaults, trust, &mut errors);
         errors.into_result(&file_name, text, Self { hosts, scheduler, ssh, state })
     }
 }
@@ -69,10 +73,11 @@ fn read_table<'t, T: Default>(
     section.map(|mut section| read(&mut section)).unwrap_or_default()
 }
 
-fn host_tables<'t>(root: &mut SectionReader<'t, '_>) -> &'t [Spanned<DeValue<'t>>] {
+/// Returns the `[[host]]` tables. Records an error if the `host` key is not an array.
+fn extract_host_tables<'t>(root: &mut SectionReader<'t, '_>) -> &'t [Spanned<DeValue<'t>>] {
     let Some(value) = root.value("host") else { return &[] };
     match value.get_ref() {
-        DeValue::Array(hosts) => hosts,
+        DeValue::Array(tables) => tables,
         DeValue::Table(_) => {
             let span = root.key_span("host");
             root.errors().add(span, "host must be an array of tables", "use double brackets: [[host]]");
@@ -87,7 +92,7 @@ fn host_tables<'t>(root: &mut SectionReader<'t, '_>) -> &'t [Spanned<DeValue<'t>
 
 fn read_hosts(
     tables: &[Spanned<DeValue<'_>>],
-    defaults: &HostDefaults,
+    defaults: &CommonHostSettings,
     trust: Trust,
     errors: &mut ErrorCollector,
 ) -> Vec<Host> {
@@ -95,15 +100,16 @@ fn read_hosts(
     let mut name_spans = HashMap::new();
     for table in tables {
         let Some(mut section) = SectionReader::open_value(&host::SCHEMA, table, errors) else { continue };
-        let Some(table_hosts) = host::read(&mut section, defaults, trust) else { continue };
+        // One table can define several hosts, such as a group of Slurm nodes.
+        let Some(hosts_in_table) = host::read(&mut section, defaults, trust) else { continue };
         let span = host::name_span(&section);
-        for host in table_hosts {
-            if let Some(first_span) = name_spans.insert(host.name.clone(), span.clone()) {
+        for host in hosts_in_table {
+            if let Some(previous_span) = name_spans.insert(host.name.clone(), span.clone()) {
                 errors.push(SpannedError {
                     span: span.clone(),
                     message: format!("duplicate host name '{}'", shorten(&host.name)),
                     hint: "give each host a unique name: name = \"…\"".to_owned(),
-                    related: Some((first_span, "first defined")),
+                    related: Some((previous_span, "first defined")),
                 });
             }
             hosts.push(host);

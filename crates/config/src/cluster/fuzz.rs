@@ -14,6 +14,7 @@ const BASE_MEMORY_BYTES: usize = 4 << 20;
 /// an error.
 const MEMORY_PER_INPUT_BYTE: usize = 2_048;
 
+/// Pieces of text from which inputs are generated, and which mutations insert.
 const FRAGMENTS: [&str; 34] = [
     "\n[[host]]\n",
     "[host]\n",
@@ -60,6 +61,8 @@ fn example_settings() -> String {
     EXAMPLE.lines().filter_map(|line| line.strip_prefix("# ")).filter(is_setting).collect::<Vec<_>>().join("\n")
 }
 
+/// Checks that the parser stays within the memory limit for any input, and returns either a cluster with consistent
+/// scheduler settings or an error report that is safe to print.
 #[test]
 fn cluster_files() {
     let example = example_settings();
@@ -68,6 +71,7 @@ fn cluster_files() {
         let mut text = if draw::one_in(4) { example.clone() } else { draw::text(&FRAGMENTS, 30) };
         mutate::text(&mut text, &FRAGMENTS);
         if draw::one_in(200) {
+            // Nest arrays, inline tables or dotted keys very deeply.
             text.push_str(&draw::pick(&["[", "{a=", "a."]).repeat(draw::below(100_000)));
         }
         let trust = draw::pick(&[Trust::Found, Trust::Named]);

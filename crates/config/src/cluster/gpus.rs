@@ -19,17 +19,20 @@ impl Host {
     /// is unknown.
     #[doc(hidden)]
     pub fn allocated_gpus(&self) -> Option<u32> {
-        let is_request_known = match &self.reach {
-            // An exclusive job gets all GPUs of its node, so the count is unknown unless it is specified.
-            Reach::Slurm(node) => {
-                node.node.is_none() && (!node.is_exclusive() || self.resources.contains_key(GPU_RESOURCE))
+        let is_count_known = match &self.reach {
+            // Titan requests nothing for a named node, which belongs to an existing Slurm allocation. An exclusive job
+            // gets all GPUs of its node, so their number is known only if it is specified.
+            Reach::Slurm(request) => {
+                request.node.is_none() && (!request.is_exclusive() || self.resources.contains_key(GPU_RESOURCE))
             }
+            // A pod template may request GPUs itself, so with a template their number is known only if it is specified.
             _ => self.pod().is_some_and(|pod| pod.template.is_none() || pod.gpus.is_some()),
         };
-        is_request_known.then(|| self.resources.get(GPU_RESOURCE).copied().unwrap_or(0))
+        is_count_known.then(|| self.resources.get(GPU_RESOURCE).copied().unwrap_or(0))
     }
 }
 
+/// Reads the `gpus` key as a list of device indices and UUIDs. Returns `None` if the key is missing or invalid.
 pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Option<Vec<String>> {
     let is_uuid = |text: &str| {
         (text.starts_with("GPU-") || text.starts_with("MIG-"))

@@ -1,4 +1,6 @@
 //! Parses the `[[host]]` tables, and the `[defaults]` table that applies to all hosts.
+//!
+//! A `[[host]]` table defines either one host or a pool: a group of hosts that Slurm or Kubernetes allocates on demand.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -89,7 +91,8 @@ pub(super) const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
 
 /// The keys that select a connection method. A host has exactly one of them, or both `ssh` and `slurm`.
 const CONNECTION_KEYS: [&str; 6] = ["ssh", "local", "command", "container", "slurm", "kubernetes"];
-/// Keys that an auto-discovered file may not set, because they run or upload a local program.
+/// Keys that an untrusted file may not set, because they run or upload a local program. A file is untrusted if Titan
+/// auto-discovered it in the current directory ([`Trust::Found`]).
 const TRUSTED_ONLY_KEYS: [&str; 5] = ["command", "container", "slurm", "kubernetes", "agent"];
 /// Labels that Titan sets on every host, for use with `--where`.
 const RESERVED_LABELS: [&str; 3] = ["name", "os", "arch"];
@@ -102,7 +105,7 @@ const MAX_NAME_BYTES: usize = 253;
 
 /// The settings that can appear both in `[defaults]` and in `[[host]]`. A host's own values take precedence.
 #[derive(Debug, Default)]
-pub(super) struct HostDefaults {
+pub(super) struct CommonHostSettings {
     slots: Option<u32>,
     memory: Option<u64>,
     env: BTreeMap<String, String>,
@@ -110,8 +113,8 @@ pub(super) struct HostDefaults {
     workdir: Option<PathBuf>,
 }
 
-impl HostDefaults {
-    /// Reads the shared keys from either table.
+impl CommonHostSettings {
+    /// Reads the settings from a `[defaults]` or `[[host]]` table.
     pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Self {
         Self {
             slots: section.integer("slots", 1..=MOST_SLOTS),
@@ -126,25 +129,29 @@ impl HostDefaults {
 /// Reads a `[[host]]` table, which defines one host or all hosts of a pool.
 ///
 /// Returns `None` if errors prevent determining the host's connection method or name.
-pub(super) fn read(section: &mut SectionReader<'_, '_>, defaults: &HostDefaults, trust: Trust) -> Option<Vec<Host>> {
+pub(super) fn read(
+    section: &mut SectionReader<'_, '_>,
+    defaults: &CommonHostSettings,
+    trust: Trust,
+) -> Option<Vec<Host>> {
     if trust == Trust::Found {
         // Combined with `ssh`, the `slurm` key is safe: its commands run on the login node, not locally.
-        let is_remote = section.has_key("ssh");
+        let uses_ssh = section.has_key("ssh");
         Trust::reject_untrusted_keys(
             section,
-            TRUSTED_ONLY_KEYS.into_iter().filter(|key| !(is_remote && *key == "slurm")),
+            TRUSTED_ONLY_KEYS.into_iter().filter(|key| !(uses_ssh && *key == "slurm")),
         );
     }
     add_user_and_port_hints(section);
-    let overrides = HostDefaults::read(section);
-    let labels = labels(section);
+    let overrides = CommonHostSettings::read(section);
+    let labels = read_labels(section);
     let resources = section.resource_counts("resources", 0..=MAX_RESOURCE_COUNT).unwrap_or_default();
     let gpus = super::gpus::read(section);
     let agent = section.path("agent");
-    let advertise = read_advertise(section);
+    let advertised_address = read_advertise(section);
     let explicit_name = section.parse_with("name", |name| check_name(name).map(|()| name.to_owned()));
-    let pool = read_pool(section);
-    let reach = read_reach(section, pool.as_ref())?;
+    let pool_request = read_pool_request(section);
+    let reach = read_connection_method(section, pool_request.as_ref())?;
     let name = match explicit_name {
         Some(name) => name,
         None if section.has_key("name") => return None,
@@ -156,8 +163,8 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>, defaults: &HostDefaults,
     let setup = overrides.setup.or_else(|| defaults.setup.clone());
     if trust == Trust::Found && reach == Reach::Local {
         // Both keys can execute code locally: `setup` is a script, and variables such as `LD_PRELOAD` load files.
-        let unsafe_keys = [("env", !env.is_empty()), ("setup", setup.is_some())];
-        for (key, _) in unsafe_keys.into_iter().filter(|(_, is_set)| *is_set) {
+        let code_executing_keys = [("env", !env.is_empty()), ("setup", setup.is_some())];
+        for (key, _) in code_executing_keys.into_iter().filter(|(_, is_set)| *is_set) {
             // If the value came from `[defaults]`, report the error at the `local` key.
             let span = section.key_span(if section.has_key(key) { key } else { "local" });
             Trust::reject_untrusted(section.errors(), span, &format!("setting '{key}' for the local machine"));
@@ -170,14 +177,18 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>, defaults: &HostDefaults,
         memory: overrides.memory.or(defaults.memory),
         resources,
         labels,
-        env: env.into_iter().chain(advertise.map(|address| (advertise::ENV_KEY.to_owned(), address))).collect(),
+        env: env
+            .into_iter()
+            .chain(advertised_address.map(|address| (advertise::ENV_KEY.to_owned(), address)))
+            .collect(),
         setup,
         agent,
         workdir: overrides.workdir.or_else(|| defaults.workdir.clone()),
     };
     gpus.into_iter().for_each(|devices| host.set_gpus(devices));
-    Some(match pool {
+    Some(match pool_request {
         Some(PoolRequest::Slurm(srun_options, node_count)) => {
+            // The `ssh` key of a Slurm pool names the login node from which the nodes are allocated.
             if let Reach::Ssh { destination, user, port } = host.reach.clone() {
                 host.set_login_node(&Destination { host: destination, user, port });
             }
@@ -230,9 +241,9 @@ enum PoolRequest {
     Kubernetes(Pod),
 }
 
-fn read_pool(section: &mut SectionReader<'_, '_>) -> Option<PoolRequest> {
+fn read_pool_request(section: &mut SectionReader<'_, '_>) -> Option<PoolRequest> {
     let node_count = section.integer("nodes", 1..=MOST_NODES);
-    let idle = section.duration("idle");
+    let idle_timeout = section.duration("idle");
     let is_slurm = section.has_key("slurm");
     let is_kubernetes = section.has_key("kubernetes");
     let mut reject_key = |key: &str, applies_to: &str, hint: &str| {
@@ -244,29 +255,31 @@ fn read_pool(section: &mut SectionReader<'_, '_>) -> Option<PoolRequest> {
         (false, false) => {
             let hint = "add slurm = \"-p NAME\", or remove this key";
             node_count.inspect(|_| reject_key("nodes", "Slurm", hint));
-            idle.inspect(|_| reject_key("idle", "Slurm and Kubernetes", hint));
+            idle_timeout.inspect(|_| reject_key("idle", "Slurm and Kubernetes", hint));
         }
         _ => {}
     }
     if let Some(pod) = super::pod_settings::read(section) {
-        return Some(PoolRequest::Kubernetes(Pod { idle: idle.unwrap_or(pod.idle), ..pod }));
+        return Some(PoolRequest::Kubernetes(Pod { idle: idle_timeout.unwrap_or(pod.idle), ..pod }));
     }
     let mut srun_options = section.parse_with("slurm", parse_srun_options)?;
-    srun_options.node.idle = idle.unwrap_or(srun_options.node.idle);
+    srun_options.node.idle = idle_timeout.unwrap_or(srun_options.node.idle);
     let node_count = node_count.unwrap_or_else(|| srun_options.max_nodes());
     Some(PoolRequest::Slurm(srun_options, node_count))
 }
 
-fn read_reach(section: &mut SectionReader<'_, '_>, pool: Option<&PoolRequest>) -> Option<Reach> {
+fn read_connection_method(section: &mut SectionReader<'_, '_>, pool_request: Option<&PoolRequest>) -> Option<Reach> {
     let present_keys: Vec<_> = CONNECTION_KEYS.into_iter().filter(|key| section.has_key(key)).collect();
     match present_keys[..] {
         ["ssh"] => read_ssh(section),
         ["local"] => read_local(section),
         ["command"] => read_command(section),
         ["container"] => section.parse_with("container", parse_container).map(Reach::Command),
-        ["ssh", "slurm"] => read_ssh(section).filter(|_| pool.is_some()),
-        ["slurm" | "kubernetes"] => pool.map(|pool| match pool {
+        // Here `ssh` names the login node of a Slurm pool. `pool_request` is `None` if the `slurm` value was invalid.
+        ["ssh", "slurm"] => read_ssh(section).filter(|_| pool_request.is_some()),
+        ["slurm" | "kubernetes"] => pool_request.map(|request| match request {
             PoolRequest::Slurm(srun_options, _) => Reach::Slurm(srun_options.node.clone()),
+            // The empty command is a placeholder, which `Pod::hosts` replaces.
             PoolRequest::Kubernetes(_) => Reach::Command(Vec::new()),
         }),
         [] => {
@@ -281,6 +294,7 @@ fn read_reach(section: &mut SectionReader<'_, '_>, pool: Option<&PoolRequest>) -
             section.errors().add(span, message, "remove one key, or define two hosts");
             None
         }
+        // Unreachable, because each single key is handled above.
         [_] => None,
     }
 }
@@ -335,8 +349,8 @@ fn read_command(section: &mut SectionReader<'_, '_>) -> Option<Reach> {
         return None;
     }
     for arg in &args {
-        if let Err(message) = check_no_nul(arg.get_ref()) {
-            section.errors().add(arg.span(), format!("invalid argument: {message}"), "");
+        if let Err(error) = check_no_nul(arg.get_ref()) {
+            section.errors().add(arg.span(), format!("invalid argument: {error}"), "");
         }
     }
     Some(Reach::Command(args.into_iter().map(toml::Spanned::into_inner).collect()))
@@ -368,7 +382,8 @@ fn is_shell_or_option(arg: &str) -> bool {
 
 /// Rejects names that cannot be passed to `--hosts` or printed safely.
 fn check_name(name: &str) -> Result<(), ValueError> {
-    let looks_like_slots = name.split_once('/').is_some_and(|(slots, _)| slots.bytes().all(|b| b.is_ascii_digit()));
+    let has_slot_count_prefix =
+        name.split_once('/').is_some_and(|(slots, _)| slots.bytes().all(|b| b.is_ascii_digit()));
     let (message, hint) = match name {
         "" => ("the name is empty", ""),
         _ if name.len() > MAX_NAME_BYTES => ("the name is too long", ""),
@@ -376,14 +391,17 @@ fn check_name(name: &str) -> Result<(), ValueError> {
         _ if name.chars().any(char::is_control) => ("the name contains a control character", ""),
         _ if name.contains(',') => ("the name contains a comma", "--hosts uses commas to separate hosts"),
         _ if name == ":" => ("the name is reserved for the local machine", "choose another name"),
-        _ if looks_like_slots => ("the name has the form NUMBER/TEXT", "--hosts would read the number as a slot count"),
+        _ if has_slot_count_prefix => {
+            ("the name has the form NUMBER/TEXT", "--hosts would read the number as a slot count")
+        }
         _ if name.trim() != name => ("the name starts or ends with whitespace", ""),
         _ => return Ok(()),
     };
     Err(ValueError::new(message, hint))
 }
 
-fn labels(section: &mut SectionReader<'_, '_>) -> Vec<String> {
+/// Reads the `labels` key. Drops duplicate labels, and records an error for each invalid label.
+fn read_labels(section: &mut SectionReader<'_, '_>) -> Vec<String> {
     let entries = section.name_list("labels").unwrap_or_default();
     if entries.len() > MAX_LABELS {
         section.reject_value("labels", format!("a host cannot have more than {MAX_LABELS} labels"), "");
@@ -402,7 +420,8 @@ fn labels(section: &mut SectionReader<'_, '_>) -> Vec<String> {
     labels
 }
 
-/// Rejects reserved labels, and labels that cannot be expressed in the `--where A,!B,k=v` syntax.
+/// Rejects reserved labels, and labels that cannot be expressed in the `--where A,!B,k=v` syntax. The error is a
+/// message and a hint.
 fn check_label(label: &str) -> Result<(), (&'static str, &'static str)> {
     let key = label.split('=').next().unwrap_or_default();
     if key.is_empty() {

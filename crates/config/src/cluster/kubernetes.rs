@@ -1,5 +1,6 @@
-//! Kubernetes pools, as configured by `--kubernetes` or by the `kubernetes` key of a host. Each host of a pool is one
-//! pod.
+//! Kubernetes pools, as configured by `--kubernetes` or by the `kubernetes` key of a host.
+//!
+//! A pool is a group of hosts that are created on demand. Each host is one pod.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,19 +15,24 @@ use crate::as_text;
 
 /// Default pool name.
 pub const NAME: &str = "kubernetes";
+/// Maximum number of CPUs that one pod can request.
 const MAX_CPUS: f64 = 10_000.0;
 
-/// The settings of a pool's pods. Unset fields fall back to the template or to the user's kubeconfig.
+/// The settings of a pool's pods. Unset fields fall back to the `template` manifest or to the user's kubeconfig.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pod {
+    /// Name of the pool.
     pub pool: String,
     pub image: Option<String>,
     pub namespace: Option<String>,
+    /// Name of the kubeconfig context.
     pub context: Option<String>,
+    /// CPU request per pod, in thousandths of a CPU.
     pub millicpus: Option<u32>,
     pub memory_bytes: Option<u64>,
+    /// Number of GPUs per pod.
     pub gpus: Option<u32>,
-    /// Maximum number of pods.
+    /// Maximum number of pods in the pool.
     pub pods: u32,
     /// Local path of a pod manifest. Its first container runs the tasks.
     #[serde(with = "as_text")]
@@ -62,7 +68,7 @@ impl Pod {
         parse_partial_pod(text).map_err(|error| error.to_string())
     }
 
-    /// Returns one host per pod, each with the settings of `base_host`.
+    /// Returns one host per pod, each with the settings of `base_host`. The pool is named after `base_host`.
     pub fn hosts(&self, base_host: &Host) -> Vec<Host> {
         let mut host = base_host.clone();
         host.set_pod(&Self { pool: base_host.name.clone(), ..self.clone() });
@@ -75,8 +81,8 @@ impl Pod {
 
 /// Parses a Kubernetes CPU quantity, such as `4`, `0.5` or `500m`, into thousandths of a CPU.
 pub fn millicpus(text: &str) -> Option<u32> {
-    let (number, unit) = text.strip_suffix('m').map_or((text, 1.0), |number| (number, 0.001));
-    let cpus = number.parse::<f64>().ok()? * unit;
+    let (number, cpus_per_unit) = text.strip_suffix('m').map_or((text, 1.0), |number| (number, 0.001));
+    let cpus = number.parse::<f64>().ok()? * cpus_per_unit;
     (0.001..=MAX_CPUS).contains(&cpus).then(|| (cpus * 1_000.0).round() as u32)
 }
 
@@ -89,7 +95,7 @@ mod tests {
     use super::*;
     use crate::cluster::{Cluster, Trust};
 
-    fn cluster(text: &str, trust: Trust) -> Result<Cluster, String> {
+    fn parse_cluster(text: &str, trust: Trust) -> Result<Cluster, String> {
         Cluster::parse(text, Path::new("c.toml"), trust).map_err(|error| error.to_string())
     }
 
@@ -98,7 +104,7 @@ mod tests {
         let pod = Pod::parse("lab/tools:1.2, namespace=ml,cpus=1500m,memory=4Gi,gpus=1,pods=2").unwrap();
         assert_eq!((pod.millicpus, pod.memory_bytes), (Some(1_500), Some(4 << 30)));
         let table = "{ image = 'lab/tools:1.2', namespace = 'ml', cpus = 1.5, memory = '4GiB', gpus = 1, pods = 2 }";
-        let hosts = cluster(&format!("[[host]]\nkubernetes = {table}"), Trust::Named).unwrap().hosts;
+        let hosts = parse_cluster(&format!("[[host]]\nkubernetes = {table}"), Trust::Named).unwrap().hosts;
         assert_eq!(hosts.iter().map(|host| &host.name).collect::<Vec<_>>(), ["kubernetes-1", "kubernetes-2"]);
         assert_eq!((hosts[1].pod(), hosts[1].allocated_gpus()), (Some(pod), Some(1)));
         assert!(hosts[0].task_env().is_empty());
@@ -120,8 +126,8 @@ mod tests {
             let error = Pod::parse(text).unwrap_err();
             assert!(error.contains(expected), "{text}: {error}");
         }
-        assert!(cluster("[[host]]\nkubernetes = { imag = 'a' }", Trust::Named).unwrap_err().contains("'image'"));
-        assert!(cluster("[[host]]\nkubernetes = 'a'", Trust::Found).unwrap_err().contains("auto-discovered"));
+        assert!(parse_cluster("[[host]]\nkubernetes = { imag = 'a' }", Trust::Named).unwrap_err().contains("'image'"));
+        assert!(parse_cluster("[[host]]\nkubernetes = 'a'", Trust::Found).unwrap_err().contains("auto-discovered"));
     }
 
     proptest! {

@@ -1,8 +1,11 @@
-//! Host labels that `where` conditions match.
+//! Host labels, which `--where` conditions match to select the hosts for a task.
 
 use std::collections::BTreeMap;
 
-/// Returns all labels of a host: `name`, `arch` and `os` (from the target triple), plus `custom_labels`.
+/// Returns all labels of a host by key: the built-in labels `name`, `arch` and `os`, plus `custom_labels`.
+///
+/// `target` is the host's target triple, which determines `arch` and `os`. Each custom label is `KEY=VALUE`, or a bare
+/// `KEY` with an empty value.
 pub fn labels(name: &str, target: &str, custom_labels: &[String]) -> BTreeMap<String, String> {
     let (arch, rest) = target.split_once('-').unwrap_or((target, ""));
     // For example, `unknown-linux-gnu` yields `linux`.

@@ -81,8 +81,8 @@ impl Cluster {
     /// # Errors
     /// Returns an error if a destination is invalid.
     pub fn from_hosts<H: AsRef<str>>(hosts: impl IntoIterator<Item = H>) -> Result<Self, Error> {
-        let parse_host = |name: H| {
-            let destination = Destination::parse(name.as_ref()).map_err(Error::usage)?;
+        let parse_host = |text: H| {
+            let destination = Destination::parse(text.as_ref()).map_err(Error::usage)?;
             Ok(Host::new(destination.to_string(), Reach::from(destination)))
         };
         Ok(Self { hosts: hosts.into_iter().map(parse_host).collect::<Result<_, Error>>()?, ..Self::default() })
@@ -98,6 +98,7 @@ impl Cluster {
             .map_err(Error::usage)?;
         let mut cluster = Self::parse(&text, path, Trust::Named).map_err(Error::usage)?;
         let home = dirs::home_dir();
+        // Resolve relative paths against the directory of the cluster file.
         cluster.anchor_paths(Anchor { base_dir: parent_dir(&std::path::absolute(path)?), home: home.as_deref() });
         Ok(cluster)
     }
@@ -130,13 +131,14 @@ impl Cluster {
         self.hosts.iter().find(|host| host.name == name)
     }
 
-    /// Returns the hosts of the Slurm or Kubernetes pool with the given name.
+    /// Returns the hosts of the pool with the given name. A pool is a group of Slurm nodes or Kubernetes pods.
     pub fn pool(&self, name: &str) -> impl Iterator<Item = &Host> {
         self.hosts.iter().filter(move |host| host.pool().is_some_and(|pool| pool.name == name))
     }
 
-    /// Returns two differently spelled ssh destinations that probably refer to the same host. The comparison ignores
-    /// case and a trailing dot.
+    /// Finds a host that is probably listed twice, and returns the two spellings of its ssh destination.
+    ///
+    /// Two destinations match if they have the same port and differ only in case or in a trailing dot.
     pub fn find_twice(&self) -> Option<[&str; 2]> {
         let mut seen: HashMap<(String, Option<u16>), &str> = HashMap::new();
         let destinations = self.hosts.iter().filter_map(|host| match &host.reach {
@@ -144,9 +146,9 @@ impl Cluster {
             Reach::Local | Reach::Command(_) | Reach::Slurm(_) | Reach::Deputy(_) => None,
         });
         for (destination, port) in destinations {
-            let normalized = destination.trim_end_matches('.').to_lowercase();
+            let normalized_destination = destination.trim_end_matches('.').to_lowercase();
             // An identical spelling is not reported: one destination may be listed under two host names on purpose.
-            match seen.insert((normalized, port), destination) {
+            match seen.insert((normalized_destination, port), destination) {
                 Some(first) if first != destination => return Some([first, destination]),
                 _ => {}
             }
@@ -159,19 +161,20 @@ impl Cluster {
         self.hosts.iter().map(|host| host.name.as_str())
     }
 
-    /// Returns the local machine's memory divided by the number of local agents, in bytes.
+    /// Returns each local host's share of the local machine's memory, in bytes. All local hosts get an equal share.
     pub fn local_share_bytes(&self) -> u64 {
-        let agent_count = self.hosts.iter().filter(|host| host.reach == Reach::Local).count() as u64;
-        titan_platform::machine::memory_bytes() / agent_count.max(1)
+        let local_host_count = self.hosts.iter().filter(|host| host.reach == Reach::Local).count() as u64;
+        titan_platform::machine::memory_bytes() / local_host_count.max(1)
     }
 }
 
-/// A machine that runs tasks, or one agent on the local machine.
+/// A machine, container or pod that runs tasks. The local machine can be listed as several hosts, each with its own
+/// agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Host {
     /// Name used in messages and in `--hosts`. Unique within a cluster.
     pub name: String,
-    /// How to connect to the host.
+    /// The connection method by which Titan reaches the host.
     pub reach: Reach,
     /// Number of concurrent tasks.
     pub slots: Slots,
@@ -185,7 +188,7 @@ pub struct Host {
     pub env: BTreeMap<String, String>,
     /// Script that runs once in `sh` before the first task. Tasks inherit the resulting environment.
     pub setup: Option<String>,
-    /// Local path of the agent executable to use if the built-in agent cannot run on this host.
+    /// Local path of an agent executable to upload, for a host that cannot run the agent that is built into Titan.
     #[serde(with = "as_text")]
     pub agent: Option<PathBuf>,
     /// Working directory for tasks, as a path on the host.
@@ -220,7 +223,7 @@ impl Host {
     }
 }
 
-/// How Titan connects to a host and starts its agent.
+/// A connection method: how Titan reaches a host and starts its agent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Reach {
@@ -235,11 +238,12 @@ pub enum Reach {
         /// Port of the ssh server.
         port: Option<u16>,
     },
-    /// Run a command that starts a shell reading from stdin. Contains at least the program name.
+    /// Run a command that starts a shell reading from stdin. Holds the program, which is required, and its arguments.
     Command(Vec<String>),
     /// Allocate a node through Slurm.
     Slurm(slurm::SlurmNode),
-    /// Connect through the host daemon with this index. Used only by the manager of a detached batch.
+    /// Connect through the host daemon (the "deputy") with this ID. Used only by the manager of a detached batch, in
+    /// which every host runs a daemon.
     Deputy(u16),
 }
 
@@ -252,15 +256,15 @@ impl From<Destination> for Reach {
 /// Trust level of a cluster file. It depends on how the file was selected and determines which keys are allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// The file was selected explicitly or is in the user's config directory. All keys are allowed.
+    /// Trusted: the user named the file explicitly, or it is in the user's config directory. All keys are allowed.
     Named,
-    /// The file was auto-discovered in the current directory. Keys that would run a local program or upload a local
-    /// file are not allowed.
+    /// Untrusted: Titan found the file in the current directory by auto-discovery. Keys that would run a local program
+    /// or upload a local file are not allowed.
     Found,
 }
 
 impl Trust {
-    /// Records an error for each of `keys` that is present. These keys are allowed only in a trusted file.
+    /// Records an error for each of `keys` that is present in `section`, which belongs to an untrusted file.
     fn reject_untrusted_keys<'k>(section: &mut SectionReader<'_, '_>, keys: impl Iterator<Item = &'k str>) {
         for key in keys {
             if section.has_key(key) {
@@ -270,6 +274,7 @@ impl Trust {
         }
     }
 
+    /// Records the error that `subject`, which describes a key or a setting, is not allowed in an untrusted file.
     fn reject_untrusted(errors: &mut ErrorCollector, span: Range<usize>, subject: &str) {
         let message =
             format!("{subject} is not allowed in a cluster file that was auto-discovered in the current directory");

@@ -13,8 +13,9 @@ use crate::toml_file::anchor::Anchor;
 use crate::toml_file::{ConfigError, ErrorCollector, parse_document};
 
 impl Cluster {
-    /// Resolves local paths against `anchor`. Task working directories are left unchanged, except that `~/` is
-    /// expanded for local hosts.
+    /// Resolves the local paths in the configuration against the base directory and home directory in `anchor`.
+    ///
+    /// Task working directories are left unchanged, except that `~/` is expanded for local hosts.
     pub fn anchor_paths(&mut self, anchor: Anchor<'_>) {
         let ssh = &mut self.ssh;
         let ssh_paths = [&mut ssh.keyfile, &mut ssh.control_directory, &mut ssh.config_file];
@@ -33,16 +34,19 @@ impl Cluster {
         }
     }
 
-    /// Checks that the task working directories exist if all hosts are local. `text` is the cluster file's content.
+    /// Checks that the directories in the `workdir` keys exist. Does nothing unless all hosts are local.
+    ///
+    /// `text` is the content of the cluster file.
     ///
     /// # Errors
+    ///
     /// Reports each missing directory with its location in the file.
     pub fn check_folders(&self, text: &str, file_name: &str) -> Result<(), ConfigError> {
         let mut missing_dirs = Vec::new();
-        for (index, host) in self.hosts.iter().enumerate() {
+        for (host_index, host) in self.hosts.iter().enumerate() {
             match &host.workdir {
                 _ if host.reach != Reach::Local => return Ok(()),
-                Some(workdir) if !workdir.is_dir() => missing_dirs.push((index, workdir)),
+                Some(workdir) if !workdir.is_dir() => missing_dirs.push((host_index, workdir)),
                 _ => {}
             }
         }
@@ -51,8 +55,8 @@ impl Cluster {
         }
         let document = parse_document(text, file_name)?;
         let mut errors = ErrorCollector::default();
-        for (index, workdir) in missing_dirs {
-            let span = workdir_span(document.get_ref(), index).unwrap_or_default();
+        for (host_index, workdir) in missing_dirs {
+            let span = workdir_span(document.get_ref(), host_index).unwrap_or_default();
             let dir = printable(&workdir.to_string_lossy());
             errors.add(span, format!("working directory {dir} does not exist"), "create the directory first");
         }
@@ -60,10 +64,10 @@ impl Cluster {
     }
 }
 
-/// Returns the span of the `workdir` value that applies to a host, which is in its own table or in `[defaults]`.
+/// Returns the span of the `workdir` value that applies to a host. The value is in the host's table or in `[defaults]`.
 fn workdir_span(document: &DeTable<'_>, host_index: usize) -> Option<Range<usize>> {
-    let host = document.get("host")?.get_ref().as_array()?.get(host_index)?;
-    let tables = [Some(host), document.get("defaults")].into_iter().flatten();
+    let host_table = document.get("host")?.get_ref().as_array()?.get(host_index)?;
+    let tables = [Some(host_table), document.get("defaults")].into_iter().flatten();
     let mut spans = tables.filter_map(|table| Some(table.get_ref().as_table()?.get("workdir")?.span()));
     spans.next()
 }

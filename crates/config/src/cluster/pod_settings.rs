@@ -1,4 +1,4 @@
-//! Parses the settings of a Kubernetes pool, from a string or a TOML table.
+//! Parses the settings of a Kubernetes pool (a group of identical pods) from a string or a TOML table.
 
 use std::path::PathBuf;
 
@@ -10,8 +10,9 @@ use crate::text::shorten;
 use crate::toml_file::{SectionReader, SectionSchema, scalar_text};
 use crate::units::{UnitError, UnitErrorKind, parse_memory};
 
-const MAX_GPUS: u32 = 1_000;
+const MAX_GPUS_PER_POD: u32 = 1_000;
 
+/// The keys of a host's `kubernetes` table. The string form has the same keys.
 pub(super) const SCHEMA: SectionSchema = SectionSchema {
     name: "'kubernetes'",
     keys: &["image", "namespace", "context", "cpus", "memory", "gpus", "pods", "template"],
@@ -28,33 +29,38 @@ pub(super) const SCHEMA: SectionSchema = SectionSchema {
 
 pub type PodError = ValueError<PodErrorKind>;
 
+/// The reason why the string or table that configures a pool is invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum PodErrorKind {
+    /// A comma-separated item is not of the form `KEY=VALUE`.
     #[error("'{item}' is not a setting")]
     NotASetting { item: String },
     /// A setting has an invalid key or value. The details are in the error's hint.
     #[error("{setting}")]
-    Invalid { setting: String },
+    InvalidSetting { setting: String },
     #[error("{setting}: {source}")]
-    Memory { setting: String, source: UnitErrorKind },
+    InvalidMemory { setting: String, source: UnitErrorKind },
     #[error("Kubernetes pods need an 'image' or a 'template'")]
-    NoImage,
+    MissingImageOrTemplate,
 }
 
+/// The reason why a single setting is invalid.
 #[derive(Debug, thiserror::Error)]
 enum PodSettingError {
+    /// The value is malformed. Holds a description of a valid value.
     #[error("expected {0}")]
     Expected(&'static str),
     #[error("expected an integer from {min} to {max}")]
-    Count { min: u32, max: u32 },
+    InvalidCount { min: u32, max: u32 },
     #[error("an image name has no spaces; separate the settings with commas")]
     SpaceInImage,
     #[error(transparent)]
-    Memory(#[from] UnitError),
+    InvalidMemory(#[from] UnitError),
+    /// The key is unknown, but resembles a valid key. Holds the valid key.
     #[error("unknown setting; did you mean '{0}'?")]
-    Misspelled(&'static str),
+    MisspelledKey(&'static str),
     #[error("unknown setting; the settings are {}", SCHEMA.keys.join(", "))]
-    Unknown,
+    UnknownKey,
 }
 
 /// Parses `[IMAGE,]KEY=VALUE,…`.
@@ -75,10 +81,10 @@ pub fn parse_partial_pod(text: &str) -> Result<Pod, PodError> {
         apply_setting(&mut pod, key, value).map_err(|error| {
             let setting = format!("{}={}", shorten(key), shorten(value));
             match error {
-                PodSettingError::Memory(unit_error) => {
-                    PodError::new(PodErrorKind::Memory { setting, source: unit_error.problem }, unit_error.hint)
+                PodSettingError::InvalidMemory(unit_error) => {
+                    PodError::new(PodErrorKind::InvalidMemory { setting, source: unit_error.problem }, unit_error.hint)
                 }
-                error => PodError::new(PodErrorKind::Invalid { setting }, error.to_string()),
+                error => PodError::new(PodErrorKind::InvalidSetting { setting }, error.to_string()),
             }
         })?;
     }
@@ -91,14 +97,14 @@ pub(super) fn read(host_section: &mut SectionReader<'_, '_>) -> Option<Pod> {
     if value.get_ref().is_str() {
         return host_section.parse_with("kubernetes", parse_pod);
     }
-    let mut section = SectionReader::open_value(&SCHEMA, value, host_section.errors())?;
+    let mut pod_section = SectionReader::open_value(&SCHEMA, value, host_section.errors())?;
     let mut pod = Pod::new();
     let mut is_valid = true;
     for key in SCHEMA.keys {
-        let Some(value) = section.value(key) else { continue };
+        let Some(value) = pod_section.value(key) else { continue };
         let text = scalar_text(value.get_ref()).ok_or(PodSettingError::Expected("a string or a number"));
         if let Err(error) = text.and_then(|text| apply_setting(&mut pod, key, &text)) {
-            section.reject_value(key, format!("invalid value for {key}"), error.to_string());
+            pod_section.reject_value(key, format!("invalid value for {key}"), error.to_string());
             is_valid = false;
         }
     }
@@ -109,7 +115,7 @@ pub(super) fn read(host_section: &mut SectionReader<'_, '_>) -> Option<Pod> {
 
 fn apply_setting(pod: &mut Pod, key: &str, value: &str) -> Result<(), PodSettingError> {
     let parse_count = |min: u32, max: u32| {
-        value.parse().ok().filter(|count| (min..=max).contains(count)).ok_or(PodSettingError::Count { min, max })
+        value.parse().ok().filter(|count| (min..=max).contains(count)).ok_or(PodSettingError::InvalidCount { min, max })
     };
     let parse_name = || match value.is_empty() || value.starts_with('-') || value.contains(char::is_control) {
         true => Err(PodSettingError::Expected("a name")),
@@ -126,18 +132,18 @@ fn apply_setting(pod: &mut Pod, key: &str, value: &str) -> Result<(), PodSetting
         // Kubernetes spells `4GiB` as `4Gi`.
         "memory" if value.ends_with('i') => pod.memory_bytes = Some(parse_memory(&format!("{value}B"))?),
         "memory" => pod.memory_bytes = Some(parse_memory(value)?),
-        "gpus" => pod.gpus = Some(parse_count(0, MAX_GPUS)?),
+        "gpus" => pod.gpus = Some(parse_count(0, MAX_GPUS_PER_POD)?),
         "pods" => pod.pods = parse_count(1, MOST_NODES)?,
         _ => {
             let suggestion =
                 SCHEMA.suggestions.iter().find(|(wrong_key, _)| *wrong_key == key).map(|(_, suggestion)| *suggestion);
             let suggestion = suggestion.or_else(|| closest_match(key, SCHEMA.keys.iter().copied()));
-            return Err(suggestion.map_or(PodSettingError::Unknown, PodSettingError::Misspelled));
+            return Err(suggestion.map_or(PodSettingError::UnknownKey, PodSettingError::MisspelledKey));
         }
     }
     Ok(())
 }
 
 fn require_image_or_template(pod: Pod) -> Result<Pod, PodErrorKind> {
-    if pod.image.is_some() || pod.template.is_some() { Ok(pod) } else { Err(PodErrorKind::NoImage) }
+    if pod.image.is_some() || pod.template.is_some() { Ok(pod) } else { Err(PodErrorKind::MissingImageOrTemplate) }
 }

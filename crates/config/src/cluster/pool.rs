@@ -1,7 +1,8 @@
-//! Pools: hosts that Slurm or Kubernetes allocates on demand.
+//! Pools: groups of hosts that Slurm or Kubernetes allocates on demand.
 //!
-//! A pool's login node and pod settings are stored in [`Host::env`] for backward compatibility. A new `Host` field or
-//! [`Reach`] variant would break programs that construct or match these types.
+//! A Slurm pool's login node and a Kubernetes pool's pod settings are stored in [`Host::env`] for backward
+//! compatibility. A new field in `Host`, or a new variant of the connection method [`Reach`], would break programs that
+//! construct or match these types.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +18,8 @@ const POD_ENV_KEY: &str = "TITAN_POOL_POD";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
     pub name: String,
-    /// Idle time after which a host is released. `None` for the nodes of the Slurm job that Titan runs in.
+    /// Idle time after which a host is released. `None` if Titan itself runs inside a Slurm job and the pool consists
+    /// of that job's nodes.
     pub idle: Option<Duration>,
 }
 
@@ -26,21 +28,23 @@ impl Host {
     /// Returns the pool that this host belongs to, or `None` if it is not a Slurm node or a Kubernetes pod.
     pub fn pool(&self) -> Option<Pool> {
         match &self.reach {
-            Reach::Slurm(node) => {
-                Some(Pool { name: node.pool.clone(), idle: node.node.is_none().then_some(node.idle) })
+            Reach::Slurm(request) => {
+                // A request that names a node refers to an existing allocation, which Titan does not release.
+                Some(Pool { name: request.pool.clone(), idle: request.node.is_none().then_some(request.idle) })
             }
             _ => self.pod().map(|pod| Pool { name: pod.pool, idle: Some(pod.idle) }),
         }
     }
 
-    /// Returns the ssh login node from which this Slurm node is allocated. The returned host is named after the pool.
+    /// Returns the ssh login node from which this Slurm node is allocated, if any. The login node is named after the
+    /// pool.
     pub fn login_node(&self) -> Option<Self> {
-        let Reach::Slurm(node) = &self.reach else { return None };
+        let Reach::Slurm(request) = &self.reach else { return None };
         let reach = Destination::parse(self.env.get(LOGIN_NODE_ENV_KEY)?).ok()?.into();
-        Some(Self { name: node.pool.clone(), reach, env: self.task_env(), workdir: None, ..self.clone() })
+        Some(Self { name: request.pool.clone(), reach, env: self.task_env(), workdir: None, ..self.clone() })
     }
 
-    /// Returns the settings of this host's Kubernetes pod.
+    /// Returns the settings of this host's Kubernetes pod, or `None` if the host is not part of a Kubernetes pool.
     pub fn pod(&self) -> Option<Pod> {
         let Reach::Command(_) = &self.reach else { return None };
         serde_json::from_str(self.env.get(POD_ENV_KEY)?).ok()
@@ -48,9 +52,10 @@ impl Host {
 
     /// Returns the number of cores that Titan requests from Slurm or Kubernetes, or `None` if the number is unknown.
     pub fn allocated_cores(&self) -> Option<u32> {
-        if let Reach::Slurm(node) = &self.reach {
-            return node.cores;
+        if let Reach::Slurm(request) = &self.reach {
+            return request.cores;
         }
+        // A pod template may request CPUs itself, so with a template their number is known only if it is specified.
         let pod = self.pod().filter(|pod| pod.template.is_none() || pod.millicpus.is_some())?;
         Some((pod.millicpus.unwrap_or(0) / 1_000).max(1))
     }
@@ -71,13 +76,14 @@ impl Host {
         self.env.insert(LOGIN_NODE_ENV_KEY.to_owned(), destination.to_string());
     }
 
+    /// Turns this host into a Kubernetes pod with the given settings.
     pub(super) fn set_pod(&mut self, pod: &Pod) {
         self.reach = Reach::Command(vec!["kubectl".to_owned()]);
         self.env
             .insert(POD_ENV_KEY.to_owned(), serde_json::to_string(pod).expect("pod settings are always serializable"));
     }
 
-    /// Returns `count` copies of this host. Their names are numbered if there are several.
+    /// Returns `count` copies of this host. If there are several, they are named `NAME-1`, `NAME-2` and so on.
     pub(super) fn numbered_copies(&self, count: u32) -> Vec<Self> {
         match count {
             1 => vec![self.clone()],

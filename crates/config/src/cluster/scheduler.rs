@@ -38,6 +38,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_COUNT: u32 = 1_000_000;
 
 /// Scheduling and failure detection settings: the `[scheduler]` table.
+///
+/// Each host runs an agent. An agent that is connected to the manager is called a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Scheduler {
@@ -51,22 +53,28 @@ pub struct Scheduler {
     pub unhealthy_after: Duration,
     /// How long an agent keeps running without contact with its manager. If zero, it exits when it is disconnected.
     pub lease: Duration,
-    /// How long to wait when no host is up. Defaults to the lease, with a minimum of 10 s. At startup, the default
-    /// applies only if an agent may still be running.
+    /// How long to wait for a host when none is connected.
+    ///
+    /// If `None`, the timeout equals `lease` but is at least 10 s, and Titan waits at startup only if agents from an
+    /// earlier run of the batch may still be running.
     pub wait_for_hosts: Option<Duration>,
-    /// Initial quarantine period, during which a host with repeated failures receives no tasks. Zero disables it.
+    /// Initial quarantine period, during which a host with repeated failures receives no tasks. Zero disables
+    /// quarantine.
     pub quarantine: Duration,
     /// Number of retries for a failed task. The default depends on the job type.
     pub retries: Option<u32>,
-    /// Initial retry backoff. If `None`, only tasks that failed to start are delayed.
+    /// Delay before the first retry of a task; later retries back off exponentially. If `None`, a retry is delayed only
+    /// if the task failed to start.
     pub retry_wait: Option<Duration>,
-    /// Number of attempts lost to worker failures after which a task is FAILED.
+    /// Number of times that a task can be lost to a worker failure before the task is marked FAILED.
     pub crash_limit: u32,
     /// Minimum number of HEALTHY workers before any task starts.
     pub min_workers: u32,
-    /// Ports that host daemons can listen on in a detached batch. If `None`, any free port is used.
+    /// Ports on which the hosts of a detached batch listen for each other's connections. If `None`, any free port is
+    /// used.
     pub ports: Option<Ports>,
-    /// Whether to use speculative execution for idempotent straggler tasks at the end of a batch.
+    /// Whether speculative execution is enabled: when no tasks are waiting, idle hosts run a duplicate attempt of
+    /// unusually slow, idempotent tasks.
     pub speculates: bool,
 }
 
@@ -116,7 +124,8 @@ impl Scheduler {
             );
             return make_error(&["unhealthy_after", "heartbeat"], message, hint);
         }
-        // With a shorter lease, an agent could kill its tasks while the manager still considers it healthy.
+        // With a shorter lease, an agent's lease could expire, which kills its tasks, while the manager still considers
+        // the worker HEALTHY.
         let lease_threshold = unhealthy_after.saturating_add(heartbeat);
         if !lease.is_zero() && lease <= lease_threshold {
             let lease = format_duration(lease);
@@ -133,9 +142,11 @@ impl Scheduler {
     }
 }
 
-/// Parses a speculative execution mode: `auto` (`true`) or `off` (`false`).
+/// Parses a value of the `speculate` key. Returns `true` for `auto`, which enables speculative execution, and `false`
+/// for `off`.
 ///
 /// # Errors
+///
 /// Returns an error for any other value.
 pub fn parse_speculate(text: &str) -> Result<bool, String> {
     parse_speculation_mode(text).map_err(|error| error.to_string())
@@ -160,7 +171,7 @@ pub struct SchedulerError {
 }
 
 impl SchedulerError {
-    /// Returns a suggested fix, as a cluster file key or a command-line option.
+    /// Returns a hint on how to fix the error, which suggests a new value for a key or command-line option.
     pub fn remedy(&self) -> &str {
         &self.hint
     }
@@ -182,23 +193,24 @@ fn parse_policy_name(text: &str) -> Result<Policy, ValueError> {
 
 /// Reads the `[scheduler]` table. Missing and invalid keys fall back to their defaults.
 pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Scheduler {
-    let default = Scheduler::default();
+    let defaults = Scheduler::default();
     let scheduler = Scheduler {
-        policy: section.parse_with("policy", parse_policy_name).unwrap_or(default.policy),
-        tick: section.duration("tick").unwrap_or(default.tick),
-        heartbeat: section.duration("heartbeat").unwrap_or(default.heartbeat),
-        unhealthy_after: section.duration("unhealthy_after").unwrap_or(default.unhealthy_after),
-        lease: section.duration("lease").unwrap_or(default.lease),
+        policy: section.parse_with("policy", parse_policy_name).unwrap_or(defaults.policy),
+        tick: section.duration("tick").unwrap_or(defaults.tick),
+        heartbeat: section.duration("heartbeat").unwrap_or(defaults.heartbeat),
+        unhealthy_after: section.duration("unhealthy_after").unwrap_or(defaults.unhealthy_after),
+        lease: section.duration("lease").unwrap_or(defaults.lease),
         wait_for_hosts: section.duration("wait_for_hosts"),
-        quarantine: section.duration("quarantine").unwrap_or(default.quarantine),
+        quarantine: section.duration("quarantine").unwrap_or(defaults.quarantine),
         retries: section.integer("retries", 0..=MAX_COUNT),
         retry_wait: section.duration("retry_wait"),
-        crash_limit: section.integer("crash_limit", 1..=MAX_COUNT).unwrap_or(default.crash_limit),
-        min_workers: section.integer("min_workers", 1..=MAX_COUNT).unwrap_or(default.min_workers),
-        speculates: section.parse_with("speculate", parse_speculation_mode).unwrap_or(default.speculates),
+        crash_limit: section.integer("crash_limit", 1..=MAX_COUNT).unwrap_or(defaults.crash_limit),
+        min_workers: section.integer("min_workers", 1..=MAX_COUNT).unwrap_or(defaults.min_workers),
+        speculates: section.parse_with("speculate", parse_speculation_mode).unwrap_or(defaults.speculates),
         ports: section.parse_with("ports", parse_ports),
     };
     if let Err(error) = scheduler.check() {
+        // Report the error at the first conflicting key that the file sets.
         let key = error.keys.iter().find(|key| section.has_key(key)).unwrap_or(&error.keys[0]);
         section.reject_value(key, error.to_string(), error.remedy());
     }
@@ -229,7 +241,7 @@ fn parse_ports(text: &str) -> Result<Ports, ValueError> {
 mod tests {
     use super::*;
 
-    fn check_error(modify: impl FnOnce(&mut Scheduler)) -> String {
+    fn error_after_change(modify: impl FnOnce(&mut Scheduler)) -> String {
         let mut scheduler = Scheduler::default();
         modify(&mut scheduler);
         let error = scheduler.check().unwrap_err();
@@ -244,13 +256,13 @@ mod tests {
 
     #[test]
     fn too_short_interval_is_rejected_with_hint() {
-        insta::assert_snapshot!(check_error(|s| s.heartbeat = Duration::ZERO), @r#"heartbeat = 0s is too short: use at least 10ms, such as heartbeat = "1s""#);
+        insta::assert_snapshot!(error_after_change(|s| s.heartbeat = Duration::ZERO), @r#"heartbeat = 0s is too short: use at least 10ms, such as heartbeat = "1s""#);
     }
 
     #[test]
     fn maximum_durations_do_not_overflow() {
-        assert!(!check_error(|s| s.unhealthy_after = Duration::MAX).is_empty());
-        assert!(!check_error(|s| s.heartbeat = Duration::MAX).is_empty());
+        assert!(!error_after_change(|s| s.unhealthy_after = Duration::MAX).is_empty());
+        assert!(!error_after_change(|s| s.heartbeat = Duration::MAX).is_empty());
     }
 
     #[test]

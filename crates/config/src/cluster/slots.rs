@@ -1,4 +1,4 @@
-//! Number of concurrent tasks per host: `-j N|N%|+N|-N` and its default.
+//! The number of slots of a host, and the `-j N|N%|+N|-N` option that sets it. Each slot runs one task at a time.
 
 use std::fmt;
 
@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of slots per host.
 pub const MOST_SLOTS: u32 = titan_proto::message::MAX_SLOTS;
 
-/// A `-j` value. The resulting number of slots can depend on the host's core count.
+/// A value of the `-j` option: the number of slots, either absolute or relative to the host's core count.
+///
+/// As in `make -j`, "jobs" means concurrent tasks. This type is unrelated to the jobs of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Jobs {
@@ -36,7 +38,7 @@ impl Jobs {
 
 /// Parses a `-j` value. The error describes why the value is invalid.
 pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
-    let (digits, variant): (&str, fn(u32) -> Jobs) = if let Some(digits) = text.strip_suffix('%') {
+    let (digits, make_variant): (&str, fn(u32) -> Jobs) = if let Some(digits) = text.strip_suffix('%') {
         (digits, Jobs::Percent)
     } else if let Some(digits) = text.strip_prefix('+') {
         (digits, Jobs::More)
@@ -49,7 +51,7 @@ pub fn parse_jobs(text: &str) -> Result<Jobs, String> {
     if digits.is_empty() || !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err("expected N, N%, +N or -N (for example, 4 means four tasks and 50% means half of the cores)".into());
     }
-    match variant(digits.parse().map_err(|_| "the number is too large")?) {
+    match make_variant(digits.parse().map_err(|_| "the number is too large")?) {
         Jobs::Count(0) | Jobs::Percent(0) => {
             Err("the number of concurrent tasks must be at least 1 (-j0 does not mean unlimited in Titan)".to_owned())
         }
@@ -101,10 +103,11 @@ mod tests {
 
     #[test]
     fn each_form_resolves_against_core_count() {
-        for (text, slots) in
+        const CORES: u32 = 8;
+        for (text, expected_slots) in
             [("3", 3), ("50%", 4), ("150%", 12), ("1%", 1), ("+2", 10), ("-2", 6), ("-99", 1), ("+0", 8)]
         {
-            assert_eq!(parse_jobs(text).map(|jobs| jobs.resolve(8)), Ok(slots), "{text}");
+            assert_eq!(parse_jobs(text).map(|jobs| jobs.resolve(CORES)), Ok(expected_slots), "{text}");
         }
     }
 

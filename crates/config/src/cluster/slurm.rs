@@ -22,19 +22,20 @@ pub const IDLE: Duration = Duration::from_secs(120);
 pub struct SlurmNode {
     /// Name of the pool.
     pub pool: String,
-    /// Arguments for `srun`, excluding those that Titan adds.
+    /// Command-line arguments for `srun`, one shell word each, excluding those that Titan adds.
     pub words: Vec<String>,
-    /// Time limit of the job, and the option as the user specified it, such as `-t 1h`.
+    /// Time limit of the Slurm job, and the option that set it, such as `-t 1h`, for use in messages.
     pub time: Option<(Duration, String)>,
     /// Idle timeout after which the node is released.
     pub idle: Duration,
     /// Number of cores, if known before the node is allocated.
     pub cores: Option<u32>,
-    /// Name of a node in the allocation that Titan is running in. If set, no new allocation is requested.
+    /// Name of the node to use, if Titan itself runs inside a Slurm allocation that contains this node. If set, no new
+    /// allocation is requested.
     pub node: Option<String>,
 }
 
-/// Parsed `srun` options.
+/// The resources that the user asked Slurm for: the parsed `srun` options of a pool.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Asked {
     /// The allocation request for each node.
@@ -49,7 +50,8 @@ pub struct Asked {
 const SHELL_SCRIPT: &str = "echo titan-allocated $SLURM_JOB_ID $SLURM_CPUS_ON_NODE $SLURM_GPUS_ON_NODE; /bin/sh";
 /// Ends the Slurm job after the shell exits. If `srun` was killed, the node would otherwise stay allocated but idle.
 ///
-/// This lowers the time limit instead of calling `scancel`, which would make a still-running `srun` print an error.
+/// This script lowers the time limit instead of calling `scancel`, which would make a still-running `srun` print an
+/// error.
 const END_JOB_SCRIPT: &str = "scontrol update JobId=$SLURM_JOB_ID TimeLimit=1 >/dev/null 2>&1";
 
 impl SlurmNode {
@@ -58,12 +60,14 @@ impl SlurmNode {
         // `-u` disables line buffering, so `srun` forwards output immediately.
         let mut args = ["srun", "-u", "-N1", "-n1"].map(str::to_owned).to_vec();
         args.push(format!("--job-name={job_name}"));
-        // Without these options, the job step would get only the CPUs of one Slurm task.
+        // Without these options, the shell's job step would get only the CPUs of one Slurm task.
         let all_cpus_args = ["--whole", "--cpu-bind=none"].map(str::to_owned);
         let script = match &self.node {
-            Some(node) => {
+            Some(node_name) => {
                 // Share the job's resources, because other steps may already have reserved all of its memory.
-                args.extend(all_cpus_args.into_iter().chain(["--overlap", "--mem=0", "-w", node].map(str::to_owned)));
+                args.extend(
+                    all_cpus_args.into_iter().chain(["--overlap", "--mem=0", "-w", node_name].map(str::to_owned)),
+                );
                 SHELL_SCRIPT.to_owned()
             }
             None => {
@@ -77,7 +81,8 @@ impl SlurmNode {
         args
     }
 
-    /// Returns the `sbatch` command that submits a job script from its stdin.
+    /// Returns the `sbatch` command that requests this node as a Slurm batch job. The command reads the job script from
+    /// stdin.
     #[doc(hidden)]
     pub fn batch_command(&self, job_name: &str) -> Vec<String> {
         let base_args = ["sbatch", "--parsable", "-N1", "-n1", "--no-requeue", "--output=/dev/null"].map(str::to_owned);
@@ -94,6 +99,7 @@ impl SlurmNode {
         self.words.iter().any(|arg| arg == "--exclusive")
     }
 
+    /// Returns the value of the last argument that starts with `prefix`, such as `--gpus=`.
     pub(super) fn option_value(&self, prefix: &str) -> Option<&str> {
         self.words.iter().rev().find_map(|arg| arg.strip_prefix(prefix))
     }
@@ -105,33 +111,35 @@ impl Asked {
         parse_srun_options(text).map_err(|error| error.to_string())
     }
 
-    /// Returns the number of nodes requested with `-N`, or else the length of `--nodelist`. Defaults to 1.
+    /// Returns the number of nodes requested with `-N`, or else the number of nodes in `--nodelist`. Defaults to 1.
     #[doc(hidden)]
     pub fn max_nodes(&self) -> u32 {
         self.nodes.unwrap_or_else(|| listed_nodes(&self.node).map_or(1, |nodes| nodes.len().max(1) as u32))
     }
 
-    /// Returns the `node_count` hosts of a pool, each with the settings of `base_host`. Names are numbered if there are
-    /// several.
+    /// Returns the `node_count` hosts of a pool, each with the settings of `base_host`. If there are several, their
+    /// names get a numeric suffix.
     pub fn hosts(&self, base_host: &Host, node_count: u32) -> Vec<Host> {
-        let node_list = listed_nodes(&self.node).unwrap_or_default();
+        let node_names = listed_nodes(&self.node).unwrap_or_default();
         let mut hosts = base_host.numbered_copies(node_count);
         for (index, host) in hosts.iter_mut().enumerate() {
             let mut node = SlurmNode { pool: base_host.name.clone(), ..self.node.clone() };
             let mut resources = self.resources.clone();
-            if !node_list.is_empty() {
+            if !node_names.is_empty() {
                 node.words.retain(|arg| !arg.starts_with("--nodelist="));
-                // As in Slurm, if `-N` exceeds the length of the list, the extra jobs may run on any node.
-                let name =
-                    if self.nodes.is_some() { node_list.get(index) } else { node_list.get(index % node_list.len()) };
-                node.words.extend(name.map(|name| format!("--nodelist={name}")));
+                // Give each job one node from the list. As in Slurm, if `-N` exceeds the length of the list, the extra
+                // jobs may run on any node. Without `-N`, cycle through the list.
+                let node_name =
+                    if self.nodes.is_some() { node_names.get(index) } else { node_names.get(index % node_names.len()) };
+                node.words.extend(node_name.map(|node_name| format!("--nodelist={node_name}")));
             }
-            // `--gpus` is a total for all nodes. Divide it evenly, but give each node at least one GPU.
+            // `--gpus` is a total for all nodes. Divide it evenly, but give each node at least one GPU unless the total
+            // is zero.
             if let Some((type_prefix, total_gpus)) = self.node.option_value("--gpus=").map(parse_gpu_request) {
                 let index = index as u32;
-                let requested_nodes = self.max_nodes();
-                let node_gpus = (total_gpus / requested_nodes
-                    + u32::from(index % requested_nodes < total_gpus % requested_nodes))
+                let requested_node_count = self.max_nodes();
+                let node_gpus = (total_gpus / requested_node_count
+                    + u32::from(index % requested_node_count < total_gpus % requested_node_count))
                 .max(total_gpus.min(1));
                 node.words.retain(|arg| !arg.starts_with("--gpus="));
                 node.words.push(format!("--gpus-per-node={type_prefix}{node_gpus}"));
@@ -145,7 +153,8 @@ impl Asked {
     }
 }
 
-/// Parses a time limit in Slurm's format (`90` for minutes, `1:30:00`, `2-12`) or with units (`1h30m`).
+/// Parses a time limit, either in Slurm's format or with units (`1h30m`). Examples of Slurm's format are `90`
+/// (minutes), `1:30:00` (hours, minutes and seconds) and `2-12` (days and hours).
 ///
 /// Returns `None` if the text is invalid or the time is zero.
 #[doc(hidden)]
@@ -155,7 +164,7 @@ pub fn time(text: &str) -> Option<Duration> {
     }
     let (days, rest) = text.split_once('-').map_or((None, text), |(days, rest)| (Some(days), rest));
     let parts: Vec<u64> = rest.split(':').map(str::parse).collect::<Result<_, _>>().ok()?;
-    let seconds = match (days, &parts[..]) {
+    let seconds_excluding_days = match (days, &parts[..]) {
         (None, [minutes]) => minutes.checked_mul(60)?,
         (None, [minutes, seconds]) => minutes.checked_mul(60)?.checked_add(*seconds)?,
         (_, [hours]) => hours.checked_mul(3_600)?,
@@ -166,7 +175,7 @@ pub fn time(text: &str) -> Option<Duration> {
         _ => return None,
     };
     let days: u64 = days.map_or(Some(0), |days| days.parse().ok())?;
-    let time = Duration::from_secs(days.checked_mul(86_400)?.checked_add(seconds)?);
+    let time = Duration::from_secs(days.checked_mul(86_400)?.checked_add(seconds_excluding_days)?);
     (!time.is_zero()).then_some(time)
 }
 
@@ -190,6 +199,7 @@ mod tests {
         assert!(hosts.iter().all(|host| host.labels == base_host.labels && host.resources["gpu"] == 2));
     }
 
+    /// Parses `srun` options, and returns the space-separated arguments of each resulting Slurm job.
     fn args_per_job(text: &str) -> Vec<String> {
         let options = Asked::parse(text).unwrap();
         let joined_args = |host: Host| match host.reach {

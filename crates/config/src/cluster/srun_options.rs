@@ -1,15 +1,16 @@
-//! Parses the `srun` options of a Slurm pool.
+//! Parses the `srun` options of a Slurm pool, which is a group of nodes that Titan allocates on demand.
 
 use std::collections::BTreeMap;
 
 use titan_proto::command::GPU_RESOURCE;
 
-use super::slurm::{Asked, IDLE, MOST_NODES, NAME, SlurmNode, time};
+use super::slurm::{self, Asked, MOST_NODES, SlurmNode};
 use crate::ValueError;
 use crate::ranges::{self, RangeError};
 use crate::text::shorten;
 
-/// Options that conflict with how Titan runs its agents. Each entry is `(short name, long name, hint)`.
+/// Options that conflict with how Titan runs its agents. Each entry is `(short name, long name, hint)`, where the short
+/// name is empty if the option has none.
 const RESERVED_OPTIONS: [(&str, &str, &str); 8] = [
     ("-n", "--ntasks", "Titan starts one agent per node; use -N for the number of nodes and -c for the cores per node"),
     ("", "--ntasks-per-node", "Titan starts one agent per node; use -c for the cores per node"),
@@ -20,7 +21,8 @@ const RESERVED_OPTIONS: [(&str, &str, &str); 8] = [
     ("-l", "--label", "Titan uses the Slurm job's stdin and stdout to communicate with the agent"),
     ("-D", "--chdir", "use --workdir to set the working directory of tasks"),
 ];
-/// Common options that require a value. If the value were missing, `srun` would consume Titan's command instead.
+/// Common options that require a value. If the value were missing, `srun` would take the command that Titan appends as
+/// the value.
 const OPTIONS_REQUIRING_VALUE: [&str; 10] =
     ["-A", "-C", "-p", "-q", "--account", "--constraint", "--mem", "--mem-per-cpu", "--partition", "--qos"];
 /// Values of `--time`, other than zero, that mean "no time limit".
@@ -39,16 +41,26 @@ pub enum SrunErrorKind {
     #[error("{option} requires a value")]
     MissingValue { option: String },
     #[error("invalid time limit in {option} {value}")]
-    TimeLimit { option: String, value: String },
+    InvalidTimeLimit { option: String, value: String },
     #[error("invalid count in {option} {value}")]
-    Count { option: String, value: String },
+    InvalidCount { option: String, value: String },
     #[error("-w {item} {source}")]
-    NodeList { item: String, source: RangeError },
+    InvalidNodeList { item: String, source: RangeError },
 }
 
+/// Parses shell-quoted `srun` options into an allocation request ([`Asked`]).
+///
+/// The arguments to pass on to `srun` are collected in [`SlurmNode::words`].
 pub fn parse_srun_options(text: &str) -> Result<Asked, SrunError> {
     let args = shlex::split(text).ok_or(SrunErrorKind::UnclosedQuote)?;
-    let node = SlurmNode { pool: NAME.to_owned(), words: Vec::new(), time: None, idle: IDLE, cores: None, node: None };
+    let node = SlurmNode {
+        pool: slurm::NAME.to_owned(),
+        words: Vec::new(),
+        time: None,
+        idle: slurm::IDLE,
+        cores: None,
+        node: None,
+    };
     let mut options = Asked { node, nodes: None, resources: BTreeMap::new() };
     let mut args = args.into_iter().peekable();
     while let Some(arg) = args.next() {
@@ -63,8 +75,8 @@ pub fn parse_srun_options(text: &str) -> Result<Asked, SrunError> {
             return Err(SrunError::new(SrunErrorKind::Reserved { option: name }, *hint));
         }
         let mut take_value = || {
-            let next_arg = inline_value.clone().or_else(|| args.next_if(|next_arg| !next_arg.starts_with('-')));
-            next_arg.ok_or_else(|| SrunErrorKind::MissingValue { option: name.clone() })
+            let value = inline_value.clone().or_else(|| args.next_if(|next_arg| !next_arg.starts_with('-')));
+            value.ok_or_else(|| SrunErrorKind::MissingValue { option: name.clone() })
         };
         match name.as_str() {
             "-N" | "--nodes" => {
@@ -85,8 +97,8 @@ pub fn parse_srun_options(text: &str) -> Result<Asked, SrunError> {
                     options.node.time = None;
                     continue;
                 }
-                let time_limit = time(&text).ok_or_else(|| {
-                    let kind = SrunErrorKind::TimeLimit { option: name.clone(), value: shorten(&text) };
+                let time_limit = slurm::time(&text).ok_or_else(|| {
+                    let kind = SrunErrorKind::InvalidTimeLimit { option: name.clone(), value: shorten(&text) };
                     SrunError::new(kind, "expected a time such as 1h, 90m or 2-12:00:00")
                 })?;
                 options.node.words.push(format!("--time={}", time_limit.as_secs().div_ceil(60)));
@@ -107,14 +119,16 @@ pub fn parse_srun_options(text: &str) -> Result<Asked, SrunError> {
             name if OPTIONS_REQUIRING_VALUE.contains(&name) => {
                 let value = take_value()?;
                 options.node.words.push(arg);
+                // An inline value is already part of `arg`.
                 options.node.words.extend(inline_value.is_none().then_some(value));
             }
             "--gres" => {
                 let text = take_value()?;
-                for part in text.split(',') {
-                    let mut parts = part.split(':');
-                    let resource = parts.next().unwrap_or_default();
-                    let count = parts.next_back().and_then(|count| count.parse().ok());
+                // Each resource has the form `NAME[:TYPE][:COUNT]`.
+                for resource_spec in text.split(',') {
+                    let mut fields = resource_spec.split(':');
+                    let resource = fields.next().unwrap_or_default();
+                    let count = fields.next_back().and_then(|count| count.parse().ok());
                     options.resources.insert(resource.to_owned(), count.unwrap_or(1));
                 }
                 options.node.words.push(format!("--gres={text}"));
@@ -127,23 +141,26 @@ pub fn parse_srun_options(text: &str) -> Result<Asked, SrunError> {
             }
         }
     }
+    // Expand the node list only to validate it.
     listed_nodes(&options.node)?;
     Ok(options)
 }
 
-/// Returns the nodes in `--nodelist`. Returns an empty list if the value is a file path, which Slurm reads itself.
+/// Returns the node names in the `--nodelist` option of `node`. Returns an empty list if the option is missing, or if
+/// its value is a file path, which Slurm reads itself.
 pub(super) fn listed_nodes(node: &SlurmNode) -> Result<Vec<String>, SrunErrorKind> {
     let mut nodes = Vec::new();
     for item in node.option_value("--nodelist=").filter(|list| !list.contains('/')).into_iter().flat_map(ranges::split)
     {
-        let remaining_nodes = (MOST_NODES as usize).saturating_sub(nodes.len());
-        let item_nodes = ranges::expand(item, remaining_nodes);
-        nodes.extend(item_nodes.map_err(|source| SrunErrorKind::NodeList { item: shorten(item), source })?);
+        let max_additional_nodes = (MOST_NODES as usize).saturating_sub(nodes.len());
+        let item_nodes = ranges::expand(item, max_additional_nodes);
+        nodes.extend(item_nodes.map_err(|source| SrunErrorKind::InvalidNodeList { item: shorten(item), source })?);
     }
     Ok(nodes)
 }
 
-/// Splits a GPU request such as `a100:2` into the type prefix `a100:` and the count.
+/// Splits a GPU request such as `a100:2` into the type prefix `a100:` and the count. A missing or invalid count is
+/// treated as 1.
 pub(super) fn parse_gpu_request(text: &str) -> (&str, u32) {
     let (type_prefix, count) = text.split_at(text.rfind(':').map_or(0, |colon| colon + 1));
     (type_prefix, count.parse().unwrap_or(1))
@@ -162,7 +179,7 @@ fn split_option(arg: &str) -> (String, Option<String>) {
 
 fn parse_count(option: &str, text: &str) -> Result<u32, SrunError> {
     text.parse().ok().filter(|count| (1..=MOST_NODES).contains(count)).ok_or_else(|| {
-        let kind = SrunErrorKind::Count { option: option.to_owned(), value: shorten(text) };
+        let kind = SrunErrorKind::InvalidCount { option: option.to_owned(), value: shorten(text) };
         SrunError::new(kind, format!("expected a number from 1 to {MOST_NODES}"))
     })
 }

@@ -38,11 +38,12 @@ pub(super) const SCHEMA: SectionSchema = SectionSchema {
     ],
 };
 
-/// Keys that are allowed even in an auto-discovered cluster file.
+/// Keys that are allowed even in an untrusted cluster file, which is one that Titan auto-discovered in the current
+/// directory ([`Trust::Found`]).
 const ALWAYS_ALLOWED_KEYS: [&str; 4] = ["control", "connect_timeout", "start_timeout", "server_alive_interval"];
 /// Minimum for ssh timeouts. ssh counts whole seconds, and gives zero a special meaning.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Upper limit for `max_logins`. No sshd accepts more concurrent logins by default.
+/// Upper limit for `max_logins`, far above the number of concurrent logins that sshd accepts by default.
 const MAX_CONCURRENT_LOGINS: u32 = 1_000;
 
 /// Settings for ssh: the `[ssh]` table. Fields that are `None` fall back to the user's ssh config.
@@ -97,11 +98,11 @@ impl Default for SshOptions {
     }
 }
 
-/// Whether Titan or the user opens the ssh connections.
+/// Who controls the ssh connections: Titan or the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Control {
-    /// Titan opens one connection per host.
+    /// Titan opens its own connection to each host.
     Own,
     /// Titan reuses a connection that the user has opened and keeps open (`ControlMaster`).
     User,
@@ -115,13 +116,13 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>, trust: Trust) -> SshOpti
             SCHEMA.keys.iter().copied().filter(|key| !ALWAYS_ALLOWED_KEYS.contains(key)),
         );
     }
-    let default = SshOptions::default();
+    let defaults = SshOptions::default();
     SshOptions {
-        control: section.parse_with("control", parse_control).unwrap_or(default.control),
-        connect_timeout: read_timeout(section, "connect_timeout").unwrap_or(default.connect_timeout),
-        start_timeout: read_timeout(section, "start_timeout").unwrap_or(default.start_timeout),
+        control: section.parse_with("control", parse_control).unwrap_or(defaults.control),
+        connect_timeout: read_timeout(section, "connect_timeout").unwrap_or(defaults.connect_timeout),
+        start_timeout: read_timeout(section, "start_timeout").unwrap_or(defaults.start_timeout),
         server_alive_interval: read_timeout(section, "server_alive_interval"),
-        max_logins: section.integer("max_logins", 1..=MAX_CONCURRENT_LOGINS).unwrap_or(default.max_logins),
+        max_logins: section.integer("max_logins", 1..=MAX_CONCURRENT_LOGINS).unwrap_or(defaults.max_logins),
         user: section.parse_with("user", parse_user),
         port: section.integer("port", 1..=u32::from(u16::MAX)).map(|port| port as u16),
         keyfile: section.path("keyfile"),
@@ -150,6 +151,7 @@ fn parse_control(text: &str) -> Result<Control, ValueError> {
 }
 
 fn parse_user(user: &str) -> Result<String, ValueError> {
+    // Validate the user name as part of a destination with a placeholder host.
     match Destination::parse(&format!("{user}@host")) {
         Ok(_) => Ok(user.to_owned()),
         Err(_) => Err("not a valid SSH user name".into()),

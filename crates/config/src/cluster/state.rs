@@ -1,4 +1,4 @@
-//! The `[state]` table: retention settings for finished batches.
+//! The `[state]` table: how long Titan retains the on-disk state of finished batches.
 
 use std::time::Duration;
 

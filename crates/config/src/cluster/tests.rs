@@ -21,7 +21,7 @@ fn empty_file_yields_defaults() {
 }
 
 #[test]
-fn old_method_names_are_aliases() {
+fn backward_compatible_aliases_match_their_methods() {
     let local = Cluster::local();
     let remote = Cluster::from_hosts(["ann@a:22", "b"]).unwrap();
     assert_eq!(Cluster::here(), local);
@@ -94,6 +94,7 @@ fn untrusted_file_may_set_ssh_timeouts() {
 #[test]
 fn reported_errors_are_capped() {
     let report = parse_error(&"[[host]]\n".repeat(1000));
+    // The report has 100 errors, and one more `error:` line that counts the rest.
     assert_eq!(report.matches("error: ").count(), 101);
     assert!(report.ends_with("error: 900 more errors in cluster.toml"), "{report}");
 }
@@ -101,6 +102,7 @@ fn reported_errors_are_capped() {
 #[test]
 fn nesting_depth_and_file_size_are_limited() {
     for text in ["a = ".to_owned() + &"[".repeat(500_000), "a.".repeat(300_000) + "b = 1", "{".repeat(500_000)] {
+        // Deep nesting must cause a short error report instead of a stack overflow.
         assert!(parse_error(&text).len() < 1000);
     }
     assert!(parse_error(&"#".repeat((1 << 20) + 1)).contains("larger than 1.0 MiB"));

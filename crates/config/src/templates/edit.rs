@@ -1,5 +1,5 @@
-//! The placeholders that `--plus` enables. Each one transforms a value, and most are modeled on shell parameter
-//! expansion.
+//! The placeholders that `titan map --plus` enables. Each one transforms a task's input value, and most are modeled on
+//! shell parameter expansion.
 
 use regex_lite::{Captures, NoExpand, Regex};
 use serde::{Deserialize, Serialize};
@@ -13,27 +13,19 @@ pub enum ValueEdit {
     ExtractOrKeep(String),
     /// Yields the first capture group of the regex, or an empty string if the regex does not match.
     Extract(String),
-    Replace {
-        regex: String,
-        text: String,
-        is_global: bool,
-    },
-    ChangeCase {
-        regex: String,
-        is_upper: bool,
-    },
-    /// Yields a range of characters.
-    Substring {
-        start: usize,
-        length: Option<usize>,
-    },
+    /// Replaces the first match of `regex` with the literal `text`, or every match if `is_global` is set.
+    Replace { regex: String, text: String, is_global: bool },
+    /// Converts every match of `regex` to uppercase if `is_upper` is set, and otherwise to lowercase.
+    ChangeCase { regex: String, is_upper: bool },
+    /// Yields `length` characters from the zero-based index `start`, or all remaining characters if `length` is `None`.
+    Substring { start: usize, length: Option<usize> },
     /// Substitutes this text if the value is empty.
     Default(String),
 }
 
 impl ValueEdit {
-    /// Parses the text between the braces. Returns `None` if it is not an edit, and an error if its regular expression is
-    /// invalid.
+    /// Parses the operation in a placeholder, such as the `:-x` in `{1:-x}`. Returns `None` if `text` is not an edit,
+    /// and an error if its regular expression is invalid.
     pub(super) fn parse(text: &str) -> Option<Result<Self, regex_lite::Error>> {
         let edit = Self::parse_path_edit(text).or_else(|| Self::parse_parameter_expansion(text))?;
         Some(match &edit {
@@ -44,17 +36,21 @@ impl ValueEdit {
         })
     }
 
-    /// Parses an edit that extracts or strips the directory or extensions, such as `+/`, `+.` or `/..`.
+    /// Parses an edit that treats the value as a path. Each dot, up to three, stands for one extension:
+    /// - `+/` yields the directory.
+    /// - `+.` yields the last extension.
+    /// - `..` removes two extensions.
+    /// - `/..` removes the directory and two extensions.
     fn parse_path_edit(text: &str) -> Option<Self> {
         let dots = text.trim_start_matches(['+', '/']);
         let dot_count =
             Some(dots.len()).filter(|dot_count| *dot_count <= 3 && dots.bytes().all(|byte| byte == b'.'))?;
-        let extensions = format!(r"(?:\.[^/.]*){{{dot_count}}}");
+        let extensions_regex = format!(r"(?:\.[^/.]*){{{dot_count}}}");
         match (&text[..text.len() - dot_count], dot_count) {
             ("+/", 0) => Some(Self::Extract("(?s)^(.*)/".to_owned())),
             ("+", 1..) => Some(Self::Extract(format!(r"\.([^/.]*(?:\.[^/.]*){{{}}})$", dot_count - 1))),
-            ("", 2..) => Some(Self::ExtractOrKeep(format!("(?s)^(.*){extensions}$"))),
-            ("/", 2..) => Some(Self::ExtractOrKeep(format!("(?s)^(?:.*/)?([^/]*?)(?:{extensions})?$"))),
+            ("", 2..) => Some(Self::ExtractOrKeep(format!("(?s)^(.*){extensions_regex}$"))),
+            ("/", 2..) => Some(Self::ExtractOrKeep(format!("(?s)^(?:.*/)?([^/]*?)(?:{extensions_regex})?$"))),
             _ => None,
         }
     }
@@ -67,7 +63,7 @@ impl ValueEdit {
         if operand.is_empty() {
             return None;
         }
-        let replace = |start_anchor: &str, end_anchor: &str| {
+        let parse_replacement = |start_anchor: &str, end_anchor: &str| {
             let (regex, text) = operand.split_once('/').filter(|(regex, _)| !regex.is_empty())?;
             let regex = format!("{start_anchor}(?:{regex}){end_anchor}");
             Some(Self::Replace { regex, text: text.to_owned(), is_global: operator == "//" })
@@ -81,15 +77,17 @@ impl ValueEdit {
                 None => Self::Substring { start: operand.parse().ok()?, length: None },
             }),
             "#" | "##" => {
+                // `#` removes the shortest matching prefix, so it sets the regex flag `U` (ungreedy).
                 let regex = format!("^(?{}:{operand})", if operator == "#" { "U" } else { "" });
                 Some(Self::Replace { regex, text: String::new(), is_global: false })
             }
             "%" => Some(Self::ExtractOrKeep(format!("^((?s).*)(?:{operand})$"))),
             "%%" => Some(Self::ExtractOrKeep(format!("^((?s).*?)(?:{operand})$"))),
-            "/" | "//" => replace("", ""),
-            "/#" => replace("^", ""),
-            "/%" => replace("", "$"),
+            "/" | "//" => parse_replacement("", ""),
+            "/#" => parse_replacement("^", ""),
+            "/%" => parse_replacement("", "$"),
             _ => {
+                // `^` and `,` change the case only at the start of the value, and `^^` and `,,` change it everywhere.
                 let anchor = if operator.len() == 1 { "^" } else { "" };
                 Some(Self::ChangeCase { regex: format!("{anchor}(?:{operand})"), is_upper: operator.starts_with('^') })
             }
@@ -102,18 +100,19 @@ impl ValueEdit {
         }
         // Decode a non-UTF-8 value as Latin-1, so that its bytes survive the round trip.
         let text: String = value.iter().copied().map(char::from).collect();
-        let encode =
+        let encode_latin1 =
             |character: char| u8::try_from(character).map_or_else(|_| character.to_string().into(), |byte| vec![byte]);
-        self.apply_to_text(&text).unwrap_or(text).chars().flat_map(encode).collect()
+        self.apply_to_text(&text).unwrap_or(text).chars().flat_map(encode_latin1).collect()
     }
 
-    /// Returns `None` if the value should be left unchanged.
+    /// Returns the edited value, or `None` if the value should be left unchanged.
     fn apply_to_text(&self, value: &str) -> Option<String> {
-        let first_group = |regex: &str| Some(Regex::new(regex).ok()?.captures(value)?.get(1)?.as_str().to_owned());
+        let first_capture = |regex: &str| Some(Regex::new(regex).ok()?.captures(value)?.get(1)?.as_str().to_owned());
         match self {
-            Self::ExtractOrKeep(regex) => first_group(regex),
-            Self::Extract(regex) => Some(first_group(regex).unwrap_or_default()),
+            Self::ExtractOrKeep(regex) => first_capture(regex),
+            Self::Extract(regex) => Some(first_capture(regex).unwrap_or_default()),
             Self::Replace { regex, text, is_global } => {
+                // A limit of 0 makes `replacen` replace every match.
                 Some(Regex::new(regex).ok()?.replacen(value, usize::from(!is_global), NoExpand(text)).into_owned())
             }
             Self::ChangeCase { regex, is_upper } => {
@@ -134,9 +133,10 @@ impl ValueEdit {
 mod tests {
     use super::*;
 
-    fn apply_edits(placeholders: &str, value: &str) -> String {
+    /// Applies each of the space-separated `edits` to `value` independently, and joins the results with spaces.
+    fn apply_edits(edits: &str, value: &str) -> String {
         let apply = |text| String::from_utf8(ValueEdit::parse(text).unwrap().unwrap().apply(value.as_bytes())).unwrap();
-        placeholders.split(' ').map(apply).collect::<Vec<_>>().join(" ")
+        edits.split(' ').map(apply).collect::<Vec<_>>().join(" ")
     }
 
     #[test]

@@ -10,7 +10,8 @@ const PLACEHOLDERS: [&str; 13] =
 /// Tokens that are significant to the template parser or to the shell.
 const SPECIAL_TOKENS: [&str; 19] =
     ["{", "}", "_", "'", "\"", "\\", "$(", ")", "${", "`", "#", "\n", " ", "a", "$((", "<<EOF\n", ";;", "$'", "ä"];
-const LONG_TOKENS: [&str; 2] = ["{99999999999999999999}", "case x in x)"];
+/// A position that overflows an integer, and a `case` pattern with its unmatched parenthesis.
+const EDGE_CASE_TOKENS: [&str; 2] = ["{99999999999999999999}", "case x in x)"];
 const TASK_NUMBER: u64 = 7;
 
 fn random_values() -> Vec<Vec<u8>> {
@@ -19,7 +20,7 @@ fn random_values() -> Vec<Vec<u8>> {
 
 #[test]
 fn parse_and_expand_templates() {
-    let tokens = [&PLACEHOLDERS[..], &SPECIAL_TOKENS, &LONG_TOKENS].concat();
+    let tokens = [&PLACEHOLDERS[..], &SPECIAL_TOKENS, &EDGE_CASE_TOKENS].concat();
     let column_names = [b"w".to_vec(), b"h".to_vec()];
     check!(|| {
         let input = if draw::one_in(4) { draw::bytes(30) } else { draw::text(&tokens, 30).into_bytes() };

@@ -1,4 +1,8 @@
-//! Templates for command arguments, paths and shell scripts, and their expansion with the values of a task.
+//! Templates for command arguments, paths and shell scripts, and their expansion for a task.
+//!
+//! Each task has a list of input values, such as a file name or the cells of a table row. Expansion replaces the
+//! placeholders in a template with these values. A few placeholders, such as the slot number, are left for the agent
+//! that runs the task to expand.
 //!
 //! # Layout
 //! - this file: parsed templates and their expansion.
@@ -65,7 +69,7 @@ pub enum ValueSelector {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Placeholder {
-    /// One or more values of the task, or a path component of each.
+    /// One or more values of the task. If the values are paths, `part` can select a part of each.
     Values {
         #[serde(rename = "which")]
         selector: ValueSelector,
@@ -85,11 +89,11 @@ pub enum Placeholder {
     /// The number of tasks when `titan map` started.
     #[serde(rename = "total")]
     TaskCount(u64),
-    /// The slot number, which only the agent that runs the task knows.
+    /// The number of the slot that the task runs in. Only the agent that runs the task knows this number.
     Slot,
-    /// The address of the current service replica.
+    /// In a service's own template, the address of the current replica (running copy) of that service.
     Address,
-    /// The number of the current service replica's port with this name.
+    /// In a service's own template, the port number that the current replica has for this port name.
     Port(String),
     /// The endpoint of another service.
     Service {
@@ -107,7 +111,8 @@ impl Placeholder {
         }
     }
 
-    /// Returns the replacement text for each selected value.
+    /// Returns the replacement text for each selected value. The result is empty if the placeholder selects no task
+    /// values.
     fn expand_values(&self, values: &[Vec<u8>]) -> Vec<Vec<u8>> {
         match self {
             Self::Values { selector, part, width } => {
@@ -118,8 +123,8 @@ impl Placeholder {
         }
     }
 
-    /// Converts to a placeholder that the agent expands on the host. Returns `None` if the replacement is known
-    /// locally.
+    /// Converts to a placeholder that the agent expands on the host. Returns `None` if the replacement is known before
+    /// the task is sent to an agent.
     fn agent_placeholder(&self) -> Option<AgentPlaceholder> {
         match self {
             Self::Values { .. } | Self::Edited { .. } | Self::TaskNumber | Self::TaskCount(_) => None,
@@ -209,7 +214,8 @@ impl Template {
         self.selectors().count()
     }
 
-    /// Returns `true` if a placeholder selects a single value by position or name.
+    /// Returns `true` if a placeholder selects a single value by position. This includes column names, which the parser
+    /// resolves to positions.
     pub fn has_positional_placeholder(&self) -> bool {
         self.selectors().any(|selector| matches!(selector, ValueSelector::At(_) | ValueSelector::FromEnd(_)))
     }
@@ -245,7 +251,8 @@ impl Template {
         self.segments.iter().any(|segment| matches!(segment, TemplateSegment::Text(text) if has_glob(text)))
     }
 
-    /// Expands the template into one or more arguments, depending on its [`ValueSelector`].
+    /// Expands the template into one or more arguments, depending on the [`ValueSelector`] of its first value
+    /// placeholder.
     pub fn expand_args(&self, values: &[Vec<u8>], task_number: u64) -> Vec<CommandArg> {
         match (&self.segments[..], self.selectors().next()) {
             ([_], Some(ValueSelector::All)) | (_, Some(ValueSelector::Repeated)) => {
@@ -259,21 +266,21 @@ impl Template {
     /// Expands the template, starting a new argument between consecutive values.
     fn expand_separate_args(&self, values: &[Vec<u8>], task_number: u64) -> Vec<CommandArg> {
         let mut args = Vec::new();
-        let mut current = Self::default();
+        let mut current_arg = Self::default();
         for segment in &self.segments {
             match segment {
                 TemplateSegment::Placeholder(placeholder) if placeholder.selector().is_some() => {
                     for (index, text) in placeholder.expand_values(values).iter().enumerate() {
                         if index > 0 {
-                            args.push(std::mem::take(&mut current).expand(&[], task_number));
+                            args.push(std::mem::take(&mut current_arg).expand(&[], task_number));
                         }
-                        current.push_text(text);
+                        current_arg.push_text(text);
                     }
                 }
-                segment => current.segments.push(segment.clone()),
+                segment => current_arg.segments.push(segment.clone()),
             }
         }
-        args.push(current.expand(&[], task_number));
+        args.push(current_arg.expand(&[], task_number));
         args
     }
 
@@ -284,7 +291,8 @@ impl Template {
 
     /// Expands the template into a single argument.
     ///
-    /// `quote` receives the index and the replacement values of each placeholder, and returns the text to insert.
+    /// `quote` is called for each placeholder, with its index among the template's placeholders and its replacement
+    /// values. It returns the text to insert.
     pub fn expand_with(
         &self,
         values: &[Vec<u8>],
@@ -310,8 +318,9 @@ impl Template {
                     arg.text.extend(quote(index, &placeholder.expand_values(values)));
                 }
                 _ => {
-                    // The agent expands this placeholder. A quoted empty value consists of opening and closing quotes
-                    // of equal length, so the insertion offset is in the middle.
+                    // The agent inserts the replacement later, so emit only the quotes and record the offset between
+                    // them. Quoting an empty value yields opening and closing quotes of equal length, so that offset is
+                    // their midpoint.
                     let quotes = quote(index, &[Vec::new()]);
                     arg.placeholders.extend(
                         placeholder
@@ -326,6 +335,7 @@ impl Template {
         arg
     }
 
+    /// Expands the template into plain text, omitting any placeholders that only the agent can expand.
     pub fn expand_text(&self, values: &[Vec<u8>], task_number: u64) -> Vec<u8> {
         self.expand(values, task_number).text
     }
@@ -371,7 +381,8 @@ impl ValueSelector {
 /// A shell script template, together with the quoting context of each placeholder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShellTemplate {
-    line: Template,
+    #[serde(rename = "line")]
+    template: Template,
     #[serde(rename = "places")]
     quote_contexts: Vec<QuoteContext>,
 }
@@ -386,13 +397,14 @@ pub struct UnquotablePlaceholder {
 
 impl ShellTemplate {
     /// Determines the quoting context of each placeholder. Fails if a value could not be quoted safely.
-    pub fn new(line: Template) -> Result<Self, UnquotablePlaceholder> {
+    pub fn new(template: Template) -> Result<Self, UnquotablePlaceholder> {
         let mut script: Vec<u8> = Vec::new();
         let mut ranges: Vec<Range<usize>> = Vec::new();
-        for segment in &line.segments {
+        for segment in &template.segments {
             match segment {
                 TemplateSegment::Text(text) => script.extend_from_slice(text),
                 TemplateSegment::Placeholder(_) => {
+                    // The shell scanner skips these ranges, so any stand-in text will do.
                     ranges.push(script.len()..script.len() + 2);
                     script.extend_from_slice(b"{}");
                 }
@@ -402,16 +414,16 @@ impl ShellTemplate {
             index: ranges.iter().position(|range| range.start == error.offset).unwrap_or(0),
             reason: error.reason,
         })?;
-        Ok(Self { line, quote_contexts })
+        Ok(Self { template, quote_contexts })
     }
 
     pub fn template(&self) -> &Template {
-        &self.line
+        &self.template
     }
 
     /// Returns `true` if every value placeholder is a standalone, unquoted shell word.
     pub fn has_only_standalone_placeholders(&self) -> bool {
-        let placeholders = self.line.segments.iter().filter_map(|segment| {
+        let placeholders = self.template.segments.iter().filter_map(|segment| {
             if let TemplateSegment::Placeholder(placeholder) = segment { Some(placeholder) } else { None }
         });
         placeholders
@@ -421,7 +433,7 @@ impl ShellTemplate {
 
     /// Expands the script, quoting each value for its context.
     pub fn expand(&self, values: &[Vec<u8>], task_number: u64) -> CommandArg {
-        self.line.expand_with(values, task_number, |index, values| shell::quote(values, self.quote_contexts[index]))
+        self.template.expand_with(values, task_number, |index, values| shell::quote(values, self.quote_contexts[index]))
     }
 }
 
@@ -440,18 +452,20 @@ fn path_part(value: &[u8], part: PathPart) -> Vec<u8> {
 
 /// Returns the parent directory of a path, like `dirname(1)`.
 fn dirname(value: &[u8]) -> Vec<u8> {
-    let trimmed_len = |path: &[u8]| path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
-    let trimmed = &value[..trimmed_len(value)];
+    let len_without_trailing_slashes =
+        |path: &[u8]| path.iter().rposition(|byte| *byte != b'/').map_or(0, |last| last + 1);
+    let trimmed = &value[..len_without_trailing_slashes(value)];
     match trimmed.iter().rposition(|byte| *byte == b'/') {
         None if value.first() == Some(&b'/') && trimmed.is_empty() => b"/".to_vec(),
         None => b".".to_vec(),
-        Some(index) => match trimmed_len(&trimmed[..index]) {
+        Some(index) => match len_without_trailing_slashes(&trimmed[..index]) {
             0 => b"/".to_vec(),
             end => trimmed[..end].to_vec(),
         },
     }
 }
 
+/// Returns the length of the last extension, including its dot, or 0 if there is no extension.
 fn extension_len(base_name: &[u8]) -> usize {
     base_name.iter().rposition(|byte| *byte == b'.').map_or(0, |index| base_name.len() - index)
 }

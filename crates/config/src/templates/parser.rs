@@ -10,11 +10,12 @@ use crate::values::header::{self, TableHeader};
 pub struct TemplateParser<'a> {
     /// The placeholder that expands to all values: `{}`, unless the user chose another string.
     pub default_placeholder: &'a [u8],
+    /// The name of each of a task's values, in order, for placeholders such as `{name}`. May be empty.
     pub column_names: &'a [Vec<u8>],
     /// Number of values per task, if known.
     pub value_count: Option<usize>,
-    /// The headers that define `column_names`. If there are headers, an unknown name in braces is an error. Otherwise
-    /// it is literal text.
+    /// The table headers that `column_names` come from. If there are any, an unknown name in braces is an error. If
+    /// there are none, an unknown name is literal text.
     pub headers: &'a [TableHeader],
     /// User-defined spellings of placeholders, each paired with the standard spelling that it replaces, such as `{.}`.
     pub custom_placeholders: &'a [(Vec<u8>, &'static str)],
@@ -62,7 +63,7 @@ impl TemplateParser<'_> {
             let parsed =
                 self.parse_placeholder(&input[offset..]).map(Ok).or_else(|| self.parse_plus_placeholder(input, offset));
             let Some((placeholder, length)) = parsed.transpose()? else {
-                self.check_unknown_column(input, offset)?;
+                self.reject_unknown_column(input, offset)?;
                 offset += 1;
                 continue;
             };
@@ -99,14 +100,16 @@ impl TemplateParser<'_> {
     }
 
     /// Rejects text in braces that looks like a column name but matches no column.
-    fn check_unknown_column(&self, input: &[u8], offset: usize) -> Result<(), PlaceholderError> {
-        let Some(inner) = text_in_braces(&input[offset..]).filter(|_| !self.headers.is_empty()) else { return Ok(()) };
-        let (name, _) = PathPart::split_suffix(inner);
+    fn reject_unknown_column(&self, input: &[u8], offset: usize) -> Result<(), PlaceholderError> {
+        let Some(braced_text) = text_in_braces(&input[offset..]).filter(|_| !self.headers.is_empty()) else {
+            return Ok(());
+        };
+        let (name, _) = PathPart::split_suffix(braced_text);
         let previous_byte = offset.checked_sub(1).map(|index| input[index]);
         if !header::looks_like_column_name(previous_byte, name, self.column_names) {
             return Ok(());
         }
-        let hint = Some(header::unknown_column_hint(inner, self.headers));
+        let hint = Some(header::unknown_column_hint(braced_text, self.headers));
         Err(PlaceholderError { offset, message: header::unknown_column_message(name, self.headers), hint })
     }
 
@@ -118,22 +121,24 @@ impl TemplateParser<'_> {
         {
             return Some((value_placeholder(ValueSelector::All, PathPart::Full), self.default_placeholder.len()));
         }
-        let custom = self.custom_placeholders.iter().find(|(custom, _)| text.starts_with(custom));
-        if custom.is_none()
+        let custom_match = self.custom_placeholders.iter().find(|(spelling, _)| text.starts_with(spelling));
+        // A standard spelling is literal text if the user has defined a custom spelling for it.
+        if custom_match.is_none()
             && self.custom_placeholders.iter().any(|(_, standard)| text.starts_with(standard.as_bytes()))
         {
             return None;
         }
-        let inner = text_in_braces(custom.map_or(text, |(_, standard)| standard.as_bytes()))?;
-        let placeholder = match inner {
+        let braced_text = text_in_braces(custom_match.map_or(text, |(_, standard)| standard.as_bytes()))?;
+        let placeholder = match braced_text {
             b"#" => Placeholder::TaskNumber,
             b"%" => Placeholder::Slot,
-            _ => self.parse_value_placeholder(inner)?,
+            _ => self.parse_value_placeholder(braced_text)?,
         };
-        Some((placeholder, custom.map_or(inner.len() + 2, |(custom, _)| custom.len())))
+        Some((placeholder, custom_match.map_or(braced_text.len() + 2, |(spelling, _)| spelling.len())))
     }
 
-    /// Parses the `--plus` placeholder at `offset`, and returns it with its length in bytes.
+    /// Parses the `--plus` placeholder at `offset`, and returns it with its length in bytes. Returns `None` if `--plus`
+    /// is off or the text there is not one of its placeholders.
     fn parse_plus_placeholder(
         &self,
         input: &[u8],
@@ -141,49 +146,52 @@ impl TemplateParser<'_> {
     ) -> Option<Result<(Placeholder, usize), PlaceholderError>> {
         // Braces after a `$`, as in `${#name}`, are shell syntax.
         let PlusOptions { task_count } = self.plus.filter(|_| !input[..offset].ends_with(b"$"))?;
-        let inner = std::str::from_utf8(text_in_braces(&input[offset..])?).ok()?;
-        if inner == "##" {
+        let braced_text = std::str::from_utf8(text_in_braces(&input[offset..])?).ok()?;
+        if braced_text == "##" {
             return Some(
-                task_count.map(|task_count| (Placeholder::TaskCount(task_count), inner.len() + 2)).ok_or_else(|| {
-                    PlaceholderError {
+                task_count.map(|task_count| (Placeholder::TaskCount(task_count), braced_text.len() + 2)).ok_or_else(
+                    || PlaceholderError {
                         offset,
                         message: "{##} needs the number of tasks, which is not known before they run".to_owned(),
                         hint: Some(
                             "pass the values after ':::', without -X, -m, --xargs, --pipe or --pipepart".to_owned(),
                         ),
-                    }
-                }),
+                    },
+                ),
             );
         }
-        if let Some((_, hint)) = UNSUPPORTED_PLACEHOLDERS.iter().find(|(names, _)| names.contains(&inner)) {
-            let message = format!("placeholder {{{inner}}} is not supported");
+        if let Some((_, hint)) = UNSUPPORTED_PLACEHOLDERS.iter().find(|(names, _)| names.contains(&braced_text)) {
+            let message = format!("placeholder {{{braced_text}}} is not supported");
             return Some(Err(PlaceholderError { offset, message, hint: Some((*hint).to_owned()) }));
         }
-        let (name_or_position, operation) = inner.split_at(inner.find(['+', '.', '/', ':', '#', '%', '^', ','])?);
+        let (name_or_position, operation) =
+            braced_text.split_at(braced_text.find(['+', '.', '/', ':', '#', '%', '^', ','])?);
         let selector = match self.column_names.iter().position(|name| name == name_or_position.as_bytes()) {
             _ if name_or_position.is_empty() => ValueSelector::All,
             Some(index) => ValueSelector::At(index),
             None => ValueSelector::parse_position(name_or_position)?,
         };
         Some(
-            ValueEdit::parse(operation)?.map(|edit| (Placeholder::Edited { selector, edit }, inner.len() + 2)).map_err(
-                |error| PlaceholderError {
+            ValueEdit::parse(operation)?
+                .map(|edit| (Placeholder::Edited { selector, edit }, braced_text.len() + 2))
+                .map_err(|error| PlaceholderError {
                     offset,
                     message: format!("invalid regular expression in placeholder: {error}"),
                     hint: None,
-                },
-            ),
+                }),
         )
     }
 
-    fn parse_value_placeholder(&self, inner: &[u8]) -> Option<Placeholder> {
-        // Try an exact match first, because a column name such as `a.` may end in a path suffix.
-        let is_column_name = self.column_names.iter().any(|name| name == inner);
+    /// Parses the text between the braces of a placeholder such as `{}`, `{2/}` or `{name.}`.
+    fn parse_value_placeholder(&self, braced_text: &[u8]) -> Option<Placeholder> {
+        // Try an exact match first, because a column name such as `a.` may end in characters that would otherwise
+        // select a path part.
+        let is_column_name = self.column_names.iter().any(|name| name == braced_text);
         let (name_or_position, part) =
-            if is_column_name { (inner, PathPart::Full) } else { PathPart::split_suffix(inner) };
+            if is_column_name { (braced_text, PathPart::Full) } else { PathPart::split_suffix(braced_text) };
         if name_or_position.is_empty() {
-            let is_overridden = self.default_placeholder != b"{}" && part == PathPart::Full;
-            return (!is_overridden).then_some(value_placeholder(ValueSelector::All, part));
+            let is_replaced_by_custom_default = self.default_placeholder != b"{}" && part == PathPart::Full;
+            return (!is_replaced_by_custom_default).then_some(value_placeholder(ValueSelector::All, part));
         }
         let selector = match self.column_names.iter().position(|name| name == name_or_position) {
             Some(index) => ValueSelector::At(index),
@@ -197,35 +205,37 @@ fn value_placeholder(selector: ValueSelector, part: PathPart) -> Placeholder {
     Placeholder::Values { selector, part, width: 0 }
 }
 
-/// If `text` starts with `{`, returns the text from there to the first `}`, excluding both braces.
+/// If `text` starts with `{`, returns the text between that brace and the first `}`.
 fn text_in_braces(text: &[u8]) -> Option<&[u8]> {
-    let inner = text.strip_prefix(b"{")?;
-    memchr::memchr(b'}', inner).map(|end| &inner[..end])
+    let rest = text.strip_prefix(b"{")?;
+    memchr::memchr(b'}', rest).map(|end| &rest[..end])
 }
 
 impl PathPart {
     /// Splits text such as `name/.` into `name` and the path part that the suffix selects.
-    fn split_suffix(inner: &[u8]) -> (&[u8], Self) {
+    fn split_suffix(braced_text: &[u8]) -> (&[u8], Self) {
         const SUFFIXES: [(&[u8], PathPart); 4] = [
             (b"/.", PathPart::BaseNameWithoutExtension),
             (b"//", PathPart::Directory),
             (b"/", PathPart::BaseName),
             (b".", PathPart::WithoutExtension),
         ];
-        let part = SUFFIXES.iter().find_map(|(suffix, part)| Some((inner.strip_suffix(*suffix)?, *part)));
-        part.unwrap_or((inner, Self::Full))
+        SUFFIXES
+            .iter()
+            .find_map(|(suffix, part)| Some((braced_text.strip_suffix(*suffix)?, *part)))
+            .unwrap_or((braced_text, Self::Full))
     }
 }
 
 impl ValueSelector {
     /// Parses a one-based position: `2` is the second value and `-1` is the last. `0` yields a selector that is always
     /// out of range.
-    fn parse_position(number: &str) -> Option<Self> {
-        let digits = number.trim_start_matches('-');
+    fn parse_position(text: &str) -> Option<Self> {
+        let digits = text.trim_start_matches('-');
         if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
-        Some(match number.parse::<i64>().ok()? {
+        Some(match text.parse::<i64>().ok()? {
             0 => Self::FromEnd(0),
             positive @ 1.. => Self::At(usize::try_from(positive - 1).ok()?),
             negative => Self::FromEnd(usize::try_from(negative.unsigned_abs()).ok()?),
@@ -250,6 +260,7 @@ mod tests {
         }
     }
 
+    /// Expands `input` into arguments. The slot placeholder `{%}` appears as `1`.
     fn expand(input: &str, values: &[&str]) -> Vec<String> {
         let values: Vec<Vec<u8>> = values.iter().map(|value| value.as_bytes().to_vec()).collect();
         let args = parser(values.len()).parse(input.as_bytes()).unwrap().expand_args(&values, TASK_NUMBER);
@@ -279,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn selector_separates_values_or_repeats_arg() {
+    fn separate_and_repeated_selectors_expand_to_multiple_args() {
         let expand_as = |selector| {
             let mut template = parser(1).parse(b"<{.}>{#}").unwrap();
             template.set_multi_value_selector(selector);

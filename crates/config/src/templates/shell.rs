@@ -1,11 +1,11 @@
 //! Quotes values for insertion into a shell script, so that the task receives their exact bytes.
 //!
-//! A value is wrapped in its own single quotes, which is safe as long as its quoting context is known. The quotes are
-//! omitted only if the value has no special characters and cannot combine with the adjacent text.
+//! A value is wrapped in its own single quotes, which is safe as long as the surrounding syntax ([`QuoteContext`]) is
+//! known. The quotes are omitted only if the value has no special characters and cannot combine with the adjacent text.
 //!
-//! The scanner tracks only as much syntax as quoting requires. Syntax that shells interpret differently, or
-//! that would require a full parser, makes the rest of the script ambiguous. Such syntax is allowed, but any
-//! placeholder after it is rejected.
+//! A scanner determines the context of each placeholder, and tracks only as much syntax as quoting requires. Syntax
+//! that shells interpret differently, or that would require a full parser, is called ambiguous. A script may contain
+//! ambiguous syntax, but any placeholder after it is rejected.
 
 use std::ops::Range;
 
@@ -35,7 +35,7 @@ pub struct QuoteError {
     pub reason: &'static str,
 }
 
-/// A syntactic construct that encloses the scanner's position.
+/// A syntactic construct that encloses the scanner's current offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ShellConstruct {
     TopLevel,
@@ -64,17 +64,18 @@ const WORD_DELIMITERS: &[u8] = b" \t\n;&|()<>";
 /// combine with the value to form shell syntax.
 const SAFE_PUNCTUATION: &[u8] = b"./-,:@%+";
 
-/// Returns the quoting context of each placeholder. The ranges must be sorted and must not overlap.
+/// Returns the quoting context of each placeholder. `placeholders` holds their byte ranges in `script`, which must be
+/// sorted and must not overlap.
 ///
 /// Fails at the first placeholder whose value cannot be quoted safely.
 pub fn quote_contexts(script: &[u8], placeholders: &[Range<usize>]) -> Result<Vec<QuoteContext>, QuoteError> {
     let mut scanner = ShellScanner {
         script,
         offset: 0,
-        stack: Vec::new(),
+        open_constructs: Vec::new(),
         is_word_start: true,
         heredoc_delimiter_start: None,
-        ambiguity: None,
+        ambiguity_reason: None,
     };
     let mut contexts = Vec::new();
     for placeholder in placeholders {
@@ -90,24 +91,28 @@ pub fn quote_contexts(script: &[u8], placeholders: &[Range<usize>]) -> Result<Ve
     Ok(contexts)
 }
 
+/// Scans a script from left to right, tracking the constructs that enclose the current offset.
 struct ShellScanner<'a> {
     script: &'a [u8],
     offset: usize,
-    stack: Vec<ShellConstruct>,
+    /// The enclosing constructs, innermost last. Empty at the top level.
+    open_constructs: Vec<ShellConstruct>,
+    /// Whether the next byte would start a new shell word.
     is_word_start: bool,
     /// Offset of a here-document's delimiter. The body of the here-document starts on the following line.
     heredoc_delimiter_start: Option<usize>,
-    /// Set after ambiguous syntax. Holds the error message for any later placeholder.
-    ambiguity: Option<&'static str>,
+    /// Set once the scanner has passed ambiguous syntax. Holds the error message for any later placeholder.
+    ambiguity_reason: Option<&'static str>,
 }
 
 impl ShellScanner<'_> {
     fn current_construct(&self) -> ShellConstruct {
-        self.stack.last().copied().unwrap_or(ShellConstruct::TopLevel)
+        self.open_constructs.last().copied().unwrap_or(ShellConstruct::TopLevel)
     }
 
+    /// Returns the context of the placeholder at the current offset, or the reason why its value cannot be quoted.
     fn quote_context(&self, placeholder: &Range<usize>) -> Result<QuoteContext, &'static str> {
-        if let Some(reason) = self.ambiguity {
+        if let Some(reason) = self.ambiguity_reason {
             return Err(reason);
         }
         if let Some(start) = self.heredoc_delimiter_start {
@@ -116,10 +121,10 @@ impl ShellScanner<'_> {
                 return Err("the placeholder is a here-document delimiter; use a fixed delimiter");
             }
         }
-        if self.stack.contains(&ShellConstruct::ParameterExpansion) {
+        if self.open_constructs.contains(&ShellConstruct::ParameterExpansion) {
             return Err("the placeholder is inside ${…}; assign the placeholder to a variable first: v={}");
         }
-        if self.stack.iter().any(|construct| matches!(construct, ShellConstruct::Arithmetic(_))) {
+        if self.open_constructs.iter().any(|construct| matches!(construct, ShellConstruct::Arithmetic(_))) {
             return Err("the placeholder is inside $((…)); assign the placeholder to a variable first: v={}");
         }
         match self.current_construct() {
@@ -165,24 +170,26 @@ impl ShellScanner<'_> {
         self.script[previous_offset] == byte && backslash_count % 2 == 0
     }
 
-    /// Returns `true` if the position is inside an unclosed array subscript, as in `a[1+`.
+    /// Returns `true` if the current offset is inside an unclosed array subscript, as in `a[1+`.
     fn is_in_subscript(&self) -> bool {
-        let is_inside_brackets = |byte: &&u8| !b"]\n;".contains(byte);
-        let mut preceding_bytes =
-            self.script[..self.offset].iter().rev().take_while(is_inside_brackets).skip_while(|byte| **byte != b'[');
-        preceding_bytes.next().is_some()
-            && preceding_bytes.next().is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
+        // Scan backward for an unclosed `[`. It opens a subscript only if it directly follows a variable name.
+        let may_be_in_subscript = |byte: &&u8| !b"]\n;".contains(byte);
+        let mut bytes_from_bracket =
+            self.script[..self.offset].iter().rev().take_while(may_be_in_subscript).skip_while(|byte| **byte != b'[');
+        bytes_from_bracket.next().is_some()
+            && bytes_from_bracket.next().is_some_and(|byte| byte.is_ascii_alphanumeric() || *byte == b'_')
     }
 
     /// Consumes the next token, without advancing past `end`.
     ///
-    /// Each `step_*` method returns the number of bytes to consume.
+    /// The `step_*` methods update the scanner's state for the token and return its length. Only this method advances
+    /// past the token.
     fn step(&mut self, end: usize) {
         let byte = self.script[self.offset];
         let rest = &self.script[self.offset..end];
         let length = match self.current_construct() {
-            ShellConstruct::SingleQuotes => self.step_until(b'\''),
-            ShellConstruct::Comment => self.step_until(b'\n'),
+            ShellConstruct::SingleQuotes => self.step_literal_byte(b'\''),
+            ShellConstruct::Comment => self.step_literal_byte(b'\n'),
             ShellConstruct::Backticks => self.step_backticks(byte),
             _ if rest.starts_with(b"\\\n") => self.step_line_continuation(),
             ShellConstruct::Arithmetic(depth) => self.step_arithmetic(depth, byte, rest),
@@ -206,7 +213,7 @@ impl ShellScanner<'_> {
         if b"\\'\"#".contains(&byte) {
             self.mark_ambiguous("the placeholder follows a `…` command with quotes; replace the backticks with $(…)");
         }
-        self.step_until(b'`')
+        self.step_literal_byte(b'`')
     }
 
     fn step_double_quotes(&mut self, byte: u8, rest: &[u8]) -> usize {
@@ -221,7 +228,7 @@ impl ShellScanner<'_> {
         if let Some((construct, length)) = self.detect_expansion(rest) {
             return self.push_construct(construct, length);
         }
-        let is_quoted = self.stack.contains(&ShellConstruct::DoubleQuotes);
+        let is_quoted = self.open_constructs.contains(&ShellConstruct::DoubleQuotes);
         match byte {
             b'$' if rest.starts_with(b"$'") => {
                 self.mark_ambiguous("the placeholder follows a $'…' inside ${…}; use $(printf …) instead");
@@ -296,17 +303,20 @@ impl ShellScanner<'_> {
     /// Returns `true` if `rest` starts a `case` statement inside `$(…)`. Its patterns end in an unmatched `)`, so
     /// finding the end of the `$(…)` would require a full parser.
     fn is_case_in_substitution(&self, rest: &[u8]) -> bool {
-        let is_complete_word = rest.get(4).is_none_or(|byte| WORD_DELIMITERS.contains(byte) || *byte == b'\\');
+        let has_delimiter_after_keyword =
+            rest.get(4).is_none_or(|byte| WORD_DELIMITERS.contains(byte) || *byte == b'\\');
         rest.starts_with(b"case")
-            && is_complete_word
-            && self.stack.iter().any(|construct| matches!(construct, ShellConstruct::CommandSubstitution(_)))
+            && has_delimiter_after_keyword
+            && self.open_constructs.iter().any(|construct| matches!(construct, ShellConstruct::CommandSubstitution(_)))
     }
 
-    /// Consumes a `$'…'` string. Shells disagree on whether an escaped quote terminates it.
+    /// Handles a `$'…'` string. Shells disagree on whether an escaped quote terminates the string, so one that contains
+    /// `\'` is ambiguous.
     fn step_ansi_c_quote(&mut self, rest: &[u8]) -> usize {
         let text = &rest[2..];
         let end = text.iter().position(|byte| *byte == b'\'');
         match end {
+            // The length includes the opening `$'` and the closing `'`.
             Some(end) if !text[..end].ends_with(b"\\") => end + 3,
             _ => {
                 self.mark_ambiguous(
@@ -318,13 +328,14 @@ impl ShellScanner<'_> {
         }
     }
 
-    /// Consumes a backslash and a newline. The shell removes both, which may join the surrounding text into one token.
+    /// Handles a backslash that is followed by a newline. The shell removes both, which may join the surrounding text
+    /// into one token.
     fn step_line_continuation(&mut self) -> usize {
-        let may_join_token = |byte: &u8| {
+        let may_continue_token = |byte: &u8| {
             b"$({<`\\".contains(byte)
                 || (byte.is_ascii_alphanumeric() && self.current_construct() != ShellConstruct::DoubleQuotes)
         };
-        if self.script[..self.offset].last().is_some_and(may_join_token) {
+        if self.script[..self.offset].last().is_some_and(may_continue_token) {
             self.mark_ambiguous(
                 "the placeholder follows a word that is split by a line continuation; write that word on one line",
             );
@@ -347,10 +358,12 @@ impl ShellScanner<'_> {
     }
 
     fn mark_ambiguous(&mut self, reason: &'static str) {
-        self.ambiguity.get_or_insert(reason);
+        self.ambiguity_reason.get_or_insert(reason);
     }
 
     /// If `rest` starts an expansion with `$` or a backtick, returns the construct and the length of its opening token.
+    ///
+    /// Also marks the script as ambiguous if shells disagree about that kind of expansion.
     fn detect_expansion(&mut self, rest: &[u8]) -> Option<(ShellConstruct, usize)> {
         if rest.starts_with(b"$[") {
             self.mark_ambiguous("the placeholder follows '$['; use '$((…))' for arithmetic instead");
@@ -372,24 +385,26 @@ impl ShellScanner<'_> {
     }
 
     fn replace_construct(&mut self, construct: ShellConstruct) {
-        self.stack.pop();
-        self.stack.push(construct);
+        self.open_constructs.pop();
+        self.open_constructs.push(construct);
     }
 
+    /// Enters `construct`. Returns `length`, the length of its opening token.
     fn push_construct(&mut self, construct: ShellConstruct, length: usize) -> usize {
-        self.stack.push(construct);
+        self.open_constructs.push(construct);
         self.is_word_start = matches!(construct, ShellConstruct::CommandSubstitution(_));
         length
     }
 
+    /// Leaves the current construct. Returns `length`, the length of its closing token.
     fn pop_construct(&mut self, length: usize) -> usize {
-        self.stack.pop();
+        self.open_constructs.pop();
         self.is_word_start = false;
         length
     }
 
-    /// Consumes one byte, and leaves the current construct if that byte is `terminator`.
-    fn step_until(&mut self, terminator: u8) -> usize {
+    /// Handles one byte of a construct whose content is not parsed. Leaves the construct if the byte is `terminator`.
+    fn step_literal_byte(&mut self, terminator: u8) -> usize {
         if self.script[self.offset] == terminator {
             self.pop_construct(1);
             self.is_word_start = terminator == b'\n';
@@ -401,15 +416,15 @@ impl ShellScanner<'_> {
 /// Quotes values for `context`. They become separate words in [`QuoteContext::Word`], and are otherwise joined by
 /// spaces.
 pub fn quote(values: &[Vec<u8>], context: QuoteContext) -> Vec<u8> {
-    let escaped = || escape_single_quotes(&values.join(&b' '));
+    let escaped_text = || escape_single_quotes(&values.join(&b' '));
     match context {
         QuoteContext::Word => values.iter().map(|value| quote_word(value)).collect::<Vec<_>>().join(&b' '),
         QuoteContext::AfterPunctuation => quote_word(&values.join(&b' ')),
-        QuoteContext::Unquoted => [b"'", &escaped()[..], b"'"].concat(),
-        // Close the double quotes around the value and reopen them, so that the value cannot combine with the text
-        // inside them.
-        QuoteContext::DoubleQuoted => [b"\"'", &escaped()[..], b"'\""].concat(),
-        QuoteContext::SingleQuoted => escaped(),
+        QuoteContext::Unquoted => [b"'", &escaped_text()[..], b"'"].concat(),
+        // Close the script's double quotes before the value and reopen them after it, so that the value cannot combine
+        // with the adjacent text.
+        QuoteContext::DoubleQuoted => [b"\"'", &escaped_text()[..], b"'\""].concat(),
+        QuoteContext::SingleQuoted => escaped_text(),
     }
 }
 
@@ -431,9 +446,10 @@ pub fn join_quoted(args: &[Vec<u8>]) -> Vec<u8> {
     args.iter().map(|arg| quote_word(arg)).collect::<Vec<_>>().join(&b' ')
 }
 
-/// Quotes a word, keeping it on one line by writing newlines as `printf` escapes.
+/// Quotes a word if necessary. To keep the result on one line, a word with newlines becomes a `$(printf %b …)` command
+/// substitution.
 ///
-/// A word that ends in a newline is quoted literally instead, because command substitution strips trailing newlines.
+/// A word that ends in a newline is single-quoted instead, because command substitution strips trailing newlines.
 fn quote_word(word: &[u8]) -> Vec<u8> {
     match word {
         _ if is_safe_unquoted(word) => word.to_vec(),

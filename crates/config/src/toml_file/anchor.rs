@@ -4,12 +4,14 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-/// The directories against which relative paths and `~/` are resolved.
+/// The directories that anchor the paths in a configuration file: relative paths and `~/` are resolved against them.
 ///
 /// Resolved paths are absolute if these directories are absolute.
 #[derive(Clone, Copy, Debug)]
 pub struct Anchor<'p> {
+    /// The directory against which relative paths are resolved.
     pub base_dir: &'p Path,
+    /// The user's home directory, if known.
     pub home: Option<&'p Path>,
 }
 
@@ -21,7 +23,8 @@ impl Anchor<'_> {
 
     /// Replaces a leading `~/` with the home directory. Returns `None` if there is no such prefix or no home directory.
     ///
-    /// The rest of the path is not normalized, because `/./` is significant in the paths of task files.
+    /// The rest of the path is not normalized, because `/./` is significant in a task's file paths: `DIR/./PATH` is
+    /// uploaded as `PATH`.
     pub fn expand_tilde(&self, path: &Path) -> Option<PathBuf> {
         let after_tilde = path.as_os_str().as_bytes().strip_prefix(b"~")?;
         let refers_to_home = after_tilde.is_empty() || after_tilde.starts_with(b"/");

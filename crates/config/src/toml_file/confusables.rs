@@ -32,7 +32,7 @@ pub(super) fn find_confusables(text: &str) -> Vec<SpannedError> {
     errors
 }
 
-/// Returns an error if `c`, the character at `offset`, is confusable.
+/// Returns an error if `c`, the character at `offset`, can be confused with ASCII TOML syntax.
 fn diagnose_char(text: &str, offset: usize, c: char) -> Option<SpannedError> {
     let rest = &text[offset..];
     let make_error =
@@ -52,25 +52,29 @@ fn diagnose_char(text: &str, offset: usize, c: char) -> Option<SpannedError> {
         let (length, hint) = diagnose_quotes(rest, c);
         return Some(make_error(length, "typographic quotes are not valid in TOML".to_owned(), hint));
     }
-    let ascii = match c {
+    let ascii_equivalent = match c {
         // The fullwidth forms are at a fixed offset from their ASCII equivalents.
         '\u{ff01}'..='\u{ff5e}' => char::from_u32(c as u32 - 0xfee0)?,
         '、' => ',',
         c if UNICODE_DASHES.contains(c) => '-',
         _ => return None,
     };
-    Some(make_error(c.len_utf8(), format!("'{c}' is not an ASCII '{ascii}'"), format!("replace it with {ascii}")))
+    Some(make_error(
+        c.len_utf8(),
+        format!("'{c}' is not an ASCII '{ascii_equivalent}'"),
+        format!("replace it with {ascii_equivalent}"),
+    ))
 }
 
 /// Returns the byte length of the typographically quoted string at the start of `rest`, and a hint.
 ///
 /// If the string is not closed on the same line, the length covers only the opening quote.
 fn diagnose_quotes(rest: &str, opening_quote: char) -> (usize, String) {
-    let inner = &rest[opening_quote.len_utf8()..line_length(rest)];
-    match inner.char_indices().find(|(_, c)| *c == '"' || TYPOGRAPHIC_QUOTES.contains(*c)) {
-        Some((length, closing_quote)) => {
-            let hint = format!("use straight quotes: {}", super::toml_quote(&inner[..length]));
-            (opening_quote.len_utf8() + length + closing_quote.len_utf8(), hint)
+    let after_quote = &rest[opening_quote.len_utf8()..line_length(rest)];
+    match after_quote.char_indices().find(|(_, c)| *c == '"' || TYPOGRAPHIC_QUOTES.contains(*c)) {
+        Some((content_length, closing_quote)) => {
+            let hint = format!("use straight quotes: {}", super::toml_quote(&after_quote[..content_length]));
+            (opening_quote.len_utf8() + content_length + closing_quote.len_utf8(), hint)
         }
         None => (opening_quote.len_utf8(), "use a straight quote: \"".to_owned()),
     }
@@ -86,8 +90,9 @@ fn line_length(text: &str) -> usize {
 /// An unterminated single-line string ends before its first typographic quote, so that the caller reports that quote.
 fn string_length(text: &str, quote: char) -> usize {
     let triple_quote = quote.to_string().repeat(3);
-    if let Some(inner) = text.strip_prefix(&triple_quote) {
-        return inner.find(&triple_quote).map_or(text.len(), |length| length + 6);
+    if let Some(after_quotes) = text.strip_prefix(&triple_quote) {
+        // The opening and closing quotes add three bytes each.
+        return after_quotes.find(&triple_quote).map_or(text.len(), |content_length| content_length + 6);
     }
     let line = &text[..line_length(text)];
     let mut is_escaped = false;

@@ -31,7 +31,7 @@ pub struct SpannedError {
     /// Byte range in the file.
     pub span: Range<usize>,
     pub message: String,
-    /// A suggested fix, shown next to the carets. May be empty.
+    /// A suggested fix, shown next to the carets that underline the span. May be empty.
     pub hint: String,
     /// A related location and its description, such as the first definition of a duplicate.
     pub related: Option<(Range<usize>, &'static str)>,
@@ -45,9 +45,10 @@ pub struct ErrorCollector {
 }
 
 impl ErrorCollector {
-    /// Creates a collector that skips newer checks, for re-reading the file of a batch that has already started.
+    /// Creates a collector that ignores the errors passed to [`Self::add_unless_lenient`].
     ///
-    /// An older version of Titan may have accepted the file, and the batch must remain resumable.
+    /// Use it to re-read the file of a batch that has already started. An older version of Titan, which lacked those
+    /// checks, may have accepted the file, and the batch must remain resumable.
     pub fn lenient() -> Self {
         Self { is_lenient: true, ..Self::default() }
     }
@@ -86,7 +87,8 @@ impl ErrorCollector {
         self.errors.len()
     }
 
-    /// Returns `true` if the reporting limit has been reached, so further errors are unlikely to be shown.
+    /// Returns `true` if the reporting limit has been reached. A further error is then shown only if it is located
+    /// earlier in the file than one of the errors that would be shown.
     pub fn is_full(&self) -> bool {
         self.count() >= MAX_REPORTED_ERRORS
     }
@@ -103,8 +105,8 @@ fn format_errors(file_name: &str, text: &str, mut errors: Vec<SpannedError>) -> 
     let messages = errors.iter().take(MAX_REPORTED_ERRORS).map(|SpannedError { span, message, hint, related }| {
         let excerpt = SourceExcerpt::new(text, span);
         let note = related.as_ref().map(|(span, description)| {
-            let margin = " ".repeat(excerpt.line.to_string().len());
-            format!("\n{margin} = note: {description} on line {}", SourceExcerpt::new(text, span).line)
+            let margin = " ".repeat(excerpt.line_number.to_string().len());
+            format!("\n{margin} = note: {description} on line {}", SourceExcerpt::new(text, span).line_number)
         });
         format!("error: {message}\n{}{}", excerpt.render(file_name, hint), note.unwrap_or_default())
     });

@@ -15,29 +15,30 @@ const TAB_REPLACEMENT: &str = "    ";
 #[derive(Debug)]
 pub(super) struct SourceExcerpt {
     /// One-based line number.
-    pub line: usize,
+    pub line_number: usize,
     /// One-based column, in characters.
     pub column: usize,
     escaped_line: String,
-    indent: usize,
+    /// Number of terminal columns between the start of the line and the first caret.
+    caret_indent: usize,
     caret_count: usize,
 }
 
 impl SourceExcerpt {
     /// Creates the excerpt for a byte range of `text`. The range may be out of bounds or split a character.
     pub(super) fn new(text: &str, span: &Range<usize>) -> Self {
-        let start = char_start(text, span.start);
-        let line_start = text[..start].rfind('\n').map_or(0, |newline| newline + 1);
-        let line_end = text[start..].find('\n').map_or(text.len(), |newline| start + newline);
+        let start_in_text = floor_char_boundary(text, span.start);
+        let line_start = text[..start_in_text].rfind('\n').map_or(0, |newline| newline + 1);
+        let line_end = text[start_in_text..].find('\n').map_or(text.len(), |newline| start_in_text + newline);
         let line = text[line_start..line_end].trim_end_matches('\r');
-        let span_start = (start - line_start).min(line.len());
-        let span_end = char_start(line, span.end.saturating_sub(line_start)).max(span_start);
+        let start_in_line = (start_in_text - line_start).min(line.len());
+        let end_in_line = floor_char_boundary(line, span.end.saturating_sub(line_start)).max(start_in_line);
 
-        let (before, highlight, after) = split_line(line, span_start, span_end);
+        let (before, highlight, after) = split_line(line, start_in_line, end_in_line);
         Self {
-            line: 1 + text[..line_start].matches('\n').count(),
-            column: 1 + line[..span_start].chars().count(),
-            indent: display_width(&before),
+            line_number: 1 + text[..line_start].matches('\n').count(),
+            column: 1 + line[..start_in_line].chars().count(),
+            caret_indent: display_width(&before),
             caret_count: display_width(&highlight).max(1),
             escaped_line: before + &highlight + &after,
         }
@@ -45,18 +46,18 @@ impl SourceExcerpt {
 
     /// Formats the location, the source line, and the carets followed by `hint`.
     pub(super) fn render(&self, file_name: &str, hint: &str) -> String {
-        let Self { line, column, escaped_line, indent, caret_count } = self;
-        let margin = " ".repeat(line.to_string().len());
-        let underline = " ".repeat(*indent) + &"^".repeat(*caret_count) + " " + hint;
+        let Self { line_number, column, escaped_line, caret_indent, caret_count } = self;
+        let margin = " ".repeat(line_number.to_string().len());
+        let underline = " ".repeat(*caret_indent) + &"^".repeat(*caret_count) + " " + hint;
         format!(
-            "{margin}--> {file_name}:{line}:{column}\n{margin} |\n{line} | {escaped_line}\n{margin} | {}",
+            "{margin}--> {file_name}:{line_number}:{column}\n{margin} |\n{line_number} | {escaped_line}\n{margin} | {}",
             underline.trim_end()
         )
     }
 }
 
 /// Rounds `index` down to a character boundary, clamping it to the length of `text`.
-fn char_start(text: &str, index: usize) -> usize {
+fn floor_char_boundary(text: &str, index: usize) -> usize {
     let index = index.min(text.len());
     (0..=index).rev().find(|offset| text.is_char_boundary(*offset)).unwrap_or(0)
 }

@@ -7,7 +7,8 @@ use toml::de::DeValue;
 /// Largest magnitude that [`normalize_integer`] converts. An `f64` represents every integer up to this value exactly.
 const MAX_EXACT_INTEGER: f64 = 1e15;
 
-/// Returns the contents of a string or the source spelling of a number. Returns `None` for other types.
+/// Returns the contents of a string or the source spelling of a number. Returns `None` for other types, and for an
+/// integer that overflows `i64`.
 pub fn scalar_text(value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.to_string()),
@@ -19,7 +20,8 @@ pub fn scalar_text(value: &DeValue<'_>) -> Option<String> {
 
 /// Like [`scalar_text`], but formats a number in its shortest decimal form, so `3.10` becomes `3.1`.
 ///
-/// Older batches were started with this formatting. They keep using it, so that their tasks do not change on resume.
+/// Older versions of Titan formatted numbers this way. Batches that they started keep this format, so that their tasks
+/// do not change on resume.
 pub fn canonical_scalar_text(value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.to_string()),
@@ -35,17 +37,18 @@ pub fn integer_value(value: &DeValue<'_>) -> Option<i64> {
     i64::from_str_radix(number.as_str(), number.radix()).ok()
 }
 
-/// Rewrites an integer as the decimal digits that kernel options accept: `0x10` becomes `16`, and `1e3` and `1000.0`
-/// become `1000`. Any other text is returned unchanged.
+/// Rewrites an integer as plain decimal digits, which the options of built-in kernels require: `0x10` becomes `16`, and
+/// `1e3` and `1000.0` become `1000`. Any other text is returned unchanged.
 pub fn normalize_integer(text: String) -> String {
-    let prefixed_value = [("0x", 16), ("0o", 8), ("0b", 2)].into_iter().find_map(|(prefix, radix)| {
+    let non_decimal_value = [("0x", 16), ("0o", 8), ("0b", 2)].into_iter().find_map(|(prefix, radix)| {
         let digits = text.strip_prefix(prefix)?;
         i64::from_str_radix(digits, radix).ok()
     });
-    if let Some(number) = prefixed_value {
+    if let Some(number) = non_decimal_value {
         return number.to_string();
     }
     match text.parse::<f64>() {
+        // The length limit excludes decimals such as `1.00000000000000000000001`, which `f64` rounds to an integer.
         Ok(number) if number.fract() == 0.0 && number.abs() <= MAX_EXACT_INTEGER && text.len() <= 20 => {
             number.to_string()
         }
@@ -89,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn normalize_integer_leaves_non_integers_unchanged() {
+    fn normalize_integer_rewrites_only_integers() {
         for (text, expected) in [
             ("0x10", "16"),
             ("1e3", "1000"),

@@ -1,4 +1,4 @@
-//! Reads typed values from a TOML table and records validation errors.
+//! Reads typed values from a section (one TOML table) and records validation errors.
 //!
 //! A getter returns `None` if the key is missing, or if the value is invalid and an error has been recorded. Callers
 //! keep reading after an error, so that all errors in a file are reported at once.
@@ -43,6 +43,7 @@ impl SectionSchema {
     }
 
     fn unknown_key_hint(&self, key: &str) -> String {
+        // Tables can share a list of suggestions, so a suggested key may not be valid in this table.
         let is_applicable = |suggestion: &&str| suggestion.contains(' ') || self.keys.contains(suggestion);
         let suggestion =
             self.suggestions.iter().find(|(wrong_key, _)| *wrong_key == key).map(|(_, suggestion)| *suggestion);
@@ -57,17 +58,18 @@ impl SectionSchema {
 }
 
 /// Reads the values of one TOML table, and records errors in an [`ErrorCollector`].
-pub struct SectionReader<'t, 'p> {
+pub struct SectionReader<'t, 'e> {
+    /// Name of the table in error messages.
     name: &'static str,
     aliases: &'static [(&'static str, &'static str)],
     table: &'t DeTable<'t>,
     span: Range<usize>,
-    errors: &'p mut ErrorCollector,
+    errors: &'e mut ErrorCollector,
 }
 
-impl<'t, 'p> SectionReader<'t, 'p> {
+impl<'t, 'e> SectionReader<'t, 'e> {
     /// Creates a reader for `table`, and records an error for each key that is not in `schema`.
-    pub fn open(schema: &SectionSchema, table: &'t Spanned<DeTable<'t>>, errors: &'p mut ErrorCollector) -> Self {
+    pub fn open(schema: &SectionSchema, table: &'t Spanned<DeTable<'t>>, errors: &'e mut ErrorCollector) -> Self {
         Self::new(schema, table.get_ref(), table.span(), errors)
     }
 
@@ -76,7 +78,7 @@ impl<'t, 'p> SectionReader<'t, 'p> {
     pub fn open_value(
         schema: &SectionSchema,
         value: &'t Spanned<DeValue<'t>>,
-        errors: &'p mut ErrorCollector,
+        errors: &'e mut ErrorCollector,
     ) -> Option<Self> {
         if let DeValue::Table(table) = value.get_ref() {
             return Some(Self::new(schema, table, value.span(), errors));
@@ -86,7 +88,7 @@ impl<'t, 'p> SectionReader<'t, 'p> {
         None
     }
 
-    fn new(schema: &SectionSchema, table: &'t DeTable<'t>, span: Range<usize>, errors: &'p mut ErrorCollector) -> Self {
+    fn new(schema: &SectionSchema, table: &'t DeTable<'t>, span: Range<usize>, errors: &'e mut ErrorCollector) -> Self {
         for key in table.keys().filter(|key| !schema.keys.contains(&schema.canonical_key(key.get_ref()))) {
             let message = format!("unknown key '{}' in {}", shorten(key.get_ref()), schema.name);
             errors.add(key.span(), message, schema.unknown_key_hint(key.get_ref()));
@@ -227,10 +229,11 @@ impl<'t, 'p> SectionReader<'t, 'p> {
         self.quantity(key, "a size such as \"4GiB\" or a number of bytes", parse_size, parse_memory)
     }
 
-    /// Reads a value with a unit.
-    ///
-    /// `parse_strict` also rejects values that are well-formed but clearly unintended. A lenient collector ignores its
+    /// Reads a value with a unit, and converts it with `parse`. `expected` describes a valid value in type mismatch
     /// errors.
+    ///
+    /// `parse_strict` only validates: it also rejects values that are well-formed but clearly unintended. Its errors
+    /// are ignored when the file of an already started batch is re-read; see [`ErrorCollector::lenient`].
     fn quantity<T>(
         &mut self,
         key: &str,
@@ -262,8 +265,8 @@ impl<'t, 'p> SectionReader<'t, 'p> {
         self.string_array(key, &[','], |value| value.as_str().map(str::to_owned))
     }
 
-    /// Reads an array of names. Unlike [`Self::strings`], the hint for a single string also splits it at whitespace and
-    /// semicolons.
+    /// Reads an array of names. Differs from [`Self::strings`] only in the error hint: if the value is a single string,
+    /// the suggested array is split at whitespace and semicolons as well as at commas.
     pub fn name_list(&mut self, key: &str) -> Option<Vec<Spanned<String>>> {
         self.string_array(key, &[',', ';', ' ', '\t'], |value| value.as_str().map(str::to_owned))
     }
@@ -365,6 +368,7 @@ impl<'t, 'p> SectionReader<'t, 'p> {
         format!("invalid value '{}' for {}: {reason}", shorten(text), self.key_as_written(key))
     }
 
+    /// Records a type mismatch error for `key`. Always returns `None`, so that a getter can return the result.
     fn reject_type<T>(
         &mut self,
         key: &str,
@@ -379,7 +383,8 @@ impl<'t, 'p> SectionReader<'t, 'p> {
     }
 }
 
-/// Returns `true` if `name` is a valid resource name. It must be usable as part of an environment variable name.
+/// Returns `true` if `name` is a valid name for a countable resource, such as `gpu`. The rules are strict because the
+/// name becomes part of an environment variable name.
 pub fn is_resource_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= 64 && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-')
 }

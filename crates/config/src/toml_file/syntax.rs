@@ -32,6 +32,7 @@ pub fn parse_document_with_limit<'t>(
         Err(error) => {
             let mut errors = ErrorCollector::default();
             record_syntax_error(&error, text, &mut errors);
+            // An error has been recorded, so the empty table is never returned.
             errors.into_result(file_name, text, Spanned::new(0..0, DeTable::new()))
         }
     }
@@ -41,8 +42,10 @@ fn record_syntax_error(error: &Error, text: &str, errors: &mut ErrorCollector) {
     let span = error.span().filter(|span| text.is_char_boundary(span.start)).unwrap_or(0..0);
     let token = text.get(span.clone()).unwrap_or_default();
     let confusable_errors = confusables::find_confusables(text);
-    let line_end = text.get(span.start..).and_then(|rest| rest.find('\n')).map_or(text.len(), |end| span.start + end);
-    if confusable_errors.first().is_some_and(|first| first.span.start <= line_end) {
+    let error_line_end =
+        text.get(span.start..).and_then(|rest| rest.find('\n')).map_or(text.len(), |end| span.start + end);
+    // A confusable character can have caused the error only if it is on the error's line or before it.
+    if confusable_errors.first().is_some_and(|first| first.span.start <= error_line_end) {
         confusable_errors
             .into_iter()
             .for_each(|SpannedError { span, message, hint, .. }| errors.add(span, message, hint));
@@ -65,10 +68,12 @@ fn record_syntax_error(error: &Error, text: &str, errors: &mut ErrorCollector) {
 /// Translates a message from the TOML parser into a friendlier message and a hint.
 fn explain_parser_error<'s>(parser_message: &'s str, text: &str, offset: usize) -> (&'s str, &'static str) {
     let line_start = text[..offset].rfind('\n').map_or(0, |newline| newline + 1);
-    let line = text[line_start..].trim_start();
+    let text_from_line_start = text[line_start..].trim_start();
     match parser_message {
-        _ if line.starts_with("```") => ("unexpected Markdown code fence", "remove this line"),
-        _ if line.starts_with("//") || line.starts_with("--") => ("invalid comment syntax", "comments start with #"),
+        _ if text_from_line_start.starts_with("```") => ("unexpected Markdown code fence", "remove this line"),
+        _ if text_from_line_start.starts_with("//") || text_from_line_start.starts_with("--") => {
+            ("invalid comment syntax", "comments start with #")
+        }
         _ if parser_message.contains("escape") || parser_message.contains("unicode value") => {
             ("invalid escape sequence in a double-quoted string", "write the backslash twice, or use single quotes")
         }
@@ -99,6 +104,7 @@ fn foreign_literal_hint(token: &str) -> Option<String> {
     Some(format!("use {literal} for a boolean or \"{token}\" for a string"))
 }
 
+/// Returns the message and hint for the parser's "must be quoted" error, which it also reports for a missing value.
 fn explain_unquoted_value(token: &str, text: &str, span: &Range<usize>) -> (String, String) {
     let rest = text.get(span.start..).unwrap_or_default();
     if token.is_empty() && (rest.is_empty() || rest.starts_with(['\n', '\r', '#'])) {

@@ -49,15 +49,15 @@ pub fn parse_timeout(text: &str) -> Result<Duration, UnitError> {
 
 fn parse(text: &str) -> Result<Duration, UnitErrorKind> {
     let mut rest = text;
-    let first = Quantity::parse_next(&mut rest)?;
+    let first_quantity = Quantity::parse_next(&mut rest)?;
     let is_only_quantity = rest.is_empty();
-    let mut total_ns = to_nanos(&first, is_only_quantity)?;
+    let mut total_ns = to_nanos(&first_quantity, is_only_quantity)?;
     while !rest.is_empty() {
         total_ns = total_ns.saturating_add(to_nanos(&Quantity::parse_next(&mut rest)?, false)?);
     }
     match u64::try_from(total_ns).map(Duration::from_nanos) {
         Ok(duration) if duration <= MAX_DURATION => Ok(duration),
-        _ => Err(UnitErrorKind::TooLong),
+        _ => Err(UnitErrorKind::DurationTooLong),
     }
 }
 
@@ -67,20 +67,22 @@ fn to_nanos(quantity: &Quantity<'_>, is_only_quantity: bool) -> Result<u128, Uni
     let unit_ns = match quantity.unit {
         "" if is_only_quantity => 1_000_000_000,
         "" => return Err(UnitErrorKind::MissingUnit),
-        unit => parse_unit_ns(unit)?,
+        unit => unit_length_ns(unit)?,
     };
     Ok(quantity.multiply(unit_ns).unwrap_or(u128::MAX))
 }
 
-fn parse_unit_ns(unit: &str) -> Result<u128, UnitErrorKind> {
-    let lookup_ns = |symbol: &str| UNITS.iter().find(|(name, _)| *name == symbol).map(|(_, unit_ns)| *unit_ns);
-    // Symbols are case-sensitive, because other tools use `M` for months.
-    if let Some(unit_ns) = lookup_ns(unit) {
+/// Returns the length of a unit in nanoseconds, given its symbol or long name.
+fn unit_length_ns(unit: &str) -> Result<u128, UnitErrorKind> {
+    let symbol_length_ns = |symbol: &str| UNITS.iter().find(|(name, _)| *name == symbol).map(|(_, unit_ns)| *unit_ns);
+    // Symbols are case-sensitive, so that `M`, which other tools use for months, is not read as minutes.
+    if let Some(unit_ns) = symbol_length_ns(unit) {
         return Ok(unit_ns);
     }
     let lowercase = unit.to_ascii_lowercase();
     let singular = lowercase.strip_suffix('s').unwrap_or(&lowercase);
-    let alias_ns = UNIT_ALIASES.iter().find(|(name, _)| *name == singular).and_then(|(_, symbol)| lookup_ns(symbol));
+    let alias_ns =
+        UNIT_ALIASES.iter().find(|(name, _)| *name == singular).and_then(|(_, symbol)| symbol_length_ns(symbol));
     alias_ns.ok_or_else(|| match unit.starts_with(':') {
         true => UnitErrorKind::ClockFormat,
         false => unknown_unit_error(unit, &UNITS.map(|(name, _)| name)),
@@ -91,32 +93,33 @@ fn parse_unit_ns(unit: &str) -> Result<u128, UnitErrorKind> {
 /// `10m`.
 pub fn exact_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
-    let ns = duration.subsec_nanos();
-    if ns == 0 {
-        let fits_unit = |unit: u64| seconds >= 2 * unit && seconds.is_multiple_of(unit);
+    let subsec_ns = duration.subsec_nanos();
+    if subsec_ns == 0 {
+        // Use the largest unit that divides the duration exactly and gives a number of at least 2.
+        let should_use_unit = |unit_seconds: u64| seconds >= 2 * unit_seconds && seconds.is_multiple_of(unit_seconds);
         return match seconds {
-            _ if fits_unit(86_400) => format!("{}d", seconds / 86_400),
-            _ if fits_unit(3_600) => format!("{}h", seconds / 3_600),
-            _ if fits_unit(60) => format!("{}m", seconds / 60),
+            _ if should_use_unit(86_400) => format!("{}d", seconds / 86_400),
+            _ if should_use_unit(3_600) => format!("{}h", seconds / 3_600),
+            _ if should_use_unit(60) => format!("{}m", seconds / 60),
             _ => format!("{seconds}s"),
         };
     }
-    if seconds == 0 && ns.is_multiple_of(1_000_000) {
-        return format!("{}ms", ns / 1_000_000);
+    if seconds == 0 && subsec_ns.is_multiple_of(1_000_000) {
+        return format!("{}ms", subsec_ns / 1_000_000);
     }
-    format!("{}s", format!("{seconds}.{ns:09}").trim_end_matches('0'))
+    format!("{}s", format!("{seconds}.{subsec_ns:09}").trim_end_matches('0'))
 }
 
 /// Formats a rounded duration for display: `340 ms`, `12.3 s`, `4 min 5 s`, `3 h 20 min`, `2 d 4 h`.
 pub fn human_duration(duration: Duration) -> String {
     let ms = duration.as_millis();
-    let tenths = (ms + 50) / 100;
+    let tenths_of_second = (ms + 50) / 100;
     let seconds = (ms + 500) / 1_000;
     if ms < 1_000 {
         return format!("{ms} ms");
     }
-    if tenths < 600 {
-        return format!("{}.{} s", tenths / 10, tenths % 10);
+    if tenths_of_second < 600 {
+        return format!("{}.{} s", tenths_of_second / 10, tenths_of_second % 10);
     }
     let minutes = seconds / 60;
     let hours = seconds / 3_600;
@@ -188,9 +191,9 @@ mod tests {
         }
 
         #[test]
-        fn exact_duration_round_trips(ns in 0..=MAX_DURATION.as_nanos() as u64, step_index in 0..4u32) {
-            let step_ns = [1, 1_000_000, 1_000_000_000, 60_000_000_000][step_index as usize];
-            let duration = Duration::from_nanos(ns / step_ns * step_ns);
+        fn exact_duration_round_trips(ns in 0..=MAX_DURATION.as_nanos() as u64, resolution_index in 0..4u32) {
+            let resolution_ns = [1, 1_000_000, 1_000_000_000, 60_000_000_000][resolution_index as usize];
+            let duration = Duration::from_nanos(ns / resolution_ns * resolution_ns);
             prop_assert_eq!(parse_duration(&exact_duration(duration)), Ok(duration));
         }
 

@@ -1,7 +1,7 @@
 //! Parses and formats durations and sizes, for both command-line arguments and TOML files.
 //!
-//! A quantity is a decimal number followed by an optional unit. Limits that are certainly mistakes are rejected: a zero
-//! timeout, or too little memory to run any program.
+//! A quantity is a decimal number followed by an optional unit. The parsers for timeouts and memory sizes also reject
+//! values that are certainly mistakes: a zero timeout, or too little memory to run any program.
 
 use crate::ValueError;
 use crate::suggest::closest_match;
@@ -44,7 +44,7 @@ pub enum UnitErrorKind {
     #[error("the number is too large")]
     TooLarge,
     #[error("the maximum is {}", exact_duration(duration::MAX_DURATION))]
-    TooLong,
+    DurationTooLong,
     #[error("a zero timeout would expire immediately")]
     ZeroTimeout,
     #[error("{} is too little memory to run a program", pluralize(*bytes, "byte"))]
@@ -61,8 +61,8 @@ struct Quantity<'t> {
 }
 
 impl<'t> Quantity<'t> {
-    /// Parses the number and unit at the start of `text`, and advances `text` past them. Unicode whitespace is allowed
-    /// anywhere except inside the number.
+    /// Parses the number and unit at the start of `text`, and advances `text` past them. The unit extends to the next
+    /// digit. Unicode whitespace is allowed before and after both the number and the unit.
     fn parse_next(text: &mut &'t str) -> Result<Self, UnitErrorKind> {
         let rest = text.trim_start();
         if rest.is_empty() {
@@ -71,8 +71,8 @@ impl<'t> Quantity<'t> {
         if rest.starts_with('-') {
             return Err(UnitErrorKind::Negative);
         }
-        let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, rest) = rest.split_at(end);
+        let number_len = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let (number, rest) = rest.split_at(number_len);
         let (integer, fraction) = match number.split_once('.') {
             Some((integer, fraction)) if !fraction.is_empty() && !fraction.contains('.') => (integer, fraction),
             Some(_) => return Err(UnitErrorKind::InvalidNumber),
@@ -115,6 +115,7 @@ fn unknown_unit_error(unit: &str, valid_units: &[&'static str]) -> UnitErrorKind
 mod tests {
     use super::*;
 
+    /// Parses every quantity in `text` into its number, in billionths, and its unit.
     fn parse_all(mut text: &str) -> Result<Vec<(u128, &str)>, UnitErrorKind> {
         let mut quantities = Vec::new();
         while quantities.is_empty() || !text.is_empty() {

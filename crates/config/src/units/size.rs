@@ -42,14 +42,14 @@ pub fn parse_size(text: &str) -> Result<u64, UnitError> {
 pub fn parse_memory(text: &str) -> Result<u64, UnitError> {
     match parse_size(text)? {
         bytes @ 1..MIN_MEMORY_BYTES => {
-            Err(UnitError::new(UnitErrorKind::TooLittleMemory { bytes }, missing_unit_hint(text.trim())))
+            Err(UnitError::new(UnitErrorKind::TooLittleMemory { bytes }, tiny_memory_hint(text.trim())))
         }
         bytes => Ok(bytes),
     }
 }
 
 /// Returns a hint that suggests likely units for a memory size that is too small.
-fn missing_unit_hint(text: &str) -> String {
+fn tiny_memory_hint(text: &str) -> String {
     match text.parse::<f64>() {
         Ok(number) if number < 1024.0 => format!("did you mean \"{text}G\" or \"{text}M\"?"),
         Ok(_) => format!("did you mean \"{text}M\"?"),
@@ -64,30 +64,33 @@ fn parse(text: &str) -> Result<u64, UnitErrorKind> {
         return Err(UnitErrorKind::MultipleNumbers);
     }
     let find_unit = |unit: &str| UNITS.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
-    let find_alias = |unit: &str| UNIT_ALIASES.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
+    let find_unit_alias = |unit: &str| UNIT_ALIASES.iter().find(|(name, _)| name.eq_ignore_ascii_case(unit));
     let unit_bytes = match quantity.unit {
         "" => 1,
         unit => find_unit(unit)
-            .or_else(|| find_unit(find_alias(unit)?.1))
+            .or_else(|| find_unit(find_unit_alias(unit)?.1))
             .map(|(_, unit_bytes)| *unit_bytes)
             .ok_or_else(|| unknown_unit_error(unit, &UNITS.map(|(name, _)| name)))?,
     };
-    let bytes = quantity.multiply(unit_bytes).and_then(|bytes| u64::try_from(bytes).ok());
-    bytes.ok_or(UnitErrorKind::TooLarge)
+    let size_bytes = quantity.multiply(unit_bytes).and_then(|size_bytes| u64::try_from(size_bytes).ok());
+    size_bytes.ok_or(UnitErrorKind::TooLarge)
 }
 
 /// Formats a rounded size for display: `512 B`, `3.1 GiB`.
-pub fn human_size(bytes: u64) -> String {
-    if bytes < 1024 {
-        return format!("{bytes} B");
+pub fn human_size(size_bytes: u64) -> String {
+    if size_bytes < 1024 {
+        return format!("{size_bytes} B");
     }
     let mut exponent = 1;
-    // The size in tenths of 1024^exponent bytes, rounded. The largest unit is 2^60 bytes, so this cannot overflow.
-    let tenths = |exponent: usize| (u128::from(bytes) * 10 + (1 << (10 * exponent - 1))) >> (10 * exponent);
-    while tenths(exponent) >= 10_240 && exponent + 1 < DISPLAY_UNITS.len() {
+    // Computes the size in tenths of the unit 1024^exponent, rounded to the nearest integer. The largest unit is 2^60
+    // bytes, so the shifts cannot overflow.
+    let size_in_tenths =
+        |exponent: usize| (u128::from(size_bytes) * 10 + (1 << (10 * exponent - 1))) >> (10 * exponent);
+    // Move to the next unit while the rounded number would be 1024.0 or more.
+    while size_in_tenths(exponent) >= 10_240 && exponent + 1 < DISPLAY_UNITS.len() {
         exponent += 1;
     }
-    format!("{}.{} {}", tenths(exponent) / 10, tenths(exponent) % 10, DISPLAY_UNITS[exponent])
+    format!("{}.{} {}", size_in_tenths(exponent) / 10, size_in_tenths(exponent) % 10, DISPLAY_UNITS[exponent])
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Splits values into columns (`--colsep` and `--csv`).
+//! Splits a table row into cells, one for each column (`--colsep` and `--csv`).
 //!
 //! As in GNU parallel, the separator is a regular expression. Punctuation that would be useless as a regex, such as
 //! `|`, is matched literally.
@@ -16,9 +16,11 @@ const REGEX_METACHARACTERS: &str = r"\.+*?()|[]{}^$";
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ColumnFormat {
     separator: ColumnSeparator,
-    pub(super) quotes: QuoteMode,
+    #[serde(rename = "quotes")]
+    pub(super) quote_mode: QuoteMode,
     /// Whether whitespace around cells is removed.
-    pub(super) trims: bool,
+    #[serde(rename = "trims")]
+    pub(super) trims_cells: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -57,9 +59,9 @@ impl<'de> Deserialize<'de> for SerializableRegex {
 pub(super) enum QuoteMode {
     /// Quotes are ordinary characters.
     Plain,
-    /// Balanced quotes enclose a cell, and unbalanced quotes are ordinary characters. Holds the separator.
+    /// Balanced quotes enclose a cell, and unbalanced quotes are ordinary characters. Holds the column separator.
     Balanced(u8),
-    /// Balanced quotes enclose a cell, and unbalanced quotes are an error. Holds the separator.
+    /// Balanced quotes enclose a cell, and unbalanced quotes are an error. Holds the column separator.
     Strict(u8),
 }
 
@@ -74,7 +76,7 @@ impl ColumnFormat {
     /// Creates the format that `--colsep` and `--csv` specify. The separator defaults to a comma.
     pub fn from_options(separator: Option<&[u8]>, is_csv: bool) -> Result<Self, SeparatorError> {
         let separator = ColumnSeparator::parse(separator.unwrap_or(b","))?;
-        let quotes = match &separator {
+        let quote_mode = match &separator {
             ColumnSeparator::Text(text) => match text[..] {
                 [b'"' | b'\n' | b'\r'] if is_csv => return Err(csv_separator_error()),
                 [byte] if is_csv => QuoteMode::Strict(byte),
@@ -85,34 +87,39 @@ impl ColumnFormat {
             ColumnSeparator::Pattern(_) if is_csv => return Err(csv_separator_error()),
             ColumnSeparator::Pattern(_) => QuoteMode::Plain,
         };
-        Ok(Self { separator, quotes, trims: true })
+        Ok(Self { separator, quote_mode, trims_cells: true })
     }
 
-    /// Creates the tab-separated format, which is the default if the user specified no separator.
+    /// Creates the tab-separated format, which applies if the user specified `--header` but no separator.
     pub fn tab_separated() -> Self {
-        Self { separator: ColumnSeparator::Text(b"\t".to_vec()), quotes: QuoteMode::Balanced(b'\t'), trims: false }
+        Self {
+            separator: ColumnSeparator::Text(b"\t".to_vec()),
+            quote_mode: QuoteMode::Balanced(b'\t'),
+            trims_cells: false,
+        }
     }
 
-    /// Adapts the format to values that follow `:::` on the command line.
+    /// Adapts the format to rows that were passed as command-line arguments, after `:::`.
     ///
-    /// The shell has already removed its own quotes, so any remaining quotes are literal. The exception is a format
-    /// from `--colsep` or `--csv`, which is the only kind that sets `trims`.
+    /// The shell has already removed its own quotes, so any remaining quotes are literal. Quote handling stays enabled
+    /// only if the user chose the format with `--colsep` or `--csv`. Only those formats set `trims_cells`, so that
+    /// field identifies them.
     pub(super) fn for_command_line_values(self) -> Self {
-        if self.trims { self } else { Self { quotes: QuoteMode::Plain, ..self } }
+        if self.trims_cells { self } else { Self { quote_mode: QuoteMode::Plain, ..self } }
     }
 
     /// Creates a format that splits at a literal separator, with no quote handling or trimming.
     pub fn literal(separator: Vec<u8>) -> Self {
-        Self { separator: ColumnSeparator::Text(separator), quotes: QuoteMode::Plain, trims: false }
+        Self { separator: ColumnSeparator::Text(separator), quote_mode: QuoteMode::Plain, trims_cells: false }
     }
 
-    /// Splits a value into cells, treating quotes as ordinary characters.
-    pub fn split(&self, value: &[u8]) -> Vec<Vec<u8>> {
+    /// Splits a row into cells, treating quotes as ordinary characters.
+    pub fn split(&self, row: &[u8]) -> Vec<Vec<u8>> {
         let mut cells = match &self.separator {
-            ColumnSeparator::Text(text) => split_at_text(value, text),
-            ColumnSeparator::Pattern(regex) => split_at_regex(value, &regex.0),
+            ColumnSeparator::Text(text) => split_at_text(row, text),
+            ColumnSeparator::Pattern(regex) => split_at_regex(row, &regex.0),
         };
-        if self.trims {
+        if self.trims_cells {
             cells.iter_mut().for_each(trim_in_place);
         }
         cells
@@ -130,9 +137,9 @@ pub(super) fn trim_in_place(cell: &mut Vec<u8>) {
     cell.drain(..cell.len() - cell.trim_ascii_start().len());
 }
 
-fn split_at_text(value: &[u8], separator: &[u8]) -> Vec<Vec<u8>> {
+fn split_at_text(row: &[u8], separator: &[u8]) -> Vec<Vec<u8>> {
     let mut cells = Vec::new();
-    let mut rest = value;
+    let mut rest = row;
     while let Some(index) = memchr::memmem::find(rest, separator) {
         cells.push(rest[..index].to_vec());
         rest = &rest[index + separator.len()..];
@@ -141,12 +148,12 @@ fn split_at_text(value: &[u8], separator: &[u8]) -> Vec<Vec<u8>> {
     cells
 }
 
-fn split_at_regex(value: &[u8], regex: &Regex) -> Vec<Vec<u8>> {
-    if let Ok(text) = std::str::from_utf8(value) {
+fn split_at_regex(row: &[u8], regex: &Regex) -> Vec<Vec<u8>> {
+    if let Ok(text) = std::str::from_utf8(row) {
         return regex.split(text).map(|cell| cell.as_bytes().to_vec()).collect();
     }
-    // Decode a non-UTF-8 value as Latin-1, so that the regex can split it and its bytes survive the round trip.
-    let text: String = value.iter().map(|byte| char::from(*byte)).collect();
+    // Decode a non-UTF-8 row as Latin-1, so that the regex can split it and its bytes survive the round trip.
+    let text: String = row.iter().map(|byte| char::from(*byte)).collect();
     let to_bytes = |cell: &str| cell.chars().map(|character| character as u8).collect();
     regex.split(&text).map(to_bytes).collect()
 }
@@ -165,17 +172,17 @@ impl ColumnSeparator {
         {
             return Ok(Self::Text(vec![*punctuation]));
         }
-        let reject = |reason: &str, hint: String| {
+        let separator_error = |reason: &str, hint: String| {
             let message = format!("--colsep '{}' {reason}", crate::text::shorten(text));
             Err(SeparatorError { message, hint })
         };
         let literal_hint = format!("to match the text literally, use --colsep '{}'", regex_lite::escape(text));
         match Regex::new(text) {
-            Err(error) => reject(&format!("is not a valid regular expression: {error}"), literal_hint),
+            Err(error) => separator_error(&format!("is not a valid regular expression: {error}"), literal_hint),
             Ok(regex) if regex.is_match("") => {
-                reject("matches the empty string", format!("use + instead of *; {literal_hint}"))
+                separator_error("matches the empty string", format!("use + instead of *; {literal_hint}"))
             }
-            Ok(regex) if regex.captures_len() > 1 => reject(
+            Ok(regex) if regex.captures_len() > 1 => separator_error(
                 "contains a capture group, which would turn separators into columns",
                 format!("use (?:…) instead of (…); {literal_hint}"),
             ),
@@ -198,6 +205,7 @@ fn is_literal_separator(text: &str) -> bool {
     if is_one_repeated_char && has_symmetric_padding {
         return true;
     }
+    // Text such as `~|~` or `|#|` is not meant as a regex alternation, because it has a duplicate or empty alternative.
     let mut alternatives: Vec<&str> = text.split('|').collect();
     let alternative_count = alternatives.len();
     titan_collections::sort(&mut alternatives);
@@ -213,15 +221,16 @@ mod tests {
     const CSV: bool = true;
     const NOT_CSV: bool = false;
 
-    fn split(separator: &str, value: &str) -> String {
-        let columns = ColumnFormat::from_options(Some(separator.as_bytes()), NOT_CSV).unwrap();
-        let cells = columns.split(value.as_bytes()).into_iter().map(|cell| String::from_utf8(cell).unwrap());
+    /// Splits `row` at `separator`, and joins the cells with `_`.
+    fn split(separator: &str, row: &str) -> String {
+        let column_format = ColumnFormat::from_options(Some(separator.as_bytes()), NOT_CSV).unwrap();
+        let cells = column_format.split(row.as_bytes()).into_iter().map(|cell| String::from_utf8(cell).unwrap());
         cells.collect::<Vec<_>>().join("_")
     }
 
     #[test]
     fn regex_separators_match_gnu_parallel() {
-        for (separator, value, expected) in [
+        for (separator, row, expected) in [
             (r"\s+", "a   b\tc", "a_b_c"),
             (r"\s+", " a b", "_a_b"),
             (" +", "a   b", "a_b"),
@@ -238,7 +247,7 @@ mod tests {
             ("[[:space:]]", "a b", "a_b"),
             (",", " a , b ", "a_b"),
         ] {
-            assert_eq!(split(separator, value), expected, "{separator} {value:?}");
+            assert_eq!(split(separator, row), expected, "{separator} {row:?}");
         }
     }
 
@@ -267,9 +276,9 @@ mod tests {
     }
 
     #[test]
-    fn non_utf8_values_are_split_losslessly() {
-        let columns = ColumnFormat::from_options(Some(b"[ ,]+"), NOT_CSV).unwrap();
-        assert_eq!(columns.split(b"\xe4, \xff b"), [&b"\xe4"[..], b"\xff", b"b"]);
+    fn non_utf8_rows_are_split_losslessly() {
+        let column_format = ColumnFormat::from_options(Some(b"[ ,]+"), NOT_CSV).unwrap();
+        assert_eq!(column_format.split(b"\xe4, \xff b"), [&b"\xe4"[..], b"\xff", b"b"]);
         assert_eq!(ColumnFormat::from_options(Some(b"\xff"), NOT_CSV).unwrap().split(b"a\xffb"), [b"a", b"b"]);
     }
 }

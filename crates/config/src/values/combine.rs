@@ -1,7 +1,10 @@
 //! Combines input sources into the values of each task.
 //!
+//! A source is a file, a pipe or a list of arguments. It is either a plain list, with one value per row, or a table,
+//! with one value per column in each row.
+//!
 //! A single source is read lazily and may be infinite. Multiple sources are read into memory and combined as a
-//! Cartesian product, except that linked sources are zipped.
+//! Cartesian product. Sources that are *linked* are zipped instead, so that their nth rows go to the same task.
 
 use std::io::BufRead;
 use std::sync::Arc;
@@ -29,16 +32,19 @@ pub type ValueRows = Box<dyn Iterator<Item = Result<ValueRow, ValuesError>> + Se
 pub struct ValueReadOptions {
     #[serde(rename = "end")]
     pub delimiter: ValueDelimiter,
-    pub skips_empty: bool,
-    /// How each value is split into columns, or `None` if values are not split.
-    pub columns: Option<ColumnFormat>,
+    #[serde(rename = "skips_empty")]
+    pub skips_empty_values: bool,
+    /// How each row is split into columns, or `None` if the sources are plain lists.
+    #[serde(rename = "columns")]
+    pub column_format: Option<ColumnFormat>,
     /// Whether the first row holds the column names.
     pub has_header: bool,
     /// Number of consecutive rows that are merged into one task. 0 is treated as 1.
     #[serde(rename = "at_once")]
     pub rows_per_task: usize,
-    /// Whether all sources are zipped instead of forming a Cartesian product.
-    pub links_all: bool,
+    /// Whether all sources are linked, that is, zipped instead of forming a Cartesian product.
+    #[serde(rename = "links_all")]
+    pub links_all_sources: bool,
     #[serde(default)]
     pub filter: RowFilter,
 }
@@ -88,12 +94,12 @@ pub struct TaskInputs {
     pub values_per_task: Option<usize>,
     /// The header of each source, if the sources have headers.
     pub headers: Vec<TableHeader>,
-    /// An error in the rows that were read ahead.
+    /// An error in the rows that were read before any task starts.
     ///
-    /// It is stored rather than returned so that the caller can first report an unknown column name, which is the more
-    /// helpful error.
+    /// The error is stored rather than returned so that the caller can first check the command for an unknown column
+    /// name, which is the more helpful error.
     pub early_error: Option<ValuesError>,
-    /// One item for each task.
+    /// The values of each task, one item per task.
     pub values: ValueRows,
 }
 
@@ -101,11 +107,13 @@ pub struct TaskInputs {
 struct RowSource {
     header: Option<TableHeader>,
     row_count: Option<u64>,
+    /// Whether the source is a file, which can be read ahead without blocking on a writer.
     is_file: bool,
     rows: ValueRows,
 }
 
-/// Combines sources into task inputs. Each source is paired with a flag that links it to the previous source.
+/// Combines sources into task inputs. Each source is paired with a flag that is `true` if it is linked to the previous
+/// source.
 ///
 /// Fails if a source cannot be read, or if linked sources differ in length.
 pub fn combine(
@@ -124,6 +132,7 @@ impl RowSource {
         let mut source = Self::open_unfiltered(input, options, warn)?;
         if options.filter != RowFilter::default() {
             source.rows = options.filter.clone().apply(source.rows);
+            // The end marker may cut the source short, so count the rows again.
             if source.row_count.is_some() {
                 let rows: Vec<_> = source.rows.collect();
                 source.row_count = Some(rows.len() as u64);
@@ -142,7 +151,7 @@ impl RowSource {
             OpenedSource::Literal(values) => Self::from_literals(values, options),
             OpenedSource::Reader { name, reader, is_file } => {
                 let lines = LineReader::new(name, reader, options.delimiter.clone(), Arc::clone(warn));
-                let (header, rows) = Self::read_lines(lines, options)?;
+                let (header, rows) = Self::read_header_and_rows(lines, options)?;
                 Ok(Self { header, row_count: None, is_file, rows })
             }
         }
@@ -151,7 +160,8 @@ impl RowSource {
     fn from_literals(values: Vec<Vec<u8>>, options: &ValueReadOptions) -> Result<Self, ValuesError> {
         let mut row_count = values.len() as u64;
         let mut numbered_values = (1_u64..).zip(values);
-        let mut splitter = options.columns.clone().map(ColumnFormat::for_command_line_values).map(CellSplitter::new);
+        let mut splitter =
+            options.column_format.clone().map(ColumnFormat::for_command_line_values).map(CellSplitter::new);
         let mut split_row = move |number: u64, value: Vec<u8>| match &mut splitter {
             Some(splitter) => splitter.split(&value).map_err(|source| ValuesError::Argument { number, source }),
             None => Ok(vec![value]),
@@ -171,49 +181,52 @@ impl RowSource {
         Ok(Self { header, row_count: Some(row_count), is_file: false, rows: Box::new(rows) })
     }
 
-    fn read_lines(
+    /// Reads the header, if there is one, and returns it with an iterator over the remaining rows.
+    fn read_header_and_rows(
         lines: LineReader,
         options: &ValueReadOptions,
     ) -> Result<(Option<TableHeader>, ValueRows), ValuesError> {
-        let Some(columns) = options.columns.clone() else {
-            let mut list = ListReader { lines, skips_empty: options.skips_empty, has_failed: false };
+        let Some(column_format) = options.column_format.clone() else {
+            let mut list_reader =
+                ListReader { lines, skips_empty_values: options.skips_empty_values, has_failed: false };
+            // A plain list has no columns to name, so its header line is discarded.
             if options.has_header {
-                list.next().transpose()?;
+                list_reader.next().transpose()?;
             }
-            return Ok((None, Box::new(list)));
+            return Ok((None, Box::new(list_reader)));
         };
-        let mut table = TableReader::new(lines, &options.delimiter, columns);
-        let header = if options.has_header { table.read_header()? } else { None };
-        Ok((header, Box::new(table)))
+        let mut table_reader = TableReader::new(lines, &options.delimiter, column_format);
+        let header = if options.has_header { table_reader.read_header()? } else { None };
+        Ok((header, Box::new(table_reader)))
     }
 }
 
 fn from_single_source(source: RowSource, options: &ValueReadOptions) -> Result<TaskInputs, ValuesError> {
     let RowSource { header, row_count, is_file, mut rows } = source;
     let rows_per_task = options.rows_per_task.max(1);
-    let mut width = header.as_ref().map(|header| header.names().len());
+    let mut values_per_row = header.as_ref().map(|header| header.names().len());
     let mut early_error = None;
     if is_file || row_count.is_some() {
         let mut first_rows: Vec<_> = rows.by_ref().take(READ_AHEAD_ROWS).collect();
         // In a plain list, the values before an invalid line can still run. The user can then fix the line and resume
         // the batch.
-        let can_run_partially = options.columns.is_none() && first_rows.first().is_some_and(Result::is_ok);
+        let can_run_partially = options.column_format.is_none() && first_rows.first().is_some_and(Result::is_ok);
         if let Some(error_index) = first_rows.iter().position(Result::is_err).filter(|_| !can_run_partially) {
             early_error = first_rows.swap_remove(error_index).err();
             first_rows.clear();
         }
-        width = width.or(first_rows.iter().flatten().map(Vec::len).max());
+        values_per_row = values_per_row.or(first_rows.iter().flatten().map(Vec::len).max());
         rows = Box::new(first_rows.into_iter().chain(rows));
     }
-    if options.columns.is_none() {
-        width = Some(1);
+    if options.column_format.is_none() {
+        values_per_row = Some(1);
     }
     Ok(TaskInputs {
         task_count: row_count.map(|row_count| row_count.div_ceil(rows_per_task as u64)),
-        values_per_task: width.map(|width| width * rows_per_task),
+        values_per_task: values_per_row.map(|values_per_row| values_per_row * rows_per_task),
         headers: header.into_iter().collect(),
         early_error,
-        values: Box::new(RowGroups { rows, rows_per_task }),
+        values: Box::new(MergedRows { rows, rows_per_task }),
     })
 }
 
@@ -225,7 +238,7 @@ fn from_multiple_sources(
     // Each group holds sources that are linked to each other, and each source is a list of rows.
     let mut groups: Vec<Vec<Vec<ValueRow>>> = Vec::new();
     let mut headers = Vec::new();
-    let mut width = 0;
+    let mut values_per_combination = 0;
     let mut all_have_headers = options.has_header;
     let mut early_error = None;
     for (index, (source, is_linked)) in sources.into_iter().enumerate() {
@@ -238,23 +251,23 @@ fn from_multiple_sources(
         let column_count = header.as_ref().map(|header| header.names().len());
         let column_count = column_count.or(rows.iter().map(Vec::len).max()).unwrap_or(1);
         rows.iter_mut().for_each(|row| row.resize(column_count, Vec::new()));
-        width += column_count;
+        values_per_combination += column_count;
         all_have_headers &= header.is_some();
         headers.extend(header);
-        match groups.last_mut().filter(|_| index > 0 && (is_linked || options.links_all)) {
+        match groups.last_mut().filter(|_| index > 0 && (is_linked || options.links_all_sources)) {
             Some(group) => group.push(rows),
             None => groups.push(vec![rows]),
         }
     }
-    // If a source has no header, the positions of the other columns are unknown, so drop all headers. That source is
-    // empty, so there are no tasks anyway.
+    // A table lacks its expected header only if it is empty. The positions of the later columns are then unknown, so
+    // drop all headers. No task needs them, because an empty source yields no combinations.
     headers.retain(|_| all_have_headers);
-    let lengths = groups.iter().map(|group| linked_length(group)).collect::<Result<Vec<_>, _>>();
-    let lengths = if early_error.is_some() { vec![0; groups.len()] } else { lengths? };
-    let combination_count = lengths.iter().try_fold(1_u64, |product, length| product.checked_mul(*length as u64));
+    let group_lengths = groups.iter().map(|group| linked_length(group)).collect::<Result<Vec<_>, _>>();
+    let group_lengths = if early_error.is_some() { vec![0; groups.len()] } else { group_lengths? };
+    let combination_count = group_lengths.iter().try_fold(1_u64, |product, length| product.checked_mul(*length as u64));
     let combination_count = combination_count.ok_or(ValuesError::TooManyCombinations)?;
     let rows_per_task = options.rows_per_task.max(1) as u64;
-    let nth_combination = move |index: u64| combination_at(&groups, &lengths, index);
+    let nth_combination = move |index: u64| combination_at(&groups, &group_lengths, index);
     let values = (0..combination_count.div_ceil(rows_per_task)).map(move |task_index| {
         Ok((task_index * rows_per_task..combination_count.min((task_index + 1) * rows_per_task))
             .flat_map(&nth_combination)
@@ -262,7 +275,7 @@ fn from_multiple_sources(
     });
     Ok(TaskInputs {
         task_count: Some(combination_count.div_ceil(rows_per_task)),
-        values_per_task: Some(width * rows_per_task as usize),
+        values_per_task: Some(values_per_combination * rows_per_task as usize),
         headers,
         early_error,
         values: Box::new(values),
@@ -270,30 +283,30 @@ fn from_multiple_sources(
 }
 
 fn read_all(rows: ValueRows) -> Result<Vec<ValueRow>, ValuesError> {
-    let mut values = Vec::new();
+    let mut buffered_rows = Vec::new();
     for row in rows {
-        values.push(row?);
-        if values.len() > MAX_BUFFERED_VALUES {
+        buffered_rows.push(row?);
+        if buffered_rows.len() > MAX_BUFFERED_VALUES {
             return Err(ValuesError::TooManyValues);
         }
     }
-    Ok(values)
+    Ok(buffered_rows)
 }
 
 /// Returns the common length of a group of linked sources. Fails if their lengths differ.
 fn linked_length(group: &[Vec<ValueRow>]) -> Result<usize, ValuesError> {
     let first_len = group[0].len();
-    match group.iter().find(|values| values.len() != first_len) {
+    match group.iter().find(|rows| rows.len() != first_len) {
         None => Ok(first_len),
         Some(other) => Err(ValuesError::UnequalLengths(first_len, other.len())),
     }
 }
 
 /// Returns the values of one combination. The last group varies fastest.
-fn combination_at(groups: &[Vec<Vec<ValueRow>>], lengths: &[usize], combination_index: u64) -> ValueRow {
+fn combination_at(groups: &[Vec<Vec<ValueRow>>], group_lengths: &[usize], combination_index: u64) -> ValueRow {
     let mut remainder = combination_index;
     let mut row_indices = vec![0; groups.len()];
-    for (index, length) in lengths.iter().enumerate().rev() {
+    for (index, length) in group_lengths.iter().enumerate().rev() {
         row_indices[index] = (remainder % *length as u64) as usize;
         remainder /= *length as u64;
     }
@@ -304,35 +317,35 @@ fn combination_at(groups: &[Vec<Vec<ValueRow>>], lengths: &[usize], combination_
         .collect()
 }
 
-/// Merges every `rows_per_task` consecutive rows into one. The last group may be smaller.
-struct RowGroups {
+/// Merges every `rows_per_task` consecutive rows into one. The last merged row may consist of fewer rows.
+struct MergedRows {
     rows: ValueRows,
     rows_per_task: usize,
 }
 
-impl Iterator for RowGroups {
+impl Iterator for MergedRows {
     type Item = Result<ValueRow, ValuesError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut group = match self.rows.next()? {
+        let mut merged_row = match self.rows.next()? {
             Ok(row) => row,
             Err(error) => return Some(Err(error)),
         };
         for _ in 1..self.rows_per_task {
             match self.rows.next() {
-                Some(Ok(row)) => group.extend(row),
+                Some(Ok(row)) => merged_row.extend(row),
                 Some(Err(error)) => return Some(Err(error)),
                 None => break,
             }
         }
-        Some(Ok(group))
+        Some(Ok(merged_row))
     }
 }
 
 /// Reads a plain list, in which each line is one value.
 struct ListReader {
     lines: LineReader,
-    skips_empty: bool,
+    skips_empty_values: bool,
     has_failed: bool,
 }
 
@@ -342,7 +355,7 @@ impl Iterator for ListReader {
     fn next(&mut self) -> Option<Self::Item> {
         while !self.has_failed {
             match self.lines.next_value() {
-                Ok(Some(line)) if self.skips_empty && line.is_empty() => {}
+                Ok(Some(line)) if self.skips_empty_values && line.is_empty() => {}
                 Ok(line) => return line.map(|line| Ok(vec![line])),
                 Err(error) => {
                     self.has_failed = true;
@@ -371,11 +384,11 @@ mod tests {
     fn list_options() -> ValueReadOptions {
         ValueReadOptions {
             delimiter: ValueDelimiter::Newline,
-            skips_empty: false,
-            columns: None,
+            skips_empty_values: false,
+            column_format: None,
             has_header: false,
             rows_per_task: 1,
-            links_all: false,
+            links_all_sources: false,
             filter: RowFilter::default(),
         }
     }
@@ -383,16 +396,16 @@ mod tests {
     fn table_options() -> ValueReadOptions {
         ValueReadOptions {
             delimiter: ValueDelimiter::AnyLineEnding,
-            columns: Some(ColumnFormat::from_options(None, NOT_CSV).unwrap()),
+            column_format: Some(ColumnFormat::from_options(None, NOT_CSV).unwrap()),
             ..list_options()
         }
     }
 
-    fn literals(values: &[&str]) -> OpenedSource {
+    fn literal_source(values: &[&str]) -> OpenedSource {
         OpenedSource::Literal(values.iter().map(|value| value.as_bytes().to_vec()).collect())
     }
 
-    fn file(text: &str) -> OpenedSource {
+    fn file_source(text: &str) -> OpenedSource {
         let reader = Box::new(std::io::Cursor::new(text.as_bytes().to_vec()));
         OpenedSource::Reader { name: "f".to_owned(), reader, is_file: true }
     }
@@ -404,27 +417,36 @@ mod tests {
 
     #[test]
     fn last_source_varies_fastest() {
-        let tasks =
-            task_values(vec![(literals(&["a", "b"]), UNLINKED), (literals(&["1", "2"]), UNLINKED)], &list_options());
+        let tasks = task_values(
+            vec![(literal_source(&["a", "b"]), UNLINKED), (literal_source(&["1", "2"]), UNLINKED)],
+            &list_options(),
+        );
         assert_eq!(tasks, ["a 1", "a 2", "b 1", "b 2"]);
     }
 
     #[test]
     fn linked_sources_are_zipped_and_need_equal_lengths() {
-        let pair = |second: &[&str]| vec![(literals(&["a", "b"]), UNLINKED), (literals(second), LINKED)];
-        assert_eq!(task_values(pair(&["1", "2"]), &list_options()), ["a 1", "b 2"]);
-        assert!(combine(pair(&["1"]), &list_options()).is_err());
-        let link_all = ValueReadOptions { links_all: true, ..list_options() };
-        assert_eq!(task_values(vec![(literals(&["a"]), UNLINKED), (literals(&["1"]), UNLINKED)], &link_all), ["a 1"]);
+        let linked_sources =
+            |second: &[&str]| vec![(literal_source(&["a", "b"]), UNLINKED), (literal_source(second), LINKED)];
+        assert_eq!(task_values(linked_sources(&["1", "2"]), &list_options()), ["a 1", "b 2"]);
+        assert!(combine(linked_sources(&["1"]), &list_options()).is_err());
+        let options_linking_all = ValueReadOptions { links_all_sources: true, ..list_options() };
+        assert_eq!(
+            task_values(
+                vec![(literal_source(&["a"]), UNLINKED), (literal_source(&["1"]), UNLINKED)],
+                &options_linking_all
+            ),
+            ["a 1"]
+        );
     }
 
     #[test]
     fn list_is_split_at_delimiters() {
-        assert_eq!(task_values(vec![(file("a\n\nb"), UNLINKED)], &list_options()), ["a", "", "b"]);
-        let skip_empty = ValueReadOptions { skips_empty: true, ..list_options() };
-        assert_eq!(task_values(vec![(file("a\n\nb\n"), UNLINKED)], &skip_empty), ["a", "b"]);
+        assert_eq!(task_values(vec![(file_source("a\n\nb"), UNLINKED)], &list_options()), ["a", "", "b"]);
+        let options_skipping_empty = ValueReadOptions { skips_empty_values: true, ..list_options() };
+        assert_eq!(task_values(vec![(file_source("a\n\nb\n"), UNLINKED)], &options_skipping_empty), ["a", "b"]);
         let nul_delimited = ValueReadOptions { delimiter: ValueDelimiter::Text(vec![0]), ..list_options() };
-        assert_eq!(task_values(vec![(file("a\n\0b"), UNLINKED)], &nul_delimited), ["a\n", "b"]);
+        assert_eq!(task_values(vec![(file_source("a\n\0b"), UNLINKED)], &nul_delimited), ["a\n", "b"]);
     }
 
     #[test]
@@ -432,37 +454,50 @@ mod tests {
         let filter = RowFilter { trims_start: false, trims_end: true, end_marker: Some("stop".to_owned()) };
         let options = ValueReadOptions { filter, ..list_options() };
         assert_eq!(
-            task_values(vec![(file(" a \nstop\nb"), UNLINKED), (literals(&["1", "stop"]), UNLINKED)], &options),
+            task_values(
+                vec![(file_source(" a \nstop\nb"), UNLINKED), (literal_source(&["1", "stop"]), UNLINKED)],
+                &options
+            ),
             [" a 1"]
         );
-        assert_eq!(combine(vec![(literals(&["1", "stop", "2"]), UNLINKED)], &options).unwrap().task_count, Some(1));
+        assert_eq!(
+            combine(vec![(literal_source(&["1", "stop", "2"]), UNLINKED)], &options).unwrap().task_count,
+            Some(1)
+        );
     }
 
     #[test]
-    fn rows_per_task_groups_consecutive_rows() {
+    fn rows_per_task_merges_consecutive_rows() {
         let two_per_task = ValueReadOptions { rows_per_task: 2, ..list_options() };
-        assert_eq!(task_values(vec![(literals(&["a", "b", "c"]), UNLINKED)], &two_per_task), ["a b", "c"]);
+        assert_eq!(task_values(vec![(literal_source(&["a", "b", "c"]), UNLINKED)], &two_per_task), ["a b", "c"]);
         let two_per_task = ValueReadOptions { rows_per_task: 2, ..table_options() };
-        let tasks = combine(vec![(file("1,2\n3,4\n5,6\n"), UNLINKED)], &two_per_task).unwrap();
-        assert_eq!((tasks.values_per_task, tasks.values.map(|values| values.unwrap().len()).sum()), (Some(4), 6_usize));
+        let inputs = combine(vec![(file_source("1,2\n3,4\n5,6\n"), UNLINKED)], &two_per_task).unwrap();
+        assert_eq!(
+            (inputs.values_per_task, inputs.values.map(|values| values.unwrap().len()).sum()),
+            (Some(4), 6_usize)
+        );
     }
 
     #[test]
     fn columns_are_named_and_numbered_across_sources() {
         let options = ValueReadOptions { has_header: true, ..table_options() };
-        let sources = || vec![(file("x,y\n1,2\n3\n"), UNLINKED), (literals(&["seed", "7", "8"]), UNLINKED)];
-        let tasks = combine(sources(), &options).unwrap();
-        let names: Vec<_> = tasks.headers.iter().flat_map(TableHeader::names).cloned().collect();
-        assert_eq!((names.join(&b' '), tasks.values_per_task), (b"x y seed".to_vec(), Some(3)));
+        let sources =
+            || vec![(file_source("x,y\n1,2\n3\n"), UNLINKED), (literal_source(&["seed", "7", "8"]), UNLINKED)];
+        let inputs = combine(sources(), &options).unwrap();
+        let names: Vec<_> = inputs.headers.iter().flat_map(TableHeader::names).cloned().collect();
+        assert_eq!((names.join(&b' '), inputs.values_per_task), (b"x y seed".to_vec(), Some(3)));
         assert_eq!(task_values(sources(), &options), ["1 2 7", "1 2 8", "3  7", "3  8"]);
     }
 
     #[test]
-    fn width_without_header_is_that_of_widest_row() {
-        let tasks = combine(vec![(file("1\n2,3\n"), UNLINKED)], &table_options()).unwrap();
-        assert_eq!((tasks.values_per_task, tasks.values.count()), (Some(2), 2));
+    fn widest_row_determines_column_count_without_header() {
+        let inputs = combine(vec![(file_source("1\n2,3\n"), UNLINKED)], &table_options()).unwrap();
+        assert_eq!((inputs.values_per_task, inputs.values.count()), (Some(2), 2));
         assert_eq!(
-            task_values(vec![(file("1\n2,3\n"), UNLINKED), (literals(&["x"]), UNLINKED)], &table_options()),
+            task_values(
+                vec![(file_source("1\n2,3\n"), UNLINKED), (literal_source(&["x"]), UNLINKED)],
+                &table_options()
+            ),
             ["1  x", "2 3 x"]
         );
     }
@@ -471,8 +506,8 @@ mod tests {
     fn file_errors_are_reported_before_first_task() {
         let text = format!("ok\n{}", "x".repeat(200 << 10));
         for (sources, options) in [
-            (vec![(file(&text), UNLINKED)], table_options()),
-            (vec![(file(&text), UNLINKED), (literals(&["a"]), LINKED)], list_options()),
+            (vec![(file_source(&text), UNLINKED)], table_options()),
+            (vec![(file_source(&text), UNLINKED), (literal_source(&["a"]), LINKED)], list_options()),
         ] {
             let error = combine(sources, &options).unwrap().early_error.unwrap().to_string();
             assert!(error.starts_with("f, line 2: the value exceeds"), "{error}");
@@ -482,10 +517,10 @@ mod tests {
     #[test]
     fn list_yields_values_before_invalid_line() {
         let long_value = "x".repeat(200 << 10);
-        let tasks = combine(vec![(file(&format!("ok\n{long_value}\nb")), UNLINKED)], &list_options()).unwrap();
-        let values: Vec<_> = tasks.values.collect();
-        assert!(tasks.early_error.is_none() && values[0].is_ok() && values[1].is_err() && values.len() == 2);
-        assert!(combine(vec![(file(&long_value), UNLINKED)], &list_options()).unwrap().early_error.is_some());
+        let inputs = combine(vec![(file_source(&format!("ok\n{long_value}\nb")), UNLINKED)], &list_options()).unwrap();
+        let values: Vec<_> = inputs.values.collect();
+        assert!(inputs.early_error.is_none() && values[0].is_ok() && values[1].is_err() && values.len() == 2);
+        assert!(combine(vec![(file_source(&long_value), UNLINKED)], &list_options()).unwrap().early_error.is_some());
     }
 
     proptest! {
@@ -500,7 +535,7 @@ mod tests {
             }
             let sources = lengths.iter().map(|length| {
                 let values = make_values(length);
-                (literals(&values.iter().map(String::as_str).collect::<Vec<_>>()), UNLINKED)
+                (literal_source(&values.iter().map(String::as_str).collect::<Vec<_>>()), UNLINKED)
             });
             let expected: Vec<String> = expected.iter().map(|values| values.join(" ")).collect();
             prop_assert_eq!(task_values(sources.collect(), &list_options()), expected);

@@ -5,18 +5,22 @@ use std::io;
 use crate::Diagnostic;
 use crate::text::pluralize;
 
-/// Maximum length of a value or table line, which is the maximum length of a command-line argument.
+/// Maximum length of a value or table line. It matches the limit that Linux imposes on a single command-line argument.
 pub(super) const MAX_VALUE_BYTES: usize = 128 << 10;
-/// Maximum number of values in a source that is combined with others, because such sources are held in memory.
+/// Maximum number of values in an input source that is combined with other sources, which requires holding it in
+/// memory.
 pub(super) const MAX_BUFFERED_VALUES: usize = 10_000_000;
 /// Hint for semicolon-separated tables, which spreadsheets export in many European locales.
 pub(super) const SEMICOLON_HINT: &str = " (for semicolon-separated fields, use --colsep ';')";
 
-/// An error from reading or combining input sources. The `name` fields hold the display name of the source.
+/// An error from reading or combining input sources.
+///
+/// Each `name` field holds the display name of the input source. Each `source` field holds the underlying error.
 #[derive(Debug, thiserror::Error)]
 pub enum ValuesError {
     #[error("{name}: {source}")]
     Read { name: String, source: io::Error },
+    /// The input could not be split into chunks of complete records.
     #[error("cannot split {name}: {source}")]
     Split { name: String, source: io::Error },
     #[error("{name}: the input is compressed; decompress it first: {decompressor} FILE | titan map …")]
@@ -29,6 +33,7 @@ pub enum ValuesError {
     Utf16 { name: String, encoding: &'static str },
     #[error("{name}, line {number}: {source}")]
     Line { name: String, number: u64, source: RowError },
+    /// A value that was passed on the command line is invalid. `number` is its one-based position in its list.
     #[error("value {number}: {source}")]
     Argument { number: u64, source: RowError },
     #[error("the input sources have too many combinations")]
@@ -58,9 +63,9 @@ pub enum RowError {
     )]
     UnbalancedQuotes { has_semicolons: bool },
     #[error(
-        "the row has {}, but the header ('{header}') has {width}: put double quotes around fields that contain the \
-         separator",
-        pluralize(*columns as u64, "column")
+        "the row has {}, but the header ('{header_line}') has {header_column_count}: put double quotes around fields \
+         that contain the separator",
+        pluralize(*column_count as u64, "column")
     )]
-    TooWide { columns: usize, header: String, width: usize },
+    TooWide { column_count: usize, header_line: String, header_column_count: usize },
 }

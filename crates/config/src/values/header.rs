@@ -1,4 +1,5 @@
-//! Column names from the first row of a table, and diagnostics for placeholders that match no column.
+//! Column names from the first row of a table, and diagnostics for a placeholder such as `{name}` that matches no
+//! column.
 
 use super::RowError;
 use crate::suggest::closest_match;
@@ -7,7 +8,7 @@ use crate::text::{pluralize, shorten};
 /// Characters that mark the following braces as another tool's syntax, as in `${x}`, `%{http_code}` and `@{u}`.
 const FOREIGN_SYNTAX_PREFIXES: &[u8] = b"$%@\\";
 
-/// The first row of a source, which names the columns.
+/// The first row of an input table, which names the columns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableHeader {
     names: Vec<Vec<u8>>,
@@ -41,22 +42,23 @@ impl TableHeader {
 
     /// Resizes a row to the width of the header.
     ///
-    /// Missing cells are filled with empty values, and a warning is returned. Extra cells are dropped if they are
-    /// empty. Otherwise they are an error, because it is unclear which cell belongs to which column.
+    /// If the row is too short, pads it with empty cells and returns a warning message. If it is too long, drops the
+    /// extra cells provided that they are empty. A non-empty extra cell is an error, because it is unclear which cell
+    /// belongs to which column.
     pub(super) fn fit_row(&self, cells: &mut Vec<Vec<u8>>) -> Result<Option<String>, RowError> {
-        let width = self.names.len();
+        let header_column_count = self.names.len();
         let column_count = cells.len();
-        if cells.iter().skip(width).any(|cell| !cell.trim_ascii().is_empty()) {
-            return Err(RowError::TooWide { columns: column_count, header: self.line.clone(), width });
+        if cells.iter().skip(header_column_count).any(|cell| !cell.trim_ascii().is_empty()) {
+            return Err(RowError::TooWide { column_count, header_line: self.line.clone(), header_column_count });
         }
-        cells.resize(width, Vec::new());
+        cells.resize(header_column_count, Vec::new());
         let warning = || {
             format!(
-                "the row has {}, but the header has {width}, so Titan leaves the missing columns empty",
+                "the row has {}, but the header has {header_column_count}, so Titan leaves the missing columns empty",
                 pluralize(column_count as u64, "column")
             )
         };
-        Ok((column_count < width).then(warning))
+        Ok((column_count < header_column_count).then(warning))
     }
 }
 
@@ -73,7 +75,7 @@ fn trim_name(name: &[u8]) -> &[u8] {
 /// name.
 ///
 /// Returns `false` for other uses of braces, such as `{print $1}`, `{a..c}`, `${x}` and `{"a": 1}`.
-pub(crate) fn looks_like_column_name(previous_byte: Option<u8>, text: &[u8], names: &[Vec<u8>]) -> bool {
+pub(crate) fn looks_like_column_name(previous_byte: Option<u8>, text: &[u8], column_names: &[Vec<u8>]) -> bool {
     let Ok(text) = std::str::from_utf8(text) else { return false };
     if previous_byte.is_some_and(|previous_byte| FOREIGN_SYNTAX_PREFIXES.contains(&previous_byte)) {
         return false;
@@ -83,25 +85,31 @@ pub(crate) fn looks_like_column_name(previous_byte: Option<u8>, text: &[u8], nam
     let is_identifier = text.starts_with(is_name_start) && text.chars().all(is_name_char) && !text.contains("..");
     let normalize = |name: &str| name.trim().to_lowercase().replace([' ', '-'], "_");
     is_identifier
-        || names.iter().any(|name| !name.is_empty() && normalize(&String::from_utf8_lossy(name)) == normalize(text))
+        || column_names
+            .iter()
+            .any(|name| !name.is_empty() && normalize(&String::from_utf8_lossy(name)) == normalize(text))
 }
 
 /// Formats the error message for an unknown column, suggesting a similar name if there is one.
-pub(crate) fn unknown_column_message(column: &[u8], headers: &[TableHeader]) -> String {
-    let column = String::from_utf8_lossy(column);
+pub(crate) fn unknown_column_message(column_name: &[u8], headers: &[TableHeader]) -> String {
+    let column_name = String::from_utf8_lossy(column_name);
     let names: Vec<_> = headers.iter().flat_map(TableHeader::names).map(|name| String::from_utf8_lossy(name)).collect();
-    let suggestion = closest_match(&column, names.iter().map(|name| &**name));
+    let suggestion = closest_match(&column_name, names.iter().map(|name| &**name));
     let suggestion =
         suggestion.map(|suggestion| format!(": did you mean {{{}}}?", shorten(suggestion))).unwrap_or_default();
-    format!("unknown column '{}'{suggestion}", shorten(&column))
+    format!("unknown column '{}'{suggestion}", shorten(&column_name))
 }
 
 /// Formats the hint for an unknown column. It quotes the headers and explains how to write literal braces.
-pub(crate) fn unknown_column_hint(column: &[u8], headers: &[TableHeader]) -> String {
-    let descriptions =
+pub(crate) fn unknown_column_hint(braced_text: &[u8], headers: &[TableHeader]) -> String {
+    let header_descriptions =
         headers.iter().map(|header| format!("{} is '{}'", header.location, header.line)).collect::<Vec<_>>();
-    let column = shorten(&String::from_utf8_lossy(column));
-    format!("{}{}; for literal braces, add spaces: {{ {column} }}", descriptions.join(", "), separator_hint(headers))
+    let braced_text = shorten(&String::from_utf8_lossy(braced_text));
+    format!(
+        "{}{}; for literal braces, add spaces: {{ {braced_text} }}",
+        header_descriptions.join(", "),
+        separator_hint(headers)
+    )
 }
 
 /// Suggests a `--colsep` option if the entire header line was read as a single column. Otherwise returns an empty
@@ -109,6 +117,7 @@ pub(crate) fn unknown_column_hint(column: &[u8], headers: &[TableHeader]) -> Str
 fn separator_hint(headers: &[TableHeader]) -> String {
     let [TableHeader { names, line, .. }] = headers else { return String::new() };
     let candidates = [(';', "--colsep ';'"), ('\t', "--colsep '\\t'"), (',', "--colsep ,"), ('|', "--colsep '|'")];
+    // `line` is escaped for display, so a tab appears in it as `\t`.
     let candidate = candidates
         .into_iter()
         .find(|(separator, _)| names.len() == 1 && line.replace("\\t", "\t").contains(*separator));

@@ -23,8 +23,8 @@ pub enum ValueDelimiter {
 }
 
 impl ValueDelimiter {
-    /// Returns the last byte of the delimiter. This byte alone is used to decide whether a truncated list ends with a
-    /// complete value.
+    /// Returns the last byte of the delimiter. If a pipe was interrupted, this byte alone decides whether the data
+    /// received so far ends with a complete value.
     pub fn last_byte(&self) -> u8 {
         match self {
             Self::Newline | Self::AnyLineEnding => b'\n',
@@ -42,23 +42,25 @@ impl ValueDelimiter {
     /// Replaces the escapes in a delimiter. Returns `None` if one is invalid.
     pub fn unescape(text: &str) -> Option<Vec<u8>> {
         let bytes = text.as_bytes();
+        // A single character is always literal, even a backslash.
         if bytes.len() == 1 {
             return Some(bytes.to_vec());
         }
         let mut unescaped = Vec::new();
         let mut rest = bytes;
-        while let Some((first, tail)) = rest.split_first() {
+        while let Some((byte, tail)) = rest.split_first() {
             rest = tail;
-            unescaped.push(if *first == b'\\' { parse_escape(&mut rest)? } else { *first });
+            unescaped.push(if *byte == b'\\' { parse_escape(&mut rest)? } else { *byte });
         }
         Some(unescaped)
     }
 }
 
-/// Parses the escape sequence that follows a backslash, and advances `rest` past it.
+/// Parses the escape sequence that follows a backslash, and advances `rest` past it. Supports `\n`, `\r`, `\t`, `\\`,
+/// hexadecimal `\xHH` and octal `\OOO`.
 fn parse_escape(rest: &mut &[u8]) -> Option<u8> {
-    let (first, tail) = rest.split_first()?;
-    let (byte, length) = match first {
+    let (escape_char, tail) = rest.split_first()?;
+    let (byte, length) = match escape_char {
         b'n' => (b'\n', 1),
         b'r' => (b'\r', 1),
         b't' => (b'\t', 1),
@@ -77,10 +79,11 @@ fn parse_byte_digits(text: &[u8], radix: u32, max_digits: usize) -> Option<(u8, 
     Some((u8::from_str_radix(digits, radix).ok()?, digit_count))
 }
 
-/// Reads and validates delimited values from a file or pipe.
+/// Reads and validates delimited values from a file or pipe. Each value counts as one line, whatever the delimiter.
 pub(super) struct LineReader {
     warn: WarningHandler,
-    pub(super) name: String,
+    /// The name of the file or pipe, for use in messages.
+    pub(super) source_name: String,
     reader: Box<dyn BufRead + Send>,
     delimiter: ValueDelimiter,
     /// One-based number of the most recently read value.
@@ -92,32 +95,32 @@ pub(super) struct LineReader {
 
 impl LineReader {
     pub(super) fn new(
-        name: String,
+        source_name: String,
         reader: Box<dyn BufRead + Send>,
         delimiter: ValueDelimiter,
         warn: WarningHandler,
     ) -> Self {
-        Self { warn, name, reader, delimiter, line_number: 0, is_after_cr: false, has_warned_crlf: false }
+        Self { warn, source_name, reader, delimiter, line_number: 0, is_after_cr: false, has_warned_crlf: false }
     }
 
     pub(super) fn error_at(&self, line_number: u64, source: RowError) -> ValuesError {
-        ValuesError::Line { name: self.name.clone(), number: line_number, source }
+        ValuesError::Line { name: self.source_name.clone(), number: line_number, source }
     }
 
     pub(super) fn warn_at(&self, line_number: u64, warning: &str) {
-        (self.warn)(&format!("{}, line {line_number}: {warning}", self.name));
+        (self.warn)(&format!("{}, line {line_number}: {warning}", self.source_name));
     }
 
     /// Returns the next value without its delimiter, or `None` at the end of the input.
     pub(super) fn next_value(&mut self) -> Result<Option<Vec<u8>>, ValuesError> {
         self.line_number += 1;
-        let result = match &self.delimiter {
+        let next_value = match &self.delimiter {
             ValueDelimiter::AnyLineEnding => self.read_line(),
             ValueDelimiter::Newline => read_until(&mut self.reader, b"\n"),
             ValueDelimiter::Text(delimiter) => read_until(&mut self.reader, delimiter),
         };
-        let result = result.map_err(|source| ValuesError::Read { name: self.name.clone(), source })?;
-        let Some((value, is_terminated)) = result else { return Ok(None) };
+        let next_value = next_value.map_err(|source| ValuesError::Read { name: self.source_name.clone(), source })?;
+        let Some((value, is_terminated)) = next_value else { return Ok(None) };
         self.validate(&value, is_terminated)?;
         Ok(Some(value))
     }
@@ -152,26 +155,27 @@ impl LineReader {
     fn validate(&mut self, value: &[u8], is_terminated: bool) -> Result<(), ValuesError> {
         let starts_with = |signature: &[u8]| self.line_number == 1 && value.starts_with(signature);
         if let Some((_, decompressor)) = COMPRESSION_SIGNATURES.iter().find(|(signature, _)| starts_with(signature)) {
-            return Err(ValuesError::Compressed { name: self.name.clone(), decompressor });
+            return Err(ValuesError::Compressed { name: self.source_name.clone(), decompressor });
         }
         if starts_with(b"PK\x03\x04") {
-            return Err(ValuesError::Zip { name: self.name.clone() });
+            return Err(ValuesError::Zip { name: self.source_name.clone() });
         }
         if memchr(0, value).is_some() {
             return Err(self.diagnose_nul(value, is_terminated));
         }
-        let is_list = self.delimiter == ValueDelimiter::Newline;
-        if is_list
+        let is_newline_delimited = self.delimiter == ValueDelimiter::Newline;
+        // Input that has no LF, but has a CR before its last byte, probably uses CR line endings.
+        if is_newline_delimited
             && !is_terminated
             && self.line_number == 1
             && memchr(b'\r', value).is_some_and(|index| index + 1 < value.len())
         {
-            return Err(ValuesError::CrLineEndings { name: self.name.clone() });
+            return Err(ValuesError::CrLineEndings { name: self.source_name.clone() });
         }
         if value.len() > MAX_VALUE_BYTES {
             return Err(self.error_at(self.line_number, RowError::TooLong));
         }
-        if is_list && value.last() == Some(&b'\r') && !self.has_warned_crlf {
+        if is_newline_delimited && value.last() == Some(&b'\r') && !self.has_warned_crlf {
             self.has_warned_crlf = true;
             let warning =
                 "the line ends in CRLF, so the value ends in a carriage return; to remove it, use -d '\\r\\n'";
@@ -185,11 +189,15 @@ impl LineReader {
     /// Either the input is NUL-delimited, or it is UTF-16, in which every other byte of ASCII text is NUL.
     fn diagnose_nul(&self, value: &[u8], is_terminated: bool) -> ValuesError {
         let nul_count = value.iter().filter(|byte| **byte == 0).count();
-        // NUL-delimited one-letter values look like UTF-16 too, but they are not followed by a line ending.
+        // Report UTF-16 only if about half of the bytes are NUL and a delimiter ended the value. The second condition
+        // rules out NUL-delimited one-letter values, which have the same byte pattern but no line ending.
         if !is_terminated || value.len() < 2 || nul_count * 2 + 1 < value.len() {
             return self.error_at(self.line_number, RowError::Nul);
         }
-        ValuesError::Utf16 { name: self.name.clone(), encoding: if value[0] == 0 { "UTF-16BE" } else { "UTF-16LE" } }
+        ValuesError::Utf16 {
+            name: self.source_name.clone(),
+            encoding: if value[0] == 0 { "UTF-16BE" } else { "UTF-16LE" },
+        }
     }
 }
 

@@ -1,8 +1,8 @@
 //! Reads the input values of tasks from lists and tables, and splits input streams into chunks.
 //!
 //! # Layout
-//! - [`combine`]: combines the input sources into the values of each task.
-//! - [`lines`], `table`: read a file or pipe incrementally, by value or by row.
+//! - [`combine`]: combines the input sources (files, pipes and argument lists) into the values of each task.
+//! - [`lines`], `table`: read a file or pipe incrementally, one value or one table row at a time.
 //! - [`columns`], `quoted`: split a row into cells.
 //! - [`header`]: column names.
 //! - [`split`], [`records`]: split a byte stream into chunks of complete records.

@@ -19,13 +19,13 @@ pub(super) enum RowParseResult {
 
 /// An incremental parser for a row that may span multiple lines.
 pub(super) struct QuotedRowParser {
-    reader: Reader,
+    csv_reader: Reader,
     /// Whether whitespace around unquoted cells is removed.
-    trims: bool,
+    trims_cells: bool,
     cells: Vec<Vec<u8>>,
-    /// Output buffer for the current cell. Only the first `cell_bytes` bytes are valid.
+    /// Output buffer for the current cell. Only the first `cell_len` bytes are valid.
     cell_buffer: Vec<u8>,
-    cell_bytes: usize,
+    cell_len: usize,
     /// The cell that is being parsed, or `None` between cells.
     current_cell: Option<PartialCell>,
 }
@@ -33,13 +33,13 @@ pub(super) struct QuotedRowParser {
 struct PartialCell {
     is_quoted: bool,
     /// Number of input bytes consumed for the cell so far, including quotes.
-    raw_bytes: usize,
+    raw_len: usize,
 }
 
 impl QuotedRowParser {
-    pub(super) fn new(separator: u8, trims: bool) -> Self {
-        let reader = ReaderBuilder::new().delimiter(separator).terminator(Terminator::Any(b'\n')).build();
-        Self { reader, trims, cells: Vec::new(), cell_buffer: Vec::new(), cell_bytes: 0, current_cell: None }
+    pub(super) fn new(separator: u8, trims_cells: bool) -> Self {
+        let csv_reader = ReaderBuilder::new().delimiter(separator).terminator(Terminator::Any(b'\n')).build();
+        Self { csv_reader, trims_cells, cells: Vec::new(), cell_buffer: Vec::new(), cell_len: 0, current_cell: None }
     }
 
     /// Adds a line, which must not include its line ending. Unless the result is [`RowParseResult::Incomplete`], the
@@ -55,29 +55,31 @@ impl QuotedRowParser {
 
     /// Discards the partially parsed row.
     pub(super) fn reset(&mut self) {
-        self.reader.reset();
+        self.csv_reader.reset();
         self.cells.clear();
-        self.cell_bytes = 0;
+        self.cell_len = 0;
         self.current_cell = None;
     }
 
     fn parse_line(&mut self, line: &[u8]) -> RowParseResult {
         // Allocate one byte more than the line can produce. If the buffer were filled exactly, `csv_core` would report
         // it as too small.
-        self.cell_buffer.resize(self.cell_bytes + line.len() + 1, 0);
+        self.cell_buffer.resize(self.cell_len + line.len() + 1, 0);
         let mut offset = 0;
         while offset < line.len() {
             let current_cell = self.current_cell.get_or_insert_with(|| {
-                let leading_spaces = line[offset..].iter().take_while(|byte| **byte == b' ').count();
-                let is_quoted = line.get(offset + leading_spaces) == Some(&b'"');
-                offset += if is_quoted { leading_spaces } else { 0 };
-                PartialCell { is_quoted, raw_bytes: 0 }
+                let leading_space_count = line[offset..].iter().take_while(|byte| **byte == b' ').count();
+                let is_quoted = line.get(offset + leading_space_count) == Some(&b'"');
+                // `csv_core` recognizes an opening quote only as the first byte of a cell, so skip any spaces before
+                // the quote.
+                offset += if is_quoted { leading_space_count } else { 0 };
+                PartialCell { is_quoted, raw_len: 0 }
             });
             let (result, bytes_read, bytes_written) =
-                self.reader.read_field(&line[offset..], &mut self.cell_buffer[self.cell_bytes..]);
+                self.csv_reader.read_field(&line[offset..], &mut self.cell_buffer[self.cell_len..]);
             offset += bytes_read;
-            current_cell.raw_bytes += bytes_read;
-            self.cell_bytes += bytes_written;
+            current_cell.raw_len += bytes_read;
+            self.cell_len += bytes_written;
             let ReadFieldResult::Field { record_end } = result else { continue };
             if !self.finish_cell(&line[..offset - 1]) || (record_end && offset < line.len()) {
                 return RowParseResult::Unbalanced;
@@ -89,24 +91,27 @@ impl QuotedRowParser {
         RowParseResult::Incomplete
     }
 
-    /// Completes the current cell, which extends to the end of `line`. Returns `false` if a quoted cell has text
-    /// outside its quotes.
-    fn finish_cell(&mut self, line: &[u8]) -> bool {
-        let Some(PartialCell { is_quoted, raw_bytes }) = self.current_cell.take() else { return false };
-        let mut cell = self.cell_buffer[..std::mem::take(&mut self.cell_bytes)].to_vec();
+    /// Completes the current cell. `text_before_separator` is the current line up to the separator or newline that ends
+    /// the cell.
+    ///
+    /// Returns `false` if a quoted cell has text outside its quotes.
+    fn finish_cell(&mut self, text_before_separator: &[u8]) -> bool {
+        let Some(PartialCell { is_quoted, raw_len }) = self.current_cell.take() else { return false };
+        let mut cell = self.cell_buffer[..std::mem::take(&mut self.cell_len)].to_vec();
         if is_quoted {
             // Whitespace between the closing quote and the separator is not part of the cell.
-            let trimmed_line = line.trim_ascii_end();
-            let trailing_spaces = line.len() - trimmed_line.len();
-            cell.truncate(cell.len().saturating_sub(trailing_spaces));
+            let trimmed_text = text_before_separator.trim_ascii_end();
+            let trailing_whitespace_len = text_before_separator.len() - trimmed_text.len();
+            cell.truncate(cell.len().saturating_sub(trailing_whitespace_len));
             let quote_count = cell.iter().filter(|byte| **byte == b'"').count();
-            // A well-formed cell consists of two enclosing quotes, the content with each quote doubled, the trailing
-            // whitespace and the separator.
-            if trimmed_line.last() != Some(&b'"') || raw_bytes != 1 + 1 + cell.len() + quote_count + 1 + trailing_spaces
+            // The input for a well-formed cell consists of the two enclosing quotes, the content, an escaping quote for
+            // each quote in the content, the separator, and the trailing whitespace.
+            if trimmed_text.last() != Some(&b'"')
+                || raw_len != 1 + 1 + cell.len() + quote_count + 1 + trailing_whitespace_len
             {
                 return false;
             }
-        } else if self.trims {
+        } else if self.trims_cells {
             trim_in_place(&mut cell);
         }
         self.cells.push(cell);
@@ -129,16 +134,16 @@ mod tests {
         parser.push_line(last_line.as_bytes().to_vec())
     }
 
-    fn complete(cells: &[&str]) -> RowParseResult {
+    fn complete_row(cells: &[&str]) -> RowParseResult {
         RowParseResult::Complete(cells.iter().map(|cell| cell.as_bytes().to_vec()).collect())
     }
 
     #[test]
     fn quoted_cells_may_contain_separators_and_newlines() {
-        assert_eq!(parse_lines(&[r#""Smith, John",a.dat"#]), complete(&["Smith, John", "a.dat"]));
-        assert_eq!(parse_lines(&[r#"1, "2 ""x4"" plank" , 3 ,"""#]), complete(&["1", r#"2 "x4" plank"#, "3", ""]));
-        assert_eq!(parse_lines(&[r#""first"#, "", r#"last", " b ""#]), complete(&["first\n\nlast", " b "]));
-        assert_eq!(parse_lines(&[r#"12" pipe,3"#]), complete(&[r#"12" pipe"#, "3"]));
+        assert_eq!(parse_lines(&[r#""Smith, John",a.dat"#]), complete_row(&["Smith, John", "a.dat"]));
+        assert_eq!(parse_lines(&[r#"1, "2 ""x4"" plank" , 3 ,"""#]), complete_row(&["1", r#"2 "x4" plank"#, "3", ""]));
+        assert_eq!(parse_lines(&[r#""first"#, "", r#"last", " b ""#]), complete_row(&["first\n\nlast", " b "]));
+        assert_eq!(parse_lines(&[r#"12" pipe,3"#]), complete_row(&[r#"12" pipe"#, "3"]));
     }
 
     #[test]
@@ -150,6 +155,6 @@ mod tests {
         let mut parser = QuotedRowParser::new(b',', TRIM_CELLS);
         assert_eq!(parser.push_line(b"x,\"a,b".to_vec()), RowParseResult::Incomplete);
         parser.reset();
-        assert_eq!(parser.push_line(b"1,2".to_vec()), complete(&["1", "2"]));
+        assert_eq!(parser.push_line(b"1,2".to_vec()), complete_row(&["1", "2"]));
     }
 }

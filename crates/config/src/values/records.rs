@@ -1,4 +1,5 @@
-//! Finds record boundaries in a byte stream. Memory use does not depend on the length of the records.
+//! Finds the boundaries between records, such as lines or CSV rows, in a byte stream. Memory use does not depend on the
+//! length of the records.
 
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -12,11 +13,11 @@ use crate::units::human_size;
 /// Maximum number of bytes to search for the end of a record.
 pub const MAX_RECORD_BYTES: u64 = 256 << 20;
 const MAX_READ_BYTES: usize = 256 << 10;
-/// Size of the first read after a skip. It is small because the next boundary is usually close.
+/// Size of the first read after skipping ahead in the stream. It is small because the next boundary is usually close.
 const POST_SKIP_READ_BYTES: usize = 4 << 10;
 const MIN_READ_BYTES: usize = 64;
-/// Maximum number of leading bytes that are scanned to detect the CSV separator. Resuming a split needs these bytes
-/// again.
+/// Maximum number of leading bytes that are scanned to detect the CSV separator. The detection runs again when
+/// splitting resumes in the middle of a stream, so a saved stream must retain these bytes.
 pub const SEPARATOR_DETECTION_BYTES: usize = 64 << 10;
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
@@ -24,12 +25,15 @@ const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordFormat {
-    /// A boundary lies between `end` and a directly following `start`. If both are empty, each byte is a record.
+    /// A boundary lies between an `end_marker` and a directly following `start_marker`, which together form the
+    /// delimiter. If both are empty, each byte is a record.
     Delimited {
         #[serde(with = "as_text")]
-        end: Vec<u8>,
+        #[serde(rename = "end")]
+        end_marker: Vec<u8>,
         #[serde(with = "as_text")]
-        start: Vec<u8>,
+        #[serde(rename = "start")]
+        start_marker: Vec<u8>,
     },
     /// A record ends at a line ending outside double quotes. A quote is special only at the start of a field.
     Csv {
@@ -40,8 +44,8 @@ pub enum RecordFormat {
 
 /// A stream that can skip bytes without copying them.
 pub trait SkipRead: Read {
-    /// Skips `bytes` bytes, or to the end of the stream if that comes first. Returns the number of bytes skipped.
-    fn skip(&mut self, bytes: u64) -> io::Result<u64>;
+    /// Skips `len` bytes, or to the end of the stream if that comes first. Returns the number of bytes skipped.
+    fn skip(&mut self, len: u64) -> io::Result<u64>;
 }
 
 /// Reads a stream from one record boundary to the next.
@@ -51,13 +55,14 @@ pub(super) struct RecordScanner<R> {
     /// Offset of the buffer in the stream.
     buffer_offset: u64,
     /// Index of the first unscanned byte in the buffer.
-    scan_position: usize,
+    scan_index: usize,
+    /// Number of bytes to request in the next read.
     next_read_bytes: usize,
 }
 
 impl RecordFormat {
     pub fn lines() -> Self {
-        Self::Delimited { end: b"\n".to_vec(), start: Vec::new() }
+        Self::Delimited { end_marker: b"\n".to_vec(), start_marker: Vec::new() }
     }
 
     pub fn csv(separator: Option<u8>) -> Self {
@@ -66,46 +71,47 @@ impl RecordFormat {
 
     /// Returns the number of bytes before a boundary that are needed to recognize it, or `None` if the stream must be
     /// scanned from its start.
-    pub(super) fn context_bytes(&self) -> Option<u64> {
+    pub(super) fn lookbehind_bytes(&self) -> Option<u64> {
         match self {
-            Self::Delimited { end, .. } => Some(end.len() as u64),
+            Self::Delimited { end_marker, .. } => Some(end_marker.len() as u64),
             Self::Csv { .. } => None,
         }
     }
 }
 
 impl SkipRead for File {
-    fn skip(&mut self, bytes: u64) -> io::Result<u64> {
+    fn skip(&mut self, len: u64) -> io::Result<u64> {
         let position = self.stream_position()?;
-        let bytes = bytes.min(self.metadata()?.len().saturating_sub(position));
-        self.seek(SeekFrom::Start(position + bytes)).map(|_| bytes)
+        let len = len.min(self.metadata()?.len().saturating_sub(position));
+        self.seek(SeekFrom::Start(position + len)).map(|_| len)
     }
 }
 
 impl<S: SkipRead + ?Sized> SkipRead for Box<S> {
-    fn skip(&mut self, bytes: u64) -> io::Result<u64> {
-        (**self).skip(bytes)
+    fn skip(&mut self, len: u64) -> io::Result<u64> {
+        (**self).skip(len)
     }
 }
 
 impl<R: SkipRead> RecordScanner<R> {
     pub(super) fn new(input: R) -> Self {
-        Self { input, buffer: Vec::new(), buffer_offset: 0, scan_position: 0, next_read_bytes: MIN_READ_BYTES }
+        Self { input, buffer: Vec::new(), buffer_offset: 0, scan_index: 0, next_read_bytes: MIN_READ_BYTES }
     }
 
     pub(super) fn offset(&self) -> u64 {
-        self.buffer_offset + self.scan_position as u64
+        self.buffer_offset + self.scan_index as u64
     }
 
-    /// Returns the next `bytes` bytes without consuming them, or fewer at the end of the stream.
-    pub(super) fn peek(&mut self, bytes: usize) -> io::Result<&[u8]> {
-        while self.unscanned().len() < bytes && self.fill()? {}
-        Ok(&self.unscanned()[..bytes.min(self.unscanned().len())])
+    /// Returns the next `len` bytes without consuming them, or fewer at the end of the stream.
+    pub(super) fn peek(&mut self, len: usize) -> io::Result<&[u8]> {
+        while self.unscanned().len() < len && self.fill()? {}
+        Ok(&self.unscanned()[..len.min(self.unscanned().len())])
     }
 
     /// Returns whichever of `,`, `;`, tab and `|` occurs most often outside quotes in the next row. A comma wins a tie.
     pub(super) fn detect_separator(&mut self) -> io::Result<u8> {
-        let mut counts = [(b'|', 0), (b'\t', 0), (b';', 0), (b',', 0)];
+        // The comma is last because `max_by_key` returns the last of several equal elements.
+        let mut separator_counts = [(b'|', 0), (b'\t', 0), (b';', 0), (b',', 0)];
         let mut is_quoted = false;
         for index in 0..SEPARATOR_DETECTION_BYTES {
             match self.peek(index + 1)?.get(index) {
@@ -113,46 +119,54 @@ impl<R: SkipRead> RecordScanner<R> {
                 Some(_) if is_quoted => {}
                 None | Some(b'\n' | b'\r') => break,
                 Some(byte) => {
-                    counts.iter_mut().filter(|(separator, _)| separator == byte).for_each(|entry| entry.1 += 1);
+                    separator_counts
+                        .iter_mut()
+                        .filter(|(separator, _)| separator == byte)
+                        .for_each(|(_, count)| *count += 1);
                 }
             }
         }
-        Ok(counts.into_iter().max_by_key(|(_, count)| *count).map_or(b',', |(separator, _)| separator))
+        Ok(separator_counts.into_iter().max_by_key(|(_, count)| *count).map_or(b',', |(separator, _)| separator))
     }
 
     /// Moves forward to an offset, or to the end of the stream.
     pub(super) fn skip_to(&mut self, offset: u64) -> io::Result<()> {
         let buffer_end = self.buffer_offset + self.buffer.len() as u64;
         if offset <= buffer_end {
-            self.scan_position = (offset.max(self.offset()) - self.buffer_offset) as usize;
+            self.scan_index = (offset.max(self.offset()) - self.buffer_offset) as usize;
             return Ok(());
         }
         self.buffer_offset = buffer_end + self.input.skip(offset - buffer_end)?;
         self.buffer.clear();
-        self.scan_position = 0;
+        self.scan_index = 0;
         self.next_read_bytes = POST_SKIP_READ_BYTES;
         Ok(())
     }
 
-    /// Moves to the first boundary at or after `min_offset`. Returns `false` at the end of the stream.
-    pub(super) fn next_boundary(&mut self, format: &RecordFormat, min_offset: u64) -> io::Result<bool> {
+    /// Moves to the first boundary at or after `min_offset`. Returns `false` if the stream ends first.
+    ///
+    /// CSV rows cannot be skipped without parsing them, so for CSV this ignores `min_offset` and moves to the end of
+    /// the current row.
+    pub(super) fn advance_to_boundary(&mut self, format: &RecordFormat, min_offset: u64) -> io::Result<bool> {
         match format {
-            RecordFormat::Delimited { end, start } => self.next_delimiter(end, start, min_offset),
-            RecordFormat::Csv { separator } => self.next_row(separator.unwrap_or(b',')),
+            RecordFormat::Delimited { end_marker, start_marker } => {
+                self.advance_to_delimiter(end_marker, start_marker, min_offset)
+            }
+            RecordFormat::Csv { separator } => self.advance_past_csv_row(separator.unwrap_or(b',')),
         }
     }
 
-    fn next_delimiter(&mut self, end: &[u8], start: &[u8], min_offset: u64) -> io::Result<bool> {
+    fn advance_to_delimiter(&mut self, end_marker: &[u8], start_marker: &[u8], min_offset: u64) -> io::Result<bool> {
         let record_offset = self.offset();
-        self.skip_to(min_offset.saturating_sub(end.len() as u64))?;
-        if end.is_empty() && start.is_empty() {
+        self.skip_to(min_offset.saturating_sub(end_marker.len() as u64))?;
+        if end_marker.is_empty() && start_marker.is_empty() {
             return Ok(self.offset() >= min_offset);
         }
         let concatenated;
-        let delimiter = if start.is_empty() {
-            end
+        let delimiter = if start_marker.is_empty() {
+            end_marker
         } else {
-            concatenated = [end, start].concat();
+            concatenated = [end_marker, start_marker].concat();
             &concatenated
         };
         loop {
@@ -161,36 +175,38 @@ impl<R: SkipRead> RecordScanner<R> {
                 _ => memmem::find(self.unscanned(), delimiter),
             };
             if let Some(index) = match_index {
-                self.scan_position += index + end.len();
+                self.scan_index += index + end_marker.len();
                 return Ok(true);
             }
-            // A delimiter may straddle two reads.
-            self.scan_position = self.scan_position.max(self.buffer.len().saturating_sub(delimiter.len() - 1));
+            // A delimiter may straddle two reads, so leave the last bytes of the buffer unscanned.
+            self.scan_index = self.scan_index.max(self.buffer.len().saturating_sub(delimiter.len() - 1));
             if self.offset() - record_offset > MAX_RECORD_BYTES {
                 return Err(record_too_long_error(record_offset, "check --recend and --recstart"));
             }
             if !self.fill()? {
-                self.scan_position = self.buffer.len();
+                self.scan_index = self.buffer.len();
                 return Ok(false);
             }
         }
     }
 
-    fn next_row(&mut self, separator: u8) -> io::Result<bool> {
+    fn advance_past_csv_row(&mut self, separator: u8) -> io::Result<bool> {
         let row_offset = self.offset();
+        // Skip a byte-order mark. Checking its first byte separately avoids waiting for more input unnecessarily.
         if row_offset == 0 && self.peek(1)? == &UTF8_BOM[..1] && self.peek(UTF8_BOM.len())? == UTF8_BOM {
-            self.scan_position += UTF8_BOM.len();
+            self.scan_index += UTF8_BOM.len();
         }
         let mut is_field_start = true;
         loop {
             let text = self.unscanned();
             let match_index = memchr3(b'"', b'\n', b'\r', text);
             let preceding_text = &text[..match_index.unwrap_or(text.len())];
-            if let Some(last) = preceding_text.iter().rfind(|byte| **byte != b' ' || separator == b' ') {
-                is_field_start = *last == separator;
+            // A field may have spaces before its opening quote, unless the separator is a space.
+            if let Some(last_byte) = preceding_text.iter().rfind(|byte| **byte != b' ' || separator == b' ') {
+                is_field_start = *last_byte == separator;
             }
             let Some(index) = match_index else {
-                self.scan_position = self.buffer.len();
+                self.scan_index = self.buffer.len();
                 self.check_row_length(row_offset)?;
                 if self.fill()? {
                     continue;
@@ -198,14 +214,16 @@ impl<R: SkipRead> RecordScanner<R> {
                 return Ok(false);
             };
             let byte = text[index];
-            self.scan_position += index + 1;
+            self.scan_index += index + 1;
             match byte {
                 b'"' if is_field_start => {
                     self.skip_past_quote(row_offset)?;
-                    // A doubled quote continues the field.
+                    // A doubled quote is an escaped quote. Treat its second half as an opening quote, so that the
+                    // quoted field continues.
                     is_field_start = self.peek(1)? == b"\"";
                 }
                 b'"' => self.check_row_length(row_offset)?,
+                // In a CRLF, the row ends at the LF.
                 b'\r' if self.peek(1)? == b"\n" => {}
                 _ => return Ok(true),
             }
@@ -217,10 +235,10 @@ impl<R: SkipRead> RecordScanner<R> {
         loop {
             self.check_row_length(row_offset)?;
             if let Some(index) = memchr(b'"', self.unscanned()) {
-                self.scan_position += index + 1;
+                self.scan_index += index + 1;
                 return Ok(());
             }
-            self.scan_position = self.buffer.len();
+            self.scan_index = self.buffer.len();
             if !self.fill()? {
                 return Err(io::Error::other(format!("the CSV row at byte {row_offset} has an unclosed quote")));
             }
@@ -235,25 +253,26 @@ impl<R: SkipRead> RecordScanner<R> {
     }
 
     fn unscanned(&self) -> &[u8] {
-        &self.buffer[self.scan_position..]
+        &self.buffer[self.scan_index..]
     }
 
     /// Drops the scanned bytes and reads more. Returns `false` at the end of the stream.
     fn fill(&mut self) -> io::Result<bool> {
-        self.buffer.drain(..self.scan_position);
-        self.buffer_offset += std::mem::take(&mut self.scan_position) as u64;
+        self.buffer.drain(..self.scan_index);
+        self.buffer_offset += std::mem::take(&mut self.scan_index) as u64;
         let buffered_bytes = self.buffer.len();
         self.buffer.resize(buffered_bytes + self.next_read_bytes, 0);
-        let result = loop {
+        let read_result = loop {
             match self.input.read(&mut self.buffer[buffered_bytes..]) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 result => break result,
             }
         };
-        self.buffer.truncate(buffered_bytes + result.as_ref().map_or(0, |length| *length));
-        // The read buffer must be zeroed before each read, so only grow it while the reads keep filling it.
+        self.buffer.truncate(buffered_bytes + read_result.as_ref().map_or(0, |length| *length));
+        // The space for each read must be zeroed first, so increase the read size only while the reads keep filling
+        // that space.
         self.next_read_bytes = (2 * (self.buffer.len() - buffered_bytes)).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
-        Ok(result? > 0)
+        Ok(read_result? > 0)
     }
 }
 

@@ -1,5 +1,7 @@
-//! Splits a byte stream into chunks of complete records. A chunk is only a byte range, so its data is not held in
-//! memory.
+//! Splits a byte stream into chunks of complete records, such as lines or CSV rows. Each chunk is the input of one
+//! task.
+//!
+//! A chunk is described only by byte ranges, so its data is not held in memory.
 
 use std::io;
 use std::ops::Range;
@@ -15,10 +17,13 @@ const MAX_MATCHED_HEADER_BYTES: usize = 1 << 20;
 /// Rules for splitting a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SplitRules {
-    pub records: RecordFormat,
+    #[serde(rename = "records")]
+    pub record_format: RecordFormat,
     pub header: HeaderRule,
-    /// A chunk ends at the first allowed boundary after this many bytes.
-    pub min_bytes: u64,
+    /// A chunk ends at the first record boundary that is at least this many bytes into its body and satisfies
+    /// `record_multiple`.
+    #[serde(rename = "min_bytes")]
+    pub min_chunk_bytes: u64,
     /// Every chunk except the last contains a multiple of this many records.
     #[serde(rename = "multiple")]
     pub record_multiple: u64,
@@ -37,6 +42,7 @@ pub enum HeaderRule {
 /// One task's part of a stream: the header, followed by `body`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InputChunk {
+    /// Length of the header, which is at the start of the stream.
     pub header_bytes: u64,
     pub body: Range<u64>,
 }
@@ -50,6 +56,7 @@ pub struct InputChunks<R> {
 
 enum SplitState {
     AtStart,
+    /// The next chunk starts where this one ends.
     After(InputChunk),
     Done,
 }
@@ -59,7 +66,7 @@ impl HeaderRule {
     pub fn parse(text: &str) -> io::Result<Self> {
         match text.parse() {
             _ if text == ":" => Ok(Self::Lines(1)),
-            Ok(lines) => Ok(Self::Lines(lines)),
+            Ok(line_count) => Ok(Self::Lines(line_count)),
             Err(_) => compile_anchored(text).map(|_| Self::Matching(text.to_owned())),
         }
     }
@@ -80,28 +87,29 @@ impl SplitRules {
         }
     }
 
-    /// Divides a stream of known length into exactly `count` chunks of similar size, some of which may be empty.
-    pub fn divide<R: SkipRead>(&self, input: R, stream_bytes: u64, count: u64) -> io::Result<Vec<InputChunk>> {
+    /// Divides a stream of known length into exactly `chunk_count` chunks of similar size, some of which may be empty.
+    pub fn divide<R: SkipRead>(&self, input: R, stream_bytes: u64, chunk_count: u64) -> io::Result<Vec<InputChunk>> {
         let mut chunks = self.chunks(input, None);
         let header_bytes = chunks.read_header()?;
         let body_bytes = u128::from(stream_bytes.saturating_sub(header_bytes));
-        let nth_chunk = |number: u64| {
+        let nth_chunk = |chunk_number: u64| {
             let start = chunks.scanner.offset();
-            let min_end = header_bytes + (body_bytes * u128::from(number) / u128::from(count)) as u64;
-            let end = if min_end > start { chunks.find_end(min_end)? } else { start };
+            let min_end_offset =
+                header_bytes + (body_bytes * u128::from(chunk_number) / u128::from(chunk_count)) as u64;
+            let end = if min_end_offset > start { chunks.advance_to_chunk_end(min_end_offset)? } else { start };
             Ok(InputChunk { header_bytes, body: start..end })
         };
-        (1..=count).map(nth_chunk).collect()
+        (1..=chunk_count).map(nth_chunk).collect()
     }
 
-    /// Returns the byte that always ends a chunk, if there is one. A truncated stream that ends in this byte has no
-    /// partial record.
+    /// Returns the byte after which a chunk may always end, if there is one. A truncated stream that ends in this byte
+    /// has no partial record.
     pub fn terminator_byte(&self) -> Option<u8> {
-        match &self.records {
-            RecordFormat::Delimited { end, start }
-                if start.is_empty() && end.len() == 1 && self.record_multiple == 1 =>
+        match &self.record_format {
+            RecordFormat::Delimited { end_marker, start_marker }
+                if start_marker.is_empty() && end_marker.len() == 1 && self.record_multiple == 1 =>
             {
-                Some(end[0])
+                Some(end_marker[0])
             }
             _ => None,
         }
@@ -111,18 +119,21 @@ impl SplitRules {
 impl InputChunk {
     /// Encodes the chunk as a single task value that lists its byte ranges, such as `bytes 1-20,501-900`.
     pub fn to_values(&self) -> Vec<Vec<u8>> {
-        let header = if self.header_bytes > 0 { format_range(&(0..self.header_bytes)) + "," } else { String::new() };
-        vec![format!("bytes {header}{}", format_range(&self.body)).into_bytes()]
+        let header_range =
+            if self.header_bytes > 0 { format_range(&(0..self.header_bytes)) + "," } else { String::new() };
+        vec![format!("bytes {header_range}{}", format_range(&self.body)).into_bytes()]
     }
 
+    /// Decodes the result of [`Self::to_values`]. Returns `None` if it is malformed.
     pub fn from_values(values: &[Vec<u8>]) -> Option<Self> {
-        let parse = |range: &str| {
+        let parse_range = |range: &str| {
             let (first, last) = range.split_once('-')?;
             Some(first.parse::<u64>().ok()?.checked_sub(1)?..last.parse().ok()?)
         };
         let ranges = std::str::from_utf8(values.first()?).ok()?.strip_prefix("bytes ")?;
-        let (header, body) = ranges.split_once(',').unwrap_or(("1-0", ranges));
-        Some(Self { header_bytes: parse(header)?.end, body: parse(body)? })
+        // Without a header, use `1-0`, which denotes the empty range.
+        let (header_range, body_range) = ranges.split_once(',').unwrap_or(("1-0", ranges));
+        Some(Self { header_bytes: parse_range(header_range)?.end, body: parse_range(body_range)? })
     }
 }
 
@@ -132,42 +143,46 @@ pub fn format_range(range: &Range<u64>) -> String {
 }
 
 impl<R: SkipRead> InputChunks<R> {
-    /// Detects the CSV separator if the rules do not specify one. In that case, the stream must be at its start.
+    /// Detects the CSV separator if the rules do not specify one. Detection requires the scanner to be at the start of
+    /// the stream.
     fn detect_separator(&mut self) -> io::Result<()> {
-        if let RecordFormat::Csv { separator: separator @ None } = &mut self.rules.records {
+        if let RecordFormat::Csv { separator: separator @ None } = &mut self.rules.record_format {
             *separator = Some(self.scanner.detect_separator()?);
         }
         Ok(())
     }
 
+    /// Moves past the header and returns its length in bytes. Fails if the stream is UTF-16 text.
     fn read_header(&mut self) -> io::Result<u64> {
-        let is_text = self.rules.records == RecordFormat::lines() || self.rules.records.context_bytes().is_none();
-        let may_have_bom = is_text && matches!(self.scanner.peek(1)?, [0xfe | 0xff]);
+        let is_lines_or_csv =
+            self.rules.record_format == RecordFormat::lines() || self.rules.record_format.lookbehind_bytes().is_none();
+        let may_have_bom = is_lines_or_csv && matches!(self.scanner.peek(1)?, [0xfe | 0xff]);
         if may_have_bom && matches!(self.scanner.peek(2)?, [0xff, 0xfe] | [0xfe, 0xff]) {
             return Err(io::Error::other("UTF-16 text cannot be split; convert it with: iconv -f UTF-16 -t UTF-8"));
         }
         self.detect_separator()?;
         match &self.rules.header {
-            HeaderRule::Lines(count) => {
-                let line_format = match &self.rules.records {
-                    // Header lines normally end in a newline, whatever the record format. The exception is a plain
-                    // terminator without a newline, such as CR, which takes over as the line ending.
-                    RecordFormat::Delimited { end, start }
-                        if !start.is_empty() || end.is_empty() || end.contains(&b'\n') =>
+            HeaderRule::Lines(line_count) => {
+                let line_format = match &self.rules.record_format {
+                    // Header lines normally end in a newline, whatever the record format. The exception is a format
+                    // with only an end marker that contains no newline, such as CR. That marker then ends the header
+                    // lines too.
+                    RecordFormat::Delimited { end_marker, start_marker }
+                        if !start_marker.is_empty() || end_marker.is_empty() || end_marker.contains(&b'\n') =>
                     {
                         RecordFormat::lines()
                     }
-                    records => records.clone(),
+                    record_format => record_format.clone(),
                 };
-                for _ in 0..*count {
-                    if !self.scanner.next_boundary(&line_format, self.scanner.offset() + 1)? {
+                for _ in 0..*line_count {
+                    if !self.scanner.advance_to_boundary(&line_format, self.scanner.offset() + 1)? {
                         break;
                     }
                 }
             }
             HeaderRule::Matching(pattern) => {
                 let prefix = self.scanner.peek(MAX_MATCHED_HEADER_BYTES)?;
-                let text = prefix.utf8_chunks().next().map_or("", |chunk| chunk.valid());
+                let text = prefix.utf8_chunks().next().map_or("", |utf8_chunk| utf8_chunk.valid());
                 let header_bytes = match compile_anchored(pattern)?.find(text) {
                     Some(header) if header.end() < MAX_MATCHED_HEADER_BYTES => header.end(),
                     Some(_) => return Err(io::Error::other("the header exceeds the limit of 1 MiB")),
@@ -180,20 +195,21 @@ impl<R: SkipRead> InputChunks<R> {
         Ok(self.scanner.offset())
     }
 
-    /// Moves to the first allowed boundary at or after `min_end`, or to the end of the stream. Returns that offset.
-    fn find_end(&mut self, min_end: u64) -> io::Result<u64> {
-        let SplitRules { records, record_multiple, .. } = &self.rules;
-        // Skip straight to `min_end` if records need not be counted and a boundary can be recognized without the
+    /// Moves to the first record boundary at or after `min_end_offset` that satisfies `record_multiple`, or to the end
+    /// of the stream. Returns the new offset.
+    fn advance_to_chunk_end(&mut self, min_end_offset: u64) -> io::Result<u64> {
+        let SplitRules { record_format, record_multiple, .. } = &self.rules;
+        // Skip straight to `min_end_offset` if records need not be counted and a boundary can be recognized without the
         // earlier data.
-        if let Some(context_bytes) = records.context_bytes().filter(|_| *record_multiple == 1) {
-            self.scanner.skip_to(min_end.saturating_sub(context_bytes))?;
-            self.scanner.next_boundary(records, min_end)?;
+        if let Some(lookbehind_bytes) = record_format.lookbehind_bytes().filter(|_| *record_multiple == 1) {
+            self.scanner.skip_to(min_end_offset.saturating_sub(lookbehind_bytes))?;
+            self.scanner.advance_to_boundary(record_format, min_end_offset)?;
             return Ok(self.scanner.offset());
         }
         let mut record_count = 0_u64;
-        while self.scanner.next_boundary(records, self.scanner.offset() + 1)? {
+        while self.scanner.advance_to_boundary(record_format, self.scanner.offset() + 1)? {
             record_count += 1;
-            if self.scanner.offset() >= min_end && record_count.is_multiple_of(*record_multiple) {
+            if self.scanner.offset() >= min_end_offset && record_count.is_multiple_of(*record_multiple) {
                 break;
             }
         }
@@ -201,16 +217,17 @@ impl<R: SkipRead> InputChunks<R> {
     }
 
     fn next_chunk(&mut self) -> io::Result<Option<InputChunk>> {
-        let (header_bytes, start, is_first) = match std::mem::replace(&mut self.state, SplitState::Done) {
+        let (header_bytes, start, is_first_chunk) = match std::mem::replace(&mut self.state, SplitState::Done) {
             SplitState::AtStart => self.read_header().map(|header_bytes| (header_bytes, header_bytes, true))?,
             SplitState::After(InputChunk { header_bytes, body }) => (header_bytes, body.end, false),
             SplitState::Done => return Ok(None),
         };
         self.detect_separator()?;
         self.scanner.skip_to(start)?;
-        let end = self.find_end(start.saturating_add(self.rules.min_bytes.max(1)))?;
-        // A stream with only a header has one chunk, so that the command sees the header, as it would without splitting.
-        if end <= start && !(is_first && header_bytes > 0) {
+        let end = self.advance_to_chunk_end(start.saturating_add(self.rules.min_chunk_bytes.max(1)))?;
+        // A stream with only a header has one chunk, so that the command sees the header, as it would without
+        // splitting.
+        if end <= start && !(is_first_chunk && header_bytes > 0) {
             return Ok(None);
         }
         let chunk = InputChunk { header_bytes, body: start..end };

@@ -10,30 +10,33 @@ use super::lines::{LineReader, ValueDelimiter};
 use super::quoted::{QuotedRowParser, RowParseResult};
 
 /// Prefix of an optional first line, such as `sep=;`, that declares the separator for spreadsheet applications.
-const SEPARATOR_DIRECTIVE: &[u8] = b"sep=";
+const SEPARATOR_DIRECTIVE_PREFIX: &[u8] = b"sep=";
 
+/// A one-based line number and the text of that line.
 type NumberedLine = (u64, Vec<u8>);
 
 /// An iterator over the rows of a file or pipe.
 pub(super) struct TableReader {
-    lines: LineReader,
+    line_reader: LineReader,
     /// Whether a quoted cell may continue on the next line.
     allows_multiline_cells: bool,
-    /// Lines that were read ahead for a quote that was never closed. They must be parsed again as rows of their own.
+    /// Lines that were read in search of a closing quote, for a row that turned out to be malformed. They must be
+    /// parsed again as rows of their own.
     pushed_back_lines: VecDeque<NumberedLine>,
     splitter: CellSplitter,
     header: Option<TableHeader>,
+    /// Whether a warning about a row with too few cells has been issued. Each table gets at most one.
     has_warned: bool,
     has_failed: bool,
 }
 
 impl TableReader {
-    pub(super) fn new(lines: LineReader, delimiter: &ValueDelimiter, columns: ColumnFormat) -> Self {
+    pub(super) fn new(line_reader: LineReader, delimiter: &ValueDelimiter, column_format: ColumnFormat) -> Self {
         Self {
-            lines,
+            line_reader,
             allows_multiline_cells: *delimiter == ValueDelimiter::AnyLineEnding,
             pushed_back_lines: VecDeque::new(),
-            splitter: CellSplitter::new(columns),
+            splitter: CellSplitter::new(column_format),
             header: None,
             has_warned: false,
             has_failed: false,
@@ -43,7 +46,7 @@ impl TableReader {
     /// Reads the first row as the header. Returns `None` if the table is empty.
     pub(super) fn read_header(&mut self) -> Result<Option<TableHeader>, ValuesError> {
         let Some((line_number, line, cells)) = self.next_row()? else { return Ok(None) };
-        self.header = Some(TableHeader::new(&self.lines.name, line_number, &line, &cells));
+        self.header = Some(TableHeader::new(&self.line_reader.source_name, line_number, &line, &cells));
         Ok(self.header.clone())
     }
 
@@ -52,10 +55,10 @@ impl TableReader {
         while let Some((line_number, line)) = self.next_line()? {
             let cells = self.parse_row(line_number, &line)?;
             // A `sep=` line is not data, so skip it like an empty row.
-            let is_directive = line_number == 1
-                && line.len() == SEPARATOR_DIRECTIVE.len() + 1
-                && line.starts_with(SEPARATOR_DIRECTIVE);
-            if !is_directive && cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
+            let is_separator_directive = line_number == 1
+                && line.len() == SEPARATOR_DIRECTIVE_PREFIX.len() + 1
+                && line.starts_with(SEPARATOR_DIRECTIVE_PREFIX);
+            if !is_separator_directive && cells.iter().any(|cell| !cell.trim_ascii().is_empty()) {
                 return Ok(Some((line_number, line, cells)));
             }
         }
@@ -66,7 +69,7 @@ impl TableReader {
         if let Some(line) = self.pushed_back_lines.pop_front() {
             return Ok(Some(line));
         }
-        Ok(self.lines.next_value()?.map(|line| (self.lines.line_number, line)))
+        Ok(self.line_reader.next_value()?.map(|line| (self.line_reader.line_number, line)))
     }
 
     /// Parses the row that starts with `line`, reading further lines while a quoted cell is open.
@@ -75,10 +78,10 @@ impl TableReader {
         let mut continuation_lines = Vec::new();
         let mut row_bytes = line.len();
         while result == RowParseResult::Incomplete && self.allows_multiline_cells && row_bytes <= MAX_VALUE_BYTES {
-            let Some(continuation) = self.next_line()? else { break };
-            row_bytes += continuation.1.len();
-            result = self.splitter.continue_row(&continuation.1);
-            continuation_lines.push(continuation);
+            let Some((next_line_number, next_line)) = self.next_line()? else { break };
+            row_bytes += next_line.len();
+            result = self.splitter.continue_row(&next_line);
+            continuation_lines.push((next_line_number, next_line));
         }
         if let RowParseResult::Complete(cells) = result {
             return Ok(cells);
@@ -86,22 +89,28 @@ impl TableReader {
         for line in continuation_lines.into_iter().rev() {
             self.pushed_back_lines.push_front(line);
         }
-        self.splitter.split_unbalanced(line).map_err(|error| self.lines.error_at(line_number, error))
+        self.splitter.split_unbalanced(line).map_err(|error| self.line_reader.error_at(line_number, error))
     }
 
     /// Reads the next row and resizes it to the width of the header, if there is one.
     fn next_fitted_row(&mut self) -> Result<Option<ValueRow>, ValuesError> {
         let Some((line_number, line, mut cells)) = self.next_row()? else { return Ok(None) };
         let Some(header) = &self.header else {
-            let is_csv = matches!(self.splitter.columns.quotes, QuoteMode::Strict(separator) if separator != b';');
-            if is_csv && cells.len() == 1 && line.contains(&b';') && !std::mem::replace(&mut self.has_warned, true) {
-                self.lines.warn_at(line_number, &format!("the row has only one field{SEMICOLON_HINT}"));
+            // A single cell that contains a semicolon suggests that the table is semicolon-separated.
+            let is_csv_with_other_separator =
+                matches!(self.splitter.column_format.quote_mode, QuoteMode::Strict(separator) if separator != b';');
+            if is_csv_with_other_separator
+                && cells.len() == 1
+                && line.contains(&b';')
+                && !std::mem::replace(&mut self.has_warned, true)
+            {
+                self.line_reader.warn_at(line_number, &format!("the row has only one field{SEMICOLON_HINT}"));
             }
             return Ok(Some(cells));
         };
-        let warning = header.fit_row(&mut cells).map_err(|error| self.lines.error_at(line_number, error))?;
+        let warning = header.fit_row(&mut cells).map_err(|error| self.line_reader.error_at(line_number, error))?;
         if let Some(warning) = warning.filter(|_| !std::mem::replace(&mut self.has_warned, true)) {
-            self.lines.warn_at(line_number, &warning);
+            self.line_reader.warn_at(line_number, &warning);
         }
         Ok(Some(cells))
     }
@@ -122,33 +131,33 @@ impl Iterator for TableReader {
 
 /// Splits rows into cells, handling quotes as the column format specifies.
 pub(super) struct CellSplitter {
-    columns: ColumnFormat,
+    column_format: ColumnFormat,
     quoted_parser: Option<QuotedRowParser>,
 }
 
 impl CellSplitter {
-    pub(super) fn new(columns: ColumnFormat) -> Self {
-        let quoted_parser = match columns.quotes {
+    pub(super) fn new(column_format: ColumnFormat) -> Self {
+        let quoted_parser = match column_format.quote_mode {
             QuoteMode::Plain => None,
             QuoteMode::Balanced(separator) | QuoteMode::Strict(separator) => {
-                Some(QuotedRowParser::new(separator, columns.trims))
+                Some(QuotedRowParser::new(separator, column_format.trims_cells))
             }
         };
-        Self { columns, quoted_parser }
+        Self { column_format, quoted_parser }
     }
 
-    /// Splits a value that forms a complete row.
-    pub(super) fn split(&mut self, value: &[u8]) -> Result<ValueRow, RowError> {
-        match self.start_row(value) {
+    /// Splits text that forms an entire row, so that a quoted cell cannot continue on another line.
+    pub(super) fn split(&mut self, row_text: &[u8]) -> Result<ValueRow, RowError> {
+        match self.start_row(row_text) {
             RowParseResult::Complete(cells) => Ok(cells),
-            RowParseResult::Incomplete | RowParseResult::Unbalanced => self.split_unbalanced(value),
+            RowParseResult::Incomplete | RowParseResult::Unbalanced => self.split_unbalanced(row_text),
         }
     }
 
     fn start_row(&mut self, line: &[u8]) -> RowParseResult {
         match &mut self.quoted_parser {
             Some(quoted_parser) if memchr::memchr(b'"', line).is_some() => quoted_parser.push_line(line.to_vec()),
-            _ => RowParseResult::Complete(self.columns.split(line)),
+            _ => RowParseResult::Complete(self.column_format.split(line)),
         }
     }
 
@@ -158,14 +167,14 @@ impl CellSplitter {
             .map_or(RowParseResult::Unbalanced, |quoted_parser| quoted_parser.push_line(line.to_vec()))
     }
 
-    /// Splits a line with unbalanced quotes by treating them as ordinary characters. Fails in strict mode.
+    /// Splits a line with unbalanced quotes by treating them as ordinary characters. Fails for [`QuoteMode::Strict`].
     fn split_unbalanced(&mut self, line: &[u8]) -> Result<ValueRow, RowError> {
         self.quoted_parser.iter_mut().for_each(QuotedRowParser::reset);
-        match self.columns.quotes {
+        match self.column_format.quote_mode {
             QuoteMode::Strict(separator) => {
                 Err(RowError::UnbalancedQuotes { has_semicolons: separator != b';' && line.contains(&b';') })
             }
-            QuoteMode::Plain | QuoteMode::Balanced(_) => Ok(self.columns.split(line)),
+            QuoteMode::Plain | QuoteMode::Balanced(_) => Ok(self.column_format.split(line)),
         }
     }
 }
@@ -181,16 +190,16 @@ mod tests {
     const CSV: bool = true;
     const NOT_CSV: bool = false;
 
-    fn table_from_bytes(text: &[u8], columns: ColumnFormat) -> TableReader {
-        table_from_reader(Cursor::new(text.to_vec()), columns)
+    fn table_from_bytes(text: &[u8], column_format: ColumnFormat) -> TableReader {
+        table_from_reader(Cursor::new(text.to_vec()), column_format)
     }
 
-    fn table_from_reader(reader: impl Read + Send + 'static, columns: ColumnFormat) -> TableReader {
+    fn table_from_reader(reader: impl Read + Send + 'static, column_format: ColumnFormat) -> TableReader {
         let reader = Box::new(std::io::BufReader::new(reader));
         TableReader::new(
             LineReader::new("t".to_owned(), reader, ValueDelimiter::AnyLineEnding, crate::values::ignore_warnings()),
             &ValueDelimiter::AnyLineEnding,
-            columns,
+            column_format,
         )
     }
 
@@ -198,13 +207,14 @@ mod tests {
         ColumnFormat::from_options(None, NOT_CSV).unwrap()
     }
 
+    /// Parses a comma-separated table, and returns each row with its cells joined by `_`.
     fn read_rows(text: &str) -> Vec<String> {
         let format_row = |row: Result<ValueRow, ValuesError>| String::from_utf8(row.unwrap().join(&b'_')).unwrap();
         table_from_bytes(text.as_bytes(), comma_separated()).map(format_row).collect()
     }
 
     #[test]
-    fn export_variants_parse_to_same_rows() {
+    fn spreadsheet_export_styles_parse_to_same_rows() {
         for text in [
             "a,b\n1,2\n",
             "a,b\r\n1,2\r\n",
@@ -274,8 +284,8 @@ mod tests {
             let mut writer = csv::WriterBuilder::new().delimiter(separator).terminator(terminator)
                 .quote_style(csv::QuoteStyle::Always).flexible(true).from_writer(Vec::new());
             rows.iter().for_each(|row| writer.write_record(row).unwrap());
-            let columns = ColumnFormat::from_options(Some(&[separator]), is_strict).unwrap();
-            let actual: Vec<ValueRow> = table_from_bytes(&writer.into_inner().unwrap(), columns).map(Result::unwrap).collect();
+            let column_format = ColumnFormat::from_options(Some(&[separator]), is_strict).unwrap();
+            let actual: Vec<ValueRow> = table_from_bytes(&writer.into_inner().unwrap(), column_format).map(Result::unwrap).collect();
             let expected: Vec<ValueRow> = rows.iter().map(|row| row.iter().map(|cell| cell.clone().into_bytes()).collect())
                 .filter(|row: &ValueRow| row.iter().any(|cell| !cell.trim_ascii().is_empty())).collect();
             prop_assert_eq!(actual, expected);
@@ -284,9 +294,9 @@ mod tests {
         #[test]
         fn arbitrary_input_loses_no_content(text in proptest::collection::vec(prop_oneof![
             Just(b'"'), Just(b','), Just(b'\n'), Just(b'\r'), Just(b' '), 1..=255_u8], 0..80)) {
-            let cells: Vec<ValueRow> = table_from_bytes(&text, comma_separated()).map(Result::unwrap).collect();
+            let rows: Vec<ValueRow> = table_from_bytes(&text, comma_separated()).map(Result::unwrap).collect();
             let is_content = |byte: &&u8| !b"\",\r\n ".contains(byte) && !byte.is_ascii_whitespace();
-            let cell_bytes: Vec<u8> = cells.concat().concat();
+            let cell_bytes: Vec<u8> = rows.concat().concat();
             prop_assert_eq!(cell_bytes.iter().filter(is_content).collect::<Vec<_>>(), text.iter().filter(is_content).collect::<Vec<_>>());
         }
     }

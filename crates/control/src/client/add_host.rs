@@ -30,15 +30,15 @@ impl BatchClient {
         self.request(&request, &RequiredInputs::default()).await
     }
 
-    /// Starts a daemon on `host`, and returns the encoded [`AddedDaemon`]. The daemon is removed together with the
-    /// others, even if the batch never uses it.
+    /// Starts a daemon on `host`, and returns the encoded [`AddedDaemon`]. Even if the batch never uses the daemon, it
+    /// is removed only together with the batch's other daemons.
     async fn start_daemon(
         &self,
         detach_record: &DetachRecord,
         host: &Host,
         ports: Option<Ports>,
     ) -> Result<Vec<u8>, Error> {
-        let name = printable(&host.name);
+        let host_name = printable(&host.name);
         if detach_record.adopted_id.is_some() {
             return Err(Error::usage("only the machine that started the batch can add hosts to it"));
         }
@@ -46,30 +46,33 @@ impl BatchClient {
             return Err(Error::usage("a detached batch can add only hosts that are reached by ssh or by a command"));
         }
         let group = RaftGroup::new(&self.transport, detach_record)?;
-        let membership = async { group.membership().await.map_err(|error| replica_group_error(detach_record, &error)) };
-        let mut membership = ResponseWaiter::new(self).run(membership).await?;
+        let fetch_membership =
+            async { group.membership().await.map_err(|error| replica_group_error(detach_record, &error)) };
+        let mut membership = ResponseWaiter::new(self).run(fetch_membership).await?;
         if membership.id_for_host(&host.name).is_some() {
-            let error = Error::usage(format!("{name} is already a host of the batch"));
+            let error = Error::usage(format!("{host_name} is already a host of the batch"));
             return Err(error.with_hint("if it is drained or down, use 'titan host undrain'"));
         }
-        let host_error = |error: CallError| Error::hosts(format!("{name}: {}", Error::from(error)));
+        let host_error = |error: CallError| Error::hosts(format!("{host_name}: {}", Error::from(error)));
         let connector = DaemonConnector::new(&self.transport, vec![host.clone()], &detach_record.ssh)?;
         let daemon =
             DaemonHandle::start(&connector, host.clone(), detach_record.secret, ports).await.map_err(host_error)?;
 
         let id =
             NodeId::try_from(membership.nodes.len() + 1).map_err(|_| Error::usage("the batch has too many hosts"))?;
+        // The key of the batch's certificate authority has been discarded, so this daemon gets an authority of its own.
         let authority = CertificateAuthority::new()?;
         let identity = authority.issue(id)?;
         let node = DaemonNode {
-            own_ca_certificate: Some(authority.certificate),
-            ..daemon.node(detach_record.secret, &identity.certificate)
+            dedicated_ca_certificate: Some(authority.certificate),
+            ..daemon.to_node(detach_record.secret, &identity.certificate)
         };
         membership.nodes.push(node.clone());
         let configure_call =
             DaemonCall::Configure(Box::new(Membership { id, private_key: identity.key, ..membership }));
 
-        // Record the host before staging its daemon, because a staged daemon no longer removes its own directory.
+        // Record the host before `Stage` persists the daemon's configuration. After that call, the daemon no longer
+        // cleans up after itself, so a later removal must be able to find it.
         let mut detach_record =
             DetachRecord::read(&self.batch.path).ok_or_else(|| Error::usage("the batch has finished"))?;
         detach_record.workers.retain(|worker| worker.name != host.name);

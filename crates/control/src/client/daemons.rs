@@ -1,6 +1,7 @@
-//! Starts and configures the daemons for a handover.
+//! Starts and configures the daemons for a handover, which moves a batch from the local machine to its hosts.
 //!
-//! A daemon that has not been staged yet removes its files and exits when the client disconnects.
+//! Until a daemon is *staged* (has persisted its configuration), it removes its files and exits when the client
+//! disconnects.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -40,21 +41,24 @@ pub(super) struct DaemonSet {
     handles: Vec<DaemonHandle>,
     /// Keeps ssh's control sockets open.
     _connector: DaemonConnector,
+    /// The random number from which the daemons' names are derived.
     secret: u64,
+    /// The daemons that were chosen as manager replicas. Empty until [`Self::configure`] has run.
     replicas: Vec<NodeId>,
     connectivity: ConnectivityMatrix,
 }
 
+/// The client's connection to one daemon, and what it learned while starting the daemon.
 pub(super) struct DaemonHandle {
     host: Host,
     pub(super) connection: Arc<Mutex<DaemonConnection>>,
-    /// Keeps the daemon from timing out while the handover waits for tasks or for other hosts.
+    /// Sends keepalives, so that the daemon does not time out while the handover waits for tasks or for other hosts.
     _keepalive: JoinSet<()>,
     /// Size of the agent binary if it had to be uploaded, and otherwise 0.
     agent_upload_bytes: u64,
     listener: ListenerInfo,
     /// How far the host's clock is ahead of the local one.
-    skew_ms: i128,
+    clock_skew_ms: i128,
 }
 
 /// The connectivity between hosts, and the manager replicas that a detached batch would use.
@@ -72,13 +76,13 @@ pub async fn survey_connectivity(cluster: &Cluster, report: ReportFn<'_>) -> Res
     daemons.remove().await;
     configure_result?;
     let connectivity = &daemons.connectivity;
-    let host_name = |id: NodeId| connectivity.host(id).to_owned();
-    let unreachable = connectivity
+    let host_name = |id: NodeId| connectivity.host_name(id).to_owned();
+    let unreachable_peers = connectivity
         .ids()
         .zip(&connectivity.unreachable_peers)
         .map(|(id, peers)| (host_name(id), peers.keys().copied().map(host_name).collect()));
     Ok(ConnectivitySurvey {
-        unreachable_peers: unreachable.collect(),
+        unreachable_peers: unreachable_peers.collect(),
         replicas: daemons.replicas.iter().copied().map(host_name).collect(),
     })
 }
@@ -106,13 +110,13 @@ impl DaemonSet {
         let mut results = start_tasks.join_all().await;
         let mut handles = Vec::new();
         titan_collections::sort_by_key(&mut results, |(index, ..)| *index);
-        for (_, name, result) in results {
+        for (_, host_name, result) in results {
             match result {
                 Ok(handle) => {
                     handle.clock_skew_warning().into_iter().for_each(|warning| report(&warning));
                     handles.push(handle);
                 }
-                Err(error) => report(&format!("{}: {}", printable(&name), Error::from(error))),
+                Err(error) => report(&format!("{}: {}", printable(&host_name), Error::from(error))),
             }
         }
         if handles.is_empty() {
@@ -139,7 +143,7 @@ impl DaemonSet {
             .handles
             .iter()
             .zip(&identities)
-            .map(|(handle, identity)| handle.node(self.secret, &identity.certificate))
+            .map(|(handle, identity)| handle.to_node(self.secret, &identity.certificate))
             .collect();
         let configure_call = |id: NodeId, replicas: &[NodeId]| {
             let batch_id = batch_id.to_owned();
@@ -149,6 +153,7 @@ impl DaemonSet {
             let private_key = identities[usize::from(id) - 1].key.clone();
             DaemonCall::Configure(Box::new(Membership { batch_id, id, nodes, replicas, ca_certificate, private_key }))
         };
+        // The replicas depend on the result of the probe, so configure the daemons without any replicas first.
         self.call_all::<()>(|id| configure_call(id, &[])).await?;
         self.connectivity.unreachable_peers = self.call_all(|_| DaemonCall::Probe).await?;
         let replicas = self.connectivity.choose_replicas(placement)?;
@@ -159,12 +164,12 @@ impl DaemonSet {
                 report(&printable(&format!(
                     "{} runs no tasks until the manager replicas can connect to it: {error} (if a firewall blocks them, set \
                      [scheduler] ports to an open port; behind NAT, set the host's 'advertise' key)",
-                    self.connectivity.host(id)
+                    self.connectivity.host_name(id)
                 )));
             }
         }
         if let ([only_replica], [_, _, ..]) = (&self.replicas[..], &self.handles[..]) {
-            let host = printable(self.connectivity.host(*only_replica));
+            let host = printable(self.connectivity.host_name(*only_replica));
             report(&format!(
                 "{host} is the only manager replica: there is no failover, so the batch pauses whenever that host is down"
             ));
@@ -180,19 +185,21 @@ impl DaemonSet {
         self.replicas.iter().find_map(|replica| self.connectivity.connection_error(*replica, id))
     }
 
-    /// Returns the hosts that every replica can reach, so that any leader can adopt their agents.
+    /// Returns the hosts whose daemon every replica can reach, so that any leader can take over their running tasks.
+    /// For a Slurm node, that is the daemon on its login node.
     pub(super) fn reachable_hosts(&self, cluster: &Cluster) -> Vec<String> {
         let ids = self.connectivity.ids().filter(|id| self.replica_connection_error(*id).is_none());
-        let reachable_daemons: Vec<&str> = ids.map(|id| self.connectivity.host(id)).collect();
+        let reachable_daemon_hosts: Vec<&str> = ids.map(|id| self.connectivity.host_name(id)).collect();
         let login_nodes_by_host = login_nodes(cluster);
-        let is_reachable =
-            |name: &&str| reachable_daemons.contains(&login_nodes_by_host.get(*name).map_or(name, |login| &login.name));
+        let is_reachable = |name: &&str| {
+            reachable_daemon_hosts.contains(&login_nodes_by_host.get(*name).map_or(name, |login| &login.name))
+        };
         cluster.names().filter(is_reachable).map(str::to_owned).collect()
     }
 
     /// Returns the host of the replica that receives uploads and copies them to the other replicas.
-    pub(super) fn first_replica(&self) -> &str {
-        self.connectivity.host(self.replicas[0])
+    pub(super) fn first_replica_host(&self) -> &str {
+        self.connectivity.host_name(self.replicas[0])
     }
 
     pub(super) async fn upload(&mut self, entries: &[UploadEntry]) -> Result<(), Error> {
@@ -232,10 +239,10 @@ impl DaemonSet {
     /// Removes all daemons. Returns the hosts on which the removal failed, which may still have files.
     pub(super) async fn remove(&mut self) -> Vec<String> {
         let replies = self.call_each::<()>(|_| DaemonCall::Remove).await;
-        replies.into_iter().zip(self.hosts()).filter_map(|(reply, host)| reply.is_err().then_some(host)).collect()
+        replies.into_iter().zip(self.host_names()).filter_map(|(reply, host)| reply.is_err().then_some(host)).collect()
     }
 
-    pub(super) fn hosts(&self) -> Vec<String> {
+    pub(super) fn host_names(&self) -> Vec<String> {
         self.connectivity.hosts.clone()
     }
 
@@ -248,6 +255,7 @@ impl DaemonSet {
         replies.map(|(reply, handle)| reply.map_err(|error| host_error(&handle.host, &error))).collect()
     }
 
+    /// Calls all daemons concurrently, and returns each daemon's reply, ordered by node ID.
     async fn call_each<T: DeserializeOwned + Send + 'static>(
         &mut self,
         make_call: impl Fn(NodeId) -> DaemonCall,
@@ -270,6 +278,7 @@ impl DaemonSet {
 }
 
 impl DaemonHandle {
+    /// Starts the daemon on `host`, and makes it listen on one of `ports`. The daemon's name is derived from `secret`.
     pub(super) async fn start(
         connector: &DaemonConnector,
         host: Host,
@@ -280,34 +289,33 @@ impl DaemonHandle {
         let advertised_ports =
             host.advertise().and_then(|advertise| advertise.port).map(|port| Ports { first: port, last: port });
         let listener: ListenerInfo = connection.call(&DaemonCall::Listen { ports: ports.or(advertised_ports) }).await?;
-        let skew_ms = i128::from(listener.now_ms) - i128::from(now_ms());
+        let clock_skew_ms = i128::from(listener.now_ms) - i128::from(now_ms());
         let agent_upload_bytes = connection.link.stats.sent_bytes.unwrap_or(0);
         let connection = Arc::new(Mutex::new(connection));
         let mut keepalive = JoinSet::new();
         keepalive.spawn(boxed(send_keepalives(Arc::clone(&connection))));
-        Ok(Self { host, connection, _keepalive: keepalive, agent_upload_bytes, listener, skew_ms })
+        Ok(Self { host, connection, _keepalive: keepalive, agent_upload_bytes, listener, clock_skew_ms })
     }
 
-    pub(super) fn node(&self, secret: u64, certificate: &[u8]) -> DaemonNode {
+    /// Returns the description of this daemon that its peers need in order to connect to it.
+    pub(super) fn to_node(&self, secret: u64, certificate: &[u8]) -> DaemonNode {
         let ListenerInfo { addresses, port, .. } = &self.listener;
         let addresses = match self.host.advertise() {
             Some(advertise) => vec![(advertise.host, advertise.port.unwrap_or(*port))],
             None => addresses.iter().map(|address| (address.to_string(), *port)).collect(),
         };
-        let host = self.host.name.clone();
-        let daemon_name = daemon_name(secret, &self.host.name);
         DaemonNode {
-            host,
-            daemon_name,
+            host: self.host.name.clone(),
+            daemon_name: daemon_name(secret, &self.host.name),
             addresses,
             port: *port,
             certificate: certificate.to_vec(),
-            own_ca_certificate: None,
+            dedicated_ca_certificate: None,
         }
     }
 
     fn clock_skew_warning(&self) -> Option<String> {
-        format_skew_warning(&self.host.name, self.skew_ms)
+        format_skew_warning(&self.host.name, self.clock_skew_ms)
     }
 }
 
@@ -320,14 +328,14 @@ async fn send_keepalives(connection: Arc<Mutex<DaemonConnection>>) {
     }
 }
 
-fn format_skew_warning(host: &str, skew_ms: i128) -> Option<String> {
+fn format_skew_warning(host_name: &str, skew_ms: i128) -> Option<String> {
     let skew = Duration::from_secs((skew_ms.unsigned_abs() / 1000) as u64);
     let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
     (skew > MAX_CLOCK_SKEW).then(|| {
         format!(
             "clock skew: the clock of {} is {} {direction} the local one; the batch is not affected, but times in logs and \
              reports may be wrong",
-            printable(host),
+            printable(host_name),
             human_duration(skew)
         )
     })

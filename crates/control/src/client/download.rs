@@ -1,5 +1,7 @@
-//! Downloads the replicated log of a detached batch into the local spool, and reconnects whenever the connection is
-//! lost.
+//! Downloads the replicated log of a detached batch, and reconnects whenever the connection is lost.
+//!
+//! The log holds journal entries and chunks of task results. The chunks are assembled in the local [`Spool`], the
+//! on-disk storage for results that await delivery to the user.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -30,8 +32,8 @@ use crate::record::{RecordHeader, finished_attempt, referenced_result};
 
 /// Capacity of the channel between the connection and the spool writer.
 pub(super) const MAX_QUEUED_EVENTS: usize = 32;
-/// Maximum number of records that the entries for one failed attempt can span, including the entry that finishes its
-/// task.
+/// Maximum number of log records from the one that reports a failed attempt to the one that finishes the attempt's
+/// task, if the task is not retried.
 const MAX_RECORDS_PER_FAILURE: u32 = 8;
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
@@ -41,36 +43,37 @@ impl BatchClient {
     pub async fn download(
         &self,
         detach_record: &DetachRecord,
-        prepared: PreparedBatch<'_>,
+        prepared_batch: PreparedBatch<'_>,
         observer: &mut dyn BatchObserver,
         reporter: Box<dyn ResultReporter>,
         shutdown: &mut ShutdownReceiver,
     ) -> Result<RunReport, Error> {
         let replicas = self.replica_group(detach_record)?;
-        let spool = prepared.directory().spool();
+        let spool = prepared_batch.directory().spool();
         spool.create_dir()?;
-        // The replicated log has every byte of the unfinished results, including bytes that this machine received
-        // before the handover.
-        spool.remove_partials();
+        // Delete the partial results from the spool. The replicated log has all of their bytes, including those that
+        // this machine received before the batch was detached.
+        spool.remove_unassigned_files();
         let assembler = ResultAssembler {
-            is_live_output: prepared.batch().output.mode.is_live(),
-            ..ResultAssembler::new(&spool, prepared.recovered())
+            has_live_output: prepared_batch.batch().output.mode.is_live(),
+            ..ResultAssembler::new(&spool, prepared_batch.recovered())
         };
-        // The capacity is 1 because each queued message may correspond to large results in the spool.
+        // The capacity is 1 because the results of each queued event, which may be large, take up space in the spool.
         let (sender, receiver) = mpsc::channel(1);
-        let has_checkpoints = prepared.batch().has_checkpoints();
+        let has_checkpoints = prepared_batch.batch().has_checkpoints();
         let fetch = async {
             let Err(error) = self.fetch_log(&*replicas, assembler, &sender).await;
             let _ = sender.send(DownloadEvent::WriteFailed(error)).await;
             std::future::pending().await
         };
         let report = tokio::select! {
-            report = prepared.download(observer, reporter, receiver, shutdown) => report?,
+            report = prepared_batch.download(observer, reporter, receiver, shutdown) => report?,
             never = fetch => never,
         };
         if has_checkpoints && report.completion.is_some() && report.shutdown_reason.is_none() {
             match self.replace_checkpoints(&*replicas).await {
-                // Failing keeps the batch on its hosts, so that another download can retry.
+                // The checkpoints matter only if some tasks did not complete. Returning an error keeps the batch on its
+                // hosts, so that another download can retry.
                 Err(error)
                     if report.completion.is_some_and(|completion| completion.failed + completion.cancelled > 0) =>
                 {
@@ -84,7 +87,8 @@ impl BatchClient {
         Ok(report)
     }
 
-    /// Replaces the local checkpoints, which date from the handover, with the current ones from the hosts.
+    /// Replaces the local task checkpoints, which date from when the batch was detached, with the current ones from the
+    /// hosts.
     async fn replace_checkpoints(&self, replicas: &dyn ReplicaGroup) -> Result<(), ReplicaGroupError> {
         let checkpoints_dir = self.batch.path.join(checkpoints::CHECKPOINTS_DIR);
         let staging_dir = checkpoints_dir.with_added_extension("new");
@@ -100,48 +104,59 @@ impl BatchClient {
         &self,
         replicas: &dyn ReplicaGroup,
         mut assembler: ResultAssembler,
-        output: &mpsc::Sender<DownloadEvent>,
+        download_events: &mpsc::Sender<DownloadEvent>,
     ) -> io::Result<Infallible> {
         let mut backoff = MIN_BACKOFF;
         loop {
-            let (sender, events) = mpsc::channel(MAX_QUEUED_EVENTS);
-            let started = Instant::now();
-            let follow = replicas.follow(assembler.next_position, sender);
-            let (follow_result, ()) =
-                tokio::try_join!(async { Ok(follow.await) }, self.store_events(events, &mut assembler, output))?;
+            let (sender, follow_events) = mpsc::channel(MAX_QUEUED_EVENTS);
+            let follow_started_at = Instant::now();
+            let follow_log = replicas.follow(assembler.next_position, sender);
+            let (follow_result, ()) = tokio::try_join!(
+                async { Ok(follow_log.await) },
+                self.store_events(follow_events, &mut assembler, download_events)
+            )?;
             let _ = match follow_result {
                 Ok(()) => Ok(()),
-                Err(ReplicaGroupError::BatchRemoved) => output.send(DownloadEvent::BatchLost).await,
+                Err(ReplicaGroupError::BatchRemoved) => download_events.send(DownloadEvent::BatchLost).await,
                 Err(error) => {
                     let reason = error.to_string();
-                    output.send(DownloadEvent::Notification(Notification::ManagersUnreachable { reason })).await
+                    download_events
+                        .send(DownloadEvent::Notification(Notification::ManagersUnreachable { reason }))
+                        .await
                 }
             };
-            backoff = if started.elapsed() > MAX_BACKOFF / 2 { MIN_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
+            // Reset the backoff if the connection stayed up for a while.
+            backoff = if follow_started_at.elapsed() > MAX_BACKOFF / 2 {
+                MIN_BACKOFF
+            } else {
+                (backoff * 2).min(MAX_BACKOFF)
+            };
             sleep(backoff).await;
         }
     }
 
+    /// Writes the results in `follow_events` to the spool, and forwards journal entries and notifications to
+    /// `download_events`.
     async fn store_events(
         &self,
-        mut events: mpsc::Receiver<FollowEvent>,
+        mut follow_events: mpsc::Receiver<FollowEvent>,
         assembler: &mut ResultAssembler,
-        output: &mpsc::Sender<DownloadEvent>,
+        download_events: &mpsc::Sender<DownloadEvent>,
     ) -> io::Result<()> {
-        while let Some(event) = events.recv().await {
-            let message = match event {
+        while let Some(event) = follow_events.recv().await {
+            let download_event = match event {
                 FollowEvent::Record(header, body) => assembler
                     .add_record(header, &body)?
                     .map(|(entries, cursor)| DownloadEvent::Entries { entries, cursor }),
                 FollowEvent::Notification(notification) => Some(DownloadEvent::Notification(notification)),
                 FollowEvent::UpToDate => Some(DownloadEvent::Notification(Notification::DownloadCaughtUp)),
                 FollowEvent::Status(progress) => {
-                    DetachRecord::cache_status(&self.batch.path, &progress);
+                    DetachRecord::cache_progress(&self.batch.path, &progress);
                     progress.blocked_reason.map(|reason| DownloadEvent::Notification(Notification::Blocked { reason }))
                 }
             };
-            if let Some(message) = message {
-                let _ = output.send(message).await;
+            if let Some(message) = download_event {
+                let _ = download_events.send(message).await;
             }
         }
         Ok(())
@@ -152,18 +167,19 @@ impl BatchClient {
 pub(super) struct ResultAssembler {
     writer: SpoolWriter,
     /// The position of the first record of each unfinished result.
-    unfinished_results: SortedMap<AttemptId, u64>,
-    /// Failed attempts whose output may still become the result of their task, each with the number of records after
-    /// which the output is discarded.
+    unfinished_result_positions: SortedMap<AttemptId, u64>,
+    /// Failed attempts whose result is still needed if their task finishes without a retry. Each has a countdown of the
+    /// records with journal entries after which the result is discarded.
     failed_attempts: VecDeque<(AttemptId, u32)>,
     /// Entries before this position were applied by an earlier download.
     first_unapplied_position: u64,
-    /// Failed attempts that the user has retried. Their tasks have been reopened, and must not receive these old
-    /// results.
+    /// Failed attempts whose tasks the user has chosen to run again. Those tasks must not receive the results of these
+    /// old attempts.
     retried_attempts: SortedSet<AttemptId>,
     /// Whether output is printed while tasks run, in which case even small partial results must be flushed to the
     /// spool.
-    is_live_output: bool,
+    has_live_output: bool,
+    /// The log position of the next record.
     pub(super) next_position: u64,
 }
 
@@ -172,19 +188,19 @@ impl ResultAssembler {
         let (next_position, first_unapplied_position) = recovered.download_positions;
         Self {
             writer: spool.writer(u64::MAX, usize::MAX),
-            unfinished_results: SortedMap::new(),
+            unfinished_result_positions: SortedMap::new(),
             retried_attempts: recovered.retried_attempts.clone(),
             failed_attempts: VecDeque::new(),
             first_unapplied_position,
-            is_live_output: false,
+            has_live_output: false,
             next_position,
         }
     }
 
     /// Completes or discards the result of the attempt that `entry` finishes, if any.
     ///
-    /// The checksum is verified only if the entry `is_new`. The result of an entry that was already applied may have
-    /// been downloaded again only in part.
+    /// `is_new` is `false` if an earlier download has already applied the entry. The checksum is then not verified,
+    /// because this download may have resumed in the middle of the result.
     fn finish_result(&mut self, entry: &JournalEntry, is_new: bool) -> io::Result<()> {
         let (JournalEntry::Manager { record, .. }, Some(attempt)) = (entry, finished_attempt(entry)) else {
             return Ok(());
@@ -212,12 +228,13 @@ impl ResultAssembler {
     }
 
     fn discard(&mut self, attempt: AttemptId) {
-        self.unfinished_results.remove(&attempt);
+        self.unfinished_result_positions.remove(&attempt);
         self.writer.abandon(attempt);
     }
 
-    /// Processes the next record. If it contains journal entries, returns them with the new cursor, after writing the
-    /// results that they refer to into the spool.
+    /// Processes the next record. A chunk of a result is written to the spool, and yields `None`. For a record with
+    /// journal entries, completes the results that they refer to, and returns the entries with the cursor from which to
+    /// resume after them.
     pub(super) fn add_record(
         &mut self,
         header: RecordHeader,
@@ -228,10 +245,10 @@ impl ResultAssembler {
         let mut entries = match header {
             RecordHeader::Empty => return Ok(None),
             RecordHeader::Entries(entries) => entries,
-            RecordHeader::Output { attempt, offset } => {
-                self.unfinished_results.entry(attempt).or_insert(position);
+            RecordHeader::ResultChunk { attempt, offset } => {
+                self.unfinished_result_positions.entry(attempt).or_insert(position);
                 self.writer.append_at(attempt, offset, body)?;
-                if self.is_live_output {
+                if self.has_live_output {
                     self.writer.flush();
                 }
                 return Ok(None);
@@ -247,14 +264,15 @@ impl ResultAssembler {
             self.discard(attempt);
         }
         if position < self.first_unapplied_position {
-            // An earlier download applied these entries. Replay only those that finish a task with a result: they are
-            // ignored unless the result was lost locally and the task was reopened.
+            // An earlier download applied these entries. Replay only those that finish a task with a result. Replaying
+            // has no effect unless the local copy of the result was lost, in which case the task is waiting for the
+            // result again.
             entries.retain(|entry| {
                 referenced_result(entry).is_some()
                     && finished_attempt(entry).is_some_and(|attempt| !self.retried_attempts.contains(&attempt))
             });
         }
-        let results_position = self.unfinished_results.values().copied().min().unwrap_or(self.next_position);
+        let results_position = self.unfinished_result_positions.values().copied().min().unwrap_or(self.next_position);
         Ok(Some((
             entries,
             DownloadCursor {
@@ -275,21 +293,24 @@ mod tests {
     use super::*;
 
     const LOG_START: DownloadCursor = DownloadCursor { results_position: 0, entries_position: 0 };
+    /// The `is_synced` argument of `RecoveredState::apply`.
     const IS_SYNCED: bool = true;
 
-    fn attempt(number: u32) -> AttemptId {
-        AttemptId { epoch: Epoch(1), number }
+    fn attempt(attempt_number: u32) -> AttemptId {
+        AttemptId { epoch: Epoch(1), number: attempt_number }
     }
 
-    fn output_record(number: u32, offset: u64, body: &str) -> (RecordHeader, &str) {
-        (RecordHeader::Output { attempt: attempt(number), offset }, body)
+    fn chunk_record(attempt_number: u32, offset: u64, body: &str) -> (RecordHeader, &str) {
+        (RecordHeader::ResultChunk { attempt: attempt(attempt_number), offset }, body)
     }
 
-    fn result_accepted(number: u32) -> JournalEntry {
-        let task = TaskId { job: JobId(0), index: number };
-        let content = if number == 1 { b"one" } else { b"two" };
-        let summary = ResultSummary { bytes: 3, crc: crc32fast::hash(content), compute_us: 0 };
-        let accepted = AcceptedResult { task, attempt: attempt(number), host: HostId(0), process: None, summary };
+    /// Returns the entry that accepts an attempt's result, which must be "one" for attempt 1 and "two" otherwise.
+    fn result_accepted(attempt_number: u32) -> JournalEntry {
+        let task = TaskId { job: JobId(0), index: attempt_number };
+        let content = if attempt_number == 1 { b"one" } else { b"two" };
+        let summary = ResultSummary { size_bytes: 3, crc: crc32fast::hash(content), compute_us: 0 };
+        let accepted =
+            AcceptedResult { task, attempt: attempt(attempt_number), host: HostId(0), process: None, summary };
         JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted), at_ms: 0 }
     }
 
@@ -307,56 +328,61 @@ mod tests {
         let mut recovered = RecoveredState::default();
         let spool = batch_spool(directory.path());
         spool.create_dir().unwrap();
-        recovered.add(JournalEntry::Downloaded { results_position, entries_position }, IS_SYNCED);
+        recovered.apply(JournalEntry::Downloaded { results_position, entries_position }, IS_SYNCED);
         let mut assembler = ResultAssembler::new(&spool, &recovered);
         let remaining_log = log[assembler.next_position as usize..].iter().cloned();
-        let steps =
+        let entries_and_cursors =
             remaining_log.filter_map(|(header, body)| assembler.add_record(header, body.as_bytes()).unwrap()).collect();
-        let read_result =
-            |number| spool.open_partial(attempt(number)).unwrap().map(|file| io::read_to_string(file).unwrap());
-        (steps, [1, 2].map(read_result))
+        let read_result = |attempt_number| {
+            spool.open_attempt_result(attempt(attempt_number)).unwrap().map(|file| io::read_to_string(file).unwrap())
+        };
+        (entries_and_cursors, [1, 2].map(read_result))
     }
 
+    /// Returns a log in which the result of attempt 1 is accepted between two chunks of the result of attempt 2.
     fn interleaved_log() -> [(RecordHeader, &'static str); 6] {
-        let first = entries_record(&[JournalEntry::CancelRequested, result_accepted(1)]);
-        let second = entries_record(&[result_accepted(2)]);
+        let first_entries = entries_record(&[JournalEntry::CancelRequested, result_accepted(1)]);
+        let second_entries = entries_record(&[result_accepted(2)]);
         [
             (RecordHeader::Empty, ""),
-            output_record(1, 0, "one"),
-            output_record(2, 0, "tw"),
-            first,
-            output_record(2, 2, "o"),
-            second,
+            chunk_record(1, 0, "one"),
+            chunk_record(2, 0, "tw"),
+            first_entries,
+            chunk_record(2, 2, "o"),
+            second_entries,
         ]
     }
 
     #[test]
     fn cursor_stays_at_start_of_unfinished_result() {
-        let (steps, results) = download(&interleaved_log(), LOG_START);
-        let first = (
+        let (entries_and_cursors, results) = download(&interleaved_log(), LOG_START);
+        let expected_first = (
             vec![JournalEntry::CancelRequested, result_accepted(1)],
             DownloadCursor { results_position: 2, entries_position: 4 },
         );
         assert_eq!(
-            steps,
-            [first, (vec![result_accepted(2)], DownloadCursor { results_position: 6, entries_position: 6 })]
+            entries_and_cursors,
+            [expected_first, (vec![result_accepted(2)], DownloadCursor { results_position: 6, entries_position: 6 })]
         );
         assert_eq!(results, [Some("one".to_owned()), Some("two".to_owned())]);
     }
 
     #[test]
     fn resumed_download_completes_results_and_replays_only_result_entries() {
-        let (steps, [_, second]) =
+        let (entries_and_cursors, [_, second_result]) =
             download(&interleaved_log(), DownloadCursor { results_position: 2, entries_position: 4 });
-        assert_eq!(steps[0], (vec![result_accepted(1)], DownloadCursor { results_position: 2, entries_position: 4 }));
-        assert_eq!(second.unwrap(), "two");
+        assert_eq!(
+            entries_and_cursors[0],
+            (vec![result_accepted(1)], DownloadCursor { results_position: 2, entries_position: 4 })
+        );
+        assert_eq!(second_result.unwrap(), "two");
     }
 
     #[test]
     fn resumed_download_skips_retried_results() {
         let directory = tempfile::tempdir().unwrap();
         let mut recovered = RecoveredState::default();
-        recovered.add(JournalEntry::Downloaded { results_position: 0, entries_position: 1 }, IS_SYNCED);
+        recovered.apply(JournalEntry::Downloaded { results_position: 0, entries_position: 1 }, IS_SYNCED);
         recovered.retried_attempts.insert(attempt(1));
         let mut assembler = ResultAssembler::new(&batch_spool(directory.path()), &recovered);
         assert_eq!(
@@ -368,9 +394,9 @@ mod tests {
     #[test]
     fn overlapping_chunks_from_two_leaders_are_stored_once() {
         let log = [
-            output_record(1, 0, "on"),
+            chunk_record(1, 0, "on"),
             (RecordHeader::Empty, ""),
-            output_record(1, 1, "ne"),
+            chunk_record(1, 1, "ne"),
             entries_record(&[result_accepted(1)]),
         ];
         assert_eq!(download(&log, LOG_START).1[0].as_deref(), Some("one"));
@@ -380,7 +406,7 @@ mod tests {
     fn result_with_wrong_checksum_is_rejected() {
         let directory = tempfile::tempdir().unwrap();
         let mut assembler = ResultAssembler::new(&batch_spool(directory.path()), &RecoveredState::default());
-        assembler.add_record(output_record(1, 0, "").0, b"eno").unwrap();
+        assembler.add_record(chunk_record(1, 0, "").0, b"eno").unwrap();
         assert!(
             assembler
                 .add_record(entries_record(&[result_accepted(1)]).0, b"")
@@ -397,7 +423,7 @@ mod tests {
         let reason = String::new();
         let record = ManagerRecord::AttemptFailed { task, attempt: attempt(1), host, reason, is_task_fault: true };
         let log = [
-            output_record(1, 0, "one"),
+            chunk_record(1, 0, "one"),
             entries_record(&[JournalEntry::Manager { record, at_ms: 0 }]),
             entries_record(&[result_accepted(1)]),
         ];
@@ -407,7 +433,11 @@ mod tests {
     #[test]
     fn dropped_attempt_discards_output_and_advances_cursor() {
         let dropped = JournalEntry::Manager { record: ManagerRecord::AttemptDropped { attempt: attempt(1) }, at_ms: 0 };
-        let (steps, results) = download(&[output_record(1, 0, "on"), entries_record(&[dropped])], LOG_START);
-        assert_eq!((steps[0].1, results), (DownloadCursor { results_position: 2, entries_position: 2 }, [None, None]));
+        let (entries_and_cursors, results) =
+            download(&[chunk_record(1, 0, "on"), entries_record(&[dropped])], LOG_START);
+        assert_eq!(
+            (entries_and_cursors[0].1, results),
+            (DownloadCursor { results_position: 2, entries_position: 2 }, [None, None])
+        );
     }
 }

@@ -49,7 +49,8 @@ const OUTGOING_DIR: &str = "outgoing";
 const REPORT_THRESHOLD_BYTES: u64 = 1 << 20;
 /// Delay before the user is notified that the handover is waiting for running tasks.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
-/// Lower bound on how long the manager may stay paused, which applies if the lease is very short.
+/// Lower bound on the timeout for uploading the state while the manager is paused. It applies if the agents' lease is
+/// very short.
 const MIN_PAUSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A handover that is ready to be committed. Dropping it leaves the batch unchanged.
@@ -57,15 +58,17 @@ pub struct PreparedHandover {
     batch_dir: PathBuf,
     specification: BatchSpecification,
     daemons: DaemonSet,
+    /// The input files that have been uploaded, so that a later upload can skip those that have not changed.
     uploaded_entries: HashSet<UploadEntry>,
     has_reported_missing_inputs: bool,
     /// Locks the directory of an interrupted batch, so that no other process modifies it.
-    _directory: Option<BatchDir>,
-    _lock: lock::HandoverLock,
+    _directory_lock: Option<BatchDir>,
+    _handover_lock: lock::HandoverLock,
 }
 
 impl BatchClient {
-    /// Prepares to detach a running or interrupted batch.
+    /// Prepares to detach a running or interrupted batch. `convert_legacy` converts a specification that an older
+    /// release stored.
     pub async fn prepare_detach(
         &self,
         store: &BatchStore,
@@ -77,25 +80,30 @@ impl BatchClient {
         if !self.is_directory_in_use() {
             let OpenedBatch { directory, specification, recovered } =
                 store.open_for_transfer(&self.batch, convert_legacy)?;
-            self.check_unfinished()?;
-            if recovered.boot == directory.boot() {
-                self.check_no_local_tasks(&specification, &recovered)?;
+            self.ensure_unfinished()?;
+            // Tasks can have outlived their manager only if this machine has not rebooted since.
+            if recovered.boot == directory.boot_id() {
+                self.ensure_no_local_tasks(&specification, &recovered)?;
             }
+            // If a job reads its values from a pipe, reopen the saved input, so that all values can be journaled.
             for job in &specification.batch.jobs {
                 if let JobValues::Lists(lists) = &job.values {
                     directory.reopen_pipe(lists, None)?;
                 }
             }
-            let prepared = PreparedBatch::new(&specification.batch, &directory, recovered, EngineOptions::default())?;
-            let handover = self.prepare_stopped(lock, specification.clone(), prepared, placement, report).await?;
-            return Ok(PreparedHandover { _directory: Some(directory), ..handover });
+            let prepared_batch =
+                PreparedBatch::new(&specification.batch, &directory, recovered, EngineOptions::default())?;
+            let handover =
+                self.prepare_without_manager(lock, specification.clone(), prepared_batch, placement, report).await?;
+            return Ok(PreparedHandover { _directory_lock: Some(directory), ..handover });
         }
+        // A local manager is running the batch, so it must be paused before its state is uploaded.
         let mut handover =
             self.start_daemons(lock, self.batch.current_specification(convert_legacy)?, placement, report).await?;
         let prepare = async {
             self.send_to_manager(&BatchRequest::ReadAllValues).await?;
             let recovered = view::recover_state(&self.batch.path)?;
-            handover.upload(Vec::new(), recovered, report).await?;
+            handover.upload_with_inputs(Vec::new(), recovered, report).await?;
             self.pause_manager(&handover, report).await?;
             // Agents receive no heartbeats during the pause, so the pause must end well before their lease expires.
             let pause_timeout = (effective_lease(&handover.specification) / 2).max(MIN_PAUSE_TIMEOUT);
@@ -118,45 +126,50 @@ impl BatchClient {
     pub async fn prepare_detached_start(
         &self,
         convert_legacy: LegacyConverter<'_>,
-        prepared: PreparedBatch<'_>,
+        prepared_batch: PreparedBatch<'_>,
         placement: &ReplicaPlacement,
         report: ReportFn<'_>,
     ) -> Result<PreparedHandover, Error> {
-        self.prepare_stopped(
+        self.prepare_without_manager(
             self.lock_handover()?,
             self.batch.specification(convert_legacy)?,
-            prepared,
+            prepared_batch,
             placement,
             report,
         )
         .await
     }
 
-    async fn prepare_stopped(
+    /// Prepares to detach a batch that no manager is running, so there is nothing to pause.
+    async fn prepare_without_manager(
         &self,
         lock: lock::HandoverLock,
         specification: BatchSpecification,
-        prepared: PreparedBatch<'_>,
+        prepared_batch: PreparedBatch<'_>,
         placement: &ReplicaPlacement,
         report: ReportFn<'_>,
     ) -> Result<PreparedHandover, Error> {
-        let hosts = prepared.host_names().clone();
-        let directory = prepared.directory();
-        prepared.journal_remaining_values().await?;
+        let host_names = prepared_batch.host_names().clone();
+        let directory = prepared_batch.directory();
+        prepared_batch.journal_remaining_values().await?;
         let mut handover = self.start_daemons(lock, specification, placement, report).await?;
         let uploaded_bytes = match handover.upload_state(report).await {
-            Ok(bytes) => bytes,
+            Ok(uploaded_bytes) => uploaded_bytes,
             Err(error) => return Err(handover.abort(error).await),
         };
+        // Record the uploads in the journal, so that they count toward each host's traffic.
         let traffic_entry = |(name, sent_bytes): (&str, u64)| {
-            let host = HostId(hosts.iter().position(|host| host == name)? as u32);
+            let host = HostId(host_names.iter().position(|host| host == name)? as u32);
             let event =
                 TimelineEvent::BytesTransferred { host, traffic: HostTraffic { sent_bytes, received_bytes: 0 } };
             (sent_bytes > 0).then(|| JournalEntry::Timeline { event, at_ms: now_ms() })
         };
         let daemons = &handover.daemons;
-        directory.journal().write(
-            daemons.agent_upload_bytes().chain([(daemons.first_replica(), uploaded_bytes)]).filter_map(traffic_entry),
+        directory.journal().append_and_flush(
+            daemons
+                .agent_upload_bytes()
+                .chain([(daemons.first_replica_host(), uploaded_bytes)])
+                .filter_map(traffic_entry),
             None,
         );
         Ok(handover)
@@ -172,7 +185,7 @@ impl BatchClient {
         }
     }
 
-    fn check_unfinished(&self) -> Result<(), Error> {
+    fn ensure_unfinished(&self) -> Result<(), Error> {
         match EndMarker::read(&self.batch.path) {
             Some(_) => Err(Error::usage(format!("cannot detach batch {}: it has finished", self.batch.id))),
             None => Ok(()),
@@ -181,13 +194,15 @@ impl BatchClient {
 
     /// Fails if a killed manager may have left tasks running on this machine. Only a local manager can adopt those
     /// tasks; a remote leader would run them a second time.
-    fn check_no_local_tasks(
+    fn ensure_no_local_tasks(
         &self,
         specification: &BatchSpecification,
         recovered: &RecoveredState,
     ) -> Result<(), Error> {
         let mut local_hosts = specification.batch.cluster.hosts.iter().filter(|host| host.reach == Reach::Local);
-        if effective_lease(specification).is_zero() || !local_hosts.any(|host| recovered.has_orphans_on(&host.name)) {
+        if effective_lease(specification).is_zero()
+            || !local_hosts.any(|host| recovered.has_orphaned_attempts_on(&host.name))
+        {
             return Ok(());
         }
         let message = format!("cannot detach batch {}: its tasks on this machine may still be running", self.batch.id);
@@ -203,19 +218,17 @@ impl BatchClient {
         report: ReportFn<'_>,
     ) -> Result<PreparedHandover, Error> {
         let daemons = DaemonSet::start(&self.transport, &specification.batch.cluster, report).await?;
-        // Record the daemons as leftovers before uploading anything, so that their files can still be cleaned up if
-        // this client is killed or a host reboots.
-        daemons.detach_record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.hosts());
-        let batch_dir = self.batch.path.clone();
-        let uploaded_entries = HashSet::new();
+        // Record the daemons as *leftovers* (daemons that need cleanup) before uploading anything, so that their files
+        // can still be removed if this client is killed or a host reboots.
+        daemons.detach_record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.host_names());
         let mut handover = PreparedHandover {
-            batch_dir,
+            batch_dir: self.batch.path.clone(),
             specification,
             daemons,
-            uploaded_entries,
+            uploaded_entries: HashSet::new(),
             has_reported_missing_inputs: false,
-            _directory: None,
-            _lock: lock,
+            _directory_lock: None,
+            _handover_lock: lock,
         };
         match handover.daemons.configure(self.batch.id.as_str(), placement, report).await {
             Ok(()) => Ok(handover),
@@ -234,21 +247,22 @@ impl BatchClient {
             Some(Ok(())) => Ok(()),
             Some(Err(rejection)) => Err(Error { problem: format_error(&rejection.message), ..rejection.into() }),
             None => {
-                self.check_unfinished()?;
+                self.ensure_unfinished()?;
                 Err(Error::usage(format_error("the process that ran it has exited")).with_hint("run the command again"))
             }
         }
     }
 
     async fn pause_manager(&self, handover: &PreparedHandover, report: ReportFn<'_>) -> Result<(), Error> {
-        // Without a lease, an agent exits as soon as its connection closes, so no task can be adopted.
+        // Without a lease, an agent exits as soon as its connection closes, so the next manager cannot adopt (take
+        // over) the tasks of any host.
         let has_lease = !effective_lease(&handover.specification).is_zero();
         let adopted_hosts = if has_lease {
             handover.daemons.reachable_hosts(&handover.specification.batch.cluster)
         } else {
             Vec::new()
         };
-        let report_wait = async {
+        let report_waiting = async {
             sleep(REPORT_DELAY).await;
             let workers = BatchProgress::read(&self.batch.path).unwrap_or_default().workers;
             for worker in
@@ -266,7 +280,7 @@ impl BatchClient {
         let pause_request = BatchRequest::Pause { adopted_hosts: adopted_hosts.clone() };
         tokio::select! {
             result = self.send_to_manager(&pause_request) => result,
-            never = report_wait => never,
+            never = report_waiting => never,
         }
     }
 }
@@ -284,18 +298,21 @@ impl PreparedHandover {
             Err(error) => return Err(self.abort(error).await),
         };
         tracing::info!(replicas = ?detach_record.replica_names(), "the handover is committed");
+        // The daemons now belong to the batch, so they no longer need cleanup.
         detach_record.set_leftover(&self.batch_dir, &[]);
-        // The handover cannot be undone now. The Raft group must tolerate a failure here like any later host failure.
+        // The handover can no longer be undone, so only report a failure here. The daemons tolerate it like any later
+        // host failure.
         if let Err(error) = self.daemons.activate().await {
             report(&format!("{}; check the batch with 'titan status'", error.problem));
         }
         Ok(detach_record)
     }
 
+    /// Abandons the handover and removes its daemons. Returns `error` unchanged.
     async fn abort(self, error: Error) -> Error {
-        let Self { batch_dir, specification, mut daemons, _lock: lock, .. } = self;
+        let Self { batch_dir, specification, mut daemons, _handover_lock: handover_lock, .. } = self;
         // Release the lock first so that the manager resumes immediately: a failed host may take long to time out.
-        drop(lock);
+        drop(handover_lock);
         let unreachable_hosts = daemons.remove().await;
         daemons.detach_record(&specification.batch.cluster).set_leftover(&batch_dir, &unreachable_hosts);
         error
@@ -306,16 +323,16 @@ impl PreparedHandover {
         let outgoing_dir = self.batch_dir.join(OUTGOING_DIR);
         let upload = async {
             let recovered = copy_state_for_upload(&self.batch_dir, &self.specification, &outgoing_dir)?;
-            self.upload(UploadEntry::list_tree(&outgoing_dir, Path::new(""))?, recovered, report).await
+            self.upload_with_inputs(UploadEntry::list_tree(&outgoing_dir, Path::new(""))?, recovered, report).await
         };
         let result = upload.await;
         let _ = fs::remove_dir_all(&outgoing_dir);
         result
     }
 
-    /// Uploads `entries`, plus the inputs of unfinished tasks that have not been uploaded yet. Returns the number of
+    /// Uploads `entries`, plus any inputs of unfinished tasks that have not been uploaded yet. Returns the number of
     /// bytes uploaded.
-    async fn upload(
+    async fn upload_with_inputs(
         &mut self,
         mut entries: Vec<UploadEntry>,
         mut recovered: RecoveredState,
@@ -327,10 +344,11 @@ impl PreparedHandover {
         recovered.prepare_resume(true);
         let mut inputs = inputs::for_unfinished_tasks(&batch, &mut recovered);
         drop(recovered);
-        // Skip project files that have been deleted. A missing file fails only the tasks whose host has no copy of it.
-        let snapshot = InputSnapshot::read(&self.batch_dir).unwrap_or_default();
+        // Add the shared inputs of which the batch directory has no copy. Skip those that have been deleted: a missing
+        // file fails only the tasks whose host does not have the file yet.
+        let input_snapshot = InputSnapshot::read(&self.batch_dir).unwrap_or_default();
         inputs.files.extend(
-            snapshot.original_files().map(|original| original.path).filter(|path| path.is_file()).map(Path::to_owned),
+            input_snapshot.uncopied_files().map(|file| file.path).filter(|path| path.is_file()).map(Path::to_owned),
         );
         // Warn only if there is a single job. With several jobs, one job may create the inputs of another.
         if let (Some(first_missing), 1) = (inputs.missing.first(), batch.jobs.len())
@@ -343,17 +361,22 @@ impl PreparedHandover {
         entries.extend(
             UploadEntry::list_inputs(&inputs)?.into_iter().filter(|entry| self.uploaded_entries.insert(entry.clone())),
         );
-        let bytes = entries.iter().map(UploadEntry::size_bytes).sum();
-        if bytes > REPORT_THRESHOLD_BYTES {
-            report(&format!("uploading files ({}) to {}", human_size(bytes), printable(self.daemons.first_replica())));
+        let total_bytes = entries.iter().map(UploadEntry::size_bytes).sum();
+        if total_bytes > REPORT_THRESHOLD_BYTES {
+            report(&format!(
+                "uploading files ({}) to {}",
+                human_size(total_bytes),
+                printable(self.daemons.first_replica_host())
+            ));
         }
         if !entries.is_empty() {
             self.daemons.upload(&entries).await?;
         }
-        Ok(bytes)
+        Ok(total_bytes)
     }
 }
 
+/// Returns the agents' lease: how long an agent keeps running without contact with the manager.
 fn effective_lease(BatchSpecification { batch, .. }: &BatchSpecification) -> Duration {
     batch.settings.apply_to(&batch.cluster.scheduler).lease
 }
@@ -384,7 +407,7 @@ fn copy_state_for_upload(
     let journal_copy =
         JournalFile::open(titan_wal::open_file(&outgoing_dir.join(journal::JOURNAL_FILE))?, |entry, _| {
             finished_attempts.extend(finished_attempt(&entry));
-            recovered.add(entry, true);
+            recovered.apply(entry, true);
         });
     // This machine keeps and delivers the results of finished tasks, so mark those tasks as reported in the copy.
     let reported_entries: Vec<JournalEntry> =
@@ -392,10 +415,11 @@ fn copy_state_for_upload(
     journal_copy
         .and_then(|mut journal_copy| journal_copy.append(&reported_entries).and_then(|_| journal_copy.flush()))
         .map_err(io::Error::other)?;
-    reported_entries.into_iter().for_each(|entry| recovered.add(entry, true));
+    reported_entries.into_iter().for_each(|entry| recovered.apply(entry, true));
 
-    // These tasks have run, but their output files have not been committed yet.
-    let uncommitted_results: SortedMap<_, _> = recovered
+    // These tasks have run, but their output files have not been installed yet, so the next manager needs their
+    // results.
+    let uninstalled_results: SortedMap<_, _> = recovered
         .result_attempts()
         .filter(|(task, _)| !recovered.has_finished(*task))
         .map(|(task, attempt)| (attempt, task))
@@ -403,12 +427,13 @@ fn copy_state_for_upload(
     let copy_result = |attempt, mut result| {
         io::copy(&mut result, &mut create_private_file(&results_dir.join(format!("{attempt}")))?).map(drop)
     };
+    // The spool holds the results on disk. Copy those of running attempts first, then those listed above.
     let spool = batch_spool(batch_dir);
     spool.for_each_unrecorded(
-        |attempt| finished_attempts.contains(&attempt) && !uncommitted_results.contains_key(&attempt),
+        |attempt| finished_attempts.contains(&attempt) && !uninstalled_results.contains_key(&attempt),
         copy_result,
     )?;
-    for (attempt, task) in uncommitted_results {
+    for (attempt, task) in uninstalled_results {
         spool.open(task)?.map_or(Ok(()), |result| copy_result(attempt, result))?;
     }
     Ok(recovered)

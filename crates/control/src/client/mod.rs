@@ -50,10 +50,11 @@ pub use snapshot::DetachedBatchSnapshot;
 pub use wait::UserHooks;
 
 /// Lower bound on the timeout of a status query. It allows for uploading a new binary to the hosts after an upgrade.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+const MIN_STATUS_TIMEOUT: Duration = Duration::from_secs(15);
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Queries and controls one batch, wherever its manager runs.
 #[derive(Clone)]
 pub struct BatchClient {
     batch: StoredBatch,
@@ -87,10 +88,11 @@ impl BatchClient {
         })
     }
 
-    /// Returns the status of the batch. If the hosts are unreachable, returns the last known status, marked as
-    /// outdated.
+    /// Returns the status of the batch. If the batch is detached and its hosts are unreachable, returns the last known
+    /// status, marked as outdated.
     pub async fn status(&self) -> Result<BatchView, Error> {
-        // The download has finished, so the local state is final even though the hosts still have their copies.
+        // A local end marker means that the results have been downloaded, so the local state is final even though the
+        // hosts still have their copies.
         if matches!(self.owner(), BatchOwner::Hosts(_)) && EndMarker::read(&self.batch.path).is_some() {
             return BatchView::load_after_exit(&self.batch);
         }
@@ -101,10 +103,10 @@ impl BatchClient {
         let BatchOwner::Hosts(detach_record) = self.owner() else { return BatchView::load(&self.batch) };
         let replicas = self.replica_group(&detach_record)?;
         let status =
-            LaunchDeadline::after(STATUS_TIMEOUT.max(detach_record.ssh.start_timeout)).run(replicas.status()).await;
+            LaunchDeadline::after(MIN_STATUS_TIMEOUT.max(detach_record.ssh.start_timeout)).run(replicas.status()).await;
         match status.unwrap_or(Err(ReplicaGroupError::NoResponse)) {
             Ok(progress) => {
-                DetachRecord::cache_status(&self.batch.path, &progress);
+                DetachRecord::cache_progress(&self.batch.path, &progress);
                 Ok(BatchView::from_remote(&detach_record, progress))
             }
             Err(error) => {
@@ -157,9 +159,9 @@ impl BatchClient {
                         None => replicas.insert(self.replica_group(&detach_record)?),
                     };
                     match replicas.status().await {
-                        Ok(progress @ BatchProgress { end: Some(_), .. }) => {
-                            DetachRecord::cache_status(&self.batch.path, &progress);
-                            return Ok(progress.end);
+                        Ok(progress @ BatchProgress { end_marker: Some(_), .. }) => {
+                            DetachRecord::cache_progress(&self.batch.path, &progress);
+                            return Ok(progress.end_marker);
                         }
                         // A download writes the local end marker before it removes the batch from the hosts.
                         Err(_) if EndMarker::read(&self.batch.path).is_some() => {
@@ -181,20 +183,20 @@ impl BatchClient {
     }
 
     /// Removes a batch from its hosts, and makes it local again. Returns the hosts that may still have a copy.
-    pub async fn release(&self, detach_record: &DetachRecord) -> Vec<String> {
+    pub async fn release_from_hosts(&self, detach_record: &DetachRecord) -> Vec<String> {
         let mut detach_record = detach_record.clone();
-        let mut unreachable_hosts = None;
-        // Another process may add a host at any time, so repeat the removal until the record lists no new workers.
+        let mut last_removal_failures = None;
+        // Another process may add a host at any time, so repeat the removal until the stored record lists no new hosts.
         let unreachable_hosts = loop {
-            let has_new_workers = |latest: &DetachRecord| {
+            let has_added_hosts = |latest: &DetachRecord| {
                 latest.secret == detach_record.secret && latest.workers.len() > detach_record.workers.len()
             };
-            match (DetachRecord::read(&self.batch.path).filter(has_new_workers), unreachable_hosts) {
+            match (DetachRecord::read(&self.batch.path).filter(has_added_hosts), last_removal_failures) {
                 (None, Some(unreachable_hosts)) => break unreachable_hosts,
                 (latest, _) => detach_record = latest.unwrap_or(detach_record),
             }
-            // Only the machine that started a batch removes it from the hosts.
-            unreachable_hosts = Some(if detach_record.adopted_id.is_some() {
+            // An adopted batch was started by another machine, and only that machine removes the batch from the hosts.
+            last_removal_failures = Some(if detach_record.adopted_id.is_some() {
                 Vec::new()
             } else {
                 self.remove_from_hosts(&detach_record).await
@@ -204,8 +206,8 @@ impl BatchClient {
         unreachable_hosts
     }
 
-    /// Removes the copies that [`BatchClient::release`] or a failed handover left on the hosts. Returns the hosts that
-    /// are still unreachable.
+    /// Removes the *leftovers*: the copies of the batch that [`BatchClient::release_from_hosts`] or a failed handover
+    /// left on the hosts. Returns the hosts that are still unreachable.
     pub async fn remove_leftovers(&self) -> Vec<String> {
         // Read the leftovers, the lock and the record in this order, so that the daemons of a handover that commits
         // concurrently are never mistaken for leftovers.
@@ -221,8 +223,8 @@ impl BatchClient {
                 continue;
             }
             if leftover.protocol == DaemonProtocol::Raft {
-                // Treat the replicas as workers, because polling them for a leader would start the replicas of a
-                // handover that was never committed.
+                // List the replicas as plain workers. Otherwise, the removal would poll them for a leader, and polling
+                // starts a replica even if its handover was never committed.
                 leftover.workers.append(&mut leftover.replicas);
             }
             let unreachable_hosts = self.remove_from_hosts(&leftover).await;
@@ -232,6 +234,7 @@ impl BatchClient {
         remaining_hosts
     }
 
+    /// Removes the daemons and their files. Returns the hosts on which the removal failed.
     async fn remove_from_hosts(&self, detach_record: &DetachRecord) -> Vec<String> {
         match self.replica_group(detach_record) {
             Ok(replicas) => replicas.remove().await,
@@ -245,15 +248,16 @@ impl BatchClient {
     }
 }
 
-/// Searches the hosts of `cluster` for a batch that another machine started and whose ID starts with `prefix`.
-pub async fn find_remote_batch(cluster: &Cluster, prefix: &str) -> Result<(InitialBatchState, DetachRecord), Error> {
+/// Searches the hosts of `cluster` for a batch that another machine started and whose ID starts with `id_prefix`.
+pub async fn find_remote_batch(cluster: &Cluster, id_prefix: &str) -> Result<(InitialBatchState, DetachRecord), Error> {
     let transport: Arc<dyn Transport> = Arc::new(DirectTransport);
     let mut last_error =
         Error::usage("no host specified").with_hint("specify one of the batch's hosts with --hosts HOST");
     for host in &cluster.hosts {
         let replicas = vec![host.clone()];
         let ssh = cluster.ssh.clone();
-        let adopted_id = Some(prefix.to_owned());
+        let adopted_id = Some(id_prefix.to_owned());
+        // With an `adopted_id`, the daemon is located by batch ID, so the record's `secret` is not used.
         let mut detach_record =
             DetachRecord { replicas, workers: Vec::new(), ssh, secret: 0, adopted_id, protocol: DaemonProtocol::Raft };
         let mut result = RaftGroup::new(&transport, &detach_record)?.initial_state().await;

@@ -10,7 +10,7 @@ use crate::membership::NodeId;
 use crate::protocol::UnreachablePeers;
 
 const DEFAULT_REPLICAS: usize = 3;
-/// Larger groups would only be slower.
+/// The maximum size of the Raft group. More replicas would only slow down commits.
 const MAX_REPLICAS: usize = 9;
 
 /// The user's choice of manager replicas.
@@ -23,8 +23,8 @@ pub enum ReplicaPlacement {
     Hosts(Vec<String>),
 }
 
-/// Returns `true` if `host` can keep running without the local machine. A pool without a login node cannot, because the
-/// local machine holds its allocation.
+/// Returns `true` if `host` can keep running without the local machine. A node of a Slurm or Kubernetes pool cannot,
+/// unless it has a login node, because the local machine would hold the node's allocation.
 pub fn can_run_detached(host: &Host) -> bool {
     host.login_node().is_some() || (host.reach != Reach::Local && host.pool().is_none())
 }
@@ -40,7 +40,7 @@ impl ConnectivityMatrix {
         1..=self.hosts.len() as NodeId
     }
 
-    pub(super) fn host(&self, id: NodeId) -> &str {
+    pub(super) fn host_name(&self, id: NodeId) -> &str {
         &self.hosts[usize::from(id) - 1]
     }
 
@@ -54,11 +54,11 @@ impl ConnectivityMatrix {
         const OPEN_PORTS_HINT: &str = "set [scheduler] ports in the cluster file to ports that the firewalls allow";
         let replicas = match placement {
             ReplicaPlacement::Default => {
-                let group = self.largest_group(DEFAULT_REPLICAS);
+                let group = self.find_connected_group(DEFAULT_REPLICAS);
                 // Two replicas are less available than one, because a quorum would need both.
                 if group.len() < DEFAULT_REPLICAS { group[..1].to_vec() } else { group }
             }
-            ReplicaPlacement::Count(count) => match self.largest_group(*count) {
+            ReplicaPlacement::Count(count) => match self.find_connected_group(*count) {
                 group if group.len() == *count => group,
                 group => {
                     let message = format!(
@@ -68,7 +68,7 @@ impl ConnectivityMatrix {
                     return Err(Error::usage(message).with_hint(format!("lower --managers, or {OPEN_PORTS_HINT}")));
                 }
             },
-            ReplicaPlacement::Hosts(names) => self.resolve_hosts(names)?,
+            ReplicaPlacement::Hosts(host_names) => self.resolve_hosts(host_names)?,
         };
         if replicas.len() > MAX_REPLICAS {
             return Err(Error::usage(format!("a batch can have at most {MAX_REPLICAS} manager replicas")));
@@ -77,18 +77,21 @@ impl ConnectivityMatrix {
         match pairs.find_map(|(from, to)| Some((from, to, self.connection_error(from, to)?))) {
             None => Ok(replicas),
             Some((from, to, error)) => {
-                let message =
-                    format!("{} and {} cannot connect to each other: {error}", self.host(from), self.host(to));
+                let message = format!(
+                    "{} and {} cannot connect to each other: {error}",
+                    self.host_name(from),
+                    self.host_name(to)
+                );
                 Err(Error::usage(printable(&message))
                     .with_hint(format!("{OPEN_PORTS_HINT}; behind NAT, set the host's 'advertise' key")))
             }
         }
     }
 
-    fn resolve_hosts(&self, names: &[String]) -> Result<Vec<NodeId>, Error> {
+    fn resolve_hosts(&self, host_names: &[String]) -> Result<Vec<NodeId>, Error> {
         let mut ids = Vec::new();
-        for name in names {
-            let id = self.ids().find(|id| self.host(*id) == name).ok_or_else(|| {
+        for name in host_names {
+            let id = self.ids().find(|id| self.host_name(*id) == name).ok_or_else(|| {
                 Error::usage(format!(
                     "cannot run a manager replica on '{}': the host is down or not part of the batch",
                     printable(name)
@@ -99,9 +102,9 @@ impl ConnectivityMatrix {
         Ok(ids)
     }
 
-    /// Finds a large group of mutually connected daemons. Grows a group greedily from each daemon, and returns the
-    /// first group of maximum size.
-    fn largest_group(&self, max_size: usize) -> Vec<NodeId> {
+    /// Finds a large group of at most `max_size` mutually connected daemons. Grows a group greedily from each daemon,
+    /// and returns the first of the largest groups.
+    fn find_connected_group(&self, max_size: usize) -> Vec<NodeId> {
         let mut ids: Vec<NodeId> = self.ids().collect();
         titan_collections::sort_by_key(&mut ids, |id| self.unreachable_peers[usize::from(*id) - 1].len());
         let grow_from = |start_index: usize| {

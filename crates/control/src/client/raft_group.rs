@@ -25,7 +25,7 @@ use super::replicas::{
     FollowEvent, InitialBatchState, ReplicaDiagnostics, ReplicaGroup, ReplicaGroupError, explain_stall,
 };
 use super::wait::ResponseWaiter;
-use crate::connection::{BY_BATCH_PREFIX, CallError, DaemonConnection, DaemonConnector, daemon_name, upload};
+use crate::connection::{BATCH_ALIAS_PREFIX, CallError, DaemonConnection, DaemonConnector, daemon_name, upload};
 use crate::membership::Membership;
 use crate::protocol::{DaemonCall, DaemonReply, FollowMessage, NO_BATCH_MESSAGE, ReplicaStatus, RequestOutcome};
 use crate::record::RecordHeader;
@@ -33,24 +33,25 @@ use crate::transfer::UploadEntry;
 use crate::wire;
 
 /// How long to wait for the remaining replicas once the leader has responded.
-const GRACE_PERIOD_AFTER_LEADER: Duration = Duration::from_millis(250);
+const GRACE_PERIOD_AFTER_LEADER_REPLY: Duration = Duration::from_millis(250);
 /// How long to wait for the remaining replicas once a follower has responded.
-const GRACE_PERIOD_AFTER_FOLLOWER: Duration = Duration::from_secs(2);
-/// How long to tolerate a missing leader, since an election may be in progress or the daemons may have just restarted.
+const GRACE_PERIOD_AFTER_FOLLOWER_REPLY: Duration = Duration::from_secs(2);
+/// How long to tolerate a missing leader, because an election may be in progress or the daemons may have just
+/// restarted.
 const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(6);
 /// Interval at which the client checks for a new leader while it waits for a response.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Idle time after which a download switches to another replica.
-const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
+const LOG_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time between two attempts to restart a daemon.
 const RESTART_INTERVAL: Duration = Duration::from_secs(15);
 
 pub(super) struct RaftGroup {
     detach_record: DetachRecord,
     connector: DaemonConnector,
-    /// The background task that restarts each host's daemon. It outlives the poll that started it, because polls do not
-    /// wait for slow logins.
+    /// For each host, the background task that restarts the host's daemon. A task outlives the call of
+    /// [`Self::poll_replicas`] that spawned it, because that call does not wait for slow logins.
     restart_tasks: Mutex<SortedMap<String, JoinSet<()>>>,
 }
 
@@ -68,9 +69,11 @@ impl RaftGroup {
         Ok(Self { detach_record: detach_record.clone(), connector, restart_tasks: Mutex::default() })
     }
 
+    /// Returns the name of the daemon on `host`. If another machine started the batch, its secret is unknown, so the
+    /// daemon is addressed by batch ID.
     fn daemon_name_for(&self, host: &Host) -> String {
         match &self.detach_record.adopted_id {
-            Some(id) => format!("{BY_BATCH_PREFIX}{id}"),
+            Some(batch_id) => format!("{BATCH_ALIAS_PREFIX}{batch_id}"),
             None => daemon_name(self.detach_record.secret, &host.name),
         }
     }
@@ -87,11 +90,11 @@ impl RaftGroup {
         let mut calls = JoinSet::new();
         for (index, host) in hosts.enumerate() {
             let connector = self.connector.clone();
-            let name = self.daemon_name_for(host);
+            let daemon_name = self.daemon_name_for(host);
             let host = host.clone();
             let call = call.clone();
             calls.spawn(async move {
-                (index, (host.name.clone(), connector.call(&host, &name, &call).await.map_err(Into::into)))
+                (index, (host.name.clone(), connector.call(&host, &daemon_name, &call).await.map_err(Into::into)))
             });
         }
         calls.join_all().await.into_iter().collect::<SortedMap<_, _>>().into_values().collect()
@@ -105,11 +108,12 @@ impl RaftGroup {
             let restart_task = restart_tasks.entry(host.name.clone()).or_default();
             if restart_task.is_empty() || restart_task.try_join_next().is_some() {
                 let connector = self.connector.clone();
-                let name = self.daemon_name_for(host);
+                let daemon_name = self.daemon_name_for(host);
                 let host = host.clone();
                 restart_task.spawn(boxed(async move {
                     loop {
-                        let is_up = connector.call::<bool>(&host, &name, &DaemonCall::Start).await.is_ok();
+                        let is_up = connector.call::<bool>(&host, &daemon_name, &DaemonCall::Start).await.is_ok();
+                        // Sleep even after a success, so that no new restart task is spawned within the interval.
                         sleep(RESTART_INTERVAL).await;
                         if is_up {
                             return;
@@ -120,15 +124,17 @@ impl RaftGroup {
         }
     }
 
+    /// Queries all replicas concurrently. Returns a connection to the most up-to-date replica, the status of that
+    /// replica, and the error of each host that failed.
     async fn poll_replicas(
         &self,
     ) -> Result<(DaemonConnection, ReplicaStatus, SortedMap<String, String>), ReplicaGroupError> {
         let mut calls = JoinSet::new();
         for host in &self.detach_record.replicas {
             let connector = self.connector.clone();
-            let name = self.daemon_name_for(host);
+            let daemon_name = self.daemon_name_for(host);
             let host = host.clone();
-            calls.spawn(async move { (query_replica(&connector, &host, &name).await, host.name) });
+            calls.spawn(async move { (query_replica(&connector, &host, &daemon_name).await, host.name) });
         }
         let mut responses = PollResponses { best_replica: None, host_errors: SortedMap::new() };
         let mut should_start_workers = false;
@@ -137,10 +143,11 @@ impl RaftGroup {
             match response {
                 Ok((connection, status, was_newly_started)) => {
                     should_start_workers |= was_newly_started;
-                    // Password prompts normally extend the deadline, but not after the leader has responded.
+                    // Time spent at password prompts normally extends the deadline. Once the leader has responded, use
+                    // a fixed deadline instead.
                     deadline = deadline.min(match is_leader(&status) {
-                        true => LaunchDeadline::fixed(GRACE_PERIOD_AFTER_LEADER),
-                        false => LaunchDeadline::after(GRACE_PERIOD_AFTER_FOLLOWER),
+                        true => LaunchDeadline::fixed(GRACE_PERIOD_AFTER_LEADER_REPLY),
+                        false => LaunchDeadline::after(GRACE_PERIOD_AFTER_FOLLOWER_REPLY),
                     });
                     responses.add(connection, status);
                 }
@@ -148,7 +155,8 @@ impl RaftGroup {
             }
         }
         if should_start_workers {
-            // The client that committed the handover was killed before it notified the daemons.
+            // A replica did not know yet that the batch was detached, so the client that detached it was killed before
+            // it notified the daemons. Notify the daemons that are not replicas too.
             let _ = timeout(
                 ELECTION_GRACE_PERIOD,
                 self.call_each::<bool>(self.detach_record.workers.iter(), &DaemonCall::Start),
@@ -171,6 +179,8 @@ impl RaftGroup {
         }
     }
 
+    /// Returns the leader's progress report. If none arrives within the election grace period, returns the progress
+    /// that a replica computes from its log.
     async fn current_status(&self) -> Result<BatchProgress, ReplicaGroupError> {
         let deadline = Instant::now() + ELECTION_GRACE_PERIOD;
         loop {
@@ -182,7 +192,8 @@ impl RaftGroup {
                 let summary_json: Vec<u8> = connection.call(&DaemonCall::Summarize).await?;
                 let progress: BatchProgress = serde_json::from_slice(&summary_json).map_err(io::Error::other)?;
                 let group = group_progress(&status, &host_errors);
-                let blocked_reason = progress.end.is_none().then(|| explain_stall(&group, status.replicas.len()));
+                let blocked_reason =
+                    progress.end_marker.is_none().then(|| explain_stall(&group, status.replicas.len()));
                 return Ok(BatchProgress {
                     workers: Vec::new(),
                     wait_reasons: blocked_reason.iter().cloned().collect(),
@@ -216,13 +227,18 @@ impl RaftGroup {
         }
     }
 
-    async fn stream_log(&self, from: u64, events: &mpsc::Sender<FollowEvent>) -> Result<(), ReplicaGroupError> {
+    /// Streams the log from one replica to `events`. Returns `Ok` if the caller should poll again and switch replicas.
+    async fn stream_log(
+        &self,
+        start_position: u64,
+        events: &mpsc::Sender<FollowEvent>,
+    ) -> Result<(), ReplicaGroupError> {
         let (DaemonConnection { mut link }, initial_status, host_errors) = self.poll_replicas().await?;
-        wire::send(&mut *link.writer, &DaemonCall::Follow { from }).await?;
+        wire::send(&mut *link.writer, &DaemonCall::Follow { from: start_position }).await?;
         let mut leader_seen_at = Instant::now();
         let mut has_received_message = false;
         loop {
-            let message = match wire::receive(&mut *link.reader, FOLLOW_TIMEOUT).await {
+            let message = match wire::receive(&mut *link.reader, LOG_STREAM_TIMEOUT).await {
                 Ok(message) => message,
                 // This replica has failed. The next poll determines whether the others are reachable.
                 Err(error) if has_received_message && error.kind() != io::ErrorKind::InvalidData => return Ok(()),
@@ -286,7 +302,8 @@ impl ReplicaGroup for RaftGroup {
             loop {
                 let (DaemonConnection { mut link }, status, host_errors) = self.poll_replicas().await?;
                 let group = group_progress(&status, &host_errors);
-                // A progress report proves that the leader has just responded.
+                // A replica has a progress report only if the leader has just responded, so the request will not be
+                // queued at a suspended leader.
                 if status.leader.is_some() && status.progress_json.is_some() {
                     let mut stream = waiter.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
                     if !files.is_empty() {
@@ -310,17 +327,21 @@ impl ReplicaGroup for RaftGroup {
                     quorum_seen_at = Instant::now();
                 }
                 if quorum_seen_at.elapsed() > ELECTION_GRACE_PERIOD {
-                    return Err(ReplicaGroupError::NoQuorum { group, replicas: status.replicas.len() });
+                    return Err(ReplicaGroupError::NoQuorum { group, replica_count: status.replicas.len() });
                 }
                 sleep(RETRY_DELAY).await;
             }
         })
     }
 
-    fn follow(&self, from: u64, events: mpsc::Sender<FollowEvent>) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
+    fn follow(
+        &self,
+        start_position: u64,
+        events: mpsc::Sender<FollowEvent>,
+    ) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
         Box::pin(async move {
             self.restart_daemons();
-            self.stream_log(from, &events).await
+            self.stream_log(start_position, &events).await
         })
     }
 
@@ -328,10 +349,10 @@ impl ReplicaGroup for RaftGroup {
         Box::pin(async {
             let host = &self.detach_record.replicas[0];
             let mut connection = self.connector.connect(host, &self.daemon_name_for(host)).await?;
-            let id: String = connection.call(&DaemonCall::InitialState).await?;
+            let batch_id: String = connection.call(&DaemonCall::InitialState).await?;
             let specification = wire::receive_chunked(&mut *connection.link.reader).await?;
             let journal = wire::receive_chunked(&mut *connection.link.reader).await?;
-            InitialBatchState::parse(&id, &specification, journal)
+            InitialBatchState::parse(&batch_id, &specification, journal)
         })
     }
 
@@ -382,13 +403,13 @@ impl PollResponses {
 }
 
 /// Queries the status of one replica, and starts the replica if necessary. The returned flag is `true` if the replica
-/// did not know yet that the handover was committed.
+/// did not know yet that the batch was detached.
 async fn query_replica(
     connector: &DaemonConnector,
     host: &Host,
-    name: &str,
+    daemon_name: &str,
 ) -> Result<(DaemonConnection, ReplicaStatus, bool), CallError> {
-    let mut connection = connector.connect(host, name).await?;
+    let mut connection = connector.connect(host, daemon_name).await?;
     let was_newly_started = connection.call(&DaemonCall::Start).await?;
     let status = connection.call(&DaemonCall::Describe).await?;
     Ok((connection, status, was_newly_started))
@@ -429,9 +450,9 @@ mod tests {
     use super::*;
 
     /// Returns the status of replica `a`. Each letter in the arguments is a host name.
-    fn replica_status(replicas: &str, unreachable: &str) -> ReplicaStatus {
+    fn replica_status(replicas: &str, unreachable_replicas: &str) -> ReplicaStatus {
         let [replicas, unreachable_replicas] =
-            [replicas, unreachable].map(|hosts| hosts.chars().map(String::from).collect());
+            [replicas, unreachable_replicas].map(|hosts| hosts.chars().map(String::from).collect());
         ReplicaStatus {
             host: "a".to_owned(),
             replicas,

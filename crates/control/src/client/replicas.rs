@@ -18,6 +18,7 @@ use crate::connection::CallError;
 use crate::record::RecordHeader;
 use crate::transfer::UploadEntry;
 
+/// The manager replicas of one batch. They share a replicated log, and their leader runs the manager.
 pub(super) trait ReplicaGroup: Send + Sync {
     /// Returns the batch's progress. If there is no leader, the progress is computed from a replica's log, and includes
     /// the reason why there is no leader.
@@ -31,16 +32,20 @@ pub(super) trait ReplicaGroup: Send + Sync {
         waiter: &'a ResponseWaiter<'_>,
     ) -> BoxFuture<'a, Result<BatchResponse, ReplicaGroupError>>;
 
-    /// Restarts any daemons that are down, and streams the log from position `from`. Returns `Ok` when the caller
-    /// should call again to switch to another replica.
-    fn follow(&self, from: u64, events: mpsc::Sender<FollowEvent>) -> BoxFuture<'_, Result<(), ReplicaGroupError>>;
+    /// Restarts any daemons that are down, and streams the log from `start_position` to `events`. Returns `Ok` when the
+    /// caller should call again to switch to another replica.
+    fn follow(
+        &self,
+        start_position: u64,
+        events: mpsc::Sender<FollowEvent>,
+    ) -> BoxFuture<'_, Result<(), ReplicaGroupError>>;
 
-    /// Returns the state of the batch as of the handover.
+    /// Returns the state of the batch at the time when it was detached.
     fn initial_state(&self) -> BoxFuture<'_, Result<InitialBatchState, ReplicaGroupError>>;
 
     /// Downloads the checkpoints of the tasks that have not completed into a new directory.
     fn download_checkpoints<'a>(&'a self, _directory: &'a Path) -> BoxFuture<'a, Result<(), ReplicaGroupError>> {
-        Box::pin(async { Err(ReplicaGroupError::NoCheckpoints) })
+        Box::pin(async { Err(ReplicaGroupError::CheckpointsUnsupported) })
     }
 
     /// Returns the diagnostic log of each replica.
@@ -57,6 +62,7 @@ pub type ReplicaDiagnostics = (String, Result<Vec<u8>, ReplicaGroupError>);
 pub(super) enum FollowEvent {
     /// The header and body of the next record in the log.
     Record(RecordHeader, Bytes),
+    /// All records that the replica knows to be committed have been sent.
     UpToDate,
     Notification(Notification),
     Status(Box<BatchProgress>),
@@ -79,18 +85,19 @@ pub enum ReplicaGroupError {
     /// Every host failed. Contains each host's name and error message.
     #[error("{}", .0.iter().map(|(host, error)| format!("{host}: {error}")).collect::<Vec<_>>().join("; "))]
     AllFailed(Vec<(String, String)>),
-    #[error("{}", explain_stall(group, *replicas))]
-    NoQuorum { group: RaftGroupProgress, replicas: usize },
+    #[error("{}", explain_stall(group, *replica_count))]
+    NoQuorum { group: RaftGroupProgress, replica_count: usize },
+    /// No leader was found. Contains each replica's host name and the reason why it is not usable.
     #[error("no leader found among the manager replicas: {}", format_host_reasons(.0))]
     NoLeader(Vec<(String, String)>),
     #[error("the host returned an invalid batch ID")]
-    InvalidId,
+    InvalidBatchId,
     #[error("the batch was started by an incompatible version of Titan")]
-    Incompatible,
+    IncompatibleVersion,
     #[error("the batch was started by a version of Titan without checkpoints")]
-    NoCheckpoints,
+    CheckpointsUnsupported,
     #[error("the batch was detached by Titan 0.2.0, whose manager replicas keep no diagnostic log")]
-    NoDiagnostics,
+    DiagnosticsUnsupported,
 }
 
 /// Returns a message that explains why `group` is not running its batch.
@@ -107,11 +114,11 @@ pub(super) fn explain_stall(group: &RaftGroupProgress, replica_count: usize) -> 
     }
 }
 
-fn format_host_reasons(hosts: &[(String, String)]) -> String {
-    hosts.iter().map(|(host, reason)| format!("{host} ({reason})")).collect::<Vec<_>>().join(", ")
+fn format_host_reasons(host_reasons: &[(String, String)]) -> String {
+    host_reasons.iter().map(|(host, reason)| format!("{host} ({reason})")).collect::<Vec<_>>().join(", ")
 }
 
-/// The state of a batch at the time of its handover.
+/// The state of a batch at the time when it was detached.
 pub struct InitialBatchState {
     pub id: BatchId,
     pub specification: BatchSpecification,
@@ -120,10 +127,11 @@ pub struct InitialBatchState {
 
 impl InitialBatchState {
     pub(super) fn parse(id: &str, specification: &[u8], journal: Vec<u8>) -> Result<Self, ReplicaGroupError> {
-        let id = BatchId::parse(id).ok_or(ReplicaGroupError::InvalidId)?;
+        let id = BatchId::parse(id).ok_or(ReplicaGroupError::InvalidBatchId)?;
         Ok(Self {
             id,
-            specification: BatchSpecification::from_bytes(specification).ok_or(ReplicaGroupError::Incompatible)?,
+            specification: BatchSpecification::from_bytes(specification)
+                .ok_or(ReplicaGroupError::IncompatibleVersion)?,
             journal,
         })
     }

@@ -1,8 +1,8 @@
 //! Sends requests to a batch's manager.
 //!
 //! A request is sent only to a manager that has just responded. This ensures that no request stays queued at a
-//! suspended manager, regardless of the manager's release. If the client exits after sending a request, the manager
-//! drops the request unless it has already applied it.
+//! suspended manager, whichever version of Titan that manager runs. If the client exits after sending a request, the
+//! manager drops the request unless it has already applied it.
 
 use std::time::Duration;
 
@@ -40,18 +40,18 @@ impl BatchClient {
         }
     }
 
-    /// Returns the total number of tasks in the batch. Uses the same timeouts as a request.
+    /// Returns the total number of tasks in the batch. Times out like [`Self::request`].
     pub async fn count_tasks(&self) -> Result<u64, Error> {
         Ok(ResponseWaiter::new(self).run(self.query_status()).await?.progress.total)
     }
 
     /// Fails if a local process runs the batch but does not respond.
-    pub async fn check_local_manager(&self) -> Result<(), Error> {
+    pub async fn ensure_local_manager_responds(&self) -> Result<(), Error> {
         ResponseWaiter::new(self).run(async { self.ping().await.map(drop) }).await
     }
 
-    /// Asks the local manager to perform a step of a handover. Returns `None` if the manager's process closes the batch
-    /// without responding.
+    /// Asks the local manager to perform a step of a handover, which moves the batch to its hosts. Returns `None` if
+    /// the manager's process releases the batch directory without responding.
     ///
     /// The step does not time out as long as the manager responds to pings. The request can always be withdrawn,
     /// because releasing the handover lock undoes the step.
@@ -79,7 +79,7 @@ impl BatchClient {
         waiter.run(exchange).await
     }
 
-    /// Returns `None` if the batch has no manager.
+    /// Sends a request to the current owner of the batch. Returns `None` if the batch has no manager.
     async fn send_to_owner(
         &self,
         request: &BatchRequest,
@@ -88,8 +88,9 @@ impl BatchClient {
     ) -> Result<Option<BatchResponse>, Error> {
         loop {
             let response = match self.owner() {
-                // A batch can be cancelled without a manager, so it does not matter whether a cancel request was
-                // received.
+                // If the manager exited after the request was sent, the request's outcome is unknown, so report an
+                // error. The outcome of a cancel request does not matter, because a batch can also be cancelled without
+                // a manager.
                 BatchOwner::Unowned if !waiter.was_sent() || *request == BatchRequest::Cancel => return Ok(None),
                 BatchOwner::Unowned => return Err(Error::local("it stopped before it responded")),
                 BatchOwner::Handover(_) => None,
@@ -101,6 +102,7 @@ impl BatchClient {
                         .await
                     {
                         Ok(response) => Some(response),
+                        // The batch is no longer detached, so retry with its new owner.
                         Err(_) if DetachRecord::read(&self.batch.path).is_none() => None,
                         Err(error) => return Err(replica_group_error(&detach_record, &error)),
                     }
@@ -113,7 +115,8 @@ impl BatchClient {
         }
     }
 
-    /// Returns `None` if the process no longer runs the batch.
+    /// Sends a request to the local process that owns the batch. Returns `None` if the process no longer runs the
+    /// batch.
     async fn send_to_local_manager(
         &self,
         request: &BatchRequest,
@@ -127,16 +130,18 @@ impl BatchClient {
             return Ok(None);
         }
         waiter.record_send();
-        self.call_local_process(request).await
+        self.call_local_mailbox(request).await
     }
 
     /// Waits until the local manager responds. Returns `false` if no local process accepts requests.
     async fn ping(&self) -> Result<bool, Error> {
         // Titan 0.3.0 rejects pings, but a rejection also proves that the manager is responsive.
-        Ok(self.call_local_process(&BatchRequest::Ping).await?.is_some())
+        Ok(self.call_local_mailbox(&BatchRequest::Ping).await?.is_some())
     }
 
-    async fn call_local_process(&self, request: &BatchRequest) -> Result<Option<BatchResponse>, Error> {
+    /// Passes a request through the mailbox in the batch directory, and waits for the response. Returns `None` if no
+    /// local process accepts requests.
+    async fn call_local_mailbox(&self, request: &BatchRequest) -> Result<Option<BatchResponse>, Error> {
         let batch_dir = &self.batch.path;
         tokio::select! {
             response = mailbox::call(batch_dir, request) => Ok(response?),

@@ -55,26 +55,28 @@ impl BatchClient {
         let spool = batch_spool(&snapshot.path);
         let mut recovered = RecoveredState::default();
         spool.create_dir()?;
-        spool.retain_output();
+        spool.enable_output_retention();
         fs::copy(self.batch.path.join(journal::JOURNAL_FILE), snapshot.path.join(journal::JOURNAL_FILE))?;
         let system: Arc<dyn System> = Arc::new(RealSystem);
         let mut overlap = JournalOverlap::default();
         let journal = BatchJournal::open(&system, &snapshot.path, |entry, is_synced| {
-            overlap.add(&entry);
-            recovered.add(entry, is_synced);
+            overlap.observe(&entry);
+            recovered.apply(entry, is_synced);
         })
         .map_err(Error::local)?;
         progress.write(&snapshot.path)?;
         if recovered.exit.is_some_and(|exit| exit.is_final) {
             return Ok(snapshot);
         }
+        // `download_positions` is the download cursor. Its first element is the log position from which to read, and
+        // its second is the position of the first record whose entries have not been applied.
         recovered.download_positions.0 = overlap.start_position();
         let mut assembler = ResultAssembler::new(&spool, &recovered);
         let first_unapplied_position = recovered.download_positions.1;
         loop {
             let (sender, mut events) = mpsc::channel(MAX_QUEUED_EVENTS);
-            let follow = replicas.follow(assembler.next_position, sender);
-            let store = async {
+            let follow_log = replicas.follow(assembler.next_position, sender);
+            let store_records = async {
                 while let Some(event) = events.recv().await {
                     match event {
                         FollowEvent::Record(header, body) => {
@@ -84,7 +86,7 @@ impl BatchClient {
                             // downloaded again only in part.
                             let mut results = entries.iter().filter_map(referenced_result).filter(|_| is_after_cursor);
                             results.try_for_each(|(task, attempt)| spool.assign(attempt, task))?;
-                            journal.append(overlap.filter_missing(entries, is_after_cursor), None);
+                            journal.append(overlap.retain_missing(entries, is_after_cursor), None);
                         }
                         FollowEvent::UpToDate => return Ok(true),
                         FollowEvent::Notification(_) | FollowEvent::Status(_) => {}
@@ -93,11 +95,11 @@ impl BatchClient {
                 Ok::<_, Error>(false)
             };
             tokio::select! {
-                is_complete = store => if is_complete? {
+                is_up_to_date = store_records => if is_up_to_date? {
                     journal.sync()?;
                     return Ok(snapshot);
                 },
-                Err(error) = follow => return Err(query_error(&error)),
+                Err(error) = follow_log => return Err(query_error(&error)),
             }
         }
     }
@@ -105,34 +107,40 @@ impl BatchClient {
 
 /// Tracks how the local journal overlaps the replicated log, so that a snapshot neither repeats nor omits entries.
 ///
-/// The download cursor alone is not enough, for two reasons:
-/// - A download logs the entries of a record before it advances the cursor, so the journal can be ahead of the cursor.
-/// - For a task with output files, a download logs the finish entry only once it has committed the files. This may
-///   happen before or after it reads the leader's finish entry, so the journal can be either ahead or behind.
+/// The download cursor, which is the position in the replicated log at which a download resumes, is not enough, for two
+/// reasons:
+///
+/// - A download journals the entries of a record before it advances the cursor, so the journal can be ahead of the
+///   cursor.
+/// - For a task with output files, a download journals `TaskFinished` only once it has committed the files to their
+///   local paths. This may happen before or after it reads the leader's `TaskFinished`, so the journal can be either
+///   ahead or behind.
 #[derive(Default)]
 struct JournalOverlap {
     /// The position from which the download would resume.
-    cursor: u64,
-    /// The entries logged since the cursor last advanced. `None` until the download starts.
+    cursor_position: u64,
+    /// The entries journaled after the cursor last advanced. `None` until a download starts.
     entries_after_cursor: Option<Vec<JournalEntry>>,
-    /// The attempts whose files are not committed yet, each with the cursor position before its result.
+    /// The attempts whose output files are not committed yet, each with the cursor position before its result.
     uncommitted_attempts: SortedMap<AttemptId, u64>,
+    /// The attempts whose output files have been committed, so that the local journal has their `TaskFinished` entry.
     committed_attempts: SortedSet<AttemptId>,
 }
 
 impl JournalOverlap {
     /// Processes the next entry of the local journal.
-    fn add(&mut self, entry: &JournalEntry) {
+    fn observe(&mut self, entry: &JournalEntry) {
         match entry {
+            // The cursor is reset when the batch resumes locally, because detaching again starts a new replicated log.
             JournalEntry::Downloaded { entries_position: 0, .. } => *self = Self::default(),
             JournalEntry::Downloaded { results_position, .. } => {
-                (self.cursor, self.entries_after_cursor) = (*results_position, Some(Vec::new()));
+                (self.cursor_position, self.entries_after_cursor) = (*results_position, Some(Vec::new()));
             }
             JournalEntry::ManagerStarted { boot: BootId::Replicated, .. } => {
                 self.entries_after_cursor.get_or_insert_default();
             }
             JournalEntry::Manager { record: ManagerRecord::ResultAccepted(result), .. } => {
-                self.uncommitted_attempts.insert(result.attempt, self.cursor);
+                self.uncommitted_attempts.insert(result.attempt, self.cursor_position);
             }
             _ => self
                 .committed_attempts
@@ -146,17 +154,18 @@ impl JournalOverlap {
     /// Returns the position from which the replicated log must be read to get every entry that the local journal is
     /// missing.
     fn start_position(&self) -> u64 {
-        self.uncommitted_attempts.values().copied().fold(self.cursor, u64::min)
+        self.uncommitted_attempts.values().copied().fold(self.cursor_position, u64::min)
     }
 
     /// Filters the entries of the next replicated record down to those that the local journal is missing.
-    fn filter_missing(&mut self, mut entries: Vec<JournalEntry>, is_after_cursor: bool) -> Vec<JournalEntry> {
+    fn retain_missing(&mut self, mut entries: Vec<JournalEntry>, is_after_cursor: bool) -> Vec<JournalEntry> {
         // The local journal is ahead by at most one record.
         let local_entries = self.entries_after_cursor.take_if(|_| is_after_cursor).unwrap_or_default();
         entries.retain(|entry| match final_attempt(entry) {
             Some(attempt) if self.uncommitted_attempts.contains_key(&attempt) => true,
             Some(attempt) if self.committed_attempts.contains(&attempt) => false,
-            // Only the local machine knows which results were delivered.
+            // Drop the leader's `TaskReported` entries, because only the local machine knows which results were
+            // delivered to the user.
             _ => {
                 is_after_cursor && !matches!(entry, JournalEntry::TaskReported { .. }) && !local_entries.contains(entry)
             }
@@ -188,7 +197,7 @@ mod tests {
 
     const TASK: TaskId = TaskId { job: JobId(0), index: 0 };
     const ATTEMPT: AttemptId = AttemptId { epoch: Epoch(1), number: 1 };
-    // Values for the `is_after_cursor` argument of `filter_missing`.
+    // Values for the `is_after_cursor` argument of `retain_missing`.
     const AFTER_CURSOR: bool = true;
     const BEFORE_CURSOR: bool = false;
 
@@ -197,7 +206,7 @@ mod tests {
     }
 
     fn result_accepted() -> JournalEntry {
-        let summary = ResultSummary { bytes: 0, crc: 0, compute_us: 0 };
+        let summary = ResultSummary { size_bytes: 0, crc: 0, compute_us: 0 };
         let result = AcceptedResult { task: TASK, attempt: ATTEMPT, host: HostId(0), process: None, summary };
         JournalEntry::Manager { record: ManagerRecord::ResultAccepted(result), at_ms: 0 }
     }
@@ -218,7 +227,7 @@ mod tests {
 
     fn overlap_with(local_journal: &[JournalEntry]) -> JournalOverlap {
         let mut overlap = JournalOverlap::default();
-        local_journal.iter().for_each(|entry| overlap.add(entry));
+        local_journal.iter().for_each(|entry| overlap.observe(entry));
         overlap
     }
 
@@ -226,7 +235,7 @@ mod tests {
     fn partially_logged_record_is_completed() {
         let mut overlap = overlap_with(&[cursor_entry(1), task_finished(0)]);
         assert_eq!(
-            overlap.filter_missing(vec![task_finished(0), JournalEntry::CancelRequested], AFTER_CURSOR),
+            overlap.retain_missing(vec![task_finished(0), JournalEntry::CancelRequested], AFTER_CURSOR),
             [JournalEntry::CancelRequested]
         );
     }
@@ -236,7 +245,7 @@ mod tests {
         let mut overlap = overlap_with(&[cursor_entry(1), result_accepted(), cursor_entry(5)]);
         assert_eq!(overlap.start_position(), 1);
         assert_eq!(
-            overlap.filter_missing(vec![result_accepted(), task_finished(0)], BEFORE_CURSOR),
+            overlap.retain_missing(vec![result_accepted(), task_finished(0)], BEFORE_CURSOR),
             [task_finished(0)]
         );
     }
@@ -245,6 +254,6 @@ mod tests {
     fn task_finish_is_not_repeated_after_files_are_committed() {
         let mut overlap = overlap_with(&[cursor_entry(1), result_accepted(), task_finished(0), cursor_entry(5)]);
         assert_eq!(overlap.start_position(), 5);
-        assert_eq!(overlap.filter_missing(vec![task_finished(7)], AFTER_CURSOR), []);
+        assert_eq!(overlap.retain_missing(vec![task_finished(7)], AFTER_CURSOR), []);
     }
 }

@@ -34,7 +34,8 @@ pub struct UserHooks {
 
 pub(super) struct ResponseWaiter<'c> {
     client: &'c BatchClient,
-    /// Number of times that the request has been sent. Each change notification on this channel restarts the timeouts.
+    /// Number of times that the request has been sent. The channel also signals progress: waking its receivers restarts
+    /// the timeouts, even if the count is unchanged.
     send_count: watch::Sender<u32>,
     /// The reason why the manager cannot respond, if known.
     stall_reason: Mutex<Option<String>>,
@@ -53,15 +54,17 @@ impl<'c> ResponseWaiter<'c> {
             result = exchange => result,
             error = self.wait_for_timeout() => Err(error),
         };
-        result.map_err(|error| self.add_request_outcome(error))
+        result.map_err(|error| self.add_delivery_note(error))
     }
 
-    /// Restarts the timeouts, unless the request has been resent. Otherwise, endless resends would never time out.
+    /// Restarts the timeouts, unless the request has been sent more than once. Without that exception, a request that
+    /// is resent endlessly would never time out.
     pub(super) fn record_progress(&self) {
         self.send_count.send_if_modified(|count| *count <= 1);
     }
 
-    /// Records that the request is being sent. Must be called before the request can reach the manager.
+    /// Records that the request is being sent, and restarts the timeouts if this is the first time. Must be called
+    /// before the request can reach the manager.
     pub(super) fn record_send(&self) {
         *lock(&self.stall_reason) = None;
         self.send_count.send_if_modified(|count| {
@@ -92,23 +95,25 @@ impl<'c> ResponseWaiter<'c> {
         std::future::pending::<()>().await;
     }
 
+    /// Notifies the user after [`NOTICE_DELAY`] without progress, and returns an error once the timeout expires.
     async fn wait_for_timeout(&self) -> Error {
-        let mut progress = self.send_count.subscribe();
+        let mut progress_signal = self.send_count.subscribe();
         let batch = &self.client.batch;
-        while LaunchDeadline::after(NOTICE_DELAY).run(progress.changed()).await.is_ok() {}
+        // Unlike a plain timeout, a `LaunchDeadline` does not count the time that the user spends at ssh prompts.
+        while LaunchDeadline::after(NOTICE_DELAY).run(progress_signal.changed()).await.is_ok() {}
         let owner = self.client.owner();
         let timeout = response_timeout(&owner);
         if let Some(user_hooks) = &self.client.user_hooks {
-            let id = &batch.id;
+            let batch_id = &batch.id;
             let owner_name = describe_owner(&owner);
             (user_hooks.notify)(&format!(
-                "batch {id}: no response from {owner_name} yet; waiting up to {} s",
+                "batch {batch_id}: no response from {owner_name} yet; waiting up to {} s",
                 timeout.as_secs()
             ));
         }
-        let mut remaining = timeout - NOTICE_DELAY;
-        while LaunchDeadline::after(remaining).run(progress.changed()).await.is_ok() {
-            remaining = timeout;
+        let mut remaining_time = timeout - NOTICE_DELAY;
+        while LaunchDeadline::after(remaining_time).run(progress_signal.changed()).await.is_ok() {
+            remaining_time = timeout;
         }
         let owner = self.client.owner();
         let reason = lock(&self.stall_reason).take().map(|reason| format!(": {reason}")).unwrap_or_default();
@@ -120,7 +125,8 @@ impl<'c> ResponseWaiter<'c> {
             .with_hint(hint)
     }
 
-    fn add_request_outcome(&self, error: Error) -> Error {
+    /// Extends `error` to state whether the request may still take effect.
+    fn add_delivery_note(&self, error: Error) -> Error {
         if !self.was_sent() {
             return Error { problem: format!("{}; the request was withdrawn", error.problem), ..error };
         }
@@ -145,8 +151,8 @@ impl BatchClient {
     }
 }
 
-/// Returns the response timeout. If the user has raised `start_timeout` because logins are slow, the response timeout
-/// is extended by the same amount.
+/// Returns the response timeout. If the user has raised the ssh `start_timeout` because logins are slow, the response
+/// timeout is extended by the same amount.
 fn response_timeout(owner: &BatchOwner) -> Duration {
     let BatchOwner::Hosts(detach_record) = owner else { return RESPONSE_TIMEOUT };
     RESPONSE_TIMEOUT + detach_record.ssh.start_timeout.saturating_sub(SshOptions::default().start_timeout)
@@ -233,12 +239,12 @@ mod tests {
             notify: Arc::new(|_| lock(&NOTICE_TIMES).push(Instant::now())),
             is_interrupted: watch::channel(false).1,
         };
-        let deadline = Instant::now() + Duration::from_secs(2);
+        let notice_deadline = Instant::now() + Duration::from_secs(2);
         let (message, elapsed_seconds) =
             run_until_timeout(Some(user_hooks), async |waiter| waiter.set_stall_reason("no quorum".to_owned())).await;
         assert!(message.ends_with("for 20 s: no quorum; the request was withdrawn"), "{message}");
         assert_eq!(elapsed_seconds, 20);
-        assert!(matches!(lock(&NOTICE_TIMES)[..], [notified_at] if notified_at < deadline));
+        assert!(matches!(lock(&NOTICE_TIMES)[..], [notified_at] if notified_at < notice_deadline));
     }
 
     #[tokio::test(start_paused = true)]

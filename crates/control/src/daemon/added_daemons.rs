@@ -12,29 +12,30 @@ use titan_store::request::{BatchResponse, RequestRejection};
 use super::Daemon;
 use crate::membership::{AddedDaemon, Membership};
 
-/// Resets the membership to the one from the handover, plus the daemons of `added_hosts`.
+/// Resets the membership to the one that was stored when the batch was detached, plus the daemons of `added_hosts`.
 pub(super) fn restore_membership(daemon: &Daemon, added_hosts: &[AddedHost]) -> io::Result<()> {
     let Some(mut membership) = daemon.directory.read_membership()? else { return Ok(()) };
     for host in added_hosts.iter().filter(|host| !host.daemon.is_empty()) {
-        membership.nodes.push(decode(&host.daemon)?.node);
+        membership.nodes.push(decode_daemon(&host.daemon)?.node);
     }
     daemon.configure(membership)
 }
 
-/// Adds a daemon to the membership, then awaits `call_manager`, which adds the daemon's host to the batch.
+/// Adds a daemon to the membership, then awaits `add_host_request`, which asks the manager to add the daemon's host to
+/// the batch.
 ///
 /// If the manager rejects the host, the membership is rolled back. If the manager stops without responding, the next
-/// recovery corrects the membership.
+/// leader corrects the membership with [`restore_membership`].
 pub(super) async fn add_daemon(
     daemon: &Daemon,
-    encoded: &[u8],
-    call_manager: impl Future<Output = Option<BatchResponse>>,
+    encoded_daemon: &[u8],
+    add_host_request: impl Future<Output = Option<BatchResponse>>,
 ) -> io::Result<Option<BatchResponse>> {
     let _guard = daemon.membership_lock.lock().await;
-    let AddedDaemon { id, node } = decode(encoded)?;
+    let AddedDaemon { id, node } = decode_daemon(encoded_daemon)?;
     let old_membership = Membership::clone(&*daemon.membership()?);
-    let is_duplicate = old_membership.node(id).is_some_and(|existing| existing.certificate == node.certificate);
-    if !is_duplicate {
+    let is_already_added = old_membership.node(id).is_some_and(|existing| existing.certificate == node.certificate);
+    if !is_already_added {
         if usize::from(id) != old_membership.nodes.len() + 1 || old_membership.id_for_host(&node.host).is_some() {
             return Ok(Some(Err(
                 RequestRejection::new("another host was added meanwhile").with_hint("run the command again")
@@ -43,13 +44,13 @@ pub(super) async fn add_daemon(
         daemon
             .configure(Membership { nodes: [&old_membership.nodes[..], &[node]].concat(), ..old_membership.clone() })?;
     }
-    let response = call_manager.await;
+    let response = add_host_request.await;
     if matches!(response, Some(Err(_))) {
         daemon.configure(old_membership)?;
     }
     Ok(response)
 }
 
-fn decode(encoded: &[u8]) -> io::Result<AddedDaemon> {
-    codec::decode_large(encoded).map_err(io::Error::other)
+fn decode_daemon(encoded_daemon: &[u8]) -> io::Result<AddedDaemon> {
+    codec::decode_large(encoded_daemon).map_err(io::Error::other)
 }

@@ -1,8 +1,9 @@
 //! Copies task checkpoints from the leader to the other replicas, so that the next leader has them.
 //!
-//! Checkpoints are not stored in the replicated log, because the log would retain every version. As a result, a replica
-//! may lag behind by the duration of one transfer. When a task completes, its checkpoint is replaced with an empty
-//! file, which acts as a tombstone.
+//! Checkpoints are not stored in the replicated log, because the log would retain every version. They are files in each
+//! daemon's *base directory*, which holds the batch's uploaded files, and are copied in the background. As a result, a
+//! replica may lag behind by the duration of one transfer. When a task completes, its checkpoint is replaced with an
+//! empty file, which acts as a tombstone.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -42,23 +43,27 @@ impl<'a> CheckpointReplicator<'a> {
         self.replace(task, |temp_path| fs::hard_link(checkpoints::checkpoint_path(work_dir, task), temp_path));
     }
 
-    pub(super) fn remove(&self, task: TaskId) {
+    pub(super) fn replace_with_tombstone(&self, task: TaskId) {
         if checkpoints::checkpoint_path(&self.daemon.directory.base_dir(), task).exists() {
             self.replace(task, |temp_path| create_private_file(temp_path).map(drop));
         }
     }
 
-    fn replace(&self, task: TaskId, create: impl FnOnce(&Path) -> io::Result<()>) {
+    /// Atomically replaces the stored checkpoint of `task` with the file that `create_file` creates at the given path,
+    /// and queues the checkpoint for replication.
+    fn replace(&self, task: TaskId, create_file: impl FnOnce(&Path) -> io::Result<()>) {
         let base_dir = self.daemon.directory.base_dir();
         let path = checkpoints::checkpoint_path(&base_dir, task);
         let temp_path = base_dir.join("checkpoint.new");
         let _ = fs::remove_file(&temp_path);
         match create_private_dir_all(parent_dir(&path))
-            .and_then(|()| create(&temp_path))
+            .and_then(|()| create_file(&temp_path))
             .and_then(|()| fs::rename(&temp_path, &path))
         {
             Ok(()) => {
-                self.pending_by_replica.values().for_each(|pending| pending.send_modify(|tasks| tasks.extend([task])));
+                self.pending_by_replica
+                    .values()
+                    .for_each(|pending_tasks| pending_tasks.send_modify(|tasks| tasks.extend([task])));
             }
             Err(error) => tracing::warn!(%task, %error, "cannot store a checkpoint"),
         }
@@ -66,29 +71,32 @@ impl<'a> CheckpointReplicator<'a> {
 
     /// Copies checkpoints to the other replicas as they change. `scratch_dir` holds temporary hard links.
     pub(super) async fn run(&self, scratch_dir: &Path) -> Infallible {
-        join_all(
-            self.pending_by_replica
-                .iter()
-                .map(|(id, pending)| self.replicate_to(*id, pending, scratch_dir.join(format!("replica-{id}")))),
-        )
+        join_all(self.pending_by_replica.iter().map(|(id, pending_tasks)| {
+            self.replicate_to(*id, pending_tasks, scratch_dir.join(format!("replica-{id}")))
+        }))
         .await;
         std::future::pending().await
     }
 
-    async fn replicate_to(&self, id: NodeId, pending: &watch::Sender<SortedSet<TaskId>>, link_dir: PathBuf) {
-        while pending.subscribe().wait_for(|tasks| !tasks.is_empty()).await.is_ok() {
-            let tasks = pending.send_replace(SortedSet::new());
-            let result = self.upload(id, &tasks, &link_dir).await;
+    async fn replicate_to(
+        &self,
+        replica_id: NodeId,
+        pending_tasks: &watch::Sender<SortedSet<TaskId>>,
+        link_dir: PathBuf,
+    ) {
+        while pending_tasks.subscribe().wait_for(|tasks| !tasks.is_empty()).await.is_ok() {
+            let tasks = pending_tasks.send_replace(SortedSet::new());
+            let result = self.upload(replica_id, &tasks, &link_dir).await;
             let _ = fs::remove_dir_all(&link_dir);
             if let Err(error) = result {
                 tracing::debug!(%error, "cannot copy checkpoints to a replica");
-                pending.send_modify(|pending| pending.extend(tasks));
+                pending_tasks.send_modify(|pending| pending.extend(tasks));
                 sleep(RETRY_DELAY).await;
             }
         }
     }
 
-    async fn upload(&self, id: NodeId, tasks: &SortedSet<TaskId>, link_dir: &Path) -> io::Result<()> {
+    async fn upload(&self, replica_id: NodeId, tasks: &SortedSet<TaskId>, link_dir: &Path) -> io::Result<()> {
         // Upload from hard links, which keep their content even if newer checkpoints replace the originals.
         create_private_dir_all(&link_dir.join(checkpoints::CHECKPOINTS_DIR))?;
         let base_dir = self.daemon.directory.base_dir();
@@ -96,11 +104,11 @@ impl<'a> CheckpointReplicator<'a> {
             fs::hard_link(checkpoints::checkpoint_path(&base_dir, *task), checkpoints::checkpoint_path(link_dir, *task))
         })?;
         let entries = UploadEntry::list_tree(link_dir, Path::new(""))?;
-        connection::upload(&mut self.daemon.network.connect(id).await?, &entries).await
+        connection::upload(&mut self.daemon.network.connect(replica_id).await?, &entries).await
     }
 }
 
-/// Lists the checkpoints of the tasks that have not completed.
+/// Lists the checkpoints of the tasks that have not completed, by skipping the tombstones.
 pub(super) fn list_checkpoints(base_dir: &Path) -> Vec<UploadEntry> {
     let entries =
         UploadEntry::list_tree(&base_dir.join(checkpoints::CHECKPOINTS_DIR), Path::new("")).unwrap_or_default();

@@ -1,10 +1,13 @@
 //! The layout of a daemon's directory. It is located in the user's state directory, so it survives a reboot.
 //!
+//! The directory is created during the *handover*, in which a client moves a batch to its hosts.
+//!
 //! | Name | Content |
 //! |---|---|
 //! | `membership` | the daemon's [`Membership`] |
 //! | `started` | an empty marker file, created once the handover is committed |
 //! | `base/` | the batch as of the handover: specification, journal, partial results and input files |
+//! | `incoming/` | an upload that has not been linked into `base/` yet |
 //! | `raft.*` | the replicated log, which records everything since the handover |
 //! | `work/` | the leader's scratch files, which can be restored from `base/` and the replicated log |
 //! | `daemon.log*` | the diagnostic log |
@@ -36,6 +39,7 @@ impl DaemonDir {
         &self.0
     }
 
+    /// Returns the directory that holds the batch's uploaded files, on top of which the replicated log is applied.
     pub(super) fn base_dir(&self) -> PathBuf {
         self.0.join("base")
     }
@@ -57,6 +61,7 @@ impl DaemonDir {
         }
     }
 
+    /// Durably stores the membership. This *stages* the daemon: it can now restart, and the handover can be committed.
     pub(super) fn stage(&self, membership: &Membership) -> io::Result<()> {
         create_private_dir_all(&self.0)?;
         disk::replace(&self.0.join(MEMBERSHIP_FILE), &codec::encode_large(membership).map_err(io::Error::other)?)?;
@@ -78,24 +83,24 @@ impl DaemonDir {
     }
 
     pub(super) fn remove(&self) {
-        // Remove the membership first. Otherwise, an interrupted removal could leave a replica that restarts without
-        // its Raft votes.
+        // Remove the membership first. Otherwise, an interrupted removal could leave a replica that restarts with its
+        // membership but has forgotten how it voted in Raft elections.
         let _ = fs::remove_file(self.0.join(MEMBERSHIP_FILE));
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-/// An error from looking up a batch by ID prefix. `available` lists the IDs of all batches on this host.
+/// An error from looking up a batch by ID prefix. `available_ids` lists the IDs of all batches on this host.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BatchLookupError {
-    #[error("ambiguous batch ID{}", format_available(available))]
-    Ambiguous { available: Vec<String> },
-    #[error("{NO_BATCH_MESSAGE} {prefix}{}", format_available(available))]
-    NotFound { prefix: String, available: Vec<String> },
+    #[error("ambiguous batch ID{}", format_available(available_ids))]
+    Ambiguous { available_ids: Vec<String> },
+    #[error("{NO_BATCH_MESSAGE} {id_prefix}{}", format_available(available_ids))]
+    NotFound { id_prefix: String, available_ids: Vec<String> },
 }
 
-fn format_available(available: &[String]) -> String {
-    if available.is_empty() { String::new() } else { format!("; available batches: {}", available.join(", ")) }
+fn format_available(available_ids: &[String]) -> String {
+    if available_ids.is_empty() { String::new() } else { format!("; available batches: {}", available_ids.join(", ")) }
 }
 
 /// The parent directory of all of the current user's daemon directories.
@@ -128,13 +133,13 @@ impl DaemonRootDir {
 
     /// Removes the directories of stopped daemons that have not been modified for `retention`. Such directories are
     /// left behind if a host is down when its batch is removed.
-    pub(super) fn remove_stale(&self, retention: Duration, is_running: impl Fn(&str) -> bool) {
+    pub(super) fn remove_stale(&self, retention_period: Duration, is_running: impl Fn(&str) -> bool) {
         #[expect(clippy::disallowed_methods, reason = "file modification times use the wall clock")]
         let now = SystemTime::now();
         for name in self.daemon_names() {
             let files = fs::read_dir(self.0.join(&name)).into_iter().flatten().flatten();
             let last_modified = files.filter_map(|file| file.metadata().ok()?.modified().ok()).max();
-            if last_modified.is_some_and(|time| now.duration_since(time).is_ok_and(|age| age > retention))
+            if last_modified.is_some_and(|time| now.duration_since(time).is_ok_and(|age| age > retention_period))
                 && !is_running(&name)
             {
                 self.daemon_dir(&name).remove();
@@ -142,31 +147,32 @@ impl DaemonRootDir {
         }
     }
 
-    /// Returns the name of the daemon whose batch ID starts with `prefix`.
-    pub(super) fn find_batch(
+    /// Returns the name of the daemon whose batch ID starts with `id_prefix`.
+    pub(super) fn find_daemon_by_batch_id(
         &self,
-        prefix: &str,
+        id_prefix: &str,
         is_running: impl Fn(&str) -> bool,
     ) -> Result<String, BatchLookupError> {
         let started_names = self.daemon_names().filter(|name| self.daemon_dir(name).is_started());
-        let daemons: Vec<(String, String)> = started_names
+        let ids_and_names: Vec<(String, String)> = started_names
             .filter_map(|name| Some((self.daemon_dir(&name).read_membership().ok()??.batch_id, name)))
             .collect();
-        let available = Vec::from_iter(daemons.iter().map(|(id, _)| id.clone()).collect::<SortedSet<_>>());
-        if available.iter().filter(|id| id.starts_with(prefix)).count() > 1 {
-            return Err(BatchLookupError::Ambiguous { available });
+        let available_ids = Vec::from_iter(ids_and_names.iter().map(|(id, _)| id.clone()).collect::<SortedSet<_>>());
+        if available_ids.iter().filter(|id| id.starts_with(id_prefix)).count() > 1 {
+            return Err(BatchLookupError::Ambiguous { available_ids });
         }
         // If hosts share a home directory, it contains one daemon directory per host. Prefer the daemon that is running
         // on this host.
         let best_match =
-            daemons.iter().filter(|(id, _)| id.starts_with(prefix)).max_by_key(|(_, name)| is_running(name));
+            ids_and_names.iter().filter(|(id, _)| id.starts_with(id_prefix)).max_by_key(|(_, name)| is_running(name));
         best_match
             .map(|(_, name)| name.clone())
-            .ok_or_else(|| BatchLookupError::NotFound { prefix: prefix.to_owned(), available })
+            .ok_or_else(|| BatchLookupError::NotFound { id_prefix: id_prefix.to_owned(), available_ids })
     }
 
-    /// Removes the empty trailing components of `.local/state/titan/daemons`, which may have been created only for a
-    /// daemon.
+    /// Removes this directory if it is empty, and then each of its ancestors in `.local/state/titan/daemons` that has
+    /// become empty, because they may have been created only for a daemon. The fallback in `/var/tmp` has no such
+    /// ancestors.
     pub(super) fn remove_if_empty(&self) {
         let home = dirs::home_dir().unwrap_or_default();
         let _ = self
@@ -209,7 +215,7 @@ mod tests {
     #[test]
     fn batch_is_found_by_unique_prefix() {
         let (_temp_dir, root) = root_with(&[("first", "k3f9"), ("second", "k7aa")]);
-        let find = |prefix| root.find_batch(prefix, |_| false).map_err(|error| error.to_string());
+        let find = |prefix| root.find_daemon_by_batch_id(prefix, |_| false).map_err(|error| error.to_string());
         assert_eq!(find("k7").unwrap(), "second");
         assert_eq!(find("k").unwrap_err(), "ambiguous batch ID; available batches: k3f9, k7aa");
         assert_eq!(find("x").unwrap_err(), "this host has no batch x; available batches: k3f9, k7aa");
@@ -220,14 +226,17 @@ mod tests {
         let (_temp_dir, root) = root_with(&[]);
         let [membership] = create_memberships("k3f9");
         root.daemon_dir("staged").stage(&membership).unwrap();
-        assert_eq!(root.find_batch("k3f9", |_| true).unwrap_err().to_string(), "this host has no batch k3f9");
+        assert_eq!(
+            root.find_daemon_by_batch_id("k3f9", |_| true).unwrap_err().to_string(),
+            "this host has no batch k3f9"
+        );
     }
 
     #[test]
     fn local_daemon_is_preferred_in_shared_home_directory() {
         let (_temp_dir, root) = root_with(&[("first", "k3f9"), ("second", "k3f9")]);
         for running_name in ["first", "second"] {
-            assert_eq!(root.find_batch("k3", |name| name == running_name).unwrap(), running_name);
+            assert_eq!(root.find_daemon_by_batch_id("k3", |name| name == running_name).unwrap(), running_name);
         }
     }
 }

@@ -18,14 +18,15 @@ use crate::wire;
 const MAX_READ_BYTES: usize = 1 << 20;
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Streams the log from position `from` until the client disconnects.
-pub(super) async fn stream(daemon: &Daemon, from: u64, stream: BoxedStream) -> io::Result<()> {
+/// Streams the log from `start_position` until the client disconnects.
+pub(super) async fn stream(daemon: &Daemon, start_position: u64, stream: BoxedStream) -> io::Result<()> {
     let _download_guard = daemon.active_downloads.subscribe();
     let (mut reader, writer) = split(stream);
     let writer = Mutex::new(writer);
     tokio::select! {
-        result = send_events(daemon, from, &writer) => result,
-        result = send_status(daemon, &writer) => result,
+        result = send_records_and_notifications(daemon, start_position, &writer) => result,
+        result = send_status_periodically(daemon, &writer) => result,
+        // The client sends nothing, so a completed read means that it has disconnected.
         _ = reader.read_u8() => Ok(()),
     }
 }
@@ -36,13 +37,18 @@ async fn send(writer: &Mutex<impl AsyncWrite + Unpin>, message: &FollowMessage) 
 
 /// Sends log records and notifications. Each notification is sent before any record that was committed after it,
 /// because the client stops reading at the record that finishes the batch.
-async fn send_events(daemon: &Daemon, mut position: u64, writer: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
+async fn send_records_and_notifications(
+    daemon: &Daemon,
+    mut position: u64,
+    writer: &Mutex<impl AsyncWrite + Unpin>,
+) -> io::Result<()> {
     let raft = daemon.raft()?;
-    let mut status = raft.status();
-    let mut notifications = daemon.notifications.subscribe();
-    let host_states: Vec<Vec<u8>> =
-        lock(&daemon.leader_context).iter().flat_map(|context| context.host_states.values().cloned()).collect();
-    for notification in host_states {
+    let mut raft_status = raft.status();
+    let mut notifications = daemon.notification_sender.subscribe();
+    // Start with the latest notification about each host, which the client has missed.
+    let host_notifications: Vec<Vec<u8>> =
+        lock(&daemon.leader_context).iter().flat_map(|context| context.host_notifications.values().cloned()).collect();
+    for notification in host_notifications {
         send(writer, &FollowMessage::Notification(notification)).await?;
     }
     let forward = async |received| match received {
@@ -57,8 +63,8 @@ async fn send_events(daemon: &Daemon, mut position: u64, writer: &Mutex<impl Asy
             send(writer, &FollowMessage::UpToDate).await?;
             loop {
                 let received = tokio::select! {
-                    committed = status.wait_for(|status| status.committed > position) => {
-                        committed.map_err(io::Error::other)?;
+                    wait_result = raft_status.wait_for(|status| status.committed_count > position) => {
+                        wait_result.map_err(io::Error::other)?;
                         break;
                     }
                     received = notifications.recv() => received,
@@ -67,6 +73,8 @@ async fn send_events(daemon: &Daemon, mut position: u64, writer: &Mutex<impl Asy
             }
         }
         for record in records {
+            // Forward only the notifications that are queued now, so that new ones cannot delay the record forever.
+            // The queue may run empty sooner, because a receiver that has lagged skips notifications.
             for _ in 0..notifications.len() {
                 if notifications.is_empty() {
                     break;
@@ -79,7 +87,7 @@ async fn send_events(daemon: &Daemon, mut position: u64, writer: &Mutex<impl Asy
     }
 }
 
-async fn send_status(daemon: &Daemon, writer: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
+async fn send_status_periodically(daemon: &Daemon, writer: &Mutex<impl AsyncWrite + Unpin>) -> io::Result<()> {
     loop {
         send(writer, &FollowMessage::Status(Box::new(replica_status(daemon, Caller::Client).await?))).await?;
         sleep(STATUS_INTERVAL).await;

@@ -1,7 +1,7 @@
 //! Runs the batch whenever this replica is the leader.
 //!
 //! When the replica loses its leadership, the manager is dropped without notifying the agents, so that the next leader
-//! can adopt their tasks.
+//! can take over their running tasks.
 
 use std::convert::Infallible;
 use std::io;
@@ -54,11 +54,12 @@ pub(super) struct LeaderContext {
     /// The latest progress report. `None` until the batch has been recovered.
     pub(super) progress: Option<BatchProgress>,
     /// The last encoded notification about each host's state, which is replayed to clients that connect later.
-    pub(super) host_states: SortedMap<HostId, Vec<u8>>,
+    pub(super) host_notifications: SortedMap<HostId, Vec<u8>>,
     /// The reason why the manager gave up on each host that is down, by host name. The log does not record this.
     down_reasons: SortedMap<String, String>,
 }
 
+/// Runs the batch during each term in which this replica is the leader. Waits forever if the daemon is not a replica.
 pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
     let raft_result = daemon.raft.subscribe().wait_for(Option::is_some).await.map(|raft| raft.clone());
     let raft = raft_result.ok().flatten().expect("the daemon holds the sender");
@@ -68,14 +69,12 @@ pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
         // Use one directory per term, because the threads of an earlier term may still be writing to theirs.
         let work_dir = daemon.directory.work_dir().join(raft.status().borrow().term.to_string());
         let (request_sender, requests) = RequestSender::channel();
-        let host_states = SortedMap::new();
-        let down_reasons = SortedMap::new();
         *lock(&daemon.leader_context) = Some(LeaderContext {
             request_sender,
             work_dir: work_dir.clone(),
             progress: None,
-            host_states,
-            down_reasons,
+            host_notifications: SortedMap::new(),
+            down_reasons: SortedMap::new(),
         });
         tokio::select! {
             biased;
@@ -93,12 +92,12 @@ pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
 
 /// Passes a client's request to the manager.
 pub(super) async fn handle_request(daemon: &Daemon, request: BatchRequest) -> io::Result<RequestOutcome> {
-    let has_finished =
-        |context: &LeaderContext| context.progress.as_ref().is_some_and(|progress| progress.end.is_some());
-    let context = lock(&daemon.leader_context)
+    let has_end_marker =
+        |context: &LeaderContext| context.progress.as_ref().is_some_and(|progress| progress.end_marker.is_some());
+    let shared_state = lock(&daemon.leader_context)
         .as_ref()
-        .map(|context| (context.request_sender.clone(), context.work_dir.clone(), has_finished(context)));
-    let Some((request_sender, work_dir, is_finished)) = context else { return Ok(RequestOutcome::NoLeader) };
+        .map(|context| (context.request_sender.clone(), context.work_dir.clone(), has_end_marker(context)));
+    let Some((request_sender, work_dir, is_finished)) = shared_state else { return Ok(RequestOutcome::NoLeader) };
     let uploaded_dir = daemon.directory.base_dir().join(MIRRORED_FILES_DIR);
     match request {
         BatchRequest::Cancel if is_finished => return Ok(RequestOutcome::Responded(Ok(()))),
@@ -106,6 +105,7 @@ pub(super) async fn handle_request(daemon: &Daemon, request: BatchRequest) -> io
         BatchRequest::UpdateServices(_) | BatchRequest::Control { action: ControlAction::AddValues(_), .. }
             if uploaded_dir.exists() =>
         {
+            // The client may have uploaded new input files for this request, so make them available to the manager.
             transfer::link_tree(&uploaded_dir, &work_dir.join(MIRRORED_FILES_DIR))?;
         }
         BatchRequest::Control { action: ControlAction::AddHost { daemon: ref encoded_daemon, .. }, .. } => {
@@ -131,21 +131,21 @@ async fn run_as_leader(
     requests: mpsc::Receiver<RequestEnvelope>,
 ) -> io::Result<()> {
     tracing::info!("elected leader; recovering the batch");
-    let format = recovery::read_format(&daemon.directory.base_dir())?;
-    let journal = BatchJournal::new(Arc::new(ReplicatedLog::new(leadership.clone(), format)));
+    let format_version = recovery::read_format_version(&daemon.directory.base_dir())?;
+    let journal = BatchJournal::new(Arc::new(ReplicatedLog::new(leadership.clone(), format_version)));
     let mut on_finish = None;
     if let Some(mut recovered) = recovery::recover(daemon, raft, &journal, work_dir).await? {
-        // An attached client removes the batch as soon as it finishes. Count the `on_finish` command as an active
-        // download, so that the removal waits for it.
-        let command =
+        // A downloading client removes the batch from its hosts as soon as the batch finishes. Count the user's
+        // `on_finish` command as an active download, so that the removal waits for the command.
+        let command_and_guard =
             recovered.batch.output.on_finish.take().map(|command| (command, daemon.active_downloads.subscribe()));
-        let name = recovered.batch.name.clone();
+        let batch_name = recovered.batch.name.clone();
         let (completion, tally) = run_manager(daemon, leadership, recovered, requests).await?;
         let outcome = BatchOutcome::from_completion(completion);
-        if let Some((command, download_guard)) = command {
+        if let Some((command, download_guard)) = command_and_guard {
             let summary = RunSummary {
                 batch_id: &daemon.membership()?.batch_id,
-                name: &name,
+                batch_name: &batch_name,
                 outcome,
                 completion: Some(completion),
                 tally: &tally,
@@ -160,17 +160,18 @@ async fn run_as_leader(
         let BatchCompletion { completed, failed, cancelled, .. } = completion;
         tracing::info!(completed, failed, cancelled, "the batch has finished");
     } else {
+        // An earlier leader has finished the batch, so there is no manager to receive requests.
         drop(requests);
     }
     let mut journal_summary = JournalSummary::default();
     recovery::replay(&daemon.directory.base_dir(), raft, |entry| journal_summary.add(entry))?;
-    let mut progress = journal_summary.status();
+    let mut progress = journal_summary.progress_with_outcome();
     drop(journal_summary);
     if let Some(context) = &mut *lock(&daemon.leader_context) {
         progress.workers.iter_mut().for_each(|worker| worker.reason = context.down_reasons.remove(&worker.host));
         context.progress = Some(progress.clone());
     }
-    // Only the leader that committed the batch's completion gets here with a command, so the command runs at most once.
+    // `on_finish` is set only on the leader that committed the batch's completion, so the command runs at most once.
     if let Some((command, summary, download_guard)) = on_finish {
         // Spawn a separate task, because this future is dropped when the other replicas are removed and the leadership
         // ends.
@@ -211,16 +212,17 @@ async fn run_manager(
             Err(error) => return handle_error(error),
         };
     let mut tally = BatchTally::from_recovered(&batch, prepared.host_names(), prepared.recovered());
-    let elapsed = Duration::from_millis(now_ms().saturating_sub(prepared.recovered().resumed_ms));
+    // Backdate the start time, so that the elapsed time includes the terms of earlier leaders.
+    let elapsed = Duration::from_millis(now_ms().saturating_sub(prepared.recovered().resumed_at_ms));
     tally.started_at = tally.started_at.checked_sub(elapsed).unwrap_or(tally.started_at);
-    let names = TaskNames::new(&batch, prepared.jobs());
+    let task_names = TaskNames::new(&batch, prepared.jobs());
     let checkpoints = &CheckpointReplicator::new(daemon)?;
     let mut publisher = StatusPublisher {
         daemon,
         work_dir: directory.path(),
         checkpoints,
         tally,
-        names,
+        task_names,
         next_report_at: Instant::now(),
     };
     let result = tokio::select! {
@@ -239,13 +241,14 @@ async fn run_manager(
     }
 }
 
-/// Publishes the manager's notifications and progress to clients.
+/// Publishes the manager's notifications and progress to clients, and queues new checkpoints for replication.
 struct StatusPublisher<'a> {
     daemon: &'a Daemon,
     work_dir: &'a Path,
     checkpoints: &'a CheckpointReplicator<'a>,
+    /// Statistics about the batch, collected from the notifications.
     tally: BatchTally,
-    names: TaskNames,
+    task_names: TaskNames,
     next_report_at: Instant,
 }
 
@@ -254,34 +257,36 @@ impl BatchObserver for StatusPublisher<'_> {
         self.tally.on_notification(notification);
         match notification {
             Notification::CheckpointSaved { task } => self.checkpoints.save(self.work_dir, *task),
-            Notification::Manager(ManagerReport::Completed { task, .. }) => self.checkpoints.remove(*task),
+            Notification::Manager(ManagerReport::Completed { task, .. }) => {
+                self.checkpoints.replace_with_tombstone(*task);
+            }
             _ => {}
         }
-        // The handover or an earlier leader has already reached every host, so a host that fails to connect counts as
-        // disconnected rather than starting.
+        // Every host was already reached when the batch was detached, or by an earlier leader. A host that fails to
+        // connect therefore counts as disconnected rather than starting.
         if let Notification::LaunchFailed { host, .. } = notification
             && let state @ HostStatus::Starting = &mut self.tally.hosts[host.0 as usize].state
         {
             *state = HostStatus::Disconnected;
         }
         let encode = || codec::encode_large(notification).unwrap_or_default();
-        let host_state = match notification {
+        let host_event = match notification {
             Notification::HostJoined { host, .. } => Some((*host, "connected to an agent", None)),
             Notification::SessionLost { host, reason } => Some((*host, "lost an agent", Some(reason.as_str()))),
             Notification::HostDown { host, error } => Some((*host, "gave up on a host", Some(error.reason.as_str()))),
             _ => None,
         };
-        if let Some((host, event, reason)) = host_state {
-            tracing::info!(host = self.tally.host_name(host), reason, "{event}");
+        if let Some((host, description, reason)) = host_event {
+            tracing::info!(host = self.tally.host_name(host), reason, "{description}");
             if let Some(context) = &mut *lock(&self.daemon.leader_context) {
-                context.host_states.insert(host, encode());
+                context.host_notifications.insert(host, encode());
                 if let Notification::HostDown { error, .. } = notification {
                     context.down_reasons.insert(self.tally.host_name(host).to_owned(), error.reason.clone());
                 }
             }
         }
-        if self.daemon.notifications.receiver_count() > 0 {
-            let _ = self.daemon.notifications.send(encode());
+        if self.daemon.notification_sender.receiver_count() > 0 {
+            let _ = self.daemon.notification_sender.send(encode());
         }
     }
 
@@ -301,7 +306,7 @@ impl BatchObserver for StatusPublisher<'_> {
             let service_replicas: Vec<TaskId> = manager.replicas().iter().map(|replica| replica.task).collect();
             let progress = BatchProgress {
                 logs: service_logs::read_tails(self.work_dir, &service_replicas),
-                ..batch_progress(&self.tally, manager, |task| self.names.label(task))
+                ..batch_progress(&self.tally, manager, |task| self.task_names.label(task))
             };
             if let Some(context) = &mut *lock(&self.daemon.leader_context) {
                 context.progress = Some(progress);

@@ -1,5 +1,5 @@
-//! The host daemon, a process that runs on each host of a detached batch from the handover until the results are
-//! downloaded.
+//! The host daemon, a process that runs on each host of a detached batch. It starts at the *handover*, when a client
+//! moves the batch to its hosts, and exits once the results are downloaded.
 //!
 //! Every daemon gives the leader access to its host's agent. Some daemons, typically one, three or five, are also
 //! manager replicas and form a Raft group. A daemon goes through three states:
@@ -12,7 +12,7 @@
 //! - [`server`], [`follow`]: handle incoming calls.
 //! - [`leader`]: runs the batch while this replica is the leader.
 //! - [`recovery`]: restores the batch from the replicated log.
-//! - [`replicated_log`], [`transport`]: the log and the agent launchers that the leader passes to the driver.
+//! - [`replicated_log`], [`transport`]: the log and the agent launchers with which the leader runs the manager.
 //! - [`restart`]: restarts the daemons of hosts that have rebooted.
 //! - [`checkpoints`]: replicates task checkpoints.
 //! - [`added_daemons`]: tracks the daemons that are added while the batch runs.
@@ -65,7 +65,7 @@ use leader::LeaderContext;
 pub use network::DaemonNetwork;
 use server::Caller;
 
-/// Time without any connection after which a daemon that has not been started exits.
+/// Time without any connection after which a daemon that has not reached the *started* state exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a finished or abandoned batch is retained.
 const RETENTION_PERIOD: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -88,8 +88,10 @@ pub struct Daemon {
     /// The Raft handle. Set once the daemon has started, if it is a replica.
     raft: watch::Sender<Option<Raft>>,
     raft_tasks: Mutex<JoinSet<()>>,
+    /// Set while this replica is the leader.
     leader_context: Mutex<Option<LeaderContext>>,
-    notifications: broadcast::Sender<Vec<u8>>,
+    /// Broadcasts the manager's encoded notifications to the downloads in progress.
+    notification_sender: broadcast::Sender<Vec<u8>>,
     /// Ensures that only one upload is processed at a time.
     upload_lock: tokio::sync::Mutex<()>,
     /// Ensures that only one daemon is added at a time.
@@ -121,7 +123,7 @@ impl Daemon {
             raft: watch::Sender::new(None),
             raft_tasks: Mutex::default(),
             leader_context: Mutex::default(),
-            notifications: broadcast::Sender::new(MAX_QUEUED_NOTIFICATIONS),
+            notification_sender: broadcast::Sender::new(MAX_QUEUED_NOTIFICATIONS),
             upload_lock: tokio::sync::Mutex::default(),
             membership_lock: tokio::sync::Mutex::default(),
             active_downloads: watch::Sender::new(()),
@@ -129,18 +131,19 @@ impl Daemon {
             is_removed: watch::Sender::new(false),
         });
         daemon.restore()?;
-        // Accept connections in separate tasks, because recovery and the driver sometimes block this task.
+        // Accept connections in separate tasks, because the leader's recovery and its manager sometimes block this
+        // task.
         let mut background_tasks = JoinSet::new();
         background_tasks.spawn(boxed(Arc::clone(&daemon).restore_listener()));
         background_tasks.spawn(boxed(Arc::clone(&daemon).accept_connections(clients)));
-        let keep_directory = tokio::select! {
+        let should_keep_directory = tokio::select! {
             never = leader::run(&daemon) => match never {},
             () = daemon.wait_for_removal() => false,
             () = daemon.wait_until_idle() => !daemon.is_started() && daemon.directory.is_staged(),
         };
         background_tasks.shutdown().await;
         lock(&daemon.raft_tasks).abort_all();
-        if !keep_directory {
+        if !should_keep_directory {
             daemon.directory.remove();
         }
         Ok(())
@@ -192,20 +195,20 @@ impl Daemon {
 
     /// Waits until the daemon has had no contact with a client or a leader for too long.
     async fn wait_until_idle(&self) {
-        let mut last_contact = Instant::now();
-        let mut last_touched = Instant::now();
+        let mut last_contact_at = Instant::now();
+        let mut last_touched_at = Instant::now();
         loop {
             sleep(IDLE_TIMEOUT / 3).await;
-            if last_touched.elapsed() >= RETENTION_PERIOD / 90 {
-                // Update the modification time, so that other hosts that share this file system do not remove the
-                // directory as stale.
+            if last_touched_at.elapsed() >= RETENTION_PERIOD / 90 {
+                // Rewrite the marker file to refresh its modification time, so that other hosts that share this file
+                // system do not remove the directory as stale.
                 let _ = self.is_started().then(|| self.directory.mark_started());
-                last_touched = Instant::now();
+                last_touched_at = Instant::now();
             }
             let has_leader = self.raft().is_ok_and(|raft| raft.status().borrow().leader.is_some());
             if has_leader || self.active_connections.receiver_count() > 0 {
-                last_contact = Instant::now();
-            } else if last_contact.elapsed() >= if self.is_started() { RETENTION_PERIOD } else { IDLE_TIMEOUT } {
+                last_contact_at = Instant::now();
+            } else if last_contact_at.elapsed() >= if self.is_started() { RETENTION_PERIOD } else { IDLE_TIMEOUT } {
                 return;
             }
         }
@@ -230,8 +233,8 @@ impl Daemon {
         self.is_started.load(Ordering::Acquire)
     }
 
-    /// Starts the daemon after the handover has been committed. Returns `false` if the daemon already knew of the
-    /// commit.
+    /// Moves the daemon to the *started* state, and starts its Raft replica if it has one. Returns `true` if the daemon
+    /// did not know yet that the handover was committed.
     fn start(&self) -> io::Result<bool> {
         let membership = self.membership()?;
         let mut raft_tasks = lock(&self.raft_tasks);
@@ -272,7 +275,7 @@ impl Daemon {
     }
 
     /// Calls all other daemons concurrently, and returns those for which the call failed.
-    async fn call_all(self: &Arc<Self>, call: &DaemonCall) -> io::Result<UnreachablePeers> {
+    async fn call_all_peers(self: &Arc<Self>, call: &DaemonCall) -> io::Result<UnreachablePeers> {
         let membership = self.membership()?;
         let mut calls = JoinSet::new();
         for id in membership.ids().filter(|id| *id != membership.id) {
@@ -300,7 +303,7 @@ impl Daemon {
     /// Removes the batch from all hosts, and returns the hosts on which the removal succeeded.
     async fn remove_all(self: &Arc<Self>) -> io::Result<Vec<String>> {
         let membership = self.membership()?;
-        let unreachable_peers = self.call_all(&DaemonCall::Remove).await?;
+        let unreachable_peers = self.call_all_peers(&DaemonCall::Remove).await?;
         self.remove();
         Ok(membership
             .ids()
@@ -320,6 +323,7 @@ impl Daemon {
     }
 }
 
+/// Provides the Raft replica with its storage, clock and connections.
 struct RaftEnvironment {
     directory: DaemonDir,
     system: Arc<dyn System>,

@@ -33,7 +33,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Delay after a failed `accept`, which usually means that the process has run out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The network interface of a daemon. The simulation tests provide their own implementation.
+/// The network interface of a daemon. The simulation tests provide their own implementation. A *peer* is another daemon
+/// of the same batch.
 pub trait DaemonNetwork: Send + Sync {
     /// Starts listening on one of `ports`, or on any free port if `ports` is `None`. If the daemon is already
     /// listening, returns the existing listener's details.
@@ -54,8 +55,11 @@ pub trait DaemonNetwork: Send + Sync {
 
 /// The real network: connects to peers with mutual TLS over TCP, and runs agents as processes.
 pub(super) struct TlsNetwork {
+    /// `None` until the daemon is configured.
     tls: Arc<Mutex<Option<Arc<TlsEndpoint>>>>,
+    /// The port on which the daemon listens, once the listener has started.
     port: OnceCell<u16>,
+    /// Passes authenticated incoming connections from the listener task to [`DaemonNetwork::accept`].
     peer_sender: mpsc::Sender<(NodeId, BoxedStream)>,
     peer_receiver: tokio::sync::Mutex<mpsc::Receiver<(NodeId, BoxedStream)>>,
 }
@@ -129,9 +133,9 @@ impl DaemonNetwork for TlsNetwork {
             }
             // The child process only relays to the agent, and exits when its streams close.
             let mut relay = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn()?;
-            let streams = relay.stdout.take().zip(relay.stdin.take()).expect("stdin and stdout are piped");
+            let (stdout, stdin) = relay.stdout.take().zip(relay.stdin.take()).expect("stdin and stdout are piped");
             tokio::spawn(boxed(async move { relay.wait().await }));
-            Ok(Box::new(tokio::io::join(streams.0, streams.1)) as BoxedStream)
+            Ok(Box::new(tokio::io::join(stdout, stdin)) as BoxedStream)
         })
     }
 }
@@ -153,7 +157,7 @@ async fn bind(Ports { first, last }: Ports) -> io::Result<TcpListener> {
 async fn accept_peers(
     listener: TcpListener,
     tls: Arc<Mutex<Option<Arc<TlsEndpoint>>>>,
-    peers: mpsc::Sender<(NodeId, BoxedStream)>,
+    peer_sender: mpsc::Sender<(NodeId, BoxedStream)>,
 ) {
     let handshake_permits = Arc::new(Semaphore::new(MAX_HANDSHAKES));
     while let Ok(permit) = Arc::clone(&handshake_permits).acquire_owned().await {
@@ -162,11 +166,11 @@ async fn accept_peers(
             continue;
         };
         let Some(tls) = lock(&tls).clone() else { continue };
-        let peers = peers.clone();
+        let peer_sender = peer_sender.clone();
         tokio::spawn(boxed(async move {
             let _ = stream.set_nodelay(true);
             if let Ok(peer) = with_timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
-                let _ = peers.send(peer).await;
+                let _ = peer_sender.send(peer).await;
             }
             drop(permit);
         }));
@@ -241,6 +245,7 @@ mod tests {
             let mut response = Vec::new();
             connection.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
             let _ = connection.read_to_end(&mut response).await;
+            // A TLS alert record is 7 bytes long, and starts with its content type.
             assert!(matches!(response[..], [] | [TLS_ALERT, _, _, _, _, _, _]), "{response:?}");
         }
         assert_peer_connects(&server, &peer).await;

@@ -29,11 +29,12 @@ use tokio::sync::mpsc;
 use super::directory::DaemonRootDir;
 use super::network::TlsNetwork;
 use super::{Daemon, RETENTION_PERIOD, legacy};
-use crate::connection::{BY_BATCH_PREFIX, DAEMON_PREFIX};
+use crate::connection::{BATCH_ALIAS_PREFIX, DAEMON_NAME_PREFIX};
 use crate::{diagnostics, legacy_names};
 
 const SUPERVISE_ROLE: &str = "supervise";
 const SERVE_ROLE: &str = "serve";
+/// Maximum time to wait for a daemon to accept connections.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Minimum time between two starts of the `serve` process.
@@ -44,19 +45,22 @@ const RELAY_BUFFER_BYTES: usize = 64 << 10;
 /// they select a regular agent.
 pub fn main(args: &[String]) -> Option<ExitCode> {
     let result = match args.first()? {
-        name if name.starts_with(DAEMON_PREFIX) => run(name, args.get(1).map(String::as_str)),
-        name if name.starts_with(legacy_names::NAME_PREFIX) => legacy::run(name),
+        name if name.starts_with(DAEMON_NAME_PREFIX) => run(name, args.get(1).map(String::as_str)),
+        name if name.starts_with(legacy_names::DAEMON_NAME_PREFIX) => legacy::run(name),
         _ => return None,
     };
     Some(result.inspect_err(|error| eprintln!("titan: {error}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS))
 }
 
 fn run(name: &str, role: Option<&str>) -> io::Result<()> {
-    let name = match name.strip_prefix(BY_BATCH_PREFIX) {
+    // Resolve an alias that identifies the daemon by its batch ID.
+    let name = match name.strip_prefix(BATCH_ALIAS_PREFIX) {
         None => name.to_owned(),
-        Some(prefix) => {
+        Some(id_prefix) => {
             let root = DaemonRootDir::find_or_create()?;
-            root.find_batch(prefix, is_running).inspect_err(|_| root.remove_if_empty()).map_err(io::Error::other)?
+            root.find_daemon_by_batch_id(id_prefix, is_running)
+                .inspect_err(|_| root.remove_if_empty())
+                .map_err(io::Error::other)?
         }
     };
     let _ = rustix::process::setsid();
@@ -92,21 +96,22 @@ fn connect_or_start(name: &str, socket: &AgentSocket) -> io::Result<UnixStream> 
     }
 }
 
-/// Starts a supervisor, and waits until its daemon is listening. Returns `false` if another supervisor already holds
-/// the lock for `name`.
+/// Starts a supervisor, and waits until its daemon is listening. Returns `false` if the supervisor exits first, which
+/// happens if another supervisor already holds the liveness lock for `name`.
 fn start_supervisor(name: &str, socket: &AgentSocket) -> io::Result<bool> {
     let (mut command, _) = logout_resistant_command(&std::env::args_os().next().unwrap_or_else(|| "titan".into()))?;
     command.args([AGENT_SUBCOMMAND, name, SUPERVISE_ROLE]).current_dir("/");
-    let mut supervisor = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(socket.create_log()?).spawn()?;
+    let mut supervisor =
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(socket.open_log_for_append()?).spawn()?;
     let stdout = supervisor.stdout.take().expect("stdout is piped");
     Ok(BufReader::new(stdout).read_line(&mut String::new())? > 0)
 }
 
-pub(super) fn relay_stdio(daemon: UnixStream) -> io::Result<()> {
-    let mut replies = daemon.try_clone()?;
+pub(super) fn relay_stdio(daemon_stream: UnixStream) -> io::Result<()> {
+    let mut replies = daemon_stream.try_clone()?;
     thread::spawn(move || {
-        let _ = copy_and_flush(&mut io::stdin().lock(), &mut &daemon);
-        let _ = daemon.shutdown(Shutdown::Write);
+        let _ = copy_and_flush(&mut io::stdin().lock(), &mut &daemon_stream);
+        let _ = daemon_stream.shutdown(Shutdown::Write);
     });
     copy_and_flush(&mut replies, &mut io::stdout().lock())
 }
@@ -124,19 +129,21 @@ fn copy_and_flush(reader: &mut impl Read, writer: &mut impl Write) -> io::Result
     }
 }
 
+/// Runs the `serve` process until it exits on its own, and restarts it whenever a signal kills it. Throughout, the
+/// supervisor holds the *liveness lock*, a file lock that shows other processes that the daemon exists.
 fn supervise(name: &str, socket: &AgentSocket) -> io::Result<()> {
     let Some(liveness_lock) = socket.try_lock_liveness()? else { return Ok(()) };
     close_others_on_exec();
     // Let the child inherit the lock, so that no second daemon can start while either process is alive.
     fcntl_setfd(&liveness_lock, FdFlags::empty())?;
     loop {
-        let started = Instant::now();
+        let started_at = Instant::now();
         let child = executable::command(None)?.args([AGENT_SUBCOMMAND, name, SERVE_ROLE]).stdin(Stdio::null()).spawn();
         close_stdout()?;
         if child?.wait()?.code().is_some() {
             break;
         }
-        thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
+        thread::sleep(RESTART_INTERVAL.saturating_sub(started_at.elapsed()));
     }
     socket.remove();
     drop(liveness_lock);
@@ -144,15 +151,15 @@ fn supervise(name: &str, socket: &AgentSocket) -> io::Result<()> {
 }
 
 fn serve(name: &str, socket: &AgentSocket) -> io::Result<()> {
-    // Agents outlive this process, and must not inherit its lock.
+    // Agents outlive this process, so they must not inherit the descriptor of the liveness lock.
     close_others_on_exec();
     let root = DaemonRootDir::find_or_create()?;
     root.remove_stale(RETENTION_PERIOD, |other_name| other_name == name || is_running(other_name));
     legacy::remove_stale_dirs(name);
     let directory = root.daemon_dir(name);
     diagnostics::log_to_directory(directory.path());
-    // Abort on panic, because unwinding would make the agents stop their tasks. After an abort, the next leader adopts
-    // those tasks.
+    // Abort on panic, because unwinding would drop the manager, which makes the agents stop their tasks. After an
+    // abort, the tasks keep running, and the next leader takes them over.
     std::panic::set_hook(Box::new(|panic| {
         tracing::error!("{panic}");
         std::process::abort();

@@ -1,4 +1,6 @@
-//! Restores a batch on a new leader, from the state that was handed over and the replicated log.
+//! Restores a batch on a new leader. The inputs are the daemon's *base directory*, which holds the state that the
+//! client uploaded when it handed the batch over to its hosts, and the replicated log, which holds everything after
+//! that.
 //!
 //! Recovery produces the same state that `titan resume` gets from opening a local batch directory. It reads only those
 //! results from the log that the manager needs: unfinished results, and results whose files are inputs of later jobs.
@@ -48,24 +50,24 @@ pub(super) fn replay(
     mut on_entry: impl FnMut(JournalEntry),
 ) -> io::Result<SortedMap<AttemptId, u64>> {
     view::read_journal(base_dir, &mut on_entry).map_err(io::Error::other)?;
-    let mut unfinished_lengths = SortedMap::new();
+    let mut unfinished_result_lengths = SortedMap::new();
     for_each_record(raft, |record| {
         match RecordHeader::decode(&record.header)? {
             RecordHeader::Empty => {}
-            RecordHeader::Output { attempt, offset } => {
-                let length = unfinished_lengths.entry(attempt).or_default();
+            RecordHeader::ResultChunk { attempt, offset } => {
+                let length = unfinished_result_lengths.entry(attempt).or_default();
                 *length = (offset + record.body_len() as u64).max(*length);
             }
             RecordHeader::Entries(entries) => {
                 for entry in entries {
-                    finished_attempt(&entry).and_then(|attempt| unfinished_lengths.remove(&attempt));
+                    finished_attempt(&entry).and_then(|attempt| unfinished_result_lengths.remove(&attempt));
                     on_entry(entry);
                 }
             }
         }
         Ok(())
     })?;
-    Ok(unfinished_lengths)
+    Ok(unfinished_result_lengths)
 }
 
 fn for_each_record(raft: &Raft, mut on_record: impl FnMut(StoredRecord) -> io::Result<()>) -> io::Result<()> {
@@ -85,7 +87,8 @@ pub(super) fn read_specification(base_dir: &Path) -> io::Result<BatchSpecificati
         .ok_or_else(incompatible_version_error)
 }
 
-pub(super) fn read_format(base_dir: &Path) -> io::Result<u8> {
+/// Returns the version of the storage format with which the batch was started.
+pub(super) fn read_format_version(base_dir: &Path) -> io::Result<u8> {
     specification::parse_format(&fs::read(base_dir.join(specification::SPECIFICATION_FILE))?)
         .ok_or_else(incompatible_version_error)
 }
@@ -103,29 +106,30 @@ pub(super) async fn recover(
 ) -> io::Result<Option<RecoveredBatch>> {
     let base_dir = daemon.directory.base_dir();
     let mut state = RecoveredState::default();
-    let mut unfinished_lengths = replay(&base_dir, raft, |entry| state.add(entry, true))?;
+    let mut unfinished_result_lengths = replay(&base_dir, raft, |entry| state.apply(entry, true))?;
     added_daemons::restore_membership(daemon, &state.added_hosts)?;
     let membership = daemon.membership()?;
     if state.exit.is_some_and(|exit| exit.is_final) {
         return Ok(None);
     }
-    // Append the handed-over partial results to the log. Once any leader has started a manager, they are already
-    // committed.
+    // Append the handed-over results to the log. Skip this if the last manager already ran on a leader
+    // (`BootId::Replicated`), because that leader committed them before it started the manager.
     if state.boot != BootId::Replicated {
-        for (attempt, path) in list_partial_results(&base_dir)? {
-            let logged_bytes = unfinished_lengths.entry(attempt).or_default();
+        for (attempt, path) in list_handed_over_results(&base_dir)? {
+            let logged_bytes = unfinished_result_lengths.entry(attempt).or_default();
             log_remaining_bytes(journal, attempt, &path, logged_bytes).await?;
         }
     }
 
     let BatchSpecification { secret, mut batch, .. } = read_specification(&base_dir)?;
     batch.apply_updates(&state);
-    // The download delivers results to the user, so mark tasks as reported unless later jobs need their results.
+    // Delivering results to the user is the job of a downloading client, not of this manager. So mark finished tasks as
+    // reported, unless later jobs need their results.
     let upstream_jobs = batch.jobs_with_consumed_outputs();
     let needed_tasks: SortedSet<TaskId> =
         state.unreported_completions().filter(|task| upstream_jobs.contains(&task.job)).collect();
     for task in state.unreported_tasks().filter(|task| !needed_tasks.contains(task)).collect::<Vec<_>>() {
-        state.add(JournalEntry::TaskReported { task }, true);
+        state.apply(JournalEntry::TaskReported { task }, true);
     }
 
     let id = BatchId::parse(&membership.batch_id).ok_or_else(|| io::Error::other("invalid batch ID"))?;
@@ -136,12 +140,12 @@ pub(super) async fn recover(
         .filter(|(task, _)| !state.is_reported(*task))
         .map(|(task, attempt)| (attempt, task))
         .collect();
-    restore_results(raft, &directory.spool(), &tasks_by_attempt, &unfinished_lengths)?;
+    restore_results(raft, &directory.spool(), &tasks_by_attempt, &unfinished_result_lengths)?;
     Ok(Some(RecoveredBatch { batch: relocate_batch(batch, &membership, work_dir), directory, state }))
 }
 
 /// Lists the results that the previous manager had received but not delivered at the time of the handover.
-fn list_partial_results(base_dir: &Path) -> io::Result<SortedMap<AttemptId, PathBuf>> {
+fn list_handed_over_results(base_dir: &Path) -> io::Result<SortedMap<AttemptId, PathBuf>> {
     let mut files = SortedMap::new();
     for entry in fs::read_dir(base_dir.join(PARTIAL_RESULTS_DIR))? {
         let entry = entry?;
@@ -150,8 +154,8 @@ fn list_partial_results(base_dir: &Path) -> io::Result<SortedMap<AttemptId, Path
     Ok(files)
 }
 
-/// Appends the bytes of a partial result after offset `logged_bytes` to the log. This is necessary because downloads
-/// read only the log.
+/// Appends the bytes of a handed-over result after offset `logged_bytes` to the log. This is necessary because
+/// downloads read only the log.
 async fn log_remaining_bytes(
     journal: &BatchJournal,
     attempt: AttemptId,
@@ -171,19 +175,19 @@ async fn log_remaining_bytes(
     }
 }
 
-/// Copies results from the log to the spool: the complete results in `tasks_by_attempt`, and the partial results in
-/// `unfinished_lengths`.
+/// Copies results from the log to the spool, where the manager stores results: the complete results in
+/// `tasks_by_attempt`, and the partial results in `unfinished_result_lengths`.
 fn restore_results(
     raft: &Raft,
     spool: &Spool,
     tasks_by_attempt: &SortedMap<AttemptId, TaskId>,
-    unfinished_lengths: &SortedMap<AttemptId, u64>,
+    unfinished_result_lengths: &SortedMap<AttemptId, u64>,
 ) -> io::Result<()> {
     let mut writer = spool.writer(u64::MAX, usize::MAX);
     for_each_record(raft, |record| {
-        if RecordHeader::is_output(&record.header)
-            && let RecordHeader::Output { attempt, offset } = RecordHeader::decode(&record.header)?
-            && (tasks_by_attempt.contains_key(&attempt) || unfinished_lengths.contains_key(&attempt))
+        if RecordHeader::is_result_chunk(&record.header)
+            && let RecordHeader::ResultChunk { attempt, offset } = RecordHeader::decode(&record.header)?
+            && (tasks_by_attempt.contains_key(&attempt) || unfinished_result_lengths.contains_key(&attempt))
         {
             writer.append_at(attempt, offset, &record.body()?)?;
         }
@@ -198,18 +202,20 @@ fn restore_results(
 }
 
 /// Adapts a batch to run on this host: hosts are reached through their daemons, and paths point to the uploaded copies
-/// of the input files.
+/// of the input files. Hosts without a daemon are dropped.
 fn relocate_batch(batch: Batch, membership: &Membership, work_dir: &Path) -> Batch {
     let mirrored_path = |path: &Path| work_dir.join(MIRRORED_FILES_DIR).join(path.strip_prefix("/").unwrap_or(path));
     let login_nodes_by_host = login_nodes(&batch.cluster);
+    // A Slurm node keeps its `reach`, and uses the daemon of its login node. `Reach::Deputy` connects through the
+    // daemon with the given ID.
     let relocate_host = |host: Host| match login_nodes_by_host.get(&host.name) {
-        Some(login) => membership.id_for_host(&login.name).map(|_| Host { agent: None, ..host }),
+        Some(login_node) => membership.id_for_host(&login_node.name).map(|_| Host { agent: None, ..host }),
         None => Some(Host { reach: Reach::Deputy(membership.id_for_host(&host.name)?), agent: None, ..host }),
     };
     let hosts = batch.cluster.hosts.into_iter().filter_map(relocate_host).collect();
     let cluster = Cluster { hosts, state: StateOptions::default(), ..batch.cluster };
     let mut jobs = batch.jobs;
-    // The log already contains all parameter values, so the original lists are not needed.
+    // The journal already contains all parameter values, so the original lists are not needed.
     for job in jobs.iter_mut().filter(|job| matches!(job.values, JobValues::Lists(_))) {
         job.values = JobValues::Dynamic;
     }

@@ -13,7 +13,7 @@ use titan_raft::{LEASE_DURATION, Leadership};
 use titan_store::journal::{BatchLog, CommitStatus, RecoveryScope, clone_io_error};
 use tokio::sync::watch;
 
-use crate::record::{encode_entries, encode_output};
+use crate::record::{encode_entries, encode_result_chunk_header};
 
 /// Maximum number of result bytes in one record.
 pub(super) const MAX_BODY_BYTES: usize = 256 << 10;
@@ -22,49 +22,54 @@ pub(super) struct ReplicatedLog {
     leadership: Leadership,
     commit_status: watch::Receiver<CommitStatus>,
     buffer: Mutex<ProposalBuffer>,
-    /// The format version with which the batch was started. Other replicas may still run that release, so entries that
-    /// the format does not support are omitted.
-    format: u8,
+    /// The version of the storage format with which the batch was started. Other replicas may still run the release of
+    /// Titan that started the batch, so entries that this version does not support are omitted.
+    format_version: u8,
 }
 
-/// The contents of the next proposal. Outputs are proposed before entries, because the entries may refer to them.
+/// The contents of the next proposal. Chunks of task results are proposed before the journal entries, because the
+/// entries may refer to them.
 #[derive(Default)]
 struct ProposalBuffer {
-    outputs: Vec<titan_raft::LogRecord>,
+    result_chunks: Vec<titan_raft::LogRecord>,
     entries: Vec<JournalEntry>,
     last_proposed_position: u64,
 }
 
 impl ProposalBuffer {
-    fn position(&self) -> u64 {
-        self.last_proposed_position + u64::from(!self.outputs.is_empty() || !self.entries.is_empty())
+    /// Returns the position that covers everything appended so far: that of the next proposal, or that of the last one
+    /// if the buffer is empty.
+    fn pending_position(&self) -> u64 {
+        self.last_proposed_position + u64::from(!self.result_chunks.is_empty() || !self.entries.is_empty())
     }
 }
 
 impl ReplicatedLog {
-    pub(super) fn new(leadership: Leadership, format: u8) -> Self {
-        Self { commit_status: leadership.committed(), leadership, buffer: Mutex::default(), format }
+    pub(super) fn new(leadership: Leadership, format_version: u8) -> Self {
+        Self { commit_status: leadership.committed(), leadership, buffer: Mutex::default(), format_version }
     }
 }
 
 impl BatchLog for ReplicatedLog {
-    fn append(&self, entries: &mut dyn Iterator<Item = JournalEntry>, _result: Option<PathBuf>) -> u64 {
+    fn append(&self, entries: &mut dyn Iterator<Item = JournalEntry>, _result_file: Option<PathBuf>) -> u64 {
         let mut buffer = lock(&self.buffer);
-        buffer.entries.extend(entries.filter(|entry| entry.exists_in_format(self.format)));
-        buffer.position()
+        buffer.entries.extend(entries.filter(|entry| entry.is_supported_by_format(self.format_version)));
+        buffer.pending_position()
     }
 
     fn append_output(&self, attempt: AttemptId, offset: u64, bytes: &[u8]) -> u64 {
         let mut buffer = lock(&self.buffer);
         let chunks = bytes.chunks(MAX_BODY_BYTES).zip((offset..).step_by(MAX_BODY_BYTES));
-        buffer.outputs.extend(chunks.map(|(chunk, offset)| log_record(encode_output(attempt, offset), chunk)));
-        buffer.position()
+        buffer
+            .result_chunks
+            .extend(chunks.map(|(chunk, offset)| log_record(encode_result_chunk_header(attempt, offset), chunk)));
+        buffer.pending_position()
     }
 
     fn flush(&self) -> Option<u64> {
         let mut buffer = lock(&self.buffer);
-        if buffer.position() > buffer.last_proposed_position {
-            let mut records = std::mem::take(&mut buffer.outputs);
+        if buffer.pending_position() > buffer.last_proposed_position {
+            let mut records = std::mem::take(&mut buffer.result_chunks);
             let mut headers = Vec::new();
             match encode_entries(&std::mem::take(&mut buffer.entries), &mut headers) {
                 Ok(()) => {
@@ -81,7 +86,7 @@ impl BatchLog for ReplicatedLog {
         Err(io::Error::new(io::ErrorKind::Unsupported, "a replicated log cannot be committed by one thread"))
     }
 
-    fn committed(&self) -> &watch::Receiver<CommitStatus> {
+    fn commit_status(&self) -> &watch::Receiver<CommitStatus> {
         &self.commit_status
     }
 

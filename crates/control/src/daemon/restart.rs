@@ -27,6 +27,7 @@ struct RestartBackoff {
     retry_at: Instant,
 }
 
+/// Periodically pings the other daemons, and tries to restart those that do not respond. Runs only on the leader.
 pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
     let mut backoffs = SortedMap::new();
     loop {
@@ -41,7 +42,7 @@ async fn restart_unreachable_daemons(
     daemon: &Arc<Daemon>,
     backoffs: &mut SortedMap<NodeId, RestartBackoff>,
 ) -> io::Result<()> {
-    let unreachable_peers = daemon.call_all(&DaemonCall::Ping).await?;
+    let unreachable_peers = daemon.call_all_peers(&DaemonCall::Ping).await?;
     backoffs.retain(|id, _| unreachable_peers.contains_key(id));
     let is_due = |id: &NodeId| backoffs.get(id).is_none_or(|backoff| backoff.retry_at <= Instant::now());
     let due_peers: Vec<NodeId> = unreachable_peers.into_keys().filter(is_due).collect();
@@ -50,25 +51,28 @@ async fn restart_unreachable_daemons(
     }
     let membership = daemon.membership()?;
     let cluster = recovery::read_specification(&daemon.directory.base_dir())?.batch.cluster;
-    let hosts: Vec<Host> =
+    let ssh_hosts: Vec<Host> =
         daemon_hosts(&cluster).into_iter().filter(|host| matches!(host.reach, Reach::Ssh { .. })).collect();
     // Use only the user and port. The configured keys, configuration files and jump hosts are specific to the machine
     // that started the batch.
     let ssh = SshOptions { user: cluster.ssh.user, port: cluster.ssh.port, ..SshOptions::default() };
-    let connector = DaemonConnector::new(&daemon.transport, hosts.clone(), &ssh).map_err(io::Error::other)?;
-    let mut logins = JoinSet::new();
+    let connector = DaemonConnector::new(&daemon.transport, ssh_hosts.clone(), &ssh).map_err(io::Error::other)?;
+    let mut restarts = JoinSet::new();
     for id in due_peers {
+        // The long initial `retry_at` stays in effect only for a host that is skipped below. After a login, it is
+        // replaced according to the result.
         backoffs
             .entry(id)
             .or_insert(RestartBackoff { delay: PROBE_INTERVAL, retry_at: Instant::now() + REFUSED_LOGIN_BACKOFF });
         let Some(node) = membership.node(id) else { continue };
-        let Some(host) = hosts.iter().find(|host| host.name == node.host) else { continue };
+        let Some(host) = ssh_hosts.iter().find(|host| host.name == node.host) else { continue };
         let connector = connector.clone();
         let host = host.clone();
-        let name = node.daemon_name.clone();
-        logins.spawn(boxed(async move { (id, connector.call::<bool>(&host, &name, &DaemonCall::Start).await) }));
+        let daemon_name = node.daemon_name.clone();
+        restarts
+            .spawn(boxed(async move { (id, connector.call::<bool>(&host, &daemon_name, &DaemonCall::Start).await) }));
     }
-    for (id, result) in logins.join_all().await {
+    for (id, result) in restarts.join_all().await {
         match &result {
             Ok(_) => tracing::info!(host = membership.host_name(id), "restarted a daemon"),
             Err(error) => {

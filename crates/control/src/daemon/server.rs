@@ -59,6 +59,7 @@ fn is_authorized(daemon: &Daemon, caller: Caller, call: &DaemonCall) -> bool {
 }
 
 async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStream) -> io::Result<()> {
+    // Counts as an active connection, which keeps the daemon from exiting as idle.
     let connection_guard = daemon.active_connections.subscribe();
     let idle_timeout = if caller == Caller::Client { CLIENT_IDLE_TIMEOUT } else { REPLY_TIMEOUT };
     loop {
@@ -74,7 +75,7 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
         match call {
             DaemonCall::Listen { ports } => reply(connection, daemon.network.listen(ports).await).await?,
             DaemonCall::Configure(membership) => reply(connection, daemon.configure(*membership)).await?,
-            DaemonCall::Probe => reply(connection, daemon.call_all(&DaemonCall::Ping).await).await?,
+            DaemonCall::Probe => reply(connection, daemon.call_all_peers(&DaemonCall::Ping).await).await?,
             DaemonCall::Upload => receive_upload(daemon, caller, connection).await?,
             DaemonCall::Stage => {
                 reply(connection, daemon.membership().and_then(|membership| daemon.directory.stage(&membership)))
@@ -83,8 +84,8 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
             DaemonCall::Start => reply(connection, daemon.start()).await?,
             DaemonCall::Describe => reply(connection, replica_status(daemon, caller).await).await?,
             DaemonCall::Summarize => reply(connection, summarize(daemon).await).await?,
-            DaemonCall::Request(request) => {
-                let outcome = route_request(daemon, caller, request, connection).await;
+            DaemonCall::Request(request_json) => {
+                let outcome = route_request(daemon, caller, request_json, connection).await;
                 reply(connection, outcome).await?;
             }
             DaemonCall::Follow { from } => return follow::stream(daemon, from, stream).await,
@@ -97,8 +98,10 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
             DaemonCall::RemoveAll => reply(connection, daemon.remove_all().await).await?,
             DaemonCall::Agent(spec) => return relay_to_agent(daemon, spec, stream).await,
             DaemonCall::Raft => {
-                // Only a started replica opens a Raft connection, so the handover must have been committed.
+                // Only a running replica opens a Raft connection, so the batch has been detached. Start this daemon
+                // too, in case the client's `Start` call never arrived.
                 daemon.start()?;
+                // A Raft connection between replicas must not keep an abandoned daemon alive.
                 drop(connection_guard);
                 let Caller::Peer(id) = caller else { return Ok(()) };
                 return daemon.raft()?.serve(id, stream).await;
@@ -126,12 +129,12 @@ async fn reply<T: Serialize>(stream: &mut BoxedStream, result: io::Result<T>) ->
     wire::send(stream, &reply).await
 }
 
-/// Returns the leader to forward a call to, if the leader is another replica. Calls from peers are never forwarded, so
+/// Returns the leader to forward a call to, if the leader is another replica. Only calls from clients are forwarded, so
 /// that each call is forwarded at most once.
 fn forwarding_target(daemon: &Daemon, caller: Caller) -> io::Result<Option<NodeId>> {
-    let id = daemon.membership()?.id;
+    let local_id = daemon.membership()?.id;
     let leader = daemon.raft()?.status().borrow().leader;
-    Ok(leader.filter(|leader| *leader != id && caller == Caller::Client))
+    Ok(leader.filter(|leader| *leader != local_id && caller == Caller::Client))
 }
 
 pub(super) async fn replica_status(daemon: &Daemon, caller: Caller) -> io::Result<ReplicaStatus> {
@@ -153,37 +156,39 @@ pub(super) async fn replica_status(daemon: &Daemon, caller: Caller) -> io::Resul
         host: membership.host_name(membership.id),
         replicas: host_names(&membership.replicas),
         leader: raft_status.leader.map(|id| membership.host_name(id)),
-        committed_records: raft_status.committed,
-        error: raft_status.error,
+        committed_records: raft_status.committed_count,
+        error: raft_status.withdrawal_reason,
         unreachable_replicas: host_names(&raft_status.unreachable_peers),
         progress_json,
     })
 }
 
+/// Computes the batch's progress from this replica's log, and returns it as JSON.
 async fn summarize(daemon: &Daemon) -> io::Result<Vec<u8>> {
     let base_dir = daemon.directory.base_dir();
     let raft = daemon.raft()?;
     let compute_summary = move || {
         let mut summary = JournalSummary::default();
         recovery::replay(&base_dir, &raft, |entry| summary.add(entry))?;
-        Ok(serde_json::to_vec(&summary.status())?)
+        Ok(serde_json::to_vec(&summary.progress_with_outcome())?)
     };
     daemon.run_blocking(compute_summary).await
 }
 
+/// Handles a request for the manager, or forwards it to the leader.
 async fn route_request(
     daemon: &Daemon,
     caller: Caller,
-    request: Vec<u8>,
+    request_json: Vec<u8>,
     stream: &mut BoxedStream,
 ) -> io::Result<RequestOutcome> {
     if let Some(leader) = forwarding_target(daemon, caller)? {
-        let outcome = unless_withdrawn(stream, daemon.call_peer(leader, &DaemonCall::Request(request))).await?;
+        let outcome = unless_withdrawn(stream, daemon.call_peer(leader, &DaemonCall::Request(request_json))).await?;
         return Ok(outcome.unwrap_or(RequestOutcome::NoLeader));
     }
-    match serde_json::from_slice(&request)? {
+    match serde_json::from_slice(&request_json)? {
         // Adding a host changes the membership before the request reaches the manager, so it must not be cancelled
-        // halfway. Check for withdrawal only once, up front.
+        // halfway. Check only once, up front, whether the caller has withdrawn the request.
         request @ BatchRequest::Control { action: ControlAction::AddHost { .. }, .. } => {
             unless_withdrawn(stream, async {}).await?;
             leader::handle_request(daemon, request).await
@@ -204,10 +209,11 @@ async fn unless_withdrawn<T>(stream: &mut BoxedStream, handler: impl Future<Outp
 }
 
 async fn send_initial_state(daemon: &Daemon, stream: &mut BoxedStream) -> io::Result<()> {
-    let read = |name: &str| fs::read(daemon.directory.base_dir().join(name));
-    let files =
-        daemon.raft().and_then(|_| Ok([read(specification::SPECIFICATION_FILE)?, read(journal::JOURNAL_FILE)?]));
-    let files = match files {
+    let read_uploaded_file = |name: &str| fs::read(daemon.directory.base_dir().join(name));
+    let read_result = daemon.raft().and_then(|_| {
+        Ok([read_uploaded_file(specification::SPECIFICATION_FILE)?, read_uploaded_file(journal::JOURNAL_FILE)?])
+    });
+    let files = match read_result {
         Ok(files) => files,
         Err(error) => return reply::<String>(stream, Err(error)).await,
     };
@@ -218,12 +224,13 @@ async fn send_initial_state(daemon: &Daemon, stream: &mut BoxedStream) -> io::Re
     Ok(())
 }
 
+/// Receives an upload and stores it durably. An upload from a client is first copied to the other replicas.
 async fn receive_upload(daemon: &Daemon, caller: Caller, stream: &mut BoxedStream) -> io::Result<()> {
     let _guard = daemon.upload_lock.lock().await;
     let incoming_dir = daemon.directory.incoming_dir();
     let _ = fs::remove_dir_all(&incoming_dir);
     let receive_result = transfer::receive(stream, &incoming_dir).await?;
-    let mut store = std::pin::pin!(async {
+    let mut store_upload = std::pin::pin!(async {
         receive_result?;
         if caller == Caller::Client {
             copy_to_replicas(daemon, &incoming_dir).await?;
@@ -234,7 +241,7 @@ async fn receive_upload(daemon: &Daemon, caller: Caller, stream: &mut BoxedStrea
     });
     let result = loop {
         tokio::select! {
-            result = &mut store => break result,
+            result = &mut store_upload => break result,
             () = sleep(REPLY_TIMEOUT / 4) => reply(stream, Ok(UploadStatus::InProgress)).await?,
         }
     };
@@ -255,7 +262,7 @@ async fn copy_to_replicas(daemon: &Daemon, incoming_dir: &Path) -> io::Result<()
     Ok(())
 }
 
-/// Links the uploaded files into `base_dir`, and syncs them to disk.
+/// Links the uploaded files into `base_dir`, their permanent location, and syncs them to disk.
 fn install_upload(incoming_dir: &Path, base_dir: &Path) -> io::Result<()> {
     create_private_dir_all(base_dir)?;
     let changed_paths: Vec<PathBuf> = transfer::link_tree(incoming_dir, base_dir)?;
@@ -263,11 +270,12 @@ fn install_upload(incoming_dir: &Path, base_dir: &Path) -> io::Result<()> {
     disk::sync_parent_dirs(&changed_paths)
 }
 
-async fn relay_to_agent(daemon: &Daemon, spec: AgentLaunchSpec, leader: BoxedStream) -> io::Result<()> {
-    // Only a leader connects to an agent, so the handover must have been committed.
+async fn relay_to_agent(daemon: &Daemon, spec: AgentLaunchSpec, leader_stream: BoxedStream) -> io::Result<()> {
+    // Only a leader connects to an agent, so the batch has been detached. Start this daemon, in case the client's
+    // `Start` call never arrived.
     daemon.start()?;
     let (mut from_agent, mut to_agent) = tokio::io::split(daemon.network.open_agent(spec).await?);
-    let (mut from_leader, mut to_leader) = tokio::io::split(leader);
+    let (mut from_leader, mut to_leader) = tokio::io::split(leader_stream);
     // Neither direction needs a timeout: the agent closes this connection when it receives a newer one, or when its
     // lease expires.
     tokio::select! {

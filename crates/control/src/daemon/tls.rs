@@ -25,35 +25,38 @@ impl TlsEndpoint {
         #[expect(deprecated, reason = "the provider with post-quantum key exchange takes minutes to build")]
         let provider: Arc<CryptoProvider> = ring::default_provider().into();
         let mut roots = RootCertStore::empty();
-        let added_authorities = membership.nodes.iter().filter_map(|node| node.own_ca_certificate.as_ref());
-        for authority in [&membership.ca_certificate].into_iter().chain(added_authorities) {
-            roots.add(CertificateDer::from(authority.clone())).map_err(io::Error::other)?;
+        // A daemon that was added to the running batch has its own certificate authority (CA), which is trusted too.
+        let dedicated_ca_certificates =
+            membership.nodes.iter().filter_map(|node| node.dedicated_ca_certificate.as_ref());
+        for ca_certificate in [&membership.ca_certificate].into_iter().chain(dedicated_ca_certificates) {
+            roots.add(CertificateDer::from(ca_certificate.clone())).map_err(io::Error::other)?;
         }
         let roots = Arc::new(roots);
-        let node =
+        let local_node =
             membership.node(membership.id).ok_or_else(|| io::Error::other("this host is not part of the batch"))?;
-        let chain = || vec![CertificateDer::from(node.certificate.clone())];
+        let chain = || vec![CertificateDer::from(local_node.certificate.clone())];
         let key = || PrivatePkcs8KeyDer::from(membership.private_key.clone()).into();
         let versions = &[&rustls::version::TLS13];
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-        let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+        let verifier_builder = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
+        let server_config = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(versions)
             .map_err(io::Error::other)?
-            .with_client_cert_verifier(verifier.build().map_err(io::Error::other)?)
+            .with_client_cert_verifier(verifier_builder.build().map_err(io::Error::other)?)
             .with_single_cert(chain(), key())
             .map_err(io::Error::other)?;
-        let client = ClientConfig::builder_with_provider(provider)
+        let client_config = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(versions)
             .map_err(io::Error::other)?
             .with_root_certificates(roots)
             .with_client_auth_cert(chain(), key())
             .map_err(io::Error::other)?;
-        Ok(Self { acceptor: Arc::new(server).into(), connector: Arc::new(client).into(), membership })
+        Ok(Self { acceptor: Arc::new(server_config).into(), connector: Arc::new(client_config).into(), membership })
     }
 
     /// Performs the server side of the handshake. Returns the ID of the authenticated peer and the stream.
     pub(crate) async fn accept(&self, stream: impl Duplex + 'static) -> io::Result<(NodeId, BoxedStream)> {
         let stream = self.acceptor.accept(stream).await?;
+        // Identify the peer by its exact certificate. A signature from a trusted CA is not enough.
         let peer_certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let mut nodes = self.membership.ids().zip(&self.membership.nodes);
         let peer = nodes.find(|(_, node)| {

@@ -1,9 +1,9 @@
 //! The transport with which the leader reaches agents: through the daemon on each host, and only while it holds the
-//! leader lease.
+//! *leader lease*, a short period in which no other replica can be the leader.
 //!
-//! Every message renews an agent's lease, and the next leader reruns the agent's tasks once it considers that lease
-//! expired. A deposed or suspended leader must therefore stop sending. This module enforces that rule immediately
-//! before each write to the network.
+//! An agent has a separate lease, which lets it keep running and which every message from a manager renews. The next
+//! leader reruns the agent's tasks once it considers the agent's lease expired. A deposed or suspended leader must
+//! therefore stop sending. This module enforces that rule immediately before each write to the network.
 
 use std::io;
 use std::sync::Arc;
@@ -34,6 +34,7 @@ const COPY_CHUNK_BYTES: usize = 64 << 10;
 pub(super) struct DaemonTransport {
     daemon: Arc<Daemon>,
     leadership: Leadership,
+    /// The login node of each Slurm node, by host name.
     login_nodes: Arc<SortedMap<String, Host>>,
 }
 
@@ -42,10 +43,10 @@ impl DaemonTransport {
         Self { daemon: Arc::clone(daemon), leadership, login_nodes: Arc::new(login_nodes(cluster)) }
     }
 
-    async fn open_agent(&self, host: &str, spec: AgentLaunchSpec) -> io::Result<BoxedStream> {
+    async fn open_agent(&self, host_name: &str, spec: AgentLaunchSpec) -> io::Result<BoxedStream> {
         let membership = self.daemon.membership()?;
         let network = &self.daemon.network;
-        match membership.id_for_host(host).ok_or_else(|| io::Error::other("the host is not part of the batch"))? {
+        match membership.id_for_host(host_name).ok_or_else(|| io::Error::other("the host is not part of the batch"))? {
             id if id == membership.id => network.open_agent(spec).await,
             id => {
                 let mut stream = network.connect(id).await?;
@@ -63,8 +64,8 @@ impl Transport for DaemonTransport {
         name: &str,
         temp_files: Option<&TempFileRegistry>,
     ) -> Result<LaunchContext, Error> {
-        // Omit the hosts so that the context has no cleanup guard. A guard would release the allocations that the next
-        // leader must adopt.
+        // Omit the hosts so that the context has no cleanup guard. When this leader stops, a guard would release the
+        // hosts' Slurm or Kubernetes allocations, which the next leader must take over.
         let cluster_without_hosts = Cluster { hosts: Vec::new(), ..cluster.clone() };
         Ok(LaunchContext {
             locale: TaskLocale::inherited(),
@@ -92,37 +93,40 @@ impl Launcher for AgentLauncher {
     ) -> BoxFuture<'a, Result<AgentLink, LaunchError>> {
         Box::pin(async move {
             let Host { name, env, workdir, .. } = &self.host;
-            let locale = launch_context
+            let locale_variable = launch_context
                 .locale
                 .as_ref()
                 .map(|locale| (host_environment::LOCALE_VARIABLE.to_owned(), locale.encode_for_host(env)));
-            let env = env.clone().into_iter().chain(locale).collect();
+            let env = env.clone().into_iter().chain(locale_variable).collect();
             let spec = AgentLaunchSpec { socket_name: socket_name.to_owned(), env, workdir: workdir.clone() };
-            // Connecting also requires the lease: a new connection replaces the agent's current one, which may belong
-            // to the next leader.
+            // Connecting also requires the leader lease: a new connection replaces the agent's current one, which may
+            // belong to the next leader.
             self.transport.leadership.wait_for_lease().await;
-            let agent =
+            let agent_stream =
                 self.transport.open_agent(name, spec).await.map_err(|error| LaunchError::daemon_unreachable(&error))?;
-            let (mut from_agent, to_agent) = split(agent);
+            let (mut from_agent, to_agent) = split(agent_stream);
             let (writer, outgoing) = duplex(BUFFER_BYTES);
             let (reader, mut incoming) = duplex(BUFFER_BYTES);
-            let mut relay = JoinSet::new();
+            let mut relay_task = JoinSet::new();
             let leadership = self.transport.leadership.clone();
-            relay.spawn(boxed(async move {
-                let send = async {
+            relay_task.spawn(boxed(async move {
+                let send_to_agent = async {
                     // Keep reading the agent's remaining output after a write has failed.
                     let _ = copy_while_holding_lease(outgoing, to_agent, &leadership).await;
                     std::future::pending::<()>().await;
                 };
                 tokio::select! {
                     _ = tokio::io::copy(&mut from_agent, &mut incoming) => {}
-                    () = send => {}
+                    () = send_to_agent => {}
                 }
             }));
-            let reader = Box::new(reader);
-            let writer = Box::new(writer);
-            let guard = Box::new(RelayGuard(relay));
-            Ok(AgentLink { reader, writer, stderr: StderrTail::capture(empty()), guard, stats: LaunchStats::default() })
+            Ok(AgentLink {
+                reader: Box::new(reader),
+                writer: Box::new(writer),
+                stderr: StderrTail::capture(empty()),
+                guard: Box::new(RelayGuard(relay_task)),
+                stats: LaunchStats::default(),
+            })
         })
     }
 }
@@ -144,11 +148,11 @@ async fn copy_while_holding_lease(
     }
 }
 
-/// Owns the task that copies data between the driver and the agent. Dropping the guard closes the connection.
+/// Owns the task that copies data between the manager and the agent. Dropping the guard closes the connection.
 struct RelayGuard(JoinSet<()>);
 
 impl LinkGuard for RelayGuard {
-    fn closed(&mut self) -> BoxFuture<'_, bool> {
+    fn wait_until_closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async { self.0.join_next().await.is_none_or(|result| result.is_ok()) })
     }
 }

@@ -18,23 +18,23 @@ fn symlink_header(destination: &str, target: &str) -> UploadHeader {
 }
 
 fn file_header(destination: &str) -> UploadHeader {
-    header(destination, UploadEntryKind::File { bytes: 3 })
+    header(destination, UploadEntryKind::File { size_bytes: 3 })
 }
 
 /// Encodes an upload in which every file is filled with zeros.
-async fn encode(headers: &[UploadHeader]) -> Vec<u8> {
+async fn encode_upload(headers: &[UploadHeader]) -> Vec<u8> {
     let mut encoded = Vec::new();
     for header in headers {
         wire::send(&mut encoded, &Some(header)).await.unwrap();
-        if let UploadEntryKind::File { bytes } = header.kind {
-            encoded.resize(encoded.len() + bytes as usize, 0);
+        if let UploadEntryKind::File { size_bytes } = header.kind {
+            encoded.resize(encoded.len() + size_bytes as usize, 0);
         }
     }
     wire::send(&mut encoded, &None::<UploadHeader>).await.unwrap();
     encoded
 }
 
-async fn transfer(entries: &[UploadEntry], destination: &Path) {
+async fn send_and_receive(entries: &[UploadEntry], destination: &Path) {
     let mut bytes = Vec::new();
     send(&mut bytes, entries).await.unwrap();
     receive(&mut &bytes[..], destination).await.unwrap().unwrap();
@@ -55,7 +55,7 @@ async fn transfer_preserves_file_types_modes_and_times() {
     let entries = UploadEntry::list_tree(local.path(), Path::new("")).unwrap();
     assert_eq!(entries.iter().map(UploadEntry::size_bytes).sum::<u64>(), content.len() as u64);
 
-    transfer(&entries, remote.path()).await;
+    send_and_receive(&entries, remote.path()).await;
     let metadata = fs::metadata(remote.path().join("a/run")).unwrap();
     assert_eq!((metadata.mode() & 0o7777, metadata.modified().unwrap()), (0o755, modified));
     assert!(fs::read(remote.path().join("a/run")).unwrap() == content);
@@ -70,7 +70,7 @@ async fn symlinked_input_is_uploaded_as_its_target() {
     let input = local.path().join("link");
     write_file(&local.path().join("target"), "content");
     symlink(local.path().join("target"), &input).unwrap();
-    transfer(
+    send_and_receive(
         &UploadEntry::list_inputs(&RequiredInputs {
             files: [input.clone()].into_iter().collect(),
             ..RequiredInputs::default()
@@ -95,7 +95,7 @@ async fn paths_and_symlinks_escaping_destination_are_refused() {
         symlink_header("a/up", "../.."),
         symlink_header("absolute", &outside_path),
     ]) {
-        let bytes = encode(std::slice::from_ref(&header)).await;
+        let bytes = encode_upload(std::slice::from_ref(&header)).await;
         assert!(receive(&mut &bytes[..], &destination).await.unwrap().is_err(), "{header:?}");
     }
     assert_eq!(fs::read_dir(root.path()).unwrap().count(), 1);
@@ -105,7 +105,8 @@ async fn paths_and_symlinks_escaping_destination_are_refused() {
 #[tokio::test]
 async fn nested_symlink_cannot_escape_destination() {
     let root = tempdir().unwrap();
-    let bytes = encode(&[symlink_header("self", "."), symlink_header("self/up", ".."), file_header("up/x")]).await;
+    let bytes =
+        encode_upload(&[symlink_header("self", "."), symlink_header("self/up", ".."), file_header("up/x")]).await;
     let result = receive(&mut &bytes[..], &root.path().join("in")).await.unwrap();
     assert!(!root.path().join("x").exists());
     assert!(result.is_err());
@@ -114,7 +115,9 @@ async fn nested_symlink_cannot_escape_destination() {
 #[tokio::test]
 async fn write_error_is_reported_after_draining_upload() {
     let remote = tempdir().unwrap();
-    let bytes = [encode(&[file_header("a"), file_header("a/b"), file_header("c")]).await, b"next".to_vec()].concat();
+    // Storing "a/b" fails because "a" is a file. The bytes "next" follow the upload on the same stream.
+    let bytes =
+        [encode_upload(&[file_header("a"), file_header("a/b"), file_header("c")]).await, b"next".to_vec()].concat();
     let mut remaining = &bytes[..];
     assert!(receive(&mut remaining, remote.path()).await.unwrap().is_err());
     assert_eq!(remaining, b"next");
@@ -124,7 +127,7 @@ async fn write_error_is_reported_after_draining_upload() {
 #[tokio::test]
 async fn truncated_upload_is_connection_error() {
     let remote = tempdir().unwrap();
-    let bytes = encode(&[file_header("a")]).await;
+    let bytes = encode_upload(&[file_header("a")]).await;
     for length in 0..bytes.len() {
         assert!(receive(&mut &bytes[..length], remote.path()).await.is_err(), "{length}");
     }
@@ -171,7 +174,7 @@ mod fuzz {
                 let path = draw::pick(&["a", "b", "a/b", "b/c", "../c"]);
                 if draw::one_in(3) { symlink_header(path, draw::pick(&["a", "b", ".."])) } else { file_header(path) }
             });
-            let mut bytes = runtime.block_on(encode(&headers));
+            let mut bytes = runtime.block_on(encode_upload(&headers));
             mutate::bytes(&mut bytes);
             with_memory_limit((4 << 20) + 64 * bytes.len(), || {
                 let root = tempdir().unwrap();

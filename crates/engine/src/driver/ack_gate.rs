@@ -1,14 +1,16 @@
 //! Delays writes to an agent until it is safe to acknowledge the agent's output.
 //!
-//! Every frame acknowledges the output received so far, and the agent then discards its copy. A frame therefore waits
-//! until that output is committed. It also waits while the batch is paused for a handover, because the handover's
-//! snapshot may already have been taken.
+//! Every frame that is sent to an agent acknowledges the output received so far, and the agent then discards its copy.
+//! A frame therefore waits until that output is committed to the journal. It also waits while the batch is paused for a
+//! handover to the next manager (`titan detach`), because the batch directory may already have been copied for that
+//! manager.
 
 use titan_store::journal::CommitStatus;
 use tokio::sync::watch;
 
 #[derive(Debug, Clone)]
 pub(crate) struct AckGate {
+    /// The journal's committed position, or the error with which the journal has failed.
     pub(crate) commit_status: watch::Receiver<CommitStatus>,
     pub(crate) is_paused: watch::Receiver<bool>,
 }
@@ -16,8 +18,9 @@ pub(crate) struct AckGate {
 impl AckGate {
     /// Returns true if output up to this journal position may be acknowledged.
     pub(crate) fn is_open(&self, position: u64) -> bool {
-        // A failed journal opens the gate, because agents must still receive the message to exit. This is safe on a
-        // leader too: if its journal has failed, it has lost its lease, and its writes no longer reach the agents.
+        // A failed journal opens the gate, because agents must still receive the message to exit. This is also safe on
+        // the leader of a detached batch: if its journal has failed, it has lost its leader lease, and its writes no
+        // longer reach the agents.
         let is_behind = self.commit_status.borrow().as_ref().is_ok_and(|committed| *committed < position);
         !is_behind && !*self.is_paused.borrow()
     }
@@ -41,9 +44,9 @@ mod tests {
     use super::*;
 
     fn new_gate() -> (AckGate, watch::Sender<CommitStatus>, watch::Sender<bool>) {
-        let journal = watch::Sender::new(Ok(0));
-        let pause = watch::Sender::new(false);
-        (AckGate { commit_status: journal.subscribe(), is_paused: pause.subscribe() }, journal, pause)
+        let commit_tx = watch::Sender::new(Ok(0));
+        let pause_tx = watch::Sender::new(false);
+        (AckGate { commit_status: commit_tx.subscribe(), is_paused: pause_tx.subscribe() }, commit_tx, pause_tx)
     }
 
     fn is_ready(future: Pin<&mut impl Future>) -> bool {
@@ -52,31 +55,31 @@ mod tests {
 
     #[test]
     fn opens_when_committed_and_not_paused() {
-        let (mut gate, journal, pause) = new_gate();
+        let (mut gate, commit_tx, pause_tx) = new_gate();
         let mut open_future = pin!(gate.wait_until_open(2));
-        journal.send(Ok(1)).unwrap();
+        commit_tx.send(Ok(1)).unwrap();
         assert!(!is_ready(open_future.as_mut()));
-        pause.send(true).unwrap();
-        journal.send(Ok(2)).unwrap();
+        pause_tx.send(true).unwrap();
+        commit_tx.send(Ok(2)).unwrap();
         assert!(!is_ready(open_future.as_mut()));
-        pause.send(false).unwrap();
+        pause_tx.send(false).unwrap();
         assert!(is_ready(open_future));
     }
 
     #[test]
     fn journal_failure_opens_gate_unless_paused() {
-        let (gate, journal, pause) = new_gate();
-        journal.send(Err(std::io::Error::other("disk full").into())).unwrap();
+        let (gate, commit_tx, pause_tx) = new_gate();
+        commit_tx.send(Err(std::io::Error::other("disk full").into())).unwrap();
         assert!(gate.is_open(u64::MAX));
-        pause.send(true).unwrap();
+        pause_tx.send(true).unwrap();
         assert!(!gate.is_open(0));
     }
 
     #[test]
     fn paused_gate_stays_closed_after_driver_exits() {
-        let (mut gate, journal, pause) = new_gate();
-        pause.send(true).unwrap();
-        drop((journal, pause));
+        let (mut gate, commit_tx, pause_tx) = new_gate();
+        pause_tx.send(true).unwrap();
+        drop((commit_tx, pause_tx));
         assert!(!is_ready(pin!(gate.wait_until_open(0))));
     }
 }

@@ -20,6 +20,7 @@ const MAX_UNFINISHED_TASKS: u64 = 2_000_000;
 /// Checks that a host can run the batch, and creates its supervisor.
 pub(crate) type SupervisorFactory<'a> = Box<dyn Fn(HostId, &Host) -> Result<HostSupervisor, Error> + 'a>;
 
+/// The state that is needed to add hosts to a running batch.
 #[derive(Default)]
 pub(crate) struct HostAdditions<'a> {
     /// Set to `None` when the batch finishes, to release the shared resources that the closure captures.
@@ -35,8 +36,8 @@ impl HostAdditions<'_> {
 }
 
 impl BatchDriver<'_> {
-    /// Rejects additions during a handover, which has already determined the hosts and files that the next manager
-    /// needs.
+    /// Rejects additions during a handover (`titan detach`), which has already determined the hosts and files that the
+    /// next manager needs.
     fn check_no_handover(&self) -> BatchResponse {
         match lock::handover_holder(self.directory.path()) {
             Some(_) => {
@@ -57,7 +58,7 @@ impl BatchDriver<'_> {
         }
         let manager = &self.core.manager;
         let TaskCounts { total, completed, failed, cancelled, .. } = manager.counts();
-        let added_count = (manager.controls().added_values().count() + values.len()) as u64;
+        let added_count = (manager.controls().pending_values().count() + values.len()) as u64;
         if total - completed - failed - cancelled + added_count > MAX_UNFINISHED_TASKS
             || total + added_count > feed::MAX_TASKS.into()
         {
@@ -67,7 +68,10 @@ impl BatchDriver<'_> {
         Ok(values)
     }
 
-    pub(super) fn add_host(&mut self, request: RequestId, host: &Host, daemon: Vec<u8>) -> BatchResponse {
+    /// Validates and journals a new host, and queues its supervisor to be spawned.
+    ///
+    /// `daemon_info` is the encoded description of the host's daemon. It is empty unless the batch is detached.
+    pub(super) fn add_host(&mut self, request: RequestId, host: &Host, daemon_info: Vec<u8>) -> BatchResponse {
         let create_supervisor = self
             .host_additions
             .supervisor_factory
@@ -75,22 +79,24 @@ impl BatchDriver<'_> {
             .ok_or_else(|| RequestRejection::new("the batch is stopping"))?;
         self.check_no_handover()?;
         let is_detached = matches!(self.core.journal.recovery_scope(), RecoveryScope::AnyReplica { .. });
-        // A request includes a daemon only if the client saw the batch as detached. A mismatch means that it is stale.
-        if is_detached == daemon.is_empty() {
+        // A request includes a daemon only if the client saw the batch as detached. A mismatch means that the request
+        // is stale.
+        if is_detached == daemon_info.is_empty() {
             return Err(RequestRejection::new("the batch has moved meanwhile").with_hint("run the command again"));
         }
         let settings = serde_json::to_vec(host).map_err(|error| RequestRejection::new(error.to_string()))?;
-        let added_host = AddedHost { request, name: host.name.clone(), settings, daemon, at_ms: now_ms() };
+        let added_host = AddedHost { request, name: host.name.clone(), settings, daemon: daemon_info, at_ms: now_ms() };
         if titan_proto::codec::encode(&[JournalEntry::HostAdded(added_host.clone())]).is_err() {
             return Err(RequestRejection::new("the host's settings exceed 1 MiB"));
         }
+        // Determine the ID on a copy of the list, because the request may still be rejected.
         let host_id = added_host.add_to(&mut self.core.host_names.clone());
         // A known host may be added again if its supervisor has given up, or if a resume omitted it.
-        let is_running = self
+        let has_running_supervisor = self
             .running_supervisors
             .iter()
             .any(|supervisor| supervisor.host == host_id && !supervisor.abort_handle.is_finished());
-        if is_running || self.pending_supervisors.iter().any(|supervisor| supervisor.id == host_id) {
+        if has_running_supervisor || self.pending_supervisors.iter().any(|supervisor| supervisor.id == host_id) {
             let rejection = RequestRejection::new(format!("{} is already a host of the batch", printable(&host.name)));
             return Err(rejection.with_hint("if it is drained or down, use 'titan host undrain'"));
         }

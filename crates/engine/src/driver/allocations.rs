@@ -1,4 +1,5 @@
 //! Autoscaling of Slurm nodes and Kubernetes pods, which are requested when tasks are waiting and released when idle.
+//! An *allocation* is one such node or pod while the cluster scheduler grants it to Titan.
 
 use std::time::Duration;
 
@@ -23,8 +24,9 @@ pub(crate) struct HostDemand {
     /// Whether the allocation was inherited from an earlier manager. It may be running tasks, so it is not released
     /// before its agent has joined.
     pub(crate) is_adopted: bool,
-    /// Whether the allocation was released because its time limit is too short, and a new one would not help.
-    pub(crate) is_out_of_time: bool,
+    /// Whether the allocation was released because its time limit is too short for the waiting tasks. A new allocation
+    /// would have the same limit, so none is requested.
+    pub(crate) is_time_limit_too_short: bool,
 }
 
 /// A host that a cluster scheduler allocates on demand.
@@ -32,7 +34,7 @@ pub(crate) struct HostDemand {
 struct PoolMember {
     host: HostId,
     name: String,
-    reach: Reach,
+    connection_method: Reach,
     /// Idle time after which the allocation is released, or `None` to never release it.
     idle_timeout: Option<Duration>,
     /// Number of slots. This is an estimate until the agent has joined.
@@ -40,7 +42,8 @@ struct PoolMember {
     /// Shared with the host's supervisor.
     demand: watch::Sender<HostDemand>,
     worker: Option<WorkerId>,
-    /// When the agent of a new allocation joined.
+    /// When the agent joined. `None` if it has not joined yet, or if the allocation was adopted from an earlier
+    /// manager.
     joined_at: Option<Instant>,
     idle_since: Option<Instant>,
 }
@@ -50,9 +53,16 @@ impl PoolMember {
         self.demand.borrow().is_needed
     }
 
-    fn release(&mut self, is_out_of_time: bool) -> Option<ManagerEvent> {
+    /// Marks the host as unneeded, so that its supervisor releases the allocation. Returns the event that releases the
+    /// host's worker, if it has one.
+    fn release(&mut self, is_time_limit_too_short: bool) -> Option<ManagerEvent> {
         let release_count = self.demand.borrow().release_count + 1;
-        self.demand.send_replace(HostDemand { is_needed: false, release_count, is_adopted: false, is_out_of_time });
+        self.demand.send_replace(HostDemand {
+            is_needed: false,
+            release_count,
+            is_adopted: false,
+            is_time_limit_too_short,
+        });
         self.worker.take().map(|worker| ManagerEvent::ReleaseWorker { worker })
     }
 }
@@ -74,13 +84,13 @@ impl AllocationPools {
     /// Adds a host to its pool, and returns the demand channel for its supervisor. Returns `None` for a permanent host.
     pub(crate) fn add(&mut self, id: HostId, host: &Host) -> Option<watch::Sender<HostDemand>> {
         let titan_config::cluster::Pool { name: pool_name, idle: idle_timeout } = host.pool()?;
-        // Hosts without an idle timeout belong to the Slurm job in which Titan itself runs, so they are already
-        // allocated.
+        // Hosts without an idle timeout belong to the Slurm job in which Titan itself runs. They are already allocated,
+        // so they start out as needed.
         let demand = watch::Sender::new(HostDemand { is_needed: idle_timeout.is_none(), ..HostDemand::default() });
         let member = PoolMember {
             host: id,
             name: host.name.clone(),
-            reach: host.reach.clone(),
+            connection_method: host.reach.clone(),
             idle_timeout,
             slots: host.guessed_slots(),
             demand: demand.clone(),
@@ -88,7 +98,7 @@ impl AllocationPools {
             joined_at: None,
             idle_since: None,
         };
-        match self.0.iter_mut().find(|other| other.name == pool_name) {
+        match self.0.iter_mut().find(|pool| pool.name == pool_name) {
             Some(pool) => pool.members.push(member),
             None => self.0.push(HostPool { name: pool_name, host_capacity: None, members: vec![member] }),
         }
@@ -114,26 +124,28 @@ impl AllocationPools {
         }
     }
 
-    /// Records that a host's worker was lost. Returns false if the host is not in any pool.
+    /// Records that a host's worker was lost. Returns true if the host belongs to a pool.
     pub(crate) fn on_worker_lost(&mut self, host: HostId) -> bool {
         let member = self.0.iter_mut().flat_map(|pool| &mut pool.members).find(|member| member.host == host);
         member.map(|member| member.worker = None).is_some()
     }
 
-    /// Removes a host that Titan has given up on.
+    /// Removes a host that Titan has given up on. Returns the IDs of any other hosts that are removed with it.
     ///
-    /// If its request was rejected before any host of the pool had joined, identical requests would be rejected too.
-    /// Hosts that have yet to make that request are then also removed, and their IDs are returned.
+    /// If the host's allocation request was rejected before any host of the pool had joined, identical requests would
+    /// be rejected too. The hosts that have yet to make that request are then also removed.
     pub(crate) fn remove_failed_host(&mut self, host: HostId, is_rejected: bool) -> Vec<HostId> {
         let is_failed_host = |member: &PoolMember| member.host == host;
         let Some(pool) = self.0.iter_mut().find(|pool| pool.members.iter().any(is_failed_host)) else {
             return Vec::new();
         };
         let failed_member = pool.members.extract_if(.., |member| is_failed_host(member)).next();
-        let rejected_reach =
-            failed_member.filter(|_| is_rejected && pool.host_capacity.is_none()).map(|member| member.reach);
-        let would_be_rejected =
-            |member: &mut PoolMember| !member.is_needed() && Some(&member.reach) == rejected_reach.as_ref();
+        let rejected_method = failed_member
+            .filter(|_| is_rejected && pool.host_capacity.is_none())
+            .map(|member| member.connection_method);
+        let would_be_rejected = |member: &mut PoolMember| {
+            !member.is_needed() && Some(&member.connection_method) == rejected_method.as_ref()
+        };
         pool.members.extract_if(.., would_be_rejected).map(|member| member.host).collect()
     }
 
@@ -146,29 +158,37 @@ impl AllocationPools {
 
 impl HostPool {
     fn autoscale(&mut self, manager: &Manager, now: Instant) -> Vec<ManagerEvent> {
-        let (waiting_tasks, missing_workers) = manager.unmet_demand();
+        // `missing_worker_count` is the number of additional workers that `min_workers` requires.
+        let (waiting_task_count, missing_worker_count) = manager.unmet_demand();
         let capacity = self.host_capacity.as_ref();
         // The hosts differ only in name, but a task may be constrained to a specific name.
         let could_help = |member: &PoolMember| {
-            let is_useful = waiting_tasks > 0
+            let can_run_waiting_tasks = waiting_task_count > 0
                 && capacity.is_none_or(|capacity| manager.has_tasks_for(&capacity.with_name(&member.name)));
-            (missing_workers > 0 || is_useful) && !manager.controls().drained_hosts.contains(&member.host)
+            (missing_worker_count > 0 || can_run_waiting_tasks)
+                && !manager.controls().drained_hosts.contains(&member.host)
         };
-        let is_expiring = |member: &PoolMember| member.worker.is_some_and(|worker| manager.expires_too_soon(worker));
-        // The Slurm job in which Titan itself runs cannot be replaced, so waiting would only use up its remaining time.
+        let is_expiring =
+            |member: &PoolMember| member.worker.is_some_and(|worker| manager.is_idle_and_expiring(worker));
+        // The Slurm job in which Titan itself runs cannot be replaced. Once all of its hosts are idle and about to
+        // expire, release them, because waiting would only use up the job's remaining time.
         if self.members.iter().all(|member| member.idle_timeout.is_none() && is_expiring(member)) {
-            return self.members.iter_mut().filter_map(|member| member.release(true)).collect();
+            return self
+                .members
+                .iter_mut()
+                .filter_map(|member| member.release(/* is_time_limit_too_short */ true))
+                .collect();
         }
         let mut events = Vec::new();
-        let mut has_idle_host = false;
+        let mut has_useful_idle_host = false;
         for member in &mut self.members {
             let Some(idle_timeout) = member.idle_timeout else { continue };
             let should_release = match member.worker {
                 None => member.is_needed() && !member.demand.borrow().is_adopted && !could_help(member),
                 // Release the allocation so that a new one, with more remaining time, can replace it.
-                Some(worker) if manager.expires_too_soon(worker) => true,
-                Some(worker) if manager.is_idle(worker) && missing_workers == 0 => {
-                    has_idle_host |= could_help(member);
+                Some(worker) if manager.is_idle_and_expiring(worker) => true,
+                Some(worker) if manager.is_idle(worker) && missing_worker_count == 0 => {
+                    has_useful_idle_host |= could_help(member);
                     now - *member.idle_since.get_or_insert(now) >= idle_timeout
                 }
                 Some(_) => {
@@ -177,32 +197,33 @@ impl HostPool {
                 }
             };
             if should_release {
-                let is_out_of_time = is_expiring(member)
+                let is_time_limit_too_short = is_expiring(member)
                     && member.joined_at.is_some_and(|joined_at| now < joined_at + NEW_ALLOCATION_PERIOD);
-                events.extend(member.release(is_out_of_time));
+                events.extend(member.release(is_time_limit_too_short));
             }
         }
         // Requesting another host would not help while an equivalent one is idle.
-        if !has_idle_host {
+        if !has_useful_idle_host {
             let candidates = self.members.iter().filter(|member| could_help(member)).collect::<Vec<_>>();
-            request_hosts(&candidates, waiting_tasks, missing_workers);
+            request_hosts(&candidates, waiting_task_count, missing_worker_count);
         }
         events
     }
 }
 
 /// Marks hosts as needed until the pending requests cover the demand or reach `MAX_PENDING_REQUESTS`.
-fn request_hosts(members: &[&PoolMember], waiting_tasks: u64, missing_workers: u64) {
+fn request_hosts(members: &[&PoolMember], waiting_task_count: u64, missing_worker_count: u64) {
     loop {
-        let pending: Vec<_> = members.iter().filter(|member| member.is_needed() && member.worker.is_none()).collect();
-        let pending_slots: u64 = pending.iter().map(|member| u64::from(member.slots)).sum();
-        if pending.len() >= MAX_PENDING_REQUESTS
-            || (waiting_tasks <= pending_slots && missing_workers <= pending.len() as u64)
+        let requested_members: Vec<_> =
+            members.iter().filter(|member| member.is_needed() && member.worker.is_none()).collect();
+        let requested_slots: u64 = requested_members.iter().map(|member| u64::from(member.slots)).sum();
+        if requested_members.len() >= MAX_PENDING_REQUESTS
+            || (waiting_task_count <= requested_slots && missing_worker_count <= requested_members.len() as u64)
         {
             return;
         }
         let Some(next_member) =
-            members.iter().find(|member| !member.is_needed() && !member.demand.borrow().is_out_of_time)
+            members.iter().find(|member| !member.is_needed() && !member.demand.borrow().is_time_limit_too_short)
         else {
             return;
         };

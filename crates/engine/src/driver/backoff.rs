@@ -1,7 +1,7 @@
 //! Decides when to relaunch a host's agent after a failure, and when to give up.
 //!
-//! Not every launch contacts the host: after a rejected login, the SSH launcher in `titan-launch` applies its own, much
-//! longer backoff.
+//! A relaunch does not always contact the host: after a rejected login, the SSH launcher in `titan-launch` applies its
+//! own, much longer backoff.
 
 use std::time::Duration;
 
@@ -18,21 +18,24 @@ const LONG_STREAK_MAX_DELAY: Duration = Duration::from_secs(30);
 /// A session that lasts longer than this ends a failure streak.
 const STABLE_SESSION_THRESHOLD: Duration = Duration::from_secs(10);
 
-/// Number of consecutive short sessions that indicates a persistent problem.
+/// Number of consecutive short sessions after which a host counts as flapping: it keeps joining and dropping out.
 const FLAPPING_SESSION_COUNT: u32 = 3;
 
 /// Limits on how long a host's failures are tolerated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RelaunchPolicy {
+    /// The agents' lease, which is also how long a flapping host is retried.
     pub lease: Duration,
     /// Whether to wait for hosts that are unreachable at the start.
     pub waits_for_initial_hosts: bool,
+    /// How long transient errors are retried for a host that has never joined.
     pub start_timeout: Duration,
 }
 
 /// The backoff state of one host.
 #[derive(Debug, Default)]
 pub(crate) struct RelaunchBackoff {
+    /// Whether the host's agent has ever started a session.
     has_joined: bool,
     streak: Option<FailureStreak>,
     /// Number of short sessions since the last stable session or failed launch.
@@ -63,13 +66,14 @@ impl RelaunchBackoff {
         self.short_sessions = 0;
     }
 
-    /// Returns the delay before the next launch, or `None` to give up.
+    /// Returns the delay before the next launch, or `None` to give up. A permanent error is never retried.
     ///
-    /// A host that has joined before is retried indefinitely, unless its sessions keep ending immediately for a full
-    /// lease. The manager decides when the batch has been without hosts for too long.
+    /// A host that has joined before is retried indefinitely, unless it has been flapping for a full lease. The manager
+    /// decides when the batch has been without hosts for too long.
     ///
-    /// A host that has never joined is retried only if `waits_for_initial_hosts` is set, or for up to `start_timeout`
-    /// if the error is transient.
+    /// A host that has never joined is not retried after a rejection. After other errors, it is retried indefinitely if
+    /// `waits_for_initial_hosts` is set. Otherwise only transient and busy errors are retried, for up to
+    /// `start_timeout`.
     pub(crate) fn next_delay(
         &mut self,
         now: Instant,
@@ -108,7 +112,7 @@ mod tests {
         RelaunchPolicy { lease: LEASE, waits_for_initial_hosts: false, start_timeout: START_TIMEOUT };
 
     #[test]
-    fn new_host_is_retried_only_if_busy_or_awaited() {
+    fn new_host_is_retried_only_if_busy_or_policy_waits() {
         let now = Instant::now();
         assert_eq!(RelaunchBackoff::default().next_delay(now, LaunchErrorKind::Unreachable, DEFAULT_POLICY), None);
         assert_eq!(

@@ -1,5 +1,5 @@
-//! Runs a manager together with its journal and sinks. The manager's records are journaled, and each effect is released
-//! once the preceding records are committed.
+//! Runs a manager together with its journal and its sinks, which deliver results to stdout and to files. The manager's
+//! records are journaled, and each effect is released once the preceding records are committed.
 //!
 //! The [`BatchDriver`](super::BatchDriver), which controls agents, shares this code with the
 //! [`JournalFollower`](super::follower::JournalFollower), which replays another manager's journal.
@@ -27,8 +27,8 @@ use super::notification::Notification;
 use super::{BatchDisposition, BatchObserver, REFRESH_INTERVAL, RunReport};
 use crate::sinks::{FinishOptions, SinkCommand, SinkEvent, SinkThread, is_disk_unwritable};
 
-/// A kernel result is not synced if computing it took less than this, because recomputing it after a power failure is
-/// cheaper.
+/// A kernel result is not synced to disk if computing it took less than this, because recomputing it after a power
+/// failure is cheaper.
 const MIN_COMPUTE_TIME_TO_SYNC: Duration = Duration::from_secs(1);
 
 /// The state that the driver and the follower have in common.
@@ -36,22 +36,26 @@ pub(crate) struct BatchCore<'a> {
     pub(super) manager: Manager,
     pub(super) clock: DriverClock,
     pub(super) journal: BatchJournal,
-    pub(super) sink: SinkThread,
+    pub(super) sinks: SinkThread,
     pub(super) observer: &'a mut dyn BatchObserver,
     pub(super) report: RunReport,
     /// Names of all hosts that the batch has ever had, indexed by host ID.
     pub(super) host_names: Vec<String>,
     /// The first error that deferred the delivery of a result until the batch is resumed.
     pub(super) delivery_error: Option<io::Error>,
-    /// Number of tasks whose output files the sinks are currently committing.
-    pub(super) pending_commits: usize,
+    /// Number of tasks whose output files the sinks are currently committing, that is, extracting to their
+    /// destinations.
+    pub(super) pending_output_commits: usize,
+    /// The on-disk store in which results wait for the sinks.
     spool: Spool,
-    pub(super) gate: DurabilityGate,
-    /// The journal position that must be committed before new effects are released.
+    /// Holds effects back until the records that precede them are committed.
+    pub(super) durability_gate: DurabilityGate,
+    /// The journal position after the latest entry that effects must wait for.
     pub(super) appended_position: u64,
     commit_status: watch::Receiver<CommitStatus>,
-    events: VecDeque<ManagerEvent>,
-    effects: VecDeque<ManagerEffect>,
+    queued_events: VecDeque<ManagerEvent>,
+    /// Effects that the manager has produced, and that have not been submitted to `durability_gate` yet.
+    queued_effects: VecDeque<ManagerEffect>,
 }
 
 /// A wakeup from the journal or the sinks.
@@ -65,31 +69,32 @@ impl<'a> BatchCore<'a> {
         manager: Manager,
         host_names: &[String],
         directory: &BatchDir,
-        sink: SinkThread,
+        sinks: SinkThread,
         observer: &'a mut dyn BatchObserver,
     ) -> Self {
         let journal = directory.journal().clone();
         let appended_position = journal.committed_position();
-        let gate = match journal.recovery_scope() {
+        let durability_gate = match journal.recovery_scope() {
             RecoveryScope::SameMachine => DurabilityGate::new(appended_position),
+            // Other replicas see only committed entries, so an attempt may start only once its entry is committed.
             RecoveryScope::AnyReplica { .. } => DurabilityGate::new(appended_position).holding_starts(),
         };
         Self {
             manager,
             clock: DriverClock::start(now_ms()),
-            commit_status: journal.committed(),
+            commit_status: journal.commit_status(),
             journal,
-            sink,
+            sinks,
             observer,
             report: RunReport::default(),
             host_names: host_names.to_vec(),
             delivery_error: None,
-            pending_commits: 0,
+            pending_output_commits: 0,
             spool: directory.spool(),
-            gate,
+            durability_gate,
             appended_position,
-            events: VecDeque::new(),
-            effects: VecDeque::new(),
+            queued_events: VecDeque::new(),
+            queued_effects: VecDeque::new(),
         }
     }
 
@@ -99,7 +104,7 @@ impl<'a> BatchCore<'a> {
 
     /// Queues an event for the manager.
     pub(super) fn push_event(&mut self, event: ManagerEvent) {
-        self.events.push_back(event);
+        self.queued_events.push_back(event);
     }
 
     /// Journals an entry that does not come from the manager. Later effects wait until it is committed, as they do for
@@ -112,7 +117,7 @@ impl<'a> BatchCore<'a> {
     pub(super) fn add_host(&mut self, added_host: AddedHost) -> HostId {
         let host = added_host.add_to(&mut self.host_names);
         self.observer.on_notification(&Notification::HostAdded { host, name: added_host.name.clone() });
-        self.sink.enqueue(SinkCommand::SetHosts(self.host_names.as_slice().into()));
+        self.sinks.enqueue(SinkCommand::SetHostNames(self.host_names.as_slice().into()));
         self.append_entry(JournalEntry::HostAdded(added_host));
         host
     }
@@ -121,55 +126,57 @@ impl<'a> BatchCore<'a> {
     /// this method again.
     pub(super) fn next_effect(&mut self, now: Timestamp) -> Option<ManagerEffect> {
         loop {
-            if let Some(effect) = self.gate.pop_ready() {
+            if let Some(effect) = self.durability_gate.pop_ready() {
                 return Some(effect);
             }
-            while let Some(effect) = self.effects.pop_front() {
-                if let Some(effect) = self.gate.submit(self.appended_position, effect) {
+            while let Some(effect) = self.queued_effects.pop_front() {
+                if let Some(effect) = self.durability_gate.submit(self.appended_position, effect) {
                     return Some(effect);
                 }
             }
-            let event = self.events.pop_front().or_else(|| self.backpressure_event())?;
-            let mut effects = Vec::from(std::mem::take(&mut self.effects));
+            let event = self.queued_events.pop_front().or_else(|| self.backpressure_event())?;
+            let mut effects = Vec::from(std::mem::take(&mut self.queued_effects));
             self.manager.handle(now, event, &mut effects);
-            self.effects = effects.into();
+            self.queued_effects = effects.into();
         }
     }
 
+    /// Returns an event for the manager if the backpressure from unprinted results has changed.
     fn backpressure_event(&self) -> Option<ManagerEvent> {
-        let backpressure = self.sink.backpressure(&|| self.manager.total_slots());
+        let backpressure = self.sinks.backpressure(&|| self.manager.total_slots());
         let has_changed = backpressure != self.manager.backpressure() && !self.manager.has_finished();
         has_changed.then_some(ManagerEvent::Backpressure(backpressure))
     }
 
-    /// Performs an effect that does not involve an agent. `at_ms` is the original timestamp if the effect is replayed
-    /// from another machine.
+    /// Performs an effect that does not involve an agent, and returns the notification for the observer, if any.
+    ///
+    /// `at_ms` is the original Unix timestamp if the effect is replayed from another machine.
     pub(super) fn apply_effect(&mut self, effect: ManagerEffect, at_ms: Option<u64>) -> Option<Notification> {
         match effect {
             ManagerEffect::Send { .. }
             | ManagerEffect::CloseSession { .. }
             | ManagerEffect::AcceptResult { is_empty: true, .. } => {}
             ManagerEffect::AcceptResult { attempt, task, .. } => {
-                self.spool.assign(attempt, task).unwrap_or_else(|error| self.fail(error));
-                // Count the result toward the backlog now. The sink receives it only after a journal sync, and any
-                // number of tasks could start in the meantime.
-                self.sink.add_to_backlog(task);
+                self.spool.assign(attempt, task).unwrap_or_else(|error| self.stop_with_write_error(error));
+                // Count the result toward the backlog of unprinted output now. The sinks receive it only after a
+                // journal sync, and any number of tasks could start in the meantime.
+                self.sinks.add_to_backlog(task);
             }
-            ManagerEffect::DiscardResult { attempt } => self.sink.discard(attempt),
+            ManagerEffect::DiscardResult { attempt } => self.sinks.discard_attempt(attempt),
             ManagerEffect::Commit { task } => {
-                self.pending_commits += 1;
-                self.sink.enqueue(SinkCommand::Commit(task));
+                self.pending_output_commits += 1;
+                self.sinks.enqueue(SinkCommand::Commit(task));
             }
-            ManagerEffect::Reopen { task } => self.sink.enqueue(SinkCommand::Reopen(task)),
+            ManagerEffect::Reopen { task } => self.sinks.enqueue(SinkCommand::Reopen(task)),
             ManagerEffect::Record(record) => {
-                let result_file = self.result_file(&record);
+                let result_file = self.result_file_to_sync(&record);
                 let entry = JournalEntry::Manager { record, at_ms: at_ms.unwrap_or_else(now_ms) };
                 self.appended_position = self.journal.append([entry], result_file);
             }
             ManagerEffect::Deliver(outcome) => {
                 let notification = (outcome.state != TaskLifecycle::Completed)
                     .then(|| Notification::TaskNotCompleted(outcome.clone()));
-                self.sink.enqueue(SinkCommand::TaskFinished(outcome, at_ms.unwrap_or_else(now_ms)));
+                self.sinks.enqueue(SinkCommand::TaskFinished(outcome, at_ms.unwrap_or_else(now_ms)));
                 return notification;
             }
             ManagerEffect::Report(report) => return Some(Notification::Manager(report)),
@@ -179,19 +186,21 @@ impl<'a> BatchCore<'a> {
     }
 
     /// Returns the spool file that must be synced before `record` is committed, if any.
-    fn result_file(&self, record: &ManagerRecord) -> Option<PathBuf> {
-        let is_cheap = |summary: &ResultSummary| Duration::from_micros(summary.compute_us) < MIN_COMPUTE_TIME_TO_SYNC;
+    fn result_file_to_sync(&self, record: &ManagerRecord) -> Option<PathBuf> {
+        let is_cheap_to_recompute =
+            |summary: &ResultSummary| Duration::from_micros(summary.compute_us) < MIN_COMPUTE_TIME_TO_SYNC;
         match record {
+            // An outcome without a process belongs to a kernel task.
             ManagerRecord::TaskFinished { outcome, summary: Some(summary) }
-                if outcome.process.is_none() && is_cheap(summary) =>
+                if outcome.process.is_none() && is_cheap_to_recompute(summary) =>
             {
                 None
             }
-            ManagerRecord::ResultAccepted(accepted) if accepted.summary.bytes > 0 => {
+            ManagerRecord::ResultAccepted(accepted) if accepted.summary.size_bytes > 0 => {
                 Some(self.spool.path(accepted.task))
             }
             ManagerRecord::TaskFinished { outcome, summary }
-                if outcome.has_result && summary.is_none_or(|summary| summary.bytes > 0) =>
+                if outcome.has_result && summary.is_none_or(|summary| summary.size_bytes > 0) =>
             {
                 Some(self.spool.path(outcome.task))
             }
@@ -201,7 +210,7 @@ impl<'a> BatchCore<'a> {
 
     /// Flushes queued work to the sinks and the journal. Returns false if the journal has failed.
     pub(super) fn flush(&mut self) -> bool {
-        self.sink.flush();
+        self.sinks.flush();
         self.journal.flush()
     }
 
@@ -209,7 +218,7 @@ impl<'a> BatchCore<'a> {
     pub(super) async fn next_progress(&mut self) -> IoProgress {
         tokio::select! {
             Ok(()) = self.commit_status.changed() => IoProgress::JournalCommitted,
-            event = self.sink.next_event() => IoProgress::Sink(event),
+            event = self.sinks.next_event() => IoProgress::Sink(event),
         }
     }
 
@@ -218,20 +227,23 @@ impl<'a> BatchCore<'a> {
             IoProgress::JournalCommitted => {
                 let status = self.commit_status.borrow_and_update().clone();
                 match status {
-                    Ok(position) => self.gate.mark_durable(position),
-                    Err(error) => self.fail(clone_io_error(&error)),
+                    Ok(position) => self.durability_gate.mark_durable(position),
+                    Err(error) => self.stop_with_write_error(clone_io_error(&error)),
                 }
             }
-            IoProgress::Sink(SinkEvent::Committed { task, result }) => self.on_committed(task, result),
+            IoProgress::Sink(SinkEvent::Committed { task, result }) => self.on_outputs_committed(task, result),
             IoProgress::Sink(SinkEvent::BacklogChanged) => {}
             IoProgress::Sink(SinkEvent::Stalled(error)) => self.record_delivery_error(error),
             IoProgress::Sink(SinkEvent::Reopened(task)) => self.push_event(ManagerEvent::Reopened { task }),
-            IoProgress::Sink(SinkEvent::Exited(result)) => result.map_or_else(|error| self.fail(error), drop),
+            IoProgress::Sink(SinkEvent::Exited(result)) => {
+                result.map_or_else(|error| self.stop_with_write_error(error), drop);
+            }
         }
     }
 
-    fn on_committed(&mut self, task: TaskId, result: io::Result<Option<String>>) {
-        self.pending_commits -= 1;
+    /// Handles the result of committing a task's output files. `Ok(Some(message))` reports a collision between outputs.
+    fn on_outputs_committed(&mut self, task: TaskId, result: io::Result<Option<String>>) {
+        self.pending_output_commits -= 1;
         let error = match result {
             Ok(collision) => return self.push_event(ManagerEvent::Committed { task, error: collision }),
             Err(error) => error,
@@ -239,7 +251,7 @@ impl<'a> BatchCore<'a> {
         if is_disk_unwritable(&error) {
             self.journal.report_storage_failure(&error);
         }
-        if !self.sink.can_deliver_later {
+        if !self.sinks.can_deliver_later {
             self.push_event(ManagerEvent::Committed { task, error: Some(format!("cannot write output {error}")) });
         }
         self.record_delivery_error(error);
@@ -248,12 +260,12 @@ impl<'a> BatchCore<'a> {
     /// Records why a task's result cannot be written. Only the first error is retained.
     pub(super) fn record_delivery_error(&mut self, error: io::Error) {
         let first_error =
-            if self.sink.can_deliver_later { &mut self.delivery_error } else { &mut self.report.task_write_error };
+            if self.sinks.can_deliver_later { &mut self.delivery_error } else { &mut self.report.task_write_error };
         first_error.get_or_insert(error);
     }
 
     /// Stops the batch because of a local write error.
-    pub(super) fn fail(&mut self, error: io::Error) {
+    pub(super) fn stop_with_write_error(&mut self, error: io::Error) {
         self.journal.report_storage_failure(&error);
         self.report.write_error = Some(error);
     }
@@ -261,12 +273,13 @@ impl<'a> BatchCore<'a> {
     /// Updates the progress display, and prints new output of running tasks.
     pub(super) fn refresh(&mut self) {
         self.observer.on_refresh(&self.manager);
-        self.sink.poll();
+        self.sinks.poll_live_output();
     }
 
-    /// Returns true if no effect is waiting for the journal, and no task is being committed or reopened.
+    /// Returns true if no effect is waiting for the journal, and the manager is not waiting for the sinks to commit a
+    /// task's output files or to drop the old result of a retried task.
     pub(super) fn is_idle(&self) -> bool {
-        self.gate.is_empty() && !self.manager.is_committing() && !self.manager.is_reopening()
+        self.durability_gate.is_empty() && !self.manager.is_committing() && !self.manager.is_reopening()
     }
 
     /// Cancels all unfinished tasks without journaling the cancellation, so that the batch can be resumed. Returns the
@@ -291,22 +304,22 @@ impl<'a> BatchCore<'a> {
             || !matches!(finish_reason, Some(FinishReason::Done | FinishReason::Halted(_)));
         let is_resumable =
             self.delivery_error.is_some() || (is_interrupted && self.report.disposition != BatchDisposition::Cancelled);
-        self.sink.enqueue(SinkCommand::Finish(FinishOptions {
+        self.sinks.enqueue(SinkCommand::Finish(FinishOptions {
             is_complete: finish_reason == Some(FinishReason::Done),
             is_resumable,
         }));
-        self.sink.flush();
+        self.sinks.flush();
         let mut refreshes = interval(REFRESH_INTERVAL);
         loop {
             tokio::select! {
-                event = self.sink.next_event() => match event {
+                event = self.sinks.next_event() => match event {
                     SinkEvent::Committed { .. } | SinkEvent::Reopened(_) | SinkEvent::BacklogChanged | SinkEvent::Stalled(_) => {}
                     SinkEvent::Exited(Ok(reports)) => {
                         self.report.sink_reports = Some(reports);
                         return false;
                     }
                     SinkEvent::Exited(Err(error)) => {
-                        self.fail(error);
+                        self.stop_with_write_error(error);
                         return false;
                     }
                 },
@@ -318,14 +331,14 @@ impl<'a> BatchCore<'a> {
 
     /// Stops the sinks. Any results that they have not delivered are deferred until the batch is resumed.
     pub(super) async fn stop_sinks(&mut self) {
-        self.report.is_output_partial = !self.sink.stop_printing().await;
+        self.report.is_output_partial = !self.sinks.stop_printing().await;
         self.report.write_error = self.report.write_error.take().or(self.delivery_error.take());
     }
 
     /// Closes the sinks without finishing their outputs, because the batch continues on its hosts.
     pub(super) async fn detach(mut self) -> RunReport {
         self.report.disposition = BatchDisposition::Detached;
-        self.sink.close().await;
+        self.sinks.close().await;
         self.journal.flush();
         self.report
     }

@@ -1,5 +1,5 @@
-//! The connection to an agent. It decodes incoming bytes into frames, writes results to the spool, and forwards
-//! messages to the driver.
+//! The connection to an agent. It decodes incoming bytes into frames, writes results to the spool (their on-disk store
+//! in the batch directory), and forwards messages to the driver.
 
 use std::collections::VecDeque;
 use std::io;
@@ -38,10 +38,11 @@ use super::throttle::ReadThrottle;
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// Interval between checks for an idle connection.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum interval between heartbeat events for frames that carry no message.
+/// Minimum interval between [`HostEvent::Heartbeat`] events, which notify the driver that the agent is alive while its
+/// frames carry no messages.
 const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time to keep reading after a write has failed.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_AFTER_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of messages in one event, which bounds the size of the driver's queue.
 const MAX_MESSAGES_PER_EVENT: usize = 64;
@@ -51,8 +52,8 @@ const MAX_UNACKED_BULK_BYTES: u64 = 8 << 20;
 
 /// Maximum number of bytes to read while the [`AckGate`] is closed.
 const MAX_GATED_READ_BYTES: usize = 1 << 20;
-/// Maximum number of messages queued for an agent. A working agent never reaches this limit, because it holds fewer
-/// attempts than this and replies for each.
+/// Maximum number of messages queued for an agent. A well-behaved agent never reaches this limit, because it holds
+/// fewer attempts than this and must reply to the messages about each one.
 const MAX_QUEUED_MESSAGES: usize = 1 << 16;
 
 /// The reason why a connection ended.
@@ -70,14 +71,22 @@ pub(crate) enum DisconnectReason {
 
 /// The event that woke the connection loop.
 enum ConnectionWakeup {
+    /// This many bytes were written.
     Wrote(usize),
     WriteFailed(DisconnectReason),
+    /// This many bytes were read.
     Read(usize),
+    /// Commands from the driver, or `None` if the driver has closed the channel.
     Commands(Option<Vec<WorkerCommand>>),
     Stop,
+    /// The session may have a frame to send, such as a heartbeat.
     SessionDeadline,
     IdleCheck,
-    ChunkReady { stream: u64, chunk: ChunkResult },
+    /// A chunk of an input file that the agent requested has been read from disk.
+    ChunkReady {
+        stream: u64,
+        chunk: ChunkResult,
+    },
 }
 
 /// The manager's end of a connection to an agent. This state persists across reconnects.
@@ -85,27 +94,27 @@ pub(crate) struct AgentConnection {
     pub worker: WorkerId,
     pub worker_session: WorkerSession,
     pub decoder: FrameDecoder,
-    pub results: ResultWriter,
+    pub result_writer: ResultWriter,
     /// The host's setup command, which runs before the first task of each command job.
     pub host_setup: Option<String>,
     /// Files that the agent may request.
     pub offered_files: OfferedFiles,
     pub system: Arc<dyn System>,
     pub clock: DriverClock,
-    pub events: mpsc::Sender<HostEvent>,
-    pub commands: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
-    /// Number of result bytes already stored for each attempt from an earlier epoch. `None` marks an unrecoverable
-    /// result: the agent has discarded bytes that were never stored.
-    pub stored_bytes: SortedMap<AttemptId, Option<u64>>,
+    pub event_tx: mpsc::Sender<HostEvent>,
+    pub command_rx: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
+    /// Number of result bytes already stored for each attempt that an earlier manager started. `None` marks an
+    /// unrecoverable result: the agent has discarded bytes that were never stored.
+    pub stored_result_bytes: SortedMap<AttemptId, Option<u64>>,
     /// Commands to process, including those that arrived while disconnected.
     pub pending_commands: VecDeque<WorkerCommand>,
-    /// Traffic not yet reported to the driver.
-    pub traffic: HostTraffic,
+    pub unreported_traffic: HostTraffic,
     /// The connection is lost if nothing is received for this long. Both sides send heartbeats more often than this.
     pub idle_timeout: Duration,
-    pub gate: AckGate,
+    pub ack_gate: AckGate,
     pub throttle: ReadThrottle,
-    pub stop: watch::Receiver<bool>,
+    /// Becomes true when Titan is exiting.
+    pub stop_rx: watch::Receiver<bool>,
 }
 
 impl AgentConnection {
@@ -119,6 +128,7 @@ impl AgentConnection {
         reason
     }
 
+    /// Implements [`AgentConnection::run`]. The `Result` exists only so that the body can use `?`.
     async fn run_loop(
         &mut self,
         reader: &mut (dyn AsyncRead + Send + Unpin),
@@ -128,15 +138,16 @@ impl AgentConnection {
         let mut write_offset = 0;
         // The journal position that must be committed before `write_buffer` is sent.
         let mut ack_position = 0;
+        // Number of bytes read since the ack gate was last open.
         let mut gated_read_bytes = 0;
         let mut is_stopping = false;
         let mut is_command_channel_open = true;
-        let mut last_liveness_report = self.now();
+        let mut liveness_reported_at = self.now();
         // Count idle ticks instead of measuring elapsed time, so that suspending this machine does not cause a timeout.
         let mut idle_ticks = 0;
         let mut idle_checks = interval(IDLE_CHECK_INTERVAL);
         idle_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        self.process_received(&mut last_liveness_report).await?;
+        self.process_received(&mut liveness_reported_at).await?;
         loop {
             while let Some(command) = self.pending_commands.pop_front() {
                 self.on_command(command).await?;
@@ -144,18 +155,18 @@ impl AgentConnection {
             if write_offset == write_buffer.len() {
                 write_buffer = self.worker_session.session.poll_transmit(self.now()).unwrap_or_default();
                 write_offset = 0;
-                ack_position = self.results.journal_position();
+                ack_position = self.result_writer.journal_position();
                 if write_buffer.is_empty() && self.worker_session.session.has_sent_goodbye() {
                     return Ok(DisconnectReason::Shutdown);
                 }
             }
             let session_deadline = self.clock.to_instant(self.worker_session.session.next_deadline());
             let has_send_capacity = self.worker_session.session.unacked_bulk_bytes() < MAX_UNACKED_BULK_BYTES;
-            if self.gate.is_open(ack_position) {
+            if self.ack_gate.is_open(ack_position) {
                 gated_read_bytes = 0;
             }
             let write = async {
-                self.gate.wait_until_open(ack_position).await;
+                self.ack_gate.wait_until_open(ack_position).await;
                 writer.write(&write_buffer[write_offset..]).await
             };
             let read = async {
@@ -164,12 +175,12 @@ impl AgentConnection {
             };
             let wakeup = tokio::select! {
                 result = write, if write_offset < write_buffer.len() => {
-                    check_transfer(result).map_or_else(ConnectionWakeup::WriteFailed, ConnectionWakeup::Wrote)
+                    transferred_byte_count(result).map_or_else(ConnectionWakeup::WriteFailed, ConnectionWakeup::Wrote)
                 }
-                read = read, if gated_read_bytes < MAX_GATED_READ_BYTES => ConnectionWakeup::Read(check_transfer(read)?),
-                commands = self.commands.recv(), if is_command_channel_open => ConnectionWakeup::Commands(commands),
+                result = read, if gated_read_bytes < MAX_GATED_READ_BYTES => ConnectionWakeup::Read(transferred_byte_count(result)?),
+                commands = self.command_rx.recv(), if is_command_channel_open => ConnectionWakeup::Commands(commands),
                 (stream, chunk) = self.offered_files.next_chunk(&*self.system, has_send_capacity) => ConnectionWakeup::ChunkReady { stream, chunk },
-                _ = self.stop.wait_for(|stop| *stop), if !is_stopping => ConnectionWakeup::Stop,
+                _ = self.stop_rx.wait_for(|stop| *stop), if !is_stopping => ConnectionWakeup::Stop,
                 _ = idle_checks.tick() => ConnectionWakeup::IdleCheck,
                 // No frames can be added while a write is in progress, so the session's deadline is ignored until the
                 // write finishes.
@@ -178,22 +189,25 @@ impl AgentConnection {
             match wakeup {
                 ConnectionWakeup::Wrote(length) => {
                     write_offset += length;
-                    self.traffic.sent_bytes += length as u64;
+                    self.unreported_traffic.sent_bytes += length as u64;
                     if write_offset == write_buffer.len()
                         && let Err(error) = writer.flush().await
                     {
-                        return self.drain(reader, &mut last_liveness_report).await.and(Err(connection_lost(error)));
+                        return self
+                            .read_after_write_failure(reader, &mut liveness_reported_at)
+                            .await
+                            .and(Err(connection_lost(error)));
                     }
                 }
                 ConnectionWakeup::WriteFailed(reason) => {
-                    return self.drain(reader, &mut last_liveness_report).await.and(Err(reason));
+                    return self.read_after_write_failure(reader, &mut liveness_reported_at).await.and(Err(reason));
                 }
                 ConnectionWakeup::Read(length) => {
                     self.throttle.on_read(length);
                     idle_ticks = 0;
                     gated_read_bytes += length;
-                    self.traffic.received_bytes += length as u64;
-                    self.process_received(&mut last_liveness_report).await?;
+                    self.unreported_traffic.received_bytes += length as u64;
+                    self.process_received(&mut liveness_reported_at).await?;
                 }
                 // Reading is suspended, so the silence is not the agent's fault.
                 ConnectionWakeup::IdleCheck if gated_read_bytes >= MAX_GATED_READ_BYTES => {}
@@ -206,11 +220,11 @@ impl AgentConnection {
                         )));
                     }
                 }
-                // Queue the entire batch first, so that its messages are sent in one write.
+                // Queue all of the commands first, so that their messages are sent in one write.
                 ConnectionWakeup::Commands(Some(commands)) => self.pending_commands.extend(commands),
                 // A finished driver drops the command channel of an agent that joins late. That agent must still
                 // receive the goodbye message.
-                ConnectionWakeup::Commands(None) if *self.stop.borrow() => is_command_channel_open = false,
+                ConnectionWakeup::Commands(None) if *self.stop_rx.borrow() => is_command_channel_open = false,
                 ConnectionWakeup::Commands(None) => return Ok(DisconnectReason::ClosedByManager),
                 ConnectionWakeup::ChunkReady { stream, chunk } => self.send_chunk(stream, chunk),
                 ConnectionWakeup::Stop => {
@@ -226,17 +240,17 @@ impl AgentConnection {
     ///
     /// A dead agent cannot retransmit its last messages. Without them, a completed task would run again, and a crash
     /// would not count against the task that caused it.
-    async fn drain(
+    async fn read_after_write_failure(
         &mut self,
         reader: &mut (dyn AsyncRead + Send + Unpin),
-        last_liveness_report: &mut Timestamp,
+        liveness_reported_at: &mut Timestamp,
     ) -> Result<(), DisconnectReason> {
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        let deadline = Instant::now() + READ_AFTER_FAILURE_TIMEOUT;
         while let Ok(Ok(length @ 1..)) =
             timeout_at(deadline, reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES))).await
         {
-            self.traffic.received_bytes += length as u64;
-            self.process_received(last_liveness_report).await?;
+            self.unreported_traffic.received_bytes += length as u64;
+            self.process_received(liveness_reported_at).await?;
             if Instant::now() >= deadline {
                 break;
             }
@@ -256,21 +270,22 @@ impl AgentConnection {
             }
             WorkerCommand::Send(message) => self.send(message),
             WorkerCommand::Start(start) => self.send_start(*start).await,
-            WorkerCommand::Adopt { attempt, task, check } => self.adopt(attempt, task, check).await,
+            WorkerCommand::Adopt { attempt, task, output_check } => self.adopt(attempt, task, output_check).await,
             WorkerCommand::CloseSession => return Err(DisconnectReason::ClosedByManager),
         }
         Ok(())
     }
 
-    /// Adopts an attempt from an earlier epoch, and sends the agent the number of result bytes already stored. Cancels
-    /// the attempt if its result is unrecoverable.
-    async fn adopt(&mut self, attempt: AttemptId, task: TaskId, check: Option<OutputCheck>) {
-        let Some(stored_bytes) = self.stored_bytes.remove(&attempt).unwrap_or(Some(0)) else {
+    /// Adopts an attempt that an earlier manager started, and sends the agent the number of result bytes already
+    /// stored. Cancels the attempt if its result is unrecoverable.
+    async fn adopt(&mut self, attempt: AttemptId, task: TaskId, output_check: Option<OutputCheck>) {
+        let Some(stored_bytes) = self.stored_result_bytes.remove(&attempt).unwrap_or(Some(0)) else {
+            // Claim to have received every byte, so that the agent sends no more of the result.
             self.send(ToAgent::Adopt { attempt, task, received_bytes: u64::MAX });
             self.worker_session.discard_result(attempt);
             return self.send(ToAgent::Cancel { attempt });
         };
-        match self.results.adopt(attempt, stored_bytes, check) {
+        match self.result_writer.adopt(attempt, stored_bytes, output_check) {
             Ok(()) => self.send(ToAgent::Adopt { attempt, task, received_bytes: stored_bytes }),
             Err(error) => {
                 self.send(ToAgent::Forget { attempt });
@@ -279,18 +294,19 @@ impl AgentConnection {
         }
     }
 
-    /// Reads the first message of an adopted agent, which lists the attempts that it holds.
+    /// Reads the first message of an agent that was taken over from an earlier manager. The message lists the attempts
+    /// that the agent holds.
     pub(crate) async fn read_held_attempts(
         &mut self,
         spool: &Spool,
         reader: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Result<Vec<HeldAttempt>, DisconnectReason> {
         let mut held_attempts = loop {
-            match self.decoder.next_frame().map_err(corrupt_data)? {
+            match self.decoder.next_item().map_err(corrupt_data)? {
                 Some(WireItem::Frame(frame)) => {
                     let content = self
                         .worker_session
-                        .on_frame(self.clock.now(), frame, &mut self.results)
+                        .on_frame(self.clock.now(), frame, &mut self.result_writer)
                         .map_err(protocol_violation)?;
                     match content {
                         FrameContent::Message(ToManager::HeldAttempts { attempts: held_attempts }) => {
@@ -306,7 +322,7 @@ impl AgentConnection {
                     return Err(DisconnectReason::SessionFailed("the agent closed the session".to_owned()));
                 }
                 None => {
-                    check_transfer(reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES)).await)?;
+                    transferred_byte_count(reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES)).await)?;
                 }
             }
         };
@@ -314,10 +330,12 @@ impl AgentConnection {
             return Err(protocol_violation(format!("the agent reported too many attempts ({})", held_attempts.len())));
         }
         for HeldAttempt { attempt, state, first_offset, .. } in &mut held_attempts {
-            let stored_bytes = Some(spool.partial_bytes(*attempt)).filter(|stored_bytes| stored_bytes >= first_offset);
-            self.stored_bytes.insert(*attempt, stored_bytes);
-            // Only a running attempt is marked as stopping. If the attempt has finished, its task may already have the
-            // full result.
+            // The agent can resend only from `first_offset`, so the result has a gap if fewer bytes are stored.
+            let stored_bytes =
+                Some(spool.attempt_result_bytes(*attempt)).filter(|stored_bytes| stored_bytes >= first_offset);
+            self.stored_result_bytes.insert(*attempt, stored_bytes);
+            // A running attempt with an unrecoverable result will be cancelled, so report it as stopping. A finished
+            // attempt keeps its state, because its complete result may already be stored under its task.
             if stored_bytes.is_none() && *state == HeldAttemptState::Running {
                 *state = HeldAttemptState::Stopping;
             }
@@ -327,7 +345,7 @@ impl AgentConnection {
 
     /// Queues commands while disconnected. Returns when the manager closes the session.
     pub(crate) async fn wait_for_close(&mut self) {
-        while let Some(commands) = self.commands.recv().await {
+        while let Some(commands) = self.command_rx.recv().await {
             for command in commands {
                 match command {
                     WorkerCommand::CloseSession => return,
@@ -341,32 +359,33 @@ impl AgentConnection {
         self.clock.now()
     }
 
+    /// Queues a message for the agent, after updating the connection state that depends on the message.
     fn send(&mut self, mut message: ToAgent) {
         match &mut message {
             ToAgent::Acknowledge { attempt } => self.offered_files.withdraw(*attempt),
-            ToAgent::SetSlots { slots } => self.results.raise_limit_for_slots(*slots),
+            ToAgent::SetSlots { slots } => self.result_writer.raise_limit_for_slots(*slots),
             ToAgent::DefineJob { payload, .. } => prepend_host_setup(payload, self.host_setup.as_deref()),
             _ => {}
         }
-        let result = self.worker_session.send(&message, &mut self.results);
+        let result = self.worker_session.send(&message, &mut self.result_writer);
         result.expect("job sizes were validated before the batch started");
     }
 
     /// Sends the listings of a task's input files, followed by its start message.
-    async fn send_start(&mut self, PreparedStart { message, file_sets, check }: PreparedStart) {
+    async fn send_start(&mut self, PreparedStart { message, file_sets, output_check }: PreparedStart) {
         let ToAgent::Start { attempt, .. } = message else { return };
         if let Err(error) = codec::encode(&message) {
             // The agent never learns of this attempt, so fail it locally.
             return self.emit_failed(attempt, format!("cannot send the task's arguments: {error}")).await;
         }
-        for (set, listing) in file_sets {
-            for files_message in self.offered_files.offer(attempt, set, listing) {
+        for (set_id, listing) in file_sets {
+            for files_message in self.offered_files.offer(attempt, set_id, listing) {
                 self.send(files_message);
             }
         }
         self.send(message);
-        if let Some(check) = check {
-            self.results.set_check(attempt, check);
+        if let Some(check) = output_check {
+            self.result_writer.set_output_check(attempt, check);
         }
     }
 
@@ -375,7 +394,7 @@ impl AgentConnection {
             Ok(chunk) => {
                 let trailer = codec::encode(&ToAgent::BlobChunkSent { stream, failure: None })
                     .expect("the message is far below the size limit");
-                self.worker_session.session.send_bulk(stream, chunk.into(), trailer);
+                self.worker_session.session.send_final_chunk(stream, chunk.into(), trailer);
             }
             Err(failure) => {
                 let failure = Some(failure.to_string().chars().take(MAX_REASON_CHARS).collect());
@@ -385,16 +404,16 @@ impl AgentConnection {
     }
 
     /// Handles all complete frames in the read buffer, and forwards their messages to the driver.
-    async fn process_received(&mut self, last_liveness_report: &mut Timestamp) -> Result<(), DisconnectReason> {
+    async fn process_received(&mut self, liveness_reported_at: &mut Timestamp) -> Result<(), DisconnectReason> {
         let mut messages = Vec::new();
         let mut frame_count = 0;
-        let result = self.decode_frames(&mut messages, &mut frame_count, last_liveness_report).await;
+        let result = self.decode_frames(&mut messages, &mut frame_count, liveness_reported_at).await;
         self.emit_messages(&mut messages).await;
         result?;
         // Only complete frames prove that the agent is alive.
-        if frame_count > 0 && self.now().since(*last_liveness_report) >= LIVENESS_REPORT_INTERVAL {
-            *last_liveness_report = self.now();
-            let traffic = take(&mut self.traffic);
+        if frame_count > 0 && self.now().since(*liveness_reported_at) >= LIVENESS_REPORT_INTERVAL {
+            *liveness_reported_at = self.now();
+            let traffic = take(&mut self.unreported_traffic);
             self.emit(HostEvent::Heartbeat { worker: self.worker, traffic }).await;
         }
         Ok(())
@@ -405,30 +424,32 @@ impl AgentConnection {
         &mut self,
         messages: &mut Vec<ToManager>,
         frame_count: &mut u32,
-        last_liveness_report: &mut Timestamp,
+        liveness_reported_at: &mut Timestamp,
     ) -> Result<(), DisconnectReason> {
-        while let Some(item) = self.decoder.next_frame().map_err(corrupt_data)? {
+        while let Some(item) = self.decoder.next_item().map_err(corrupt_data)? {
             *frame_count += 1;
             let WireItem::Frame(frame) = item else {
                 return Err(DisconnectReason::SessionFailed("the agent closed the session".to_owned()));
             };
-            let content =
-                self.worker_session.on_frame(self.clock.now(), frame, &mut self.results).map_err(protocol_violation)?;
-            if let Some((attempt, error)) = self.results.take_storage_error() {
+            let content = self
+                .worker_session
+                .on_frame(self.clock.now(), frame, &mut self.result_writer)
+                .map_err(protocol_violation)?;
+            if let Some((attempt, error)) = self.result_writer.take_storage_error() {
                 // `StoreFailed` may stop the batch, so forward the preceding messages first.
                 self.emit_messages(messages).await;
                 self.emit(HostEvent::StoreFailed { attempt, error }).await;
             }
             match content {
-                FrameContent::Message(ToManager::RequestBlobChunk { stream, blob, offset, bytes }) => {
-                    self.offered_files.queue_request(stream, blob, offset, bytes).map_err(protocol_violation)?;
+                FrameContent::Message(ToManager::RequestBlobChunk { stream, blob, offset, length_bytes }) => {
+                    self.offered_files.queue_request(stream, blob, offset, length_bytes).map_err(protocol_violation)?;
                 }
                 FrameContent::Message(message) => {
                     if let ToManager::Recalled { attempt } = message {
                         self.offered_files.withdraw(attempt);
                     }
                     messages.push(message);
-                    *last_liveness_report = self.now();
+                    *liveness_reported_at = self.now();
                     if messages.len() >= MAX_MESSAGES_PER_EVENT {
                         self.emit_messages(messages).await;
                     }
@@ -452,21 +473,21 @@ impl AgentConnection {
 
     /// Forwards the collected messages to the driver. Flushes results first, because the driver may acknowledge them.
     async fn emit_messages(&mut self, messages: &mut Vec<ToManager>) {
-        self.results.flush();
+        self.result_writer.flush();
         if !messages.is_empty() {
             let messages = take(messages);
-            let traffic = take(&mut self.traffic);
+            let traffic = take(&mut self.unreported_traffic);
             self.emit(HostEvent::Messages { worker: self.worker, messages, traffic }).await;
         }
     }
 
     async fn emit(&self, event: HostEvent) {
-        // Sending fails only after the driver has exited, and then `stop` is set too.
-        let _ = self.events.send(event).await;
+        // Sending fails only after the driver has exited, and then `stop_rx` is set too.
+        let _ = self.event_tx.send(event).await;
     }
 }
 
-/// Prepends the host's setup command to that of a command job.
+/// Prepends the host's setup command to the job's setup command. Does nothing for a kernel job.
 fn prepend_host_setup(payload: &mut JobPayload, host_setup: Option<&str>) {
     if let (JobPayload::Command(job), Some(host_setup)) = (payload, host_setup) {
         let job_setup = job.setup.take().map_or_else(Vec::new, |job_setup| job_setup.0);
@@ -481,8 +502,9 @@ pub(crate) fn fits_in_message(payload: &JobPayload, host_setup: Option<&str>) ->
     codec::encode(&ToAgent::DefineJob { job: JobId(0), payload }).is_ok()
 }
 
-/// Converts the result of a read or write. Zero bytes means that the connection was closed.
-fn check_transfer(result: io::Result<usize>) -> Result<usize, DisconnectReason> {
+/// Returns the number of bytes that a read or write has transferred. Zero bytes is an error, because it means that the
+/// connection was closed.
+fn transferred_byte_count(result: io::Result<usize>) -> Result<usize, DisconnectReason> {
     match result {
         Ok(0) => Err(DisconnectReason::Lost("connection closed".to_owned())),
         Ok(length) => Ok(length),

@@ -4,7 +4,7 @@ use titan_collections::SortedSet;
 use titan_config::suggest::closest_match;
 use titan_config::text::printable;
 use titan_manager::control::MAX_CONTROL_TASKS;
-use titan_manager::journal::{JobName, TimelineEvent};
+use titan_manager::journal::{JobDisplayInfo, TimelineEvent};
 use titan_manager::{ControlCommand, HostId, ManagerEvent, RequestId, TaskLifecycle, WorkerHealth};
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{JobPayload, MAX_SLOTS};
@@ -61,12 +61,13 @@ impl BatchDriver<'_> {
             return Err(rejection.with_hint("to cancel the whole batch, name no task"));
         }
         let tasks = self.find_tasks(names)?;
+        // Indexed by job ID, with `None` for each job that is not a service.
         let service_names: Vec<_> = manager.jobs().map(|job| job.service.as_ref().map(|_| &job.name)).collect();
-        if let Some(service) = tasks.iter().find_map(|task| service_names[task.job.0 as usize]) {
-            let rejection = RequestRejection::new(format!("'{}' is a service", printable(service)));
+        if let Some(service_name) = tasks.iter().find_map(|task| service_names[task.job.0 as usize]) {
+            let rejection = RequestRejection::new(format!("'{}' is a service", printable(service_name)));
             return Err(rejection.with_hint("a service stops when no task needs it, or when the batch is cancelled"));
         }
-        self.filter_tasks(&tasks, |task| manager.can_cancel(task), "has already finished")
+        self.select_eligible_tasks(&tasks, |task| manager.can_cancel(task), "has already finished")
     }
 
     /// Resolves task names, and returns the tasks that have failed. Returns all failed tasks if `names` is empty.
@@ -82,8 +83,11 @@ impl BatchDriver<'_> {
         if tasks.is_empty() {
             return Err(RequestRejection::new("no task has failed"));
         }
-        let result =
-            self.filter_tasks(&tasks, |task| manager.lifecycle(task) == TaskLifecycle::Failed, "has not failed");
+        let result = self.select_eligible_tasks(
+            &tasks,
+            |task| manager.lifecycle(task) == TaskLifecycle::Failed,
+            "has not failed",
+        );
         result.map_err(|rejection| match manager.lifecycle(tasks[0]) {
             TaskLifecycle::Cancelled if rejection.hint.is_none() => rejection
                 .with_hint("to run cancelled tasks, use 'titan resume --retry-failed' when the batch has finished"),
@@ -95,7 +99,7 @@ impl BatchDriver<'_> {
     ///
     /// Tasks may have changed state since the user checked them, so ineligible tasks are skipped. Fails if no task is
     /// eligible, or if too many are.
-    fn filter_tasks(
+    fn select_eligible_tasks(
         &self,
         tasks: &[TaskId],
         is_eligible: impl Fn(TaskId) -> bool,
@@ -106,7 +110,7 @@ impl BatchDriver<'_> {
             (0, None) => Err(RequestRejection::new("no task is named")),
             (0, Some(&task)) => Err(RequestRejection::new(format!(
                 "task {} {ineligible_reason}",
-                printable(&task_label(&self.job_names(), task))
+                printable(&task_label(&self.job_display_infos(), task))
             ))),
             (count, _) if count > MAX_CONTROL_TASKS => {
                 let rejection = RequestRejection::new(format!("one request cannot change {count} tasks"));
@@ -116,22 +120,29 @@ impl BatchDriver<'_> {
         }
     }
 
-    fn job_names(&self) -> Vec<JobName> {
-        self.core.manager.jobs().map(|job| JobName { name: job.name.clone(), group_size: job.group_size }).collect()
+    fn job_display_infos(&self) -> Vec<JobDisplayInfo> {
+        self.core
+            .manager
+            .jobs()
+            .map(|job| JobDisplayInfo { name: job.name.clone(), group_size: job.group_size })
+            .collect()
     }
 
+    /// Resolves names to task IDs, sorted and without duplicates. A name selects either an entire job, or one group of
+    /// consecutive tasks that the user sees as a single task.
     fn find_tasks(&self, names: &[String]) -> Result<Vec<TaskId>, RequestRejection> {
-        let jobs = self.job_names();
+        let jobs = self.job_display_infos();
         let task_counts: Vec<u32> = self.core.manager.jobs().map(|job| job.task_count).collect();
         let task_count = |job: JobId| task_counts[job.0 as usize];
         let mut tasks = SortedSet::new();
         for name in names {
             let TaskId { job, index } = find_task(&jobs, task_count, name)?;
-            let JobName { name: job_name, group_size } = &jobs[job.0 as usize];
+            let JobDisplayInfo { name: job_name, group_size } = &jobs[job.0 as usize];
+            // A numeric name is a task number, even if a job has the same name.
             let is_entire_job = name == job_name && name.parse::<u32>().is_err();
-            let end =
+            let end_index =
                 if is_entire_job { task_count(job) } else { index.saturating_add(*group_size).min(task_count(job)) };
-            tasks.extend((index..end).map(|index| TaskId { job, index }));
+            tasks.extend((index..end_index).map(|index| TaskId { job, index }));
         }
         Ok(tasks.into_iter().collect())
     }
@@ -155,12 +166,13 @@ impl BatchDriver<'_> {
         Ok(names.iter().map(find_host).collect::<Result<SortedSet<_>, _>>()?.into_iter().collect())
     }
 
+    /// Resolves the names of hosts to drain. Fails if any of them runs a stateful service.
     fn drainable_hosts(&self, names: &[String]) -> Result<Vec<HostId>, RequestRejection> {
         let hosts = self.find_hosts(names)?;
         match self.core.manager.stateful_service_on(&hosts.iter().copied().collect()) {
-            Some(service) => Err(RequestRejection::new(format!(
+            Some(service_name) => Err(RequestRejection::new(format!(
                 "the stateful service '{}' runs there, and would lose its data if it moved",
-                printable(service)
+                printable(service_name)
             ))),
             None => Ok(hosts),
         }

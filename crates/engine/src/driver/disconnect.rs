@@ -16,7 +16,8 @@ use super::{BatchDriver, propagate_panic};
 /// Time allowed for reaching the hosts. It starts at the stop request, or at the end of the batch if there was no
 /// request.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum time allowed for reaching the hosts, however long the tasks took to stop. It is enough for one more login.
+/// Minimum time allowed for reaching the hosts, however long the tasks took to stop. It is enough for one more SSH
+/// login.
 const MIN_DISCONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Time allowed for reaching the hosts after a second signal.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -38,7 +39,8 @@ pub(super) async fn discard_events(events: &mut mpsc::Receiver<HostEvent>) -> In
 impl BatchDriver<'_> {
     /// Waits until all supervisors have exited or the deadline has passed.
     ///
-    /// A second signal shortens the wait. `is_aborted` is true if that signal has already arrived.
+    /// If a signal stopped the batch, a second signal shortens the wait. `is_aborted` is true if the second signal has
+    /// already arrived.
     pub(super) async fn wait_for_disconnect(
         &mut self,
         mut join_set: JoinSet<()>,
@@ -48,7 +50,7 @@ impl BatchDriver<'_> {
     ) {
         let is_interrupted = self.core.report.shutdown_reason.is_some();
         let abort_timer = async {
-            // Closing a terminal may send SIGHUP twice.
+            // Ignore SIGHUP as a second signal, because closing a terminal may send it twice.
             while !is_aborted && shutdown.next().await == ShutdownReason::Hangup {}
             sleep(ABORT_TIMEOUT).await;
         };

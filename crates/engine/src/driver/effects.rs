@@ -1,5 +1,7 @@
 //! Performs the manager's effects that involve agents, and forwards all others to the
 //! [`BatchCore`](super::batch_core::BatchCore).
+//!
+//! Before an attempt of a command is sent to its agent, it is *staged*: its input files are listed and hashed.
 
 use titan_manager::journal::{JournalEntry, TaskIdentity};
 use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, TaskLifecycle, TaskOutcome, WorkerId};
@@ -16,7 +18,7 @@ impl BatchDriver<'_> {
     pub(super) fn apply_effect(&mut self, effect: ManagerEffect) {
         match effect {
             ManagerEffect::Send { worker, message } => {
-                self.trace_message(worker, true, &message);
+                self.trace_message(worker, /* is_outgoing */ true, &message);
                 self.send_to_worker(worker, message);
             }
             ManagerEffect::CloseSession { worker } => {
@@ -25,8 +27,8 @@ impl BatchDriver<'_> {
                     let _ = handle.commands.send(handle.outbox);
                 }
             }
-            // After a feed error, leave the job open in the journal, so that `titan resume` tries to create the
-            // remaining tasks.
+            // If reading the job's input values has failed, leave the job open in the journal, so that `titan resume`
+            // tries to create the remaining tasks.
             ManagerEffect::Record(ManagerRecord::JobClosed { .. }) if self.core.report.feed_error.is_some() => {}
             effect => {
                 if let ManagerEffect::Record(ManagerRecord::ValuesAppended { first_task, values, .. }) = &effect {
@@ -53,6 +55,7 @@ impl BatchDriver<'_> {
 
     /// Dispatches an attempt whose staging has finished, unless the attempt was withdrawn in the meantime.
     pub(super) fn on_staged(&mut self, staged: StagedAttempt) {
+        // `withdraw` returns true if the attempt was still pending.
         if self.staging.withdraw(staged.attempt) {
             self.dispatch_staged(staged);
             self.apply_ready_effects(self.core.clock.now());
@@ -60,25 +63,31 @@ impl BatchDriver<'_> {
     }
 
     fn dispatch_staged(&mut self, staged: StagedAttempt) {
-        let StagedAttempt { worker, attempt, task, identities, prepared } = staged;
-        match prepared {
+        let StagedAttempt { worker, attempt, task, identities, prepared_start } = staged;
+        match prepared_start {
             Ok(_) if self.try_reuse_outputs(task, &identities) => self.complete_without_running(worker, attempt),
             Ok(prepared) => self.queue_command(worker, WorkerCommand::Start(prepared)),
             Err(error) => self.inject_outcome(worker, attempt, AttemptOutcome::failed(error.to_string())),
         }
     }
 
-    /// Journals the task's primary identity. Returns true if the outputs of an earlier batch are reused, so that the
-    /// task need not run.
+    /// Returns true if the outputs of an earlier batch are reused, so that the task need not run.
+    ///
+    /// `identities` are the hashes of the task's command and inputs under which a result is looked up. The first one is
+    /// the task's own, and is journaled so that later batches can reuse its result.
     fn try_reuse_outputs(&mut self, task: TaskId, identities: &[BlobId]) -> bool {
         let identity = identities.first().copied().map(TaskIdentity::from_sha256);
         self.core.journal.append(identity.map(|identity| JournalEntry::TaskIdentified { task, identity }), None);
-        self.settings.reuse.try_reuse(task, identities, self.job_tasks[task.job.0 as usize].order_only_dependencies())
+        self.settings.reuse_cache.try_reuse(
+            task,
+            identities,
+            self.job_tasks[task.job.0 as usize].order_only_dependencies(),
+        )
     }
 
     /// Reports an attempt as completed with an empty result.
     fn complete_without_running(&mut self, worker: WorkerId, attempt: AttemptId) {
-        let empty_result = ResultSummary { bytes: 0, crc: crc32fast::hash(b""), compute_us: 0 };
+        let empty_result = ResultSummary { size_bytes: 0, crc: crc32fast::hash(b""), compute_us: 0 };
         self.inject_outcome(worker, attempt, AttemptOutcome::Completed(empty_result));
     }
 
@@ -95,6 +104,7 @@ impl BatchDriver<'_> {
     /// staged.
     fn send_to_worker(&mut self, worker: WorkerId, message: ToAgent) {
         match message {
+            // The manager starts every task with this payload. `start_attempt` substitutes the task's real one.
             ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::JobKernel } => {
                 self.start_attempt(worker, attempt, task, attempt_count);
             }
@@ -105,10 +115,10 @@ impl BatchDriver<'_> {
                 self.inject_outcome(worker, attempt, AttemptOutcome::Cancelled);
             }
             ToAgent::Adopt { attempt, task, .. } => {
-                self.core.sink.on_attempt_started(attempt, task);
+                self.core.sinks.on_attempt_started(attempt, task);
                 let files = self.job_tasks[task.job.0 as usize].files(task.index).unwrap_or_default();
-                let check = OutputCheck::new(&files);
-                self.queue_command(worker, WorkerCommand::Adopt { attempt, task, check });
+                let output_check = OutputCheck::new(&files);
+                self.queue_command(worker, WorkerCommand::Adopt { attempt, task, output_check });
             }
             ToAgent::SetSlots { slots } => {
                 self.workers.get_mut(&worker).into_iter().for_each(|handle| handle.slots = slots);
@@ -130,8 +140,8 @@ impl BatchDriver<'_> {
     /// Send errors are ignored: they occur only if a connection has just ended, and `HostEvent::SessionLost` then
     /// follows.
     pub(super) fn flush_outboxes(&mut self) {
-        // Hold the commands until all requests are committed. Otherwise the next manager might not know about the
-        // request that caused them.
+        // Hold the commands until all client requests are committed. Otherwise the next manager might not know about
+        // the request that caused them.
         if !self.core.flush() || !self.uncommitted_requests.is_empty() {
             return;
         }
@@ -142,12 +152,13 @@ impl BatchDriver<'_> {
 
     /// Stages an attempt, and sends its start message to the worker.
     fn start_attempt(&mut self, worker: WorkerId, attempt: AttemptId, task: TaskId, attempt_count: u32) {
-        let previous_version = self.services.superseded_starts.remove(&attempt);
+        // If the job is a service that was updated while this start was waiting, the attempt runs the old definition.
+        let superseded_job_tasks = self.services.superseded_starts.remove(&attempt);
         let Some(handle) = self.workers.get(&worker) else { return };
         let is_local = handle.is_local;
-        let is_serial = handle.slots == 1;
-        self.core.sink.on_attempt_started(attempt, task);
-        let job_tasks = previous_version.as_ref().unwrap_or(&self.job_tasks[task.job.0 as usize]);
+        let has_single_slot = handle.slots == 1;
+        self.core.sinks.on_attempt_started(attempt, task);
+        let job_tasks = superseded_job_tasks.as_ref().unwrap_or(&self.job_tasks[task.job.0 as usize]);
         let identity = job_tasks.identity(task.index);
         let files = job_tasks.files(task.index);
         match job_tasks.payload(task.index) {
@@ -156,7 +167,7 @@ impl BatchDriver<'_> {
                 let request = StagingRequest {
                     worker,
                     is_local,
-                    is_serial,
+                    has_single_slot,
                     attempt,
                     task,
                     attempt_count,

@@ -1,4 +1,5 @@
-//! Turns host events, new tasks and the progress of the journal and sinks into manager events.
+//! Turns host events, new tasks, and progress of the journal and the sinks into manager events. The sinks deliver
+//! results to stdout and to files.
 
 use std::io;
 
@@ -20,11 +21,11 @@ use crate::tasks::feed::FeedEvent;
 
 /// The batch halts after this many consecutive failures to store a result.
 const MAX_CONSECUTIVE_STORE_FAILURES: u32 = 3;
-/// The batch halts once this many results are deferred to a resume.
-const MAX_UNDELIVERED_RESULTS: u32 = 1_000;
+/// The batch halts once the delivery of this many results has been deferred until the batch is resumed.
+const MAX_DEFERRED_RESULTS: u32 = 1_000;
 
 impl BatchDriver<'_> {
-    /// Handles a batch of host events with a single timestamp. Drops any events that remain when the run finishes.
+    /// Handles several host events with a single timestamp. Drops any events that remain when the run finishes.
     pub(super) fn on_host_events(&mut self, events: &mut Vec<HostEvent>) {
         let now = self.core.clock.now();
         for event in events.drain(..) {
@@ -36,16 +37,17 @@ impl BatchDriver<'_> {
 
     pub(super) fn on_progress(&mut self, progress: IoProgress) {
         if let IoProgress::Sink(SinkEvent::Committed { result: Err(error), .. } | SinkEvent::Stalled(error)) = &progress
-            && self.core.sink.can_deliver_later
+            && self.core.sinks.can_deliver_later
             && self.core.delivery_error.is_none()
         {
             // Report the error now, because the other tasks may keep the batch running for a long time.
             self.notify(&Notification::Blocked { reason: format!("cannot write output {error}; keeping the result") });
         }
         if let IoProgress::Sink(SinkEvent::Stalled(_)) = progress {
-            self.core.sink.lift_limits();
+            self.core.sinks.lift_backlog_limits();
             self.core.push_event(ManagerEvent::Halt);
         }
+        // The task whose output files could not be committed, and whether the cause is likely to affect other tasks.
         let failed_commit = match &progress {
             IoProgress::Sink(SinkEvent::Committed { task, result: Err(error) }) => {
                 Some((*task, is_disk_unwritable(error) || error.kind() == io::ErrorKind::NotFound))
@@ -63,16 +65,16 @@ impl BatchDriver<'_> {
         }
     }
 
-    /// Defers a task whose result cannot be written locally until the batch is resumed. Does nothing if results cannot
-    /// be delivered later, because the task then fails instead.
-    fn defer_to_resume(&mut self, event: ManagerEvent) {
-        if self.core.sink.can_deliver_later {
-            self.undelivered_count += 1;
+    /// Defers a task whose result cannot be written locally until the batch is resumed, by passing `failure_event` to
+    /// the manager. Does nothing if results cannot be delivered later, because the task then fails instead.
+    fn defer_to_resume(&mut self, failure_event: ManagerEvent) {
+        if self.core.sinks.can_deliver_later {
+            self.deferred_result_count += 1;
             // With ordered output, no later task could be printed either.
-            if self.settings.keeps_order || self.undelivered_count >= MAX_UNDELIVERED_RESULTS {
+            if self.settings.keeps_order || self.deferred_result_count >= MAX_DEFERRED_RESULTS {
                 self.handle_event(ManagerEvent::Halt);
             }
-            self.handle_event(event);
+            self.handle_event(failure_event);
         }
     }
 
@@ -120,18 +122,18 @@ impl BatchDriver<'_> {
                     if self.is_finished() {
                         return;
                     }
-                    self.trace_message(worker, false, &message);
+                    self.trace_message(worker, /* is_outgoing */ false, &message);
                     match (message, self.workers.get(&worker)) {
                         (ToManager::ReplicaOutput { task, text, dropped_bytes }, _) => {
                             if let Err(error) = self.service_logs.write(task, &text, dropped_bytes) {
                                 self.core.report.task_write_error.get_or_insert(error);
                             }
                         }
-                        (ToManager::LeftoverProcesses { task, programs }, Some(&WorkerHandle { host, .. })) => {
+                        (ToManager::LeftoverProcesses { task, program_names }, Some(&WorkerHandle { host, .. })) => {
                             self.warn(TimelineEvent::StrayProcesses {
                                 host,
                                 task,
-                                names: truncate_chars(&programs, MAX_REASON_CHARS),
+                                program_names: truncate_chars(&program_names, MAX_REASON_CHARS),
                             });
                         }
                         (ToManager::FilesRetained(mut files), Some(&WorkerHandle { host, .. })) => {
@@ -155,10 +157,11 @@ impl BatchDriver<'_> {
             HostEvent::SessionLost { host, worker, reason, is_dead } => {
                 self.workers.remove(&worker);
                 self.staging.withdraw_worker(worker);
-                let is_declared_dead = self.core.manager.controls().down_hosts.contains(&host);
+                let is_declared_dead = self.core.manager.controls().dead_hosts.contains(&host);
                 let reason = if is_declared_dead { "declared dead".to_owned() } else { reason };
                 self.notify(&Notification::SessionLost { host, reason });
                 self.handle_event_at(now, ManagerEvent::SessionLost { worker, is_dead });
+                // A host that is allocated on demand goes back to waiting for an allocation.
                 if self.allocations.on_worker_lost(host) {
                     self.handle_event_at(now, ManagerEvent::HostOnDemand { host });
                 }
@@ -174,7 +177,7 @@ impl BatchDriver<'_> {
             }
             HostEvent::LaunchFailed { host, error } => {
                 self.notify(&Notification::LaunchFailed { host, error });
-                self.handle_event_at(now, ManagerEvent::StartFailed { host });
+                self.handle_event_at(now, ManagerEvent::LaunchFailed { host });
             }
             HostEvent::HostDown { host, error } => {
                 let is_rejected = matches!(error.kind, LaunchErrorKind::Permanent | LaunchErrorKind::Rejected);
@@ -187,8 +190,8 @@ impl BatchDriver<'_> {
         }
     }
 
-    /// Raises the file descriptor limit to match the number of slots, because each partial result may hold a spool file
-    /// open.
+    /// Raises the file descriptor limit to match the number of slots, because each result that is being received may
+    /// hold a file open.
     pub(super) fn raise_fd_limit(&self) {
         let slots = self.workers.values().map(|handle| u64::from(handle.slots)).sum();
         fd_limit::raise_for_tasks(slots, u64::from(titan_manager::MAX_QUEUE_DEPTH));
@@ -196,7 +199,7 @@ impl BatchDriver<'_> {
 
     /// Shows a warning once per batch, and journals it for clients that attach later.
     fn warn(&mut self, warning: TimelineEvent) {
-        if self.warnings.insert(&warning) {
+        if self.recorded_warnings.insert(&warning) {
             Notification::from_warning(&warning).iter().for_each(|notification| self.notify(notification));
             self.record_timeline_events(vec![warning]);
         }
@@ -204,7 +207,7 @@ impl BatchDriver<'_> {
 
     fn on_store_failed(&mut self, attempt: AttemptId, error: io::Error) {
         if self.settings.has_single_output {
-            return self.core.fail(error);
+            return self.core.stop_with_write_error(error);
         }
         self.core.record_delivery_error(error);
         self.defer_to_resume(ManagerEvent::StoreFailed { attempt });
@@ -224,18 +227,19 @@ impl BatchDriver<'_> {
         }
     }
 
-    /// Passes feed events to the manager. Consecutive additions to the same job are merged.
+    /// Passes events from the task feeds, which create tasks from input values, to the manager. Consecutive additions
+    /// to the same job are merged.
     pub(super) fn on_feed_events(&mut self, events: &mut Vec<FeedEvent>) {
         let mut events = events.drain(..).peekable();
         while let Some(event) = events.next() {
             match event {
-                FeedEvent::TasksAdded { job, count: mut new_tasks } => {
-                    while let Some(FeedEvent::TasksAdded { count: extra_tasks, .. }) = events
+                FeedEvent::TasksAdded { job, count: mut new_task_count } => {
+                    while let Some(FeedEvent::TasksAdded { count: extra_count, .. }) = events
                         .next_if(|next| matches!(next, FeedEvent::TasksAdded { job: next_job, .. } if *next_job == job))
                     {
-                        new_tasks += extra_tasks;
+                        new_task_count += extra_count;
                     }
-                    self.handle_event(ManagerEvent::Grow { job, new_tasks });
+                    self.handle_event(ManagerEvent::Grow { job, new_task_count });
                 }
                 FeedEvent::TaskCancelled { task } => self.handle_event(ManagerEvent::CancelTask { task }),
                 FeedEvent::Closed { job } => self.handle_event(ManagerEvent::Close { job }),

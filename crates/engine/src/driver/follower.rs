@@ -1,6 +1,9 @@
-//! Replays the journal of a detached batch into the local batch directory, so that the usual sinks deliver its results.
+//! Replays the journal of a detached batch into the local batch directory, so that the same sinks as in a foreground
+//! run deliver its results to stdout and to files.
 //!
-//! A follower controls no agents and accepts no requests, so it can be stopped at any time.
+//! The leader, which manages the detached batch, writes its journal entries and the tasks' results to a replicated log.
+//! The download stores the results in the local spool, where the sinks read them, and passes the entries to the
+//! [`JournalFollower`]. The follower controls no agents and accepts no requests, so it can be stopped at any time.
 
 use std::io;
 use std::sync::Arc;
@@ -41,7 +44,7 @@ pub enum DownloadEvent {
 /// The position from which a download of the replicated log resumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DownloadCursor {
-    /// Position of the first record that is still needed, because it is part of an incomplete result.
+    /// Position of the first record that must be downloaded again, because it holds part of an incomplete result.
     pub results_position: u64,
     /// Position of the first record whose entries have not been applied.
     pub entries_position: u64,
@@ -50,13 +53,14 @@ pub struct DownloadCursor {
 pub(crate) struct JournalFollower<'a> {
     core: BatchCore<'a>,
     job_tasks: Vec<Arc<dyn JobTasks>>,
+    /// The versions of the output files that tasks have committed, with the notes on them.
     committed_outputs: CommittedVersions,
     /// When each task finished on its host. A task is removed once its outcome is delivered.
     task_finished_at_ms: SortedMap<TaskId, u64>,
     /// When the leader wrote the record that is currently being replayed.
     current_record_at_ms: Option<u64>,
-    /// Whether the leader has journaled its exit. Only then are the agents stopped, so that the host daemons may be
-    /// removed.
+    /// Whether the leader has journaled its exit. That entry proves that the agents have stopped, so the host daemons
+    /// may not be removed before it arrives.
     has_leader_finished: bool,
 }
 
@@ -89,14 +93,14 @@ impl<'a> JournalFollower<'a> {
         refreshes.set_missed_tick_behavior(MissedTickBehavior::Skip);
         while !self.is_finished() {
             self.core.flush();
-            // Keep downloading while output only waits for an earlier task. That task's result comes later in the log,
-            // so stopping would deadlock.
+            // Stop downloading only if the reader of stdout is behind. If the output is instead waiting for an earlier
+            // task, that task's result comes later in the log, so stopping would deadlock.
             let can_receive = self.core.manager.backpressure() != Backpressure::All || self.core.manager.has_finished();
             tokio::select! {
                 event = download_events.recv(), if can_receive && !self.has_leader_finished && !self.core.manager.is_reopening() => match event {
                     Some(DownloadEvent::Entries { entries, cursor }) => self.replay(entries, cursor).await,
                     Some(DownloadEvent::Notification(notification)) => self.forward_notification(&notification),
-                    Some(DownloadEvent::WriteFailed(error)) => self.core.fail(error),
+                    Some(DownloadEvent::WriteFailed(error)) => self.core.stop_with_write_error(error),
                     Some(DownloadEvent::BatchLost) | None => self.core.report.disposition = BatchDisposition::Lost,
                 },
                 progress = self.core.next_progress() => {
@@ -123,14 +127,15 @@ impl<'a> JournalFollower<'a> {
         (report.completion.is_some() && self.has_leader_finished)
             || report.write_error.is_some()
             || report.disposition == BatchDisposition::Lost
-            || self.is_stuck()
+            || self.is_delivery_stuck()
     }
 
-    /// Returns true if a result could not be delivered and no further results can be.
-    fn is_stuck(&self) -> bool {
-        let BatchCore { delivery_error, gate, pending_commits, .. } = &self.core;
-        let has_attempted_all_commits = self.has_leader_finished && gate.is_empty() && *pending_commits == 0;
-        delivery_error.as_ref().is_some_and(|error| has_attempted_all_commits || is_disk_unwritable(error))
+    /// Returns true if a result could not be delivered, and no further result can be delivered either.
+    fn is_delivery_stuck(&self) -> bool {
+        let BatchCore { delivery_error, durability_gate, pending_output_commits, .. } = &self.core;
+        let has_tried_all_output_commits =
+            self.has_leader_finished && durability_gate.is_empty() && *pending_output_commits == 0;
+        delivery_error.as_ref().is_some_and(|error| has_tried_all_output_commits || is_disk_unwritable(error))
     }
 
     async fn replay(
@@ -147,18 +152,18 @@ impl<'a> JournalFollower<'a> {
                         self.task_finished_at_ms.insert(*task, at_ms);
                     }
                     if let ManagerRecord::AttemptAssigned { task, attempt, .. } = record {
-                        self.core.sink.on_attempt_started(attempt, task);
+                        self.core.sinks.on_attempt_started(attempt, task);
                     }
                     self.current_record_at_ms = Some(at_ms);
                     self.handle_event(ManagerEvent::Replicated(record));
                     self.current_record_at_ms = None;
-                    if !self.wait_for_reopen().await {
+                    if !self.wait_until_old_results_dropped().await {
                         return;
                     }
                 }
                 JournalEntry::HostAdded(added_host) => {
-                    // Omit the daemon's details. They apply only to the current handover, and the batch may be detached
-                    // again.
+                    // Omit the details of the host's daemon. They would be stale if the batch were downloaded and then
+                    // detached again.
                     let host = self.core.add_host(AddedHost { daemon: Vec::new(), ..added_host });
                     self.handle_event(ManagerEvent::HostStarting { host });
                 }
@@ -183,7 +188,8 @@ impl<'a> JournalFollower<'a> {
                 | JournalEntry::CancelRequested => {
                     self.core.journal.append([entry], None);
                 }
-                // Copy these notes, because only the leader knows which inputs it passed to tasks.
+                // Copy the notes about edited or conflicting inputs, because only the leader knows which inputs it
+                // passed to tasks.
                 JournalEntry::Output(ref note)
                     if matches!(
                         note.kind,
@@ -204,10 +210,10 @@ impl<'a> JournalFollower<'a> {
         }
     }
 
-    /// Waits until the sinks have released the results of retried tasks, which the next records may replace. Returns
-    /// false after a write error.
-    async fn wait_for_reopen(&mut self) -> bool {
-        while self.core.manager.is_reopening() && self.core.report.write_error.is_none() && !self.is_stuck() {
+    /// Waits until the sinks have dropped the old results of reopened (retried) tasks, because the next records may
+    /// bring new results for those tasks. Returns false after a write error.
+    async fn wait_until_old_results_dropped(&mut self) -> bool {
+        while self.core.manager.is_reopening() && self.core.report.write_error.is_none() && !self.is_delivery_stuck() {
             self.core.flush();
             let progress = self.core.next_progress().await;
             self.core.on_progress(progress);
@@ -229,7 +235,7 @@ impl<'a> JournalFollower<'a> {
             Notification::Manager(
                 ManagerReport::Started { task, attempt, .. } | ManagerReport::Adopted { task, attempt, .. },
             ) => {
-                self.core.sink.on_attempt_started(*attempt, *task);
+                self.core.sinks.on_attempt_started(*attempt, *task);
             }
             _ => {}
         }

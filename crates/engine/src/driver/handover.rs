@@ -1,5 +1,6 @@
-//! The running manager's side of `titan detach`. The manager journals all remaining values, drains the hosts that the
-//! detached batch will not use, and pauses.
+//! The running manager's side of a *handover*, in which `titan detach` (the client) passes the batch to a new manager
+//! on the hosts. The running manager journals all remaining input values, drains the hosts that the detached batch will
+//! not use, and pauses.
 //!
 //! Every step is reversible. The client commits the handover by writing a [`DetachRecord`]. If the client releases the
 //! handover lock without doing so, the batch continues locally.
@@ -27,14 +28,17 @@ type ResponseSender = oneshot::Sender<BatchResponse>;
 pub(super) enum HandoverPhase {
     #[default]
     Inactive,
+    /// The manager is reading the remaining input values, and replies once it has them all.
     ReadingValues {
         reply: ResponseSender,
         started_at: Instant,
         /// The number of tasks, and when that number last increased.
         last_growth: (u64, Instant),
     },
+    /// The manager is waiting for the attempts on the hosts that are not adopted to finish. It then pauses and replies.
     Draining {
         reply: ResponseSender,
+        /// The hosts whose agents the next manager takes over.
         adopted_hosts: SortedSet<HostId>,
     },
 }
@@ -42,16 +46,17 @@ pub(super) enum HandoverPhase {
 impl BatchDriver<'_> {
     pub(super) fn start_reading_values(&mut self, reply: ResponseSender) {
         self.abandon_handover();
-        self.job_tasks.iter().for_each(|job| job.set_unbounded(true));
+        // Lift the limit on how far values are read ahead of the running tasks.
+        self.job_tasks.iter().for_each(|job| job.set_read_ahead_unbounded(true));
         let now = Instant::now();
         self.handover = HandoverPhase::ReadingValues { reply, started_at: now, last_growth: (0, now) };
     }
 
-    pub(super) fn start_draining(&mut self, adopted_names: &[String], reply: ResponseSender) {
+    pub(super) fn start_draining(&mut self, adopted_host_names: &[String], reply: ResponseSender) {
         self.abandon_handover();
         let hosts = (0..).map(HostId).zip(self.core.host_names.iter());
         let adopted_hosts: SortedSet<HostId> =
-            hosts.clone().filter(|(_, name)| adopted_names.contains(name)).map(|(id, _)| id).collect();
+            hosts.clone().filter(|(_, name)| adopted_host_names.contains(name)).map(|(id, _)| id).collect();
         let drained_hosts: SortedSet<HostId> =
             hosts.map(|(id, _)| id).filter(|id| !adopted_hosts.contains(id)).collect();
         if let Some(service) = self.core.manager.stateful_service_on(&drained_hosts) {
@@ -70,15 +75,15 @@ impl BatchDriver<'_> {
         if matches!(self.handover, HandoverPhase::Inactive) {
             return None;
         }
-        let rejection = self.handover_blocker();
+        let rejection = self.rejection_reason();
         let manager = &self.core.manager;
-        let is_ready = match self.handover {
+        let is_done_draining = match self.handover {
             HandoverPhase::Draining { .. } => {
                 manager.draining_attempt_count() == 0 && self.uncommitted_requests.is_empty()
             }
             _ => true,
         };
-        if rejection.is_none() && (!is_ready || manager.counts().is_growing) {
+        if rejection.is_none() && (!is_done_draining || manager.counts().is_growing) {
             return None;
         }
         match (std::mem::take(&mut self.handover), rejection) {
@@ -99,7 +104,7 @@ impl BatchDriver<'_> {
     }
 
     /// Returns the reason why the handover must be rejected, if any.
-    fn handover_blocker(&mut self) -> Option<RequestRejection> {
+    fn rejection_reason(&mut self) -> Option<RequestRejection> {
         if lock::handover_holder(self.directory.path()).is_none() {
             return Some(RequestRejection::new("no process is detaching the batch"));
         }
@@ -111,6 +116,7 @@ impl BatchDriver<'_> {
         }
         let HandoverPhase::ReadingValues { started_at, last_growth, .. } = &mut self.handover else { return None };
         let counts = self.core.manager.counts();
+        // `last_growth` holds the number of tasks, and the time at which that number last increased.
         if counts.total > last_growth.0 {
             *last_growth = (counts.total, Instant::now());
         }
@@ -121,18 +127,20 @@ impl BatchDriver<'_> {
         })
     }
 
+    /// Undoes the steps of a handover: restores the read-ahead limit on values, and stops draining hosts. A request that
+    /// is still waiting for its reply is rejected.
     fn abandon_handover(&mut self) {
         if let HandoverPhase::ReadingValues { reply, .. } | HandoverPhase::Draining { reply, .. } =
             std::mem::take(&mut self.handover)
         {
             let _ = reply.send(Err(RequestRejection::new("another handover has started")));
         }
-        self.job_tasks.iter().for_each(|job| job.set_unbounded(false));
+        self.job_tasks.iter().for_each(|job| job.set_read_ahead_unbounded(false));
         self.handle_event(ManagerEvent::Drain { hosts: SortedSet::new() });
     }
 
-    /// Stops scheduling and acknowledging, so that the batch directory holds all state that the next manager needs.
-    /// Signals and requests are deferred during the pause.
+    /// Stops scheduling tasks and acknowledging the agents' output, so that the batch directory holds all state that
+    /// the next manager needs. Signals and requests are deferred during the pause.
     ///
     /// Returns true if the client committed the handover.
     async fn pause_for_handover(&mut self, reply: ResponseSender) -> bool {
@@ -144,7 +152,7 @@ impl BatchDriver<'_> {
         let mut deferred_requests = Vec::new();
         if self.core.flush() && !self.is_finished() && reply.send(Ok(())).is_ok() {
             tracing::info!("paused for a handover");
-            if self.wait_for_client(&mut deferred_requests).await {
+            if self.wait_for_client_commit(&mut deferred_requests).await {
                 return true;
             }
         }
@@ -159,7 +167,7 @@ impl BatchDriver<'_> {
     ///
     /// An I/O error does not end the wait, because two managers must never run at once. Requests that arrive in the
     /// meantime are added to `deferred_requests`.
-    async fn wait_for_client(&mut self, deferred_requests: &mut Vec<RequestEnvelope>) -> bool {
+    async fn wait_for_client_commit(&mut self, deferred_requests: &mut Vec<RequestEnvelope>) -> bool {
         // Another client may acquire the lock between two polls. Its requests are then the only sign that the first
         // client has exited.
         let is_from_next_client = |envelope: &RequestEnvelope| {

@@ -1,5 +1,5 @@
-//! Opens and closes a session with an agent: derives its rendezvous name, exchanges hello messages, and sends the
-//! goodbye message.
+//! Opens and closes a session with an agent: derives the name of the agent's socket (its *rendezvous name*), exchanges
+//! hello messages, and sends the goodbye message.
 
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
@@ -21,30 +21,33 @@ use tokio::time::{Instant, timeout};
 
 use super::supervisor::HostSupervisor;
 
-/// Maximum time to wait for a rejected agent to exit. It counts toward the start timeout.
-const REJECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum time to wait for an incompatible agent to exit. It counts toward the start timeout.
+const REJECTED_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Maximum time to wait for the agent to close the connection after the goodbye message.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Number of hash bytes in a rendezvous name.
-const RENDEZVOUS_BYTES: usize = 12;
+const RENDEZVOUS_HASH_BYTES: usize = 12;
 
 /// An agent whose hello message has been received.
 pub(super) struct LaunchedAgent {
     pub link: AgentLink,
     pub hello: Hello,
+    /// Holds any bytes that arrived after the hello message.
     pub decoder: FrameDecoder,
+    /// Time from the start of the launch until the hello message arrived.
     pub connect_time: Duration,
 }
 
+/// Returns a random session ID.
 pub(super) fn new_session_id() -> SessionId {
     SessionId(RandomState::new().hash_one(0))
 }
 
 /// Returns the rendezvous name that identifies the socket of a batch's agent on a host.
-pub fn rendezvous_name(secret: u64, host: &str) -> String {
-    sha256_hex(&[&secret.to_le_bytes(), host.as_bytes()].concat())[..2 * RENDEZVOUS_BYTES].to_owned()
+pub fn rendezvous_name(batch_secret: u64, host_name: &str) -> String {
+    sha256_hex(&[&batch_secret.to_le_bytes(), host_name.as_bytes()].concat())[..2 * RENDEZVOUS_HASH_BYTES].to_owned()
 }
 
 /// The agent builds that a manager accepts. The protocol version must match in either case.
@@ -63,32 +66,33 @@ pub async fn read_hello(
     link: &mut AgentLink,
     accepted_builds: AcceptedBuilds,
 ) -> Result<(Hello, FrameDecoder), LaunchError> {
-    let mut bytes = Vec::new();
+    let mut received = Vec::new();
     loop {
-        let decoded = HandshakeMessage::decode(&bytes).map_err(|error| LaunchError::handshake_failed(&error))?;
-        if let Some((HandshakeMessage::Hello(hello), length)) = decoded {
-            let is_adopted = accepted_builds == AcceptedBuilds::IdenticalOrRunning && hello.session.is_some();
-            let build = if is_adopted { hello.build.clone() } else { titan_agent::build_id() };
-            if let Err(error) = hello.check_compatibility(&build) {
+        let decoded = HandshakeMessage::decode(&received).map_err(|error| LaunchError::handshake_failed(&error))?;
+        if let Some((HandshakeMessage::Hello(hello), hello_len)) = decoded {
+            let accepts_other_build = accepted_builds == AcceptedBuilds::IdenticalOrRunning && hello.session.is_some();
+            let expected_build = if accepts_other_build { hello.build.clone() } else { titan_agent::build_id() };
+            if let Err(error) = hello.check_compatibility(&expected_build) {
                 // Agents of other protocol versions also understand the goodbye message.
                 let _ = link.writer.write_all(GOODBYE).await;
                 // Closing the connection immediately could lose the goodbye.
-                let _ = timeout(REJECT_TIMEOUT, link.guard.closed()).await;
+                let _ = timeout(REJECTED_EXIT_TIMEOUT, link.guard.wait_until_closed()).await;
                 let launch_error = LaunchError::handshake_failed(&error);
                 if hello.session.is_some() {
                     // The error is retryable: this agent is exiting, and the next launch starts the current build.
                     let reason = "stopped the running agent, which is from another build of Titan".to_owned();
                     return Err(LaunchError { kind: LaunchErrorKind::Busy, reason, ..launch_error });
                 }
-                // An agent for another target was preinstalled on the host, so suggest installing the current version.
+                // Titan uploads its own binary to hosts with the same target platform. An agent for another platform
+                // was therefore preinstalled, so suggest installing the current version.
                 let is_preinstalled = hello.target != titan_platform::machine::target();
-                let target = ["x86_64-linux", "aarch64-linux"]
+                let installable_target = ["x86_64-linux", "aarch64-linux"]
                     .into_iter()
                     .find(|target| is_preinstalled && *target == hello.target);
-                return Err(LaunchError { hint: target.map(install_hint), ..launch_error });
+                return Err(LaunchError { hint: installable_target.map(install_hint), ..launch_error });
             }
             let mut decoder = FrameDecoder::default();
-            decoder.push(&bytes[length..]);
+            decoder.push(&received[hello_len..]);
             return Ok((hello, decoder));
         }
         if decoded.is_some() {
@@ -96,7 +100,7 @@ pub async fn read_hello(
         }
         let mut buffer = [0; 4 << 10];
         match link.reader.read(&mut buffer).await {
-            Ok(length @ 1..) => bytes.extend_from_slice(&buffer[..length]),
+            Ok(length @ 1..) => received.extend_from_slice(&buffer[..length]),
             _ => return Err(LaunchError::agent_exited(&link.stderr.wait_for_text().await)),
         }
     }
@@ -104,6 +108,7 @@ pub async fn read_hello(
 
 /// Returns warnings about an agent's environment.
 pub(crate) fn environment_warnings(environment: &HostEnvironment, lease: Duration, is_local: bool) -> Vec<String> {
+    // `locale_fallback` holds the substitute locale, a space, and the missing locales.
     let locale_warning = environment.locale_fallback.as_ref().and_then(|locale| locale.split_once(' ')).map(|(fallback, missing)| {
         format!(
             "locale {missing} is not installed, so tasks use {fallback} (to use the same locale on all hosts, pass --env \
@@ -123,21 +128,22 @@ pub(crate) fn environment_warnings(environment: &HostEnvironment, lease: Duratio
 
 /// Shuts down an agent, whether or not it has a session.
 pub async fn shut_down_agent(mut link: AgentLink, agent_hello: Hello, epoch: Epoch) {
-    let bytes = match agent_hello.session {
+    let message = match agent_hello.session {
+        // An agent exits when a manager names a different session without adopting the agent's attempts.
         Some(_) => {
             Hello { role: PeerRole::Manager, session: Some(SessionId(0)), epoch, last_received: 0, ..agent_hello }
                 .encode()
         }
         None => GOODBYE.to_vec(),
     };
-    let _ = link.writer.write_all(&bytes).await;
-    link.guard.closed().await;
+    let _ = link.writer.write_all(&message).await;
+    link.guard.wait_until_closed().await;
 }
 
 /// Sends the goodbye message and waits for the connection to close.
 pub(super) async fn send_goodbye(link: &mut AgentLink) {
     let _ = link.writer.write_all(GOODBYE).await;
-    let _ = timeout(CLOSE_TIMEOUT, link.guard.closed()).await;
+    let _ = timeout(CLOSE_TIMEOUT, link.guard.wait_until_closed()).await;
 }
 
 /// Returns the last line of the agent's stderr, formatted as a suffix for an error message.
@@ -149,10 +155,11 @@ pub(crate) async fn stderr_suffix(link: &mut AgentLink) -> String {
 }
 
 impl HostSupervisor {
-    /// Waits while the batch is paused for a handover. A paused manager must not connect, because it would displace the
-    /// next manager's connection and could not configure the agent.
+    /// Waits while the batch is paused for a handover to the next manager (`titan detach`). A paused manager must not
+    /// connect, because it would displace the next manager's connection and could not configure the agent.
     pub(super) async fn wait_while_paused(&self) {
-        self.context.gate.clone().wait_until_open(0).await;
+        // Journal position 0 is always committed, so only a pause can keep the gate closed.
+        self.context.ack_gate.clone().wait_until_open(0).await;
     }
 
     /// Launches an agent, or connects to the running one, and reads its hello message.
@@ -162,7 +169,7 @@ impl HostSupervisor {
         let launch = async {
             let mut link = self
                 .launcher
-                .launch(&context.launch_context, &rendezvous_name(context.secret, &self.host.name))
+                .launch(&context.launch_context, &rendezvous_name(context.batch_secret, &self.host.name))
                 .await?;
             let (hello, decoder) = read_hello(&mut link, context.accepted_builds).await?;
             Ok(LaunchedAgent { link, hello, decoder, connect_time: started_at.elapsed() })
@@ -174,15 +181,15 @@ impl HostSupervisor {
     pub(super) fn encode_config(&self, capacity: &WorkerCapacity) -> Vec<u8> {
         let to_millis = |duration: Duration| duration.as_millis() as u64;
         let config = SessionConfig {
-            batch: self.context.batch.to_string(),
+            batch: self.context.batch_id.to_string(),
             host: self.host.name.clone(),
             slots: capacity.slots,
             heartbeat_ms: to_millis(self.context.heartbeat_interval),
             lease_ms: to_millis(self.context.lease),
             exits_on_disconnect: self.lease().is_zero(),
-            cache_bytes: self.context.cache_bytes,
+            max_cache_bytes: self.context.max_cache_bytes,
             reports_load: self.context.reports_load,
-            retention_key: retention_key(self.context.secret),
+            retention_key: retention_key(self.context.batch_secret),
             remaining_time_ms: capacity
                 .allocation
                 .as_ref()
@@ -196,7 +203,10 @@ impl HostSupervisor {
 
     /// Builds the reply to an accepted agent's hello. The reply echoes the agent's build, because the agent rejects any
     /// other.
-    pub(super) fn reply_hello(
+    ///
+    /// `last_received` is the sequence number of the last frame from the agent, or 0 in a new session.
+    /// `adopts_attempts` asks the agent to keep the attempts that an earlier manager started.
+    pub(super) fn build_reply_hello(
         &self,
         agent_hello: &Hello,
         session: SessionId,
@@ -211,7 +221,7 @@ impl HostSupervisor {
             cores: titan_platform::machine::cores(),
             memory_bytes: titan_platform::machine::memory_bytes(),
             kernels: kernels::KERNELS.iter().map(|kernel| kernel.name().to_owned()).collect(),
-            batch: Some(self.context.batch.clone()),
+            batch: Some(self.context.batch_id.clone()),
             session: Some(session),
             epoch: self.context.epoch,
             last_received,

@@ -25,17 +25,22 @@ pub(crate) enum HostEvent {
         capacity: WorkerCapacity,
         commands: mpsc::UnboundedSender<Vec<WorkerCommand>>,
         info: JoinInfo,
+        /// Whether the agent runs on this machine.
         is_local: bool,
+        /// Whether all attempts that earlier agents ran on the host are known to have exited, apart from
+        /// `held_attempts`.
         is_host_clean: bool,
+        /// The attempts that an earlier manager started, and that the agent still holds.
         held_attempts: Vec<HeldAttempt>,
     },
-    /// No process from an earlier epoch is still running on the host.
+    /// No process that an earlier manager started is still running on the host.
     CleanedUp { host: HostId },
     /// A worker's messages, batched because waking the driver costs more than handling a message.
     Messages { worker: WorkerId, messages: Vec<ToManager>, traffic: HostTraffic },
     /// A worker has shown that it is alive without sending a message.
     Heartbeat { worker: WorkerId, traffic: HostTraffic },
-    /// A worker's session was lost, and its agent is being relaunched.
+    /// A worker's session was lost, and its agent is being relaunched. `is_dead` is true if all of the agent's
+    /// processes are known to have exited.
     SessionLost { host: HostId, worker: WorkerId, reason: String, is_dead: bool },
     /// A notification that does not affect the manager.
     Notification(Notification),
@@ -50,7 +55,9 @@ pub(crate) enum HostEvent {
 /// Details of an agent that has joined, for display.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct JoinInfo {
+    /// The build ID of the agent's binary.
     pub build: String,
+    /// The agent's platform, such as `x86_64-linux`.
     pub target: String,
     pub cores: u32,
     /// Number of slots. Not serialized, so it is zero in notifications from another process.
@@ -68,11 +75,11 @@ pub(crate) enum WorkerCommand {
     Send(ToAgent),
     /// Starts an attempt of a command job, and offers its input files.
     Start(Box<PreparedStart>),
-    /// Adopts an attempt from an earlier epoch. `check` validates the attempt's output files.
+    /// Takes over an attempt that an earlier manager started. `output_check` validates the attempt's output files.
     Adopt {
         attempt: AttemptId,
         task: TaskId,
-        check: Option<OutputCheck>,
+        output_check: Option<OutputCheck>,
     },
     CloseSession,
 }

@@ -1,13 +1,14 @@
 //! Connects a manager to agents, clients and the clock. The same driver runs a batch in the foreground and on the
-//! leader of a detached batch; only its journal, transport and sinks differ.
+//! leader of a detached batch; only its journal, transport and sinks (the destinations of results) differ.
 //!
 //! This file contains the event loop. A single `select!` waits for all inputs, and their handlers are synchronous.
 //!
 //! - [`batch_core`]: the manager with its journal and sinks. [`clock`]: the manager's time source.
 //! - [`follower`]: replays another manager's journal instead of driving agents.
 //! - [`events`]: turns inputs into manager events. [`effects`]: performs the effects that involve agents.
-//! - [`requests`], [`control`], [`additions`], [`service_updates`], [`handover`]: handle client requests.
-//! - [`supervisor`], [`session`], [`handshake`], [`backoff`], [`disconnect`]: the async task that supervises each host.
+//! - [`requests`], [`control`], [`additions`], [`service_updates`]: handle client requests.
+//! - [`handover`]: passes the running batch to the next manager, for `titan detach`.
+//! - [`supervisor`], [`session`], [`handshake`], [`backoff`], [`disconnect`]: the Tokio task that supervises each host.
 //!   [`messages`]: its messages to and from the event loop.
 //! - [`connection`], [`ack_gate`], [`offered_files`], [`result_writer`], [`throttle`]: the connection to an agent.
 //! - [`allocations`]: Slurm nodes and Kubernetes pods. [`staging`]: prepares a task's input files.
@@ -75,7 +76,7 @@ use supervisor::{HostSupervisor, SupervisorContext};
 use timeline::TimelineTracker;
 
 /// Capacity of the host event channel. Connections stop reading while it is full.
-pub(crate) const MAX_HOST_EVENTS: usize = 1_024;
+pub(crate) const HOST_EVENT_CAPACITY: usize = 1_024;
 /// Maximum number of messages taken from one channel per iteration of the event loop.
 const MAX_EVENTS_PER_RECV: usize = 256;
 /// Interval between calls to [`BatchObserver::on_refresh`].
@@ -103,14 +104,17 @@ pub(crate) struct DriverSettings {
     pub stop_timeout: Duration,
     /// Whether all tasks contribute to one output. If so, a failure to store any result stops the batch.
     pub has_single_output: bool,
+    /// Whether the batch's tasks can save checkpoints.
     pub has_checkpoints: bool,
     /// Whether output is printed in task order.
     pub keeps_order: bool,
-    pub reuse: ReuseCache,
+    /// The results of earlier batches that can stand in for running a task.
+    pub reuse_cache: ReuseCache,
 }
 
 /// The per-job state that a driver starts with.
 pub(crate) struct DriverJobs<'a> {
+    /// The generator of each job's tasks, indexed by job ID.
     pub job_tasks: Vec<Arc<dyn JobTasks>>,
     pub staging: TaskStaging,
     pub services: ServiceVersions<'a>,
@@ -121,12 +125,16 @@ pub(crate) struct DriverHosts<'a> {
     pub host_additions: HostAdditions<'a>,
     pub supervisors: Vec<HostSupervisor>,
     pub allocations: AllocationPools,
+    /// Set to true to pause all writes to agents during a handover.
     pub pause_tx: watch::Sender<bool>,
+    /// Set to true to make the supervisors shut down their agents and exit.
     pub stop_tx: watch::Sender<bool>,
 }
 
+/// The channels on which the event loop receives its inputs.
 pub(crate) struct DriverInputs {
     pub host_events: mpsc::Receiver<HostEvent>,
+    /// Events from the task feeds, which create tasks as their input values are read.
     pub feed_events: mpsc::Receiver<FeedEvent>,
     pub requests: mpsc::Receiver<RequestEnvelope>,
 }
@@ -135,13 +143,13 @@ pub(crate) struct DriverInputs {
 struct WorkerHandle {
     host: HostId,
     commands: mpsc::UnboundedSender<Vec<WorkerCommand>>,
-    /// Commands to send with the next flush. They are batched because waking the connection costs more than handling a
-    /// command.
+    /// Commands to send with the next flush. They are sent together because waking the connection costs more than
+    /// handling a command.
     outbox: Vec<WorkerCommand>,
     /// Whether the worker runs on this machine, and so reads input files in place.
     is_local: bool,
     slots: u32,
-    /// Whether the connection was lost and at least one attempt to reconnect has failed.
+    /// Whether the connection was lost and reconnecting has failed at least once.
     is_disconnected: bool,
 }
 
@@ -172,6 +180,7 @@ pub(crate) struct BatchDriver<'a> {
     staging: TaskStaging,
     services: ServiceVersions<'a>,
     service_logs: ServiceLogWriter,
+    /// Supervisors that have not been spawned yet.
     pending_supervisors: Vec<HostSupervisor>,
     running_supervisors: Vec<SupervisorHandle>,
     host_additions: HostAdditions<'a>,
@@ -182,11 +191,12 @@ pub(crate) struct BatchDriver<'a> {
     timeline: TimelineTracker,
     uncommitted_requests: VecDeque<UncommittedRequest>,
     handover: HandoverPhase,
+    /// Number of results that could not be stored locally since a result was last stored successfully.
     consecutive_store_failures: u32,
     /// Warnings that this or an earlier manager has already journaled.
-    warnings: RecordedWarnings,
+    recorded_warnings: RecordedWarnings,
     /// Number of results whose delivery is deferred until the batch is resumed.
-    undelivered_count: u32,
+    deferred_result_count: u32,
     /// When a signal or a client first requested that the batch stop.
     stop_requested_at: Option<Instant>,
 }
@@ -199,7 +209,7 @@ impl<'a> BatchDriver<'a> {
         DriverJobs { job_tasks, staging, services }: DriverJobs<'a>,
         DriverHosts { host_additions, supervisors, allocations, pause_tx, stop_tx }: DriverHosts<'a>,
         inputs: DriverInputs,
-        warnings: RecordedWarnings,
+        recorded_warnings: RecordedWarnings,
     ) -> Self {
         Self {
             core,
@@ -221,8 +231,8 @@ impl<'a> BatchDriver<'a> {
             uncommitted_requests: VecDeque::new(),
             handover: HandoverPhase::Inactive,
             consecutive_store_failures: 0,
-            warnings,
-            undelivered_count: 0,
+            recorded_warnings,
+            deferred_result_count: 0,
             stop_requested_at: None,
         }
     }
@@ -290,12 +300,14 @@ impl<'a> BatchDriver<'a> {
         let mut host_events = Vec::new();
         let mut feed_events = Vec::new();
         let mut workers_dropped_at = None;
+        // Limits the wait for tasks if the manager stops them itself, as for `--halt`. If a signal or a client requested
+        // the stop, `stop_deadline` applies instead.
         let mut halt_deadline = None;
         while !self.is_finished() {
             let wakeup = self.core.manager.next_wakeup().map(|wakeup| self.core.clock.to_instant(wakeup));
             let stop_deadline =
                 workers_dropped_at.or(self.stop_requested_at).map(|start_time| start_time + self.settings.stop_timeout);
-            let is_halting = stop_deadline.is_none() && self.core.manager.is_stopping_tasks();
+            let is_halting = stop_deadline.is_none() && self.core.manager.is_stopping_running_tasks();
             halt_deadline =
                 is_halting.then(|| halt_deadline.unwrap_or_else(|| Instant::now() + self.settings.stop_timeout));
             self.flush_outboxes();
@@ -319,7 +331,7 @@ impl<'a> BatchDriver<'a> {
                         return LoopExit::HandedOver(adopted_hosts);
                     }
                 }
-                reason = shutdown.next() => if self.on_shutdown(reason) {
+                reason = shutdown.next() => if self.start_shutdown_or_abort(reason) {
                     return LoopExit::Aborted;
                 },
                 () = sleep_until_deadline(halt_deadline) => {
@@ -336,6 +348,8 @@ impl<'a> BatchDriver<'a> {
         LoopExit::Finished
     }
 
+    /// Cancels any unfinished tasks, finishes the sinks and shuts down the agents. If `is_aborted` is set, does not wait
+    /// for the sinks to write the remaining results.
     async fn finish(
         mut self,
         join_set: JoinSet<()>,
@@ -344,7 +358,7 @@ impl<'a> BatchDriver<'a> {
     ) -> RunReport {
         self.acknowledge_committed();
         self.uncommitted_requests.clear();
-        self.core.sink.lift_limits();
+        self.core.sinks.lift_backlog_limits();
         self.core.abandon().into_iter().for_each(|effect| self.apply_effect(effect));
         self.flush_outboxes();
         // Release the hosts now, because the sinks may take much longer to finish.
@@ -361,18 +375,19 @@ impl<'a> BatchDriver<'a> {
             };
         }
         self.core.stop_sinks().await;
+        // Retain the unprinted results of a cancelled batch, so that a resume can still print them.
         if self.core.report.disposition == BatchDisposition::Cancelled
             && self.core.report.sink_reports.is_none()
-            && self.core.sink.has_printer()
+            && self.core.sinks.has_printer()
         {
-            self.directory.keep_unprinted().unwrap_or_else(|error| self.core.fail(error));
+            self.directory.keep_unprinted_results().unwrap_or_else(|error| self.core.stop_with_write_error(error));
         }
         self.wait_for_disconnect(join_set, deadline, is_aborted, shutdown).await;
         self.core.report
     }
 
-    /// Silently drops the connections to the adopted hosts, so that their agents keep running. Shuts down all other
-    /// agents.
+    /// Drops the connections to the hosts that the next manager adopts. No goodbye message is sent, so their agents
+    /// keep running. Shuts down all other agents.
     async fn finish_handover(
         mut self,
         mut join_set: JoinSet<()>,
@@ -381,8 +396,8 @@ impl<'a> BatchDriver<'a> {
         shutdown: &mut ShutdownReceiver,
     ) -> RunReport {
         supervisors.retain(|supervisor| adopted_hosts.contains(&supervisor.host));
-        // Keep the context alive until the allocations are handed over. Dropping it runs a cleanup guard, which would
-        // cancel them.
+        // Keep the supervisors' shared context alive until the Slurm and Kubernetes allocations are handed over.
+        // Dropping it runs a cleanup guard, which would cancel them.
         let context = supervisors.first().and_then(|supervisor| supervisor.context.upgrade());
         supervisors.iter().for_each(|supervisor| supervisor.abort_handle.abort());
         while supervisors.iter().any(|supervisor| !supervisor.abort_handle.is_finished()) {
@@ -392,10 +407,17 @@ impl<'a> BatchDriver<'a> {
         drop(context);
         self.stop_tx.send_replace(true);
         self.pause_tx.send_replace(false);
-        self.wait_for_disconnect(join_set, disconnect::deadline(Instant::now(), None), false, shutdown).await;
+        self.wait_for_disconnect(
+            join_set,
+            disconnect::deadline(Instant::now(), None),
+            /* is_aborted */ false,
+            shutdown,
+        )
+        .await;
         self.core.detach().await
     }
 
+    /// Does the periodic work: updates the timeline and the display, and requests or releases allocations.
     fn refresh(&mut self) {
         self.update_timeline();
         self.core.refresh();
@@ -404,7 +426,7 @@ impl<'a> BatchDriver<'a> {
     }
 
     /// Starts a graceful shutdown. Returns true if the driver must exit immediately instead.
-    fn on_shutdown(&mut self, reason: ShutdownReason) -> bool {
+    fn start_shutdown_or_abort(&mut self, reason: ShutdownReason) -> bool {
         let is_repeated = self.core.report.shutdown_reason.is_some();
         // Closing a terminal may send SIGHUP twice.
         if is_repeated && reason == ShutdownReason::Hangup {
@@ -421,7 +443,7 @@ impl<'a> BatchDriver<'a> {
     }
 
     fn request_stop(&mut self) {
-        self.core.sink.lift_limits();
+        self.core.sinks.lift_backlog_limits();
         self.stop_requested_at.get_or_insert_with(Instant::now);
         self.handle_event(ManagerEvent::Cancel);
     }

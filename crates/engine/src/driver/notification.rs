@@ -1,6 +1,5 @@
-//! Notifications about a running batch, for progress displays, reports and logs.
-//!
-//! Host daemons send notifications to clients of other releases, so new variants must be added at the end.
+//! The host daemons of a detached batch send serialized notifications to clients, which may run another release of
+//! Titan. New variants must therefore be added at the end.
 
 use serde::{Deserialize, Serialize};
 use titan_launch::LaunchError;
@@ -22,7 +21,7 @@ pub enum Notification {
     LaunchFailed { host: HostId, error: LaunchError },
     /// The cluster scheduler has not allocated the host yet.
     AllocationQueued { host: HostId, reason: String },
-    /// No task needs this host, so it has no allocation.
+    /// No task needs this on-demand host, so it holds no Slurm node or Kubernetes pod.
     HostUnneeded { host: HostId },
     /// A host's session was lost, and its agent is being relaunched.
     SessionLost { host: HostId, reason: String },
@@ -32,23 +31,23 @@ pub enum Notification {
     Reconnected { host: HostId },
     /// Titan has given up on a host for this batch.
     HostDown { host: HostId, error: LaunchError },
-    /// A task left processes running, and they were killed. `names` lists their programs.
+    /// A task left processes running, and they were killed. `names` lists their program names.
     StrayProcesses { host: HostId, task: TaskId, names: String },
     /// A task has failed or was cancelled.
     TaskNotCompleted(TaskOutcome),
     /// A report from the manager.
     Manager(ManagerReport),
-    /// No more tasks can be created. The existing tasks keep running.
+    /// Reading the input values has failed, so no more tasks can be created. The existing tasks keep running.
     FeedFailed { reason: String },
     /// A message to or from an agent, for observers that trace the protocol.
     ProtocolMessage { host: HostId, is_outgoing: bool, message: String },
     /// The batch is shutting down, usually because of a signal.
     Stopping(ShutdownReason),
-    /// No manager replica is reachable. The download keeps retrying.
+    /// The download of a detached batch cannot reach any manager replica, and keeps retrying.
     ManagersUnreachable { reason: String },
-    /// The download has caught up with the replicated log.
+    /// The download of a detached batch has caught up with the manager replicas' log.
     DownloadCaughtUp,
-    /// The batch has been cancelled permanently.
+    /// The user has cancelled the batch permanently, and its tasks are being stopped.
     Cancelling,
     /// Traffic to and from a host since the previous notification of this kind.
     BytesTransferred { host: HostId, traffic: HostTraffic },
@@ -65,8 +64,8 @@ impl Notification {
     pub(super) fn from_warning(event: &TimelineEvent) -> Option<Self> {
         match event {
             TimelineEvent::Warning { host, text } => Some(Self::HostWarning { host: *host, text: text.clone() }),
-            TimelineEvent::StrayProcesses { host, task, names } => {
-                Some(Self::StrayProcesses { host: *host, task: *task, names: names.clone() })
+            TimelineEvent::StrayProcesses { host, task, program_names } => {
+                Some(Self::StrayProcesses { host: *host, task: *task, names: program_names.clone() })
             }
             _ => None,
         }

@@ -1,4 +1,7 @@
 //! Tracks the files that a worker may request. A worker has access only to the inputs of its own tasks.
+//!
+//! Files are offered in sets, each of which belongs to a job or to one attempt. The worker's agent receives a listing
+//! of each set, and then requests the contents (*blobs*) of the files in chunks.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,10 +16,10 @@ use titan_store::system::{System, run_blocking};
 use tokio::sync::oneshot;
 
 /// Size at which a listing is split into another message. It is far below the message size limit.
-const TARGET_MESSAGE_BYTES: usize = 256 << 10;
+const MESSAGE_SPLIT_BYTES: usize = 256 << 10;
 /// Upper bound on the encoded size of a file entry, excluding its paths.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
-/// Maximum number of outstanding chunk requests. A working agent stays well below this limit.
+/// Maximum number of outstanding chunk requests. A well-behaved agent stays well below this limit.
 const MAX_PENDING_REQUESTS: usize = 1_024;
 
 /// The contents of a file chunk, or the error from reading it.
@@ -37,36 +40,38 @@ pub(crate) enum OfferError {
 /// The files that are offered to a worker, and its outstanding chunk requests.
 #[derive(Debug, Default)]
 pub(crate) struct OfferedFiles {
-    /// The file behind each offered blob, and the number of file sets that refer to the blob.
+    /// The source from which each offered blob is read, and the number of file sets that refer to the blob.
     blobs: SortedMap<BlobId, (BlobSource, u32)>,
     /// Per-job file sets that were already sent. Each is sent only once.
     sent_job_sets: SortedSet<FileSetId>,
-    /// File sets that belong to a single attempt.
+    /// The listings of the file sets that belong to a single attempt.
     attempt_listings: SortedMap<AttemptId, Arc<InputListing>>,
     requests: VecDeque<BlobChunkRequest>,
+    /// The stream ID and the result channel of the read that is in progress.
     pending_read: Option<(u64, oneshot::Receiver<ChunkResult>)>,
 }
 
 #[derive(Debug)]
 struct BlobChunkRequest {
-    stream: u64,
+    /// The session stream on which the agent expects the chunk.
+    stream_id: u64,
     blob: BlobId,
     offset: u64,
-    bytes: u64,
+    length_bytes: u64,
 }
 
 impl OfferedFiles {
     /// Offers a set of files for an attempt. Returns the messages that list the set, or no messages if the agent
     /// already has the listing.
-    pub(crate) fn offer(&mut self, attempt: AttemptId, set: FileSetId, listing: Arc<InputListing>) -> Vec<ToAgent> {
-        if matches!(set, FileSetId::Job(_)) && !self.sent_job_sets.insert(set) {
+    pub(crate) fn offer(&mut self, attempt: AttemptId, set_id: FileSetId, listing: Arc<InputListing>) -> Vec<ToAgent> {
+        if matches!(set_id, FileSetId::Job(_)) && !self.sent_job_sets.insert(set_id) {
             return Vec::new();
         }
-        for (blob, file) in &listing.sources {
-            self.blobs.entry(*blob).or_insert_with(|| (file.clone(), 0)).1 += 1;
+        for (blob, source) in &listing.sources {
+            self.blobs.entry(*blob).or_insert_with(|| (source.clone(), 0)).1 += 1;
         }
-        let messages = listing_messages(set, &listing.entries);
-        if set == FileSetId::Attempt(attempt) {
+        let messages = listing_messages(set_id, &listing.entries);
+        if set_id == FileSetId::Attempt(attempt) {
             self.attempt_listings.insert(attempt, listing);
         }
         messages
@@ -88,15 +93,15 @@ impl OfferedFiles {
     /// Queues a request for a chunk. Fails if the chunk is too large or too many requests are outstanding.
     pub(crate) fn queue_request(
         &mut self,
-        stream: u64,
+        stream_id: u64,
         blob: BlobId,
         offset: u64,
-        bytes: u64,
+        length_bytes: u64,
     ) -> Result<(), OfferError> {
-        if self.requests.len() >= MAX_PENDING_REQUESTS || bytes > MAX_BLOB_CHUNK_BYTES {
+        if self.requests.len() >= MAX_PENDING_REQUESTS || length_bytes > MAX_BLOB_CHUNK_BYTES {
             return Err(OfferError::ExcessiveRequests);
         }
-        self.requests.push_back(BlobChunkRequest { stream, blob, offset, bytes });
+        self.requests.push_back(BlobChunkRequest { stream_id, blob, offset, length_bytes });
         Ok(())
     }
 
@@ -107,21 +112,22 @@ impl OfferedFiles {
     pub(crate) async fn next_chunk(&mut self, system: &dyn System, has_send_capacity: bool) -> (u64, ChunkResult) {
         if self.pending_read.is_none()
             && has_send_capacity
-            && let Some(BlobChunkRequest { stream, blob, offset, bytes }) = self.requests.pop_front()
+            && let Some(BlobChunkRequest { stream_id, blob, offset, length_bytes }) = self.requests.pop_front()
         {
-            let file = self.blobs.get(&blob).map(|(file, _)| file.clone());
-            let read = move || Ok(file.ok_or(OfferError::Withdrawn)?.read(blob, offset, bytes)?);
-            self.pending_read = Some((stream, run_blocking(system, read)));
+            let source = self.blobs.get(&blob).map(|(source, _)| source.clone());
+            let read = move || Ok(source.ok_or(OfferError::Withdrawn)?.read(blob, offset, length_bytes)?);
+            self.pending_read = Some((stream_id, run_blocking(system, read)));
         }
-        let Some((stream, receiver)) = &mut self.pending_read else { return std::future::pending().await };
-        let stream = *stream;
+        let Some((stream_id, receiver)) = &mut self.pending_read else { return std::future::pending().await };
+        let stream_id = *stream_id;
         let chunk = receiver.await.unwrap_or_else(|error| Err(error.into()));
         self.pending_read = None;
-        (stream, chunk)
+        (stream_id, chunk)
     }
 }
 
-fn listing_messages(set: FileSetId, entries: &[FileEntry]) -> Vec<ToAgent> {
+/// Splits the listing of a file set into messages of about `MESSAGE_SPLIT_BYTES`.
+fn listing_messages(set_id: FileSetId, entries: &[FileEntry]) -> Vec<ToAgent> {
     let mut messages = Vec::new();
     let mut message_entries: Vec<FileEntry> = Vec::new();
     let mut message_bytes = 0;
@@ -136,13 +142,13 @@ fn listing_messages(set: FileSetId, entries: &[FileEntry]) -> Vec<ToAgent> {
         };
         message_bytes += ENTRY_OVERHEAD_BYTES + entry.path.len() + extra_path_bytes;
         message_entries.push(entry.clone());
-        if message_bytes >= TARGET_MESSAGE_BYTES {
-            messages.push(ToAgent::Files { set, entries: std::mem::take(&mut message_entries) });
+        if message_bytes >= MESSAGE_SPLIT_BYTES {
+            messages.push(ToAgent::Files { set: set_id, entries: std::mem::take(&mut message_entries) });
             message_bytes = 0;
         }
     }
     if !message_entries.is_empty() {
-        messages.push(ToAgent::Files { set, entries: message_entries });
+        messages.push(ToAgent::Files { set: set_id, entries: message_entries });
     }
     messages
 }

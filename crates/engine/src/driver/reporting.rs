@@ -1,4 +1,5 @@
-//! Passes notifications to the observer, and journals the timeline events from which reports are built.
+//! Passes notifications to the batch's observer, such as the progress display. Also journals timeline events, from
+//! which reports on a batch's history are built.
 
 use std::fmt;
 
@@ -11,7 +12,7 @@ use super::BatchDriver;
 use super::notification::Notification;
 
 impl BatchDriver<'_> {
-    /// Reports a protocol message if the observer traces messages.
+    /// Notifies the observer of a protocol message, if the observer traces messages.
     pub(super) fn trace_message(&mut self, worker: WorkerId, is_outgoing: bool, message: &impl fmt::Debug) {
         if self.core.observer.traces_messages()
             && let Some(host) = self.workers.get(&worker).map(|handle| handle.host)
@@ -28,8 +29,9 @@ impl BatchDriver<'_> {
         self.core.observer.on_notification(notification);
     }
 
+    /// If a sample is due, journals why tasks are waiting and how much traffic the hosts have had.
     pub(super) fn update_timeline(&mut self) {
-        if self.timeline.poll_sample_timer(Instant::now()) {
+        if self.timeline.advance_sample_timer_if_due(Instant::now()) {
             let manager = &self.core.manager;
             let mut wait_reasons = manager.wait_reasons();
             wait_reasons.extend(
@@ -41,6 +43,7 @@ impl BatchDriver<'_> {
         }
     }
 
+    /// Journals the remaining traffic at the end of the run.
     pub(super) fn close_timeline(&mut self) {
         let events = self.timeline.close();
         self.notify_traffic();

@@ -1,5 +1,5 @@
 //! Handles client requests. A request that changes the batch is validated, journaled and applied. Neither the client
-//! nor any agent sees its effects until it is committed.
+//! nor any agent sees its effects until its journal entries are committed.
 
 use titan_manager::journal::JournalEntry;
 use titan_store::request::{BatchRequest, BatchResponse, RequestEnvelope};
@@ -8,9 +8,9 @@ use tokio::sync::oneshot;
 use super::notification::Notification;
 use super::{BatchDisposition, BatchDriver};
 
-/// A request that has been applied, and is acknowledged once the journal is committed up to `position`.
+/// A request that has been applied, and is acknowledged once the journal is committed up to `journal_position`.
 pub(super) struct UncommittedRequest {
-    position: u64,
+    journal_position: u64,
     reply: oneshot::Sender<BatchResponse>,
 }
 
@@ -36,11 +36,12 @@ impl BatchDriver<'_> {
         };
         match result {
             Ok(()) => {
-                let end_position = self.core.journal.write([], None);
-                // A control command may finish the batch, which waits only for the manager's records. The reply must
-                // therefore not wait for any later entries.
-                let position = if is_control { self.core.appended_position } else { end_position };
-                self.uncommitted_requests.push_back(UncommittedRequest { position, reply });
+                // Writing no entries flushes the journal and returns its end position.
+                let end_position = self.core.journal.append_and_flush([], None);
+                // A control command may finish the batch. The run then ends as soon as the manager's records are
+                // committed, so a reply that also waited for later entries might never be sent.
+                let journal_position = if is_control { self.core.appended_position } else { end_position };
+                self.uncommitted_requests.push_back(UncommittedRequest { journal_position, reply });
                 self.acknowledge_committed();
             }
             Err(rejection) => drop(reply.send(Err(rejection))),
@@ -57,13 +58,14 @@ impl BatchDriver<'_> {
         }
     }
 
+    /// Replies to the requests whose journal entries are committed.
     pub(super) fn acknowledge_committed(&mut self) {
         let committed_position = self.core.journal.committed_position();
-        if self.uncommitted_requests.front().is_some_and(|request| request.position <= committed_position) {
+        if self.uncommitted_requests.front().is_some_and(|request| request.journal_position <= committed_position) {
             self.core.observer.publish_status(&self.core.manager);
         }
         while let Some(request) =
-            self.uncommitted_requests.pop_front_if(|request| request.position <= committed_position)
+            self.uncommitted_requests.pop_front_if(|request| request.journal_position <= committed_position)
         {
             let _ = request.reply.send(Ok(()));
         }

@@ -1,4 +1,5 @@
-//! Writes the results of one session to the spool, and validates them against the declared outputs of their tasks.
+//! Writes the results that an agent sends during one session to the spool, their on-disk store in the batch directory.
+//! Also validates the results against the declared outputs of their tasks.
 
 use std::io;
 
@@ -18,9 +19,10 @@ pub(crate) struct ResultWriter {
     journal: BatchJournal,
     /// Journal position of the most recently received result bytes.
     appended_position: u64,
+    /// The value of `appended_position` at the last flush.
     flushed_position: u64,
     /// Validators for the attempts that have output files.
-    checks: SortedMap<AttemptId, OutputCheck>,
+    output_checks: SortedMap<AttemptId, OutputCheck>,
     checkpoints: Checkpoints,
     incoming_checkpoints: SortedMap<AttemptId, IncomingCheckpoint>,
     /// A local storage error that has not been reported yet.
@@ -28,20 +30,20 @@ pub(crate) struct ResultWriter {
 }
 
 /// Returns the maximum number of results that an agent may have in flight. The limit allows one for each running or
-/// queued attempt, plus two that race with the message that ends their attempts.
+/// queued attempt. Two more are allowed, because a result may still be arriving when the manager ends its attempt.
 pub(super) fn max_results_in_flight(slots: u32) -> usize {
     (slots as usize).saturating_mul(1 + titan_manager::MAX_QUEUE_DEPTH as usize) + 2
 }
 
 impl ResultWriter {
     pub(crate) fn new(spool: SpoolWriter, journal: BatchJournal, checkpoints: Checkpoints) -> Self {
-        let (checks, incoming_checkpoints) = Default::default();
+        let (output_checks, incoming_checkpoints) = Default::default();
         Self {
             spool,
             journal,
             appended_position: 0,
             flushed_position: 0,
-            checks,
+            output_checks,
             checkpoints,
             incoming_checkpoints,
             storage_error: None,
@@ -54,25 +56,26 @@ impl ResultWriter {
     }
 
     /// Registers the validator for an attempt's output files.
-    pub(crate) fn set_check(&mut self, attempt: AttemptId, check: OutputCheck) {
-        self.checks.insert(attempt, check);
+    pub(crate) fn set_output_check(&mut self, attempt: AttemptId, output_check: OutputCheck) {
+        self.output_checks.insert(attempt, output_check);
     }
 
-    /// Adopts an attempt from an earlier epoch. The first `stored_bytes` of its result are already in the spool.
+    /// Takes over an attempt that an earlier manager started. The first `stored_bytes` of its result are already in the
+    /// spool, and are fed to `output_check`.
     pub(crate) fn adopt(
         &mut self,
         attempt: AttemptId,
         stored_bytes: u64,
-        mut check: Option<OutputCheck>,
+        mut output_check: Option<OutputCheck>,
     ) -> io::Result<()> {
         self.spool
             .adopt(attempt, stored_bytes, |bytes| {
-                if let Some(check) = &mut check {
-                    check.push(bytes);
+                if let Some(output_check) = &mut output_check {
+                    output_check.push(bytes);
                 }
             })
             .inspect_err(|error| self.journal.report_storage_failure(error))?;
-        self.checks.extend(check.map(|check| (attempt, check)));
+        self.output_checks.extend(output_check.map(|output_check| (attempt, output_check)));
         Ok(())
     }
 
@@ -90,12 +93,12 @@ impl ResultWriter {
         self.appended_position
     }
 
-    /// Converts a spool error for the session. A local I/O error is also saved for
-    /// [`ResultWriter::take_storage_error`].
-    fn convert_error(&mut self, attempt: AttemptId, error: SpoolError) -> ResultStoreError {
+    /// Converts a spool error to the error type of [`ResultStore`]. A local I/O error is also reported to the journal,
+    /// and saved for [`ResultWriter::take_storage_error`].
+    fn handle_spool_error(&mut self, attempt: AttemptId, error: SpoolError) -> ResultStoreError {
         match error {
             SpoolError::TooManyResults | SpoolError::TooLarge(_) => ResultStoreError::Protocol(error.into()),
-            SpoolError::Local { path, source } => {
+            SpoolError::Storage { path, source } => {
                 self.journal
                     .report_storage_failure(&self.storage_error.insert((attempt, error_with_path(&path, &source))).1);
                 ResultStoreError::Local(source)
@@ -111,23 +114,24 @@ impl ResultWriter {
 
 impl ResultStore for ResultWriter {
     fn append(&mut self, attempt: AttemptId, data: &[u8]) -> Result<(), ResultStoreError> {
-        if let Some(check) = self.checks.get_mut(&attempt) {
-            check.push(data);
+        if let Some(output_check) = self.output_checks.get_mut(&attempt) {
+            output_check.push(data);
         }
         let offset = self.spool.received_bytes(attempt);
-        self.spool.append(attempt, data).map_err(|error| self.convert_error(attempt, error))?;
+        self.spool.append(attempt, data).map_err(|error| self.handle_spool_error(attempt, error))?;
         self.appended_position = self.journal.append_output(attempt, offset, data);
         Ok(())
     }
 
     /// Finishes an attempt's result. The attempt fails if the result is corrupt or does not match the declared outputs.
     fn finish(&mut self, attempt: AttemptId, outcome: AttemptOutcome, summary: ResultSummary) -> AttemptOutcome {
-        let check = self.checks.remove(&attempt).map(OutputCheck::finish);
-        let is_intact = match self.spool.finish(attempt, summary).map_err(|error| self.convert_error(attempt, error)) {
-            Ok(is_intact) => is_intact,
-            Err(error) => return AttemptOutcome::failed(error.to_string()),
-        };
-        match (outcome, check) {
+        let check_result = self.output_checks.remove(&attempt).map(OutputCheck::finish);
+        let is_intact =
+            match self.spool.finish(attempt, summary).map_err(|error| self.handle_spool_error(attempt, error)) {
+                Ok(is_intact) => is_intact,
+                Err(error) => return AttemptOutcome::failed(error.to_string()),
+            };
+        match (outcome, check_result) {
             _ if !is_intact => AttemptOutcome::failed("the downloaded result is corrupt"),
             // Attach the result to the failure, so that the task's output is still printed.
             (AttemptOutcome::Completed(_), Some(Err(error @ OutputCheckError::LimitExceeded))) => {
@@ -140,7 +144,7 @@ impl ResultStore for ResultWriter {
 
     fn abandon(&mut self, attempt: AttemptId) {
         self.spool.abandon(attempt);
-        self.checks.remove(&attempt);
+        self.output_checks.remove(&attempt);
         self.incoming_checkpoints.remove(&attempt);
     }
 
@@ -152,11 +156,12 @@ impl ResultStore for ResultWriter {
         &mut self,
         attempt: AttemptId,
         task: TaskId,
-        checksum: Option<(u64, u32)>,
+        length_and_crc: Option<(u64, u32)>,
     ) -> io::Result<bool> {
-        let Some((incoming, (bytes, crc))) = self.incoming_checkpoints.remove(&attempt).zip(checksum) else {
+        let Some((incoming, (length_bytes, crc))) = self.incoming_checkpoints.remove(&attempt).zip(length_and_crc)
+        else {
             return Ok(false);
         };
-        self.checkpoints.commit(incoming, task, bytes, crc)
+        self.checkpoints.commit(incoming, task, length_bytes, crc)
     }
 }

@@ -26,7 +26,7 @@ pub enum BatchDisposition {
 pub struct RunReport {
     /// The manager's final result, or `None` if the batch did not finish.
     pub completion: Option<BatchCompletion>,
-    /// When a downloaded batch finished on its hosts, in milliseconds since the Unix epoch.
+    /// When a detached batch finished on its hosts, in milliseconds since the Unix epoch. `None` for a local run.
     pub finished_at_ms: Option<u64>,
     /// The signal or internal event that stopped the batch.
     pub shutdown_reason: Option<ShutdownReason>,
@@ -37,18 +37,19 @@ pub struct RunReport {
     pub task_write_error: Option<io::Error>,
     /// Whether printing stopped partway through a task's output. A resume prints the rest.
     pub is_output_partial: bool,
-    /// The reports of the sinks, or `None` if the sinks did not finish.
+    /// The reports of the sinks, which deliver the results. `None` if the sinks did not finish.
     pub sink_reports: Option<Vec<SinkReport>>,
-    /// The error that prevented more tasks from being created.
+    /// The error from reading the input values, which prevented more tasks from being created.
     pub feed_error: Option<String>,
     /// Whether a job could still have received more tasks, so that the total is unknown.
     pub has_open_jobs: bool,
-    /// Whether any host has reported that it retains files.
+    /// Whether any host has reported that it retains files that tasks wrote and that were not downloaded.
     pub has_retained_files: bool,
-    /// IDs of the Slurm jobs and pods whose cancellation was not confirmed.
+    /// IDs of the Slurm jobs and Kubernetes pods whose cancellation was not confirmed.
     pub unreleased_allocations: Vec<String>,
     pub output_report: OutputReport,
-    /// The output files that were committed if the batch succeeded, or the error from committing them.
+    /// The output files that were committed (moved to their destinations) if the batch succeeded, or the error from
+    /// committing them.
     pub output_files: io::Result<Vec<PathBuf>>,
 }
 

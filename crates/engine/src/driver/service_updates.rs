@@ -24,52 +24,56 @@ use crate::tasks::spec::PreparedJob;
 pub(crate) struct ServiceVersions<'a> {
     batch: &'a Batch,
     versions: SortedMap<JobId, ServiceVersion>,
-    /// Attempts whose start was still waiting for the journal when their service was updated, each with the version
-    /// that it must run.
+    /// Attempts whose start message was still waiting for a journal commit when their service was updated. Each maps to
+    /// the tasks of the previous version, which the attempt must run.
     pub(super) superseded_starts: SortedMap<AttemptId, Arc<dyn JobTasks>>,
 }
 
 #[derive(PartialEq)]
 struct ServiceVersion {
-    service: Job,
-    /// Digest of the input files. It is journaled instead of recomputed, because an update's files reach the manager
-    /// replicas before its request does.
+    definition: Job,
+    /// Digest of the input files. It is journaled instead of recomputed, because the files on a manager replica may
+    /// already be those of an update whose request has not arrived yet.
     files_digest: BlobId,
 }
 
 impl<'a> ServiceVersions<'a> {
+    /// Restores the version of each service. Computes and journals any digest that the journal lacks.
     pub(crate) fn restore(
         batch: &'a Batch,
         directory: &BatchDir,
         recovered: &RecoveredState,
-        tasks: &[Arc<dyn JobTasks>],
+        job_tasks: &[Arc<dyn JobTasks>],
     ) -> Self {
         let mut versions = SortedMap::new();
-        for ((service, tasks), job) in batch.jobs.iter().zip(tasks).zip((0..).map(JobId)) {
-            if service.service.is_some() {
+        for ((definition, job_tasks), job) in batch.jobs.iter().zip(job_tasks).zip((0..).map(JobId)) {
+            if definition.service.is_some() {
                 let files_digest = recovered.service_digests.get(&job).copied().unwrap_or_else(|| {
-                    let digest = hash_input_files(batch, service, &**tasks);
-                    directory.journal().append([JournalEntry::ServiceFiles { job, digest }], None);
+                    let digest = hash_input_files(batch, definition, &**job_tasks);
+                    directory.journal().append([JournalEntry::ServiceFilesChanged { job, digest }], None);
                     digest
                 });
-                versions.insert(job, ServiceVersion { service: service.clone(), files_digest });
+                versions.insert(job, ServiceVersion { definition: definition.clone(), files_digest });
             }
         }
         Self { batch, versions, superseded_starts: SortedMap::new() }
     }
 }
 
-/// Hashes the metadata of a service's input files. Only attributes that an upload preserves are included.
-fn hash_input_files(batch: &Batch, service: &Job, tasks: &dyn JobTasks) -> BlobId {
-    let replica_count = if let JobValues::Array(replicas) = &service.values { replicas.count() as u32 } else { 0 };
-    let files = (0..replica_count).filter_map(|index| tasks.files(index).ok());
+/// Hashes the metadata of a service's input files. It includes only the attributes that survive the upload of a
+/// detached batch to its hosts.
+fn hash_input_files(batch: &Batch, service: &Job, job_tasks: &dyn JobTasks) -> BlobId {
+    let replica_count =
+        if let JobValues::Array(replica_array) = &service.values { replica_array.count() as u32 } else { 0 };
+    let files = (0..replica_count).filter_map(|index| job_tasks.files(index).ok());
     let inputs: Vec<DeclaredInput> = files.flat_map(|files| files.inputs).collect();
     let mut hasher = Sha256::new();
     for file in listing::list(&batch.root, &inputs).unwrap_or_default() {
         hasher.update([&file.task_path[..], b"\0"].concat());
         match file.kind {
             InputFileKind::File { stamp } => {
-                hasher.update(format!("{} {} {:o}\0", stamp.bytes, file.mtime_ns, file.mode & 0o177));
+                // The mask omits the owner's read and write permissions.
+                hasher.update(format!("{} {} {:o}\0", stamp.size_bytes, file.mtime_ns, file.mode & 0o177));
             }
             InputFileKind::Symlink { target } => hasher.update([&target[..], b"\0"].concat()),
             InputFileKind::Directory => {}
@@ -86,38 +90,44 @@ impl BatchDriver<'_> {
         }
         let batch = self.services.batch;
         let mut updates = Vec::new();
-        for ServiceUpdate { job, service } in requested_updates {
-            let current = self.services.versions.get(&job).filter(|current| current.service.name == service.name);
-            let current =
-                current.ok_or_else(|| RequestRejection::new(format!("the batch has no service '{}'", service.name)))?;
-            let prepared_job = PreparedJob::new(batch, &service, self.directory.path())
+        for ServiceUpdate { job, service: definition } in requested_updates {
+            let current_version = self
+                .services
+                .versions
+                .get(&job)
+                .filter(|current_version| current_version.definition.name == definition.name);
+            let current_version = current_version
+                .ok_or_else(|| RequestRejection::new(format!("the batch has no service '{}'", definition.name)))?;
+            let prepared_job = PreparedJob::new(batch, &definition, self.directory.path())
                 .map_err(|error| RequestRejection::new(error.problem))?;
-            let encoded = serde_json::to_vec(&service).map_err(|error| RequestRejection::new(error.to_string()))?;
-            if titan_proto::codec::encode(&encoded).is_err() {
+            let encoded_definition =
+                serde_json::to_vec(&definition).map_err(|error| RequestRejection::new(error.to_string()))?;
+            if titan_proto::codec::encode(&encoded_definition).is_err() {
                 return Err(RequestRejection::new(format!(
                     "the definition of service '{}' exceeds 1 MiB",
-                    service.name
+                    definition.name
                 )));
             }
-            let tasks = prepared_job.tasks.to_job_tasks();
-            let version = ServiceVersion { files_digest: hash_input_files(batch, &service, &*tasks), service };
-            if version != *current {
-                updates.push((job, version, encoded, prepared_job.spec, tasks));
+            let job_tasks = prepared_job.tasks.to_job_tasks();
+            let version =
+                ServiceVersion { files_digest: hash_input_files(batch, &definition, &*job_tasks), definition };
+            if version != *current_version {
+                updates.push((job, version, encoded_definition, prepared_job.spec, job_tasks));
             }
         }
-        for (job, version, encoded, spec, tasks) in updates {
-            tracing::info!(service = version.service.name, "updating a service");
+        for (job, version, encoded_definition, spec, job_tasks) in updates {
+            tracing::info!(service = version.definition.name, "updating a service");
             let entries = [
-                JournalEntry::ServiceUpdated { job, service: encoded },
-                JournalEntry::ServiceFiles { job, digest: version.files_digest },
+                JournalEntry::ServiceUpdated { job, definition: encoded_definition },
+                JournalEntry::ServiceFilesChanged { job, digest: version.files_digest },
             ];
             self.core.journal.append(entries, None);
             self.services.versions.insert(job, version);
-            let previous_tasks = std::mem::replace(&mut self.job_tasks[job.0 as usize], tasks);
-            // Held starts must use the previous version: their workers have the old job definition, and the manager
-            // counts these attempts as outdated.
-            for attempt in self.core.gate.held_starts(job) {
-                self.services.superseded_starts.entry(attempt).or_insert_with(|| Arc::clone(&previous_tasks));
+            let previous_job_tasks = std::mem::replace(&mut self.job_tasks[job.0 as usize], job_tasks);
+            // Attempts whose start messages are still waiting for the journal must use the previous version: their
+            // workers have the old job definition, and the manager counts these attempts as outdated.
+            for attempt in self.core.durability_gate.held_starts(job) {
+                self.services.superseded_starts.entry(attempt).or_insert_with(|| Arc::clone(&previous_job_tasks));
             }
             self.handle_event(ManagerEvent::UpdateService { job, spec: Box::new(spec) });
         }

@@ -1,4 +1,5 @@
-//! Runs one session with an agent, from the handshake until the session is shut down, released or lost.
+//! Runs one session with an agent, from the handshake until Titan shuts down, the host is released, or the session is
+//! lost.
 //!
 //! A session can span several connections: when a connection is lost, the supervisor reconnects to the same agent.
 
@@ -45,13 +46,13 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// How a session ended.
 pub(super) enum SessionOutcome {
     Shutdown,
-    /// The host is no longer needed, and its allocation was released.
+    /// The host is no longer needed, and its Slurm or Kubernetes allocation is being released.
     Released,
     /// The session was lost. Contains the replacement agent if one is already connected; otherwise a new agent is
     /// launched.
     Lost(LaunchError, Option<Box<LaunchedAgent>>),
-    /// The connection was lost before the agent reported its attempts from an earlier epoch. If the next launch finds
-    /// the agent in this session, it can still report them.
+    /// The connection was lost before the agent reported the attempts that it holds from an earlier manager. If the
+    /// next launch finds the agent still in the session with this ID, the agent can report them then.
     LostBeforeJoin(LaunchError, SessionId),
 }
 
@@ -67,9 +68,10 @@ impl HostSupervisor {
         let (commands, command_rx) = mpsc::unbounded_channel();
         let mut session = Session::new(context.clock.now(), context.heartbeat_interval);
         session.send(self.encode_config(&capacity));
+        // An agent that already has a session may be running attempts that an earlier manager started.
         let adopts_attempts = hello.session.is_some();
         if let Err(error) =
-            link.writer.write_all(&self.reply_hello(&hello, session_id, 0, adopts_attempts).encode()).await
+            link.writer.write_all(&self.build_reply_hello(&hello, session_id, 0, adopts_attempts).encode()).await
         {
             return SessionOutcome::LostBeforeJoin(LaunchError::shell_exited(&error.to_string(), ""), session_id);
         }
@@ -77,7 +79,7 @@ impl HostSupervisor {
             worker,
             worker_session: WorkerSession::new(session),
             decoder,
-            results: ResultWriter::new(
+            result_writer: ResultWriter::new(
                 context.spool.writer(context.max_result_bytes, max_results_in_flight(slots)),
                 context.journal.clone(),
                 context.checkpoints.clone(),
@@ -86,20 +88,20 @@ impl HostSupervisor {
             offered_files: OfferedFiles::default(),
             system: Arc::clone(&self.context.system),
             clock: context.clock,
-            events: context.events.clone(),
-            commands: command_rx,
-            stored_bytes: SortedMap::new(),
+            event_tx: context.event_tx.clone(),
+            command_rx,
+            stored_result_bytes: SortedMap::new(),
             pending_commands: VecDeque::new(),
-            traffic: HostTraffic::default(),
+            unreported_traffic: HostTraffic::default(),
             idle_timeout: match self.allocator() {
-                // Never time out: reconnecting to this kind of allocation is impossible, and a silent one may merely be
-                // suspended.
+                // Never time out: this kind of allocation ends with its connection, so reconnecting is impossible, and
+                // a silent allocation may merely be suspended.
                 Some(allocator) if !allocator.is_durable() => Duration::MAX,
                 _ => (context.heartbeat_interval * 2).max(MIN_IDLE_TIMEOUT),
             },
             throttle: context.throttle.clone(),
-            gate: context.gate.clone(),
-            stop: context.stop.clone(),
+            ack_gate: context.ack_gate.clone(),
+            stop_rx: context.stop_rx.clone(),
         };
         let held_attempts = match adopts_attempts {
             true => self.read_held_attempts(&mut connection, &mut link, session_id).await,
@@ -116,8 +118,9 @@ impl HostSupervisor {
         let Hello { build, target, cores, .. } = hello;
         let info =
             JoinInfo { build, target, cores, slots: capacity.slots, connect_time, launch_stats: link.stats, warnings };
-        let releases_at_start = self.release_count();
+        let initial_release_count = self.release_count();
         let is_local = self.launcher.is_local();
+        // A list of held attempts that reaches the limit may be incomplete.
         let is_host_clean = self.is_host_clean(hello.is_sole_agent) && held_attempts.len() < MAX_HELD_ATTEMPTS;
         self.emit(HostEvent::WorkerJoined {
             host: self.id,
@@ -131,13 +134,13 @@ impl HostSupervisor {
         })
         .await;
         let started_at = Instant::now();
-        let is_released = || self.release_count() != releases_at_start;
+        let is_released = || self.release_count() != initial_release_count;
         let outcome = self.run_session(link, connection, session_id, is_released).await;
         backoff.on_session_ended(started_at.elapsed());
         outcome
     }
 
-    /// Reads the list of attempts that the agent holds from an earlier epoch.
+    /// Reads the list of attempts that the agent holds from an earlier manager.
     async fn read_held_attempts(
         &self,
         connection: &mut AgentConnection,
@@ -148,14 +151,14 @@ impl HostSupervisor {
         let read = connection.read_held_attempts(&context.spool, &mut *link.reader);
         match timeout(context.start_timeout, read).await {
             Ok(Ok(held_attempts)) => Ok(held_attempts),
-            Ok(Err(disconnect @ DisconnectReason::Lost(_))) => {
-                Err(SessionOutcome::LostBeforeJoin(LaunchError::unreachable(&disconnect.message()), session_id))
+            Ok(Err(disconnect_reason @ DisconnectReason::Lost(_))) => {
+                Err(SessionOutcome::LostBeforeJoin(LaunchError::unreachable(&disconnect_reason.message()), session_id))
             }
-            Ok(Err(disconnect)) => {
+            Ok(Err(disconnect_reason)) => {
                 // This process has taken over the agent. Without a goodbye, the agent would wait for a reconnect until
                 // its lease expires.
                 send_goodbye(link).await;
-                Err(SessionOutcome::Lost(LaunchError::unreachable(&disconnect.message()), None))
+                Err(SessionOutcome::Lost(LaunchError::unreachable(&disconnect_reason.message()), None))
             }
             Err(_) => Err(SessionOutcome::LostBeforeJoin(LaunchError::timed_out(context.start_timeout), session_id)),
         }
@@ -171,24 +174,24 @@ impl HostSupervisor {
     ) -> SessionOutcome {
         let worker = connection.worker;
         loop {
-            let disconnect = connection.run(&mut *link.reader, &mut *link.writer).await;
+            let disconnect_reason = connection.run(&mut *link.reader, &mut *link.writer).await;
             let allocation = self.allocation_terms().map(|terms| terms.to_allocation());
             let is_expired = |allocation: &Allocation| {
                 allocation.remaining_time.is_some_and(|remaining| remaining <= Allocation::EXPIRY_MARGIN)
             };
-            let reason = match (&disconnect, allocation.filter(is_expired)) {
+            let reason = match (&disconnect_reason, allocation.filter(is_expired)) {
                 (DisconnectReason::Lost(_), Some(allocation)) => {
                     format!("the allocation reached its time limit ({})", allocation.time_limit_label)
                 }
                 (DisconnectReason::Lost(_), None) => {
-                    format!("{}{}", disconnect.message(), stderr_suffix(&mut link).await)
+                    format!("{}{}", disconnect_reason.message(), stderr_suffix(&mut link).await)
                 }
-                _ => disconnect.message(),
+                _ => disconnect_reason.message(),
             };
-            match disconnect {
+            match disconnect_reason {
                 DisconnectReason::Shutdown => {
                     drop(link.writer);
-                    let _ = timeout(CLOSE_TIMEOUT, link.guard.closed()).await;
+                    let _ = timeout(CLOSE_TIMEOUT, link.guard.wait_until_closed()).await;
                     return SessionOutcome::Shutdown;
                 }
                 DisconnectReason::ClosedByManager if is_released() => {
@@ -196,14 +199,14 @@ impl HostSupervisor {
                     return SessionOutcome::Released;
                 }
                 DisconnectReason::ClosedByManager | DisconnectReason::SessionFailed(_) => {
-                    return self.session_lost(worker, &reason, false).await;
+                    return self.end_lost_session(worker, &reason, /* is_dead */ false).await;
                 }
                 DisconnectReason::Lost(_) if self.lease().is_zero() => {
                     let is_dead = match self.allocator() {
                         Some(allocator) => allocator.kill(&self.context.launch_context).await,
                         None => false,
                     };
-                    return self.session_lost(worker, &reason, is_dead).await;
+                    return self.end_lost_session(worker, &reason, is_dead).await;
                 }
                 DisconnectReason::Lost(_) => {}
             }
@@ -234,10 +237,10 @@ impl HostSupervisor {
         let mut has_reported_disconnect = false;
         // A launch that started before a network change may wait for a reply that can no longer arrive, so it is
         // restarted. The restarted launch is not interrupted again.
-        let mut network = self.context.network.clone();
+        let mut network_watcher = self.context.network_watcher.clone();
         let mut started_after_network_change = false;
         loop {
-            network.ignore_pending_changes();
+            network_watcher.ignore_pending_changes();
             let launch = async {
                 sleep(with_jitter(delay)).await;
                 self.wait_while_paused().await;
@@ -251,12 +254,12 @@ impl HostSupervisor {
             let launch_result = tokio::select! {
                 launch_result = launch => match launch_result {
                     ControlFlow::Continue(launch_result) => launch_result,
-                    ControlFlow::Break(reason) => return Err(self.session_lost(worker, &reason, true).await),
+                    ControlFlow::Break(reason) => return Err(self.end_lost_session(worker, &reason, /* is_dead */ true).await),
                 },
                 () = connection.wait_for_close() => {
-                    return Err(self.session_lost(worker, "heartbeat timed out", false).await);
+                    return Err(self.end_lost_session(worker, "heartbeat timed out", /* is_dead */ false).await);
                 }
-                () = network.changed(), if !started_after_network_change => {
+                () = network_watcher.changed(), if !started_after_network_change => {
                     (delay, started_after_network_change) = (INITIAL_RECONNECT_DELAY, true);
                     continue;
                 }
@@ -265,8 +268,8 @@ impl HostSupervisor {
             match launch_result {
                 Ok(mut agent) if agent.hello.session == Some(session_id) && agent.hello.epoch == self.context.epoch => {
                     // The hello also acknowledges output, so it must wait for the gate.
-                    connection.gate.wait_until_open(connection.results.journal_position()).await;
-                    let hello = self.reply_hello(
+                    connection.ack_gate.wait_until_open(connection.result_writer.journal_position()).await;
+                    let hello = self.build_reply_hello(
                         &agent.hello,
                         session_id,
                         connection.worker_session.session.last_received(),
@@ -277,23 +280,25 @@ impl HostSupervisor {
                     match connection.worker_session.session.resume(now, agent.hello.last_received) {
                         Ok(()) if has_sent_hello => return Ok(agent),
                         Ok(()) => {}
-                        Err(error) => return Err(self.session_lost(worker, &error.to_string(), false).await),
+                        Err(error) => {
+                            return Err(self.end_lost_session(worker, &error.to_string(), /* is_dead */ false).await);
+                        }
                     }
                 }
                 // An agent without a session is new, so the previous agent has exited. An agent in another session
                 // belongs to another Titan process.
                 Ok(agent) if agent.hello.session.is_none() => {
-                    let error = self.emit_session_lost(worker, reason, agent.hello.is_sole_agent).await;
+                    let error = self.report_session_lost(worker, reason, agent.hello.is_sole_agent).await;
                     return Err(SessionOutcome::Lost(error, Some(Box::new(agent))));
                 }
                 Ok(agent) => {
                     let owner_epoch = agent.hello.epoch;
                     let message =
                         format!("{reason}; another titan process has taken over the agent (epoch {})", owner_epoch.0);
-                    return Err(self.session_lost(worker, &message, false).await);
+                    return Err(self.end_lost_session(worker, &message, /* is_dead */ false).await);
                 }
                 Err(error) if error.kind == LaunchErrorKind::Permanent => {
-                    return Err(self.session_lost(worker, &error.reason, false).await);
+                    return Err(self.end_lost_session(worker, &error.reason, /* is_dead */ false).await);
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut has_reported_disconnect, true) {
@@ -310,9 +315,10 @@ impl HostSupervisor {
         }
     }
 
-    /// Reports that the session was lost. `is_dead` means that all of the agent's processes have exited.
-    async fn session_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> SessionOutcome {
-        SessionOutcome::Lost(self.emit_session_lost(worker, reason, is_dead).await, None)
+    /// Reports that the session was lost, and returns the corresponding outcome. `is_dead` means that all of the
+    /// agent's processes have exited.
+    async fn end_lost_session(&self, worker: WorkerId, reason: &str, is_dead: bool) -> SessionOutcome {
+        SessionOutcome::Lost(self.report_session_lost(worker, reason, is_dead).await, None)
     }
 
     /// Returns how long the agent keeps running without a connection.
@@ -330,15 +336,18 @@ impl HostSupervisor {
         is_sole_agent && self.allocation_terms().is_none_or(|terms| terms.is_sole_allocation)
     }
 
-    async fn emit_session_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
+    /// Reports to the driver that the session was lost, and returns the reason as a launch error.
+    async fn report_session_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
         self.emit(HostEvent::SessionLost { host: self.id, worker, reason: reason.to_owned(), is_dead }).await;
         LaunchError::unreachable(reason)
     }
 
+    /// Returns the worker's capacity, based on the agent's hello, the host's configuration and its allocation.
     fn capacity(&self, hello: &Hello) -> WorkerCapacity {
         let Host { name, slots, resources, labels: custom_labels, .. } = &self.host;
         let terms = self.allocation_terms();
-        // Without CPU affinity or a CPU limit, the agent sees all cores of its node.
+        // Limit the cores to those allocated. Without CPU affinity or a CPU limit, the agent reports all cores of its
+        // node.
         let cores = terms.as_ref().and_then(|terms| terms.cores).map_or(hello.cores, |cores| cores.min(hello.cores));
         let allocated_resources = terms.as_ref().map(|terms| terms.resources.clone()).unwrap_or_default();
         let memory_limits = [self.memory_limit_bytes, terms.as_ref().and_then(|terms| terms.memory_bytes)];
@@ -349,7 +358,7 @@ impl HostSupervisor {
             resources: allocated_resources
                 .into_iter()
                 .chain(resources.clone())
-                .chain(self.context.port_resources.iter().map(|port| (port.clone(), 1)))
+                .chain(self.context.port_resources.iter().map(|resource_name| (resource_name.clone(), 1)))
                 .collect(),
             gpus: self.host.allocated_gpus(),
             labels: labels(name, &hello.target, custom_labels),

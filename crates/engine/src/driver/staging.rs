@@ -1,5 +1,8 @@
-//! Prepares an attempt after the manager has decided to start it, and before it is sent to its worker. Input files are
-//! listed and hashed on background threads.
+//! Stages attempts. After the manager has decided to start an attempt, and before the attempt is sent to its worker,
+//! its input files are listed and hashed on background threads.
+//!
+//! Staging also computes a task's *identity*: a hash of its command and inputs, by which results are reused across
+//! batches.
 
 use std::future;
 use std::os::unix::ffi::OsStringExt;
@@ -35,8 +38,8 @@ use crate::tasks::TaskError;
 
 /// Maximum number of passes over an attempt's inputs. A pass can fail if the files are modified concurrently.
 const MAX_READ_PASSES: u32 = 4;
-/// On a retry, only files that stay in place for this long are listed. The delay is multiplied by the number of
-/// retries.
+/// When inputs are read again, in a later pass or a later attempt, only files that stay in place for this long are
+/// listed. The delay is multiplied by the number of retries.
 const SETTLE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum multiplier of `SETTLE_DELAY`.
 const MAX_SETTLE_FACTOR: u32 = 10;
@@ -48,36 +51,39 @@ pub(crate) struct TaskStaging {
     pending: SortedMap<AttemptId, WorkerId>,
     staged_rx: mpsc::UnboundedReceiver<StagedAttempt>,
     staged_tx: mpsc::UnboundedSender<StagedAttempt>,
-    /// For each worker, a channel that closes once its latest ordered attempt is staged. The next ordered attempt waits
-    /// on it.
-    last_ordered_start: SortedMap<WorkerId, oneshot::Receiver<()>>,
+    /// For each worker, a channel that closes once its latest ordered attempt is staged. An attempt is *ordered* if it
+    /// must not overtake the worker's earlier ordered attempts, so the next one waits on this channel.
+    last_ordered_done: SortedMap<WorkerId, oneshot::Receiver<()>>,
 }
 
 struct StagingContext {
     system: Arc<dyn System>,
-    root: PathBuf,
+    project_root: PathBuf,
     batch_dir: PathBuf,
-    /// The snapshot of the shared inputs, or the error from opening it.
+    /// The snapshot of the inputs that all tasks of a job share, or the error from opening it.
     snapshot: Result<InputSnapshot, Arc<InputError>>,
     /// Whether the snapshot refers directly to files in the project, which outputs may replace.
     references_project_files: bool,
     checkpoints: Checkpoints,
     hasher: InputHasher,
+    /// Caches the chunk boundaries of input files that are split among tasks.
     split_cache: SplitCache,
+    /// The versions of the output files that tasks have committed so far.
     committed_outputs: CommittedVersions,
     journal: BatchJournal,
     /// Limits how many threads read files at once.
     read_permits: Semaphore,
     /// Cached listings of the inputs that all tasks of a job share, keyed by the job and by whether the agent is local.
-    shared_inputs: Mutex<SortedMap<(JobId, bool), Arc<InputListing>>>,
+    shared_listings: Mutex<SortedMap<(JobId, bool), Arc<InputListing>>>,
 }
 
 /// An attempt to stage.
 pub(crate) struct StagingRequest {
     pub worker: WorkerId,
+    /// Whether the worker runs on this machine, and so reads input files in place.
     pub is_local: bool,
     /// Whether the worker has a single slot, so that its tasks must start in order.
-    pub is_serial: bool,
+    pub has_single_slot: bool,
     pub attempt: AttemptId,
     pub task: TaskId,
     pub attempt_count: u32,
@@ -93,10 +99,10 @@ pub(crate) struct StagedAttempt {
     pub worker: WorkerId,
     pub attempt: AttemptId,
     pub task: TaskId,
-    /// The hash that identifies the task, including the contents of its inputs. It is followed by the equivalent hashes
-    /// from earlier batches.
+    /// The task's identity, including the contents of its inputs, followed by any equivalent identities from earlier
+    /// batches.
     pub identities: Vec<BlobId>,
-    pub prepared: Result<Box<PreparedStart>, TaskError>,
+    pub prepared_start: Result<Box<PreparedStart>, TaskError>,
 }
 
 /// A start message, together with the attempt's input files and output validator.
@@ -105,44 +111,44 @@ pub(crate) struct PreparedStart {
     pub message: ToAgent,
     pub file_sets: Vec<(FileSetId, Arc<InputListing>)>,
     /// Validates the output files that the worker returns.
-    pub check: Option<OutputCheck>,
+    pub output_check: Option<OutputCheck>,
 }
 
 impl TaskStaging {
-    /// Creates the staging state for a batch whose paths are relative to `root`.
+    /// Creates the staging state for a batch whose paths are relative to `project_root`.
     ///
-    /// The sinks record their output files in `committed_outputs`. If `always_hashes` is set, inputs are hashed even
-    /// for agents that read them in place.
+    /// `committed_outputs` is shared with the code that commits output files. If `always_hash_inputs` is set, inputs
+    /// are hashed even for agents that read them in place.
     pub(crate) fn new(
-        root: PathBuf,
+        project_root: PathBuf,
         directory: &BatchDir,
         snapshot: Result<InputSnapshot, Arc<InputError>>,
         committed_outputs: CommittedVersions,
-        always_hashes: bool,
+        always_hash_inputs: bool,
     ) -> Self {
         let (staged_tx, staged_rx) = mpsc::unbounded_channel();
         let context = StagingContext {
-            root,
-            hasher: InputHasher::new(VersionStore::new(directory.path()), always_hashes),
+            project_root,
+            hasher: InputHasher::new(VersionStore::new(directory.path()), always_hash_inputs),
             split_cache: SplitCache::default(),
             batch_dir: directory.path().to_owned(),
             system: Arc::clone(directory.system()),
             references_project_files: snapshot
                 .as_ref()
-                .is_ok_and(|snapshot| snapshot.original_files().next().is_some()),
+                .is_ok_and(|snapshot| snapshot.uncopied_files().next().is_some()),
             snapshot,
             checkpoints: Checkpoints::new(directory.path()),
             committed_outputs,
             journal: directory.journal().clone(),
             read_permits: Semaphore::new(titan_platform::machine::cores().max(1) as usize),
-            shared_inputs: Mutex::default(),
+            shared_listings: Mutex::default(),
         };
         Self {
             context: Arc::new(context),
             pending: SortedMap::new(),
             staged_rx,
             staged_tx,
-            last_ordered_start: SortedMap::new(),
+            last_ordered_done: SortedMap::new(),
         }
     }
 
@@ -152,7 +158,7 @@ impl TaskStaging {
         let StagingRequest {
             worker,
             is_local,
-            is_serial,
+            has_single_slot,
             attempt,
             task,
             attempt_count,
@@ -161,55 +167,60 @@ impl TaskStaging {
             ..
         } = request;
         let identity = request.identity.map(|identity| {
-            self.context.snapshot.as_ref().map_or(identity, |snapshot| snapshot.with_environment(task.job, identity))
+            self.context
+                .snapshot
+                .as_ref()
+                .map_or(identity, |snapshot| snapshot.combine_with_environment(task.job, identity))
         });
-        let to_staged = move |identities, prepared| StagedAttempt { worker, attempt, task, identities, prepared };
+        let to_staged =
+            move |identities, prepared_start| StagedAttempt { worker, attempt, task, identities, prepared_start };
         let files = match request.files.and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,
             Err(error) => return Some(to_staged(Vec::from_iter(identity), Err(error))),
         };
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
-        let check = OutputCheck::new(&files);
-        let checkpoint = command.checkpoint.as_ref().and_then(|_| self.context.checkpoints.find(task));
-        let to_prepared = move |command, file_sets| {
+        let output_check = OutputCheck::new(&files);
+        let checkpoint_archive = command.checkpoint.as_ref().and_then(|_| self.context.checkpoints.find(task));
+        let to_prepared_start = move |command, file_sets| {
             let message = ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Command(command) };
-            Box::new(PreparedStart { message, file_sets, check })
+            Box::new(PreparedStart { message, file_sets, output_check })
         };
         let has_task_inputs = !files.inputs.is_empty() || !files.input_jobs.is_empty() || files.chunk.is_some();
-        let reads_files = has_task_inputs || has_shared_inputs || checkpoint.is_some();
+        let reads_files = has_task_inputs || has_shared_inputs || checkpoint_archive.is_some();
         if !reads_files && ImpliedDirectories::for_outputs(&files.outputs).is_empty() {
-            let staged = to_staged(Vec::from_iter(identity), Ok(to_prepared(command, Vec::new())));
-            let must_wait = is_serial && self.pending.values().any(|owner| *owner == worker);
+            let staged = to_staged(Vec::from_iter(identity), Ok(to_prepared_start(command, Vec::new())));
+            let must_wait = has_single_slot && self.pending.values().any(|pending_worker| *pending_worker == worker);
             if !must_wait {
                 return Some(staged);
             }
-            self.spawn(attempt, worker, true, future::ready(staged));
+            self.spawn(attempt, worker, /* is_ordered */ true, future::ready(staged));
             return None;
         }
         let context = Arc::clone(&self.context);
-        self.spawn(attempt, worker, is_serial || !reads_files || files.chunk.is_some(), async move {
-            let view = InputView::for_task(task, &files, &context.committed_outputs.lock());
-            let cache_request = view.forwards_caches.then(|| FileEntry::directory(CACHE_REQUEST_PATH.to_vec()));
+        self.spawn(attempt, worker, has_single_slot || !reads_files || files.chunk.is_some(), async move {
+            let input_view = InputView::for_task(task, &files, &context.committed_outputs.lock());
+            // This reserved entry asks the agent to send the task's cache directories back with its outputs.
+            let cache_request = input_view.forwards_caches.then(|| FileEntry::directory(CACHE_REQUEST_PATH.to_vec()));
             let prepare = async {
-                let job_inputs =
+                let job_file_set =
                     has_shared_inputs.then(|| context.list_shared_inputs(task.job, is_local)).transpose()?;
                 let is_first_attempt = attempt_count == 1 && attempt.epoch == Epoch(1);
                 let chunk_options =
                     ChunkOptions { is_local, needs_identity: context.hasher.needs_identity(), is_first_attempt };
                 let mut task_listing =
-                    context.list_task_inputs(task, attempt_count, view, files.chunk, chunk_options).await?;
-                let job_listing = job_inputs.as_ref().map(|(_, listing)| &**listing);
+                    context.list_task_inputs(task, attempt_count, input_view, files.chunk, chunk_options).await?;
+                let job_listing = job_file_set.as_ref().map(|(_, listing)| &**listing);
                 let identities = identity
                     .map(|identity| combine_identities(identity, job_listing, &task_listing))
                     .unwrap_or_default();
                 task_listing.add_implied_directories(job_listing);
-                context.add_auxiliary_entries(task, &mut task_listing, is_local, checkpoint).await?;
+                context.add_auxiliary_entries(task, &mut task_listing, is_local, checkpoint_archive).await?;
                 task_listing.entries.extend(cache_request);
-                let task_listing =
+                let task_file_set =
                     (!task_listing.entries.is_empty()).then(|| (FileSetId::Attempt(attempt), Arc::new(task_listing)));
-                let file_sets: Vec<_> = job_inputs.into_iter().chain(task_listing).collect();
-                command.inputs = file_sets.iter().map(|(set, _)| *set).collect();
-                Ok(to_staged(identities, Ok(to_prepared(command, file_sets))))
+                let file_sets: Vec<_> = job_file_set.into_iter().chain(task_file_set).collect();
+                command.inputs = file_sets.iter().map(|(set_id, _)| *set_id).collect();
+                Ok(to_staged(identities, Ok(to_prepared_start(command, file_sets))))
             };
             prepare.await.unwrap_or_else(|error| to_staged(Vec::new(), Err(error)))
         });
@@ -227,12 +238,12 @@ impl TaskStaging {
     ) {
         self.pending.insert(attempt, worker);
         let (done_tx, done_rx) = is_ordered.then(oneshot::channel).unzip();
-        let previous = done_rx.and_then(|done_rx| self.last_ordered_start.insert(worker, done_rx));
+        let previous_done = done_rx.and_then(|done_rx| self.last_ordered_done.insert(worker, done_rx));
         let staged_tx = self.staged_tx.clone();
         tokio::spawn(boxed(async move {
             let staged = prepare.await;
-            if let Some(previous) = previous {
-                let _ = previous.await;
+            if let Some(previous_done) = previous_done {
+                let _ = previous_done.await;
             }
             // Sending fails only after the driver has exited.
             let _ = staged_tx.send(staged);
@@ -266,13 +277,15 @@ impl TaskStaging {
 
     /// Withdraws all attempts of a worker whose session has ended.
     pub(crate) fn withdraw_worker(&mut self, worker: WorkerId) {
-        self.pending.retain(|_, owner| *owner != worker);
-        self.last_ordered_start.remove(&worker);
+        self.pending.retain(|_, pending_worker| *pending_worker != worker);
+        self.last_ordered_done.remove(&worker);
     }
 }
 
-/// Hashes a task's identity together with those of its inputs. Returns one hash for the shared inputs, followed by one
-/// for each of their aliases.
+/// Hashes a task's identity together with the identities of its inputs.
+///
+/// The first hash uses the identity of the job's shared inputs. One more follows for each alias of that identity, that
+/// is, each identity from an earlier batch that counts as equal.
 fn combine_identities(
     task_identity: BlobId,
     job_listing: Option<&InputListing>,
@@ -285,23 +298,24 @@ fn combine_identities(
                 .flatten();
         BlobId(parts.fold(Sha256::new(), |hash, part| hash.chain_update(part.0)).finalize().into())
     };
-    let aliases = job_listing.iter().flat_map(|listing| &listing.aliases).copied().map(Some);
+    let aliases = job_listing.iter().flat_map(|listing| &listing.identity_aliases).copied().map(Some);
     [job_listing.map(|listing| listing.identity)].into_iter().chain(aliases).map(combine).collect()
 }
 
 impl StagingContext {
+    /// Lists a task's own inputs, including its chunk of a split file.
     async fn list_task_inputs(
         self: &Arc<Self>,
         task: TaskId,
         attempt_count: u32,
-        view: InputView,
+        input_view: InputView,
         chunk: Option<TaskChunk>,
         chunk_options: ChunkOptions,
     ) -> Result<InputListing, TaskError> {
-        let mut task_listing = if view.is_empty() {
+        let mut task_listing = if input_view.is_empty() {
             InputListing::default()
         } else {
-            Arc::clone(self).list_inputs(task, view, chunk_options.is_local, attempt_count).await?
+            Arc::clone(self).list_inputs(task, input_view, chunk_options.is_local, attempt_count).await?
         };
         if let Some(chunk) = chunk {
             let chunk_listing = Arc::clone(self).list_chunk(chunk, chunk_options).await?;
@@ -311,14 +325,14 @@ impl StagingContext {
         Ok(task_listing)
     }
 
-    /// Adds the entries that do not affect the task's identity: the link to the version store, and the checkpoint
-    /// archive.
+    /// Adds the entries that do not affect the task's identity. One is a symlink to the version store, where a local
+    /// agent finds input files that have since been replaced. The other is the task's checkpoint archive.
     async fn add_auxiliary_entries(
         self: &Arc<Self>,
         task: TaskId,
         task_listing: &mut InputListing,
         is_local: bool,
-        checkpoint: Option<PathBuf>,
+        checkpoint_archive: Option<PathBuf>,
     ) -> Result<(), TaskError> {
         if is_local
             && (self.references_project_files || task_listing.entries.iter().any(|entry| entry.blob().is_some()))
@@ -326,12 +340,12 @@ impl StagingContext {
             let kind = FileEntryKind::Symlink { target: path_to_bytes(self.hasher.store.directory()).to_vec() };
             task_listing.entries.push(FileEntry { kind, ..FileEntry::directory(VERSION_STORE_PATH.to_vec()) });
         }
-        if let Some(archive) = checkpoint {
+        if let Some(archive) = checkpoint_archive {
             let local_path = archive.into_os_string().into_vec();
             let destination = Some(CHECKPOINT_ARCHIVE_PATH.to_vec());
-            let view =
+            let input_view =
                 InputView::from_inputs(vec![DeclaredInput { local_path, is_glob: false, prefix_len: 0, destination }]);
-            task_listing.append(Arc::clone(self).list_inputs(task, view, is_local, 1).await?);
+            task_listing.append(Arc::clone(self).list_inputs(task, input_view, is_local, /* attempt_count */ 1).await?);
         }
         Ok(())
     }
@@ -339,10 +353,10 @@ impl StagingContext {
     fn list_shared_inputs(&self, job: JobId, is_local: bool) -> Result<(FileSetId, Arc<InputListing>), TaskError> {
         let snapshot = self.snapshot.as_ref().map_err(|error| TaskError::Snapshot(Arc::clone(error)))?;
         let job = snapshot.first_job_with_same_inputs(job).unwrap_or(job);
-        let build_listing = || Arc::new(snapshot.listing(job, &self.root, &self.batch_dir, is_local));
+        let build_listing = || Arc::new(snapshot.listing(job, &self.project_root, &self.batch_dir, is_local));
         Ok((
             FileSetId::Job(job),
-            Arc::clone(lock(&self.shared_inputs).entry((job, is_local)).or_insert_with(build_listing)),
+            Arc::clone(lock(&self.shared_listings).entry((job, is_local)).or_insert_with(build_listing)),
         ))
     }
 
@@ -353,41 +367,54 @@ impl StagingContext {
     ) -> Result<InputListing, TaskError> {
         let context = Arc::clone(&self);
         let _permit = context.read_permits.acquire().await;
-        let read = run_blocking(&*context.system, move || chunk.describe(&self.root, &self.split_cache, chunk_options));
+        let read = run_blocking(&*context.system, move || {
+            chunk.describe(&self.project_root, &self.split_cache, chunk_options)
+        });
         Ok(read.await.map_err(|source| TaskError::ReadAborted { subject: "chunk", source })??)
     }
 
+    /// Journals a way in which the file at `path` may differ from that of a local run, unless it is already recorded.
     fn record_caveat(&self, task: TaskId, caveat: OutputCaveat, path: &[u8]) {
         let note = OutputNote { task, path: path.to_vec(), kind: OutputNoteKind::Caveat(caveat) };
         if self.committed_outputs.lock().add_note(&note) {
-            self.journal.write([journal::JournalEntry::Output(note)], None);
+            self.journal.append_and_flush([journal::JournalEntry::Output(note)], None);
         }
     }
 
+    /// Lists and hashes the files of `input_view` on a blocking thread, in up to `MAX_READ_PASSES` passes.
     async fn list_inputs(
         self: Arc<Self>,
         task: TaskId,
-        view: InputView,
+        input_view: InputView,
         is_local: bool,
         attempt_count: u32,
     ) -> Result<InputListing, TaskError> {
         let context = Arc::clone(&self);
         let _permit = context.read_permits.acquire().await;
         let read = move || {
-            let inputs = view.local_inputs(&self.root);
+            let inputs = input_view.local_inputs(&self.project_root);
             let mut pass = 1;
             loop {
                 // A missing file is an error if it was declared explicitly. A discovered file may just have been
                 // renamed since the previous pass, so retries list only the files that stay in place.
+                // `attempt_count` and `pass` both start at 1, so subtracting 2 gives the number of retries.
                 let local_files = match (attempt_count + pass).saturating_sub(2) {
-                    0 => listing::list(&self.root, &inputs)?,
-                    retries => {
-                        listing::list_settled(&self.root, &inputs, SETTLE_DELAY * retries.min(MAX_SETTLE_FACTOR))?
-                    }
+                    0 => listing::list(&self.project_root, &inputs)?,
+                    retry_count => listing::list_settled(
+                        &self.project_root,
+                        &inputs,
+                        SETTLE_DELAY * retry_count.min(MAX_SETTLE_FACTOR),
+                    )?,
                 };
-                match view.describe(local_files, &self.root, &self.hasher.for_task(), is_local, &|caveat, path| {
-                    self.record_caveat(task, caveat, path);
-                }) {
+                match input_view.describe(
+                    local_files,
+                    &self.project_root,
+                    &self.hasher.for_task(),
+                    is_local,
+                    &|caveat, path| {
+                        self.record_caveat(task, caveat, path);
+                    },
+                ) {
                     // A file may have moved while it was being read, so list the files again.
                     Err(_) if pass < MAX_READ_PASSES => pass += 1,
                     result => return result,

@@ -1,5 +1,8 @@
 //! Supervises one host for the duration of a batch. The supervisor launches the host's agent, relaunches it when its
 //! session is lost, and gives up after persistent failures.
+//!
+//! A host is either *permanent*, or allocated on demand by Slurm or Kubernetes. For the latter, the supervisor also
+//! requests and releases the allocation.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -36,28 +39,31 @@ use super::throttle::ReadThrottle;
 #[derive(Clone)]
 pub(crate) struct SupervisorContext {
     pub launch_context: Arc<LaunchContext>,
+    /// The on-disk store for the results of tasks.
     pub spool: Spool,
     pub journal: BatchJournal,
     pub checkpoints: Checkpoints,
-    pub gate: AckGate,
+    pub ack_gate: AckGate,
     pub throttle: ReadThrottle,
     pub clock: DriverClock,
-    pub events: mpsc::Sender<HostEvent>,
-    pub stop: watch::Receiver<bool>,
-    pub batch: BatchId,
+    pub event_tx: mpsc::Sender<HostEvent>,
+    /// Becomes true when Titan is exiting.
+    pub stop_rx: watch::Receiver<bool>,
+    pub batch_id: BatchId,
+    /// The generation number of this manager. It starts at 1, and increases whenever a new manager takes over the batch.
     pub epoch: Epoch,
     /// Whether to wait for hosts that are unreachable at the start.
     pub waits_for_initial_hosts: bool,
     pub system: Arc<dyn System>,
-    pub network: NetworkWatcher,
-    /// The batch's random secret, which makes the agents' rendezvous names unguessable.
-    pub secret: u64,
+    pub network_watcher: NetworkWatcher,
+    /// A random number that makes the names of the agents' sockets unguessable.
+    pub batch_secret: u64,
     pub heartbeat_interval: Duration,
     pub lease: Duration,
     pub start_timeout: Duration,
     pub max_result_bytes: u64,
     /// Maximum size of a host's file cache.
-    pub cache_bytes: u64,
+    pub max_cache_bytes: u64,
     /// Whether agents report their machine's load.
     pub reports_load: bool,
     /// Whether agents report their GPUs.
@@ -72,6 +78,7 @@ pub(crate) struct SupervisorContext {
 pub(crate) struct HostSupervisor {
     pub id: HostId,
     pub host: Host,
+    /// Upper limit on the memory that the host offers to tasks.
     pub memory_limit_bytes: Option<u64>,
     pub launcher: Arc<dyn Launcher>,
     /// Whether the host is currently needed, or `None` for a permanent host.
@@ -87,41 +94,42 @@ impl HostSupervisor {
     }
 
     async fn supervise(&self) {
-        let mut stop = self.context.stop.clone();
-        let mut network = self.context.network.clone();
+        let mut stop_rx = self.context.stop_rx.clone();
+        let mut network_watcher = self.context.network_watcher.clone();
         let mut backoff = RelaunchBackoff::default();
-        let mut next_agent: Option<LaunchedAgent> = None;
+        let mut replacement_agent: Option<LaunchedAgent> = None;
+        // The last session whose connection was lost before the agent had joined as a worker.
         let mut unjoined_session = None;
         let is_resumed = self.context.epoch > Epoch(1);
         let is_permanent = self.demand.is_none();
         // Whether a disconnected agent may be running, either from an earlier epoch or after a lost connection.
         let mut may_have_agent = is_resumed && is_permanent;
-        let mut needs_recovery = is_resumed && !is_permanent;
+        let mut must_recover_allocation = is_resumed && !is_permanent;
         loop {
-            let launch_result = if needs_recovery {
+            let launch_result = if must_recover_allocation {
                 let result = tokio::select! {
                     result = self.recover_allocation() => result,
-                    () = wait_for_stop(&mut stop) => return,
+                    () = wait_for_stop(&mut stop_rx) => return,
                 };
                 let Err(error) = result else {
-                    needs_recovery = false;
+                    must_recover_allocation = false;
                     continue;
                 };
                 Err(error)
             } else if !self.is_needed() {
-                next_agent = None;
+                replacement_agent = None;
                 self.release_allocation().await;
                 tokio::select! {
                     () = self.wait_for_demand(true) => continue,
-                    () = wait_for_stop(&mut stop) => return,
+                    () = wait_for_stop(&mut stop_rx) => return,
                 }
-            } else if let Some(agent) = next_agent.take() {
+            } else if let Some(agent) = replacement_agent.take() {
                 Ok(agent)
             } else {
                 let mut launch = pin!(self.start_agent(unjoined_session));
                 tokio::select! {
                     biased;
-                    () = wait_for_stop(&mut stop) => {
+                    () = wait_for_stop(&mut stop_rx) => {
                         if may_have_agent {
                             self.shut_down_after_launch(launch).await;
                         }
@@ -148,10 +156,10 @@ impl HostSupervisor {
                     error
                 }
                 SessionOutcome::Lost(error, new_agent) => {
-                    next_agent = new_agent.map(|agent| *agent);
+                    replacement_agent = new_agent.map(|agent| *agent);
                     error
                 }
-                SessionOutcome::Released if self.is_out_of_time() => {
+                SessionOutcome::Released if self.is_time_limit_too_short() => {
                     let error = LaunchError::allocation_too_short();
                     return self.emit(HostEvent::HostDown { host: self.id, error }).await;
                 }
@@ -173,11 +181,11 @@ impl HostSupervisor {
             if has_launch_failed {
                 self.emit(HostEvent::LaunchFailed { host: self.id, error }).await;
             }
-            network.ignore_pending_changes();
+            network_watcher.ignore_pending_changes();
             tokio::select! {
                 () = sleep(with_jitter(delay)) => {}
-                () = network.changed() => sleep(with_jitter(INITIAL_RECONNECT_DELAY)).await,
-                () = wait_for_stop(&mut stop) => {
+                () = network_watcher.changed() => sleep(with_jitter(INITIAL_RECONNECT_DELAY)).await,
+                () = wait_for_stop(&mut stop_rx) => {
                     if may_have_agent {
                         self.reconnect_and_shut_down().await;
                     }
@@ -205,14 +213,14 @@ impl HostSupervisor {
 
     /// Launches an agent and reads its hello message within the start timeout.
     ///
-    /// The returned agent has no session, a session from an earlier epoch, or `unjoined_session`. An agent in any other
-    /// session was abandoned by this process, so it is shut down and replaced.
+    /// The returned agent has no session, a session from an earlier epoch, or `unjoined_session`, whose handshake was
+    /// interrupted. An agent in any other session was abandoned by this process, so it is shut down and replaced.
     async fn start_agent(&self, unjoined_session: Option<SessionId>) -> Result<LaunchedAgent, LaunchError> {
         let on_queued = |reason| {
             // Dropping this notification is harmless if the channel is full, because the allocator reports again.
             let _ = self
                 .context
-                .events
+                .event_tx
                 .try_send(HostEvent::Notification(Notification::AllocationQueued { host: self.id, reason }));
         };
         if let Some(allocator) = self.allocator() {
@@ -228,9 +236,10 @@ impl HostSupervisor {
             if session.is_none() || epoch < self.context.epoch || session == unjoined_session {
                 return Ok(agent);
             }
-            let hello = self.reply_hello(&agent.hello, new_session_id(), 0, false);
+            // An agent exits when a manager names a different session without adopting the agent's attempts.
+            let hello = self.build_reply_hello(&agent.hello, new_session_id(), 0, false);
             let _ = agent.link.writer.write_all(&hello.encode()).await;
-            let _ = deadline.run(agent.link.guard.closed()).await;
+            let _ = deadline.run(agent.link.guard.wait_until_closed()).await;
         }
     }
 
@@ -252,8 +261,8 @@ impl HostSupervisor {
         Ok(())
     }
 
-    /// Releases the host's allocation, if any. Errors are ignored: the control directory's cleanup guard retries, and
-    /// the allocation ends automatically when the lease expires.
+    /// Releases the host's allocation, if any. A failure is ignored: a cleanup guard in the launch context tries again
+    /// when Titan exits, and the allocation ends automatically when the lease expires.
     async fn release_allocation(&self) {
         if let Some(allocator) = self.allocator() {
             allocator.release(&self.context.launch_context).await;
@@ -265,8 +274,8 @@ impl HostSupervisor {
         self.demand.as_ref().is_none_or(|demand| demand.borrow().is_needed)
     }
 
-    fn is_out_of_time(&self) -> bool {
-        self.demand.as_ref().is_some_and(|demand| demand.borrow().is_out_of_time)
+    fn is_time_limit_too_short(&self) -> bool {
+        self.demand.as_ref().is_some_and(|demand| demand.borrow().is_time_limit_too_short)
     }
 
     /// Returns how many times the host's allocation has been released.
@@ -274,7 +283,8 @@ impl HostSupervisor {
         self.demand.as_ref().map(|demand| demand.borrow().release_count)
     }
 
-    /// Waits until the host's demand matches `is_needed`. Never returns for a permanent host.
+    /// Waits until the host is needed, or until it is unneeded if `is_needed` is false. Never returns for a permanent
+    /// host.
     async fn wait_for_demand(&self, is_needed: bool) {
         match &self.demand {
             Some(demand) => drop(demand.subscribe().wait_for(|demand| demand.is_needed == is_needed).await),
@@ -284,11 +294,11 @@ impl HostSupervisor {
 
     pub(super) async fn emit(&self, event: HostEvent) {
         // Sending fails only after the driver has exited.
-        let _ = self.context.events.send(event).await;
+        let _ = self.context.event_tx.send(event).await;
     }
 }
 
 /// Waits until the driver requests a stop or exits.
-async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
-    let _ = stop.wait_for(|stop| *stop).await;
+async fn wait_for_stop(stop_rx: &mut watch::Receiver<bool>) {
+    let _ = stop_rx.wait_for(|stop| *stop).await;
 }

@@ -11,39 +11,43 @@ use tokio::time::{Instant, sleep};
 
 use crate::sinks::LiveBacklog;
 
-/// Number of bytes that may be read per pause. Smaller reads cause proportionally shorter pauses.
-const BYTES_PER_PAUSE: u32 = 64 << 10;
+/// A read of at least this many bytes is followed by a full pause. Smaller reads cause proportionally shorter pauses.
+const BYTES_PER_FULL_PAUSE: u32 = 64 << 10;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// Interval at which a pause checks whether it can end early.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Default)]
 pub(crate) struct ReadThrottle {
+    /// The unprinted output of running tasks, or `None` if reads are never throttled.
     backlog: Option<LiveBacklog>,
-    pause: Duration,
+    full_pause: Duration,
     next_read_at: Option<Instant>,
 }
 
 impl ReadThrottle {
     pub(crate) fn new(backlog: Option<LiveBacklog>, heartbeat_interval: Duration, lease: Duration) -> Self {
-        // A full window of in-flight data must be read within half a lease.
-        let pauses_per_window = MAX_WINDOW_BYTES as u32 / BYTES_PER_PAUSE;
-        let lease_limit = if lease.is_zero() { MAX_PAUSE } else { lease / 2 / pauses_per_window };
-        Self { backlog, pause: MAX_PAUSE.min(heartbeat_interval / 2).min(lease_limit), next_read_at: None }
+        // The agent may have `MAX_WINDOW_BYTES` in flight, and all of it must be read within half a lease.
+        let pauses_per_window = MAX_WINDOW_BYTES as u32 / BYTES_PER_FULL_PAUSE;
+        let max_pause_for_lease = if lease.is_zero() { MAX_PAUSE } else { lease / 2 / pauses_per_window };
+        Self { backlog, full_pause: MAX_PAUSE.min(heartbeat_interval / 2).min(max_pause_for_lease), next_read_at: None }
     }
 
-    pub(super) fn on_read(&mut self, bytes: usize) {
-        let scaled_pause = || self.pause * BYTES_PER_PAUSE.min(bytes as u32) / BYTES_PER_PAUSE;
-        self.next_read_at = self.is_active().then(|| Instant::now() + scaled_pause());
+    pub(super) fn on_read(&mut self, read_bytes: usize) {
+        let scaled_pause = || self.full_pause * BYTES_PER_FULL_PAUSE.min(read_bytes as u32) / BYTES_PER_FULL_PAUSE;
+        self.next_read_at = self.is_throttling().then(|| Instant::now() + scaled_pause());
     }
 
     /// Waits until the next read is due.
     pub(super) async fn wait_until_ready(&self) {
-        while let Some(deadline) = self.next_read_at.filter(|deadline| Instant::now() < *deadline && self.is_active()) {
+        while let Some(deadline) =
+            self.next_read_at.filter(|deadline| Instant::now() < *deadline && self.is_throttling())
+        {
             sleep(POLL_INTERVAL.min(deadline - Instant::now())).await;
         }
     }
 
-    fn is_active(&self) -> bool {
+    fn is_throttling(&self) -> bool {
         self.backlog.as_ref().is_some_and(LiveBacklog::is_full)
     }
 }

@@ -1,5 +1,7 @@
 //! Produces the timeline events that reports need in addition to the manager's records: why tasks waited, when hosts
 //! were unavailable, which attempts were wasted, and each host's traffic. None of this affects scheduling.
+//!
+//! To *record* an event here means to return it to the driver, which journals it.
 
 use std::mem::take;
 use std::time::Duration;
@@ -15,12 +17,15 @@ use super::notification::Notification;
 
 /// Interval between samples of the wait reasons and the traffic.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Limits on the number of state changes and wasted attempts that one process records. Later ones are dropped.
-const MAX_CHANGES: u32 = 10_000;
+/// Maximum number of state changes (host outages, wait reasons and speculative attempts) that one process records.
+/// Later ones are dropped.
+const MAX_STATE_CHANGES: u32 = 10_000;
+/// Maximum number of wasted attempts that one process records. Later ones are dropped.
 const MAX_WASTED_ATTEMPTS: u32 = 20_000;
 const MAX_WAIT_REASON_CHARS: usize = 200;
 /// Traffic is recorded once the unrecorded amount reaches both `MIN_TRAFFIC_BYTES` and the recorded total divided by
-/// `TRAFFIC_GROWTH_DIVISOR`. This keeps the number of events low, yet loses little of the count if Titan is killed.
+/// `TRAFFIC_GROWTH_DIVISOR`. This keeps the number of events low, while only a small part of the traffic goes
+/// unrecorded if Titan is killed.
 const MIN_TRAFFIC_BYTES: u64 = 1 << 20;
 const TRAFFIC_GROWTH_DIVISOR: u64 = 10;
 
@@ -31,10 +36,11 @@ pub(super) struct TimelineTracker {
     wait_reason_patterns: Vec<String>,
     unavailable_hosts: SortedSet<HostId>,
     slots: SortedMap<HostId, u32>,
+    /// The ID and start time of each running attempt.
     running_attempts: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
     traffic: SortedMap<HostId, TrafficCounter>,
     is_stopping: bool,
-    remaining_changes: u32,
+    remaining_state_changes: u32,
     remaining_wasted_attempts: u32,
 }
 
@@ -42,8 +48,9 @@ pub(super) struct TimelineTracker {
 #[derive(Debug, Default, Clone, Copy)]
 struct TrafficCounter {
     recorded_bytes: u64,
+    /// Traffic not yet recorded in a timeline event.
     unrecorded: HostTraffic,
-    /// Traffic not yet reported to the observer.
+    /// Traffic not yet sent to the progress display in a notification.
     unreported: HostTraffic,
 }
 
@@ -57,7 +64,7 @@ impl TimelineTracker {
             running_attempts: SortedMap::new(),
             traffic: SortedMap::new(),
             is_stopping: false,
-            remaining_changes: MAX_CHANGES,
+            remaining_state_changes: MAX_STATE_CHANGES,
             remaining_wasted_attempts: MAX_WASTED_ATTEMPTS,
         }
     }
@@ -84,7 +91,9 @@ impl TimelineTracker {
                 ManagerReport::QuarantineLifted { host, .. } | ManagerReport::HealthyAgain { host },
             ) => self.mark_available(*host),
             Notification::Manager(report) => self.on_report(now, report),
-            Notification::TaskNotCompleted(outcome) => self.record_task_wasted(now, outcome.task, WasteReason::Stopped),
+            Notification::TaskNotCompleted(outcome) => {
+                self.record_all_attempts_wasted(now, outcome.task, WasteReason::Stopped)
+            }
             Notification::Stopping(_) | Notification::Cancelling => {
                 self.is_stopping = true;
                 Vec::new()
@@ -105,7 +114,7 @@ impl TimelineTracker {
             }
             ManagerReport::Completed { task, host, .. } => {
                 self.running_attempts.remove(&(*task, *host));
-                self.record_task_wasted(now, *task, WasteReason::Slower)
+                self.record_all_attempts_wasted(now, *task, WasteReason::Superseded)
             }
             // The last attempt of a failed task needs no event, because the task's outcome includes its duration.
             ManagerReport::AttemptFailed { task, host, attempt_number, max_attempts, process: Some(_), .. }
@@ -116,13 +125,13 @@ impl TimelineTracker {
             }
             ManagerReport::AttemptFailed { task, host, process, .. } => {
                 let run_time = process.map(|process| Duration::from_micros(process.wall_us));
-                self.record_wasted(now, *task, *host, run_time, WasteReason::Failed)
+                self.record_attempt_wasted(now, *task, *host, run_time, WasteReason::Failed)
             }
             ManagerReport::HostExcluded { task, host, .. } | ManagerReport::SetupFailed { task, host, .. } => {
-                self.record_wasted(now, *task, *host, None, WasteReason::Failed)
+                self.record_attempt_wasted(now, *task, *host, None, WasteReason::Failed)
             }
             ManagerReport::Requeued { task, host, .. } => {
-                self.record_wasted(now, *task, *host, None, WasteReason::Stopped)
+                self.record_attempt_wasted(now, *task, *host, None, WasteReason::Stopped)
             }
             ManagerReport::WorkerLost { host, .. } => {
                 let lost_tasks: Vec<TaskId> = self
@@ -132,10 +141,13 @@ impl TimelineTracker {
                     .map(|(task, _)| *task)
                     .collect();
                 let reason = if self.is_stopping { WasteReason::Stopped } else { WasteReason::Lost };
-                lost_tasks.into_iter().flat_map(|task| self.record_wasted(now, task, *host, None, reason)).collect()
+                lost_tasks
+                    .into_iter()
+                    .flat_map(|task| self.record_attempt_wasted(now, task, *host, None, reason))
+                    .collect()
             }
             ManagerReport::SpeculationStarted { host, .. } => {
-                self.record_change(TimelineEvent::SpeculativeAttempt(*host))
+                self.record_state_change(TimelineEvent::SpeculativeAttempt(*host))
             }
             _ => Vec::new(),
         }
@@ -155,7 +167,7 @@ impl TimelineTracker {
     }
 
     /// Returns true if a sample is due, and if so, schedules the next one.
-    pub(super) fn poll_sample_timer(&mut self, now: Instant) -> bool {
+    pub(super) fn advance_sample_timer_if_due(&mut self, now: Instant) -> bool {
         let is_due = now >= self.next_sample_at;
         if is_due {
             self.next_sample_at = now + SAMPLE_INTERVAL;
@@ -167,14 +179,14 @@ impl TimelineTracker {
     /// are waiting.
     pub(super) fn sample(&mut self, counts: &TaskCounts, mut wait_reasons: Vec<String>) -> Vec<TimelineEvent> {
         let TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing } = *counts;
-        let pending = total.saturating_sub(scheduled + running + completed + failed + cancelled);
-        if is_growing && pending + scheduled == 0 {
+        let pending_count = total.saturating_sub(scheduled + running + completed + failed + cancelled);
+        if is_growing && pending_count + scheduled == 0 {
             wait_reasons.push("hosts are waiting for more input values".to_owned());
         }
         if running == 0 && scheduled > 0 {
             wait_reasons.push("tasks are queued on their hosts, probably waiting for input files".to_owned());
         }
-        if self.remaining_changes == 0 {
+        if self.remaining_state_changes == 0 {
             wait_reasons.clear();
         }
         let mut events = self.record_grown_traffic();
@@ -182,7 +194,7 @@ impl TimelineTracker {
             wait_reasons.iter().map(|reason| reason.chars().filter(|c| !c.is_ascii_digit()).collect()).collect();
         if self.wait_reason_patterns != patterns {
             self.wait_reason_patterns = patterns;
-            self.remaining_changes = self.remaining_changes.saturating_sub(1);
+            self.remaining_state_changes = self.remaining_state_changes.saturating_sub(1);
             events.push(TimelineEvent::WaitReasons(
                 wait_reasons.iter().map(|reason| truncate_chars(reason, MAX_WAIT_REASON_CHARS)).collect(),
             ));
@@ -222,8 +234,8 @@ impl TimelineTracker {
     fn mark_unavailable(&mut self, host: HostId, event: TimelineEvent) -> Vec<TimelineEvent> {
         // Past the limit, do not track the host. Otherwise `HostAvailable` would be recorded for an outage that was
         // never recorded.
-        if self.remaining_changes > 0 && self.unavailable_hosts.insert(host) {
-            self.record_change(event)
+        if self.remaining_state_changes > 0 && self.unavailable_hosts.insert(host) {
+            self.record_state_change(event)
         } else {
             Vec::new()
         }
@@ -233,21 +245,22 @@ impl TimelineTracker {
         if self.unavailable_hosts.remove(&host) { vec![TimelineEvent::HostAvailable(host)] } else { Vec::new() }
     }
 
-    fn record_change(&mut self, event: TimelineEvent) -> Vec<TimelineEvent> {
-        let is_within_limit = self.remaining_changes > 0;
-        self.remaining_changes = self.remaining_changes.saturating_sub(1);
+    /// Returns `event`, or nothing if the limit on state changes has been reached.
+    fn record_state_change(&mut self, event: TimelineEvent) -> Vec<TimelineEvent> {
+        let is_within_limit = self.remaining_state_changes > 0;
+        self.remaining_state_changes = self.remaining_state_changes.saturating_sub(1);
         if is_within_limit { vec![event] } else { Vec::new() }
     }
 
     /// Records all running attempts of a task as wasted.
-    fn record_task_wasted(&mut self, now: Instant, task: TaskId, reason: WasteReason) -> Vec<TimelineEvent> {
+    fn record_all_attempts_wasted(&mut self, now: Instant, task: TaskId, reason: WasteReason) -> Vec<TimelineEvent> {
         let task_attempts = self.running_attempts.range((task, HostId(0))..=(task, HostId(u32::MAX)));
         let hosts: Vec<HostId> = task_attempts.map(|((_, host), _)| *host).collect();
-        hosts.into_iter().flat_map(|host| self.record_wasted(now, task, host, None, reason)).collect()
+        hosts.into_iter().flat_map(|host| self.record_attempt_wasted(now, task, host, None, reason)).collect()
     }
 
     /// Records an attempt as wasted. `run_time` is its duration as measured by its host, if known.
-    fn record_wasted(
+    fn record_attempt_wasted(
         &mut self,
         now: Instant,
         task: TaskId,
@@ -279,21 +292,21 @@ mod tests {
     const SECOND_ATTEMPT: u32 = 11;
     const OTHER_TASK_ATTEMPT: u32 = 20;
 
-    fn task(index: u32) -> TaskId {
+    fn task_id(index: u32) -> TaskId {
         TaskId { job: JobId(0), index }
     }
 
-    fn attempt(number: u32) -> AttemptId {
+    fn attempt_id(number: u32) -> AttemptId {
         AttemptId { epoch: Epoch(1), number }
     }
 
     fn started(number: u32, host: HostId) -> Notification {
-        Notification::Manager(ManagerReport::Started { task: task(number / 10), attempt: attempt(number), host })
+        Notification::Manager(ManagerReport::Started { task: task_id(number / 10), attempt: attempt_id(number), host })
     }
 
     fn completed(number: u32, host: HostId) -> Notification {
-        let task = task(number / 10);
-        let attempt = attempt(number);
+        let task = task_id(number / 10);
+        let attempt = attempt_id(number);
         let run_time = Duration::ZERO;
         Notification::Manager(ManagerReport::Completed { task, attempt, host, run_time, process: None })
     }
@@ -311,7 +324,7 @@ mod tests {
     }
 
     fn wasted(number: u32, host: HostId, ran_ms: u64, reason: WasteReason) -> TimelineEvent {
-        TimelineEvent::AttemptWasted { task: task(number / 10), attempt: attempt(number), host, ran_ms, reason }
+        TimelineEvent::AttemptWasted { task: task_id(number / 10), attempt: attempt_id(number), host, ran_ms, reason }
     }
 
     #[test]
@@ -327,9 +340,9 @@ mod tests {
         assert_eq!(timeline_events(notifications), [wasted(FIRST_ATTEMPT, HOST, 2_000, WasteReason::Lost)]);
         let notifications =
             [started(FIRST_ATTEMPT, HOST), started(SECOND_ATTEMPT, OTHER_HOST), completed(SECOND_ATTEMPT, OTHER_HOST)];
-        assert_eq!(timeline_events(notifications), [wasted(FIRST_ATTEMPT, HOST, 2_000, WasteReason::Slower)]);
+        assert_eq!(timeline_events(notifications), [wasted(FIRST_ATTEMPT, HOST, 2_000, WasteReason::Superseded)]);
         let outcome = TaskOutcome {
-            task: task(1),
+            task: task_id(1),
             state: TaskLifecycle::Cancelled,
             attempt: None,
             attempt_count: 1,
@@ -390,7 +403,7 @@ mod tests {
     fn recorded_outage_still_ends_after_change_limit() {
         let mut timeline = TimelineTracker::new(Instant::now());
         let now = Instant::now();
-        timeline.remaining_changes = 2;
+        timeline.remaining_state_changes = 2;
         timeline.remaining_wasted_attempts = 0;
         let disconnected = Notification::Disconnected { host: HOST, reason: String::new() };
         let quarantined = Notification::Manager(ManagerReport::Quarantined {

@@ -33,8 +33,8 @@ use crate::tasks::spec::{PreparedJob, PreparedTasks, workdir};
 
 /// Maximum size of a host's file cache.
 const MAX_CACHE_BYTES: u64 = 10 << 30;
-/// Lower bound on the default timeout for waiting for hosts.
-const MIN_HOST_WAIT: Duration = Duration::from_secs(10);
+/// Lower bound on how long the manager waits for hosts to connect, unless the user sets that timeout.
+const MIN_HOST_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl<'a> PreparedBatch<'a> {
     pub(super) fn manager_config(&self) -> titan_manager::ManagerConfig {
@@ -57,8 +57,8 @@ impl<'a> PreparedBatch<'a> {
             heartbeat_interval,
             unhealthy_after,
             lease,
-            host_wait_timeout: wait_for_hosts.unwrap_or(lease.max(MIN_HOST_WAIT)),
-            waits_for_initial_hosts: self.recovered.may_have_agents
+            host_wait_timeout: wait_for_hosts.unwrap_or(lease.max(MIN_HOST_WAIT_TIMEOUT)),
+            waits_for_initial_hosts: self.recovered.may_have_running_agents
                 || wait_for_hosts.is_some_and(|timeout| !timeout.is_zero()),
             quarantine_duration,
             crash_limit,
@@ -76,13 +76,17 @@ impl<'a> PreparedBatch<'a> {
         }
     }
 
+    /// Creates a supervisor for each host, which launches the host's agent and maintains the connection to it.
+    ///
+    /// `added_host_requests` are the requests that added a host under an earlier manager, and must not be applied
+    /// again.
     pub(super) fn create_host_supervisors(
         &self,
         clock: DriverClock,
         live_backlog: Option<LiveBacklog>,
         config: &titan_manager::ManagerConfig,
         checkpoints: Checkpoints,
-        events: mpsc::Sender<HostEvent>,
+        host_event_sender: mpsc::Sender<HostEvent>,
         added_host_requests: Vec<RequestId>,
     ) -> Result<DriverHosts<'a>, Error> {
         let pause_tx = watch::Sender::new(false);
@@ -95,24 +99,24 @@ impl<'a> PreparedBatch<'a> {
         let shared_context = Arc::new(SupervisorContext {
             launch_context: new_launch_context(cluster, "")?,
             throttle: ReadThrottle::new(live_backlog, self.scheduler.heartbeat, self.scheduler.lease),
-            gate: AckGate { commit_status: journal.committed(), is_paused: pause_tx.subscribe() },
+            ack_gate: AckGate { commit_status: journal.commit_status(), is_paused: pause_tx.subscribe() },
             journal,
             checkpoints,
             spool: self.directory.spool(),
             clock,
-            events,
-            stop: stop_tx.subscribe(),
-            batch: self.directory.id().clone(),
+            event_tx: host_event_sender,
+            stop_rx: stop_tx.subscribe(),
+            batch_id: self.directory.id().clone(),
             epoch: config.epoch,
             waits_for_initial_hosts: config.waits_for_initial_hosts,
             system: Arc::clone(self.directory.system()),
-            network: self.directory.system().network_changes(),
-            secret: self.directory.secret(),
+            network_watcher: self.directory.system().network_changes(),
+            batch_secret: self.directory.secret(),
             heartbeat_interval: self.scheduler.heartbeat,
             lease: self.scheduler.lease,
             start_timeout: cluster.ssh.start_timeout,
             max_result_bytes: self.max_result_bytes(),
-            cache_bytes: MAX_CACHE_BYTES,
+            max_cache_bytes: MAX_CACHE_BYTES,
             reports_load: config.max_load.is_some() || config.min_free_memory_bytes.is_some(),
             reports_gpus: self.batch.jobs.iter().any(|job| job.request.gpu_thousandths > 0),
             accepted_builds: if has_kernels { AcceptedBuilds::Identical } else { AcceptedBuilds::IdenticalOrRunning },
@@ -127,13 +131,13 @@ impl<'a> PreparedBatch<'a> {
         });
         let batch = self.batch;
         let transport = Arc::clone(&self.options.transport);
-        let local_share_bytes = cluster.local_share_bytes();
+        let local_memory_limit_bytes = cluster.local_share_bytes();
         let new_supervisor = move |id, host: &Host, demand, shared_context| HostSupervisor {
             id,
             demand,
             host: host.clone(),
             memory_limit_bytes: match host.reach {
-                Reach::Local => Some(host.memory.unwrap_or(local_share_bytes).min(local_share_bytes)),
+                Reach::Local => Some(host.memory.unwrap_or(local_memory_limit_bytes).min(local_memory_limit_bytes)),
                 _ => host.memory,
             },
             launcher: transport.launcher(host, &cluster.ssh),
@@ -178,8 +182,8 @@ impl<'a> PreparedBatch<'a> {
         let transport = Arc::clone(&self.options.transport);
         let has_commands = self.jobs.iter().any(|job| matches!(job.spec.work, JobPayload::Command(_)));
         move |cluster, suffix| {
-            // The name includes the process ID, because the guard of a killed titan process may still be removing that
-            // process's directory.
+            // The name includes the process ID to avoid a collision with the SSH control directory of a killed titan
+            // process, whose cleanup script may still be removing that directory.
             let name = format!("{}-{}{suffix}", directory.id(), std::process::id());
             let context = transport.launch_context(cluster, &name, Some(&directory.temp_files()))?.for_batch(directory);
             Ok(Arc::new(LaunchContext {
@@ -191,15 +195,15 @@ impl<'a> PreparedBatch<'a> {
         }
     }
 
-    /// Returns the maximum size of a task's result, in bytes.
+    /// Returns the maximum size of a task's result in bytes, or `u64::MAX` if there is no limit.
     fn max_result_bytes(&self) -> u64 {
-        let job_max_bytes = |job: &PreparedJob| match &job.tasks {
+        let max_result_bytes_of_job = |job: &PreparedJob| match &job.tasks {
             PreparedTasks::Kernel(plan) => {
                 (0..plan.task_count()).map(|task| plan.result_bytes(task)).max().unwrap_or(0)
             }
             PreparedTasks::Command(_) | PreparedTasks::KernelArray(_) | PreparedTasks::Parts(_) => u64::MAX,
         };
-        self.jobs.iter().map(job_max_bytes).max().unwrap_or(0)
+        self.jobs.iter().map(max_result_bytes_of_job).max().unwrap_or(0)
     }
 }
 

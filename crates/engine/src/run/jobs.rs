@@ -1,4 +1,4 @@
-//! Validates and fingerprints jobs before any of them runs.
+//! Validates jobs before any of them runs, and computes the hash that detects a changed task list on resume.
 
 use std::time::Duration;
 
@@ -26,15 +26,16 @@ pub(super) fn check_jobs(batch: &Batch, jobs: &[PreparedJob]) -> Result<(), Erro
     for spec in jobs.iter().map(|job| &job.spec) {
         check_allocation_time(batch, spec)?;
     }
-    let Some(spec) = jobs.iter().map(|job| &job.spec).find(is_too_large) else { return Ok(()) };
+    let Some(oversized_spec) = jobs.iter().map(|job| &job.spec).find(is_too_large) else { return Ok(()) };
     let message = format!(
         "job '{}': the environment variables and the setup command together exceed the 1 MiB message size limit",
-        spec.name
+        oversized_spec.name
     );
     Err(Error::usage(message).with_hint("put large data in a file, and upload the file with --base or 'inputs'"))
 }
 
-/// Rejects a job whose chunks are byte ranges of a file that has changed.
+/// Rejects a job that splits an input file into chunks if that file has changed, because the chunks are stored only as
+/// byte ranges.
 pub(super) fn check_split_file(batch: &Batch, job: JobId) -> Result<(), Error> {
     let StdinSpec::FileChunk { path, version } = &batch.jobs[job.0 as usize].stdin else { return Ok(()) };
     let metadata = std::fs::metadata(batch.root.join(path)).map_err(|error| InputError::unreadable(path, error));
@@ -55,7 +56,7 @@ fn check_venv(batch: &Batch) -> Result<(), Error> {
     Err(error.with_hint("use an image that contains the packages"))
 }
 
-/// Rejects a job whose task timeout reaches the Slurm time limit of every host.
+/// Rejects a job if every host is a Slurm node whose time limit is no longer than the job's task timeout.
 fn check_allocation_time(batch: &Batch, spec: &JobSpec) -> Result<(), Error> {
     let time_limit = |host: &Host| if let Reach::Slurm(node) = &host.reach { node.time.clone() } else { None };
     let time_limits = batch.cluster.hosts.iter().map(time_limit).collect::<Option<Vec<_>>>().unwrap_or_default();

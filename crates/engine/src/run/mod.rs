@@ -7,7 +7,7 @@
 //! - [`mod@hosts`]: builds the manager's configuration and the supervisor of each host.
 //! - [`jobs`]: validates jobs before any of them runs.
 //! - [`reopen`]: decides which finished tasks run again.
-//! - [`sinks`]: creates the sinks that receive the results.
+//! - [`sinks`]: creates a sink for each job, which writes or prints the results of the job's tasks.
 
 mod hosts;
 mod jobs;
@@ -24,7 +24,7 @@ use titan_config::values::WarningHandler;
 use titan_config::values::combine::ValueRows;
 use titan_config::values::split::InputChunk;
 use titan_launch::{DirectTransport, Transport};
-use titan_manager::journal::{BootId, JobName, JournalEntry, RecoveredState};
+use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry, RecoveredState};
 use titan_manager::{FinishReason, HostId, Manager, ManagerConfig, ManagerEvent, ManagerRecord};
 use titan_project::commit::Committer;
 use titan_project::files::{CommittedVersions, InputError, OutputReport};
@@ -47,7 +47,9 @@ use crate::driver::batch_core::BatchCore;
 use crate::driver::follower::{DownloadEvent, JournalFollower};
 use crate::driver::service_updates::ServiceVersions;
 use crate::driver::staging::TaskStaging;
-use crate::driver::{BatchDriver, BatchObserver, DriverInputs, DriverJobs, DriverSettings, MAX_HOST_EVENTS, RunReport};
+use crate::driver::{
+    BatchDriver, BatchObserver, DriverInputs, DriverJobs, DriverSettings, HOST_EVENT_CAPACITY, RunReport,
+};
 use crate::sinks::deferred::NoopReporter;
 use crate::sinks::outputs::KernelOutputs;
 use crate::sinks::{ResultReporter, SinkThread};
@@ -56,11 +58,11 @@ use crate::tasks::parts::PartReceiver;
 use crate::tasks::spec::{PreparedJob, PreparedTasks};
 use jobs::{check_jobs, compute_plan_hash};
 
-/// How long after SIGKILL to wait for the outcomes of stopped tasks.
+/// Extra time to wait for the outcomes of stopped tasks after they were sent SIGKILL.
 const STOP_MARGIN: Duration = Duration::from_secs(1);
 /// Replaces [`STOP_MARGIN`] if stopped tasks need time to send their checkpoints.
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum number of feed events that are queued for the driver.
+/// Maximum number of events that the value feeds (the threads that read task values) can queue for the driver.
 const FEED_CHANNEL_CAPACITY: usize = 256;
 
 /// The future that runs a batch. It is boxed so that the driver is compiled once, not in every crate that starts a
@@ -71,12 +73,12 @@ pub type BatchFuture<'a> = Pin<Box<dyn Future<Output = Result<RunReport, Error>>
 pub struct EngineOptions {
     pub transport: Arc<dyn Transport>,
     /// Whether tasks that have already failed run again (`--retry-failed`).
-    pub retries_failed: bool,
+    pub should_retry_failed: bool,
     /// Results of earlier batches that need not be computed again.
     pub reuse: ReuseCache,
     /// Task values that a program supplies through the Rust API.
     pub dynamic_values: Option<ValueRows>,
-    /// Receives the kernel parts that a program requests. If set, the batch has no other tasks.
+    /// Receives the kernel tasks ("parts") that a program submits one at a time. If set, the batch has no other tasks.
     pub part_receiver: Option<PartReceiver>,
     /// Receives warnings about value lists.
     pub on_warning: WarningHandler,
@@ -86,7 +88,7 @@ impl Default for EngineOptions {
     fn default() -> Self {
         Self {
             transport: Arc::new(DirectTransport),
-            retries_failed: false,
+            should_retry_failed: false,
             reuse: ReuseCache::default(),
             dynamic_values: None,
             part_receiver: None,
@@ -108,7 +110,7 @@ pub struct PreparedBatch<'a> {
     value_sources: Vec<(JobId, ValueFeedSource)>,
     /// Number of tasks that `value_sources` produce, if it is known in advance.
     total_tasks: Option<u64>,
-    /// The shared inputs. An error fails only the tasks that need them.
+    /// The snapshot of the input files that tasks share. If it could not be taken, only the tasks that need it fail.
     snapshot: Result<InputSnapshot, Arc<InputError>>,
     options: EngineOptions,
 }
@@ -121,9 +123,9 @@ impl<'a> PreparedBatch<'a> {
         mut recovered: RecoveredState,
         options: EngineOptions,
     ) -> Result<Self, Error> {
-        reopen::reopen_tasks_and_services(batch, directory, &mut recovered, options.retries_failed);
+        reopen::reopen_tasks_and_services(batch, directory, &mut recovered, options.should_retry_failed);
         let mut prepared = Self::restore(batch, directory, recovered, options)?;
-        prepared.snapshot = InputSnapshot::open(batch, directory.path()).map_err(Arc::new);
+        prepared.snapshot = InputSnapshot::read_or_take(batch, directory.path()).map_err(Arc::new);
         for (job, prepared_job) in batch.jobs.iter().zip(&mut prepared.jobs) {
             if let (true, JobPayload::Command(command)) = (job.has_venv, &mut prepared_job.spec.work) {
                 command.venv = prepared.snapshot.as_ref().map_err(Error::usage)?.venv_key;
@@ -151,12 +153,14 @@ impl<'a> PreparedBatch<'a> {
         directory: &'a BatchDir,
         mut recovered: RecoveredState,
     ) -> Result<Self, Error> {
-        reopen::reopen_tasks(directory, &mut recovered, false);
+        let should_retry_failed = false;
+        reopen::reopen_tasks(directory, &mut recovered, should_retry_failed);
         let mut prepared = Self::restore(batch, directory, recovered, EngineOptions::default())?;
         for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
             if matches!(job.values, JobValues::Lists(_) | JobValues::Dynamic) {
                 prepared.value_sources.push((id, ValueFeedSource::Closed));
-                // Names that are derived from the total must be the same as in an attached run.
+                // The total determines the zero-padding of the task directory names under `--results`. It must
+                // therefore be known in exactly the cases in which a batch that is not detached knows it.
                 let is_count_known = matches!(&job.values, JobValues::Lists(lists) if !lists.is_streamed());
                 prepared.total_tasks = prepared
                     .total_tasks
@@ -167,16 +171,19 @@ impl<'a> PreparedBatch<'a> {
         Ok(prepared)
     }
 
+    /// Performs the setup that running and downloading have in common: assigns host IDs, and prepares and validates
+    /// the jobs.
     fn restore(
         batch: &'a Batch,
         directory: &'a BatchDir,
         recovered: RecoveredState,
         options: EngineOptions,
     ) -> Result<Self, Error> {
-        if recovered.boot != directory.boot() && directory.boot() != BootId::Replicated {
+        // After a reboot, stored file versions that had not been synced to disk may be corrupt.
+        if recovered.boot != directory.boot_id() && directory.boot_id() != BootId::Replicated {
             VersionStore::new(directory.path()).remove_corrupt();
         }
-        let mut host_names = recovered.hosts.clone();
+        let mut host_names = recovered.host_names.clone();
         for host in &batch.cluster.hosts {
             if !host_names.contains(&host.name) {
                 host_names.push(host.name.clone());
@@ -242,7 +249,8 @@ impl<'a> PreparedBatch<'a> {
         }
     }
 
-    /// Runs the batch in this process and delivers its results. Requests arrive through the directory's mailbox.
+    /// Runs the batch in this process and delivers its results. Other processes send control requests through the
+    /// mailbox in the batch directory.
     pub fn run<'f>(
         self,
         observer: &'f mut dyn BatchObserver,
@@ -255,11 +263,11 @@ impl<'a> PreparedBatch<'a> {
         Box::pin(async move {
             let directory = self.directory;
             let committer = self.local_committer();
-            let (sink, outputs) = self.start_delivering_sinks(&committer, reporter)?;
+            let (sink_thread, kernel_outputs) = self.start_delivering_sinks(&committer, reporter)?;
             let (request_sender, requests) = RequestSender::channel();
-            let batch_future = self.drive(observer, sink, committer.versions.clone(), requests, shutdown);
+            let batch_future = self.drive(observer, sink_thread, committer.versions.clone(), requests, shutdown);
             let report = mailbox::serve_during(directory.path(), request_sender, batch_future).await?;
-            Ok(commit_outputs(report, outputs, &committer))
+            Ok(commit_and_report_outputs(report, kernel_outputs, &committer))
         })
     }
 
@@ -274,13 +282,14 @@ impl<'a> PreparedBatch<'a> {
     {
         Box::pin(async move {
             let committer = self.create_committer(None);
-            let sink = SinkThread::start(
+            let sink_thread = SinkThread::start(
                 self.create_deferred_sinks(&committer)?,
                 Box::new(NoopReporter),
                 None,
                 self.directory,
             )?;
-            self.drive(observer, sink, committer.versions.clone(), requests, &mut ShutdownReceiver::channel().1).await
+            self.drive(observer, sink_thread, committer.versions.clone(), requests, &mut ShutdownReceiver::channel().1)
+                .await
         })
     }
 
@@ -297,20 +306,22 @@ impl<'a> PreparedBatch<'a> {
     {
         Box::pin(async move {
             let committer = self.local_committer();
-            let (mut sink, outputs) = self.start_delivering_sinks(&committer, reporter)?;
+            let (mut sink_thread, kernel_outputs) = self.start_delivering_sinks(&committer, reporter)?;
             self.restore_tasks();
-            self.recovered.unfinished_attempts().for_each(|(attempt, task)| sink.on_attempt_started(attempt, task));
+            self.recovered
+                .unfinished_attempts()
+                .for_each(|(attempt, task)| sink_thread.on_attempt_started(attempt, task));
             let config = ManagerConfig { is_follower: true, ..self.manager_config() };
             let job_tasks = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
             let manager = Manager::resumed(config, self.recovered);
-            let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink, observer);
+            let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink_thread, observer);
             let mut initial_events: Vec<ManagerEvent> =
                 (0..self.host_names.len() as u32).map(|id| ManagerEvent::HostStarting { host: HostId(id) }).collect();
             initial_events.push(ManagerEvent::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
             initial_events.extend(self.value_sources.iter().map(|(job, _)| ManagerEvent::Close { job: *job }));
             let follower = JournalFollower::new(batch_core, job_tasks, committer.versions.clone());
             let report = follower.run(initial_events, downloads, shutdown).await;
-            Ok(commit_outputs(report, outputs, &committer))
+            Ok(commit_and_report_outputs(report, kernel_outputs, &committer))
         })
     }
 
@@ -319,7 +330,7 @@ impl<'a> PreparedBatch<'a> {
         self.start_epoch().await?;
         let journal = self.directory.journal();
         for (job, source) in self.value_sources {
-            let mut task_count = self.recovered.value_count(job);
+            let mut task_count = self.recovered.count_tasks_with_values(job);
             for values in source.skip_journaled(self.recovered.fingerprints(job))? {
                 let values = values?;
                 feed::check_task(task_count, &values)?;
@@ -332,10 +343,14 @@ impl<'a> PreparedBatch<'a> {
         Ok(journal.commit().await?)
     }
 
-    fn job_names(&self) -> Vec<JobName> {
-        self.jobs.iter().map(|job| JobName { name: job.spec.name.clone(), group_size: job.spec.group_size }).collect()
+    fn job_display_info(&self) -> Vec<JobDisplayInfo> {
+        self.jobs
+            .iter()
+            .map(|job| JobDisplayInfo { name: job.spec.name.clone(), group_size: job.spec.group_size })
+            .collect()
     }
 
+    /// Recreates the tasks whose values are in the journal, and updates the task count of their jobs.
     fn restore_tasks(&mut self) {
         for (job, _) in &self.value_sources {
             if let PreparedJob { spec, tasks: PreparedTasks::Command(tasks) } = &mut self.jobs[job.0 as usize] {
@@ -367,45 +382,50 @@ impl<'a> PreparedBatch<'a> {
         let previous_epoch = self.recovered.epoch;
         let start_entry = JournalEntry::ManagerStarted {
             epoch: Epoch(previous_epoch.0 + 1),
-            boot: self.directory.boot(),
-            hosts: self.host_names.to_vec(),
-            jobs: self.job_names(),
+            boot: self.directory.boot_id(),
+            host_names: self.host_names.to_vec(),
+            jobs: self.job_display_info(),
             plan_hash,
-            retries_failed: self.options.retries_failed,
+            should_retry_failed: self.options.should_retry_failed,
             at_ms: now_ms(),
         };
         if self.recovered.download_positions != (0, 0) {
-            // Reset the download positions, because the next handover starts a new replicated log.
+            // Reset the download positions, because detaching the batch again starts a new replicated log.
             self.directory
                 .journal()
                 .append([JournalEntry::Downloaded { results_position: 0, entries_position: 0 }], None);
         }
         self.directory.record_start(start_entry.clone()).await?;
         tracing::info!(batch = %self.directory.id(), epoch = previous_epoch.0 + 1, "the manager has started");
-        self.recovered.add(start_entry, true);
+        let is_synced = true;
+        self.recovered.apply(start_entry, is_synced);
+        // Applying the entry has advanced the epoch, but `manager_config` computes the new epoch from the previous one.
         self.recovered.epoch = previous_epoch;
         Ok(())
     }
 
+    /// Starts a new epoch, builds the manager and its driver, and runs the batch until it finishes or is stopped.
     async fn drive(
         mut self,
         observer: &mut dyn BatchObserver,
-        sink: SinkThread,
+        sink_thread: SinkThread,
         committed_versions: CommittedVersions,
         requests: mpsc::Receiver<RequestEnvelope>,
         shutdown: &mut ShutdownReceiver,
     ) -> Result<RunReport, Error> {
         self.restore_tasks();
         self.start_epoch().await?;
-        let live_backlog = sink.live_backlog();
+        let live_backlog = sink_thread.live_backlog();
         let feed_events = self.start_feeds()?;
         let (specs, job_tasks): (Vec<_>, Vec<_>) =
             self.jobs.iter().map(|job| (job.spec.clone(), job.tasks.to_job_tasks())).unzip();
-        let services = ServiceVersions::restore(self.batch, self.directory, &self.recovered, &job_tasks);
+        let service_versions = ServiceVersions::restore(self.batch, self.directory, &self.recovered, &job_tasks);
         let has_task_identities =
             specs.iter().zip(&job_tasks).any(|(spec, tasks)| spec.task_count > 0 && tasks.identity(0).is_some());
-        self.snapshot.iter_mut().for_each(|snapshot| snapshot.identify_environment(self.batch, self.directory.path()));
-        self.options.reuse.start(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
+        self.snapshot
+            .iter_mut()
+            .for_each(|snapshot| snapshot.record_environment_identity(self.batch, self.directory.path()));
+        self.options.reuse.register_current_batch(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
         let snapshot = std::mem::replace(&mut self.snapshot, Ok(InputSnapshot::default()));
         let staging = TaskStaging::new(
             self.batch.root.clone(),
@@ -420,8 +440,8 @@ impl<'a> PreparedBatch<'a> {
         let added_host_requests = self.recovered.added_hosts.iter().map(|host| host.request).collect();
         let warnings = std::mem::take(&mut self.recovered.warnings);
         let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.recovered));
-        let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink, observer);
-        let (host_event_sender, host_events) = mpsc::channel(MAX_HOST_EVENTS);
+        let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink_thread, observer);
+        let (host_event_sender, host_events) = mpsc::channel(HOST_EVENT_CAPACITY);
         let hosts = self.create_host_supervisors(
             batch_core.clock(),
             live_backlog,
@@ -436,12 +456,12 @@ impl<'a> PreparedBatch<'a> {
             has_single_output: self.batch.jobs.iter().any(|job| matches!(job.run, RunSpec::Kernel(_))),
             has_checkpoints: self.batch.has_checkpoints(),
             keeps_order: self.batch.output.mode.keeps_order(),
-            reuse: self.options.reuse,
+            reuse_cache: self.options.reuse,
         };
         drop(self.jobs);
-        let jobs = DriverJobs { job_tasks, staging, services };
-        let inputs = DriverInputs { host_events, feed_events, requests };
-        Ok(BatchDriver::new(batch_core, self.directory, settings, jobs, hosts, inputs, warnings)
+        let jobs = DriverJobs { job_tasks, staging, services: service_versions };
+        let driver_inputs = DriverInputs { host_events, feed_events, requests };
+        Ok(BatchDriver::new(batch_core, self.directory, settings, jobs, hosts, driver_inputs, warnings)
             .run(specs, is_cancelled, shutdown)
             .await)
     }
@@ -464,7 +484,7 @@ impl<'a> PreparedBatch<'a> {
         if lists.split_rules.is_some() {
             let last_chunk = self.recovered.last_values(job).and_then(InputChunk::from_values);
             let saved_pipe = self.directory.saved_pipe();
-            let unfinished_chunks = self.recovered.unfinished_values(job).filter_map(InputChunk::from_values);
+            let unfinished_chunks = self.recovered.retained_values(job).filter_map(InputChunk::from_values);
             if let Some(saved_pipe) = saved_pipe {
                 saved_pipe.restore_chunks(last_chunk.as_ref(), unfinished_chunks);
             }
@@ -478,36 +498,43 @@ impl<'a> PreparedBatch<'a> {
                 None,
             ));
         }
-        let task_list =
+        let opened_lists =
             values::open(lists, &self.batch.working_dir, self.directory.saved_pipe(), &self.options.on_warning)?;
-        match task_list.early_error {
+        match opened_lists.early_error {
             Some(error) => Err(error.into()),
-            None if is_closed => Ok((ValueFeedSource::Closed, task_list.task_count)),
-            None => Ok((ValueFeedSource::FromStart(task_list.values), task_list.task_count)),
+            None if is_closed => Ok((ValueFeedSource::Closed, opened_lists.task_count)),
+            None => Ok((ValueFeedSource::FromStart(opened_lists.values), opened_lists.task_count)),
         }
     }
 }
 
 /// Commits a kernel's outputs if the batch ran to completion, and adds the outputs of all tasks to the report.
-fn commit_outputs(mut report: RunReport, outputs: Option<KernelOutputs>, committer: &Committer) -> RunReport {
+fn commit_and_report_outputs(
+    mut report: RunReport,
+    kernel_outputs: Option<KernelOutputs>,
+    committer: &Committer,
+) -> RunReport {
     let completion = report.completion.filter(|completion| {
         completion.reason == FinishReason::Done && report.sink_reports.is_some() && report.shutdown_reason.is_none()
     });
-    match (completion, outputs) {
-        (Some(completion), Some(outputs)) => {
+    match (completion, kernel_outputs) {
+        (Some(completion), Some(kernel_outputs)) => {
             let task = TaskId { job: JobId(0), index: 0 };
-            report.output_files = outputs.finish(0).and_then(|changes| committer.commit(task, changes)).map(|commit| {
-                // Journal the commit only if the output is incomplete: a retry must then recognize the file as this
-                // batch's own.
-                if completion.failed + completion.cancelled > 0 {
-                    committer.publish_and_journal(task, &commit);
-                } else {
-                    committer.publish(task, &commit);
-                }
-                commit.files.iter().map(|file| path_from_bytes(&file.path).to_owned()).collect()
-            });
+            let prefix_len = 0;
+            report.output_files =
+                kernel_outputs.finish(prefix_len).and_then(|changes| committer.commit(task, changes)).map(|commit| {
+                    // If tasks are missing from the output, the user may retry them. Only then must the journal record that
+                    // this batch wrote the output files, so that the retry replaces them instead of treating them as local
+                    // edits.
+                    if completion.failed + completion.cancelled > 0 {
+                        committer.publish_and_journal(task, &commit);
+                    } else {
+                        committer.publish(task, &commit);
+                    }
+                    commit.files.iter().map(|file| path_from_bytes(&file.path).to_owned()).collect()
+                });
         }
-        (Some(_), None) => report.output_files = Ok(committer.versions.lock().files()),
+        (Some(_), None) => report.output_files = Ok(committer.versions.lock().committed_paths()),
         (None, _) => {}
     }
     report.output_report = OutputReport::new(

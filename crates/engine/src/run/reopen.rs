@@ -1,4 +1,4 @@
-//! Decides which of the journal's finished tasks run again under a new manager.
+//! Decides which of the journal's finished tasks are reopened, which means that they run again under a new manager.
 //!
 //! A change of manager alone reopens nothing. Tasks are reopened after an interruption, if their result was lost, or by
 //! `--retry-failed`.
@@ -16,55 +16,58 @@ pub(super) fn reopen_tasks_and_services(
     batch: &Batch,
     directory: &BatchDir,
     recovered: &mut RecoveredState,
-    retries_failed: bool,
+    should_retry_failed: bool,
 ) {
-    let services: Vec<JobId> =
+    let service_ids: Vec<JobId> =
         jobs_with_ids(batch).filter(|(job, _)| job.service.is_some()).map(|(_, id)| id).collect();
-    let should_restart_failed = retries_failed || recovered.was_stopped();
-    let replicas = services.iter().flat_map(|id| task_ids(recovered, *id));
+    let should_restart_failed_replicas = should_retry_failed || recovered.was_stopped();
+    let replicas = service_ids.iter().flat_map(|id| task_ids(recovered, *id));
     let stopped_replicas: Vec<(TaskId, TaskLifecycle)> = replicas
         .filter_map(|task| Some((task, recovered.final_state(task)?)))
-        .filter(|(_, state)| *state != TaskLifecycle::Failed || should_restart_failed)
+        .filter(|(_, state)| *state != TaskLifecycle::Failed || should_restart_failed_replicas)
         .collect();
-    reopen_tasks(directory, recovered, retries_failed);
+    reopen_tasks(directory, recovered, should_retry_failed);
 
-    let has_rebooted = batch.cluster.is_local() && recovered.boot != directory.boot();
+    let has_rebooted = batch.cluster.is_local() && recovered.boot != directory.boot_id();
     let has_lost_state = |id: JobId| {
         let is_stateful = batch.jobs[id.0 as usize].service.as_ref().is_some_and(|service| service.is_stateful);
         is_stateful && (has_rebooted || stopped_replicas.iter().any(|(task, _)| task.job == id))
     };
-    // If a stateful service has lost its data, the tasks that depend on it run again. Those may require more services,
-    // so repeat until nothing changes.
-    let required = loop {
-        let required = required_services(batch, recovered);
-        let consumers = required.iter().filter(|id| has_lost_state(**id)).flat_map(|id| dependents(batch, *id));
-        let consumers = consumers.filter(|id| !services.contains(id)).flat_map(|id| task_ids(recovered, id));
+    // If a stateful service has lost its data, the tasks that depend on it run again. Those tasks may require more
+    // services, so repeat until nothing changes.
+    let required_ids = loop {
+        let required_ids = required_services(batch, recovered);
+        let dependent_jobs =
+            required_ids.iter().filter(|id| has_lost_state(**id)).flat_map(|id| dependents(batch, *id));
+        let dependent_tasks =
+            dependent_jobs.filter(|id| !service_ids.contains(id)).flat_map(|id| task_ids(recovered, id));
         let finished_tasks: SortedSet<TaskId> =
-            consumers.filter(|task| recovered.final_state(*task).is_some()).collect();
+            dependent_tasks.filter(|task| recovered.final_state(*task).is_some()).collect();
         if finished_tasks.is_empty() {
-            break required;
+            break required_ids;
         }
-        finished_tasks.into_iter().for_each(|task| directory.reopen(recovered, task));
+        finished_tasks.into_iter().for_each(|task| directory.reopen_task(recovered, task));
     };
-    for (task, state) in stopped_replicas.into_iter().filter(|(task, _)| required.contains(&task.job)) {
+    for (task, state) in stopped_replicas.into_iter().filter(|(task, _)| required_ids.contains(&task.job)) {
         if state == TaskLifecycle::Failed {
-            reset_restarts(directory, recovered, task);
+            reset_restart_count(directory, recovered, task);
         }
-        directory.reopen(recovered, task);
+        directory.reopen_task(recovered, task);
     }
 }
 
 /// Reopens the tasks that were cancelled, are being retried, or have lost their results.
-pub(super) fn reopen_tasks(directory: &BatchDir, recovered: &mut RecoveredState, retries_failed: bool) {
+pub(super) fn reopen_tasks(directory: &BatchDir, recovered: &mut RecoveredState, should_retry_failed: bool) {
     let spool = directory.spool();
-    let reopened = recovered.prepare_resume(retries_failed);
-    // Keep the result of a failure that was partly printed. Its output must be finished first, or the next result would
-    // continue its last line.
-    let partly_printed = cursors::started_results(directory.path());
+    let reopened_tasks = recovered.prepare_resume(should_retry_failed);
+    // A reopened task's old result is removed from the spool (the on-disk store of results), unless it belongs to a
+    // failure whose output was partly printed. The rest of that output must be printed first, or the next task's output
+    // would start in the middle of a line.
+    let partly_printed_results = cursors::started_results(directory.path());
     recovered
         .superseded_failures
-        .retain(|task, outcome| partly_printed.contains(&(*task, outcome.attempt)) && spool.has_result(*task));
-    reopened
+        .retain(|task, outcome| partly_printed_results.contains(&(*task, outcome.attempt)) && spool.has_result(*task));
+    reopened_tasks
         .into_iter()
         .filter(|task| !recovered.superseded_failures.contains_key(task))
         .for_each(|task| spool.remove(task));
@@ -80,29 +83,31 @@ fn required_services(batch: &Batch, recovered: &RecoveredState) -> SortedSet<Job
         !recovered.is_closed(id) || task_ids(recovered, id).any(|task| recovered.final_state(task).is_none())
     };
     let (services, regular_jobs): (Vec<_>, Vec<_>) = jobs_with_ids(batch).partition(|(job, _)| job.service.is_some());
-    let mut required = SortedSet::new();
+    let mut required_ids = SortedSet::new();
     // A job depends only on earlier jobs, so reverse order visits each service after its dependents.
-    for (_, id) in services.into_iter().rev().filter(|(_, id)| !recovered.is_shut_down(*id)) {
-        let is_active = |consumer: JobId| match batch.jobs[consumer.0 as usize].service {
-            Some(_) => required.contains(&consumer),
-            None => has_work(consumer),
+    for (_, id) in services.into_iter().rev().filter(|(_, id)| !recovered.is_service_shut_down(*id)) {
+        let is_active = |dependent: JobId| match batch.jobs[dependent.0 as usize].service {
+            Some(_) => required_ids.contains(&dependent),
+            None => has_work(dependent),
         };
         let is_required = match dependents(batch, id).next() {
             Some(_) => dependents(batch, id).any(is_active),
             None => regular_jobs.is_empty() || regular_jobs.iter().any(|(_, other)| has_work(*other)),
         };
-        required.extend(is_required.then_some(id));
+        required_ids.extend(is_required.then_some(id));
     }
-    required
+    required_ids
 }
 
-fn reset_restarts(directory: &BatchDir, recovered: &mut RecoveredState, task: TaskId) {
+/// Clears the retry state of a service replica, so that it gets its full number of restarts again.
+fn reset_restart_count(directory: &BatchDir, recovered: &mut RecoveredState, task: TaskId) {
     let entry = JournalEntry::Manager {
         record: ManagerRecord::Saved(SavedState::Retries { task, state: Box::default() }),
         at_ms: now_ms(),
     };
     directory.journal().append([entry.clone()], None);
-    recovered.add(entry, true);
+    let is_synced = true;
+    recovered.apply(entry, is_synced);
 }
 
 fn dependents(batch: &Batch, id: JobId) -> impl Iterator<Item = JobId> {

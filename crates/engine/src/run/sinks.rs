@@ -1,4 +1,5 @@
-//! Creates the sinks of a batch, which either deliver results or leave them in the replicated log.
+//! Creates the sinks of a batch. A sink receives the results of one job's tasks, and either delivers them to the user
+//! or, in a detached batch, leaves them in the replicated log.
 
 use std::io;
 use std::sync::Arc;
@@ -23,23 +24,26 @@ use crate::sinks::{JobSink, ResultReporter, SinkThread};
 use crate::tasks::spec::PreparedTasks;
 
 impl PreparedBatch<'_> {
-    /// Returns the committer for the user's local project. It protects edits that were made after the batch started.
+    /// Returns the committer that moves output files into the user's local project. It does not overwrite edits that
+    /// were made after the batch started.
     pub(super) fn local_committer(&self) -> Arc<Committer> {
         self.create_committer(self.directory.to_stored().header.map(|header| header.started_at_ms))
     }
 
+    /// `started_at_ms` is when the batch started. It is `None` on the leader of a detached batch, whose copy of the
+    /// project has no user edits to protect.
     pub(super) fn create_committer(&self, started_at_ms: Option<u64>) -> Arc<Committer> {
-        let job_names = self.job_names();
+        let job_display_info = self.job_display_info();
         let jobs_with_successors = self.batch.jobs_with_consumed_outputs();
-        let order = task_order(self.batch.jobs.iter().zip(job_names.iter().map(|job| job.group_size)));
-        let extends_snapshot = started_at_ms.is_some() && self.batch.has_downstream_shared_inputs();
+        let order = task_order(self.batch.jobs.iter().zip(job_display_info.iter().map(|job| job.group_size)));
+        let outputs_become_shared_inputs = started_at_ms.is_some() && self.batch.has_downstream_shared_inputs();
         let is_download = started_at_ms.is_some() && DetachRecord::read(self.directory.path()).is_some();
         let project = ProjectContext {
             root: self.batch.root.clone(),
             started_ms: started_at_ms,
-            job_names,
+            job_display_info,
             jobs_with_successors,
-            extends_snapshot,
+            outputs_become_shared_inputs,
             is_download,
         };
         Arc::new(Committer::new(project, CommittedVersions::restore(order, &self.recovered), self.directory))
@@ -52,14 +56,16 @@ impl PreparedBatch<'_> {
         committer: &Arc<Committer>,
         mut reporter: Box<dyn ResultReporter>,
     ) -> io::Result<(SinkThread, Option<KernelOutputs>)> {
-        let outputs = self.create_kernel_outputs(&*reporter)?;
+        let kernel_outputs = self.create_kernel_outputs(&*reporter)?;
         let context = self.sink_context(committer);
-        let sinks =
-            self.job_ids().map(|job| self.create_sink(job, &context, outputs.as_ref())).collect::<io::Result<_>>()?;
+        let sinks = self
+            .job_ids()
+            .map(|job| self.create_sink(job, &context, kernel_outputs.as_ref()))
+            .collect::<io::Result<_>>()?;
         let printer = reporter
             .take_console()
             .map(|(console, limits)| self.open_printer(console).map(|printer| (printer, limits)));
-        Ok((SinkThread::start(sinks, reporter, printer.transpose()?, self.directory)?, outputs))
+        Ok((SinkThread::start(sinks, reporter, printer.transpose()?, self.directory)?, kernel_outputs))
     }
 
     fn open_printer(&self, console: Box<dyn Console>) -> io::Result<OutputPrinter> {
@@ -76,7 +82,8 @@ impl PreparedBatch<'_> {
         OutputPrinter::open(console, output_mode.clone(), self.directory.path(), self.directory.spool(), &is_unreported)
     }
 
-    /// Creates sinks that write only the output files that later jobs need.
+    /// Creates the sinks for the leader of a detached batch. They write only the output files that later jobs need, and
+    /// defer all other delivery until the batch is downloaded.
     pub(super) fn create_deferred_sinks(&self, committer: &Arc<Committer>) -> io::Result<Vec<Box<dyn JobSink>>> {
         let context = self.sink_context(committer);
         let spool = self.directory.spool();
@@ -90,7 +97,8 @@ impl PreparedBatch<'_> {
             file_sinks
                 .push(jobs_with_successors.contains(&job).then(|| self.create_sink(job, &context, None)).transpose()?);
         }
-        // An earlier leader committed these files on its own host, so commit them again on this one.
+        // An earlier leader committed the output files of these tasks on its own host, so commit them again on this
+        // host.
         for task in self
             .recovered
             .unreported_completions()
@@ -100,14 +108,14 @@ impl PreparedBatch<'_> {
         }
         let new_deferred_sink = |(file_sink, job): (_, JobId)| {
             let prepared = &self.jobs[job.0 as usize];
-            let retryable = RetryableValues::new(prepared.tasks.to_job_tasks(), job, &self.recovered);
+            let retryable_values = RetryableValues::new(prepared.tasks.to_job_tasks(), job, &self.recovered);
             Box::new(DeferredSink {
                 file_sink,
                 committed_versions: committer.versions.clone(),
                 spool: spool.clone(),
-                retryable,
+                retryable_values,
                 group_size: prepared.spec.group_size,
-                finished_per_group: Default::default(),
+                finished_count_by_group: Default::default(),
             }) as _
         };
         Ok(file_sinks.into_iter().zip(self.job_ids()).map(new_deferred_sink).collect())
@@ -144,7 +152,7 @@ impl PreparedBatch<'_> {
         &self,
         job: JobId,
         context: &SinkContext<'_>,
-        outputs: Option<&KernelOutputs>,
+        kernel_outputs: Option<&KernelOutputs>,
     ) -> io::Result<Box<dyn JobSink>> {
         let spool = self.directory.spool();
         Ok(match &self.jobs[job.0 as usize].tasks {
@@ -156,7 +164,7 @@ impl PreparedBatch<'_> {
                 Box::new(PartsSink { host_names: Arc::clone(&self.host_names), tasks: Arc::clone(parts) as _, spool })
             }
             PreparedTasks::Kernel(plan) => {
-                let outputs = outputs.cloned().ok_or_else(|| io::Error::other("the kernel has no outputs"))?;
+                let outputs = kernel_outputs.cloned().ok_or_else(|| io::Error::other("the kernel has no outputs"))?;
                 Box::new(KernelSink::new(plan.create_sink(Box::new(outputs))?, spool.reader(job)))
             }
         })

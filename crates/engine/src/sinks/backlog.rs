@@ -1,7 +1,7 @@
-//! Tracks the unprinted results in the spool, and derives from them which tasks may start.
+//! Tracks the results that are stored but not printed yet, and derives from their size which tasks may start.
 //!
-//! The driver adds results and the sink thread removes them, so the totals are correct even while that thread is
-//! blocked.
+//! The driver adds results and the sink thread, which prints them, removes them. The totals are therefore correct even
+//! while the sink thread is blocked.
 
 use titan_collections::SortedMap;
 use titan_manager::Backpressure;
@@ -10,7 +10,7 @@ use titan_proto::id::TaskId;
 /// Limits on unprinted output. One result per slot is always allowed, so that large results do not leave slots idle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BacklogLimits {
-    /// Limit on output that is ready to print, and waits only for the reader.
+    /// Limit on output that is ready to print, and waits only for the process that reads Titan's output.
     pub max_ready_bytes: u64,
     /// Limit on output that is held back until an earlier task has been printed.
     pub max_held_bytes: u64,
@@ -19,7 +19,9 @@ pub struct BacklogLimits {
 #[derive(Debug)]
 pub(super) struct OutputBacklog {
     limits: BacklogLimits,
+    /// Results that can be printed now.
     ready: ResultSizes,
+    /// Results that are held back until an earlier task has been printed.
     held: ResultSizes,
     /// Unprinted output of running attempts, with `--line-buffer`.
     pub(super) live_bytes: u64,
@@ -28,25 +30,28 @@ pub(super) struct OutputBacklog {
 /// The sizes of non-empty results.
 #[derive(Debug, Default)]
 struct ResultSizes {
-    sizes: SortedMap<TaskId, u64>,
+    bytes_by_task: SortedMap<TaskId, u64>,
     total_bytes: u64,
 }
 
 impl ResultSizes {
-    fn add(&mut self, task: TaskId, bytes: u64) {
-        if bytes > 0 {
-            self.total_bytes = self.total_bytes + bytes - self.sizes.insert(task, bytes).unwrap_or(0);
+    fn add(&mut self, task: TaskId, result_bytes: u64) {
+        if result_bytes > 0 {
+            self.total_bytes =
+                self.total_bytes + result_bytes - self.bytes_by_task.insert(task, result_bytes).unwrap_or(0);
         }
     }
 
+    /// Removes a task's result and returns its size, or 0 if the task has no entry.
     fn remove(&mut self, task: TaskId) -> u64 {
-        let bytes = self.sizes.remove(&task).unwrap_or(0);
-        self.total_bytes -= bytes;
-        bytes
+        let result_bytes = self.bytes_by_task.remove(&task).unwrap_or(0);
+        self.total_bytes -= result_bytes;
+        result_bytes
     }
 
+    /// Returns true if the total size exceeds `max_bytes` and there is at least one result per slot.
     fn exceeds(&self, max_bytes: u64, total_slots: &dyn Fn() -> usize) -> bool {
-        self.total_bytes > max_bytes && self.sizes.len() >= total_slots()
+        self.total_bytes > max_bytes && self.bytes_by_task.len() >= total_slots()
     }
 }
 
@@ -59,8 +64,8 @@ impl OutputBacklog {
         self.limits = BacklogLimits { max_ready_bytes: u64::MAX, max_held_bytes: u64::MAX };
     }
 
-    pub(super) fn add(&mut self, task: TaskId, bytes: u64) {
-        self.ready.add(task, bytes);
+    pub(super) fn add(&mut self, task: TaskId, result_bytes: u64) {
+        self.ready.add(task, result_bytes);
     }
 
     pub(super) fn set_held(&mut self, task: TaskId, is_held: bool) {
@@ -73,7 +78,8 @@ impl OutputBacklog {
         self.held.remove(task);
     }
 
-    /// Returns true if backpressure applies for some number of slots.
+    /// Returns true if a byte limit is exceeded. Whether backpressure then applies may also depend on the number of
+    /// slots.
     pub(super) fn may_cause_backpressure(&self) -> bool {
         self.backpressure(&|| 0) != Backpressure::Off
     }
@@ -88,7 +94,7 @@ impl OutputBacklog {
     /// This cannot deadlock: ready output is printed without running any task, and held output waits only for earlier
     /// tasks, which may still start.
     pub(super) fn backpressure(&self, total_slots: &dyn Fn() -> usize) -> Backpressure {
-        match self.held.sizes.last_key_value() {
+        match self.held.bytes_by_task.last_key_value() {
             _ if self.exceeds_live_limit() || self.ready.exceeds(self.limits.max_ready_bytes, total_slots) => {
                 Backpressure::All
             }
@@ -110,8 +116,8 @@ mod tests {
     fn ready_output_blocks_all_tasks_held_output_only_later_ones() {
         let task = |index| TaskId { job: JobId(0), index };
         let mut backlog = OutputBacklog::new(BacklogLimits { max_ready_bytes: 10, max_held_bytes: 30 });
-        for (index, bytes) in [(2, 20), (2, 20), (4, 20), (9, 0)] {
-            backlog.add(task(index), bytes);
+        for (index, result_bytes) in [(2, 20), (2, 20), (4, 20), (9, 0)] {
+            backlog.add(task(index), result_bytes);
         }
         assert_eq!(
             [2, 3].map(|total_slots| backlog.backpressure(&|| total_slots)),

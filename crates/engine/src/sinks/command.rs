@@ -1,5 +1,6 @@
-//! The sink for a command job. It commits the tasks' output files, and decides when each finished task is reported:
-//! immediately, or in task order. Results that have to wait stay in the spool.
+//! The sink (the receiver of results) for a command job. It commits the tasks' output files by moving them to their
+//! destinations, and decides when each finished task is reported to the user: immediately, or in task order. Results
+//! that have to wait stay in the [`Spool`], the batch's on-disk result store.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -65,9 +66,11 @@ pub(crate) struct CommandSink {
     journal: BatchJournal,
     /// Reported tasks whose results are removed once the report is durable in the journal.
     pending_removals: VecDeque<PendingRemoval>,
+    /// Keeps the stdout and stderr of reported tasks for `titan logs`.
     retained_output: RetainedOutput,
-    retryable: RetryableValues,
+    retryable_values: RetryableValues,
     reuse: ReuseCache,
+    /// The saved copy of titan's piped stdin, if there is one. Tasks read their chunks from it.
     saved_pipe: Option<SavedPipe>,
 }
 
@@ -100,12 +103,13 @@ impl CommandSink {
         for task in
             leftover_results.into_iter().filter(|task| task.job == job && previously_reported.contains(&task.index))
         {
-            retained_output.retire(task, None, true);
+            let has_files = true;
+            retained_output.remove_and_retain(task, None, has_files);
         }
         Ok(Self {
             undelivered_dir: context.directory.path().join(UNDELIVERED_DIR),
             host_names: Arc::clone(context.host_names),
-            retryable: RetryableValues::new(Arc::clone(&tasks), job, context.recovered),
+            retryable_values: RetryableValues::new(Arc::clone(&tasks), job, context.recovered),
             tasks,
             spool,
             committer: Arc::clone(&context.committer),
@@ -145,27 +149,29 @@ impl CommandSink {
         self.unreported.remove(&index)
     }
 
-    /// Removes and returns the tasks that never became ready to report.
-    ///
-    /// With `defer_to_resume`, only cancelled tasks are returned. The others have output, which the resumed batch
-    /// prints.
-    pub(super) fn take_remaining(&mut self, defer_to_resume: bool) -> impl Iterator<Item = UnreportedTask> + use<> {
+    /// If `should_defer_to_resume` is true, only cancelled tasks are returned. The others have output, which the
+    /// resumed batch prints.
+    pub(super) fn take_remaining(
+        &mut self,
+        should_defer_to_resume: bool,
+    ) -> impl Iterator<Item = UnreportedTask> + use<> {
         self.unreported.extend(std::mem::take(&mut self.interrupted));
         std::mem::take(&mut self.unreported)
             .into_values()
-            .filter(move |task| !defer_to_resume || task.outcome.state == TaskLifecycle::Cancelled)
+            .filter(move |task| !should_defer_to_resume || task.outcome.state == TaskLifecycle::Cancelled)
     }
 
     /// Builds the record of a task and releases its values, which frees capacity for another task.
     pub(super) fn start_report(&mut self, UnreportedTask { outcome, finished_at }: UnreportedTask) -> TaskRecord {
         let index = outcome.task.index;
-        let host = outcome.host.map(|host| self.host_names[host.0 as usize].clone());
+        let host_name = outcome.host.map(|host| self.host_names[host.0 as usize].clone());
         let output_paths = self.committed_paths.remove(&index).unwrap_or_default();
-        // Tasks without a reason have completed or were cancelled with the whole batch, so the user cannot retry them.
+        // Keep the values of a task that the user may retry. A task without a failure reason cannot be retried: it has
+        // completed, or was cancelled with the whole batch.
         if outcome.reason.is_some() {
-            self.retryable.insert(index, self.tasks.values(index));
+            self.retryable_values.insert(index, self.tasks.values(index));
         }
-        TaskRecord { outcome, host, invocation: self.tasks.release(index), output_paths, finished_at }
+        TaskRecord { outcome, host_name, invocation: self.tasks.release(index), output_paths, finished_at }
     }
 
     /// Records in the journal that a task was reported. Cancelled tasks are skipped, because each manager decides again
@@ -177,7 +183,8 @@ impl CommandSink {
         }
         let journal_position = self.journal.append([JournalEntry::TaskReported { task }], None);
         if !self.journal.flush() {
-            // The journal is not writable, so a resume would repeat any further output. Syncing returns the error.
+            // The journal is not writable, so a resume would print any further output again. Stop here: syncing fails
+            // with the journal's write error.
             self.journal.sync()?;
         }
         self.pending_removals.push_back(PendingRemoval {
@@ -196,7 +203,7 @@ impl CommandSink {
         let is_durable = |removal: &mut PendingRemoval| removal.journal_position <= durable_position;
         while let Some(PendingRemoval { task, attempt, has_files, .. }) = self.pending_removals.pop_front_if(is_durable)
         {
-            self.retained_output.retire(task, attempt, has_files);
+            self.retained_output.remove_and_retain(task, attempt, has_files);
         }
     }
 
@@ -207,48 +214,51 @@ impl CommandSink {
         create_private_dir_all(&self.undelivered_dir)?;
         let _ = fs::remove_file(&path);
         match self.spool.open(task)? {
-            Some(StoredResult::Small(result)) => write_private_file(&path, result.get_ref()),
-            Some(StoredResult::Large(_)) => link_or_copy(&self.spool.path(task), &path),
+            Some(StoredResult::InMemory(result)) => write_private_file(&path, result.get_ref()),
+            Some(StoredResult::OnDisk(_)) => link_or_copy(&self.spool.path(task), &path),
             None => return Ok(()),
         }?;
         disk::sync_files([&path, &self.undelivered_dir])
     }
 
     /// Commits the files of a task. Also returns an error message if the task must fail because of an output collision.
-    fn commit_result(&self, task: TaskId) -> io::Result<(CommitOutcome, Option<String>)> {
-        let mut result = self.spool.open(task)?.unwrap_or(StoredResult::Small(io::Cursor::default()));
-        let files = self.tasks.files(task.index).unwrap_or_default();
-        let commit = self.committer.commit_result(task, &mut result, &files);
-        let commit = commit.inspect_err(|_| drop(self.save_undelivered(task)))?;
-        if commit.is_complete() {
+    fn commit_stored_result(&self, task: TaskId) -> io::Result<(CommitOutcome, Option<String>)> {
+        let mut result = self.spool.open(task)?.unwrap_or(StoredResult::InMemory(io::Cursor::default()));
+        let task_files = self.tasks.files(task.index).unwrap_or_default();
+        let commit_outcome = self.committer.commit_result(task, &mut result, &task_files);
+        let commit_outcome = commit_outcome.inspect_err(|_| drop(self.save_undelivered(task)))?;
+        if commit_outcome.is_complete() {
             let _ = fs::remove_file(self.undelivered_dir.join(task.to_string()));
         } else {
             self.save_undelivered(task)?;
         }
         // Only declared outputs must be distinct. Tasks of a `--sync` job may write the same files.
-        let collision = commit.notes.iter().filter(|_| files.has_declared_outputs()).find_map(|(_, note)| {
-            let OutputNoteKind::Renamed { conflicting_path, other_task: Some(other), .. } = note else { return None };
-            let job_suffix = if other.job == task.job { "" } else { " of another job" };
-            let path = printable(&String::from_utf8_lossy(conflicting_path));
-            let task_number = u64::from(other.index) + 1;
-            Some(format!("output {path} was already written by task {task_number}{job_suffix}"))
-        });
-        Ok((commit, collision))
+        let collision_message =
+            commit_outcome.notes.iter().filter(|_| task_files.has_declared_outputs()).find_map(|(_, note)| {
+                let OutputNoteKind::Renamed { conflicting_path, other_task: Some(other), .. } = note else {
+                    return None;
+                };
+                let job_suffix = if other.job == task.job { "" } else { " of another job" };
+                let path = printable(&String::from_utf8_lossy(conflicting_path));
+                let task_number = u64::from(other.index) + 1;
+                Some(format!("output {path} was already written by task {task_number}{job_suffix}"))
+            });
+        Ok((commit_outcome, collision_message))
     }
 }
 
 impl JobSink for CommandSink {
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
-        let (commit, collision) = match self.reuse.take_result(task) {
-            Some(reused) => {
-                let declarations = self.tasks.files(task.index).unwrap_or_default();
-                (self.committer.commit_reused(task, &reused, &declarations)?, None)
+        let (commit_outcome, collision_message) = match self.reuse.take_result(task) {
+            Some(reused_result) => {
+                let task_files = self.tasks.files(task.index).unwrap_or_default();
+                (self.committer.commit_reused(task, &reused_result, &task_files)?, None)
             }
-            None => self.commit_result(task)?,
+            None => self.commit_stored_result(task)?,
         };
-        self.committer.publish_and_journal(task, &commit);
-        self.committed_paths.insert(task.index, file_paths(&commit.files));
-        Ok(collision)
+        self.committer.publish_and_journal(task, &commit_outcome);
+        self.committed_paths.insert(task.index, file_paths(&commit_outcome.files));
+        Ok(collision_message)
     }
 
     fn on_task_finished(
@@ -262,11 +272,11 @@ impl JobSink for CommandSink {
         if let (Some(chunk), Some(saved_pipe)) = (chunk, &self.saved_pipe)
             && outcome.state != TaskLifecycle::Cancelled
         {
-            saved_pipe.release(&chunk, outcome.state == TaskLifecycle::Failed);
+            saved_pipe.release_chunk(&chunk, outcome.state == TaskLifecycle::Failed);
         }
         let is_interrupted = outcome.state == TaskLifecycle::Cancelled && outcome.reason.is_none();
-        let tasks = if is_interrupted { &mut self.interrupted } else { &mut self.unreported };
-        tasks.insert(index, UnreportedTask { outcome, finished_at: Duration::from_millis(at_ms) });
+        let waiting_tasks = if is_interrupted { &mut self.interrupted } else { &mut self.unreported };
+        waiting_tasks.insert(index, UnreportedTask { outcome, finished_at: Duration::from_millis(at_ms) });
         Ok(())
     }
 
@@ -282,11 +292,11 @@ impl JobSink for CommandSink {
         self.committer.versions.lock().withdraw(task);
         self.pending_removals.retain(|removal| removal.task != task);
         self.spool.remove(task);
-        self.retryable.reopen(task.index);
+        self.retryable_values.reopen(task.index);
     }
 
-    fn set_hosts(&mut self, hosts: &Arc<[String]>) {
-        self.host_names = Arc::clone(hosts);
+    fn set_host_names(&mut self, host_names: &Arc<[String]>) {
+        self.host_names = Arc::clone(host_names);
     }
 
     fn task_values(&self, index: u32) -> Vec<Vec<u8>> {

@@ -1,4 +1,5 @@
-//! The sink for a job whose results stay in the replicated log until they are downloaded.
+//! The sink (the receiver of results) for a job of a detached batch. Delivery is deferred: the results stay in the
+//! replicated log until they are downloaded.
 
 use std::io;
 
@@ -13,17 +14,19 @@ use super::record::TaskRecord;
 use super::retryable::RetryableValues;
 use super::{JobSink, ResultReporter};
 
+/// Commits the output files that later jobs need, and removes finished results from the leader's local result store,
+/// the [`Spool`].
 pub(crate) struct DeferredSink {
     /// The sink that writes the job's output files, if later jobs need them as inputs.
     pub(crate) file_sink: Option<Box<dyn JobSink>>,
     pub(crate) committed_versions: CommittedVersions,
     pub(crate) spool: Spool,
-    pub(crate) retryable: RetryableValues,
-    /// Number of tasks that write one output together. Until all of them have finished, `file_sink` may read any of
-    /// their results.
+    pub(crate) retryable_values: RetryableValues,
+    /// Number of consecutive tasks that form a group and write one output together. Until all of them have finished,
+    /// `file_sink` may read any of their results.
     pub(crate) group_size: u32,
-    /// Number of finished tasks in each unfinished group.
-    pub(crate) finished_per_group: SortedMap<u32, u32>,
+    /// Number of finished tasks in each unfinished group, by group index.
+    pub(crate) finished_count_by_group: SortedMap<u32, u32>,
 }
 
 impl JobSink for DeferredSink {
@@ -44,10 +47,10 @@ impl JobSink for DeferredSink {
             return Ok(());
         }
         let group_index = outcome.task.index / self.group_size;
-        let finished_count = self.finished_per_group.entry(group_index).or_default();
+        let finished_count = self.finished_count_by_group.entry(group_index).or_default();
         *finished_count += 1;
         if *finished_count == self.group_size {
-            self.finished_per_group.remove(&group_index);
+            self.finished_count_by_group.remove(&group_index);
             (group_index * self.group_size..(group_index + 1) * self.group_size)
                 .for_each(|index| self.spool.remove(TaskId { index, ..outcome.task }));
         }
@@ -56,7 +59,7 @@ impl JobSink for DeferredSink {
 
     fn reopen(&mut self, task: TaskId) {
         self.committed_versions.lock().withdraw(task);
-        self.retryable.reopen(task.index);
+        self.retryable_values.reopen(task.index);
     }
 
     fn finish(&mut self, _is_complete: bool, _reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>> {

@@ -1,6 +1,7 @@
-//! The main loop of the sink thread.
+//! The main loop of the sink thread, which passes each finished task to its job's [`JobSink`] and prints its output.
 //!
-//! A slow reader delays only the printed output. Files are still committed, and the thread can be stopped at any time.
+//! If the process that reads Titan's output is slow, only printing is delayed. Files are still committed, and the
+//! thread can be stopped at any time.
 
 use std::collections::VecDeque;
 use std::io;
@@ -23,11 +24,16 @@ use super::{FinishOptions, JobSink, ResultReporter, SinkCommand, SinkEvent, Sink
 
 /// An action that must wait until all earlier output has been printed.
 enum QueuedAction {
+    /// Print a finished task's output, and pass the task to the reporter.
     Report(UnreportedTask),
+    /// Discard the previous result of a task that runs again.
     Reopen(TaskId),
-    Follow(AttemptId, TaskId),
+    /// Start tracking a running attempt, whose output is printed as it arrives.
+    FollowAttempt(AttemptId, TaskId),
+    /// Print the lines that the followed attempts have written since the last poll.
     PrintNewLines,
-    Discard(AttemptId),
+    /// Print the remaining output of an attempt whose result will not be used, then delete that output.
+    DiscardAttempt(AttemptId),
 }
 
 pub(super) struct DeliveryLoop {
@@ -43,6 +49,7 @@ pub(super) struct DeliveryLoop {
     /// A task that an earlier process has partly printed. The queue is blocked until the driver sends this task's
     /// outcome, which it does immediately on recovery.
     partly_printed_task: Option<TaskId>,
+    /// Set once the driver has announced that no more tasks follow.
     finish_options: Option<FinishOptions>,
 }
 
@@ -72,20 +79,24 @@ impl DeliveryLoop {
 
     pub(super) async fn run(mut self, mut commands: mpsc::UnboundedReceiver<Vec<SinkCommand>>) {
         let result = self.deliver(&mut commands).await;
-        let is_complete = self.printer.take().is_none_or(OutputPrinter::close) && self.partly_printed_task.is_none();
-        self.shared.is_output_complete.store(is_complete, Ordering::Relaxed);
+        let is_output_complete =
+            self.printer.take().is_none_or(OutputPrinter::close) && self.partly_printed_task.is_none();
+        self.shared.is_output_complete.store(is_output_complete, Ordering::Relaxed);
         let events = self.events.clone();
-        // The sinks must release the batch directory before its owner does.
+        // Drop the sinks before reporting the exit, because they must stop using the batch directory before its owner
+        // releases it.
         drop(self);
         let _ = events.send(SinkEvent::Exited(result));
     }
 
+    /// Alternates between printing and handling commands, until the batch has finished or the thread is stopped.
     async fn deliver(
         &mut self,
         commands: &mut mpsc::UnboundedReceiver<Vec<SinkCommand>>,
     ) -> io::Result<Vec<SinkReport>> {
         let aborted_error = || io::Error::other("the batch was aborted");
         let mut pending_commands = VecDeque::new();
+        // Set once the disk is unwritable. Printing then stops, but commands are still handled.
         let mut stall_error = None;
         while !self.shared.is_stopped.load(Ordering::Relaxed) {
             let step = match if stall_error.is_some() { Ok(PrintStep::Idle) } else { self.step() } {
@@ -116,6 +127,7 @@ impl DeliveryLoop {
                     return reports.filter_map(Result::transpose).collect();
                 }
             };
+            // A fault injection point for tests.
             inject_in_thread();
         }
         Err(aborted_error())
@@ -123,9 +135,11 @@ impl DeliveryLoop {
 
     fn handle_command(&mut self, command: SinkCommand) -> io::Result<()> {
         match command {
-            SinkCommand::AttemptStarted(attempt, task) => self.queue.push_back(QueuedAction::Follow(attempt, task)),
-            SinkCommand::AttemptDiscarded(attempt) => self.queue.push_back(QueuedAction::Discard(attempt)),
-            SinkCommand::Poll => self.poll(),
+            SinkCommand::AttemptStarted(attempt, task) => {
+                self.queue.push_back(QueuedAction::FollowAttempt(attempt, task));
+            }
+            SinkCommand::AttemptDiscarded(attempt) => self.queue.push_back(QueuedAction::DiscardAttempt(attempt)),
+            SinkCommand::PollLiveOutput => self.poll_live_output(),
             SinkCommand::Commit(task) => {
                 let result = self.sinks[task.job.0 as usize].commit(task);
                 self.update_backlog(|backlog| backlog.remove(task));
@@ -140,11 +154,13 @@ impl DeliveryLoop {
                 self.queue.push_back(QueuedAction::Reopen(task));
             }
             SinkCommand::Reopen(task) => self.reopen(task),
-            SinkCommand::SetHosts(hosts) => self.sinks.iter_mut().for_each(|sink| sink.set_hosts(&hosts)),
+            SinkCommand::SetHostNames(host_names) => {
+                self.sinks.iter_mut().for_each(|sink| sink.set_host_names(&host_names));
+            }
             SinkCommand::Finish(options) => {
-                let defer_to_resume = options.is_resumable && self.printer.is_some();
+                let should_defer_to_resume = options.is_resumable && self.printer.is_some();
                 for sink in self.sinks.iter_mut().filter_map(|sink| sink.as_command()) {
-                    self.queue.extend(sink.take_remaining(defer_to_resume).map(QueuedAction::Report));
+                    self.queue.extend(sink.take_remaining(should_defer_to_resume).map(QueuedAction::Report));
                 }
                 self.partly_printed_task = self.partly_printed_task.filter(|_| options.is_resumable);
                 self.finish_options = Some(options);
@@ -153,12 +169,13 @@ impl DeliveryLoop {
         Ok(())
     }
 
-    fn poll(&mut self) {
+    /// Updates the amount of unprinted output of running attempts, and queues the printing of their new lines.
+    fn poll_live_output(&mut self) {
         let mut live_bytes = self.printer.as_ref().map_or(0, OutputPrinter::unprinted_live_bytes);
         let mut is_poll_pending = false;
         for action in &self.queue {
             match action {
-                QueuedAction::Follow(attempt, _) => live_bytes += self.spool.partial_bytes(*attempt),
+                QueuedAction::FollowAttempt(attempt, _) => live_bytes += self.spool.attempt_result_bytes(*attempt),
                 QueuedAction::PrintNewLines => is_poll_pending = true,
                 _ => {}
             }
@@ -204,11 +221,13 @@ impl DeliveryLoop {
 
     fn reopen(&mut self, task: TaskId) {
         self.sinks[task.job.0 as usize].reopen(task);
-        self.printer.iter_mut().for_each(|printer| printer.forget(task));
+        self.printer.iter_mut().for_each(|printer| printer.release_cursors(task));
         self.update_backlog(|backlog| backlog.remove(task));
         let _ = self.events.send(SinkEvent::Reopened(task));
     }
 
+    /// Advances the printer by one step. If the printer is idle, finishes the current report and starts the next queued
+    /// action instead.
     fn step(&mut self) -> io::Result<PrintStep> {
         let print_step = self.printer.as_mut().map_or(Ok(PrintStep::Idle), OutputPrinter::step)?;
         if print_step != PrintStep::Idle || self.partly_printed_task.is_some() {
@@ -221,11 +240,11 @@ impl DeliveryLoop {
             (None, _) => return Ok(PrintStep::Idle),
             (Some(QueuedAction::Report(unreported)), _) => self.start_report(unreported)?,
             (Some(QueuedAction::Reopen(task)), _) => self.reopen(task),
-            (Some(QueuedAction::Follow(attempt, task)), Some(printer)) => {
+            (Some(QueuedAction::FollowAttempt(attempt, task)), Some(printer)) => {
                 printer.follow(attempt, task, &self.sinks[task.job.0 as usize].task_values(task.index))?;
             }
             (Some(QueuedAction::PrintNewLines), Some(printer)) => printer.start_new_lines()?,
-            (Some(QueuedAction::Discard(attempt)), Some(printer)) => printer.start_discarded(attempt)?,
+            (Some(QueuedAction::DiscardAttempt(attempt)), Some(printer)) => printer.start_discarded(attempt)?,
             (Some(_), None) => unreachable!("only a printer follows attempts"),
         }
         Ok(PrintStep::Progressed)

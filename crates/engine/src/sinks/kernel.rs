@@ -1,4 +1,4 @@
-//! The sink for a kernel whose tasks produce one combined output.
+//! The sink (the receiver of results) for a kernel whose tasks produce one combined output.
 
 use std::io;
 
@@ -10,16 +10,18 @@ use super::{JobSink, ResultReporter};
 
 /// Forwards results to the kernel's [`kernels::ResultSink`].
 pub(crate) struct KernelSink {
-    sink: Option<Box<dyn kernels::ResultSink>>,
+    /// `None` after [`JobSink::finish`].
+    result_sink: Option<Box<dyn kernels::ResultSink>>,
     results: SpoolReader,
-    /// Tasks that were cancelled with the whole batch. A resume runs them again, so no placeholders may be written to a
-    /// stream for them.
+    /// Tasks that were cancelled with the whole batch. They are not passed to the kernel as missing until the batch is
+    /// complete: the kernel would write placeholder data for them, which cannot be taken back from a stream when a
+    /// resume runs them again.
     interrupted_tasks: Vec<u32>,
 }
 
 impl KernelSink {
     pub(crate) fn new(sink: Box<dyn kernels::ResultSink>, results: SpoolReader) -> Self {
-        Self { sink: Some(sink), results, interrupted_tasks: Vec::new() }
+        Self { result_sink: Some(sink), results, interrupted_tasks: Vec::new() }
     }
 }
 
@@ -30,7 +32,7 @@ impl JobSink for KernelSink {
         _at_ms: u64,
         reporter: &mut dyn ResultReporter,
     ) -> io::Result<()> {
-        let Some(sink) = &mut self.sink else { return Ok(()) };
+        let Some(sink) = &mut self.result_sink else { return Ok(()) };
         if let Some(max_size) = reporter.preview_size().filter(|_| outcome.state == TaskLifecycle::Completed)
             // A failed preview must not abort the batch.
             && let Ok(Some(patch)) = sink.preview(outcome.task.index, &self.results, max_size)
@@ -48,7 +50,7 @@ impl JobSink for KernelSink {
     }
 
     fn finish(&mut self, is_complete: bool, _reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>> {
-        let Some(mut sink) = self.sink.take().filter(|_| is_complete) else { return Ok(None) };
+        let Some(mut sink) = self.result_sink.take().filter(|_| is_complete) else { return Ok(None) };
         self.interrupted_tasks.iter().try_for_each(|task| sink.on_missing(*task, &self.results))?;
         sink.finish().map(Some)
     }

@@ -1,5 +1,6 @@
-//! The sink for an array of kernel runs. Each run has its own output, which is committed once all of the run's tasks
-//! have completed.
+//! The sink (the receiver of results) for a job that runs a kernel once per array element. Each run consists of one or
+//! more tasks and has its own output, which is committed (moved to its destination) once all of those tasks have
+//! completed.
 
 use std::collections::VecDeque;
 use std::io;
@@ -29,14 +30,18 @@ use crate::tasks::kernel_array::KernelArray;
 pub(crate) struct KernelArraySink {
     array: Arc<KernelArray>,
     job: JobId,
+    /// The project directory, which output paths are relative to.
     root: PathBuf,
     batch_id: String,
     temp_files: TempFileRegistry,
+    /// The on-disk store that holds each task's result until its run has been reported.
     spool: Spool,
     committer: Arc<Committer>,
+    /// The runs that are in progress, by run index.
     active_runs: SortedMap<u32, KernelRunState>,
-    /// Tasks that have been passed to [`JobSink::commit`], but not yet to [`JobSink::on_task_finished`].
-    committed_tasks: SortedSet<u32>,
+    /// Tasks that [`JobSink::commit`] has added to their run, and that have not been passed to
+    /// [`JobSink::on_task_finished`] yet.
+    added_tasks: SortedSet<u32>,
     journal: BatchJournal,
     /// The journal position and index of each reported run. The results of its tasks are removed once the journal is
     /// durable up to that position.
@@ -49,13 +54,15 @@ pub(crate) struct KernelArraySink {
 struct KernelRunState {
     /// `None` until the first task has completed, and after the run was committed or abandoned.
     writer: Option<RunWriter>,
+    /// True if the run produces no output, because a task did not complete or the output could not be written.
     is_abandoned: bool,
     /// Number of tasks whose result or failure has not been applied to the output yet.
-    unprocessed_tasks: u32,
+    unprocessed_task_count: u32,
     /// Number of tasks that have not been passed to [`JobSink::on_task_finished`] yet.
-    unfinished_tasks: u32,
+    unfinished_task_count: u32,
 }
 
+/// Combines the results of a run's tasks into its temporary output files.
 struct RunWriter {
     sink: Box<dyn kernels::ResultSink>,
     outputs: KernelOutputs,
@@ -73,7 +80,7 @@ impl KernelRunState {
 
 impl KernelArraySink {
     pub(crate) fn new(array: Arc<KernelArray>, job: JobId, context: &SinkContext<'_>) -> Self {
-        let group_size = array.group_size();
+        let tasks_per_run = array.tasks_per_run();
         let committed_files = context.recovered.committed_files_of_job(job);
         Self {
             array,
@@ -84,28 +91,28 @@ impl KernelArraySink {
             spool: context.directory.spool(),
             committer: Arc::clone(&context.committer),
             active_runs: SortedMap::new(),
-            committed_tasks: SortedSet::new(),
+            added_tasks: SortedSet::new(),
             journal: context.directory.journal().clone(),
             pending_removals: VecDeque::new(),
             reuse: context.reuse.clone(),
-            committed_runs: committed_files.map(|(task, _)| task.index / group_size).collect(),
+            committed_runs: committed_files.map(|(task, _)| task.index / tasks_per_run).collect(),
         }
     }
 
     fn open_writer(&self, run_index: u32) -> io::Result<RunWriter> {
         let plan = self.array.plan(run_index).map_err(|error| io::Error::other(error.problem))?;
         titan_config::paths::check_project_exists(&self.root)?;
-        let output = self.array.output_spec();
+        let output_spec = self.array.output_spec();
         let path = self.array.output_path(run_index);
-        let target = match output.kind {
+        let target = match output_spec.kind {
             OutputKind::File | OutputKind::Video { .. } => {
                 std::fs::create_dir_all(parent_dir(&resolve_path(&self.root, &path)))
                     .map_err(|error| error_with_path(&path, &error))?;
-                OutputTarget::for_kind(output.kind, path)
+                OutputTarget::for_kind(output_spec.kind, path)
             }
             OutputKind::Directory => OutputTarget::Directory(path),
         };
-        let targets = SortedMap::from([(output.name.to_owned(), target)]);
+        let targets = SortedMap::from([(output_spec.name.to_owned(), target)]);
         let outputs =
             KernelOutputs::new(targets, self.root.clone(), self.batch_id.clone(), self.temp_files.clone(), None);
         let sink = plan.create_sink(Box::new(outputs.clone()))?;
@@ -115,20 +122,23 @@ impl KernelArraySink {
     fn write_result(&self, run_index: u32, task_in_run: u32, run: &mut KernelRunState) -> io::Result<()> {
         let writer = match &mut run.writer {
             Some(writer) => writer,
-            slot => slot.insert(self.open_writer(run_index)?),
+            empty_writer => empty_writer.insert(self.open_writer(run_index)?),
         };
-        let results =
-            RunResultReader { reader: self.spool.reader(self.job), first_task: run_index * self.array.group_size() };
+        let results = RunResultReader {
+            reader: self.spool.reader(self.job),
+            first_task_index: run_index * self.array.tasks_per_run(),
+        };
         writer.sink.on_completed(task_in_run, &results)
     }
 
-    fn take_run(&mut self, run_index: u32) -> KernelRunState {
-        let group_size = self.array.group_size();
+    /// Removes a run from `active_runs` and returns it, or returns a new state if the run is not active.
+    fn take_or_create_run(&mut self, run_index: u32) -> KernelRunState {
+        let tasks_per_run = self.array.tasks_per_run();
         let new_run = KernelRunState {
             writer: None,
             is_abandoned: false,
-            unprocessed_tasks: group_size,
-            unfinished_tasks: group_size,
+            unprocessed_task_count: tasks_per_run,
+            unfinished_task_count: tasks_per_run,
         };
         self.active_runs.remove(&run_index).unwrap_or(new_run)
     }
@@ -140,13 +150,13 @@ impl KernelArraySink {
         if result.is_err() {
             run.abandon();
         }
-        result.and(self.mark_processed(run_index, run))
+        result.and(self.finish_processing_task(run_index, run))
     }
 
     /// Counts a task as processed, and commits the run's output after the last one.
-    fn mark_processed(&mut self, run_index: u32, run: &mut KernelRunState) -> io::Result<()> {
-        run.unprocessed_tasks -= 1;
-        match run.writer.take_if(|_| run.unprocessed_tasks == 0) {
+    fn finish_processing_task(&mut self, run_index: u32, run: &mut KernelRunState) -> io::Result<()> {
+        run.unprocessed_task_count -= 1;
+        match run.writer.take_if(|_| run.unprocessed_task_count == 0) {
             Some(writer) => self.commit_or_discard(run_index, writer).inspect_err(|_| run.abandon()),
             None => Ok(()),
         }
@@ -159,7 +169,7 @@ impl KernelArraySink {
         if !run.is_abandoned {
             let entries: Vec<JournalEntry> =
                 self.task_ids(run_index).map(|task| JournalEntry::TaskReported { task }).collect();
-            let position = self.journal.write(entries, None);
+            let position = self.journal.append_and_flush(entries, None);
             self.pending_removals.push_back((position, run_index));
         }
         let durable_position = self.journal.committed_position();
@@ -171,18 +181,18 @@ impl KernelArraySink {
     }
 
     /// Commits the output that an earlier batch has already produced for a task's run.
-    fn commit_reused(&mut self, task: TaskId, reused: &ReusedResult) -> io::Result<()> {
-        if self.committed_runs.insert(task.index / self.array.group_size()) {
+    fn commit_reused(&mut self, task: TaskId, reused_result: &ReusedResult) -> io::Result<()> {
+        if self.committed_runs.insert(task.index / self.array.tasks_per_run()) {
             self.committer
-                .publish_and_journal(task, &self.committer.commit_reused(task, reused, &TaskFiles::default())?);
+                .publish_and_journal(task, &self.committer.commit_reused(task, reused_result, &TaskFiles::default())?);
         }
         Ok(())
     }
 
     fn task_ids(&self, run_index: u32) -> impl Iterator<Item = TaskId> + use<> {
         let job = self.job;
-        let group_size = self.array.group_size();
-        (run_index * group_size..(run_index + 1) * group_size).map(move |index| TaskId { job, index })
+        let tasks_per_run = self.array.tasks_per_run();
+        (run_index * tasks_per_run..(run_index + 1) * tasks_per_run).map(move |index| TaskId { job, index })
     }
 
     fn commit_or_discard(&self, run_index: u32, writer: RunWriter) -> io::Result<()> {
@@ -196,10 +206,11 @@ impl KernelArraySink {
 
     fn commit_run(&self, run_index: u32, RunWriter { sink, outputs }: RunWriter) -> io::Result<()> {
         sink.finish()?;
-        let anchor_len =
+        // Mapping an empty task path yields the local prefix that precedes the output's path in the task directory.
+        let prefix_len =
             self.array.declared_output(run_index).map_err(io::Error::other)?.local_path(b"").as_os_str().len() as u32;
         let last_task = self.task_ids(run_index).last().expect("a run has at least one task");
-        self.committer.publish_and_journal(last_task, &self.committer.commit(last_task, outputs.finish(anchor_len)?)?);
+        self.committer.publish_and_journal(last_task, &self.committer.commit(last_task, outputs.finish(prefix_len)?)?);
         Ok(())
     }
 }
@@ -207,15 +218,17 @@ impl KernelArraySink {
 impl JobSink for KernelArraySink {
     /// Adds a task to its run. The last task commits the run's output.
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
-        let group_size = self.array.group_size();
-        let run_index = task.index / group_size;
-        let task_in_run = task.index % group_size;
-        let mut run = self.take_run(run_index);
+        let tasks_per_run = self.array.tasks_per_run();
+        let run_index = task.index / tasks_per_run;
+        let task_in_run = task.index % tasks_per_run;
+        let mut run = self.take_or_create_run(run_index);
         let result = match self.reuse.take_result(task) {
-            Some(reused) => self.commit_reused(task, &reused).and(self.mark_processed(run_index, &mut run)),
+            Some(reused_result) => {
+                self.commit_reused(task, &reused_result).and(self.finish_processing_task(run_index, &mut run))
+            }
             None => self.add_result(run_index, task_in_run, &mut run),
         };
-        self.committed_tasks.insert(task.index);
+        self.added_tasks.insert(task.index);
         self.active_runs.insert(run_index, run);
         result.map(|()| None)
     }
@@ -226,21 +239,21 @@ impl JobSink for KernelArraySink {
         _at_ms: u64,
         _reporter: &mut dyn ResultReporter,
     ) -> io::Result<()> {
-        let group_size = self.array.group_size();
-        let run_index = outcome.task.index / group_size;
-        let task_in_run = outcome.task.index % group_size;
-        let mut run = self.take_run(run_index);
+        let tasks_per_run = self.array.tasks_per_run();
+        let run_index = outcome.task.index / tasks_per_run;
+        let task_in_run = outcome.task.index % tasks_per_run;
+        let mut run = self.take_or_create_run(run_index);
         // A completed task was already added by `commit`, unless an earlier titan process committed it.
-        if !self.committed_tasks.remove(&outcome.task.index) {
+        if !self.added_tasks.remove(&outcome.task.index) {
             if outcome.state == TaskLifecycle::Completed {
                 self.add_result(run_index, task_in_run, &mut run)?;
             } else {
                 run.abandon();
-                self.mark_processed(run_index, &mut run)?;
+                self.finish_processing_task(run_index, &mut run)?;
             }
         }
-        run.unfinished_tasks -= 1;
-        match run.unfinished_tasks {
+        run.unfinished_task_count -= 1;
+        match run.unfinished_task_count {
             0 => self.retire_run(run_index, &run),
             _ => drop(self.active_runs.insert(run_index, run)),
         }
@@ -255,11 +268,12 @@ impl JobSink for KernelArraySink {
 /// Reads the results of one run, whose tasks are indexed from 0.
 struct RunResultReader {
     reader: SpoolReader,
-    first_task: u32,
+    /// Index within the job of the run's first task.
+    first_task_index: u32,
 }
 
 impl kernels::ResultReader for RunResultReader {
     fn read_at(&self, task: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.reader.read_at(self.first_task + task, offset, buffer)
+        self.reader.read_at(self.first_task_index + task, offset, buffer)
     }
 }

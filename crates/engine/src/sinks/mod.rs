@@ -1,15 +1,16 @@
 //! Delivers the results of tasks.
 //!
-//! The driver sends finished tasks to the sink thread, which passes each one to its job's sink and to the reporter.
-//! Sinks read the results from the spool.
+//! Results first arrive in the [`Spool`], a store in the batch directory. The driver then sends each finished task to
+//! the sink thread, which passes it to the job's *sink* ([`JobSink`]) and to the [`ResultReporter`]. The sink reads the
+//! result from the spool and writes it to its destination.
 //!
 //! - `delivery`: the sink thread's main loop.
 //! - [`mod@print`]: prints output exactly once.
 //! - [`backlog`]: limits the amount of unprinted output.
 //! - `command`: the sink for a command's tasks.
 //! - `kernel`: the sink for a single kernel run.
-//! - `kernel_array`: the sink for an array of kernel runs.
-//! - `parts`: the sink that passes results to a program.
+//! - `kernel_array`: the sink for a job that runs a kernel once per array element.
+//! - `parts`: the sink that passes kernel results to the program that submitted the tasks.
 //! - [`deferred`]: the sink that leaves results for `titan attach`.
 //! - `retryable`: stores the values of failed tasks.
 //! - [`outputs`]: the output files of kernels, which are renamed into place when complete.
@@ -52,7 +53,7 @@ use record::TaskRecord;
 
 /// How long a stopped sink thread may take to finish an uninterruptible write, such as one to a terminal or a disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the reader of Titan's output may take to consume the rest of it, when the batch keeps running elsewhere.
+/// How long [`SinkThread::close`] waits for the reader of Titan's stdout and stderr to consume the remaining output.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Receives the finished tasks of a batch. It is called on the sink thread, so it may block.
@@ -80,13 +81,13 @@ pub trait ResultReporter: Send {
         None
     }
 
-    /// Called before the output of a command's task is printed, and again by the next process if printing is
-    /// interrupted. May return a line to print instead of the task's stdout.
+    /// Called before the output of a command's task is printed. If printing is interrupted, the process that resumes
+    /// the batch calls it again. May return a line to print instead of the task's stdout.
     fn prepare_output(&mut self, _task: &TaskRecord, _spool: &Spool) -> io::Result<Option<Vec<u8>>> {
         Ok(None)
     }
 
-    /// Returns true if a result that cannot be written is kept for a later process. Otherwise, its task fails.
+    /// Returns true if a result that cannot be written is kept until the batch is resumed. Otherwise, its task fails.
     fn can_deliver_later(&self) -> bool {
         true
     }
@@ -124,7 +125,7 @@ pub(crate) trait JobSink: Send {
     fn reopen(&mut self, _task: TaskId) {}
 
     /// Updates the batch's host names after a host was added.
-    fn set_hosts(&mut self, _hosts: &Arc<[String]>) {}
+    fn set_host_names(&mut self, _host_names: &Arc<[String]>) {}
 
     /// Finalizes the job's output. `is_complete` is false if the batch was stopped before all tasks had finished.
     fn finish(&mut self, is_complete: bool, reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>>;
@@ -132,10 +133,12 @@ pub(crate) trait JobSink: Send {
 
 /// A message from the driver to the sink thread.
 pub(crate) enum SinkCommand {
+    /// An attempt has started, so its output can be printed as it arrives.
     AttemptStarted(AttemptId, TaskId),
+    /// An attempt's result will not be used. Print its remaining output, then delete it from the spool.
     AttemptDiscarded(AttemptId),
     /// Print the new output of running attempts.
-    Poll,
+    PollLiveOutput,
     /// Commit the output files of a task that has succeeded.
     Commit(TaskId),
     /// A task finished at the given time, in milliseconds since the Unix epoch. Its result is in the spool.
@@ -143,7 +146,7 @@ pub(crate) enum SinkCommand {
     /// A finished task runs again.
     Reopen(TaskId),
     /// The batch's list of hosts has changed.
-    SetHosts(Arc<[String]>),
+    SetHostNames(Arc<[String]>),
     /// No more tasks follow, so finalize the outputs.
     Finish(FinishOptions),
 }
@@ -165,7 +168,8 @@ pub(crate) enum SinkEvent {
     Reopened(TaskId),
     /// [`SinkThread::backpressure`] may have changed.
     BacklogChanged,
-    /// Output cannot be written, and is kept for the next process. Files are still committed.
+    /// Task output cannot be written because the disk is unwritable, so it is kept until the batch is resumed. The
+    /// thread still handles [`SinkCommand::Commit`].
     Stalled(io::Error),
     /// The thread has exited, either after finalizing the outputs or because an error prevents further writes.
     Exited(io::Result<Vec<SinkReport>>),
@@ -175,6 +179,7 @@ pub(crate) enum SinkEvent {
 struct SinkThreadShared {
     /// `None` if nothing is printed.
     backlog: Option<Mutex<OutputBacklog>>,
+    /// Set to make the thread exit without printing the remaining output.
     is_stopped: AtomicBool,
     /// Set when the thread exits, unless it stopped in the middle of a task's output.
     is_output_complete: AtomicBool,
@@ -197,7 +202,7 @@ pub(crate) struct SinkThread {
     /// Commands that the next flush sends together, because waking the thread costs more than handling a command.
     outbox: Vec<SinkCommand>,
     events: mpsc::UnboundedReceiver<SinkEvent>,
-    /// True if output is printed while the attempts are still running.
+    /// True if output is printed live, that is, while the attempts are still running.
     is_live: bool,
     spool: Spool,
     shared: Arc<SinkThreadShared>,
@@ -243,7 +248,7 @@ impl SinkThread {
     }
 
     /// Disables backpressure, so that the outcomes of stopped tasks arrive in time.
-    pub(crate) fn lift_limits(&self) {
+    pub(crate) fn lift_backlog_limits(&self) {
         self.shared.backlog.iter().for_each(|backlog| lock(backlog).lift_limits());
     }
 
@@ -254,7 +259,7 @@ impl SinkThread {
     }
 
     /// Deletes the output of an attempt. If output is printed live, the remaining output is printed first.
-    pub(crate) fn discard(&mut self, attempt: AttemptId) {
+    pub(crate) fn discard_attempt(&mut self, attempt: AttemptId) {
         match self.is_live {
             true => self.enqueue(SinkCommand::AttemptDiscarded(attempt)),
             false => self.spool.discard(attempt),
@@ -262,17 +267,17 @@ impl SinkThread {
     }
 
     /// Prints the new lines of running attempts, if output is printed live.
-    pub(crate) fn poll(&mut self) {
+    pub(crate) fn poll_live_output(&mut self) {
         if self.is_live {
-            self.enqueue(SinkCommand::Poll);
+            self.enqueue(SinkCommand::PollLiveOutput);
         }
     }
 
     /// Counts a result in the spool as unprinted. This is idempotent.
     pub(crate) fn add_to_backlog(&self, task: TaskId) {
         if let Some(backlog) = &self.shared.backlog {
-            let bytes = self.spool.result_bytes(task);
-            lock(backlog).add(task, bytes);
+            let result_bytes = self.spool.task_result_bytes(task);
+            lock(backlog).add(task, result_bytes);
         }
     }
 
@@ -295,7 +300,7 @@ impl SinkThread {
     }
 
     /// Shuts down the thread without finalizing the outputs. Output that a slow reader does not consume in time is kept
-    /// for the next process.
+    /// for the next process that runs or downloads the batch.
     pub(crate) async fn close(&mut self) {
         self.flush();
         if timeout(CLOSE_TIMEOUT, self.join()).await.is_err() {
@@ -304,8 +309,8 @@ impl SinkThread {
         }
     }
 
-    /// Stops printing, so that the print cursors are exact. Returns false if it stopped in the middle of a task's
-    /// output.
+    /// Stops the thread, so that the stored record of how much has been printed is final. Returns false if the thread
+    /// stopped in the middle of a task's output, or did not stop in time.
     pub(crate) async fn stop_printing(&mut self) -> bool {
         if !self.has_printer() {
             return true;
@@ -316,6 +321,7 @@ impl SinkThread {
 
     /// Closes the channel to the thread, and waits until the thread has exited.
     async fn join(&mut self) {
+        // Replacing the sender drops it, which closes the channel.
         self.commands = mpsc::unbounded_channel().0;
         while self.events.recv().await.is_some() {}
     }

@@ -28,12 +28,13 @@ use crate::image_format::ImageFormat;
 
 /// Size of the write buffer of each output.
 const BUFFER_BYTES: usize = 256 << 10;
-/// How often to retry a pipe that is full or has no reader.
+/// Interval between attempts to open a pipe that has no reader, or to write to one that is full.
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The outputs of one kernel run. Clones share the same files.
 #[derive(Clone)]
 pub struct KernelOutputs {
+    /// Where each output goes, keyed by the name of its command-line option.
     targets: SortedMap<String, OutputTarget>,
     /// The directory that the targets' paths are relative to.
     base_dir: PathBuf,
@@ -55,7 +56,6 @@ struct PendingOutput {
 }
 
 impl KernelOutputs {
-    /// `targets` is keyed by the name of the output's option.
     pub(crate) fn new(
         targets: SortedMap<String, OutputTarget>,
         base_dir: PathBuf,
@@ -66,31 +66,36 @@ impl KernelOutputs {
         Self { targets, base_dir, batch_id, temp_files, pending: Arc::default(), stdout: Arc::new(Mutex::new(stdout)) }
     }
 
-    /// Finalizes the files, and returns the changes to commit. See [`titan_manager::journal::CommittedFile`] for
-    /// `anchor_len`.
-    pub(crate) fn finish(&self, anchor_len: u32) -> io::Result<ChangeSet> {
+    /// Finalizes the files, and returns the changes to commit.
+    ///
+    /// `prefix_len` is the length in bytes of the part of each local path that precedes the file's path in the task
+    /// directory. See [`titan_manager::journal::CommittedFile`].
+    pub(crate) fn finish(&self, prefix_len: u32) -> io::Result<ChangeSet> {
         let mut changes = ChangeSet::default();
         for PendingOutput { temp_path, destination, display_path, encoder } in std::mem::take(&mut *lock(&self.pending))
         {
-            let convert =
+            let convert_image =
                 |()| ImageFormat::from_path(&display_path).map_or(Ok(()), |format| format.convert(&temp_path));
-            let content =
-                encoder.map_or(Ok(()), VideoEncoder::finish).and_then(convert).and_then(|()| content_at(&temp_path));
+            let content = encoder
+                .map_or(Ok(()), VideoEncoder::finish)
+                .and_then(convert_image)
+                .and_then(|()| content_at(&temp_path));
             let content = content.map_err(|error| error_with_path(&display_path, &error))?;
             let declaration = OutputDeclaration::ByName;
             changes.files.push(StagedFile {
                 temp_path,
                 path: display_path,
                 destination,
-                anchor_len,
+                prefix_len,
                 content,
                 declaration,
             });
         }
+        // An output directory may also contain files that this run did not write, so record a caveat for it.
         for target in self.targets.values() {
             if let OutputTarget::Directory(dir) = target {
                 let pattern = escape_glob(path_to_bytes(dir.components().as_path()));
-                changes.notes.push((pattern, OutputNoteKind::Caveat(OutputCaveat::Collection)));
+                changes.notes.push((pattern, OutputNoteKind::Caveat(OutputCaveat::MayMatchOldFiles)));
             }
         }
         Ok(changes)
@@ -98,12 +103,12 @@ impl KernelOutputs {
 
     /// Deletes the temporary files without committing them.
     pub(crate) fn discard(&self) {
-        for file in std::mem::take(&mut *lock(&self.pending)) {
-            if let Some(encoder) = file.encoder {
+        for pending_output in std::mem::take(&mut *lock(&self.pending)) {
+            if let Some(encoder) = pending_output.encoder {
                 encoder.kill();
             }
-            let _ = fs::remove_file(&file.temp_path);
-            self.temp_files.unregister(&file.temp_path);
+            let _ = fs::remove_file(&pending_output.temp_path);
+            self.temp_files.unregister(&pending_output.temp_path);
         }
     }
 
@@ -111,11 +116,11 @@ impl KernelOutputs {
     fn create_video(&self, display_path: &Path) -> io::Result<Box<dyn Write + Send>> {
         drop(self.create_file(display_path)?);
         let mut pending = lock(&self.pending);
-        let file = pending.last_mut().expect("create_file has added an entry");
-        let (encoder, frames) = VideoEncoder::start(display_path, &file.temp_path)
+        let pending_output = pending.last_mut().expect("create_file has added an entry");
+        let (encoder, frame_writer) = VideoEncoder::start(display_path, &pending_output.temp_path)
             .map_err(|error| error_with_path(display_path, &error))?;
-        file.encoder = Some(encoder);
-        Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, frames)))
+        pending_output.encoder = Some(encoder);
+        Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, frame_writer)))
     }
 
     fn create_file(&self, display_path: &Path) -> io::Result<Box<dyn Write + Send>> {
@@ -127,8 +132,9 @@ impl KernelOutputs {
         let open_new = || OpenOptions::new().write(true).create_new(true).open(&temp_path);
         let file =
             self.temp_files.create(&temp_path, open_new).map_err(|error| error_with_path(display_path, &error))?;
-        if let Ok(existing) = fs::metadata(&destination) {
-            file.set_permissions(existing.permissions()).map_err(|error| error_with_path(display_path, &error))?;
+        if let Ok(existing_metadata) = fs::metadata(&destination) {
+            file.set_permissions(existing_metadata.permissions())
+                .map_err(|error| error_with_path(display_path, &error))?;
         }
         let parent = parent_dir(&destination).to_owned();
         lock(&self.pending).push(PendingOutput {
@@ -137,19 +143,23 @@ impl KernelOutputs {
             display_path: display_path.to_owned(),
             encoder: None,
         });
-        Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, IncrementalSyncFile::new(file, parent, 0))))
+        let initial_bytes = 0;
+        Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, IncrementalSyncFile::new(file, parent, initial_bytes))))
     }
 }
 
 impl kernels::OutputFactory for KernelOutputs {
-    fn create(&mut self, output: &str, file: Option<&str>) -> io::Result<Box<dyn Write + Send>> {
-        let target =
-            self.targets.get(output).ok_or_else(|| io::Error::other(format!("output option --{output} is not set")))?;
-        match (target, file) {
+    fn create(&mut self, option_name: &str, file_name: Option<&str>) -> io::Result<Box<dyn Write + Send>> {
+        let target = self
+            .targets
+            .get(option_name)
+            .ok_or_else(|| io::Error::other(format!("output option --{option_name} is not set")))?;
+        match (target, file_name) {
             (OutputTarget::Stdout, None) => {
                 let stdout = lock(&self.stdout).take();
-                let stdout = stdout
-                    .ok_or_else(|| io::Error::other(format!("the output for --{output} has already been written")))?;
+                let stdout = stdout.ok_or_else(|| {
+                    io::Error::other(format!("the output for --{option_name} has already been written"))
+                })?;
                 Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, stdout)))
             }
             (OutputTarget::File(path), None) if is_special_file(&resolve_path(&self.base_dir, path)) => {
@@ -164,7 +174,7 @@ impl kernels::OutputFactory for KernelOutputs {
                 fs::create_dir_all(resolve_path(&self.base_dir, dir)).map_err(|error| error_with_path(dir, &error))?;
                 self.create_file(&dir.join(name))
             }
-            _ => Err(io::Error::other(format!("--{output} does not support this type of output"))),
+            _ => Err(io::Error::other(format!("--{option_name} does not support this type of output"))),
         }
     }
 }
@@ -215,7 +225,7 @@ fn write_special_file(path: &Path, bytes: &[u8], timeout: Duration) -> io::Resul
     let mut rest = bytes;
     while !rest.is_empty() {
         match file.write(rest) {
-            Ok(length) => (last_progress, rest) = (Instant::now(), &rest[length..]),
+            Ok(written_bytes) => (last_progress, rest) = (Instant::now(), &rest[written_bytes..]),
             Err(error) => wait_or_fail(error, last_progress)?,
         }
     }

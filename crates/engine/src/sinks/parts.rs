@@ -1,4 +1,5 @@
-//! The sink for kernel parts that a program has submitted. It passes each result to the program and stores none.
+//! The sink (the receiver of results) for parts, which are kernel tasks that a program submits one at a time. It passes
+//! each result to the program, and then deletes it from the batch's result store.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ impl JobSink for PartsSink {
         reporter: &mut dyn ResultReporter,
     ) -> io::Result<()> {
         let record = TaskRecord {
-            host: outcome.host.map(|host| self.host_names[host.0 as usize].clone()),
+            host_name: outcome.host.map(|host| self.host_names[host.0 as usize].clone()),
             invocation: self.tasks.release(outcome.task.index),
             output_paths: Vec::new(),
             finished_at: Duration::from_millis(at_ms),
@@ -39,8 +40,8 @@ impl JobSink for PartsSink {
         Ok(())
     }
 
-    fn set_hosts(&mut self, hosts: &Arc<[String]>) {
-        self.host_names = Arc::clone(hosts);
+    fn set_host_names(&mut self, host_names: &Arc<[String]>) {
+        self.host_names = Arc::clone(host_names);
     }
 
     fn finish(&mut self, _is_complete: bool, _reporter: &mut dyn ResultReporter) -> io::Result<Option<SinkReport>> {

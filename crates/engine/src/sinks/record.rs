@@ -15,7 +15,7 @@ use crate::tasks::TaskInvocation;
 pub struct TaskRecord {
     pub outcome: TaskOutcome,
     /// Name of the host that ran the task.
-    pub host: Option<String>,
+    pub host_name: Option<String>,
     pub invocation: TaskInvocation,
     /// Paths of the committed output files, as shown to the user.
     pub output_paths: Vec<PathBuf>,
@@ -48,7 +48,7 @@ impl TaskRecord {
         }
     }
 
-    /// Opens the task's stored result. Returns `None` if it has none.
+    /// Opens the task's result in `spool`, the batch's result store. Returns `None` if the task has no result.
     pub fn open_result(&self, spool: &Spool) -> io::Result<Option<StoredResult>> {
         if self.outcome.has_result { spool.open(self.outcome.task) } else { Ok(None) }
     }

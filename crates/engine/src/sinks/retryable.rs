@@ -1,4 +1,6 @@
-//! Stores the values of reported tasks that the user may still retry, because the job's value table has released them.
+//! Stores the parameter values of unsuccessful tasks that the user may still retry.
+//!
+//! A job releases a task's values when the task is reported, so a retry has to get them back from here.
 
 use std::sync::Arc;
 
@@ -10,20 +12,20 @@ use crate::tasks::JobTasks;
 
 pub(crate) struct RetryableValues {
     tasks: Arc<dyn JobTasks>,
-    values: SortedMap<u32, Vec<Vec<u8>>>,
+    values_by_index: SortedMap<u32, Vec<Vec<u8>>>,
 }
 
 impl RetryableValues {
     pub(crate) fn new(tasks: Arc<dyn JobTasks>, job: JobId, recovered: &RecoveredState) -> Self {
-        Self { tasks, values: recovered.failed_values(job) }
+        Self { tasks, values_by_index: recovered.values_of_reported_failures(job) }
     }
 
     pub(crate) fn insert(&mut self, index: u32, values: Vec<Vec<u8>>) {
-        self.values.insert(index, values);
+        self.values_by_index.insert(index, values);
     }
 
-    /// Moves the values of a task back to its job. Does nothing if the job never released them.
+    /// Moves the values of a task that runs again back to its job. Does nothing if the job never released them.
     pub(crate) fn reopen(&mut self, index: u32) {
-        self.values.remove(&index).into_iter().for_each(|values| self.tasks.reopen(index, values));
+        self.values_by_index.remove(&index).into_iter().for_each(|values| self.tasks.reopen(index, values));
     }
 }

@@ -16,16 +16,16 @@ use titan_platform::sync::lock;
 use titan_spec::batch::job::RAW_VIDEO_EXTENSION;
 
 /// The program that encodes videos.
-pub const ENCODER: &str = "ffmpeg";
+pub const ENCODER_PROGRAM: &str = "ffmpeg";
 /// Video file extensions, each with ffmpeg's name for the container format.
-const FORMATS: [(&str, &str); 5] =
+const CONTAINER_FORMATS: [(&str, &str); 5] =
     [("mp4", "mp4"), ("m4v", "mp4"), ("mkv", "matroska"), ("webm", "webm"), ("mov", "mov")];
 /// Filter that marks frames as BT.709. With output options instead, ffmpeg 7 and later would convert the colors.
 const COLOR_TAG_FILTER: &str = "setparams=colorspace=bt709:color_primaries=bt709:color_trc=bt709:range=tv";
 /// Options for the pixel format that every player supports.
 const PIXEL_FORMAT_ARGS: [&str; 2] = ["-pix_fmt", "yuv420p"];
 /// Codecs that browsers can play, best first, each with its options and the container formats that support it. The
-/// default bit rate is too low for all but libx264.
+/// options raise the quality, because the default bit rate is too low for every codec but libx264.
 const CODECS: [(&str, &[&str], &[&str]); 5] = [
     ("libx264", &[], &["mp4", "matroska", "mov"]),
     ("libvpx-vp9", &["-crf", "31", "-b:v", "0"], &["mp4", "matroska", "webm"]),
@@ -39,13 +39,13 @@ const MAX_STDERR_BYTES: u64 = 1 << 10;
 const STDERR_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the video file extension must be {} or .{RAW_VIDEO_EXTENSION}", FORMATS.map(|(name, _)| format!(".{name}")).join(", "))]
+#[error("the video file extension must be {} or .{RAW_VIDEO_EXTENSION}", CONTAINER_FORMATS.map(|(name, _)| format!(".{name}")).join(", "))]
 pub struct UnknownVideoFormat;
 
 /// Returns ffmpeg's name for the container format that matches the file's extension.
 pub fn container_format(path: &Path) -> Result<&'static str, UnknownVideoFormat> {
     let extension = path.extension().unwrap_or_default();
-    FORMATS
+    CONTAINER_FORMATS
         .iter()
         .find(|(known_extension, _)| extension.eq_ignore_ascii_case(known_extension))
         .map(|(_, format)| *format)
@@ -63,7 +63,7 @@ pub fn manual_encode_command(frames_dir: &Path, fps: u32, frame_count: Option<u3
     let to_args = |args: &[&str]| args.iter().map(|arg| arg.as_bytes().to_vec()).collect::<Vec<_>>();
     let frame_limit = frame_count.map_or(Vec::new(), |count| to_args(&["-frames:v", &count.to_string()]));
     let args = [
-        to_args(&[ENCODER, "-framerate", &fps.to_string(), "-i"]),
+        to_args(&[ENCODER_PROGRAM, "-framerate", &fps.to_string(), "-i"]),
         vec![input_pattern],
         frame_limit,
         to_args(&["-vf", &format!("scale=out_color_matrix=bt709,format=yuv420p,{COLOR_TAG_FILTER}")]),
@@ -72,15 +72,17 @@ pub fn manual_encode_command(frames_dir: &Path, fps: u32, frame_count: Option<u3
     String::from_utf8_lossy(&join_quoted(&args.concat())).into_owned()
 }
 
-/// Returns ffmpeg's list of encoders, which is empty if ffmpeg fails.
-fn installed_encoders() -> String {
-    let output = Command::new(ENCODER).args(["-hide_banner", "-encoders"]).stdin(Stdio::null()).output();
+/// Returns the output of `ffmpeg -encoders`, which lists one codec per line. Returns an empty string if ffmpeg cannot
+/// be run.
+fn list_installed_codecs() -> String {
+    let output = Command::new(ENCODER_PROGRAM).args(["-hide_banner", "-encoders"]).stdin(Stdio::null()).output();
     output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
-/// Returns the options that select the best of the listed encoders for a format.
-fn codec_options(encoders: &str, format: &str) -> Option<Vec<&'static str>> {
-    let is_listed = |codec: &str| encoders.lines().any(|line| line.split_whitespace().nth(1) == Some(codec));
+/// Returns the ffmpeg options that select the best codec in `codec_list` for a container format, or `None` if no
+/// suitable codec is listed.
+fn codec_options(codec_list: &str, format: &str) -> Option<Vec<&'static str>> {
+    let is_listed = |codec: &str| codec_list.lines().any(|line| line.split_whitespace().nth(1) == Some(codec));
     let (codec, options, _) =
         CODECS.iter().find(|(codec, _, formats)| formats.contains(&format) && is_listed(codec))?;
     Some([&["-c:v", codec], *options].concat())
@@ -88,8 +90,8 @@ fn codec_options(encoders: &str, format: &str) -> Option<Vec<&'static str>> {
 
 /// Returns a warning if the installed ffmpeg cannot write this format in a way that browsers play.
 pub fn codec_warning(format: &str) -> Option<String> {
-    codec_options(&installed_encoders(), format).is_none().then(|| {
-        format!("{ENCODER} has no H.264, VP9 or AV1 encoder for this format, so browsers may not play the video; install an {ENCODER} with libx264 and libvpx")
+    codec_options(&list_installed_codecs(), format).is_none().then(|| {
+        format!("{ENCODER_PROGRAM} has no H.264, VP9 or AV1 encoder for this format, so browsers may not play the video; install an {ENCODER_PROGRAM} with libx264 and libvpx")
     })
 }
 
@@ -104,16 +106,17 @@ impl VideoEncoder {
     /// returns the writer for the frames.
     pub(super) fn start(destination: &Path, temp_path: &Path) -> io::Result<(Self, FrameWriter)> {
         let format = container_format(destination).map_err(io::Error::other)?;
-        let mut command = Command::new(ENCODER);
+        let mut command = Command::new(ENCODER_PROGRAM);
         command.args(["-nostats", "-loglevel", "error", "-f", "yuv4mpegpipe", "-i", "-", "-vf", COLOR_TAG_FILTER]);
-        command.args(PIXEL_FORMAT_ARGS).args(codec_options(&installed_encoders(), format).unwrap_or_default());
+        command.args(PIXEL_FORMAT_ARGS).args(codec_options(&list_installed_codecs(), format).unwrap_or_default());
         if format == "mp4" || format == "mov" {
             command.args(["-movflags", "+faststart"]);
         }
         command.args(["-f", format, "-y"].map(OsStr::new)).arg(temp_path);
         // A separate process group keeps the terminal's Ctrl-C, which titan handles, from reaching ffmpeg.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = command.spawn().map_err(|error| io::Error::other(format!("cannot run {ENCODER}: {error}")))?;
+        let mut child =
+            command.spawn().map_err(|error| io::Error::other(format!("cannot run {ENCODER_PROGRAM}: {error}")))?;
         let stdin = child.stdin.take();
         let stderr = child.stderr.take();
         let (stderr_sender, stderr_receiver) = mpsc::channel();
@@ -155,8 +158,8 @@ fn encoder_error(stderr: &EncoderStderr) -> io::Error {
     let lines: Vec<&str> = message.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let reason = if lines.is_empty() { "no error message".to_owned() } else { lines.join("; ") };
     io::Error::other(format!(
-        "{ENCODER} failed: {reason} (if {ENCODER} does not support this video format, try .webm; the .{RAW_VIDEO_EXTENSION} format \
-         does not need {ENCODER})"
+        "{ENCODER_PROGRAM} failed: {reason} (if {ENCODER_PROGRAM} does not support this video format, try .webm; the .{RAW_VIDEO_EXTENSION} format \
+         does not need {ENCODER_PROGRAM})"
     ))
 }
 
@@ -205,7 +208,7 @@ mod tests {
     fn selects_best_browser_compatible_codec() {
         let without_x264 =
             " V....D mpeg4   MPEG-4 part 2\n V....D libx264rgb  libx264 H.264\n V....D libvpx-vp9   libvpx VP9\n";
-        let codec = |encoders: &str, format| codec_options(encoders, format).map(|options| options[1]);
+        let codec = |codec_list: &str, format| codec_options(codec_list, format).map(|options| options[1]);
         assert_eq!([codec(without_x264, "mp4"), codec(without_x264, "mov")], [Some("libvpx-vp9"), None]);
         let with_x264 = format!("{without_x264} V....D libx264   H.264\n");
         assert_eq!([codec(&with_x264, "mp4"), codec(&with_x264, "webm")], [Some("libx264"), Some("libvpx-vp9")]);

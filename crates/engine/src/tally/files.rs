@@ -1,5 +1,5 @@
-//! Describes how a batch's output files differ from those of a local run, and where to find the files that were not
-//! downloaded.
+//! Describes how a batch's output files differ from what running its commands locally would have produced, and where to
+//! find the files that were not downloaded.
 
 use std::path::{Path, PathBuf};
 
@@ -22,7 +22,7 @@ use titan_store::view;
 use super::outdated::outdated_jobs;
 
 /// Maximum number of files in the list of conflicts, and in the list of outputs that could not be written.
-const MAX_LISTED: usize = 5;
+const MAX_LISTED_FILES: usize = 5;
 
 /// The data for the messages about a batch's files. The messages have no `titan:` prefix.
 #[derive(Debug, Default)]
@@ -33,13 +33,13 @@ pub struct FileSummary {
     lost_with_pods: RetainedFileTotals,
     /// Number of tasks whose complete result is saved in the batch directory, because some outputs could not be written
     /// to their paths.
-    undelivered_tasks: u64,
+    undelivered_task_count: u64,
     /// Number of tasks that resumed from a checkpoint.
-    checkpoint_resumed_tasks: u64,
+    checkpoint_resumed_task_count: u64,
     report: OutputReport,
-    /// The directory with the previous versions of replaced files, and their paths.
+    /// The backup directory that holds the previous versions of replaced files, and the paths of those files.
     replaced_files: (PathBuf, Vec<Vec<u8>>),
-    /// The journal files of replaced databases, which were moved to the same directory.
+    /// The stale journals of databases that tasks replaced. They were moved to the backup directory.
     database_journals: Vec<Vec<u8>>,
     /// The warning about jobs that ran before a dependency was retried.
     outdated_warning: Option<String>,
@@ -63,13 +63,14 @@ impl FileSummary {
         Self::new(directory.path(), batch, retained_index, report)
     }
 
-    /// Summarizes the tasks that the journal records as finished.
+    /// Summarizes the tasks that the batch's journal records as finished.
     ///
-    /// `is_idle` is false if the batch is still running, and may therefore still replace older files.
-    pub fn read(directory: &Path, batch: &Batch, is_idle: bool) -> Result<Self, Error> {
+    /// `has_batch_stopped` is false if the batch is still running, and may therefore still replace older files.
+    pub fn read(directory: &Path, batch: &Batch, has_batch_stopped: bool) -> Result<Self, Error> {
         let recovered = view::recover_state(directory)?;
-        let order = task_order(batch.jobs.iter().zip(recovered.job_names.iter().map(|job| job.group_size)));
-        let report = OutputReport::new(&CommittedVersions::restore(order, &recovered).lock(), &batch.root, is_idle);
+        let order = task_order(batch.jobs.iter().zip(recovered.job_display_info.iter().map(|job| job.group_size)));
+        let report =
+            OutputReport::new(&CommittedVersions::restore(order, &recovered).lock(), &batch.root, has_batch_stopped);
         Ok(Self::new(directory, batch, RetainedFileIndex::read(directory)?, report))
     }
 
@@ -79,22 +80,25 @@ impl FileSummary {
             batch.cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
         let retained = retained_index.totals(|host| !pod_hosts.contains(host));
         let lost_with_pods = retained_index.totals(|host| pod_hosts.contains(host));
-        let undelivered_tasks = std::fs::read_dir(directory.join(UNDELIVERED_DIR)).map_or(0, Iterator::count) as u64;
+        let undelivered_task_count =
+            std::fs::read_dir(directory.join(UNDELIVERED_DIR)).map_or(0, Iterator::count) as u64;
         let backup_dir = directory.join(REPLACED_DIR);
-        let mut paths = SortedSet::new();
-        let _ = archive::list_recursive(&backup_dir, b"", &mut paths);
+        let mut backup_paths = SortedSet::new();
+        let _ = archive::list_recursive(&backup_dir, b"", &mut backup_paths);
         let stat = |root: &Path, path: &[u8]| root.join(path_from_bytes(path)).symlink_metadata();
-        let files = paths.into_iter().filter(|path| stat(&backup_dir, path).is_ok_and(|metadata| !metadata.is_dir()));
-        // A file outside the project is saved under its absolute path.
-        let exists = |path: &Vec<u8>| [&batch.root, Path::new("/")].iter().any(|root| stat(root, path).is_ok());
-        let (paths, database_journals) = files.partition(exists);
+        let backup_files =
+            backup_paths.into_iter().filter(|path| stat(&backup_dir, path).is_ok_and(|metadata| !metadata.is_dir()));
+        // A backup whose original path still exists belongs to a replaced file. Any other is a removed database
+        // journal. The original path is relative to the project, or to `/` for a file outside the project.
+        let exists_locally = |path: &Vec<u8>| [&batch.root, Path::new("/")].iter().any(|root| stat(root, path).is_ok());
+        let (replaced_paths, database_journals) = backup_files.partition(exists_locally);
         Self {
             retained,
             lost_with_pods,
-            undelivered_tasks,
-            checkpoint_resumed_tasks: retained_index.resumed_task_count(),
+            undelivered_task_count,
+            checkpoint_resumed_task_count: retained_index.checkpoint_resumed_task_count(),
             report,
-            replaced_files: (backup_dir, paths),
+            replaced_files: (backup_dir, replaced_paths),
             database_journals,
             outdated_warning: outdated_warning(directory, batch),
         }
@@ -118,25 +122,33 @@ impl FileSummary {
     /// Describes the files that `fetch_command` would download.
     pub fn retained_file_messages(&self, fetch_command: &str) -> Vec<String> {
         let mut messages = Vec::from_iter(describe_totals(&self.retained).map(|files| format!("kept {files}")));
-        if self.undelivered_tasks > 0 {
-            let tasks = pluralize(self.undelivered_tasks, "task");
+        if self.undelivered_task_count > 0 {
+            let tasks = pluralize(self.undelivered_task_count, "task");
             messages.push(format!("kept the complete outputs of {tasks} in the batch directory"));
         }
-        if self.checkpoint_resumed_tasks > 0 {
-            let tasks = pluralize(self.checkpoint_resumed_tasks, "task");
+        if self.checkpoint_resumed_task_count > 0 {
+            let tasks = pluralize(self.checkpoint_resumed_task_count, "task");
             messages.push(format!(
                 "{tasks} continued from a checkpoint; whatever else the earlier attempts wrote was not downloaded"
             ));
         }
-        if let Some(last) = messages.last_mut() {
-            *last = format!("{last}\n  download with: {fetch_command}");
+        if let Some(last_message) = messages.last_mut() {
+            *last_message = format!("{last_message}\n  download with: {fetch_command}");
         }
         messages
     }
 
     fn local_warnings(&self) -> Vec<String> {
-        let OutputReport { shared, contested_caches, deleted, edited, not_written, not_executable, stale, .. } =
-            &self.report;
+        let OutputReport {
+            overwritten_paths,
+            contested_caches,
+            deleted,
+            edited,
+            not_written,
+            not_executable,
+            stale,
+            ..
+        } = &self.report;
         let (backup_dir, replaced_paths) = &self.replaced_files;
         let backup_note = format!("\n  the previous versions are in {}", printable(&backup_dir.to_string_lossy()));
         let warnings = [
@@ -148,7 +160,7 @@ impl FileSummary {
             ),
             (
                 "several tasks wrote the same files",
-                shared,
+                overwritten_paths,
                 "\n  each has the version of one task; what tasks append is not merged",
             ),
             (
@@ -176,13 +188,13 @@ impl FileSummary {
     }
 
     /// Describes the outputs that were saved under another name, or could not be written.
-    pub fn conflict_messages(&self, kind: &BatchKind, label: &dyn Fn(TaskId) -> String) -> Vec<String> {
+    pub fn conflict_messages(&self, kind: &BatchKind, task_label: &dyn Fn(TaskId) -> String) -> Vec<String> {
         let display = |path: &[u8]| printable(&String::from_utf8_lossy(path));
-        let conflicts = self.report.conflicts.iter().map(
+        let conflict_messages = self.report.conflicts.iter().map(
             |OutputConflict { task, path, saved_as, conflicting_path, other_task }| {
                 let cause = other_task.map_or_else(
                     || "was edited locally".to_owned(),
-                    |other| format!("was written by task {}", label(other)),
+                    |other| format!("was written by task {}", task_label(other)),
                 );
                 let subject = if path == conflicting_path {
                     display(path)
@@ -192,13 +204,13 @@ impl FileSummary {
                 let version = if *kind == BatchKind::Kernel {
                     "new version".to_owned()
                 } else {
-                    format!("version of task {}", label(*task))
+                    format!("version of task {}", task_label(*task))
                 };
                 format!("{subject} {cause}; the {version} is saved as {}", display(saved_as))
             },
         );
-        let unwritten = self.report.blocked.iter().map(|(task, path, reason)| {
-            format!("did not write {} of task {}: {}", display(path), label(*task), printable(reason))
+        let unwritten_messages = self.report.blocked.iter().map(|(task, path, reason)| {
+            format!("did not write {} of task {}: {}", display(path), task_label(*task), printable(reason))
         });
         let overflow_text = match self.report.conflicts.iter().any(|conflict| conflict.other_task.is_some()) {
             true => {
@@ -206,12 +218,12 @@ impl FileSummary {
             }
             false => "saved under another name",
         };
-        [truncate_list(conflicts, overflow_text), truncate_list(unwritten, "not written")].concat()
+        [truncate_list(conflict_messages, overflow_text), truncate_list(unwritten_messages, "not written")].concat()
     }
 
     pub(crate) fn retained_json(&self) -> Value {
-        let RetainedFileTotals { tasks, files, bytes, hosts, .. } = &self.retained;
-        json!({ "tasks": tasks, "files": files, "bytes": bytes, "hosts": hosts })
+        let RetainedFileTotals { task_count, file_count, total_bytes, host_names, .. } = &self.retained;
+        json!({ "tasks": task_count, "files": file_count, "bytes": total_bytes, "hosts": host_names })
     }
 
     pub(crate) fn conflicts_json(&self) -> Value {
@@ -220,42 +232,43 @@ impl FileSummary {
     }
 }
 
+/// Returns a warning about the jobs that ran before one of their dependencies was retried, if there are any.
 fn outdated_warning(directory: &Path, batch: &Batch) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
     let jobs = outdated_jobs(directory, batch).ok()?;
-    let names: Vec<Vec<u8>> = jobs.iter().map(|job| batch.jobs[job.0 as usize].name.clone().into_bytes()).collect();
-    let args = shell::join_quoted(&[names.first()?.clone(), path_to_bytes(&file.display_path).to_vec()]);
-    let other_jobs_note = if names.len() > 1 { ", and then likewise for the other jobs" } else { "" };
+    let job_names: Vec<Vec<u8>> = jobs.iter().map(|job| batch.jobs[job.0 as usize].name.clone().into_bytes()).collect();
+    let args = shell::join_quoted(&[job_names.first()?.clone(), path_to_bytes(&file.display_path).to_vec()]);
+    let other_jobs_note = if job_names.len() > 1 { ", and then likewise for the other jobs" } else { "" };
     Some(format!(
         "these jobs ran before a task that they wait for was retried, so their results may be outdated: {}\n  \
          hint: run 'titan batch --only {}'{other_jobs_note}",
-        format_path_list(&names),
+        format_path_list(&job_names),
         printable(&String::from_utf8_lossy(&args))
     ))
 }
 
 /// Truncates a list with one line per file, and appends a line that counts the omitted files.
 fn truncate_list(lines: impl ExactSizeIterator<Item = String>, overflow_text: &str) -> Vec<String> {
-    let omitted_count = lines.len().saturating_sub(MAX_LISTED) as u64;
+    let omitted_count = lines.len().saturating_sub(MAX_LISTED_FILES) as u64;
     lines
-        .take(MAX_LISTED)
+        .take(MAX_LISTED_FILES)
         .chain((omitted_count > 0).then(|| format!("{} {overflow_text}", pluralize(omitted_count, "more file"))))
         .collect()
 }
 
 /// Describes the number, size and location of retained files. Returns `None` if there are none.
 fn describe_totals(
-    RetainedFileTotals { tasks, files, bytes, hosts, example_path }: &RetainedFileTotals,
+    RetainedFileTotals { task_count, file_count, total_bytes, host_names, example_path }: &RetainedFileTotals,
 ) -> Option<String> {
-    let hosts = match hosts.len() {
+    let hosts = match host_names.len() {
         0 => return None,
-        1..=3 => printable(&Vec::from_iter(hosts.iter().cloned()).join(", ")),
+        1..=3 => printable(&Vec::from_iter(host_names.iter().cloned()).join(", ")),
         count => pluralize(count as u64, "host"),
     };
-    let example_prefix = if *files == 1 { ":" } else { ", such as" };
+    let example_prefix = if *file_count == 1 { ":" } else { ", such as" };
     let example = printable(example_path);
-    let files = pluralize(*files, "file");
-    let bytes = human_size(*bytes);
-    let tasks = pluralize(*tasks, "task");
-    Some(format!("{files} ({bytes}) of {tasks} on {hosts}{example_prefix} {example}"))
+    let files = pluralize(*file_count, "file");
+    let size = human_size(*total_bytes);
+    let tasks = pluralize(*task_count, "task");
+    Some(format!("{files} ({size}) of {tasks} on {hosts}{example_prefix} {example}"))
 }

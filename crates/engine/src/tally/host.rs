@@ -8,11 +8,11 @@ pub struct HostTally {
     pub name: String,
     pub state: HostStatus,
     /// Number of tasks that the host has completed.
-    pub completed: u64,
+    pub completed_count: u64,
     /// Number of slots, or 0 if it is unknown.
     pub slots: u32,
     /// Number of tasks that are running on the host.
-    pub running: u64,
+    pub running_count: u64,
     /// Bytes uploaded to install the agent.
     pub agent_upload_bytes: u64,
     /// Total bytes sent to and received from the host.
@@ -26,9 +26,9 @@ pub struct HostTally {
     /// True if the host's slots have less memory than any task needs.
     pub has_insufficient_memory: bool,
     /// Number of attempts that failed on this host because of the task itself.
-    pub failed_attempts: u64,
+    pub failed_attempt_count: u64,
     /// Number of failures that were caused by the host, not by a task.
-    pub faults: u64,
+    pub fault_count: u64,
     /// True if the host temporarily receives no tasks because of its faults.
     pub is_quarantined: bool,
     /// True if the user has drained the host.
@@ -42,7 +42,7 @@ impl HostTally {
     pub fn state_name(&self) -> &'static str {
         match self.state {
             _ if self.is_declared_dead => "down",
-            HostStatus::Healthy if self.is_drained && self.running > 0 => "draining",
+            HostStatus::Healthy if self.is_drained && self.running_count > 0 => "draining",
             HostStatus::Healthy if self.is_drained => "drained",
             HostStatus::Healthy if self.is_quarantined => "quarantined",
             state => state.name(),
@@ -65,17 +65,21 @@ impl HostTally {
     }
 }
 
-/// Converts the JSON name of a host state to the name that is shown to the user.
+/// Converts the JSON name of a host state to the name that is shown to the user. They differ only for
+/// [`HostStatus::Disconnected`].
 pub fn display_state_name(name: &str) -> &str {
     if name == "away" { "disconnected" } else { name }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum HostStatus {
+    /// The host's agent is being launched.
     #[default]
     Starting,
     Healthy,
+    /// The agent is unresponsive, and gets no new tasks.
     Unhealthy,
+    /// The agent's session was lost, and the agent is being relaunched.
     Restarting,
     /// The connection was lost, but the agent keeps running.
     Disconnected,
@@ -83,13 +87,14 @@ pub enum HostStatus {
     Queued,
     /// The host could be allocated, but no task needs it.
     Unused,
+    /// Titan has given up on the host for this batch.
     Down,
     /// The host belonged to the batch earlier, but the batch was resumed without it.
     Removed,
 }
 
 impl HostStatus {
-    /// Parses a name returned by [`HostTally::state_name`]. Also returns whether the host is quarantined.
+    /// Parses a name returned by [`HostTally::state_name`]. Returns the state, and whether the host is quarantined.
     pub fn from_name(name: &str) -> (Self, bool) {
         let states = [
             Self::Healthy,

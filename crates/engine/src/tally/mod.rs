@@ -33,7 +33,7 @@ const MAX_FAILURE_GROUPS: usize = 1_000;
 pub struct FailureGroup {
     /// True if the tasks are CANCELLED because a dependency did not complete, and false if they are FAILED.
     pub is_cancelled: bool,
-    /// The reason of the first task.
+    /// Why the first task in the group did not complete.
     pub reason: String,
     /// True if the reason of another task differs from `reason`.
     pub has_varying_reasons: bool,
@@ -61,15 +61,16 @@ pub struct BatchTally {
     /// Total time from start to completion of those attempts, as observed by this process.
     pub turnaround_time: Duration,
     /// Number of attempts that failed or were lost while running, and were retried.
-    pub retries: u64,
-    pub completed: u64,
-    pub failures: Vec<FailureGroup>,
-    /// Maps `is_cancelled` and the normalized reason to an index into `failures`.
+    pub retry_count: u64,
+    /// Number of tasks that have completed.
+    pub completed_count: u64,
+    pub failure_groups: Vec<FailureGroup>,
+    /// Maps `is_cancelled` and the normalized reason to an index into `failure_groups`.
     group_indexes: HashMap<(bool, String), usize>,
     /// True if the batch was asked to stop.
     pub is_stopping: bool,
     /// The ID and start time of each running attempt.
-    pub running: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
+    pub running_attempts: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
 }
 
 impl BatchTally {
@@ -83,18 +84,18 @@ impl BatchTally {
             last_task_finished_at: None,
             compute_time: Duration::ZERO,
             turnaround_time: Duration::ZERO,
-            retries: 0,
-            completed: 0,
-            failures: Vec::new(),
+            retry_count: 0,
+            completed_count: 0,
+            failure_groups: Vec::new(),
             group_indexes: HashMap::new(),
             is_stopping: false,
-            running: SortedMap::new(),
+            running_attempts: SortedMap::new(),
         }
     }
 
     /// Creates a tally that includes the events recorded by the batch's earlier managers.
-    pub fn from_recovered(batch: &Batch, hosts: &[String], recovered: &RecoveredState) -> Self {
-        let mut tally = Self::new(hosts.iter().cloned());
+    pub fn from_recovered(batch: &Batch, host_names: &[String], recovered: &RecoveredState) -> Self {
+        let mut tally = Self::new(host_names.iter().cloned());
         for host in tally.hosts.iter_mut().filter(|host| batch.cluster.find_host(&host.name).is_none()) {
             host.state = HostStatus::Removed;
         }
@@ -104,12 +105,12 @@ impl BatchTally {
 
     fn restore(&mut self, recovered: &RecoveredState) {
         recovered.reported_failures().for_each(|outcome| self.add_failure(outcome));
-        self.retries = recovered.retry_count();
+        self.retry_count = recovered.retry_count();
         for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
             let counts = recovered.host_counts(id);
-            host.completed = counts.completed;
-            host.failed_attempts = counts.failed_attempts;
-            host.faults = counts.faults;
+            host.completed_count = counts.completed;
+            host.failed_attempt_count = counts.failed_attempts;
+            host.fault_count = counts.faults;
         }
     }
 
@@ -181,7 +182,7 @@ impl BatchTally {
             Notification::Manager(report) => self.on_manager_report(report),
             Notification::TaskNotCompleted(outcome) => {
                 self.add_failure(outcome);
-                self.stop_running(outcome.task, None);
+                self.remove_running_attempts(outcome.task, None);
                 self.last_task_finished_at = Some(Instant::now());
             }
             Notification::Stopping(_) | Notification::Cancelling => self.is_stopping = true,
@@ -206,31 +207,31 @@ impl BatchTally {
             ManagerReport::Completed { task, host, run_time, process, .. } => {
                 self.on_completed(*task, *host, *run_time);
                 // A result that is reused from an earlier batch does not count as work of the host.
-                let has_run = process.is_some() || !run_time.is_zero();
-                self.host_mut(*host).completed += u64::from(has_run);
+                let has_run_on_host = process.is_some() || !run_time.is_zero();
+                self.host_mut(*host).completed_count += u64::from(has_run_on_host);
             }
             ManagerReport::AttemptFailed { task, host, attempt_number, max_attempts, .. } => {
-                self.retries += u64::from(attempt_number < max_attempts);
-                self.host_mut(*host).failed_attempts += 1;
-                self.stop_running(*task, Some(*host));
+                self.retry_count += u64::from(attempt_number < max_attempts);
+                self.host_mut(*host).failed_attempt_count += 1;
+                self.remove_running_attempts(*task, Some(*host));
             }
             ManagerReport::Unhealthy { host, .. } => self.host_mut(*host).state = HostStatus::Unhealthy,
             ManagerReport::HealthyAgain { host } => self.host_mut(*host).state = HostStatus::Healthy,
             ManagerReport::WorkerLost { host, .. } => self.on_worker_lost(*host),
             ManagerReport::InsufficientMemory { host, slot_bytes, required_bytes } => {
-                let size = titan_config::units::human_size;
+                let format_size = titan_config::units::human_size;
                 let reason = format!(
                     "each slot has {} of memory, but a task needs {}",
-                    size(*slot_bytes),
-                    size(*required_bytes)
+                    format_size(*slot_bytes),
+                    format_size(*required_bytes)
                 );
                 self.host_mut(*host).last_error = Some((reason, None));
                 self.host_mut(*host).has_insufficient_memory = true;
             }
             ManagerReport::HostExcluded { task, host, .. } | ManagerReport::Requeued { task, host, .. } => {
-                self.stop_running(*task, Some(*host));
+                self.remove_running_attempts(*task, Some(*host));
             }
-            ManagerReport::HostFault { host } => self.host_mut(*host).faults += 1,
+            ManagerReport::HostFault { host } => self.host_mut(*host).fault_count += 1,
             ManagerReport::Quarantined { host, consecutive_faults, reason, .. } => {
                 self.host_mut(*host).is_quarantined = true;
                 self.host_mut(*host).last_error =
@@ -238,7 +239,7 @@ impl BatchTally {
             }
             ManagerReport::QuarantineLifted { host, .. } => self.host_mut(*host).is_quarantined = false,
             ManagerReport::SetupFailed { task, host, reason } => {
-                self.stop_running(*task, Some(*host));
+                self.remove_running_attempts(*task, Some(*host));
                 self.host_mut(*host).last_error = Some((reason.clone(), None));
             }
             ManagerReport::Reopened { tasks } => self.remove_failures(tasks),
@@ -256,36 +257,36 @@ impl BatchTally {
     fn on_started(&mut self, task: TaskId, host: HostId, attempt: AttemptId, elapsed: Duration) {
         let now = Instant::now();
         self.first_task_started_at.get_or_insert(now);
-        if self.running.insert((task, host), (attempt, now.checked_sub(elapsed).unwrap_or(now))).is_none() {
-            self.host_mut(host).running += 1;
+        if self.running_attempts.insert((task, host), (attempt, now.checked_sub(elapsed).unwrap_or(now))).is_none() {
+            self.host_mut(host).running_count += 1;
         }
     }
 
     fn on_completed(&mut self, task: TaskId, host: HostId, compute_time: Duration) {
         let now = Instant::now();
-        self.completed += 1;
+        self.completed_count += 1;
         self.last_task_finished_at = Some(now);
         self.compute_time += compute_time;
         self.turnaround_time +=
-            self.running.get(&(task, host)).map_or(compute_time, |(_, started_at)| now - *started_at);
-        self.stop_running(task, None);
+            self.running_attempts.get(&(task, host)).map_or(compute_time, |(_, started_at)| now - *started_at);
+        self.remove_running_attempts(task, None);
     }
 
     fn on_worker_lost(&mut self, host: HostId) {
-        self.retries += self.host_mut(host).running;
-        self.host_mut(host).running = 0;
-        self.running.retain(|(_, running_host), _| *running_host != host);
+        self.retry_count += self.host_mut(host).running_count;
+        self.host_mut(host).running_count = 0;
+        self.running_attempts.retain(|(_, running_host), _| *running_host != host);
     }
 
-    /// Records that a task has stopped running on `only_host`, or on all hosts if that is `None`.
-    fn stop_running(&mut self, task: TaskId, only_host: Option<HostId>) {
-        let (first, last) = match only_host {
+    /// Records that a task has stopped running on the host in `host_filter`, or on all hosts if that is `None`.
+    fn remove_running_attempts(&mut self, task: TaskId, host_filter: Option<HostId>) {
+        let (first_host, last_host) = match host_filter {
             Some(host) => (host, host),
             None => (HostId(0), HostId(u32::MAX)),
         };
-        while let Some((&(_, host), _)) = self.running.range((task, first)..=(task, last)).next() {
-            self.running.remove(&(task, host));
-            self.host_mut(host).running -= 1;
+        while let Some((&(_, host), _)) = self.running_attempts.range((task, first_host)..=(task, last_host)).next() {
+            self.running_attempts.remove(&(task, host));
+            self.host_mut(host).running_count -= 1;
         }
     }
 
@@ -296,36 +297,41 @@ impl BatchTally {
         let Some(reason) = &outcome.reason else { return };
         let key = (is_cancelled, normalize_reason(reason));
         if let Some(index) = self.group_indexes.get(&key) {
-            let group = &mut self.failures[*index];
+            let group = &mut self.failure_groups[*index];
             group.has_varying_reasons |= group.reason != *reason;
             group.tasks.push(outcome.task);
             group.hosts.extend(outcome.host);
-        } else if self.failures.len() < MAX_FAILURE_GROUPS {
+        } else if self.failure_groups.len() < MAX_FAILURE_GROUPS {
             let hosts = outcome.host.into_iter().collect();
             let reason = reason.clone();
             let has_varying_reasons = false;
             let tasks = vec![outcome.task];
-            self.group_indexes.insert(key, self.failures.len());
-            self.failures.push(FailureGroup { is_cancelled, reason, has_varying_reasons, tasks, hosts });
+            self.group_indexes.insert(key, self.failure_groups.len());
+            self.failure_groups.push(FailureGroup { is_cancelled, reason, has_varying_reasons, tasks, hosts });
         }
     }
 
+    /// Removes tasks that run again from their failure groups. Each FAILED task counts as a retry.
     fn remove_failures(&mut self, tasks: &SortedSet<TaskId>) {
-        for group in &mut self.failures {
+        for group in &mut self.failure_groups {
             let previous_len = group.tasks.len();
             group.tasks.retain(|task| !tasks.contains(task));
-            self.retries += if group.is_cancelled { 0 } else { (previous_len - group.tasks.len()) as u64 };
+            self.retry_count += if group.is_cancelled { 0 } else { (previous_len - group.tasks.len()) as u64 };
         }
-        self.failures.retain(|group| !group.tasks.is_empty());
-        self.group_indexes =
-            self.failures.iter().map(|group| (group.is_cancelled, normalize_reason(&group.reason))).zip(0..).collect();
+        self.failure_groups.retain(|group| !group.tasks.is_empty());
+        self.group_indexes = self
+            .failure_groups
+            .iter()
+            .map(|group| (group.is_cancelled, normalize_reason(&group.reason)))
+            .zip(0..)
+            .collect();
     }
 
     /// Applies the user's changes to hosts, including those made under earlier managers.
     pub fn apply_controls(&mut self, controls: &ControlState) {
         for (host, id) in self.hosts.iter_mut().zip((0..).map(HostId)) {
             host.is_drained = controls.drained_hosts.contains(&id);
-            host.is_declared_dead = controls.down_hosts.contains(&id);
+            host.is_declared_dead = controls.dead_hosts.contains(&id);
             host.slots = controls.slot_overrides.get(&id).copied().unwrap_or(host.slots);
         }
     }
@@ -334,15 +340,16 @@ impl BatchTally {
     ///
     /// Returns `None` until a few tasks have completed. Also returns `None` if no tasks are waiting, because the
     /// duration of the last running tasks is unknown.
-    pub fn estimate_remaining(&self, waiting_tasks: u64) -> Option<Duration> {
+    pub fn estimate_remaining_time(&self, waiting_task_count: u64) -> Option<Duration> {
         const MIN_COMPLETED_TASKS: u64 = 4;
-        if self.completed < MIN_COMPLETED_TASKS || waiting_tasks == 0 {
+        if self.completed_count < MIN_COMPLETED_TASKS || waiting_task_count == 0 {
             return None;
         }
         let elapsed = self.first_task_started_at?.elapsed();
-        let running: u64 = self.hosts.iter().map(|host| host.running).sum();
-        let remaining_tasks = waiting_tasks as f64 + running as f64 / 2.0;
-        Some(elapsed.mul_f64(remaining_tasks / self.completed as f64))
+        let running_count: u64 = self.hosts.iter().map(|host| host.running_count).sum();
+        // On average, a running task is half done.
+        let remaining_tasks = waiting_task_count as f64 + running_count as f64 / 2.0;
+        Some(elapsed.mul_f64(remaining_tasks / self.completed_count as f64))
     }
 
     /// Breaks the batch's wall time down into phases.
@@ -354,9 +361,10 @@ impl BatchTally {
             0.0 => 1.0,
             turnaround_secs => (self.compute_time.as_secs_f64() / turnaround_secs).clamp(0.0, 1.0),
         };
-        // A task's turnaround includes its wait in the agent's queue, during which the slots compute other tasks.
-        let slots: u32 = self.hosts.iter().map(|host| host.slots).sum();
-        let compute_per_slot = self.compute_time.checked_div(slots).unwrap_or_default();
+        // `compute_fraction` can be too low, because a task's turnaround includes its wait in the agent's queue, during
+        // which the slots compute other tasks. The compute time per slot is therefore used as a lower bound.
+        let total_slots: u32 = self.hosts.iter().map(|host| host.slots).sum();
+        let compute_per_slot = self.compute_time.checked_div(total_slots).unwrap_or_default();
         let compute = work_time.mul_f64(compute_fraction).max(compute_per_slot).min(work_time);
         WallTimeBreakdown {
             startup: first_start - self.started_at,
@@ -372,12 +380,12 @@ impl BatchTally {
 /// A name is quoted text, the word after "output", or the number after a leading "task".
 fn normalize_reason(reason: &str) -> String {
     let mut words: Vec<&str> = Vec::new();
-    let mut in_quotes = false;
+    let mut is_in_quotes = false;
     for word in reason.split(' ') {
         let trimmed = word.trim_end_matches([':', ',', ';', '.']);
-        let opens_quote = !in_quotes && word.starts_with('\'');
-        if in_quotes || opens_quote {
-            in_quotes = !trimmed.ends_with('\'') || (opens_quote && trimmed.len() == 1);
+        let opens_quote = !is_in_quotes && word.starts_with('\'');
+        if is_in_quotes || opens_quote {
+            is_in_quotes = !trimmed.ends_with('\'') || (opens_quote && trimmed.len() == 1);
             words.extend(opens_quote.then_some("''"));
         } else if words.last() == Some(&"output") || words == ["task"] {
             words.push("''");
@@ -395,7 +403,7 @@ pub struct WallTimeBreakdown {
     pub startup: Duration,
     /// The share of the time between the first start and the last completion that was spent computing.
     pub compute: Duration,
-    /// The rest of the time between the first start and the last completion.
+    /// The rest of the time between the first start and the last completion, which is attributed to data transfer.
     pub transfer: Duration,
     /// Time after the last completion, spent encoding, flushing and renaming the outputs.
     pub encoding: Duration,
@@ -408,15 +416,15 @@ mod tests {
     #[test]
     fn waiting_for_busy_slot_is_not_transfer_time() {
         let mut tally = BatchTally::new(["a".to_owned()]);
-        let second = Duration::from_secs(1);
+        let one_second = Duration::from_secs(1);
         let start = Instant::now();
         tally.first_task_started_at = Some(start);
-        tally.last_task_finished_at = Some(start + 10 * second);
+        tally.last_task_finished_at = Some(start + 10 * one_second);
         tally.hosts[0].slots = 2;
-        tally.compute_time = 18 * second;
-        tally.turnaround_time = 40 * second;
-        let WallTimeBreakdown { compute, transfer, .. } = tally.wall_time_breakdown(start + 10 * second);
-        assert_eq!((compute, transfer), (9 * second, second));
+        tally.compute_time = 18 * one_second;
+        tally.turnaround_time = 40 * one_second;
+        let WallTimeBreakdown { compute, transfer, .. } = tally.wall_time_breakdown(start + 10 * one_second);
+        assert_eq!((compute, transfer), (9 * one_second, one_second));
     }
 
     #[test]

@@ -20,9 +20,10 @@ struct JobNaming {
     name: String,
     /// Number of tasks that make up one element of the job's array.
     group_size: u32,
-    /// The position of the only array element that runs, with `--only`.
+    /// The 0-based position of the only array element that runs, if `--only` selects one.
     selected_position: Option<u32>,
-    has_axes: bool,
+    /// True if task names include the number of their array element.
+    is_numbered: bool,
     tasks: Arc<dyn JobTasks>,
 }
 
@@ -39,7 +40,7 @@ impl TaskNames {
                 name: job.name.clone(),
                 group_size: prepared.spec.group_size,
                 selected_position: array.and_then(|array| array.selected_position),
-                has_axes: array.is_some_and(|array| !array.axes.is_empty() && !is_single_replica_service(job)),
+                is_numbered: array.is_some_and(|array| !array.axes.is_empty() && !is_single_replica_service(job)),
                 tasks: prepared.tasks.to_job_tasks(),
             }
         };
@@ -50,10 +51,13 @@ impl TaskNames {
         &self.jobs[task.job.0 as usize]
     }
 
+    /// Returns the name of a task in messages: a number, preceded by the job's name if the batch comes from a batch
+    /// file.
     pub fn label(&self, task: TaskId) -> String {
         match self.kind {
             BatchKind::Kernel => task.index.to_string(),
-            // Each host has its own job with one task, so the job identifies the task.
+            // A command batch has several jobs only if it runs the command once on each host. Each job then has one
+            // task, so the job's number identifies the task.
             BatchKind::Command if self.jobs.len() > 1 => (u64::from(task.job.0) + 1).to_string(),
             BatchKind::Command => (u64::from(task.index) + 1).to_string(),
             BatchKind::File(_) => {
@@ -62,14 +66,14 @@ impl TaskNames {
                     1 => String::new(),
                     group_size => format!(" ({} of {group_size})", task.index % group_size + 1),
                 };
-                let number = job.element_number(task).map(|number| format!(" {number}")).unwrap_or_default();
-                format!("{}{number}{part_suffix}", job.name)
+                let number_suffix = job.element_number(task).map(|number| format!(" {number}")).unwrap_or_default();
+                format!("{}{number_suffix}{part_suffix}", job.name)
             }
         }
     }
 
     /// Returns the argument that selects the task in `titan logs`. Returns `None` for kernel tasks, which print
-    /// nothing, and if an earlier job has the same name, since `titan logs` would select that job.
+    /// nothing, and if an earlier job has the same name, because `titan logs` would select that job.
     pub fn logs_argument(&self, task: TaskId) -> Option<String> {
         let job = self.job(task);
         if self.kind == BatchKind::Kernel || self.jobs[..task.job.0 as usize].iter().any(|other| other.name == job.name)
@@ -84,9 +88,9 @@ impl TaskNames {
     pub fn rerun_command(&self, task: TaskId) -> Option<String> {
         let BatchKind::File(file) = &self.kind else { return None };
         let job = self.job(task);
-        let number = job.element_number(task).map(|number| format!(":{number}")).unwrap_or_default();
-        let file = shell::join_quoted(&[file.display_path.as_os_str().as_bytes().to_vec()]);
-        Some(format!("titan batch --only {}{number} {}", job.name, String::from_utf8_lossy(&file)))
+        let number_suffix = job.element_number(task).map(|number| format!(":{number}")).unwrap_or_default();
+        let quoted_path = shell::join_quoted(&[file.display_path.as_os_str().as_bytes().to_vec()]);
+        Some(format!("titan batch --only {}{number_suffix} {}", job.name, String::from_utf8_lossy(&quoted_path)))
     }
 
     /// Returns the task's command, quoted for `sh`. Returns `None` if the task has no command, or its values have been
@@ -100,6 +104,6 @@ impl JobNaming {
     /// Returns the 1-based number of the task's array element, or `None` if the job's tasks are not numbered.
     fn element_number(&self, task: TaskId) -> Option<u64> {
         let position = self.selected_position.unwrap_or(task.index / self.group_size);
-        self.has_axes.then_some(u64::from(position) + 1)
+        self.is_numbered.then_some(u64::from(position) + 1)
     }
 }

@@ -19,8 +19,8 @@ const MAX_LISTED_HOSTS: usize = 5;
 const MAX_LISTED_FAILURE_GROUPS: usize = 100;
 
 /// Returns lower and upper bounds on the remaining time. The fewer tasks have completed, the wider the range.
-fn eta_range_seconds(estimate: Duration, completed_tasks: u64) -> [f64; 2] {
-    let uncertainty = (1.0 / (completed_tasks.max(1) as f64).sqrt()).min(0.5);
+fn eta_range_seconds(estimate: Duration, completed_task_count: u64) -> [f64; 2] {
+    let uncertainty = (1.0 / (completed_task_count.max(1) as f64).sqrt()).min(0.5);
     [estimate.as_secs_f64() * (1.0 - uncertainty), estimate.as_secs_f64() * (1.0 + 2.0 * uncertainty)]
 }
 
@@ -28,10 +28,11 @@ fn eta_range_seconds(estimate: Duration, completed_tasks: u64) -> [f64; 2] {
 fn replica_progress(
     tally: &BatchTally,
     manager: &Manager,
-    label: impl Fn(TaskId) -> String,
+    task_label: impl Fn(TaskId) -> String,
 ) -> Vec<ServiceReplicaProgress> {
     let to_progress = |view: ReplicaView| ServiceReplicaProgress {
-        service: label(view.task).split(' ').next().unwrap_or_default().to_owned(),
+        // A replica's label is the name of its service, optionally followed by a space and a number.
+        service: task_label(view.task).split(' ').next().unwrap_or_default().to_owned(),
         replica: view.task.index + 1,
         state: match (&view.endpoint, view.state) {
             (Some(_), _) => "ready".to_owned(),
@@ -48,59 +49,62 @@ fn replica_progress(
     manager.replicas().into_iter().map(to_progress).collect()
 }
 
-/// Explains which tasks wait for a lease to expire, for how long, and how to avoid that.
-fn describe_lease_wait(tally: &BatchTally, LeaseWait { hosts, task_count, remaining }: &LeaseWait) -> String {
-    let hosts: Vec<&str> = hosts.iter().map(|host| tally.host_name(*host)).collect();
+/// Explains which tasks cannot be rerun until a lost host's lease expires, how long that takes, and how to avoid the
+/// wait. The lease is the time for which an agent keeps running without contact with the manager.
+fn describe_lease_wait(tally: &BatchTally, LeaseWait { hosts, task_count, remaining_time }: &LeaseWait) -> String {
+    let host_names: Vec<&str> = hosts.iter().map(|host| tally.host_name(*host)).collect();
     format!(
         "{} may still be running on {}: waiting until the host responds or its lease expires in {} (to rerun such tasks \
          at once, start the batch with --idempotent; to wait less, lower --lease; if the host is dead, run \
          'titan host down')",
         pluralize(*task_count, "task"),
-        hosts.join(", "),
-        human_duration(Duration::from_secs(remaining.as_secs().max(1)))
+        host_names.join(", "),
+        human_duration(Duration::from_secs(remaining_time.as_secs().max(1)))
     )
 }
 
 /// Describes the processes that occupy the GPUs that tasks are waiting for.
 pub fn describe_gpu_wait(tally: &BatchTally, manager: &Manager) -> Option<String> {
-    let hosts: Vec<String> = manager
+    let host_descriptions: Vec<String> = manager
         .hosts_with_occupied_gpus()
         .iter()
         .map(|(host, reason)| format!("on {}, {reason}", tally.host_name(*host)))
         .collect();
-    (!hosts.is_empty()).then(|| format!("tasks are waiting for a free GPU: {}", hosts.join("; ")))
+    (!host_descriptions.is_empty())
+        .then(|| format!("tasks are waiting for a free GPU: {}", host_descriptions.join("; ")))
 }
 
 /// Describes the hosts that receive no tasks although tasks are waiting, with the reason.
 pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<String> {
-    if manager.unmet_demand().0 == 0 || manager.blocked_reason().is_some() {
+    let (waiting_task_count, _) = manager.unmet_demand();
+    if waiting_task_count == 0 || manager.blocked_reason().is_some() {
         return Vec::new();
     }
-    let quarantined = manager.workers().filter(|worker| worker.is_quarantined).map(|worker| worker.host);
-    let ControlState { drained_hosts, down_hosts, .. } = manager.controls();
-    let reasons = [
-        (drained_hosts.difference(down_hosts).copied().collect(), "drained (undo with 'titan host undrain')"),
-        (down_hosts.iter().copied().collect(), "declared dead (undo with 'titan host undrain')"),
+    let quarantined_hosts = manager.workers().filter(|worker| worker.is_quarantined).map(|worker| worker.host);
+    let ControlState { drained_hosts, dead_hosts, .. } = manager.controls();
+    let hosts_by_reason = [
+        (drained_hosts.difference(dead_hosts).copied().collect(), "drained (undo with 'titan host undrain')"),
+        (dead_hosts.iter().copied().collect(), "declared dead (undo with 'titan host undrain')"),
         (manager.throttled_hosts(), "overloaded or low on memory (--load, --memfree)"),
-        (quarantined.collect(), "quarantined (--quarantine)"),
+        (quarantined_hosts.collect(), "quarantined (--quarantine)"),
     ];
     let describe_hosts = |(hosts, reason): &(Vec<HostId>, &str)| {
         let names: Vec<&str> = hosts.iter().take(MAX_LISTED_HOSTS).map(|host| tally.host_name(*host)).collect();
         let ellipsis = if hosts.len() > names.len() { ", …" } else { "" };
         (!hosts.is_empty()).then(|| format!("no tasks start on {}{ellipsis}: {reason}", names.join(", ")))
     };
-    reasons.iter().filter_map(describe_hosts).collect()
+    hosts_by_reason.iter().filter_map(describe_hosts).collect()
 }
 
 /// Returns a snapshot of the batch's current progress.
-pub fn batch_progress(tally: &BatchTally, manager: &Manager, label: impl Fn(TaskId) -> String) -> BatchProgress {
+pub fn batch_progress(tally: &BatchTally, manager: &Manager, task_label: impl Fn(TaskId) -> String) -> BatchProgress {
     let counts = manager.counts();
-    let mut running: SortedMap<HostId, Vec<TaskProgress>> = SortedMap::new();
-    for (&(task, host), (attempt, started_at)) in tally.running.iter().take(MAX_LISTED_RUNNING_TASKS) {
-        running.entry(host).or_default().push(TaskProgress {
+    let mut running_by_host: SortedMap<HostId, Vec<TaskProgress>> = SortedMap::new();
+    for (&(task, host), (attempt, started_at)) in tally.running_attempts.iter().take(MAX_LISTED_RUNNING_TASKS) {
+        running_by_host.entry(host).or_default().push(TaskProgress {
             job: task.job.0,
             task: task.index,
-            label: label(task),
+            label: task_label(task),
             attempt: attempt.to_string(),
             elapsed_seconds: started_at.elapsed().as_secs_f64(),
         });
@@ -109,20 +113,20 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, label: impl Fn(Task
     let workers = hosts.map(|(host, host_index)| WorkerProgress {
         host: host.name.clone(),
         state: host.state_name().to_owned(),
-        completed: host.completed,
-        faults: host.faults,
+        completed: host.completed_count,
+        faults: host.fault_count,
         traffic: host.traffic,
         reason: host.last_error.as_ref().filter(|_| !host.is_available()).map(|(reason, _)| reason.clone()),
-        running: running.remove(&HostId(host_index)).unwrap_or_default(),
+        running: running_by_host.remove(&HostId(host_index)).unwrap_or_default(),
     });
     let workers = workers.collect();
-    let waiting_tasks = counts.total - counts.completed - counts.failed - counts.cancelled - counts.running;
-    let label = &label;
-    let failures = tally.failures.iter().take(MAX_LISTED_FAILURE_GROUPS).map(|group| FailureSummary {
+    let waiting_task_count = counts.total - counts.completed - counts.failed - counts.cancelled - counts.running;
+    let task_label = &task_label;
+    let failures = tally.failure_groups.iter().take(MAX_LISTED_FAILURE_GROUPS).map(|group| FailureSummary {
         reason: group.reason.clone(),
         state: group.state_name().to_owned(),
         count: group.tasks.len() as u64,
-        tasks: group.tasks.iter().take(MAX_LISTED_FAILED_TASKS).map(|task| label(*task)).collect(),
+        task_labels: group.tasks.iter().take(MAX_LISTED_FAILED_TASKS).map(|task| task_label(*task)).collect(),
     });
     let lease_wait = manager.lease_wait().map(|wait| describe_lease_wait(tally, &wait));
     let gpu_wait = describe_gpu_wait(tally, manager);
@@ -137,14 +141,14 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, label: impl Fn(Task
         completed: counts.completed,
         failed: counts.failed,
         cancelled: counts.cancelled,
-        retries: tally.retries,
+        retries: tally.retry_count,
         elapsed_seconds: (Instant::now() - tally.started_at).as_secs_f64(),
         eta_seconds: tally
-            .estimate_remaining(waiting_tasks)
+            .estimate_remaining_time(waiting_task_count)
             .filter(|_| !counts.is_growing && blocked_reason.is_none() && !manager.controls().is_paused)
-            .map(|estimate| eta_range_seconds(estimate, tally.completed)),
+            .map(|estimate| eta_range_seconds(estimate, tally.completed_count)),
         workers,
-        services: replica_progress(tally, manager, label),
+        services: replica_progress(tally, manager, task_label),
         logs: Vec::new(),
         wait_reasons: lease_wait
             .into_iter()
@@ -155,6 +159,6 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, label: impl Fn(Task
         blocked_reason,
         group: None,
         failures: failures.collect(),
-        end: None,
+        end_marker: None,
     }
 }

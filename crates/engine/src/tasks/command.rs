@@ -44,7 +44,9 @@ pub struct CommandTasks {
 /// Where the values of a job's tasks come from.
 #[derive(Debug)]
 pub enum TaskValues {
+    /// The values are computed from the task's index in a fixed array.
     Array(TaskArray),
+    /// The values are read while the batch runs, and stored until the task is reported.
     Table(ValueTable),
     /// The job has a single task without values, which is identified by the name of its host.
     OnHost(String),
@@ -62,7 +64,7 @@ impl CommandTasks {
         if let TaskValues::Table(table) = &self.values { Some(table) } else { None }
     }
 
-    /// Returns the values to substitute for a task's placeholders, or `None` if the task has been released.
+    /// Returns the values to substitute for a task's placeholders, or `None` if [`JobTasks::release`] has removed them.
     fn substitution_values(&self, index: u32) -> Option<Vec<Vec<u8>>> {
         match &self.values {
             TaskValues::Array(array) => Some(array.values(index)),
@@ -85,8 +87,8 @@ impl CommandTasks {
         Some(root.join(OsStr::from_bytes(&dir)).into_os_string().into_vec())
     }
 
-    /// Returns the path of a task's stdin, as seen from its working directory. Returns `None` if stdin is empty or a
-    /// chunk.
+    /// Returns the path of a task's stdin, as seen from its working directory. Returns `None` if stdin is empty, or is
+    /// a chunk (a byte range) of a split input.
     fn stdin(&self, values: &[Vec<u8>], number: u64) -> Option<Vec<u8>> {
         let file = match &self.job.stdin {
             StdinSpec::Null | StdinSpec::PipeChunk | StdinSpec::FileChunk { .. } | StdinSpec::FilePart { .. } => {
@@ -112,15 +114,16 @@ impl CommandTasks {
         Ok(files)
     }
 
-    /// Returns the environment variables that contain placeholders, and with `include_static` also all others.
-    fn env(&self, values: &[Vec<u8>], number: u64, include_static: bool) -> Vec<(Vec<u8>, Secret<CommandArg>)> {
-        let variables = self.job.env.iter().filter(|variable| include_static || variable.value.has_placeholders());
+    /// Returns the environment variables that contain placeholders. If `includes_static` is true, also returns those
+    /// that contain none.
+    fn env(&self, values: &[Vec<u8>], number: u64, includes_static: bool) -> Vec<(Vec<u8>, Secret<CommandArg>)> {
+        let variables = self.job.env.iter().filter(|variable| includes_static || variable.value.has_placeholders());
         variables.map(|variable| (variable.name.clone(), Secret(variable.value.expand(values, number)))).collect()
     }
 }
 
 impl JobTasks for CommandTasks {
-    fn set_unbounded(&self, is_unbounded: bool) {
+    fn set_read_ahead_unbounded(&self, is_unbounded: bool) {
         self.table().inspect(|table| table.set_unbounded(is_unbounded));
     }
 
@@ -128,9 +131,9 @@ impl JobTasks for CommandTasks {
         self.table().is_some() && !self.job.stdin.is_chunk()
     }
 
-    fn append(&self, values: &[Vec<Vec<u8>>]) {
+    fn append(&self, rows: &[Vec<Vec<u8>>]) {
         if let Some(table) = self.table() {
-            values.iter().for_each(|values| table.add(Some(values.clone())));
+            rows.iter().for_each(|values| table.add(Some(values.clone())));
         }
     }
 
@@ -140,12 +143,13 @@ impl JobTasks for CommandTasks {
 
     fn payload(&self, index: u32) -> TaskPayload {
         self.table().inspect(|table| table.mark_dispatched(index));
-        let known_values = self.substitution_values(index);
+        let unreleased_values = self.substitution_values(index);
         let number = self.number(index);
-        let values = known_values.as_deref().unwrap_or_default();
+        let values = unreleased_values.as_deref().unwrap_or_default();
         TaskPayload::Command(Box::new(CommandTask {
-            args: if known_values.is_some() { expand_command(&self.job.run, values, number) } else { Vec::new() },
+            args: if unreleased_values.is_some() { expand_command(&self.job.run, values, number) } else { Vec::new() },
             number,
+            // Variables without placeholders are sent once, with the job.
             env: self.env(values, number, false),
             workdir: self.workdir(values, number),
             stdin: self.stdin(values, number),
@@ -164,7 +168,7 @@ impl JobTasks for CommandTasks {
             .map_or(Ok(TaskFiles::default()), |values| self.files_for_values(&values, self.number(index)))
     }
 
-    /// Only the tasks of an array have an identity. A later batch cannot recognize those of other jobs.
+    /// Only the tasks of an array have an identity, because a later batch cannot recognize the tasks of other jobs.
     fn identity(&self, index: u32) -> Option<BlobId> {
         let TaskValues::Array(array) = &self.values else { return None };
         if !self.is_reusable {
@@ -220,7 +224,7 @@ impl JobTasks for CommandTasks {
 /// Returns the command of a task, quoted for `sh`.
 pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
     let args: Vec<Vec<u8>> = expand_command(&job.run, values, number).iter().map(CommandArg::preview).collect();
-    let format_line = || match &job.run {
+    let format_command = || match &job.run {
         RunSpec::Shell(_) => shell::format_script(args.last().map(Vec::as_slice).unwrap_or_default()),
         _ => shell::join_quoted(&args),
     };
@@ -228,25 +232,25 @@ pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
         (StdinSpec::FileChunk { path, .. }, Some(chunk)) => {
             [&chunk_command(path, &chunk)[..], b" | ", &shell::join_quoted(&args)].concat()
         }
-        (_, Some(_)) => [format_line(), b" # stdin: ".to_vec(), values.concat()].concat(),
-        (_, None) => format_line(),
+        (_, Some(_)) => [format_command(), b" # stdin: ".to_vec(), values.concat()].concat(),
+        (_, None) => format_command(),
     }
 }
 
-/// Returns a shell command that prints a chunk of a file.
+/// Returns a shell command that prints a chunk of a file, preceded by the file's header if it has one.
 fn chunk_command(path: &Path, InputChunk { header_bytes, body }: &InputChunk) -> Vec<u8> {
-    let file = shell::join_quoted(&[path.as_os_str().as_bytes().to_vec()]);
+    let quoted_path = shell::join_quoted(&[path.as_os_str().as_bytes().to_vec()]);
     let tail = format!("tail -c +{} <", body.start + 1);
     let head = format!(" | head -c {}", body.end - body.start);
-    let body = [tail.as_bytes(), &file, head.as_bytes()].concat();
+    let body_command = [tail.as_bytes(), &quoted_path, head.as_bytes()].concat();
     match header_bytes {
-        0 => body,
-        _ => [format!("{{ head -c {header_bytes} <").as_bytes(), &file, b"; ", &body, b"; }"].concat(),
+        0 => body_command,
+        _ => [format!("{{ head -c {header_bytes} <").as_bytes(), &quoted_path, b"; ", &body_command, b"; }"].concat(),
     }
 }
 
-/// Returns the files of a task, excluding the inputs that all tasks share. If the task runs in a scratch directory, its
-/// stdin file is an input too.
+/// Returns the files of a task. The inputs that all tasks share are listed separately, and only if the job has
+/// dependencies. If the task runs in a scratch directory, its stdin file is an input too.
 ///
 /// Fails if a value expands to an invalid path.
 pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: bool) -> Result<TaskFiles, TaskError> {
@@ -262,9 +266,9 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
                 }
             }
             InputSpec::Mapped { from, to } => {
-                let to = DeclaredInput::new(&to.expand_text(values, number), false)?.local_path;
-                let from = DeclaredInput::from_any_path(&from.expand_text(values, number))?;
-                files.inputs.push(DeclaredInput { destination: Some(to), ..from });
+                let destination = DeclaredInput::new(&to.expand_text(values, number), false)?.local_path;
+                let source_input = DeclaredInput::from_any_path(&from.expand_text(values, number))?;
+                files.inputs.push(DeclaredInput { destination: Some(destination), ..source_input });
             }
         }
     }
@@ -296,15 +300,16 @@ fn stdin_chunk(stdin: &StdinSpec, values: &[Vec<u8>], number: u64) -> Option<Tas
     let (path, position) = match stdin {
         StdinSpec::Null | StdinSpec::File(_) | StdinSpec::Saved => return None,
         StdinSpec::PipeChunk => {
-            (saved_pipe::STDIN_FILE.into(), ChunkPosition::InPipe(InputChunk::from_values(values)?))
+            (saved_pipe::STDIN_FILE.into(), ChunkPosition::InPipedInput(InputChunk::from_values(values)?))
         }
         StdinSpec::FileChunk { path, version } => {
             (path.clone(), ChunkPosition::InFile(InputChunk::from_values(values)?, *version))
         }
         StdinSpec::FilePart { file, count, rules } => {
+            // The task's last value is the 1-based number of its part.
             let index = std::str::from_utf8(values.last()?).ok()?.parse::<usize>().ok()?.checked_sub(1)?;
             let path = OsString::from_vec(file.expand_text(values, number)).into();
-            (path, ChunkPosition::Part { index, count: *count, rules: rules.clone() })
+            (path, ChunkPosition::Part { index, part_count: *count, rules: rules.clone() })
         }
     };
     Some(TaskChunk { path, position })

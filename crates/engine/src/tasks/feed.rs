@@ -1,5 +1,5 @@
-//! The thread that reads a job's values whenever there is capacity for more tasks, and notifies the driver of the new
-//! tasks.
+//! The value feed: a thread that reads a job's values whenever there is capacity for more tasks, and notifies the
+//! driver of the new tasks. Each row of values becomes one task.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use super::table::ValueTable;
 /// Maximum number of tasks in a job, because task indexes have 32 bits.
 pub(crate) const MAX_TASKS: u32 = u32::MAX - 1;
 /// Maximum total size of one task's values: four times the longest single argument that Linux accepts.
-const MAX_TASK_BYTES: usize = 512 << 10;
+const MAX_TASK_VALUES_BYTES: usize = 512 << 10;
 /// Maximum number of characters of a value to show in an error message.
 const MAX_DISPLAYED_CHARS: usize = 80;
 
@@ -70,7 +70,7 @@ pub(crate) enum ValueFeedSource {
 /// This is synchronous because the manager stops the attempts of unknown tasks, so it must know these tasks before any
 /// agent connects.
 pub(crate) fn restore_tasks(job: JobId, tasks: &CommandTasks, recovered: &mut RecoveredState) -> u32 {
-    let task_count = recovered.value_count(job);
+    let task_count = recovered.count_tasks_with_values(job);
     for task in (0..task_count).map(|index| TaskId { job, index }) {
         value_table(tasks).add(if recovered.is_reported(task) { None } else { recovered.take_values(task) });
     }
@@ -89,9 +89,11 @@ pub(crate) fn spawn(
 ) -> std::io::Result<()> {
     let journal = directory.journal().clone();
     let future = async move {
+        // A fault injection point for tests.
         faults::inject_in_thread();
         let final_event = match feed_values(job, value_table(&tasks), source, &fingerprints, &journal, &events).await {
             Ok(true) => FeedEvent::Closed { job },
+            // The batch finished before all values were read.
             Ok(false) => return,
             Err(error) => FeedEvent::Failed { job, error },
         };
@@ -117,7 +119,7 @@ pub(crate) fn check_task(index: u32, values: &[Vec<u8>]) -> Result<(), FeedError
     if index >= MAX_TASKS {
         return Err(FeedError::TooManyTasks);
     }
-    if values.iter().map(Vec::len).sum::<usize>() > MAX_TASK_BYTES {
+    if values.iter().map(Vec::len).sum::<usize>() > MAX_TASK_VALUES_BYTES {
         return Err(FeedError::TooLong { number: index + 1 });
     }
     Ok(())
@@ -127,7 +129,8 @@ fn value_table(tasks: &CommandTasks) -> &ValueTable {
     tasks.table().expect("a job with a value feed has a value table")
 }
 
-/// Creates a task for each remaining row of values. Returns false if the batch finishes first.
+/// Creates a task for each remaining row of values. Returns true once all rows are read, and false if the batch
+/// finishes first.
 async fn feed_values(
     job: JobId,
     table: &ValueTable,
@@ -141,7 +144,7 @@ async fn feed_values(
         let values = values?;
         let task = TaskId { job, index: table.added_count() };
         check_task(task.index, &values)?;
-        journal.write([JournalEntry::ValuesRead { task, values: values.clone() }], None);
+        journal.append_and_flush([JournalEntry::ValuesRead { task, values: values.clone() }], None);
         tokio::select! {
             biased;
             () = table.wait_for_capacity() => table.add_waiting(values),
@@ -171,12 +174,13 @@ fn skip_verified(values: &mut ValueRows, fingerprints: &[ValuesFingerprint]) -> 
 mod tests {
     use super::*;
 
-    fn remaining_values(journaled: &[&str], current: &'static [&str]) -> Result<Vec<String>, String> {
+    fn remaining_values(journaled_values: &[&str], current_values: &'static [&str]) -> Result<Vec<String>, String> {
         let fingerprints: Vec<ValuesFingerprint> =
-            journaled.iter().map(|value| ValuesFingerprint::new(&[value.as_bytes().to_vec()])).collect();
-        let mut current: ValueRows = Box::new(current.iter().map(|value| Ok(vec![value.as_bytes().to_vec()])));
-        skip_verified(&mut current, &fingerprints).map_err(|error| error.to_string())?;
-        Ok(current.map(|values| String::from_utf8(values.unwrap().concat()).unwrap()).collect())
+            journaled_values.iter().map(|value| ValuesFingerprint::new(&[value.as_bytes().to_vec()])).collect();
+        let mut current_values: ValueRows =
+            Box::new(current_values.iter().map(|value| Ok(vec![value.as_bytes().to_vec()])));
+        skip_verified(&mut current_values, &fingerprints).map_err(|error| error.to_string())?;
+        Ok(current_values.map(|values| String::from_utf8(values.unwrap().concat()).unwrap()).collect())
     }
 
     #[test]

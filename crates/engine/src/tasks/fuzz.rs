@@ -5,7 +5,7 @@ use titan_spec::batch_file::{BatchFileContext, parse};
 
 const EXAMPLE_BATCH_FILE: &str = include_str!("../../../spec/src/batch_file/example.toml");
 
-/// Memory allowance for checking the outputs of arrays for collisions.
+/// Memory allowance for any file, however small. It covers the check for colliding outputs among the tasks of an array.
 const BASE_MEMORY_BYTES: usize = 256 << 20;
 /// Memory allowance for each byte of the file, because each byte can produce a value and an error.
 const MEMORY_PER_INPUT_BYTE: usize = 2_048;
@@ -67,6 +67,7 @@ fn batch_files() {
     check!(|| {
         let mut text = if draw::one_in(2) { EXAMPLE_BATCH_FILE.to_owned() } else { draw::text(&FRAGMENTS, 30) };
         mutate::text(&mut text, &FRAGMENTS);
+        // Occasionally append very deep nesting.
         if draw::one_in(200) {
             text.push_str(&draw::pick(&["[", "{a=", "a."]).repeat(draw::below(100_000)));
         }
@@ -74,11 +75,12 @@ fn batch_files() {
             match parse(&path, "b.toml", &text, &BatchFileContext::default()) {
                 Ok(file) => {
                     for entry in &file.entries {
-                        let count = u32::try_from(entry.array().count()).unwrap_or(u32::MAX);
-                        let indexes =
-                            [0, count / 2, count.saturating_sub(1)].into_iter().filter(|index| *index < count);
+                        let task_count = u32::try_from(entry.array().count()).unwrap_or(u32::MAX);
+                        let indexes = [0, task_count / 2, task_count.saturating_sub(1)]
+                            .into_iter()
+                            .filter(|index| *index < task_count);
                         let runs_in_scratch = true;
-                        for (values, number) in indexes.map(|index| entry.task_values(index)) {
+                        for (values, number) in indexes.map(|index| entry.task_values_and_number(index)) {
                             let _ = crate::tasks::command::task_files(&entry.job, &values, number, runs_in_scratch);
                             crate::tasks::command::command_line(&entry.job, &values, number);
                         }

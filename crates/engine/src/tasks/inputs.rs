@@ -17,27 +17,29 @@ use super::{TaskError, command};
 #[derive(Debug, Default)]
 pub struct RequiredInputs {
     pub files: SortedSet<PathBuf>,
-    /// The existing parent directories of outputs. Tasks receive their permissions, but not their contents.
+    /// The existing parent directories of outputs. Tasks receive the permissions of these directories, but not their
+    /// contents.
     pub output_directories: SortedSet<PathBuf>,
     /// Inputs that do not exist. Another job may still create them.
     pub missing: SortedSet<PathBuf>,
 }
 
-/// Returns the files that the unfinished tasks of a batch need, in addition to its snapshot. All of their values must
-/// be in the journal.
+/// Returns the files that the unfinished tasks of a batch need, in addition to its snapshot of shared inputs. The
+/// values of all these tasks must be in the journal.
 pub fn for_unfinished_tasks(batch: &Batch, recovered: &mut RecoveredState) -> RequiredInputs {
     let mut collector = InputCollector::new(&batch.root);
     collector.add_upstream_outputs(batch, recovered);
     for (job, id) in batch.jobs.iter().zip((0..).map(JobId)) {
-        for task in (0..recovered.value_count(id)).map(|index| TaskId { job: id, index }) {
+        for task in (0..recovered.count_tasks_with_values(id)).map(|index| TaskId { job: id, index }) {
             if let Some(values) = recovered.take_values(task).filter(|_| !recovered.is_reported(task)) {
                 collector.add_task(job, &values, task.index);
             }
         }
+        // Also cover the values that the user has added, but that have not become tasks yet.
         recovered
             .controls
-            .added_values()
-            .zip(recovered.value_count(id)..)
+            .pending_values()
+            .zip(recovered.count_tasks_with_values(id)..)
             .for_each(|(values, index)| collector.add_task(job, values, index));
         collector.add_array(job);
     }
@@ -55,6 +57,7 @@ pub fn for_added_values(
 ) -> Result<RequiredInputs, TaskError> {
     let mut collector = InputCollector::new(&batch.root);
     for (values, index) in rows.iter().zip(first_index..) {
+        // Called only to validate the paths, because `add_task` ignores errors.
         command::task_files(job, values, u64::from(index) + 1, job.has_files())?;
         collector.add_task(job, values, index);
     }
@@ -79,15 +82,16 @@ impl<'a> InputCollector<'a> {
         Self { root, inputs: RequiredInputs::default() }
     }
 
-    /// Adds the committed outputs that later tasks may receive without declaring their paths.
+    /// Adds the output files that finished tasks have already written, and that later tasks may receive without
+    /// declaring their paths.
     fn add_upstream_outputs(&mut self, batch: &Batch, recovered: &RecoveredState) {
         let referenced_job = |input: &InputSpec| if let InputSpec::JobOutputs(job) = input { Some(*job) } else { None };
         let referenced_jobs: SortedSet<JobId> =
             batch.jobs.iter().flat_map(|job| &job.inputs).filter_map(referenced_job).collect();
-        let inherits_outputs = batch.has_downstream_shared_inputs();
-        let committed = CommittedVersions::restore(TaskOrder::default(), recovered);
+        let outputs_become_shared_inputs = batch.has_downstream_shared_inputs();
+        let committed_versions = CommittedVersions::restore(TaskOrder::default(), recovered);
         for job in batch.jobs_with_consumed_outputs() {
-            let versions = committed.lock();
+            let versions = committed_versions.lock();
             let required_versions =
                 versions.for_job(job).filter(|(_, version)| match (version.content, &version.location) {
                     (
@@ -99,7 +103,9 @@ impl<'a> InputCollector<'a> {
                         referenced_jobs.contains(&job)
                     }
                     (_, location) => {
-                        inherits_outputs || referenced_jobs.contains(&job) || *location != VersionLocation::AtPath
+                        outputs_become_shared_inputs
+                            || referenced_jobs.contains(&job)
+                            || *location != VersionLocation::AtPath
                     }
                 });
             let paths =
@@ -115,23 +121,23 @@ impl<'a> InputCollector<'a> {
         }
     }
 
-    /// Adds the input files of one task.
-    fn add_task(&mut self, job: &Job, values: &[Vec<u8>], index: u32) {
+    /// Adds the input files of the task at this 0-based position in its job.
+    fn add_task(&mut self, job: &Job, values: &[Vec<u8>], position: u32) {
         if !job.is_command() {
             return;
         }
-        let task_files = command::task_files(job, values, u64::from(index) + 1, job.has_files()).unwrap_or_default();
+        let task_files = command::task_files(job, values, u64::from(position) + 1, job.has_files()).unwrap_or_default();
         for path in ImpliedDirectories::for_outputs(&task_files.outputs).local_paths(self.root) {
             if !self.inputs.output_directories.contains(&path) && path.is_dir() {
                 self.inputs.output_directories.insert(path);
             }
         }
-        let chunk =
+        let split_file_path =
             task_files.chunk.filter(|_| job.stdin != StdinSpec::PipeChunk).map(|chunk| self.root.join(chunk.path));
         let expand_input = |input| listing::resolve_inputs(self.root, std::slice::from_ref(input)).unwrap_or_default();
-        for path in chunk.into_iter().chain(task_files.inputs.iter().flat_map(expand_input)) {
-            let set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
-            set.insert(path);
+        for path in split_file_path.into_iter().chain(task_files.inputs.iter().flat_map(expand_input)) {
+            let target_set = if path.exists() { &mut self.inputs.files } else { &mut self.inputs.missing };
+            target_set.insert(path);
         }
     }
 }

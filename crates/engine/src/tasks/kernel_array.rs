@@ -1,5 +1,5 @@
-//! The tasks of an array of kernel runs. Each run has its own options and its own output, and consists of one or more
-//! tasks.
+//! The tasks of a job that runs a kernel once per array element. Each run has its own options and its own output.
+//! *Planning* a run validates its options and splits it into one or more tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
@@ -25,20 +25,20 @@ use crate::tasks::spec::timeout_ms;
 /// is a single task.
 const DEFAULT_TILES_OPTION: (&str, &str) = ("tiles", "1x1");
 
-/// Maximum number of leading runs that are planned before the batch starts.
-const MAX_PLANNED_RUNS: u64 = 1_000;
+/// Number of runs at the start of the array that are planned, and thereby validated, before the batch starts.
+const MAX_VALIDATED_RUNS: u64 = 1_000;
 
 pub struct KernelArray {
-    name: String,
+    job_name: String,
     array: TaskArray,
     kernel: &'static dyn Kernel,
     options: Vec<(String, Template)>,
     output_template: Template,
     timeout_ms: u64,
-    /// Number of tasks in each run.
-    group_size: u32,
-    first_params: Vec<u8>,
-    task_memory_bytes: u64,
+    tasks_per_run: u32,
+    /// The encoded kernel parameters of the first run.
+    first_run_params: Vec<u8>,
+    max_task_memory_bytes: u64,
 }
 
 impl KernelArray {
@@ -47,66 +47,67 @@ impl KernelArray {
         let (RunSpec::KernelPerTask { kernel, options }, JobValues::Array(array)) = (&job.run, &job.values) else {
             return Err(Error::usage(format!("job '{}' is not a kernel job", job.name)));
         };
-        let mut runs = Self {
-            name: job.name.clone(),
+        let mut kernel_array = Self {
+            job_name: job.name.clone(),
             array: array.clone(),
             kernel: find_kernel(kernel)?,
             options: options.clone(),
             output_template: job.outputs.first().cloned().unwrap_or_default(),
             timeout_ms: timeout_ms(job),
-            group_size: 1,
-            first_params: Vec::new(),
-            task_memory_bytes: 0,
+            tasks_per_run: 1,
+            first_run_params: Vec::new(),
+            max_task_memory_bytes: 0,
         };
-        let run_count = runs.array.count();
+        let run_count = kernel_array.array.count();
         // Planning every run of a large array would be slow, so assume that the others are similar.
         let sampled_runs =
-            (0..run_count.min(MAX_PLANNED_RUNS) as u32).chain(run_count.checked_sub(1).map(|last| last as u32));
-        for index in sampled_runs.collect::<BTreeSet<u32>>() {
-            let plan = runs.plan(index).map_err(|error| {
-                let number = u64::from(runs.array.position(index)) + 1;
-                Error { problem: format!("job '{}', run {number}: {}", runs.name, error.problem), ..error }
+            (0..run_count.min(MAX_VALIDATED_RUNS) as u32).chain(run_count.checked_sub(1).map(|last| last as u32));
+        for run_index in sampled_runs.collect::<BTreeSet<u32>>() {
+            let plan = kernel_array.plan(run_index).map_err(|error| {
+                let number = u64::from(kernel_array.array.position(run_index)) + 1;
+                Error { problem: format!("job '{}', run {number}: {}", kernel_array.job_name, error.problem), ..error }
             })?;
-            if index == 0 {
-                runs.group_size = plan.task_count();
-                runs.first_params = plan.params();
+            if run_index == 0 {
+                kernel_array.tasks_per_run = plan.task_count();
+                kernel_array.first_run_params = plan.params();
             }
-            runs.task_memory_bytes = runs.task_memory_bytes.max(plan.task_memory_bytes());
+            kernel_array.max_task_memory_bytes = kernel_array.max_task_memory_bytes.max(plan.task_memory_bytes());
         }
-        runs.check_task_count()?;
-        Ok(runs)
+        kernel_array.check_task_count()?;
+        Ok(kernel_array)
     }
 
     fn check_task_count(&self) -> Result<(), Error> {
         let run_count = self.array.count();
-        let group_size = u64::from(self.group_size);
-        let name = &self.name;
-        if run_count.saturating_mul(group_size) < u64::from(u32::MAX) {
+        let tasks_per_run = u64::from(self.tasks_per_run);
+        let name = &self.job_name;
+        if run_count.saturating_mul(tasks_per_run) < u64::from(u32::MAX) {
             return Ok(());
         }
-        let message = format!("job '{name}' has too many tasks: {run_count} array values with {group_size} tasks each");
+        let message =
+            format!("job '{name}' has too many tasks: {run_count} array values with {tasks_per_run} tasks each");
         Err(Error::usage(message).with_hint("use fewer tiles, or split the job into several batches"))
     }
 
     /// Returns the total number of tasks in all runs.
     pub fn task_count(&self) -> u32 {
-        self.array.count() as u32 * self.group_size
+        self.array.count() as u32 * self.tasks_per_run
     }
 
     /// Returns the number of tasks in each run.
-    pub(crate) fn group_size(&self) -> u32 {
-        self.group_size
+    pub(crate) fn tasks_per_run(&self) -> u32 {
+        self.tasks_per_run
     }
 
     /// Returns the maximum memory that a task needs.
-    pub(crate) fn task_memory_bytes(&self) -> u64 {
-        self.task_memory_bytes
+    pub(crate) fn max_task_memory_bytes(&self) -> u64 {
+        self.max_task_memory_bytes
     }
 
     pub(crate) fn job_payload(&self) -> JobPayload {
         JobPayload::Kernel {
             name: self.kernel.name().to_owned(),
-            params: self.first_params.clone(),
+            params: self.first_run_params.clone(),
             timeout_ms: self.timeout_ms,
         }
     }
@@ -126,7 +127,7 @@ impl KernelArray {
         options
     }
 
-    /// Returns the output that a run produces.
+    /// Returns the declaration of a run's output file or directory, with the run's values substituted into its path.
     pub(crate) fn declared_output(&self, run_index: u32) -> Result<DeclaredOutput, PathError> {
         let values = self.array.values(run_index);
         let number = u64::from(self.array.position(run_index)) + 1;
@@ -137,7 +138,7 @@ impl KernelArray {
         self.declared_output(run_index).map(|output| output.local_path(&output.pattern.text)).unwrap_or_default()
     }
 
-    /// Returns the kernel output that each run writes.
+    /// Returns which of the kernel's outputs each run writes: the first one with a default, or else the first one.
     pub fn output_spec(&self) -> &'static OutputSpec {
         self.kernel.outputs().iter().find(|output| output.default.is_some()).unwrap_or(&self.kernel.outputs()[0])
     }
@@ -151,17 +152,18 @@ impl KernelArray {
         let mut options = self.options(run_index);
         let path = self.output_path(run_index);
         if let OutputTarget::Video(_) = OutputTarget::for_kind(self.output_spec().kind, path.clone()) {
-            options.insert(PlanRequest::ENCODED_OPTION.to_owned(), String::new());
+            options.insert(PlanRequest::PIPE_TO_ENCODER_OPTION.to_owned(), String::new());
         }
-        let is_migrated = options.contains_key(FORMAT_2);
+        let is_from_older_release = options.contains_key(FORMAT_2);
         let plan = self.kernel.plan(&PlanRequest { options, outputs, slots: 1 }).map_err(invalid_options_error)?;
-        // Earlier releases accepted any file name, and their batches must stay resumable.
-        if !is_migrated && self.output_spec().kind == OutputKind::File {
+        // Older releases accepted any file name, and their batches must stay resumable. Such a batch has the `FORMAT_2`
+        // option.
+        if !is_from_older_release && self.output_spec().kind == OutputKind::File {
             image_format::check_output(&*plan, self.output_spec().name, &path)?;
         }
-        if run_index > 0 && plan.task_count() != self.group_size {
+        if run_index > 0 && plan.task_count() != self.tasks_per_run {
             let message =
-                format!("this run has {} tasks, but the first run has {}", plan.task_count(), self.group_size);
+                format!("this run has {} tasks, but the first run has {}", plan.task_count(), self.tasks_per_run);
             return Err(Error::usage(message).with_hint("use the same number of tasks for every run of a job"));
         }
         Ok(plan)
@@ -180,19 +182,19 @@ pub(super) fn invalid_options_error(error: kernels::OptionError) -> Error {
 impl JobTasks for KernelArray {
     fn payload(&self, index: u32) -> TaskPayload {
         // A run that cannot be planned never starts, because `files` returns the error.
-        let params = self.plan(index / self.group_size).map(|plan| plan.params()).unwrap_or_default();
-        TaskPayload::KernelRun { params, index: index % self.group_size }
+        let params = self.plan(index / self.tasks_per_run).map(|plan| plan.params()).unwrap_or_default();
+        TaskPayload::KernelRun { params, index: index % self.tasks_per_run }
     }
 
     fn identity(&self, index: u32) -> Option<BlobId> {
-        let plan = self.plan(index / self.group_size).ok()?;
-        let output_path = self.output_path(index / self.group_size);
+        let plan = self.plan(index / self.tasks_per_run).ok()?;
+        let output_path = self.output_path(index / self.tasks_per_run);
         let output_path = output_path.as_os_str().as_bytes();
         let kernel = ("kernel", self.kernel.name(), kernels::VERSION);
-        Some(hash_identity(&(kernel, plan.params(), self.group_size, index % self.group_size, output_path)))
+        Some(hash_identity(&(kernel, plan.params(), self.tasks_per_run, index % self.tasks_per_run, output_path)))
     }
 
     fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {
-        self.plan(index / self.group_size).map(|_| TaskFiles::default()).map_err(TaskError::Plan)
+        self.plan(index / self.tasks_per_run).map(|_| TaskFiles::default()).map_err(TaskError::Plan)
     }
 }

@@ -1,6 +1,7 @@
 //! Creates the tasks of a batch's jobs on demand, with their arguments, values and files.
 //!
-//! The driver and the sinks access the tasks of a job through [`JobTasks`].
+//! The driver, which dispatches tasks, and the sinks, which deliver their results, access the tasks of a job through
+//! [`JobTasks`].
 //!
 //! - [`command`]: the tasks of a command.
 //! - [`kernel_array`]: the tasks of an array of kernel runs.
@@ -47,14 +48,17 @@ pub enum TaskError {
     Checkpoint(#[from] CheckpointError),
     #[error("the position of the task's chunk is unknown")]
     UnknownChunk,
+    /// The kernel rejected the options of the task's run.
     #[error("{}", .0.problem)]
     Plan(#[source] Error),
     #[error("not run, because other tasks have already written output {}", .0.display())]
     ContestedOutput(PathBuf),
     #[error(transparent)]
     Input(#[from] InputError),
+    /// The snapshot of the batch's shared input files could not be taken.
     #[error(transparent)]
     Snapshot(Arc<InputError>),
+    /// The background read of the task's files ended without a result. `subject` is "chunk" or "inputs".
     #[error("cannot read the task's {subject}: {source}")]
     ReadAborted { subject: &'static str, source: RecvError },
 }
@@ -84,12 +88,12 @@ pub trait JobTasks: Send + Sync {
         &[]
     }
 
-    /// Returns true if the tasks get files from the batch's snapshot.
+    /// Returns true if the tasks get files from the batch's snapshot of shared inputs.
     fn has_shared_inputs(&self) -> bool {
         false
     }
 
-    /// Returns the values of a task that has not been released.
+    /// Returns the values of a task, unless [`JobTasks::release`] has removed them.
     fn values(&self, _index: u32) -> Vec<Vec<u8>> {
         Vec::new()
     }
@@ -100,15 +104,15 @@ pub trait JobTasks: Send + Sync {
     }
 
     /// Lifts or restores the limit on how far values are read ahead of the running tasks.
-    fn set_unbounded(&self, _is_unbounded: bool) {}
+    fn set_read_ahead_unbounded(&self, _is_unbounded: bool) {}
 
     /// Returns true if the user can add values.
     fn accepts_values(&self) -> bool {
         false
     }
 
-    /// Adds tasks with these values after the existing ones.
-    fn append(&self, _values: &[Vec<Vec<u8>>]) {}
+    /// Adds one task for each row of values, after the existing tasks.
+    fn append(&self, _rows: &[Vec<Vec<u8>>]) {}
 
     /// Records that a task has finished. Returns its chunk, if the task processes a chunk of split input.
     fn finish_chunk(&self, _index: u32) -> Option<InputChunk> {
@@ -138,7 +142,7 @@ pub struct IndexOnlyTasks;
 
 impl JobTasks for IndexOnlyTasks {}
 
-/// Hashes the components of an identity.
+/// Hashes the components that identify a task or another object, as in [`JobTasks::identity`].
 fn hash_identity(components: &impl Serialize) -> BlobId {
     // Encoding fails only if the components are too large to send to an agent, in which case the task never runs.
     BlobId(Sha256::digest(codec::encode_large(components).unwrap_or_default()).into())

@@ -1,5 +1,5 @@
-//! Parts of kernel runs that a program submits while the batch runs. They are not journaled, because the program exits
-//! together with titan.
+//! Parts: individual tasks of kernel runs, which a program submits while the batch runs. They are not journaled,
+//! because the program runs in the same process as the batch, so nothing would receive their results after a resume.
 
 use std::sync::{Arc, Mutex};
 
@@ -11,12 +11,12 @@ use titan_proto::message::{JobPayload, TaskPayload};
 use tokio::sync::mpsc;
 
 use super::feed::FeedEvent;
-use super::spec::{KERNEL_RETRIES, PreparedJob, PreparedTasks};
+use super::spec::{DEFAULT_KERNEL_RETRIES, PreparedJob, PreparedTasks};
 use super::{JobTasks, TaskInvocation};
 
 /// A batch of submitted parts has only this job.
 const JOB: JobId = JobId(0);
-/// Maximum number of feed events that are queued for the driver.
+/// Maximum number of submissions and cancellations that are queued for the driver.
 const FEED_CHANNEL_CAPACITY: usize = 256;
 
 /// The parameters of a kernel run, shared by all of its parts.
@@ -88,15 +88,16 @@ impl SubmittedParts {
     /// Returns the job that runs these parts.
     pub(crate) fn prepare_job(self: &Arc<Self>) -> PreparedJob {
         let payload = JobPayload::Kernel { name: self.kernel.clone(), params: Vec::new(), timeout_ms: 0 };
-        let spec = JobSpec { is_closed: false, retries: KERNEL_RETRIES, ..JobSpec::new(&self.kernel, payload, 0) };
+        let spec =
+            JobSpec { is_closed: false, retries: DEFAULT_KERNEL_RETRIES, ..JobSpec::new(&self.kernel, payload, 0) };
         PreparedJob { spec, tasks: PreparedTasks::Parts(Arc::clone(self)) }
     }
 }
 
 impl JobTasks for SubmittedParts {
     fn payload(&self, index: u32) -> TaskPayload {
-        let (params, index) = lock(&self.table).pending.get(&index).cloned().unwrap_or_default();
-        TaskPayload::KernelRun { params: params.to_vec(), index }
+        let (params, part_index) = lock(&self.table).pending.get(&index).cloned().unwrap_or_default();
+        TaskPayload::KernelRun { params: params.to_vec(), index: part_index }
     }
 
     fn release(&self, index: u32) -> TaskInvocation {

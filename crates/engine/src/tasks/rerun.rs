@@ -3,7 +3,9 @@
 use titan_manager::RerunPolicy;
 use titan_spec::batch::{Job, JobValues, RunSpec};
 
-/// Returns the rerun policy of a job.
+/// Returns the rerun policy of a job, which determines when a new attempt may start while an earlier one may still be
+/// running: if the earlier one is merely slow (`Anytime`), if its host is unresponsive (`Unresponsive`), or never
+/// (`Lost`).
 pub(super) fn policy(job: &Job) -> RerunPolicy {
     if let Some(service) = &job.service {
         let is_replicated = matches!(&job.values, JobValues::Array(replicas) if replicas.count() > 1);
@@ -12,12 +14,13 @@ pub(super) fn policy(job: &Job) -> RerunPolicy {
     // Declaring outputs promises that a command has no other effects. `--sync` alone promises nothing.
     let is_pure = matches!(job.run, RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. }) || !job.outputs.is_empty();
     let allowed_policy = match job.rerun {
-        Some(explicit) => explicit,
+        Some(explicit_policy) => explicit_policy,
         None if is_pure => RerunPolicy::Anytime,
         None if job.is_idempotent => RerunPolicy::Unresponsive,
         None => RerunPolicy::Lost,
     };
-    // A speculative attempt would take a GPU from other tasks, or compete for the checkpoint.
+    // A speculative attempt (a duplicate of a slow one) would take a GPU from other tasks, or write the same
+    // checkpoint.
     let is_speculation_costly = job.request.gpu_thousandths > 0 || job.checkpoint.is_some();
     if allowed_policy == RerunPolicy::Anytime && is_speculation_costly {
         RerunPolicy::Unresponsive
@@ -35,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn early_rerun_requires_idempotent_command_regardless_of_sync() {
+    fn overlapping_attempts_require_idempotent_command_regardless_of_sync() {
         for sync in [None, Some(Default::default())] {
             let policy_of = |json| policy(&Job { sync: sync.clone(), ..parse_job(json) });
             assert_eq!(policy_of(r#"{ "name": "a" }"#), RerunPolicy::Lost);
@@ -44,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn explicit_policy_applies_except_speculation_on_gpu() {
+    fn explicit_anytime_policy_is_downgraded_only_for_gpu_job() {
         assert_eq!(policy(&parse_job(r#"{ "rerun": "Anytime" }"#)), RerunPolicy::Anytime);
         let gpu_job = parse_job(r#"{ "rerun": "Anytime", "request": { "gpu_thousandths": 1000 } }"#);
         assert_eq!(policy(&gpu_job), RerunPolicy::Unresponsive);

@@ -27,15 +27,17 @@ use super::table::ValueTable;
 use super::{IndexOnlyTasks, JobTasks, hash_identity, rerun};
 
 /// Default number of retries for a kernel's task.
-pub(super) const KERNEL_RETRIES: u32 = 2;
-/// Maximum number of tasks that have been read but not reported. It is high enough to keep all slots busy, and bounds
-/// memory use.
+pub(super) const DEFAULT_KERNEL_RETRIES: u32 = 2;
+/// Maximum number of open tasks: those whose values have been read, but whose outcome has not been reported. It is high
+/// enough to keep all slots busy, and bounds memory use.
 const MAX_OPEN_TASKS: usize = 10_000;
-/// The limit for output that is printed in task order, where finished tasks wait for earlier ones.
+/// Replaces [`MAX_OPEN_TASKS`] if output is printed in task order, where finished tasks stay open until all earlier
+/// ones have finished.
 const MAX_OPEN_TASKS_IN_ORDER: usize = 100_000;
-/// Limits on the chunks of a pipe that are waiting for a worker, because they take up disk space.
+/// Maximum number of chunks of piped input that may wait for a worker. Waiting chunks take up disk space.
 const MAX_WAITING_CHUNKS: usize = 32;
-const MAX_WAITING_BYTES: u64 = 32 << 20;
+/// Approximate limit on the total size of those waiting chunks.
+const MAX_WAITING_CHUNK_BYTES: u64 = 32 << 20;
 
 /// A job that is ready to run.
 pub struct PreparedJob {
@@ -49,14 +51,14 @@ pub enum PreparedTasks {
     Command(Arc<CommandTasks>),
     /// An array of kernel runs.
     KernelArray(Arc<KernelArray>),
-    /// The parts of a single kernel run.
+    /// The tasks of a single kernel run.
     Kernel(Box<dyn KernelPlan>),
-    /// Kernel parts that a program submits.
+    /// Individual kernel tasks that a program submits while the batch runs.
     Parts(Arc<SubmittedParts>),
 }
 
 impl PreparedTasks {
-    /// Returns the interface through which the driver and the sinks access these tasks.
+    /// Returns the [`JobTasks`] interface to these tasks.
     pub(crate) fn to_job_tasks(&self) -> Arc<dyn JobTasks> {
         match self {
             Self::Command(tasks) => Arc::clone(tasks) as _,
@@ -79,16 +81,16 @@ impl PreparedJob {
                     JobPayload::Kernel { name: run.kernel.clone(), params: plan.params(), timeout_ms: timeout_ms(job) };
                 let spec = JobSpec {
                     slot_memory_bytes: plan.task_memory_bytes(),
-                    ..base_spec(job, &scheduler, payload, plan.task_count(), KERNEL_RETRIES)
+                    ..common_job_spec(job, &scheduler, payload, plan.task_count(), DEFAULT_KERNEL_RETRIES)
                 };
                 Ok(Self { spec, tasks: PreparedTasks::Kernel(plan) })
             }
             RunSpec::KernelPerTask { .. } => {
                 let array = KernelArray::new(job)?;
                 let spec = JobSpec {
-                    slot_memory_bytes: array.task_memory_bytes(),
-                    group_size: array.group_size(),
-                    ..base_spec(job, &scheduler, array.job_payload(), array.task_count(), KERNEL_RETRIES)
+                    slot_memory_bytes: array.max_task_memory_bytes(),
+                    group_size: array.tasks_per_run(),
+                    ..common_job_spec(job, &scheduler, array.job_payload(), array.task_count(), DEFAULT_KERNEL_RETRIES)
                 };
                 Ok(Self { spec, tasks: PreparedTasks::KernelArray(Arc::new(array)) })
             }
@@ -96,17 +98,24 @@ impl PreparedJob {
     }
 }
 
-/// Plans a kernel run. Fails if the kernel rejects its options.
+/// Plans a kernel run, which splits it into tasks. Fails if the kernel rejects its options.
 pub fn plan_kernel_run(run: &KernelRun) -> Result<Box<dyn KernelPlan>, Error> {
     let outputs = run.outputs.keys().cloned().collect();
     let mut options = run.options.clone();
     if run.outputs.values().any(|target| matches!(target, OutputTarget::Video(_))) {
-        options.insert(PlanRequest::ENCODED_OPTION.to_owned(), String::new());
+        options.insert(PlanRequest::PIPE_TO_ENCODER_OPTION.to_owned(), String::new());
     }
     find_kernel(&run.kernel)?.plan(&PlanRequest { options, outputs, slots: run.slots }).map_err(invalid_options_error)
 }
 
-fn base_spec(job: &Job, scheduler: &Scheduler, payload: JobPayload, task_count: u32, default_retries: u32) -> JobSpec {
+/// Builds the part of a job's specification that commands and kernels have in common.
+fn common_job_spec(
+    job: &Job,
+    scheduler: &Scheduler,
+    payload: JobPayload,
+    task_count: u32,
+    default_retries: u32,
+) -> JobSpec {
     JobSpec {
         retries: job.retries.or(scheduler.retries).unwrap_or(default_retries),
         retry_delay: job.retry_wait.or(scheduler.retry_wait),
@@ -131,7 +140,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
             (TaskValues::Table(ValueTable::new(max_open).with_max_waiting(max_waiting)), None)
         }
     };
-    let command = CommandJob {
+    let command_job = CommandJob {
         // A per-host job has a single task, which is identified by the name of its host.
         name: if let JobValues::OnHost(host) = &job.values { host.clone() } else { job.name.clone() },
         // Variables with placeholders are sent with each task instead.
@@ -142,7 +151,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
             .map(|variable| (variable.name.clone(), Secret(variable.value.expand(&[], 1))))
             .collect(),
         setup: setup_script(job).map(Secret),
-        setup_has_inputs: setup_has_inputs(job),
+        copies_inputs_for_setup: setup_runs_in_shared_inputs(job),
         project: job.sync.as_ref().map(|_| project_id(&batch.root)),
         // Set later, from the batch's snapshot.
         venv: None,
@@ -160,9 +169,10 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         service: job.service.as_ref().map(|service| Box::new(service.to_agent_config(!batch.cluster.is_local()))),
         required_services: required_service_names(batch, job),
     };
+    let default_retries = 0;
     let mut spec = JobSpec {
         is_closed: task_count.is_some(),
-        ..base_spec(job, scheduler, JobPayload::Command(command), task_count.unwrap_or(0), 0)
+        ..common_job_spec(job, scheduler, JobPayload::Command(command_job), task_count.unwrap_or(0), default_retries)
     };
     if let Some(service) = &job.service {
         spec.service = Some(ServiceSpec {
@@ -171,7 +181,7 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
             referenced_services: referenced_services(batch, job),
         });
         spec.request.is_slotless = true;
-        // A fixed port is a resource that each host has exactly once.
+        // Model each fixed port as a resource of which a host has one unit, so that no two replicas on a host use it.
         let port_resources = fixed_port_resources(service).map(|name| (name, 1));
         spec.request.resources.extend(port_resources);
         // Services start first, because other jobs wait for them.
@@ -199,16 +209,16 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
 /// Returns how many chunks of a pipe may be read ahead of the workers.
 fn max_waiting_chunks(values: &JobValues) -> usize {
     let JobValues::Lists(ValueLists { split_rules: Some(split_rules), .. }) = values else { return MAX_WAITING_CHUNKS };
-    ((MAX_WAITING_BYTES / split_rules.min_bytes.max(1)) as usize).clamp(1, MAX_WAITING_CHUNKS)
+    ((MAX_WAITING_CHUNK_BYTES / split_rules.min_chunk_bytes.max(1)) as usize).clamp(1, MAX_WAITING_CHUNKS)
 }
 
 /// Returns the job's setup script, preceded by commands that activate its Python environment and change into its copy
 /// of the shared inputs.
 fn setup_script(job: &Job) -> Option<Vec<u8>> {
-    let activate =
+    let activate_venv =
         format!("unset PYTHONHOME; export VIRTUAL_ENV=\"${VENV_DIR_ENV}\" PATH=\"${VENV_DIR_ENV}/bin:$PATH\"; ");
-    let enter = format!("cd \"${SETUP_DIR_ENV}\" || exit; ");
-    let prefix = [job.has_venv.then_some(activate), setup_has_inputs(job).then_some(enter)]
+    let enter_inputs_dir = format!("cd \"${SETUP_DIR_ENV}\" || exit; ");
+    let prefix = [job.has_venv.then_some(activate_venv), setup_runs_in_shared_inputs(job).then_some(enter_inputs_dir)]
         .into_iter()
         .flatten()
         .collect::<String>();
@@ -216,11 +226,11 @@ fn setup_script(job: &Job) -> Option<Vec<u8>> {
         .then(|| [prefix.as_bytes(), job.setup.as_deref().unwrap_or_default()].concat())
 }
 
-/// Returns true if the setup script runs in a copy of the shared inputs.
+/// Returns true if the setup script runs in a copy of the shared inputs, which is the case if the job uses `--sync` or
+/// the script mentions one of those inputs.
 ///
-/// A script that mentions none of the job's `base` paths runs in the host's working directory instead, as scripts
-/// written for earlier releases expect.
-fn setup_has_inputs(job: &Job) -> bool {
+/// Any other script runs in the host's working directory, as scripts written for earlier releases expect.
+fn setup_runs_in_shared_inputs(job: &Job) -> bool {
     let Some(setup) = &job.setup else { return false };
     let is_mentioned = |input: &DeclaredInput| {
         let pattern = OutputPattern { text: input.task_path().to_vec(), is_glob: input.is_glob };
@@ -233,8 +243,10 @@ fn setup_has_inputs(job: &Job) -> bool {
     job.sync.is_some() || job.shared_inputs.iter().any(is_mentioned)
 }
 
-/// Identifies a project by its local path. The leader of a detached batch mirrors that path under its own directory, so
-/// that prefix is stripped.
+/// Derives a project's ID from its local path.
+///
+/// The leader of a detached batch stores its copy of the project at the same path under [`MIRRORED_FILES_DIR`]. That
+/// prefix is stripped, so that the leader computes the same ID.
 fn project_id(root: &Path) -> ProjectId {
     let mirror_dir =
         root.ancestors().find(|ancestor| ancestor.file_name().is_some_and(|name| name == MIRRORED_FILES_DIR));
@@ -286,10 +298,10 @@ fn order_only_dependencies(batch: &Batch, job: &Job) -> Vec<JobId> {
 pub fn workdir(batch: &Batch, job: &Job) -> command::TaskWorkdir {
     let is_local = batch.cluster.is_local();
     match &job.workdir {
-        // A service may keep its state in a directory on the host.
+        // A service with an explicit directory never gets a scratch directory, because it may keep its state there.
         Workdir::Path(_) if job.service.is_some() => command::TaskWorkdir::Inherited,
         _ if job.has_files() => command::TaskWorkdir::Scratch,
-        // The directory is sent with each task.
+        // The path may contain placeholders, so it is sent with each task instead of with the job.
         Workdir::Path(_) => command::TaskWorkdir::Inherited,
         Workdir::Auto if is_local => command::TaskWorkdir::Path(batch.root.as_os_str().as_bytes().to_vec()),
         // The agent already runs in the host's configured directory, and tasks inherit it.

@@ -14,9 +14,9 @@ pub struct ValueTable {
     state: Mutex<ValueTableState>,
     capacity_available: Notify,
     /// Maximum number of open tasks.
-    max_open: usize,
+    max_open_tasks: usize,
     /// Maximum number of new tasks that have not been sent to a worker, or `None` for no separate limit.
-    max_waiting: Option<usize>,
+    max_waiting_tasks: Option<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -25,33 +25,36 @@ struct ValueTableState {
     open_count: usize,
     /// Number of tasks that were ever added.
     added_count: u32,
+    /// True while both limits are lifted.
     is_unbounded: bool,
-    /// The tasks that count toward `max_waiting`.
-    waiting: SortedSet<u32>,
+    /// The tasks that count toward `max_waiting_tasks`.
+    waiting_tasks: SortedSet<u32>,
 }
 
 impl ValueTable {
-    pub(crate) fn new(max_open: usize) -> Self {
-        Self { state: Mutex::default(), capacity_available: Notify::new(), max_open, max_waiting: None }
+    pub(crate) fn new(max_open_tasks: usize) -> Self {
+        Self { state: Mutex::default(), capacity_available: Notify::new(), max_open_tasks, max_waiting_tasks: None }
     }
 
-    /// Also limits the tasks that wait for a worker. The number of slots then bounds the open tasks.
+    /// Also limits the tasks that wait for a worker. Values are then read only as fast as workers accept tasks.
     #[must_use]
-    pub(crate) fn with_max_waiting(self, max_waiting: Option<usize>) -> Self {
-        Self { max_waiting, ..self }
+    pub(crate) fn with_max_waiting(self, max_waiting_tasks: Option<usize>) -> Self {
+        Self { max_waiting_tasks, ..self }
     }
 
     /// Waits until another task may be added.
     pub(crate) async fn wait_for_capacity(&self) {
-        let has_backlog = |state: &ValueTableState| self.max_waiting.is_some_and(|max| state.waiting.len() >= max);
-        let is_full =
-            |state: &ValueTableState| (state.open_count >= self.max_open || has_backlog(state)) && !state.is_unbounded;
+        let has_too_many_waiting =
+            |state: &ValueTableState| self.max_waiting_tasks.is_some_and(|max| state.waiting_tasks.len() >= max);
+        let is_full = |state: &ValueTableState| {
+            (state.open_count >= self.max_open_tasks || has_too_many_waiting(state)) && !state.is_unbounded
+        };
         while is_full(&lock(&self.state)) {
             self.capacity_available.notified().await;
         }
     }
 
-    /// Lifts or restores the limit on open tasks.
+    /// Lifts or restores the limits on open and waiting tasks.
     pub(crate) fn set_unbounded(&self, is_unbounded: bool) {
         lock(&self.state).is_unbounded = is_unbounded;
         self.capacity_available.notify_one();
@@ -68,19 +71,19 @@ impl ValueTable {
         }
     }
 
-    /// Adds a newly read task, which counts toward `max_waiting` until it is dispatched.
+    /// Adds a newly read task, which counts toward `max_waiting_tasks` until it is dispatched.
     pub(crate) fn add_waiting(&self, values: ValueRow) {
-        if self.max_waiting.is_some() {
+        if self.max_waiting_tasks.is_some() {
             let mut state = lock(&self.state);
             let index = state.added_count;
-            state.waiting.insert(index);
+            state.waiting_tasks.insert(index);
         }
         self.add(Some(values));
     }
 
-    /// Records that a task was sent to a worker, or has finished without one.
+    /// Records that a task no longer waits for a worker: it was sent to one, or has finished without running.
     pub(crate) fn mark_dispatched(&self, index: u32) {
-        if self.max_waiting.is_some() && lock(&self.state).waiting.remove(&index) {
+        if self.max_waiting_tasks.is_some() && lock(&self.state).waiting_tasks.remove(&index) {
             self.capacity_available.notify_one();
         }
     }
@@ -128,22 +131,22 @@ mod tests {
         let table = ValueTable::new(1);
         table.add(Some(vec![b"a".to_vec()]));
         table.add(Some(vec![b"b".to_vec()]));
-        let mut capacity = pin!(table.wait_for_capacity());
-        assert!(!is_ready(capacity.as_mut()));
+        let mut capacity_future = pin!(table.wait_for_capacity());
+        assert!(!is_ready(capacity_future.as_mut()));
         assert_eq!(table.take(1), [b"b"]);
-        assert!(!is_ready(capacity.as_mut()));
+        assert!(!is_ready(capacity_future.as_mut()));
         assert_eq!(table.take(0), [b"a"]);
-        assert!(is_ready(capacity));
+        assert!(is_ready(capacity_future));
     }
 
     #[test]
     fn dispatching_task_frees_waiting_capacity() {
         let table = ValueTable::new(9).with_max_waiting(Some(1));
         table.add_waiting(Vec::new());
-        let mut capacity = pin!(table.wait_for_capacity());
-        assert!(!is_ready(capacity.as_mut()));
+        let mut capacity_future = pin!(table.wait_for_capacity());
+        assert!(!is_ready(capacity_future.as_mut()));
         table.mark_dispatched(0);
-        assert!(is_ready(capacity));
+        assert!(is_ready(capacity_future));
     }
 
     #[test]
@@ -159,10 +162,10 @@ mod tests {
     fn lifting_limit_wakes_waiter_and_is_reversible() {
         let table = ValueTable::new(1);
         table.add(Some(Vec::new()));
-        let mut capacity = pin!(table.wait_for_capacity());
-        assert!(!is_ready(capacity.as_mut()));
+        let mut capacity_future = pin!(table.wait_for_capacity());
+        assert!(!is_ready(capacity_future.as_mut()));
         table.set_unbounded(true);
-        assert!(is_ready(capacity));
+        assert!(is_ready(capacity_future));
         table.set_unbounded(false);
         assert!(!is_ready(pin!(table.wait_for_capacity())));
     }

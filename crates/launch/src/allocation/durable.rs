@@ -9,9 +9,11 @@ use titan_config::cluster::Host;
 use titan_platform::sync::lock;
 use tokio::time::{Instant, timeout};
 
-use super::placeholder::GREETING;
+use super::placeholder::GREETING_MARKER;
 use super::submit_host::SubmitHost;
-use super::{AllocationTerms, Allocator, PendingCallback, RecoveredAllocation, SchedulerPoller, reserve_briefly};
+use super::{
+    AllocationTerms, Allocator, PendingCallback, RecoveredAllocation, SchedulerPoller, reserve_with_short_timeout,
+};
 use crate::bootstrap::{AgentSettings, MarkedLineReader};
 use crate::control_dir::ExitHook;
 use crate::{AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher, bootstrap};
@@ -21,9 +23,11 @@ const JOB_EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Submits and lists the jobs of one host.
 pub(super) trait ExternalScheduler: Send + Sync {
+    /// Returns the machine on which the scheduler's commands run.
     fn submit_host(&self) -> &SubmitHost;
 
-    /// Submits a job that runs the placeholder script.
+    /// Submits a job that runs the [placeholder script](super::placeholder), which keeps the job alive between
+    /// connections.
     fn submit(&self, context: &LaunchContext) -> impl Future<Output = Result<SubmitOutcome, LaunchError>> + Send;
 
     /// Lists the host's jobs, including those that previous managers submitted.
@@ -33,7 +37,7 @@ pub(super) trait ExternalScheduler: Send + Sync {
 
 pub(super) enum SubmitOutcome {
     Accepted(SchedulerJob),
-    /// The user has reached a quota, so the job must be resubmitted later.
+    /// The user has reached a quota, so the job must be resubmitted later. Holds a message for the user.
     Deferred(String),
 }
 
@@ -44,14 +48,16 @@ pub(super) struct SchedulerJob {
     pub(super) state: SchedulerJobState,
     /// The command that cancels the job when its ID is appended. `None` if there is nothing to cancel.
     pub(super) cancel_command: Option<String>,
-    /// Commands that run the connector script in the job. They are tried in order.
+    /// Alternative commands that open a shell inside the job. They are tried in order.
     pub(super) connect_commands: Vec<String>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) enum SchedulerJobState {
+    /// The job is waiting to start. Holds the reason, if the scheduler reports one.
     Pending(Option<String>),
-    /// The job has failed to start, and the scheduler is retrying. The scheduler does not always report the `cause`.
+    /// The job has failed to start, and the scheduler is retrying. `message` describes what has failed. `cause` is the
+    /// underlying error, if the scheduler reports one.
     Retrying {
         message: String,
         cause: Option<String>,
@@ -62,7 +68,7 @@ pub(super) enum SchedulerJobState {
     Running(AllocationTerms),
     /// The job is being stopped for the given reason.
     Stopping(String),
-    /// All of the job's processes have exited.
+    /// All of the job's processes have exited. Holds the reason.
     Ended(String),
 }
 
@@ -93,6 +99,7 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
         lock(&self.current_job).as_ref().map(|(job, _)| job.clone())
     }
 
+    /// Stores `job` as the current job, and ensures that an exit hook will cancel it if Titan is killed.
     fn set_current_job(&self, job: SchedulerJob, context: &LaunchContext) {
         let mut current = lock(&self.current_job);
         let existing_hook =
@@ -104,6 +111,7 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
         *current = Some((job, exit_hook));
     }
 
+    /// Stops tracking the current job and removes its exit hook. The job itself is not cancelled.
     fn forget_current_job(&self) {
         lock(&self.current_job).take().and_then(|(_, exit_hook)| exit_hook).into_iter().for_each(ExitHook::cancel);
     }
@@ -112,6 +120,7 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
     pub(super) async fn submit(&self, context: &LaunchContext) -> Result<Option<String>, LaunchError> {
         self.may_have_untracked_job.store(true, Ordering::Relaxed);
         let result = self.scheduler.submit(context).await;
+        // After a temporary error, the scheduler may have accepted the job even though no reply arrived.
         if result.as_ref().err().is_none_or(|error| error.kind == LaunchErrorKind::Permanent) {
             self.may_have_untracked_job.store(false, Ordering::Relaxed);
         }
@@ -133,6 +142,7 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
                     recovered = RecoveredAllocation::Stopping;
                 }
                 (SchedulerJobState::Stopping(_), _) => {}
+                // The job has ended, or is a duplicate because another job has already been adopted.
                 (SchedulerJobState::Ended(_), _) | (_, RecoveredAllocation::Pending | RecoveredAllocation::Running) => {
                     self.cancel(&job, context).await;
                 }
@@ -169,6 +179,7 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
         Ok(job.state)
     }
 
+    /// Returns `true` if the job was cancelled, or needed no cancellation.
     async fn cancel(&self, job: &SchedulerJob, context: &LaunchContext) -> bool {
         let Some(command) = &job.cancel_command else { return true };
         let result = self.scheduler.submit_host().run(context, format!("{command} {}", job.id), "").await;
@@ -178,13 +189,13 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
     /// Waits for all of the host's jobs to end. Returns `false` on timeout, or if the jobs cannot be listed.
     async fn wait_for_all_jobs_to_end(&self, context: &LaunchContext) -> bool {
         let poller = SchedulerPoller::new(&|_| {});
-        let all_ended = async {
+        let poll_until_ended = async {
             while !self.scheduler.list_jobs(context).await?.iter().all(|job| job.state.has_ended()) {
                 poller.sleep().await;
             }
             Ok::<(), LaunchError>(())
         };
-        matches!(timeout(JOB_EXIT_TIMEOUT, all_ended).await, Ok(Ok(())))
+        matches!(timeout(JOB_EXIT_TIMEOUT, poll_until_ended).await, Ok(Ok(())))
     }
 
     async fn wait_until_running(
@@ -195,7 +206,7 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
         let mut poller = SchedulerPoller::new(on_pending);
         let mut has_submitted = false;
         let mut failing_since = None;
-        let mut last_cause = String::new();
+        let mut cause_suffix = String::new();
         loop {
             if self.current_job().is_none() && self.may_have_untracked_job.load(Ordering::Relaxed) {
                 self.adopt_existing_job(context).await?;
@@ -204,24 +215,32 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
                 failing_since = None;
                 match self.submit(context).await? {
                     Some(reason) => poller.back_off(reason).await,
-                    None => (poller, has_submitted) = (SchedulerPoller::new(on_pending), true),
+                    None => {
+                        poller = SchedulerPoller::new(on_pending);
+                        has_submitted = true;
+                    }
                 }
                 continue;
             };
             match self.refresh(job, context).await {
                 Ok(SchedulerJobState::Running(_)) => return Ok(()),
-                Ok(SchedulerJobState::Pending(reason)) => reason.into_iter().for_each(|reason| poller.report(reason)),
+                Ok(SchedulerJobState::Pending(reason)) => {
+                    reason.into_iter().for_each(|reason| poller.report_if_changed(reason));
+                }
                 Ok(SchedulerJobState::Retrying { message, cause, hint }) => {
-                    last_cause = cause.map_or(last_cause, |cause| format!(": {cause}"));
+                    cause_suffix = cause.map_or(cause_suffix, |cause| format!(": {cause}"));
                     let start_timeout = context.ssh.start_timeout;
-                    let since = failing_since.get_or_insert_with(Instant::now);
-                    let Some(remaining) = start_timeout.checked_sub(since.elapsed()) else {
+                    let first_failure_at = failing_since.get_or_insert_with(Instant::now);
+                    let Some(remaining_time) = start_timeout.checked_sub(first_failure_at.elapsed()) else {
                         self.release(context).await;
-                        let reason = format!("{message} within {} s{last_cause}", start_timeout.as_secs());
+                        let reason = format!("{message} within {} s{cause_suffix}", start_timeout.as_secs());
                         return Err(LaunchError::new(reason, Some(hint.to_owned()), LaunchErrorKind::Rejected));
                     };
-                    poller.report(format!("{message}; waiting up to {} s{last_cause}", start_timeout.as_secs()));
-                    let _ = timeout(remaining, poller.sleep()).await;
+                    poller.report_if_changed(format!(
+                        "{message}; waiting up to {} s{cause_suffix}",
+                        start_timeout.as_secs()
+                    ));
+                    let _ = timeout(remaining_time, poller.sleep()).await;
                     continue;
                 }
                 Ok(SchedulerJobState::Stuck(error)) => {
@@ -231,13 +250,15 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
                 Ok(SchedulerJobState::Stopping(reason) | SchedulerJobState::Ended(reason)) => {
                     self.release(context).await;
                     self.forget_current_job();
+                    // A job that existed before this call is replaced in the next iteration. A job that this call
+                    // submitted is not, so its exit is an error.
                     if has_submitted {
                         return Err(LaunchError::new(reason, None, LaunchErrorKind::Transient));
                     }
                 }
                 Err(error) if error.kind == LaunchErrorKind::Permanent => return Err(error),
                 // Keep polling after a temporary error, so that the job does not lose its position in the queue.
-                Err(error) => poller.report(format!("cannot query the pending request: {}", error.reason)),
+                Err(error) => poller.report_if_changed(format!("cannot query the pending request: {}", error.reason)),
             }
             poller.sleep().await;
         }
@@ -245,7 +266,7 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
 
     async fn open_shell(&self, context: &LaunchContext) -> Result<HostShell, LaunchError> {
         if self.current_job().is_none() {
-            reserve_briefly(self, context).await?;
+            reserve_with_short_timeout(self, context).await?;
         }
         let mut errors = Vec::new();
         for command in self
@@ -255,12 +276,14 @@ impl<S: ExternalScheduler> DurableLauncher<S> {
             .flat_map(|job| job.connect_commands)
         {
             let mut shell = self.scheduler.submit_host().spawn_shell(context, command).await?;
-            if MarkedLineReader::new(GREETING).next_line(&mut shell.reader).await.is_ok() {
+            // The command prints a greeting line once it is running inside the job.
+            if MarkedLineReader::new(GREETING_MARKER).next_line(&mut shell.reader).await.is_ok() {
                 return Ok(shell);
             }
             errors.extend(shell.stderr.wait_for_text().await.trim().lines().next_back().map(str::to_owned));
         }
         let reason = if errors.is_empty() { "it is not running".to_owned() } else { errors.join("; ") };
+        // Kubernetes reports a missing permission as "forbidden".
         let kind = if reason.contains("forbidden") { LaunchErrorKind::Rejected } else { LaunchErrorKind::Transient };
         Err(LaunchError::new(format!("cannot connect to the allocation: {reason}"), None, kind))
     }

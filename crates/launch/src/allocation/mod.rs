@@ -1,6 +1,7 @@
 //! Launchers for hosts that an external scheduler allocates on demand.
 //!
-//! This module defines [`Allocator`], through which the driver requests and releases such hosts.
+//! This module defines [`Allocator`], through which the batch engine requests and releases these hosts. In this module,
+//! a "job" is the Slurm job or Kubernetes pod that provides an allocation.
 //!
 //! - [`durable`]: the scheduler-independent lifecycle of an allocation that outlives its connections.
 //! - [`placeholder`]: the shell scripts that keep such an allocation alive.
@@ -29,7 +30,7 @@ use slurm::{SlurmScheduler, SrunLauncher};
 use submit_host::SubmitHost;
 
 /// How long a command that runs no tasks, such as `titan hosts`, waits for an allocation.
-const BRIEF_RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
+const SHORT_RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A callback that receives the reason why an allocation request is pending.
 pub type PendingCallback<'a> = &'a (dyn Fn(String) + Sync);
@@ -89,13 +90,14 @@ pub enum RecoveredAllocation {
 /// The time limit and resources that a scheduler has granted on a host.
 #[derive(Debug, Clone)]
 pub struct AllocationTerms {
-    /// When the time limit is reached.
+    /// When the time limit is reached. `None` if there is no known limit.
     pub expires_at: Option<Instant>,
     /// Describes the time limit in messages, such as `-t 1h`.
     pub time_limit_label: String,
     pub cores: Option<u32>,
     /// Memory that all tasks may use together.
     pub memory_bytes: Option<u64>,
+    /// The amounts of countable resources, such as GPUs, by name.
     pub resources: BTreeMap<String, u32>,
     /// `false` if a previous allocation of this host may still be running tasks.
     pub is_sole_allocation: bool,
@@ -111,26 +113,29 @@ impl AllocationTerms {
 
 /// Returns the launcher for a host in a Slurm or Kubernetes pool, or `None` for any other host.
 ///
-/// If the host has a login node, `login_launcher` is called to create the launcher for that node.
-pub fn launcher_for(host: &Host, login_launcher: impl FnOnce(&Host) -> Arc<dyn Launcher>) -> Option<Arc<dyn Launcher>> {
+/// If the host has a login node, `create_login_launcher` is called to create the launcher for that node.
+pub fn launcher_for(
+    host: &Host,
+    create_login_launcher: impl FnOnce(&Host) -> Arc<dyn Launcher>,
+) -> Option<Arc<dyn Launcher>> {
     let Reach::Slurm(node) = &host.reach else {
         return host.pod().map(|pod| Arc::new(DurableLauncher::new(host, KubernetesScheduler::new(host, pod))) as _);
     };
     Some(match host.login_node() {
         Some(login_node) => Arc::new(DurableLauncher::new(
             host,
-            SlurmScheduler::new(host, node, SubmitHost::login_node(&login_node, login_launcher(&login_node))),
+            SlurmScheduler::new(host, node, SubmitHost::login_node(&login_node, create_login_launcher(&login_node))),
         )),
         None => Arc::new(SrunLauncher::new(host, SlurmScheduler::new(host, node, SubmitHost::Local))),
     })
 }
 
-/// Reserves an allocation, waiting at most [`BRIEF_RESERVE_TIMEOUT`]. Used by commands that run no tasks and should not
+/// Reserves an allocation, waiting at most [`SHORT_RESERVE_TIMEOUT`]. Used by commands that run no tasks and should not
 /// wait in a queue.
-async fn reserve_briefly(allocator: &dyn Allocator, context: &LaunchContext) -> Result<(), LaunchError> {
+async fn reserve_with_short_timeout(allocator: &dyn Allocator, context: &LaunchContext) -> Result<(), LaunchError> {
     let reason = Mutex::new("the scheduler has not started the allocation yet".to_owned());
     let result =
-        timeout(BRIEF_RESERVE_TIMEOUT, allocator.reserve(context, &|new_reason| *lock(&reason) = new_reason)).await;
+        timeout(SHORT_RESERVE_TIMEOUT, allocator.reserve(context, &|new_reason| *lock(&reason) = new_reason)).await;
     result.unwrap_or_else(|_| Err(LaunchError::new(&*lock(&reason), None, LaunchErrorKind::Transient)))
 }
 
@@ -149,8 +154,8 @@ impl<'a> SchedulerPoller<'a> {
         Self { started_at: Instant::now(), on_pending, last_reason: String::new() }
     }
 
-    /// Sleeps until the next poll. The interval grows with the time waited so far, so polling adds only a proportional
-    /// delay.
+    /// Sleeps until the next poll. The interval grows with the time waited so far, so the delay that polling adds stays
+    /// small relative to the total wait.
     fn sleep(&self) -> tokio::time::Sleep {
         tokio::time::sleep((self.started_at.elapsed() / 4).clamp(Self::MIN_INTERVAL, Self::MAX_INTERVAL))
     }
@@ -158,11 +163,11 @@ impl<'a> SchedulerPoller<'a> {
     /// Reports `reason` and sleeps before a rejected request is resubmitted. The delay is longer than for a poll,
     /// because a submission puts more load on the scheduler.
     async fn back_off(&mut self, reason: String) {
-        self.report(reason);
+        self.report_if_changed(reason);
         tokio::time::sleep(self.started_at.elapsed().clamp(Duration::from_secs(1), 2 * Self::MAX_INTERVAL)).await;
     }
 
-    fn report(&mut self, reason: String) {
+    fn report_if_changed(&mut self, reason: String) {
         if reason != self.last_reason {
             self.last_reason.clone_from(&reason);
             (self.on_pending)(reason);

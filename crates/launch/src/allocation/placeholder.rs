@@ -4,55 +4,56 @@
 //! `kubectl exec`, and asks the placeholder to start a shell. The agent is therefore a descendant of the placeholder:
 //! it can use all of the job's resources, and Slurm does not kill it when the connector's step exits.
 //!
-//! The placeholder reads requests from a FIFO, and exits when the last writer closes it. The writers are a timer, the
-//! shells and the agent's watcher process. Conversely, the watcher stops the agent when the placeholder closes the read
-//! end.
+//! The placeholder reads requests from a FIFO, and exits when the last writer closes it. The writers are a `sleep`
+//! process that acts as an idle timer, the shells, and the agent's *watcher* (its supervising parent process). If the
+//! placeholder exits first, the FIFO's read end closes, and the watcher stops the agent.
 
 use std::time::Duration;
 
 use titan_agent::serve::LIFELINE_VARIABLE;
 
-/// The marker of the line that a script prints once it is running inside the allocation.
-pub(super) const GREETING: &str = "titan-allocated";
+/// The first word of the line that a script prints once it is running inside the allocation.
+pub(super) const GREETING_MARKER: &str = "titan-allocated";
 /// Minimum time for which a new allocation waits for its first connection.
 const MIN_FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Candidate parent directories for the FIFOs. `/dev/shm` is the fallback for containers with a read-only root file
 /// system.
-const PARENTS: &str = "/tmp /dev/shm";
+const FIFO_PARENT_DIRS: &str = "/tmp /dev/shm";
 
 /// Returns the placeholder script, which exits when no agent is running and there has been no new connection for
 /// `lease`.
 ///
 /// `key` identifies the allocation on its node, and is subject to shell expansion.
 pub(super) fn placeholder_script(key: &str, lease: Duration) -> String {
-    let seconds = |duration: Duration| duration.as_millis().div_ceil(1_000);
+    let ceil_secs = |duration: Duration| duration.as_millis().div_ceil(1_000);
     format!(
         r#"#!/bin/sh
-for parent in {PARENTS}; do dir=$parent/titan-job-{key}; mkdir -m 700 "$dir" && break; dir=; done
+for parent in {FIFO_PARENT_DIRS}; do dir=$parent/titan-job-{key}; mkdir -m 700 "$dir" && break; dir=; done
 [ -n "$dir" ] || exit 1
 trap 'kill $timer 2>/dev/null; rm -rf "$dir"' 0
 trap 'exit 1' 1 2 15
 mkfifo "$dir/requests" || exit 1
-sleep {first} >"$dir/requests" &
+sleep {first_timeout_secs} >"$dir/requests" &
 timer=$!
 while read -r id; do
 kill $timer 2>/dev/null
-sleep {later} >"$dir/requests" &
+sleep {idle_timeout_secs} >"$dir/requests" &
 timer=$!
 {LIFELINE_VARIABLE}=9 sh 9>"$dir/requests" <"$dir/$id.in" >"$dir/$id.out" 2>"$dir/$id.err" &
 done <"$dir/requests"
 timer=
 "#,
-        first = seconds(lease.max(MIN_FIRST_CONNECTION_TIMEOUT)),
-        later = seconds(lease),
+        first_timeout_secs = ceil_secs(lease.max(MIN_FIRST_CONNECTION_TIMEOUT)),
+        idle_timeout_secs = ceil_secs(lease),
     )
 }
 
-/// Returns the connector script, which prints [`GREETING`] and then relays its stdio to a shell in the allocation.
+/// Returns the connector script, which prints [`GREETING_MARKER`] and then relays its stdio to a shell in the
+/// allocation that `key` identifies.
 pub(super) fn connector_script(key: &str) -> String {
     format!(
         r#"waited=0
-until for parent in {PARENTS}; do dir=$parent/titan-job-{key}; [ ! -L "$dir" ] && [ -O "$dir" ] && [ -p "$dir/requests" ] && break; done; do
+until for parent in {FIFO_PARENT_DIRS}; do dir=$parent/titan-job-{key}; [ ! -L "$dir" ] && [ -O "$dir" ] && [ -p "$dir/requests" ] && break; done; do
 waited=$((waited + 1))
 [ $waited -lt 200 ] || {{ echo "the allocation's main process is not running" >&2; exit 1; }}
 sleep 0.05
@@ -64,7 +65,7 @@ exec 9>"$dir/requests"
 echo $$ >&9
 exec 3>"$id.in" 4<"$id.out" 5<"$id.err" 9>&- 6<&0
 rm -f "$id.in" "$id.out" "$id.err"
-echo {GREETING} ""
+echo {GREETING_MARKER} ""
 cat <&6 >&3 2>/dev/null &
 input=$!
 exec 3>&- 6<&-
@@ -94,7 +95,7 @@ mod tests {
     fn run_in_allocation(key: &str, command: &str) -> String {
         let mut connector = spawn_script(&connector_script(key));
         let mut lines = BufReader::new(connector.stdout.take().unwrap()).lines().map(Result::unwrap);
-        assert_eq!(lines.next().unwrap().trim(), GREETING);
+        assert_eq!(lines.next().unwrap().trim(), GREETING_MARKER);
         writeln!(connector.stdin.take().unwrap(), "{command}").unwrap();
         let output = lines.next().unwrap();
         assert!(connector.wait().unwrap().success());
@@ -106,10 +107,11 @@ mod tests {
         let key = format!("test-{}", std::process::id());
         let mut placeholder =
             spawn_script(&format!("export MARK=inside\n{}", placeholder_script(&key, Duration::ZERO)));
-        let holder_pid = run_in_allocation(&key, "sleep 1000 >/dev/null 2>&1 & echo $!");
+        // The background process inherits the FIFO's write end, and thereby keeps the placeholder alive.
+        let background_pid = run_in_allocation(&key, "sleep 1000 >/dev/null 2>&1 & echo $!");
         assert_eq!(run_in_allocation(&key, "echo $MARK"), "inside");
         assert_eq!(placeholder.try_wait().unwrap(), None);
-        assert!(Command::new("sh").args(["-c", &format!("kill {holder_pid}")]).status().unwrap().success());
+        assert!(Command::new("sh").args(["-c", &format!("kill {background_pid}")]).status().unwrap().success());
         assert!(placeholder.wait().unwrap().success());
         assert!(!std::path::Path::new(&format!("/tmp/titan-job-{key}")).exists());
     }

@@ -11,19 +11,19 @@ use tokio::time::timeout;
 use crate::child::StopMode;
 use crate::gateway::{GatewayClient, GatewayProcess};
 use crate::script::shell_quote;
-use crate::ssh::options::{SSH, SshEndpoint};
+use crate::ssh::options::{SSH, SshDestination};
 use crate::{HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher, child};
 
 const SHELL: &str = "/bin/sh";
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_OUTPUT_BYTES: u64 = 256 << 20;
-/// Limits concurrent requests, since all users share the scheduler's controller.
+/// Limits concurrent scheduler commands, because all users of a cluster share the scheduler's controller.
 static REQUEST_PERMITS: Semaphore = Semaphore::const_new(4);
 
 /// The machine on which a scheduler's commands, such as `sbatch` or `kubectl`, run.
 pub(super) enum SubmitHost {
     Local,
-    LoginNode { destination: SshEndpoint, launcher: Arc<dyn Launcher> },
+    LoginNode { destination: SshDestination, launcher: Arc<dyn Launcher> },
 }
 
 pub(super) struct ScriptOutput {
@@ -35,15 +35,17 @@ pub(super) struct ScriptOutput {
 impl SubmitHost {
     pub(super) fn login_node(host: &Host, launcher: Arc<dyn Launcher>) -> Self {
         debug_assert!(matches!(host.reach, Reach::Ssh { .. }));
-        Self::LoginNode { destination: SshEndpoint::from_host(host), launcher }
+        Self::LoginNode { destination: SshDestination::from_host(host), launcher }
     }
 
+    /// Connects to the gateway, the Titan process that runs commands on the login node. Returns `None` if commands run
+    /// locally.
     async fn gateway(&self, context: &LaunchContext) -> Result<Option<Arc<GatewayClient>>, LaunchError> {
         let Self::LoginNode { destination, launcher } = self else { return Ok(None) };
         context.gateways.connect(&destination.to_cli_string(), &**launcher, context).await.map(Some)
     }
 
-    /// Spawns a script that connects its stdio to a shell in an allocation.
+    /// Spawns `script`, which must relay its stdio to a shell inside a Slurm job or a pod.
     pub(super) async fn spawn_shell(&self, context: &LaunchContext, script: String) -> Result<HostShell, LaunchError> {
         match self.gateway(context).await? {
             Some(gateway) => Ok(gateway.spawn(script).await.into()),
@@ -85,7 +87,7 @@ impl SubmitHost {
     /// be appended to it.
     pub(super) fn standalone_command(&self, context: &LaunchContext, command: &str) -> String {
         let Self::LoginNode { destination, .. } = self else { return command.to_owned() };
-        let arguments = destination.arguments(&context.ssh);
+        let arguments = destination.non_interactive_arguments(&context.ssh);
         let arguments = arguments.iter().map(|argument| argument.to_string_lossy());
         // The login shell may not be POSIX-compatible, so pipe the command to `sh`.
         format!(

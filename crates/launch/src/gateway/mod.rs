@@ -24,13 +24,14 @@ use super::{BoxFuture, HostShell, LaunchContext, LaunchError, Launcher, LinkGuar
 use mux::{Mux, ProcessMessage};
 pub use server::main;
 
-/// The argument that makes the executable run as a gateway. It has the format of an agent's rendezvous name (24 hex
-/// digits), because it is passed in the same position.
+/// The argument that makes the executable run as a gateway. It is passed in place of the name of an agent's socket, so
+/// it has the same format: 24 hex digits.
 pub const MODE_ARG: &str = "000000000000000000000002";
-const BUFFER_BYTES: usize = 256 << 10;
+const STREAM_BUFFER_BYTES: usize = 256 << 10;
 /// How long a failed login is cached, so that the other hosts behind the same login node do not repeat it.
 const FAILURE_CACHE_TTL: Duration = Duration::from_secs(1);
 
+/// An open connection, or the error and time of a failed attempt to connect.
 type ConnectResult = Result<Arc<GatewayClient>, (LaunchError, Instant)>;
 
 /// The connections to the gateways on login nodes, keyed by ssh destination.
@@ -45,19 +46,19 @@ impl GatewayPool {
         login_launcher: &dyn Launcher,
         context: &LaunchContext,
     ) -> Result<Arc<GatewayClient>, LaunchError> {
-        let slot = Arc::clone(lock(&self.0).entry(destination.to_owned()).or_default());
-        let mut slot = slot.lock().await;
-        match &*slot {
+        let last_result = Arc::clone(lock(&self.0).entry(destination.to_owned()).or_default());
+        let mut last_result = last_result.lock().await;
+        match &*last_result {
             Some(Ok(gateway)) if !gateway.mux.is_closed() => return Ok(Arc::clone(gateway)),
             Some(Err((error, failed_at))) if failed_at.elapsed() < FAILURE_CACHE_TTL => return Err(error.clone()),
             _ => {}
         }
         let start_timeout = context.ssh.start_timeout;
-        let link = LaunchDeadline::after(start_timeout).run(login_launcher.launch(context, MODE_ARG)).await;
-        let gateway = link.unwrap_or_else(|_| Err(LaunchError::timed_out(start_timeout)));
-        let gateway = gateway.map(|link| Arc::new(GatewayClient::new(link.reader, link.writer, link.guard)));
-        *slot = Some(gateway.clone().map_err(|error| (error, Instant::now())));
-        gateway
+        let launch_result = LaunchDeadline::after(start_timeout).run(login_launcher.launch(context, MODE_ARG)).await;
+        let result = launch_result.unwrap_or_else(|_| Err(LaunchError::timed_out(start_timeout)));
+        let result = result.map(|link| Arc::new(GatewayClient::new(link.reader, link.writer, link.guard)));
+        *last_result = Some(result.clone().map_err(|error| (error, Instant::now())));
+        result
     }
 }
 
@@ -71,23 +72,26 @@ type ProcessStatus = Option<Option<i32>>;
 /// A connection to a gateway. Dropping it stops all processes that were spawned through it.
 pub(super) struct GatewayClient {
     mux: Mux,
+    /// The channels that report each running process's exit, by process ID.
     status_senders: Arc<Mutex<HashMap<u32, watch::Sender<ProcessStatus>>>>,
+    /// Process IDs are assigned by the client, and are unrelated to the pids on the login node.
     next_process_id: AtomicU32,
-    _connection: JoinSet<()>,
+    /// The task that drives the connection. Dropping the set aborts the task.
+    _connection_task: JoinSet<()>,
 }
 
 impl GatewayClient {
     fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
-        guard: impl Send + 'static,
+        link_guard: impl Send + 'static,
     ) -> Self {
         let (mux, frame_queue) = Mux::new();
-        let mut connection = JoinSet::new();
+        let mut connection_task = JoinSet::new();
         let status_senders: Arc<Mutex<HashMap<u32, watch::Sender<ProcessStatus>>>> = Arc::default();
         let task_mux = mux.clone();
         let task_senders = Arc::clone(&status_senders);
-        connection.spawn(boxed(async move {
+        connection_task.spawn(boxed(async move {
             let on_message = |message| {
                 if let ProcessMessage::Exited { process_id, code } = message {
                     task_mux.close_streams(process_id);
@@ -97,23 +101,26 @@ impl GatewayClient {
             let error = task_mux.run(frame_queue, reader, writer, on_message).await;
             tracing::info!(%error, "lost the connection to a login node");
             lock(&task_senders).clear();
-            drop(guard);
+            drop(link_guard);
         }));
-        Self { mux, status_senders, next_process_id: AtomicU32::new(0), _connection: connection }
+        Self { mux, status_senders, next_process_id: AtomicU32::new(0), _connection_task: connection_task }
     }
 
     /// Spawns a shell script on the login node. If the connection is lost, the process's streams reach EOF.
     pub(super) async fn spawn(self: &Arc<Self>, script: String) -> GatewayProcess {
-        let id = self.next_process_id.fetch_add(1, Ordering::Relaxed);
+        let process_id = self.next_process_id.fetch_add(1, Ordering::Relaxed);
         let (status_tx, status_rx) = watch::channel(None);
-        let [(stdin, to_stdin), (stdout, from_stdout), (stderr, from_stderr)] = [(); 3].map(|()| duplex(BUFFER_BYTES));
-        let guard = GatewayProcessGuard { gateway: Arc::clone(self), id, status_rx };
-        lock(&self.status_senders).insert(id, status_tx);
-        tokio::spawn(boxed(self.mux.receive_stream((id, 1), from_stdout)));
-        tokio::spawn(boxed(self.mux.receive_stream((id, 2), from_stderr)));
-        let send_stdin = self.mux.send_stream((id, 0), to_stdin);
-        self.mux.send(ProcessMessage::Start { process_id: id, script }).await;
+        let [(stdin, stdin_source), (stdout, stdout_sink), (stderr, stderr_sink)] =
+            [(); 3].map(|()| duplex(STREAM_BUFFER_BYTES));
+        let guard = GatewayProcessGuard { gateway: Arc::clone(self), process_id, status_rx };
+        lock(&self.status_senders).insert(process_id, status_tx);
+        // A stream is identified by its process and its file descriptor number.
+        tokio::spawn(boxed(self.mux.receive_stream((process_id, 1), stdout_sink)));
+        tokio::spawn(boxed(self.mux.receive_stream((process_id, 2), stderr_sink)));
+        let send_stdin = self.mux.send_stream((process_id, 0), stdin_source);
+        self.mux.send(ProcessMessage::Start { process_id, script }).await;
         tokio::spawn(boxed(send_stdin));
+        // If the connection closed before the process was registered, nothing else would close its streams.
         if self.mux.is_closed() {
             guard.unregister();
         }
@@ -149,7 +156,7 @@ impl From<GatewayProcess> for HostShell {
 /// Stops a process on the login node when dropped.
 pub(super) struct GatewayProcessGuard {
     gateway: Arc<GatewayClient>,
-    id: u32,
+    process_id: u32,
     status_rx: watch::Receiver<ProcessStatus>,
 }
 
@@ -159,14 +166,15 @@ impl GatewayProcessGuard {
         *self.status_rx.wait_for(Option::is_some).await.ok()?
     }
 
+    /// Closes the process's streams and its exit status channel.
     fn unregister(&self) {
-        self.gateway.mux.close_streams(self.id);
-        lock(&self.gateway.status_senders).remove(&self.id);
+        self.gateway.mux.close_streams(self.process_id);
+        lock(&self.gateway.status_senders).remove(&self.process_id);
     }
 }
 
 impl LinkGuard for GatewayProcessGuard {
-    fn closed(&mut self) -> BoxFuture<'_, bool> {
+    fn wait_until_closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async { self.wait().await.flatten().is_some() })
     }
 }
@@ -175,7 +183,7 @@ impl Drop for GatewayProcessGuard {
     fn drop(&mut self) {
         self.unregister();
         let mux = self.gateway.mux.clone();
-        let process_id = self.id;
+        let process_id = self.process_id;
         // If there is no runtime, the connection is closed too, which also stops the process.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(boxed(async move { mux.send(ProcessMessage::Stop { process_id }).await }));

@@ -22,7 +22,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of consecutive keepalive intervals without data after which the connection times out.
 const MAX_SILENT_INTERVALS: u32 = 5;
 
-/// A process ID and a file descriptor: 0 for stdin, 1 for stdout or 2 for stderr.
+/// A process ID, as assigned by the client, and a file descriptor: 0 for stdin, 1 for stdout or 2 for stderr.
 pub(super) type StreamId = (u32, u8);
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -30,6 +30,7 @@ enum MuxFrame {
     Data(StreamId, bytes::Bytes),
     /// The receiver has consumed this many bytes, so the sender may send as many more.
     Credit(StreamId, u32),
+    /// The sender has reached the end of the stream.
     Close(StreamId),
     Keepalive,
     Control(ProcessMessage),
@@ -55,19 +56,18 @@ pub(super) enum ProcessMessage {
 /// One end of a multiplexed connection.
 #[derive(Clone)]
 pub(super) struct Mux {
-    frames: mpsc::Sender<MuxFrame>,
+    frame_tx: mpsc::Sender<MuxFrame>,
     streams: Arc<Mutex<HashMap<StreamId, MuxStream>>>,
 }
 
 enum MuxStream {
     Outgoing {
+        /// One permit for each byte that may still be sent.
         credit: Arc<Semaphore>,
     },
-    /// Each chunk holds permits from `window` until it has been written to the sink.
-    Incoming {
-        chunks: mpsc::UnboundedSender<bytes::Bytes>,
-        window: Arc<Semaphore>,
-    },
+    /// `window` has one permit for each byte that the peer may still send. A chunk's permits are returned once the
+    /// chunk has been written to the stream's destination.
+    Incoming { chunk_tx: mpsc::UnboundedSender<bytes::Bytes>, window: Arc<Semaphore> },
 }
 
 /// The queue of outgoing frames.
@@ -75,17 +75,17 @@ pub(super) struct FrameQueue(mpsc::Receiver<MuxFrame>);
 
 impl Mux {
     pub(super) fn new() -> (Self, FrameQueue) {
-        let (frames, frame_queue) = mpsc::channel(MAX_QUEUED_FRAMES);
-        (Self { frames, streams: Arc::default() }, FrameQueue(frame_queue))
+        let (frame_tx, frame_queue) = mpsc::channel(MAX_QUEUED_FRAMES);
+        (Self { frame_tx, streams: Arc::default() }, FrameQueue(frame_queue))
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        self.frames.is_closed()
+        self.frame_tx.is_closed()
     }
 
     /// Sends `message` to the peer, or discards it if the connection is closed.
     pub(super) async fn send(&self, message: ProcessMessage) {
-        let _ = self.frames.send(MuxFrame::Control(message)).await;
+        let _ = self.frame_tx.send(MuxFrame::Control(message)).await;
     }
 
     /// Opens an outgoing stream. The returned future copies `source` to the peer until EOF.
@@ -95,18 +95,18 @@ impl Mux {
         mut source: R,
     ) -> impl Future<Output = ()> + use<R> {
         let credit = Arc::new(Semaphore::new(WINDOW_BYTES));
-        let frames = self.frames.clone();
+        let frame_tx = self.frame_tx.clone();
         lock(&self.streams).insert(id, MuxStream::Outgoing { credit: Arc::clone(&credit) });
         async move {
             let mut buffer = vec![0; CHUNK_BYTES];
             while let Ok(length @ 1..) = source.read(&mut buffer).await {
                 let Ok(permit) = credit.acquire_many(length as u32).await else { return };
                 permit.forget();
-                if frames.send(MuxFrame::Data(id, bytes::Bytes::copy_from_slice(&buffer[..length]))).await.is_err() {
+                if frame_tx.send(MuxFrame::Data(id, bytes::Bytes::copy_from_slice(&buffer[..length]))).await.is_err() {
                     return;
                 }
             }
-            let _ = frames.send(MuxFrame::Close(id)).await;
+            let _ = frame_tx.send(MuxFrame::Close(id)).await;
         }
     }
 
@@ -117,15 +117,15 @@ impl Mux {
         id: StreamId,
         mut sink: W,
     ) -> impl Future<Output = ()> + use<W> {
-        let (chunks, mut chunk_rx) = mpsc::unbounded_channel();
-        let frames = self.frames.clone();
+        let (chunk_tx, mut chunk_rx) = mpsc::unbounded_channel();
+        let frame_tx = self.frame_tx.clone();
         let window = Arc::new(Semaphore::new(WINDOW_BYTES));
-        lock(&self.streams).insert(id, MuxStream::Incoming { chunks, window: Arc::clone(&window) });
+        lock(&self.streams).insert(id, MuxStream::Incoming { chunk_tx, window: Arc::clone(&window) });
         async move {
             while let Some(chunk) = chunk_rx.recv().await {
                 let _ = sink.write_all(&chunk).await;
                 window.add_permits(chunk.len());
-                let _ = frames.send(MuxFrame::Credit(id, chunk.len() as u32)).await;
+                let _ = frame_tx.send(MuxFrame::Credit(id, chunk.len() as u32)).await;
             }
         }
     }
@@ -164,21 +164,22 @@ impl Mux {
     ) -> io::Result<()> {
         let invalid_data = || io::Error::new(io::ErrorKind::InvalidData, "invalid gateway message");
         loop {
-            let mut prefix = [0; 4];
-            read_exact(&mut reader, &mut prefix).await?;
-            let length = Some(u32::from_le_bytes(prefix)).filter(|length| *length <= MAX_FRAME_BYTES);
+            let mut length_prefix = [0; 4];
+            read_exact(&mut reader, &mut length_prefix).await?;
+            let length = Some(u32::from_le_bytes(length_prefix)).filter(|length| *length <= MAX_FRAME_BYTES);
             let mut body = vec![0; length.ok_or_else(invalid_data)? as usize];
             read_exact(&mut reader, &mut body).await?;
             match codec::decode(&body).map_err(|_| invalid_data())? {
                 MuxFrame::Data(id, chunk) => {
-                    if let Some(MuxStream::Incoming { chunks, window }) = lock(&self.streams).get(&id) {
+                    if let Some(MuxStream::Incoming { chunk_tx, window }) = lock(&self.streams).get(&id) {
+                        // Even an empty chunk costs a permit, so that the number of queued chunks is bounded.
                         window.try_acquire_many(chunk.len().max(1) as u32).map_err(|_| invalid_data())?.forget();
-                        let _ = chunks.send(chunk);
+                        let _ = chunk_tx.send(chunk);
                     }
                 }
-                MuxFrame::Credit(id, bytes) => {
+                MuxFrame::Credit(id, byte_count) => {
                     if let Some(MuxStream::Outgoing { credit }) = lock(&self.streams).get(&id) {
-                        credit.add_permits((bytes as usize).min(WINDOW_BYTES - credit.available_permits()));
+                        credit.add_permits((byte_count as usize).min(WINDOW_BYTES - credit.available_permits()));
                     }
                 }
                 MuxFrame::Close(id) => drop(lock(&self.streams).remove(&id)),
@@ -206,9 +207,9 @@ async fn read_exact(reader: &mut (impl AsyncRead + Unpin), mut buffer: &mut [u8]
     Ok(())
 }
 
-async fn write_frames(FrameQueue(mut frames): FrameQueue, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
+async fn write_frames(FrameQueue(mut frame_rx): FrameQueue, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
     loop {
-        let frame = timeout(KEEPALIVE_INTERVAL, frames.recv()).await.ok().flatten().unwrap_or(MuxFrame::Keepalive);
+        let frame = timeout(KEEPALIVE_INTERVAL, frame_rx.recv()).await.ok().flatten().unwrap_or(MuxFrame::Keepalive);
         let body = codec::encode(&frame).map_err(io::Error::other)?;
         writer.write_all(&[&(body.len() as u32).to_le_bytes()[..], &body].concat()).await?;
         writer.flush().await?;
@@ -249,11 +250,11 @@ mod fuzz {
             with_memory_limit(MEMORY_LIMIT_BYTES + 64 * bytes.len(), || {
                 let (mux, frame_queue) = Mux::new();
                 let mut received = Vec::new();
-                let upload = mux.send_stream((0, 0), tokio::io::repeat(0));
-                let download = mux.receive_stream((0, 1), &mut received);
+                let send_future = mux.send_stream((0, 0), tokio::io::repeat(0));
+                let receive_future = mux.receive_stream((0, 1), &mut received);
                 // Both streams must finish when the connection closes.
                 runtime.block_on(async {
-                    tokio::join!(mux.run(frame_queue, &bytes[..], tokio::io::sink(), drop), upload, download)
+                    tokio::join!(mux.run(frame_queue, &bytes[..], tokio::io::sink(), drop), send_future, receive_future)
                 });
                 assert!(received.len() <= bytes.len());
             });

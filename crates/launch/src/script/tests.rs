@@ -1,4 +1,7 @@
 //! Tests that run the generated scripts in each locally installed shell.
+//!
+//! The tests pass `mark` as the marker that prefixes the scripts' messages, and `meet` as the agent's argument. The
+//! start script prints `placed` after installing the agent, and `have` if the agent was already cached.
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
@@ -125,23 +128,24 @@ fn concurrently_installed_agent_is_replaced_only_if_different() {
     for shell in installed_shells() {
         for (content, should_preserve) in [(fake_agent_content(), true), (b"damaged".to_vec(), false)] {
             let home = tempfile::tempdir().unwrap();
-            let cache = home.path().join(".cache/titan");
-            let other_file = home.path().join("other");
-            let installed_file = cache.join(format!("agent-{}", fake_agent().hash));
-            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&cache).unwrap();
+            let cache_dir = home.path().join(".cache/titan");
+            let other_host_file = home.path().join("other");
+            let installed_file = cache_dir.join(format!("agent-{}", fake_agent().hash));
+            std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&cache_dir).unwrap();
             std::fs::write(home.path().join("content"), content).unwrap();
             // Create the executable in a subprocess. If this process wrote it, a child of another test could inherit
             // the open descriptor and cause `ETXTBSY`.
             run_script("sh", "cd && cp content other && chmod 700 other", home.path());
             let stdout = bootstrap_with("", shell, home.path(), FAST_LINK, |_| {
+                // Simulate another host that installs the agent during the upload.
                 if !installed_file.exists() {
-                    std::fs::hard_link(&other_file, &installed_file).unwrap();
+                    std::fs::hard_link(&other_host_file, &installed_file).unwrap();
                 }
             });
             assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {stdout}");
             let inode = |path: &Path| path.metadata().unwrap().ino();
-            assert_eq!(inode(&installed_file) == inode(&other_file), should_preserve, "{shell:?}");
-            assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 1, "{shell:?}");
+            assert_eq!(inode(&installed_file) == inode(&other_host_file), should_preserve, "{shell:?}");
+            assert_eq!(std::fs::read_dir(&cache_dir).unwrap().count(), 1, "{shell:?}");
         }
     }
 }
@@ -153,15 +157,15 @@ fn corrupt_upload_is_reported_and_removed() {
             *last ^= 1;
         }
     };
-    let upload_corrupted = |fast_link_threshold| {
+    let run_corrupted_upload = |fast_link_threshold| {
         let home = tempfile::tempdir().unwrap();
         let stdout = bootstrap_with("", &["sh"], home.path(), fast_link_threshold, flip_last_bit);
         assert_eq!(std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(), 0, "{stdout}");
         stdout
     };
-    assert!(upload_corrupted(FAST_LINK).contains("mark failed the uploaded agent is corrupt"));
+    assert!(run_corrupted_upload(FAST_LINK).contains("mark failed the uploaded agent is corrupt"));
     // In a compressed chunk, gzip detects the corruption before the checksum does.
-    let stdout = upload_corrupted(SLOW_LINK);
+    let stdout = run_corrupted_upload(SLOW_LINK);
     assert!(stdout.contains("mark failed the agent upload to ") && stdout.contains(" is incomplete"), "{stdout}");
 }
 
@@ -170,9 +174,9 @@ fn corrupt_upload_is_reported_and_removed() {
 fn upload_works_if_head_reads_ahead() {
     let home = tempfile::tempdir().unwrap();
     let bin_dir = tempfile::tempdir().unwrap();
-    let head = "#!/bin/sh\nf=$(mktemp)\nwhile [ $(wc -c <$f) -lt $2 ]; do dd bs=65536 count=1 2>/dev/null >>$f; done\n\
+    let fake_head_script = "#!/bin/sh\nf=$(mktemp)\nwhile [ $(wc -c <$f) -lt $2 ]; do dd bs=65536 count=1 2>/dev/null >>$f; done\n\
                 /usr/bin/head -c $2 $f\nrm $f\n";
-    write_program(&bin_dir.path().join("head"), head);
+    write_program(&bin_dir.path().join("head"), fake_head_script);
     let set_path = format!("PATH='{}':$PATH\n", bin_dir.path().display());
     let stdout = bootstrap_with(&set_path, &["sh"], home.path(), SLOW_LINK, |_| {});
     assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{stdout}");
@@ -200,8 +204,8 @@ fn incomplete_upload_is_reported_and_removed() {
 fn cleanup_after_full_disk_preserves_user_files() {
     let home = tempfile::tempdir().unwrap();
     let bin_dir = tempfile::tempdir().unwrap();
-    let df = "#!/bin/sh\nprintf 'head\\nfs 100 90 10 90%% /\\n'\n";
-    write_program(&bin_dir.path().join("df"), df);
+    let fake_df_script = "#!/bin/sh\nprintf 'head\\nfs 100 90 10 90%% /\\n'\n";
+    write_program(&bin_dir.path().join("df"), fake_df_script);
     let user_file = home.path().join("theirs");
     std::fs::write(&user_file, "x").unwrap();
     let script = format!("export x='{}' d=/ s=1 PATH='{}':$PATH\n", user_file.display(), bin_dir.path().display())
@@ -215,19 +219,24 @@ fn cleanup_after_full_disk_preserves_user_files() {
 /// BusyBox uses `timeout -t SECONDS` before version 1.30, and `timeout SECONDS` from then on.
 #[test]
 fn supports_old_and_new_timeout_syntax() {
-    let old_check = "[ \"$1\" = -t ] || exit 127\necho old >>\"$0.log\"\nshift\n";
-    for (name, check) in [("new", "[ \"$1\" != -t ] || exit 125\necho new >>\"$0.log\"\n"), ("old", old_check)] {
+    let old_syntax_check = "[ \"$1\" = -t ] || exit 127\necho old >>\"$0.log\"\nshift\n";
+    for (syntax, syntax_check) in
+        [("new", "[ \"$1\" != -t ] || exit 125\necho new >>\"$0.log\"\n"), ("old", old_syntax_check)]
+    {
         let home = tempfile::tempdir().unwrap();
         let bin_dir = tempfile::tempdir().unwrap();
-        write_program(&bin_dir.path().join("timeout"), &format!("#!/bin/sh\n{check}exec /usr/bin/timeout \"$@\"\n"));
+        write_program(
+            &bin_dir.path().join("timeout"),
+            &format!("#!/bin/sh\n{syntax_check}exec /usr/bin/timeout \"$@\"\n"),
+        );
         let set_path = format!("PATH='{}':$PATH\n", bin_dir.path().display());
         for shell in installed_shells() {
             let stdout = bootstrap_with(&set_path, shell, home.path(), SLOW_LINK, |_| {});
-            assert!(stdout.ends_with("runs agent meet\n"), "{name} {shell:?}: {stdout}");
+            assert!(stdout.ends_with("runs agent meet\n"), "{syntax} {shell:?}: {stdout}");
             run_script("sh", &remove_agent_command(&fake_agent().hash), home.path());
         }
         let log = std::fs::read_to_string(bin_dir.path().join("timeout.log")).unwrap();
-        assert!(log.lines().count() > 3 && log.lines().all(|line| line == name), "{log}");
+        assert!(log.lines().count() > 3 && log.lines().all(|line| line == syntax), "{log}");
     }
 }
 
@@ -265,20 +274,21 @@ fn busybox_installs_agent_and_aborts_stalled_upload() {
 #[test]
 fn reports_missing_dynamic_loader() {
     let program = std::fs::read("/bin/true").unwrap();
-    let needle = b"/ld-linux";
-    let offset = program.windows(needle.len()).position(|window| window == needle);
+    let loader_name = b"/ld-linux";
+    let offset = program.windows(loader_name.len()).position(|window| window == loader_name);
     if !titan_prerequisites::require(offset.is_some(), "a /bin/true that is linked against glibc") {
         return;
     }
+    // Change the loader's path to one that does not exist.
     let mut patched_program = program;
-    patched_program[offset.unwrap()..][..needle.len()].copy_from_slice(b"/ld-nowhe");
+    patched_program[offset.unwrap()..][..loader_name.len()].copy_from_slice(b"/ld-nowhe");
     let agent = fake_binary(&patched_program);
     for shell in installed_shells().filter(|shell| shell[0] != "zsh") {
         let home = tempfile::tempdir().unwrap();
-        let cache = home.path().join(".cache/titan");
-        std::fs::create_dir_all(&cache).unwrap();
-        std::fs::write(cache.join(format!("agent-{}", agent.hash)), &patched_program).unwrap();
-        for path in [cache.clone(), cache.join(format!("agent-{}", agent.hash))] {
+        let cache_dir = home.path().join(".cache/titan");
+        std::fs::create_dir_all(&cache_dir).unwrap();
+        std::fs::write(cache_dir.join(format!("agent-{}", agent.hash)), &patched_program).unwrap();
+        for path in [cache_dir.clone(), cache_dir.join(format!("agent-{}", agent.hash))] {
             std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)).unwrap();
         }
         let env = BTreeMap::from([("a".to_owned(), "theirs".to_owned())]);
@@ -288,7 +298,7 @@ fn reports_missing_dynamic_loader() {
         let output = command.output().unwrap();
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(
-            ["lib", "lib64"].iter().any(|lib| stderr.contains(&format!("{NO_LOADER}/{lib}/ld-nowhe"))),
+            ["lib", "lib64"].iter().any(|lib| stderr.contains(&format!("{MISSING_LOADER_PREFIX}/{lib}/ld-nowhe"))),
             "{shell:?}: {stderr}"
         );
     }
@@ -300,8 +310,8 @@ fn upload_works_without_cksum() {
     let home = tempfile::tempdir().unwrap();
     let bin_dir = tempfile::tempdir().unwrap();
     for tool in ["sh", "uname", "id", "ls", "mkdir", "df", "chmod", "rm", "mv", "head", "wc", "gzip", "timeout"] {
-        let path = std::env::var_os("PATH").unwrap();
-        let tool_path = std::env::split_paths(&path).map(|dir| dir.join(tool)).find(|file| file.is_file()).unwrap();
+        let path_var = std::env::var_os("PATH").unwrap();
+        let tool_path = std::env::split_paths(&path_var).map(|dir| dir.join(tool)).find(|file| file.is_file()).unwrap();
         std::os::unix::fs::symlink(tool_path, bin_dir.path().join(tool)).unwrap();
     }
     let set_path = format!("PATH='{}'\n", bin_dir.path().display());
@@ -328,10 +338,11 @@ fn skips_symlinked_or_world_readable_cache() {
     let script = start_script("mark", "meet", &[fake_binary(b"x")], &BTreeMap::new(), None, UPLOAD_TIMEOUT);
     let stdout_for = |home: &Path| String::from_utf8_lossy(&run_script("sh", &script, home).stdout).into_owned();
     assert!(!stdout_for(home.path()).contains(".cache/titan\n"), "the symlinked cache was used");
-    let open_home = tempfile::tempdir().unwrap();
-    std::fs::create_dir_all(open_home.path().join(".cache/titan")).unwrap();
-    std::fs::set_permissions(open_home.path().join(".cache/titan"), PermissionsExt::from_mode(0o755)).unwrap();
-    assert!(!stdout_for(open_home.path()).contains(".cache/titan\n"), "the world-readable cache was used");
+    let world_readable_home = tempfile::tempdir().unwrap();
+    std::fs::create_dir_all(world_readable_home.path().join(".cache/titan")).unwrap();
+    std::fs::set_permissions(world_readable_home.path().join(".cache/titan"), PermissionsExt::from_mode(0o755))
+        .unwrap();
+    assert!(!stdout_for(world_readable_home.path()).contains(".cache/titan\n"), "the world-readable cache was used");
 }
 
 #[test]
@@ -359,20 +370,24 @@ fn clean_deletes_only_titan_files() {
     const LIST_ONLY: bool = false;
     const DELETE: bool = true;
     let home = tempfile::tempdir().unwrap();
-    let cache = home.path().join(".cache/titan");
-    std::fs::create_dir_all(cache.join("blobs/ab")).unwrap();
-    std::fs::set_permissions(&cache, PermissionsExt::from_mode(0o700)).unwrap();
+    let cache_dir = home.path().join(".cache/titan");
+    std::fs::create_dir_all(cache_dir.join("blobs/ab")).unwrap();
+    std::fs::set_permissions(&cache_dir, PermissionsExt::from_mode(0o700)).unwrap();
     for file in ["agent-1", ".agent-x", "blobs/ab/c", "mine"] {
-        std::fs::write(cache.join(file), "x").unwrap();
+        std::fs::write(cache_dir.join(file), "x").unwrap();
     }
     let run_clean_script =
         |script: String| String::from_utf8_lossy(&run_script("sh", &script, home.path()).stdout).into_owned();
     let listing = run_clean_script(clean_script("mark", LIST_ONLY));
-    assert!(listing.contains("mark fact cache1 ") && listing.contains(&format!(" {}\n", cache.display())), "{listing}");
+    assert!(
+        listing.contains("mark fact cache1 ") && listing.contains(&format!(" {}\n", cache_dir.display())),
+        "{listing}"
+    );
     assert!(listing.ends_with("mark end\n"), "{listing}");
-    assert_eq!(std::fs::read_dir(&cache).unwrap().count(), 4, "listing must not delete files");
+    assert_eq!(std::fs::read_dir(&cache_dir).unwrap().count(), 4, "listing must not delete files");
     run_clean_script(clean_script("mark", DELETE));
-    let remaining_files: Vec<_> = std::fs::read_dir(&cache).unwrap().map(|entry| entry.unwrap().file_name()).collect();
+    let remaining_files: Vec<_> =
+        std::fs::read_dir(&cache_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(remaining_files, ["mine"]);
 }
 

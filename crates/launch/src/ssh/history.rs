@@ -1,4 +1,5 @@
-//! Remembers the outcome of logins to each ssh destination: a refusal, or a connection that the user has authenticated.
+//! Remembers the outcome of logins to each ssh destination: a refusal, or a *master* (a shared ssh connection) that the
+//! user has authenticated at the terminal.
 //!
 //! This state is global, because one command may connect to a host in several phases, each with its own launchers. A
 //! later phase must not ask for the same password again. Nor may it repeat a refused login, because sshd
@@ -18,7 +19,7 @@ use titan_store::hash::sha256_hex;
 
 use super::keys;
 use super::master::SshMaster;
-use super::options::SshEndpoint;
+use super::options::SshDestination;
 use crate::LaunchError;
 
 /// Exponential backoff after refused logins. By default, fail2ban allows four failures in ten minutes.
@@ -39,9 +40,9 @@ struct DestinationState {
 pub(super) struct LoginRefusal {
     pub(super) error: LaunchError,
     /// Whether an interactive login could succeed.
-    pub(super) can_prompt: bool,
-    /// The keys in the ssh-agent at the time of the refusal.
-    pub(super) agent_keys: String,
+    pub(super) prompt_may_help: bool,
+    /// The output of `ssh-add -l` at the time of the refusal.
+    pub(super) ssh_agent_keys: String,
 }
 
 /// The period after a refusal during which no login is attempted.
@@ -68,21 +69,22 @@ impl LoginBackoff {
 pub(super) struct LoginHistory(String);
 
 impl LoginHistory {
-    pub(super) fn for_destination(destination: &SshEndpoint, options: &SshOptions) -> Self {
-        Self(sha256_hex(destination.arguments(options).join(" ".as_ref()).as_encoded_bytes()))
+    pub(super) fn for_destination(destination: &SshDestination, options: &SshOptions) -> Self {
+        Self(sha256_hex(destination.non_interactive_arguments(options).join(" ".as_ref()).as_encoded_bytes()))
     }
 
     fn with_state<T>(&self, f: impl FnOnce(&mut DestinationState) -> T) -> T {
         f(lock(&DESTINATIONS).entry(self.0.clone()).or_default())
     }
 
-    /// Returns the last refusal, unless its backoff has expired or the keys in the ssh-agent have changed.
+    /// Returns the last refusal, unless a new login is worth trying: the backoff has expired, or the ssh-agent now
+    /// lists a different, non-empty set of keys.
     pub(super) async fn recent_refusal(&self) -> Option<LoginRefusal> {
         let (refusal, _) = self
             .with_state(|state| state.refusal.clone())
             .filter(|(_, backoff)| Instant::now() < backoff.expires_at)?;
-        let agent_keys = keys::list_agent_keys().await;
-        (agent_keys.is_empty() || agent_keys == refusal.agent_keys).then_some(refusal)
+        let ssh_agent_keys = keys::list_ssh_agent_keys().await;
+        (ssh_agent_keys.is_empty() || ssh_agent_keys == refusal.ssh_agent_keys).then_some(refusal)
     }
 
     pub(super) fn record_refusal(&self, refusal: LoginRefusal) {
@@ -107,6 +109,7 @@ impl LoginHistory {
         master.is_open().await.then_some(master)
     }
 
+    /// Returns the master that the parent process passed on with [`share_logins`].
     fn inherited_master(&self) -> Option<Arc<SshMaster>> {
         let socket = std::env::var_os(self.socket_variable())?;
         Some(Arc::new(SshMaster::inherited(socket.into())))
@@ -118,13 +121,13 @@ impl LoginHistory {
     }
 
     /// Returns the pid of the user's ControlMaster that an earlier command fell back to after a refused login.
-    pub(super) fn required_master_pid(&self) -> Option<u32> {
+    pub(super) fn fallback_master_pid(&self) -> Option<u32> {
         fs::read_to_string(self.pid_file_path()?).ok()?.parse().ok()
     }
 
-    /// Records the pid on disk, so that later commands skip the refused login while this ControlMaster is open. Errors
-    /// are ignored, because they only cost another login attempt.
-    pub(super) fn record_required_master(&self, pid: u32) {
+    /// Records the pid of the user's ControlMaster on disk, so that later commands skip the refused login while that
+    /// master is open. Errors are ignored, because they only cost another login attempt.
+    pub(super) fn record_fallback_master_pid(&self, pid: u32) {
         if let Some(path) = self.pid_file_path() {
             let _ =
                 path.parent().map_or(Ok(()), create_private_dir_all).and_then(|()| fs::write(&path, pid.to_string()));
@@ -137,9 +140,9 @@ impl LoginHistory {
 }
 
 /// Lets a Titan child process, which cannot prompt, use the connections that the user has authenticated.
-pub fn share_logins(child: &mut Command) {
+pub fn share_logins(command: &mut Command) {
     for (key, state) in lock(&DESTINATIONS).iter() {
-        child.envs(
+        command.envs(
             state
                 .authenticated_master
                 .iter()
@@ -158,8 +161,9 @@ mod tests {
         let backoffs = std::iter::successors(Some(LoginBackoff::after_refusal(None, start)), |backoff| {
             Some(LoginBackoff::after_refusal(Some(*backoff), backoff.expires_at))
         });
-        let minutes: Vec<u64> = backoffs.take(5).map(|backoff| (backoff.expires_at - start).as_secs() / 60).collect();
-        assert_eq!(minutes, [1, 5, 21, 81, 141]);
+        let expiry_minutes: Vec<u64> =
+            backoffs.take(5).map(|backoff| (backoff.expires_at - start).as_secs() / 60).collect();
+        assert_eq!(expiry_minutes, [1, 5, 21, 81, 141]);
     }
 
     #[test]

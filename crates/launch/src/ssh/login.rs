@@ -10,7 +10,7 @@ use titan_config::text::printable;
 
 use super::history::{LoginHistory, LoginRefusal};
 use super::keys;
-use super::options::{SSH, SshEndpoint, SshUserConfig};
+use super::options::{SSH, SshDestination, SshUserConfig};
 use crate::script::shell_quote;
 use crate::ssh_errors::RefusalCause;
 use crate::{LaunchError, child, ssh_errors};
@@ -18,31 +18,37 @@ use crate::{LaunchError, child, ssh_errors};
 /// The exit code of ssh when the login has failed. Any other code comes from the remote command.
 const SSH_ERROR_EXIT_CODE: i32 = 255;
 
+/// The settings and the log of one ssh login.
 #[derive(Debug)]
 pub struct SshLogin {
-    destination: SshEndpoint,
+    destination: SshDestination,
     config: SshUserConfig,
     options: SshOptions,
     /// The file to which ssh writes its own messages (`-E`), separating them from the stderr output of the host and of
     /// any proxy.
-    log: TempLogFile,
+    log_file: TempLogFile,
 }
 
 impl SshLogin {
-    pub(crate) fn new(destination: &SshEndpoint, config: SshUserConfig, options: &SshOptions, log: PathBuf) -> Self {
-        Self { destination: destination.clone(), config, options: options.clone(), log: TempLogFile(log) }
+    pub(crate) fn new(
+        destination: &SshDestination,
+        config: SshUserConfig,
+        options: &SshOptions,
+        log_path: PathBuf,
+    ) -> Self {
+        Self { destination: destination.clone(), config, options: options.clone(), log_file: TempLogFile(log_path) }
     }
 
     /// Returns the ssh arguments for this login. The destination comes last.
     pub(crate) fn arguments(&self) -> Vec<OsString> {
-        let log_args = [OsString::from("-E"), self.log.0.clone().into()].into_iter();
-        let config_args = self.config.arguments().into_iter().map(OsString::from);
-        log_args.chain(config_args).chain(self.destination.arguments(&self.options)).collect()
+        let log_args = [OsString::from("-E"), self.log_file.0.clone().into()].into_iter();
+        let config_args = self.config.override_arguments().into_iter().map(OsString::from);
+        log_args.chain(config_args).chain(self.destination.non_interactive_arguments(&self.options)).collect()
     }
 
     /// Returns `true` if ssh has logged a known error.
-    pub(crate) fn has_failed(&self) -> bool {
-        ssh_errors::contains_known_error(&read_log(&self.log.0))
+    pub(crate) fn has_logged_known_error(&self) -> bool {
+        ssh_errors::contains_known_error(&read_log(&self.log_file.0))
     }
 
     /// Determines why the login failed.
@@ -50,7 +56,7 @@ impl SshLogin {
     /// If the connection goes through a proxy, the proxy's messages may be lost or may refer to another host. In that
     /// case, this tries each jump host in turn and reports the first one that fails.
     pub(crate) async fn diagnose(&self, stderr: &str) -> LaunchError {
-        let log = read_log(&self.log.0);
+        let log = read_log(&self.log_file.0);
         if self.config.has_proxy() && ssh_errors::may_be_proxy_failure(&log) {
             if let Some(error) = self.probe_jump_hosts().await {
                 return error;
@@ -67,10 +73,10 @@ impl SshLogin {
     /// host that refused the login.
     async fn record_if_refused(&self, mut error: LaunchError, config: &SshUserConfig) -> LaunchError {
         let Some(cause) = RefusalCause::from_error(&error) else { return error };
-        let agent_keys = keys::list_agent_keys().await;
-        let can_prompt = match cause {
+        let ssh_agent_keys = keys::list_ssh_agent_keys().await;
+        let prompt_may_help = match cause {
             RefusalCause::Credentials { accepts_key, accepts_password } => {
-                let locked_key = if accepts_key { keys::find_locked_key(config, &agent_keys).await } else { None };
+                let locked_key = if accepts_key { keys::find_locked_key(config, &ssh_agent_keys).await } else { None };
                 if let Some(key) = &locked_key {
                     let key = shell_quote(&printable(&key.to_string_lossy()));
                     error.hint = Some(format!("your key is protected by a passphrase; unlock it with: ssh-add {key}"));
@@ -82,32 +88,33 @@ impl SshLogin {
         };
         LoginHistory::for_destination(&self.destination, &self.options).record_refusal(LoginRefusal {
             error: error.clone(),
-            can_prompt,
-            agent_keys,
+            prompt_may_help,
+            ssh_agent_keys,
         });
         error
     }
 
+    /// Logs in to each jump host in turn, and returns the error of the first one that fails.
     async fn probe_jump_hosts(&self) -> Option<LaunchError> {
         // The configured user, port and key apply only to the final destination, not to jump hosts.
         let options =
             SshOptions { user: None, port: None, keyfile: None, jump_hosts: Vec::new(), ..self.options.clone() };
-        let hops = self.config.jump_hosts();
-        for (index, hop) in hops.iter().enumerate() {
-            let jump_hosts = hops[..index].iter().map(|hop| (**hop).to_string()).collect();
-            let options = SshOptions { jump_hosts, ..options.clone() };
-            let config = hop.user_config(&options).await.ok()?;
-            if let Some((log, stderr)) = self.probe_login("ControlMaster=no", hop, &config, &options).await {
-                let error = ssh_errors::diagnose(&hop.to_cli_string(), &log, &stderr);
-                let reason = format!("jump host {}: {}", **hop, error.reason);
+        let jump_hosts = self.config.jump_hosts();
+        for (index, jump_host) in jump_hosts.iter().enumerate() {
+            let preceding_jump_hosts = jump_hosts[..index].iter().map(|jump_host| (**jump_host).to_string()).collect();
+            let options = SshOptions { jump_hosts: preceding_jump_hosts, ..options.clone() };
+            let config = jump_host.user_config(&options).await.ok()?;
+            if let Some((log, stderr)) = self.probe_login("ControlMaster=no", jump_host, &config, &options).await {
+                let error = ssh_errors::diagnose(&jump_host.to_cli_string(), &log, &stderr);
+                let reason = format!("jump host {}: {}", **jump_host, error.reason);
                 return Some(self.record_if_refused(LaunchError { reason, ..error }, &config).await);
             }
         }
         None
     }
 
-    /// Repeats the login without a master, because a master with `ControlPersist` discards the messages of its proxy.
-    /// Returns `None` if the login succeeds.
+    /// Repeats the login without connection sharing, because a ControlMaster with `ControlPersist` discards the
+    /// messages of its proxy. Returns `None` if the login succeeds.
     async fn probe_without_master(&self) -> Option<LaunchError> {
         let (log, stderr) =
             self.probe_login("ControlPath=none", &self.destination, &self.config, &self.options).await?;
@@ -120,24 +127,30 @@ impl SshLogin {
         )
     }
 
-    /// Logs in and runs `true`. Returns ssh's log and stderr if the login fails.
+    /// Logs in with the ssh option `control_option` and runs `true`. Returns ssh's log and stderr if the login fails.
     ///
     /// The output goes to files rather than pipes, because the user's configuration may keep the connection running in
     /// the background, where it would hold the pipes open.
     async fn probe_login(
         &self,
-        option: &str,
-        destination: &SshEndpoint,
+        control_option: &str,
+        destination: &SshDestination,
         config: &SshUserConfig,
         options: &SshOptions,
     ) -> Option<(String, String)> {
-        let [log, stderr] = ["why", "beside"].map(|extension| TempLogFile(self.log.0.with_extension(extension)));
+        // The extensions only serve to give the two files distinct names.
+        let [log_file, stderr_file] =
+            ["why", "beside"].map(|extension| TempLogFile(self.log_file.0.with_extension(extension)));
         let mut command = child::detached_command(SSH);
-        command.args(["-T", "-o", option, "-E"]).arg(&log.0);
-        command.args(config.arguments()).args(destination.arguments(options)).arg("true");
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&stderr.0).ok()?).kill_on_drop(true);
+        command.args(["-T", "-o", control_option, "-E"]).arg(&log_file.0);
+        command.args(config.override_arguments()).args(destination.non_interactive_arguments(options)).arg("true");
+        command
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(File::create(&stderr_file.0).ok()?)
+            .kill_on_drop(true);
         let status = command.status().await.ok()?;
-        (status.code() == Some(SSH_ERROR_EXIT_CODE)).then(|| (read_log(&log.0), read_log(&stderr.0)))
+        (status.code() == Some(SSH_ERROR_EXIT_CODE)).then(|| (read_log(&log_file.0), read_log(&stderr_file.0)))
     }
 }
 

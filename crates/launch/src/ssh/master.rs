@@ -1,4 +1,4 @@
-//! Titan's own ssh master connections.
+//! Titan's own ssh *masters*: background connections that several channels share through a control socket.
 //!
 //! This module starts the masters itself instead of using the openssh crate. That way they do not receive the
 //! terminal's signals, and cancelling a login leaves no process behind.
@@ -16,15 +16,15 @@ use titan_platform::sync::lock;
 use tokio::process::{Child, Command};
 
 use super::login::SshLogin;
-use super::options::{SSH, SshEndpoint, SshUserConfig};
+use super::options::{SSH, SshDestination, SshUserConfig};
 use crate::control_dir::PidFile;
 use crate::prompt::TerminalPrompt;
 use crate::{ControlDirectory, LaunchContext, LaunchError, LaunchErrorKind, child};
 
 /// How long a master outlives its last channel if Titan cannot stop it, as after SIGKILL.
 const IDLE_TIMEOUT_OPTION: &str = "ControlPersist=10s";
-/// The idle timeout of a master that the user has authenticated. It is long because the master must survive between the
-/// phases of a command.
+/// The idle timeout of a master that the user has authenticated. It is long because one command may connect to a host
+/// in several phases, and the master must stay open between them.
 const AUTHENTICATED_IDLE_TIMEOUT_OPTION: &str = "ControlPersist=1h";
 
 /// An ssh master connection. Dropping it kills the master process.
@@ -37,7 +37,7 @@ pub(super) struct SshMaster {
 impl SshMaster {
     /// Logs in without prompting.
     pub(super) async fn start(
-        destination: &SshEndpoint,
+        destination: &SshDestination,
         config: SshUserConfig,
         context: &LaunchContext,
     ) -> Result<Self, LaunchError> {
@@ -45,20 +45,21 @@ impl SshMaster {
         let name = unique_name();
         let mut master = Self { socket: control_dir.join(&name), pid_file: None };
         let login = SshLogin::new(destination, config, &context.ssh, control_dir.join(&format!("{name}.log")));
-        let banner_path = control_dir.join(&format!("{name}.banner"));
+        // ssh's own messages go to the log, so stderr receives only the host's banner and the messages of a proxy.
+        let stderr_path = control_dir.join(&format!("{name}.banner"));
         let mut command = child::detached_command(SSH);
-        master.configure(&mut command, IDLE_TIMEOUT_OPTION).args(login.arguments());
-        command.stderr(File::create(&banner_path).map_or_else(|_| Stdio::null(), Stdio::from));
+        master.configure_command(&mut command, IDLE_TIMEOUT_OPTION).args(login.arguments());
+        command.stderr(File::create(&stderr_path).map_or_else(|_| Stdio::null(), Stdio::from));
         let is_logged_in = master.log_in(command, control_dir, &name).await?;
-        let stderr = fs::read(&banner_path).unwrap_or_default();
-        let _ = fs::remove_file(&banner_path);
+        let stderr = fs::read(&stderr_path).unwrap_or_default();
+        let _ = fs::remove_file(&stderr_path);
         if is_logged_in { Ok(master) } else { Err(login.diagnose(&String::from_utf8_lossy(&stderr)).await) }
     }
 
     /// Logs in at the terminal. ssh prints its messages directly to the terminal.
     pub(super) async fn start_interactive(
         prompt: &mut TerminalPrompt,
-        destination: &SshEndpoint,
+        destination: &SshDestination,
         config: &SshUserConfig,
         options: &SshOptions,
     ) -> Result<Self, LaunchError> {
@@ -69,30 +70,31 @@ impl SshMaster {
         // ssh detaches from the terminal after the login, but the ssh process for a jump host does not.
         titan_platform::signals::ignore_terminal_signals(command.as_std_mut());
         master
-            .configure(&mut command, AUTHENTICATED_IDLE_TIMEOUT_OPTION)
+            .configure_command(&mut command, AUTHENTICATED_IDLE_TIMEOUT_OPTION)
             .args(destination.interactive_arguments(config, options));
         let destination_args = destination.to_cli_string();
-        let rejected =
+        let rejection_error =
             |reason: String, hint: String| Err(LaunchError::new(reason, Some(hint), LaunchErrorKind::Rejected));
-        let Ok(is_logged_in) =
+        let Ok(login_result) =
             tokio::time::timeout(options.start_timeout, master.log_in(command, &control_dir, &name)).await
         else {
             prompt.record_timeout();
-            return rejected(
+            return rejection_error(
                 format!("the ssh prompt was not answered within {} s", options.start_timeout.as_secs()),
                 "for unattended runs, use a key in ssh-agent or an open ControlMaster connection".to_owned(),
             );
         };
         prompt.mark_finished();
-        match is_logged_in? {
+        match login_result? {
             true => Ok(master),
-            false => rejected(
+            false => rejection_error(
                 "the login failed at the ssh prompt".to_owned(),
                 format!("to test the login, run: ssh {destination_args} true"),
             ),
         }
     }
 
+    /// Returns a handle to a master that belongs to the parent process. Dropping the handle does not kill the master.
     pub(super) fn inherited(socket: PathBuf) -> Self {
         Self { socket, pid_file: None }
     }
@@ -102,12 +104,12 @@ impl SshMaster {
     }
 
     pub(super) async fn is_open(&self) -> bool {
-        self.pid().await.is_some()
+        self.query_pid().await.is_some()
     }
 
     /// Adds the options that start a master. They must come first, because ssh uses the first value of each option.
-    fn configure<'c>(&self, command: &'c mut Command, idle_timeout: &str) -> &'c mut Command {
-        command.args(["-M", "-f", "-N", "-T", "-S"]).arg(&self.socket).args(["-o", idle_timeout]);
+    fn configure_command<'c>(&self, command: &'c mut Command, idle_timeout_option: &str) -> &'c mut Command {
+        command.args(["-M", "-f", "-N", "-T", "-S"]).arg(&self.socket).args(["-o", idle_timeout_option]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true)
     }
 
@@ -124,12 +126,14 @@ impl SshMaster {
         let status = ssh.0.wait().await.map_err(spawn_error)?;
         drop(pid_file);
         if status.success() {
-            self.pid_file = self.pid().await.map(|pid| control_dir.register_process(name, pid));
+            // ssh forks when it moves to the background, so the master has a new pid.
+            self.pid_file = self.query_pid().await.map(|pid| control_dir.register_process(name, pid));
         }
         Ok(status.success())
     }
 
-    async fn pid(&self) -> Option<u32> {
+    async fn query_pid(&self) -> Option<u32> {
+        // ssh requires a destination, but the socket alone selects the master, so `master` is only a dummy name.
         query_master_pid(vec!["-S".into(), self.socket.clone().into(), "--".into(), "master".into()]).await
     }
 }

@@ -1,7 +1,7 @@
 //! Launches agents through the system's `ssh`.
 //!
-//! With `control = "user"`, Titan runs plain `ssh`. Otherwise it opens a channel on the first of these connections that
-//! works:
+//! If the cluster file sets `control = "user"`, Titan runs plain `ssh`. Otherwise it opens a channel on a *master*, an
+//! ssh connection that several channels share through a control socket. Titan uses the first of these that works:
 //!
 //! 1. its own master connection, if the login succeeds without a prompt;
 //! 2. the user's ControlMaster, if one is open;
@@ -15,7 +15,7 @@
 //! - [`options`]: builds ssh's arguments and reads the user's configuration.
 //! - [`login`]: diagnoses failed logins.
 //! - [`keys`]: finds keys that need a passphrase.
-//! - [`completed_history`]: remembers refused logins and interactively authenticated connections.
+//! - [`history`]: remembers refused logins and interactively authenticated connections.
 
 pub(crate) mod history;
 mod keys;
@@ -37,7 +37,7 @@ use crate::{
 };
 use history::{LoginHistory, LoginRefusal};
 use master::SshMaster;
-use options::{SshEndpoint, SshUserConfig};
+use options::{SshDestination, SshUserConfig};
 
 /// The remote command that starts a POSIX shell, whatever the user's login shell is.
 const SHELL_COMMAND: &str = "exec /bin/sh";
@@ -45,7 +45,7 @@ const SHELL_COMMAND: &str = "exec /bin/sh";
 /// Launches agents on a host over ssh.
 pub(crate) struct SshLauncher {
     host_name: String,
-    destination: SshEndpoint,
+    destination: SshDestination,
     settings: AgentSettings,
     control_mode: Control,
 }
@@ -54,7 +54,7 @@ impl SshLauncher {
     pub(crate) fn new(host: &Host, control_mode: Control) -> Self {
         Self {
             host_name: host.name.clone(),
-            destination: SshEndpoint::from_host(host),
+            destination: SshDestination::from_host(host),
             settings: AgentSettings::from_host(host),
             control_mode,
         }
@@ -71,8 +71,12 @@ impl SshLauncher {
         if let Some(master) = history.authenticated_master().await {
             return self.open_channel(master, &config, Instant::now()).await;
         }
-        let required_master = history.required_master_pid();
-        if required_master.is_some() && required_master == destination.control_master_pid(&config, options).await {
+        // If an earlier command had to fall back to the user's ControlMaster, and that master is still open, use it
+        // without repeating the refused login.
+        let fallback_master_pid = history.fallback_master_pid();
+        if fallback_master_pid.is_some()
+            && fallback_master_pid == destination.control_master_pid(&config, options).await
+        {
             return plain::open_shell_via_control_master(destination, config, context).await;
         }
         let refusal = match history.recent_refusal().await {
@@ -87,31 +91,32 @@ impl SshLauncher {
                         history.record_success();
                         return self.open_channel(Arc::new(master), &config, started_at).await;
                     }
+                    // A refused login has been recorded in the history. Any other error is final.
                     Err(error) => history.recent_refusal().await.ok_or(error)?,
                 }
             }
         };
         if let Some(pid) = destination.control_master_pid(&config, options).await {
-            history.record_required_master(pid);
+            history.record_fallback_master_pid(pid);
             return plain::open_shell_via_control_master(destination, config, context).await;
         }
-        let master = self.authenticate(&history, refusal, &config, context).await?;
+        let master = self.log_in_interactively(&history, refusal, &config, context).await?;
         self.open_channel(master, &config, Instant::now()).await
     }
 
     /// Prompts the user to log in at the terminal after a non-interactive login was refused.
-    async fn authenticate(
+    async fn log_in_interactively(
         &self,
         history: &LoginHistory,
         refusal: LoginRefusal,
         config: &SshUserConfig,
         context: &LaunchContext,
     ) -> Result<Arc<SshMaster>, LaunchError> {
-        if !refusal.can_prompt || !config.allows_prompts() {
+        if !refusal.prompt_may_help || !config.allows_prompts() {
             return Err(refusal.error);
         }
         let fail_without_reprompt = |refusal: LoginRefusal| {
-            history.record_refusal(LoginRefusal { can_prompt: false, ..refusal.clone() });
+            history.record_refusal(LoginRefusal { prompt_may_help: false, ..refusal.clone() });
             Err(refusal.error)
         };
         let Some(terminal_lock) = TerminalLock::acquire().await else {
@@ -124,7 +129,8 @@ impl SshLauncher {
             return Ok(master);
         }
         let refusal = history.recent_refusal().await.unwrap_or(refusal);
-        let Some(mut prompt) = refusal.can_prompt.then(|| terminal_lock.start_prompt(&self.host_name)).flatten() else {
+        let Some(mut prompt) = refusal.prompt_may_help.then(|| terminal_lock.start_prompt(&self.host_name)).flatten()
+        else {
             return Err(refusal.error);
         };
         match SshMaster::start_interactive(&mut prompt, &self.destination, config, &context.ssh).await {
@@ -137,6 +143,7 @@ impl SshLauncher {
         }
     }
 
+    /// Starts a shell over `master`. `started_at` is when the login started.
     async fn open_channel(
         &self,
         master: Arc<SshMaster>,
@@ -149,15 +156,15 @@ impl SshLauncher {
         let to_launch_error = |error: openssh::Error| {
             ssh_errors::diagnose(&self.destination.to_cli_string(), &format_error_chain(&error), "")
         };
-        let mut child = command.spawn().await.map_err(to_launch_error)?;
-        let streams = child.stdin().take().zip(child.stdout().take()).zip(child.stderr().take());
+        let mut remote_shell = command.spawn().await.map_err(to_launch_error)?;
+        let streams = remote_shell.stdin().take().zip(remote_shell.stdout().take()).zip(remote_shell.stderr().take());
         let ((stdin, stdout), stderr) = streams.expect("all three streams are piped");
         child::enlarge_pipes([stdin.as_fd(), stdout.as_fd()]);
         Ok(HostShell {
             reader: Box::new(stdout),
             writer: Box::new(stdin),
             stderr: StderrTail::capture(stderr),
-            guard: Box::new(SshChannelGuard { child: Some(child), _master: master }),
+            guard: Box::new(SshChannelGuard { remote_shell: Some(remote_shell), _master: master }),
             forwarded_env: config.forwarded_env(),
             login_time: started_at.elapsed(),
             started_at,
@@ -182,27 +189,28 @@ impl Launcher for SshLauncher {
     }
 }
 
+/// Owns a shell's ssh channel, and keeps its master connection open.
 struct SshChannelGuard {
-    child: Option<openssh::Child<Arc<openssh::Session>>>,
+    remote_shell: Option<openssh::Child<Arc<openssh::Session>>>,
     _master: Arc<SshMaster>,
 }
 
 impl LinkGuard for SshChannelGuard {
-    fn closed(&mut self) -> BoxFuture<'_, bool> {
+    fn wait_until_closed(&mut self) -> BoxFuture<'_, bool> {
         Box::pin(async {
-            let Some(child) = self.child.take() else { return true };
-            child.wait().await.is_ok_and(|status| status.code().is_some())
+            let Some(remote_shell) = self.remote_shell.take() else { return true };
+            remote_shell.wait().await.is_ok_and(|status| status.code().is_some())
         })
     }
 }
 
 fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
-    let mut next = error.source();
-    while let Some(cause) = next {
+    let mut source = error.source();
+    while let Some(cause) = source {
         text.push_str(": ");
         text.push_str(&cause.to_string());
-        next = cause.source();
+        source = cause.source();
     }
     text
 }

@@ -14,8 +14,8 @@ use crate::{LaunchError, child, ssh_errors};
 
 /// The name of the ssh executable.
 pub const SSH: &str = "ssh";
-/// The default keepalive interval of a connection that the user has authenticated. ssh disconnects after three
-/// unanswered keepalives.
+/// The keepalive interval for a login at the terminal, if the user's configuration has no keepalives. ssh disconnects
+/// after three unanswered keepalives.
 const KEEPALIVE_INTERVAL_SECS: u32 = 15;
 
 /// The user's effective configuration for one destination, as printed by `ssh -G`. Options that the installed ssh does
@@ -23,7 +23,7 @@ const KEEPALIVE_INTERVAL_SECS: u32 = 15;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SshUserConfig {
     /// Option names and values. An option may occur more than once.
-    values: Vec<(String, String)>,
+    entries: Vec<(String, String)>,
 }
 
 /// The option values that Titan needs. With other values, the remote command would not run or its streams would be
@@ -41,9 +41,9 @@ const REQUIRED_OPTIONS: [(&str, &str); 5] = [
 
 /// An ssh destination, extended with the operations that involve the `ssh` program.
 #[derive(Debug, Clone)]
-pub struct SshEndpoint(destination::Destination);
+pub struct SshDestination(destination::Destination);
 
-impl Deref for SshEndpoint {
+impl Deref for SshDestination {
     type Target = destination::Destination;
 
     fn deref(&self) -> &Self::Target {
@@ -51,7 +51,7 @@ impl Deref for SshEndpoint {
     }
 }
 
-impl SshEndpoint {
+impl SshDestination {
     /// Returns the destination of `host`, which must be an ssh host.
     pub fn from_host(host: &Host) -> Self {
         let Reach::Ssh { destination, user, port } = &host.reach else {
@@ -68,7 +68,7 @@ impl SshEndpoint {
     }
 
     /// Returns the arguments for a non-interactive login. The destination comes last.
-    pub fn arguments(&self, options: &SshOptions) -> Vec<OsString> {
+    pub fn non_interactive_arguments(&self, options: &SshOptions) -> Vec<OsString> {
         [vec!["-o".into(), "BatchMode=yes".into()], self.common_arguments(options)].concat()
     }
 
@@ -76,20 +76,23 @@ impl SshEndpoint {
     pub(super) fn interactive_arguments(&self, config: &SshUserConfig, options: &SshOptions) -> Vec<OsString> {
         let overrides = [
             config.asks_about_host_keys().then(|| "StrictHostKeyChecking=ask".to_owned()),
-            // The connection timeout keeps running while a jump host prompts.
+            // Extend the connection timeout, because it keeps running while a jump host prompts the user.
             config.has_proxy().then(|| format!("ConnectTimeout={}", options.start_timeout.as_secs() + 1)),
-            // This connection is long-lived, so it needs keepalives to detect a dead peer.
+            // This connection is long-lived, so it needs keepalives to detect a dead peer. An interval of 0 means that
+            // they are disabled.
             (config.get("serveraliveinterval") == Some("0"))
                 .then(|| format!("ServerAliveInterval={KEEPALIVE_INTERVAL_SECS}")),
         ];
         let overrides = overrides.into_iter().flatten().flat_map(|option| ["-o".to_owned(), option]);
-        overrides.chain(config.arguments()).map(OsString::from).chain(self.common_arguments(options)).collect()
+        overrides.chain(config.override_arguments()).map(OsString::from).chain(self.common_arguments(options)).collect()
     }
 
     /// Returns the pid of the user's ControlMaster for this destination, if one is open.
     pub(super) async fn control_master_pid(&self, config: &SshUserConfig, options: &SshOptions) -> Option<u32> {
+        // Without a `ControlPath`, the user cannot have a ControlMaster.
         config.get("controlpath")?;
-        let arguments = config.arguments().into_iter().map(OsString::from).chain(self.arguments(options));
+        let arguments =
+            config.override_arguments().into_iter().map(OsString::from).chain(self.non_interactive_arguments(options));
         master::query_master_pid(arguments.collect()).await
     }
 
@@ -127,8 +130,8 @@ impl SshEndpoint {
             push_option("-F", file.into());
         }
         if !options.jump_hosts.is_empty() {
-            let hops: Vec<String> = options.jump_hosts.iter().map(ToString::to_string).collect();
-            push_option("-J", hops.join(",").into());
+            let jump_hosts: Vec<String> = options.jump_hosts.iter().map(ToString::to_string).collect();
+            push_option("-J", jump_hosts.join(",").into());
         }
         args.extend(["--".into(), OsString::from(&self.host)]);
         args
@@ -150,19 +153,21 @@ impl SshEndpoint {
 impl SshUserConfig {
     fn parse(text: &str) -> Self {
         let pairs = text.lines().filter_map(|line| line.split_once(' '));
-        Self { values: pairs.map(|(key, value)| (key.to_lowercase(), value.to_owned())).collect() }
+        Self { entries: pairs.map(|(key, value)| (key.to_lowercase(), value.to_owned())).collect() }
     }
 
     fn get_all<'a>(&'a self, key: &'a str) -> impl Iterator<Item = &'a str> {
-        self.values.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
+        self.entries.iter().filter(move |(name, _)| name == key).map(|(_, value)| value.as_str())
     }
 
+    /// Returns the first value of the lowercase option `key`. The value `none` counts as unset.
     fn get<'a>(&'a self, key: &'a str) -> Option<&'a str> {
         self.get_all(key).next().filter(|value| *value != "none")
     }
 
-    /// Returns the options that override this configuration. They must precede [`SshEndpoint::arguments`].
-    pub(crate) fn arguments(&self) -> Vec<String> {
+    /// Returns the arguments that override parts of this configuration. They must precede
+    /// [`SshDestination::non_interactive_arguments`].
+    pub(crate) fn override_arguments(&self) -> Vec<String> {
         let needs_override = |(name, value): &&(&str, &str)| {
             self.get_all(&name.to_lowercase()).next().is_some_and(|user_value| !user_value.eq_ignore_ascii_case(value))
         };
@@ -173,15 +178,15 @@ impl SshUserConfig {
 
     /// Returns the environment variables that match the user's `SendEnv` patterns.
     ///
-    /// The start script exports these variables, because sshd accepts few of them by default. Locale variables are
-    /// excluded, because [`TaskLocale`](crate::TaskLocale) handles them. Bypassing sshd's filter is safe: any user with
-    /// a shell can set the same variables.
+    /// The script that starts the agent exports these variables, because sshd accepts few of them by default. Locale
+    /// variables are excluded, because [`TaskLocale`](crate::TaskLocale) handles them. Bypassing sshd's filter is safe:
+    /// any user with a shell can set the same variables.
     pub(crate) fn forwarded_env(&self) -> BTreeMap<String, String> {
         self.filter_forwarded_env(unicode_env_vars())
     }
 
     fn filter_forwarded_env(&self, variables: impl IntoIterator<Item = (String, String)>) -> BTreeMap<String, String> {
-        // Ignore patterns that consist only of wildcards, since they would also forward the local `PATH` and `HOME`.
+        // Ignore patterns that consist only of wildcards, because they would also forward the local `PATH` and `HOME`.
         let patterns: Vec<&str> =
             self.get_all("sendenv").filter(|pattern| !pattern.trim_matches(['*', '?']).is_empty()).collect();
         let is_forwarded = |(name, _): &(String, String)| {
@@ -193,7 +198,7 @@ impl SshUserConfig {
     }
 
     /// Returns the value for `StrictHostKeyChecking`: `yes`, unless the user's configuration relaxes it. `ask` is
-    /// treated as `yes`, because this login cannot prompt.
+    /// treated as `yes`, because a non-interactive login cannot prompt.
     fn host_key_checking(&self) -> &str {
         match self.get("stricthostkeychecking") {
             Some(user_value @ ("accept-new" | "no" | "off" | "false")) => user_value,
@@ -212,11 +217,12 @@ impl SshUserConfig {
 
     /// Returns the private keys that ssh tries.
     pub(super) fn identity_files(&self) -> Vec<PathBuf> {
-        let expand = |path: &str| match path.strip_prefix("~/").or(path.strip_prefix("%d/")) {
+        // `%d` is ssh's token for the home directory.
+        let expand_home = |path: &str| match path.strip_prefix("~/").or(path.strip_prefix("%d/")) {
             Some(rest) => Some(std::env::home_dir()?.join(rest)),
             None => Some(path.into()),
         };
-        self.get_all("identityfile").filter_map(expand).collect()
+        self.get_all("identityfile").filter_map(expand_home).collect()
     }
 
     /// Returns `true` if the connection goes through a jump host or proxy command.
@@ -225,22 +231,22 @@ impl SshUserConfig {
     }
 
     /// Returns the jump hosts in connection order.
-    pub(crate) fn jump_hosts(&self) -> Vec<SshEndpoint> {
-        let hops = self.get("proxyjump").into_iter().flat_map(|hops| hops.split(','));
-        hops.map_while(|hop| destination::Destination::parse(hop).ok()).map(SshEndpoint).collect()
+    pub(crate) fn jump_hosts(&self) -> Vec<SshDestination> {
+        let jump_hosts = self.get("proxyjump").into_iter().flat_map(|jump_hosts| jump_hosts.split(','));
+        jump_hosts.map_while(|jump_host| destination::Destination::parse(jump_host).ok()).map(SshDestination).collect()
     }
 
     /// Identifies the sshd whose login limit applies: that of the first jump host, the proxy command or the host
     /// itself.
     pub(crate) fn login_limit_key(&self) -> String {
-        if let Some(hops) = self.get("proxyjump") {
-            return format!("jump {}", hops.split(',').next().unwrap_or(hops));
+        if let Some(jump_hosts) = self.get("proxyjump") {
+            return format!("jump {}", jump_hosts.split(',').next().unwrap_or(jump_hosts));
         }
         if let Some(proxy) = self.get("proxycommand") {
             return format!("proxy {proxy}");
         }
-        let part = |key| self.get(key).unwrap_or_default();
-        format!("{}:{}", part("hostname"), part("port"))
+        let value_of = |key| self.get(key).unwrap_or_default();
+        format!("{}:{}", value_of("hostname"), value_of("port"))
     }
 }
 
@@ -281,7 +287,7 @@ mod tests {
 
     #[test]
     fn overrides_conflicting_options_only_if_ssh_supports_them() {
-        let arguments_for = |text: &str| SshUserConfig::parse(text).arguments().join(" ");
+        let arguments_for = |text: &str| SshUserConfig::parse(text).override_arguments().join(" ");
         let default_args = "-o StrictHostKeyChecking=yes";
         assert_eq!(
             arguments_for("sessiontype default\nstdinnull no\nforkafterauthentication no\nvisualhostkey no\n"),
@@ -309,15 +315,15 @@ mod tests {
 
     #[test]
     fn parses_jump_hosts_from_proxy_jump() {
-        let hops = SshUserConfig::parse("proxyjump me@gamma:2222,b\n").jump_hosts();
-        assert_eq!(hops.iter().map(SshEndpoint::to_cli_string).collect::<Vec<_>>(), ["-p 2222 me@gamma", "b"]);
+        let jump_hosts = SshUserConfig::parse("proxyjump me@gamma:2222,b\n").jump_hosts();
+        assert_eq!(jump_hosts.iter().map(SshDestination::to_cli_string).collect::<Vec<_>>(), ["-p 2222 me@gamma", "b"]);
         assert!(SshUserConfig::parse("proxyjump none\n").jump_hosts().is_empty());
     }
 
     #[test]
     fn arguments_disable_all_forwarding() {
-        let destination = SshEndpoint(destination::Destination { host: "a".to_owned(), user: None, port: None });
-        let args = destination.arguments(&SshOptions::default());
+        let destination = SshDestination(destination::Destination { host: "a".to_owned(), user: None, port: None });
+        let args = destination.non_interactive_arguments(&SshOptions::default());
         for option in ["ClearAllForwardings=yes", "ForwardX11=no", "ForwardAgent=no", "PermitLocalCommand=no"] {
             assert!(args.windows(2).any(|pair| pair[0] == "-o" && pair[1] == option), "{option}");
         }

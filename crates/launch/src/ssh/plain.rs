@@ -1,18 +1,18 @@
-//! Connects to a host with plain `ssh`. If the user has an open ControlMaster, ssh reuses it and needs no password or
-//! second factor.
+//! Connects to a host with plain `ssh`, rather than through one of Titan's own master connections. If the user has an
+//! open ControlMaster, ssh reuses it and needs no password or second factor.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::SHELL_COMMAND;
 use super::history::LoginHistory;
 use super::login::SshLogin;
-use super::options::{SSH, SshEndpoint, SshUserConfig};
+use super::options::{SSH, SshDestination, SshUserConfig};
 use crate::{HostShell, LaunchContext, LaunchError, child};
 
 /// Opens a shell using the user's ssh configuration. Fails immediately if a login was recently refused and no
 /// ControlMaster is open.
 pub(super) async fn open_shell(
-    destination: &SshEndpoint,
+    destination: &SshDestination,
     config: SshUserConfig,
     context: &LaunchContext,
 ) -> Result<HostShell, LaunchError> {
@@ -26,7 +26,7 @@ pub(super) async fn open_shell(
 
 /// Opens a shell through the user's open ControlMaster, even if the configuration would start a new master.
 pub(super) async fn open_shell_via_control_master(
-    destination: &SshEndpoint,
+    destination: &SshDestination,
     config: SshUserConfig,
     context: &LaunchContext,
 ) -> Result<HostShell, LaunchError> {
@@ -34,7 +34,7 @@ pub(super) async fn open_shell_via_control_master(
 }
 
 async fn spawn_ssh(
-    destination: &SshEndpoint,
+    destination: &SshDestination,
     config: SshUserConfig,
     context: &LaunchContext,
     extra_args: &[&str],
@@ -42,9 +42,9 @@ async fn spawn_ssh(
     static NEXT_ID: AtomicU64 = AtomicU64::new(0);
     let permit = context.login_limiter.acquire(&config.login_limit_key(), context.ssh.max_logins).await;
     let control_dir = context.require_control_dir()?;
-    let log = control_dir.join(&format!("login-{}.log", NEXT_ID.fetch_add(1, Ordering::Relaxed)));
+    let log_path = control_dir.join(&format!("login-{}.log", NEXT_ID.fetch_add(1, Ordering::Relaxed)));
     let forwarded_env = config.forwarded_env();
-    let login = SshLogin::new(destination, config, &context.ssh, log);
+    let login = SshLogin::new(destination, config, &context.ssh, log_path);
     let mut command = child::detached_command(SSH);
     command.arg("-T").args(extra_args).args(login.arguments()).arg(SHELL_COMMAND);
     let shell = child::spawn_shell(command, SSH, Some(control_dir))?;

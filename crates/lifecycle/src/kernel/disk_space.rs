@@ -10,11 +10,14 @@ use titan_config::paths::parent_dir;
 use titan_config::units::human_size;
 use titan_spec::batch::job::{KernelRun, OutputTarget};
 
-/// Checks that each file system has enough free space for the spool and the outputs that will be written to it.
+/// Checks that each file system has enough free space for the tasks' intermediate results, which are stored in
+/// `batch_dir`, and for the final outputs.
 pub fn check(plan: &dyn KernelPlan, batch_dir: &Path, run: &KernelRun, working_dir: &Path) -> Result<(), Error> {
-    let spool_bytes: u64 = (0..plan.task_count()).map(|task| plan.result_bytes(task)).fold(0, u64::saturating_add);
+    let task_result_bytes: u64 =
+        (0..plan.task_count()).map(|task| plan.result_bytes(task)).fold(0, u64::saturating_add);
+    // Maps each device ID to a directory on that device and the total number of bytes required there.
     let mut required_by_device: SortedMap<u64, (PathBuf, u64)> = SortedMap::new();
-    add_required_bytes(&mut required_by_device, batch_dir, spool_bytes);
+    add_required_bytes(&mut required_by_device, batch_dir, task_result_bytes);
     for (name, bytes) in plan.output_bytes() {
         match run.outputs.get(name).map(|target| (target, target.path().map(|path| working_dir.join(path)))) {
             Some((OutputTarget::Directory(_), Some(path))) if path.is_dir() => {
@@ -24,7 +27,7 @@ pub fn check(plan: &dyn KernelPlan, batch_dir: &Path, run: &KernelRun, working_d
             Some((_, None)) | None => {}
         }
     }
-    for (dir, bytes) in required_by_device.values() {
+    for (dir, required_bytes) in required_by_device.values() {
         // If the free space is unknown, a full disk is detected later by a failed write.
         let Ok(filesystem) = rustix::fs::statvfs(dir) else { continue };
         // Skip virtual file systems such as `/proc`, which have no blocks.
@@ -32,16 +35,17 @@ pub fn check(plan: &dyn KernelPlan, batch_dir: &Path, run: &KernelRun, working_d
             continue;
         }
         let free_bytes = filesystem.f_bavail.saturating_mul(filesystem.f_frsize);
-        if free_bytes < *bytes {
-            let needed = human_size(*bytes);
-            let free = human_size(free_bytes);
-            let message = format!("not enough disk space in {}: {free} free, up to {needed} needed", dir.display());
-            let outputs: Vec<String> = run.outputs.keys().map(|name| format!("--{name}")).collect();
+        if free_bytes < *required_bytes {
+            let required_size = human_size(*required_bytes);
+            let free_size = human_size(free_bytes);
+            let message =
+                format!("not enough disk space in {}: {free_size} free, up to {required_size} needed", dir.display());
+            let output_flags: Vec<String> = run.outputs.keys().map(|name| format!("--{name}")).collect();
             let hint = format!(
                 "{}, or write to another disk: XDG_STATE_HOME sets the location of intermediate results, and you can \
                  redirect the final output with {}",
                 plan.smaller_batch_hint(),
-                outputs.join(" and "),
+                output_flags.join(" and "),
             );
             return Err(Error::local(message).with_hint(hint));
         }

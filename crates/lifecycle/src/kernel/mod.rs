@@ -26,12 +26,12 @@ pub(crate) fn check_resumed(batch: &Batch, batch_dir: &Path) -> Result<(), Error
     Ok(())
 }
 
-/// Builds the kernel's plan, and checks that its parameters fit in a message.
+/// Builds the kernel's plan, and checks that its encoded parameters fill at most half of a protocol message.
 pub fn build_plan(run: &KernelRun) -> Result<Box<dyn KernelPlan>, Error> {
     let plan = titan_engine::tasks::spec::plan_kernel_run(run)?;
-    let bytes = plan.params().len();
-    if bytes > MAX_MESSAGE_BYTES / 2 {
-        let message = format!("the kernel parameters are too large to send ({bytes} bytes)");
+    let params_size_bytes = plan.params().len();
+    if params_size_bytes > MAX_MESSAGE_BYTES / 2 {
+        let message = format!("the kernel parameters are too large to send ({params_size_bytes} bytes)");
         return Err(Error::usage(message));
     }
     Ok(plan)
@@ -42,8 +42,8 @@ pub fn check_outputs_writable(run: &KernelRun, working_dir: &Path) -> Result<(),
     let mut names_by_path: SortedMap<PathBuf, &str> = SortedMap::new();
     for (name, target) in &run.outputs {
         let Some(path) = target.path() else { continue };
-        if let Some(other) = names_by_path.insert(outputs::canonical_path(&working_dir.join(path)), name) {
-            let message = format!("--{other} and --{name} both write to {}", path.display());
+        if let Some(other_name) = names_by_path.insert(outputs::canonical_path(&working_dir.join(path)), name) {
+            let message = format!("--{other_name} and --{name} both write to {}", path.display());
             return Err(Error::usage(message).with_hint("use a different path for each output"));
         }
         outputs::check_target(target, working_dir).map_err(|reason| Error::usage(format!("--{name}: {reason}")))?;
@@ -57,14 +57,14 @@ pub fn check_outputs_writable(run: &KernelRun, working_dir: &Path) -> Result<(),
 pub fn check_local_memory(plan: &dyn KernelPlan, cluster: &Cluster) -> Result<(), Error> {
     let required_bytes = plan.task_memory_bytes();
     let local_share_bytes = cluster.local_share_bytes();
-    let fits = |host: &Host| match host.reach {
+    let has_enough_memory = |host: &Host| match host.reach {
         Reach::Local => {
             let slots = u64::from(host.slots.resolve(titan_platform::machine::cores()));
             host.memory.unwrap_or(u64::MAX).min(local_share_bytes) / slots >= required_bytes
         }
         _ => true,
     };
-    if cluster.hosts.iter().any(fits) {
+    if cluster.hosts.iter().any(has_enough_memory) {
         return Ok(());
     }
     let message = format!("a task needs {} of memory, but no local slot has that much", human_size(required_bytes));

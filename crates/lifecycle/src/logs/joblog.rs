@@ -23,8 +23,8 @@ pub struct JobLog {
     path: PathBuf,
     /// `None` until the first write if the path is a FIFO, because opening a FIFO blocks until it has a reader.
     file: Option<File>,
-    /// The last line of a resumed log, used to skip a duplicate. Its task is reported again if Titan was killed after
-    /// writing the line but before journaling the report.
+    /// The last line of a resumed log, used to skip a duplicate. If Titan was killed after writing that line but before
+    /// journaling the task as reported, the resumed batch reports the task again.
     last_line: Option<Vec<u8>>,
 }
 
@@ -43,12 +43,12 @@ impl JobLog {
         if !is_file {
             return Self::create(path);
         }
-        let open = || {
+        let open_log = || {
             let file = File::options().read(true).append(true).open(path)?;
             let last_line = truncate_partial_line(&file)?;
             Ok(Self { path: path.to_owned(), file: Some(file), last_line })
         };
-        open().map_err(|error: io::Error| error_with_path(path, &error))
+        open_log().map_err(|error: io::Error| error_with_path(path, &error))
     }
 
     /// Opens another batch's log for appending. Its last line belongs to a different task, so it is not checked for a
@@ -63,10 +63,12 @@ impl JobLog {
     pub fn write_task(&mut self, record: &TaskRecord, received_bytes: u64) -> io::Result<()> {
         let process = record.outcome.process.unwrap_or_default();
         // GNU parallel logs the local host as `:`.
-        let host = record.host.as_deref().filter(|host| *host != LOCALHOST).unwrap_or(":");
-        let started = record.started_at().unwrap_or(record.finished_at).as_secs_f64();
-        let runtime = record.wall_time().unwrap_or_default().as_secs_f64();
+        let host = record.host_name.as_deref().filter(|host| *host != LOCALHOST).unwrap_or(":");
+        let start_seconds = record.started_at().unwrap_or(record.finished_at).as_secs_f64();
+        let runtime_seconds = record.wall_time().unwrap_or_default().as_secs_f64();
         let reason = record.outcome.reason.as_deref().unwrap_or_default();
+        // Follow the shell's codes for a missing command (127) and for one that cannot be executed (126). Any other
+        // failure without an exit code or a signal is -1, and so is a timeout.
         let exit_code = match process.exit_code {
             _ if reason.starts_with("timed out") => -1,
             Some(exit_code) => exit_code,
@@ -78,7 +80,7 @@ impl JobLog {
         };
         let signal = process.signal.unwrap_or(0);
         let prefix = format!(
-            "{}\t{host}\t{started:.3}\t{runtime:10.3}\t0\t{received_bytes}\t{exit_code}\t{signal}\t",
+            "{}\t{host}\t{start_seconds:.3}\t{runtime_seconds:10.3}\t0\t{received_bytes}\t{exit_code}\t{signal}\t",
             record.number()
         );
         // Newlines in the command become NUL, as in GNU parallel, so that each task has one line.
@@ -89,7 +91,8 @@ impl JobLog {
         }
         let file = match &mut self.file {
             Some(file) => file,
-            none => none.insert(create_with_header(&self.path).map_err(|error| error_with_path(&self.path, &error))?),
+            unopened_file => unopened_file
+                .insert(create_with_header(&self.path).map_err(|error| error_with_path(&self.path, &error))?),
         };
         file.write_all(&line).map_err(|error| error_with_path(&self.path, &error))
     }
@@ -98,7 +101,7 @@ impl JobLog {
 /// A parsed line of a job log.
 #[derive(Debug, PartialEq, Eq)]
 pub struct JobLogEntry {
-    pub sequence: u64,
+    pub task_number: u64,
     pub succeeded: bool,
     pub command: Vec<u8>,
 }
@@ -134,11 +137,11 @@ pub fn read(path: &Path) -> io::Result<Vec<JobLogEntry>> {
 fn parse_entry(line: &[u8]) -> Option<JobLogEntry> {
     let columns: Vec<&[u8]> = line.splitn(COLUMN_COUNT, |byte| *byte == b'\t').collect();
     let parse_column = |column: usize| std::str::from_utf8(columns.get(column)?).ok()?.trim().parse::<i64>().ok();
-    let sequence = u64::try_from(parse_column(0)?).ok()?;
+    let task_number = u64::try_from(parse_column(0)?).ok()?;
     let exit_code = parse_column(EXIT_CODE_COLUMN)?;
     let signal = parse_column(SIGNAL_COLUMN)?;
     Some(JobLogEntry {
-        sequence,
+        task_number,
         succeeded: exit_code == 0 && signal == 0,
         command: columns.get(COLUMN_COUNT - 1)?.to_vec(),
     })
@@ -152,9 +155,9 @@ fn create_with_header(path: &Path) -> io::Result<File> {
 
 /// Truncates a log after its last complete line, and returns that line.
 fn truncate_partial_line(file: &File) -> io::Result<Option<Vec<u8>>> {
-    let length = file.metadata()?.len();
-    let tail_offset = length.saturating_sub(TAIL_BYTES);
-    let mut tail = vec![0; (length - tail_offset) as usize];
+    let file_len = file.metadata()?.len();
+    let tail_offset = file_len.saturating_sub(TAIL_BYTES);
+    let mut tail = vec![0; (file_len - tail_offset) as usize];
     file.read_exact_at(&mut tail, tail_offset)?;
     let Some(line_end) = tail.iter().rposition(|byte| *byte == b'\n') else { return Ok(None) };
     file.set_len(tail_offset + line_end as u64 + 1)?;
@@ -164,7 +167,8 @@ fn truncate_partial_line(file: &File) -> io::Result<Option<Vec<u8>>> {
 
 /// Returns `true` if two lines describe the same attempt.
 ///
-/// Start times are ignored because they are derived from the time at which the attempt was reported.
+/// Start times are ignored: they are derived from the time of reporting, so they differ if an attempt is reported
+/// twice.
 fn is_same_attempt(left: &[u8], right: &[u8]) -> bool {
     let columns = |line: &[u8]| {
         let mut columns: Vec<Vec<u8>> = line.splitn(COLUMN_COUNT, |byte| *byte == b'\t').map(<[u8]>::to_vec).collect();
@@ -201,7 +205,8 @@ mod tests {
         let gnu_lines =
             "2\t:\t1639822345.123\t     0.001\t0\t2\t0\t0\techo a\\ b\n1\tn1\t1.5\t0.2\t0\t0\t0\t9\tsleep 9\tx\n";
         fs::write(&path, format!("{HEADER}{gnu_lines}7\t:\t1.5\t0.1\t0\t0\t0\t0\techo 'a\nb'\n8\t:\t1.5")).unwrap();
-        let entry = |sequence, succeeded, command: &str| JobLogEntry { sequence, succeeded, command: command.into() };
+        let entry =
+            |task_number, succeeded, command: &str| JobLogEntry { task_number, succeeded, command: command.into() };
         let expected = [entry(2, true, "echo a\\ b"), entry(1, false, "sleep 9\tx"), entry(7, true, "echo 'a\nb'")];
         assert_eq!(read(&path).unwrap(), expected);
         for invalid in ["a,b\n1,2\n", "Seq\tHost\nx\n"] {

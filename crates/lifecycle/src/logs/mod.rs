@@ -22,6 +22,7 @@ use results::ResultsDir;
 /// How existing logs are treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogMode {
+    /// A new batch starts new logs.
     Replace,
     /// A new batch appends to the logs of another batch.
     Append,
@@ -29,20 +30,22 @@ pub enum LogMode {
     Resume,
 }
 
+/// The `--results` directory and the `--joblog` file of a run, where requested.
 pub(crate) struct TaskLogs {
     batch_id: String,
-    results: Option<ResultsDir>,
+    results_dir: Option<ResultsDir>,
     joblog: Option<JobLog>,
 }
 
 impl TaskLogs {
     pub(crate) fn open(prepared: &PreparedBatch<'_>, mode: LogMode) -> io::Result<Self> {
         let batch = prepared.batch();
-        let results = batch.output.results_dir.as_ref().map(|path| {
+        let results_dir = batch.output.results_dir.as_ref().map(|path| {
             let path = batch.working_dir.join(path);
             match mode {
                 LogMode::Replace => ResultsDir::create(&path, prepared.total_tasks()),
                 _ => {
+                    // A batch with `--results` has a single job.
                     ResultsDir::resume(&path, prepared.total_tasks(), &prepared.recovered().reported_indexes(JobId(0)))
                 }
             }
@@ -57,7 +60,7 @@ impl TaskLogs {
         });
         Ok(Self {
             batch_id: prepared.directory().id().to_string(),
-            results: results.transpose()?,
+            results_dir: results_dir.transpose()?,
             joblog: joblog.transpose()?,
         })
     }
@@ -75,8 +78,10 @@ struct LoggingReporter {
 
 impl ResultReporter for LoggingReporter {
     fn prepare_output(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<Option<Vec<u8>>> {
-        if let Some(results) = self.logs.results.as_mut().filter(|_| record.outcome.state != TaskLifecycle::Cancelled) {
-            results.write_task(&self.logs.batch_id, record, spool)?;
+        if let Some(results_dir) =
+            self.logs.results_dir.as_mut().filter(|_| record.outcome.state != TaskLifecycle::Cancelled)
+        {
+            results_dir.write_task(&self.logs.batch_id, record, spool)?;
         }
         self.inner.prepare_output(record, spool)
     }
@@ -110,10 +115,10 @@ impl ResultReporter for LoggingReporter {
 
 /// Counts the bytes that a task wrote to stdout and stderr.
 fn count_output_bytes(record: &TaskRecord, spool: &Spool) -> io::Result<u64> {
-    let mut total = 0;
+    let mut total_bytes = 0;
     record.for_each_output_chunk(spool, |_, bytes| {
-        total += bytes.len() as u64;
+        total_bytes += bytes.len() as u64;
         Ok(())
     })?;
-    Ok(total)
+    Ok(total_bytes)
 }

@@ -1,7 +1,7 @@
 //! `--results DIR`: a subdirectory with the output of each executed task, and a CSV table of all tasks.
 //!
-//! Each task appears exactly once. If an earlier process wrote a task's results but did not journal the report, they
-//! are rewritten.
+//! Each task appears exactly once. If an earlier process wrote a task's results but exited before journaling the task
+//! as reported, the resumed batch overwrites those results.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -19,14 +19,14 @@ use super::task_json::json_object;
 const TABLE_FILE: &str = "results.csv";
 const TEMP_TABLE_FILE: &str = ".results.csv.new";
 const HEADER: &str = "seq,state,host,exit,signal,started,seconds,attempts,command,values\n";
-/// Width of the zero-padded task directory names if the task count is unknown. Larger numbers get longer names.
+/// Number of digits to which the task directory names are zero-padded if the task count is unknown.
 const DEFAULT_DIGITS: usize = 7;
 
 /// The open results directory of a batch.
 pub struct ResultsDir {
     path: PathBuf,
     table: File,
-    digits: usize,
+    dir_name_digits: usize,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +38,7 @@ pub enum ResultsDirError {
 }
 
 /// Checks that a directory is missing or empty. A leftover temporary table is ignored.
-pub fn check(path: &Path) -> Result<(), ResultsDirError> {
+pub fn check_empty(path: &Path) -> Result<(), ResultsDirError> {
     let is_temp_table = |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.file_name() == TEMP_TABLE_FILE);
     match fs::read_dir(path).map(|mut entries| entries.all(is_temp_table)) {
         Ok(true) => Ok(()),
@@ -53,10 +53,10 @@ impl ResultsDir {
     pub fn create(path: &Path, task_count: Option<u64>) -> io::Result<Self> {
         fs::create_dir_all(path).map_err(|error| error_with_path(path, &error))?;
         let table = open_temp_table(path)?;
-        // If two processes both find the directory empty, only one gets the lock. The lock survives the renaming of the
-        // table.
-        let has_lock = table.try_lock().is_ok() && check(path).is_ok();
-        if !has_lock {
+        // If two processes both find the directory empty, only one gets the lock. The lock is still held after the
+        // temporary table is renamed.
+        let is_claimed = table.try_lock().is_ok() && check_empty(path).is_ok();
+        if !is_claimed {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 format!("--results: another titan process is writing to {}", path.display()),
@@ -81,22 +81,23 @@ impl ResultsDir {
         Self::initialize(path, &rows.concat(), task_count, open_temp_table(path)?)
     }
 
-    fn initialize(path: &Path, rows: &[u8], task_count: Option<u64>, mut file: File) -> io::Result<Self> {
+    /// Writes `contents` to the temporary table, and renames that file to its final name.
+    fn initialize(path: &Path, contents: &[u8], task_count: Option<u64>, mut temp_table: File) -> io::Result<Self> {
         let table_path = path.join(TABLE_FILE);
         let mut install_table = || {
-            file.set_len(0)?;
-            file.write_all(rows)?;
-            titan_platform::fs::sync(&file)?;
+            temp_table.set_len(0)?;
+            temp_table.write_all(contents)?;
+            titan_platform::fs::sync(&temp_table)?;
             fs::rename(path.join(TEMP_TABLE_FILE), &table_path)
         };
         install_table().map_err(|error| error_with_path(&table_path, &error))?;
-        let digits = task_count.map_or(DEFAULT_DIGITS, |task_count| task_count.to_string().len());
-        Ok(Self { path: path.to_owned(), table: file, digits })
+        let dir_name_digits = task_count.map_or(DEFAULT_DIGITS, |task_count| task_count.to_string().len());
+        Ok(Self { path: path.to_owned(), table: temp_table, dir_name_digits })
     }
 
     /// Writes the output and the table row of an executed task, and syncs them to disk.
     pub fn write_task(&mut self, batch_id: &str, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let task_dir = self.path.join(format!("{:0digits$}", record.number(), digits = self.digits));
+        let task_dir = self.path.join(format!("{:0digits$}", record.number(), digits = self.dir_name_digits));
         if let Err(error) = fs::remove_dir_all(&task_dir)
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -150,11 +151,11 @@ fn task_row(record: &TaskRecord) -> Vec<u8> {
     let format_number = |number: Option<i32>| number.map(|number| number.to_string()).unwrap_or_default();
     let process = record.outcome.process.unwrap_or_default();
     let started = record.started_at().map(|time| format!("{:.3}", time.as_secs_f64())).unwrap_or_default();
-    let seconds = record.wall_time().map(|wall| format!("{:.6}", wall.as_secs_f64())).unwrap_or_default();
+    let seconds = record.wall_time().map(|wall_time| format!("{:.6}", wall_time.as_secs_f64())).unwrap_or_default();
     let mut fields: Vec<Vec<u8>> = vec![
         record.number().to_string().into(),
         record.state_name().into(),
-        record.host.clone().unwrap_or_default().into(),
+        record.host_name.clone().unwrap_or_default().into(),
         format_number(process.exit_code).into(),
         format_number(process.signal).into(),
         started.into(),

@@ -41,7 +41,7 @@ pub fn json_line(record: &TaskRecord, batch_id: &str, spool: &Spool) -> io::Resu
 pub fn json_object(record: &TaskRecord, batch_id: &str) -> Value {
     let TaskOutcome { task, attempt, attempt_count, process, reason, .. } = &record.outcome;
     let format_time = |since_epoch: Duration| humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string();
-    let to_seconds = |us: u64| us as f64 / 1e6;
+    let to_seconds = |microseconds: u64| microseconds as f64 / 1e6;
     json!({
         "batch": batch_id,
         "job": task.job.0,
@@ -52,7 +52,7 @@ pub fn json_object(record: &TaskRecord, batch_id: &str) -> Value {
         "state": record.state_name(),
         "attempt": attempt.map(|attempt| attempt.to_string()),
         "attempts": attempt_count,
-        "host": record.host,
+        "host": record.host_name,
         "exit": process.and_then(|process| process.exit_code),
         "signal": process.and_then(|process| process.signal),
         "reason": reason.as_deref().or((record.outcome.state == TaskLifecycle::Cancelled).then_some("the batch was stopped")),
@@ -68,11 +68,12 @@ pub fn json_object(record: &TaskRecord, batch_id: &str) -> Value {
     })
 }
 
-/// Converts bytes to JSON: to a string if they are UTF-8, and to base64 otherwise.
+/// Converts bytes to a JSON string if they are UTF-8, and to a `{"base64": …}` object otherwise.
 pub fn bytes_to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
-        // Truncation split a multi-byte character. Drop the partial character rather than fall back to base64.
+        // The output was cut at `MAX_STREAM_BYTES` in the middle of a multi-byte character. Drop the partial character
+        // rather than fall back to base64.
         Err(error) if error.error_len().is_none() && bytes.len() == MAX_STREAM_BYTES => {
             bytes_to_json(&bytes[..error.valid_up_to()])
         }

@@ -1,8 +1,9 @@
-//! Delays effects until the records before them are durable, so that a crash cannot undo anything that was already
-//! visible.
+//! Delays the manager's effects until the journal records before them are durable, so that a crash cannot undo anything
+//! that was already visible.
 //!
-//! Messages that start or cancel attempts bypass the gate, because losing their records in a crash is harmless. If the
-//! gate is configured to hold starts, the messages that stop those attempts queue behind them.
+//! Messages that start or cancel attempts bypass the gate, because losing their records in a crash is harmless. The
+//! gate can be configured to hold start messages too. A message that stops such an attempt then queues behind its start
+//! message.
 
 use std::collections::VecDeque;
 
@@ -12,20 +13,20 @@ use titan_proto::message::ToAgent;
 
 use crate::effect::ManagerEffect;
 
-/// A FIFO queue of effects that wait for a journal sync. The driver and the simulator both use it.
+/// A FIFO queue of effects that wait for the journal to become durable.
 #[derive(Debug, Default)]
 pub struct DurabilityGate {
     /// Each effect, with the journal position that must be durable before it is released.
     queue: VecDeque<(u64, ManagerEffect)>,
     durable_bytes: u64,
-    /// Whether starts are held too, because a manager that takes over must know about every attempt.
+    /// Whether start messages are held too. This ensures that a manager that takes over knows about every attempt.
     holds_starts: bool,
     /// Attempts whose start messages are queued.
-    held_attempts: SortedSet<AttemptId>,
+    held_starts: SortedSet<AttemptId>,
 }
 
 impl DurabilityGate {
-    /// Creates a gate for a journal that is synced up to `durable_bytes`.
+    /// Creates a gate for a journal that is durable up to `durable_bytes`.
     pub fn new(durable_bytes: u64) -> Self {
         Self { durable_bytes, ..Self::default() }
     }
@@ -43,15 +44,15 @@ impl DurabilityGate {
             return Some(effect);
         }
         if let ManagerEffect::Send { message: ToAgent::Start { attempt, .. }, .. } = effect {
-            self.held_attempts.insert(attempt);
+            self.held_starts.insert(attempt);
         }
         self.queue.push_back((position, effect));
         None
     }
 
-    /// Records that the journal is synced up to `synced_bytes`.
-    pub fn mark_durable(&mut self, synced_bytes: u64) {
-        self.durable_bytes = self.durable_bytes.max(synced_bytes);
+    /// Records that the journal is durable up to `durable_bytes`.
+    pub fn mark_durable(&mut self, durable_bytes: u64) {
+        self.durable_bytes = self.durable_bytes.max(durable_bytes);
     }
 
     /// Removes and returns the next effect if its records are durable.
@@ -59,7 +60,7 @@ impl DurabilityGate {
         let durable_bytes = self.durable_bytes;
         let (_, effect) = self.queue.pop_front_if(|(position, _)| *position <= durable_bytes)?;
         if let ManagerEffect::Send { message: ToAgent::Start { attempt, .. }, .. } = &effect {
-            self.held_attempts.remove(attempt);
+            self.held_starts.remove(attempt);
         }
         Some(effect)
     }
@@ -81,15 +82,17 @@ impl DurabilityGate {
 
     fn bypasses_gate(&self, effect: &ManagerEffect) -> bool {
         match effect {
-            // A result must be stored before the record of its acceptance is synced.
+            // `AcceptResult` stores a result, which must happen before the record of its acceptance becomes durable.
             ManagerEffect::AcceptResult { .. } | ManagerEffect::Record(_) | ManagerEffect::CloseSession { .. } => true,
             ManagerEffect::Send { message: ToAgent::Start { .. }, .. } => !self.holds_starts,
-            // If this overtook the start message, the agent would ignore it and then run the attempt.
+            // If one of these overtook the start message, the agent would ignore it and then run the attempt.
             ManagerEffect::Send { message: ToAgent::Cancel { attempt } | ToAgent::Recall { attempt }, .. } => {
-                !self.held_attempts.contains(attempt)
+                !self.held_starts.contains(attempt)
             }
-            // The next manager must know why a replica has exited, or it would discard its outputs and restart it.
+            // `Retire` asks a service replica to exit. The next manager must find the reason in the journal, or it
+            // would discard the replica's outputs and restart it.
             ManagerEffect::Send { message: ToAgent::Retire { .. }, .. } => false,
+            // An acknowledgment must wait, because the agent then deletes its copy of the result.
             ManagerEffect::Send { message, .. } => !matches!(message, ToAgent::Acknowledge { .. }),
             _ => false,
         }

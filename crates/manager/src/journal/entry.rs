@@ -23,12 +23,12 @@ pub enum JournalEntry {
         epoch: Epoch,
         boot: BootId,
         /// Names of all hosts that the batch has ever had, indexed by host ID.
-        hosts: Vec<String>,
-        jobs: Vec<JobName>,
+        host_names: Vec<String>,
+        jobs: Vec<JobDisplayInfo>,
         /// Hash of the batch's task definitions. It is the same for all managers of the batch.
         plan_hash: BlobId,
         /// Whether this manager reruns FAILED tasks.
-        retries_failed: bool,
+        should_retry_failed: bool,
         at_ms: u64,
     },
     /// A record that the manager has emitted.
@@ -52,20 +52,22 @@ pub enum JournalEntry {
         is_final: bool,
         at_ms: u64,
     },
-    /// Results and entries of the replicated log have been downloaded up to these positions.
+    /// A download from a detached batch has reached these positions in the batch's replicated log: one for task
+    /// results, and one for journal entries.
     Downloaded { results_position: u64, entries_position: u64 },
     /// Continues the job list of the preceding [`JournalEntry::ManagerStarted`] if it did not fit into one frame.
     /// Readers never see this entry, because it is merged into the preceding one.
-    MoreJobs(Vec<JobName>),
-    /// A service was updated. `service` is its serialized definition, which only the engine reads.
-    ServiceUpdated { job: JobId, service: Vec<u8> },
+    MoreJobs(Vec<JobDisplayInfo>),
+    /// A service was updated. `definition` is serialized, and opaque to the manager.
+    ServiceUpdated { job: JobId, definition: Vec<u8> },
     /// An informational event. It appears in reports, but does not affect scheduling.
     Timeline { event: TimelineEvent, at_ms: u64 },
     /// The user has asked to cancel the batch.
     CancelRequested,
-    /// The new digest of a service's input files.
-    ServiceFiles { job: JobId, digest: BlobId },
-    /// The user has added a host. If its name is new, it is appended to the hosts of [`JournalEntry::ManagerStarted`].
+    /// A service's input files have changed, and now have this digest.
+    ServiceFilesChanged { job: JobId, digest: BlobId },
+    /// The user has added a host. If its name is new, it is appended to the host names of
+    /// [`JournalEntry::ManagerStarted`].
     HostAdded(AddedHost),
     /// Information about a task's outputs beyond [`JournalEntry::FilesCommitted`].
     Output(OutputNote),
@@ -94,10 +96,10 @@ pub enum OutputNoteKind {
         /// The task that wrote the conflicting path first, or `None` if the file there is the user's.
         other_task: Option<TaskId>,
     },
-    /// The file could not be written to the project, because its path is obstructed.
+    /// The file could not be written to the project, because something else is in the way of its path.
     Blocked {
-        /// See [`CommittedFile::anchor_len`].
-        anchor_len: u32,
+        /// See [`CommittedFile::prefix_len`].
+        prefix_len: u32,
         /// The file's type and content hash.
         content: CommittedContent,
         /// A description of the obstruction.
@@ -108,7 +110,8 @@ pub enum OutputNoteKind {
     /// The path is in a cache directory, which is passed to dependent tasks but not written to the project.
     Cached(CommittedContent),
     /// The attributes with which the task wrote the file or directory. They are journaled if the batch has
-    /// dependencies, because versions with the same content share one stored copy.
+    /// dependencies: dependent tasks receive files from a store that holds one copy per content, and therefore cannot
+    /// preserve the attributes of each version.
     Attributes(FileAttributes),
 }
 
@@ -125,16 +128,17 @@ pub struct FileAttributes {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum OutputCaveat {
     /// Several independent tasks wrote the path, and only one version is retained.
-    Shared,
+    MultipleWriters,
     /// The task deleted the path, but the local file was not deleted.
     Deleted,
     /// The path is a declared output, but the task only received it as an input and did not write it.
     NotWritten,
-    /// The path is the glob pattern of a declared output, and may also match older files.
-    Collection,
+    /// The path is the glob pattern of a declared output directory that already existed, so it may also match older
+    /// files.
+    MayMatchOldFiles,
     /// The path is an output of an upstream task, and the user edited it before this task received it.
     Edited,
-    /// The path is a cache in which independent upstream tasks have changed the same files.
+    /// The path is a cache directory in which independent upstream tasks have changed the same files.
     ContestedCache,
     /// The output replaced an executable file that was not an input of the task. The new file is not executable,
     /// locally or in dependent tasks.
@@ -150,7 +154,7 @@ pub struct AddedHost {
     pub request: RequestId,
     /// The name of the host.
     pub name: String,
-    /// The host's serialized settings, which only the engine reads.
+    /// The host's serialized settings, which are opaque to the manager.
     pub settings: Vec<u8>,
     /// The serialized contact details of the host's daemon, for the manager replicas. Empty unless the batch is
     /// detached.
@@ -161,11 +165,11 @@ pub struct AddedHost {
 
 impl AddedHost {
     /// Appends the host to a batch's host names, unless it is already listed. Returns its ID.
-    pub fn add_to(&self, names: &mut Vec<String>) -> HostId {
-        let existing_index = names.iter().position(|name| *name == self.name);
+    pub fn add_to(&self, host_names: &mut Vec<String>) -> HostId {
+        let existing_index = host_names.iter().position(|name| *name == self.name);
         HostId(existing_index.unwrap_or_else(|| {
-            names.push(self.name.clone());
-            names.len() - 1
+            host_names.push(self.name.clone());
+            host_names.len() - 1
         }) as u32)
     }
 }
@@ -241,8 +245,8 @@ pub enum TimelineEvent {
     FilesRetained { host: HostId, files: RetainedFiles },
     /// A host has sent a warning for the user.
     Warning { host: HostId, text: String },
-    /// A task left processes with these names running. Only the first such task of a batch is logged.
-    StrayProcesses { host: HostId, task: TaskId, names: String },
+    /// A task left processes of these programs running. Only the first such task of a batch is logged.
+    StrayProcesses { host: HostId, task: TaskId, program_names: String },
 }
 
 /// Why an attempt did not complete its task.
@@ -255,7 +259,7 @@ pub enum WasteReason {
     /// The task or the batch was stopped.
     Stopped,
     /// Another attempt of the task finished first.
-    Slower,
+    Superseded,
 }
 
 /// The number of bytes transferred between Titan and a host.
@@ -282,8 +286,9 @@ impl HostTraffic {
 }
 
 impl JournalEntry {
-    /// Returns true if releases that use this batch format can read the entry. `format` must be at least 3.
-    pub fn exists_in_format(&self, format: u8) -> bool {
+    /// Returns true if Titan releases that use this version of the batch format can read the entry. `format` must be at
+    /// least 3.
+    pub fn is_supported_by_format(&self, format: u8) -> bool {
         let requires_format_4 = match self {
             Self::Manager { record, .. } => matches!(record, ManagerRecord::Saved(_)),
             Self::Timeline { event, .. } => matches!(event, TimelineEvent::StrayProcesses { .. }),
@@ -339,10 +344,10 @@ impl TaskIdentity {
 
 /// The information needed to show a job's tasks by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct JobName {
+pub struct JobDisplayInfo {
     /// The job's name.
     pub name: String,
-    /// Number of consecutive tasks that form a group.
+    /// Number of consecutive tasks that form a group. Users see the tasks numbered by group.
     pub group_size: u32,
 }
 
@@ -351,8 +356,8 @@ pub struct JobName {
 pub struct CommittedFile {
     /// The local path, either absolute or relative to the batch's working directory.
     pub path: Vec<u8>,
-    /// Length in bytes of the prefix of `path` that precedes the file's relative path in the task's scratch directory.
-    pub anchor_len: u32,
+    /// Length in bytes of the local prefix of `path`. The rest is the file's path within the task's scratch directory.
+    pub prefix_len: u32,
     /// The file's type and content hash.
     pub content: CommittedContent,
 }
@@ -362,7 +367,7 @@ pub struct CommittedFile {
 pub enum CommittedContent {
     /// A regular file, with the hash of its content.
     File(BlobId),
-    /// A symlink with an unknown target, as stored by formats up to 3.
+    /// A symlink with an unknown target, as stored by batch formats up to 3.
     LegacySymlink,
     /// A directory.
     Directory,
@@ -379,7 +384,7 @@ pub enum CommittedContent {
 }
 
 impl CommittedContent {
-    /// Returns the hash of a file or symlink. The hash is zero for [`Self::LegacySymlink`].
+    /// Returns the blob ID (content hash) of a file or symlink. It is zero for [`Self::LegacySymlink`].
     pub fn blob(self) -> Option<BlobId> {
         match self {
             Self::File(blob) | Self::UnchangedInput(blob) | Self::Symlink(blob) | Self::UnchangedSymlink(blob) => {

@@ -9,6 +9,7 @@ const BASE_MEMORY_LIMIT_BYTES: usize = 4 * codec::MAX_MESSAGE_BYTES;
 /// Additional bytes of memory allowed for each byte of the journal.
 const MAX_MEMORY_PER_FILE_BYTE: usize = 128;
 
+/// Returns random groups of entries. Each group is encoded as one frame.
 fn arbitrary_groups() -> Vec<Vec<JournalEntry>> {
     // `MoreJobs` continues another entry, so it is not read back as a separate one.
     let is_standalone = |entry: &JournalEntry| !matches!(entry, JournalEntry::MoreJobs(_));
@@ -62,7 +63,8 @@ fn arbitrary_entries_replay_without_panic() {
         with_memory_limit(BASE_MEMORY_LIMIT_BYTES + MAX_MEMORY_PER_FILE_BYTE * file.len(), || {
             let Ok(entries) = read_entries(&file) else { return };
             let mut state = RecoveredState::from_entries(entries);
-            state.prepare_resume(true);
+            let should_retry_failed = true;
+            state.prepare_resume(should_retry_failed);
             state.counts();
             state.required_results().into_iter().for_each(|result| state.reopen(result.task));
             assert!(state.required_results().is_empty());

@@ -1,13 +1,13 @@
 //! A batch's write-ahead log, stored in a [`titan_wal`] file. A batch is resumed from its journal.
 //!
-//! Entries are synced in groups. A crash can lose only entries that were not acknowledged yet; any other loss is
-//! reported as corruption.
+//! Entries are written in groups, normally one group per frame of the file. A crash can lose only entries that were not
+//! synced yet; any other loss is reported as corruption.
 //!
 //! # Layout
 //! - this file: writing and reading a journal.
 //! - [`entry`]: the entry types.
 //! - [`recovered`]: the state of a batch, rebuilt from its entries.
-//! - [`durability_gate`]: delays effects until the preceding entries are durable.
+//! - [`durability_gate`]: delays the manager's effects until the preceding entries are durable.
 
 pub mod durability_gate;
 pub mod entry;
@@ -21,7 +21,7 @@ use titan_wal::{WalFormat, WalWriter};
 
 pub use durability_gate::DurabilityGate;
 pub use entry::{
-    AddedHost, BootId, CommittedContent, CommittedFile, FileAttributes, HostTraffic, JobName, JournalEntry,
+    AddedHost, BootId, CommittedContent, CommittedFile, FileAttributes, HostTraffic, JobDisplayInfo, JournalEntry,
     OutputCaveat, OutputNote, OutputNoteKind, TaskIdentity, TimelineEvent, WasteReason,
 };
 pub use recovered::RecoveredState;
@@ -113,7 +113,7 @@ impl JournalFile {
 
     /// Returns the length of the journal, including buffered entries.
     pub fn len_bytes(&self) -> u64 {
-        self.writer.written_bytes()
+        self.writer.appended_bytes()
     }
 
     /// Flushes and syncs. Returns the length of the file.
@@ -127,7 +127,7 @@ impl JournalFile {
     }
 
     /// Records that another thread has failed to sync the file. All further writes fail.
-    pub fn fail(&mut self) {
+    pub fn mark_failed(&mut self) {
         self.has_failed = true;
     }
 
@@ -180,19 +180,19 @@ pub fn read(bytes: &[u8], on_entry: impl FnMut(JournalEntry, bool)) -> Result<u6
 }
 
 fn replay<E: From<JournalCorruption> + From<titan_wal::WalReadError>>(
-    size: u64,
+    file_bytes: u64,
     read_at: impl Fn(u64, &mut [u8]) -> Result<(), E>,
     mut on_entry: impl FnMut(JournalEntry, bool),
 ) -> Result<u64, E> {
-    // Only the last frame shows how much was synced, so this takes two passes.
-    let extent = titan_wal::scan(&FORMAT, size, &read_at, |_| Ok(()))?;
-    // The latest entry is held back because the next one may continue it.
+    // Each frame records how much of the file was synced before it was written. The first pass finds the final value.
+    let extent = titan_wal::scan(&FORMAT, file_bytes, &read_at, |_| Ok(()))?;
+    // The latest entry is held back, because it may have to be merged with the next one (see `JournalEntry::MoreJobs`).
     let mut pending: Option<(JournalEntry, bool)> = None;
     titan_wal::scan(&FORMAT, extent.intact_bytes, &read_at, |frame| {
         let offset = frame.offset;
-        let group: Vec<JournalEntry> =
+        let entries: Vec<JournalEntry> =
             codec::decode_compact(frame.payload).map_err(|_| JournalCorruption::InvalidEntry { offset })?;
-        for entry in group {
+        for entry in entries {
             let next = match &mut pending {
                 Some((previous, _)) => previous.try_merge(entry),
                 None => Some(entry),

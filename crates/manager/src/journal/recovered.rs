@@ -1,5 +1,8 @@
 //! The state of a batch, rebuilt from its journal: the progress of each task, and the outcomes that remain to be
 //! reported.
+//!
+//! The journal records only the length and checksum of a task's result. The bytes are stored in the *spool*, in the
+//! batch directory.
 
 mod fingerprint;
 pub(crate) mod schedule;
@@ -12,7 +15,9 @@ use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
 
-use super::entry::{AddedHost, BootId, CommittedFile, JobName, JournalEntry, OutputNote, TimelineEvent, WasteReason};
+use super::entry::{
+    AddedHost, BootId, CommittedFile, JobDisplayInfo, JournalEntry, OutputNote, TimelineEvent, WasteReason,
+};
 use crate::control::{ControlCommand, ControlState, ParameterValues};
 use crate::effect::{AcceptedResult, BatchCompletion, FinishReason, ManagerRecord, TaskOutcome};
 use crate::event::HostId;
@@ -32,21 +37,22 @@ pub struct RecoveredState {
     /// The epoch of the latest manager, or 0 if no manager has started.
     pub epoch: Epoch,
     /// Names of all hosts that the batch has ever had, indexed by host ID.
-    pub hosts: Vec<String>,
+    pub host_names: Vec<String>,
     /// Display names of the jobs, indexed by job ID.
-    pub job_names: Vec<JobName>,
+    pub job_display_info: Vec<JobDisplayInfo>,
     /// When the first manager started, in Unix milliseconds. For display only.
-    pub started_ms: u64,
+    pub started_at_ms: u64,
     /// The system boot during which the latest manager ran.
     pub boot: BootId,
     /// Whether the journal may be missing attempt assignments. They are not synced immediately, so a reboot can lose
     /// them.
-    pub may_have_unlogged_starts: bool,
+    pub may_be_missing_assignments: bool,
     /// How the latest manager exited, or `None` if it has not recorded an exit.
     pub exit: Option<ManagerExit>,
     /// Whether the previous manager (the one before the latest) may have left agents running.
-    pub may_have_agents: bool,
-    /// Positions up to which results and entries of the replicated log have been downloaded.
+    pub may_have_running_agents: bool,
+    /// How far a detached batch has been downloaded, as positions in its replicated log: first for task results, then
+    /// for journal entries.
     pub download_positions: (u64, u64),
     /// The latest serialized definition of each service that was updated.
     pub updated_services: SortedMap<JobId, Vec<u8>>,
@@ -64,20 +70,20 @@ pub struct RecoveredState {
     retried_tasks: SortedSet<TaskId>,
     /// The failed attempts of the retried tasks.
     pub retried_attempts: SortedSet<AttemptId>,
-    /// Failures that the user retried before they were reported. The next manager delivers any that remain.
+    /// Failures whose tasks the user retried before the failure was reported. The next manager still reports them.
     pub superseded_failures: SortedMap<TaskId, TaskOutcome>,
     /// When the user last started or resumed the batch, in Unix milliseconds.
-    pub resumed_ms: u64,
+    pub resumed_at_ms: u64,
     /// The warnings that hosts have sent.
     pub warnings: RecordedWarnings,
     /// The notes about the outputs of each task.
     pub output_notes: SortedMap<TaskId, Vec<OutputNote>>,
-    /// Files that tasks had committed before they were rerun.
+    /// Files that tasks had committed before they were reopened or committed again.
     pub withdrawn_files: Vec<CommittedFile>,
     host_counts: SortedMap<HostId, HostCounts>,
     /// Number of attempts that failed through their task's fault or were lost while running.
-    wasted_attempts: u64,
-    /// Why the previous manager finished, or `None` if it crashed or handed the batch over.
+    wasted_attempt_count: u64,
+    /// Why the previous manager finished, or `None` if it crashed or handed the running batch over to another manager.
     pub(crate) previous_finish_reason: Option<FinishReason>,
     pub(crate) schedule: RecoveredSchedule,
     plan_hash: Option<BlobId>,
@@ -87,7 +93,7 @@ pub struct RecoveredState {
     pub(crate) assigned_attempts: SortedMap<AttemptId, (TaskId, HostId)>,
     /// Attempts that failed or were dropped. Their agents may report them again, and they must not be counted twice.
     pub(crate) accounted_attempts: SortedSet<AttemptId>,
-    /// Values of tasks that have not been reported as COMPLETED.
+    /// Parameter values of the tasks that have not been reported as COMPLETED.
     values: SortedMap<TaskId, ParameterValues>,
     job_inputs: SortedMap<JobId, JobInputs>,
     committed_files: SortedMap<TaskId, Vec<CommittedFile>>,
@@ -158,9 +164,6 @@ pub(crate) struct RecoveredOutcome {
     accepted_result: Option<AcceptedResult>,
 }
 
-/// Task counts according to the journal. The SCHEDULED and RUNNING counts are always zero.
-pub type RecoveredCounts = TaskCounts;
-
 /// A result that must be present in the spool.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecoveredResult {
@@ -170,77 +173,81 @@ pub struct RecoveredResult {
     pub summary: ResultSummary,
     /// Whether the result's journal entry is known to have been synced. If not, the result was never reported.
     pub is_synced: bool,
-    /// Whether a kernel produced the result instead of a process. Such a result may not have been synced, because it
-    /// can be recomputed.
-    pub is_computed: bool,
+    /// Whether a kernel produced the result instead of a process. The bytes of such a result may not have been synced,
+    /// because they can be recomputed.
+    pub is_kernel_result: bool,
 }
 
 impl RecoveredState {
     /// Rebuilds the state from entries, in order.
     pub fn from_entries(entries: impl IntoIterator<Item = JournalEntry>) -> Self {
         let mut state = Self::default();
-        entries.into_iter().for_each(|entry| state.add(entry, true));
+        let is_synced = true;
+        entries.into_iter().for_each(|entry| state.apply(entry, is_synced));
         state
     }
 
     /// Applies the next entry. `is_synced` is true if the entry is known to have been synced.
-    pub fn add(&mut self, entry: JournalEntry, is_synced: bool) {
+    pub fn apply(&mut self, entry: JournalEntry, is_synced: bool) {
         match entry {
-            JournalEntry::ManagerStarted { epoch, boot, hosts, jobs, plan_hash, retries_failed, at_ms } => {
-                let is_first = self.epoch == Epoch::default();
-                if is_first {
-                    self.started_ms = at_ms;
+            JournalEntry::ManagerStarted { epoch, boot, host_names, jobs, plan_hash, should_retry_failed, at_ms } => {
+                let is_first_manager = self.epoch == Epoch::default();
+                if is_first_manager {
+                    self.started_at_ms = at_ms;
                 }
+                // A replicated manager takes over automatically. Any other manager was started by the user.
                 if boot != BootId::Replicated {
-                    self.resumed_ms = at_ms;
+                    self.resumed_at_ms = at_ms;
                     // The user may have fixed the hosts before resuming the batch.
                     self.schedule.hosts = RecoveredHosts::default();
                 }
                 self.schedule.is_interrupted = false;
                 self.previous_finish_reason = self.exit.map(|exit| exit.completion.reason);
                 // A crash loses only the tail of a journal, so a journal that records the manager's exit is complete.
-                let is_journal_intact = is_first || boot == BootId::Replicated || self.exit.is_some();
-                self.may_have_unlogged_starts |= !is_journal_intact && (boot != self.boot || boot == BootId::Unknown);
+                let is_journal_intact = is_first_manager || boot == BootId::Replicated || self.exit.is_some();
+                self.may_be_missing_assignments |= !is_journal_intact && (boot != self.boot || boot == BootId::Unknown);
+                // A manager shuts down its agents when it exits, unless it exits for lack of workers.
                 let has_released_agents =
                     self.exit.is_some_and(|exit| exit.completion.reason != FinishReason::NoWorkers);
-                // A manager replica may have reached a higher epoch than the one that a local manager starts with.
+                // The epoch never decreases, although a local manager may start with a lower one than the replicated
+                // managers before it have reached.
                 self.epoch = self.epoch.max(epoch);
                 self.boot = boot;
-                self.hosts = hosts;
-                self.job_names = jobs;
+                self.host_names = host_names;
+                self.job_display_info = jobs;
                 self.exit = None;
                 self.plan_hash.get_or_insert(plan_hash);
-                self.prepare_resume(retries_failed);
+                self.prepare_resume(should_retry_failed);
                 // An agent that was unreachable when the manager exited was never shut down, so its attempts may still
                 // be running.
                 let is_unfinished = |task| {
                     self.tasks.get(task).is_none_or(|recovered| recovered.state == RecoveredTaskState::Unfinished)
                 };
                 let may_have_running_attempts = self.assigned_attempts.values().any(|(task, _)| is_unfinished(task));
-                self.may_have_agents = !is_first && (!has_released_agents || may_have_running_attempts);
+                self.may_have_running_agents = !is_first_manager && (!has_released_agents || may_have_running_attempts);
             }
             JournalEntry::Manager { record, at_ms } => {
-                self.schedule.add(&record, Timestamp::from_millis(at_ms));
-                self.add_record(record, is_synced);
+                self.schedule.apply(&record, Timestamp::from_millis(at_ms));
+                self.apply_record(record, is_synced);
             }
-            JournalEntry::ValuesRead { task, values } => self.add_read_values(task, values),
+            JournalEntry::ValuesRead { task, values } => self.apply_values_read(task, values),
             JournalEntry::Downloaded { results_position, entries_position } => {
                 self.download_positions = (results_position, entries_position);
             }
-            JournalEntry::ServiceUpdated { job, service } => {
-                self.updated_services.insert(job, service);
+            JournalEntry::ServiceUpdated { job, definition } => {
+                self.updated_services.insert(job, definition);
                 self.schedule.start_update(job);
             }
             JournalEntry::HostAdded(host) => {
-                host.add_to(&mut self.hosts);
+                host.add_to(&mut self.host_names);
                 self.added_hosts.push(host);
             }
             JournalEntry::CancelRequested => self.is_cancel_requested = true,
-            JournalEntry::ServiceFiles { job, digest } => drop(self.service_digests.insert(job, digest)),
+            JournalEntry::ServiceFilesChanged { job, digest } => drop(self.service_digests.insert(job, digest)),
             JournalEntry::Timeline { event: TimelineEvent::FilesRetained { .. }, .. } => self.has_retained_files = true,
             JournalEntry::Timeline {
                 event: TimelineEvent::AttemptWasted { reason: WasteReason::Lost, .. }, ..
-            } => self.wasted_attempts += 1,
+            } => self.wasted_attempt_count += 1,
             JournalEntry::Timeline { event, .. } => drop(self.warnings.insert(&event)),
             JournalEntry::Output(note) => self.output_notes.entry(note.task).or_default().push(note),
             JournalEntry::TaskIdentified { .. } | JournalEntry::MoreJobs(_) => {}
@@ -264,10 +271,11 @@ impl RecoveredState {
             JournalEntry::ManagerExited { completion, exit_code, is_final, at_ms } => {
                 self.exit = Some(ManagerExit { completion, exit_code, is_final, at_ms });
                 if is_final {
-                    self.schedule.restart();
+                    self.schedule.reset_for_rerun();
                 }
                 if completion.reason == FinishReason::Done && !is_final && exit_code < FIRST_SIGNAL_EXIT_CODE {
-                    // Reading the input values failed. Older versions of Titan closed the job even in that case.
+                    // An exit with these properties means that reading the parameter values failed. Older versions of
+                    // Titan closed the job even in that case, so reopen it.
                     let jobs_with_inputs = self.jobs.iter_mut().filter(|(job, _)| self.job_inputs.contains_key(job));
                     jobs_with_inputs.for_each(|(_, job)| job.is_closed = false);
                 }
@@ -275,7 +283,7 @@ impl RecoveredState {
         }
     }
 
-    fn add_record(&mut self, record: ManagerRecord, is_synced: bool) {
+    fn apply_record(&mut self, record: ManagerRecord, is_synced: bool) {
         if let Some(attempt) = record.finished_attempt() {
             self.assigned_attempts.remove(&attempt);
         }
@@ -297,7 +305,7 @@ impl RecoveredState {
             ManagerRecord::Control { request, control } => {
                 self.controls.apply(request, &control);
                 match control {
-                    ControlCommand::Retry(tasks) => tasks.into_iter().for_each(|task| self.retry(task)),
+                    ControlCommand::Retry(tasks) => tasks.into_iter().for_each(|task| self.apply_retry(task)),
                     ControlCommand::DeclareDead(hosts) => {
                         self.assigned_attempts.retain(|_, (_, host)| !hosts.contains(host));
                     }
@@ -305,7 +313,7 @@ impl RecoveredState {
                 }
             }
             ManagerRecord::ValuesAppended { request, first_task, values } => {
-                self.add_appended_values(request, first_task, values);
+                self.apply_values_appended(request, first_task, values);
             }
             ManagerRecord::AttemptDropped { attempt } => drop(self.accounted_attempts.insert(attempt)),
             ManagerRecord::ResultAccepted(result) => {
@@ -318,7 +326,7 @@ impl RecoveredState {
             }
             ManagerRecord::AttemptFailed { task, attempt, host, is_task_fault, .. } => {
                 self.host_counts.entry(host).or_default().failed_attempts += u64::from(is_task_fault);
-                self.wasted_attempts += u64::from(is_task_fault);
+                self.wasted_attempt_count += u64::from(is_task_fault);
                 self.accounted_attempts.insert(attempt);
                 let task = self.task_mut(task);
                 task.failures += u32::from(is_task_fault);
@@ -332,7 +340,7 @@ impl RecoveredState {
                     self.superseded_failures.remove(&outcome.task);
                 }
                 let task = self.task_mut(outcome.task);
-                let result =
+                let accepted_result =
                     if let RecoveredTaskState::Committing(result) = &task.state { Some(**result) } else { None };
                 task.attempt_count = outcome.attempt_count;
                 task.is_synced = is_synced;
@@ -340,13 +348,14 @@ impl RecoveredState {
                     outcome,
                     summary,
                     is_reported: false,
-                    accepted_result: result,
+                    accepted_result,
                 }));
             }
         }
     }
 
-    fn retry(&mut self, task: TaskId) {
+    /// Reopens a task that the user has retried, if it is FAILED.
+    fn apply_retry(&mut self, task: TaskId) {
         if let RecoveredTaskState::Finished(finished) = &self.task_mut(task).state
             && finished.outcome.state == TaskLifecycle::Failed
         {
@@ -364,17 +373,17 @@ impl RecoveredState {
         self.plan_hash
     }
 
-    /// Prepares the state for the next manager by reopening CANCELLED tasks, and also FAILED tasks if `retries_failed`
-    /// is set. Returns the tasks that will run again.
-    pub fn prepare_resume(&mut self, retries_failed: bool) -> Vec<TaskId> {
-        if retries_failed {
+    /// Prepares the state for the next manager by reopening CANCELLED tasks, and also FAILED tasks if
+    /// `should_retry_failed` is set. Returns the tasks that will run again.
+    pub fn prepare_resume(&mut self, should_retry_failed: bool) -> Vec<TaskId> {
+        if should_retry_failed {
             self.superseded_failures.extend(self.tasks.values().filter_map(RecoveredTask::unreported_failure));
             self.controls.cancelled_tasks.clear();
-            self.schedule.restart();
+            self.schedule.reset_for_rerun();
         }
         let reopen_task = |(task, recovered): (&TaskId, &mut RecoveredTask)| {
             let is_retried = recovered.state == RecoveredTaskState::Unfinished && self.retried_tasks.contains(task);
-            (recovered.reopen(retries_failed) || is_retried).then_some(*task)
+            (recovered.reopen_for_resume(should_retry_failed) || is_retried).then_some(*task)
         };
         self.tasks.iter_mut().filter_map(reopen_task).collect()
     }
@@ -403,9 +412,11 @@ impl RecoveredState {
     }
 
     /// Returns true if the latest manager was killed while it had attempts on this host.
-    pub fn has_orphans_on(&self, name: &str) -> bool {
-        let is_on_host =
-            |attempt| self.hosts.get(self.assigned_attempts[&attempt].1.0 as usize).is_some_and(|host| host == name);
+    pub fn has_orphaned_attempts_on(&self, host_name: &str) -> bool {
+        let is_on_host = |attempt| {
+            let (_, host) = self.assigned_attempts[&attempt];
+            self.host_names.get(host.0 as usize).is_some_and(|name| name == host_name)
+        };
         self.exit.is_none() && self.unfinished_attempts().any(|(attempt, _)| is_on_host(attempt))
     }
 
@@ -439,7 +450,7 @@ impl RecoveredState {
         })
     }
 
-    /// Returns the COMPLETED tasks whose results have not been delivered.
+    /// Returns the COMPLETED tasks that have not been reported.
     pub fn unreported_completions(&self) -> impl Iterator<Item = TaskId> {
         let is_completed = |task: &RecoveredTask| matches!(&task.state, RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Completed);
         self.tasks.iter().filter(move |(_, recovered)| is_completed(recovered)).map(|(task, _)| *task)
@@ -470,7 +481,8 @@ impl RecoveredState {
         job_tasks.map(|(task, files)| (*task, &files[..]))
     }
 
-    /// Returns the total number of tasks and the number in each final state.
+    /// Returns the total number of tasks and the number in each final state. The SCHEDULED and RUNNING counts are
+    /// always zero.
     pub fn counts(&self) -> TaskCounts {
         let mut counts = TaskCounts {
             total: self.jobs.values().map(|job| u64::from(job.task_count)).sum(),
@@ -503,7 +515,7 @@ impl RecoveredState {
     /// Returns the results that must be in the spool for the batch to be resumed.
     pub fn required_results(&self) -> Vec<RecoveredResult> {
         let required_result = |(task, recovered): (&TaskId, &RecoveredTask)| {
-            let (summary, is_computed) = match &recovered.state {
+            let (summary, is_kernel_result) = match &recovered.state {
                 RecoveredTaskState::Committing(result) => (Some(result.summary), false),
                 RecoveredTaskState::Finished(finished) if !finished.is_reported => {
                     let process =
@@ -514,8 +526,13 @@ impl RecoveredState {
                     (None, false)
                 }
             };
-            let summary = summary.filter(|summary| summary.bytes > 0);
-            summary.map(|summary| RecoveredResult { task: *task, summary, is_synced: recovered.is_synced, is_computed })
+            let summary = summary.filter(|summary| summary.size_bytes > 0);
+            summary.map(|summary| RecoveredResult {
+                task: *task,
+                summary,
+                is_synced: recovered.is_synced,
+                is_kernel_result,
+            })
         };
         self.tasks.iter().filter_map(required_result).collect()
     }
@@ -534,9 +551,10 @@ impl RecoveredState {
         })
     }
 
-    /// Returns the tasks whose results were being reused from another batch when Titan exited, before their files were
-    /// journaled.
+    /// Returns the tasks that were reusing the result of another batch when Titan exited, and whose output files were
+    /// not journaled yet.
     pub fn partially_reused_tasks(&self) -> Vec<TaskId> {
+        // A reused result has neither a process nor a run time, because nothing ran.
         let is_reused = |result: &AcceptedResult| result.process.is_none() && result.summary.compute_us == 0;
         let is_partially_reused = |recovered: &RecoveredTask| matches!(&recovered.state, RecoveredTaskState::Committing(result) if is_reused(result));
         self.tasks.iter().filter(|(_, recovered)| is_partially_reused(recovered)).map(|(task, _)| *task).collect()
@@ -549,12 +567,14 @@ impl RecoveredState {
         self.schedule.reopen_services();
     }
 
+    /// Moves a task's committed files to `withdrawn_files`, and drops its output notes.
     fn withdraw_files(&mut self, task: TaskId) {
         self.withdrawn_files.extend(self.committed_files.remove(&task).unwrap_or_default());
         self.output_notes.remove(&task);
     }
 
-    /// Returns the state in which a task has finished running. Its output files may not be committed yet.
+    /// Returns a task's final state, or `None` if it must still run. A task whose output files are being committed
+    /// counts as COMPLETED.
     pub fn final_state(&self, task: TaskId) -> Option<TaskLifecycle> {
         match &self.tasks.get(&task)?.state {
             RecoveredTaskState::Unfinished => None,
@@ -569,18 +589,19 @@ impl RecoveredState {
     }
 
     /// Returns true if a service was shut down and no task can need it again.
-    pub fn is_shut_down(&self, service: JobId) -> bool {
+    pub fn is_service_shut_down(&self, service: JobId) -> bool {
         self.is_cancel_requested
-            || self.schedule.services.get(&service).is_some_and(|recovered| recovered.was_retired.is_some())
+            || self.schedule.services.get(&service).is_some_and(|recovered| recovered.shutdown_decision.is_some())
     }
 
     /// Returns the number of attempts that were repeated after a failure of their task or their host.
     pub fn retry_count(&self) -> u64 {
+        // The last failed attempt of a FAILED task was not repeated.
         let has_failed = |task: &&RecoveredTask| {
             task.failures > 0
                 && matches!(&task.state, RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Failed)
         };
-        self.wasted_attempts.saturating_sub(self.tasks.values().filter(has_failed).count() as u64)
+        self.wasted_attempt_count.saturating_sub(self.tasks.values().filter(has_failed).count() as u64)
     }
 
     fn job_mut(&mut self, job: JobId) -> &mut RecoveredJob {
@@ -604,28 +625,29 @@ impl RecoveredTask {
         Self { state, failures: 0, attempt_count, is_synced: true }
     }
 
-    /// Reopens the task if it is CANCELLED, or if it is FAILED and `retries_failed` is set. Returns true if it must run
-    /// again, and false if it is unchanged or only needs its commit repeated.
-    fn reopen(&mut self, retries_failed: bool) -> bool {
-        let result = match &self.state {
+    /// Reopens the task if it is CANCELLED, or if it is FAILED and `should_retry_failed` is set. Returns true if it
+    /// must run again, and false if it is unchanged or only needs its commit repeated.
+    fn reopen_for_resume(&mut self, should_retry_failed: bool) -> bool {
+        let accepted_result = match &self.state {
             RecoveredTaskState::Finished(finished) if finished.outcome.state == TaskLifecycle::Cancelled => {
                 finished.accepted_result
             }
             RecoveredTaskState::Finished(finished)
-                if finished.outcome.state == TaskLifecycle::Failed && retries_failed =>
+                if finished.outcome.state == TaskLifecycle::Failed && should_retry_failed =>
             {
                 finished.accepted_result
             }
             _ => return false,
         };
-        if retries_failed {
+        if should_retry_failed {
             self.failures = 0;
         }
-        self.state =
-            result.map_or(RecoveredTaskState::Unfinished, |result| RecoveredTaskState::Committing(Box::new(result)));
-        result.is_none()
+        self.state = accepted_result
+            .map_or(RecoveredTaskState::Unfinished, |result| RecoveredTaskState::Committing(Box::new(result)));
+        accepted_result.is_none()
     }
 
+    /// Returns the outcome if the task is FAILED, has not been reported, and has no accepted result.
     fn unreported_failure(&self) -> Option<(TaskId, TaskOutcome)> {
         let RecoveredTaskState::Finished(finished) = &self.state else { return None };
         let is_unreported = finished.outcome.state == TaskLifecycle::Failed

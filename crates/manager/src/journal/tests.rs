@@ -7,15 +7,15 @@ use titan_wal::MemoryStorage;
 
 use super::*;
 
-/// Returns the start entry of a manager. All test managers run during the same boot.
-pub(crate) fn manager_started(epoch: u32, retries_failed: bool) -> JournalEntry {
+/// Returns the entry that records a manager's start. All test managers run during the same system boot.
+pub(crate) fn manager_started(epoch: u32, should_retry_failed: bool) -> JournalEntry {
     JournalEntry::ManagerStarted {
         epoch: Epoch(epoch),
         boot: "boot".into(),
-        hosts: vec!["localhost".into()],
+        host_names: vec!["localhost".into()],
         jobs: Vec::new(),
         plan_hash: BlobId([0; 32]),
-        retries_failed,
+        should_retry_failed,
         at_ms: 0,
     }
 }
@@ -63,6 +63,7 @@ fn large_group_is_split_across_frames() {
         |index| JournalEntry::ValuesRead { task: TaskId { job: JobId(0), index }, values: vec![vec![7; 400 << 10]] };
     assert!(journal.append(&[values_entry(0), values_entry(1), values_entry(2), values_entry(3)]).is_ok());
     journal.flush().unwrap();
+    // A single entry that exceeds a frame cannot be split.
     let oversized_entry =
         JournalEntry::ValuesRead { task: TaskId { job: JobId(0), index: 4 }, values: vec![vec![7; 2 << 20]] };
     assert!(matches!(journal.append(&[oversized_entry]), Err(JournalError::TooLong(_))));
@@ -90,12 +91,12 @@ fn writes_fail_after_first_error() {
 proptest! {
     #[test]
     fn crash_leaves_prefix_with_all_synced_entries(
-        syncs in proptest::collection::vec(any::<bool>(), 1..20), corruptions in proptest::collection::vec(any::<prop::sample::Index>(), 0..6),
+        sync_flags in proptest::collection::vec(any::<bool>(), 1..20), corruptions in proptest::collection::vec(any::<prop::sample::Index>(), 0..6),
     ) {
         let disk = Arc::new(MemoryStorage::default());
         let mut journal = JournalFile::open(disk.clone(), |_, _| ()).unwrap();
         let mut synced_count = 0;
-        for (index, should_sync) in syncs.iter().enumerate() {
+        for (index, should_sync) in sync_flags.iter().enumerate() {
             journal.append(&[task_reported(index as u32)]).unwrap();
             if *should_sync {
                 journal.sync().unwrap();
@@ -112,22 +113,23 @@ proptest! {
         });
         let entries = read_entries(&disk).unwrap();
         prop_assert!(entries.len() >= synced_count);
-        let all_entries: Vec<JournalEntry> = (0..syncs.len() as u32).map(task_reported).collect();
+        let all_entries: Vec<JournalEntry> = (0..sync_flags.len() as u32).map(task_reported).collect();
         prop_assert_eq!(&entries[..], &all_entries[..entries.len()]);
     }
 }
 
 #[test]
 fn long_job_list_round_trips() {
-    let mut started_entry = manager_started(1, false);
+    let should_retry_failed = false;
+    let mut started_entry = manager_started(1, should_retry_failed);
     if let JournalEntry::ManagerStarted { jobs, .. } = &mut started_entry {
-        jobs.extend((0..200_000).map(|index| JobName { name: format!("sample{index}"), group_size: 1 }));
+        jobs.extend((0..200_000).map(|index| JobDisplayInfo { name: format!("sample{index}"), group_size: 1 }));
     }
     let disk = Arc::new(MemoryStorage::default());
     let mut journal = JournalFile::open(disk.clone(), |_, _| ()).unwrap();
     journal.append(&[started_entry.clone(), task_reported(0)]).unwrap();
     journal.flush().unwrap();
     let mut entries = Vec::new();
-    read(&disk.bytes(), |entry, _| entries.push(entry)).unwrap();
+    read(&disk.content(), |entry, _| entries.push(entry)).unwrap();
     assert!(entries == [started_entry, task_reported(0)], "job names were lost or not merged");
 }

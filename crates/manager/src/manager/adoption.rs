@@ -1,9 +1,12 @@
-//! Adopts the attempts of previous managers.
+//! Adopts (takes over) the attempts that previous managers left running.
 //!
-//! The journal records the host of each attempt. Until that host reports, the task is *awaited*: it is held and counts
-//! as running, so the manager does not restart, cancel or complete it. If the batch or the task's service is stopped in
-//! the meantime, the attempt is stopped when it is adopted. Decisions that depend on all running tasks are deferred
-//! until the adoption phase ends.
+//! The journal records the host of each attempt. Until that host reports its attempts, the task is *awaited*: it is in
+//! a *hold* (a set of tasks that must not start) and counts as running, so the manager does not restart, cancel or
+//! complete it. If the batch or the task's service is stopped in the meantime, the attempt is stopped when it is
+//! adopted.
+//!
+//! The *adoption phase* lasts until all awaited tasks are accounted for, or until a timeout. Decisions that depend on
+//! all running tasks are deferred until this phase ends.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -26,34 +29,36 @@ impl Manager {
         self.fencing.holds().any(|hold| self.recovery.awaits(hold.host) && hold.tasks.contains(&task))
     }
 
-    /// Ends the adoption phase if it is complete or has timed out.
+    /// Ends the adoption phase if it has timed out, or if the manager no longer waits for a host's report, for a commit
+    /// that a previous manager started, or for the outcome of an attempt that had exited before it was adopted.
     pub(super) fn finish_adoption_if_done(&mut self) {
         if !self.recovery.is_adopting() {
             return;
         }
-        let is_incomplete = self.fencing.holds().any(|hold| self.recovery.awaits(hold.host))
+        let has_outstanding_work = self.fencing.holds().any(|hold| self.recovery.awaits(hold.host))
             || self.has_recovered_commits()
             || self.workers.attempts().values().any(|assignment| assignment.has_exited);
-        if self.recovery.finish_adoption(!is_incomplete, self.now) {
+        if self.recovery.finish_adoption(!has_outstanding_work, self.now) {
             self.complete_unreported_replicas();
         }
     }
 
-    /// Holds the tasks in `range` that may still be running on an agent of a previous manager.
-    pub(super) fn hold_for_adoption(&mut self, range: Range<TaskId>) {
-        let may_overlap = self.jobs.allows_overlap(range.start);
+    /// Holds the tasks in `task_range` that may still be running on an agent of a previous manager.
+    pub(super) fn hold_for_adoption(&mut self, task_range: Range<TaskId>) {
+        let may_overlap = self.jobs.allows_overlap(task_range.start);
         let mut tasks_by_host: SortedMap<HostId, SortedSet<TaskId>> = SortedMap::new();
-        for (task, attempts) in self.recovery.take_attempts(range.clone()) {
-            // Only the newest attempts can still be running: when an attempt starts, all but this many earlier ones
-            // have stopped or were abandoned.
-            let max_overlapping_attempts = usize::from(may_overlap);
-            for (_, host) in attempts.into_iter().rev().take(1 + max_overlapping_attempts) {
-                self.record_failed_under_lease(task, host, self.now + self.config.lease + self.config.leader_overlap);
+        for (task, attempts) in self.recovery.take_attempts(task_range.clone()) {
+            // Only the newest attempt can still be running, plus the one before it if attempts may overlap. Any older
+            // attempt had stopped or was abandoned before the newest one started.
+            let max_older_attempts = usize::from(may_overlap);
+            for (_, host) in attempts.into_iter().rev().take(1 + max_older_attempts) {
+                self.record_lease_if_failed(task, host, self.now + self.config.lease + self.config.leader_overlap);
                 tasks_by_host.entry(host).or_default().insert(task);
             }
         }
+        // The journal may be missing assignments to these hosts, so they could be running any of the tasks.
         for &host in self.recovery.uncertain_hosts() {
-            let tasks = range.start.and_following().take_while(|task| *task < range.end);
+            let tasks = task_range.start.and_following().take_while(|task| *task < task_range.end);
             tasks_by_host.entry(host).or_default().extend(tasks);
         }
         for (host, mut tasks) in tasks_by_host {
@@ -61,6 +66,7 @@ impl Manager {
             if !may_overlap {
                 self.hold_tasks(AwaitedAgent::Orphaned(host), host, tasks, self.config.lease);
             } else if self.recovery.awaits(host) {
+                // Attempts may overlap, so there is no lease to wait for. The agent only gets time to reconnect.
                 self.hold_tasks(AwaitedAgent::Reconnecting(host), host, tasks, Duration::ZERO);
             }
         }
@@ -68,16 +74,16 @@ impl Manager {
 
     /// Adopts the attempts that a new worker offers. `is_host_clean` is true if no other attempts are running on its
     /// host.
-    pub(super) fn adopt_attempts(&mut self, worker: WorkerId, held_attempts: Vec<HeldAttempt>, is_host_clean: bool) {
+    pub(super) fn adopt_attempts(&mut self, worker: WorkerId, offered_attempts: Vec<HeldAttempt>, is_host_clean: bool) {
         let host = self.workers[&worker].host;
-        let (known_attempts, unknown_attempts): (Vec<HeldAttempt>, Vec<HeldAttempt>) =
-            held_attempts.into_iter().partition(|held_attempt| self.jobs.contains(held_attempt.task));
-        known_attempts.into_iter().for_each(|held_attempt| self.adopt_attempt(worker, held_attempt));
+        let (known_task_attempts, unknown_task_attempts): (Vec<HeldAttempt>, Vec<HeldAttempt>) =
+            offered_attempts.into_iter().partition(|offered_attempt| self.jobs.contains(offered_attempt.task));
+        known_task_attempts.into_iter().for_each(|offered_attempt| self.adopt_attempt(worker, offered_attempt));
         match is_host_clean {
             true => self.mark_host_clean(host),
             false => self.stop_awaiting_host(host),
         }
-        for HeldAttempt { attempt, task, .. } in unknown_attempts {
+        for HeldAttempt { attempt, task, .. } in unknown_task_attempts {
             // The task does not exist yet, but its job may grow to include it before the attempt has stopped.
             self.recovery.expect_attempt(task, attempt, host);
             self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Forget { attempt } });
@@ -97,7 +103,9 @@ impl Manager {
     fn adopt_attempt(&mut self, worker: WorkerId, HeldAttempt { attempt, task, state, .. }: HeldAttempt) {
         let has_exited = state == HeldAttemptState::Finished;
         let should_keep = self.should_keep_attempt(task, worker);
+        // An agent may offer only attempts of previous managers, and each of them only once.
         let is_invalid = attempt.epoch >= self.config.epoch || self.workers.attempts().contains_key(&attempt);
+        // An exited attempt is worth adopting only if its outcome is needed and is not journaled yet.
         if is_invalid || (has_exited && (!should_keep || self.recovery.is_accounted_for(attempt))) {
             return self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Forget { attempt } });
         }
@@ -110,6 +118,7 @@ impl Manager {
         let started_at = (phase == AttemptPhase::Running).then(|| journaled_start.unwrap_or(self.now).min(self.now));
         let assignment = AssignedAttempt { task, worker, phase, started_at, has_exited };
         self.workers.adopt(attempt, assignment, &self.jobs[task.job].spec.request);
+        // The code that sends this message fills in the real `received_bytes`.
         self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Adopt { attempt, task, received_bytes: 0 } });
         if !should_keep {
             if !self.jobs.allows_overlap(task) && !self.jobs.state(task).is_done_running() {
@@ -118,9 +127,10 @@ impl Manager {
             return self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Cancel { attempt } });
         }
         if state == HeldAttemptState::Stopping {
-            self.services.mark_replaced(task.job, attempt);
+            // If the attempt is a service replica, its exit is intended and must not count as a failure.
+            self.services.mark_being_replaced(task.job, attempt);
         }
-        self.mark_live(attempt);
+        self.add_live_attempt(attempt);
         if let Some(started_at) = started_at {
             let host = self.workers[&worker].host;
             let elapsed = self.now.since(started_at);
@@ -131,7 +141,8 @@ impl Manager {
         }
     }
 
-    /// Returns true if an attempt that this worker offers for adoption should become a live attempt of its task.
+    /// Returns true if an attempt that this worker offers for adoption should become a live attempt of its task,
+    /// meaning one whose outcome counts. Otherwise the attempt is cancelled or forgotten.
     fn should_keep_attempt(&self, task: TaskId, worker: WorkerId) -> bool {
         let state = self.jobs.state(task);
         let TaskState::Live(live_attempts) = state else { return state == TaskState::Pending };
@@ -146,11 +157,11 @@ impl Manager {
     }
 
     /// Makes an adopted attempt a live attempt of its task.
-    fn mark_live(&mut self, attempt: AttemptId) {
+    fn add_live_attempt(&mut self, attempt: AttemptId) {
         let AssignedAttempt { task, worker, has_exited, .. } = *self.workers.attempt(attempt);
         let host = self.workers[&worker].host;
         // A previous manager has started tasks, so `min_workers` has already been reached.
-        self.admission.start_round(true);
+        self.admission.start_round(/* has_enough_workers */ true);
         self.cancel_requeue(task);
         self.queue.remove(task);
         self.services.unsuspend(task);
@@ -166,7 +177,7 @@ impl Manager {
     fn missed_stop_message(&self, task: TaskId, attempt: AttemptId) -> Option<ToAgent> {
         match self.services.contains(task.job) {
             true => (!self.services.is_running(task.job)).then_some(ToAgent::Retire { attempt }),
-            false => self.is_stopping_tasks().then_some(ToAgent::Cancel { attempt }),
+            false => self.is_stopping_running_tasks().then_some(ToAgent::Cancel { attempt }),
         }
     }
 

@@ -26,7 +26,8 @@ impl Manager {
             return;
         };
         self.workers.remove(worker);
-        self.hosts.set(host, HostAvailability::Starting);
+        // The host counts as starting, so that the batch waits for its next allocation.
+        self.hosts.set_state(host, HostAvailability::Starting);
         self.effects.push(ManagerEffect::CloseSession { worker });
     }
 
@@ -42,12 +43,13 @@ impl Manager {
         if self.is_stopping() || self.controls.is_paused || is_backpressured() {
             return (0, 0);
         }
+        // `min_workers` applies only until admission opens, which allows the first task to start.
         let required_workers = if self.admission.is_open() { 0 } else { u64::from(self.config.min_workers) };
         (self.queue.len(), required_workers.saturating_sub(self.workers.healthy_count() as u64))
     }
 
     /// Returns true if a worker is idle and its allocation expires too soon for any queued task.
-    pub fn expires_too_soon(&self, worker: WorkerId) -> bool {
+    pub fn is_idle_and_expiring(&self, worker: WorkerId) -> bool {
         let Some(worker) =
             self.workers.get(worker).filter(|worker| worker.attempts.is_empty() && worker.expires_at.is_some())
         else {
@@ -61,36 +63,38 @@ impl Manager {
         self.workers.get(worker).is_some_and(|worker| worker.attempts.is_empty())
     }
 
-    /// Returns true if a worker's allocation has enough time left for one task of a job. The estimate is the job's
-    /// timeout, or else is based on the durations of its completed tasks.
+    /// Returns true if a worker's allocation has enough time left for one task of a job.
     pub(super) fn has_time_for_task(&self, job: JobId, worker: &Worker) -> bool {
         self.has_time_for_tasks(1, job, worker)
     }
 
     /// Returns true if a worker's allocation has enough time left to run `task_count` tasks of a job sequentially.
+    ///
+    /// A task is assumed to run until the job's timeout. If the job has no timeout, the estimate is based on the
+    /// durations of its completed tasks.
     pub(super) fn has_time_for_tasks(&self, task_count: u32, job: JobId, worker: &Worker) -> bool {
-        let initial_time = worker.capacity.allocation.as_ref().and_then(|allocation| allocation.remaining_time);
-        let Some((expires_at, allocation_duration)) = worker.expires_at.zip(initial_time) else { return true };
+        let time_left_at_join = worker.capacity.allocation.as_ref().and_then(|allocation| allocation.remaining_time);
+        let Some((expires_at, allocation_duration)) = worker.expires_at.zip(time_left_at_join) else { return true };
         let job = &self.jobs[job];
         let task_timeout_ms = match &job.spec.work {
             JobPayload::Command(command) => command.timeout_ms,
             JobPayload::Kernel { timeout_ms, .. } => *timeout_ms,
         };
         let (task_duration, has_timeout) = match task_timeout_ms {
+            // A timeout of 0 means that there is none. Assume the longest run time that is still normal for the job.
             0 => (job.durations.straggler_threshold().unwrap_or_default(), false),
             task_timeout_ms => (Duration::from_millis(task_timeout_ms), true),
         };
         let required_time = task_duration.saturating_mul(task_count) + TASK_OVERHEAD;
-        // A fresh worker accepts any single task that may fit into an entire allocation. Only a timeout can rule that
-        // out, because the durations of other tasks are merely an estimate.
-        let may_fit = task_count == 1 && (!has_timeout || task_duration < allocation_duration);
-        expires_at
-            >= self.now
-                + if may_fit {
-                    required_time.min(allocation_duration.mul_f64(FRESH_ALLOCATION_FRACTION))
-                } else {
-                    required_time
-                }
+        // A fresh worker accepts any single task, unless the task's timeout is at least as long as the allocation. An
+        // estimate from the durations of other tasks is too uncertain to reject the task.
+        let fresh_worker_suffices = task_count == 1 && (!has_timeout || task_duration < allocation_duration);
+        let min_time_left = if fresh_worker_suffices {
+            required_time.min(allocation_duration.mul_f64(FRESH_ALLOCATION_FRACTION))
+        } else {
+            required_time
+        };
+        expires_at >= self.now + min_time_left
     }
 
     /// Returns the duration of a worker's allocation and the label of its time limit, if the allocation has expired or
@@ -101,9 +105,9 @@ impl Manager {
         Some((allocation.remaining_time?, allocation.time_limit_label.clone()))
     }
 
-    /// Returns true if a task's attempt has been running for at least half of its worker's allocation. Replicas are
-    /// exempt.
-    pub(super) fn ran_for_most_of_allocation(&self, allocation_duration: Duration, attempt: &AssignedAttempt) -> bool {
+    /// Returns true if an attempt has been running for at least half of its worker's allocation. Always returns false
+    /// for a service replica.
+    pub(super) fn ran_for_half_of_allocation(&self, allocation_duration: Duration, attempt: &AssignedAttempt) -> bool {
         let elapsed = attempt.started_at.map_or(Duration::ZERO, |started_at| self.now.since(started_at));
         attempt.phase == AttemptPhase::Running
             && !self.services.contains(attempt.task.job)

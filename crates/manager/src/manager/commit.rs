@@ -1,7 +1,6 @@
-//! Commits the output files of successful tasks.
+//! Commits the output files of successful tasks: the files are extracted from the stored result to their destinations.
 //!
-//! A task becomes COMPLETED only after its files have reached their destinations, so that dependent tasks can read
-//! them.
+//! A task becomes COMPLETED only after its commit, so that dependent tasks can read the files.
 
 use std::time::Duration;
 
@@ -20,10 +19,12 @@ impl Manager {
         self.effects.push(ManagerEffect::Commit { task });
     }
 
+    /// Completes a task whose commit has finished, or fails it if `error` is set.
     pub(super) fn on_committed(&mut self, task: TaskId, error: Option<String>) {
         let Some(&result) = self.jobs.commits().get(&task) else { return };
         let Some(reason) = error else { return self.complete_task(result) };
         let AcceptedResult { host, process, .. } = result;
+        // A failed commit is not retried, so report the attempt as the task's last one.
         let attempt_number = self.jobs[task].failures + 1;
         let retry_after = Duration::ZERO;
         let report = ManagerReport::AttemptFailed {
@@ -44,6 +45,7 @@ impl Manager {
         if self.jobs.commits().contains_key(&task) {
             self.halt_if_multiple_jobs();
             self.cancel_task(task, None);
+            // Drop the journal record that `cancel_task` has just emitted.
             self.effects
                 .retain(|effect| !matches!(effect, ManagerEffect::Record(ManagerRecord::TaskFinished { outcome, .. }) if outcome.task == task));
         }
@@ -64,17 +66,18 @@ impl Manager {
         }
     }
 
-    /// Halts the batch before a task is interrupted, if there are other jobs. They would otherwise treat the task as
-    /// finished: dependent tasks would start, and services would shut down.
+    /// Halts the batch if it has several jobs. Called before a task is cancelled because of a local error: the other
+    /// jobs would otherwise treat the task as finished, so dependent tasks would start, and services would shut down.
     fn halt_if_multiple_jobs(&mut self) {
         if self.jobs.ids().len() > 1 {
             self.on_halt();
         }
     }
 
+    /// Ends the batch immediately. All unfinished tasks are cancelled, including those that are being committed.
     pub(super) fn on_abandon(&mut self) {
-        // A follower that has received every result finishes normally, even if the leader's final notification never
-        // arrives.
+        // If this manager only follows a leader and has received every result, it finishes normally, even if the
+        // leader's final notification never arrives.
         let counts = self.jobs.counts();
         if self.config.is_follower && self.jobs.have_all_finished(self.is_stopping()) && counts.cancelled == 0 {
             self.shutdown.record_leader_finish(self.shutdown.finish_reason(&self.config, counts));
@@ -82,7 +85,7 @@ impl Manager {
         self.recovery.stop_awaiting_all();
         self.on_cancel();
         for worker in self.workers.ids_where(|_| true) {
-            self.on_session_lost(worker, true);
+            self.on_session_lost(worker, /* is_dead */ true);
         }
         while let Some((&task, _)) = self.jobs.commits().first_key_value() {
             self.cancel_task(task, None);

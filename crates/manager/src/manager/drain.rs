@@ -1,4 +1,5 @@
-//! Drains hosts without failing any task.
+//! Drains hosts without failing any task. A host drains either at the user's request, or for a *handover* of the batch
+//! to another manager.
 //!
 //! A running task fails if it loses a service that it uses. Before a replica moves to another host, the manager
 //! therefore stops starting the tasks that use its service, and waits for the running ones to finish. Tasks start again
@@ -12,14 +13,16 @@ use crate::event::HostId;
 use crate::worker::Worker;
 
 impl Manager {
-    /// Returns the number of attempts that remain on the hosts that are draining for a handover. This counts attempts
-    /// on HEALTHY workers and attempts that await adoption.
+    /// Returns the number of attempts that remain on the hosts that are draining for a handover. This counts the
+    /// attempts on HEALTHY workers, and those of a previous manager whose hosts have not reconnected yet.
     pub fn draining_attempt_count(&self) -> usize {
-        let handover_workers = self.draining_workers().filter(|worker| self.hosts.draining().contains(&worker.host));
-        let is_awaited =
+        let handover_workers =
+            self.healthy_draining_workers().filter(|worker| self.hosts.draining().contains(&worker.host));
+        let is_awaited_handover_host =
             |host| self.recovery.is_adopting() && self.recovery.awaits(host) && self.hosts.draining().contains(&host);
-        let awaited_counts = self.fencing.holds().filter(|hold| is_awaited(hold.host)).map(|hold| hold.tasks.len());
-        handover_workers.map(|worker| worker.attempts.len()).chain(awaited_counts).sum()
+        let awaited_task_counts =
+            self.fencing.holds().filter(|hold| is_awaited_handover_host(hold.host)).map(|hold| hold.tasks.len());
+        handover_workers.map(|worker| worker.attempts.len()).chain(awaited_task_counts).sum()
     }
 
     /// Returns the name of a stateful service that has a replica on one of these hosts. Its replicas cannot move
@@ -29,7 +32,7 @@ impl Manager {
         let assigned_tasks = live_attempts
             .filter(|assignment| hosts.contains(&self.workers[&assignment.worker].host))
             .map(|assignment| assignment.task);
-        // A replica on a disconnected host may still be running.
+        // A hold lists the tasks that may still be running on a disconnected host, which can include replicas.
         let holds = self.fencing.holds().filter(|hold| hosts.contains(&hold.host));
         let mut tasks = assigned_tasks.chain(holds.flat_map(|hold| hold.tasks.iter().copied()));
         tasks.find(|task| self.jobs.is_stateful(task.job)).map(|task| self.jobs[task.job].spec.name.as_str())
@@ -45,7 +48,7 @@ impl Manager {
         if !self.has_draining_hosts() {
             self.services.finish_moving();
         }
-        self.recall_queued(Self::is_draining);
+        self.recall_queued_attempts(Self::is_draining);
     }
 
     fn has_draining_hosts(&self) -> bool {
@@ -64,15 +67,15 @@ impl Manager {
             && self.jobs[job].spec.dependencies.iter().any(|dependency| moving_services.contains(&dependency.job))
     }
 
-    /// Replaces the replicas on draining hosts once no running task uses them.
+    /// Stops the replicas on draining hosts once no running task uses them, so that they restart on other hosts.
     pub(super) fn advance_drain(&mut self) {
         if !self.has_draining_hosts() || self.services.is_empty() {
             return;
         }
         let replicas = self.replicas_to_move();
         if replicas.is_empty() {
-            let has_moved = |job: &JobId| !self.services.is_running(*job) || self.is_ready_and_up_to_date(*job);
-            if self.services.moving().iter().all(has_moved) {
+            let is_move_finished = |job: &JobId| !self.services.is_running(*job) || self.is_ready_and_up_to_date(*job);
+            if self.services.moving().iter().all(is_move_finished) {
                 self.services.finish_moving();
             }
             return;
@@ -91,15 +94,16 @@ impl Manager {
         }
     }
 
-    fn draining_workers(&self) -> impl Iterator<Item = &Worker> {
+    fn healthy_draining_workers(&self) -> impl Iterator<Item = &Worker> {
         self.workers.values().filter(|worker| worker.is_healthy() && self.is_draining(worker.host))
     }
 
+    /// Returns the replica attempts on draining hosts, except those of services that are stateful or shutting down.
     fn replicas_to_move(&self) -> Vec<AttemptId> {
         let is_movable = |attempt: &AttemptId| {
             let job = self.workers.attempt(*attempt).task.job;
             self.services.is_running(job) && !self.jobs.is_stateful(job) && self.is_live(*attempt)
         };
-        self.draining_workers().flat_map(|worker| worker.attempts.iter().copied()).filter(is_movable).collect()
+        self.healthy_draining_workers().flat_map(|worker| worker.attempts.iter().copied()).filter(is_movable).collect()
     }
 }

@@ -1,4 +1,8 @@
 //! Handles failed and lost attempts: decides whether a task is retried, and which hosts the retry must avoid.
+//!
+//! Two special cases apply to service replicas. A service is *retired* once no job needs it, and its replicas then no
+//! longer restart. During a rolling update, a replica that would fail permanently is *suspended* until the next update
+//! instead.
 
 use std::time::Duration;
 
@@ -47,7 +51,9 @@ impl Manager {
         if self.is_updating(task.job) {
             self.services.record_update_failure(task, attempt, reason);
         }
-        let final_error = final_error.filter(|reason| !self.try_suspend(task, reason));
+        // A suspended replica stays PENDING, so it has no final error.
+        let final_error = final_error.filter(|reason| !self.try_suspend_replica(task, reason));
+        // Only the output of the task's final attempt is stored.
         let accepted_attempt = final_error.as_ref().map(|_| attempt_info).filter(|_| has_result);
         self.effects.push(match accepted_attempt {
             Some(_) => ManagerEffect::AcceptResult { attempt, task, is_empty: false },
@@ -71,7 +77,8 @@ impl Manager {
         }
     }
 
-    /// Returns true if an earlier attempt of the same task is still running on a HEALTHY worker.
+    /// Returns true if an attempt is a speculative duplicate: an earlier attempt of the same task is still running on a
+    /// HEALTHY worker.
     fn is_speculative(&self, task: TaskId, attempt: AttemptId) -> bool {
         let is_running = |other| {
             self.workers.attempt(other).phase == AttemptPhase::Running && self.workers.is_on_healthy_worker(other)
@@ -82,12 +89,12 @@ impl Manager {
     /// Records a failure that the task caused. Returns the report, and the task's final error if no retries remain.
     fn record_task_failure(&mut self, attempt_info: AttemptInfo, reason: &str) -> (ManagerReport, Option<String>) {
         let AttemptInfo { task, host, process, .. } = attempt_info;
-        let loses_data = self.restart_loses_data(task.job);
+        let restart_loses_data = self.restart_loses_data(task.job);
         self.jobs[task].failures += 1;
         let spec = &self.jobs[task.job].spec;
-        let retries = if self.services.is_retired(task.job) || loses_data { 0 } else { spec.retries };
+        let max_retries = if self.services.is_retired(task.job) || restart_loses_data { 0 } else { spec.retries };
         let attempt_number = self.jobs[task].failures;
-        let max_attempts = retries.saturating_add(1);
+        let max_attempts = max_retries.saturating_add(1);
         let retry_after = if attempt_number < max_attempts {
             retry_delay(spec, attempt_number, process.is_some())
         } else {
@@ -103,7 +110,7 @@ impl Manager {
             retry_after,
             process,
         };
-        let final_reason = if loses_data { format!("{reason}; {DATA_LOST_REASON}") } else { reason.to_owned() };
+        let final_reason = if restart_loses_data { format!("{reason}; {DATA_LOST_REASON}") } else { reason.to_owned() };
         (report, (attempt_number >= max_attempts).then_some(final_reason))
     }
 
@@ -123,17 +130,19 @@ impl Manager {
         reason: &str,
     ) -> (ManagerReport, Option<String>) {
         let AttemptInfo { task, host, .. } = attempt_info;
-        let is_job_affected = match cause {
+        // The queue groups jobs that can run on the same hosts into a class. A job must leave that class once it
+        // excludes or avoids a host.
+        let needs_own_class = match cause {
             FailureCause::Setup => self.jobs.exclude_host(task.job, host, reason.to_owned()),
             _ => cause == FailureCause::HostUnsuitable && self.jobs.record_rejection(task.job, host),
         };
-        if is_job_affected {
+        if needs_own_class {
             self.queue.assign_unique_class(task.job);
         }
         self.retries.record_host_failure(attempt_info, (cause != FailureCause::Setup).then_some(reason));
         let report = if cause == FailureCause::Setup {
             self.save_state(SavedState::JobExcluded { job: task.job, host, reason: reason.to_owned() });
-            self.queue.request_review();
+            self.queue.request_schedulability_check();
             ManagerReport::SetupFailed { task, host, reason: reason.to_owned() }
         } else {
             self.save_state(SavedState::TaskExcluded { task, host, reason: reason.to_owned() });
@@ -159,6 +168,7 @@ impl Manager {
         if losses >= AVOID_HOST_AFTER_LOSSES {
             self.retries.avoid_host(assignment.task, host);
         }
+        // A replica of a retired service does not restart, so any output files that it had yet to send are lost.
         let has_lost_outputs =
             self.services.is_retired(assignment.task.job) && self.jobs[assignment.task.job].spec.commits_outputs;
         if (losses < self.config.crash_limit && !has_lost_outputs) || !self.jobs.is_pending(assignment.task) {
@@ -169,7 +179,7 @@ impl Manager {
             true => OUTPUTS_LOST_REASON.to_owned(),
             false => format!("the task lost its agent on {losses} {noun}"),
         };
-        if !self.try_suspend(assignment.task, &reason) {
+        if !self.try_suspend_replica(assignment.task, &reason) {
             self.services.record_permanent_failure(assignment.task, &reason);
             self.fail_task(assignment.task, reason, None);
         }
@@ -188,7 +198,8 @@ impl Manager {
         } else if self.services.is_retired(task.job) {
             self.complete_stopped_replica(task);
         } else if self.is_held(task) {
-            // The task may still be running elsewhere. It is rescheduled when its hold is released.
+            // The task must not start yet, for example because it may still be running elsewhere. It is rescheduled
+            // when its hold is released.
         } else if self.jobs.are_dependencies_satisfied(task) {
             self.enqueue_or_delay(task);
         } else {
@@ -204,7 +215,8 @@ impl Manager {
         let is_unresponsive = |attempt| self.workers.worker_of(attempt).is_some_and(|worker| !worker.is_healthy());
         let is_only_attempt_unresponsive = self.jobs.state(task).live_attempts().count() == 1
             && self.jobs.state(task).live_attempts().all(is_unresponsive);
-        let should_requeue = is_only_attempt_unresponsive && self.may_start_second_attempt(task) && !self.is_stopping();
+        let should_requeue =
+            is_only_attempt_unresponsive && self.may_start_concurrent_attempt(task) && !self.is_stopping();
         if should_requeue {
             self.enqueue_or_delay(task);
         }
@@ -212,30 +224,31 @@ impl Manager {
     }
 
     /// Returns true if a task that already has a live attempt may get a second one.
-    fn may_start_second_attempt(&self, task: TaskId) -> bool {
-        let is_replaceable = self.services.is_running(task.job) && !self.services.is_suspended(task);
-        (is_replaceable || !self.services.contains(task.job))
+    fn may_start_concurrent_attempt(&self, task: TaskId) -> bool {
+        let is_replaceable_replica = self.services.is_running(task.job) && !self.services.is_suspended(task);
+        (is_replaceable_replica || !self.services.contains(task.job))
             && self.jobs.allows_overlap(task)
             && self.jobs.are_dependencies_satisfied(task)
     }
 
     /// Queues a task, or delays it until its retry is due.
     ///
-    /// A task with retry state is queued individually instead of in its class, because it may have to avoid hosts that
-    /// the other tasks of the class can use.
+    /// The queue groups interchangeable tasks into classes, and placement examines only the first task of each class. A
+    /// task with retry state is *requeued* outside its class instead, because it may have to avoid hosts that the other
+    /// tasks can use.
     pub(super) fn enqueue_or_delay(&mut self, task: TaskId) {
         if self.retries.try_delay(task) || self.queue.contains(task) {
             // The task is now delayed, or was already queued while its previous attempt was still live.
         } else if self.jobs.is_pending(task) && !self.retries.contains(task) {
-            // A lost host may return thousands of tasks. Queue them as fresh tasks, so that each event examines only
-            // the first one.
+            // A lost host may return thousands of tasks. Add them to their class, so that placement examines only the
+            // first one.
             self.queue.add(task);
         } else {
             self.queue.requeue(task);
         }
     }
 
-    /// Removes a task from the requeued tasks, and cancels its retry delay.
+    /// Removes a task from the queue if it was requeued, and cancels its retry delay.
     pub(super) fn cancel_requeue(&mut self, task: TaskId) {
         self.queue.remove_requeued(task);
         self.retries.cancel_delay(task);

@@ -1,6 +1,7 @@
-//! Follower mode, in which the leader owns the workers and its records determine the outcomes of tasks.
+//! Follower mode, in which another manager (the leader) owns the workers, and this manager replays its journal records.
 //!
-//! A follower schedules nothing, but still stores results and commits output files locally.
+//! A follower schedules nothing, so each task stays PENDING until the leader's record of its outcome arrives. The
+//! follower still stores results and commits output files locally.
 
 use std::time::Duration;
 
@@ -25,8 +26,8 @@ impl Manager {
             ),
             ManagerRecord::ResultAccepted(_) => return,
             ManagerRecord::TaskFinished { outcome, summary } => {
-                let recovered = RecoveredOutcome::new(outcome.clone(), *summary);
-                (outcome.task, RecoveredTaskState::Finished(Box::new(recovered)), outcome.attempt_count)
+                let recovered_outcome = RecoveredOutcome::new(outcome.clone(), *summary);
+                (outcome.task, RecoveredTaskState::Finished(Box::new(recovered_outcome)), outcome.attempt_count)
             }
             ManagerRecord::Control { request, control } => return self.on_control(*request, control.clone()),
             ManagerRecord::ValuesAppended { request, first_task, values } => {
@@ -39,9 +40,8 @@ impl Manager {
                 return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
             }
             ManagerRecord::Saved(SavedState::Retries { task, state }) if self.is_known_and_pending(*task) => {
-                let task = &mut self.jobs[*task];
-                task.attempt_count = state.finished_attempts;
-                task.failures = state.failures;
+                self.jobs[*task].attempt_count = state.finished_attempts;
+                self.jobs[*task].failures = state.failures;
                 return self.effects.push(ManagerEffect::Record(record));
             }
             _ => return self.effects.push(ManagerEffect::Record(record)),
@@ -59,14 +59,15 @@ impl Manager {
         {
             return self.cancel_task(task, reason);
         }
-        let stored_result = match &record {
-            ManagerRecord::ResultAccepted(result) => Some((result.attempt, result.summary.bytes == 0)),
+        // The attempt whose result must be stored, and whether that result is empty.
+        let result_to_accept = match &record {
+            ManagerRecord::ResultAccepted(result) => Some((result.attempt, result.summary.size_bytes == 0)),
             ManagerRecord::TaskFinished { outcome: TaskOutcome { attempt, has_result: true, .. }, summary } => {
-                attempt.map(|attempt| (attempt, summary.is_some_and(|summary| summary.bytes == 0)))
+                attempt.map(|attempt| (attempt, summary.is_some_and(|summary| summary.size_bytes == 0)))
             }
             _ => None,
         };
-        self.effects.extend(stored_result.map(|(attempt, is_empty)| ManagerEffect::AcceptResult {
+        self.effects.extend(result_to_accept.map(|(attempt, is_empty)| ManagerEffect::AcceptResult {
             attempt,
             task,
             is_empty,
@@ -88,17 +89,18 @@ impl Manager {
             self.effects.extend(report.map(ManagerEffect::Report));
         }
         self.effects.push(ManagerEffect::Record(record));
+        // Apply the outcome in the same way as one that is recovered from the journal.
         self.restore_task(task, RecoveredTask::new(state, attempt_count));
     }
 
-    /// Counts a failed attempt and returns its report. The report is rebuilt from the record, because no client may
-    /// have been attached when the leader sent the original.
+    /// Counts a failed attempt and returns its report. The report is rebuilt from the record, because the user may not
+    /// have been attached to the batch when the leader sent the original report.
     fn record_replicated_failure(&mut self, task: TaskId, host: HostId, reason: String) -> ManagerReport {
         self.jobs[task].failures += 1;
         let attempt_number = self.jobs[task].failures;
         let max_attempts = self.jobs[task.job].spec.retries.saturating_add(1);
         let retry_after = if attempt_number < max_attempts {
-            retry_delay(&self.jobs[task.job].spec, attempt_number, true)
+            retry_delay(&self.jobs[task.job].spec, attempt_number, /* had_process */ true)
         } else {
             Duration::ZERO
         };

@@ -15,28 +15,29 @@ impl Manager {
         if self.config.waits_for_initial_hosts {
             self.hosts.wait_for(host, self.now);
         }
-        self.hosts.set(host, HostAvailability::Starting);
-        self.recovery.expect_host(host);
+        self.hosts.set_state(host, HostAvailability::Starting);
+        // In a resumed batch, the host may have to report attempts that a previous manager left running.
+        self.recovery.start_awaiting(host);
     }
 
     pub(super) fn on_host_down(&mut self, host: HostId) {
         if let Some(worker) = self.hosts.worker_on(host) {
-            self.remove_lost_worker(worker, false);
+            self.remove_lost_worker(worker, /* is_dead */ false);
         }
-        self.hosts.set(host, HostAvailability::Down);
+        self.hosts.set_state(host, HostAvailability::Down);
         self.stop_awaiting_host(host);
-        self.queue.request_review();
+        self.queue.request_schedulability_check();
     }
 
     pub(super) fn on_worker_joined(&mut self, host: HostId, worker: WorkerId, capacity: WorkerCapacity) {
         assert!(capacity.slots > 0, "a worker must have at least one slot");
-        if let Some(HostAvailability::Up(previous_worker)) = self.hosts.set(host, HostAvailability::Up(worker)) {
-            self.remove_lost_worker(previous_worker, false);
+        if let Some(HostAvailability::Up(previous_worker)) = self.hosts.set_state(host, HostAvailability::Up(worker)) {
+            self.remove_lost_worker(previous_worker, /* is_dead */ false);
         }
-        self.queue.request_review();
+        self.queue.request_schedulability_check();
         let new_worker = Worker::new(host, capacity, self.now);
-        let slot_bytes = new_worker.slot_bytes();
-        let required_bytes = self.jobs.min_slot_bytes();
+        let slot_bytes = new_worker.slot_memory_bytes();
+        let required_bytes = self.jobs.min_slot_memory_bytes();
         if required_bytes > slot_bytes {
             self.effects.push(ManagerEffect::Report(ManagerReport::InsufficientMemory {
                 host,
@@ -48,8 +49,10 @@ impl Manager {
         self.apply_slot_override(worker);
     }
 
+    /// Records contact with a worker. If the worker was UNHEALTHY, its tasks no longer need to run elsewhere.
     pub(super) fn on_contact(&mut self, worker: WorkerId) {
-        if !self.workers.record_contact(worker, self.now) {
+        let was_unhealthy = self.workers.record_contact(worker, self.now);
+        if !was_unhealthy {
             return;
         }
         self.effects.push(ManagerEffect::Report(ManagerReport::HealthyAgain { host: self.workers[&worker].host }));
@@ -65,8 +68,9 @@ impl Manager {
 
     pub(super) fn on_tick(&mut self) {
         self.save_deferred_starts();
-        if let Some(suspension) = self.workers.tick(self.now, self.config.tick_interval) {
-            self.hosts.discount_suspension(suspension, self.now);
+        // A late tick means that this process was suspended. That time must not count toward any timeout.
+        if let Some(suspended_for) = self.workers.tick(self.now, self.config.tick_interval) {
+            self.hosts.discount_suspension(suspended_for, self.now);
         }
         let is_unresponsive = |worker: &Worker| self.now.since(worker.last_seen) >= self.config.unhealthy_after;
         for worker in self.workers.ids_where(is_unresponsive) {
@@ -86,18 +90,18 @@ impl Manager {
         for worker in
             self.workers.ids_where(|worker| !worker.is_healthy() && self.now.since(worker.last_seen) >= timeout)
         {
-            self.workers.set_liveness(worker, Liveness::Absent);
+            self.workers.set_liveness(worker, Liveness::TimedOut);
         }
-        if self.hosts.expire(timeout, self.now) {
-            self.queue.request_review();
+        if self.hosts.expire_absences(timeout, self.now) {
+            self.queue.request_schedulability_check();
         }
-        self.effects.extend(self.hosts.report_absence(&self.workers, timeout, self.now).map(ManagerEffect::Report));
+        self.effects.extend(self.hosts.report_no_hosts_up(&self.workers, timeout, self.now).map(ManagerEffect::Report));
     }
 
     fn on_unresponsive(&mut self, worker: WorkerId) {
         let since_last_contact = self.now.since(self.workers[&worker].last_seen);
         if since_last_contact >= self.config.session_timeout() {
-            self.on_session_lost(worker, false);
+            self.on_session_lost(worker, /* is_dead */ false);
             self.effects.push(ManagerEffect::CloseSession { worker });
         } else if self.workers[&worker].is_healthy() {
             let host = self.workers[&worker].host;
@@ -124,13 +128,16 @@ impl Manager {
         requeued_count
     }
 
-    /// Handles the loss of a worker's session. May be called a second time for the same worker, once it is confirmed
-    /// dead.
+    /// Handles the loss of a worker's session. `is_dead` is true if all of the worker's attempts are known to have
+    /// exited.
+    ///
+    /// May be called a second time for the same worker, once it is confirmed dead.
     pub(super) fn on_session_lost(&mut self, worker: WorkerId, is_dead: bool) {
         if let Some(lost_worker) = self.remove_lost_worker(worker, is_dead) {
             let host = lost_worker.host;
-            self.hosts.set(host, HostAvailability::Starting);
+            self.hosts.set_state(host, HostAvailability::Starting);
             self.hosts.wait_for(host, lost_worker.last_seen);
+            // Losing a worker at the end of its time-limited allocation is expected, and is not the host's fault.
             if self.expired_allocation(&lost_worker).is_none() {
                 self.record_host_fault(host, "the agent was lost");
             }
@@ -140,18 +147,20 @@ impl Manager {
     }
 
     /// Removes a worker and reschedules its tasks. Unless the worker is known to be dead, tasks whose attempts must not
-    /// overlap are held until its lease expires.
+    /// overlap are held back until its lease expires.
     fn remove_lost_worker(&mut self, worker: WorkerId, is_dead: bool) -> Option<Worker> {
         let lost_worker = self.workers.remove(worker)?;
         let host = lost_worker.host;
-        self.queue.request_review();
+        self.queue.request_schedulability_check();
         let mut requeued_count = 0;
         let mut tasks_to_hold = SortedSet::new();
         let expired_allocation = self.expired_allocation(&lost_worker);
         for &attempt in &lost_worker.attempts {
+            // Set if the attempt may need more time than an allocation offers. Its task fails if this happens
+            // repeatedly.
             let exceeded_allocation = expired_allocation
                 .as_ref()
-                .filter(|(duration, _)| self.ran_for_most_of_allocation(*duration, self.workers.attempt(attempt)));
+                .filter(|(duration, _)| self.ran_for_half_of_allocation(*duration, self.workers.attempt(attempt)));
             let AssignedAttempt { task, phase, .. } = *self.workers.attempt(attempt);
             if is_dead {
                 self.record_attempt_dropped(attempt);
@@ -177,7 +186,7 @@ impl Manager {
                 self.save_retry_state(task);
             }
             if !is_dead {
-                self.record_failed_under_lease(task, host, lost_worker.last_seen + self.config.lease);
+                self.record_lease_if_failed(task, host, lost_worker.last_seen + self.config.lease);
             }
         }
         self.effects.push(ManagerEffect::Report(ManagerReport::WorkerLost { host, requeued_count }));
@@ -191,12 +200,12 @@ impl Manager {
         if self.hosts.is_empty() || self.jobs.is_empty() {
             return false;
         }
-        let required_count = if self.admission.is_open() { 1 } else { self.config.min_workers.max(1) as usize };
-        // A host on which all setups fail still counts while it has attempts. It has yet to report their outcomes, and
-        // replicas from before an update continue to run there.
+        let required_host_count = if self.admission.is_open() { 1 } else { self.config.min_workers.max(1) as usize };
+        // A host on which the setup of every job has failed still counts while it has attempts. It has yet to report
+        // their outcomes, and replicas that started before a service update continue to run there.
         let is_busy = |host| self.hosts.worker_on(host).is_some_and(|worker| !self.is_idle(worker));
         let remaining_hosts = self.usable_hosts().filter(|host| !self.jobs.fails_all_setups(*host) || is_busy(*host));
-        remaining_hosts.take(required_count).count() < required_count
+        remaining_hosts.take(required_host_count).count() < required_host_count
     }
 
     /// Returns true if no worker can run any of the remaining tasks, and nothing in progress can change that. Ready
@@ -206,7 +215,7 @@ impl Manager {
             return false;
         }
         let mut queued_tasks = self.queue.heads().filter(|task| !self.services.contains(task.job)).peekable();
-        let may_change =
+        let may_make_progress =
             self.workers.attempts().values().any(|assignment| self.services.ready_replica(assignment.task).is_none())
                 || self.fencing.has_holds()
                 || queued_tasks.peek().is_none()
@@ -214,18 +223,19 @@ impl Manager {
                 || !self.retries.delayed().is_empty()
                 || self.jobs.counts().is_growing;
         let is_unplaceable = |task: TaskId| !self.workers.values().any(|worker| self.can_run(task, worker));
-        !may_change && queued_tasks.all(is_unplaceable)
+        !may_make_progress && queued_tasks.all(is_unplaceable)
     }
 
-    /// Returns the hosts that are starting, and those whose worker is not absent and has enough memory per slot for at
-    /// least one job.
+    /// Returns the hosts that are starting, and those whose worker has not timed out and has enough memory per slot for
+    /// at least one job.
     pub(super) fn usable_hosts(&self) -> impl Iterator<Item = HostId> {
-        let is_usable =
-            |worker: &Worker| worker.liveness != Liveness::Absent && worker.slot_bytes() >= self.jobs.min_slot_bytes();
+        let is_usable = |worker: &Worker| {
+            worker.liveness != Liveness::TimedOut && worker.slot_memory_bytes() >= self.jobs.min_slot_memory_bytes()
+        };
         self.hosts.iter().filter_map(move |(&host, state)| match state {
             HostAvailability::Starting => Some(host),
             HostAvailability::Up(worker) => is_usable(&self.workers[worker]).then_some(host),
-            HostAvailability::Absent | HostAvailability::Down => None,
+            HostAvailability::TimedOut | HostAvailability::Down => None,
         })
     }
 }

@@ -1,4 +1,7 @@
 //! Holds back tasks that may still be running on a disconnected agent, until their rerun policy allows a new attempt.
+//!
+//! Such tasks are placed in a [`TaskHold`]. Holds are the main form of *fencing*, which also blocks a task while its
+//! previous attempt is being stopped, or while its previous result is being dropped for a retry.
 
 use std::time::Duration;
 
@@ -19,7 +22,7 @@ pub struct LeaseWait {
     /// Number of waiting tasks.
     pub task_count: u64,
     /// Time until all of the tasks can be rescheduled, measured from the manager's latest event.
-    pub remaining: Duration,
+    pub remaining_time: Duration,
 }
 
 impl Manager {
@@ -45,16 +48,16 @@ impl Manager {
         }
         let hosts = hosts.into_iter().collect();
         let task_count = tasks.len() as u64;
-        (task_count > 0).then(|| LeaseWait { hosts, task_count, remaining: deadline.since(self.now) })
+        (task_count > 0).then(|| LeaseWait { hosts, task_count, remaining_time: deadline.since(self.now) })
     }
 
     /// Returns true if a task must be held because its lost attempt may still be running. Replicas of a retired service
-    /// need no hold, because they never restart.
+    /// (one that no job needs anymore) need no hold, because they never restart.
     pub(super) fn must_hold(&self, task: TaskId) -> bool {
         let state = self.jobs.state(task);
-        let has_no_running_attempt =
+        let needs_new_attempt =
             !state.is_done_running() && state.live_attempts().all(|attempt| self.workers.attempt(attempt).has_exited);
-        has_no_running_attempt
+        needs_new_attempt
             && !self.jobs.allows_overlap(task)
             && !self.is_stopping()
             && !self.services.is_retired(task.job)
@@ -70,19 +73,21 @@ impl Manager {
         self.effects.extend(self.fencing.hold(agent, host, tasks, remaining_lease, &self.config, self.now));
     }
 
-    pub(super) fn record_failed_under_lease(&mut self, task: TaskId, host: HostId, lease_end: Timestamp) {
+    /// Records until when a FAILED task may still be running on a lost host, so that a retry by the user can wait for
+    /// that time. Does nothing if the task is not FAILED, or if its attempts may overlap.
+    pub(super) fn record_lease_if_failed(&mut self, task: TaskId, host: HostId, lease_expires_at: Timestamp) {
         if self.jobs.state(task) == TaskState::Failed && !self.jobs.allows_overlap(task) {
-            self.fencing.record_failed_under_lease(task, host, lease_end);
+            self.fencing.record_failed_under_lease(task, host, lease_expires_at);
         }
     }
 
     pub(super) fn release_holds_where(&mut self, predicate: impl Fn(&TaskHold) -> bool) {
-        self.fencing.awaited_agents(predicate).into_iter().for_each(|agent| self.release_hold(agent));
+        self.fencing.awaited_agents_where(predicate).into_iter().for_each(|agent| self.release_hold(agent));
     }
 
     /// Releases the tasks that were held for an agent, whose attempts can no longer be running.
     pub(super) fn release_hold(&mut self, agent: AwaitedAgent) {
-        let Some(mut tasks) = self.fencing.release(agent) else { return };
+        let Some(mut tasks) = self.fencing.release_hold(agent) else { return };
         tasks.retain(|task| self.jobs.is_pending(*task));
         for task in tasks {
             match self.jobs.are_dependencies_satisfied(task) {
@@ -96,7 +101,7 @@ impl Manager {
                 false => self.reevaluate_task(task),
             }
         }
-        self.queue.request_review();
+        self.queue.request_schedulability_check();
     }
 
     /// Records that all earlier attempts on a host have exited, and releases the tasks that were held for it.
@@ -107,19 +112,20 @@ impl Manager {
         self.fencing.clear_failed_under_lease(host);
     }
 
-    /// Removes every reason for which a task is held.
+    /// Removes every reason for which [`Self::is_held`] returns true for a task.
     pub(super) fn clear_task_holds(&mut self, task: TaskId) {
         self.fencing.release_task(task);
         self.services.unsuspend(task);
     }
 
-    /// Returns true if a task is fenced, or is a suspended replica that is waiting for a new version of its service.
+    /// Returns true if a task is held back for any reason: it is fenced, or it is a failed replica that is suspended
+    /// until the next version of its service.
     pub(super) fn is_held(&self, task: TaskId) -> bool {
-        self.fencing.contains(task) || self.services.is_suspended(task)
+        self.fencing.is_fenced(task) || self.services.is_suspended(task)
     }
 
     /// Reschedules a task if it was waiting for this attempt to stop.
-    pub(super) fn unfence_after_exit(&mut self, task: TaskId, attempt: AttemptId) {
+    pub(super) fn reschedule_if_waiting_for(&mut self, task: TaskId, attempt: AttemptId) {
         if self.fencing.remove_stopping_attempt(task, attempt) {
             self.reschedule(task);
         }

@@ -18,7 +18,7 @@ impl Manager {
         self.check_attempts();
         self.check_workers();
         self.jobs.ids().flat_map(|job| self.jobs.tasks(job)).for_each(|task| self.check_task(task));
-        for (host, _) in self.quarantines.iter() {
+        for (host, _) in self.quarantines.quarantined_hosts() {
             assert!(!self.is_host_needed(host), "{host:?} is quarantined, but no other host can run a queued task");
         }
         for &(_, task) in self.retries.delayed() {
@@ -59,23 +59,25 @@ impl Manager {
             let is_excluded =
                 self.retries.excluded_hosts(assignment.task).is_some_and(|hosts| hosts.contains_key(&host));
             assert!(!is_live || !is_excluded, "{} is assigned to the excluded host {host:?}", assignment.task);
-            let is_queued = assignment.phase == AttemptPhase::Scheduled && !self.services.contains(assignment.task.job);
-            assert!(!is_queued || !self.is_draining(host), "{id} is queued on a draining host");
-            assert!(!is_queued || !self.controls.is_paused, "{id} is queued although the batch is paused");
+            let is_queued_on_worker =
+                assignment.phase == AttemptPhase::Scheduled && !self.services.contains(assignment.task.job);
+            assert!(!is_queued_on_worker || !self.is_draining(host), "{id} is queued on a draining host");
+            assert!(!is_queued_on_worker || !self.controls.is_paused, "{id} is queued although the batch is paused");
             assert!(
-                !is_queued || !self.uses_moving_service(assignment.task.job),
+                !is_queued_on_worker || !self.uses_moving_service(assignment.task.job),
                 "{id} is queued while its service moves"
             );
         }
     }
 
     fn check_workers(&self) {
-        let expected_count = self.hosts.values().filter(|state| state.is_expected()).count() as u64;
-        assert_eq!(self.hosts.expected_count(), expected_count, "hosts that are up or starting");
+        let up_or_starting_count = self.hosts.values().filter(|state| state.is_up_or_starting()).count() as u64;
+        assert_eq!(self.hosts.up_or_starting_count(), up_or_starting_count, "hosts that are up or starting");
         for (id, worker) in self.workers.iter() {
             assert_eq!(self.hosts[&worker.host], HostAvailability::Up(id), "{id:?}'s host");
             let max_attempts = worker.capacity.slots * (1 + MAX_QUEUE_DEPTH);
-            // Adopted attempts are not counted, because they may have exited long ago.
+            // Attempts that were adopted from a previous manager are not counted, because they may have exited long
+            // ago.
             let attempt_count = worker.attempts.iter().filter(|attempt| attempt.epoch == self.config.epoch).count();
             let has_slot_override = self.controls.slot_overrides.contains_key(&worker.host);
             assert!(
@@ -107,10 +109,12 @@ impl Manager {
             usage.resources.iter().all(|(name, &quantity)| quantity <= worker.capacity.resource_quantity(name)),
             "a custom resource of {host:?} is oversubscribed"
         );
-        let has_queue = worker.queue_len() > 0 && usage.large_attempts == 0;
+        // Queued attempts request cores that they do not use yet. This is allowed only while each attempt needs just a
+        // slot.
+        let may_oversubscribe_cores = worker.queue_len() > 0 && usage.extra_resource_attempt_count == 0;
         assert!(
-            has_queue || requested_cores <= worker.capacity.usable_cores(),
-            "{host:?} has fewer cores than {requested_cores}"
+            may_oversubscribe_cores || requested_cores <= worker.capacity.usable_cores(),
+            "{host:?} has fewer than the {requested_cores} requested cores"
         );
     }
 
@@ -152,7 +156,7 @@ impl Manager {
         );
     }
 
-    /// Checks that a PENDING task is queued if and only if it is not held, delayed or waiting for dependencies.
+    /// Checks that a PENDING task is queued if and only if it is not held back, delayed or waiting for dependencies.
     fn check_pending(&self, task: TaskId, is_queued: bool) {
         let is_held = self.is_held(task);
         let waits_for_dependencies = !self.jobs.are_dependencies_satisfied(task);
@@ -163,6 +167,7 @@ impl Manager {
             is_held || waits_for_dependencies || is_delayed,
             "{task} must be either queued or blocked (queued: {is_queued})"
         );
+        // A stopping batch cancels all PENDING tasks, except those that a previous manager may have left running.
         assert!(!self.is_stopping() || self.is_awaited(task), "{task} is PENDING although the batch is stopping");
     }
 }

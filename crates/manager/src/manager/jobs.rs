@@ -1,4 +1,7 @@
 //! Submits, grows and closes jobs, and queues or cancels tasks when their dependencies finish.
+//!
+//! A job's *gate* ([`DependencyGate`]) combines its dependencies on entire jobs. A per-task dependency instead makes
+//! each *group* of consecutive tasks wait for the upstream group with the same index.
 
 use std::ops::Range;
 
@@ -19,8 +22,9 @@ impl Manager {
         self.services.add_job(job, spec, &mut self.recovery, self.config.epoch, self.now);
         let involves_service =
             spec.service.is_some() || spec.dependencies.iter().any(|dependency| self.services.contains(dependency.job));
-        // The job needs its own class if its tasks can be blocked while other tasks with the same request are not. They
-        // may be waiting for a service, for an allocation with enough time left, or for a host on which the job's setup
+        // Jobs with the same resource request share a queue class, of which only the first task is considered for
+        // placement. This job needs its own class if its tasks can be blocked while the others are not. They may be
+        // waiting for a service, for an allocation with enough time left, or for a host on which the job's setup
         // succeeds.
         if involves_service || self.hosts.has_on_demand() || !excluded_hosts.is_empty() {
             self.queue.assign_unique_class(job);
@@ -36,11 +40,12 @@ impl Manager {
         self.jobs.close(job);
         self.effects.push(ManagerEffect::Record(ManagerRecord::JobClosed { job }));
         if self.jobs[job].is_finished() {
-            self.services.remove_user(job, &self.jobs[job].spec.dependencies);
+            self.services.remove_unfinished_job(job, &self.jobs[job].spec.dependencies);
         }
         let group_count = self.jobs[job].spec.task_count.div_ceil(self.jobs[job].spec.group_size);
         for dependent in self.jobs[job].dependents.clone() {
             if dependent.is_per_task {
+                // Dependent tasks beyond this job's last group will never get an upstream group.
                 let dependent_job = &self.jobs[dependent.job];
                 let unmatched_indexes = dependent_job.group_range(group_count).start..dependent_job.spec.task_count;
                 unmatched_indexes.for_each(|index| self.reevaluate_task(TaskId { job: dependent.job, index }));
@@ -50,36 +55,38 @@ impl Manager {
         }
     }
 
-    pub(super) fn on_grow(&mut self, job: JobId, count: u32) {
+    pub(super) fn on_grow(&mut self, job: JobId, new_task_count: u32) {
         assert!(!self.jobs[job].spec.is_closed, "cannot grow a closed job");
-        self.grow_job(job, count);
+        self.grow_job(job, new_task_count);
     }
 
-    pub(super) fn grow_job(&mut self, job: JobId, count: u32) {
-        let indexes = self.jobs.grow(job, count);
+    pub(super) fn grow_job(&mut self, job: JobId, new_task_count: u32) {
+        let indexes = self.jobs.grow(job, new_task_count);
         self.effects.push(ManagerEffect::Record(ManagerRecord::JobGrown { job, task_count: indexes.end }));
-        let may_have_history = self.restore_tasks(job, indexes.clone());
+        let may_be_finished_or_held = self.restore_tasks(job, indexes.clone());
         if self.is_stopping() {
             self.cancel_pending_tasks(indexes.map(|index| TaskId { job, index }), None);
             self.jobs.clear_finish_events();
         } else {
-            self.admit_tasks(job, indexes, may_have_history);
+            self.queue_or_finish_tasks(job, indexes, may_be_finished_or_held);
         }
     }
 
-    /// Queues or cancels a range of a job's tasks, depending on the job's dependency gate.
+    /// Queues a range of a job's tasks if the job's gate is open, or cancels or fails them if the gate has failed.
     ///
-    /// If `may_have_history` is set, some of the tasks may already be finished or held, so each one is evaluated
-    /// individually.
-    fn admit_tasks(&mut self, job: JobId, indexes: Range<u32>, may_have_history: bool) {
+    /// If `may_be_finished_or_held` is set, some of the tasks may already be finished or held back, so each one is
+    /// evaluated individually.
+    fn queue_or_finish_tasks(&mut self, job: JobId, indexes: Range<u32>, may_be_finished_or_held: bool) {
         match self.jobs[job].gate {
             DependencyGate::Waiting => {}
-            DependencyGate::Open if may_have_history || self.jobs[job].per_task_dependencies().next().is_some() => {
+            DependencyGate::Open
+                if may_be_finished_or_held || self.jobs[job].per_task_dependencies().next().is_some() =>
+            {
                 indexes.for_each(|index| self.reevaluate_task(TaskId { job, index }));
             }
             DependencyGate::Open => {
                 self.queue.grow(job, indexes);
-                self.queue.request_review();
+                self.queue.request_schedulability_check();
             }
             DependencyGate::Failed(cause) => {
                 self.finish_blocked_tasks(indexes.map(|index| TaskId { job, index }), cause);
@@ -104,6 +111,7 @@ impl Manager {
     /// Reevaluates a job's dependency gate after an upstream job has changed.
     pub(super) fn reevaluate_gate(&mut self, DependentJob { job, allows_failure, .. }: DependentJob, upstream: JobId) {
         let gate = self.jobs[job].gate;
+        // An open gate can change only if the upstream job is a service, which may fail while it is in use.
         if self.is_stopping()
             || (gate != DependencyGate::Waiting && !(gate == DependencyGate::Open && self.services.contains(upstream)))
         {
@@ -111,13 +119,14 @@ impl Manager {
         }
         match self.jobs.failure_cause(upstream) {
             failure_cause if gate == DependencyGate::Open => {
-                return failure_cause.into_iter().for_each(|cause| self.fail_open_gate(job, cause));
+                return failure_cause.into_iter().for_each(|cause| self.fail_gate_and_waiting_tasks(job, cause));
             }
             Some(cause) if !allows_failure => self.jobs.fail_gate(job, cause),
             _ => self.jobs.try_open_gate(job, &self.services),
         }
-        let may_have_history = self.recovery.is_resumed() || self.jobs[job].finished_count > 0 || self.is_reopening();
-        self.admit_tasks(job, 0..self.jobs[job].spec.task_count, may_have_history);
+        let may_be_finished_or_held =
+            self.recovery.is_resumed() || self.jobs[job].finished_count > 0 || self.is_reopening();
+        self.queue_or_finish_tasks(job, 0..self.jobs[job].spec.task_count, may_be_finished_or_held);
     }
 
     /// Queues a waiting task if its dependencies are satisfied, or finishes it if they never can be.
@@ -128,8 +137,8 @@ impl Manager {
         {
             return self.finish_blocked_tasks([task], cause);
         }
-        let is_open = self.jobs[task.job].gate == DependencyGate::Open && !self.is_stopping();
-        if !is_open || !self.jobs.is_pending(task) || self.queue.contains(task) || self.is_held(task) {
+        let may_queue = self.jobs[task.job].gate == DependencyGate::Open && !self.is_stopping();
+        if !may_queue || !self.jobs.is_pending(task) || self.queue.contains(task) || self.is_held(task) {
             return;
         }
         match self.jobs.per_task_status(task) {
@@ -137,7 +146,7 @@ impl Manager {
             DependencyStatus::Unsatisfiable(reason) => self.cancel_task(task, Some(reason)),
             DependencyStatus::Satisfied => {
                 self.enqueue_or_delay(task);
-                self.queue.request_review();
+                self.queue.request_schedulability_check();
             }
         }
     }
@@ -146,8 +155,8 @@ impl Manager {
     pub(super) fn process_finish_events(&mut self) {
         while let Some(event) = self.jobs.pop_finish_event() {
             let (upstream, finished_group) = match event {
-                FinishEvent::Job(job) => (job, None),
-                FinishEvent::Task(task) => (task.job, Some(task.index / self.jobs[task.job].spec.group_size)),
+                FinishEvent::JobFinishedOrFailed(job) => (job, None),
+                FinishEvent::TaskFinished(task) => (task.job, Some(task.index / self.jobs[task.job].spec.group_size)),
             };
             for i in 0..self.jobs[upstream].dependents.len() {
                 let dependent = self.jobs[upstream].dependents[i];

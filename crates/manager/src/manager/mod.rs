@@ -57,14 +57,18 @@ pub struct Manager {
     effects: Vec<ManagerEffect>,
     jobs: JobTable,
     queue: TaskQueue,
+    /// Decides whether any task may start, regardless of its worker.
     admission: AdmissionControl,
     retries: RetryTracker,
+    /// Tasks that must not start yet, mainly because an earlier attempt may still be running.
     fencing: Fencing,
     workers: WorkerTable,
     hosts: HostTable,
     quarantines: QuarantineTracker,
     services: ServiceTable,
+    /// The changes that the user has made to the running batch, such as pausing it.
     controls: ControlState,
+    /// What a resumed batch has yet to restore or take over from previous managers.
     recovery: RecoveryTracker,
     shutdown: ShutdownState,
 }
@@ -88,38 +92,39 @@ impl Manager {
         self.release_holds_where(|hold| hold.expires_at <= now);
         while let Some(task) = self.retries.pop_due(now) {
             self.reschedule(task);
-            self.queue.request_review();
+            self.queue.request_schedulability_check();
         }
         self.dispatch(event);
         self.finish_adoption_if_done();
-        self.propagate_changes();
+        self.propagate_task_outcomes();
         self.halt_if_triggered();
         self.shut_down_unneeded_services();
-        self.advance_updates();
+        self.advance_rolling_updates();
         self.advance_drain();
         self.lift_quarantines();
         self.place_tasks();
         if is_tick {
-            // Speculate after placement, so that queued tasks get the free slots first.
+            // Give slow tasks a second attempt only after placement, so that queued tasks get the free slots first.
             self.speculate_on_stragglers();
         }
-        self.rebalance_queues();
-        self.finish_if_done();
+        self.rebalance_worker_queues();
+        self.finish_batch_if_done();
         *effects = std::mem::take(&mut self.effects);
     }
 
     fn dispatch(&mut self, event: ManagerEvent) {
         match event {
             ManagerEvent::Submit(specs) => {
-                self.restore_batch();
+                // A resumed batch submits its jobs again. For a new batch, there is nothing to restore.
+                self.restore_batch_state();
                 specs.into_iter().for_each(|spec| self.on_submit(spec));
             }
-            ManagerEvent::Grow { job, new_tasks } => self.on_grow(job, new_tasks),
+            ManagerEvent::Grow { job, new_task_count } => self.on_grow(job, new_task_count),
             ManagerEvent::Close { job } => self.on_close(job),
             ManagerEvent::HostStarting { host } => self.on_host_starting(host),
             ManagerEvent::HostOnDemand { host } => self.hosts.add_on_demand(host),
             ManagerEvent::ReleaseWorker { worker } => self.on_release_worker(worker),
-            ManagerEvent::StartFailed { host } => self.hosts.record_failed_launch(host),
+            ManagerEvent::LaunchFailed { host } => self.hosts.record_failed_launch(host),
             ManagerEvent::HostDown { host } => self.on_host_down(host),
             ManagerEvent::HostCleanedUp { host } => self.mark_host_clean(host),
             ManagerEvent::WorkerJoined { host, worker, capacity, is_host_clean, held_attempts } => {
@@ -153,12 +158,16 @@ impl Manager {
 
     /// Updates the dependents of finished tasks, and fails the tasks that can no longer run. Each step can trigger the
     /// other, so both repeat until nothing changes.
-    fn propagate_changes(&mut self) {
+    fn propagate_task_outcomes(&mut self) {
         self.process_finish_events();
-        while self.fail_unschedulable() || self.fail_replicas_with_lost_data() || self.fail_suspended() {
+        while self.fail_unschedulable_tasks()
+            || self.fail_replicas_with_lost_data()
+            || self.fail_one_suspended_replica()
+        {
             self.process_finish_events();
         }
-        self.jobs.skip_finished();
+        // Let later scans of the job table skip the leading jobs that have finished.
+        self.jobs.advance_finished_prefix();
     }
 }
 

@@ -1,4 +1,7 @@
 //! Handles messages from workers, and applies the outcome of each attempt to its task.
+//!
+//! An attempt is *live* while its outcome can still affect its task. A service is *retired* once no job needs it, and
+//! its replicas then no longer restart.
 
 use std::time::Duration;
 
@@ -25,9 +28,11 @@ impl Manager {
             return;
         }
         match message {
-            ToManager::Started { attempt } => self.on_started(worker, attempt),
-            ToManager::Finished { attempt, outcome, process } => self.on_finished(worker, attempt, outcome, process),
-            ToManager::Recalled { attempt } => self.on_recalled(worker, attempt),
+            ToManager::Started { attempt } => self.on_attempt_started(worker, attempt),
+            ToManager::Finished { attempt, outcome, process } => {
+                self.on_attempt_finished(worker, attempt, outcome, process);
+            }
+            ToManager::Recalled { attempt } => self.on_attempt_recalled(worker, attempt),
             ToManager::AlreadyStarted { attempt } => {
                 if self
                     .workers
@@ -37,7 +42,7 @@ impl Manager {
                     self.workers.set_phase(attempt, AttemptPhase::Running);
                 }
             }
-            // The driver handles file transfers and user-facing messages.
+            // The manager's caller handles file transfers and user-facing messages.
             ToManager::RequestBlobChunk { .. }
             | ToManager::HeldAttempts { .. }
             | ToManager::LeftoverProcesses { .. }
@@ -47,7 +52,7 @@ impl Manager {
             | ToManager::Warning { .. } => {}
             ToManager::Gpus(status) => {
                 self.workers.set_gpus(worker, &status);
-                self.queue.request_review();
+                self.queue.request_schedulability_check();
             }
             ToManager::ReplicaReady { attempt, endpoint } => self.on_replica_ready(worker, attempt, endpoint),
             ToManager::CapacityChanged { max_tasks, reason } => self.on_capacity_changed(worker, max_tasks, reason),
@@ -57,7 +62,7 @@ impl Manager {
         }
     }
 
-    fn on_started(&mut self, worker: WorkerId, attempt: AttemptId) {
+    fn on_attempt_started(&mut self, worker: WorkerId, attempt: AttemptId) {
         let assignment = self.workers.record_started(worker, attempt, self.now);
         let Some(AssignedAttempt { task, .. }) = assignment.filter(|assignment| assignment.phase.is_live()) else {
             return;
@@ -86,7 +91,7 @@ impl Manager {
         }
     }
 
-    fn on_recalled(&mut self, worker: WorkerId, attempt: AttemptId) {
+    fn on_attempt_recalled(&mut self, worker: WorkerId, attempt: AttemptId) {
         // An agent cannot return an attempt that it has reported as started. Ignore such a message, because the attempt
         // may still be running.
         if self.workers.attempt_on(worker, attempt).is_none_or(|assignment| assignment.started_at.is_some()) {
@@ -99,7 +104,7 @@ impl Manager {
             self.jobs.remove_attempt(assignment.task, attempt);
             self.reschedule(assignment.task);
         } else {
-            self.unfence_after_exit(assignment.task, attempt);
+            self.reschedule_if_waiting_for(assignment.task, attempt);
         }
     }
 
@@ -111,7 +116,7 @@ impl Manager {
         }
     }
 
-    fn on_finished(
+    fn on_attempt_finished(
         &mut self,
         worker: WorkerId,
         attempt: AttemptId,
@@ -134,8 +139,9 @@ impl Manager {
             if outcome == AttemptOutcome::Cancelled && phase != AttemptPhase::Running {
                 self.uncount_attempt(task, attempt);
             }
-            // A replica is only ever stopped deliberately: because its service is no longer needed, or to be replaced.
-            let was_asked_to_stop =
+            // Stopping a replica is always deliberate: its service is no longer needed, or it is being replaced. The
+            // cancellation of a replica is therefore never unexpected.
+            let is_cancellation_expected =
                 self.is_stopping() || phase == AttemptPhase::Stopping || self.services.contains(task.job);
             let attempt_info = AttemptInfo { task, attempt, host, process };
             if let AttemptOutcome::Failed { cause: FailureCause::Preempted, .. } = outcome {
@@ -146,7 +152,7 @@ impl Manager {
                 // The replica was asked to stop, so its exit status does not indicate a failure of the service.
                 self.discard_and_reschedule(attempt_info);
             } else {
-                self.on_live_outcome(attempt_info, outcome, was_asked_to_stop);
+                self.on_live_outcome(attempt_info, outcome, is_cancellation_expected);
             }
         } else {
             if let Some(AssignedAttempt { task, started_at: None, .. }) = assignment
@@ -160,18 +166,22 @@ impl Manager {
             }
             self.effects.push(ManagerEffect::Report(ManagerReport::LateOutcome { attempt, host }));
             if let Some(AssignedAttempt { task, .. }) = assignment {
-                self.unfence_after_exit(task, attempt);
+                self.reschedule_if_waiting_for(task, attempt);
             }
         }
         self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Acknowledge { attempt } });
     }
 
-    fn on_live_outcome(&mut self, attempt_info: AttemptInfo, outcome: AttemptOutcome, was_asked_to_stop: bool) {
-        let needs_restart =
+    /// Applies the outcome of a live attempt. A cancellation counts as a failure unless `is_cancellation_expected` is
+    /// set.
+    fn on_live_outcome(&mut self, attempt_info: AttemptInfo, outcome: AttemptOutcome, is_cancellation_expected: bool) {
+        let is_needed_replica =
             self.services.contains(attempt_info.task.job) && !self.services.is_retired(attempt_info.task.job);
         match outcome {
-            AttemptOutcome::Completed(_) if needs_restart => self.discard_and_reschedule(attempt_info),
-            AttemptOutcome::Completed(summary) => self.on_success(attempt_info, summary),
+            // A replica must keep running while its service is needed, so it restarts even after a clean exit.
+            AttemptOutcome::Completed(_) if is_needed_replica => self.discard_and_reschedule(attempt_info),
+            AttemptOutcome::Completed(summary) => self.on_attempt_succeeded(attempt_info, summary),
+            // A limited number of input changes do not use up a retry. Beyond the limit, they count as failures below.
             AttemptOutcome::Failed { cause: FailureCause::InputsChanged, .. }
                 if self.retries.record_input_change(attempt_info.task) =>
             {
@@ -181,6 +191,7 @@ impl Manager {
                 let AttemptInfo { task, attempt, host, .. } = attempt_info;
                 let is_preempted = cause == FailureCause::Preempted;
                 if !is_preempted {
+                    // The GPU was busy, so the attempt never started.
                     self.uncount_attempt(task, attempt);
                 }
                 self.effects.push(ManagerEffect::Report(ManagerReport::Requeued { task, host, is_preempted }));
@@ -189,7 +200,7 @@ impl Manager {
             AttemptOutcome::Failed { reason, cause, result } => {
                 self.on_attempt_failed(attempt_info, cause, &reason, result.is_some());
             }
-            AttemptOutcome::Cancelled if was_asked_to_stop => self.discard_and_reschedule(attempt_info),
+            AttemptOutcome::Cancelled if is_cancellation_expected => self.discard_and_reschedule(attempt_info),
             AttemptOutcome::Cancelled => {
                 self.on_attempt_failed(
                     attempt_info,
@@ -210,13 +221,13 @@ impl Manager {
         self.save_retry_state(task);
     }
 
-    fn on_success(&mut self, attempt_info: AttemptInfo, summary: ResultSummary) {
+    fn on_attempt_succeeded(&mut self, attempt_info: AttemptInfo, summary: ResultSummary) {
         let AttemptInfo { task, attempt, host, process } = attempt_info;
         self.jobs.clear_rejections(task.job, host);
-        if self.quarantines.clear(host) {
+        if self.quarantines.clear_faults(host) {
             self.save_state(self.quarantines.saved_state(host, self.now));
         }
-        self.effects.push(ManagerEffect::AcceptResult { attempt, task, is_empty: summary.bytes == 0 });
+        self.effects.push(ManagerEffect::AcceptResult { attempt, task, is_empty: summary.size_bytes == 0 });
         let result = AcceptedResult { task, attempt, host, process, summary };
         match self.jobs[task.job].spec.commits_outputs {
             true => self.start_commit(result),
@@ -244,7 +255,8 @@ impl Manager {
         self.finish_and_deliver(task, TaskState::Cancelled, None, reason, None);
     }
 
-    /// Puts a task into a final state, journals the outcome if necessary, and delivers it to the job's sink.
+    /// Puts a task into a final state, journals the outcome if necessary, and delivers it to the consumer of the job's
+    /// results.
     ///
     /// `accepted_attempt` is the attempt whose result was stored, if any.
     fn finish_and_deliver(
@@ -268,18 +280,18 @@ impl Manager {
             process: last_attempt.and_then(|attempt_info| attempt_info.process),
             reason,
         };
-        if outcome.is_journaled() {
+        if outcome.must_be_journaled() {
             self.effects.push(ManagerEffect::Record(ManagerRecord::TaskFinished { outcome: outcome.clone(), summary }));
         }
         self.effects.push(ManagerEffect::Deliver(outcome));
     }
 
-    /// Puts a task into a final state and returns its previous state. If this finishes the job, the job no longer
-    /// counts as a user of its services.
+    /// Puts a task into a final state and returns its previous state. If this finishes the job, the job no longer keeps
+    /// its services running.
     pub(super) fn set_final_state(&mut self, task: TaskId, state: TaskState) -> TaskState {
         let previous_state = self.jobs.finish(task, state);
         if self.jobs[task.job].is_finished() {
-            self.services.remove_user(task.job, &self.jobs[task.job].spec.dependencies);
+            self.services.remove_unfinished_job(task.job, &self.jobs[task.job].spec.dependencies);
         }
         previous_state
     }

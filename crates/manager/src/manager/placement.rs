@@ -1,7 +1,7 @@
 //! Assigns pending tasks to workers.
 //!
 //! Free slots are filled first. Each worker then gets a short queue, so that no core idles during a network round trip.
-//! Queued attempts are recalled when another worker becomes idle.
+//! Queued attempts are recalled (taken back) when another worker has a free slot.
 //!
 //! Reservations prevent small requests from starving a large one. The first queued task that does not currently fit on
 //! any worker reserves the suitable worker with the smallest resource shortfall. Later tasks do not start on that
@@ -24,12 +24,12 @@ use crate::worker::{AttemptPhase, Worker};
 const AVOID_HOST_AFTER_REJECTIONS: u32 = 3;
 
 impl Manager {
-    /// Assigns queued tasks to workers until no task fits or the start delay applies.
+    /// Assigns queued tasks to workers until no task fits, or until the next start must wait for `--delay`.
     pub(super) fn place_tasks(&mut self) {
         self.admission.start_round(self.workers.healthy_count() as u64 >= u64::from(self.config.min_workers));
         let may_start = self.admission.is_open() && !self.is_stopping() && !self.may_be_about_to_halt();
         while may_start && !self.queue.is_empty() {
-            if self.admission.check_start_delay(self.config.start_delay, self.now) {
+            if self.admission.must_delay_start(self.config.start_delay, self.now) {
                 return;
             }
             let Some((task, worker)) = self.next_placement() else { return };
@@ -63,35 +63,36 @@ impl Manager {
     ///
     /// The third element is the worker's queue limit: zero if it has a free slot, otherwise `max_queued`.
     fn candidate_workers(&self, max_queued: u32) -> impl Iterator<Item = (WorkerId, &Worker, u32)> {
-        let idle_workers = self.workers.idle().map(|(id, worker)| (id, worker, 0));
+        let workers_with_free_slot = self.workers.with_free_slot().map(|(id, worker)| (id, worker, 0));
         let full_workers = self.workers.shortest_queues(max_queued, self.jobs.max_queue_depth());
-        idle_workers.chain(full_workers.map(move |(id, worker)| (id, worker, max_queued)))
+        workers_with_free_slot.chain(full_workers.map(move |(id, worker)| (id, worker, max_queued)))
     }
 
     /// Returns the first task that can be placed, with its worker. Also returns a reservation if an earlier task in the
-    /// queue did not fit.
+    /// queue did not fit. Service replicas are placed separately.
     fn find_placement(&self, max_queued: u32) -> (Option<(TaskId, WorkerId)>, Option<WorkerReservation>) {
         let mut reservation: Option<WorkerReservation> = None;
-        let mut saturated_jobs: SortedSet<JobId> = SortedSet::new();
+        let mut jobs_without_capacity: SortedSet<JobId> = SortedSet::new();
         for task in self.queue.heads() {
             if self.admission.backpressure().blocks(task) {
                 continue;
             }
-            if saturated_jobs.contains(&task.job)
+            if jobs_without_capacity.contains(&task.job)
                 || self.services.contains(task.job)
                 || !self.are_services_available(task.job)
             {
                 continue;
             }
             let reserved_worker = reservation.map(|reservation| reservation.worker);
-            let is_second_attempt = !self.jobs.is_pending(task);
-            let task_max_queued = if is_second_attempt { 0 } else { max_queued };
+            // A task whose first attempt is still live gets another one only in a free slot, never in a worker's queue.
+            let has_live_attempt = !self.jobs.is_pending(task);
+            let task_max_queued = if has_live_attempt { 0 } else { max_queued };
             if let Some(worker) = self.find_worker(task, task_max_queued, reserved_worker) {
                 return (Some((task, worker)), reservation);
             }
             reservation = reservation.or_else(|| self.choose_reservation(task));
             if !self.has_capacity_for_job(task.job, max_queued) {
-                saturated_jobs.insert(task.job);
+                jobs_without_capacity.insert(task.job);
             }
         }
         (None, reservation)
@@ -113,20 +114,21 @@ impl Manager {
         }
         let request = &self.jobs[task.job].spec.request;
         let is_suitable = self.suitability_filter(task);
-        let is_candidate = |worker: &Worker| is_suitable(worker) && !self.config.throttles(worker);
-        let previous = self.queue.reservation().filter(|previous| previous.task == task);
-        if let Some(previous) = previous.filter(|previous| self.workers.get(previous.worker).is_some_and(is_candidate))
+        let is_reservable = |worker: &Worker| is_suitable(worker) && !self.config.should_throttle(worker);
+        if let Some(reservation) = self.queue.reservation()
+            && reservation.task == task
+            && self.workers.get(reservation.worker).is_some_and(is_reservable)
         {
-            return Some(previous);
+            return Some(reservation);
         }
-        let candidates = self.workers.iter().filter(|(_, worker)| is_candidate(worker));
+        let candidates = self.workers.iter().filter(|(_, worker)| is_reservable(worker));
         let (worker, _) =
             candidates.min_by_key(|(id, worker)| (worker.shortfall(request), worker.assigned_count(), *id))?;
         Some(WorkerReservation { task, worker })
     }
 
-    /// Returns the maximum number of attempts to queue on one worker, which is an equal share of the queued tasks. A
-    /// worker's slots and the task durations may limit this further.
+    /// Returns the maximum number of attempts to queue on one worker, which is an equal share of the tasks in the
+    /// manager's queue. A worker's slots and the task durations may limit this further.
     ///
     /// Returns 0 if each start must be checked or timed individually.
     fn max_queued_attempts(&self) -> u32 {
@@ -135,7 +137,7 @@ impl Manager {
         if !config.start_delay.is_zero() || config.has_load_limits() || config.halt.is_some() {
             return 0;
         }
-        u32::try_from(self.queue.len() / self.hosts.expected_count().max(1)).unwrap_or(u32::MAX)
+        u32::try_from(self.queue.len() / self.hosts.up_or_starting_count().max(1)).unwrap_or(u32::MAX)
     }
 
     /// Returns the best worker for a task, other than `reserved_worker`. The worker may queue up to `max_queued`
@@ -148,21 +150,22 @@ impl Manager {
     ) -> Option<WorkerId> {
         let is_suitable = self.suitability_filter(task);
         let mut candidates = self.candidate_workers(max_queued).filter(|(id, ..)| Some(*id) != reserved_worker);
-        let is_usable = |worker: &Worker, queue_limit: u32| {
+        let can_place_now = |worker: &Worker, queue_limit: u32| {
             self.has_free_capacity(task.job, worker, queue_limit) && is_suitable(worker)
         };
-        candidates.find(|(_, worker, queue_limit)| is_usable(worker, *queue_limit)).map(|(id, ..)| id)
+        candidates.find(|(_, worker, queue_limit)| can_place_now(worker, *queue_limit)).map(|(id, ..)| id)
     }
 
-    /// Returns a predicate for the workers that may run a task, regardless of their free capacity.
+    /// Returns a predicate for the workers that are suitable for a task, regardless of their free capacity. A suitable
+    /// worker is eligible, and is not on a host that the task avoids, unless there is no alternative.
     pub(super) fn suitability_filter(&self, task: TaskId) -> impl Fn(&Worker) -> bool {
         // A worker that already has the task also counts as an alternative. Otherwise the task could be moved from that
         // worker to a host that it avoids.
-        let is_capable = |worker: &&Worker| self.accepts_tasks(worker) && self.can_run(task, worker);
+        let can_take_task = |worker: &&Worker| self.accepts_tasks(worker) && self.can_run(task, worker);
         let has_avoided_hosts = self.retries.avoided_host(task).is_some() || !self.jobs[task.job].rejections.is_empty();
-        let has_preferred_host = has_avoided_hosts
-            && self.workers.values().filter(is_capable).any(|worker| !self.avoids_host(task, worker.host));
-        move |worker| self.is_eligible(task, worker) && !(has_preferred_host && self.avoids_host(task, worker.host))
+        let has_alternative_host = has_avoided_hosts
+            && self.workers.values().filter(can_take_task).any(|worker| !self.avoids_host(task, worker.host));
+        move |worker| self.is_eligible(task, worker) && !(has_alternative_host && self.avoids_host(task, worker.host))
     }
 
     /// Returns true if a task should run on this host only as a last resort.
@@ -174,14 +177,14 @@ impl Manager {
 
     /// Returns true if a worker is HEALTHY and its host is neither quarantined nor draining.
     pub(super) fn accepts_tasks(&self, worker: &Worker) -> bool {
-        worker.is_healthy() && !self.quarantines.contains(worker.host) && !self.is_draining(worker.host)
+        worker.is_healthy() && !self.quarantines.is_quarantined(worker.host) && !self.is_draining(worker.host)
     }
 
     /// Returns true if a worker may be assigned a task once it has free capacity.
     fn is_eligible(&self, task: TaskId, worker: &Worker) -> bool {
         let already_has_task = self.jobs.state(task).live_attempts().any(|attempt| worker.attempts.contains(&attempt));
-        // Tasks that are lost together are retried together. Separate them before their last attempt, or a task that
-        // crashes its agent would also fail the others.
+        // Tasks that are lost together are retried together. Put them on different workers for their last attempt, or a
+        // task that crashes its agent would also fail the others.
         let must_be_separated = self.is_near_crash_limit(task)
             && self.workers.attempts_of(worker).any(|assignment| self.is_near_crash_limit(assignment.task));
         self.accepts_tasks(worker)
@@ -191,8 +194,8 @@ impl Manager {
             && self.has_time_for_task(task.job, worker)
     }
 
-    /// Returns true if a task has lost an attempt, and one more loss would fail it. Replicas are exempt, because they
-    /// never finish.
+    /// Returns true if a task has lost an attempt with its worker, and one more loss would fail it. Always returns
+    /// false for a replica, which never finishes and would therefore block its worker for such tasks indefinitely.
     fn is_near_crash_limit(&self, task: TaskId) -> bool {
         let losses = self.jobs[task].losses;
         losses > 0 && losses + 1 >= self.config.crash_limit && !self.services.contains(task.job)
@@ -201,30 +204,31 @@ impl Manager {
     /// Returns true if a worker can currently start or queue a task of this job.
     fn has_free_capacity(&self, job: JobId, worker: &Worker, max_queued: u32) -> bool {
         let request = &self.jobs[job].spec.request;
-        let depth = self.jobs[job].durations.queue_depth();
+        let max_queued_per_slot = self.jobs[job].durations.queue_depth();
         // A queued attempt starts only after those ahead of it, so the allocation must last for all of them.
         let may_queue = max_queued > 0
             && worker.may_queue(request)
-            && worker.can_accept_attempt(max_queued, depth)
-            && self.has_time_for_tasks(depth.saturating_add(1), job, worker);
+            && worker.can_accept_attempt(max_queued, max_queued_per_slot)
+            && self.has_time_for_tasks(max_queued_per_slot.saturating_add(1), job, worker);
         let may_start = worker.free_slots() > 0 && worker.has_free_resources(request);
-        (may_start || may_queue) && !self.config.throttles(worker) && self.has_time_for_task(job, worker)
+        (may_start || may_queue) && !self.config.should_throttle(worker) && self.has_time_for_task(job, worker)
     }
 
     pub(super) fn start_attempt(&mut self, task: TaskId, worker: WorkerId) {
         let request = &self.jobs[task.job].spec.request;
-        let (attempt, is_new_job) = self.workers.start(self.config.epoch, task, worker, request);
+        let (attempt, needs_job_definition) = self.workers.assign(self.config.epoch, task, worker, request);
         self.admission.record_start(self.now);
         self.queue.remove(task);
         self.jobs.add_attempt(task, attempt);
         let attempt_count = self.jobs[task].attempt_count;
         let host = self.workers[&worker].host;
-        if is_new_job {
+        if needs_job_definition {
             self.send_endpoints_for_job(worker, task.job);
             let payload = self.jobs[task.job].spec.work.clone();
             self.effects.push(ManagerEffect::Send { worker, message: ToAgent::DefineJob { job: task.job, payload } });
         }
         self.effects.push(ManagerEffect::Record(ManagerRecord::AttemptAssigned { task, attempt, host }));
+        // `JobKernel` is a placeholder: the code that sends this message fills in the task's real payload.
         self.effects.push(ManagerEffect::Send {
             worker,
             message: ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::JobKernel },
@@ -233,13 +237,18 @@ impl Manager {
 
     /// Recalls queued attempts so that they can move to idle workers. Runs after placement, when no task in the
     /// manager's queue fits the remaining free slots.
-    pub(super) fn rebalance_queues(&mut self) {
-        let has_queues = self.workers.longest_queues().next().is_some();
-        if !has_queues || self.admission.delayed_until().is_some() || self.is_stopping() || !self.admission.is_open() {
+    pub(super) fn rebalance_worker_queues(&mut self) {
+        let has_queued_attempts = self.workers.longest_queues().next().is_some();
+        if !has_queued_attempts
+            || self.admission.delayed_until().is_some()
+            || self.is_stopping()
+            || !self.admission.is_open()
+        {
             return;
         }
-        let idle_workers = self.workers.idle().filter(|(_, worker)| self.accepts_tasks(worker));
-        let free_slots: u32 = idle_workers.map(|(_, worker)| worker.free_slots()).sum();
+        let workers_with_free_slot = self.workers.with_free_slot().filter(|(_, worker)| self.accepts_tasks(worker));
+        let free_slots: u32 = workers_with_free_slot.map(|(_, worker)| worker.free_slots()).sum();
+        // Recall one attempt per free slot, counting the recalls that are already in flight.
         for _ in self.workers.pending_recalls()..free_slots {
             let Some(attempt) = self.next_attempt_to_recall() else { return };
             self.workers.recall([attempt], &mut self.effects);

@@ -1,4 +1,4 @@
-//! Decides when a host enters and leaves quarantine.
+//! Decides when a host enters and leaves quarantine, a period after repeated faults during which it gets no tasks.
 
 use titan_proto::id::TaskId;
 
@@ -22,14 +22,14 @@ impl Manager {
         let report = self.quarantines.start(host, reason, self.config.quarantine_duration, self.now);
         self.save_state(self.quarantines.saved_state(host, self.now));
         self.effects.push(ManagerEffect::Report(report));
-        // Recall the queued attempts, so that they run on other hosts.
+        // Take back the attempts that have not started yet, so that they run on other hosts.
         let attempts = self.worker_on(host).map(|worker| worker.attempts.clone());
         self.workers.recall(attempts.unwrap_or_default(), &mut self.effects);
     }
 
     /// Lifts the quarantines that have expired, and those of hosts that a queued task needs.
     pub(super) fn lift_quarantines(&mut self) {
-        for (host, expires_at) in self.quarantines.iter().collect::<Vec<_>>() {
+        for (host, expires_at) in self.quarantines.quarantined_hosts().collect::<Vec<_>>() {
             let has_expired = expires_at <= self.now;
             if has_expired || self.is_host_needed(host) {
                 self.quarantines.release(host);
@@ -49,7 +49,8 @@ impl Manager {
         self.workers.values().filter(move |worker| worker.host != host && self.accepts_tasks(worker))
     }
 
-    /// Returns true if this is the only host that can run some queued task.
+    /// Returns true if this is the only available host that can run some queued task. Always returns false while a
+    /// resumed batch is still adopting the attempts of its previous manager.
     pub(super) fn is_host_needed(&self, host: HostId) -> bool {
         let host_worker = self.worker_on(host).filter(|worker| worker.is_healthy());
         let Some(host_worker) = host_worker.filter(|_| !self.recovery.is_adopting()) else { return false };

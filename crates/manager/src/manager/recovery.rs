@@ -28,24 +28,28 @@ impl Manager {
     /// those in the journal.
     pub fn resumed(config: ManagerConfig, recovered: RecoveredState) -> Self {
         assert!(config.epoch > recovered.epoch, "each manager must have a higher epoch than the previous one");
-        let has_started = !config.is_follower
+        let has_started_tasks = !config.is_follower
             && recovered.previous_finish_reason.is_none()
             && recovered.schedule.last_start.is_some();
         Self {
-            // Journaled. `recovery` stores the remaining journaled state, which the components below restore as jobs
-            // are submitted.
+            // The comments below state where each component's state comes from.
+            //
+            // The user's commands are journaled. `recovery` stores the remaining journaled state, which the other
+            // components restore as jobs are submitted.
             controls: recovered.controls.clone(),
             recovery: RecoveryTracker::new(recovered, config.is_follower),
-            // The time of the last start is journaled. The driver resends the backpressure.
-            admission: AdmissionControl::new(has_started),
-            // Outcomes, commits, counters, durations and excluded hosts are journaled. Gates and totals are derived.
+            // The time of the last task start is journaled. The driver (the manager's caller) resends the backpressure.
+            admission: AdmissionControl::new(has_started_tasks),
+            // Outcomes, commits, counters, durations and excluded hosts are journaled. Dependency states and totals are
+            // derived.
             jobs: Default::default(),
             // Retry states are journaled. The set of delayed tasks is derived.
             retries: Default::default(),
-            // Assigned attempts and superseded results are journaled. Agents report the attempts that must be stopped.
+            // Assigned attempts are journaled, as are failures that the user has retried. Agents report the attempts
+            // that must be stopped.
             fencing: Default::default(),
-            // Addresses, failures, updates and shutdowns are journaled. Agents report readiness. User counts and moves
-            // are derived.
+            // Addresses, failures, updates and shutdowns are journaled. Agents report readiness. The numbers of
+            // dependent jobs, and which services are moving off draining hosts, are derived.
             services: Default::default(),
             // Journaled.
             quarantines: Default::default(),
@@ -68,20 +72,22 @@ impl Manager {
         self.effects.push(ManagerEffect::Record(ManagerRecord::Saved(state)));
     }
 
-    /// Restores the batch-wide state and starts the adoption phase.
-    pub(super) fn restore_batch(&mut self) {
+    /// Restores the batch-wide state, and starts the phase in which the previous manager's running attempts are
+    /// adopted.
+    pub(super) fn restore_batch_state(&mut self) {
         self.admission.restore(self.recovery.schedule_mut(), self.now);
         self.quarantines.restore(self.recovery.schedule_mut(), self.now, &mut self.effects);
         self.recovery.start_adoption(self.now + self.config.unhealthy_after);
     }
 
-    /// Restores the tasks that were just added to a job. Returns false if none of them can have any history.
+    /// Restores the tasks that were just added to a job. Returns true if some of them may now be finished or held back,
+    /// and false if there was nothing to restore.
     pub(super) fn restore_tasks(&mut self, job: JobId, indexes: Range<u32>) -> bool {
-        if !self.recovery.expects_tasks() && self.controls.cancelled_tasks.is_empty() {
+        if !self.recovery.may_have_unrestored_tasks() && self.controls.cancelled_tasks.is_empty() {
             return false;
         }
-        let range = TaskId { job, index: indexes.start }..TaskId { job, index: indexes.end };
-        for (task, recovered) in self.recovery.take_tasks(range.clone()) {
+        let task_range = TaskId { job, index: indexes.start }..TaskId { job, index: indexes.end };
+        for (task, recovered) in self.recovery.take_tasks(task_range.clone()) {
             self.restore_task(task, recovered);
             if self.jobs.is_pending(task) {
                 self.retries.restore(task, &mut self.jobs, self.recovery.schedule_mut(), self.now);
@@ -91,18 +97,19 @@ impl Manager {
         if let Some(&index) =
             self.recovery.schedule_mut().first_failed_index.get(&job).filter(|index| indexes.contains(index))
         {
-            self.jobs.restore_first_failure(TaskId { job, index });
+            self.jobs.restore_failure_cause(TaskId { job, index });
         }
-        for task in self.controls.cancelled_tasks.range(range.clone()).copied().collect::<Vec<_>>() {
+        for task in self.controls.cancelled_tasks.range(task_range.clone()).copied().collect::<Vec<_>>() {
             self.on_cancel_task(task, Some(CANCELLED_BY_USER));
         }
-        self.hold_for_adoption(range);
+        self.hold_for_adoption(task_range);
         true
     }
 
-    /// Delivers a failure that the user retried before it was reported, and then reopens the task.
+    /// Handles a FAILED task that the user retried before its failure was reported: delivers that failure, and then
+    /// reopens the task so that it runs again. Does nothing for other tasks.
     fn restore_reopening(&mut self, task: TaskId) {
-        if let Some(outcome) = self.recovery.take_superseded(task) {
+        if let Some(outcome) = self.recovery.take_superseded_failure(task) {
             self.fencing.start_reopening(task, &self.config, self.now);
             let report = ManagerReport::Reopened { tasks: SortedSet::from([task]) };
             self.effects.extend([
@@ -131,21 +138,22 @@ impl Manager {
                 self.jobs.start_commit(*result);
                 self.effects.push(ManagerEffect::Commit { task });
             }
-            RecoveredTaskState::Finished(finished) => {
-                self.restore_final_state(task, finished.outcome.state);
-                if let (TaskLifecycle::Failed, Some(reason)) = (finished.outcome.state, &finished.outcome.reason) {
+            RecoveredTaskState::Finished(recovered) => {
+                self.restore_final_state(task, recovered.outcome.state);
+                if let (TaskLifecycle::Failed, Some(reason)) = (recovered.outcome.state, &recovered.outcome.reason) {
                     self.services.record_permanent_failure(task, reason);
                 }
-                if !finished.is_reported {
-                    self.effects.push(ManagerEffect::Deliver(finished.outcome));
+                if !recovered.is_reported {
+                    self.effects.push(ManagerEffect::Deliver(recovered.outcome));
                 }
             }
+            // This state means that the task is COMPLETED and its outcome has been reported.
             RecoveredTaskState::Reported => self.restore_final_state(task, TaskLifecycle::Completed),
         }
     }
 
-    fn restore_final_state(&mut self, task: TaskId, state: TaskLifecycle) {
-        let state = match state {
+    fn restore_final_state(&mut self, task: TaskId, lifecycle: TaskLifecycle) {
+        let state = match lifecycle {
             TaskLifecycle::Completed => TaskState::Completed,
             TaskLifecycle::Failed => TaskState::Failed,
             // A CANCELLED task runs again, and the other states are not final.

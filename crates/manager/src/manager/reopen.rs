@@ -1,7 +1,7 @@
 //! Retries FAILED tasks while the batch runs, together with the tasks that were CANCELLED because of them.
 //!
-//! The spool stores only one result per task, so a reopened task starts only after its sink has dropped the previous
-//! result.
+//! *Reopening* makes such a task PENDING again. Only one result per task can be stored, so the task starts only after
+//! [`crate::ManagerEvent::Reopened`] confirms that its previous result has been dropped.
 
 use titan_collections::SortedSet;
 use titan_proto::id::{JobId, TaskId};
@@ -23,8 +23,8 @@ impl Manager {
     }
 
     pub(super) fn retry_failed_tasks(&mut self, tasks: &[TaskId]) {
-        // The driver rejects retries in a batch with services, because a service that has shut down cannot be
-        // restarted.
+        // A service that has shut down cannot be restarted, so the manager's caller rejects retries in a batch with
+        // services.
         if self.is_stopping() || !self.services.is_empty() {
             return;
         }
@@ -38,9 +38,9 @@ impl Manager {
         // A job depends only on earlier ones, so one pass reaches all indirect dependents.
         for job in self.jobs.ids() {
             if !self.jobs[job].spec.dependencies.is_empty() {
-                self.reopen_dependents(job, &mut reopened_tasks);
+                self.reopen_dependent_tasks(job, &mut reopened_tasks);
             }
-            self.jobs.recompute_first_unsuccessful(job);
+            self.jobs.recompute_failure_cause(job);
         }
         self.effects.push(ManagerEffect::Report(ManagerReport::Reopened { tasks: reopened_tasks }));
     }
@@ -51,9 +51,10 @@ impl Manager {
         }
     }
 
-    /// Reevaluates the dependencies of a job's tasks after tasks of earlier jobs were reopened.
-    fn reopen_dependents(&mut self, job: JobId, reopened_tasks: &mut SortedSet<TaskId>) {
-        self.jobs.reset_gate(job, &self.services);
+    /// Reevaluates the dependencies of a job's tasks after tasks of earlier jobs were reopened. Reopens the tasks that
+    /// were CANCELLED only because of those dependencies, and adds them to `reopened_tasks`.
+    fn reopen_dependent_tasks(&mut self, job: JobId, reopened_tasks: &mut SortedSet<TaskId>) {
+        self.jobs.recompute_gate(job, &self.services);
         if matches!(self.jobs[job].gate, DependencyGate::Failed(_)) {
             return;
         }
@@ -74,12 +75,13 @@ impl Manager {
 
     fn reopen_task(&mut self, task: TaskId) {
         if self.jobs[task.job].is_finished() {
-            self.services.add_user(task.job, &self.jobs[task.job].spec.dependencies);
+            self.services.add_unfinished_job(task.job, &self.jobs[task.job].spec.dependencies);
         }
         self.jobs.reopen(task);
         self.fencing.start_reopening(task, &self.config, self.now);
         self.effects.push(ManagerEffect::Reopen { task });
         if !self.jobs.allows_overlap(task) {
+            // Any attempt that a worker still holds is being cancelled. The task must wait until it has stopped.
             let stopping_attempts = self.workers.attempts_where(|assignment| assignment.task == task);
             stopping_attempts.into_iter().for_each(|attempt| self.fencing.add_stopping_attempt(task, attempt));
         }

@@ -2,6 +2,7 @@
 //!
 //! The replacement is a second attempt of the same task. If the original's host responds before the replacement is
 //! ready, the replacement is stopped, so a brief network outage causes no restart. Otherwise the original is stopped.
+//! While both attempts exist, each is called the *duplicate* of the other.
 
 use titan_proto::id::{AttemptId, TaskId};
 
@@ -15,8 +16,8 @@ impl Manager {
         self.workers.is_on_healthy_worker(attempt) && !self.is_exiting(attempt)
     }
 
-    /// Stops one attempt of each duplicated replica on a worker that has become responsive again. The worker's own
-    /// attempt is preferred, unless it is already exiting.
+    /// Handles a worker that has become responsive again. For each of its replica attempts that has a duplicate, stops
+    /// that duplicate. If the worker's own attempt is already exiting, stops that one instead.
     pub(super) fn stop_duplicate_replicas(&mut self, worker: WorkerId) {
         for (attempt, duplicate) in self.duplicates_on(worker) {
             self.stop_duplicate(if self.is_exiting(attempt) { attempt } else { duplicate });

@@ -1,7 +1,8 @@
 //! Schedules services: jobs whose tasks, called replicas, run for as long as other jobs need them.
 //!
 //! A replica occupies no slot, and is restarted when it exits. Dependent jobs start once enough replicas are ready, and
-//! their workers receive the replicas' endpoints.
+//! their workers receive the replicas' endpoints (network addresses). A service that is no longer needed is *retired*:
+//! its replicas are stopped and become COMPLETED.
 
 use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId, TaskId};
@@ -48,11 +49,13 @@ impl Manager {
             endpoint,
         }));
         self.broadcast_endpoints(task.job);
+        // Other services may have received this service's address at startup, and must restart if it has changed.
         match address_change {
             AddressChange::Unchanged => {}
             AddressChange::Changed => {
                 self.mark_referencing_services_outdated(task.job, self.workers.newest_attempt(epoch));
             }
+            // Only attempts of previous managers may have a stale address. Number 0 precedes this manager's attempts.
             AddressChange::Unknown => self.mark_referencing_services_outdated(task.job, AttemptId { epoch, number: 0 }),
         }
         for dependent in self.jobs[task.job].dependents.clone() {
@@ -63,6 +66,7 @@ impl Manager {
     /// Updates a service's state when one of its attempts is no longer live. If the replica was ready, dependent
     /// workers get the new endpoints.
     pub(super) fn remove_replica_attempt(&mut self, task: TaskId, attempt: AttemptId) {
+        // A replica that was ready for long enough gets all of its restarts back.
         if self.services.is_stable(task, attempt, self.now) && !self.jobs.state(task).is_final() {
             self.jobs[task].failures = 0;
             self.jobs[task].losses = 0;
@@ -107,8 +111,8 @@ impl Manager {
             // Fall back to the replicas on unresponsive hosts, which may still be reachable.
             endpoints = ready_replicas().map(|replica| replica.endpoint.clone()).collect();
         }
-        let service = self.jobs[service].spec.name.clone();
-        self.effects.push(ManagerEffect::Send { worker, message: ToAgent::ServiceEndpoints { service, endpoints } });
+        let message = ToAgent::ServiceEndpoints { service: self.jobs[service].spec.name.clone(), endpoints };
+        self.effects.push(ManagerEffect::Send { worker, message });
     }
 
     /// Sends a worker the endpoints of all services that a job depends on, before the job's first attempt there.
@@ -140,7 +144,8 @@ impl Manager {
     ///
     /// While more hosts are about to connect, no worker gets a second replica of the same service.
     pub(super) fn find_replica_worker(&self, task: TaskId) -> Option<WorkerId> {
-        // The tasks being committed may be the service's last users, in which case it does not need to restart.
+        // Wait while a previous manager's results are being committed. Their tasks may be the last ones that need the
+        // service, in which case it does not have to restart.
         if self.has_recovered_commits() {
             return None;
         }
@@ -148,13 +153,14 @@ impl Manager {
         let is_suitable = self.suitability_filter(task);
         let candidates =
             self.workers.iter().filter(|(_, worker)| is_suitable(worker) && worker.has_free_resources(request));
-        let replica_count = |worker: &Worker| {
+        let same_service_replica_count = |worker: &Worker| {
             self.workers.attempts_of(worker).filter(|assignment| assignment.task.job == task.job).count()
         };
-        let max_existing_replicas = if self.hosts.expects_connection_soon(self.now) { 0 } else { usize::MAX };
-        let candidates = candidates.filter(|(_, worker)| replica_count(worker) <= max_existing_replicas);
+        let max_same_service_replicas = if self.hosts.expects_connection_soon(self.now) { 0 } else { usize::MAX };
+        let candidates =
+            candidates.filter(|(_, worker)| same_service_replica_count(worker) <= max_same_service_replicas);
         candidates
-            .min_by_key(|(id, worker)| (replica_count(worker), worker.usage.slotless_attempts, *id))
+            .min_by_key(|(id, worker)| (same_service_replica_count(worker), worker.usage.slotless_attempt_count, *id))
             .map(|(id, _)| id)
     }
 
@@ -168,8 +174,8 @@ impl Manager {
     }
 
     fn shut_down_service(&mut self, job: JobId) {
-        // A service that stops with the batch is not retired, so that it restarts on resume. A service with output
-        // files is always retired, so that its files are committed.
+        // A service that stops only because the batch is stopping is not retired, so that it restarts on resume. A
+        // service with output files is always retired, so that its files are committed.
         let is_retired = self.services.shut_down(job, !self.is_stopping() || self.jobs[job].spec.commits_outputs);
         if !self.shutdown.is_interrupted() {
             self.save_state(SavedState::ServiceShutDown { job, is_retired });
@@ -179,6 +185,7 @@ impl Manager {
             match self.jobs.state(task) {
                 // The replica may still be running on a disconnected agent, with output files to download.
                 TaskState::Pending if self.is_held(task) && self.jobs[job].spec.commits_outputs => {}
+                // A previous manager may have left the replica running. It is stopped when its host reconnects.
                 TaskState::Pending if self.is_awaited(task) && (self.recovery.is_adopting() || !is_retired) => {}
                 TaskState::Pending => {
                     self.queue.remove(task);
@@ -202,12 +209,12 @@ impl Manager {
         if self.services.is_empty() || self.is_stopping() {
             return false;
         }
-        let has_lost_data = |task: &TaskId| {
+        let would_restart_without_data = |task: &TaskId| {
             // A replica that has never run has no data to lose.
-            let has_run = self.jobs[*task].attempt_count > 0 || self.recovery.is_resumed();
-            has_run && self.find_replica_worker(*task).is_some() && self.restart_loses_data(task.job)
+            let may_have_run = self.jobs[*task].attempt_count > 0 || self.recovery.is_resumed();
+            may_have_run && self.find_replica_worker(*task).is_some() && self.restart_loses_data(task.job)
         };
-        let replicas: Vec<TaskId> = self.queue.heads().filter(has_lost_data).collect();
+        let replicas: Vec<TaskId> = self.queue.heads().filter(would_restart_without_data).collect();
         for &task in &replicas {
             self.queue.remove(task);
             self.services.record_permanent_failure(task, DATA_LOST_REASON);
@@ -219,11 +226,11 @@ impl Manager {
     /// Returns true if a stateful service is still needed and tasks have used it, so that restarting a replica would
     /// lose their data.
     pub(super) fn restart_loses_data(&self, service: JobId) -> bool {
-        self.jobs.is_stateful(service) && !self.services.is_retired(service) && self.jobs.was_used(service)
+        self.jobs.is_stateful(service) && !self.services.is_retired(service) && self.jobs.was_service_used(service)
     }
 
-    /// Completes the replicas of retired services whose hosts have not reported. Replicas with output files are
-    /// skipped, because those files are worth waiting for until the lease expires.
+    /// Completes the replicas of retired services whose hosts have not reconnected after a resume. Replicas with output
+    /// files are skipped, because those files are worth waiting for until the lease expires.
     pub(super) fn complete_unreported_replicas(&mut self) {
         let retired_services =
             self.services.ids().filter(|job| self.services.is_retired(*job) && !self.jobs[*job].spec.commits_outputs);
@@ -249,9 +256,9 @@ impl Manager {
         Some(format!("service {} failed permanently: {reason}", self.jobs[job].spec.name))
     }
 
-    /// Fails the gate and the waiting tasks of a job that has already started, because one of its services has failed
-    /// permanently. Running tasks continue.
-    pub(super) fn fail_open_gate(&mut self, job: JobId, cause: TaskId) {
+    /// Handles the permanent failure of a service that a job has already started to use. Marks the job's dependency
+    /// gate as failed, and fails its waiting tasks. Running tasks continue.
+    pub(super) fn fail_gate_and_waiting_tasks(&mut self, job: JobId, cause: TaskId) {
         self.jobs.fail_gate(job, cause);
         let is_waiting = |task: &TaskId| self.queue.contains(*task) || self.retries.is_delayed(*task);
         let waiting_tasks: Vec<TaskId> = self.jobs.tasks(job).filter(is_waiting).collect();

@@ -18,7 +18,7 @@ impl Manager {
     }
 
     /// Returns true if the batch is stopping its running tasks, instead of letting them finish.
-    pub fn is_stopping_tasks(&self) -> bool {
+    pub fn is_stopping_running_tasks(&self) -> bool {
         matches!(
             self.shutdown.reason(),
             Some(StopReason::Cancelled | StopReason::Halted(HaltPolicy { is_immediate: true, .. }))
@@ -36,6 +36,7 @@ impl Manager {
         self.stop_batch(StopReason::Cancelled);
     }
 
+    /// Cancels the tasks that have not stopped within the grace period, without waiting for their hosts to confirm.
     pub(super) fn on_stop_timed_out(&mut self) {
         let assigned_tasks = self.workers.attempts().values().map(|assignment| assignment.task);
         let held_tasks = self.fencing.holds().flat_map(|hold| hold.tasks.iter().copied());
@@ -45,7 +46,7 @@ impl Manager {
         tasks.into_iter().for_each(|task| self.on_cancel_task(task, None));
         if self.shutdown.is_interrupted() {
             self.recovery.stop_awaiting_all();
-            self.cancel_all_pending();
+            self.cancel_all_pending_tasks();
         }
     }
 
@@ -56,7 +57,7 @@ impl Manager {
             return;
         }
         for worker in self.workers.ids_where(|worker| !worker.is_healthy()) {
-            self.on_session_lost(worker, false);
+            self.on_session_lost(worker, /* is_dead */ false);
             self.effects.push(ManagerEffect::CloseSession { worker });
         }
         if !self.recovery.is_adopting() {
@@ -73,25 +74,29 @@ impl Manager {
     }
 
     pub(super) fn halt_if_triggered(&mut self) {
-        // A follower never halts on its own: it must still receive the outcomes of tasks that were running when the
-        // leader halted.
+        // A follower, which replays the leading manager's records, never halts on its own. It must still receive the
+        // outcomes of tasks that were running when the leader halted.
         let may_halt = !self.is_stopping() && !self.config.is_follower;
         let Some(halt) = self.config.halt.filter(|_| may_halt) else { return };
-        let was_halted = self.recovery.schedule_mut().is_halted && !self.jobs.is_empty();
-        if was_halted || is_halt_triggered(halt.condition, self.jobs.counts().completed, self.jobs.counts().failed) {
+        let was_halted_before_resume = self.recovery.schedule_mut().is_halted && !self.jobs.is_empty();
+        if was_halted_before_resume
+            || is_halt_triggered(halt.condition, self.jobs.counts().completed, self.jobs.counts().failed)
+        {
             self.save_state(SavedState::Halted);
             self.stop_batch(StopReason::Halted(halt));
         }
     }
 
-    /// Returns true if outcomes that are not counted yet may trigger the halt policy. These are outcomes that hosts
-    /// have yet to report to this manager, and results that are being committed.
+    /// Returns true if outcomes that are not counted yet may trigger the halt policy. These are the outcomes of a
+    /// previous manager's attempts that hosts have yet to report, and results that are being committed.
     pub(super) fn may_be_about_to_halt(&self) -> bool {
         let Some(halt) = self.config.halt else { return false };
+        // The job table counts only the tasks that are being committed as `running`.
         let TaskCounts { completed, failed, running: committing, .. } = self.jobs.counts();
         self.recovery.is_adopting() || is_halt_triggered(halt.condition, completed + committing, failed)
     }
 
+    /// Halts the batch because results can no longer be stored. Running tasks continue.
     pub(super) fn on_halt(&mut self) {
         if !self.is_stopping() {
             self.stop_batch(StopReason::StorageFailed);
@@ -100,15 +105,15 @@ impl Manager {
 
     fn stop_batch(&mut self, reason: StopReason) {
         self.shutdown.stop(reason);
-        self.cancel_all_pending();
-        match self.is_stopping_tasks() {
+        self.cancel_all_pending_tasks();
+        match self.is_stopping_running_tasks() {
             true => self.cancel_live_attempts(),
-            // Recall the queued attempts, so that no more tasks start.
+            // Take back the attempts that are queued on workers, so that no more tasks start.
             false => self.workers.recall(self.workers.attempts_where(|_| true), &mut self.effects),
         }
     }
 
-    /// Cancels all live attempts except replicas, which shut down after their users.
+    /// Cancels all live attempts except replicas, which shut down after the tasks that use them.
     ///
     /// The newest attempts are cancelled first, so that a queued attempt cannot start in the slot of a cancelled one.
     fn cancel_live_attempts(&mut self) {
@@ -122,22 +127,24 @@ impl Manager {
         }
     }
 
-    pub(super) fn cancel_all_pending(&mut self) {
+    /// Cancels the PENDING tasks, whatever they are waiting for. Skips the tasks that a previous manager may have left
+    /// running on a host that has not reconnected yet.
+    pub(super) fn cancel_all_pending_tasks(&mut self) {
         let mut tasks = self.queue.drain();
-        for agent in self.fencing.awaited_agents(|hold| !self.recovery.awaits(hold.host)) {
-            tasks.extend(self.fencing.release(agent).unwrap_or_default());
+        for agent in self.fencing.awaited_agents_where(|hold| !self.recovery.awaits(hold.host)) {
+            tasks.extend(self.fencing.release_hold(agent).unwrap_or_default());
         }
         tasks.extend(self.retries.take_delayed());
         tasks.extend(self.fencing.stopping_or_reopening());
         tasks.extend(self.services.suspended().map(|(task, _)| task));
         // Tasks that are waiting for dependencies are not in the queue.
-        let dependents = self.jobs.ids().filter(|job| !self.jobs[*job].spec.dependencies.is_empty());
-        tasks.extend(dependents.flat_map(|job| self.jobs.tasks(job)));
+        let dependent_jobs = self.jobs.ids().filter(|job| !self.jobs[*job].spec.dependencies.is_empty());
+        tasks.extend(dependent_jobs.flat_map(|job| self.jobs.tasks(job)));
         self.cancel_pending_tasks(tasks, None);
         self.jobs.clear_finish_events();
     }
 
-    /// Cancels each of these tasks that is PENDING and not awaiting adoption.
+    /// Cancels each of these tasks that is PENDING, unless a previous manager may have left it running.
     pub(super) fn cancel_pending_tasks(&mut self, tasks: impl IntoIterator<Item = TaskId>, reason: Option<&str>) {
         for task in tasks {
             if self.jobs.is_pending(task) && !self.is_awaited(task) {
@@ -146,26 +153,26 @@ impl Manager {
         }
     }
 
-    pub(super) fn finish_if_done(&mut self) {
+    pub(super) fn finish_batch_if_done(&mut self) {
         let leader_reason = self.shutdown.leader_finish_reason();
-        // Commits need no worker, so let them finish before abandoning the batch.
-        let may_abandon = !self.is_stopping() && self.jobs.commits().is_empty() && leader_reason.is_none();
+        // Commits need no worker, so let them finish before giving up for lack of workers.
+        let may_give_up = !self.is_stopping() && self.jobs.commits().is_empty() && leader_reason.is_none();
         let reason = match self.jobs.have_all_finished(self.is_stopping()) {
             // Wait for the leader, which knows why tasks were cancelled and may still retry or add tasks.
             true if self.config.is_follower && leader_reason.is_none() => return,
             true => self.shutdown.finish_reason(&self.config, self.jobs.counts()),
             // A follower finishes with the leader's reason as soon as its commits are done.
             false if leader_reason.is_some() && self.jobs.commits().is_empty() => {
-                self.cancel_all_pending();
+                self.cancel_all_pending_tasks();
                 self.shutdown.finish_reason(&self.config, self.jobs.counts())
             }
-            false if may_abandon && self.has_too_few_workers() => FinishReason::NoWorkers,
-            false if may_abandon && self.has_only_unplaceable_tasks() => match self.workers.attempts().is_empty() {
+            false if may_give_up && self.has_too_few_workers() => FinishReason::NoWorkers,
+            false if may_give_up && self.has_only_unplaceable_tasks() => match self.workers.attempts().is_empty() {
                 true => FinishReason::NoWorkers,
                 // Shut down the running services before finishing.
                 false => {
                     self.shutdown.stop(StopReason::NoSuitableHost);
-                    self.cancel_all_pending();
+                    self.cancel_all_pending_tasks();
                     return self.shut_down_unneeded_services();
                 }
             },
@@ -175,7 +182,7 @@ impl Manager {
             self.shutdown.stop(StopReason::Cancelled);
             self.recovery.stop_awaiting_all();
             self.abandon_busy_workers();
-            self.cancel_all_pending();
+            self.cancel_all_pending_tasks();
         }
         self.effects.push(ManagerEffect::Finished(self.shutdown.finish(reason, self.jobs.counts())));
     }
@@ -185,7 +192,7 @@ impl Manager {
     fn abandon_busy_workers(&mut self) {
         for worker in self.workers.ids_where(|worker| worker.assigned_count() > 0) {
             let is_unresponsive = !self.workers[&worker].is_healthy();
-            self.on_session_lost(worker, false);
+            self.on_session_lost(worker, /* is_dead */ false);
             self.effects.extend(is_unresponsive.then_some(ManagerEffect::CloseSession { worker }));
         }
     }

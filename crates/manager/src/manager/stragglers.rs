@@ -1,4 +1,4 @@
-//! Speculative execution of stragglers at the end of a batch.
+//! Speculative execution of stragglers (unusually slow tasks) at the end of a batch.
 //!
 //! When the queue is empty and slots are free, the slowest tasks get a second attempt if their rerun policy allows it.
 //! The first attempt to complete wins, and the other is cancelled.
@@ -16,9 +16,10 @@ use crate::worker::{AssignedAttempt, AttemptPhase};
 impl Manager {
     /// Starts speculative attempts in free slots, beginning with the slowest straggler.
     pub(super) fn speculate_on_stragglers(&mut self) {
-        let is_blocked =
-            !self.queue.is_empty() || self.fencing.has_holds() || self.is_stopping() || !self.admission.is_open();
-        if is_blocked
+        if !self.queue.is_empty()
+            || self.fencing.has_holds()
+            || self.is_stopping()
+            || !self.admission.is_open()
             || self.recovery.is_adopting()
             || self.controls.is_paused
             || !self.config.speculates
@@ -30,9 +31,10 @@ impl Manager {
         let mut stragglers = self.stragglers();
         stragglers.sort_by_key(|(_, elapsed)| std::cmp::Reverse(*elapsed));
         for (task, elapsed) in stragglers {
-            let Some(worker) = self.find_worker(task, 0, None) else { continue };
+            let Some(worker) = self.find_worker(task, /* max_queued */ 0, /* reserved_worker */ None) else { continue };
             let host = self.workers[&worker].host;
             self.effects.push(ManagerEffect::Report(ManagerReport::SpeculationStarted { task, host, elapsed }));
+            // `start_attempt` takes its task from the queue.
             self.queue.requeue(task);
             self.start_attempt(task, worker);
         }

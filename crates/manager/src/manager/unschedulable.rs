@@ -16,26 +16,27 @@ impl Manager {
     /// Fails the queued tasks that no host can run. Returns true if there were any.
     ///
     /// The queue is checked only after a change that may have made a task unschedulable.
-    pub(super) fn fail_unschedulable(&mut self) -> bool {
-        if !self.queue.take_review_request() || self.is_stopping() {
+    pub(super) fn fail_unschedulable_tasks(&mut self) -> bool {
+        if !self.queue.take_schedulability_check_request() || self.is_stopping() {
             return false;
         }
-        let heads: Vec<TaskId> = self.queue.heads().filter(|&task| self.is_unschedulable(task)).collect();
-        for &head in &heads {
-            let reason = self.unschedulable_reason(head);
-            for task in self.queue.take_class(head) {
-                if !self.try_suspend(task, &reason) {
+        // Each head of the queue represents a class of tasks with the same requirements, which all fail together.
+        let unschedulable_tasks: Vec<TaskId> = self.queue.heads().filter(|&task| self.is_unschedulable(task)).collect();
+        for &representative in &unschedulable_tasks {
+            let reason = self.unschedulable_reason(representative);
+            for task in self.queue.take_class(representative) {
+                if !self.try_suspend_replica(task, &reason) {
                     self.fail_task(task, reason.clone(), None);
                 }
             }
         }
-        !heads.is_empty()
+        !unschedulable_tasks.is_empty()
     }
 
     /// Returns true if no connected worker can run a task, and no starting host might be able to.
     ///
-    /// Too little memory per slot does not make a task unschedulable. In that case the batch finishes for lack of
-    /// workers instead.
+    /// Returns false if there is no usable host at all, or if the task only lacks memory per slot. In these cases the
+    /// batch finishes for lack of workers instead.
     pub(super) fn is_unschedulable(&self, task: TaskId) -> bool {
         let request = &self.jobs[task.job].spec.request;
         let has_exclusions = !self.exclusions(task).is_empty();
@@ -50,7 +51,7 @@ impl Manager {
     pub(super) fn can_run(&self, task: TaskId, worker: &Worker) -> bool {
         let spec = &self.jobs[task.job].spec;
         !self.is_excluded(task, worker.host)
-            && worker.slot_bytes() >= spec.slot_memory_bytes
+            && worker.slot_memory_bytes() >= spec.slot_memory_bytes
             && worker.capacity.satisfies(&spec.request)
     }
 
@@ -78,9 +79,9 @@ impl Manager {
             return self.describe_unsatisfiable_request(request);
         }
         let mut reasons: Vec<&str> = exclusions.values().copied().take(MAX_LISTED_HOSTS).collect();
-        let overflow_note = format!("and on {} more hosts", exclusions.len() - reasons.len());
+        let omitted_hosts_note = format!("and on {} more hosts", exclusions.len() - reasons.len());
         if exclusions.len() > reasons.len() {
-            reasons.push(&overflow_note);
+            reasons.push(&omitted_hosts_note);
         }
         let has_other_hosts = self.workers.values().any(|worker| !exclusions.contains_key(&worker.host));
         if has_other_hosts {
@@ -90,17 +91,21 @@ impl Manager {
     }
 
     fn describe_unsatisfiable_request(&self, request: &ResourceRequest) -> String {
-        let size = |worker: &&Worker| (worker.capacity.usable_cores(), worker.capacity.memory_bytes);
+        let cores_then_memory = |worker: &&Worker| (worker.capacity.usable_cores(), worker.capacity.memory_bytes);
         let constraints_only =
             ResourceRequest { constraints: request.constraints.clone(), ..ResourceRequest::default() };
-        let largest_matching =
-            self.workers.values().filter(|worker| worker.capacity.satisfies(&constraints_only)).max_by_key(size);
-        let largest_worker = largest_matching.or_else(|| self.workers.values().max_by_key(size));
+        let largest_matching_worker = self
+            .workers
+            .values()
+            .filter(|worker| worker.capacity.satisfies(&constraints_only))
+            .max_by_key(cores_then_memory);
+        let largest_worker = largest_matching_worker.or_else(|| self.workers.values().max_by_key(cores_then_memory));
         let detail = largest_worker.map_or_else(String::new, |worker| match *request == constraints_only {
             true => format!("; for example, one host has the labels {}", format_labels(&worker.capacity)),
             false => {
-                let name = worker.capacity.labels.get("name").map_or_else(String::new, |name| format!(", {name},"));
-                format!("; the largest host{name} has {}", format_capacity(&worker.capacity, request))
+                let name_clause =
+                    worker.capacity.labels.get("name").map_or_else(String::new, |name| format!(", {name},"));
+                format!("; the largest host{name_clause} has {}", format_capacity(&worker.capacity, request))
             }
         });
         format!("no host meets the task's requirements ({}){detail}", format_request(request))
@@ -116,10 +121,11 @@ fn format_gpus(count: f64) -> String {
 }
 
 pub(super) fn format_request(request: &ResourceRequest) -> String {
-    let cpus = (request.cpus > 0).then(|| format_cores(request.cpus));
+    let cores = (request.cpus > 0).then(|| format_cores(request.cpus));
     let memory = (request.memory_bytes > 0).then(|| format!("{} of memory", format_memory(request.memory_bytes)));
     let gpus = (request.gpu_thousandths > 0)
         .then(|| format_gpus(f64::from(request.gpu_thousandths) / f64::from(THOUSANDTHS_PER_GPU)));
+    // A service's fixed port is a custom resource named "port <number>", whose quantity is not shown.
     let resources = request.resources.iter().map(|(name, quantity)| match name.starts_with("port ") {
         true => name.clone(),
         false => format!("{name}={quantity}"),
@@ -128,15 +134,15 @@ pub(super) fn format_request(request: &ResourceRequest) -> String {
         let clauses: Vec<String> = request.constraints.iter().map(format_constraint).collect();
         format!("where {}", clauses.join(","))
     });
-    cpus.into_iter().chain(memory).chain(gpus).chain(resources).chain(constraints).collect::<Vec<_>>().join(", ")
+    cores.into_iter().chain(memory).chain(gpus).chain(resources).chain(constraints).collect::<Vec<_>>().join(", ")
 }
 
 fn format_labels(capacity: &WorkerCapacity) -> String {
-    let label = |(label, value): (&String, &String)| match value.is_empty() {
+    let format_label = |(label, value): (&String, &String)| match value.is_empty() {
         true => label.clone(),
         false => format!("{label}={value}"),
     };
-    capacity.labels.iter().map(label).collect::<Vec<_>>().join(",")
+    capacity.labels.iter().map(format_label).collect::<Vec<_>>().join(",")
 }
 
 fn format_capacity(capacity: &WorkerCapacity, request: &ResourceRequest) -> String {
@@ -153,10 +159,11 @@ fn format_constraint(constraint: &LabelConstraint) -> String {
     format!("{negation}{}{value}", constraint.label)
 }
 
-/// Formats a size in GiB if it is an exact multiple, as requests usually are. Other sizes are rounded up to MiB.
-fn format_memory(bytes: u64) -> String {
-    match bytes {
-        1.. if bytes.is_multiple_of(1 << 30) => format!("{} GiB", bytes >> 30),
-        _ => format!("{} MiB", bytes.div_ceil(1 << 20)),
+/// Formats a size in GiB if it is a nonzero multiple of 1 GiB, as requests usually are. Other sizes are rounded up to
+/// MiB.
+fn format_memory(size_bytes: u64) -> String {
+    match size_bytes {
+        1.. if size_bytes.is_multiple_of(1 << 30) => format!("{} GiB", size_bytes >> 30),
+        _ => format!("{} MiB", size_bytes.div_ceil(1 << 20)),
     }
 }

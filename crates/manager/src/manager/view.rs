@@ -13,8 +13,8 @@ use crate::state::jobs::{DependencyGate, TaskState};
 use crate::status::{TaskCounts, TaskLifecycle};
 use crate::worker::{AttemptPhase, WorkerHealth};
 
-/// Maximum number of unfinished jobs that a query scans. A batch can have any number of jobs, and queries run ten times
-/// per second.
+/// Maximum number of unfinished jobs or queue entries that a query scans. A batch can have any number of jobs, and
+/// queries run ten times per second.
 const MAX_SCANNED_JOBS: usize = 1_000;
 /// Maximum number of wait reasons that are reported for individual jobs.
 const MAX_WAIT_REASONS: usize = 10;
@@ -51,7 +51,8 @@ pub struct ReplicaView {
     pub endpoint: Option<ServiceEndpoint>,
     /// Number of times that the replica was restarted.
     pub restarts: u32,
-    /// The reason for the replica's last failure, unless it is ready.
+    /// The reason for the replica's last failure, or a note that its host is unresponsive. `None` if the replica is
+    /// ready or has never failed.
     pub failure: Option<String>,
 }
 
@@ -64,18 +65,18 @@ impl Manager {
                 self.jobs.state(task).live_attempts().max_by_key(|attempt| self.is_healthy_attempt(*attempt));
             let worker = live_attempt.and_then(|attempt| self.workers.worker_of(attempt));
             let is_unresponsive = worker.is_some_and(|worker| !worker.is_healthy());
-            let replica = self
+            let ready_replica = self
                 .services
                 .ready_replica(task)
                 .filter(|replica| !is_unresponsive && Some(replica.attempt) == live_attempt);
-            let failure = is_unresponsive.then_some("no heartbeat from the replica's host");
+            let heartbeat_failure = is_unresponsive.then_some("no heartbeat from the replica's host");
             ReplicaView {
                 task,
                 state: self.lifecycle(task),
                 host: worker.map(|worker| worker.host),
-                endpoint: replica.map(|replica| replica.endpoint.clone()),
+                endpoint: ready_replica.map(|replica| replica.endpoint.clone()),
                 restarts: self.jobs[task].attempt_count.saturating_sub(1),
-                failure: failure.or(self.services.last_failure(task)).map(str::to_owned),
+                failure: heartbeat_failure.or(self.services.last_failure(task)).map(str::to_owned),
             }
         };
         self.services.ids().flat_map(|job| self.jobs.tasks(job)).map(replica_view).collect()
@@ -86,12 +87,12 @@ impl Manager {
         self.workers.attempts().get(&attempt).is_some_and(|assignment| assignment.phase.is_live())
     }
 
-    /// Returns the earliest deadline at which the manager needs a tick: the end of a hold, retry delay, start delay or
-    /// quarantine.
+    /// Returns the earliest deadline at which the manager needs a tick: the end of a wait for a disconnected agent, or
+    /// of a retry delay, start delay or quarantine.
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let hold_expiry = self.fencing.holds().map(|hold| hold.expires_at).min();
         let retry_time = self.retries.delayed().first().map(|(retry_at, _)| *retry_at);
-        let quarantine_expiry = self.quarantines.iter().map(|(_, expires_at)| expires_at).min();
+        let quarantine_expiry = self.quarantines.quarantined_hosts().map(|(_, expires_at)| expires_at).min();
         let deadlines = [hold_expiry, retry_time, self.admission.delayed_until(), quarantine_expiry];
         deadlines.into_iter().flatten().min().filter(|_| !self.has_finished())
     }
@@ -120,6 +121,7 @@ impl Manager {
         let mut counts = self.jobs.counts();
         for (&id, attempt) in self.workers.attempts() {
             let TaskState::Live(live_attempts) = self.jobs.state(attempt.task) else { continue };
+            // A task can have two live attempts, but must be counted only once.
             if live_attempts.first == id {
                 match self.lifecycle(attempt.task) {
                     TaskLifecycle::Running => counts.running += 1,
@@ -153,34 +155,37 @@ impl Manager {
             .then(|| format!("{added_count} added {subject} waiting until the map has read all of its own input"))
     }
 
-    /// Returns the hosts on which foreign processes occupy GPUs that a queued task needs, each with a description of
-    /// those processes.
+    /// Returns the hosts on which processes outside the batch occupy GPUs that a queued task needs, each with a
+    /// description of those processes.
     pub fn hosts_with_occupied_gpus(&self) -> Vec<(HostId, &str)> {
         let mut queued_tasks = self.queue.heads().take(MAX_SCANNED_JOBS);
         let Some(task) = queued_tasks.find(|task| self.jobs[task.job].spec.request.gpu_thousandths > 0) else {
             return Vec::new();
         };
-        let occupied_workers =
-            self.workers.values().filter(|worker| worker.occupied_gpus.0 > 0 && self.can_run(task, worker));
-        let blocked_workers =
-            occupied_workers.filter(|worker| !worker.has_free_gpus(&self.jobs[task.job].spec.request));
-        blocked_workers.map(|worker| (worker.host, worker.occupied_gpus.1.as_str())).take(MAX_LISTED_ITEMS).collect()
+        let request = &self.jobs[task.job].spec.request;
+        let blocked_hosts = self.workers.values().filter_map(|worker| {
+            let (occupied_count, description) = &worker.occupied_gpus;
+            let is_blocked = *occupied_count > 0 && self.can_run(task, worker) && !worker.has_free_gpus(request);
+            is_blocked.then_some((worker.host, description.as_str()))
+        });
+        blocked_hosts.take(MAX_LISTED_ITEMS).collect()
     }
 
     fn dependency_wait_reasons(&self) -> Vec<String> {
         let mut reasons = Vec::new();
-        for (id, job) in self.jobs.unfinished().take(MAX_SCANNED_JOBS).filter(|(_, job)| !job.is_finished()) {
+        for (id, job) in self.jobs.possibly_unfinished().take(MAX_SCANNED_JOBS).filter(|(_, job)| !job.is_finished()) {
             if reasons.len() == MAX_WAIT_REASONS {
                 reasons.push("more jobs are waiting for dependencies".to_owned());
                 break;
             }
             let upstream_names = |is_per_task: bool| -> Vec<&str> {
-                let first_index = if is_per_task { 0 } else { job.satisfied_dependencies };
+                // Among the dependencies on entire jobs, skip the leading ones that are known to be satisfied.
+                let first_index = if is_per_task { 0 } else { job.satisfied_prefix_len };
                 let dependencies = job.spec.dependencies[first_index..].iter();
-                let unfinished = dependencies.filter(|dependency| {
+                let unfinished_dependencies = dependencies.filter(|dependency| {
                     dependency.is_per_task == is_per_task && !self.jobs[dependency.job].is_finished()
                 });
-                let mut names: Vec<&str> = unfinished
+                let mut names: Vec<&str> = unfinished_dependencies
                     .map(|dependency| self.jobs[dependency.job].spec.name.as_str())
                     .take(MAX_LISTED_ITEMS + 1)
                     .collect();
@@ -189,8 +194,8 @@ impl Manager {
                 }
                 names
             };
-            let job_upstreams = upstream_names(false);
-            let per_task_upstreams = upstream_names(true);
+            let entire_job_upstream_names = upstream_names(/* is_per_task */ false);
+            let per_task_upstream_names = upstream_names(/* is_per_task */ true);
             let down_service = self.services.first_down(&job.spec.dependencies);
             // A service outage blocks a job only if the job has queued tasks.
             let has_queued_tasks = || self.queue.heads().any(|task| task.job == id);
@@ -200,13 +205,13 @@ impl Manager {
                     "{} is waiting for {}, which is down",
                     job.spec.name, self.jobs[down_service].spec.name
                 ));
-            } else if job.gate == DependencyGate::Waiting && !job_upstreams.is_empty() {
-                reasons.push(format!("{} is waiting for {}", job.spec.name, job_upstreams.join(", ")));
-            } else if !per_task_upstreams.is_empty() {
+            } else if job.gate == DependencyGate::Waiting && !entire_job_upstream_names.is_empty() {
+                reasons.push(format!("{} is waiting for {}", job.spec.name, entire_job_upstream_names.join(", ")));
+            } else if !per_task_upstream_names.is_empty() {
                 reasons.push(format!(
                     "{} is waiting for the corresponding tasks of {}",
                     job.spec.name,
-                    per_task_upstreams.join(", ")
+                    per_task_upstream_names.join(", ")
                 ));
             }
         }
@@ -215,24 +220,25 @@ impl Manager {
 
     fn add_resource_wait_reasons(&self, reasons: &mut Vec<String>) {
         if let Some(reservation) = self.queue.reservation() {
-            let job = &self.jobs[reservation.task.job].spec;
-            let request_text = format_request(&job.request);
-            let number = u64::from(reservation.task.index) + 1;
+            let spec = &self.jobs[reservation.task.job].spec;
+            let request_text = format_request(&spec.request);
+            let task_number = u64::from(reservation.task.index) + 1;
             if !request_text.is_empty() {
                 reasons.push(format!(
-                    "task {number} of {} is waiting for a host with enough free resources ({request_text})",
-                    job.name
+                    "task {task_number} of {} is waiting for a host with enough free resources ({request_text})",
+                    spec.name
                 ));
             }
         }
         for task in
             self.queue.heads().filter(|task| self.services.contains(task.job) && self.are_services_available(task.job))
         {
-            let job = &self.jobs[task.job].spec;
-            let request_text = format_request(&self.jobs[task.job].spec.request);
+            let spec = &self.jobs[task.job].spec;
+            let request_text = format_request(&spec.request);
             if !request_text.is_empty() && reasons.len() < MAX_WAIT_REASONS && self.find_replica_worker(task).is_none()
             {
-                reasons.push(format!("{} is waiting for a host with enough free resources ({request_text})", job.name));
+                reasons
+                    .push(format!("{} is waiting for a host with enough free resources ({request_text})", spec.name));
             }
         }
     }
@@ -240,16 +246,17 @@ impl Manager {
     /// Adds the reasons for failed tasks and replicas that are waiting for their retry delay.
     fn add_retry_wait_reasons(&self, reasons: &mut Vec<String>) {
         let replicas = self.services.ids().flat_map(|job| self.jobs.tasks(job));
-        let delayed_services: Vec<JobId> =
+        // One entry per delayed replica, so a service can occur several times.
+        let delayed_replica_jobs: Vec<JobId> =
             replicas.filter(|task| self.retries.is_delayed(*task)).map(|task| task.job).collect();
-        for service in delayed_services.iter().collect::<SortedSet<_>>().into_iter().take(MAX_LISTED_ITEMS) {
+        for service in delayed_replica_jobs.iter().collect::<SortedSet<_>>().into_iter().take(MAX_LISTED_ITEMS) {
             let name = &self.jobs[*service].spec.name;
             reasons.push(format!("{name} failed and is waiting to be restarted (see the service's 'restart' setting)"));
         }
-        let delayed_count = self.retries.delayed().len() - delayed_services.len();
-        if delayed_count > 0 {
-            let subject = if delayed_count == 1 { "task is" } else { "tasks are" };
-            reasons.push(format!("{delayed_count} failed {subject} waiting to be retried (--retry-wait)"));
+        let delayed_task_count = self.retries.delayed().len() - delayed_replica_jobs.len();
+        if delayed_task_count > 0 {
+            let subject = if delayed_task_count == 1 { "task is" } else { "tasks are" };
+            reasons.push(format!("{delayed_task_count} failed {subject} waiting to be retried (--retry-wait)"));
         }
     }
 
@@ -264,7 +271,7 @@ impl Manager {
             None
         } else if usable_workers().next().is_none() {
             Some("every host is being drained".to_owned())
-        } else if usable_workers().all(|worker| worker.load.is_some() && self.config.throttles(worker)) {
+        } else if usable_workers().all(|worker| worker.load.is_some() && self.config.should_throttle(worker)) {
             let reason = match (self.config.max_load, self.config.min_free_memory_bytes) {
                 (Some(_), None) => "overloaded (--load)",
                 (None, _) => "low on memory (--memfree)",
@@ -289,7 +296,7 @@ impl Manager {
     pub fn throttled_hosts(&self) -> Vec<HostId> {
         let candidates = self.workers.values().filter(|worker| !self.queue.is_empty() && self.accepts_tasks(worker));
         candidates
-            .filter(|worker| worker.load.is_some() && self.config.throttles(worker))
+            .filter(|worker| worker.load.is_some() && self.config.should_throttle(worker))
             .map(|worker| worker.host)
             .collect()
     }
@@ -298,9 +305,10 @@ impl Manager {
         if self.queue.is_empty() {
             return;
         }
-        let is_starting = !self.admission.is_open() && self.hosts.starting().next().is_some();
+        // Admission opens once `min_workers` hosts are up, and no task starts before that.
+        let awaits_initial_hosts = !self.admission.is_open() && self.hosts.starting().next().is_some();
         match self.workers.healthy_count() {
-            0 if is_starting => {}
+            0 if awaits_initial_hosts => {}
             0 => reasons.push("no host is up; waiting for one to connect".to_owned()),
             healthy_count if !self.admission.is_open() => {
                 reasons.push(format!(
@@ -328,7 +336,7 @@ impl Manager {
                 slots: worker.capacity.slots,
                 running_count,
                 queued_count,
-                is_quarantined: self.quarantines.contains(worker.host),
+                is_quarantined: self.quarantines.is_quarantined(worker.host),
             }
         })
     }

@@ -9,8 +9,8 @@ use crate::journal::recovered::schedule::RecoveredSchedule;
 
 /// Decides whether any task may start.
 ///
-/// No task starts until `min_workers` workers have been HEALTHY at the same time. After that, starts are subject to
-/// `--delay` and to backpressure.
+/// Admission *opens* once `min_workers` workers are HEALTHY at the same time, and no task starts before that.
+/// Afterward, starts are subject to `--delay` and to backpressure.
 #[derive(Debug, Default)]
 pub(crate) struct AdmissionControl {
     /// Whether this manager or a previous one has had enough workers. Once set, it stays set.
@@ -26,11 +26,12 @@ impl AdmissionControl {
         Self { is_open, ..Self::default() }
     }
 
+    /// Restores the time of the last start. A time in the future, caused by clock skew, is clamped to `now`.
     pub(crate) fn restore(&mut self, schedule: &mut RecoveredSchedule, now: Timestamp) {
         self.last_start = schedule.last_start.take().map(|(_, timestamp)| timestamp.min(now)).or(self.last_start);
     }
 
-    /// Starts a round of placement.
+    /// Starts a round of assigning tasks to workers. Opens admission if there are enough workers.
     pub(crate) fn start_round(&mut self, has_enough_workers: bool) {
         self.is_open |= has_enough_workers;
         self.delayed_until = None;
@@ -40,8 +41,8 @@ impl AdmissionControl {
         self.is_open
     }
 
-    /// Returns true if the next start must wait for `delay` to elapse, and records the deadline.
-    pub(crate) fn check_start_delay(&mut self, delay: Duration, now: Timestamp) -> bool {
+    /// Returns true if less than `delay` has passed since the last start. If so, records when the next task may start.
+    pub(crate) fn must_delay_start(&mut self, delay: Duration, now: Timestamp) -> bool {
         self.delayed_until = self.last_start.map(|last_start| last_start + delay).filter(|deadline| *deadline > now);
         self.delayed_until.is_some()
     }

@@ -1,5 +1,8 @@
 //! Prevents a task from starting while an earlier attempt may still be running, or while its previous result may still
 //! be in use.
+//!
+//! Tasks that may be running on a disconnected agent are placed in a *hold* ([`TaskHold`]), which lasts until the
+//! agent's state is known or the hold expires.
 
 use std::time::Duration;
 
@@ -16,7 +19,7 @@ use crate::event::{HostId, WorkerId};
 /// The margin covers the delivery delay of the agent's last message, from which the lease is measured. It also covers
 /// the agent's periodic lease check, and the 10 s within which it stops its tasks.
 pub(crate) const LEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Delay before a resumed batch reports a hold. Shorter holds are not reported.
+/// Delay before a resumed batch reports a hold to the user. Shorter holds are not reported.
 const HOLD_REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// The agent that a hold is waiting for.
@@ -51,16 +54,16 @@ pub(crate) struct Fencing {
     holds: SortedMap<AwaitedAgent, TaskHold>,
     /// Attempts that are being stopped and must not overlap with a new attempt of their task.
     stopping_attempts: SortedSet<(TaskId, AttemptId)>,
-    /// Reopened tasks whose sink may still be using the previous result.
-    reopening: SortedSet<TaskId>,
+    /// Tasks that were reopened for a retry, and whose previous result has not been dropped yet.
+    reopening_tasks: SortedSet<TaskId>,
     /// Tasks that FAILED while an attempt may have been running on a lost host, with the expiry time of that host's
     /// lease.
     failed_under_lease: SortedMap<TaskId, (HostId, Timestamp)>,
 }
 
 impl Fencing {
-    /// Holds tasks until an agent's lease expires. This includes SCHEDULED tasks, which may have started without a
-    /// report. Returns a report if one is due immediately.
+    /// Holds tasks until an agent's lease expires. SCHEDULED tasks must be held too, because they may have started
+    /// without the manager's knowledge. Returns a report for the user if one is due immediately.
     pub(crate) fn hold(
         &mut self,
         agent: AwaitedAgent,
@@ -123,12 +126,12 @@ impl Fencing {
         lease_holds.map(|(_, hold)| hold).filter(|hold| hold.report_at.is_none())
     }
 
-    pub(crate) fn awaited_agents(&self, predicate: impl Fn(&TaskHold) -> bool) -> Vec<AwaitedAgent> {
+    pub(crate) fn awaited_agents_where(&self, predicate: impl Fn(&TaskHold) -> bool) -> Vec<AwaitedAgent> {
         self.holds.iter().filter(|(_, hold)| predicate(hold)).map(|(agent, _)| *agent).collect()
     }
 
     /// Removes a hold and returns its tasks, which may still be fenced for other reasons.
-    pub(crate) fn release(&mut self, agent: AwaitedAgent) -> Option<SortedSet<TaskId>> {
+    pub(crate) fn release_hold(&mut self, agent: AwaitedAgent) -> Option<SortedSet<TaskId>> {
         self.holds.remove(&agent).map(|hold| hold.tasks)
     }
 
@@ -138,7 +141,7 @@ impl Fencing {
             hold.tasks.remove(&task);
             !hold.tasks.is_empty()
         });
-        self.reopening.remove(&task);
+        self.reopening_tasks.remove(&task);
         self.stopping_attempts.retain(|(other_task, _)| *other_task != task);
     }
 
@@ -152,34 +155,42 @@ impl Fencing {
     }
 
     /// Records that a FAILED task may still be running on a lost host, in case the user retries it.
-    pub(crate) fn record_failed_under_lease(&mut self, task: TaskId, host: HostId, lease_end: Timestamp) {
-        self.failed_under_lease.insert(task, (host, lease_end));
+    pub(crate) fn record_failed_under_lease(&mut self, task: TaskId, host: HostId, lease_expires_at: Timestamp) {
+        self.failed_under_lease.insert(task, (host, lease_expires_at));
     }
 
     pub(crate) fn clear_failed_under_lease(&mut self, host: HostId) {
         self.failed_under_lease.retain(|_, (other_host, _)| *other_host != host);
     }
 
-    /// Fences a reopened task until its sink has dropped the previous result and any lease has expired.
+    /// Fences a reopened task until its previous result has been dropped and any lease has expired.
     pub(crate) fn start_reopening(&mut self, task: TaskId, config: &ManagerConfig, now: Timestamp) {
-        self.reopening.insert(task);
-        if let Some((host, lease_end)) = self.failed_under_lease.remove(&task) {
-            self.hold(AwaitedAgent::Orphaned(host), host, SortedSet::from([task]), lease_end.since(now), config, now);
+        self.reopening_tasks.insert(task);
+        if let Some((host, lease_expires_at)) = self.failed_under_lease.remove(&task) {
+            self.hold(
+                AwaitedAgent::Orphaned(host),
+                host,
+                SortedSet::from([task]),
+                lease_expires_at.since(now),
+                config,
+                now,
+            );
         }
     }
 
-    /// Returns true if the task was waiting for its sink.
+    /// Records that a reopened task's previous result was dropped. Returns true if the task was waiting for that.
     pub(crate) fn finish_reopening(&mut self, task: TaskId) -> bool {
-        self.reopening.remove(&task)
+        self.reopening_tasks.remove(&task)
     }
 
+    /// Returns true if any task is waiting for its previous result to be dropped.
     pub(crate) fn is_reopening(&self) -> bool {
-        !self.reopening.is_empty()
+        !self.reopening_tasks.is_empty()
     }
 
-    /// Returns the tasks that are waiting for an attempt to stop or for their sink.
+    /// Returns the tasks that are waiting for an attempt to stop, or for their previous result to be dropped.
     pub(crate) fn stopping_or_reopening(&self) -> impl Iterator<Item = TaskId> {
-        self.stopping_attempts.iter().map(|(task, _)| *task).chain(self.reopening.iter().copied())
+        self.stopping_attempts.iter().map(|(task, _)| *task).chain(self.reopening_tasks.iter().copied())
     }
 
     /// Returns true if a task is in a hold.
@@ -187,8 +198,8 @@ impl Fencing {
         self.holds().any(|hold| hold.tasks.contains(&task))
     }
 
-    pub(crate) fn contains(&self, task: TaskId) -> bool {
-        self.reopening.contains(&task)
+    pub(crate) fn is_fenced(&self, task: TaskId) -> bool {
+        self.reopening_tasks.contains(&task)
             || self.waits_for_agent(task)
             || self.stopping_attempts.iter().any(|(other_task, _)| *other_task == task)
     }

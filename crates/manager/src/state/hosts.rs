@@ -1,7 +1,7 @@
 //! Tracks the availability of hosts.
 //!
-//! The driver retries a disconnected host for as long as the batch runs, but the batch waits for it only for a limited
-//! time. When no host is left to wait for, the batch ends and can be resumed.
+//! Titan tries to reconnect to a disconnected host for as long as the batch runs, but the batch waits for the host only
+//! for a limited time. When no host is left to wait for, the batch ends and can be resumed.
 
 use std::ops::Deref;
 use std::time::Duration;
@@ -24,8 +24,8 @@ pub(crate) enum HostAvailability {
     /// The host's agent is connected as this worker.
     Up(WorkerId),
     /// The host has been unreachable for so long that the batch no longer waits for it. It may still reconnect.
-    Absent,
-    /// The driver has given up on the host for this batch.
+    TimedOut,
+    /// Titan has permanently given up on the host for this batch.
     Down,
 }
 
@@ -42,30 +42,31 @@ struct HostAbsence {
 #[derive(Debug, Default)]
 pub(crate) struct HostTable {
     states: SortedMap<HostId, HostAvailability>,
-    /// Number of hosts that are up or starting.
-    expected_count: u64,
+    up_or_starting_count: u64,
     /// Hosts that have disconnected or have not connected yet.
     absences: SortedMap<HostId, HostAbsence>,
     /// Hosts that are allocated only when tasks are waiting.
     on_demand: SortedSet<HostId>,
-    /// Hosts that are draining for a handover. Hosts that the user drains are tracked in the control state.
+    /// Hosts that are draining so that the batch can be handed over to another manager. Hosts that the user drains are
+    /// tracked in [`crate::ControlState`].
     draining: SortedSet<HostId>,
+    /// Whether the user has been notified of the current period in which no host is up.
     reported_no_hosts: bool,
 }
 
 impl HostTable {
     /// Sets the state of a host and returns its previous state.
-    pub(crate) fn set(&mut self, host: HostId, state: HostAvailability) -> Option<HostAvailability> {
+    pub(crate) fn set_state(&mut self, host: HostId, state: HostAvailability) -> Option<HostAvailability> {
         let previous = self.states.insert(host, state);
-        self.expected_count += u64::from(state.is_expected());
-        self.expected_count -= u64::from(previous.is_some_and(HostAvailability::is_expected));
+        self.up_or_starting_count += u64::from(state.is_up_or_starting());
+        self.up_or_starting_count -= u64::from(previous.is_some_and(HostAvailability::is_up_or_starting));
         if matches!(state, HostAvailability::Up(_) | HostAvailability::Down) {
             self.absences.remove(&host);
         }
         previous
     }
 
-    /// Records that a host is not connected. The batch waits for it until [`Self::expire`] gives up.
+    /// Records that a host is not connected. The batch waits for it until [`Self::expire_absences`] gives up.
     pub(crate) fn wait_for(&mut self, host: HostId, since: Timestamp) {
         self.absences.insert(host, HostAbsence { since, has_failed_launch: false });
     }
@@ -75,7 +76,7 @@ impl HostTable {
         self.on_demand.insert(host);
         self.absences.remove(&host);
         if self.worker_on(host).is_none() {
-            self.set(host, HostAvailability::Starting);
+            self.set_state(host, HostAvailability::Starting);
         }
     }
 
@@ -90,23 +91,24 @@ impl HostTable {
         self.absences.values_mut().for_each(|absence| absence.since = now.min(absence.since + suspension));
     }
 
-    /// Stops waiting for hosts that have been absent for longer than `timeout`. Returns true if there were any.
-    pub(crate) fn expire(&mut self, timeout: Duration, now: Timestamp) -> bool {
-        let previous_count = self.expected_count;
+    /// Stops waiting for hosts that have been absent for at least `timeout` and have failed a launch. Returns true if
+    /// there were any.
+    pub(crate) fn expire_absences(&mut self, timeout: Duration, now: Timestamp) -> bool {
+        let previous_count = self.up_or_starting_count;
         for (&host, absence) in &self.absences {
             if self.states[&host] == HostAvailability::Starting
                 && absence.has_failed_launch
                 && now.since(absence.since) >= timeout
             {
-                self.states.insert(host, HostAvailability::Absent);
-                self.expected_count -= 1;
+                self.states.insert(host, HostAvailability::TimedOut);
+                self.up_or_starting_count -= 1;
             }
         }
-        self.expected_count < previous_count
+        self.up_or_starting_count < previous_count
     }
 
     /// Returns a report, once per outage, that no host is up and how much longer the batch will wait.
-    pub(crate) fn report_absence(
+    pub(crate) fn report_no_hosts_up(
         &mut self,
         workers: &WorkerTable,
         timeout: Duration,
@@ -120,7 +122,7 @@ impl HostTable {
             self.reported_no_hosts = false;
             return None;
         };
-        // Any remaining worker is UNHEALTHY, so its absence is already long enough to report.
+        // Any worker that is still connected is UNHEALTHY, so it has been silent long enough to report.
         let is_brief = downtime < RELAUNCH_GRACE_PERIOD && workers.is_empty();
         let is_due = !self.reported_no_hosts && !is_brief && downtime < timeout;
         self.reported_no_hosts |= is_due;
@@ -146,8 +148,8 @@ impl HostTable {
         !self.on_demand.is_empty()
     }
 
-    pub(crate) fn expected_count(&self) -> u64 {
-        self.expected_count
+    pub(crate) fn up_or_starting_count(&self) -> u64 {
+        self.up_or_starting_count
     }
 
     pub(crate) fn draining(&self) -> &SortedSet<HostId> {
@@ -168,7 +170,7 @@ impl Deref for HostTable {
 }
 
 impl HostAvailability {
-    pub(crate) fn is_expected(self) -> bool {
+    pub(crate) fn is_up_or_starting(self) -> bool {
         matches!(self, Self::Starting | Self::Up(_))
     }
 }

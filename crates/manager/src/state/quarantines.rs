@@ -1,7 +1,7 @@
 //! Quarantines hosts that fail repeatedly.
 //!
 //! A host fault is a failure that is not caused by the task, such as a crashing agent, a full disk, exhausted memory or
-//! a failed setup. A missing requirement of only some tasks is not a host fault.
+//! a failed setup script. A host is not at fault if it merely lacks something that only some tasks require.
 //!
 //! After several consecutive faults, a host gets no tasks for a period that grows with each quarantine. A task that
 //! completes on the host resets the count. A host is exempt from quarantine if it is the only host, or the only one
@@ -48,8 +48,9 @@ impl QuarantineTracker {
         faults.consecutive_faults >= FAULT_THRESHOLD && faults.quarantined_until.is_none()
     }
 
-    /// Clears the faults of a host, because a task has completed there. Returns true if it had any.
-    pub(crate) fn clear(&mut self, host: HostId) -> bool {
+    /// Clears the faults of a host on which a task has completed, unless it is quarantined. Returns true if any were
+    /// cleared.
+    pub(crate) fn clear_faults(&mut self, host: HostId) -> bool {
         let faults = self
             .faults
             .get_mut(&host)
@@ -57,7 +58,8 @@ impl QuarantineTracker {
         faults.map(std::mem::take).is_some()
     }
 
-    /// Starts a quarantine. The first of a series lasts for `base_duration`.
+    /// Starts a quarantine. The first one lasts for `base_duration`, and repeats last longer (see
+    /// [`MAX_BACKOFF_FACTOR`]).
     pub(crate) fn start(
         &mut self,
         host: HostId,
@@ -85,12 +87,12 @@ impl QuarantineTracker {
         faults.consecutive_faults = FAULT_THRESHOLD - 1;
     }
 
-    pub(crate) fn contains(&self, host: HostId) -> bool {
+    pub(crate) fn is_quarantined(&self, host: HostId) -> bool {
         self.faults.get(&host).is_some_and(|faults| faults.quarantined_until.is_some())
     }
 
     /// Returns the quarantined hosts, each with the time of its release.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (HostId, Timestamp)> {
+    pub(crate) fn quarantined_hosts(&self) -> impl Iterator<Item = (HostId, Timestamp)> {
         self.faults.iter().filter_map(|(&host, faults)| Some((host, faults.quarantined_until?)))
     }
 

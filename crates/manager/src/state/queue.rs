@@ -27,7 +27,9 @@ pub(crate) struct TaskQueue {
     classes: Vec<TaskClass>,
     /// The class for each combination of resource request and memory per slot.
     class_by_request: SortedMap<(ResourceRequest, u64), TaskClass>,
+    /// The most recently created class.
     last_class: TaskClass,
+    /// Tasks that are not fresh, each with its priority.
     requeued: SortedSet<(Reverse<i32>, TaskId)>,
     /// Fresh tasks of each job that has any.
     fresh: SortedMap<JobKey, FreshTasks>,
@@ -39,7 +41,7 @@ pub(crate) struct TaskQueue {
     class_heads: SortedSet<JobKey>,
     reservation: Option<WorkerReservation>,
     /// Whether the queue may contain a task that no host can ever run.
-    needs_review: bool,
+    needs_schedulability_check: bool,
 }
 
 /// A worker that is reserved for the first task that does not currently fit on any worker.
@@ -120,8 +122,8 @@ impl TaskQueue {
         (self.priorities[task.job.0 as usize], task)
     }
 
-    /// Updates the class indexes after a job has gained its first fresh task or lost its last one.
-    fn update_class_index(&mut self, key: JobKey, has_fresh: bool) {
+    /// Updates `jobs_by_class` and `class_heads` after a job has gained its first fresh task or lost its last one.
+    fn update_class_tables(&mut self, key: JobKey, has_fresh: bool) {
         let class = self.classes[key.1.0 as usize];
         let class_jobs = self.jobs_by_class.entry(class).or_default();
         let previous_head = class_jobs.first().copied();
@@ -142,7 +144,7 @@ impl TaskQueue {
         }
     }
 
-    /// Applies `update` to the fresh tasks of a job and maintains the counters and indexes.
+    /// Applies `update` to the fresh tasks of a job, and keeps `fresh_count` and the class tables consistent.
     fn update_fresh(&mut self, job: JobId, update: impl FnOnce(&mut FreshTasks)) {
         let key = self.job_key(job);
         let fresh = self.fresh.entry(key).or_default();
@@ -154,20 +156,20 @@ impl TaskQueue {
             self.fresh.remove(&key);
         }
         if (len_before == 0) != (len_after == 0) {
-            self.update_class_index(key, len_after > 0);
+            self.update_class_tables(key, len_after > 0);
         }
     }
 
     /// Appends a range of fresh tasks to a job.
-    pub(crate) fn grow(&mut self, job: JobId, tasks: Range<u32>) {
+    pub(crate) fn grow(&mut self, job: JobId, indexes: Range<u32>) {
         self.update_fresh(job, |fresh| {
             if fresh.range.is_empty() {
-                fresh.range = tasks;
-            } else if fresh.range.end == tasks.start {
-                fresh.range.end = tasks.end;
+                fresh.range = indexes;
+            } else if fresh.range.end == indexes.start {
+                fresh.range.end = indexes.end;
             } else {
                 // The range was truncated when one of its tasks was removed.
-                fresh.scattered.extend(tasks);
+                fresh.scattered.extend(indexes);
             }
         });
     }
@@ -194,8 +196,8 @@ impl TaskQueue {
         }
     }
 
-    /// Removes and returns a task from [`TaskQueue::heads`]. If the task is fresh, this includes all fresh tasks of its
-    /// class.
+    /// Removes a task that [`TaskQueue::heads`] returned. If the task is fresh, also removes all other fresh tasks of
+    /// its class. Returns the removed tasks.
     pub(crate) fn take_class(&mut self, head: TaskId) -> Vec<TaskId> {
         if self.requeued.remove(&self.requeued_key(head)) {
             return vec![head];
@@ -235,12 +237,13 @@ impl TaskQueue {
     }
 
     /// Records that a change may have left a queued task without any suitable host.
-    pub(crate) fn request_review(&mut self) {
-        self.needs_review = true;
+    pub(crate) fn request_schedulability_check(&mut self) {
+        self.needs_schedulability_check = true;
     }
 
-    pub(crate) fn take_review_request(&mut self) -> bool {
-        std::mem::take(&mut self.needs_review)
+    /// Returns true if a schedulability check was requested since the last call.
+    pub(crate) fn take_schedulability_check_request(&mut self) -> bool {
+        std::mem::take(&mut self.needs_schedulability_check)
     }
 
     /// Returns the number of queued tasks.
@@ -269,7 +272,7 @@ impl TaskQueue {
         tasks
     }
 
-    /// Panics if the counters and indexes are inconsistent with the fresh tasks.
+    /// Panics if `fresh_count` or the class tables are inconsistent with the fresh tasks.
     pub(crate) fn check_invariants(&self) {
         assert_eq!(self.fresh_count, self.fresh.values().map(FreshTasks::len).sum::<u64>(), "fresh tasks");
         let keys: SortedSet<JobKey> = self.jobs_by_class.values().flatten().copied().collect();
@@ -322,9 +325,9 @@ mod tests {
     #[test]
     fn jobs_with_equal_requests_share_one_head() {
         let mut queue = TaskQueue::default();
-        for number in 0..1_000 {
-            queue.add_job(&job_spec(0, number % 2));
-            queue.grow(JobId(number), 0..2);
+        for job in 0..1_000 {
+            queue.add_job(&job_spec(0, job % 2));
+            queue.grow(JobId(job), 0..2);
             queue.check_invariants();
         }
         assert_eq!(queue.heads().collect::<Vec<_>>(), [task(0, 0), task(1, 0)]);
@@ -338,6 +341,7 @@ mod tests {
         queue.add(task(0, 1));
         queue.check_invariants();
         assert_eq!(queue.heads().next(), Some(task(0, 1)));
+        // The class has both tasks of each even job, except for job 4 (own class) and the first task of job 0.
         assert_eq!((queue.take_class(task(0, 1)).len(), queue.len()), (997, 1_002));
         queue.check_invariants();
     }

@@ -1,4 +1,7 @@
-//! The journaled state of previous managers, and the progress of adopting their attempts.
+//! The journaled state of previous managers, and the progress of adopting (taking over) their running attempts.
+//!
+//! A resumed batch submits its jobs and tasks to the new manager again. Their state is restored as they are
+//! resubmitted.
 
 use std::ops::Range;
 
@@ -26,21 +29,22 @@ enum PreviousManager {
 
 /// The journaled state that has not been restored yet, and the progress of adoption.
 ///
-/// Each value is removed when it is restored, so it is applied only once. Hosts are awaited only if the previous
-/// manager left its agents running.
+/// Each value is removed when it is restored, so it is applied only once. The manager waits for hosts to reconnect only
+/// if the previous manager left its agents running.
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryTracker {
     previous_manager: PreviousManager,
     tasks: SortedMap<TaskId, RecoveredTask>,
+    /// Failures whose tasks the user retried before the failure was reported.
     superseded_failures: SortedMap<TaskId, TaskOutcome>,
     schedule: RecoveredSchedule,
     /// Attempts that may be running, oldest first, for tasks that have not been resubmitted yet.
-    logged_attempts: SortedMap<TaskId, Vec<(AttemptId, HostId)>>,
+    journaled_attempts: SortedMap<TaskId, Vec<(AttemptId, HostId)>>,
     /// Hosts that may be running any task, because the journal may be missing assignments.
     uncertain_hosts: SortedSet<HostId>,
     /// Attempts whose outcomes are already journaled, although they did not finish their tasks.
     accounted_attempts: SortedSet<AttemptId>,
-    /// Hosts whose agents are expected, and have not reported yet.
+    /// Hosts whose agents are expected to reconnect, and have not reported their attempts yet.
     awaited_hosts: SortedSet<HostId>,
     /// Set during the adoption phase. After this time, the remaining hosts count as unresponsive.
     adoption_deadline: Option<Timestamp>,
@@ -51,11 +55,11 @@ impl RecoveryTracker {
         let RecoveredState { tasks, superseded_failures, .. } = recovered;
         let mut recovery =
             Self { previous_manager: PreviousManager::JournalOnly, tasks, superseded_failures, ..Self::default() };
-        // A follower schedules nothing.
+        // A follower only replays the leader's records, so it needs no scheduling state.
         if is_follower {
             return recovery;
         }
-        if recovered.may_have_agents
+        if recovered.may_have_running_agents
             && recovered.previous_finish_reason.is_none_or(|reason| reason == FinishReason::NoWorkers)
         {
             recovery.previous_manager = PreviousManager::AgentsRunning;
@@ -63,9 +67,9 @@ impl RecoveryTracker {
         for (attempt, (task, host)) in recovered.assigned_attempts {
             recovery.expect_attempt(task, attempt, host);
         }
-        let hosts = (0..recovered.hosts.len() as u32).map(HostId);
+        let hosts = (0..recovered.host_names.len() as u32).map(HostId);
         let uncertain_hosts = hosts
-            .filter(|host| recovered.may_have_unlogged_starts && !recovered.controls.down_hosts.contains(host))
+            .filter(|host| recovered.may_be_missing_assignments && !recovered.controls.dead_hosts.contains(host))
             .collect();
         Self {
             schedule: recovered.schedule,
@@ -88,31 +92,32 @@ impl RecoveryTracker {
     }
 
     /// Returns true if tasks that have not been resubmitted yet may have journaled state or running attempts.
-    pub(crate) fn expects_tasks(&self) -> bool {
-        !self.tasks.is_empty() || !self.logged_attempts.is_empty() || !self.uncertain_hosts.is_empty()
+    pub(crate) fn may_have_unrestored_tasks(&self) -> bool {
+        !self.tasks.is_empty() || !self.journaled_attempts.is_empty() || !self.uncertain_hosts.is_empty()
     }
 
     pub(crate) fn take_tasks(&mut self, tasks: Range<TaskId>) -> Vec<(TaskId, RecoveredTask)> {
         self.tasks.extract(tasks, |_, _| true)
     }
 
-    pub(crate) fn take_superseded(&mut self, task: TaskId) -> Option<TaskOutcome> {
+    pub(crate) fn take_superseded_failure(&mut self, task: TaskId) -> Option<TaskOutcome> {
         self.superseded_failures.remove(&task)
     }
 
     pub(crate) fn take_attempts(&mut self, tasks: Range<TaskId>) -> Vec<(TaskId, Vec<(AttemptId, HostId)>)> {
-        self.logged_attempts.extract(tasks, |_, _| true)
+        self.journaled_attempts.extract(tasks, |_, _| true)
     }
 
     /// Records an attempt that may still be running when its task is resubmitted.
     pub(crate) fn expect_attempt(&mut self, task: TaskId, attempt: AttemptId, host: HostId) {
-        self.logged_attempts.entry(task).or_default().push((attempt, host));
+        self.journaled_attempts.entry(task).or_default().push((attempt, host));
     }
 
-    /// Returns the replicas that have a journaled attempt from before the latest change of their service.
+    /// Returns a service's replicas that have a journaled attempt from before the service's latest update.
     pub(crate) fn outdated_replicas(&self, job: JobId) -> SortedSet<TaskId> {
-        let last_old_attempt = self.schedule.services.get(&job).and_then(|service| service.update.last_before_change);
-        let job_tasks = self.logged_attempts.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
+        let last_old_attempt =
+            self.schedule.services.get(&job).and_then(|service| service.update.last_old_version_attempt);
+        let job_tasks = self.journaled_attempts.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
         let outdated_tasks =
             job_tasks.filter(|(_, attempts)| attempts.iter().any(|(attempt, _)| Some(*attempt) <= last_old_attempt));
         outdated_tasks.map(|(task, _)| *task).collect()
@@ -126,8 +131,8 @@ impl RecoveryTracker {
         self.accounted_attempts.contains(&attempt)
     }
 
-    /// Expects a report from a host that is being connected.
-    pub(crate) fn expect_host(&mut self, host: HostId) {
+    /// Starts waiting for a host to report its attempts, if the previous manager left its agents running.
+    pub(crate) fn start_awaiting(&mut self, host: HostId) {
         self.awaited_hosts.extend((self.previous_manager == PreviousManager::AgentsRunning).then_some(host));
     }
 
@@ -139,7 +144,7 @@ impl RecoveryTracker {
         self.awaited_hosts.contains(&host)
     }
 
-    /// Stops waiting for all hosts, so that the held tasks can be cancelled.
+    /// Stops waiting for all hosts, so that the tasks that were waiting for them can be cancelled.
     pub(crate) fn stop_awaiting_all(&mut self) {
         self.awaited_hosts.clear();
     }
@@ -147,17 +152,19 @@ impl RecoveryTracker {
     /// Discards the journaled attempts of a host, because its actual state is now known.
     pub(crate) fn forget_host(&mut self, host: HostId) {
         self.uncertain_hosts.remove(&host);
-        self.logged_attempts.retain(|_, attempts| {
+        self.journaled_attempts.retain(|_, attempts| {
             attempts.retain(|(_, other_host)| *other_host != host);
             !attempts.is_empty()
         });
     }
 
+    /// Starts the adoption phase, if the previous manager left its agents running.
     pub(crate) fn start_adoption(&mut self, deadline: Timestamp) {
         self.adoption_deadline = (self.previous_manager == PreviousManager::AgentsRunning).then_some(deadline);
     }
 
-    /// Returns true until all awaited tasks are adopted and the outcomes that their agents had buffered are processed.
+    /// Returns true during the adoption phase. It lasts until the attempts on the awaited hosts are adopted, and the
+    /// outcomes that their agents had buffered are processed.
     pub(crate) fn is_adopting(&self) -> bool {
         self.adoption_deadline.is_some()
     }

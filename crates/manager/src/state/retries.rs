@@ -22,12 +22,14 @@ pub(crate) const MAX_INPUT_CHANGES: u32 = 10;
 /// Number of times that an expiring allocation may kill a task before the task fails.
 const MAX_ALLOCATION_EXPIRIES: u32 = 2;
 
-/// Returns the delay before a task is retried after this number of failures.
-pub(crate) fn retry_delay(spec: &JobSpec, failures: u32, had_process: bool) -> Duration {
-    let has_run = had_process || !matches!(spec.work, JobPayload::Command(_));
-    let initial_delay = spec.retry_delay.unwrap_or(if has_run { Duration::ZERO } else { SPAWN_FAILURE_RETRY_DELAY });
+/// Returns the delay before a task is retried after this number of failures. `had_process` is true if the last attempt
+/// started a process.
+pub(crate) fn retry_delay(spec: &JobSpec, failure_count: u32, had_process: bool) -> Duration {
+    let is_spawn_failure = !had_process && matches!(spec.work, JobPayload::Command(_));
+    let initial_delay =
+        spec.retry_delay.unwrap_or(if is_spawn_failure { SPAWN_FAILURE_RETRY_DELAY } else { Duration::ZERO });
     initial_delay
-        .saturating_mul(2_u32.saturating_pow(failures.saturating_sub(1)))
+        .saturating_mul(2_u32.saturating_pow(failure_count.saturating_sub(1)))
         .min(MAX_RETRY_DELAY.max(initial_delay))
 }
 
@@ -52,6 +54,7 @@ struct RetryState {
 #[derive(Debug, Default)]
 pub(crate) struct RetryTracker {
     states: SortedMap<TaskId, RetryState>,
+    /// Tasks that are waiting for their retry time.
     delayed: SortedSet<(Timestamp, TaskId)>,
 }
 
@@ -64,15 +67,15 @@ impl RetryTracker {
         state.retry_at = retry_at;
     }
 
-    /// Records a failure that the host caused. If `reason` is set, the host is excluded for this task.
-    pub(crate) fn record_host_failure(&mut self, attempt: AttemptInfo, reason: Option<&str>) {
+    /// Records a failure that the host caused. If `exclusion_reason` is set, the host is excluded for this task.
+    pub(crate) fn record_host_failure(&mut self, attempt: AttemptInfo, exclusion_reason: Option<&str>) {
         let state = self.state_mut(attempt.task);
         state.last_failure = Some(attempt);
-        state.excluded_hosts.extend(reason.map(|reason| (attempt.host, reason.to_owned())));
+        state.excluded_hosts.extend(exclusion_reason.map(|reason| (attempt.host, reason.to_owned())));
     }
 
-    /// Records that an attempt of the task was adopted on a host, which clears that host's exclusion and any retry
-    /// delay.
+    /// Records that a running attempt of the task was adopted from a previous manager. This clears the exclusion of the
+    /// attempt's host, and any retry delay.
     pub(crate) fn record_adoption(&mut self, task: TaskId, host: HostId) {
         if let Some(state) = self.states.get_mut(&task) {
             state.excluded_hosts.remove(&host);
@@ -80,8 +83,9 @@ impl RetryTracker {
         }
     }
 
-    /// Records that a task's inputs changed. Returns true if they should be listed again. The limit keeps a task from
-    /// retrying forever while its inputs are being written continuously.
+    /// Records that a task's input files changed before it could start. Returns true if it may start again without
+    /// using up a retry. The limit keeps a task from restarting forever while its inputs are being written
+    /// continuously.
     pub(crate) fn record_input_change(&mut self, task: TaskId) -> bool {
         let state = self.state_mut(task);
         state.input_changes += 1;

@@ -24,7 +24,7 @@ pub(crate) enum StopReason {
 #[derive(Debug, Default)]
 pub(crate) struct ShutdownState {
     reason: Option<StopReason>,
-    /// Why the leader finished, if this manager is a follower.
+    /// Why the leader finished, if this manager is a follower that replays the leader's records.
     leader_finish_reason: Option<FinishReason>,
     completion: Option<BatchCompletion>,
 }
@@ -38,7 +38,8 @@ impl ShutdownState {
         self.reason
     }
 
-    /// Returns true if the batch stops for a reason that does not apply when it is resumed.
+    /// Returns true if the batch is stopping for any reason other than its halt policy. Unlike a halt, such a reason no
+    /// longer applies when the batch is resumed.
     pub(crate) fn is_interrupted(&self) -> bool {
         self.reason.is_some_and(|reason| !matches!(reason, StopReason::Halted(_)))
     }
@@ -53,6 +54,7 @@ impl ShutdownState {
 
     /// Returns the reason to report once all tasks have finished.
     pub(crate) fn finish_reason(&self, config: &ManagerConfig, counts: TaskCounts) -> FinishReason {
+        // A follower never halts on its own, so it infers a halt from the task counts.
         let triggered_halt = config
             .halt
             .filter(|halt| config.is_follower && is_halt_triggered(halt.condition, counts.completed, counts.failed));
@@ -60,10 +62,11 @@ impl ShutdownState {
             None => FinishReason::Done,
             Some(StopReason::Cancelled) => FinishReason::Cancelled,
             Some(StopReason::NoSuitableHost) => FinishReason::NoWorkers,
+            // The flag of `FinishReason::Halted` is true if the halt counts as success.
             Some(StopReason::StorageFailed) => FinishReason::Halted(false),
             Some(StopReason::Halted(HaltPolicy { condition, .. })) => FinishReason::Halted(match condition {
                 HaltCondition::Completed(_) => true,
-                HaltCondition::Ended(_) => counts.failed == 0,
+                HaltCondition::Finished(_) => counts.failed == 0,
                 HaltCondition::Failed(_) | HaltCondition::FailedPercent(_) => false,
             }),
         })
@@ -89,7 +92,7 @@ pub(crate) fn is_halt_triggered(condition: HaltCondition, completed: u64, failed
     match condition {
         HaltCondition::Failed(threshold) => failed >= threshold,
         HaltCondition::Completed(threshold) => completed >= threshold,
-        HaltCondition::Ended(threshold) => finished >= threshold,
+        HaltCondition::Finished(threshold) => finished >= threshold,
         HaltCondition::FailedPercent(percent) => {
             finished >= MIN_TASKS_FOR_PERCENTAGE && failed > 0 && failed * 100 >= finished * u64::from(percent)
         }

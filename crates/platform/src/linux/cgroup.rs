@@ -1,7 +1,8 @@
 //! Enforces task memory limits with cgroup v2.
 //!
 //! Each task that requests memory gets its own cgroup. This requires a parent cgroup that is delegated to the user and
-//! contains only the agent. If the agent does not run in one, it requests one from systemd.
+//! contains only the agent. If the agent does not run in such a cgroup, it requests one from systemd, in the form of a
+//! scope unit.
 //!
 //! All cgroup names start with `titan-` and the agent's ID, so that the watcher (the agent's parent process) can remove
 //! them if the agent is killed.
@@ -28,7 +29,7 @@ const REMOVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A cgroup in which the agent can create a child cgroup for each task.
 #[derive(Debug)]
 pub struct DelegatedCgroup {
-    base: PathBuf,
+    dir: PathBuf,
     agent_id: String,
 }
 
@@ -38,15 +39,15 @@ impl DelegatedCgroup {
     ///
     /// Returns `None` if this user cannot set memory limits.
     pub fn acquire(agent_id: &str) -> Option<Self> {
-        let root = v2_mount_point()?;
-        if !has_memory_controller(&root.join("cgroup.controllers")) {
+        let mount_point = v2_mount_point()?;
+        if !has_memory_controller(&mount_point.join("cgroup.controllers")) {
             return None;
         }
-        let with_base = |base| Self { base, agent_id: agent_id.to_owned() };
-        let try_base = |base: PathBuf| Some(with_base(base)).filter(|cgroup| cgroup.enable_memory_controller().is_ok());
-        try_base(current_cgroup(&root)?).or_else(|| {
+        let from_dir = |dir| Self { dir, agent_id: agent_id.to_owned() };
+        let try_acquire = |dir: PathBuf| Some(from_dir(dir)).filter(|cgroup| cgroup.enable_memory_controller().is_ok());
+        try_acquire(current_cgroup(&mount_point)?).or_else(|| {
             request_systemd_scope(agent_id)?;
-            try_base(current_cgroup(&root)?)
+            try_acquire(current_cgroup(&mount_point)?)
         })
     }
 
@@ -58,18 +59,18 @@ impl DelegatedCgroup {
         let leaf = self.child_path("agent");
         fs::create_dir(&leaf)?;
         let result =
-            self.move_processes_to(&leaf).and_then(|()| fs::write(self.base.join("cgroup.subtree_control"), "+memory"));
+            self.move_processes_to(&leaf).and_then(|()| fs::write(self.dir.join("cgroup.subtree_control"), "+memory"));
         if result.is_err() {
-            let _ = remove_leaf(&self.base, &leaf);
+            let _ = remove_leaf(&self.dir, &leaf);
         }
         result
     }
 
-    /// Moves all processes of the base cgroup into `leaf`. Fails if any of them is unrelated to the agent.
+    /// Moves all processes of the delegated cgroup into `leaf`. Fails if any of them is unrelated to the agent.
     fn move_processes_to(&self, leaf: &Path) -> io::Result<()> {
         // Only the root cgroup has no `cgroup.type`. It may contain both processes and child cgroups, so nothing has to
         // move.
-        if !self.base.join("cgroup.type").exists() {
+        if !self.dir.join("cgroup.type").exists() {
             return Ok(());
         }
         let watcher = getppid().ok_or(io::ErrorKind::NotFound)?;
@@ -78,14 +79,14 @@ impl DelegatedCgroup {
                 || *pid == getpid()
                 || tree::descendants(getpid()).is_ok_and(|descendants| descendants.contains(pid))
         };
-        let members = tree::read_pids(&self.base.join("cgroup.procs"));
+        let members = tree::read_pids(&self.dir.join("cgroup.procs"));
         if !members.iter().all(belongs_to_agent) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
         members.into_iter().try_for_each(|pid| move_process(leaf, pid))
     }
 
-    /// Creates a cgroup for an attempt, with a memory limit of `memory_bytes`.
+    /// Creates the cgroup for one attempt (execution) of a task, with a memory limit of `memory_bytes`.
     pub fn create_task_cgroup(&self, attempt_id: &str, memory_bytes: u64) -> io::Result<TaskCgroup> {
         let cgroup = TaskCgroup { dir: self.child_path(attempt_id) };
         fs::create_dir(&cgroup.dir)?;
@@ -100,7 +101,7 @@ impl DelegatedCgroup {
     }
 
     fn child_path(&self, suffix: &str) -> PathBuf {
-        self.base.join(format!("{}{suffix}", name_prefix(&self.agent_id)))
+        self.dir.join(format!("{}{suffix}", name_prefix(&self.agent_id)))
     }
 }
 
@@ -117,7 +118,8 @@ impl TaskCgroup {
         File::options().write(true).open(self.dir.join("cgroup.procs"))
     }
 
-    /// Returns the scope of the OOM kill that hit this task, or `None` if there was none.
+    /// Returns whether the task itself or the machine ran out of memory, or `None` if the OOM killer has not killed any
+    /// process of this task.
     pub fn oom_scope(&self) -> Option<OomScope> {
         parse_oom_scope(&fs::read_to_string(self.dir.join("memory.events")).unwrap_or_default())
     }
@@ -148,26 +150,28 @@ impl Drop for TaskCgroup {
 
 /// Removes the cgroups that an agent created. The watcher calls this after the agent has exited.
 pub fn clean_up(agent_id: &str) {
-    let Some(current) = v2_mount_point().and_then(|root| current_cgroup(&root)) else { return };
+    let Some(current_dir) = v2_mount_point().and_then(|mount_point| current_cgroup(&mount_point)) else { return };
     let prefix = name_prefix(agent_id);
     let has_prefix = |path: &Path| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(&prefix));
-    let base = if has_prefix(&current) { current.parent().unwrap_or(&current) } else { &current };
-    let agent_cgroups: Vec<PathBuf> = fs::read_dir(base)
+    // The watcher runs either in the agent's leaf cgroup, or directly in the cgroup that the agent tries to take over.
+    let delegated_dir =
+        if has_prefix(&current_dir) { current_dir.parent().unwrap_or(&current_dir) } else { &current_dir };
+    let agent_cgroups: Vec<PathBuf> = fs::read_dir(delegated_dir)
         .map(|entries| entries.flatten().map(|entry| entry.path()).filter(|path| has_prefix(path)).collect())
         .unwrap_or_default();
-    for dir in agent_cgroups.iter().filter(|dir| **dir != current) {
+    for dir in agent_cgroups.iter().filter(|dir| **dir != current_dir) {
         remove_cgroup(dir);
     }
-    if base != current {
-        let _ = remove_leaf(base, &current);
+    if delegated_dir != current_dir {
+        let _ = remove_leaf(delegated_dir, &current_dir);
     }
 }
 
 /// Reverts [`DelegatedCgroup::enable_memory_controller`]: disables the controller, moves the processes from `leaf` back
-/// to `base`, and removes `leaf`.
-fn remove_leaf(base: &Path, leaf: &Path) -> io::Result<()> {
-    let _ = fs::write(base.join("cgroup.subtree_control"), "-memory");
-    tree::read_pids(&leaf.join("cgroup.procs")).into_iter().try_for_each(|pid| move_process(base, pid))?;
+/// to `delegated_dir`, and removes `leaf`.
+fn remove_leaf(delegated_dir: &Path, leaf: &Path) -> io::Result<()> {
+    let _ = fs::write(delegated_dir.join("cgroup.subtree_control"), "-memory");
+    tree::read_pids(&leaf.join("cgroup.procs")).into_iter().try_for_each(|pid| move_process(delegated_dir, pid))?;
     fs::remove_dir(leaf)
 }
 
@@ -179,6 +183,7 @@ fn kill_cgroup(dir: &Path) {
     let _ = fs::write(dir.join("cgroup.kill"), "1");
 }
 
+/// Removes a cgroup. While it still contains processes, kills them and retries for up to [`REMOVE_TIMEOUT`].
 fn remove_cgroup(dir: &Path) {
     let deadline = Instant::now() + REMOVE_TIMEOUT;
     while fs::remove_dir(dir).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
@@ -206,20 +211,21 @@ fn parse_v2_mount_point(mounts: &str) -> Option<PathBuf> {
 }
 
 /// Returns the directory of this process's cgroup.
-fn current_cgroup(root: &Path) -> Option<PathBuf> {
+fn current_cgroup(mount_point: &Path) -> Option<PathBuf> {
     let membership = fs::read_to_string("/proc/self/cgroup").ok()?;
     let path = membership.lines().find_map(|line| line.strip_prefix("0::/"))?;
-    Some(root.join(path)).filter(|dir| dir.is_dir())
+    Some(mount_point.join(path)).filter(|dir| dir.is_dir())
 }
 
 fn has_memory_controller(controllers_file: &Path) -> bool {
     fs::read_to_string(controllers_file).is_ok_and(|names| names.split_ascii_whitespace().any(|name| name == "memory"))
 }
 
-/// Asks systemd to move the agent into a new delegated scope, and waits until the scope is active.
+/// Asks systemd to move the agent into a new delegated scope, and waits until the scope is active. Returns `None` on
+/// failure.
 ///
-/// The watcher is not moved, because it may be the last process of the login session. It keeps the session open, which
-/// keeps the user's systemd instance and this scope alive.
+/// The watcher is not moved, because it may be the last process of the login session. The watcher keeps the session
+/// open, which keeps the user's systemd instance and this scope alive.
 fn request_systemd_scope(agent_id: &str) -> Option<()> {
     let unit = format!("titan-{agent_id}.scope");
     // Only root may create scopes in the system instance of systemd.
@@ -237,13 +243,17 @@ fn request_systemd_scope(agent_id: &str) -> Option<()> {
     Some(())
 }
 
+/// Creates the scope `unit` around this process through D-Bus, and returns true on success. `bus_flag` selects the user
+/// or system instance of systemd.
 fn start_scope(bus_flag: &str, unit: &str) -> bool {
-    let destination = ["org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"];
+    let systemd_manager = ["org.freedesktop.systemd1", "/org/freedesktop/systemd1", "org.freedesktop.systemd1.Manager"];
     let mut busctl = Command::new("busctl");
     busctl
         .args([bus_flag, "--quiet", "--timeout=5", "call"])
-        .args(destination)
+        .args(systemd_manager)
         .args(["StartTransientUnit", "ssa(sv)a(sa(sv))"]);
+    // The arguments are the unit name, the job mode, three properties (each a name, a type and a value), and an empty
+    // list of auxiliary units.
     busctl.args([unit, "fail", "3", "PIDs", "au", "1", &getpid().to_string()]);
     busctl.args(["Delegate", "b", "1", "CollectMode", "s", "inactive-or-failed", "0"]);
     run_quietly(&mut busctl)

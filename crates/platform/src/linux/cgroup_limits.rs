@@ -13,11 +13,11 @@ pub(crate) fn controller_dirs(controller: &str) -> Vec<PathBuf> {
 }
 
 /// Reads a number from a cgroup file. Returns `None` if the file is missing or contains something else, such as `max`.
-pub(crate) fn read_number(dir: &Path, file: &str) -> Option<u64> {
-    fs::read_to_string(dir.join(file)).ok()?.trim().parse().ok()
+pub(crate) fn read_number(dir: &Path, file_name: &str) -> Option<u64> {
+    fs::read_to_string(dir.join(file_name)).ok()?.trim().parse().ok()
 }
 
-/// Returns the smallest memory limit, in bytes.
+/// Returns the smallest memory limit of the cgroups in `dirs`, which is ordered as in [`controller_dirs`].
 pub(crate) fn memory_limit_bytes(dirs: &[PathBuf]) -> Option<u64> {
     // cgroup v1 reports the effective limit, including all ancestors, in `memory.stat`.
     let hierarchical_limit = dirs.first().and_then(|leaf_dir| {
@@ -36,31 +36,35 @@ fn parse_controller_dirs(controller: &str, memberships: &str, mounts: &str) -> V
     let entries = || memberships.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
     let lists_controller = |controllers: &str| controllers.split(',').any(|name| name == controller);
     let v1_entry = entries().find(|(controllers, _)| lists_controller(controllers));
-    let location = v1_entry.or_else(|| entries().find(|(controllers, _)| controllers.is_empty())).and_then(
-        |(controllers, path)| {
-            let (root, mount_point) = mounts
+    let mount_point_and_leaf = v1_entry.or_else(|| entries().find(|(controllers, _)| controllers.is_empty())).and_then(
+        |(controllers, cgroup_path)| {
+            let (mount_root, mount_point) = mounts
                 .lines()
                 .find_map(|line| parse_mount(line, if controllers.is_empty() { None } else { Some(controller) }))?;
-            // A container may mount only its own subtree, while `path` is still relative to the host's root cgroup.
-            let relative_path =
-                Path::new(path).strip_prefix(root).ok().filter(|relative_path| !relative_path.starts_with(".."));
+            // A container may mount only its own subtree, while `cgroup_path` is still relative to the host's root
+            // cgroup.
+            let relative_path = Path::new(cgroup_path)
+                .strip_prefix(mount_root)
+                .ok()
+                .filter(|relative_path| !relative_path.starts_with(".."));
             Some((mount_point, mount_point.join(relative_path.unwrap_or(Path::new("")))))
         },
     );
-    location.map_or_else(Vec::new, |(mount_point, leaf_dir)| {
+    mount_point_and_leaf.map_or_else(Vec::new, |(mount_point, leaf_dir)| {
         leaf_dir.ancestors().take_while(|dir| dir.starts_with(mount_point)).map(Path::to_owned).collect()
     })
 }
 
-/// Parses a line of `/proc/self/mountinfo` into the mount's root and mount point. Returns `None` unless the line
-/// describes the v1 hierarchy of `controller`, or the v2 hierarchy if `controller` is `None`.
+/// Parses a line of `/proc/self/mountinfo` into the mount's root (the cgroup that is mounted) and its mount point.
+/// Returns `None` unless the line describes the v1 hierarchy of `controller`, or the v2 hierarchy if `controller` is
+/// `None`.
 ///
 /// The root and the mount point are the fourth and fifth fields. The file system type, source and options follow the
 /// `-` separator.
 fn parse_mount<'m>(line: &'m str, controller: Option<&str>) -> Option<(&'m str, &'m Path)> {
     let (mount_info, fs_info) = line.split_once(" - ")?;
     let mut mount_fields = mount_info.split(' ').skip(3);
-    let root = mount_fields.next()?;
+    let mount_root = mount_fields.next()?;
     let mount_point = Path::new(mount_fields.next()?);
     let mut fs_fields = fs_info.split(' ');
     let is_match = match controller {
@@ -69,7 +73,7 @@ fn parse_mount<'m>(line: &'m str, controller: Option<&str>) -> Option<(&'m str, 
             fs_fields.next() == Some("cgroup") && fs_fields.next_back()?.split(',').any(|option| option == controller)
         }
     };
-    is_match.then_some((root, mount_point))
+    is_match.then_some((mount_root, mount_point))
 }
 
 #[cfg(test)]

@@ -12,7 +12,8 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 /// The sysfs directory that has a subdirectory for each core.
 const SYSFS_CPU_DIR: &str = "/sys/devices/system/cpu";
 
-/// A set of cores that is reserved for one task. Dropping it releases the cores.
+/// The cores that are reserved for one task, each as its number and its locked sysfs directory. Dropping the
+/// reservation releases the cores.
 #[derive(Debug, Default)]
 pub struct CoreReservation(Vec<(usize, File)>);
 
@@ -22,8 +23,8 @@ impl CoreReservation {
         if count == 0 {
             return Self::default();
         }
-        let Ok(allowed_cores) = sched_getaffinity(None) else { return Self::default() };
-        let allowed_cores = (0..CpuSet::MAX_CPU).filter(|core| allowed_cores.is_set(*core));
+        let Ok(affinity_mask) = sched_getaffinity(None) else { return Self::default() };
+        let allowed_cores = (0..CpuSet::MAX_CPU).filter(|core| affinity_mask.is_set(*core));
         Self::reserve_from(Path::new(SYSFS_CPU_DIR), allowed_cores, count)
     }
 

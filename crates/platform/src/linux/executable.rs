@@ -26,14 +26,16 @@ const PROC_SELF_EXE: &str = "/proc/self/exe";
 struct LibraryBundle {
     directory: PathBuf,
     program: PathBuf,
-    /// A shared lock that prevents the program from being evicted from the cache, because it is re-executed by path.
+    /// A shared lock that keeps the program from being evicted from the host's cache of uploaded programs. The file
+    /// must stay, because a bundled program is re-executed by path.
     _lock: Option<File>,
 }
 
+/// The bundle of this process, or `None` if the program was started directly.
 static BUNDLE: LazyLock<Option<LibraryBundle>> = LazyLock::new(|| {
-    let loader = read_exe_link().ok()?;
-    let is_loader = loader.file_name()? == LOADER;
-    let directory = loader.parent().filter(|parent| is_loader && parent.extension() == Some(EXTENSION.as_ref()))?;
+    let exe_path = read_exe_link().ok()?;
+    let is_loader = exe_path.file_name()? == LOADER;
+    let directory = exe_path.parent().filter(|parent| is_loader && parent.extension() == Some(EXTENSION.as_ref()))?;
     let program = directory.with_extension("");
     let lock = File::open(&program).ok().filter(|file| file.try_lock_shared().is_ok());
     Some(LibraryBundle { directory: directory.to_owned(), program, _lock: lock })
@@ -43,8 +45,8 @@ static BUNDLE: LazyLock<Option<LibraryBundle>> = LazyLock::new(|| {
 /// replaced.
 fn read_exe_link() -> io::Result<PathBuf> {
     let path = fs::read_link(PROC_SELF_EXE)?;
-    let original = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
-    Ok(original.map_or_else(|| path.clone(), |bytes| OsStr::from_bytes(bytes).into()))
+    let stripped_path = path.as_os_str().as_bytes().strip_suffix(b" (deleted)");
+    Ok(stripped_path.map_or_else(|| path.clone(), |bytes| OsStr::from_bytes(bytes).into()))
 }
 
 /// Returns the path of this program.
@@ -54,17 +56,17 @@ pub fn path() -> io::Result<PathBuf> {
 
 /// Returns a path from which the running executable can be read, to upload it as the agent for Linux hosts.
 ///
-/// Only the portable implementation returns `None`.
+/// The `Option` exists for the portable (non-Linux) implementation, which returns `None`.
 pub fn linux_agent_binary() -> Option<PathBuf> {
     Some(BUNDLE.as_ref().map_or_else(|| PROC_SELF_EXE.into(), |bundle| bundle.program.clone()))
 }
 
 /// Returns the command line that another process can use to start this program.
 pub fn command_line() -> io::Result<Vec<OsString>> {
-    let loader = BUNDLE.iter().flat_map(|LibraryBundle { directory, .. }| {
+    let loader_args = BUNDLE.iter().flat_map(|LibraryBundle { directory, .. }| {
         [directory.join(LOADER).into(), "--library-path".into(), directory.clone().into()]
     });
-    Ok(loader.chain([path()?.into()]).collect())
+    Ok(loader_args.chain([path()?.into()]).collect())
 }
 
 /// Returns a command that re-executes this program. `name` becomes `argv[0]`, unless the program runs from a bundle.
@@ -81,7 +83,7 @@ pub fn command(name: Option<&OsStr>) -> io::Result<Command> {
     Ok(command)
 }
 
-/// Returns the file name and source path of each file in this program's bundle, with the loader last.
+/// Returns the file name and source path of each file that a bundle of this program needs, with the loader last.
 ///
 /// The list is empty if the program is statically linked.
 pub fn libraries() -> Vec<(OsString, PathBuf)> {
@@ -93,7 +95,7 @@ pub fn libraries() -> Vec<(OsString, PathBuf)> {
     }
     let Some(interpreter) = objects.interpreter else { return Vec::new() };
     let loader = BUNDLE.as_ref().map_or(interpreter, |bundle| bundle.directory.join(LOADER));
-    let libraries = objects.paths.into_iter().filter(|path| path.file_name() != loader.file_name());
+    let libraries = objects.library_paths.into_iter().filter(|path| path.file_name() != loader.file_name());
     let named_libraries = libraries.filter_map(|path| Some((path.file_name()?.to_owned(), baseline_library(&path))));
     named_libraries.chain([(LOADER.into(), loader.clone())]).collect()
 }
@@ -110,10 +112,12 @@ fn baseline_library(path: &Path) -> PathBuf {
 #[derive(Default)]
 struct LoadedObjects {
     has_seen_program: bool,
+    /// The path of the dynamic loader, from the program's `PT_INTERP` header.
     interpreter: Option<PathBuf>,
-    paths: Vec<PathBuf>,
+    library_paths: Vec<PathBuf>,
 }
 
+/// The `dl_iterate_phdr` callback, which records one loaded object in `objects`. Returning 0 continues the iteration.
 #[expect(unsafe_code, reason = "the C library calls it with raw pointers")]
 unsafe extern "C" fn add_object(info: *mut libc::dl_phdr_info, _size: usize, objects: *mut c_void) -> c_int {
     // SAFETY: `objects` is the pointer that `libraries` passed. The C library keeps `info`, its headers and the
@@ -130,7 +134,9 @@ unsafe extern "C" fn add_object(info: *mut libc::dl_phdr_info, _size: usize, obj
                 interpreter.map(|header| path_from_ptr((info.dlpi_addr + header.p_vaddr) as *const _));
         } else if !info.dlpi_name.is_null() {
             // Skip the vDSO, which is not a file. Its name has no directory component.
-            objects.paths.extend(Some(path_from_ptr(info.dlpi_name)).filter(|path| path.components().count() > 1));
+            objects
+                .library_paths
+                .extend(Some(path_from_ptr(info.dlpi_name)).filter(|path| path.components().count() > 1));
         }
     }
     0

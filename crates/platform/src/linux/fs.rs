@@ -14,8 +14,10 @@ use rustix::io::Errno;
 
 use crate::StorageMedium;
 
-/// Whether `fsync` also flushes the disk's write cache. If not, one call to [`sync`] flushes the cache for all earlier
-/// `fsync` calls on the same device.
+/// Whether a plain `fsync` also flushes the disk's write cache, which it does on Linux.
+///
+/// On systems where it does not, one call to [`sync`] flushes the cache for all earlier `fsync` calls on the same
+/// device.
 pub const FSYNC_FLUSHES_DISK: bool = true;
 
 /// Makes a file or directory durable.
@@ -28,19 +30,22 @@ pub fn sync_data(file: &File) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Syncs the entire file system that contains `directory`. Only the portable implementation returns `None`.
+/// Syncs the entire file system that contains `directory`.
+///
+/// The `Option` exists for the portable (non-Linux) implementation, which returns `None`.
 pub fn sync_file_system(directory: &Path) -> Option<io::Result<()>> {
     Some(File::open(directory).and_then(|directory| Ok(syncfs(directory)?)))
 }
 
 /// Asks the kernel to start writing a range of a file to disk, without waiting for completion.
 pub fn start_writeback(file: &File, offset: u64, length: NonZeroU64) {
-    // `DontNeed` starts the writeback of dirty pages, and does not drop them.
+    // `DontNeed` starts the writeback of dirty pages. It evicts only clean pages from the page cache.
     let _ = fadvise(file, offset, Some(length), Advice::DontNeed);
 }
 
 /// Returns the kind of storage that backs the file system at `path`.
 pub fn storage_medium(path: &Path) -> StorageMedium {
+    // `f_type` is the magic number of the file system type (see `statfs(2)`).
     match statfs(path).map(|file_system| file_system.f_type as u64) {
         // tmpfs and ramfs
         Ok(0x0102_1994 | 0x8584_58f6) => StorageMedium::Memory,
@@ -52,7 +57,7 @@ pub fn storage_medium(path: &Path) -> StorageMedium {
 
 /// Returns true if any process is known to have this regular file open for writing.
 #[expect(unsafe_code, reason = "rustix does not wrap file leases")]
-pub fn is_in_use(path: &Path) -> bool {
+pub fn has_writer(path: &Path) -> bool {
     const F_SETSIG: libc::c_int = 10;
     let Ok(file) = File::open(path) else { return false };
     // The kernel refuses a read lease while the file has a writer. If a writer opens the file during the lease, the
@@ -100,7 +105,8 @@ pub fn copy(source: &mut File, destination: &mut File) -> io::Result<()> {
     ioctl_ficlone(&*destination, &*source).or_else(|_| io::copy(source, destination).map(drop))
 }
 
-/// Copies up to `max_bytes` from a file to a pipe.
+/// Copies up to `max_bytes` from a file's current position to a pipe, and advances the position. Falls back to a
+/// buffered copy if `sendfile` is not supported.
 ///
 /// The file must not be modified after this call, because the pipe may still reference its pages.
 pub fn copy_to_pipe(file: &mut File, mut pipe: &File, max_bytes: usize) -> io::Result<()> {
@@ -119,8 +125,8 @@ pub fn copy_to_pipe(file: &mut File, mut pipe: &File, max_bytes: usize) -> io::R
     Ok(())
 }
 
-/// Sends up to `max_bytes` of a file, starting at `offset`, to a pipe without copying. Returns the number of bytes
-/// sent, or `None` if `sendfile` is not supported.
+/// Sends up to `max_bytes` of a file, starting at `offset`, to a pipe with a single zero-copy `sendfile` call. Returns
+/// the number of bytes sent, or `None` if `sendfile` is not supported.
 pub fn send_to_pipe(file: &File, mut offset: u64, pipe: &File, max_bytes: usize) -> Option<io::Result<usize>> {
     match rustix::io::retry_on_intr(|| sendfile(pipe, file, Some(&mut offset), max_bytes)) {
         Err(Errno::INVAL | Errno::NOSYS) => None,

@@ -54,13 +54,13 @@ fn parse_oom_kills(counters: &str) -> Option<u64> {
     counters.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok())
 }
 
-/// Returns how many more processes can be started. Limits of `threshold` or more are ignored, because counting
-/// processes is slow.
+/// Returns how many more processes can be started. A limit of `threshold` processes or more is treated as no limit,
+/// which avoids the slow counting of processes.
 pub fn spare_processes(threshold: u64) -> SpareProcesses {
-    let user_limit = getrlimit(Resource::Nproc).current.filter(|limit| *limit < threshold && !is_real_root());
-    let cgroup_headroom = cgroup_limits::controller_dirs("pids").into_iter().filter_map(|cgroup| {
-        let limit = cgroup_limits::read_number(&cgroup, "pids.max").filter(|limit| *limit < threshold)?;
-        Some(limit.saturating_sub(cgroup_limits::read_number(&cgroup, "pids.current")?))
+    let user_limit = getrlimit(Resource::Nproc).current.filter(|limit| *limit < threshold && !is_host_root());
+    let cgroup_headroom = cgroup_limits::controller_dirs("pids").into_iter().filter_map(|cgroup_dir| {
+        let limit = cgroup_limits::read_number(&cgroup_dir, "pids.max").filter(|limit| *limit < threshold)?;
+        Some(limit.saturating_sub(cgroup_limits::read_number(&cgroup_dir, "pids.current")?))
     });
     SpareProcesses {
         under_user_limit: user_limit.map(|limit| limit.saturating_sub(count_user_threads())),
@@ -70,14 +70,16 @@ pub fn spare_processes(threshold: u64) -> SpareProcesses {
 
 /// Returns true if this process runs as root outside any user namespace. That user is exempt from `RLIMIT_NPROC`, but a
 /// container's root user is not.
-fn is_real_root() -> bool {
+fn is_host_root() -> bool {
     let uid_map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     getuid().is_root() && uid_map.split_ascii_whitespace().eq(["0", "0", "4294967295"])
 }
 
+/// Counts the threads of all processes of this user, which is the number that `RLIMIT_NPROC` limits.
 fn count_user_threads() -> u64 {
     let uid = geteuid().as_raw();
     let thread_counts = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
+        // Skip the entries that are not pids.
         entry.file_name().to_str()?.parse::<u32>().ok()?;
         // The link count of `/proc/PID/task` is the number of threads plus two.
         let task_dir = fs::metadata(entry.path().join("task")).ok().filter(|metadata| metadata.uid() == uid)?;

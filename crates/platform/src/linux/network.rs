@@ -11,7 +11,8 @@ use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, bind, recv,
 /// The `recvmsg` flags that atomically mark received descriptors as close-on-exec.
 pub const RECEIVE_CLOEXEC: RecvFlags = RecvFlags::CMSG_CLOEXEC;
 
-/// Netlink groups for links, addresses and routes (`RTMGRP_*` in `linux/rtnetlink.h`).
+/// The netlink multicast groups for links, IPv4 addresses, IPv4 routes, IPv6 addresses and IPv6 routes, in that order
+/// (`RTMGRP_*` in `linux/rtnetlink.h`).
 const NETLINK_GROUPS: u32 = 0x1 | 0x10 | 0x40 | 0x100 | 0x400;
 
 /// A subscription to changes of interfaces, addresses and routes.
@@ -21,13 +22,16 @@ pub struct NetworkMonitor(OwnedFd);
 impl NetworkMonitor {
     /// Subscribes to network changes.
     pub fn open() -> io::Result<Self> {
-        // Protocol 0 is NETLINK_ROUTE.
+        // `None` selects protocol 0, which is `NETLINK_ROUTE`.
         let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
         bind(&socket, &SocketAddrNetlink::new(0, NETLINK_GROUPS))?;
         Ok(Self(socket))
     }
 
-    /// Blocks until the network changes, and returns true. The portable implementation polls, and may return false.
+    /// Blocks until the network changes, and returns true.
+    ///
+    /// The `bool` exists for the portable (non-Linux) implementation, which polls and returns false if nothing has
+    /// changed.
     pub fn wait_for_change(&mut self) -> io::Result<bool> {
         let mut buffer = [0; 4 << 10];
         match retry_on_intr(|| recv(&self.0, &mut buffer[..], RecvFlags::empty())) {

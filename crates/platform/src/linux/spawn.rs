@@ -20,18 +20,18 @@ use crate::signals::SignalMaskGuard;
 use crate::spawn::{ExitInfo, PreparedExec, SpawnError, SpawnedProcess, wait_with_usage};
 
 /// Stack size of the child until it executes the program.
-const STACK_BYTES: usize = 32 << 10;
+const CHILD_STACK_BYTES: usize = 32 << 10;
 
-/// The `oom_score_adj` for tasks, which makes the OOM killer choose a task before the agent. Adding 500 has the same
-/// effect as using an additional half of the total memory.
-static OOM_SCORE: LazyLock<String> = LazyLock::new(|| {
-    let parent_score =
+/// The `oom_score_adj` for tasks, which makes the OOM killer choose a task before this process, the agent. Adding 500
+/// has the same effect as using an additional half of the total memory.
+static OOM_SCORE_ADJ: LazyLock<String> = LazyLock::new(|| {
+    let parent_adjustment =
         fs::read_to_string("/proc/self/oom_score_adj").ok().and_then(|text| text.trim().parse::<i32>().ok());
-    (parent_score.unwrap_or(0) + 500).min(1_000).to_string()
+    (parent_adjustment.unwrap_or(0) + 500).min(1_000).to_string()
 });
 
-/// Whether `clone` can return a pollable pidfd. `CLONE_PIDFD` exists since Linux 5.2, but polling requires 5.3. That
-/// version also added `pidfd_open`, which therefore serves as the feature test.
+/// Whether `clone` can return a pollable pidfd. `CLONE_PIDFD` was added in Linux 5.2, but polling requires 5.3. Linux
+/// 5.3 also added `pidfd_open`, which therefore serves as the feature test.
 static HAS_PIDFD: LazyLock<AtomicBool> = LazyLock::new(|| AtomicBool::new(open_pidfd(getpid()).is_some()));
 
 /// Reaps a child only when asked. Until then, its pid and process group ID cannot be reused.
@@ -51,18 +51,25 @@ pub(crate) fn open_pidfd(pid: Pid) -> Option<OwnedFd> {
 /// Memory that the parent shares with the child, to pass in the settings and get back the result.
 struct CloneContext<'p> {
     prepared: &'p PreparedExec<'p>,
-    oom_score: &'static str,
+    oom_score_adj: &'static str,
     tag: TaskTag,
+    /// Set by the child if it has joined the requested cgroup.
     is_in_cgroup: bool,
+    /// Set by the child if it could not execute the program.
     error: Option<SpawnError>,
 }
 
 #[repr(align(16))]
-struct ChildStack([MaybeUninit<u8>; STACK_BYTES]);
+struct ChildStack([MaybeUninit<u8>; CHILD_STACK_BYTES]);
 
 pub(crate) fn spawn_child(prepared: &PreparedExec<'_>) -> Result<SpawnedProcess, SpawnError> {
-    let mut context =
-        CloneContext { prepared, oom_score: &OOM_SCORE, tag: TaskTag::unique(), is_in_cgroup: false, error: None };
+    let mut context = CloneContext {
+        prepared,
+        oom_score_adj: &OOM_SCORE_ADJ,
+        tag: TaskTag::unique(),
+        is_in_cgroup: false,
+        error: None,
+    };
     let (pid, exit_fd) = clone_with_exit_fd(&mut context).map_err(SpawnError::Setup)?;
     if let Some(error) = context.error {
         let _ = wait_with_usage(pid);
@@ -86,7 +93,7 @@ fn clone_with_exit_fd(context: &mut CloneContext<'_>) -> io::Result<(Pid, OwnedF
 }
 
 fn clone_child(context: &mut CloneContext<'_>, extra_flags: c_int) -> io::Result<(Pid, Option<OwnedFd>)> {
-    let mut stack = ChildStack([MaybeUninit::uninit(); STACK_BYTES]);
+    let mut stack = ChildStack([MaybeUninit::uninit(); CHILD_STACK_BYTES]);
     let mut pidfd: RawFd = -1;
     // No signal handler may run in the child while it shares this process's memory.
     let _signal_guard = SignalMaskGuard::block_all();
@@ -117,12 +124,14 @@ extern "C" fn child_main(context: *mut c_void) -> c_int {
         let context = &mut *context.cast::<CloneContext<'_>>();
         // If the file cannot be opened, the write fails and the child keeps the agent's score.
         let oom_score_fd = libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
-        libc::write(oom_score_fd, context.oom_score.as_ptr().cast(), context.oom_score.len());
+        libc::write(oom_score_fd, context.oom_score_adj.as_ptr().cast(), context.oom_score_adj.len());
+        // Writing `0` to `cgroup.procs` moves the calling process into the cgroup.
         let join_cgroup = |procs: &File| libc::write(procs.as_raw_fd(), c"0".as_ptr().cast(), 1) == 1;
         context.is_in_cgroup = context.prepared.program.cgroup_procs.as_ref().is_some_and(join_cgroup);
         context
     };
     context.tag.apply();
     context.error = Some(context.prepared.exec());
+    // `exec` has failed. The parent reads `context.error`, and ignores this exit code.
     127
 }

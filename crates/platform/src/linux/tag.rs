@@ -1,8 +1,8 @@
 //! Tags the processes of a task with a number that all descendants inherit.
 //!
 //! The tag survives when a process clears its environment and leaves the session, as Podman's `conmon` does, and it
-//! needs no cgroup. It is stored as the soft `RLIMIT_LOCKS` limit, which Linux has not enforced since 2.4.25 and which
-//! `/proc` shows for every process.
+//! needs no cgroup. It is stored as the soft `RLIMIT_LOCKS` limit. Linux stopped enforcing that limit in 2.4.25, but
+//! `/proc` still shows it for every process.
 
 use std::fs;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -25,7 +25,7 @@ const MAX_KILL_PASSES: u32 = 1_000;
 /// Polling interval while waiting for killed processes to exit.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum time for a container monitor (`conmon`) to clean up after its container was killed.
-const MONITOR_TIMEOUT: Duration = Duration::from_secs(3);
+const MONITOR_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Polling interval while waiting for a process to complete an `exec`.
 const EXEC_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -34,15 +34,17 @@ const MAX_EXEC_POLLS: u32 = 100;
 /// The processes of a task.
 #[derive(Debug)]
 pub struct ProcessTree {
+    /// The process that was spawned for the task. Its pid is also the ID of the task's process group.
     root: Pid,
+    /// The `NAME=value` environment entries that together identify the processes of this task.
     env_markers: Vec<Vec<u8>>,
 }
 
 impl ProcessTree {
     /// Creates the tree for `root`, which must be a process group leader.
     ///
-    /// `env_markers` are `NAME=value` entries. Only the processes of this task may have all of them in their
-    /// environment.
+    /// `env_markers` are `NAME=value` entries. Any orphan that has all of them in its environment is attributed to this
+    /// task, so the combination must be unique to the task.
     pub fn new(root: Pid, env_markers: Vec<Vec<u8>>) -> Self {
         Self { root, env_markers }
     }
@@ -65,22 +67,23 @@ impl ProcessTree {
         Ok(self.members().into_iter().filter_map(resident_pages).sum::<u64>() * rustix::param::page_size() as u64)
     }
 
-    /// Sends `signal` to each process once. For SIGKILL, this also waits for container monitors to exit (see
-    /// `kill_all`).
+    /// Sends `signal` to each process once. For SIGKILL, this also waits for container monitors (Podman's `conmon`) to
+    /// exit (see `kill_all`).
     pub fn signal(&self, signal: Signal) {
         // List the processes before signaling, so that commands started by a signal handler are not signaled.
         let mut members = self.members();
         if signal != Signal::KILL {
             // While the root is alive, a client such as `podman run` forwards the signal to its container, so skip the
-            // container. Once the root has exited, signal the container directly.
+            // container. Once the root has exited, signal the container directly. The monitors are skipped in both
+            // cases.
             let monitors = members.iter().copied().filter(|pid| is_container_monitor(*pid)).collect();
             let excluded =
-                if is_dead(self.root) { with_helpers(monitors) } else { with_descendants(monitors).collect() };
+                if is_dead(self.root) { monitors_with_helpers(monitors) } else { with_descendants(monitors).collect() };
             members.retain(|pid| !excluded.contains(pid));
         }
         let _ = kill_process_group(self.root, signal);
         let outside_group =
-            members.into_iter().filter(|pid| read_stat(*pid).is_some_and(|stat| stat.group != self.root));
+            members.into_iter().filter(|pid| read_stat(*pid).is_some_and(|stat| stat.process_group != self.root));
         match signal {
             Signal::KILL => kill_all(outside_group.collect()),
             _ => outside_group.for_each(|pid| _ = kill_process(pid, signal)),
@@ -96,7 +99,8 @@ impl ProcessTree {
         }
         // The root stays a zombie until it is reaped, so the group can exist without a live member. Any live member
         // must be an orphan or a descendant of one.
-        let is_live_group_member = |pid| read_stat(pid).is_some_and(|stat| stat.group == self.root && !stat.is_zombie);
+        let is_live_group_member =
+            |pid| read_stat(pid).is_some_and(|stat| stat.process_group == self.root && !stat.is_zombie);
         let is_group_alive =
             test_kill_process_group(self.root).is_ok() && with_descendants(adopted_orphans()).any(is_live_group_member);
         !is_group_alive && self.task_orphans().is_empty()
@@ -104,11 +108,12 @@ impl ProcessTree {
 
     /// Returns all processes of the task: the root, the task's orphans, and the descendants of both.
     fn members(&self) -> HashSet<Pid> {
-        let mut roots = self.task_orphans();
-        roots.push(self.root);
-        with_descendants(roots).collect()
+        let mut subtree_roots = self.task_orphans();
+        subtree_roots.push(self.root);
+        with_descendants(subtree_roots).collect()
     }
 
+    /// Returns the live orphans that belong to this task.
     fn task_orphans(&self) -> Vec<Pid> {
         adopted_orphans()
             .into_iter()
@@ -116,6 +121,7 @@ impl ProcessTree {
             .collect()
     }
 
+    /// Returns true if a process has the same [`TaskTag`] as the root.
     fn has_tag(&self, pid: Pid) -> bool {
         TaskTag::of_process(pid).is_some_and(|tag| TaskTag::of_process(self.root) == Some(tag))
     }
@@ -151,23 +157,26 @@ fn parse_pid(text: &str) -> Option<Pid> {
     text.parse().ok().filter(|pid| *pid > 0).and_then(Pid::from_raw)
 }
 
+/// The relevant fields of `/proc/PID/stat`.
 struct ProcStat {
     is_zombie: bool,
+    /// Whether the process is running or waiting for disk I/O.
     is_busy: bool,
-    group: Pid,
+    process_group: Pid,
     is_session_leader: bool,
 }
 
 fn read_stat(pid: Pid) -> Option<ProcStat> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    // The fields after the parenthesized process name are the state, parent, process group and session.
     let mut fields = stat.rsplit_once(") ")?.1.split_ascii_whitespace();
     let state = fields.next()?;
     let is_zombie = matches!(state, "Z" | "X");
     let is_busy = matches!(state, "R" | "D");
     // The group is -1 while a process is being torn down.
-    let group = parse_pid(fields.nth(1)?)?;
+    let process_group = parse_pid(fields.nth(1)?)?;
     let is_session_leader = fields.next().and_then(parse_pid) == Some(pid);
-    Some(ProcStat { is_zombie, is_busy, group, is_session_leader })
+    Some(ProcStat { is_zombie, is_busy, process_group, is_session_leader })
 }
 
 fn read_name(pid: Pid) -> Option<String> {
@@ -213,10 +222,10 @@ fn parse_pids(text: &str) -> Vec<Pid> {
 }
 
 /// Iterates over the given processes and their descendants, parents first.
-fn with_descendants(mut stack: Vec<Pid>) -> impl Iterator<Item = Pid> {
+fn with_descendants(mut pending_pids: Vec<Pid>) -> impl Iterator<Item = Pid> {
     std::iter::from_fn(move || {
-        let pid = stack.pop()?;
-        stack.extend(children(pid));
+        let pid = pending_pids.pop()?;
+        pending_pids.extend(children(pid));
         Some(pid)
     })
 }
@@ -246,13 +255,13 @@ pub fn reap_orphans() {
 
 /// Kills processes with SIGKILL.
 ///
-/// Container monitors and their helpers first get up to [`MONITOR_TIMEOUT`] to exit on their own. If they were killed
-/// together with the container, nothing would record its exit or remove it.
+/// Container monitors and their helpers first get up to [`MONITOR_EXIT_TIMEOUT`] to exit on their own. If they were
+/// killed together with the container, nothing would record its exit or remove it.
 fn kill_all(processes: Vec<Pid>) {
     let mut monitors: Vec<Pid> = processes.iter().copied().filter(|pid| is_container_monitor(*pid)).collect();
-    let excluded = with_helpers(monitors.clone());
+    let excluded = monitors_with_helpers(monitors.clone());
     processes.into_iter().filter(|pid| !excluded.contains(pid)).for_each(|pid| _ = kill_process(pid, Signal::KILL));
-    let deadline = Instant::now() + MONITOR_TIMEOUT;
+    let deadline = Instant::now() + MONITOR_EXIT_TIMEOUT;
     while !monitors.is_empty() && Instant::now() < deadline {
         std::thread::sleep(EXIT_POLL_INTERVAL);
         monitors.retain(|pid| !is_dead(*pid));
@@ -268,7 +277,7 @@ fn is_container_monitor(pid: Pid) -> bool {
 
 /// Returns the monitors and their helpers: the descendants that run outside the container, such as
 /// `podman container cleanup`.
-fn with_helpers(monitors: Vec<Pid>) -> HashSet<Pid> {
+fn monitors_with_helpers(monitors: Vec<Pid>) -> HashSet<Pid> {
     let mount_namespace = |pid: Pid| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
     let in_same_namespace = |monitor: Pid| {
         let monitor_namespace = mount_namespace(monitor);
@@ -292,7 +301,8 @@ pub fn kill_descendants() -> io::Result<()> {
 
 /// Kills and reaps the processes that an exited child left behind.
 ///
-/// [`become_subreaper`] must have been called before the child was spawned.
+/// [`become_subreaper`] must have been called before the child was spawned. The leftover processes are then descendants
+/// of this process, so the child's pid is not needed.
 pub fn kill_leftovers(_child: Pid) -> io::Result<()> {
     for _ in 0..MAX_KILL_PASSES {
         kill_all(descendants(getpid())?);
@@ -300,7 +310,9 @@ pub fn kill_leftovers(_child: Pid) -> io::Result<()> {
         loop {
             match wait(WaitOptions::NOHANG) {
                 Ok(Some(_)) | Err(Errno::INTR) => {}
+                // The remaining children have not exited yet.
                 Ok(None) => break,
+                // No children remain (`ECHILD`).
                 Err(_) => return Ok(()),
             }
         }

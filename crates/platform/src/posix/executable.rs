@@ -1,4 +1,6 @@
-//! Locates the current executable. It is re-executed by path, so replacing the file affects running batches.
+//! Locates the current executable in the portable implementation.
+//!
+//! The program re-executes itself by path, so if the file is replaced, running batches start the new version.
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -40,7 +42,8 @@ pub fn command(_name: Option<&OsStr>) -> io::Result<Command> {
     path().map(Command::new)
 }
 
-/// Returns an empty list, because this build is never uploaded to a host.
+/// Returns the shared libraries to upload with this program. The list is empty, because this build is never uploaded to
+/// a host.
 pub fn libraries() -> Vec<(OsString, PathBuf)> {
     Vec::new()
 }

@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 use super::extensions;
 use crate::StorageMedium;
 
-/// Whether `fsync` also flushes the disk's write cache. If not, one call to [`sync`] flushes the cache for all earlier
-/// `fsync` calls on the same device.
+/// Whether a plain `fsync` also flushes the disk's write cache, which it does not on macOS.
+///
+/// Instead, one call to [`sync`] flushes the cache for all earlier `fsync` calls on the same device.
 pub const FSYNC_FLUSHES_DISK: bool = false;
 
 /// Makes a file or directory durable.
@@ -38,10 +39,13 @@ pub fn storage_medium(_path: &Path) -> StorageMedium {
     StorageMedium::Other
 }
 
-/// Returns true if another process has locked a regular file, as a database does. Other writers cannot be detected.
-pub fn is_in_use(path: &Path) -> bool {
+/// Returns true if another process has locked this regular file, as a database does, and is therefore assumed to write
+/// to it. Writers that take no lock cannot be detected.
+pub fn has_writer(path: &Path) -> bool {
     let lock = rustix::process::FlockType::WriteLock.into();
-    File::open(path).is_ok_and(|file| rustix::process::fcntl_getlk(file, &lock).is_ok_and(|other| other.is_some()))
+    File::open(path).is_ok_and(|file| {
+        rustix::process::fcntl_getlk(file, &lock).is_ok_and(|conflicting_lock| conflicting_lock.is_some())
+    })
 }
 
 /// Returns the file mode creation mask.

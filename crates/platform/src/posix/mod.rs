@@ -70,15 +70,15 @@ pub mod cores {
 }
 
 pub(crate) mod descriptors {
-    /// The scan stops after this many consecutive unused descriptors. It cannot run up to the descriptor limit, which
-    /// may be in the billions.
-    const MAX_UNUSED_FD_RUN: i32 = 512;
+    /// [`close_others_on_exec`] stops scanning after this many consecutive unused descriptors. It cannot scan up to the
+    /// descriptor limit, which may be in the billions.
+    const MAX_CONSECUTIVE_UNUSED_FDS: i32 = 512;
 
     /// Marks all descriptors except stdin, stdout and stderr as close-on-exec. This is async-signal-safe.
     pub fn close_others_on_exec() {
         let mut fd = 3;
         let mut last_open_fd = 2;
-        while fd - last_open_fd <= MAX_UNUSED_FD_RUN {
+        while fd - last_open_fd <= MAX_CONSECUTIVE_UNUSED_FDS {
             if crate::descriptors::set_close_on_exec(fd) {
                 last_open_fd = fd;
             }

@@ -1,4 +1,5 @@
-//! Reads the process table by running `ps`, which is the only portable way. Concurrent callers share one run.
+//! Reads the process table by running `ps`, which is the only portable way. Concurrent callers share the output of one
+//! `ps` process.
 
 use std::io;
 use std::process::{Command, Stdio};
@@ -39,7 +40,7 @@ fn run_ps() -> io::Result<ProcessTable> {
     let columns = ["pid=", "ppid=", "pgid=", "rss=", "stat=", "comm="].into_iter().flat_map(|column| ["-o", column]);
     let output = Command::new("/bin/ps").arg("-A").args(columns).env_clear().stdin(Stdio::null()).output()?;
     let table: ProcessTable = String::from_utf8_lossy(&output.stdout).lines().filter_map(parse_line).collect();
-    // Complete output always includes this process.
+    // Complete output always includes this process, so its absence means that `ps` has failed.
     if table.iter().any(|entry| entry.pid == getpid()) {
         return Ok(table);
     }
@@ -47,6 +48,7 @@ fn run_ps() -> io::Result<ProcessTable> {
     Err(io::Error::other(stderr.lines().next().map_or_else(|| output.status.to_string(), str::to_owned)))
 }
 
+/// Parses one line of `ps` output. Returns `None` if the line is malformed or describes a zombie.
 fn parse_line(line: &str) -> Option<PsEntry> {
     let mut fields = line.split_ascii_whitespace();
     let mut next_pid = || fields.next()?.parse().ok().filter(|pid| *pid > 0).and_then(Pid::from_raw);
@@ -57,6 +59,7 @@ fn parse_line(line: &str) -> Option<PsEntry> {
     let state = fields.next().filter(|state| !state.starts_with(['Z', 'X']))?;
     // macOS prints the full path, which may contain spaces.
     let name = fields.collect::<Vec<_>>().join(" ").rsplit('/').next()?.to_owned();
+    // Uninterruptible sleep is `D` on Linux and `U` on macOS.
     let is_busy = state.starts_with(['R', 'D', 'U']);
     Some(PsEntry { pid, parent, group, resident_bytes: resident_kib << 10, is_busy, name })
 }

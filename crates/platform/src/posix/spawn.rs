@@ -11,26 +11,29 @@ use crate::child_exit::ExitWaiter;
 use crate::signals::SignalMaskGuard;
 use crate::spawn::{ExitInfo, PreparedExec, SpawnError, SpawnedProcess, wait_with_usage};
 
-/// Holds the exit status of a child, which a waiter thread reaps as soon as it exits.
+/// Holds the exit status of a child. A waiter thread reaps the child as soon as it exits, and stores the status here.
 ///
-/// Reaping early means that the process group exists only while it has other members, which a single syscall can test.
+/// Reaping early removes the child from its process group. The group then exists only while other members remain, so a
+/// single syscall can test for leftover processes.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Reaper(Arc<OnceLock<Result<ExitInfo, io::ErrorKind>>>);
 
 impl Reaper {
+    /// Blocks until the waiter thread has reaped the child, and returns the stored result.
     pub(crate) fn reap(&self, _pid: Pid) -> io::Result<ExitInfo> {
         Ok((*self.0.wait())?)
     }
 }
 
+/// Returns `None`, because pidfds exist only on Linux.
 pub(crate) fn open_pidfd(_pid: Pid) -> Option<OwnedFd> {
     None
 }
 
 pub(crate) fn spawn_child(prepared: &PreparedExec<'_>) -> Result<SpawnedProcess, SpawnError> {
     let reaper = Reaper::default();
-    let result = Arc::clone(&reaper.0);
-    let reap = move |pid| _ = result.set(wait_with_usage(pid).map_err(|error| error.kind()));
+    let exit_cell = Arc::clone(&reaper.0);
+    let reap = move |pid| _ = exit_cell.set(wait_with_usage(pid).map_err(|error| error.kind()));
     let waiter = ExitWaiter::new(reap).map_err(SpawnError::Setup)?;
     let (pid, error_pipe) = fork(prepared).map_err(SpawnError::Setup)?;
     let process = SpawnedProcess { pid, exit_fd: waiter.watch(pid), pipes: [None, None], is_in_cgroup: false, reaper };
@@ -43,8 +46,10 @@ pub(crate) fn spawn_child(prepared: &PreparedExec<'_>) -> Result<SpawnedProcess,
     }
 }
 
-/// Forks the child, and returns its pid and an error pipe. The pipe closes if `exec` succeeds, and otherwise carries
-/// the failed stage and the error number.
+/// Forks the child, and returns its pid and an error pipe.
+///
+/// The pipe closes if `exec` succeeds. Otherwise it carries five bytes: one that selects the [`SpawnError`] variant,
+/// and four for the error number.
 fn fork(prepared: &PreparedExec<'_>) -> io::Result<(Pid, PipeReader)> {
     let (reader, writer) = io::pipe()?;
     let _signal_guard = SignalMaskGuard::block_all();
@@ -53,16 +58,16 @@ fn fork(prepared: &PreparedExec<'_>) -> io::Result<(Pid, PipeReader)> {
     let pid = unsafe {
         let pid = libc::fork();
         if pid == 0 {
-            // Without `pipe2` and `accept4`, another thread may have opened a descriptor and not yet marked it
-            // close-on-exec.
+            // macOS lacks `pipe2` and `accept4`, which set close-on-exec atomically. Another thread may therefore have
+            // opened a descriptor and not yet marked it.
             close_others_on_exec();
-            let (stage, error) = match prepared.exec() {
+            let (failed_step, error) = match prepared.exec() {
                 SpawnError::Setup(error) => (0, error),
                 SpawnError::Chdir(error) => (1, error),
                 SpawnError::Exec(error) => (2, error),
             };
             let [a, b, c, d] = error.raw_os_error().unwrap_or(0).to_ne_bytes();
-            let _ = rustix::io::write(&writer, &[stage, a, b, c, d]);
+            let _ = rustix::io::write(&writer, &[failed_step, a, b, c, d]);
             libc::_exit(127);
         }
         pid
@@ -76,9 +81,9 @@ fn fork(prepared: &PreparedExec<'_>) -> io::Result<(Pid, PipeReader)> {
 fn read_error(mut error_pipe: PipeReader) -> Option<SpawnError> {
     let mut message = [0; 5];
     error_pipe.read_exact(&mut message).ok()?;
-    let [stage, errno @ ..] = message;
+    let [failed_step, errno @ ..] = message;
     let error = io::Error::from_raw_os_error(i32::from_ne_bytes(errno));
-    Some(match stage {
+    Some(match failed_step {
         0 => SpawnError::Setup(error),
         1 => SpawnError::Chdir(error),
         _ => SpawnError::Exec(error),

@@ -20,27 +20,31 @@ const MAX_KILL_PASSES: u32 = 200;
 /// Maximum age of the process table that is used to measure memory, so that all tasks share one run of `ps`.
 const MAX_MEASUREMENT_AGE: Duration = Duration::from_millis(100);
 
-/// The root of every tree, so that its process group can be killed even if `ps` fails.
-static ROOTS: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
+/// The root process of every [`ProcessTree`], so that its process group can be killed even if `ps` fails.
+static TREE_ROOTS: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
 /// The processes of a task.
 #[derive(Debug)]
 pub struct ProcessTree {
+    /// The process that was spawned for the task.
     root: Pid,
+    /// The process groups in which processes of the task have been found.
     groups: Mutex<HashSet<Pid>>,
 }
 
 impl ProcessTree {
-    /// Creates the tree for `root`, which must be a process group leader. The markers are ignored, because the
-    /// environment of another process cannot be read.
+    /// Creates the tree for `root`, which must be a process group leader.
+    ///
+    /// `_env_markers`, the environment entries that identify the task's processes on Linux, are ignored, because POSIX
+    /// cannot read the environment of another process.
     pub fn new(root: Pid, _env_markers: Vec<Vec<u8>>) -> Self {
-        lock(&ROOTS).push(root);
+        lock(&TREE_ROOTS).push(root);
         Self { root, groups: Mutex::new(HashSet::from([root])) }
     }
 
     /// Returns true if any process is running or waiting for disk I/O.
     pub fn is_busy(&self) -> bool {
-        self.members(Duration::ZERO, |entry| entry.is_busy).is_ok_and(|busy| busy.contains(&true))
+        self.members(Duration::ZERO, |entry| entry.is_busy).is_ok_and(|busy_flags| busy_flags.contains(&true))
     }
 
     /// Returns the names of all live processes except the root.
@@ -57,6 +61,7 @@ impl ProcessTree {
     /// Sends `signal` to each process once. If `ps` fails, the groups that are already known, including the root's,
     /// still receive it.
     pub fn signal(&self, signal: Signal) {
+        // Called only to record the groups of new descendants.
         let _ = self.members(Duration::ZERO, |_| ());
         lock(&self.groups).iter().for_each(|group| _ = kill_process_group(*group, signal));
     }
@@ -75,7 +80,8 @@ impl ProcessTree {
         groups.is_empty()
     }
 
-    /// Returns `property` for each process of the task, and records the groups of newly found descendants.
+    /// Returns `property` for each process of the task, and records the groups of newly found descendants. The process
+    /// table may be up to `max_age` old.
     fn members<T>(&self, max_age: Duration, property: impl Fn(&PsEntry) -> T) -> io::Result<Vec<T>> {
         let table = ps::table(max_age)?;
         self.prune_empty_groups();
@@ -88,7 +94,7 @@ impl ProcessTree {
 
 impl Drop for ProcessTree {
     fn drop(&mut self) {
-        lock(&ROOTS).retain(|root| *root != self.root);
+        lock(&TREE_ROOTS).retain(|root| *root != self.root);
     }
 }
 
@@ -122,22 +128,25 @@ pub fn become_subreaper() {}
 /// Does nothing, because init reaps orphans.
 pub fn reap_orphans() {}
 
-/// Kills all processes that this process has started.
+/// Kills all processes that this process has started. If `ps` fails, kills only the process group of each tree's root,
+/// and returns the error.
 pub fn kill_descendants() -> io::Result<()> {
     let result = kill_leftovers(getpid());
     if result.is_err() {
-        lock(&ROOTS).iter().for_each(|root| _ = kill_process_group(*root, Signal::KILL));
+        lock(&TREE_ROOTS).iter().for_each(|root| _ = kill_process_group(*root, Signal::KILL));
     }
     result
 }
 
-/// Kills all processes in the session that `child` created, and their descendants. `child` may already have exited.
-pub fn kill_leftovers(child: Pid) -> io::Result<()> {
+/// Kills all processes in the session that `session_leader` created, and their descendants, except this process. The
+/// leader may already have exited.
+pub fn kill_leftovers(session_leader: Pid) -> io::Result<()> {
     for _ in 0..MAX_KILL_PASSES {
         let table = ps::table(Duration::ZERO)?;
-        let members = with_descendants(&table, |entry| is_in_session(entry.pid, child));
-        let others = members.iter().filter(|entry| entry.pid != getpid());
-        if others.filter(|entry| kill_process(entry.pid, Signal::KILL).is_ok()).count() == 0 {
+        let members = with_descendants(&table, |entry| is_in_session(entry.pid, session_leader));
+        let targets = members.iter().filter(|entry| entry.pid != getpid());
+        let killed_count = targets.filter(|entry| kill_process(entry.pid, Signal::KILL).is_ok()).count();
+        if killed_count == 0 {
             break;
         }
         std::thread::sleep(KILL_INTERVAL);
@@ -145,9 +154,9 @@ pub fn kill_leftovers(child: Pid) -> io::Result<()> {
     Ok(())
 }
 
-fn is_in_session(pid: Pid, leader: Pid) -> bool {
+fn is_in_session(pid: Pid, session_leader: Pid) -> bool {
     #[expect(unsafe_code, reason = "rustix cannot represent session ID 0, which kernel-started processes have")]
     // SAFETY: the call has no preconditions.
     let session = unsafe { libc::getsid(pid.as_raw_pid()) };
-    session == leader.as_raw_pid()
+    session == session_leader.as_raw_pid()
 }

@@ -1,3 +1,5 @@
+//! Tests of spawning a process from a [`ProgramSpec`].
+
 use std::io::Read;
 
 use super::*;
@@ -73,11 +75,11 @@ fn applies_open_file_limit() {
 
 #[test]
 fn niceness_applies_only_to_child() {
-    let parent_priority = rustix::process::getpriority_process(None).unwrap();
+    let parent_niceness = rustix::process::getpriority_process(None).unwrap();
     let script = if cfg!(target_os = "linux") { c"/usr/bin/nice" } else { c"/bin/ps -o nice= -p $$" };
     let output = run_to_completion(&ProgramSpec { nice_increment: 3, ..shell(script) }).1;
-    assert_eq!(output.trim(), (parent_priority + 3).min(19).to_string());
-    assert_eq!(rustix::process::getpriority_process(None).unwrap(), parent_priority);
+    assert_eq!(output.trim(), (parent_niceness + 3).min(19).to_string());
+    assert_eq!(rustix::process::getpriority_process(None).unwrap(), parent_niceness);
 }
 
 #[test]
@@ -89,10 +91,10 @@ fn raises_oom_score_and_joins_cgroup_before_exec() {
         format!("{}\n", (parent_score + 500).min(1_000))
     );
     // A regular file stands in for `cgroup.procs`.
-    let mut procs = tempfile::tempfile().unwrap();
-    let process = ProgramSpec { cgroup_procs: Some(procs.try_clone().unwrap()), ..shell(c":") }.spawn().unwrap();
+    let mut procs_file = tempfile::tempfile().unwrap();
+    let process = ProgramSpec { cgroup_procs: Some(procs_file.try_clone().unwrap()), ..shell(c":") }.spawn().unwrap();
     process.wait().unwrap();
-    assert_eq!((process.is_in_cgroup, read_from_start(&mut procs).as_str()), (true, "0"));
+    assert_eq!((process.is_in_cgroup, read_from_start(&mut procs_file).as_str()), (true, "0"));
     // The program still runs if joining the cgroup fails.
     let unwritable_procs = File::options().write(true).open("/dev/full").unwrap();
     let process = ProgramSpec { cgroup_procs: Some(unwritable_procs), ..shell(c":") }.spawn().unwrap();
@@ -102,6 +104,7 @@ fn raises_oom_score_and_joins_cgroup_before_exec() {
 #[test]
 #[cfg(target_os = "linux")]
 fn unused_streams_are_connected_to_dev_null() {
+    // The script checks that all three streams are `/dev/null`, and that stdin is not writable.
     let script = c"for n in 0 1 2; do test /proc/$$/fd/$n -ef /dev/null || exit 1; done; ! echo written 2>&- >&0";
     let process = ProgramSpec { outputs: [Redirect::Null, Redirect::Null], ..shell(script) }.spawn().unwrap();
     assert!(process.pipes.iter().all(Option::is_none));
@@ -120,6 +123,7 @@ fn redirects_output_to_file() {
 #[cfg(target_os = "linux")]
 fn child_leads_process_group_with_default_signal_state() {
     let signal_guard = crate::signals::SignalMaskGuard::block_all();
+    // The script prints the shell's own `stat` and `status` files, using only builtins.
     let script =
         c"ps=/proc/self; read -r stat < $ps/stat; echo $stat; while read -r line; do echo \"$line\"; done < $ps/status";
     let (_, output) = run_to_completion(&shell(script));

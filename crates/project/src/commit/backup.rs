@@ -1,4 +1,7 @@
 //! Saves a local file before an output replaces it, if a task or the user may still need it.
+//!
+//! The user's data goes to [`REPLACED_DIR`], under its own path. File versions that later tasks (*successors*) need go
+//! to the [`VersionStore`], under their hashes.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -12,7 +15,7 @@ use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
 use titan_store::dir::REPLACED_DIR;
 use titan_store::disk::{sync_files, sync_parent_dirs};
-use titan_store::versions::{MIN_FILE_BYTES, VersionStore, link_or_copy};
+use titan_store::versions::{MIN_COUNTED_FILE_BYTES, VersionStore, link_or_copy};
 
 use super::ProjectContext;
 use crate::files::listing::mtime_ns;
@@ -26,54 +29,61 @@ pub(super) struct ReplacedFile {
     pub(super) resolved_path: PathBuf,
     /// The file's content, if it is a version that tasks may still receive.
     pub(super) version: Option<CommittedContent>,
-    /// Whether the file belongs to the user and was not an input of the task. The task may have meant to append to it.
-    pub(super) is_unseen_user_file: bool,
+    /// Whether the file may hold user data that the task did not receive as input. Such a file is backed up, because
+    /// the task may have meant to append to it.
+    pub(super) may_hold_user_data: bool,
 }
 
 /// Saves replaced files and file versions in the batch directory.
 #[derive(Debug)]
 pub(super) struct OutputBackups {
     pub(super) batch_dir: PathBuf,
-    store: VersionStore,
-    /// The hashes of the files that the snapshot references without a copy, by path, size and modification time.
-    originals: OnceLock<SortedMap<(PathBuf, u64, i64), BlobId>>,
+    version_store: VersionStore,
+    /// The hashes of the files that the batch's input snapshot references without a copy, by path, size and
+    /// modification time.
+    uncopied_file_hashes: OnceLock<SortedMap<(PathBuf, u64, i64), BlobId>>,
+    /// The saved files that have not been synced to disk yet.
     unsynced_paths: Mutex<Vec<PathBuf>>,
+    /// The total size of the copies made by [`Self::store_copy_within_budget`].
     copied_bytes: Mutex<u64>,
 }
 
 impl OutputBackups {
     pub(super) fn new(batch_dir: &Path) -> Self {
-        let store = VersionStore::new(batch_dir);
-        let (originals, unsynced_paths, copied_bytes) = Default::default();
-        Self { batch_dir: batch_dir.to_owned(), store, originals, unsynced_paths, copied_bytes }
+        let version_store = VersionStore::new(batch_dir);
+        let (uncopied_file_hashes, unsynced_paths, copied_bytes) = Default::default();
+        Self { batch_dir: batch_dir.to_owned(), version_store, uncopied_file_hashes, unsynced_paths, copied_bytes }
     }
 
-    pub(super) fn save(
+    pub(super) fn save_before_replacement(
         &self,
         project: &ProjectContext,
-        ReplacedFile { path, resolved_path, version, is_unseen_user_file }: &ReplacedFile,
+        ReplacedFile { path, resolved_path, version, may_hold_user_data }: &ReplacedFile,
     ) -> io::Result<()> {
-        if *is_unseen_user_file && !project.is_on_host() {
+        if *may_hold_user_data && !project.is_on_host() {
             let path = if path.starts_with("..") {
                 &fs::canonicalize(parent_dir(resolved_path))?.join(resolved_path.file_name().unwrap_or_default())
             } else {
                 path
             };
-            let names = path.components().filter(|component| matches!(component, Component::Normal(_)));
-            let backup_path = self.batch_dir.join(REPLACED_DIR).join(names.collect::<PathBuf>());
+            let relative_components = path.components().filter(|component| matches!(component, Component::Normal(_)));
+            let backup_path = self.batch_dir.join(REPLACED_DIR).join(relative_components.collect::<PathBuf>());
             link_or_copy(resolved_path, &backup_path)?;
             lock(&self.unsynced_paths).push(backup_path);
         }
-        let has_successors = project.has_dependencies();
-        if let Some(version) = version.filter(|_| has_successors) {
-            return self.store(version, resolved_path);
+        let batch_has_successors = project.has_jobs_with_successors();
+        if let Some(version) = version.filter(|_| batch_has_successors) {
+            return self.store_version(version, resolved_path);
         }
         // If the snapshot references this file without a copy, replacing it would fail every task whose host has not
-        // cached it. A hard link is cheap. A copy could be large, so it is made only if tasks are certain to start
-        // later.
-        if let Some(blob) = self.original_blob(&project.root, resolved_path) {
-            let stored_path =
-                if has_successors { self.store.add(blob, resolved_path) } else { self.store.link(blob, resolved_path) };
+        // cached it. A hard link is cheap, so it is always attempted. A copy could be large, so it is the fallback only
+        // in a batch with successors, where tasks are certain to start later.
+        if let Some(blob) = self.snapshot_hash(&project.root, resolved_path) {
+            let stored_path = if batch_has_successors {
+                self.version_store.add(blob, resolved_path)
+            } else {
+                self.version_store.add_hard_link(blob, resolved_path)
+            };
             lock(&self.unsynced_paths).extend(stored_path);
         }
         Ok(())
@@ -88,15 +98,16 @@ impl OutputBackups {
             .retain(|backup_path| inode(backup_path) != Some(file_inode) || fs::remove_file(backup_path).is_err());
     }
 
-    pub(super) fn store(&self, content: CommittedContent, file: &Path) -> io::Result<()> {
-        let stored_path = content.blob().map(|blob| self.store.add(blob, file)).transpose()?;
+    /// Adds a file or symlink that is about to be replaced or removed to the version store, by hard link if possible.
+    pub(super) fn store_version(&self, content: CommittedContent, file: &Path) -> io::Result<()> {
+        let stored_path = content.blob().map(|blob| self.version_store.add(blob, file)).transpose()?;
         lock(&self.unsynced_paths).extend(stored_path);
         Ok(())
     }
 
-    /// Like [`Self::store`], for a file that stays in the project.
-    pub(super) fn store_copy(&self, blob: BlobId, file: &Path) -> io::Result<()> {
-        self.store.add_copy(blob, file)
+    /// Like [`Self::store_version`], but always copies, because the file stays in the project and may be edited.
+    pub(super) fn store_version_copy(&self, blob: BlobId, file: &Path) -> io::Result<()> {
+        self.version_store.add_copy(blob, file)
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
@@ -106,24 +117,30 @@ impl OutputBackups {
 
     /// Copies a new version into the store, so that later local edits do not reach successors. Does nothing if the
     /// copies would exceed the snapshot's size limit.
-    pub(super) fn copy_within_budget(&self, blob: BlobId, file: &Path) {
+    pub(super) fn store_copy_within_budget(&self, blob: BlobId, file: &Path) {
         let (mut copied_bytes, Ok(metadata)) = (lock(&self.copied_bytes), file.metadata()) else { return };
-        let total_bytes = *copied_bytes + metadata.len().max(MIN_FILE_BYTES);
-        if total_bytes <= MAX_STORED_BYTES && self.store.add_copy(blob, file).is_ok() {
+        let total_bytes = *copied_bytes + metadata.len().max(MIN_COUNTED_FILE_BYTES);
+        if total_bytes <= MAX_STORED_BYTES && self.version_store.add_copy(blob, file).is_ok() {
             *copied_bytes = total_bytes;
         }
     }
 
-    fn original_blob(&self, root: &Path, file: &Path) -> Option<BlobId> {
-        let originals = self.originals.get_or_init(|| {
+    /// Returns the hash of `file`, if the snapshot references it without a copy and it is unchanged.
+    fn snapshot_hash(&self, root: &Path, file: &Path) -> Option<BlobId> {
+        let hashes = self.uncopied_file_hashes.get_or_init(|| {
             let snapshot = InputSnapshot::read(&self.batch_dir).unwrap_or_default();
             snapshot
-                .original_files()
-                .map(|original| ((resolve_path(root, original.path), original.bytes, original.mtime_ns), original.blob))
+                .uncopied_files()
+                .map(|uncopied_file| {
+                    (
+                        (resolve_path(root, uncopied_file.path), uncopied_file.size_bytes, uncopied_file.mtime_ns),
+                        uncopied_file.blob,
+                    )
+                })
                 .collect()
         });
-        let metadata = file.symlink_metadata().ok().filter(|_| !originals.is_empty())?;
-        let find = |path: PathBuf| originals.get(&(path, metadata.len(), mtime_ns(&metadata))).copied();
+        let metadata = file.symlink_metadata().ok().filter(|_| !hashes.is_empty())?;
+        let find = |path: PathBuf| hashes.get(&(path, metadata.len(), mtime_ns(&metadata))).copied();
         find(file.to_owned()).or_else(|| find(fs::canonicalize(file).ok()?))
     }
 }

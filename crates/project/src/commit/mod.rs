@@ -1,7 +1,9 @@
 //! Commits a task's changes to the project, whether they come from a command, a kernel or an earlier batch.
 //!
-//! Each file is first written to a temporary path next to its destination. Once all files are synced, they are renamed
-//! into place. After a crash, the next process repeats the commit from the stored result.
+//! Each file is first *staged*: written to a temporary path next to its destination. Once all files are synced to disk,
+//! they are renamed into place. After a crash, the next process repeats the commit from the stored result.
+//!
+//! A task's *successors* are the tasks that depend on it. They may receive its files as inputs.
 //!
 //! - `unpack`: turns a command's result into a [`ChangeSet`].
 //! - `conflicts`: decides what happens to a file whose destination already exists.
@@ -27,7 +29,7 @@ use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::{error_with_path, parent_dir, resolve_path, sibling_temp_path};
 use titan_manager::journal::entry::MAX_ENTRY_FILES;
 use titan_manager::journal::{
-    CommittedContent, CommittedFile, JobName, JournalEntry, OutputCaveat, OutputNote, OutputNoteKind,
+    CommittedContent, CommittedFile, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote, OutputNoteKind,
 };
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
@@ -42,12 +44,12 @@ use crate::files::contents::content_at;
 use crate::files::{CommittedVersions, TaskFiles, listing};
 use crate::reuse::{ReusedFile, ReusedResult};
 use backup::{OutputBackups, ReplacedFile};
-use conflicts::{BaseVersion, CommitDecision, ConflictResolver, PlannedDecision};
+use conflicts::{CommitDecision, ConflictResolver, PlannedDecision, TaskInputVersion};
 use modes::ModeChange;
-use replace::{FileObservation, replace};
+use replace::{FileObservation, replace_if_unchanged};
 
 /// Soft limit on the total length of the paths in one journal entry. The entry's last path may exceed it.
-const MAX_ENTRY_BYTES: usize = 256 << 10;
+const MAX_ENTRY_PATH_BYTES: usize = 256 << 10;
 
 /// Commits the changes of all tasks of a batch, one task at a time.
 #[derive(Debug)]
@@ -66,24 +68,27 @@ pub struct Committer {
 pub struct ProjectContext {
     /// The directory that local paths are relative to.
     pub root: PathBuf,
-    /// When the batch started. `None` on a host, where there are no user edits to detect.
+    /// When the batch started. `None` if the manager runs on a host of a detached batch, where there are no user edits
+    /// to detect.
     pub started_ms: Option<u64>,
-    pub job_names: Vec<JobName>,
+    pub job_display_info: Vec<JobDisplayInfo>,
     pub jobs_with_successors: SortedSet<JobId>,
-    /// Whether the outputs of `jobs_with_successors` become shared inputs, which local edits must not affect.
-    pub extends_snapshot: bool,
-    /// Whether the outputs are downloaded from a detached batch, in which successors received their files on the hosts.
+    /// Whether successors may receive the outputs of `jobs_with_successors` as shared inputs. Those outputs are then
+    /// copied to the batch directory, so that local edits do not affect them.
+    pub outputs_become_shared_inputs: bool,
+    /// Whether the outputs are being downloaded from a detached batch. Successors have then already received their
+    /// files on the hosts.
     pub is_download: bool,
 }
 
 impl ProjectContext {
-    /// Returns `true` for the partial copy of the project on the manager of a detached batch. Only successor tasks read
-    /// that copy.
+    /// Returns `true` if the manager runs on a host of a detached batch. `root` is then a partial copy of the project,
+    /// which only successors read.
     fn is_on_host(&self) -> bool {
         self.started_ms.is_none()
     }
 
-    fn has_dependencies(&self) -> bool {
+    fn has_jobs_with_successors(&self) -> bool {
         !self.jobs_with_successors.is_empty()
     }
 }
@@ -94,8 +99,9 @@ pub struct ChangeSet {
     pub files: Vec<StagedFile>,
     /// Entries that are journaled but need no rename: empty directories, deletions and reused files.
     journal_only_entries: Vec<CommittedFile>,
-    /// The version that the task received of each path that it changed or deleted.
-    bases: SortedMap<PathBuf, BaseVersion>,
+    /// For each input that the task changed or deleted, the version that it received.
+    input_versions: SortedMap<PathBuf, TaskInputVersion>,
+    /// Additional facts to journal, such as caveats and file attributes, each with its local path.
     pub notes: Vec<(Vec<u8>, OutputNoteKind)>,
 }
 
@@ -107,8 +113,8 @@ pub struct StagedFile {
     pub path: PathBuf,
     /// The resolved path to rename the file to: `path` itself, or the target of a symlink at `path`.
     pub destination: PathBuf,
-    /// See [`CommittedFile::anchor_len`].
-    pub anchor_len: u32,
+    /// The length of the prefix of `path` that precedes the file's path in the task directory.
+    pub prefix_len: u32,
     pub content: CommittedContent,
     pub declaration: OutputDeclaration,
 }
@@ -116,6 +122,7 @@ pub struct StagedFile {
 /// How the user declared an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutputDeclaration {
+    /// The file's exact path was declared.
     ByName,
     /// The file matches a declared pattern, or is inside a declared directory.
     ByPattern,
@@ -131,7 +138,8 @@ pub struct CommitOutcome {
 }
 
 impl CommitOutcome {
-    /// Returns `true` if every output was committed at its own path, with none renamed or blocked.
+    /// Returns `true` if every output was committed at its own path: none was saved under another name, or blocked by
+    /// an existing file.
     pub fn is_complete(&self) -> bool {
         !self
             .notes
@@ -153,10 +161,15 @@ impl Committer {
         }
     }
 
-    /// Commits the files in a command's result, which must already have passed `files::check`.
-    pub fn commit_result(&self, task: TaskId, result: &mut impl Read, files: &TaskFiles) -> io::Result<CommitOutcome> {
-        let mut unpacker = unpack::ResultUnpacker::new(self, task, files);
-        let outcome = unpacker.read(result).and_then(|changes| self.commit(task, changes));
+    /// Commits the files in a command's result, which must already have been validated by an `OutputCheck`.
+    pub fn commit_result(
+        &self,
+        task: TaskId,
+        result: &mut impl Read,
+        task_files: &TaskFiles,
+    ) -> io::Result<CommitOutcome> {
+        let mut unpacker = unpack::ResultUnpacker::new(self, task, task_files);
+        let outcome = unpacker.unpack(result).and_then(|changes| self.commit(task, changes));
         outcome
             .and_then(|outcome| unpacker.finish_directories().map(|()| outcome))
             .inspect_err(|_| unpacker.roll_back())
@@ -166,43 +179,47 @@ impl Committer {
     pub fn commit_reused(
         &self,
         task: TaskId,
-        reused: &ReusedResult,
+        reused_result: &ReusedResult,
         task_files: &TaskFiles,
     ) -> io::Result<CommitOutcome> {
-        // The earlier task recorded no caveat for an output directory that it created itself.
-        let outputs = task_files.outputs.iter().filter(|_| task_files.has_declared_outputs());
-        let directories = outputs.filter(|output| resolve_path(&self.project.root, output.declared_path()).is_dir());
-        let collections = directories.map(|output| (output.local_pattern(), OutputCaveat::Collection));
-        let caveats = reused.caveats.iter().cloned().chain(collections);
+        // Output directories may also hold older files, so each gets a caveat. The earlier task did not record that
+        // caveat for a directory that it created itself.
+        let declared_outputs = task_files.outputs.iter().filter(|_| task_files.has_declared_outputs());
+        let existing_output_dirs =
+            declared_outputs.filter(|output| resolve_path(&self.project.root, output.declared_path()).is_dir());
+        let directory_caveats =
+            existing_output_dirs.map(|output| (output.local_pattern(), OutputCaveat::MayMatchOldFiles));
+        let caveats = reused_result.caveats.iter().cloned().chain(directory_caveats);
         let notes = caveats.map(|(path, caveat)| (path, OutputNoteKind::Caveat(caveat))).collect();
         let mut changes = ChangeSet { notes, ..ChangeSet::default() };
-        for &ReusedFile { ref file, attributes, restore_from: ref source } in &reused.files {
+        for &ReusedFile { ref file, attributes, ref restore_from } in &reused_result.files {
             let path = path_from_bytes(&file.path).to_owned();
-            let anchor_len = file.anchor_len;
+            let prefix_len = file.prefix_len;
             let content = file.content;
             let destination = resolve_path(&self.project.root, &path);
-            let journaled_attributes = attributes.filter(|_| self.project.has_dependencies());
+            let journaled_attributes = attributes.filter(|_| self.project.has_jobs_with_successors());
             changes.notes.extend(
                 journaled_attributes.map(|attributes| (file.path.clone(), OutputNoteKind::Attributes(attributes))),
             );
-            let (Some(source), Some(attributes)) = (source, attributes) else {
+            let (Some(restore_from), Some(attributes)) = (restore_from, attributes) else {
                 self.store_for_successors(task, content, &destination)?;
                 changes.journal_only_entries.push(file.clone());
                 continue;
             };
             let current_content = content_at(&destination)?;
             let temp_path = self.temp_path_for(&destination);
-            self.temp_files.create(&temp_path, || versions::restore(source, &temp_path, attributes))?;
-            // Save the current version, because the task that wrote it is likely to be reused next.
-            self.backups.store(current_content, &destination)?;
-            changes
-                .bases
-                .insert(path.clone(), BaseVersion { content: Some(current_content), size_and_mtime: None, mode: None });
+            self.temp_files.create(&temp_path, || versions::restore(restore_from, &temp_path, attributes))?;
+            // Save the current version, because the later task that wrote it is likely to be reused next.
+            self.backups.store_version(current_content, &destination)?;
+            changes.input_versions.insert(
+                path.clone(),
+                TaskInputVersion { content: Some(current_content), size_and_mtime: None, mode_change: None },
+            );
             changes.files.push(StagedFile {
                 temp_path,
                 path,
                 destination,
-                anchor_len,
+                prefix_len,
                 content,
                 declaration: OutputDeclaration::ByName,
             });
@@ -212,22 +229,22 @@ impl Committer {
 
     /// Renames the staged files into place. An error before the first rename leaves all old files intact.
     pub fn commit(&self, task: TaskId, changes: ChangeSet) -> io::Result<CommitOutcome> {
-        let ChangeSet { files, journal_only_entries, bases, notes } = changes;
+        let ChangeSet { files, journal_only_entries, input_versions, notes } = changes;
         let mut outcome = CommitOutcome { files: journal_only_entries, notes };
         let mut install_all = || {
             sync_files(files.iter().filter(|file| !file.content.is_symlink()).map(|file| &file.temp_path))?;
-            let label = file_label(&self.batch_id, &self.project.job_names, task);
-            let mut resolver = ConflictResolver::new(self, task, label, &files, &bases);
-            for (file, planned) in files.iter().zip(resolver.plan()) {
-                let with_path = |error| error_with_path(&file.path, &error);
-                self.store_for_successors(task, file.content, &file.temp_path).map_err(with_path)?;
-                let confirmed = resolver.confirm(file, planned);
-                self.install(&mut resolver, file, confirmed, &mut outcome).map_err(with_path)?;
+            let label = file_label(&self.batch_id, &self.project.job_display_info, task);
+            let mut resolver = ConflictResolver::new(self, task, label, &files, &input_versions);
+            for (file, planned_decision) in files.iter().zip(resolver.plan()) {
+                let add_path_to_error = |error| error_with_path(&file.path, &error);
+                self.store_for_successors(task, file.content, &file.temp_path).map_err(add_path_to_error)?;
+                let confirmed_decision = resolver.confirm(file, planned_decision);
+                self.install(&mut resolver, file, confirmed_decision, &mut outcome).map_err(add_path_to_error)?;
             }
             self.backups.sync()?;
             sync_parent_dirs(files.iter().map(|file| &file.destination))
         };
-        install_all().inspect_err(|_| files.iter().for_each(|file| self.discard(&file.temp_path)))?;
+        install_all().inspect_err(|_| files.iter().for_each(|file| self.discard_temp_file(&file.temp_path)))?;
         Ok(outcome)
     }
 
@@ -236,36 +253,39 @@ impl Committer {
         &self,
         resolver: &mut ConflictResolver<'_>,
         file: &StagedFile,
-        (decision, observed): PlannedDecision,
+        (decision, observation): PlannedDecision,
         outcome: &mut CommitOutcome,
     ) -> io::Result<()> {
         let mut path = path_to_bytes(&file.path).to_vec();
         match decision {
             CommitDecision::Skip => {
                 if self.project.jobs_with_successors.contains(&resolver.task.job) {
-                    self.backups.store(file.content, &file.temp_path)?;
+                    self.backups.store_version(file.content, &file.temp_path)?;
                 }
                 fs::remove_file(&file.temp_path)?;
             }
-            CommitDecision::Write { replaced, is_shared, stale_journals } => {
-                let files_to_back_up = || stale_journals.iter().chain(&replaced);
-                files_to_back_up().try_for_each(|replaced| self.backups.save(&self.project, replaced))?;
+            CommitDecision::Write { replaced_file, has_multiple_writers, stale_db_journals } => {
+                let files_to_back_up = || stale_db_journals.iter().chain(&replaced_file);
+                files_to_back_up()
+                    .try_for_each(|old_file| self.backups.save_before_replacement(&self.project, old_file))?;
                 self.preserve_local_mode(resolver, file)?;
-                if !self.replace_with_journals(file, observed, &stale_journals)? {
-                    files_to_back_up().for_each(|replaced| self.backups.remove_hard_links(&replaced.resolved_path));
+                if !self.replace_and_remove_db_journals(file, observation, &stale_db_journals)? {
+                    files_to_back_up().for_each(|old_file| self.backups.remove_hard_links(&old_file.resolved_path));
                     let decision = resolver.decide_after_edit(file);
-                    return self.install(resolver, file, (decision, observed), outcome);
+                    return self.install(resolver, file, (decision, observation), outcome);
                 }
                 resolver.record_written(file);
-                for journal in stale_journals {
-                    let path = path_to_bytes(&journal.path).to_vec();
+                for db_journal in stale_db_journals {
+                    let path = path_to_bytes(&db_journal.path).to_vec();
                     outcome.files.push(CommittedFile {
                         path,
-                        anchor_len: file.anchor_len,
+                        prefix_len: file.prefix_len,
                         content: CommittedContent::Deleted,
                     });
                 }
-                outcome.notes.extend(is_shared.then(|| (path.clone(), OutputNoteKind::Caveat(OutputCaveat::Shared))));
+                outcome.notes.extend(
+                    has_multiple_writers.then(|| (path.clone(), OutputNoteKind::Caveat(OutputCaveat::MultipleWriters))),
+                );
             }
             CommitDecision::Rename { saved_as, conflicting_path, other_task } => {
                 let new_path = resolve_path(&self.project.root, &saved_as);
@@ -280,67 +300,72 @@ impl Committer {
             }
         }
         self.temp_files.unregister(&file.temp_path);
-        outcome.files.push(CommittedFile { path, anchor_len: file.anchor_len, content: file.content });
+        outcome.files.push(CommittedFile { path, prefix_len: file.prefix_len, content: file.content });
         Ok(())
     }
 
     /// Sets a staged file's mode to that of the file it replaces, plus the task's changes, as an in-place edit would.
     fn preserve_local_mode(&self, resolver: &ConflictResolver<'_>, file: &StagedFile) -> io::Result<()> {
-        let ((CommittedContent::File(blob), change @ Some(_)) | (CommittedContent::UnchangedInput(blob), change)) =
-            (file.content, resolver.mode_change(file))
+        let ((CommittedContent::File(blob), mode_change @ Some(_))
+        | (CommittedContent::UnchangedInput(blob), mode_change)) = (file.content, resolver.mode_change(file))
         else {
             return Ok(());
         };
         let Some(local_metadata) = file.destination.symlink_metadata().ok().filter(Metadata::is_file) else {
             return Ok(());
         };
-        let local_mode = listing::attributes(&local_metadata).mode;
-        let change = change.unwrap_or(ModeChange::unchanged(local_mode));
-        let mode = change.apply(local_mode);
-        // With a different mode, the project's file cannot serve as the version that successors receive.
-        if mode != change.after && self.project.jobs_with_successors.contains(&resolver.task.job) {
-            self.backups.store_copy(blob, &file.temp_path)?;
+        let local_mode = listing::file_attributes(&local_metadata).mode;
+        let mode_change = mode_change.unwrap_or(ModeChange::unchanged(local_mode));
+        let mode = mode_change.apply(local_mode);
+        // Successors must receive the mode that the task set. If the project's file gets another mode, they need a
+        // separate copy.
+        if mode != mode_change.after && self.project.jobs_with_successors.contains(&resolver.task.job) {
+            self.backups.store_version_copy(blob, &file.temp_path)?;
         }
         // Some file systems do not support modes.
         let _ = fs::set_permissions(&file.temp_path, Permissions::from_mode(mode));
         Ok(())
     }
 
-    /// Removes the stale database `journals`, and then replaces the file's destination.
+    /// Removes the stale database journals (such as `a.db-wal`), and then renames `file` to its destination.
     ///
-    /// If the destination was edited concurrently, restores the journals and returns `false`.
-    fn replace_with_journals(
+    /// If the destination was edited concurrently, puts the database journals back and returns `false`.
+    fn replace_and_remove_db_journals(
         &self,
         file: &StagedFile,
-        observed: FileObservation,
-        journals: &[ReplacedFile],
+        observation: FileObservation,
+        db_journals: &[ReplacedFile],
     ) -> io::Result<bool> {
-        let Some((journal, remaining_journals)) = journals.split_first() else {
-            return replace(&file.temp_path, &file.destination, observed);
+        let Some((db_journal, remaining_db_journals)) = db_journals.split_first() else {
+            return replace_if_unchanged(&file.temp_path, &file.destination, observation);
         };
-        let parked_path = self.temp_path_for(&journal.resolved_path);
-        self.temp_files.create(&parked_path, || fs::rename(&journal.resolved_path, &parked_path))?;
-        let result = self.replace_with_journals(file, observed, remaining_journals);
+        let moved_journal_path = self.temp_path_for(&db_journal.resolved_path);
+        self.temp_files.create(&moved_journal_path, || fs::rename(&db_journal.resolved_path, &moved_journal_path))?;
+        let result = self.replace_and_remove_db_journals(file, observation, remaining_db_journals);
         if !matches!(result, Ok(true)) {
-            fs::rename(&parked_path, &journal.resolved_path)?;
+            fs::rename(&moved_journal_path, &db_journal.resolved_path)?;
         }
-        self.discard(&parked_path);
+        self.discard_temp_file(&moved_journal_path);
         result
     }
 
+    /// Adds the file or symlink at `path` to the version store, if successors of `task` should read it from there.
     fn store_for_successors(&self, task: TaskId, content: CommittedContent, path: &Path) -> io::Result<()> {
         match content {
             _ if !self.project.jobs_with_successors.contains(&task.job) => {}
-            _ if content.is_symlink() => self.backups.store(content, path)?,
-            CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) if self.project.extends_snapshot => {
-                self.backups.copy_within_budget(blob, path);
+            _ if content.is_symlink() => self.backups.store_version(content, path)?,
+            CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob)
+                if self.project.outputs_become_shared_inputs =>
+            {
+                self.backups.store_copy_within_budget(blob, path);
             }
             _ => {}
         }
         Ok(())
     }
 
-    /// Makes a commit visible to later tasks and to the summary. Returns the journal entries needed to recover it.
+    /// Makes a commit visible to later tasks and to the batch's final report. Returns the journal entries needed to
+    /// recover the commit.
     pub fn publish(&self, task: TaskId, outcome: &CommitOutcome) -> Vec<JournalEntry> {
         let mut versions = self.versions.lock();
         let notes = outcome.notes.iter().cloned().map(|(path, kind)| OutputNote { task, path, kind });
@@ -352,7 +377,7 @@ impl Committer {
         for file in &outcome.files {
             chunk_bytes += file.path.len();
             chunk.push(file.clone());
-            if chunk_bytes > MAX_ENTRY_BYTES || chunk.len() >= MAX_ENTRY_FILES {
+            if chunk_bytes > MAX_ENTRY_PATH_BYTES || chunk.len() >= MAX_ENTRY_FILES {
                 entries.push(JournalEntry::FilesCommitted { task, files: std::mem::take(&mut chunk) });
                 chunk_bytes = 0;
             }
@@ -363,7 +388,7 @@ impl Committer {
 
     /// Publishes a commit and writes it to the journal.
     pub fn publish_and_journal(&self, task: TaskId, outcome: &CommitOutcome) {
-        self.journal.write(self.publish(task, outcome), None);
+        self.journal.append_and_flush(self.publish(task, outcome), None);
     }
 
     fn temp_path_for(&self, destination: &Path) -> PathBuf {
@@ -374,7 +399,7 @@ impl Committer {
         )
     }
 
-    fn discard(&self, temp_path: &Path) {
+    fn discard_temp_file(&self, temp_path: &Path) {
         let _ = fs::remove_file(temp_path);
         self.temp_files.unregister(temp_path);
     }

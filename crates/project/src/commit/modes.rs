@@ -1,4 +1,7 @@
 //! Computes the permissions that outputs get in the project.
+//!
+//! The *sent mode* is the mode that a host reports for an output. If the output has the host's default permissions, the
+//! host sends one of the [`DEFAULT_MODES`] (`0o666` or `0o777`), and the local umask determines the result.
 
 use titan_agent::files::archive::UMASK;
 use titan_proto::files::DEFAULT_MODES;
@@ -21,22 +24,25 @@ impl ModeChange {
         Self { before: mode, after: mode }
     }
 
-    /// Creates the change from `before` to the mode that the host sent. The umask applies only to the permissions that
-    /// the task added.
+    /// Creates the change from `before` to `sent_mode`.
+    ///
+    /// The local umask restricts only the permissions that the task added, unless the mode has changed to a default
+    /// mode. In that case, it restricts all of them.
     pub(super) fn from_sent_mode(before: u32, sent_mode: u32) -> Self {
-        let is_default = is_host_default(before, sent_mode);
-        Self { before, after: sent_mode & (!*UMASK | if is_default { 0 } else { before }) }
+        let is_reset_to_default = has_changed_to_default(before, sent_mode);
+        Self { before, after: sent_mode & (!*UMASK | if is_reset_to_default { 0 } else { before }) }
     }
 
     pub(super) fn is_unchanged(self) -> bool {
         self.before == self.after
     }
 
-    /// Returns `true` if the mode changed on the host, but the local umask cancels the change.
+    /// Returns `true` if the mode changed to a default mode on the host, and the local umask turns that back into the
+    /// original mode.
     ///
     /// Ignoring the change is correct if the task recreated the file, but wrong if it ran `chmod`.
-    pub(super) fn is_masked(self, sent_mode: u32) -> bool {
-        self.is_unchanged() && is_host_default(self.before, sent_mode)
+    pub(super) fn is_hidden_by_umask(self, sent_mode: u32) -> bool {
+        self.is_unchanged() && has_changed_to_default(self.before, sent_mode)
     }
 
     /// Applies the changed bits to the mode of a local file.
@@ -46,23 +52,26 @@ impl ModeChange {
     }
 }
 
-fn is_host_default(before: u32, sent_mode: u32) -> bool {
+/// Returns `true` if `sent_mode` is a default mode and differs from `before`.
+fn has_changed_to_default(before: u32, sent_mode: u32) -> bool {
     sent_mode != before && DEFAULT_MODES.contains(&sent_mode)
 }
 
-/// Returns the local permissions for a file that has `sent_mode` on its host.
+/// Returns the local permissions for a file that has `sent_mode` on its host. `replaced_mode` is the mode of the local
+/// file that it replaces, if any.
 ///
-/// As when a program overwrites an existing file, the result grants no read or write access that the replaced file
-/// denied, and a declared output with the default mode stays executable. An undeclared file does not inherit the
-/// execute bits, because the replaced file may belong to an independent task.
+/// As when a program overwrites an existing file, the group and others get no read or write access that the replaced
+/// file denied, and a declared output with the default mode stays executable. An undeclared file does not inherit the
+/// execute bits, because the replaced file may be the output of an unrelated task.
 pub(super) fn output_mode(replaced_mode: Option<u32>, sent_mode: u32, declaration: OutputDeclaration) -> u32 {
-    let Some(before) = replaced_mode else {
+    let Some(old_mode) = replaced_mode else {
         return sent_mode & !*UMASK;
     };
-    let executable_bits = (before & 0o444) >> 2;
-    let inherited_bits =
-        if sent_mode == 0o666 && declaration != OutputDeclaration::Undeclared { before & 0o111 } else { 0 };
-    (sent_mode | inherited_bits) & (before | executable_bits | 0o700) & !*UMASK
+    // Each class of users (owner, group, others) that could read the old file may execute the new one.
+    let allowed_execute_bits = (old_mode & 0o444) >> 2;
+    let inherited_execute_bits =
+        if sent_mode == 0o666 && declaration != OutputDeclaration::Undeclared { old_mode & 0o111 } else { 0 };
+    (sent_mode | inherited_execute_bits) & (old_mode | allowed_execute_bits | 0o700) & !*UMASK
 }
 
 /// The mode that a local directory gets.
@@ -74,20 +83,21 @@ pub(super) struct DirectoryMode {
 }
 
 impl DirectoryMode {
-    /// Computes a directory's new mode. `change` is `Some` if the task received the directory as input.
+    /// Computes the new mode of a directory that currently has `local_mode`. `change` is `Some` if the task received
+    /// the directory as input.
     ///
-    /// The final mode does not reveal which `chmod` produced it. Unless the task started from `local_mode`, the
-    /// directory therefore gets the intersection of both modes. The owner never loses permissions, because the next run
-    /// must be able to write.
+    /// If the task started from `local_mode`, its change is applied. Otherwise, the sent mode does not reveal what the
+    /// task's `chmod` would have done to the local directory, so the directory gets only the permissions that both
+    /// modes grant. The owner never loses permissions, because the next run must be able to write.
     pub(super) fn new(local_mode: u32, change: Option<ModeChange>, sent_mode: u32) -> Self {
-        let matches_local = |mode: u32| mode & 0o077 == local_mode & 0o077;
+        let group_and_other_match_local = |mode: u32| mode & 0o077 == local_mode & 0o077;
         let (mode, is_certain) = match change {
-            Some(change) if change.is_unchanged() => (local_mode, !change.is_masked(sent_mode)),
-            Some(change) if matches_local(change.before) => (change.apply(local_mode), true),
-            Some(change) => (local_mode & (change.after | !PERMISSION_BITS), matches_local(change.after)),
+            Some(change) if change.is_unchanged() => (local_mode, !change.is_hidden_by_umask(sent_mode)),
+            Some(change) if group_and_other_match_local(change.before) => (change.apply(local_mode), true),
+            Some(change) => (local_mode & (change.after | !PERMISSION_BITS), group_and_other_match_local(change.after)),
             None => (
                 local_mode & (sent_mode | !PERMISSION_BITS),
-                sent_mode == PERMISSION_BITS || matches_local(sent_mode & (local_mode | !*UMASK)),
+                sent_mode == PERMISSION_BITS || group_and_other_match_local(sent_mode & (local_mode | !*UMASK)),
             ),
         };
         Self { mode: mode | (local_mode & 0o700), is_certain }

@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
-use titan_platform::fs::is_in_use;
+use titan_platform::fs::has_writer;
 
 use crate::files::listing::mtime_ns;
 
@@ -17,40 +17,42 @@ use crate::files::listing::mtime_ns;
 pub(super) struct FileObservation {
     /// Inode, size and modification time; `None` if there is no file or symlink.
     version: Option<(u64, u64, i64)>,
-    is_in_use: bool,
+    is_open_for_writing: bool,
 }
 
 impl FileObservation {
     pub(super) fn observe(path: &Path) -> Self {
         let read_metadata = || path.symlink_metadata().ok().filter(|metadata| !metadata.is_dir());
-        let Some(initial) = read_metadata() else { return Self { version: None, is_in_use: false } };
-        // Check for writers before reading the metadata: a writer then either still has the file open, or has already
-        // changed the version.
-        let is_in_use = initial.is_file() && is_in_use(path);
+        let Some(initial_metadata) = read_metadata() else { return Self { version: None, is_open_for_writing: false } };
+        // Check for writers before reading the metadata again. A concurrent writer is then always noticed: either it
+        // still has the file open, or its writes show in the metadata.
+        let is_open_for_writing = initial_metadata.is_file() && has_writer(path);
         Self {
             version: read_metadata().map(|metadata| (metadata.ino(), metadata.len(), mtime_ns(&metadata))),
-            is_in_use,
+            is_open_for_writing,
         }
     }
 
-    /// Returns `true` if the file at `path` is still this version, and has not been opened for writing since.
-    pub(super) fn is_current(self, path: &Path) -> bool {
+    /// Returns `true` if the file at `path` is still this version, and no writer has opened it after this observation.
+    pub(super) fn still_matches(self, path: &Path) -> bool {
         let current = Self::observe(path);
-        current.version == self.version && (self.is_in_use || !current.is_in_use)
+        current.version == self.version && (self.is_open_for_writing || !current.is_open_for_writing)
     }
 }
 
-/// Renames `from` to `to`. If `to` no longer matches `observed`, leaves both files in place and returns `false`.
+/// Renames `from` to `to`. If `to` no longer matches `observation`, leaves both files in place and returns `false`.
 ///
-/// The old file is checked after an atomic exchange, when no new writer can open it. On a file system without atomic
-/// exchange, such as NFS, it is checked just before the rename.
-pub(super) fn replace(from: &Path, to: &Path, observed: FileObservation) -> io::Result<bool> {
+/// The old file is checked after an atomic exchange has moved it to `from`, where no new writer will open it. On a file
+/// system without atomic exchange, such as NFS, it is checked just before the rename.
+pub(super) fn replace_if_unchanged(from: &Path, to: &Path, observation: FileObservation) -> io::Result<bool> {
     let rename = |flags| renameat_with(CWD, from, CWD, to, flags);
-    match rename(if observed.version.is_some() { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE }) {
-        Ok(()) if observed.version.is_none() => Ok(true),
-        Ok(()) if observed.is_current(from) => fs::remove_file(from).map(|()| true),
+    match rename(if observation.version.is_some() { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE }) {
+        Ok(()) if observation.version.is_none() => Ok(true),
+        Ok(()) if observation.still_matches(from) => fs::remove_file(from).map(|()| true),
+        // The old file was edited, so undo the exchange.
         Ok(()) => Ok(rename(RenameFlags::EXCHANGE).map(|()| false)?),
-        Err(error) if error == Errno::NOENT || observed.is_current(to) => fs::rename(from, to).map(|()| true),
+        // The old file has disappeared, or the file system does not support the flag.
+        Err(error) if error == Errno::NOENT || observation.still_matches(to) => fs::rename(from, to).map(|()| true),
         Err(_) => Ok(false),
     }
 }

@@ -13,7 +13,7 @@ const TASK: TaskId = TaskId { job: JobId(0), index: 3 };
 const FAR_FUTURE_MS: u64 = u64::MAX >> 1;
 
 struct TestProject {
-    batch: BatchDir,
+    batch_dir: BatchDir,
     root: PathBuf,
     temp_dir: tempfile::TempDir,
 }
@@ -23,48 +23,49 @@ impl TestProject {
         let temp_dir = tempfile::tempdir().unwrap();
         let root = temp_dir.path().join("root");
         fs::create_dir(&root).unwrap();
-        let batch =
+        let batch_dir =
             BatchStore::new(&temp_dir.path().join("batches")).create(&Default::default(), Default::default()).unwrap();
-        Self { batch, root, temp_dir }
+        Self { batch_dir, root, temp_dir }
     }
 
-    /// Commits `records` with a fresh `Committer`, as a new process would. Every existing file counts as changed since
-    /// the batch started.
+    /// Commits the task result in `records`, whose declared outputs are `patterns`.
+    ///
+    /// Uses a fresh `Committer`, as a new process would. Every existing file counts as changed since the batch started.
     fn commit(&self, patterns: &[&str], records: &[Vec<u8>]) -> io::Result<CommitOutcome> {
         let outputs = patterns
             .iter()
             .map(|pattern| DeclaredOutput::new(pattern.as_bytes(), pattern.contains('*')).unwrap())
             .collect();
         let context = ProjectContext { root: self.root.clone(), started_ms: Some(0), ..ProjectContext::default() };
-        let committer = Committer::new(context, CommittedVersions::default(), &self.batch);
+        let committer = Committer::new(context, CommittedVersions::default(), &self.batch_dir);
         committer.commit_result(TASK, &mut &records.concat()[..], &TaskFiles { outputs, ..TaskFiles::default() })
     }
 }
 
-fn record(channel: CaptureChannel, bytes: &[u8]) -> Vec<u8> {
-    [&encode_header(channel, bytes.len() as u32)[..], bytes].concat()
+fn encode_record(channel: CaptureChannel, payload: &[u8]) -> Vec<u8> {
+    [&encode_header(channel, payload.len() as u32)[..], payload].concat()
 }
 
-fn entry(task_path: &str, kind: FileEntryKind) -> Vec<u8> {
-    record(
+fn entry_record(task_path: &str, kind: FileEntryKind) -> Vec<u8> {
+    encode_record(
         CaptureChannel::Entry,
         &encode_entry(&files::FileEntry { path: task_path.into(), mode: 0o644, mtime_ns: 0, kind }).unwrap(),
     )
 }
 
-fn file(task_path: &str, content: &[u8]) -> Vec<u8> {
-    let kind = FileEntryKind::File { bytes: content.len() as u64, content: ContentSource::Inline };
-    [entry(task_path, kind), record(CaptureChannel::Content, content)].concat()
+fn file_records(task_path: &str, content: &[u8]) -> Vec<u8> {
+    let kind = FileEntryKind::File { size_bytes: content.len() as u64, content: ContentSource::Inline };
+    [entry_record(task_path, kind), encode_record(CaptureChannel::Content, content)].concat()
 }
 
 #[test]
 fn commit_is_idempotent() {
     let project = TestProject::new();
-    let hash = |content: &[u8]| CommittedContent::File(BlobId(Sha256::digest(content).into()));
+    let file_content = |content: &[u8]| CommittedContent::File(BlobId(Sha256::digest(content).into()));
     for _ in 0..2 {
-        let outcome = project.commit(&["out/*"], &[file("out/a", b"one"), file("out/b", b"")]).unwrap();
+        let outcome = project.commit(&["out/*"], &[file_records("out/a", b"one"), file_records("out/b", b"")]).unwrap();
         let committed_files: Vec<_> = outcome.files.iter().map(|file| (&file.path[..], file.content)).collect();
-        assert_eq!(committed_files, [(&b"out/a"[..], hash(b"one")), (b"out/b", hash(b""))]);
+        assert_eq!(committed_files, [(&b"out/a"[..], file_content(b"one")), (b"out/b", file_content(b""))]);
     }
     assert_eq!(fs::read(project.root.join("out/a")).unwrap(), b"one");
     assert_eq!(fs::read_dir(project.root.join("out")).unwrap().count(), 2);
@@ -73,14 +74,14 @@ fn commit_is_idempotent() {
 #[test]
 fn commit_never_writes_through_symlink_from_host() {
     let project = TestProject::new();
-    let link = || entry("out/l", FileEntryKind::Symlink { target: b"..".to_vec() });
-    project.commit(&["out"], &[link()]).unwrap();
+    let symlink_record = || entry_record("out/l", FileEntryKind::Symlink { target: b"..".to_vec() });
+    project.commit(&["out"], &[symlink_record()]).unwrap();
     for pattern in ["out", "out/*", "**"] {
-        let outcome = project.commit(&[pattern], &[file("out/l/.bashrc", b"evil")]).unwrap();
+        let outcome = project.commit(&[pattern], &[file_records("out/l/.bashrc", b"evil")]).unwrap();
         assert!(outcome.files.is_empty() && !outcome.is_complete(), "{outcome:?}");
     }
     fs::remove_file(project.root.join("out/l")).unwrap();
-    assert!(project.commit(&["out"], &[link(), file("out/l/.bashrc", b"evil")]).is_err());
+    assert!(project.commit(&["out"], &[symlink_record(), file_records("out/l/.bashrc", b"evil")]).is_err());
     assert!(!project.root.join(".bashrc").exists());
 }
 
@@ -92,7 +93,7 @@ fn declared_symlink_is_followed() {
     symlink(&outside_dir, project.root.join("mine")).unwrap();
     symlink(outside_dir.join("c"), project.root.join("dangling")).unwrap();
     for (pattern, path) in [("mine", "mine/a"), ("mine/*", "mine/b"), ("dangling", "dangling")] {
-        project.commit(&[pattern], &[file(path, b"new")]).unwrap();
+        project.commit(&[pattern], &[file_records(path, b"new")]).unwrap();
     }
     assert_eq!(fs::read_dir(&outside_dir).unwrap().count(), 3);
 }
@@ -101,7 +102,7 @@ fn declared_symlink_is_followed() {
 fn failed_commit_leaves_no_files() {
     let project = TestProject::new();
     fs::create_dir(project.root.join("b")).unwrap();
-    assert!(project.commit(&["a", "b"], &[file("a/deep/file", b"one"), file("b", b"two")]).is_err());
+    assert!(project.commit(&["a", "b"], &[file_records("a/deep/file", b"one"), file_records("b", b"two")]).is_err());
     assert_eq!(fs::read_dir(&project.root).unwrap().count(), 1);
 }
 
@@ -111,7 +112,8 @@ fn concurrent_batches_can_create_same_directories() {
     let second = TestProject { root: first.root.clone(), ..TestProject::new() };
     let barrier = std::sync::Barrier::new(2);
     let commit = |project: &TestProject, name: &str| {
-        let records: Vec<_> = (0..20).map(|index| file(&format!("{index}/{}{name}", "d/".repeat(20)), b"")).collect();
+        let records: Vec<_> =
+            (0..20).map(|index| file_records(&format!("{index}/{}{name}", "d/".repeat(20)), b"")).collect();
         barrier.wait();
         assert_eq!(project.commit(&["**"], &records).unwrap().files.len(), 20);
     };
@@ -121,25 +123,27 @@ fn concurrent_batches_can_create_same_directories() {
     });
 }
 
-/// Commits `records` into a project that contains `a.db` and its journal, and returns the resulting files as
-/// `name:content`.
+/// Commits `records` into a project that contains the database `a.db` and its journal `a.db-wal`. Returns the resulting
+/// files as `name:content`.
 ///
-/// `edit` is called on the first file's destination, after its decision is confirmed and before the rename.
+/// `edit` is called on the first file's destination, after the last check for conflicts and before the rename.
 fn commit_with_concurrent_edit(edit: impl FnOnce(&Path), records: &[Vec<u8>]) -> Vec<String> {
     let project = TestProject::new();
     fs::write(project.root.join("a.db"), "old").unwrap();
     fs::write(project.root.join("a.db-wal"), "old").unwrap();
     let context =
         ProjectContext { root: project.root.clone(), started_ms: Some(FAR_FUTURE_MS), ..ProjectContext::default() };
-    let committer = Committer::new(context, CommittedVersions::default(), &project.batch);
+    let committer = Committer::new(context, CommittedVersions::default(), &project.batch_dir);
     let task_files = TaskFiles { outputs: vec![DeclaredOutput::all_files()], ..TaskFiles::default() };
-    let changes = unpack::ResultUnpacker::new(&committer, TASK, &task_files).read(&mut &records.concat()[..]).unwrap();
-    let mut resolver = ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes.files, &changes.bases);
+    let changes =
+        unpack::ResultUnpacker::new(&committer, TASK, &task_files).unpack(&mut &records.concat()[..]).unwrap();
+    let mut resolver =
+        ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes.files, &changes.input_versions);
     let mut edit = Some(edit);
-    for (file, planned) in changes.files.iter().zip(resolver.plan()) {
-        let confirmed = resolver.confirm(file, planned);
+    for (file, planned_decision) in changes.files.iter().zip(resolver.plan()) {
+        let confirmed_decision = resolver.confirm(file, planned_decision);
         edit.take().into_iter().for_each(|edit| edit(&file.destination));
-        committer.install(&mut resolver, file, confirmed, &mut CommitOutcome::default()).unwrap();
+        committer.install(&mut resolver, file, confirmed_decision, &mut CommitOutcome::default()).unwrap();
     }
     let entries = fs::read_dir(&project.root).unwrap().flatten();
     let mut contents: Vec<_> = entries
@@ -152,33 +156,35 @@ fn commit_with_concurrent_edit(edit: impl FnOnce(&Path), records: &[Vec<u8>]) ->
 #[test]
 fn edit_before_rename_preserves_database_and_journal() {
     let edit = |path: &Path| fs::write(path, "mine").unwrap();
-    let database = [file("a.db", b"SQLite format 3\0")];
-    assert_eq!(commit_with_concurrent_edit(|_| (), &database), ["a.db:SQLite format 3\0"]);
+    let database_records = [file_records("a.db", b"SQLite format 3\0")];
+    assert_eq!(commit_with_concurrent_edit(|_| (), &database_records), ["a.db:SQLite format 3\0"]);
     assert_eq!(
-        commit_with_concurrent_edit(edit, &database),
+        commit_with_concurrent_edit(edit, &database_records),
         ["a.db-wal:old", "a.db:mine", "a.task.db:SQLite format 3\0"]
     );
     assert_eq!(
-        commit_with_concurrent_edit(edit, &[file("a.db", b"new"), file("a.db-wal", b"new")]),
+        commit_with_concurrent_edit(edit, &[file_records("a.db", b"new"), file_records("a.db-wal", b"new")]),
         ["a.db-wal:old", "a.db:mine", "a.task.db-wal:new", "a.task.db:new"]
     );
-    assert_eq!(commit_with_concurrent_edit(edit, &[file("b", b"new")])[2..], ["b.task:new", "b:mine"]);
+    assert_eq!(commit_with_concurrent_edit(edit, &[file_records("b", b"new")])[2..], ["b.task:new", "b:mine"]);
 }
 
-/// Commits `a`, calls `between` with both destinations, and returns the task that `b` then conflicts with.
-fn conflict_within_commit(between: impl Fn(&Path, &Path)) -> Option<TaskId> {
+/// Commits the output `a` of a task, and calls `after_first_commit` with the destinations of its outputs `a` and `b`.
+/// Returns the task that `b` then conflicts with, or `None` if the conflict is with a local edit.
+fn conflicting_task_of_second_output(after_first_commit: impl Fn(&Path, &Path)) -> Option<TaskId> {
     let project = TestProject::new();
     let context = ProjectContext { root: project.root.clone(), started_ms: Some(0), ..ProjectContext::default() };
-    let committer = Committer::new(context, CommittedVersions::default(), &project.batch);
+    let committer = Committer::new(context, CommittedVersions::default(), &project.batch_dir);
     let task_files = TaskFiles { outputs: vec![DeclaredOutput::all_files()], ..TaskFiles::default() };
-    let records = [file("a", b"one"), file("b", b"two")].concat();
-    let changes = unpack::ResultUnpacker::new(&committer, TASK, &task_files).read(&mut &records[..]).unwrap();
+    let records = [file_records("a", b"one"), file_records("b", b"two")].concat();
+    let changes = unpack::ResultUnpacker::new(&committer, TASK, &task_files).unpack(&mut &records[..]).unwrap();
     let [first, second] = &changes.files[..] else { panic!("{changes:?}") };
-    let mut resolver = ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes.files, &changes.bases);
+    let mut resolver =
+        ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes.files, &changes.input_versions);
     let mut plan = resolver.plan();
-    let confirmed = resolver.confirm(first, plan.remove(0));
-    committer.install(&mut resolver, first, confirmed, &mut CommitOutcome::default()).unwrap();
-    between(&first.destination, &second.destination);
+    let confirmed_decision = resolver.confirm(first, plan.remove(0));
+    committer.install(&mut resolver, first, confirmed_decision, &mut CommitOutcome::default()).unwrap();
+    after_first_commit(&first.destination, &second.destination);
     match resolver.confirm(second, plan.remove(0)).0 {
         CommitDecision::Rename { other_task, .. } => other_task,
         decision => panic!("{decision:?}"),
@@ -187,11 +193,11 @@ fn conflict_within_commit(between: impl Fn(&Path, &Path)) -> Option<TaskId> {
 
 #[test]
 fn hard_linked_outputs_of_one_task_conflict() {
-    assert_eq!(conflict_within_commit(|a, b| fs::hard_link(a, b).unwrap()), Some(TASK));
+    assert_eq!(conflicting_task_of_second_output(|a, b| fs::hard_link(a, b).unwrap()), Some(TASK));
 }
 
 #[test]
-fn file_reusing_output_inode_counts_as_local_edit() {
+fn file_with_recycled_output_inode_counts_as_local_edit() {
     let reuse_inode = |a: &Path, b: &Path| fs::rename(a, b).and_then(|()| fs::write(b, "mine")).unwrap();
-    assert_eq!(conflict_within_commit(reuse_inode), None);
+    assert_eq!(conflicting_task_of_second_output(reuse_inode), None);
 }

@@ -16,7 +16,7 @@ use super::TaskFiles;
 const MAX_FILES: usize = 2_000_000;
 
 /// Maximum total length of a task's output paths. Without this limit, long paths could use gigabytes.
-const MAX_PATHS_BYTES: usize = 512 << 20;
+const MAX_TOTAL_PATH_BYTES: usize = 512 << 20;
 
 /// The reason why an attempt's outputs were rejected.
 ///
@@ -25,34 +25,34 @@ const MAX_PATHS_BYTES: usize = 512 << 20;
 pub enum OutputCheckError {
     #[error(
         "the task's outputs exceed a limit: there are more than {MAX_FILES} files, or the combined length of their paths is over {}",
-        human_size(MAX_PATHS_BYTES as u64)
+        human_size(MAX_TOTAL_PATH_BYTES as u64)
     )]
     LimitExceeded,
     #[error(transparent)]
     MalformedStream(#[from] InvalidRecord),
     #[error(transparent)]
     MalformedEntry(#[from] InvalidFileEntry),
-    /// See [`FileEntry::validation_error`].
+    /// A path or symlink target escapes the task directory. The message is from [`FileEntry::validation_error`].
     #[error("{0}")]
-    OutsidePath(String),
+    OutsideTaskDirectory(String),
     #[error("the host sent an incomplete file")]
     Incomplete,
     #[error("the host sent a file that is larger than its declared size")]
     Oversized,
     #[error("the host sent {} without its contents", printable_path(.0))]
-    NoContents(Vec<u8>),
+    MissingContents(Vec<u8>),
     #[error("the host sent {}, which is not among the task's declared outputs", printable_path(.0))]
     Undeclared(Vec<u8>),
     #[error("the host did not send output {}", printable_path(.0))]
-    Missing(Vec<u8>),
+    MissingOutput(Vec<u8>),
 }
 
 /// Incrementally validates the output stream of one attempt.
 #[derive(Debug)]
 pub struct OutputCheck {
     outputs: Vec<DeclaredOutput>,
-    splitter: RecordSplitter,
-    decoder: FileEntryDecoder,
+    record_splitter: RecordSplitter,
+    entry_decoder: FileEntryDecoder,
     /// Number of content bytes still expected for the current file.
     remaining_bytes: u64,
     file_count: usize,
@@ -60,9 +60,10 @@ pub struct OutputCheck {
     total_path_bytes: usize,
     /// For each declared output, whether it has been received.
     seen_outputs: Vec<bool>,
-    /// Whether the first cache entry has been seen. Entries from that point on are not written to the project.
-    in_cache_section: bool,
-    /// An undeclared directory that was sent only for its mode. The next entry must be inside it.
+    /// Whether the stream has reached its last section, which holds cache directories such as `target/`. Those are
+    /// passed to dependent tasks, but not written to the project.
+    is_in_cache_section: bool,
+    /// An undeclared directory that the host sent only to report its mode. It must be a parent of the next entry.
     pending_parent: Option<Vec<u8>>,
     first_error: Option<OutputCheckError>,
 }
@@ -72,15 +73,15 @@ impl OutputCheck {
     pub fn new(files: &TaskFiles) -> Option<Self> {
         (!files.outputs.is_empty()).then(|| Self {
             outputs: files.outputs.clone(),
-            splitter: RecordSplitter::default(),
-            decoder: FileEntryDecoder::default(),
+            record_splitter: RecordSplitter::default(),
+            entry_decoder: FileEntryDecoder::default(),
             remaining_bytes: 0,
             file_count: 0,
             removal_count: 0,
             total_path_bytes: 0,
             // A `--sync` task does not send unchanged outputs, so none of its outputs can be missing.
             seen_outputs: vec![files.is_synced; files.outputs.len()],
-            in_cache_section: false,
+            is_in_cache_section: false,
             pending_parent: None,
             first_error: None,
         })
@@ -91,19 +92,20 @@ impl OutputCheck {
         if self.first_error.is_some() {
             return;
         }
-        let mut splitter = std::mem::take(&mut self.splitter);
-        let result = splitter.push(data, |channel, bytes| {
+        let mut splitter = std::mem::take(&mut self.record_splitter);
+        let result = splitter.push(data, |channel, payload| {
             if self.first_error.is_none() {
-                self.first_error = self.check_record(channel, bytes).err();
+                self.first_error = self.check_record(channel, payload).err();
             }
         });
-        self.splitter = splitter;
+        self.record_splitter = splitter;
         if let Err(error) = result {
             self.first_error.get_or_insert(error.into());
         }
     }
 
-    /// Finishes the check at the end of the stream. Fails unless exactly the declared outputs were received.
+    /// Finishes the check at the end of the stream. Fails if the stream was invalid, or if a declared output is
+    /// missing.
     pub fn finish(self) -> Result<(), OutputCheckError> {
         if let Some(error) = self.first_error {
             return Err(error);
@@ -115,34 +117,34 @@ impl OutputCheck {
             return Err(OutputCheckError::Undeclared(pending_parent));
         }
         match self.seen_outputs.iter().position(|seen| !seen) {
-            Some(index) => Err(OutputCheckError::Missing(self.outputs[index].pattern.text.clone())),
+            Some(index) => Err(OutputCheckError::MissingOutput(self.outputs[index].pattern.text.clone())),
             None => Ok(()),
         }
     }
 
-    fn check_record(&mut self, channel: CaptureChannel, bytes: &[u8]) -> Result<(), OutputCheckError> {
+    fn check_record(&mut self, channel: CaptureChannel, payload: &[u8]) -> Result<(), OutputCheckError> {
         match channel {
             CaptureChannel::Stdout | CaptureChannel::Stderr => Ok(()),
             CaptureChannel::Content => {
                 self.remaining_bytes =
-                    self.remaining_bytes.checked_sub(bytes.len() as u64).ok_or(OutputCheckError::Oversized)?;
+                    self.remaining_bytes.checked_sub(payload.len() as u64).ok_or(OutputCheckError::Oversized)?;
                 Ok(())
             }
-            CaptureChannel::Entry => self.decoder.push(bytes)?.iter().try_for_each(|entry| {
+            CaptureChannel::Entry => self.entry_decoder.push(payload)?.iter().try_for_each(|entry| {
                 self.check_entry(entry)?;
-                self.check_limits(entry)
+                self.count_toward_limits(entry)
             }),
         }
     }
 
-    fn check_limits(&mut self, entry: &FileEntry) -> Result<(), OutputCheckError> {
+    fn count_toward_limits(&mut self, entry: &FileEntry) -> Result<(), OutputCheckError> {
         if entry.kind == FileEntryKind::Directory {
             return Ok(());
         }
         self.total_path_bytes += entry.path.len();
         let count = if entry.removed_path().is_some() { &mut self.removal_count } else { &mut self.file_count };
         *count += 1;
-        if *count > MAX_FILES || self.total_path_bytes > MAX_PATHS_BYTES {
+        if *count > MAX_FILES || self.total_path_bytes > MAX_TOTAL_PATH_BYTES {
             return Err(OutputCheckError::LimitExceeded);
         }
         Ok(())
@@ -157,8 +159,8 @@ impl OutputCheck {
         {
             return Err(OutputCheckError::Undeclared(pending_parent));
         }
-        // A removal writes nothing locally. It is allowed for an undeclared directory, where it only reports the
-        // directory's original mode.
+        // A removal entry only describes an input that the task changed or deleted, so nothing is written locally. It
+        // is allowed even for an undeclared directory, whose original mode it reports.
         let is_declared = |task_path| self.outputs.iter().any(|output| output.pattern.covers(task_path));
         if entry
             .removed_path()
@@ -167,23 +169,24 @@ impl OutputCheck {
             return Ok(());
         }
         if let Some(reason) = entry.validation_error() {
-            return Err(OutputCheckError::OutsidePath(reason));
+            return Err(OutputCheckError::OutsideTaskDirectory(reason));
         }
-        self.in_cache_section |= entry.annotated_cache().is_some();
-        let is_forbidden = |output: &DeclaredOutput| {
-            !self.in_cache_section && is_in_git_dir(&entry.path) && output.pattern == OutputPattern::everything()
+        self.is_in_cache_section |= entry.annotated_cache().is_some();
+        // The catch-all pattern does not cover `.git`, where a host could install a hook that runs on this machine.
+        let is_forbidden_git_path = |output: &DeclaredOutput| {
+            !self.is_in_cache_section && is_in_git_dir(&entry.path) && output.pattern == OutputPattern::everything()
         };
-        if !self.outputs.iter().any(|output| output.pattern.covers(&entry.path) && !is_forbidden(output)) {
+        if !self.outputs.iter().any(|output| output.pattern.covers(&entry.path) && !is_forbidden_git_path(output)) {
             if entry.kind != FileEntryKind::Directory {
                 return Err(OutputCheckError::Undeclared(entry.path.clone()));
             }
             self.pending_parent = Some(entry.path.clone());
         }
         match &entry.kind {
-            FileEntryKind::File { bytes, content: ContentSource::Inline | ContentSource::InlineUnchanged } => {
-                self.remaining_bytes = *bytes;
+            FileEntryKind::File { size_bytes, content: ContentSource::Inline | ContentSource::InlineUnchanged } => {
+                self.remaining_bytes = *size_bytes;
             }
-            FileEntryKind::File { .. } => return Err(OutputCheckError::NoContents(entry.path.clone())),
+            FileEntryKind::File { .. } => return Err(OutputCheckError::MissingContents(entry.path.clone())),
             FileEntryKind::Directory | FileEntryKind::Symlink { .. } => {}
         }
         for (seen, output) in self.seen_outputs.iter_mut().zip(&self.outputs) {
@@ -203,77 +206,90 @@ mod tests {
 
     use super::*;
 
-    fn record(channel: CaptureChannel, bytes: &[u8]) -> Vec<u8> {
-        [&encode_header(channel, bytes.len() as u32)[..], bytes].concat()
+    fn encode_record(channel: CaptureChannel, payload: &[u8]) -> Vec<u8> {
+        [&encode_header(channel, payload.len() as u32)[..], payload].concat()
     }
 
-    fn file(task_path: &str, bytes: u64) -> Vec<u8> {
-        entry(task_path, FileEntryKind::File { bytes, content: ContentSource::Inline })
+    fn file_record(task_path: &str, size_bytes: u64) -> Vec<u8> {
+        entry_record(task_path, FileEntryKind::File { size_bytes, content: ContentSource::Inline })
     }
 
-    fn entry(task_path: &str, kind: FileEntryKind) -> Vec<u8> {
+    fn entry_record(task_path: &str, kind: FileEntryKind) -> Vec<u8> {
         let entry = FileEntry { path: task_path.into(), mode: 0o644, mtime_ns: 0, kind };
-        record(CaptureChannel::Entry, &encode_entry(&entry).unwrap())
+        encode_record(CaptureChannel::Entry, &encode_entry(&entry).unwrap())
     }
 
-    fn check(outputs: &[&str], stream: &[Vec<u8>]) -> Result<(), OutputCheckError> {
+    fn check_stream(outputs: &[&str], stream: &[Vec<u8>]) -> Result<(), OutputCheckError> {
         let is_synced = outputs == ["**"];
         let outputs =
             outputs.iter().map(|text| DeclaredOutput::new(text.as_bytes(), text.contains('*')).unwrap()).collect();
-        let mut check = OutputCheck::new(&TaskFiles { outputs, is_synced, ..TaskFiles::default() }).unwrap();
-        stream.concat().chunks(3).for_each(|chunk| check.push(chunk));
-        check.finish()
+        let mut output_check = OutputCheck::new(&TaskFiles { outputs, is_synced, ..TaskFiles::default() }).unwrap();
+        stream.concat().chunks(3).for_each(|chunk| output_check.push(chunk));
+        output_check.finish()
     }
 
     #[test]
     fn accepts_declared_outputs() {
         let stream = [
-            record(CaptureChannel::Stdout, b"hi"),
-            file("out/a", 2),
-            record(CaptureChannel::Content, b"ab"),
-            file("x.png", 0),
+            encode_record(CaptureChannel::Stdout, b"hi"),
+            file_record("out/a", 2),
+            encode_record(CaptureChannel::Content, b"ab"),
+            file_record("x.png", 0),
         ];
-        assert_eq!(check(&["out", "*.png"], &stream), Ok(()));
+        assert_eq!(check_stream(&["out", "*.png"], &stream), Ok(()));
     }
 
     #[test]
     fn rejects_invalid_output_streams() {
-        let link = |task_path: &str, target: &str| entry(task_path, FileEntryKind::Symlink { target: target.into() });
-        let local_file = FileEntryKind::File { bytes: 1, content: ContentSource::LocalFile(b"/etc/passwd".to_vec()) };
+        let symlink_record =
+            |task_path: &str, target: &str| entry_record(task_path, FileEntryKind::Symlink { target: target.into() });
+        let local_file =
+            FileEntryKind::File { size_bytes: 1, content: ContentSource::LocalFile(b"/etc/passwd".to_vec()) };
         for (stream, expected) in [
-            (vec![file("../a", 0)], "path '../a' is not inside the task directory"),
-            (vec![file("/a", 0)], "path '/a' is not inside the task directory"),
-            (vec![file("other", 0)], "the host sent other, which is not among the task's declared outputs"),
-            (vec![link("out/l", "../../x")], "symlink 'out/l' points to '../../x', outside the task directory"),
-            (vec![entry("out/a", local_file)], "the host sent out/a without its contents"),
+            (vec![file_record("../a", 0)], "path '../a' is not inside the task directory"),
+            (vec![file_record("/a", 0)], "path '/a' is not inside the task directory"),
+            (vec![file_record("other", 0)], "the host sent other, which is not among the task's declared outputs"),
             (
-                vec![file("out/a", 2), record(CaptureChannel::Content, b"abc")],
+                vec![symlink_record("out/l", "../../x")],
+                "symlink 'out/l' points to '../../x', outside the task directory",
+            ),
+            (vec![entry_record("out/a", local_file)], "the host sent out/a without its contents"),
+            (
+                vec![file_record("out/a", 2), encode_record(CaptureChannel::Content, b"abc")],
                 "the host sent a file that is larger than its declared size",
             ),
-            (vec![file("out/a", 2), record(CaptureChannel::Content, b"a")], "the host sent an incomplete file"),
-            (vec![record(CaptureChannel::Entry, &[255; 9])], "the list of the task's outputs is malformed"),
+            (
+                vec![file_record("out/a", 2), encode_record(CaptureChannel::Content, b"a")],
+                "the host sent an incomplete file",
+            ),
+            (vec![encode_record(CaptureChannel::Entry, &[255; 9])], "the list of the task's outputs is malformed"),
             (vec![], "the host did not send output out"),
         ] {
-            assert_eq!(check(&["out"], &stream).unwrap_err().to_string(), expected);
+            assert_eq!(check_stream(&["out"], &stream).unwrap_err().to_string(), expected);
         }
     }
 
     #[test]
     fn undeclared_directory_must_be_parent_of_next_output() {
-        let directory = |task_path| entry(task_path, FileEntryKind::Directory);
-        assert_eq!(check(&["a/b/c"], &[directory("a"), directory("a/b"), file("a/b/c", 0)]), Ok(()));
-        for stream in [[directory("a/x"), file("a/b/c", 0)], [file("a/b/c", 0), directory("a/x")]] {
-            assert_eq!(check(&["a/b/c"], &stream), Err(OutputCheckError::Undeclared(b"a/x".to_vec())));
+        let directory_record = |task_path| entry_record(task_path, FileEntryKind::Directory);
+        assert_eq!(
+            check_stream(&["a/b/c"], &[directory_record("a"), directory_record("a/b"), file_record("a/b/c", 0)]),
+            Ok(())
+        );
+        for stream in
+            [[directory_record("a/x"), file_record("a/b/c", 0)], [file_record("a/b/c", 0), directory_record("a/x")]]
+        {
+            assert_eq!(check_stream(&["a/b/c"], &stream), Err(OutputCheckError::Undeclared(b"a/x".to_vec())));
         }
-        assert!(check(&["**"], &[directory(".git"), directory(".git/hooks")]).is_err());
+        assert!(check_stream(&["**"], &[directory_record(".git"), directory_record(".git/hooks")]).is_err());
     }
 
     #[test]
     fn synced_task_may_send_any_path_outside_git_dir() {
-        assert_eq!(check(&["**"], &[]), Ok(()));
-        assert_eq!(check(&["**"], &[file(".hidden/deep/a", 0), file("!b", 0)]), Ok(()));
+        assert_eq!(check_stream(&["**"], &[]), Ok(()));
+        assert_eq!(check_stream(&["**"], &[file_record(".hidden/deep/a", 0), file_record("!b", 0)]), Ok(()));
         assert!(matches!(
-            check(&["**"], &[file("sub/.git/hooks/pre-commit", 0)]),
+            check_stream(&["**"], &[file_record("sub/.git/hooks/pre-commit", 0)]),
             Err(OutputCheckError::Undeclared(_))
         ));
     }

@@ -12,13 +12,13 @@ use titan_spec::paths::{path_from_bytes, path_to_bytes};
 /// The result is meaningful only if the same task wrote both files.
 pub(crate) fn main_file(path: &Path) -> Option<&Path> {
     let path = path_to_bytes(path);
-    let (main, suffix) = path.split_at(path.iter().rposition(|byte| !byte.is_ascii_alphanumeric())?);
-    // A suffix that is a number or a single letter is more likely a task parameter than an extension.
-    let is_extension = matches!(suffix, [b'.' | b'-', first, _, ..] if first.is_ascii_alphabetic());
-    (is_extension && !main.ends_with(b"/")).then(|| path_from_bytes(main))
+    let (main_path, suffix) = path.split_at(path.iter().rposition(|byte| !byte.is_ascii_alphanumeric())?);
+    // A suffix that starts with a digit or is a single letter is more likely a task parameter than an extension.
+    let is_file_extension = matches!(suffix, [b'.' | b'-', first_char, _, ..] if first_char.is_ascii_alphabetic());
+    (is_file_extension && !main_path.ends_with(b"/")).then(|| path_from_bytes(main_path))
 }
 
-/// Returns the paths that the journals of a database would have.
+/// Returns the paths that the journals of a database would have, such as `a.db-wal` for `a.db`.
 pub(crate) fn journal_paths(database: &Path) -> [PathBuf; 4] {
     DATABASE_JOURNAL_SUFFIXES
         .map(|suffix| path_from_bytes(&[path_to_bytes(database), suffix.as_bytes()].concat()).to_owned())
@@ -40,8 +40,8 @@ pub(crate) fn is_database(path: &Path) -> bool {
         && (header == *b"SQLite format 3\0" || header[8..12] == *b"DUCK")
 }
 
-/// Returns the suffix and path of each existing journal of the database at `path`. The database is incomplete without
-/// them.
+/// If `path` is a database, returns the suffix and path of each of its existing journals. A copy of the database would
+/// be incomplete without them.
 pub(super) fn existing_journals(path: &Path) -> impl Iterator<Item = (&'static [u8], PathBuf)> {
     let candidates = DATABASE_JOURNAL_SUFFIXES.map(str::as_bytes).into_iter().zip(journal_paths(path));
     candidates.filter(|(_, journal)| journal.is_file() && is_database(path))

@@ -1,4 +1,7 @@
 //! Hashes input files, and reads ranges of their contents when hosts request them.
+//!
+//! A *blob* is file content that is addressed by its hash. An *identity* is a hash by which `--reuse` recognizes a task
+//! that an earlier batch has run.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -13,7 +16,7 @@ use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
 use titan_spec::paths::path_to_bytes;
-use titan_store::hash::{digest_file, digest_reader, hash_file, symlink_content};
+use titan_store::hash::{hash_file, hash_open_file, hash_reader, symlink_content};
 use titan_store::versions::VersionStore;
 
 use super::InputError;
@@ -25,13 +28,15 @@ use super::listing::{FileStamp, InputFile, InputFileKind};
 pub struct InputListing {
     pub entries: Vec<FileEntry>,
     /// The parent directories of inputs and outputs; see [`super::implied_dirs`]. They are not part of the identity,
-    /// because committing outputs creates them.
+    /// because writing a task's outputs may create them, which must not change the identity in the next batch.
     pub implied_directories: Vec<FileEntry>,
     pub sources: Vec<(BlobId, BlobSource)>,
-    /// A hash of all task paths and contents. For a local agent, it covers the contents only if an identity is needed.
+    /// A hash of all task paths and contents. For a local agent, the contents are covered only if they had to be
+    /// hashed; see [`InputHasher::needs_identity`].
     pub identity: BlobId,
-    /// The identities of listings in earlier batches that differed only by the outputs of those batches.
-    pub aliases: Vec<BlobId>,
+    /// Other identities that count as equal to `identity`. They come from earlier batches whose inputs differed only by
+    /// those batches' own outputs.
+    pub identity_aliases: Vec<BlobId>,
 }
 
 /// The local file range that holds a blob, and the state of the file when it was hashed.
@@ -40,10 +45,11 @@ pub struct BlobSource {
     pub(crate) path: Arc<Path>,
     /// The offset of the blob in the file.
     pub(crate) offset: u64,
-    pub(crate) bytes: u64,
-    /// `None` if changes are detected only by the agent, when it verifies the hash.
+    pub(crate) size_bytes: u64,
+    /// The file's metadata when it was hashed. `None` if changes are detected only by the agent, when it verifies the
+    /// hash.
     pub(crate) stamp: Option<FileStamp>,
-    /// The version store that receives the content if an output replaces the file.
+    /// The store to which the content moves if an output replaces the file.
     pub(crate) store: Option<VersionStore>,
 }
 
@@ -51,8 +57,9 @@ pub struct BlobSource {
 #[derive(Debug)]
 pub struct InputHasher {
     pub store: VersionStore,
+    /// The hashes of files whose [`FileStamp`] is certain to change with their content. Shared by all tasks.
     stable_hashes: Arc<Mutex<SortedMap<FileStamp, BlobId>>>,
-    /// The hashes of files that can change without a new stamp. See [`Self::for_task`].
+    /// The hashes of files whose content can change without a new [`FileStamp`]. Valid for one task only.
     volatile_hashes: Mutex<SortedMap<FileStamp, BlobId>>,
     /// Whether files are hashed even for local agents, because the hashes are part of the task's identity.
     needs_identity: bool,
@@ -68,6 +75,7 @@ impl InputHasher {
         Self { stable_hashes: Arc::clone(&self.stable_hashes), ..Self::new(self.store.clone(), self.needs_identity) }
     }
 
+    /// Returns `true` if files are hashed even for local agents.
     pub fn needs_identity(&self) -> bool {
         self.needs_identity
     }
@@ -91,12 +99,18 @@ impl InputHasher {
                     let blob = self.hash(&local_path, stamp)?;
                     let content =
                         ContentSource::LocalBlob { blob, path: path_to_bytes(&local_path).to_vec(), offset: 0 };
-                    (FileEntryKind::File { bytes: stamp.bytes, content }, Some(blob))
+                    (FileEntryKind::File { size_bytes: stamp.size_bytes, content }, Some(blob))
                 }
                 InputFileKind::File { stamp } if is_local => {
                     let blob = self.needs_identity.then(|| self.hash(&local_path, stamp)).transpose()?;
                     let path_bytes = std::os::unix::ffi::OsStringExt::into_vec(local_path.into_os_string());
-                    (FileEntryKind::File { bytes: stamp.bytes, content: ContentSource::LocalFile(path_bytes) }, blob)
+                    (
+                        FileEntryKind::File {
+                            size_bytes: stamp.size_bytes,
+                            content: ContentSource::LocalFile(path_bytes),
+                        },
+                        blob,
+                    )
                 }
                 InputFileKind::File { stamp } => {
                     let blob = self.hash(&local_path, stamp)?;
@@ -106,12 +120,15 @@ impl InputHasher {
                         BlobSource {
                             path: local_path.into(),
                             offset: 0,
-                            bytes: stamp.bytes,
+                            size_bytes: stamp.size_bytes,
                             stamp: Some(stamp),
                             store,
                         },
                     );
-                    (FileEntryKind::File { bytes: stamp.bytes, content: ContentSource::Blob(blob) }, Some(blob))
+                    (
+                        FileEntryKind::File { size_bytes: stamp.size_bytes, content: ContentSource::Blob(blob) },
+                        Some(blob),
+                    )
                 }
             };
             listing.add(FileEntry { path: task_path, mode, mtime_ns, kind }, blob);
@@ -126,7 +143,7 @@ impl InputHasher {
             return Ok(blob);
         }
         let hashes = if stamp.detects_writes(path) { &*self.stable_hashes } else { &self.volatile_hashes };
-        let blob = hash_unchanged(path, stamp)?;
+        let blob = hash_if_unchanged(path, stamp)?;
         lock(hashes).insert(stamp, blob);
         Ok(blob)
     }
@@ -139,14 +156,14 @@ impl InputListing {
         self.sources.extend(other.sources);
     }
 
-    /// Adds the implied directories to the entries, except those that are declared as shared inputs.
-    pub fn add_implied_directories(&mut self, shared: Option<&Self>) {
-        let is_missing = |FileEntry { path, .. }: &FileEntry| {
-            shared.is_none_or(|shared| {
-                !is_provided(path, &shared.entries) || is_provided(path, &shared.implied_directories)
+    /// Moves the implied directories into the entries, except those that the job's shared inputs provide explicitly.
+    pub fn add_implied_directories(&mut self, shared_listing: Option<&Self>) {
+        let is_needed = |FileEntry { path, .. }: &FileEntry| {
+            shared_listing.is_none_or(|shared_listing| {
+                !is_provided(path, &shared_listing.entries) || is_provided(path, &shared_listing.implied_directories)
             })
         };
-        self.entries.extend(self.implied_directories.drain(..).filter(is_missing));
+        self.entries.extend(self.implied_directories.drain(..).filter(is_needed));
     }
 
     /// Mixes the identity of `other` into this listing's identity.
@@ -160,18 +177,18 @@ impl InputListing {
 #[derive(Default)]
 pub(crate) struct InputListingBuilder {
     listing: InputListing,
-    identity: Sha256,
+    identity_hasher: Sha256,
 }
 
 impl InputListingBuilder {
     pub(crate) fn add(&mut self, entry: FileEntry, blob: Option<BlobId>) {
-        blob.inspect(|blob| self.identity.update(blob.0));
+        blob.inspect(|blob| self.identity_hasher.update(blob.0));
         if let FileEntryKind::Symlink { target } = &entry.kind {
-            self.identity.update(target);
+            self.identity_hasher.update(target);
         }
-        self.identity.update((entry.path.len() as u64).to_le_bytes());
-        self.identity.update(&entry.path);
-        self.identity.update((entry.mode & 0o111).to_le_bytes());
+        self.identity_hasher.update((entry.path.len() as u64).to_le_bytes());
+        self.identity_hasher.update(&entry.path);
+        self.identity_hasher.update((entry.mode & 0o111).to_le_bytes());
         self.listing.entries.push(entry);
     }
 
@@ -186,15 +203,15 @@ impl InputListingBuilder {
     }
 
     pub(crate) fn finish(self) -> InputListing {
-        InputListing { identity: BlobId(self.identity.finalize().into()), ..self.listing }
+        InputListing { identity: BlobId(self.identity_hasher.finalize().into()), ..self.listing }
     }
 }
 
 /// Hashes a file. Fails if the file no longer matches `stamp`.
-pub(crate) fn hash_unchanged(path: &Path, stamp: FileStamp) -> Result<BlobId, InputError> {
-    let (blob, bytes) =
-        digest_file(&open_unchanged(path, Some(stamp))?).map_err(|error| InputError::unreadable(path, error))?;
-    if bytes == stamp.bytes { Ok(blob) } else { Err(InputError::Changed(path.to_owned())) }
+pub(crate) fn hash_if_unchanged(path: &Path, stamp: FileStamp) -> Result<BlobId, InputError> {
+    let (blob, bytes_read) =
+        hash_open_file(&open_if_unchanged(path, Some(stamp))?).map_err(|error| InputError::unreadable(path, error))?;
+    if bytes_read == stamp.size_bytes { Ok(blob) } else { Err(InputError::Changed(path.to_owned())) }
 }
 
 /// Returns the type and hash of the entry at `path`, without following symlinks. Fails for a special file.
@@ -210,12 +227,12 @@ pub fn content_at(path: &Path) -> io::Result<CommittedContent> {
 pub(crate) fn hash_range(mut file: &File, range: Range<u64>) -> io::Result<BlobId> {
     let expected_bytes = range.end - range.start;
     file.seek(SeekFrom::Start(range.start))?;
-    let (blob, bytes) = digest_reader(file.take(expected_bytes), expected_bytes)?;
-    if bytes == expected_bytes { Ok(blob) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    let (blob, bytes_read) = hash_reader(file.take(expected_bytes), expected_bytes)?;
+    if bytes_read == expected_bytes { Ok(blob) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
 /// Opens a file. Fails if the file no longer matches `stamp`.
-fn open_unchanged(path: &Path, stamp: Option<FileStamp>) -> Result<File, InputError> {
+fn open_if_unchanged(path: &Path, stamp: Option<FileStamp>) -> Result<File, InputError> {
     let file = File::open(path).map_err(|error| InputError::unreadable(path, error))?;
     let metadata = file.metadata().map_err(|error| InputError::unreadable(path, error))?;
     if stamp.is_none_or(|stamp| FileStamp::from_metadata(&metadata) == stamp) {
@@ -226,15 +243,15 @@ fn open_unchanged(path: &Path, stamp: Option<FileStamp>) -> Result<File, InputEr
 }
 
 impl BlobSource {
-    /// Reads a range of the blob, using blocking I/O. Fails if the file was removed or modified.
-    pub fn read(&self, blob: BlobId, offset: u64, bytes: u64) -> Result<Vec<u8>, InputError> {
-        // Open the original before checking the store. A version is stored before its file is replaced, so this order
-        // cannot miss both.
-        let original = open_unchanged(&self.path, self.stamp);
-        let file = self.store.as_ref().and_then(|store| File::open(store.path(blob)).ok()).map_or(original, Ok)?;
-        let is_in_bounds = offset.checked_add(bytes).is_some_and(|end| end <= self.bytes);
-        let bytes = usize::try_from(bytes).ok().filter(|_| is_in_bounds).ok_or(InputError::PastEnd)?;
-        let mut buffer = vec![0; bytes];
+    /// Reads `length` bytes at `offset` within the blob, using blocking I/O. Fails if the file was removed or modified.
+    pub fn read(&self, blob: BlobId, offset: u64, length: u64) -> Result<Vec<u8>, InputError> {
+        // Open the original before checking the store. A file's content is added to the store before the file is
+        // replaced, so in this order at least one of the two has it.
+        let original_file = open_if_unchanged(&self.path, self.stamp);
+        let file = self.store.as_ref().and_then(|store| File::open(store.path(blob)).ok()).map_or(original_file, Ok)?;
+        let is_in_bounds = offset.checked_add(length).is_some_and(|end| end <= self.size_bytes);
+        let length = usize::try_from(length).ok().filter(|_| is_in_bounds).ok_or(InputError::PastEnd)?;
+        let mut buffer = vec![0; length];
         file.read_exact_at(&mut buffer, self.offset + offset).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => InputError::Changed(self.path.to_path_buf()),
             _ => InputError::unreadable(&self.path, error),

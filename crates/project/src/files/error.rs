@@ -11,11 +11,11 @@ use titan_spec::paths::{FileChanged, UnreadableInput, path_to_bytes, printable_p
 
 use super::project::{IGNORE_FILE, MAX_FILES};
 
-/// An error with a task's inputs. All `String` fields are printable paths.
+/// An error with a task's inputs. All `String` fields are paths that have been escaped for printing.
 #[derive(Debug, thiserror::Error)]
 pub enum InputError {
-    /// `was_discovered` is set if the path came from a directory listing or a glob, which means that another process
-    /// has just renamed or removed it.
+    /// `was_discovered` is set if the path came from a directory listing or a glob rather than from the user. The path
+    /// then existed a moment ago, so another process has just renamed or removed it.
     #[error("input '{path}' does not exist on the local machine")]
     Missing { path: String, was_discovered: bool },
     #[error(transparent)]
@@ -30,6 +30,7 @@ pub enum InputError {
     Changed(PathBuf),
     #[error(transparent)]
     ChangedSinceSplit(#[from] FileChanged),
+    /// A range of piped input has been freed from the file in which it was saved.
     #[error("bytes {} of the input are no longer stored", format_range(.0))]
     Discarded(Range<u64>),
     #[error("the agent requested data past the end of an input file")]
@@ -44,6 +45,7 @@ pub enum InputError {
     Utf16Patterns(String),
     #[error("{} has more than {MAX_FILES} files: exclude some in {IGNORE_FILE}", .0.display())]
     TooManyFiles(PathBuf),
+    /// The Python dependency files cannot be read.
     #[error("{}", .0.problem)]
     Dependencies(#[source] Error),
     #[error("cannot store the snapshot of the inputs: {}: {source}", path.display())]

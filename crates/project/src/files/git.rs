@@ -1,4 +1,4 @@
-//! Finds the files that git tracks and ignores.
+//! Finds the files that git tracks, and the ignore files that it reads.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -34,14 +34,16 @@ impl GitRepository {
     /// Returns the repository whose top-level directory is `directory`, if any.
     pub(super) fn open(directory: &Path) -> Option<Self> {
         let dot_git = Some(directory.join(".git")).filter(|dot_git| dot_git.exists())?;
-        let gitfile = fs::read(&dot_git).unwrap_or_default();
+        // In a worktree or submodule, `.git` is a file that names the real git directory.
+        let dot_git_content = fs::read(&dot_git).unwrap_or_default();
         let linked_dir =
-            gitfile.strip_prefix(b"gitdir:").map(|path| directory.join(path_from_bytes(path.trim_ascii())));
+            dot_git_content.strip_prefix(b"gitdir:").map(|path| directory.join(path_from_bytes(path.trim_ascii())));
         Some(Self { git_directory: linked_dir.unwrap_or(dot_git) })
     }
 
     /// Returns the ignore files outside the working tree, in order of increasing precedence.
     pub(super) fn exclude_files(&self) -> impl Iterator<Item = PathBuf> {
+        // A worktree shares `info/exclude` with the main repository, whose path is in the file `commondir`.
         let common_dir = fs::read(self.git_directory.join("commondir")).unwrap_or_default();
         let repository_excludes =
             self.git_directory.join(path_from_bytes(common_dir.trim_ascii())).join("info/exclude");
@@ -66,9 +68,10 @@ impl GitRepository {
     }
 }
 
-/// Translates a line of a `.gitignore` for the `ignore` crate, which would read braces as alternatives.
+/// Translates a line of a `.gitignore` for the `ignore` crate. Expands POSIX character classes, and escapes braces,
+/// which are literal in git but denote alternatives in that crate.
 pub(super) fn translate_pattern(line: &str) -> String {
-    let line = POSIX_CLASSES.iter().fold(line.to_owned(), |line, (class, range)| line.replace(class, range));
+    let line = POSIX_CLASSES.iter().fold(line.to_owned(), |line, (class, expansion)| line.replace(class, expansion));
     let mut pattern = String::new();
     let mut is_escaped = false;
     for character in line.chars() {

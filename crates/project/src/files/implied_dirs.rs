@@ -19,18 +19,21 @@ use super::listing::InputFile;
 pub struct ImpliedDirectories(SortedMap<Vec<u8>, PathBuf>);
 
 impl ImpliedDirectories {
+    /// Returns the directories that lead to each output, up to the first wildcard in its pattern.
     pub fn for_outputs(outputs: &[DeclaredOutput]) -> Self {
         let mut directories = Self::default();
         for output in outputs {
-            let base_dir = output.pattern.base_dir();
-            for task_path in parent_dirs(&base_dir).chain([&base_dir[..]]).filter(|task_path| !task_path.is_empty()) {
+            let output_dir = output.pattern.base_dir();
+            for task_path in parent_dirs(&output_dir).chain([&output_dir[..]]).filter(|task_path| !task_path.is_empty())
+            {
                 directories.0.insert(task_path.to_vec(), output.local_path(task_path));
             }
         }
         directories
     }
 
-    /// Adds the parent directories of an input, up to the first one whose task and local names differ.
+    /// Adds the parent directories of an input, from the innermost outward. Stops at the first one that has a different
+    /// name in `task_path` than in `local_path`.
     pub(crate) fn add_parents(&mut self, task_path: &[u8], local_path: &Path) {
         for (task_path, local_path) in parent_dirs(task_path).rev().zip(local_path.ancestors().skip(1)) {
             if self.0.contains_key(task_path) || path_from_bytes(task_path).file_name() != local_path.file_name() {
@@ -45,24 +48,26 @@ impl ImpliedDirectories {
     }
 
     pub fn local_paths(&self, root: &Path) -> impl Iterator<Item = PathBuf> {
-        self.0.values().map(|path| resolve_path(root, path))
+        self.0.values().map(|local_path| resolve_path(root, local_path))
     }
 
-    /// Describes the directories that exist locally and are not provided by the inputs. All of them are made writable
-    /// for the task.
+    /// Returns an entry for each directory that exists locally and for which `is_provided` is `false`. The owner gets
+    /// full permissions, so that the task can write to the directory.
     pub(crate) fn describe(self, root: &Path, is_provided: impl Fn(&[u8]) -> bool) -> Vec<FileEntry> {
-        let describe = |(task_path, path): (Vec<u8>, PathBuf)| {
-            let metadata = resolve_path(root, &path).metadata().ok().filter(Metadata::is_dir)?;
-            let InputFile { task_path, mode, mtime_ns, .. } = InputFile::new(task_path, path, &metadata).ok()??;
+        let describe_directory = |(task_path, local_path): (Vec<u8>, PathBuf)| {
+            let metadata = resolve_path(root, &local_path).metadata().ok().filter(Metadata::is_dir)?;
+            let InputFile { task_path, mode, mtime_ns, .. } =
+                InputFile::new(task_path, local_path, &metadata).ok()??;
             Some(FileEntry { path: task_path, mode: mode & 0o777 | 0o700, mtime_ns, kind: FileEntryKind::Directory })
         };
-        self.0.into_iter().filter(|(task_path, _)| !is_provided(task_path)).filter_map(describe).collect()
+        self.0.into_iter().filter(|(task_path, _)| !is_provided(task_path)).filter_map(describe_directory).collect()
     }
 }
 
-/// Returns `true` if `task_path` is in `inputs`, or is behind a symlink in `inputs`. `inputs` must be sorted by path.
+/// Returns `true` if `task_path` is in `inputs`, or if one of its parents is a symlink or file in `inputs`. `inputs`
+/// must be sorted by path.
 pub(crate) fn is_provided(task_path: &[u8], inputs: &[FileEntry]) -> bool {
-    let find = |task_path: &[u8]| inputs.binary_search_by(|entry| entry.path[..].cmp(task_path)).ok();
-    find(task_path).is_some()
-        || parent_dirs(task_path).filter_map(find).any(|index| inputs[index].kind != FileEntryKind::Directory)
+    let find_index = |task_path: &[u8]| inputs.binary_search_by(|entry| entry.path[..].cmp(task_path)).ok();
+    find_index(task_path).is_some()
+        || parent_dirs(task_path).filter_map(find_index).any(|index| inputs[index].kind != FileEntryKind::Directory)
 }

@@ -1,5 +1,8 @@
 //! Expands declared inputs into files, directories and symlinks.
 //!
+//! Each of them has a *task path*, which is relative to the task's working directory. Its *matched path* is the local
+//! path as the user wrote it, with any wildcards expanded.
+//!
 //! A symlink that is declared directly is followed. A symlink inside a declared directory is preserved, provided that
 //! its target is within the uploaded files.
 //!
@@ -57,9 +60,9 @@ pub enum InputFileKind {
 pub struct FileStamp {
     device: u64,
     inode: u64,
-    pub bytes: u64,
+    pub size_bytes: u64,
     /// The status change time (`ctime`).
-    pub(crate) changed_ns: i64,
+    pub(crate) ctime_ns: i64,
 }
 
 /// How to handle a symlink that points outside the listed files.
@@ -67,7 +70,7 @@ pub struct FileStamp {
 enum ExternalSymlinkPolicy {
     Reject,
     /// Send the symlink with an absolute target, which may exist on the host too.
-    Keep,
+    Preserve,
 }
 
 impl InputFile {
@@ -77,11 +80,12 @@ impl InputFile {
             InputFileKind::Directory
         } else if metadata.is_symlink() {
             let target = fs::read_link(&local_path)?;
-            let root = local_path
+            // The local directory that corresponds to the task directory, if the two paths end alike.
+            let task_root = local_path
                 .ancestors()
                 .nth(parent_dirs(&task_path).count() + 1)
                 .filter(|_| local_path.ends_with(OsStr::from_bytes(&task_path)));
-            let target = match root.and_then(|root| relative_symlink_target(root, &task_path, &target)) {
+            let target = match task_root.and_then(|task_root| relative_symlink_target(task_root, &task_path, &target)) {
                 Some(relative_target) => relative_target,
                 None if is_safe_symlink(&task_path, target.as_os_str().as_bytes()) => {
                     target.into_os_string().into_vec()
@@ -105,21 +109,22 @@ impl InputFile {
 
 impl FileStamp {
     pub(crate) fn from_metadata(metadata: &Metadata) -> Self {
-        let changed_ns = to_nanos(metadata.ctime(), metadata.ctime_nsec());
-        Self { device: metadata.dev(), inode: metadata.ino(), bytes: metadata.len(), changed_ns }
+        let ctime_ns = to_nanos(metadata.ctime(), metadata.ctime_nsec());
+        Self { device: metadata.dev(), inode: metadata.ino(), size_bytes: metadata.len(), ctime_ns }
     }
 
     /// Returns `true` if any future write is certain to change the file's stamp, so that its hash can be cached by
     /// stamp.
     pub(crate) fn detects_writes(self, path: &Path) -> bool {
-        let resolution = if self.changed_ns % 1_000_000 == 0 { COARSE_RESOLUTION_NS } else { FINE_RESOLUTION_NS };
+        let resolution_ns = if self.ctime_ns % 1_000_000 == 0 { COARSE_RESOLUTION_NS } else { FINE_RESOLUTION_NS };
         #[expect(clippy::disallowed_methods, reason = "file times follow the system clock")]
         let now = SystemTime::now();
-        time_from_unix_nanos(self.changed_ns.saturating_add(resolution)) < now && !timestamps::can_miss_writes(path)
+        time_from_unix_nanos(self.ctime_ns.saturating_add(resolution_ns)) < now && !timestamps::can_miss_writes(path)
     }
 }
 
-pub(crate) fn attributes(metadata: &Metadata) -> FileAttributes {
+/// Returns the permission bits and the modification time.
+pub(crate) fn file_attributes(metadata: &Metadata) -> FileAttributes {
     FileAttributes { mode: metadata.mode() & 0o777, mtime_ns: mtime_ns(metadata) }
 }
 
@@ -132,7 +137,7 @@ fn to_nanos(seconds: i64, subsec_nanos: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(subsec_nanos)
 }
 
-/// Maximum number of scans of inputs that are being renamed concurrently.
+/// Maximum number of scans, if concurrent renames keep removing files during the scan.
 const MAX_SCAN_ATTEMPTS: u32 = 20;
 const RESCAN_DELAY: Duration = Duration::from_millis(5);
 
@@ -141,12 +146,12 @@ const RESCAN_DELAY: Duration = Duration::from_millis(5);
 ///
 /// Fails if an input is missing or cannot be uploaded.
 pub fn list(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<InputFile>, InputError> {
-    retry_scan(|| list_once(root, inputs, ExternalSymlinkPolicy::Reject))
+    retry_scan(|| scan_once(root, inputs, ExternalSymlinkPolicy::Reject))
 }
 
-/// Like [`list`], but for shared inputs, whose symlinks may point anywhere.
+/// Like [`list`], but for the inputs that all tasks of a job share, whose symlinks may point anywhere.
 pub(crate) fn list_shared(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<InputFile>, InputError> {
-    retry_scan(|| list_once(root, inputs, ExternalSymlinkPolicy::Keep))
+    retry_scan(|| scan_once(root, inputs, ExternalSymlinkPolicy::Preserve))
 }
 
 /// Like [`list`], but for directories that are being written continuously.
@@ -160,9 +165,9 @@ pub fn list_settled(
 ) -> Result<Vec<InputFile>, InputError> {
     let initial_paths: SortedSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|file| file.task_path).collect();
     thread::sleep(settle_delay);
-    let mut current = list(root, inputs)?;
-    current.retain(|file| initial_paths.contains(&file.task_path));
-    Ok(current)
+    let mut current_files = list(root, inputs)?;
+    current_files.retain(|file| initial_paths.contains(&file.task_path));
+    Ok(current_files)
 }
 
 /// Repeats `scan` while discovered files keep disappearing, up to [`MAX_SCAN_ATTEMPTS`] times.
@@ -178,36 +183,37 @@ fn retry_scan<T>(mut scan: impl FnMut() -> Result<T, InputError>) -> Result<T, I
 
 /// Returns the local paths that `inputs` refer to, including the journals of databases. Directories are not expanded.
 pub fn resolve_inputs(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<PathBuf>, InputError> {
-    let mut resolved = Vec::new();
+    let mut resolved_paths = Vec::new();
     for input in inputs {
-        resolved.extend(
-            expand_input(root, input)?.iter().map(|source_path| resolve_path(root, path_from_bytes(source_path))),
+        resolved_paths.extend(
+            expand_input(root, input)?.iter().map(|matched_path| resolve_path(root, path_from_bytes(matched_path))),
         );
     }
-    Ok(resolved
+    Ok(resolved_paths
         .iter()
         .flat_map(|path| existing_journals(path))
         .map(|(_, journal)| journal)
-        .chain(resolved.clone())
+        .chain(resolved_paths.clone())
         .collect())
 }
 
-fn list_once(
+fn scan_once(
     root: &Path,
     inputs: &[DeclaredInput],
     symlink_policy: ExternalSymlinkPolicy,
 ) -> Result<Vec<InputFile>, InputError> {
     let mut walker = InputWalker { symlink_policy, files: SortedMap::new() };
     for input in inputs {
-        for source_path in expand_input(root, input)? {
-            let task_path = task_path_of(input, &source_path);
+        for matched_path in expand_input(root, input)? {
+            let task_path = task_path_of(input, &matched_path);
             // A symlink that the user declared directly is followed.
-            let path = fs::canonicalize(resolve_path(root, OsStr::from_bytes(&source_path)));
-            let path = path.map_err(|error| to_input_error(&source_path, error, input.is_glob))?;
+            let path = fs::canonicalize(resolve_path(root, OsStr::from_bytes(&matched_path)));
+            let path = path.map_err(|error| to_input_error(&matched_path, error, input.is_glob))?;
             for (suffix, journal) in existing_journals(&path) {
-                walker.add(&journal, &[&source_path, suffix].concat(), [&task_path, suffix].concat(), true)?;
+                // A database journal counts as discovered, because it can disappear at any time.
+                walker.add(&journal, &[&matched_path, suffix].concat(), [&task_path, suffix].concat(), true)?;
             }
-            walker.add(&path, &source_path, task_path, input.is_glob)?;
+            walker.add(&path, &matched_path, task_path, input.is_glob)?;
         }
     }
     Ok(walker.files.into_values().collect())
@@ -215,29 +221,29 @@ fn list_once(
 
 /// Returns the number of regular files in `files`, and their total size.
 pub fn count_files_and_bytes(files: &[InputFile]) -> (usize, u64) {
-    let bytes = files.iter().filter_map(|file| match &file.kind {
-        InputFileKind::File { stamp } => Some(stamp.bytes),
+    let sizes = files.iter().filter_map(|file| match &file.kind {
+        InputFileKind::File { stamp } => Some(stamp.size_bytes),
         _ => None,
     });
-    (bytes.clone().count(), bytes.sum())
+    (sizes.clone().count(), sizes.sum())
 }
 
-/// Returns the task path of `source_path`, which is one of the local paths that `input` matches.
-pub(super) fn task_path_of(input: &DeclaredInput, source_path: &[u8]) -> Vec<u8> {
+/// Returns the task path of `matched_path`, which is one of the local paths that `input` matches.
+pub(super) fn task_path_of(input: &DeclaredInput, matched_path: &[u8]) -> Vec<u8> {
     match &input.destination {
-        None => source_path[input.prefix_len.min(source_path.len())..].to_vec(),
+        None => matched_path[input.prefix_len.min(matched_path.len())..].to_vec(),
         Some(task_path) if !input.is_glob => task_path.clone(),
         Some(directory) => {
-            let name_start = source_path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
-            [directory, &b"/"[..], &source_path[name_start..]].concat()
+            let name_start = matched_path.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1);
+            [directory, &b"/"[..], &matched_path[name_start..]].concat()
         }
     }
 }
 
-fn to_input_error(source_path: &[u8], error: io::Error, was_discovered: bool) -> InputError {
+fn to_input_error(matched_path: &[u8], error: io::Error, was_discovered: bool) -> InputError {
     match error.kind() {
-        io::ErrorKind::NotFound => InputError::Missing { path: printable_path(source_path), was_discovered },
-        _ => InputError::unreadable(path_from_bytes(source_path), error),
+        io::ErrorKind::NotFound => InputError::Missing { path: printable_path(matched_path), was_discovered },
+        _ => InputError::unreadable(path_from_bytes(matched_path), error),
     }
 }
 
@@ -246,7 +252,7 @@ fn expand_input(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>, Inpu
     if !input.is_glob {
         return Ok(vec![input.local_path.clone()]);
     }
-    // Expansion preserves the length of the input's prefix, so `task_path_of` can strip it from each match.
+    // Each match starts with the same `prefix_len` bytes as the pattern, so `task_path_of` can strip them.
     let matches = expand(root, &input.local_path);
     if matches.is_empty() {
         return Err(InputError::NoMatch(printable_path(&input.local_path)));
@@ -267,17 +273,17 @@ impl InputWalker {
     fn add(
         &mut self,
         path: &Path,
-        source_path: &[u8],
+        matched_path: &[u8],
         task_path: Vec<u8>,
         was_discovered: bool,
     ) -> Result<(), InputError> {
-        let to_error = |error| to_input_error(source_path, error, was_discovered);
+        let to_error = |error| to_input_error(matched_path, error, was_discovered);
         let metadata = fs::symlink_metadata(path).map_err(to_error)?;
         let Some(file) = InputFile::new(task_path, path.to_owned(), &metadata).map_err(to_error)? else {
-            return Err(InputError::SpecialFile(printable_path(source_path)));
+            return Err(InputError::SpecialFile(printable_path(matched_path)));
         };
         if self.symlink_policy == ExternalSymlinkPolicy::Reject && file.is_external_symlink() {
-            let link = printable_path(source_path);
+            let link = printable_path(matched_path);
             let target = printable_path(fs::read_link(path).map_err(to_error)?.as_os_str().as_bytes());
             return Err(InputError::ExternalSymlink { link, target });
         }
@@ -288,7 +294,7 @@ impl InputWalker {
                     if parent.is_empty() { name.as_bytes().to_vec() } else { [parent, b"/", name.as_bytes()].concat() }
                 };
                 if !is_temp_file_name(name.as_bytes()) {
-                    self.add(&path.join(&name), &child_path(source_path), child_path(&file.task_path), true)?;
+                    self.add(&path.join(&name), &child_path(matched_path), child_path(&file.task_path), true)?;
                 }
             }
         }
@@ -341,8 +347,9 @@ mod tests {
         assert_eq!(task_paths(root, glob("d/*/f*")).unwrap(), ["d/e/f.txt"]);
         assert_eq!(task_paths(root, literal("odd[1].txt")).unwrap(), ["odd[1].txt"]);
         assert_eq!(task_paths(root, glob("odd\\[1\\].*")).unwrap(), ["odd[1].txt"]);
-        let anchored = format!("{}/./d/*.txt", root.display());
-        assert_eq!(task_paths(Path::new("/"), glob(&anchored)).unwrap(), ["d/c.txt"]);
+        // The part before `/./` is omitted from the task path.
+        let pattern_with_prefix = format!("{}/./d/*.txt", root.display());
+        assert_eq!(task_paths(Path::new("/"), glob(&pattern_with_prefix)).unwrap(), ["d/c.txt"]);
     }
 
     #[test]

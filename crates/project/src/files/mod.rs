@@ -5,15 +5,15 @@
 //! - [`listing`]: expands declared inputs into files, directories and symlinks.
 //! - [`implied_dirs`]: adds the parent directories of inputs and outputs.
 //! - [`project`]: lists a project directory for `--sync`.
-//! - `git`: finds the files that git tracks and ignores.
-//! - [`chunk`]: describes the chunk of a split file that becomes a task's stdin.
+//! - `git`: finds git's tracked files and ignore files.
+//! - [`chunk`]: describes the part of a file that becomes a task's stdin.
 //! - [`contents`]: hashes input files, and reads ranges of them for upload.
 //! - `version_index`: indexes the version of each path that each task wrote.
-//! - [`view`]: selects the versions that a task receives.
+//! - [`view`]: selects the file versions that a task receives from the tasks that it depends on.
 //! - [`check`]: verifies that a host sends only the declared outputs.
 //! - `companions`: recognizes files that are valid only together.
 //! - `report`: summarizes how the project differs from the result of a local run.
-//! - `stale`: finds older files among the outputs.
+//! - `stale`: finds files that match a declared output but predate the batch.
 //! - `error`: errors from listing and reading inputs.
 
 pub mod check;
@@ -44,9 +44,10 @@ pub struct TaskFiles {
     pub input_jobs: Vec<JobId>,
     /// The task's own inputs.
     pub inputs: Vec<DeclaredInput>,
-    /// The job's shared inputs, if the task has predecessors that may have changed them.
+    /// The inputs that all tasks of the job share. Empty unless the task depends on other tasks, which may have changed
+    /// them.
     pub shared_inputs: Vec<DeclaredInput>,
-    /// The task's stdin, if that is part of a split file.
+    /// The task's stdin, if a file is split among the tasks.
     pub chunk: Option<chunk::TaskChunk>,
     /// The files that the task is expected to write.
     pub outputs: Vec<DeclaredOutput>,

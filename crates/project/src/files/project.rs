@@ -1,7 +1,10 @@
 //! Lists the files of a project that `--sync` sends.
 //!
 //! The first matching rule decides whether a path is sent. In order of precedence, the rules are: `--exclude`,
-//! `.titanignore`, git's index, the built-in list of caches, and git's ignore files.
+//! `.titanignore`, git's index, the built-in detection of cache directories, and git's ignore files.
+//!
+//! An ignored directory is sent as an empty *placeholder*, because a command may rely on a directory such as `results`
+//! to exist.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -12,7 +15,7 @@ use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::is_temp_file_name;
-use titan_proto::files::{CACHE_MARKER_FILES, has_glob, is_cache_name, parent_dirs};
+use titan_proto::files::{CACHE_MARKER_FILES, has_glob, is_cache_or_git_name, parent_dirs};
 use titan_spec::glob::compile_excludes;
 use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};
 
@@ -28,17 +31,19 @@ pub(super) const MAX_FILES: usize = 1_000_000;
 /// The inputs that all tasks of a job share.
 #[derive(Debug, Default)]
 pub struct SharedFiles {
-    /// Sorted by task path.
+    /// Sorted by their path in the task directory.
     pub files: Vec<InputFile>,
-    /// The topmost project paths that are not sent. Directory paths end in `/`.
+    /// The project paths that are not sent, without the contents of directories. Directory paths end in `/`.
     pub excluded_paths: Vec<Vec<u8>>,
-    /// The error from listing the tracked files, if any. Tracked files that match an ignore pattern are then excluded.
+    /// The error from listing git's tracked files, if any. Tracked files that match an ignore pattern are then
+    /// excluded.
     pub git_error: Option<GitError>,
 }
 
-/// Lists a job's shared inputs: `declared_inputs`, plus the project in `root` if `excludes` is `Some`.
+/// Lists a job's shared inputs: `declared_inputs`, plus the project in `root` if the job uses `--sync`.
 ///
-/// The project listing never includes `titan_dirs`.
+/// `excludes` holds the job's `--exclude` patterns, and is `None` without `--sync`. `titan_dirs` are Titan's own state
+/// and cache directories, which are never listed as part of the project.
 pub(crate) fn list(
     root: &Path,
     excludes: Option<&[String]>,
@@ -78,31 +83,33 @@ struct ProjectListing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SyncDecision {
     Included,
-    /// Re-included by a negated `.titanignore` pattern. Git's ignore files and the list of caches do not apply below
-    /// this path.
+    /// Re-included by a negated `.titanignore` pattern. Git's ignore files and the detection of caches do not apply
+    /// below this path.
     ForceIncluded,
     /// Ignored by git. Below this path, only tracked files and those that `.titanignore` re-includes are sent.
-    Ignored,
-    /// Like `Ignored`, but tasks do not get an empty placeholder directory.
+    GitIgnored,
+    /// A cache, such as `node_modules`. Treated like `GitIgnored`, but without a placeholder.
     Cache,
     /// Ignored by `.titanignore`, together with all of its contents.
     TitanIgnored,
-    /// Like `TitanIgnored`, but tasks do not get an empty placeholder directory.
+    /// Matched by `--exclude`, one of Titan's own files, or a cache that `.titanignore` ignores. Treated like
+    /// `TitanIgnored`, but without a placeholder.
     Excluded,
 }
 
 /// The ignore files that apply in a directory, in order of increasing precedence.
 #[derive(Clone, Default)]
 struct IgnoreRules {
-    git: Vec<Rc<Gitignore>>,
-    titan: Vec<Rc<Gitignore>>,
+    git_patterns: Vec<Rc<Gitignore>>,
+    titan_patterns: Vec<Rc<Gitignore>>,
 }
 
 struct ProjectWalker {
     root: PathBuf,
     excludes: Gitignore,
     titan_dirs: Vec<PathBuf>,
-    tracked: SortedSet<Vec<u8>>,
+    /// The paths in git's index, relative to `root`.
+    tracked_paths: SortedSet<Vec<u8>>,
     /// The ancestors of tracked or re-included paths, which must be traversed even if they are ignored.
     required_dirs: SortedSet<Vec<u8>>,
     listing: ProjectListing,
@@ -111,20 +118,20 @@ struct ProjectWalker {
 fn list_project(root: &Path, excludes: Gitignore, titan_dirs: &[PathBuf]) -> Result<ProjectListing, InputError> {
     let root = fs::canonicalize(root).map_err(|source| InputError::ProjectRoot { path: root.to_owned(), source })?;
     let titan_dirs = titan_dirs.iter().flat_map(fs::canonicalize).collect();
-    let (tracked, required_dirs, listing) = Default::default();
-    let mut walker = ProjectWalker { root: root.clone(), excludes, titan_dirs, tracked, required_dirs, listing };
+    let (tracked_paths, required_dirs, listing) = Default::default();
+    let mut walker = ProjectWalker { root: root.clone(), excludes, titan_dirs, tracked_paths, required_dirs, listing };
     // Outside a repository, ignore files above the project do not apply.
     let repository_depth = root.ancestors().position(|ancestor| GitRepository::open(ancestor).is_some()).unwrap_or(0);
     let mut rules = IgnoreRules::default();
     for ancestor in root.ancestors().skip(1).take(repository_depth).collect::<Vec<_>>().into_iter().rev() {
         walker.read_rules(ancestor, &mut rules)?;
     }
-    let mut pending = vec![(root, SyncDecision::Included, rules)];
-    while let Some((directory, decision, mut rules)) = pending.pop() {
+    let mut pending_dirs = vec![(root, SyncDecision::Included, rules)];
+    while let Some((directory, decision, mut rules)) = pending_dirs.pop() {
         walker.read_rules(&directory, &mut rules)?;
         let entries = fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
         for entry in walker.ignore_not_found(&directory, entries)?.unwrap_or_default() {
-            pending.extend(
+            pending_dirs.extend(
                 walker.visit(&entry, decision, &rules)?.map(|decision| (entry.path(), decision, rules.clone())),
             );
         }
@@ -145,19 +152,23 @@ impl ProjectWalker {
         }
     }
 
-    /// Adds the ignore files of a directory to `rules`, and reads the index if it is a repository.
+    /// Adds the ignore files of a directory to `rules`. If the directory is the top level of a repository, also reads
+    /// git's index.
     fn read_rules(&mut self, directory: &Path, rules: &mut IgnoreRules) -> Result<(), InputError> {
-        let mut git_files = Vec::new();
+        let mut exclude_files = Vec::new();
         if let Some(repository) = GitRepository::open(directory) {
-            rules.git.clear();
-            git_files.extend(repository.exclude_files());
-            self.read_index(&repository, directory);
+            rules.git_patterns.clear();
+            exclude_files.extend(repository.exclude_files());
+            self.read_git_index(&repository, directory);
         }
-        for file in git_files.into_iter().chain([directory.join(".gitignore")]) {
-            rules.git.extend(compile_patterns(directory, self.read_patterns(&file)?.lines().map(translate_pattern)));
+        for file in exclude_files.into_iter().chain([directory.join(".gitignore")]) {
+            rules
+                .git_patterns
+                .extend(compile_patterns(directory, self.read_patterns(&file)?.lines().map(translate_pattern)));
         }
         let patterns = self.read_patterns(&directory.join(IGNORE_FILE))?;
-        rules.titan.extend(compile_patterns(directory, patterns.lines().map(str::to_owned)));
+        rules.titan_patterns.extend(compile_patterns(directory, patterns.lines().map(str::to_owned)));
+        // The walk must descend into the parents of each path that a negated pattern re-includes.
         for pattern in patterns.lines().filter_map(|line| line.trim_end().strip_prefix('!')) {
             for ancestor in parent_dirs(pattern.trim_matches('/').as_bytes()).take_while(|ancestor| !has_glob(ancestor))
             {
@@ -167,13 +178,13 @@ impl ProjectWalker {
         Ok(())
     }
 
-    fn read_index(&mut self, repository: &GitRepository, repository_root: &Path) {
+    fn read_git_index(&mut self, repository: &GitRepository, repository_root: &Path) {
         let prefix = repository_root.strip_prefix(&self.root).unwrap_or(Path::new(""));
-        let tracked = repository.tracked_paths(&self.root.join(prefix));
-        for path in tracked.map_err(|error| self.listing.git_error = Some(error)).unwrap_or_default() {
+        let listed_paths = repository.tracked_paths(&self.root.join(prefix));
+        for path in listed_paths.map_err(|error| self.listing.git_error = Some(error)).unwrap_or_default() {
             let task_path = path_to_bytes(&prefix.join(path_from_bytes(&path))).to_vec();
             self.required_dirs.extend(parent_dirs(&task_path).map(<[u8]>::to_vec));
-            self.tracked.insert(task_path);
+            self.tracked_paths.insert(task_path);
         }
     }
 
@@ -185,35 +196,45 @@ impl ProjectWalker {
         Ok(String::from_utf8_lossy(&text).trim_start_matches('\u{feff}').to_owned())
     }
 
-    fn classify(&self, path: &Path, is_directory: bool, parent: SyncDecision, rules: &IgnoreRules) -> SyncDecision {
+    fn classify(
+        &self,
+        path: &Path,
+        is_directory: bool,
+        parent_decision: SyncDecision,
+        rules: &IgnoreRules,
+    ) -> SyncDecision {
         let task_path = self.relative_path(path);
         let name = path.file_name().unwrap_or_default().as_bytes();
         let is_titan_file = is_temp_file_name(name) || self.titan_dirs.iter().any(|dir| dir == path);
         if is_titan_file || self.excludes.matched(path_from_bytes(task_path), is_directory).is_ignore() {
             return SyncDecision::Excluded;
         }
-        let last_match = |files: &[Rc<Gitignore>]| {
-            let mut matches = files.iter().rev().map(|file| file.matched(path, is_directory).map(drop));
+        let last_match = |pattern_sets: &[Rc<Gitignore>]| {
+            let mut matches = pattern_sets.iter().rev().map(|patterns| patterns.matched(path, is_directory).map(drop));
             matches.find(|result| !result.is_none()).unwrap_or(Match::None)
         };
-        let is_cache =
-            is_cache_name(name) || (is_directory && CACHE_MARKER_FILES.iter().any(|marker| path.join(marker).exists()));
+        let is_cache = is_cache_or_git_name(name)
+            || (is_directory && CACHE_MARKER_FILES.iter().any(|marker| path.join(marker).exists()));
+        // The journal of a database, such as `a.db-wal`, is sent whenever the database is.
         let is_included_database = |database: &Path| {
-            companions::is_database(database) && self.classify(database, false, parent, rules) == SyncDecision::Included
+            companions::is_database(database)
+                && self.classify(database, false, parent_decision, rules) == SyncDecision::Included
         };
-        match last_match(&rules.titan) {
+        match last_match(&rules.titan_patterns) {
             Match::Ignore(()) if is_cache => SyncDecision::Excluded,
             Match::Ignore(()) => SyncDecision::TitanIgnored,
-            Match::Whitelist(()) if is_cache || parent != SyncDecision::Included => SyncDecision::ForceIncluded,
+            Match::Whitelist(()) if is_cache || parent_decision != SyncDecision::Included => {
+                SyncDecision::ForceIncluded
+            }
             Match::Whitelist(()) => SyncDecision::Included,
-            Match::None if parent == SyncDecision::ForceIncluded => SyncDecision::ForceIncluded,
-            Match::None if self.tracked.contains(task_path) => SyncDecision::Included,
+            Match::None if parent_decision == SyncDecision::ForceIncluded => SyncDecision::ForceIncluded,
+            Match::None if self.tracked_paths.contains(task_path) => SyncDecision::Included,
             Match::None if companions::database_path(path).is_some_and(is_included_database) => SyncDecision::Included,
             Match::None if is_cache => SyncDecision::Cache,
-            Match::None if parent == SyncDecision::Included && last_match(&rules.git).is_ignore() => {
-                SyncDecision::Ignored
+            Match::None if parent_decision == SyncDecision::Included && last_match(&rules.git_patterns).is_ignore() => {
+                SyncDecision::GitIgnored
             }
-            Match::None => parent,
+            Match::None => parent_decision,
         }
     }
 
@@ -221,32 +242,34 @@ impl ProjectWalker {
     fn visit(
         &mut self,
         entry: &fs::DirEntry,
-        parent: SyncDecision,
+        parent_decision: SyncDecision,
         rules: &IgnoreRules,
     ) -> Result<Option<SyncDecision>, InputError> {
         let path = entry.path();
         let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
         let task_path = self.relative_path(&path);
-        let decision = self.classify(&path, is_directory, parent, rules);
+        let decision = self.classify(&path, is_directory, parent_decision, rules);
         let is_included = match decision {
             SyncDecision::Included | SyncDecision::ForceIncluded => true,
-            SyncDecision::Ignored | SyncDecision::Cache => is_directory && self.required_dirs.contains(task_path),
+            SyncDecision::GitIgnored | SyncDecision::Cache => is_directory && self.required_dirs.contains(task_path),
             SyncDecision::TitanIgnored | SyncDecision::Excluded => false,
         };
-        // A command may rely on an ignored directory, such as `results`, to exist.
         let is_placeholder =
-            !is_included && is_directory && matches!(decision, SyncDecision::Ignored | SyncDecision::TitanIgnored);
-        let describe =
+            !is_included && is_directory && matches!(decision, SyncDecision::GitIgnored | SyncDecision::TitanIgnored);
+        let describe_entry =
             || entry.metadata().and_then(|metadata| InputFile::new(task_path.to_vec(), path.clone(), &metadata));
-        let file =
-            if is_included || is_placeholder { self.ignore_not_found(&path, describe())?.flatten() } else { None };
+        let file = if is_included || is_placeholder {
+            self.ignore_not_found(&path, describe_entry())?.flatten()
+        } else {
+            None
+        };
         if file.is_none() || is_placeholder {
             self.listing.excluded_paths.push([task_path, if is_directory { b"/" } else { b"" }].concat());
         }
-        let extra_mode = if is_placeholder { 0o700 } else { 0 };
-        self.listing
-            .files
-            .extend(file.map(|file| (task_path.to_vec(), InputFile { mode: file.mode | extra_mode, ..file })));
+        let placeholder_mode_bits = if is_placeholder { 0o700 } else { 0 };
+        self.listing.files.extend(
+            file.map(|file| (task_path.to_vec(), InputFile { mode: file.mode | placeholder_mode_bits, ..file })),
+        );
         if self.listing.files.len() > MAX_FILES {
             return Err(InputError::TooManyFiles(self.root.clone()));
         }
@@ -290,14 +313,14 @@ mod tests {
 
     #[test]
     fn ignore_files_apply_with_and_without_repository() {
-        for repository in ["mkdir .git", "touch .git", "true"] {
+        for git_setup in ["mkdir .git", "touch .git", "true"] {
             let script = format!(
-                "{repository}; mkdir results pkg pkg/__pycache__ env state big; printf 'results/\\n.env\\n*.bin\\n' > .gitignore
+                "{git_setup}; mkdir results pkg pkg/__pycache__ env state big; printf 'results/\\n.env\\n*.bin\\n' > .gitignore
                  printf '!keep.bin\\nnotes\\n' > .titanignore; mkfifo pipe
                  touch results/old .env a.bin keep.bin notes pkg/m.py pkg/x.tmp env/pyvenv.cfg state/journal big/data"
             );
             let (files, excluded_paths) = list_after_script(&script, &["*.tmp", "./big"], &[]);
-            assert_eq!(files, ".gitignore .titanignore keep.bin pkg pkg/m.py results", "{repository}");
+            assert_eq!(files, ".gitignore .titanignore keep.bin pkg pkg/m.py results", "{git_setup}");
             assert!(
                 excluded_paths.ends_with("a.bin big/ env/ notes pipe pkg/__pycache__/ pkg/x.tmp results/ state/"),
                 "{excluded_paths}"

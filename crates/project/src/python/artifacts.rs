@@ -1,4 +1,8 @@
-//! Builds the artifacts that the hosts of one platform need. Each step runs once, when the first host needs its result.
+//! Builds the artifacts that the hosts of one target (Python version and platform) need. Each step runs once, when the
+//! first host needs its result.
+//!
+//! The artifacts are the resolved dependencies, their unpacked wheels, and the *project layer*: the installed files of
+//! the local packages, which are directories on this machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,15 +18,17 @@ use super::resolve::{self, Resolution};
 use super::target::PythonTarget;
 use super::{BuildContext, PythonDependencies, external, layer, wheels};
 
-/// The lazily built lock file, wheels and project layer for one target. Temporary files are removed on drop.
+/// The lazily built artifacts for one target. Temporary files are removed on drop.
 pub(super) struct TargetArtifacts<'a> {
     context: BuildContext<'a>,
     batch_dir: &'a BatchDir,
-    /// The layer is stored with the snapshot, so that a resumed batch keeps it until it takes a new snapshot.
-    layer_path: PathBuf,
-    has_layer: OnceCell<bool>,
+    /// The directory of the project layer. It is inside the batch's input snapshot, so a resumed batch uses the same
+    /// layer until the snapshot is replaced.
+    layer_dir: PathBuf,
+    /// Set once [`Self::build_layer`] has run.
+    has_local_packages: OnceCell<bool>,
     resolution: OnceCell<Resolution>,
-    wheels: OnceCell<PathBuf>,
+    wheels_dir: OnceCell<PathBuf>,
 }
 
 impl<'a> TargetArtifacts<'a> {
@@ -32,17 +38,17 @@ impl<'a> TargetArtifacts<'a> {
         batch_dir: &'a BatchDir,
         warn: &'a dyn Fn(&str),
     ) -> Result<Self, Error> {
-        let name = format!("python-{}-{}", target.version, target.platform);
-        let scratch_dir = std::path::absolute(batch_dir.path().join(&name))?;
+        let dir_name = format!("python-{}-{}", target.version, target.platform);
+        let scratch_dir = std::path::absolute(batch_dir.path().join(&dir_name))?;
         let _ = fs::remove_dir_all(&scratch_dir);
         create_private_dir_all(&scratch_dir)?;
         Ok(Self {
             context: BuildContext { dependencies, target, scratch_dir, warn },
             batch_dir,
-            layer_path: batch_dir.path().join(SNAPSHOT_DIR).join(name),
-            has_layer: OnceCell::new(),
+            layer_dir: batch_dir.path().join(SNAPSHOT_DIR).join(dir_name),
+            has_local_packages: OnceCell::new(),
             resolution: OnceCell::new(),
-            wheels: OnceCell::new(),
+            wheels_dir: OnceCell::new(),
         })
     }
 
@@ -50,37 +56,40 @@ impl<'a> TargetArtifacts<'a> {
         self.resolution.get_or_try_init(|| resolve::resolve(&self.context)).await
     }
 
-    pub(super) async fn wheels(&self) -> Result<&PathBuf, Error> {
+    pub(super) async fn wheels_dir(&self) -> Result<&PathBuf, Error> {
         let resolution = self.resolution().await?;
-        self.wheels.get_or_try_init(|| wheels::unpack(&self.context, resolution)).await
+        self.wheels_dir.get_or_try_init(|| wheels::unpack(&self.context, resolution)).await
     }
 
     /// Returns the directory of the project layer, or `None` if there are no local packages.
-    pub(super) async fn layer(&self) -> Result<Option<&Path>, Error> {
-        let has_layer = self.layer_path.exists() || *self.has_layer.get_or_try_init(|| self.build_layer()).await?;
-        Ok(has_layer.then_some(&self.layer_path))
+    pub(super) async fn layer_dir(&self) -> Result<Option<&Path>, Error> {
+        let has_layer =
+            self.layer_dir.exists() || *self.has_local_packages.get_or_try_init(|| self.build_layer()).await?;
+        Ok(has_layer.then_some(&self.layer_dir))
     }
 
+    /// Builds the project layer. Returns `false` if there are no local packages to put into it.
     async fn build_layer(&self) -> Result<bool, Error> {
-        let cached =
+        let cached_packages =
             if self.resolution.initialized() { None } else { resolve::cached_local_packages(&self.context).await };
-        let packages = match &cached {
+        let packages = match &cached_packages {
             Some(packages) => packages,
             None => &self.resolution().await?.local_packages,
         };
         if !packages.is_empty() {
-            external::record(self.batch_dir.path(), &self.context.dependencies.root, packages)?;
-            fs::rename(layer::build(&self.context, packages, self.batch_dir.id().as_str()).await?, &self.layer_path)?;
+            external::record_packages(self.batch_dir.path(), &self.context.dependencies.root, packages)?;
+            fs::rename(layer::build(&self.context, packages, self.batch_dir.id().as_str()).await?, &self.layer_dir)?;
         }
         Ok(!packages.is_empty())
     }
 }
 
-/// Returns a hash of the dependency `key` and of the project layers that the batch in `batch_dir` has built.
+/// Returns a hash that identifies the complete environment of the batch in `batch_dir`. It covers `key`, the hash of
+/// the dependency files, and the project layers that the batch has built.
 pub(crate) fn environment_identity(key: BlobId, batch_dir: &Path) -> BlobId {
-    let layers =
+    let layer_hashes =
         wheels::sorted_children(&batch_dir.join(SNAPSHOT_DIR)).into_iter().filter_map(|path| layer::read_hash(&path));
-    BlobId(layers.fold(Sha256::new().chain_update(key.0), Sha256::chain_update).finalize().into())
+    BlobId(layer_hashes.fold(Sha256::new().chain_update(key.0), Sha256::chain_update).finalize().into())
 }
 
 impl Drop for TargetArtifacts<'_> {

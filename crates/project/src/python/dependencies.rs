@@ -22,28 +22,31 @@ const REQUIREMENTS_TXT: &str = "requirements.txt";
 const SETUP_PY: &str = "setup.py";
 const UV_TOML: &str = "uv.toml";
 const PYTHON_VERSION_FILE: &str = ".python-version";
-/// Maximum number of files that the key covers.
+/// Maximum number of files that one call of [`hash_files`] covers.
 const MAX_HASHED_FILES: usize = 1_000;
 
 /// The dependency files and settings from which a project's environment is built.
 #[derive(Debug)]
 pub struct PythonDependencies {
-    /// The hash of the dependency files, and of the files that they refer to.
+    /// The cache key of the environment: a hash of the dependency files, and of the files that they refer to.
     pub key: BlobId,
-    /// The key as release 0.3.0 computed it. New batches do not use environments with this key, which may contain other
-    /// package versions.
+    /// The key as release 0.3.0 computed it, which batches from that release have stored. It covers fewer files, so an
+    /// environment with this key may have other package versions, and new batches do not use it.
     legacy_key: BlobId,
     /// The canonical path of the directory that tasks get a copy of.
     pub(super) root: PathBuf,
-    /// The directory of the dependency files: `root`, or the nearest project above it.
+    /// The directory of the dependency files: `root`, or its nearest ancestor with a `pyproject.toml`.
     pub(super) directory: PathBuf,
     /// The content of `pyproject.toml`.
     pub(super) pyproject: Value,
     /// The dependency files that uv reads directly.
-    pub(super) input_files: Vec<&'static str>,
+    pub(super) uv_input_files: Vec<&'static str>,
+    /// The lock file of Poetry or Pipenv. `None` if there is none, or if `uv.lock` takes precedence.
     pub(super) foreign_lock: Option<ForeignLock>,
-    pub(super) is_package: bool,
-    /// If `false`, a cached environment needs no project layer, so uv need not run.
+    /// Whether the project itself is installed, and not only its dependencies.
+    pub(super) is_installable_package: bool,
+    /// Whether any package may be installed from a directory on this machine. If not, a cached environment is complete,
+    /// and uv need not run.
     pub(super) may_have_local_packages: bool,
     requires_python: Option<VersionSpecifiers>,
     /// The major and minor number of the preferred Python version. Empty if there is no preference.
@@ -51,7 +54,7 @@ pub struct PythonDependencies {
     /// The name of the file or virtual environment that `pinned_version` comes from.
     pinned_by: &'static str,
     /// The name and package versions of the project's own virtual environment. `None` if a lock file takes precedence.
-    pub(super) local_versions: Option<(&'static str, SortedMap<String, String>)>,
+    pub(super) local_venv_versions: Option<(&'static str, SortedMap<String, String>)>,
 }
 
 impl PythonDependencies {
@@ -60,13 +63,15 @@ impl PythonDependencies {
         let nearest_project = root.ancestors().find(|ancestor| ancestor.join(PYPROJECT_TOML).is_file());
         for directory in [root.as_path()].into_iter().chain(nearest_project) {
             let dependencies = Self::read_directory(&root, directory)?;
-            if !dependencies.input_files.is_empty() || dependencies.is_package || directory.join(PIPFILE_LOCK).is_file()
+            if !dependencies.uv_input_files.is_empty()
+                || dependencies.is_installable_package
+                || directory.join(PIPFILE_LOCK).is_file()
             {
                 return Ok(dependencies);
             }
         }
         let hint = match ForeignLock::read(&root) {
-            Some(lock) => lock.usage_hint(),
+            Some(lock) => lock.export_hint(),
             None => format!("list the dependencies in {REQUIREMENTS_TXT}, for example with 'pip freeze'"),
         };
         Err(Error::usage(format!(
@@ -80,7 +85,7 @@ impl PythonDependencies {
         let pyproject = read_toml(&directory.join(PYPROJECT_TOML))?;
         let has_file = |name: &str| directory.join(name).is_file();
         let workspace = pyproject::find_workspace(directory).filter(|_| has_file(PYPROJECT_TOML)).unwrap_or_default();
-        let direct_files = match has_file(UV_LOCK) && has_file(PYPROJECT_TOML) {
+        let candidate_input_files = match has_file(UV_LOCK) && has_file(PYPROJECT_TOML) {
             true => vec![UV_LOCK],
             false => {
                 [(PYPROJECT_TOML, pyproject.get("project").is_some()), (REQUIREMENTS_TXT, has_file(REQUIREMENTS_TXT))]
@@ -90,25 +95,28 @@ impl PythonDependencies {
             }
         };
         let sources = get(&pyproject, "tool.uv.sources").and_then(Value::as_table);
-        let paths = sources.into_iter().flatten().filter_map(|(_, source)| get_str(source, "path"));
-        // The primary hash covers exactly the files of the legacy key. The secondary hash covers all others.
-        let primary_paths =
-            direct_files.iter().copied().chain([PYPROJECT_TOML, PYTHON_VERSION_FILE, UV_TOML]).chain(paths);
-        let primary = hash_files(directory, primary_paths.map(PathBuf::from).collect())?;
+        let source_paths = sources.into_iter().flatten().filter_map(|(_, source)| get_str(source, "path"));
+        // Hash the files in two groups. The first hash alone is the legacy key, so its group must not change.
+        let legacy_paths = candidate_input_files
+            .iter()
+            .copied()
+            .chain([PYPROJECT_TOML, PYTHON_VERSION_FILE, UV_TOML])
+            .chain(source_paths);
+        let legacy_files = hash_files(directory, legacy_paths.map(PathBuf::from).collect())?;
 
         let lock_path = directory.join(&workspace.root).join(UV_LOCK);
         let is_locked = has_file(PYPROJECT_TOML) && lock_path.is_file();
-        let is_package = pyproject::is_package(directory, &pyproject);
-        let mut secondary_paths = workspace.members;
-        secondary_paths
+        let is_installable_package = pyproject::is_package(directory, &pyproject);
+        let mut other_paths = workspace.members;
+        other_paths
             .extend([PYPROJECT_TOML, UV_LOCK, PYTHON_VERSION_FILE, UV_TOML].map(|name| workspace.root.join(name)));
-        secondary_paths.extend([SETUP_PY, "setup.cfg", POETRY_LOCK, PIPFILE_LOCK].map(PathBuf::from));
+        other_paths.extend([SETUP_PY, "setup.cfg", POETRY_LOCK, PIPFILE_LOCK].map(PathBuf::from));
         if is_locked {
-            secondary_paths.extend(local_package_dirs(&read_toml(&lock_path)?).map(|path| workspace.root.join(path)));
-        } else if is_package {
-            secondary_paths.extend(referenced_requirements_files(directory));
+            other_paths.extend(local_package_dirs(&read_toml(&lock_path)?).map(|path| workspace.root.join(path)));
+        } else if is_installable_package {
+            other_paths.extend(referenced_requirements_files(directory));
         }
-        let secondary = hash_files(directory, secondary_paths)?;
+        let other_files = hash_files(directory, other_paths)?;
 
         let foreign_lock = if is_locked { None } else { ForeignLock::read(directory) };
         let invalid_specifier = |error| {
@@ -118,51 +126,51 @@ impl PythonDependencies {
         };
         let directories = [directory, &directory.join(&workspace.root)];
         let venv = directories.into_iter().find_map(LocalVenv::find);
-        let (pinned_version, pinned_by) = (directories.iter())
+        let (pinned_version_text, pinned_by) = (directories.iter())
             .find_map(|directory| {
                 Some((fs::read_to_string(directory.join(PYTHON_VERSION_FILE)).ok()?, PYTHON_VERSION_FILE))
             })
             .or_else(|| venv.as_ref().map(|venv| (venv.python_version.clone(), venv.name)))
             .unwrap_or_default();
-        let local_versions =
-            venv.filter(|_| !is_locked && foreign_lock.is_none()).map(|venv| (venv.name, venv.versions()));
-        let mut key = Sha256::new().chain_update(primary.hash.0).chain_update(secondary.hash.0);
-        for (name, version) in local_versions.iter().flat_map(|(_, versions)| versions) {
-            key.update(format!("{name}=={version}\n"));
+        let local_venv_versions =
+            venv.filter(|_| !is_locked && foreign_lock.is_none()).map(|venv| (venv.name, venv.package_versions()));
+        let mut key_hasher = Sha256::new().chain_update(legacy_files.hash.0).chain_update(other_files.hash.0);
+        for (name, version) in local_venv_versions.iter().flat_map(|(_, versions)| versions) {
+            key_hasher.update(format!("{name}=={version}\n"));
         }
-        let numbers = pinned_version.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
+        let numbers = pinned_version_text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
         Ok(Self {
-            key: BlobId(key.finalize().into()),
-            legacy_key: primary.hash,
+            key: BlobId(key_hasher.finalize().into()),
+            legacy_key: legacy_files.hash,
             root: root.to_owned(),
             directory: directory.to_owned(),
-            input_files: if is_locked { vec![UV_LOCK] } else { direct_files },
-            may_have_local_packages: is_package
-                || primary.has_directories
-                || secondary.has_directories
+            uv_input_files: if is_locked { vec![UV_LOCK] } else { candidate_input_files },
+            may_have_local_packages: is_installable_package
+                || legacy_files.may_refer_to_package_dirs
+                || other_files.may_refer_to_package_dirs
                 || foreign_lock.is_some(),
             foreign_lock,
-            is_package,
+            is_installable_package,
             requires_python: get_str(&pyproject, "project.requires-python")
                 .map(str::parse)
                 .transpose()
                 .map_err(invalid_specifier)?,
             pinned_version: numbers.take(2).collect(),
             pinned_by,
-            local_versions,
+            local_venv_versions,
             pyproject,
         })
     }
 
     /// Returns `true` if the dependency files have not changed since a batch stored `key`.
-    pub(crate) fn matches(&self, key: BlobId) -> bool {
+    pub(crate) fn matches_key(&self, key: BlobId) -> bool {
         key == self.key || key == self.legacy_key
     }
 
-    /// Returns the file to name in messages.
+    /// Returns the name of the dependency file that messages refer to.
     pub fn main_file(&self) -> &'static str {
-        match (self.input_files.last().copied(), &self.foreign_lock) {
-            (None | Some(PYPROJECT_TOML), Some(lock)) => lock.file,
+        match (self.uv_input_files.last().copied(), &self.foreign_lock) {
+            (None | Some(PYPROJECT_TOML), Some(lock)) => lock.file_name,
             (Some(file), _) => file,
             (None, None) if self.directory.join(SETUP_PY).is_file() => SETUP_PY,
             (None, None) => PYPROJECT_TOML,
@@ -170,24 +178,26 @@ impl PythonDependencies {
     }
 
     /// Like [`Self::main_file`], but names both files if uv reads two.
-    pub(super) fn file_names(&self) -> String {
-        if self.input_files.len() > 1 { self.input_files.join(" and ") } else { self.main_file().to_owned() }
+    pub(super) fn format_file_names(&self) -> String {
+        if self.uv_input_files.len() > 1 { self.uv_input_files.join(" and ") } else { self.main_file().to_owned() }
     }
 
     /// Returns a warning if another tool's dependency file cannot be fully honored and has not been exported to
     /// `requirements.txt`.
-    pub(super) fn warning(&self) -> Option<String> {
-        if self.input_files.is_empty() && self.foreign_lock.is_none() && self.directory.join("environment.yml").exists()
+    pub(super) fn unsupported_file_warning(&self) -> Option<String> {
+        if self.uv_input_files.is_empty()
+            && self.foreign_lock.is_none()
+            && self.directory.join("environment.yml").exists()
         {
             return Some(format!(
                 "--venv does not read environment.yml; if tasks need its packages, list them in {REQUIREMENTS_TXT}"
             ));
         }
-        self.foreign_lock.as_ref().filter(|_| !self.input_files.contains(&REQUIREMENTS_TXT))?.warning()
+        self.foreign_lock.as_ref().filter(|_| !self.uv_input_files.contains(&REQUIREMENTS_TXT))?.warning()
     }
 
-    /// Returns the `--python` request that selects a local interpreter. It ignores `.python-version`, because that
-    /// version need not be installed on this machine.
+    /// Returns the value of uv's `--python` option that selects a local interpreter. It ignores `.python-version`,
+    /// because that version need not be installed on this machine.
     pub(super) fn python_request(&self) -> String {
         self.requires_python.as_ref().map_or_else(|| "any".to_owned(), ToString::to_string)
     }
@@ -198,17 +208,20 @@ impl PythonDependencies {
         let is_allowed = |python: &&Python| {
             self.requires_python
                 .as_ref()
-                .is_none_or(|allowed| allowed.contains(&Version::new(python.version.map(u64::from))))
+                .is_none_or(|allowed_versions| allowed_versions.contains(&Version::new(python.version.map(u64::from))))
         };
         let best =
             pythons.iter().filter(is_allowed).min_by_key(|python| !python.version.starts_with(&self.pinned_version));
         best.cloned().ok_or_else(|| {
-            let mut available: Vec<String> = pythons.iter().map(super::format_version).collect();
-            titan_collections::sort(&mut available);
-            available.dedup();
+            let mut available_versions: Vec<String> = pythons.iter().map(super::format_version).collect();
+            titan_collections::sort(&mut available_versions);
+            available_versions.dedup();
             let message = match &self.requires_python {
-                Some(allowed) if !available.is_empty() => {
-                    format!("{PYPROJECT_TOML} requires Python {allowed}, but the host has {}", available.join(", "))
+                Some(allowed_versions) if !available_versions.is_empty() => {
+                    format!(
+                        "{PYPROJECT_TOML} requires Python {allowed_versions}, but the host has {}",
+                        available_versions.join(", ")
+                    )
                 }
                 _ => "the host has no python3".to_owned(),
             };
@@ -220,9 +233,9 @@ impl PythonDependencies {
 
     /// Returns a warning if `python` is not the version that `uv run` would use.
     pub(super) fn version_warning(&self, python: &Python) -> Option<String> {
-        let pinned = self.pinned_version.iter().map(u32::to_string).collect::<Vec<_>>().join(".");
+        let pinned_version = self.pinned_version.iter().map(u32::to_string).collect::<Vec<_>>().join(".");
         (!python.version.starts_with(&self.pinned_version)).then(|| {
-            format!("using Python {}, although {} has {pinned}", super::format_version(python), self.pinned_by)
+            format!("using Python {}, although {} has {pinned_version}", super::format_version(python), self.pinned_by)
         })
     }
 }
@@ -250,30 +263,32 @@ fn is_requirements_file(path: &Path) -> bool {
 struct HashedFiles {
     hash: BlobId,
     /// Whether the files may refer to a package in a local directory.
-    has_directories: bool,
+    may_refer_to_package_dirs: bool,
 }
 
-/// Hashes the `pending` paths and the local files that they refer to: included requirements, wheels, and the metadata
-/// of local packages.
-fn hash_files(root: &Path, mut pending: Vec<PathBuf>) -> Result<HashedFiles, Error> {
+/// Hashes `pending_paths`, which are relative to `directory`, and the local files that they refer to: included
+/// requirements, wheels, and the metadata of local packages.
+fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<HashedFiles, Error> {
     let mut hashes = SortedMap::new();
-    let mut has_directories = false;
-    while let Some(path) = pending.pop().filter(|_| hashes.len() < MAX_HASHED_FILES) {
-        let Ok(canonical) = fs::canonicalize(root.join(&path)) else { continue };
-        if canonical.is_dir() {
-            has_directories = true;
-            pending.extend([PYPROJECT_TOML, SETUP_PY, "setup.cfg"].map(|name| path.join(name)));
-        } else if canonical.is_file() && !hashes.contains_key(&canonical) {
-            let content = fs::read(&canonical).map_err(|error| Error::usage(error_with_path(&path, &error)))?;
-            has_directories |=
-                ["file:", "@ .", "@ /"].iter().any(|url| memchr::memmem::find(&content, url.as_bytes()).is_some());
+    let mut may_refer_to_package_dirs = false;
+    while let Some(path) = pending_paths.pop().filter(|_| hashes.len() < MAX_HASHED_FILES) {
+        let Ok(canonical_path) = fs::canonicalize(directory.join(&path)) else { continue };
+        if canonical_path.is_dir() {
+            may_refer_to_package_dirs = true;
+            pending_paths.extend([PYPROJECT_TOML, SETUP_PY, "setup.cfg"].map(|name| path.join(name)));
+        } else if canonical_path.is_file() && !hashes.contains_key(&canonical_path) {
+            let content = fs::read(&canonical_path).map_err(|error| Error::usage(error_with_path(&path, &error)))?;
+            may_refer_to_package_dirs |= ["file:", "@ .", "@ /"]
+                .iter()
+                .any(|marker| memchr::memmem::find(&content, marker.as_bytes()).is_some());
             if is_requirements_file(&path) {
                 // Stripping NUL bytes makes the ASCII text of a UTF-16 file readable.
                 let text = String::from_utf8_lossy(&content).replace(['\0', '\u{fffd}', '\u{feff}'], "");
-                pending.extend(text.lines().filter_map(referenced_path).map(|name| path.with_file_name("").join(name)));
+                pending_paths
+                    .extend(text.lines().filter_map(referenced_path).map(|name| path.with_file_name("").join(name)));
             }
             hashes.insert(
-                canonical,
+                canonical_path,
                 Sha256::new().chain_update(path.as_os_str().as_bytes()).chain_update(content).finalize(),
             );
         }
@@ -281,17 +296,18 @@ fn hash_files(root: &Path, mut pending: Vec<PathBuf>) -> Result<HashedFiles, Err
     let mut hashes: Vec<_> = hashes.into_values().collect();
     titan_collections::sort(&mut hashes);
     let hash = BlobId(hashes.iter().fold(Sha256::new(), Digest::chain_update).finalize().into());
-    Ok(HashedFiles { hash, has_directories })
+    Ok(HashedFiles { hash, may_refer_to_package_dirs })
 }
 
 /// Returns the path that a line of a requirements file may refer to.
 fn referenced_path(line: &str) -> Option<&str> {
     let line = line.split('#').next()?.trim();
-    let option = ["--requirement", "--constraint", "--editable", "-r", "-c", "-e"]
+    let option_value = ["--requirement", "--constraint", "--editable", "-r", "-c", "-e"]
         .iter()
-        .find_map(|option| line.strip_prefix(option));
-    let path =
-        option.map(|rest| rest.trim_start_matches([' ', '='])).or_else(|| line.contains(['/', '.']).then_some(line))?;
+        .find_map(|flag| line.strip_prefix(flag));
+    let path = option_value
+        .map(|rest| rest.trim_start_matches([' ', '=']))
+        .or_else(|| line.contains(['/', '.']).then_some(line))?;
     path.split(['[', ';']).next().map(str::trim).filter(|path| !path.is_empty())
 }
 
@@ -299,7 +315,7 @@ fn referenced_path(line: &str) -> Option<&str> {
 mod tests {
     use super::*;
 
-    fn project(files: &[(&str, &str)]) -> tempfile::TempDir {
+    fn create_project(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (name, text) in files {
             fs::create_dir_all(root.path().join(name).parent().unwrap()).unwrap();
@@ -310,41 +326,42 @@ mod tests {
 
     #[test]
     fn key_covers_included_files_but_not_project_location() {
-        let key = |included: &str| {
+        let key_for = |pins: &str| {
             let files = [
                 (REQUIREMENTS_TXT, "-r more/base.txt # x\n"),
                 ("more/base.txt", "-c../pins.txt\n-r base.txt"),
-                ("pins.txt", included),
+                ("pins.txt", pins),
             ];
-            PythonDependencies::read(project(&files).path()).unwrap().key
+            PythonDependencies::read(create_project(&files).path()).unwrap().key
         };
-        assert_eq!(key("six==1"), key("six==1"));
-        assert_ne!(key("six==1"), key("six==2"));
+        assert_eq!(key_for("six==1"), key_for("six==1"));
+        assert_ne!(key_for("six==1"), key_for("six==2"));
     }
 
     #[test]
     fn legacy_key_matches_but_differs_from_current_key() {
+        // The legacy key hashes each file's path followed by its content, and does not cover `setup.py`.
         let legacy_key = BlobId(Sha256::digest(Sha256::digest("requirements.txtsix")).into());
         let dependencies =
-            PythonDependencies::read(project(&[(REQUIREMENTS_TXT, "six"), (SETUP_PY, "")]).path()).unwrap();
-        assert!(dependencies.matches(legacy_key));
+            PythonDependencies::read(create_project(&[(REQUIREMENTS_TXT, "six"), (SETUP_PY, "")]).path()).unwrap();
+        assert!(dependencies.matches_key(legacy_key));
         assert_ne!(dependencies.key, legacy_key);
     }
 
     #[test]
-    fn pyproject_with_only_tool_settings_is_not_resolved() {
-        let root = project(&[(PYPROJECT_TOML, "[tool.ruff]\n"), (REQUIREMENTS_TXT, "six")]);
-        assert_eq!(PythonDependencies::read(root.path()).unwrap().input_files, [REQUIREMENTS_TXT]);
-        let error = PythonDependencies::read(project(&[(PYPROJECT_TOML, "[tool.ruff]\n")]).path()).unwrap_err();
+    fn pyproject_without_project_table_is_not_passed_to_uv() {
+        let root = create_project(&[(PYPROJECT_TOML, "[tool.ruff]\n"), (REQUIREMENTS_TXT, "six")]);
+        assert_eq!(PythonDependencies::read(root.path()).unwrap().uv_input_files, [REQUIREMENTS_TXT]);
+        let error = PythonDependencies::read(create_project(&[(PYPROJECT_TOML, "[tool.ruff]\n")]).path()).unwrap_err();
         assert!(error.problem.contains("found no uv.lock"), "{error}");
     }
 
     #[test]
-    fn conda_file_warns_unless_requirements_file_exists() {
+    fn conda_environment_file_warns_unless_requirements_file_exists() {
         let warning = |other_file| {
-            PythonDependencies::read(project(&[("environment.yml", ""), (other_file, "setuptools")]).path())
+            PythonDependencies::read(create_project(&[("environment.yml", ""), (other_file, "setuptools")]).path())
                 .unwrap()
-                .warning()
+                .unsupported_file_warning()
         };
         assert!(warning(SETUP_PY).unwrap().contains("does not read environment.yml"));
         assert_eq!(warning(REQUIREMENTS_TXT), None);
@@ -358,7 +375,7 @@ mod tests {
             machine: String::new(),
             glibc_minor: None,
         };
-        let root = project(&[
+        let root = create_project(&[
             (PYPROJECT_TOML, "[project]\nrequires-python = '>=3.10,!=3.13.*'"),
             (PYTHON_VERSION_FILE, "3.11\n"),
         ]);

@@ -15,53 +15,60 @@ pub(super) const PIPFILE_LOCK: &str = "Pipfile.lock";
 /// The requirements and constraints from a Poetry or Pipenv lock file.
 #[derive(Debug, Default)]
 pub(super) struct ForeignLock {
-    pub(super) file: &'static str,
+    pub(super) file_name: &'static str,
     pub(super) requirements: Vec<String>,
     pub(super) constraints: Vec<String>,
-    /// Locked git commits. They replace the branches that the project names.
+    /// Requirements that pin git packages to their locked commits. They override the branches that the project names.
     pub(super) overrides: Vec<String>,
     /// The packages that could not be translated.
-    skipped: Vec<String>,
+    skipped_packages: Vec<String>,
     /// The packages that the `Pipfile` requires, but that the lock file omits or pins to an incompatible version.
-    outdated: Vec<String>,
+    outdated_packages: Vec<String>,
 }
 
 impl ForeignLock {
     pub(super) fn read(directory: &Path) -> Option<Self> {
-        let file = [POETRY_LOCK, PIPFILE_LOCK].into_iter().find(|file| directory.join(file).is_file())?;
-        let mut lock = Self { file, ..Self::default() };
-        let path = directory.join(file);
-        let result = if file == POETRY_LOCK { lock.read_poetry(&path) } else { lock.read_pipenv(&path) };
-        lock.skipped.extend(result.err().map(|error| format!("any package ({})", error.problem)));
-        lock.skipped.dedup();
+        let file_name =
+            [POETRY_LOCK, PIPFILE_LOCK].into_iter().find(|file_name| directory.join(file_name).is_file())?;
+        let mut lock = Self { file_name, ..Self::default() };
+        let path = directory.join(file_name);
+        let result = if file_name == POETRY_LOCK { lock.read_poetry(&path) } else { lock.read_pipenv(&path) };
+        // If the file is unreadable, the warning reads "cannot use FILE for any package (REASON)".
+        lock.skipped_packages.extend(result.err().map(|error| format!("any package ({})", error.problem)));
+        lock.skipped_packages.dedup();
         Some(lock)
     }
 
-    pub(super) fn usage_hint(&self) -> String {
-        format!("to use {}, {}", self.file, self.export_hint())
+    /// Returns the hint for a project that has this lock file, but no dependency file that uv can read.
+    pub(super) fn export_hint(&self) -> String {
+        format!("to use {}, {}", self.file_name, self.export_instruction())
     }
 
     /// Returns the hint for requirements that cannot be resolved.
     pub(super) fn update_hint(&self) -> String {
-        let tool = if self.file == POETRY_LOCK { "poetry" } else { "pipenv" };
-        format!("if {} is outdated, run '{tool} lock'; otherwise {}", self.file, self.export_hint())
+        let tool = if self.file_name == POETRY_LOCK { "poetry" } else { "pipenv" };
+        format!("if {} is outdated, run '{tool} lock'; otherwise {}", self.file_name, self.export_instruction())
     }
 
-    fn export_hint(&self) -> &'static str {
-        match self.file {
+    fn export_instruction(&self) -> &'static str {
+        match self.file_name {
             POETRY_LOCK => "export it with 'uv tool run --with poetry-plugin-export poetry export -o requirements.txt'",
             _ => "export it with 'pipenv requirements > requirements.txt'",
         }
     }
 
+    /// Returns a warning if the lock file is outdated, or if some of its packages could not be translated.
     pub(super) fn warning(&self) -> Option<String> {
-        let file = self.file;
-        let skipped = printable(&self.skipped.join(", "));
-        if !self.outdated.is_empty() {
-            let names = printable(&self.outdated.join(", "));
-            return Some(format!("using {file}, which does not match the Pipfile for {names}; run 'pipenv lock'"));
+        let file_name = self.file_name;
+        let skipped_names = printable(&self.skipped_packages.join(", "));
+        if !self.outdated_packages.is_empty() {
+            let outdated_names = printable(&self.outdated_packages.join(", "));
+            return Some(format!(
+                "using {file_name}, which does not match the Pipfile for {outdated_names}; run 'pipenv lock'"
+            ));
         }
-        (!skipped.is_empty()).then(|| format!("cannot use {file} for {skipped}; {}", self.export_hint()))
+        (!skipped_names.is_empty())
+            .then(|| format!("cannot use {file_name} for {skipped_names}; {}", self.export_instruction()))
     }
 
     /// Reads `poetry.lock`. Its versions become constraints rather than requirements, because it also lists the
@@ -72,7 +79,7 @@ impl ForeignLock {
         for package in packages {
             let Some((name, version)) = get_str(package, "name").zip(get_str(package, "version")) else { continue };
             let is_unique = packages.iter().filter(|other| get_str(other, "name") == Some(name)).count() == 1;
-            let commit = locked_commit(name, package);
+            let pinned_git_requirement = poetry_git_requirement(name, package);
             match (
                 get_str(package, "source.type"),
                 get_str(package, "markers").or_else(|| get_str(package, "markers.main")),
@@ -80,8 +87,10 @@ impl ForeignLock {
                 (Some("directory" | "file" | "url"), _) => {}
                 (None, _) if is_unique => self.constraints.push(format!("{name}=={version}")),
                 (None, Some(markers)) => self.constraints.push(format!("{name}=={version} ; {markers}")),
-                (Some("git"), _) if is_unique && commit.is_some() => self.overrides.extend(commit),
-                _ => self.skipped.push(name.to_owned()),
+                (Some("git"), _) if is_unique && pinned_git_requirement.is_some() => {
+                    self.overrides.extend(pinned_git_requirement);
+                }
+                _ => self.skipped_packages.push(name.to_owned()),
             }
         }
         Ok(())
@@ -97,15 +106,16 @@ impl ForeignLock {
                 (_, Some(location), _) => format!("{name} @ {location}"),
                 (.., Some(version)) if field("index").is_none_or(|index| index == "pypi") => format!("{name}{version}"),
                 _ => {
-                    self.skipped.push(name.clone());
+                    self.skipped_packages.push(name.clone());
                     continue;
                 }
             };
             let markers = field("markers").map(|markers| format!(" ; {markers}")).unwrap_or_default();
             self.requirements.push(requirement + &markers);
         }
+        // `Pipfile.lock` without its extension is the `Pipfile`.
         let pipfile = read_toml(&path.with_extension(""));
-        self.outdated = pipfile.map(|pipfile| outdated_packages(&pipfile, &lock)).unwrap_or_default();
+        self.outdated_packages = pipfile.map(|pipfile| find_outdated_packages(&pipfile, &lock)).unwrap_or_default();
         Ok(())
     }
 }
@@ -117,7 +127,7 @@ fn git_requirement(name: &str, url: &str, commit: &str, subdirectory: Option<&st
 
 /// Returns the requirement for a git package in `poetry.lock`. Returns `None` for the short URL form `user@host:path`,
 /// which uv does not accept.
-fn locked_commit(name: &str, package: &toml::Value) -> Option<String> {
+fn poetry_git_requirement(name: &str, package: &toml::Value) -> Option<String> {
     // Poetry writes the host name `None` into the URL of a local repository.
     let url = get_str(package, "source.url").filter(|url| url.contains("://"))?.replace("file://None/", "file:///");
     Some(git_requirement(
@@ -128,23 +138,28 @@ fn locked_commit(name: &str, package: &toml::Value) -> Option<String> {
     ))
 }
 
-fn outdated_packages(pipfile: &toml::Value, lock: &serde_json::Value) -> Vec<String> {
+fn find_outdated_packages(pipfile: &toml::Value, lock: &serde_json::Value) -> Vec<String> {
     let is_outdated = |(name, requirement): &(&String, &toml::Value)| {
         let mut packages = lock["default"].as_object().into_iter().flatten();
-        let Some((_, locked)) = packages.find(|(locked_name, _)| normalized_name(locked_name) == normalized_name(name))
+        let Some((_, locked_package)) =
+            packages.find(|(locked_name, _)| normalized_name(locked_name) == normalized_name(name))
         else {
-            // Pipenv omits the packages of other platforms. Their markers appear as extra keys of the table.
+            // A missing package is outdated, unless it is meant for another platform, in which case Pipenv omits it.
+            // Such a requirement has an environment marker, which shows as an additional key in its table.
             return requirement
                 .as_table()
                 .is_none_or(|table| table.keys().all(|key| ["version", "extras"].contains(&&**key)));
         };
-        let allowed = requirement
+        let allowed_versions = requirement
             .as_str()
             .or_else(|| get_str(requirement, "version"))
             .and_then(|version| version.parse::<VersionSpecifiers>().ok());
-        let version =
-            locked["version"].as_str().and_then(|version| version.trim_start_matches('=').parse::<Version>().ok());
-        allowed.zip(version).is_some_and(|(allowed, version)| !allowed.contains(&version))
+        let locked_version = locked_package["version"]
+            .as_str()
+            .and_then(|locked_version| locked_version.trim_start_matches('=').parse::<Version>().ok());
+        allowed_versions
+            .zip(locked_version)
+            .is_some_and(|(allowed_versions, locked_version)| !allowed_versions.contains(&locked_version))
     };
     let requirements = pipfile.get("packages").and_then(toml::Value::as_table).into_iter().flatten();
     requirements.filter(is_outdated).map(|(name, _)| name.clone()).collect()

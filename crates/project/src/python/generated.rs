@@ -1,4 +1,5 @@
-//! Finds the modules that build backends write into a source tree: extension modules and version modules.
+//! Finds the modules that Python build backends write into a source tree: compiled extension modules, and version
+//! modules such as `_version.py`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -7,13 +8,13 @@ use titan_proto::files::CACHE_MARKER_FILES;
 
 /// Maximum number of directories without an `__init__.py` on the way to a package, as in `src/namespace/package`.
 const MAX_NON_PACKAGE_DEPTH: u32 = 2;
-const NATIVE_SOURCE_EXTENSIONS: [&str; 13] =
+const NATIVE_SOURCE_SUFFIXES: [&str; 13] =
     ["c", "cc", "cpp", "cxx", "h", "hpp", "cu", "cuh", "f", "f90", "pyx", "pxd", "rs"];
 
-pub(super) fn find_modules(source: &Path) -> Vec<PathBuf> {
+pub(super) fn find_generated_modules(source_dir: &Path) -> Vec<PathBuf> {
     let mut modules = Vec::new();
-    let mut pending = vec![(source.to_owned(), MAX_NON_PACKAGE_DEPTH)];
-    while let Some((directory, depth_budget)) = pending.pop() {
+    let mut pending_dirs = vec![(source_dir.to_owned(), MAX_NON_PACKAGE_DEPTH)];
+    while let Some((directory, depth_budget)) = pending_dirs.pop() {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let Ok(kind) = entry.file_type() else { continue };
             let path = entry.path();
@@ -28,9 +29,9 @@ pub(super) fn find_modules(source: &Path) -> Vec<PathBuf> {
             } else if kind.is_dir()
                 && !name.contains('.')
                 && !CACHE_MARKER_FILES.iter().any(|marker| path.join(marker).exists())
-                && let Some(remaining) = depth_budget.checked_sub(u32::from(!path.join("__init__.py").exists()))
+                && let Some(remaining_budget) = depth_budget.checked_sub(u32::from(!path.join("__init__.py").exists()))
             {
-                pending.push((path, remaining));
+                pending_dirs.push((path, remaining_budget));
             }
         }
     }
@@ -38,16 +39,18 @@ pub(super) fn find_modules(source: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns `true` if the tree has extension modules, and all of them are newer than its native source files.
-pub(super) fn has_current_extensions(source: &Path) -> bool {
-    let modified_time = |path: &Path, extensions: &[&str]| {
-        extensions.contains(&path.extension()?.to_str()?).then(|| fs::metadata(path).ok()?.modified().ok())?
+pub(super) fn has_up_to_date_extension_modules(source_dir: &Path) -> bool {
+    let mtime_if_suffix_matches = |path: &Path, suffixes: &[&str]| {
+        suffixes.contains(&path.extension()?.to_str()?).then(|| fs::metadata(path).ok()?.modified().ok())?
     };
-    find_modules(source).iter().filter_map(|module| modified_time(module, &["so"])).min().is_some_and(
-        |oldest_build_time| {
-            let files = ignore::Walk::new(source).flatten();
+    find_generated_modules(source_dir)
+        .iter()
+        .filter_map(|module| mtime_if_suffix_matches(module, &["so"]))
+        .min()
+        .is_some_and(|oldest_build_time| {
+            let files = ignore::Walk::new(source_dir).flatten();
             files
-                .filter_map(|file| modified_time(file.path(), &NATIVE_SOURCE_EXTENSIONS))
+                .filter_map(|file| mtime_if_suffix_matches(file.path(), &NATIVE_SOURCE_SUFFIXES))
                 .all(|edit_time| edit_time < oldest_build_time)
-        },
-    )
+        })
 }

@@ -1,13 +1,15 @@
-//! Builds the *project layer*: the local packages, which each batch adds to the cached environment.
+//! Builds the *project layer*: the installed files of the Python packages that are directories on this machine, such as
+//! the project itself. Each batch adds its layer to the environment that a host has cached.
 //!
-//! Its files, relative to `site-packages`:
+//! The layer consists of these files, relative to `site-packages`:
 //!
-//! - `titan-project.pth` and `_titan_project.py`: activate the layer of a task's batch.
-//! - `titan-layers/batch-ID` and `titan-layers/latest`: the hash of a layer. Concurrent batches may use different
-//!   layers.
-//! - `titan-layers/HASH/sites/N`: the installed files of a package.
+//! - `titan-project.pth` and `_titan_project.py`: activate the layer of a task's batch when Python starts.
+//! - `titan-layers/batch-ID`: the hash of that batch's layer. Concurrent batches may use different layers.
+//! - `titan-layers/latest`: the hash of the most recently added layer.
+//! - `titan-layers/HASH/sites/N`: the installed files of package number `N`.
 //! - `titan-layers/HASH/sources`: the packages' directories in the project, one per line.
-//! - `titan-layers/HASH/generated`: modules that builds wrote into the project, which git usually ignores.
+//! - `titan-layers/HASH/generated`: modules that builds wrote into the project. Git usually ignores them, so tasks do
+//!   not receive them with the project.
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -23,37 +25,42 @@ use super::{BuildContext, backend, generated};
 
 const LAYERS_DIR: &str = "titan-layers";
 const LATEST_FILE: &str = "latest";
-/// A Python expression for the task's copy of the project.
+/// A Python expression that evaluates to the path of the task's copy of the project.
 const TASK_ROOT_EXPR: &str = "__import__('_titan_project').ROOT";
 /// Installer metadata, which differs between otherwise identical builds.
 const UNHASHED_FILES: [&str; 3] = ["RECORD", "direct_url.json", "uv_cache.json"];
 
 /// Builds the layer of a batch, and returns its directory.
-pub(super) async fn build(context: &BuildContext<'_>, packages: &[PathBuf], batch_id: &str) -> Result<PathBuf, Error> {
-    let root = &context.dependencies.root;
+pub(super) async fn build(
+    context: &BuildContext<'_>,
+    package_dirs: &[PathBuf],
+    batch_id: &str,
+) -> Result<PathBuf, Error> {
+    let project_root = &context.dependencies.root;
     let output_dir = context.scratch_dir.join("layer");
     let layers_dir = output_dir.join(LAYERS_DIR);
-    let mut sources = Vec::new();
+    let mut source_dir_lines = Vec::new();
     let layer_dir = layers_dir.join("new");
     create_private_dir_all(&output_dir.join("bin"))?;
-    for (index, package) in packages.iter().enumerate() {
+    for (index, package_dir) in package_dirs.iter().enumerate() {
         let site_dir = layer_dir.join("sites").join(index.to_string());
         create_private_dir_all(&site_dir)?;
-        backend::install(context, package, &site_dir).await?;
+        backend::install(context, package_dir, &site_dir).await?;
         for script in sorted_children(&site_dir.join("bin")) {
             fs::rename(&script, output_dir.join("bin").join(script.file_name().unwrap_or_default()))?;
         }
-        if let Ok(relative_path) = package.strip_prefix(root) {
-            relocate(&site_dir, &root.to_string_lossy())?;
-            for module in generated::find_modules(package) {
-                let copy = layer_dir.join("generated").join(module.strip_prefix(root).map_err(Error::local)?);
-                create_private_dir_all(&copy.with_file_name(""))?;
-                fs::copy(module, copy)?;
+        if let Ok(relative_path) = package_dir.strip_prefix(project_root) {
+            redirect_to_task_dir(&site_dir, &project_root.to_string_lossy())?;
+            for module in generated::find_generated_modules(package_dir) {
+                let copy_path =
+                    layer_dir.join("generated").join(module.strip_prefix(project_root).map_err(Error::local)?);
+                create_private_dir_all(&copy_path.with_file_name(""))?;
+                fs::copy(module, copy_path)?;
             }
-            sources.extend([relative_path.as_os_str().as_bytes(), b"\n"].concat());
+            source_dir_lines.extend([relative_path.as_os_str().as_bytes(), b"\n"].concat());
         }
     }
-    write_private_file(&layer_dir.join("sources"), &sources)?;
+    write_private_file(&layer_dir.join("sources"), &source_dir_lines)?;
     let hash = hash_tree(&layer_dir)?.to_string();
     fs::rename(layer_dir, layers_dir.join(&hash))?;
     write_private_file(&layers_dir.join(format!("batch-{batch_id}")), hash.as_bytes())?;
@@ -70,15 +77,19 @@ pub(super) fn read_hash(directory: &Path) -> Option<Vec<u8>> {
 
 /// Points an editable install at the task directory, by rewriting the paths that build backends put into `.pth` files
 /// and the import hooks next to them.
-fn relocate(site_dir: &Path, root: &str) -> io::Result<()> {
+fn redirect_to_task_dir(site_dir: &Path, project_root: &str) -> io::Result<()> {
+    // Rewrites the string literals that equal the project's path, or start with it and a slash.
     let rewrite_literals = |code: &str| {
-        let literals = ['\'', '"'].into_iter().flat_map(|quote| [(quote, quote), (quote, '/')]);
-        literals.fold(code.to_owned(), |code, (quote, next)| {
-            code.replace(&format!("{quote}{root}{next}"), &format!("{TASK_ROOT_EXPR} + {quote}{next}"))
+        let delimiters = ['\'', '"'].into_iter().flat_map(|quote| [(quote, quote), (quote, '/')]);
+        delimiters.fold(code.to_owned(), |code, (quote, char_after_root)| {
+            code.replace(
+                &format!("{quote}{project_root}{char_after_root}"),
+                &format!("{TASK_ROOT_EXPR} + {quote}{char_after_root}"),
+            )
         })
     };
     let rewrite_pth_line = |line: &str| match line
-        .strip_prefix(root)
+        .strip_prefix(project_root)
         .filter(|rest| rest.is_empty() || rest.starts_with('/'))
     {
         // A JSON string is also a Python string.

@@ -1,4 +1,4 @@
-//! Reads the project's own virtual environment, which a local run would use.
+//! Reads the project's own virtual environment, which its commands would use if they ran without Titan.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,13 +19,13 @@ pub struct LocalVenv {
 }
 
 impl LocalVenv {
-    pub fn find(project: &Path) -> Option<Self> {
+    pub fn find(project_dir: &Path) -> Option<Self> {
         VENV_DIR_NAMES.into_iter().find_map(|name| {
-            let configuration = fs::read_to_string(project.join(name).join("pyvenv.cfg")).ok()?;
+            let configuration = fs::read_to_string(project_dir.join(name).join("pyvenv.cfg")).ok()?;
             let mut settings = configuration.lines().filter_map(|line| line.split_once('='));
             let (_, version) = settings.find(|(key, _)| ["version", "version_info"].contains(&key.trim()))?;
-            let libraries = sorted_children(&project.join(name).join("lib"));
-            let site_packages = libraries.iter().map(|path| path.join("site-packages")).find(|path| path.is_dir())?;
+            let lib_dirs = sorted_children(&project_dir.join(name).join("lib"));
+            let site_packages = lib_dirs.iter().map(|path| path.join("site-packages")).find(|path| path.is_dir())?;
             Some(Self { name, python_version: version.trim().to_owned(), site_packages })
         })
     }
@@ -34,8 +34,9 @@ impl LocalVenv {
         [name.to_owned(), format!("{name}.py")].iter().any(|file| self.site_packages.join(file).exists())
     }
 
-    /// Returns the version of each package that was installed from an index.
-    pub(super) fn versions(&self) -> SortedMap<String, String> {
+    /// Returns the version of each package that was installed from a package index. Other packages have a
+    /// `direct_url.json`.
+    pub(super) fn package_versions(&self) -> SortedMap<String, String> {
         let parse_dist_info = |path: PathBuf| {
             let (name, version) = path.file_name()?.to_str()?.strip_suffix(".dist-info")?.rsplit_once('-')?;
             // Skip directories such as `~umpy-2.0.dist-info`, which an interrupted upgrade leaves behind.

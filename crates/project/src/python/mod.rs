@@ -3,11 +3,16 @@
 //! uv resolves the dependencies on this machine. A host that has uv and can reach the package index installs them
 //! itself. Any other host receives the unpacked wheels for its platform.
 //!
-//! This file sends the requests to the hosts. The submodules do the local work:
+//! Hosts cache an environment by its *key*, a hash of the dependency files. The project's own packages change more
+//! often, so each batch builds them separately and adds them to the environment as the *project layer*.
+//!
+//! This file sends the requests to the hosts, through a [`HelperClient`]. The submodules do the local work:
 //!
 //! - `dependencies`, `pyproject`, `foreign_lock`: read the project's dependency files.
 //! - `local_venv`: reads the project's own virtual environment.
-//! - `artifacts`: runs the steps `resolve`, `wheels` and `layer` once per `target`.
+//! - `target`: describes a *target*, the Python version and platform of a host.
+//! - `resolve`, `wheels`, `layer`: resolve the dependencies, unpack their wheels, and build the project layer.
+//! - `artifacts`: runs those three steps at most once per target.
 //! - `backend`: builds a local package.
 //! - `generated`: finds the modules that a build writes into the project.
 //! - `external`: detects edits to local packages outside the project.
@@ -96,36 +101,36 @@ impl BuildContext<'_> {
 }
 
 struct EnvironmentInstaller<'a> {
-    key: BlobId,
+    environment_key: BlobId,
     dependencies: &'a PythonDependencies,
     batch_dir: &'a BatchDir,
-    artifacts: RefCell<SortedMap<PythonTarget, Rc<TargetArtifacts<'a>>>>,
+    artifacts_by_target: RefCell<SortedMap<PythonTarget, Rc<TargetArtifacts<'a>>>>,
     launch_context: LaunchContext,
-    progress: &'a dyn Fn(&str),
+    report_progress: &'a dyn Fn(&str),
     warn: &'a dyn Fn(&str),
 }
 
-/// Installs the environment identified by `key` on each host that may need it and has not cached it.
+/// Installs the environment with `environment_key` on each host that may need it and has not cached it.
 pub async fn install(
     batch: &Batch,
-    key: BlobId,
+    environment_key: BlobId,
     batch_dir: &BatchDir,
-    progress: &dyn Fn(&str),
+    report_progress: &dyn Fn(&str),
     warn: &dyn Fn(&str),
 ) -> Result<(), Error> {
     let dependencies = PythonDependencies::read(&batch.root)?;
-    dependencies.warning().iter().for_each(|warning| warn(warning));
-    let name = format!("{}-{}-venv", batch_dir.id(), std::process::id());
+    dependencies.unsupported_file_warning().iter().for_each(|warning| warn(warning));
+    let launch_name = format!("{}-{}-venv", batch_dir.id(), std::process::id());
     let installer = EnvironmentInstaller {
-        key,
+        environment_key,
         dependencies: &dependencies,
         batch_dir,
-        artifacts: RefCell::default(),
-        launch_context: LaunchContext::new(&batch.cluster, &name, Some(&batch_dir.temp_files()))?,
-        progress,
+        artifacts_by_target: RefCell::default(),
+        launch_context: LaunchContext::new(&batch.cluster, &launch_name, Some(&batch_dir.temp_files()))?,
+        report_progress,
         warn,
     };
-    let install =
+    let install_on_machine =
         async |(host, host_names): (Host, Vec<String>)| match Box::pin(installer.install_on(&host, host_names)).await {
             Ok(()) => Ok(()),
             Err(InstallError::Unreachable(reason)) => {
@@ -138,24 +143,27 @@ pub async fn install(
                 remedy,
             }),
         };
-    try_join_all(target_machines(batch).into_iter().map(install)).await.map(drop)
+    try_join_all(machines_to_install_on(batch).into_iter().map(install_on_machine)).await.map(drop)
 }
 
 /// Returns the machines to install on, each with the names of the hosts that use its cache.
-fn target_machines(batch: &Batch) -> Vec<(Host, Vec<String>)> {
-    let jobs = || batch.jobs.iter().filter(|job| job.has_venv);
-    let is_used = |host: &&Host| jobs().any(|job| may_run_on(job, host));
+///
+/// The nodes of a Slurm pool share a home directory, so they count as one machine.
+fn machines_to_install_on(batch: &Batch) -> Vec<(Host, Vec<String>)> {
+    let jobs_with_venv = || batch.jobs.iter().filter(|job| job.has_venv);
+    let is_used = |host: &&Host| jobs_with_venv().any(|job| may_run_on(job, host));
     let mut machines: Vec<(Host, Vec<String>)> = Vec::new();
     for host in batch.cluster.hosts.iter().filter(is_used) {
-        let name = if let Reach::Slurm(node) = &host.reach { &node.pool } else { &host.name };
-        match machines.iter_mut().find(|(machine, _)| machine.name == *name && machine.setup == host.setup) {
+        let machine_name = if let Reach::Slurm(node) = &host.reach { &node.pool } else { &host.name };
+        match machines.iter_mut().find(|(machine, _)| machine.name == *machine_name && machine.setup == host.setup) {
             Some((_, host_names)) => host_names.push(host.name.clone()),
-            None => machines.push((Host { name: name.clone(), ..storage_host(host) }, vec![host.name.clone()])),
+            None => machines.push((Host { name: machine_name.clone(), ..storage_host(host) }, vec![host.name.clone()])),
         }
     }
     machines
 }
 
+/// Returns `false` if the job's label constraints are known to exclude `host`.
 pub fn may_run_on(job: &titan_spec::batch::Job, host: &Host) -> bool {
     job.request.constraints.iter().all(|constraint| may_satisfy(constraint, host))
 }
@@ -172,15 +180,15 @@ fn may_satisfy(LabelConstraint { label, value, negated }: &LabelConstraint, host
 
 impl<'a> EnvironmentInstaller<'a> {
     fn artifacts_for(&self, target: PythonTarget) -> Result<Rc<TargetArtifacts<'a>>, Error> {
-        if let Some(artifacts) = self.artifacts.borrow().get(&target) {
+        if let Some(artifacts) = self.artifacts_by_target.borrow().get(&target) {
             return Ok(Rc::clone(artifacts));
         }
         let artifacts = Rc::new(TargetArtifacts::new(self.dependencies, target.clone(), self.batch_dir, self.warn)?);
-        self.artifacts.borrow_mut().insert(target, Rc::clone(&artifacts));
+        self.artifacts_by_target.borrow_mut().insert(target, Rc::clone(&artifacts));
         Ok(artifacts)
     }
 
-    async fn install_on(&self, host: &Host, hosts: Vec<String>) -> Result<(), InstallError> {
+    async fn install_on(&self, host: &Host, host_names: Vec<String>) -> Result<(), InstallError> {
         let mut helper = HelperClient::connect(host, &self.launch_context).await?;
         let HelperReply::Pythons(pythons) =
             helper.request(&HelperRequest::FindPythons { setup: host.setup.clone() }, STEP_TIMEOUT).await?
@@ -192,41 +200,47 @@ impl<'a> EnvironmentInstaller<'a> {
             (self.warn)(&format!("{}: {warning}", host.name));
         }
         let artifacts = self.artifacts_for(PythonTarget::from_python(&python).await)?;
-        let open_request = HelperRequest::OpenVenv { key: self.key, python: python.clone(), hosts };
+        let open_request = HelperRequest::OpenVenv { key: self.environment_key, python: python.clone(), host_names };
         let HelperReply::VenvMissing { has_uv } = helper.request(&open_request, STEP_TIMEOUT).await? else {
-            return self.update_layer(host, &mut helper, &artifacts).await;
+            // The host has already cached the environment.
+            return self.update_project_layer(host, &mut helper, &artifacts).await;
         };
-        if !self.dependencies.matches(self.key) {
+        if !self.dependencies.matches_key(self.environment_key) {
             let message =
                 "the dependency files have changed since the batch started, and the host lacks the old environment";
             return Err(Error::usage(message).with_hint("resume with --inputs new").into());
         }
         let resolution = artifacts.resolution().await?;
-        let file_names = self.dependencies.file_names();
-        let version = format_version(&python);
-        (self.progress)(&format!("{}: installing the packages of {file_names} for Python {version}", host.name));
+        let file_names = self.dependencies.format_file_names();
+        let python_version = format_version(&python);
+        (self.report_progress)(&format!(
+            "{}: installing the packages of {file_names} for Python {python_version}",
+            host.name
+        ));
         let host_can_install = has_uv && (!resolution.has_local_files || matches!(host.reach, Reach::Local));
-        if !host_can_install || !install_locked(&mut helper, &resolution.pylock).await? {
-            send_directory(&mut helper, artifacts.wheels().await?).await?;
+        if !host_can_install || !try_install_on_host(&mut helper, &resolution.pylock).await? {
+            send_directory(&mut helper, artifacts.wheels_dir().await?).await?;
         }
-        if let Some(layer) = artifacts.layer().await? {
-            send_directory(&mut helper, layer).await?;
+        if let Some(layer_dir) = artifacts.layer_dir().await? {
+            send_directory(&mut helper, layer_dir).await?;
         }
         Ok(helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await.map(drop)?)
     }
 
-    /// Adds the batch's project layer to a cached environment.
-    async fn update_layer(
+    /// Adds the project layer, which holds this batch's build of the project's own packages, to a cached environment.
+    ///
+    /// Does nothing if the dependency files no longer have the environment's key, or if there are no such packages.
+    async fn update_project_layer(
         &self,
         host: &Host,
         helper: &mut HelperClient,
         artifacts: &TargetArtifacts<'_>,
     ) -> Result<(), InstallError> {
-        if self.key != self.dependencies.key || !self.dependencies.may_have_local_packages {
+        if self.environment_key != self.dependencies.key || !self.dependencies.may_have_local_packages {
             return Ok(());
         }
-        let Some(layer) = artifacts.layer().await? else { return Ok(()) };
-        send_directory(helper, layer).await?;
+        let Some(layer_dir) = artifacts.layer_dir().await? else { return Ok(()) };
+        send_directory(helper, layer_dir).await?;
         match helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await {
             Err(HelperError::RequestFailed(reason)) => (self.warn)(&format!(
                 "{}: using an earlier build of the project's packages, because the agent cannot update them: {reason}",
@@ -239,8 +253,8 @@ impl<'a> EnvironmentInstaller<'a> {
 }
 
 /// Asks the host to download and install the locked packages itself. Returns `false` if it cannot.
-async fn install_locked(helper: &mut HelperClient, lock: &str) -> Result<bool, HelperError> {
-    match helper.request(&HelperRequest::InstallLocked { lock: lock.to_owned() }, STEP_TIMEOUT).await {
+async fn try_install_on_host(helper: &mut HelperClient, pylock: &str) -> Result<bool, HelperError> {
+    match helper.request(&HelperRequest::InstallLocked { lockfile: pylock.to_owned() }, STEP_TIMEOUT).await {
         Err(HelperError::RequestFailed(reason)) => {
             tracing::info!(reason, "a host cannot install the Python packages itself");
             Ok(false)

@@ -41,12 +41,14 @@ pub(super) fn normalized_name(name: &str) -> String {
 
 /// Returns `true` if the project itself is installed, and not only its dependencies.
 pub(super) fn is_package(directory: &Path, pyproject: &Value) -> bool {
-    let declared =
+    let explicit_setting =
         ["tool.uv.package", "tool.poetry.package-mode"].iter().find_map(|key| get(pyproject, key)?.as_bool());
-    // A `setup.py` that uses neither library may be an unrelated script, such as one that downloads data.
-    let setup = fs::read(directory.join("setup.py")).unwrap_or_default();
-    let has_setup = ["setuptools", "distutils"].iter().any(|name| String::from_utf8_lossy(&setup).contains(name));
-    declared.unwrap_or(pyproject.get("build-system").is_some() || has_setup)
+    // A `setup.py` that uses neither setuptools nor distutils may be an unrelated script, such as one that downloads
+    // data.
+    let setup_script = fs::read(directory.join("setup.py")).unwrap_or_default();
+    let has_packaging_script =
+        ["setuptools", "distutils"].iter().any(|name| String::from_utf8_lossy(&setup_script).contains(name));
+    explicit_setting.unwrap_or(pyproject.get("build-system").is_some() || has_packaging_script)
 }
 
 /// Returns the dependency groups that `uv run` installs.
@@ -55,6 +57,7 @@ pub(super) fn default_groups(pyproject: &Value) -> Vec<&str> {
     let groups = groups.map(String::as_str).chain(get(pyproject, "tool.uv.dev-dependencies").map(|_| "dev"));
     match get(pyproject, "tool.uv.default-groups") {
         Some(Value::Array(names)) => names.iter().filter_map(Value::as_str).collect(),
+        // The only other valid value is "all".
         Some(_) => groups.collect(),
         None => groups.filter(|name| *name == "dev").collect(),
     }
@@ -81,15 +84,16 @@ pub(super) fn find_workspace(directory: &Path) -> Option<UvWorkspace> {
         let matches_any = |key| patterns(key).any(|pattern| glob_match(pattern, path));
         (depth == 0 || (matches_any("members") && !matches_any("exclude"))).then(|| {
             let root = PathBuf::from("../".repeat(depth));
-            let members =
-                patterns("members").flat_map(|pattern| expand(ancestor, pattern)).map(|member| root.join(member));
+            let members = patterns("members")
+                .flat_map(|pattern| expand_dir_glob(ancestor, pattern))
+                .map(|member| root.join(member));
             UvWorkspace { members: members.collect(), root }
         })
     })
 }
 
 /// Returns the directories that match a glob, relative to `root`.
-fn expand(root: &Path, pattern: &str) -> Vec<PathBuf> {
+fn expand_dir_glob(root: &Path, pattern: &str) -> Vec<PathBuf> {
     pattern.split('/').fold(vec![PathBuf::new()], |parents, component| {
         let children = parents.iter().flat_map(|parent| {
             let names = fs::read_dir(root.join(parent)).into_iter().flatten().flatten().map(|entry| entry.file_name());

@@ -1,4 +1,5 @@
-//! Resolves a project's dependencies to the versions that uv chooses, whether or not they have wheels.
+//! Resolves a project's dependencies with uv. The versions are those that uv would choose for a local run, even if some
+//! of them have no wheel for the hosts.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -13,7 +14,7 @@ use super::foreign_lock::ForeignLock;
 use super::pyproject::{default_groups, get, get_str, normalized_name};
 use super::uv::UvCommand;
 
-/// The requirement lines for the project's own package.
+/// The requirement lines for the project's own package, as an editable and as a regular install.
 const EDITABLE_REQUIREMENT: &str = "-e .";
 const NON_EDITABLE_REQUIREMENT: &str = ".";
 
@@ -32,16 +33,16 @@ pub(super) struct Resolution {
 /// Resolves the dependencies, and warns about versions that differ from those in the project's own environment.
 pub(super) async fn resolve(context: &BuildContext<'_>) -> Result<Resolution, Error> {
     let resolution = resolve_with_fallbacks(context).await?;
-    if let Some((venv, installed)) = &context.dependencies.local_versions {
+    if let Some((venv_name, local_venv_versions)) = &context.dependencies.local_venv_versions {
         let mismatches = resolution.versions.iter().filter_map(|(name, version)| {
-            installed
+            local_venv_versions
                 .get(name)
                 .filter(|local_version| *local_version != version)
                 .map(|local_version| format!("{name} {version} instead of {local_version}"))
         });
         let mismatches: Vec<String> = mismatches.collect();
         if !mismatches.is_empty() {
-            (context.warn)(&format!("tasks get other versions than those in {venv}: {}", mismatches.join(", ")));
+            (context.warn)(&format!("tasks get other versions than those in {venv_name}: {}", mismatches.join(", ")));
         }
     }
     Ok(resolution)
@@ -49,145 +50,158 @@ pub(super) async fn resolve(context: &BuildContext<'_>) -> Result<Resolution, Er
 
 async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution, Error> {
     let dependencies = context.dependencies;
-    let command = full_command(context, EDITABLE_REQUIREMENT)?;
-    if dependencies.input_files == [UV_LOCK] {
+    let command = full_resolve_command(context, EDITABLE_REQUIREMENT)?;
+    if dependencies.uv_input_files == [UV_LOCK] {
         return parse_resolution(context, &command.run().await?);
     }
-    // uv's cache misses changes to the files from which a build backend reads dynamic requirements, so try `--refresh`
-    // first. That fails when offline.
-    if dependencies.is_package
+    // A build backend may read the requirements from other files, and uv's cache misses changes to those. Try
+    // `--refresh` first, which fails when offline.
+    if dependencies.is_installable_package
         && get(&dependencies.pyproject, "project.dependencies").is_none()
-        && let Ok(stdout) = command.clone().arg("--refresh").run_with_backends().await
+        && let Ok(stdout) = command.clone().arg("--refresh").run_with_backend_fallback().await
     {
         return parse_resolution(context, &stdout);
     }
-    let error = match command.run_with_backends().await {
+    let error = match command.run_with_backend_fallback().await {
         Ok(stdout) => return parse_resolution(context, &stdout),
         Err(error) => error,
     };
     // Build backends need not implement the `build_editable` hook.
     if error.problem.contains("build_editable")
-        && let Ok(stdout) = full_command(context, NON_EDITABLE_REQUIREMENT)?.run_with_backends().await
+        && let Ok(stdout) = full_resolve_command(context, NON_EDITABLE_REQUIREMENT)?.run_with_backend_fallback().await
     {
         return parse_resolution(context, &stdout);
     }
-    // If the project also lists its requirements, a stale lock file or a broken `setup.py` is not fatal. A network
-    // error is fatal, because hosts would cache the incomplete environment.
+    // If the project lists its requirements in files that uv reads directly, fall back to only those, so that a stale
+    // Poetry or Pipenv lock file or a broken `setup.py` is not fatal. Do not fall back after a network error, because
+    // hosts would cache the incomplete environment.
     let hint = dependencies.foreign_lock.as_ref().map(ForeignLock::update_hint);
-    if !dependencies.input_files.is_empty()
+    if !dependencies.uv_input_files.is_empty()
         && !error.problem.contains("Failed to fetch")
-        && let Ok(stdout) = compile_command(context)?.run_with_backends().await
+        && let Ok(stdout) = pip_compile_command(context)?.run_with_backend_fallback().await
     {
-        let files = dependencies.input_files.join(" and ");
+        let file_names = dependencies.uv_input_files.join(" and ");
         let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
-        (context.warn)(&format!("using only the requirements in {files}, because {}{hint}", error.problem));
+        (context.warn)(&format!("using only the requirements in {file_names}, because {}{hint}", error.problem));
         return parse_resolution(context, &stdout);
     }
     let combined_files_hint =
-        (dependencies.input_files.len() > 1 && error.problem.contains("No solution")).then(|| {
+        (dependencies.uv_input_files.len() > 1 && error.problem.contains("No solution")).then(|| {
             format!(
                 "--venv combines {}; to use only the first, as 'uv run' does, run 'uv lock'",
-                dependencies.file_names()
+                dependencies.format_file_names()
             )
         });
     Err(Error { remedy: error.remedy.or(hint).or(combined_files_hint), ..error })
 }
 
-/// Finds the local packages offline. Returns `None` if uv's cache is insufficient.
+/// Returns the packages that are directories on this machine, without using the network. Returns `None` if uv's cache
+/// is insufficient for that.
 pub(super) async fn cached_local_packages(context: &BuildContext<'_>) -> Option<Vec<PathBuf>> {
-    let stdout = full_command(context, EDITABLE_REQUIREMENT).ok()?.arg("--offline").run().await.ok()?;
+    let stdout = full_resolve_command(context, EDITABLE_REQUIREMENT).ok()?.arg("--offline").run().await.ok()?;
     Some(parse_resolution(context, &stdout).ok()?.local_packages)
 }
 
-fn compile_command<'a>(context: &'a BuildContext<'_>) -> Result<UvCommand<'a>, Error> {
-    let mut compile = context.uv(&["pip", "compile", "--format", "pylock.toml", "--no-header"]).target(&context.target);
-    if let Some((_, versions)) = &context.dependencies.local_versions {
+/// Returns the command that resolves only the requirements in the files that uv reads directly.
+fn pip_compile_command<'a>(context: &'a BuildContext<'_>) -> Result<UvCommand<'a>, Error> {
+    let mut command = context.uv(&["pip", "compile", "--format", "pylock.toml", "--no-header"]).target(&context.target);
+    if let Some((_, versions)) = &context.dependencies.local_venv_versions {
         // Seed the output file with the locally installed versions, which uv keeps wherever the requirements allow.
         let packages =
             versions.iter().map(|(name, version)| format!("{{ name = '{name}', version = '{version}' }},\n"));
-        let lock = format!("lock-version = '1.0'\ncreated-by = 'titan'\npackages = [{}]", packages.collect::<String>());
-        let output = lock_directory(context)?.join("pylock.installed.toml");
-        write_private_file(&output, lock.as_bytes())?;
-        compile = compile.arg("--output-file").arg(output);
+        let pylock =
+            format!("lock-version = '1.0'\ncreated-by = 'titan'\npackages = [{}]", packages.collect::<String>());
+        let output_file = relative_paths_dir(context)?.join("pylock.installed.toml");
+        write_private_file(&output_file, pylock.as_bytes())?;
+        command = command.arg("--output-file").arg(output_file);
     }
-    Ok(context.dependencies.input_files.iter().fold(compile, UvCommand::arg))
+    Ok(context.dependencies.uv_input_files.iter().fold(command, UvCommand::arg))
 }
 
-/// Returns the command that resolves everything: the requirements, the project's own package, its default groups and
-/// its lock file.
-fn full_command<'a>(context: &'a BuildContext<'_>, project_requirement: &str) -> Result<UvCommand<'a>, Error> {
+/// Returns the command that resolves everything: the requirements, and the project's own package, default dependency
+/// groups and lock file.
+fn full_resolve_command<'a>(context: &'a BuildContext<'_>, project_requirement: &str) -> Result<UvCommand<'a>, Error> {
     let dependencies = context.dependencies;
-    if dependencies.input_files == [UV_LOCK] {
+    if dependencies.uv_input_files == [UV_LOCK] {
         let export = context.uv(&["export", "--locked", "--format", "pylock.toml", "--no-header"]);
         return Ok(export.python(dependencies.python_request()));
     }
-    let lock = dependencies.foreign_lock.as_ref();
-    let mut lines = lock.map(|lock| lock.requirements.clone()).unwrap_or_default();
-    lines.extend(dependencies.is_package.then(|| project_requirement.to_owned()));
+    let foreign_lock = dependencies.foreign_lock.as_ref();
+    let mut lines = foreign_lock.map(|foreign_lock| foreign_lock.requirements.clone()).unwrap_or_default();
+    lines.extend(dependencies.is_installable_package.then(|| project_requirement.to_owned()));
     lines.push("-c constraints.in".to_owned());
     let [requirements, constraints] = ["requirements.in", "constraints.in"].map(|name| context.scratch_dir.join(name));
     write_private_file(&requirements, lines.join("\n").as_bytes())?;
-    write_private_file(&constraints, lock.map(|lock| lock.constraints.join("\n")).unwrap_or_default().as_bytes())?;
-    let mut compile = compile_command(context)?.arg(requirements);
-    if let Some(lock) = lock.filter(|lock| !lock.overrides.is_empty()) {
+    write_private_file(
+        &constraints,
+        foreign_lock.map(|foreign_lock| foreign_lock.constraints.join("\n")).unwrap_or_default().as_bytes(),
+    )?;
+    let mut command = pip_compile_command(context)?.arg(requirements);
+    if let Some(foreign_lock) = foreign_lock.filter(|foreign_lock| !foreign_lock.overrides.is_empty()) {
         let overrides = context.scratch_dir.join("overrides.in");
-        write_private_file(&overrides, lock.overrides.join("\n").as_bytes())?;
-        compile = compile.arg("--overrides").arg(overrides);
+        write_private_file(&overrides, foreign_lock.overrides.join("\n").as_bytes())?;
+        command = command.arg("--overrides").arg(overrides);
     }
-    Ok(default_groups(&dependencies.pyproject).iter().fold(compile, |uv, group| uv.arg(format!("--group={group}"))))
+    Ok(default_groups(&dependencies.pyproject).iter().fold(command, |uv, group| uv.arg(format!("--group={group}"))))
 }
 
 /// Returns the directory that the paths in uv's output are relative to: the directory of the output file if there is
 /// one, or else uv's working directory.
-fn lock_directory(context: &BuildContext<'_>) -> io::Result<PathBuf> {
+fn relative_paths_dir(context: &BuildContext<'_>) -> io::Result<PathBuf> {
     let dependencies = context.dependencies;
-    fs::canonicalize(if dependencies.local_versions.is_some() { &context.scratch_dir } else { &dependencies.directory })
+    fs::canonicalize(if dependencies.local_venv_versions.is_some() {
+        &context.scratch_dir
+    } else {
+        &dependencies.directory
+    })
 }
 
 fn parse_resolution(context: &BuildContext<'_>, stdout: &str) -> Result<Resolution, Error> {
     let dependencies = context.dependencies;
-    let directory = &lock_directory(context)?;
-    let mut lock: Table =
+    let paths_dir = &relative_paths_dir(context)?;
+    let mut pylock: Table =
         stdout.parse().map_err(|error| Error::local(format!("cannot parse the output of uv: {error}")))?;
     let mut local_packages: Vec<_> =
-        dependencies.is_package.then(|| dependencies.directory.clone()).into_iter().collect();
+        dependencies.is_installable_package.then(|| dependencies.directory.clone()).into_iter().collect();
     let mut has_local_files = false;
-    if let Some(packages) = lock.entry("packages").or_insert(Value::Array(Vec::new())).as_array_mut() {
+    if let Some(packages) = pylock.entry("packages").or_insert(Value::Array(Vec::new())).as_array_mut() {
         for path in packages.iter().filter_map(|package| get_str(package, "directory.path")) {
-            local_packages.push(fs::canonicalize(directory.join(path))?);
+            local_packages.push(fs::canonicalize(paths_dir.join(path))?);
         }
-        // Drop the project's own name too, because a dependency may require a published release of the project.
-        let project_name = get_str(&dependencies.pyproject, "project.name").filter(|_| dependencies.is_package);
+        // Drop the local packages. Also drop a package with the project's own name, which appears if a dependency
+        // requires a published release of the project.
+        let project_name =
+            get_str(&dependencies.pyproject, "project.name").filter(|_| dependencies.is_installable_package);
         let project_name = project_name.map(normalized_name);
         packages.retain(|package| {
             package.get("directory").is_none() && get_str(package, "name") != project_name.as_deref()
         });
-        packages.iter_mut().for_each(|package| has_local_files |= make_paths_absolute(package, directory));
+        packages.iter_mut().for_each(|package| has_local_files |= make_paths_absolute(package, paths_dir));
     }
     titan_collections::sort(&mut local_packages);
     local_packages.dedup();
-    let versions = lock["packages"].as_array().into_iter().flatten();
+    let versions = pylock["packages"].as_array().into_iter().flatten();
     let versions = versions
         .filter_map(|package| Some((get_str(package, "name")?.to_owned(), get_str(package, "version")?.to_owned())));
-    Ok(Resolution { pylock: lock.to_string(), has_local_files, local_packages, versions: versions.collect() })
+    Ok(Resolution { pylock: pylock.to_string(), has_local_files, local_packages, versions: versions.collect() })
 }
 
 /// Makes each `path` key within `value` absolute. Returns `true` if the value refers to a local file.
-fn make_paths_absolute(value: &mut Value, root: &Path) -> bool {
-    let rewrite = |key: &str, value: &mut Value| match (key, value) {
+fn make_paths_absolute(value: &mut Value, paths_dir: &Path) -> bool {
+    let rewrite_entry = |key: &str, value: &mut Value| match (key, value) {
         ("path", Value::String(path)) => {
-            *path = root.join(&path).to_string_lossy().into_owned();
+            *path = paths_dir.join(&path).to_string_lossy().into_owned();
             true
         }
         ("url", Value::String(url)) => url.starts_with("file:"),
-        (_, value) => make_paths_absolute(value, root),
+        (_, value) => make_paths_absolute(value, paths_dir),
     };
     match value {
         Value::Table(table) => {
-            table.iter_mut().fold(false, |has_local_files, (key, value)| rewrite(key, value) | has_local_files)
+            table.iter_mut().fold(false, |has_local_files, (key, value)| rewrite_entry(key, value) | has_local_files)
         }
         Value::Array(values) => {
-            values.iter_mut().fold(false, |has_local_files, value| rewrite("", value) | has_local_files)
+            values.iter_mut().fold(false, |has_local_files, value| rewrite_entry("", value) | has_local_files)
         }
         _ => false,
     }

@@ -5,13 +5,14 @@ use std::fmt;
 use titan_proto::helper::Python;
 use tokio::process::Command;
 
-/// The glibc versions for which uv has a platform name.
-const MANYLINUX_MINORS: [u32; 12] = [40, 39, 38, 37, 36, 35, 34, 33, 32, 31, 28, 17];
+/// The minor versions of glibc 2 for which uv has a `manylinux` platform name, newest first.
+const MANYLINUX_GLIBC_MINORS: [u32; 12] = [40, 39, 38, 37, 36, 35, 34, 33, 32, 31, 28, 17];
 
 /// The Python version and platform that packages are resolved for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PythonTarget {
     pub(super) version: String,
+    /// uv's name for the platform, such as `x86_64-manylinux_2_28`.
     pub(super) platform: String,
     /// The macOS deployment target. Without one, uv assumes an old macOS and skips the wheels for newer versions.
     pub(super) macos_version: Option<String>,
@@ -25,18 +26,18 @@ impl PythonTarget {
     }
 
     /// Returns the version without its patch number.
-    pub(super) fn minor_version(&self) -> &str {
-        self.version.rsplit_once('.').map_or(&self.version, |(minor, _)| minor)
+    pub(super) fn major_minor_version(&self) -> &str {
+        self.version.rsplit_once('.').map_or(&self.version, |(major_minor, _)| major_minor)
     }
 
     /// Returns `false` if the tag of a locally built wheel names another interpreter, system or architecture.
-    pub(super) fn may_load(&self, tag: &str) -> bool {
-        let abis = ["none".to_owned(), "abi3".to_owned(), format!("cp{}", self.minor_version().replace('.', ""))];
-        let system = match self.platform.ends_with("darwin") {
+    pub(super) fn can_load_wheel(&self, tag: &str) -> bool {
+        let abis = ["none".to_owned(), "abi3".to_owned(), format!("cp{}", self.major_minor_version().replace('.', ""))];
+        let platform_tag = match self.platform.ends_with("darwin") {
             true => "macosx".to_owned(),
             false => format!("linux_{}", self.platform.split('-').next().unwrap_or_default()),
         };
-        abis.iter().any(|abi| tag.contains(&format!("-{abi}-{system}")))
+        abis.iter().any(|abi| tag.contains(&format!("-{abi}-{platform_tag}")))
     }
 }
 
@@ -46,13 +47,15 @@ impl fmt::Display for PythonTarget {
     }
 }
 
+/// Returns uv's name for a platform. `machine` is the CPU architecture, with the suffix `_darwin` on macOS.
+/// `glibc_minor` is `None` on a system without glibc.
 fn platform_name(machine: &str, glibc_minor: Option<u32>) -> String {
-    // Sanitize the name, because it comes from the host and becomes part of a path.
+    // Sanitize `machine`, because it comes from the host and becomes part of a path.
     let machine: String = machine.chars().filter(|c| c.is_ascii_alphanumeric() || *c == '_').collect();
     match glibc_minor {
         Some(minor) => format!(
             "{machine}-manylinux_2_{}",
-            MANYLINUX_MINORS.into_iter().find(|supported| *supported <= minor).unwrap_or(minor)
+            MANYLINUX_GLIBC_MINORS.into_iter().find(|supported_minor| *supported_minor <= minor).unwrap_or(minor)
         ),
         None if machine.ends_with("_darwin") => machine.replace("arm64", "aarch64").replace("_darwin", "-apple-darwin"),
         None => format!("{machine}-unknown-linux-musl"),
@@ -72,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn platform_name_is_newest_supported_by_host() {
+    fn platform_name_is_newest_one_compatible_with_host() {
         assert_eq!(platform_name("x86_64", Some(36)), "x86_64-manylinux_2_36");
         assert_eq!(platform_name("aarch64", Some(30)), "aarch64-manylinux_2_28");
         assert_eq!(platform_name("x86_64", Some(99)), "x86_64-manylinux_2_40");

@@ -21,15 +21,15 @@ const BACKEND_UNAVAILABLE_ERRORS: [&str; 2] =
 #[derive(Clone)]
 pub(super) struct UvCommand<'a> {
     /// The working directory, where uv finds the project's settings.
-    directory: &'a Path,
+    working_dir: &'a Path,
     args: Vec<OsString>,
     python: Option<OsString>,
     target: Option<&'a PythonTarget>,
 }
 
 impl<'a> UvCommand<'a> {
-    pub(super) fn new(directory: &'a Path, args: &[&str]) -> Self {
-        Self { directory, args: args.iter().map(OsString::from).collect(), python: None, target: None }
+    pub(super) fn new(working_dir: &'a Path, args: &[&str]) -> Self {
+        Self { working_dir, args: args.iter().map(OsString::from).collect(), python: None, target: None }
     }
 
     pub(super) fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
@@ -42,20 +42,21 @@ impl<'a> UvCommand<'a> {
         Self { python: Some(request.into()), ..self }
     }
 
+    /// Selects the Python version and platform to resolve or install packages for.
     pub(super) fn target(self, target: &'a PythonTarget) -> Self {
         Self { target: Some(target), ..self }
     }
 
-    /// Runs a command that may build packages. If uv cannot download a build backend, retries with the backends
-    /// installed in each `python3` on the `PATH`.
-    pub(super) async fn run_with_backends(self) -> Result<String, Error> {
+    /// Runs a command that may build packages. If uv cannot download a build backend, retries without build isolation
+    /// on each `python3` on the `PATH`, in case the backend is installed there.
+    pub(super) async fn run_with_backend_fallback(self) -> Result<String, Error> {
         let result = self.run().await;
         if result
             .as_ref()
             .is_err_and(|error| BACKEND_UNAVAILABLE_ERRORS.iter().any(|text| error.problem.contains(text)))
         {
-            let path = env::var_os("PATH").unwrap_or_default();
-            let pythons: Vec<_> = env::split_paths(&path).map(|directory| directory.join("python3")).collect();
+            let search_path = env::var_os("PATH").unwrap_or_default();
+            let pythons: Vec<_> = env::split_paths(&search_path).map(|directory| directory.join("python3")).collect();
             for python in pythons.into_iter().filter(|python| python.is_file()) {
                 if let Ok(output) = self.clone().python(python).arg("--no-build-isolation").run().await {
                     return Ok(output);
@@ -68,7 +69,7 @@ impl<'a> UvCommand<'a> {
     /// Runs the command and returns its stdout.
     pub(super) async fn run(&self) -> Result<String, Error> {
         let mut uv = Command::new("uv");
-        uv.args(&self.args).args(["--color", "never", "--no-progress"]).current_dir(self.directory);
+        uv.args(&self.args).args(["--color", "never", "--no-progress"]).current_dir(self.working_dir);
         if let Some(python) = &self.python {
             uv.arg("--python").arg(python);
         }
@@ -85,22 +86,30 @@ impl<'a> UvCommand<'a> {
         match output.status.success() {
             true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
             false => {
-                Err(Error::usage(format!("uv failed: {}", error_message(&String::from_utf8_lossy(&output.stderr)))))
+                Err(Error::usage(format!("uv failed: {}", condense_stderr(&String::from_utf8_lossy(&output.stderr)))))
             }
         }
     }
 }
 
 /// Condenses uv's stderr into a single line. Drops progress messages, and all but the last line of a build's output.
-fn error_message(stderr: &str) -> String {
+fn condense_stderr(stderr: &str) -> String {
     let lines: Vec<&str> = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let start = lines.iter().position(|line| line.starts_with("error:") || line.starts_with('×')).unwrap_or(0);
     let mut parts = lines[start..].splitn(2, |line| ["[stdout]", "[stderr]"].contains(line));
-    let message = parts.next().unwrap_or_default();
+    let message_lines = parts.next().unwrap_or_default();
     let build_output = parts.next().unwrap_or_default();
-    let cause = build_output.iter().take_while(|line| !line.starts_with("hint:")).last();
+    let last_build_line = build_output.iter().take_while(|line| !line.starts_with("hint:")).last();
     let strip_decoration = |line: &&str| {
         line.trim_start_matches("error:").trim_start_matches(['×', '╰', '├', '│', '─', '▶', ' ']).to_owned()
     };
-    printable(&message.iter().take(MAX_ERROR_LINES).chain(cause).map(strip_decoration).collect::<Vec<_>>().join(" "))
+    printable(
+        &message_lines
+            .iter()
+            .take(MAX_ERROR_LINES)
+            .chain(last_build_line)
+            .map(strip_decoration)
+            .collect::<Vec<_>>()
+            .join(" "),
+    )
 }

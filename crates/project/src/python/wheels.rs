@@ -10,38 +10,43 @@ use titan_store::{create_private_dir_all, write_private_file};
 use super::BuildContext;
 use super::resolve::Resolution;
 
-const BUILD_HINT: &str = "require a version that has a wheel for the host, or run 'pip wheel' on a machine like the host and \
+const MISSING_WHEEL_HINT: &str = "require a version that has a wheel for the host, or run 'pip wheel' on a machine like the host and \
                           add the wheel's directory to uv's find-links setting (with a uv.lock, then run \
                           'uv lock --upgrade-package NAME')";
 
-/// Installs the resolved packages into a scratch directory, laid out as `site-packages`, and returns that directory.
+/// Unpacks the wheels of the resolved packages into a scratch directory that is laid out like `site-packages`, and
+/// returns that directory.
 pub(super) async fn unpack(context: &BuildContext<'_>, resolution: &Resolution) -> Result<PathBuf, Error> {
     let [lock_file, packages_dir] = ["pylock.toml", "packages"].map(|name| context.scratch_dir.join(name));
     let target = &context.target;
     create_private_dir_all(&packages_dir)?;
     write_private_file(&lock_file, resolution.pylock.as_bytes())?;
-    let install = context.uv(&["pip", "install", "--link-mode", "hardlink", "-r"]).arg(lock_file).target(target);
-    install.arg("--target").arg(&packages_dir).run_with_backends().await.map_err(|error| Error {
+    let install_command =
+        context.uv(&["pip", "install", "--link-mode", "hardlink", "-r"]).arg(lock_file).target(target);
+    install_command.arg("--target").arg(&packages_dir).run_with_backend_fallback().await.map_err(|error| Error {
         problem: format!("cannot get the wheels for {target}: {}", error.problem),
-        remedy: error.problem.contains("build `").then(|| BUILD_HINT.to_owned()),
+        // uv reports a failed build as "Failed to build `NAME`".
+        remedy: error.problem.contains("build `").then(|| MISSING_WHEEL_HINT.to_owned()),
         ..error
     })?;
     // Reject locally compiled packages, because they would be linked against this machine's libraries.
-    let native_packages: Vec<String> = native_builds(&packages_dir).map(|(package, _)| package).collect();
-    if !native_packages.is_empty() {
-        let message = format!("no wheel for {target}, and not pure Python: {}", native_packages.join(", "));
-        return Err(Error::usage(message).with_hint(BUILD_HINT));
+    let compiled_packages: Vec<String> = locally_compiled_packages(&packages_dir).map(|(package, _)| package).collect();
+    if !compiled_packages.is_empty() {
+        let message = format!("no wheel for {target}, and not pure Python: {}", compiled_packages.join(", "));
+        return Err(Error::usage(message).with_hint(MISSING_WHEEL_HINT));
     }
+    // uv leaves its own lock file in the target directory.
     let _ = fs::remove_file(packages_dir.join(".lock"));
     Ok(packages_dir)
 }
 
-/// Returns the name and wheel tag of each installed package that uv has compiled for one platform.
-pub(super) fn native_builds(site_packages: &Path) -> impl Iterator<Item = (String, String)> {
+/// Returns the installed packages that uv has compiled on this machine and that are not pure Python. Each is returned
+/// as `NAME VERSION`, with its wheel tag.
+pub(super) fn locally_compiled_packages(site_packages: &Path) -> impl Iterator<Item = (String, String)> {
     sorted_children(site_packages).into_iter().filter(|dist_info| dist_info.join("uv_build.json").exists()).filter_map(
         |dist_info| {
-            let wheel = fs::read_to_string(dist_info.join("WHEEL")).ok()?;
-            let tag = wheel.lines().find_map(|line| line.strip_prefix("Tag:"))?.trim();
+            let wheel_metadata = fs::read_to_string(dist_info.join("WHEEL")).ok()?;
+            let tag = wheel_metadata.lines().find_map(|line| line.strip_prefix("Tag:"))?.trim();
             let package = dist_info.file_stem()?.to_string_lossy().replace('-', " ");
             (!tag.ends_with("-any")).then(|| (package, tag.to_owned()))
         },

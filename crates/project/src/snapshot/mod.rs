@@ -1,5 +1,5 @@
-//! The snapshot of a batch: a fixed version of its shared inputs and dependency files, which all tasks receive, even
-//! after a resume.
+//! The snapshot of a batch: a fixed version of its shared inputs (the files that all tasks of a job receive) and of its
+//! Python dependency files. Tasks receive this version even after a resume.
 //!
 //! Every file is recorded by its hash. Up to [`MAX_STORED_BYTES`] are also copied into the batch directory, source code
 //! first, so that the user can edit those files immediately. Other files are read in place, and a task fails if one of
@@ -45,29 +45,31 @@ pub use take::{list_shared_inputs, take};
 
 /// Maximum total size of the files that are copied into the batch directory.
 pub(crate) const MAX_STORED_BYTES: u64 = 32 << 20;
+/// The file that holds the serialized [`InputSnapshot`].
 const MANIFEST_FILE: &str = "manifest";
+/// The file that holds the concatenated contents of the copied files.
 const DATA_FILE: &str = "data";
 
 /// The shared inputs of all jobs of a batch.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct InputSnapshot {
-    sets: Vec<SharedInputSet>,
+    input_sets: Vec<SharedInputSet>,
     /// The hash of the dependency files, if a job has a Python environment.
     pub venv_key: Option<BlobId>,
-    /// The identity of the Python environment of each job that has one.
+    /// For each job with a Python environment, a hash that identifies the installed environment.
     #[serde(skip)]
-    environments: SortedMap<JobId, BlobId>,
+    environment_identities: SortedMap<JobId, BlobId>,
 }
 
 /// The files of the jobs that declare the same shared inputs.
 #[derive(Debug, Serialize, Deserialize)]
 struct SharedInputSet {
     jobs: Vec<JobId>,
-    /// Sorted by task path.
+    /// Sorted by their path in the task directory.
     files: Vec<SnapshotEntry>,
-    /// See [`InputListing::aliases`].
+    /// The hashes of input sets in earlier batches that `--reuse` treats as equal to this one.
     #[serde(skip)]
-    aliases: Vec<BlobId>,
+    identity_aliases: Vec<BlobId>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -81,16 +83,16 @@ struct SnapshotEntry {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum SnapshotEntryKind {
     File {
-        bytes: u64,
+        size_bytes: u64,
         blob: BlobId,
         stamp: FileStamp,
-        source: ContentLocation,
+        location: ContentLocation,
     },
     Directory,
     Symlink {
         target: Vec<u8>,
     },
-    /// See [`crate::files::implied_dirs`].
+    /// A directory that is included only because it is a parent of an input. See [`crate::files::implied_dirs`].
     ImpliedDirectory,
 }
 
@@ -104,9 +106,9 @@ enum ContentLocation {
 
 /// A file that the snapshot references in place, without a copy.
 #[derive(Debug)]
-pub struct OriginalFile<'a> {
+pub struct UncopiedFile<'a> {
     pub path: &'a Path,
-    pub(crate) bytes: u64,
+    pub(crate) size_bytes: u64,
     pub(crate) mtime_ns: i64,
     pub(crate) blob: BlobId,
 }
@@ -119,11 +121,11 @@ impl InputSnapshot {
 
     /// Reads the snapshot in a batch directory. Returns `None` if there is none, or if it is damaged.
     pub fn read(batch_dir: &Path) -> Option<Self> {
-        read_checked(&batch_dir.join(SNAPSHOT_DIR).join(MANIFEST_FILE))
+        read_checksummed(&batch_dir.join(SNAPSHOT_DIR).join(MANIFEST_FILE))
     }
 
     /// Reads the batch's snapshot, or takes one if it is missing.
-    pub fn open(batch: &Batch, batch_dir: &Path) -> Result<Self, InputError> {
+    pub fn read_or_take(batch: &Batch, batch_dir: &Path) -> Result<Self, InputError> {
         match Self::is_needed(batch).then(|| Self::read(batch_dir)) {
             None => Ok(Self::default()),
             Some(Some(snapshot)) => Ok(snapshot),
@@ -131,34 +133,41 @@ impl InputSnapshot {
         }
     }
 
-    /// Makes the Python environment part of the tasks' identities. The environment must already be installed.
-    pub fn identify_environment(&mut self, batch: &Batch, batch_dir: &Path) {
+    /// Records the hash of the Python environment for [`Self::combine_with_environment`]. The environment must already
+    /// be installed.
+    pub fn record_environment_identity(&mut self, batch: &Batch, batch_dir: &Path) {
         let Some(identity) = self.venv_key.map(|key| environment_identity(key, batch_dir)) else { return };
         let jobs = (0..).map(JobId).zip(&batch.jobs).filter(|(_, job)| job.has_venv);
-        self.environments = jobs.map(|(id, _)| (id, identity)).collect();
+        self.environment_identities = jobs.map(|(id, _)| (id, identity)).collect();
     }
 
-    /// Combines the identity of a task with that of its job's Python environment, if it has one.
-    pub fn with_environment(&self, job: JobId, task_identity: BlobId) -> BlobId {
-        self.environments.get(&job).map_or(task_identity, |environment| {
+    /// Mixes the hash of the job's Python environment, if it has one, into `task_identity`, the hash by which `--reuse`
+    /// recognizes a task.
+    pub fn combine_with_environment(&self, job: JobId, task_identity: BlobId) -> BlobId {
+        self.environment_identities.get(&job).map_or(task_identity, |environment| {
             BlobId(Sha256::digest([task_identity.0, environment.0].concat()).into())
         })
     }
 
     /// Returns the first job with the same shared inputs as `job`, or `None` if `job` has no shared inputs.
     pub fn first_job_with_same_inputs(&self, job: JobId) -> Option<JobId> {
-        self.input_set(job).map(|set| set.jobs[0])
+        self.input_set_of(job).map(|set| set.jobs[0])
     }
 
-    fn input_set(&self, job: JobId) -> Option<&SharedInputSet> {
-        self.sets.iter().find(|set| set.jobs.binary_search(&job).is_ok())
+    fn input_set_of(&self, job: JobId) -> Option<&SharedInputSet> {
+        self.input_sets.iter().find(|set| set.jobs.binary_search(&job).is_ok())
     }
 
     /// Returns the files whose contents are not in the batch directory.
-    pub fn original_files(&self) -> impl Iterator<Item = OriginalFile<'_>> {
-        self.sets.iter().flat_map(|set| &set.files).filter_map(|file| match file.kind {
-            SnapshotEntryKind::File { source: ContentLocation::Original(ref path), bytes, blob, .. } => {
-                Some(OriginalFile { path: Path::new(OsStr::from_bytes(path)), bytes, mtime_ns: file.mtime_ns, blob })
+    pub fn uncopied_files(&self) -> impl Iterator<Item = UncopiedFile<'_>> {
+        self.input_sets.iter().flat_map(|set| &set.files).filter_map(|file| match file.kind {
+            SnapshotEntryKind::File { location: ContentLocation::Original(ref path), size_bytes, blob, .. } => {
+                Some(UncopiedFile {
+                    path: Path::new(OsStr::from_bytes(path)),
+                    size_bytes,
+                    mtime_ns: file.mtime_ns,
+                    blob,
+                })
             }
             _ => None,
         })
@@ -170,7 +179,7 @@ impl InputSnapshot {
         let mut listing = InputListingBuilder::default();
         let store = VersionStore::new(batch_dir);
         for SnapshotEntry { task_path, mode, mtime_ns, kind } in
-            self.input_set(job).into_iter().flat_map(|set| &set.files)
+            self.input_set_of(job).into_iter().flat_map(|set| &set.files)
         {
             let entry = |kind| FileEntry { path: task_path.clone(), mode: *mode, mtime_ns: *mtime_ns, kind };
             let (kind, blob) = match kind {
@@ -180,8 +189,8 @@ impl InputSnapshot {
                 }
                 SnapshotEntryKind::Directory => (FileEntryKind::Directory, None),
                 SnapshotEntryKind::Symlink { target } => (FileEntryKind::Symlink { target: target.clone() }, None),
-                &SnapshotEntryKind::File { bytes, blob, ref source, .. } => {
-                    let (path, offset, store) = match source {
+                &SnapshotEntryKind::File { size_bytes, blob, ref location, .. } => {
+                    let (path, offset, store) = match location {
                         ContentLocation::Stored(offset) => (Arc::clone(&data_path), *offset, None),
                         ContentLocation::Original(path) => {
                             (resolve_path(root, OsStr::from_bytes(path)).into(), 0, Some(store.clone()))
@@ -190,34 +199,37 @@ impl InputSnapshot {
                     let content = if is_local {
                         ContentSource::LocalBlob { blob, path: path.as_os_str().as_bytes().to_vec(), offset }
                     } else {
-                        listing.add_source(blob, BlobSource { path, offset, bytes, stamp: None, store });
+                        listing.add_source(blob, BlobSource { path, offset, size_bytes, stamp: None, store });
                         ContentSource::Blob(blob)
                     };
-                    (FileEntryKind::File { bytes, content }, Some(blob))
+                    (FileEntryKind::File { size_bytes, content }, Some(blob))
                 }
             };
             listing.add(entry(kind), blob);
         }
         InputListing {
-            aliases: self.input_set(job).map(|set| set.aliases.clone()).unwrap_or_default(),
+            identity_aliases: self.input_set_of(job).map(|set| set.identity_aliases.clone()).unwrap_or_default(),
             ..listing.finish()
         }
     }
 }
 
 /// Writes `value` to a file, prefixed with its CRC-32.
-fn write_checked(path: &Path, value: &impl Serialize) -> io::Result<()> {
+fn write_checksummed(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let bytes = codec::encode_large(value).map_err(io::Error::other)?;
     titan_store::replace_file(path, &[&crc32fast::hash(&bytes).to_le_bytes()[..], &bytes].concat())
 }
 
-fn read_checked<T: DeserializeOwned>(path: &Path) -> Option<T> {
+/// Reads a file written by [`write_checksummed`]. Returns `None` if it is missing or damaged.
+fn read_checksummed<T: DeserializeOwned>(path: &Path) -> Option<T> {
     let bytes = fs::read(path).ok()?;
-    let (_, value) = bytes.split_first_chunk().filter(|(crc, value)| crc32fast::hash(value).to_le_bytes() == **crc)?;
-    codec::decode_large(value).ok()
+    let (_, payload) =
+        bytes.split_first_chunk().filter(|(crc, payload)| crc32fast::hash(payload).to_le_bytes() == **crc)?;
+    codec::decode_large(payload).ok()
 }
 
-/// Returns Titan's own directories, which may lie inside a project.
+/// Returns Titan's own directories, which may lie inside a project: the batch directory, its parent that holds all
+/// batches, and the caches.
 fn titan_directories(batch_dir: Option<&Path>) -> Vec<PathBuf> {
     let batch_dirs = batch_dir.into_iter().flat_map(|directory| directory.ancestors().take(2));
     batch_dirs.map(Path::to_owned).chain(titan_agent::cache::existing_dirs()).collect()

@@ -1,4 +1,7 @@
-//! Takes a snapshot: lists the shared inputs, copies some into the batch directory, and hashes the others.
+//! Takes a snapshot: lists the inputs that all tasks of a job share, copies some of them into the batch directory, and
+//! hashes the others.
+//!
+//! The snapshot consists of a *manifest*, which lists all files, and a *data file*, which holds the copied contents.
 
 use std::fs;
 use std::io::{self, BufWriter, Write};
@@ -18,17 +21,17 @@ use titan_store::{create_private_dir_all, create_private_file, disk};
 use super::hash_cache::HashCache;
 use super::{
     ContentLocation, DATA_FILE, InputSnapshot, MANIFEST_FILE, MAX_STORED_BYTES, SharedInputSet, SnapshotEntry,
-    SnapshotEntryKind, titan_directories, write_checked,
+    SnapshotEntryKind, titan_directories, write_checksummed,
 };
 use crate::files::InputError;
-use crate::files::contents::hash_unchanged;
+use crate::files::contents::hash_if_unchanged;
 use crate::files::implied_dirs::ImpliedDirectories;
 use crate::files::listing::{FileStamp, InputFile, InputFileKind};
 use crate::files::project::{self, SharedFiles};
 use crate::python::PythonDependencies;
 
-/// Maximum total size of the non-source files that are copied if the whole project does not fit. Copying more would
-/// only slow down every start.
+/// Maximum total size of the non-source files that are copied if the project exceeds [`MAX_STORED_BYTES`]. Users rarely
+/// edit such files, so copying more would only delay the start of each batch.
 const MAX_NON_SOURCE_BYTES: u64 = 2 << 20;
 /// Extensions of the files that users are likely to edit while a batch runs.
 const SOURCE_EXTENSIONS: [&str; 26] = [
@@ -56,15 +59,15 @@ pub fn take(
     } else {
         None
     };
-    let mut sets: Vec<(Vec<JobId>, Vec<InputFile>)> = Vec::new();
-    for (job, id) in batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.has_shared_inputs()) {
+    let mut input_sets: Vec<(Vec<JobId>, Vec<InputFile>)> = Vec::new();
+    for (job, job_id) in batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.has_shared_inputs()) {
         let has_same_inputs = |other: &Job| (&other.sync, &other.shared_inputs) == (&job.sync, &job.shared_inputs);
-        match sets.iter_mut().find(|(jobs, _)| has_same_inputs(&batch.jobs[jobs[0].0 as usize])) {
-            Some((jobs, _)) => jobs.push(id),
+        match input_sets.iter_mut().find(|(jobs, _)| has_same_inputs(&batch.jobs[jobs[0].0 as usize])) {
+            Some((jobs, _)) => jobs.push(job_id),
             None => {
-                let shared = list_shared_inputs(batch, job, Some(batch_dir))?;
-                on_listed(job, &shared);
-                sets.push((vec![id], shared.files));
+                let shared_files = list_shared_inputs(batch, job, Some(batch_dir))?;
+                on_listed(job, &shared_files);
+                input_sets.push((vec![job_id], shared_files.files));
             }
         }
     }
@@ -73,20 +76,27 @@ pub fn take(
     let cannot_store = |source| InputError::Snapshot { path: staging_dir.clone(), source };
     let write_snapshot = || {
         create_private_dir_all(&staging_dir).map_err(cannot_store)?;
-        let stored =
-            store_files(sets.iter().flat_map(|(_, files)| files), &staging_dir.join(DATA_FILE), &cannot_store)?;
-        let snapshot =
-            InputSnapshot { sets: describe_sets(sets, &stored, &batch.root)?, venv_key, ..InputSnapshot::default() };
-        write_checked(&staging_dir.join(MANIFEST_FILE), &snapshot).map_err(cannot_store)?;
+        let copied_files = copy_to_data_file(
+            input_sets.iter().flat_map(|(_, files)| files),
+            &staging_dir.join(DATA_FILE),
+            &cannot_store,
+        )?;
+        let snapshot = InputSnapshot {
+            input_sets: build_input_sets(input_sets, &copied_files, &batch.root)?,
+            venv_key,
+            ..InputSnapshot::default()
+        };
+        write_checksummed(&staging_dir.join(MANIFEST_FILE), &snapshot).map_err(cannot_store)?;
         let _ = fs::remove_dir_all(&snapshot_dir);
         fs::rename(&staging_dir, &snapshot_dir).map(|()| snapshot).map_err(cannot_store)
     };
     let snapshot = write_snapshot().inspect_err(|_| drop(fs::remove_dir_all(&staging_dir)))?;
     if matches!(batch.kind, batch::BatchKind::File(_)) && batch.jobs.iter().any(|job| job.sync.is_some()) {
-        // This copy outlives the snapshot, for `--reuse`. If it is missing, later batches merely reuse fewer tasks.
+        // `--reuse` needs the manifest after the snapshot directory has been deleted, so keep a copy outside it.
+        // Without the copy, later batches merely reuse fewer tasks.
         let _ = fs::copy(snapshot_dir.join(MANIFEST_FILE), batch_dir.join(MANIFEST_FILE));
     }
-    // Sync in the background. After a power failure, the checksums reveal any missing data.
+    // Flush to disk in the background. After a power failure, the checksums reveal any missing data.
     let paths = [snapshot_dir.join(DATA_FILE), snapshot_dir.join(MANIFEST_FILE), snapshot_dir];
     let _ = std::thread::Builder::new()
         .name("snapshot".to_owned())
@@ -94,100 +104,107 @@ pub fn take(
     Ok(snapshot)
 }
 
-/// The offset, length and hash of each stored file.
-type StoredFiles = SortedMap<FileStamp, (u64, u64, BlobId)>;
+/// The offset in the data file, the length and the hash of each copied file.
+type CopiedFiles = SortedMap<FileStamp, (u64, u64, BlobId)>;
 
-/// Copies files into the data file at `path`. A file that is still growing, such as a log, is stored as it was read.
-fn store_files<'f>(
+/// Copies as many files as the size limits allow into the data file at `path`. A file that is still growing, such as a
+/// log, is copied up to its current end.
+fn copy_to_data_file<'f>(
     files: impl Iterator<Item = &'f InputFile>,
     path: &Path,
     cannot_store: &dyn Fn(io::Error) -> InputError,
-) -> Result<StoredFiles, InputError> {
-    let is_source = |file: &InputFile| {
+) -> Result<CopiedFiles, InputError> {
+    let is_source_or_executable = |file: &InputFile| {
         let extension = file.local_path.extension().unwrap_or_default();
         file.mode & 0o100 != 0
             || SOURCE_EXTENSIONS.iter().any(|source_extension| extension.eq_ignore_ascii_case(source_extension))
     };
-    let with_stamp =
+    let regular_file_with_stamp =
         |file: &'f InputFile| if let InputFileKind::File { stamp } = file.kind { Some((file, stamp)) } else { None };
-    let mut files: Vec<(&InputFile, FileStamp)> = files.filter_map(with_stamp).collect();
-    // Store empty files first: they cost nothing, and may be log files that this batch is about to write.
-    titan_collections::sort_by_key(&mut files, |(file, stamp)| (stamp.bytes > 0, !is_source(file), stamp.bytes));
+    let mut files: Vec<(&InputFile, FileStamp)> = files.filter_map(regular_file_with_stamp).collect();
+    // Copy empty files first: they cost nothing, and may be log files that this batch is about to write. Then copy
+    // source files, and then the others, each from smallest to largest.
+    titan_collections::sort_by_key(&mut files, |(file, stamp)| {
+        (stamp.size_bytes > 0, !is_source_or_executable(file), stamp.size_bytes)
+    });
     let mut writer = BufWriter::new(create_private_file(path).map_err(cannot_store)?);
     let mut offset = 0;
-    let mut stored = StoredFiles::new();
-    let all_files_fit = files.iter().map(|(_, stamp)| stamp.bytes).sum::<u64>() <= MAX_STORED_BYTES;
+    let mut copied_files = CopiedFiles::new();
+    let all_files_fit = files.iter().map(|(_, stamp)| stamp.size_bytes).sum::<u64>() <= MAX_STORED_BYTES;
     let mut non_source_bytes = 0;
     for (file, stamp) in files {
-        non_source_bytes += if all_files_fit || is_source(file) { 0 } else { stamp.bytes };
-        if offset + stamp.bytes > MAX_STORED_BYTES
+        non_source_bytes += if all_files_fit || is_source_or_executable(file) { 0 } else { stamp.size_bytes };
+        if offset + stamp.size_bytes > MAX_STORED_BYTES
             || non_source_bytes > MAX_NON_SOURCE_BYTES
-            || stored.contains_key(&stamp)
+            || copied_files.contains_key(&stamp)
         {
             continue;
         }
         let content = fs::read(&file.local_path).map_err(|error| InputError::unreadable(&file.local_path, error))?;
         writer.write_all(&content).map_err(cannot_store)?;
-        stored.insert(stamp, (offset, content.len() as u64, BlobId(Sha256::digest(&content).into())));
+        copied_files.insert(stamp, (offset, content.len() as u64, BlobId(Sha256::digest(&content).into())));
         offset += content.len() as u64;
     }
-    writer.flush().map(|()| stored).map_err(cannot_store)
+    writer.flush().map(|()| copied_files).map_err(cannot_store)
 }
 
-fn describe_sets(
-    sets: Vec<(Vec<JobId>, Vec<InputFile>)>,
-    stored: &StoredFiles,
+/// Builds the manifest's input sets, and hashes the files that have not been copied.
+fn build_input_sets(
+    input_sets: Vec<(Vec<JobId>, Vec<InputFile>)>,
+    copied_files: &CopiedFiles,
     root: &Path,
 ) -> Result<Vec<SharedInputSet>, InputError> {
-    let cache = HashCache::open(root);
-    let describe_file = |InputFile { task_path, local_path, mode, mtime_ns, kind }: InputFile| {
+    let hash_cache = HashCache::open(root);
+    let build_entry = |InputFile { task_path, local_path, mode, mtime_ns, kind }: InputFile| {
         let kind = match kind {
             InputFileKind::Directory => SnapshotEntryKind::Directory,
             InputFileKind::Symlink { target } => SnapshotEntryKind::Symlink { target },
-            InputFileKind::File { stamp } => match stored.get(&stamp) {
-                Some(&(offset, bytes, blob)) => {
-                    SnapshotEntryKind::File { bytes, blob, stamp, source: ContentLocation::Stored(offset) }
+            InputFileKind::File { stamp } => match copied_files.get(&stamp) {
+                Some(&(offset, size_bytes, blob)) => {
+                    SnapshotEntryKind::File { size_bytes, blob, stamp, location: ContentLocation::Stored(offset) }
                 }
                 None => {
-                    let blob = cache.get_or_compute(&local_path, stamp, || hash_unchanged(&local_path, stamp))?;
+                    let blob =
+                        hash_cache.get_or_compute(&local_path, stamp, || hash_if_unchanged(&local_path, stamp))?;
                     SnapshotEntryKind::File {
-                        bytes: stamp.bytes,
+                        size_bytes: stamp.size_bytes,
                         blob,
                         stamp,
-                        source: ContentLocation::Original(local_path.into_os_string().into_vec()),
+                        location: ContentLocation::Original(local_path.into_os_string().into_vec()),
                     }
                 }
             },
         };
         Ok(SnapshotEntry { task_path, mode, mtime_ns, kind })
     };
-    let needs_hash = |file: &InputFile| matches!(file.kind, InputFileKind::File { stamp } if !stored.contains_key(&stamp) && !cache.contains(stamp));
-    let describe_set = |(jobs, files): (Vec<JobId>, Vec<InputFile>)| {
-        let implied = implied_directories(&files, root);
+    let needs_hash = |file: &InputFile| matches!(file.kind, InputFileKind::File { stamp } if !copied_files.contains_key(&stamp) && !hash_cache.contains(stamp));
+    let build_input_set = |(jobs, files): (Vec<JobId>, Vec<InputFile>)| {
+        let implied_entries = implied_directories(&files, root);
         // Use a dedicated pool, so that its threads exit once hashing is done.
         let pool = files.iter().any(needs_hash).then(|| rayon::ThreadPoolBuilder::new().build().ok()).flatten();
         let files: Result<Vec<SnapshotEntry>, InputError> = match pool {
-            Some(pool) => pool.install(|| files.into_par_iter().map(describe_file).collect()),
-            None => files.into_iter().map(describe_file).collect(),
+            Some(pool) => pool.install(|| files.into_par_iter().map(build_entry).collect()),
+            None => files.into_iter().map(build_entry).collect(),
         };
         let mut files = files?;
-        files.extend(implied);
+        files.extend(implied_entries);
         files.sort_by(|a, b| a.task_path.cmp(&b.task_path));
-        Ok(SharedInputSet { jobs, files, aliases: Vec::new() })
+        Ok(SharedInputSet { jobs, files, identity_aliases: Vec::new() })
     };
-    let sets = sets.into_iter().map(describe_set).collect::<Result<Vec<SharedInputSet>, InputError>>()?;
-    cache.save();
-    Ok(sets)
+    let input_sets =
+        input_sets.into_iter().map(build_input_set).collect::<Result<Vec<SharedInputSet>, InputError>>()?;
+    hash_cache.save();
+    Ok(input_sets)
 }
 
 /// Describes the parent directories of `files` that are not themselves in `files`, which must be sorted by task path.
 fn implied_directories(files: &[InputFile], root: &Path) -> Vec<SnapshotEntry> {
-    let mut implied = ImpliedDirectories::default();
+    let mut implied_dirs = ImpliedDirectories::default();
     for file in files {
-        implied.add_parents(&file.task_path, &file.local_path);
+        implied_dirs.add_parents(&file.task_path, &file.local_path);
     }
-    let entries =
-        implied.describe(root, |task_path| files.binary_search_by(|file| file.task_path[..].cmp(task_path)).is_ok());
+    let entries = implied_dirs
+        .describe(root, |task_path| files.binary_search_by(|file| file.task_path[..].cmp(task_path)).is_ok());
     let to_entry = |FileEntry { path, mode, mtime_ns, .. }| SnapshotEntry {
         task_path: path,
         mode,

@@ -1,8 +1,8 @@
 //! The on-disk format of a replica's log.
 //!
-//! Each frame of `raft.log` holds one [`LogChange`]. Large headers and bodies are stored in `raft.data`, so that
-//! recovery reads only the bodies that it needs. That file contains raw bytes, and is synced before the frames that
-//! refer to it.
+//! Each frame of `raft.log` holds one [`LogChange`]. The record in a log entry has two parts, a header and a body.
+//! Large parts are stored in the data file, `raft.data`, so that recovery reads only the bodies that it needs. The data
+//! file contains raw bytes, and is synced before the frames that refer to it.
 
 use std::io;
 
@@ -18,6 +18,7 @@ pub(crate) const DATA_FILE: &str = "raft.data";
 /// Maximum length of a header or body that is stored in the log itself.
 pub(super) const MAX_INLINE_BYTES: usize = 16 << 10;
 
+/// The frame format of the log file. A payload fits an inline header, an inline body and the entry's other fields.
 pub(crate) const FORMAT: WalFormat =
     WalFormat { magic: *b"TITANRFT", version: 1, max_payload_bytes: 2 * MAX_INLINE_BYTES + 64 };
 
@@ -25,18 +26,20 @@ pub(crate) const FORMAT: WalFormat =
 pub(crate) enum LogChange {
     /// Identifies the replica that the log belongs to. This is always the first frame.
     Owner(LogOwner),
-    /// Records the current term and vote. It precedes the entries of that term, so that any prefix of the log is
-    /// consistent.
-    Vote { term: u64, vote: u64 },
+    /// Records the current term and the replica that received this replica's vote in it (0 for none). It precedes the
+    /// entries of that term, so that any prefix of the log is consistent.
+    Vote { term: u64, voted_for: u64 },
     /// Records the commit index. It follows the entries that it commits, so that any prefix of the log is consistent.
     Commit { index: u64 },
     /// Appends an entry, replacing any existing entries at or after `index`.
     Entry { index: u64, term: u64, header: RecordPart, body: RecordPart },
 }
 
+/// The replica and group that a log belongs to.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LogOwner {
     pub(super) id: ReplicaId,
+    /// The IDs of all replicas in the group, in ascending order.
     pub(super) replicas: Vec<ReplicaId>,
 }
 

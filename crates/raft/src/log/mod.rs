@@ -1,7 +1,7 @@
 //! A replica's on-disk log. This module loads and reads the log, and [`LogStore`] writes it.
 
 pub(crate) mod format;
-mod index;
+mod metadata;
 mod store;
 
 use std::io;
@@ -12,7 +12,7 @@ use titan_wal::WalStorage;
 
 use crate::{RaftConfig, ReplicaEnvironment};
 use format::{DATA_FILE, FORMAT, LOG_FILE, LogChange, LogOwner, RecordPart, corruption_error, with_file_name};
-use index::{EntryLocation, LogIndex};
+use metadata::{EntryLocation, LogMetadata};
 pub(crate) use store::LogStore;
 
 /// Maximum length of a record's header and body together.
@@ -25,7 +25,7 @@ pub(crate) const OVERHEAD_BYTES: usize = 128;
 /// Entries that are at most this far apart in the file are fetched with one read.
 const MAX_READ_GAP_BYTES: u64 = 256;
 
-/// An entry to append to the log.
+/// The content of a log entry: two byte strings that are opaque to Raft.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogRecord {
     /// The part that every reader needs.
@@ -40,12 +40,13 @@ impl LogRecord {
     }
 }
 
-/// An entry that was read from the log.
+/// A record that was read from the log.
 #[derive(Debug, Clone)]
 pub struct StoredRecord {
     /// The record's header. It is empty for the entry that starts a term.
     pub header: Bytes,
     body: RecordPart,
+    /// The file that holds large headers and bodies.
     data_file: Arc<dyn WalStorage>,
 }
 
@@ -61,17 +62,20 @@ impl StoredRecord {
     }
 }
 
-/// The log files and their in-memory index. The index lock is never held during I/O, so readers do not wait for a sync.
+/// The log files and their in-memory metadata. The metadata lock is never held during I/O, so readers do not wait for a
+/// sync.
 #[derive(Debug, Default)]
 pub(crate) struct ReplicaLog {
     /// Unset while a full disk prevents creating the files.
     files: OnceLock<LogFiles>,
-    index: Mutex<LogIndex>,
+    metadata: Mutex<LogMetadata>,
 }
 
 #[derive(Debug, Clone)]
 struct LogFiles {
+    /// The write-ahead log, which has one frame per change.
     log: Arc<dyn WalStorage>,
+    /// The headers and bodies that are too large for a frame.
     data: Arc<dyn WalStorage>,
 }
 
@@ -83,62 +87,66 @@ impl ReplicaLog {
         }
         let open = |name| environment.open(name).map_err(|error| with_file_name(name, &error));
         let files = LogFiles { log: open(LOG_FILE)?, data: open(DATA_FILE)? };
-        let index = LogIndex::scan(&*files.log, &LogOwner::from_config(config))
+        let metadata = LogMetadata::scan(&*files.log, &LogOwner::from_config(config))
             .map_err(|error| with_file_name(LOG_FILE, &error))?;
         let data_bytes = files.data.size()?;
-        if data_bytes < index.data_bytes {
+        if data_bytes < metadata.data_bytes {
             return Err(with_file_name(DATA_FILE, &corruption_error(data_bytes)));
         }
         self.files.get_or_init(|| files);
-        *self.index() = index;
+        *self.lock_metadata() = metadata;
         Ok(())
     }
 
-    pub(crate) fn term_and_committed(&self) -> (u64, u64) {
-        let index = self.index();
-        (index.term, index.committed)
+    pub(crate) fn term_and_committed_count(&self) -> (u64, u64) {
+        let metadata = self.lock_metadata();
+        (metadata.term, metadata.committed_count)
     }
 
     /// Raises the number of committed entries to at least `count`, and returns the new number.
     pub(crate) fn commit(&self, count: u64) -> u64 {
-        let mut index = self.index();
-        index.committed = index.committed.max(count);
-        index.committed
+        let mut metadata = self.lock_metadata();
+        metadata.committed_count = metadata.committed_count.max(count);
+        metadata.committed_count
     }
 
-    pub(crate) fn read_committed(&self, from: u64, max_bytes: usize) -> io::Result<Vec<StoredRecord>> {
-        let index = self.index();
-        let cost = |entry: &EntryLocation| entry.frame_bytes + entry.external_header_bytes;
-        let locations = index.select(from, index.committed, max_bytes as u64, cost);
-        drop(index);
+    /// Reads committed records from the zero-based `start_position`. Bodies in the data file do not count toward
+    /// `max_bytes`, because they are read on demand.
+    pub(crate) fn read_committed(&self, start_position: u64, max_bytes: usize) -> io::Result<Vec<StoredRecord>> {
+        let metadata = self.lock_metadata();
+        let read_bytes = |entry: &EntryLocation| entry.frame_bytes + entry.external_header_bytes;
+        let locations = metadata.select(start_position, metadata.committed_count, max_bytes as u64, read_bytes);
+        drop(metadata);
         self.read(&locations)
     }
 
     fn read(&self, locations: &[EntryLocation]) -> io::Result<Vec<StoredRecord>> {
-        let mut entries = Vec::with_capacity(locations.len());
-        for adjacent in locations.chunk_by(|previous, next| next.offset - previous.end() <= MAX_READ_GAP_BYTES) {
+        let mut records = Vec::with_capacity(locations.len());
+        for nearby_locations in
+            locations.chunk_by(|previous, next| next.offset - previous.end_offset() <= MAX_READ_GAP_BYTES)
+        {
             let LogFiles { log, data } = self.files();
-            let start = adjacent[0].offset;
-            let mut bytes = vec![0; (adjacent[adjacent.len() - 1].end() - start) as usize];
+            let start = nearby_locations[0].offset;
+            let mut bytes = vec![0; (nearby_locations[nearby_locations.len() - 1].end_offset() - start) as usize];
             log.read_at(start, &mut bytes).map_err(|error| with_file_name(LOG_FILE, &error))?;
-            for &EntryLocation { offset, .. } in adjacent {
+            for &EntryLocation { offset, .. } in nearby_locations {
                 let frame = FORMAT.decode_frame(offset, &bytes[(offset - start) as usize..]);
                 let Some(LogChange::Entry { header, body, .. }) =
                     frame.and_then(|frame| LogChange::decode(frame.payload))
                 else {
                     return Err(with_file_name(LOG_FILE, &corruption_error(offset)));
                 };
-                entries.push(StoredRecord { header: header.load(&**data)?, body, data_file: data.clone() });
+                records.push(StoredRecord { header: header.load(&**data)?, body, data_file: data.clone() });
             }
         }
-        Ok(entries)
+        Ok(records)
     }
 
     fn files(&self) -> &LogFiles {
         self.files.get().expect("the log is loaded before it has entries or a writer")
     }
 
-    fn index(&self) -> MutexGuard<'_, LogIndex> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_metadata(&self) -> MutexGuard<'_, LogMetadata> {
+        self.metadata.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -11,7 +11,7 @@ use raft::{GetEntriesContext, RaftState, StorageError};
 use titan_wal::WalWriter;
 
 use super::format::{FORMAT, LogChange, LogOwner, MAX_INLINE_BYTES, RecordPart};
-use super::index::EntryLocation;
+use super::metadata::EntryLocation;
 use super::{OVERHEAD_BYTES, ReplicaLog};
 use crate::RaftConfig;
 
@@ -23,9 +23,10 @@ pub(crate) struct LogStore {
     log: Arc<ReplicaLog>,
     voters: Vec<u64>,
     writer: WalWriter,
+    /// The length of the data file, which holds large record headers and bodies. It includes unsynced writes.
     data_bytes: u64,
     /// The commit index that this store last wrote.
-    written_commit: u64,
+    written_commit_index: u64,
     has_synced_since_tick: bool,
     /// The most recent entries of the log.
     cache: VecDeque<Entry>,
@@ -38,11 +39,12 @@ impl LogStore {
     /// Opens a loaded log for writing, and truncates its files to their last synced lengths.
     pub(crate) fn open(log: Arc<ReplicaLog>, config: &RaftConfig) -> io::Result<Self> {
         let files = log.files();
-        let index = log.index();
-        let log_bytes = index.log_bytes;
-        let data_bytes = index.data_bytes;
-        drop(index);
-        // Truncate the log first, so that it never refers to missing data.
+        let metadata = log.lock_metadata();
+        let log_bytes = metadata.log_bytes;
+        let data_bytes = metadata.data_bytes;
+        drop(metadata);
+        // Truncate the log file first (`WalWriter::open` does so), so that it never refers to missing parts of the data
+        // file.
         let mut writer = WalWriter::open(files.log.clone(), FORMAT, log_bytes)?;
         if files.data.size()? > data_bytes {
             files.data.truncate(data_bytes)?;
@@ -50,14 +52,14 @@ impl LogStore {
         if log_bytes == 0 {
             writer.append(&LogChange::Owner(LogOwner::from_config(config)).encode());
             let log_bytes = writer.sync()?;
-            log.index().log_bytes = log_bytes;
+            log.lock_metadata().log_bytes = log_bytes;
         }
         Ok(Self {
             log,
             voters: config.replicas.iter().map(|&id| id.into()).collect(),
             writer,
             data_bytes,
-            written_commit: 0,
+            written_commit_index: 0,
             has_synced_since_tick: false,
             cache: VecDeque::new(),
             cache_bytes: 0,
@@ -68,34 +70,34 @@ impl LogStore {
     /// Makes the hard state and consecutive `entries` durable. They replace any existing entries at or after their
     /// first index.
     pub(crate) fn persist(&mut self, hard_state: &HardState, entries: Vec<Entry>) -> io::Result<()> {
-        let &HardState { term, vote, commit, .. } = hard_state;
-        let index = self.log.index();
-        let has_new_vote = (index.term, index.vote) != (term, vote);
-        let synced_data_bytes = index.data_bytes;
-        drop(index);
-        if has_new_vote {
-            self.writer.append(&LogChange::Vote { term, vote }.encode());
+        let &HardState { term, vote: voted_for, commit, .. } = hard_state;
+        let metadata = self.log.lock_metadata();
+        let has_new_term_or_vote = (metadata.term, metadata.voted_for) != (term, voted_for);
+        let synced_data_bytes = metadata.data_bytes;
+        drop(metadata);
+        if has_new_term_or_vote {
+            self.writer.append(&LogChange::Vote { term, voted_for }.encode());
         }
         let locations = entries.iter().map(|entry| self.append_entry(entry)).collect::<io::Result<Vec<_>>>()?;
         self.append_commit(commit);
-        // Sync the data file first. The frames are still buffered in memory, so none can reach the disk before its
-        // data.
+        // Sync the data file first. The log file's frames are still buffered in memory, so no frame can reach the disk
+        // before the data that it refers to.
         if self.data_bytes > synced_data_bytes {
             self.log.files().data.sync()?;
         }
         let log_bytes = self.writer.sync()?;
         self.has_synced_since_tick = true;
 
-        let mut index = self.log.index();
-        index.term = term;
-        index.vote = vote;
-        index.log_bytes = log_bytes;
-        index.data_bytes = self.data_bytes;
+        let mut metadata = self.log.lock_metadata();
+        metadata.term = term;
+        metadata.voted_for = voted_for;
+        metadata.log_bytes = log_bytes;
+        metadata.data_bytes = self.data_bytes;
         if let Some(first) = entries.first() {
-            index.entries.truncate(first.index as usize - 1);
-            index.entries.extend(locations);
+            metadata.entries.truncate(first.index as usize - 1);
+            metadata.entries.extend(locations);
         }
-        drop(index);
+        drop(metadata);
         self.add_to_cache(entries);
         Ok(())
     }
@@ -105,33 +107,35 @@ impl LogStore {
     /// The write is not synced, because losing it is harmless.
     pub(crate) fn write_commit_if_idle(&mut self) -> io::Result<()> {
         if !std::mem::take(&mut self.has_synced_since_tick) {
-            let committed = self.log.index().committed;
-            self.append_commit(committed);
+            let commit_index = self.log.lock_metadata().committed_count;
+            self.append_commit(commit_index);
         }
         self.writer.flush()
     }
 
-    /// Fails if a read for raft-rs has failed since the last call.
+    /// Fails if a read that raft-rs requested has failed since the last call.
     pub(crate) fn take_read_error(&self) -> io::Result<()> {
         self.read_error.take().map_or(Ok(()), Err)
     }
 
     fn append_commit(&mut self, index: u64) {
-        if index > self.written_commit {
+        if index > self.written_commit_index {
             self.writer.append(&LogChange::Commit { index }.encode());
-            self.written_commit = index;
+            self.written_commit_index = index;
         }
     }
 
     fn append_entry(&mut self, entry: &Entry) -> io::Result<EntryLocation> {
+        // raft-rs carries a record's header in `context`, and its body in `data`.
         let header = self.store_part(&entry.context)?;
         let body = self.store_part(&entry.data)?;
         let change =
             LogChange::Entry { index: entry.index, term: entry.term, header: header.clone(), body: body.clone() };
-        let offset = self.writer.written_bytes();
+        let offset = self.writer.appended_bytes();
         Ok(EntryLocation::new(entry.term, offset, self.writer.append(&change.encode()), &header, &body))
     }
 
+    /// Stores the header or body of a record: inline if it is small, and otherwise in the data file.
     fn store_part(&mut self, bytes: &Bytes) -> io::Result<RecordPart> {
         if bytes.len() <= MAX_INLINE_BYTES {
             return Ok(RecordPart::Inline(bytes.clone()));
@@ -155,16 +159,18 @@ impl LogStore {
         }
     }
 
+    /// Reads about `max_bytes` of the entries with Raft indexes `low..high`, from the cache if possible.
     fn read_entries(&self, low: u64, high: u64, max_bytes: u64) -> io::Result<Vec<Entry>> {
-        let cost = |entry: &EntryLocation| entry.frame_bytes + entry.external_header_bytes + entry.external_body_bytes;
-        let locations = self.log.index().select(low - 1, high - 1, max_bytes, cost);
+        let stored_bytes =
+            |entry: &EntryLocation| entry.frame_bytes + entry.external_header_bytes + entry.external_body_bytes;
+        let locations = self.log.lock_metadata().select(low - 1, high - 1, max_bytes, stored_bytes);
         if let Some(cache_offset) = self.cache.front().and_then(|first| low.checked_sub(first.index)) {
             return Ok(self.cache.range(cache_offset as usize..).take(locations.len()).cloned().collect());
         }
         let mut entries = Vec::with_capacity(locations.len());
-        for ((stored, location), index) in self.log.read(&locations)?.into_iter().zip(&locations).zip(low..) {
-            let data = stored.body()?;
-            entries.push(Entry { index, term: location.term, context: stored.header, data, ..Entry::default() });
+        for ((record, location), index) in self.log.read(&locations)?.into_iter().zip(&locations).zip(low..) {
+            let data = record.body()?;
+            entries.push(Entry { index, term: location.term, context: record.header, data, ..Entry::default() });
         }
         Ok(entries)
     }
@@ -176,9 +182,13 @@ fn memory_bytes(entry: &Entry) -> usize {
 
 impl raft::Storage for LogStore {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        let index = self.log.index();
-        let hard_state =
-            HardState { term: index.term, vote: index.vote, commit: index.committed, ..Default::default() };
+        let metadata = self.log.lock_metadata();
+        let hard_state = HardState {
+            term: metadata.term,
+            vote: metadata.voted_for,
+            commit: metadata.committed_count,
+            ..Default::default()
+        };
         Ok(RaftState::new(hard_state, ConfState { voters: self.voters.clone(), ..Default::default() }))
     }
 
@@ -190,8 +200,8 @@ impl raft::Storage for LogStore {
         context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         // `can_async` is true only when raft-rs reads entries to replicate them. Its other reads need no content: they
-        // either search for membership changes, which never occur, or return committed entries, of which only the last
-        // index is used.
+        // either search for membership changes, which never occur, or fetch committed entries, of which only the last
+        // index is used. A single empty entry with that index is therefore enough.
         if !context.can_async() {
             return Ok(vec![Entry { index: high - 1, term: self.term(high - 1)?, ..Entry::default() }]);
         }
@@ -202,7 +212,7 @@ impl raft::Storage for LogStore {
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
-        self.log.index().term_at(index).ok_or_else(|| StorageError::Unavailable.into())
+        self.log.lock_metadata().term_at(index).ok_or_else(|| StorageError::Unavailable.into())
     }
 
     fn first_index(&self) -> raft::Result<u64> {
@@ -210,7 +220,7 @@ impl raft::Storage for LogStore {
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.log.index().entries.len() as u64)
+        Ok(self.log.lock_metadata().entries.len() as u64)
     }
 
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<Snapshot> {

@@ -21,9 +21,10 @@ async fn commits_resume_within_seconds_after_long_outage() {
         let group = TestGroup::running(3, seed);
         let (leader, _) = group.next_leader().await;
         group.ids.iter().for_each(|&id| group.isolate(id));
-        let started = Instant::now();
+        let isolated_at = Instant::now();
         group.wait_for(leader, |status| status.unreachable_peers == group.ids[1..] && status.leader.is_none()).await;
-        assert!(started.elapsed() < Duration::from_secs(5));
+        assert!(isolated_at.elapsed() < Duration::from_secs(5));
+        // The seed varies the length of the outage.
         assert!(timeout(Duration::from_millis(30_000 + 500 * seed), group.next_leader()).await.is_err());
         group.heal();
         let healed_at = Instant::now();
@@ -53,6 +54,7 @@ async fn isolated_follower_has_bounded_queue_and_catches_up() {
 async fn idle_invalid_or_replaced_connection_is_closed() {
     let config = RaftConfig { id: 1, replicas: vec![1, 2], seed: 0 };
     let (raft, _tasks) = start(config, TestReplicaHost::standalone(Arc::default())).unwrap();
+    // Serves a connection on which the peer `from` has sent `bytes`.
     let serve = async |from, bytes: &[u8]| {
         let (mut client, server) = tokio::io::duplex(64);
         client.write_all(bytes).await.unwrap();

@@ -14,8 +14,8 @@ async fn holds_lease(leadership: &Leadership) -> bool {
 
 #[tokio::test(start_paused = true)]
 async fn first_replica_leads_immediately_and_replicates_in_order() {
-    for size in 1..=5 {
-        let group = TestGroup::running(size, DEFAULT_SEED);
+    for replica_count in 1..=5 {
+        let group = TestGroup::running(replica_count, DEFAULT_SEED);
         let started = Instant::now();
         let (leader, leadership) = group.next_leader().await;
         with_test_timeout(leadership.wait_for_lease()).await;
@@ -25,10 +25,11 @@ async fn first_replica_leads_immediately_and_replicates_in_order() {
         for (sequence, chunk) in (1..).zip(records.chunks(7)) {
             assert_eq!(leadership.propose(chunk.to_vec()), sequence);
         }
+        // An empty proposal commits after all earlier ones.
         commit(&leadership, &[]).await.unwrap();
         assert_eq!(group.converge(leader).await, records);
         // The commit count includes the empty entry that starts the term.
-        assert_eq!((group.status(leader).committed, group.status(leader).unreachable_peers), (101, vec![]));
+        assert_eq!((group.status(leader).committed_count, group.status(leader).unreachable_peers), (101, vec![]));
     }
 }
 
@@ -47,10 +48,10 @@ async fn idle_leader_keeps_lease_without_status_changes() {
     let group = TestGroup::running(3, DEFAULT_SEED);
     let (leader, leadership) = group.next_leader().await;
     commit(&leadership, &[small_record(0)]).await.unwrap();
-    let mut status = group.raft(leader).status();
+    let mut status_receiver = group.raft(leader).status();
     for _ in 0..200 {
         assert!(holds_lease(&leadership).await);
-        assert!(timeout(Duration::from_millis(70), status.changed()).await.is_err());
+        assert!(timeout(Duration::from_millis(70), status_receiver.changed()).await.is_err());
     }
 }
 
@@ -68,7 +69,7 @@ async fn isolated_leader_loses_lease_and_uncommitted_entries() {
         assert!(!holds_lease(&old_leadership).await);
         let (leader, new_leadership) = group.next_leader().await;
         assert!(isolated_at.elapsed() < Duration::from_secs(5));
-        assert_eq!(group.records(leader), [small_record(0)]);
+        assert_eq!(group.committed_records(leader), [small_record(0)]);
         commit(&new_leadership, &[record_with_body(4, 20_000)]).await.unwrap();
         assert_eq!(
             with_test_timeout(old_leadership.lost()).await.to_string(),
@@ -91,19 +92,20 @@ async fn resigning_leader_stops_immediately_hands_over_and_rejoins() {
     assert!(old_leadership.committed().borrow().is_err() && !holds_lease(&old_leadership).await);
     let (leader, _) = timeout(Duration::from_millis(100), group.next_leader()).await.unwrap();
     let status = group.status(old_leader);
-    assert_eq!((status.error.as_deref(), status.leader), (Some("a reason"), None));
+    assert_eq!((status.withdrawal_reason.as_deref(), status.leader), (Some("a reason"), None));
     assert_eq!(group.converge(leader).await, [small_record(0)]);
-    assert_eq!(group.status(old_leader).error, None);
+    assert_eq!(group.status(old_leader).withdrawal_reason, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn leader_resigns_on_oversized_record_or_backlog() {
     let group = TestGroup::running(1, DEFAULT_SEED);
     let (_, leadership) = group.next_leader().await;
+    // The header takes this record over the limit.
     let error = commit(&leadership, &[record_with_body(0, MAX_RECORD_BYTES)]).await.unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
     let (leader, leadership) = group.next_leader().await;
     let error = commit(&leadership, &vec![record_with_body(0, 1 << 20); 256]).await.unwrap_err();
     assert_eq!(error.to_string(), "more than 256 MiB are uncommitted");
-    assert_eq!(group.records(leader), []);
+    assert_eq!(group.committed_records(leader), []);
 }

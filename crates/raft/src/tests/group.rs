@@ -27,6 +27,7 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 pub(crate) struct TestDisk {
     files: WatchCell<BTreeMap<String, Arc<MemoryStorage>>>,
+    /// Whether creating a new file fails.
     is_full: WatchCell<bool>,
 }
 
@@ -50,6 +51,7 @@ impl TestDisk {
         self.files.lock().values().for_each(|file| file.fail_after(writes));
     }
 
+    /// Simulates a power loss, in which each file keeps a random prefix of its unsynced bytes.
     pub(crate) fn lose_power(&self, rng: &mut SeededRng) {
         for file in self.files.lock().values() {
             file.simulate_power_loss(|unsynced| unsynced.truncate(rng.between(0, unsynced.len() as u64) as usize));
@@ -62,9 +64,10 @@ struct TestGroupNetwork {
     replicas: BTreeMap<ReplicaId, Raft>,
     /// The `(from, to)` pairs for which traffic is silently dropped.
     blocked_links: BTreeSet<(ReplicaId, ReplicaId)>,
-    tasks: JoinSet<()>,
+    connection_tasks: JoinSet<()>,
 }
 
+/// The simulated machine on which a replica runs.
 pub(crate) struct TestReplicaHost {
     id: ReplicaId,
     disk: Arc<TestDisk>,
@@ -98,8 +101,9 @@ impl ReplicaEnvironment for TestReplicaHost {
         let stream = network.replicas.get(&to).cloned().map(|raft| {
             let (client, client_proxy) = tokio::io::duplex(CHUNK_BYTES);
             let (server_proxy, server) = tokio::io::duplex(CHUNK_BYTES);
-            while network.tasks.try_join_next().transpose().unwrap().is_some() {}
-            network.tasks.spawn(async move {
+            // Remove the tasks of closed connections, and propagate their panics.
+            while network.connection_tasks.try_join_next().transpose().unwrap().is_some() {}
+            network.connection_tasks.spawn(async move {
                 let (client_reader, client_writer) = tokio::io::split(client_proxy);
                 let (server_reader, server_writer) = tokio::io::split(server_proxy);
                 let (serve_result, ..) = tokio::join!(
@@ -127,13 +131,13 @@ async fn forward(
     let mut buffer = Vec::with_capacity(CHUNK_BYTES);
     loop {
         buffer.clear();
-        let count = reader.read_buf(&mut buffer).await?;
+        let read_bytes = reader.read_buf(&mut buffer).await?;
         sleep(LATENCY).await;
         if network.lock().blocked_links.contains(&(from, to)) {
             sleep(TEST_TIMEOUT).await;
             return Ok(());
         }
-        if count == 0 {
+        if read_bytes == 0 {
             return writer.shutdown().await;
         }
         writer.write_all(&buffer).await?;
@@ -145,19 +149,20 @@ pub(crate) struct TestGroup {
     seed: u64,
     disks: BTreeMap<ReplicaId, Arc<TestDisk>>,
     network: Arc<WatchCell<TestGroupNetwork>>,
-    processes: BTreeMap<ReplicaId, JoinSet<()>>,
+    replica_tasks: BTreeMap<ReplicaId, JoinSet<()>>,
 }
 
 impl TestGroup {
     /// Returns a group whose replicas are not started yet.
-    pub(crate) fn stopped(size: usize, seed: u64) -> Self {
-        let ids = [7, 3, 12, 40, 9][..size].to_vec();
+    pub(crate) fn stopped(replica_count: usize, seed: u64) -> Self {
+        // The IDs are arbitrary: neither consecutive nor sorted.
+        let ids = [7, 3, 12, 40, 9][..replica_count].to_vec();
         let disks = ids.iter().map(|&id| (id, Arc::default())).collect();
-        Self { ids, seed, disks, network: Arc::default(), processes: BTreeMap::new() }
+        Self { ids, seed, disks, network: Arc::default(), replica_tasks: BTreeMap::new() }
     }
 
-    pub(crate) fn running(size: usize, seed: u64) -> Self {
-        let mut group = Self::stopped(size, seed);
+    pub(crate) fn running(replica_count: usize, seed: u64) -> Self {
+        let mut group = Self::stopped(replica_count, seed);
         group.ids.clone().into_iter().for_each(|id| group.start(id));
         group
     }
@@ -172,21 +177,21 @@ impl TestGroup {
         let config = RaftConfig { id, replicas: self.ids.clone(), seed: self.seed };
         let (raft, tasks) = crate::start(config, Arc::new(host)).unwrap();
         self.network.lock().replicas.insert(id, raft);
-        self.processes.insert(id, [tasks.storage, tasks.network].into_iter().collect());
+        self.replica_tasks.insert(id, [tasks.storage, tasks.network].into_iter().collect());
     }
 
     /// Stops a replica, and fails if it has panicked.
     pub(crate) async fn kill(&mut self, id: ReplicaId) {
         self.network.lock().replicas.remove(&id);
-        let Some(mut process) = self.processes.remove(&id) else { return };
-        process.abort_all();
-        while let Some(result) = process.join_next().await {
+        let Some(mut tasks) = self.replica_tasks.remove(&id) else { return };
+        tasks.abort_all();
+        while let Some(result) = tasks.join_next().await {
             assert!(!result.is_err_and(|error| error.is_panic()), "replica {id} has panicked");
         }
     }
 
     pub(crate) fn running_ids(&self) -> Vec<ReplicaId> {
-        self.processes.keys().copied().collect()
+        self.replica_tasks.keys().copied().collect()
     }
 
     pub(crate) fn disk(&self, id: ReplicaId) -> &TestDisk {
@@ -201,7 +206,7 @@ impl TestGroup {
         self.raft(id).status().borrow().clone()
     }
 
-    pub(crate) fn block(&self, from: ReplicaId, to: ReplicaId) {
+    pub(crate) fn block_link(&self, from: ReplicaId, to: ReplicaId) {
         self.network.lock().blocked_links.insert((from, to));
     }
 
@@ -209,6 +214,7 @@ impl TestGroup {
         self.network.lock().blocked_links.extend(self.ids.iter().flat_map(|&other| [(id, other), (other, id)]));
     }
 
+    /// Unblocks all links.
     pub(crate) fn heal(&self) {
         self.network.lock().blocked_links.clear();
     }
@@ -231,29 +237,30 @@ impl TestGroup {
 
     /// Waits until all running replicas have caught up with `leader`, and returns the leader's committed records.
     pub(crate) async fn converge(&self, leader: ReplicaId) -> Vec<LogRecord> {
-        let committed = self.status(leader).committed;
-        let records = self.records(leader);
+        let committed = self.status(leader).committed_count;
+        let records = self.committed_records(leader);
         for id in self.running_ids() {
-            self.wait_for(id, |status| status.committed >= committed).await;
-            assert!(self.records(id).starts_with(&records), "the log of replica {id} differs");
+            self.wait_for(id, |status| status.committed_count >= committed).await;
+            assert!(self.committed_records(id).starts_with(&records), "the log of replica {id} differs");
         }
         records
     }
 
     /// Returns the committed records, excluding the empty entry that starts each term.
-    pub(crate) fn records(&self, id: ReplicaId) -> Vec<LogRecord> {
-        self.entries(id, 0).into_iter().filter(|record| !record.header.is_empty()).collect()
+    pub(crate) fn committed_records(&self, id: ReplicaId) -> Vec<LogRecord> {
+        self.committed_entries(id, 0).into_iter().filter(|record| !record.header.is_empty()).collect()
     }
 
-    pub(crate) fn entries(&self, id: ReplicaId, from: usize) -> Vec<LogRecord> {
+    /// Returns the committed entries from the zero-based `start_position`, including the empty ones.
+    pub(crate) fn committed_entries(&self, id: ReplicaId, start_position: usize) -> Vec<LogRecord> {
         let raft = self.raft(id);
-        let mut records = Vec::new();
+        let mut entries = Vec::new();
         loop {
-            let batch = raft.read((from + records.len()) as u64, 4 << 10).unwrap();
+            let batch = raft.read((start_position + entries.len()) as u64, 4 << 10).unwrap();
             if batch.is_empty() {
-                return records;
+                return entries;
             }
-            records.extend(
+            entries.extend(
                 batch.iter().map(|entry| LogRecord { header: entry.header.clone(), body: entry.body().unwrap() }),
             );
         }
@@ -282,7 +289,7 @@ pub(crate) fn record_with_body(number: usize, body_bytes: usize) -> LogRecord {
     LogRecord { header: number.to_string().into(), body: vec![number as u8; body_bytes].into() }
 }
 
-/// Proposes records and waits until they are committed.
+/// Proposes records and waits until they are committed. Fails if the leadership is lost first.
 pub(crate) async fn commit(leadership: &Leadership, records: &[LogRecord]) -> Result<(), Arc<io::Error>> {
     let sequence = leadership.propose(records.to_vec());
     let mut committed = leadership.committed();

@@ -42,18 +42,19 @@ async fn restarted_replica_serves_committed_records_without_quorum() {
     }
     for id in group.ids.clone() {
         group.start(id);
-        assert_eq!((group.status(id).committed, group.records(id)), (2, vec![small_record(0)]));
+        // The count includes the empty entry that starts the term.
+        assert_eq!((group.status(id).committed_count, group.committed_records(id)), (2, vec![small_record(0)]));
         group.kill(id).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn leader_withdraws_on_full_disk_and_rejoins_when_freed() {
-    for (writes, body_bytes) in [(0, 0), (1, 0), (0, 50_000), (1, 50_000)] {
+    for (writes_until_full, body_bytes) in [(0, 0), (1, 0), (0, 50_000), (1, 50_000)] {
         let group = TestGroup::running(3, DEFAULT_SEED);
         let (old_leader, old_leadership) = group.next_leader().await;
         commit(&old_leadership, &[small_record(0)]).await.unwrap();
-        group.disk(old_leader).fill_after_writes(writes);
+        group.disk(old_leader).fill_after_writes(writes_until_full);
         assert_eq!(
             commit(&old_leadership, &[record_with_body(1, body_bytes)]).await.unwrap_err().kind(),
             io::ErrorKind::StorageFull
@@ -61,9 +62,13 @@ async fn leader_withdraws_on_full_disk_and_rejoins_when_freed() {
         group.disk(old_leader).fill_after_writes(0);
         let (leader, new_leadership) = group.next_leader().await;
         commit(&new_leadership, &[record_with_body(2, body_bytes)]).await.unwrap();
-        let mut status = group.raft(old_leader).status();
-        assert!(timeout(Duration::from_secs(10), status.wait_for(|status| status.error.is_none())).await.is_err());
-        assert_eq!(group.records(old_leader), [small_record(0)]);
+        let mut status_receiver = group.raft(old_leader).status();
+        assert!(
+            timeout(Duration::from_secs(10), status_receiver.wait_for(|status| status.withdrawal_reason.is_none()))
+                .await
+                .is_err()
+        );
+        assert_eq!(group.committed_records(old_leader), [small_record(0)]);
         group.disk(old_leader).free_space();
         let records = timeout(Duration::from_secs(4), group.converge(leader)).await.unwrap();
         assert_eq!(records.last(), Some(&record_with_body(2, body_bytes)));
@@ -78,14 +83,14 @@ async fn replica_starts_withdrawn_on_full_disk() {
         existing_files.iter().for_each(|name| drop(group.disk(id).file(name)));
         group.disk(id).fill_after_writes(0);
         group.start(id);
-        assert!(group.status(id).error.is_some() && group.records(id).is_empty());
+        assert!(group.status(id).withdrawal_reason.is_some() && group.committed_records(id).is_empty());
         group.disk(id).free_space();
         commit(&group.next_leader().await.1, &[small_record(0)]).await.unwrap();
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn large_parts_use_data_file_and_are_verified_on_read() {
+async fn large_headers_and_bodies_use_data_file_and_are_verified() {
     let group = TestGroup::running(3, DEFAULT_SEED);
     let (leader, leadership) = group.next_leader().await;
     let records = [
@@ -98,14 +103,18 @@ async fn large_parts_use_data_file_and_are_verified_on_read() {
     assert!(group.ids.iter().all(|&id| group.disk(id).file(LOG_FILE).size().unwrap() < 1_000));
 
     let raft = group.raft(leader);
+    // Position 0 is the empty entry that starts the term, so the records are at positions 1 to 3.
     assert_eq!(raft.read(1, 1_000).unwrap().len(), 1, "a large header counts toward the read limit");
     // Corrupt the last byte of the last record's body.
     let data_file = group.disk(leader).file(DATA_FILE);
     data_file.truncate(data_file.size().unwrap() - 1).unwrap();
     data_file.append(&[0xff]).unwrap();
-    let stored = raft.read(2, 1_000).unwrap();
-    assert!(stored[0].body().is_ok());
-    assert_eq!((stored[1].body_len(), stored[1].body().unwrap_err().kind()), (1 << 20, io::ErrorKind::InvalidData));
+    let stored_records = raft.read(2, 1_000).unwrap();
+    assert!(stored_records[0].body().is_ok());
+    assert_eq!(
+        (stored_records[1].body_len(), stored_records[1].body().unwrap_err().kind()),
+        (1 << 20, io::ErrorKind::InvalidData)
+    );
     assert!(raft.read(4, 1_000).unwrap().is_empty() && raft.read(u64::MAX, 1_000).unwrap().is_empty());
 }
 

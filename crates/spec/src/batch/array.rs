@@ -6,17 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use titan_config::as_text;
 
-/// A number is assumed to contain a rounding error if rounding shortens it by at least this many digits.
+/// A formatted number is assumed to contain a floating-point rounding error, like 0.30000000000000004, if rounding it
+/// to 14 significant digits shortens it by at least this many digits.
 const MIN_ROUNDING_ERROR_DIGITS: usize = 6;
 
-/// The parameter space of a job. Each task takes one value from each axis; an array without axes has a single task.
+/// The parameter space of a job. Each element of the array has one value from each axis, and becomes one task. An array
+/// without axes has a single element.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TaskArray {
     pub axes: Vec<AxisValues>,
-    /// Whether the axes are zipped together. Otherwise, the array is their Cartesian product.
+    /// Whether the axes are linked, so that element `i` takes value `i` of every axis. Otherwise, the array is the
+    /// Cartesian product of the axes.
     pub is_linked: bool,
-    /// If set, only the element at this position runs (`--only JOB:N`).
+    /// If set, only the element at this zero-based position runs, as the job's only task (`--only JOB:N`).
     #[serde(rename = "only")]
     pub selected_position: Option<u32>,
 }
@@ -43,13 +46,15 @@ pub struct InterpolatedRange {
     pub count: u64,
     /// Whether consecutive values have a constant ratio instead of a constant difference.
     pub is_geometric: bool,
-    /// Whether values are formatted without floating-point rounding errors. False for batches started by Titan 0.1.0.
+    /// Whether values are formatted without floating-point rounding errors. False for legacy batches, which were
+    /// started by Titan 0.1.0.
     #[serde(rename = "is_tidy")]
     pub trims_rounding_error: bool,
 }
 
 impl TaskArray {
-    /// Maps a task index to its position in the full array.
+    /// Maps a task index to the position of its element in the array. The two differ only if `selected_position` is
+    /// set.
     pub fn position(&self, index: u32) -> u32 {
         self.selected_position.unwrap_or(index)
     }
@@ -69,6 +74,8 @@ impl TaskArray {
 
     /// Returns the values of the task with this index, one for each axis.
     pub fn values(&self, index: u32) -> Vec<Vec<u8>> {
+        // In a Cartesian product, the position is a mixed-radix number with one digit per axis. The last axis varies
+        // fastest.
         let mut remaining_position = u64::from(self.position(index));
         let mut values: Vec<Vec<u8>> = Vec::with_capacity(self.axes.len());
         for axis in self.axes.iter().rev() {
@@ -124,9 +131,9 @@ fn format_number(value: f64) -> Vec<u8> {
 
 /// Formats a computed number without its rounding error: 0.30000000000000004 becomes 0.3.
 fn format_trimmed(value: f64) -> Vec<u8> {
-    let exact = format_number(value);
-    let rounded = format!("{value:.13e}").parse().map_or_else(|_| exact.clone(), format_number);
-    if rounded.len() + MIN_ROUNDING_ERROR_DIGITS <= exact.len() { rounded } else { exact }
+    let full_text = format_number(value);
+    let rounded_text = format!("{value:.13e}").parse().map_or_else(|_| full_text.clone(), format_number);
+    if rounded_text.len() + MIN_ROUNDING_ERROR_DIGITS <= full_text.len() { rounded_text } else { full_text }
 }
 
 #[cfg(test)]
@@ -152,16 +159,19 @@ mod tests {
     #[test]
     fn interpolated_endpoints_are_exact() {
         assert_eq!(interpolate(linear(0.0, 1.0, 5)), ["0", "0.25", "0.5", "0.75", "1"]);
-        let zoom = interpolate(geometric(3.0, 0.004, 120));
-        assert_eq!((zoom.len(), zoom[0].as_str(), zoom[119].as_str()), (120, "3", "0.004"));
+        let descending_values = interpolate(geometric(3.0, 0.004, 120));
+        assert_eq!(
+            (descending_values.len(), descending_values[0].as_str(), descending_values[119].as_str()),
+            (120, "3", "0.004")
+        );
         assert_eq!(interpolate(linear(2.0, 3.0, 1)), ["2"]);
     }
 
     #[test]
     fn rounding_errors_are_trimmed_except_in_legacy_batches() {
         assert_eq!(interpolate(geometric(1.0, 1000.0, 4)), ["1", "10", "100", "1000"]);
-        let legacy = InterpolatedRange { trims_rounding_error: false, ..geometric(1.0, 1000.0, 4) };
-        assert_eq!(interpolate(legacy)[1], "9.999999999999998");
+        let legacy_range = InterpolatedRange { trims_rounding_error: false, ..geometric(1.0, 1000.0, 4) };
+        assert_eq!(interpolate(legacy_range)[1], "9.999999999999998");
         assert_eq!(interpolate(linear(0.0, 1.0, 11))[3], "0.3");
         assert_eq!(interpolate(geometric(1.0, 2.0, 3))[1], 2f64.sqrt().to_string());
         assert_eq!(interpolate(geometric(1e-9, 1e-7, 3))[1], "0.00000001");

@@ -1,4 +1,5 @@
-//! Job defaults and cross-option validation, shared by all front ends.
+//! Job defaults and cross-option validation, shared by all front ends: the command line, batch files and the library
+//! API.
 //!
 //! A front end parses each option with shared types and parsers, such as [`GpuAmount`], [`ExcludePattern`] and those in
 //! [`option_parsers`](crate::option_parsers), and stores the results in a [`JobBuilder`]. If the build fails, the front
@@ -26,32 +27,39 @@ const MAX_GPUS: f64 = 1_024.0;
 /// accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrontEnd {
-    /// `titan map`. Paths without placeholders are validated immediately, and no path may contain the slot number. A
-    /// shared input is treated as a glob only if no file has that literal name.
+    /// `titan map`. Paths without placeholders are validated immediately, and no path may contain the placeholder for
+    /// the slot number. A shared input is treated as a glob only if no file has that literal name.
     CommandLine,
-    /// A batch file. Tasks ignore their host's `workdir`. Task paths are validated later, once all jobs are known.
-    /// Retries, resource counts and variable names have stricter limits than on the command line.
+    /// A batch file. Tasks ignore the `workdir` that is configured for their host. Input and output paths are validated
+    /// later, once all jobs are known. Retries, resource counts and environment variable names have stricter limits
+    /// than on the command line.
     BatchFile,
-    /// `titan::Command`. An idempotent job also allows speculative attempts, and an unused checkpoint interval is
-    /// ignored. Cores, memory, the timeout and variable names are unrestricted. An invalid path fails only its own
-    /// task, and a shared input is never a glob.
+    /// The library API, `titan::Command`. Declaring a job idempotent also allows duplicate attempts of slow tasks. A
+    /// checkpoint interval without a checkpoint is ignored. Cores, memory, the timeout and environment variable names
+    /// are unrestricted. An invalid path fails only the task that uses it, and a shared input is never a glob.
     Library,
 }
 
 /// A job's options as the user specified them, before validation. `None` means that an option was omitted.
 #[derive(Debug, Clone, Default)]
 pub struct JobBuilder {
-    /// The options that need no processing. [`Self::build`] overwrites the fields that correspond to the options below.
+    /// Holds the options that need no defaults or validation. [`Self::build`] fills in the fields that correspond to
+    /// the options below.
     pub job: Job,
     pub workdir: Option<Workdir>,
+    /// Whether tasks run in a copy of the user's project directory (`--sync`).
     pub sync: Option<bool>,
+    /// Files to leave out of that copy.
     pub exclude: Option<Vec<ExcludePattern>>,
     pub shared_inputs: Option<Vec<DeclaredInput>>,
+    /// Whether tasks run in the project's Python virtual environment.
     pub venv: Option<bool>,
     pub gpus: Option<GpuAmount>,
+    /// Path of the checkpoint in the task's directory.
     pub checkpoint: Option<Template>,
     pub checkpoint_interval: Option<Duration>,
-    /// `Some(false)` also overrides the default that a job with outputs is safe to rerun.
+    /// Whether tasks are safe to rerun. If omitted, they are considered safe if their only effects are declared
+    /// outputs.
     pub idempotent: Option<bool>,
 }
 
@@ -110,9 +118,9 @@ pub enum JobErrorKind {
     #[error("a job cannot have both 'rerun' and 'idempotent'")]
     ConflictsWithRerun,
     #[error("tasks with inputs or outputs run in scratch directories")]
-    ConflictsWithFiles,
+    WorkdirConflictsWithFiles,
     #[error("tasks read their chunk from stdin and have no value for {{}}")]
-    ChunkHasNoValues,
+    PlaceholderWithChunkedStdin,
     #[error("the slot number is not known until the task starts")]
     SlotInPath,
     #[error(transparent)]
@@ -140,12 +148,13 @@ impl JobBuilder {
         match self.idempotent {
             Some(true) if front_end == FrontEnd::Library => job.rerun = Some(RerunPolicy::Anytime),
             Some(true) => job.is_idempotent = true,
+            // Rerun a task only once its earlier attempt is known to have stopped.
             Some(false) => job.rerun = Some(RerunPolicy::Lost),
             None => {}
         }
 
-        let is_synced = self.sync == Some(true);
-        if self.exclude.is_some() && !is_synced {
+        let syncs_project = self.sync == Some(true);
+        if self.exclude.is_some() && !syncs_project {
             reject(JobOption::Exclude, JobErrorKind::Requires(JobOption::Sync));
         }
         if self.checkpoint_interval.is_some() && self.checkpoint.is_none() && front_end != FrontEnd::Library {
@@ -154,7 +163,7 @@ impl JobBuilder {
 
         if job.is_command() {
             let exclude = self.exclude.into_iter().flatten().map(|pattern| pattern.0);
-            job.sync = is_synced.then(|| ProjectSync { exclude: exclude.collect() });
+            job.sync = syncs_project.then(|| ProjectSync { exclude: exclude.collect() });
             job.shared_inputs = self.shared_inputs.unwrap_or_default();
             job.has_venv = self.venv == Some(true);
             job.request.gpu_thousandths = self.gpus.map_or(0, |gpus| gpus.thousandths);
@@ -178,20 +187,20 @@ impl JobBuilder {
         }
         job.workdir =
             self.workdir.unwrap_or(if front_end == FrontEnd::BatchFile { Workdir::Auto } else { Workdir::HostDefault });
-        // A service may write its outputs to a fixed directory on its host, so only its inputs require a scratch
-        // directory.
+        // Tasks that declare files run in a temporary scratch directory, which rules out a fixed `workdir`. The
+        // exception is a service without inputs, which may write its outputs to a fixed directory on its host.
         let needs_scratch = job.is_command() && job.has_files() && (job.service.is_none() || !job.inputs.is_empty());
         if matches!(job.workdir, Workdir::Path(_)) && needs_scratch {
-            reject(JobOption::Workdir, JobErrorKind::ConflictsWithFiles);
+            reject(JobOption::Workdir, JobErrorKind::WorkdirConflictsWithFiles);
         }
         if job.stdin.is_chunk() && has_value_placeholders(&job) {
-            reject(JobOption::Stdin, JobErrorKind::ChunkHasNoValues);
+            reject(JobOption::Stdin, JobErrorKind::PlaceholderWithChunkedStdin);
         }
         (job, errors)
     }
 }
 
-/// Rejects paths that contain the slot number, and literal paths that are outside the task directory.
+/// Rejects paths that contain the slot number placeholder, and literal paths that are outside the task's directory.
 fn validate_paths(job: &Job, reject: &mut dyn FnMut(JobOption, JobErrorKind)) {
     if matches!(&job.stdin, StdinSpec::File(path) if path.uses_slot()) {
         reject(JobOption::Stdin, JobErrorKind::SlotInPath);
@@ -209,6 +218,7 @@ fn validate_paths(job: &Job, reject: &mut dyn FnMut(JobOption, JobErrorKind)) {
     }
 }
 
+/// Returns `true` if the job's command or any of its paths has a placeholder for a task's values, such as `{}`.
 fn has_value_placeholders(job: &Job) -> bool {
     let paths = job.inputs.iter().filter_map(InputSpec::path).chain(&job.outputs);
     let checkpoint = job.checkpoint.iter().map(|checkpoint| &checkpoint.path);
@@ -232,6 +242,7 @@ impl TryFrom<f64> for GpuAmount {
 
     fn try_from(gpus: f64) -> Result<Self, GpuAmountError> {
         let thousandths = match gpus {
+            // The epsilon prevents a product just below an integer from being truncated to the next lower integer.
             _ if (0.001..1.0).contains(&gpus) => (gpus * f64::from(THOUSANDTHS_PER_GPU) + 1e-6) as u32,
             _ if (1.0..=MAX_GPUS).contains(&gpus) && gpus.fract() == 0.0 => gpus as u32 * THOUSANDTHS_PER_GPU,
             _ => return Err(GpuAmountError),

@@ -1,7 +1,7 @@
 //! The options that selected a batch's hosts.
 //!
-//! They are stored so that a resumed batch can select its hosts again, since the user may have fixed the cluster file
-//! in the meantime.
+//! They are stored so that a resumed batch can select its hosts again, because the user may have corrected the cluster
+//! file in the meantime.
 
 use std::path::PathBuf;
 
@@ -20,9 +20,12 @@ pub struct StoredHostRequest {
     /// How the cluster file was found.
     pub origin: Option<ClusterFileOrigin>,
     /// The host lists from `--hosts` and `--sshloginfile`.
-    pub hosts: Vec<String>,
-    /// The number of local agents (`--local`). Zero means a single agent that uses all cores.
-    pub local: Option<u32>,
+    #[serde(rename = "hosts")]
+    pub host_lists: Vec<String>,
+    /// The number of agents to run on the local machine (`--local N`). Zero stands for `--local` without a number: a
+    /// single agent that uses all cores.
+    #[serde(rename = "local")]
+    pub local_agent_count: Option<u32>,
     /// The number of concurrent tasks per host (`--jobs`).
     pub jobs: Option<Jobs>,
     /// The `srun` options of `--slurm`. An empty string selects the nodes of the current Slurm allocation.
@@ -37,8 +40,12 @@ pub struct StoredHostRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClusterFileOrigin {
+    /// The `--cluster` option.
     Argument,
+    /// The `TITAN_CLUSTER` environment variable.
     Environment,
+    /// `cluster.toml` in the current directory.
     CurrentDirectory,
+    /// `titan/cluster.toml` in the user's config directory.
     UserConfig,
 }

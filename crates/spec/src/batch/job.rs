@@ -1,4 +1,5 @@
-//! The specification of a job: its command or kernel, values, files and resource request.
+//! The specification of a job: its command or kernel (built-in computation), parameter values, files and resource
+//! request.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -21,7 +22,7 @@ use super::service::ServiceSettings;
 use crate::order::{JobNode, TaskOrder};
 use crate::paths::{DeclaredInput, FileVersion, printable_path};
 
-/// One job of a batch. Front ends create jobs with a [`JobBuilder`](super::JobBuilder).
+/// One job of a batch. Jobs are normally created with a [`JobBuilder`](super::JobBuilder), which validates them.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Job {
@@ -29,7 +30,7 @@ pub struct Job {
     pub name: String,
     /// The command or kernel that the tasks run.
     pub run: RunSpec,
-    /// The source of each task's values.
+    /// The source of each task's values, which are substituted for the placeholders in the job's templates.
     pub values: JobValues,
     /// Files that are uploaded for each task.
     pub inputs: Vec<InputSpec>,
@@ -38,8 +39,8 @@ pub struct Job {
     /// Files that all tasks share. They are uploaded to each host once.
     #[serde(rename = "base")]
     pub shared_inputs: Vec<DeclaredInput>,
-    /// If set, tasks run in a copy of the project. If `outputs` is empty, every file that they create or modify is
-    /// downloaded.
+    /// If set, tasks run in a copy of the project, which is the batch's root directory. If `outputs` is empty, every
+    /// file that they create or modify is downloaded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sync: Option<ProjectSync>,
     /// Whether tasks run in the project's Python environment.
@@ -74,9 +75,11 @@ pub struct Job {
     pub priority: i32,
     /// When a task may be rerun while an earlier attempt might still be running.
     ///
-    /// If `None`, a task whose only effects are its declared outputs may be rerun at any time.
+    /// If `None`, the policy is derived from the job: for example, a task whose only effects are its declared outputs
+    /// may be rerun at any time.
     pub rerun: Option<RerunPolicy>,
-    /// Whether a task may be rerun as soon as its host stops responding, even though it has side effects.
+    /// Whether the user declared that the tasks' side effects are safe to repeat. Such a task may be rerun as soon as
+    /// its host stops responding.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_idempotent: bool,
     /// The jobs and services that this job depends on.
@@ -98,7 +101,7 @@ pub struct ProjectSync {
 /// A file or directory that each attempt of a task inherits from the previous attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// Path of the checkpoint in the task directory.
+    /// Path of the checkpoint, relative to the directory in which the task runs.
     pub path: Template,
     /// Interval between saves while the task is running.
     pub interval: Duration,
@@ -127,6 +130,7 @@ impl Checkpoint {
             return Err(CheckpointError::SlotInPath);
         }
         if !checkpoint.path.has_placeholders() {
+            // A literal path is the same for all tasks, so it can be validated now.
             checkpoint.expand_path(&[], 1)?;
         }
         Ok(checkpoint)
@@ -139,6 +143,8 @@ impl Checkpoint {
     /// Expands the checkpoint's path for one task. Fails if the result is outside the task directory.
     pub fn expand_path(&self, values: &[Vec<u8>], task_number: u64) -> Result<Vec<u8>, CheckpointError> {
         let path = self.path.expand_text(values, task_number);
+        // Reuse the validation of input paths. A nonzero `prefix_len` means that the path contains the `/./` marker,
+        // which is not allowed here.
         let input = DeclaredInput::new(&path, false).ok().filter(|input| input.prefix_len == 0);
         input.map(|input| input.local_path).ok_or(CheckpointError::OutsideTaskDir { path })
     }
@@ -154,7 +160,8 @@ pub enum RunSpec {
     Shell(ShellTemplate),
     /// A single kernel run, divided among the tasks.
     Kernel(KernelRun),
-    /// A separate kernel run for each array element. Each run writes the job's only output.
+    /// A separate kernel run for each task. The job must have exactly one output template, which names the file that
+    /// each run writes.
     #[serde(rename = "kernels")]
     KernelPerTask {
         kernel: String,
@@ -194,7 +201,7 @@ pub struct KernelRun {
     pub options: BTreeMap<String, String>,
     /// The destination of each output, by output name.
     pub outputs: SortedMap<String, OutputTarget>,
-    /// Number of slots to divide the work among.
+    /// Number of slots (concurrent tasks) to divide the work among.
     pub slots: u32,
 }
 
@@ -225,10 +232,11 @@ pub const RAW_VIDEO_EXTENSION: &str = "y4m";
 impl OutputTarget {
     /// Returns the target that writes an output of the given `kind` to `path`.
     pub fn for_kind(kind: OutputKind, path: PathBuf) -> Self {
-        let is_raw = path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(RAW_VIDEO_EXTENSION));
+        let is_raw_video =
+            path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case(RAW_VIDEO_EXTENSION));
         match kind {
             OutputKind::Directory => Self::Directory(path),
-            OutputKind::Video { .. } if !is_raw => Self::Video(path),
+            OutputKind::Video { .. } if !is_raw_video => Self::Video(path),
             OutputKind::File | OutputKind::Video { .. } => Self::File(path),
         }
     }
@@ -246,13 +254,13 @@ impl OutputTarget {
 #[serde(rename_all = "snake_case")]
 #[expect(clippy::large_enum_variant, reason = "each job has only one instance, so the size does not matter")]
 pub enum JobValues {
-    /// One task per array element.
+    /// One task per element of an array of value combinations.
     Array(TaskArray),
     /// One task per value, where the values are read from lists while the batch runs.
     Lists(ValueLists),
     /// A single task without values, pinned to the named host.
     OnHost(String),
-    /// The values are supplied while the batch runs: through the library API, or from the log of a detached batch.
+    /// The values are supplied while the batch runs: through the library API, or from the journal of a detached batch.
     #[serde(rename = "given")]
     Dynamic,
 }
@@ -308,15 +316,18 @@ pub enum StdinSpec {
     /// Titan's own stdin, saved in the batch directory.
     #[serde(rename = "kept")]
     Saved,
-    /// A chunk of piped input that was saved in the batch directory. The task's values hold the chunk's position.
+    /// A chunk of piped input that was saved in the batch directory. The task's values hold the chunk's position in
+    /// that input.
     PipeChunk,
-    /// A chunk of a local file. The task's values hold the chunk's position.
+    /// A chunk of a local file. The task's values hold the chunk's position in the file.
     FileChunk {
         #[serde(with = "as_text")]
         path: PathBuf,
+        /// The file's size and modification time when it was split, for detecting later changes.
         version: FileVersion,
     },
-    /// One of `count` parts of a file. The task's last value is the 1-based part number.
+    /// One part of a file that is divided into a fixed number of parts, `count`. The task's last value is its 1-based
+    /// part number.
     #[serde(rename = "part")]
     FilePart { file: Template, count: u64, rules: SplitRules },
 }
@@ -336,8 +347,8 @@ impl StdinSpec {
     }
 }
 
-/// The working directory of a command's tasks. Tasks that declare files always get a new scratch directory for each
-/// attempt.
+/// The working directory of a command's tasks. Tasks that declare files always get a new scratch (temporary) directory
+/// for each attempt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Workdir {
@@ -372,7 +383,7 @@ impl Job {
         !self.outputs.is_empty() || self.sync.is_some()
     }
 
-    /// Returns `true` if all tasks receive a common set of files from the batch's snapshot.
+    /// Returns `true` if all tasks receive a common set of files: the declared shared inputs, or a copy of the project.
     pub fn has_shared_inputs(&self) -> bool {
         !self.shared_inputs.is_empty() || self.sync.is_some()
     }

@@ -8,8 +8,8 @@ use titan_config::templates::packing::PackingLimits;
 use titan_config::values::combine::{TaskInputs, ValueReadOptions};
 use titan_config::values::split::SplitRules;
 
-/// Maximum number of value combinations that are packed up front in order to count the resulting tasks.
-const MAX_COUNTED_VALUES: u64 = 1_000_000;
+/// Maximum number of tasks that [`ValueLists::apply_packing`] merges up front, in order to count the merged tasks.
+const MAX_EAGERLY_PACKED_TASKS: u64 = 1_000_000;
 
 /// The sources of a job's values, and the options for turning them into tasks.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct ValueLists {
     /// If set, tasks run in a random order derived from this seed. Otherwise, they run in input order.
     #[serde(rename = "shuffle")]
     pub shuffle_seed: Option<u64>,
-    /// Set for batches started by Titan 0.1.0, so that resuming them yields the same values.
+    /// Set only for batches that were started by Titan 0.1.0, so that resuming them yields the same values.
     #[serde(default)]
     #[serde(rename = "earlier")]
     pub legacy_options: Option<LegacyListOptions>,
@@ -29,7 +29,7 @@ pub struct ValueLists {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "splitting")]
     pub split_rules: Option<SplitRules>,
-    /// If set, each task gets as many values as fit on its command line.
+    /// If set, values are *packed*: each task gets as many values as fit on its command line.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub packing: Option<PackingLimits>,
     /// The column names from the sources' headers. Values that are added later must have the same columns.
@@ -65,7 +65,8 @@ pub enum ListSourceKind {
     /// The lines of a file.
     File(#[serde(with = "as_text")] PathBuf),
     /// The lines of a pipe that was read to EOF before the batch started.
-    Text {
+    #[serde(rename = "text")]
+    BufferedPipe {
         /// Display name of the pipe.
         name: String,
         #[serde(with = "as_text")]
@@ -88,24 +89,27 @@ impl ValueLists {
     }
 
     /// Returns `true` if values are read on demand, so that the task count is not known in advance.
+    ///
+    /// Only a single file or pipe can be streamed: shuffling values or combining several sources requires reading them
+    /// first.
     pub fn is_streamed(&self) -> bool {
-        let needs_reading = |source: &ListSource| !matches!(source.kind, ListSourceKind::Values(_));
-        self.shuffle_seed.is_none() && self.sources.len() == 1 && self.sources.iter().any(needs_reading)
+        let is_file_or_pipe = |source: &ListSource| !matches!(source.kind, ListSourceKind::Values(_));
+        self.shuffle_seed.is_none() && self.sources.len() == 1 && self.sources.iter().any(is_file_or_pipe)
     }
 
-    /// Packs multiple values into each task, if packing is enabled.
-    pub fn apply_packing(&self, tasks: TaskInputs) -> TaskInputs {
-        let Some(packing) = &self.packing else { return tasks };
-        let values = packing.pack(tasks.values);
+    /// Merges consecutive tasks so that each gets as many values as fit, if packing is enabled.
+    pub fn apply_packing(&self, task_inputs: TaskInputs) -> TaskInputs {
+        let Some(packing) = &self.packing else { return task_inputs };
+        let values = packing.pack(task_inputs.values);
         // Unless they are streamed, the values are already in memory and can be packed eagerly to count the tasks.
-        if self.is_streamed() || tasks.task_count.is_none_or(|total| total > MAX_COUNTED_VALUES) {
-            return TaskInputs { task_count: None, values, ..tasks };
+        if self.is_streamed() || task_inputs.task_count.is_none_or(|task_count| task_count > MAX_EAGERLY_PACKED_TASKS) {
+            return TaskInputs { task_count: None, values, ..task_inputs };
         }
         let packed_values: Vec<_> = values.collect();
         TaskInputs {
             task_count: Some(packed_values.len() as u64),
             values: Box::new(packed_values.into_iter()),
-            ..tasks
+            ..task_inputs
         }
     }
 }

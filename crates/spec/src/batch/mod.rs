@@ -1,6 +1,7 @@
 //! The self-contained description of a batch, which can be stored, sent to another host and run there.
 //!
-//! These types are stored as JSON, and task identities are hashed from them, so their serialized names must not change.
+//! These types are stored as JSON, so their serialized names must not change. The JSON also feeds the hashes that
+//! identify a task across runs.
 //!
 //! # Layout
 //! - [`job`]: a job's command, files and resource request.
@@ -75,11 +76,11 @@ pub struct Batch {
     pub output: OutputSettings,
 }
 
-/// How a batch was submitted, which determines how its tasks are labeled in messages.
+/// The form in which a batch was submitted, which determines how its tasks are labeled in messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BatchKind {
-    /// A single kernel run, whose tasks contribute to the same outputs.
+    /// A single run of a kernel (a computation that is built into Titan), whose tasks contribute to the same outputs.
     Kernel,
     /// One command, run for many values.
     #[default]
@@ -103,7 +104,10 @@ pub struct BatchFileInfo {
     pub content_hash: BlobId,
 }
 
-/// Scheduling settings of one batch. Unset fields fall back to the cluster's settings.
+/// Scheduling settings of one batch.
+///
+/// The fields from `policy` to `speculates` override the cluster's [`Scheduler`] settings of the same names, unless
+/// they are `None`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BatchSettings {
@@ -117,14 +121,23 @@ pub struct BatchSettings {
     pub min_free_memory_bytes: Option<u64>,
     /// Grace period between SIGTERM and SIGKILL when a task is stopped.
     pub kill_after: Duration,
+    /// How the host for a task is selected.
     pub policy: Option<PlacementPolicy>,
+    /// Interval between heartbeats.
     pub heartbeat: Option<Duration>,
+    /// Time without a heartbeat after which a host receives no more tasks.
     pub unhealthy_after: Option<Duration>,
+    /// How long a host keeps running tasks without contact with the manager.
     pub lease: Option<Duration>,
+    /// How long to wait for a host when none is connected.
     pub wait_for_hosts: Option<Duration>,
+    /// Initial period during which a host with repeated failures receives no tasks.
     pub quarantine: Option<Duration>,
+    /// Number of retries for a failed task.
     pub retries: Option<u32>,
+    /// Delay before the first retry of a task.
     pub retry_wait: Option<Duration>,
+    /// Whether idle hosts run duplicate attempts of unusually slow tasks (speculative execution).
     pub speculates: Option<bool>,
     /// Whether to reuse the results of unchanged tasks from earlier runs of the same batch file.
     #[serde(rename = "reuses")]

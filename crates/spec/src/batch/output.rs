@@ -11,7 +11,7 @@ use titan_config::templates::Template;
 #[serde(from = "StoredOutputSettings", into = "StoredOutputSettings")]
 pub struct OutputSettings {
     pub mode: TaskOutputMode,
-    /// Whether the summary is printed as a JSON object.
+    /// Whether the batch's final summary is printed as a JSON object.
     pub json: bool,
     /// Directory in which to save each task's output, along with a table of all tasks.
     pub results_dir: Option<PathBuf>,
@@ -34,14 +34,17 @@ pub enum TaskOutputMode {
     Grouped { order: OutputOrder, tag: LineTag, destination: OutputDestination },
     /// Print the lines of every attempt as they arrive.
     Lines { tag: LineTag },
-    /// Print a JSON object when a task finishes. The object is printed even if `is_muted` is set by `--no-output`.
+    /// Print a JSON object when a task finishes. `is_muted` (`--no-output`) suppresses the task's stdout and stderr,
+    /// but the object is still printed.
     Json { order: OutputOrder, is_muted: bool },
 }
 
 /// The order in which finished tasks are reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutputOrder {
+    /// The order in which the tasks finish.
     Completion,
+    /// The order of the tasks' input values.
     Input,
 }
 
@@ -49,15 +52,17 @@ pub enum OutputOrder {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LineTag {
     None,
+    /// The task's parameter values.
     Values,
     Template(Template),
 }
 
+/// Where the stdout and stderr of a finished task go.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OutputDestination {
     /// Titan's stdout and stderr.
     Console,
-    /// Stdout is saved in a file in this directory, and the file's path is printed instead.
+    /// Each task's stdout is saved to a file in this directory, and the file's path is printed instead.
     Files(PathBuf),
     Discard,
 }
@@ -99,10 +104,12 @@ impl TaskOutputMode {
         Self::Grouped { order, tag, destination: OutputDestination::Console }
     }
 
+    /// Returns `true` if output is printed while tasks are still running.
     pub fn is_live(&self) -> bool {
         matches!(self, Self::Lines { .. })
     }
 
+    /// Returns `true` if tasks are reported in input order.
     pub fn keeps_order(&self) -> bool {
         matches!(self, Self::Grouped { order: OutputOrder::Input, .. } | Self::Json { order: OutputOrder::Input, .. })
     }
@@ -130,6 +137,7 @@ impl TaskOutputMode {
         if let Self::Grouped { destination: OutputDestination::Files(dir), .. } = self { Some(dir) } else { None }
     }
 
+    /// Stops printing the stdout and stderr of tasks.
     pub fn mute(&mut self) {
         match self {
             Self::Grouped { destination, .. } => *destination = OutputDestination::Discard,
@@ -154,7 +162,7 @@ impl Default for Verbosity {
 impl Verbosity {
     /// Combines `-q` and `-v`, with `-q` taking precedence.
     ///
-    /// Both flags can be present if they are on opposite sides of the subcommand.
+    /// The argument parser accepts both flags together if one comes before the subcommand and the other after it.
     pub fn new(is_quiet: bool, level: u8) -> Self {
         if is_quiet { Self::Quiet } else { Self::Level(level) }
     }
@@ -172,13 +180,18 @@ impl Verbosity {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredOutputSettings {
+    /// Whether tasks are reported in input order.
     keeps_order: bool,
+    /// Whether output lines are tagged: with `tag_pattern` if it is set, and otherwise with the task's values.
     tags: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     tag_pattern: Option<Template>,
     is_mute: bool,
+    /// Whether each finished task is printed as a JSON object.
     json_tasks: bool,
+    /// Whether the batch's final summary is printed as a JSON object.
     json: bool,
+    /// Whether lines are printed as they arrive.
     is_live: bool,
     #[serde(with = "as_text")]
     results: Option<PathBuf>,
@@ -193,6 +206,7 @@ struct StoredOutputSettings {
     on_finish: Option<String>,
     progress: ProgressMode,
     is_quiet: bool,
+    /// The number of `-v` flags.
     verbose: u8,
 }
 
@@ -205,10 +219,10 @@ impl From<StoredOutputSettings> for OutputSettings {
             _ if stored.json_tasks => TaskOutputMode::Json { order, is_muted: stored.is_mute },
             _ if stored.is_mute => TaskOutputMode::Grouped { order, tag, destination: OutputDestination::Discard },
             _ if stored.is_live => TaskOutputMode::Lines { tag },
-            path => TaskOutputMode::Grouped {
+            stdout_dir => TaskOutputMode::Grouped {
                 order,
                 tag,
-                destination: path.map_or(OutputDestination::Console, OutputDestination::Files),
+                destination: stdout_dir.map_or(OutputDestination::Console, OutputDestination::Files),
             },
         };
         let verbosity = Verbosity::new(stored.is_quiet, stored.verbose);
@@ -266,41 +280,43 @@ mod tests {
 
     #[test]
     fn all_valid_stored_combinations_round_trip() {
-        let pattern_field = format!(r#""tag_pattern":{},"#, serde_json::to_string(&Template::from(&b"x"[..])).unwrap());
+        let tag_pattern_field =
+            format!(r#""tag_pattern":{},"#, serde_json::to_string(&Template::from(&b"x"[..])).unwrap());
         let mut case_count = 0;
+        // Try every combination of the 11 flags below, with one bit per flag.
         for bits in 0..1 << 11 {
             let [
                 keeps_order,
                 tags,
-                has_pattern,
-                mute,
+                has_tag_pattern,
+                is_mute,
                 json_tasks,
                 json,
-                live,
-                files,
-                quiet,
+                is_live,
+                has_stdout_dir,
+                is_quiet,
                 verbose_bit_0,
                 verbose_bit_1,
             ] = std::array::from_fn(|bit| bits >> bit & 1 == 1);
             let verbose = u8::from(verbose_bit_0) + 2 * u8::from(verbose_bit_1);
             // The CLI has always rejected these combinations, so no release has stored them.
-            if (live && (keeps_order || mute || json_tasks || files))
-                || (files && (mute || json_tasks))
+            if (is_live && (keeps_order || is_mute || json_tasks || has_stdout_dir))
+                || (has_stdout_dir && (is_mute || json_tasks))
                 || (json_tasks && (tags || !json))
-                || (has_pattern && !tags)
-                || (quiet && verbose > 0)
+                || (has_tag_pattern && !tags)
+                || (is_quiet && verbose > 0)
             {
                 continue;
             }
-            let pattern_field = if has_pattern { &pattern_field } else { "" };
-            let dir_field = if files { r#""stdout_directory":"/tmp","# } else { "" };
-            let stored = format!(
-                r#"{{"keeps_order":{keeps_order},"tags":{tags},{pattern_field}"is_mute":{mute},"json_tasks":{json_tasks},"json":{json},
-                "is_live":{live},"results":"r",{dir_field}"joblog":"j","report":"p","metrics":"m","on_finish":"f",
-                "progress":"bar","is_quiet":{quiet},"verbose":{verbose}}}"#
+            let tag_pattern_field = if has_tag_pattern { &tag_pattern_field } else { "" };
+            let dir_field = if has_stdout_dir { r#""stdout_directory":"/tmp","# } else { "" };
+            let stored_json = format!(
+                r#"{{"keeps_order":{keeps_order},"tags":{tags},{tag_pattern_field}"is_mute":{is_mute},"json_tasks":{json_tasks},"json":{json},
+                "is_live":{is_live},"results":"r",{dir_field}"joblog":"j","report":"p","metrics":"m","on_finish":"f",
+                "progress":"bar","is_quiet":{is_quiet},"verbose":{verbose}}}"#
             );
-            let settings: OutputSettings = serde_json::from_str(&stored).unwrap();
-            assert_eq!(serde_json::to_string(&settings).unwrap(), stored.replace(char::is_whitespace, ""));
+            let settings: OutputSettings = serde_json::from_str(&stored_json).unwrap();
+            assert_eq!(serde_json::to_string(&settings).unwrap(), stored_json.replace(char::is_whitespace, ""));
             case_count += 1;
         }
         assert_eq!(case_count, 230);

@@ -38,7 +38,7 @@ pub struct ServiceSettings {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ProbeSpec {
-    /// Passes as soon as the replica has started.
+    /// Checks nothing, so it passes as soon as the replica has started.
     #[default]
     Started,
     /// Passes if the port with this name accepts connections.
@@ -49,8 +49,9 @@ pub enum ProbeSpec {
         port: String,
         /// The request path.
         path: String,
-        /// The expected status, or 0 to accept any from 200 to 399.
-        status: u16,
+        /// The expected HTTP status code, or 0 to accept any code from 200 to 399.
+        #[serde(rename = "status")]
+        expected_status: u16,
     },
     /// Passes if the command succeeds.
     #[serde(rename = "run")]
@@ -96,15 +97,17 @@ impl ProbeSpec {
         match self {
             Self::Started => service::ServiceProbe::Started,
             Self::Connect(port) => service::ServiceProbe::Connect(port.clone()),
-            Self::Http { port, path, status } => {
-                service::ServiceProbe::Http { port: port.clone(), path: path.clone(), status: *status }
-            }
+            Self::Http { port, path, expected_status } => service::ServiceProbe::Http {
+                port: port.clone(),
+                path: path.clone(),
+                expected_status: *expected_status,
+            },
             Self::Command(run) => service::ServiceProbe::Command(expand_command(run, &[], 1)),
         }
     }
 }
 
-/// Returns a resource name for each fixed port of a service.
+/// Returns a resource name for each fixed port of a service. Port number 0 stands for any free port, and is skipped.
 ///
 /// The scheduler counts fixed ports as host resources, so that two replicas on one host do not use the same port.
 pub fn fixed_port_resources(service: &ServiceSettings) -> impl Iterator<Item = String> {

@@ -1,4 +1,6 @@
 //! Updates to a running batch: added hosts, and services that are redefined by reloading the batch file.
+//!
+//! This module also has queries about the dependencies and checkpoints of a batch's jobs.
 
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedSet;
@@ -19,7 +21,8 @@ pub struct ServiceUpdate {
     pub service: Job,
 }
 
-/// A difference that cannot be applied to a running batch. The variants hold the name of the job.
+/// A change to the batch file that cannot be applied to a running batch. The variants hold the name of the job or
+/// service.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceUpdateError {
     #[error("'{0}' is not a service; only services can be updated in a running batch")]
@@ -39,7 +42,8 @@ impl Batch {
         upstream_jobs.filter(|job| self.jobs[job.0 as usize].has_output_files()).collect()
     }
 
-    /// Returns `true` if any job has shared inputs that its dependencies may modify.
+    /// Returns `true` if any job has both shared inputs and dependencies. The outputs of those dependencies may then
+    /// replace files among the shared inputs.
     pub fn has_downstream_shared_inputs(&self) -> bool {
         self.jobs.iter().any(|job| job.has_shared_inputs() && !job.dependencies.is_empty())
     }
@@ -55,7 +59,10 @@ impl Batch {
 
     /// Adds the hosts that the user added while the batch was running, skipping names that are already in the cluster.
     pub fn add_hosts(&mut self, added_hosts: &[AddedHost]) {
-        for host in added_hosts.iter().rev().filter_map(|added| serde_json::from_slice::<Host>(&added.settings).ok()) {
+        // Iterate in reverse, so that the latest settings win if a host was added more than once.
+        for host in
+            added_hosts.iter().rev().filter_map(|added_host| serde_json::from_slice::<Host>(&added_host.settings).ok())
+        {
             if self.cluster.find_host(&host.name).is_none() {
                 self.cluster.hosts.push(host);
             }
@@ -65,8 +72,9 @@ impl Batch {
     /// Applies the updates recorded in the journal: the added hosts, and the latest definition of each service.
     pub fn apply_updates(&mut self, recovered: &RecoveredState) {
         self.add_hosts(&recovered.added_hosts);
-        for (job_id, serialized) in &recovered.updated_services {
-            if let (Some(job), Ok(service)) = (self.jobs.get_mut(job_id.0 as usize), serde_json::from_slice(serialized))
+        for (job_id, service_json) in &recovered.updated_services {
+            if let (Some(job), Ok(service)) =
+                (self.jobs.get_mut(job_id.0 as usize), serde_json::from_slice(service_json))
             {
                 *job = service;
             }
@@ -74,18 +82,20 @@ impl Batch {
     }
 }
 
-/// Matches the services of a running batch with those of its reloaded batch file, and returns an update for each.
+/// Matches the services of a running batch with those of its reloaded batch file, by name.
+///
+/// Returns an update for each service, whether or not its definition has changed.
 pub fn diff_services(running: &[Job], reloaded: &[Job]) -> Result<Vec<ServiceUpdate>, ServiceUpdateError> {
     let find_by_name = |jobs: &[Job], name: &str| jobs.iter().position(|job| job.name == name);
     if let Some(job) = running.iter().chain(reloaded).find(|job| job.service.is_none()) {
         return Err(ServiceUpdateError::NotAService(job.name.clone()));
     }
-    if let Some(new) = reloaded.iter().find(|job| find_by_name(running, &job.name).is_none()) {
-        return Err(ServiceUpdateError::Added(new.name.clone()));
+    if let Some(added_service) = reloaded.iter().find(|job| find_by_name(running, &job.name).is_none()) {
+        return Err(ServiceUpdateError::Added(added_service.name.clone()));
     }
-    let build_update = |(job_index, old): (usize, &Job)| {
-        let Some(index) = find_by_name(reloaded, &old.name) else {
-            return Err(ServiceUpdateError::Removed(old.name.clone()));
+    let build_update = |(running_index, old_service): (usize, &Job)| {
+        let Some(reloaded_index) = find_by_name(reloaded, &old_service.name) else {
+            return Err(ServiceUpdateError::Removed(old_service.name.clone()));
         };
         let dependency_names = |jobs: &[Job], job: &Job| -> Vec<String> {
             let mut names: Vec<String> =
@@ -93,21 +103,22 @@ pub fn diff_services(running: &[Job], reloaded: &[Job]) -> Result<Vec<ServiceUpd
             titan_collections::sort(&mut names);
             names
         };
-        let new = &reloaded[index];
-        let ports = |job: &Job| job.service.iter().flat_map(fixed_port_resources).collect::<Vec<_>>();
+        let new_service = &reloaded[reloaded_index];
+        let fixed_ports = |job: &Job| job.service.iter().flat_map(fixed_port_resources).collect::<Vec<_>>();
         let property_changes = [
-            ("replicas", new.values != old.values),
-            ("resources and labels", new.request != old.request),
-            ("outputs", new.outputs != old.outputs),
-            ("fixed ports", ports(new) != ports(old)),
-            ("dependencies", dependency_names(reloaded, new) != dependency_names(running, old)),
+            ("replicas", new_service.values != old_service.values),
+            ("resources and labels", new_service.request != old_service.request),
+            ("outputs", new_service.outputs != old_service.outputs),
+            ("fixed ports", fixed_ports(new_service) != fixed_ports(old_service)),
+            ("dependencies", dependency_names(reloaded, new_service) != dependency_names(running, old_service)),
         ];
         if let Some((property, _)) = property_changes.into_iter().find(|(_, differs)| *differs) {
-            return Err(ServiceUpdateError::Immutable { name: old.name.clone(), property });
+            return Err(ServiceUpdateError::Immutable { name: old_service.name.clone(), property });
         }
+        // Keep the old dependencies: the new ones name the same services, but by their IDs in the reloaded file.
         Ok(ServiceUpdate {
-            job: JobId(job_index as u32),
-            service: Job { dependencies: old.dependencies.clone(), ..new.clone() },
+            job: JobId(running_index as u32),
+            service: Job { dependencies: old_service.dependencies.clone(), ..new_service.clone() },
         })
     };
     running.iter().enumerate().map(build_update).collect()
@@ -119,14 +130,16 @@ mod tests {
     use crate::batch::service::{ProbeSpec, ServiceSettings};
     use std::time::Duration;
 
+    /// Creates a service. The `setup` script serves only to distinguish versions of a service.
     fn service(name: &str, setup: &str) -> Job {
+        const SIGTERM: i32 = 15;
         let service = ServiceSettings {
             ports: Vec::new(),
             min_ready: 1,
             readiness_probe: ProbeSpec::Started,
             ready_timeout: Duration::ZERO,
             liveness: None,
-            stop_signal: 15,
+            stop_signal: SIGTERM,
             stop_timeout: Duration::ZERO,
             is_stateful: false,
         };
@@ -144,10 +157,10 @@ mod tests {
         let error_message = |reloaded: &[Job]| diff_services(&running, reloaded).unwrap_err().to_string();
         assert_eq!(error_message(&running[..1]), "cannot remove service 'web' from a running batch");
         assert_eq!(error_message(&[service("x", "1")]), "cannot add service 'x' to a running batch");
-        let mut with_more_cpus = running.clone();
-        with_more_cpus[1].request.cpus = 2;
+        let mut services_with_more_cpus = running.clone();
+        services_with_more_cpus[1].request.cpus = 2;
         assert_eq!(
-            error_message(&with_more_cpus),
+            error_message(&services_with_more_cpus),
             "cannot change the resources and labels of 'web' while it is running"
         );
         assert!(error_message(&[Job::default()]).contains("is not a service"));

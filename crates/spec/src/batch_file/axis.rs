@@ -1,6 +1,8 @@
-//! Reads the axes of a job's array. An axis is a named sequence of values.
+//! Reads the axes of a job's `array` key. An axis is a named sequence of values, and each task takes one value from
+//! each axis.
 //!
-//! Numeric ranges are stored by their endpoints, and are never expanded into lists.
+//! Numeric ranges are stored by their endpoints, and are never expanded into lists. The paths in `lines` and `glob`
+//! axes are resolved against the base and home directories in an [`Anchor`].
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -18,7 +20,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::LegacyBatchFile;
 use crate::batch::{AxisValues, InterpolatedRange};
-use crate::glob::expand;
+use crate::glob;
 
 /// Maximum size of the file that a `lines` axis reads.
 const MAX_LINES_FILE_BYTES: u64 = 512 << 20;
@@ -37,17 +39,20 @@ const AXIS_SCHEMA: SectionSchema = SectionSchema {
     suggestions: &[("file", "lines"), ("files", "glob"), ("log", "geometric"), ("num", "count")],
 };
 
-/// Marks a saved batch file whose numbers are passed to tasks verbatim. If present, the marker is the last entry in
-/// [`LegacyBatchFile::external_axes`].
+/// Marks a saved batch file whose numbers are passed to tasks verbatim. If present, the marker is the only value in the
+/// last entry of [`LegacyBatchFile::external_axes`].
 ///
-/// Batches started by Titan 0.1.0 lack this marker: that version normalized numbers, turning `3.10` into `3.1`. A
-/// resumed batch must keep doing so, because its other tasks and its downstream jobs use the normalized form in file
-/// names.
+/// Without the marker, numbers are normalized as in Titan 0.1.0, which turned `3.10` into `3.1`. A resumed batch must
+/// keep normalizing them, because its earlier tasks have already used the normalized form in file names that downstream
+/// jobs expect.
 ///
 /// The marker cannot collide with a real value, because values cannot contain NUL.
 const VERBATIM_NUMBERS_MARKER: &[u8] = b"\0numbers as written";
 
-/// Provides axis values, and reproduces the original values when a legacy batch is resumed.
+/// Provides axis values.
+///
+/// Older versions of Titan saved the batch file instead of the parsed jobs, so resuming such a *legacy* batch parses
+/// the file again. The loader then reproduces the values that the batch started with.
 #[derive(Debug)]
 pub(super) struct AxisLoader {
     /// The saved values of the remaining `lines` and `glob` axes of a legacy batch. `None` for a new batch.
@@ -58,8 +63,9 @@ pub(super) struct AxisLoader {
 
 impl AxisLoader {
     pub(super) fn new(legacy_file: Option<&LegacyBatchFile>) -> Self {
-        let keeps_numbers_verbatim = legacy_file
-            .is_none_or(|file| file.external_axes.back().is_some_and(|last| *last == [VERBATIM_NUMBERS_MARKER]));
+        let keeps_numbers_verbatim = legacy_file.is_none_or(|file| {
+            file.external_axes.back().is_some_and(|last_axis| *last_axis == [VERBATIM_NUMBERS_MARKER])
+        });
         Self { legacy_axes: legacy_file.map(|file| file.external_axes.clone()), keeps_numbers_verbatim }
     }
 
@@ -68,9 +74,9 @@ impl AxisLoader {
         if self.keeps_numbers_verbatim { scalar_text(value) } else { canonical_scalar_text(value) }
     }
 
-    /// Returns the values of the next `lines` or `glob` axis. A legacy batch uses its saved values instead of calling
-    /// `read`.
-    fn load_external(&mut self, read: impl FnOnce() -> Option<Vec<Vec<u8>>>) -> Option<AxisValues> {
+    /// Returns the values of the next axis that comes from the file system (`lines` or `glob`). A legacy batch uses its
+    /// saved values instead of calling `read`.
+    fn load_external_axis(&mut self, read: impl FnOnce() -> Option<Vec<Vec<u8>>>) -> Option<AxisValues> {
         let values = match &mut self.legacy_axes {
             Some(legacy_axes) => legacy_axes.pop_front(),
             None => read(),
@@ -90,16 +96,16 @@ pub(super) fn read_axes(
     titan_collections::sort_by_key(&mut entries, |(name, _)| name.span().start);
     let mut axes = Vec::new();
     for (name, value) in entries {
-        let text = name.get_ref();
-        let is_valid_name = text.starts_with(|c: char| c.is_ascii_lowercase())
-            && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
+        let axis_name = name.get_ref();
+        let is_valid_name = axis_name.starts_with(|c: char| c.is_ascii_lowercase())
+            && axis_name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'_');
         if !is_valid_name {
-            let message = format!("'{text}' is not a valid axis name");
+            let message = format!("'{axis_name}' is not a valid axis name");
             errors.add(name.span(), message, "use lowercase letters, digits and '_', starting with a letter");
         }
         // Keep an invalid axis as an empty one, so that placeholders that refer to it do not cause follow-up errors.
         let values = read_axis_values(value, anchor, loader, errors).unwrap_or(AxisValues::List(Vec::new()));
-        axes.push(Axis { name: text.to_string(), values });
+        axes.push(Axis { name: axis_name.to_string(), values });
     }
     axes
 }
@@ -145,9 +151,9 @@ fn read_axis_table(
     errors: &mut ErrorCollector,
 ) -> Option<AxisValues> {
     let mut section = SectionReader::open_value(&AXIS_SCHEMA, value, errors)?;
-    let kinds: Vec<&str> =
+    let present_kinds: Vec<&str> =
         ["range", "linear", "geometric", "lines", "glob"].into_iter().filter(|key| section.has_key(key)).collect();
-    let [kind] = kinds[..] else {
+    let [kind] = present_kinds[..] else {
         let span = section.span();
         section.errors().add(
             span,
@@ -156,25 +162,26 @@ fn read_axis_table(
         );
         return None;
     };
-    let allowed_keys: &[&str] = match kind {
+    let allowed_extra_keys: &[&str] = match kind {
         "range" => &["step"],
         "linear" | "geometric" => &["count"],
         _ => &[],
     };
-    let is_disallowed = |key: &&str| !allowed_keys.contains(key) && section.has_key(key);
+    let is_disallowed = |key: &&str| !allowed_extra_keys.contains(key) && section.has_key(key);
     for key in ["step", "count"].into_iter().filter(is_disallowed).collect::<Vec<_>>() {
         section.reject_value(key, format!("{key} cannot be used with {kind}"), "remove this key");
     }
     match kind {
         "range" => read_range(&mut section),
-        "lines" => loader.load_external(|| read_lines(&mut section, anchor)),
-        "glob" => loader.load_external(|| read_glob(&mut section, anchor)),
+        "lines" => loader.load_external_axis(|| read_lines(&mut section, anchor)),
+        "glob" => loader.load_external_axis(|| read_glob(&mut section, anchor)),
+        // The version that normalized numbers also left rounding errors in computed values, so one flag controls both.
         _ => read_interpolated(&mut section, kind, loader.keeps_numbers_verbatim),
     }
 }
 
 fn read_endpoints(section: &mut SectionReader<'_, '_>, key: &str) -> Option<[f64; 2]> {
-    let items = section.value(key)?.get_ref().as_array().map(|items| {
+    let parsed_items = section.value(key)?.get_ref().as_array().map(|items| {
         items.iter().map(|item| match item.get_ref() {
             DeValue::Integer(_) | DeValue::Float(_) => {
                 canonical_scalar_text(item.get_ref()).and_then(|text| text.parse().ok())
@@ -182,7 +189,7 @@ fn read_endpoints(section: &mut SectionReader<'_, '_>, key: &str) -> Option<[f64
             _ => None,
         })
     });
-    let numbers: Option<Vec<f64>> = items.and_then(Iterator::collect);
+    let numbers: Option<Vec<f64>> = parsed_items.and_then(Iterator::collect);
     match numbers.as_deref() {
         Some(&[first, last]) if first.is_finite() && last.is_finite() => Some([first, last]),
         _ => {
@@ -297,7 +304,7 @@ fn trim_confusable_spaces(line: &[u8]) -> &[u8] {
 fn read_glob(section: &mut SectionReader<'_, '_>, anchor: Anchor<'_>) -> Option<Vec<Vec<u8>>> {
     let pattern = section.path("glob")?;
     let expanded_pattern = anchor.expand_tilde(&pattern);
-    let matches = expand(anchor.base_dir, expanded_pattern.as_deref().unwrap_or(&pattern).as_os_str().as_bytes());
+    let matches = glob::expand(anchor.base_dir, expanded_pattern.as_deref().unwrap_or(&pattern).as_os_str().as_bytes());
     if matches.is_empty() {
         section.reject_value("glob", format!("no file matches {}", pattern.display()), "");
         return None;

@@ -88,15 +88,18 @@ const DEPENDENCY_SCHEMA: SectionSchema = SectionSchema {
     suggestions: &[("name", "job"), ("on", "when")],
 };
 
-/// The values of a dependency's `when` key, each with whether it allows the upstream job to fail. `ended` is the old
-/// name of `finished`.
+/// The accepted values of a dependency's `when` key, each paired with whether the upstream job is allowed to fail.
+/// `ended` is a deprecated alias of `finished`.
 const WHEN_KEYWORDS: [(&str, bool); 3] = [("completed", false), ("finished", true), ("ended", true)];
 
-/// Reads the keys of one `[[job]]` or `[[service]]` table, and reports errors through its `section`.
+/// Reads the keys of one `[[job]]` or `[[service]]` table.
 pub(super) struct JobReader<'t, 'p, 'n> {
+    /// The table being read, which also collects the errors.
     pub(super) section: SectionReader<'t, 'p>,
     pub(super) job_names: &'n JobNameIndex,
+    /// The base and home directories against which local paths are resolved.
     pub(super) anchor: Anchor<'n>,
+    /// The axes of the job's `array`: named lists of values that placeholders can refer to.
     pub(super) axes: Vec<Axis>,
     /// The names of the service's ports. `None` when reading a job.
     pub(super) port_names: Option<Vec<String>>,
@@ -126,8 +129,8 @@ pub(super) fn read<'t>(
     let mut section = SectionReader::open_value(&JOB_SCHEMA, value, errors)?;
     let name = read_name(&mut section, "job has no name");
     let error_count_before_axes = section.errors().count();
-    let mut axes = read_array(&mut section, anchor, axis_loader);
-    let split = split::read(&mut section, &mut axes);
+    let mut axes = read_array_axes(&mut section, anchor, axis_loader);
+    let stdin_split = split::read(&mut section, &mut axes);
     let axes_are_valid = section.errors().count() == error_count_before_axes;
     let is_linked = section.boolean("link").unwrap_or(false);
     let settings = defaults.clone().with_overrides(&mut section);
@@ -135,7 +138,7 @@ pub(super) fn read<'t>(
     if is_linked && axes_are_valid {
         reader.check_linked_lengths();
     }
-    let mut spans = reader.spans(&JOB_SCHEMA);
+    let mut spans = reader.collect_spans(&JOB_SCHEMA);
     let mut builder = settings.builder.clone();
     let job = &mut builder.job;
     job.name = name;
@@ -144,7 +147,7 @@ pub(super) fn read<'t>(
     job.inputs = reader.read_inputs();
     job.outputs = reader.read_outputs();
     let stdin = reader.section.string("stdin");
-    job.stdin = match (stdin.and_then(|text| reader.parse_path(&text, spans.value_span("stdin"))), split) {
+    job.stdin = match (stdin.and_then(|text| reader.parse_path(&text, spans.value_span("stdin"))), stdin_split) {
         (Some(file), Some((count, rules))) => StdinSpec::FilePart { file, count, rules },
         (stdin, _) => stdin.map_or(StdinSpec::Null, StdinSpec::File),
     };
@@ -179,7 +182,7 @@ fn parse_rerun(text: &str) -> Result<RerunPolicy, ValueError> {
     }
 }
 
-fn read_array(section: &mut SectionReader<'_, '_>, anchor: Anchor<'_>, axis_loader: &mut AxisLoader) -> Vec<Axis> {
+fn read_array_axes(section: &mut SectionReader<'_, '_>, anchor: Anchor<'_>, axis_loader: &mut AxisLoader) -> Vec<Axis> {
     let Some(value) = section.value("array") else { return Vec::new() };
     match value.get_ref().as_table() {
         Some(table) => axis::read_axes(table, anchor, axis_loader, section.errors()),
@@ -201,11 +204,15 @@ impl JobReader<'_, '_, '_> {
             let key = option.key();
             let span = self.section.value_span(key);
             match kind {
-                // The option came from `[defaults]`, which apply only to the jobs that can use them.
+                // Not an error: the option came from `[defaults]`, and a job ignores the defaults that it cannot use.
                 JobErrorKind::Requires(_) | JobErrorKind::NotForKernels if !self.section.has_key(key) => continue,
                 JobErrorKind::Requires(required_option) => {
-                    let value = if required_option == JobOption::Sync { " = true" } else { "" };
-                    self.report(span, format!("{key} has no effect without {}{value}", required_option.key()), "");
+                    let required_value = if required_option == JobOption::Sync { " = true" } else { "" };
+                    self.report(
+                        span,
+                        format!("{key} has no effect without {}{required_value}", required_option.key()),
+                        "",
+                    );
                 }
                 JobErrorKind::NotForKernels => {
                     self.report(span, format!("a kernel job cannot have '{key}'"), "remove the key");
@@ -213,7 +220,7 @@ impl JobReader<'_, '_, '_> {
                 JobErrorKind::ConflictsWithRerun => {
                     self.report(self.section.key_span(key), kind.to_string(), "remove one key");
                 }
-                JobErrorKind::ConflictsWithFiles => {
+                JobErrorKind::WorkdirConflictsWithFiles => {
                     let message = format!("'{}' cannot have both declared files and a workdir: {kind}", job.name);
                     let hint = "remove workdir; alternatively, if all hosts share a file system, remove both inputs and outputs";
                     self.report(span, message, hint);
@@ -227,40 +234,43 @@ impl JobReader<'_, '_, '_> {
         JobEntry { job, spans, is_valid }
     }
 
-    pub(super) fn spans(&self, schema: &SectionSchema) -> JobSpans {
+    pub(super) fn collect_spans(&self, schema: &SectionSchema) -> JobSpans {
         let item_spans = |key: &str| {
             let array = self.section.value(key).and_then(|value| value.get_ref().as_array());
             array.map(|items| items.iter().map(Spanned::span).collect()).unwrap_or_default()
         };
         let present_keys = schema.keys.iter().filter(|key| self.section.has_key(key));
         JobSpans {
-            job: self.section.span(),
-            values_by_key: present_keys.map(|key| (*key, self.section.value_span(key))).collect(),
+            table: self.section.span(),
+            value_spans: present_keys.map(|key| (*key, self.section.value_span(key))).collect(),
             inputs: item_spans("inputs"),
             outputs: item_spans("outputs"),
+            // Filled in by the caller, from the result of `read_dependencies`.
             dependencies: Vec::new(),
         }
     }
 
+    /// Reports an error unless all axes have the same length, which `link = true` requires in order to zip them.
     fn check_linked_lengths(&mut self) {
-        let counts: Vec<String> =
+        let length_descriptions: Vec<String> =
             self.axes.iter().map(|axis| format!("{} has {}", axis.name, axis.values.count())).collect();
         if self.axes.windows(2).any(|pair| pair[0].values.count() != pair[1].values.count()) {
-            let message = format!("linked axes must have the same length: {}", counts.join(", "));
+            let message = format!("linked axes must have the same length: {}", length_descriptions.join(", "));
             self.section.reject_value("array", message, "to run every combination of values, remove the 'link' key");
         }
     }
 
     /// Parses a string that may contain placeholders. Errors are reported at `span`.
     pub(super) fn parse_template(&mut self, text: &str, span: Range<usize>) -> Option<Template> {
-        let parsed = template::parse(text, &self.template_scope());
-        parsed.map_err(|error| self.report(span, error.problem.to_string(), error.hint)).ok()
+        let result = template::parse(text, &self.template_scope());
+        result.map_err(|error| self.report(span, error.problem.to_string(), error.hint)).ok()
     }
 
     /// Parses a local path template, expanding a leading `~/` to the home directory.
     fn parse_path(&mut self, text: &str, span: Range<usize>) -> Option<Template> {
         match (text.strip_prefix("~/"), self.anchor.home) {
             (Some(relative), Some(home)) => {
+                // Escape braces, so that they are not parsed as placeholders.
                 let home = home.to_string_lossy().replace('{', "{{").replace('}', "}}");
                 self.parse_template(&format!("{home}/{relative}"), span)
             }
@@ -273,8 +283,8 @@ impl JobReader<'_, '_, '_> {
         TemplateScope {
             axes: self.axes.iter().map(|axis| axis.name.as_str()).collect(),
             is_lenient,
-            services: Some(&self.job_names.service_ports),
-            ports: self.port_names.as_deref(),
+            ports_by_service: Some(&self.job_names.service_ports),
+            current_service_ports: self.port_names.as_deref(),
         }
     }
 
@@ -296,6 +306,7 @@ impl JobReader<'_, '_, '_> {
 
     /// Rejects service placeholders in the setup script, which runs before any service address or port is known.
     pub(super) fn check_setup(&mut self, settings: &InheritableSettings) {
+        // In a file without services, these strings are ordinary text rather than placeholders.
         let setup = settings.builder.job.setup.as_deref().filter(|_| !self.job_names.service_ports.is_empty());
         let setup = String::from_utf8_lossy(setup.unwrap_or_default());
         if let Some(placeholder) =
@@ -315,10 +326,11 @@ impl JobReader<'_, '_, '_> {
         texts.iter().filter_map(|text| self.parse_path(text.get_ref(), text.span())).collect()
     }
 
-    fn job_index(&mut self, name: &str, span: Range<usize>) -> Option<usize> {
+    /// Returns the index of the job or service called `name`. If there is none, reports an error at `span`.
+    fn resolve_job_name(&mut self, name: &str, span: Range<usize>) -> Option<usize> {
         let index = self.job_names.indices.get(name).copied();
         if index.is_none() {
-            // Searching for a similar name is slow, so skip it if the error will not be displayed.
+            // Searching for a similar name is slow, so skip it if there are already too many errors to show this one.
             let will_be_shown = !self.section.errors().is_full();
             let suggestion =
                 will_be_shown.then(|| closest_match(name, self.job_names.indices.keys().map(String::as_str))).flatten();
@@ -345,17 +357,17 @@ impl JobReader<'_, '_, '_> {
                 let mut table = SectionReader::open_value(&INPUT_SCHEMA, item, self.section.errors())?;
                 let from = table.string("from");
                 let to = table.string("to");
-                let job = table.string("job");
-                match (from, to, job) {
-                    (None, None, Some(job)) if self.job_names.service_ports.contains_key(&job) => {
+                let job_name = table.string("job");
+                match (from, to, job_name) {
+                    (None, None, Some(job_name)) if self.job_names.service_ports.contains_key(&job_name) => {
                         let hint =
                             "its outputs are downloaded when it stops, and it stops only after this job finishes";
-                        self.report(item.span(), format!("service '{job}' cannot be an input"), hint);
+                        self.report(item.span(), format!("service '{job_name}' cannot be an input"), hint);
                         None
                     }
-                    (None, None, Some(job)) => {
-                        self.job_index(&job, item.span()).map(|job| InputSpec::JobOutputs(JobId(job as u32)))
-                    }
+                    (None, None, Some(job_name)) => self
+                        .resolve_job_name(&job_name, item.span())
+                        .map(|index| InputSpec::JobOutputs(JobId(index as u32))),
                     (Some(from), Some(to), None) => {
                         let from = self.parse_path(&from, item.span());
                         let to = self.parse_template(&to, item.span());
@@ -380,10 +392,10 @@ impl JobReader<'_, '_, '_> {
         run: &RunSpec,
         env: &[EnvVar],
     ) -> (Vec<JobDependency>, Vec<Range<usize>>) {
-        let (mut dependencies, mut spans) = self.read_after();
+        let (mut dependencies, mut spans) = self.read_after_key();
         // A placeholder that refers to a service implies a dependency on that service.
         for name in run.service_names().chain(env.iter().flat_map(|variable| variable.value.service_names())) {
-            let Some(job) = self.job_names.indices.get(name).map(|job| JobId(*job as u32)) else { continue };
+            let Some(job) = self.job_names.indices.get(name).map(|index| JobId(*index as u32)) else { continue };
             if !dependencies.iter().any(|dependency| dependency.job == job) {
                 dependencies.push(JobDependency { job, is_per_task: false, allows_failure: false });
                 spans.push(self.section.span());
@@ -392,7 +404,8 @@ impl JobReader<'_, '_, '_> {
         (dependencies, spans)
     }
 
-    fn read_after(&mut self) -> (Vec<JobDependency>, Vec<Range<usize>>) {
+    /// Returns the dependencies that the `after` key lists, and their spans.
+    fn read_after_key(&mut self) -> (Vec<JobDependency>, Vec<Range<usize>>) {
         let Some(value) = self.section.value("after") else { return Default::default() };
         let Some(items) = value.get_ref().as_array() else {
             let hint = array_hint(value.get_ref(), &[',', ' ']).unwrap_or_else(|| "use [\"JOB\"]".to_owned());
@@ -404,29 +417,29 @@ impl JobReader<'_, '_, '_> {
 
     fn read_dependency(&mut self, item: &Spanned<DeValue<'_>>) -> Option<JobDependency> {
         let span = item.span();
-        let (job, is_per_task, allows_failure) = match item.get_ref() {
+        let (job_name, is_per_task, allows_failure) = match item.get_ref() {
             DeValue::String(name) => (name.to_string(), false, false),
             _ => {
                 let mut table = SectionReader::open_value(&DEPENDENCY_SCHEMA, item, self.section.errors())?;
-                let when = table.parse_with("when", |text| {
-                    let entry = WHEN_KEYWORDS.iter().find(|(keyword, _)| *keyword == text);
-                    entry
+                let allows_failure = table.parse_with("when", |text| {
+                    let keyword_entry = WHEN_KEYWORDS.iter().find(|(keyword, _)| *keyword == text);
+                    keyword_entry
                         .map(|(_, allows_failure)| *allows_failure)
                         .ok_or(ValueError::new("unknown condition", "expected \"completed\" or \"finished\""))
                 });
-                let Some(job) = table.string("job") else {
+                let Some(job_name) = table.string("job") else {
                     self.report(span, "a dependency must name a job", "use { job = \"…\" }");
                     return None;
                 };
-                (job, table.boolean("each").unwrap_or(false), when.unwrap_or(false))
+                (job_name, table.boolean("each").unwrap_or(false), allows_failure.unwrap_or(false))
             }
         };
-        if (is_per_task || allows_failure) && self.job_names.service_ports.contains_key(&job) {
-            let message = format!("'{job}' is a service, so 'each' and 'when' do not apply");
-            self.report(span, message, format!("replace this entry with \"{job}\""));
+        if (is_per_task || allows_failure) && self.job_names.service_ports.contains_key(&job_name) {
+            let message = format!("'{job_name}' is a service, so 'each' and 'when' do not apply");
+            self.report(span, message, format!("replace this entry with \"{job_name}\""));
             return None;
         }
-        let job = self.job_index(&job, span)?;
-        Some(JobDependency { job: JobId(job as u32), is_per_task, allows_failure })
+        let job_index = self.resolve_job_name(&job_name, span)?;
+        Some(JobDependency { job: JobId(job_index as u32), is_per_task, allows_failure })
     }
 }

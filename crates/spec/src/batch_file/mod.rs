@@ -6,9 +6,9 @@
 //! # Layout
 //! - [`job`]: reads a `[[job]]` table.
 //! - [`service`]: reads a `[[service]]` table.
-//! - [`settings`]: the keys that jobs share with `[defaults]`.
+//! - [`settings`]: the keys that can appear both in a job and in `[defaults]`.
 //! - [`run`]: the `command`, `shell` and `kernel` keys.
-//! - [`axis`]: the axes of a job's array.
+//! - [`axis`]: the axes (named lists of values) of a job's `array`.
 //! - [`split`]: the `split` key, which adds an axis over the chunks of a file.
 //! - [`template`]: placeholders such as `{axis}`.
 //! - [`names`]: the index of job and service names.
@@ -93,16 +93,17 @@ impl BatchFile {
 pub struct JobEntry {
     pub job: Job,
     pub spans: JobSpans,
-    /// Whether the job's own table was read without errors.
+    /// Whether this entry's table was read without errors. Errors that involve other jobs do not affect this flag.
     is_valid: bool,
 }
 
 /// The byte ranges of a job's parts in the batch file, for reporting errors that are found after parsing.
 #[derive(Debug)]
 pub struct JobSpans {
-    job: Range<usize>,
+    /// The span of the `[[job]]` or `[[service]]` table.
+    table: Range<usize>,
     /// The span of each key's value.
-    values_by_key: SortedMap<&'static str, Range<usize>>,
+    value_spans: SortedMap<&'static str, Range<usize>>,
     /// The spans of the elements of `Job::inputs`, `Job::outputs` and `Job::dependencies`, at matching indices.
     inputs: Vec<Range<usize>>,
     outputs: Vec<Range<usize>>,
@@ -110,20 +111,21 @@ pub struct JobSpans {
 }
 
 impl JobSpans {
-    /// Returns the span of the value of `key`, or the span of the job if the key is absent.
+    /// Returns the span of the value of `key`, or the span of the job's table if the key is absent.
     pub fn value_span(&self, key: &str) -> Range<usize> {
-        self.values_by_key.get(key).unwrap_or(&self.job).clone()
+        self.value_spans.get(key).unwrap_or(&self.table).clone()
     }
 }
 
 impl JobEntry {
+    /// Returns the job's task array, which defines the values of each task.
     pub fn array(&self) -> &TaskArray {
         let JobValues::Array(array) = &self.job.values else { unreachable!("every job in a batch file has an array") };
         array
     }
 
     /// Returns the values and the 1-based number of the task at `index`.
-    pub fn task_values(&self, index: u32) -> (Vec<Vec<u8>>, u64) {
+    pub fn task_values_and_number(&self, index: u32) -> (Vec<Vec<u8>>, u64) {
         (self.array().values(index), u64::from(self.array().position(index)) + 1)
     }
 }
@@ -162,7 +164,7 @@ pub struct BatchFileContext {
     pub allows_large_jobs: bool,
     /// The hosts to check resource requests against. If empty, requests are not checked.
     pub hosts: Vec<StaticHostInfo>,
-    /// The saved copy of the file, when resuming a batch that was started by Titan 0.1.0.
+    /// The saved copy of the batch file. Set only when resuming a *legacy* batch: one that was started by Titan 0.1.0.
     pub legacy_file: Option<LegacyBatchFile>,
     /// The user's home directory, for expanding `~/`.
     pub home: Option<PathBuf>,
@@ -179,7 +181,8 @@ impl BatchFileContext {
 pub struct LegacyBatchFile {
     pub path: Vec<u8>,
     pub text: String,
-    /// The values of each `lines` or `glob` axis, in the order in which the axes are read.
+    /// The values of each axis that is read from the file system (`lines` or `glob`), in the order in which the axes
+    /// are read.
     #[serde(rename = "sets")]
     pub(crate) external_axes: VecDeque<Vec<Vec<u8>>>,
 }
@@ -202,24 +205,25 @@ pub fn read(path: &Path, context: &BatchFileContext) -> Result<BatchFile, Config
 /// Parses and validates `text` as the batch file at `path`. Errors refer to the file as `file_name`.
 pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContext) -> Result<BatchFile, ConfigError> {
     let document = parse_document_with_limit(text, file_name, MAX_FILE_BYTES)?;
+    // A legacy batch must remain resumable, so skip the checks that were added after it started.
     let mut errors = if context.legacy_file.is_some() { ErrorCollector::lenient() } else { ErrorCollector::default() };
-    let mut root = SectionReader::open(&ROOT_SCHEMA, &document, &mut errors);
+    let mut root_section = SectionReader::open(&ROOT_SCHEMA, &document, &mut errors);
     let file_stem = || path.file_stem().map(|stem| stem.to_string_lossy().into_owned()).unwrap_or_default();
-    let name = root.string("name").unwrap_or_else(file_stem);
+    let name = root_section.string("name").unwrap_or_else(file_stem);
     let file_dir = path.parent().unwrap_or(Path::new(""));
     let home = context.home.as_deref();
-    let base_dir = Anchor { base_dir: file_dir, home }.resolve(&root.path("base").unwrap_or_default());
+    let base_dir = Anchor { base_dir: file_dir, home }.resolve(&root_section.path("base").unwrap_or_default());
     let base_dir = if base_dir.as_os_str().is_empty() { PathBuf::from(".") } else { base_dir };
-    if root.has_key("base") && !base_dir.is_dir() {
-        root.reject_value(
+    if root_section.has_key("base") && !base_dir.is_dir() {
+        root_section.reject_value(
             "base",
             format!("base directory {} does not exist", printable(&base_dir.to_string_lossy())),
             "create the directory first",
         );
     }
-    let defaults = root.value("defaults");
-    let jobs = read_table_array(&mut root, "job");
-    let services = read_table_array(&mut root, "service");
+    let defaults = root_section.value("defaults");
+    let jobs = read_table_array(&mut root_section, "job");
+    let services = read_table_array(&mut root_section, "service");
     if jobs.is_none() && services.is_none() {
         errors.add(0..0, "the batch file defines no jobs", "add a [[job]] table");
     }
@@ -236,18 +240,19 @@ pub fn parse(path: &Path, file_name: &str, text: &str, context: &BatchFileContex
     let read_job = |job| job::read(job, &job_names, &defaults, anchor, &mut axis_loader, &mut errors);
     let jobs: Option<Vec<JobEntry>> = jobs.iter().copied().map(read_job).collect();
     let entries = services.zip(jobs).map(|(services, jobs)| services.into_iter().chain(jobs).collect());
-    // Jobs refer to each other by index, so skip the cross-job checks if an entry is missing because it is not a table.
+    // An entry is missing if its TOML value is not a table. That would shift the indices by which jobs refer to each
+    // other, so the cross-job checks are then skipped.
     let entries =
         entries.map_or_else(Vec::new, |entries| validate::validate_and_sort(entries, anchor, context, &mut errors));
     BatchFile { name, base_dir, entries, file_name: file_name.to_owned(), text: text.to_owned() }.into_result(errors)
 }
 
 /// Returns the elements of an array of tables such as `[[job]]`, or `None` if the key is absent.
-fn read_table_array<'t>(root: &mut SectionReader<'t, '_>, key: &str) -> Option<Vec<&'t Spanned<DeValue<'t>>>> {
-    match root.value(key)?.get_ref() {
+fn read_table_array<'t>(root_section: &mut SectionReader<'t, '_>, key: &str) -> Option<Vec<&'t Spanned<DeValue<'t>>>> {
+    match root_section.value(key)?.get_ref() {
         DeValue::Array(tables) if !tables.is_empty() => Some(tables.iter().collect()),
         _ => {
-            root.reject_value(key, format!("{key} must be an array of tables"), format!("use [[{key}]]"));
+            root_section.reject_value(key, format!("{key} must be an array of tables"), format!("use [[{key}]]"));
             Some(Vec::new())
         }
     }

@@ -13,7 +13,7 @@ use super::service::peek_port_names;
 /// The names of all jobs and services, collected up front so that references between them can be resolved in any order.
 #[derive(Debug, Default)]
 pub(super) struct JobNameIndex {
-    /// The index of each job and service, by name. Services come first.
+    /// The index of each job and service, by name. Services are numbered first, followed by jobs, both in file order.
     pub(super) indices: SortedMap<String, usize>,
     /// The port names of each service, by service name.
     pub(super) service_ports: SortedMap<String, Vec<String>>,
@@ -33,11 +33,11 @@ impl JobNameIndex {
     ) -> Self {
         let service_name =
             |service: &DeValue<'_>| Some(service.as_table()?.get("name")?.get_ref().as_str()?.to_owned());
-        let ports = services
+        let service_ports = services
             .iter()
             .filter_map(|service| Some((service_name(service.get_ref())?, peek_port_names(service.get_ref()))));
         let tables: Vec<&Spanned<DeValue<'_>>> = services.iter().chain(jobs).copied().collect();
-        Self { service_ports: ports.collect(), indices: index_by_name(&tables, services.len(), errors) }
+        Self { service_ports: service_ports.collect(), indices: index_by_name(&tables, services.len(), errors) }
     }
 }
 
@@ -47,12 +47,15 @@ fn index_by_name(
     service_count: usize,
     errors: &mut ErrorCollector,
 ) -> SortedMap<String, usize> {
+    // The table index and the name's span, for the first definition of each name.
     let mut definitions: SortedMap<String, (usize, Range<usize>)> = SortedMap::new();
-    // Service names become part of environment variable names, where `my-db` and `MY_DB` would collide.
+    // Service names become part of environment variable names, in uppercase and with `_` for `-`. Distinct names such
+    // as `my-db` and `my_db` can therefore collide.
     let mut services_by_env_name: SortedMap<String, (String, Range<usize>)> = SortedMap::new();
     for (index, table) in tables.iter().enumerate() {
-        let name = table.get_ref().as_table().and_then(|table| table.get("name"));
-        let Some((name, span)) = name.and_then(|name| Some((name.get_ref().as_str()?.to_owned(), name.span()))) else {
+        let name_value = table.get_ref().as_table().and_then(|table| table.get("name"));
+        let Some((name, span)) = name_value.and_then(|name| Some((name.get_ref().as_str()?.to_owned(), name.span())))
+        else {
             continue;
         };
         let is_valid_name = name.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -76,7 +79,7 @@ fn index_by_name(
             errors.push(SpannedError { span: span.clone(), message, hint: "choose another name".to_owned(), related });
         }
         match definitions.entry(name) {
-            titan_collections::MapEntry::Vacant(slot) => drop(slot.insert((index, span))),
+            titan_collections::MapEntry::Vacant(vacant) => drop(vacant.insert((index, span))),
             titan_collections::MapEntry::Occupied(existing) => {
                 let message = format!("duplicate job name '{}'", shorten(existing.key()));
                 let related = Some((existing.get().1.clone(), "first defined"));

@@ -14,6 +14,7 @@ use crate::order::DependencyScope;
 pub enum SelectError {
     #[error("--only: unknown job '{job}'")]
     UnknownJob { job: String, hint: String },
+    /// `task` is the task number as the user typed it, and `count` is the job's number of tasks.
     #[error("--only: job '{job}' has no task {task}")]
     UnknownTask { job: String, task: String, count: u64 },
 }
@@ -32,7 +33,8 @@ impl Diagnostic for SelectError {
 ///
 /// Dependencies on other jobs are dropped, so the job's inputs must already exist.
 pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectError> {
-    let (name, number) = selector.split_once(':').map_or((selector, None), |(name, number)| (name, Some(number)));
+    let (name, task_number_text) =
+        selector.split_once(':').map_or((selector, None), |(name, task_number_text)| (name, Some(task_number_text)));
     let Some(job_index) = file.entries.iter().position(|entry| entry.job.name == name) else {
         let names = file.entries.iter().map(|entry| entry.job.name.as_str());
         let hint = match titan_config::suggest::closest_match(name, names.clone()) {
@@ -44,7 +46,7 @@ pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectEr
     // The upstream jobs will not run, so their outputs become ordinary inputs that must exist on disk.
     let outputs_as_inputs = |upstream: &JobEntry| -> Vec<InputSpec> {
         let task_outputs = |index: u32| {
-            let (values, task_number) = upstream.task_values(index);
+            let (values, task_number) = upstream.task_values_and_number(index);
             upstream
                 .job
                 .outputs
@@ -54,33 +56,38 @@ pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectEr
         (0..upstream.array().count() as u32).flat_map(task_outputs).collect()
     };
     let job = &file.entries[job_index].job;
+    // Only whole jobs matter here, so the number of tasks per group is irrelevant and set to 1.
     let order = task_order(file.entries.iter().map(|entry| (&entry.job, 1)));
-    let providers = order.ancestors(JobId(job_index as u32)).iter().filter(|(upstream, scope)| {
+    // The job reads the outputs of the jobs that its inputs name. With `sync = true`, it also reads the outputs of
+    // every job that it waits for as a whole.
+    let input_producers = order.ancestors(JobId(job_index as u32)).iter().filter(|(upstream, scope)| {
         (job.sync.is_some() && **scope == DependencyScope::AllTasks)
             || job.inputs.contains(&InputSpec::JobOutputs(**upstream))
     });
-    let explicit_inputs: Vec<InputSpec> =
-        providers.flat_map(|(upstream, _)| outputs_as_inputs(&file.entries[upstream.0 as usize])).collect();
-    let services = required_services(&file.entries, job_index);
+    let inputs_from_upstream: Vec<InputSpec> =
+        input_producers.flat_map(|(upstream, _)| outputs_as_inputs(&file.entries[upstream.0 as usize])).collect();
+    let service_indices = required_services(&file.entries, job_index);
     let mut entries: Vec<Option<JobEntry>> = std::mem::take(&mut file.entries).into_iter().map(Some).collect();
     let mut take_entry = |index: usize| entries[index].take().expect("each entry is taken at most once");
     let mut entry = take_entry(job_index);
-    if let Some(number) = number {
+    if let Some(task_number_text) = task_number_text {
         let count = entry.array().total_count();
-        let index = number.parse::<u64>().ok().filter(|number| (1..=count).contains(number));
-        let index = index.and_then(|number| u32::try_from(number - 1).ok());
-        let index =
-            index.ok_or_else(|| SelectError::UnknownTask { job: name.to_owned(), task: printable(number), count })?;
+        let task_number = task_number_text.parse::<u64>().ok().filter(|number| (1..=count).contains(number));
+        let position = task_number.and_then(|number| u32::try_from(number - 1).ok()).ok_or_else(|| {
+            SelectError::UnknownTask { job: name.to_owned(), task: printable(task_number_text), count }
+        })?;
         if let JobValues::Array(array) = &mut entry.job.values {
-            array.selected_position = Some(index);
+            array.selected_position = Some(position);
         }
     }
     entry.job.inputs.retain(|input| !matches!(input, InputSpec::JobOutputs(_)));
-    entry.job.inputs.extend(explicit_inputs);
-    file.entries = services.iter().copied().map(take_entry).chain([entry]).collect();
+    entry.job.inputs.extend(inputs_from_upstream);
+    file.entries = service_indices.iter().copied().map(take_entry).chain([entry]).collect();
+    // Renumber the dependencies on the remaining services, and drop all others.
     for entry in &mut file.entries {
         entry.job.dependencies.retain_mut(|dependency| {
-            let new_index = services.iter().position(|service| *service == dependency.job.0 as usize);
+            let new_index =
+                service_indices.iter().position(|service_index| *service_index == dependency.job.0 as usize);
             new_index.map(|index| dependency.job = JobId(index as u32)).is_some()
         });
     }
@@ -89,13 +96,14 @@ pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectEr
 
 /// Returns the indices of the services that a job depends on, directly or through other services, in ascending order.
 fn required_services(entries: &[JobEntry], job: usize) -> Vec<usize> {
-    let mut services = SortedSet::new();
+    let mut service_indices = SortedSet::new();
     let mut stack = vec![job];
-    while let Some(current) = stack.pop() {
-        let dependencies = entries[current].job.dependencies.iter().map(|dependency| dependency.job.0 as usize);
+    while let Some(current_job) = stack.pop() {
+        let dependencies = entries[current_job].job.dependencies.iter().map(|dependency| dependency.job.0 as usize);
         stack.extend(
-            dependencies.filter(|upstream| entries[*upstream].job.service.is_some() && services.insert(*upstream)),
+            dependencies
+                .filter(|upstream| entries[*upstream].job.service.is_some() && service_indices.insert(*upstream)),
         );
     }
-    services.into_iter().collect()
+    service_indices.into_iter().collect()
 }

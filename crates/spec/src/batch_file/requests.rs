@@ -14,8 +14,8 @@ use crate::hosts::StaticHostInfo;
 
 /// Reports an error if no host can satisfy the job's request.
 ///
-/// Each requirement that no host meets is reported at its own key. If only their combination is unsatisfiable, the
-/// error is reported at the job's name.
+/// The request consists of individual requirements, such as cores or memory. Each requirement that no host meets is
+/// reported at its own key. If only their combination is unsatisfiable, the error is reported at the job's name.
 pub(super) fn check_satisfiable(
     JobEntry { job, spans, .. }: &JobEntry,
     hosts: &[StaticHostInfo],
@@ -26,8 +26,9 @@ pub(super) fn check_satisfiable(
         return;
     }
     let empty_request = ResourceRequest::default;
-    // Each entry holds a key's span, a request for only that key, a description of the request, and a hint.
-    let single_requirements: [(Range<usize>, ResourceRequest, String, String); 4] = [
+    // Each entry holds the span of a key, a request that contains only that key's requirement, a description of the
+    // requirement, and a hint.
+    let builtin_requirements: [(Range<usize>, ResourceRequest, String, String); 4] = [
         (
             spans.value_span("gpus"),
             ResourceRequest { gpu_thousandths: request.gpu_thousandths, ..empty_request() },
@@ -58,7 +59,7 @@ pub(super) fn check_satisfiable(
             "set host labels in the cluster file: labels = [\"audio\"]".to_owned(),
         ),
     ];
-    let resource_requirements = request.resources.iter().map(|(name, count)| {
+    let custom_resource_requirements = request.resources.iter().map(|(name, count)| {
         let resources = BTreeMap::from([(name.clone(), *count)]);
         let available_count =
             |capacity: &WorkerCapacity| -> u64 { capacity.resources.get(name).copied().unwrap_or(0).into() };
@@ -74,7 +75,7 @@ pub(super) fn check_satisfiable(
         )
     });
     let initial_error_count = errors.count();
-    for (span, requirement, description, hint) in single_requirements.into_iter().chain(resource_requirements) {
+    for (span, requirement, description, hint) in builtin_requirements.into_iter().chain(custom_resource_requirements) {
         if !hosts.iter().any(|host| host.may_satisfy(&requirement)) {
             errors.add(span, format!("no host has {description} for a task of '{}'", job.name), hint);
         }

@@ -1,4 +1,7 @@
 //! Reads the `command`, `shell` or `kernel` key of a job.
+//!
+//! A kernel is a computation that is built into Titan. Each parameter in the job's `params` table sets one of the
+//! kernel's options.
 
 use std::ops::Range;
 
@@ -79,8 +82,8 @@ impl JobReader<'_, '_, '_> {
 
     /// Parses a shell script with placeholders. Errors are reported at `span`.
     pub(super) fn parse_script(&mut self, text: &str, span: Range<usize>) -> Option<ShellTemplate> {
-        let parsed = template::parse_shell(text, &self.template_scope());
-        parsed.map_err(|error| self.report(span, error.problem.to_string(), error.hint)).ok()
+        let result = template::parse_shell(text, &self.template_scope());
+        result.map_err(|error| self.report(span, error.problem.to_string(), error.hint)).ok()
     }
 
     fn read_kernel(&mut self) -> Option<RunSpec> {
@@ -94,10 +97,10 @@ impl JobReader<'_, '_, '_> {
             self.section.reject_value("kernel", format!("unknown kernel '{}'", shorten(&name)), hint);
             return None;
         };
-        let table = self.section.value("params").map(|table| table.get_ref().as_table());
-        let options = match table {
+        let params = self.section.value("params").map(|value| value.get_ref().as_table());
+        let options = match params {
             Some(Some(table)) => {
-                table.iter().filter_map(|(option, value)| self.read_param(kernel, option, value)).collect()
+                table.iter().filter_map(|(param_name, value)| self.read_param(kernel, param_name, value)).collect()
             }
             Some(None) => {
                 self.section.reject_value("params", "params must be a table", "for example { size = \"1920x1080\" }");
@@ -115,13 +118,13 @@ impl JobReader<'_, '_, '_> {
         value: &Spanned<DeValue<'_>>,
     ) -> Option<(String, Template)> {
         let option_names = || kernel.options().iter().map(|option| option.name);
-        let option = name.get_ref().as_ref();
+        let option_name = name.get_ref().as_ref();
         let span = name.span();
-        if !option_names().any(|candidate| candidate == option) {
-            let hint = closest_match(option, option_names())
+        if !option_names().any(|candidate| candidate == option_name) {
+            let hint = closest_match(option_name, option_names())
                 .map(|suggestion| format!("did you mean '{suggestion}'?"))
                 .unwrap_or_default();
-            self.report(span, format!("{} has no option '{}'", kernel.name(), shorten(option)), hint);
+            self.report(span, format!("{} has no option '{}'", kernel.name(), shorten(option_name)), hint);
         }
         let text = match value.get_ref() {
             DeValue::Boolean(value) => Some(value.to_string()),
@@ -131,7 +134,7 @@ impl JobReader<'_, '_, '_> {
             self.report(value.span(), "a kernel parameter must be a string, a number or a boolean", "");
             return None;
         };
-        Some((option.to_owned(), self.parse_template(&text, value.span())?))
+        Some((option_name.to_owned(), self.parse_template(&text, value.span())?))
     }
 }
 
@@ -146,49 +149,53 @@ pub(super) enum ParamError {
     TooLarge { name: &'static str },
 }
 
-/// Replaces file names in a kernel job's parameters with the contents of those files.
+/// Replaces file names in a kernel job's parameters with the contents of those files. File names are resolved against
+/// the directories in `anchor`.
 ///
-/// If a file name contains placeholders, each task may read a different file. The array is then rewritten as linked
-/// lists of values, with an extra axis that holds each task's file contents.
+/// If a file name contains placeholders, each task may read a different file. Each axis of the job's array is then
+/// expanded to a list with one value per task, and the lists are zipped. An extra axis holds each task's file contents.
 pub(super) fn inline_param_files(job: &mut Job, anchor: Anchor<'_>) -> Result<(), ParamError> {
     let (RunSpec::KernelPerTask { kernel, options }, JobValues::Array(array)) = (&mut job.run, &mut job.values) else {
         return Ok(());
     };
-    let specs = kernels::find(kernel).map_or(&[][..], |kernel| kernel.options());
+    let option_specs = kernels::find(kernel).map_or(&[][..], |kernel| kernel.options());
     for (name, template) in options {
-        let Some(spec) = specs.iter().find(|spec| spec.name == name && file_option::accepts_file(spec)) else {
+        let Some(option_spec) =
+            option_specs.iter().find(|option_spec| option_spec.name == name && file_option::accepts_file(option_spec))
+        else {
             continue;
         };
         let resolve = |values: &[Vec<u8>], task_number| {
             let value = String::from_utf8_lossy(&template.expand_text(values, task_number)).into_owned();
-            file_option::resolve_value(spec, &value, anchor)
-                .map_err(|source| ParamError::File { name: spec.name, source })
+            file_option::resolve_value(option_spec, &value, anchor)
+                .map_err(|source| ParamError::File { name: option_spec.name, source })
         };
         if !template.has_placeholders() {
             *template = Template::from(resolve(&[], 1)?.as_bytes());
             continue;
         }
-        let mut columns = vec![Vec::new(); array.axes.len()];
-        let mut contents = Vec::new();
+        let mut values_by_axis = vec![Vec::new(); array.axes.len()];
+        let mut contents_by_task = Vec::new();
         let mut total_bytes = 0;
         for index in 0..array.count() as u32 {
             let values = array.values(index);
-            contents.push(resolve(&values, u64::from(index) + 1)?.into_bytes());
-            total_bytes += contents.last().map_or(0, Vec::len);
+            contents_by_task.push(resolve(&values, u64::from(index) + 1)?.into_bytes());
+            total_bytes += contents_by_task.last().map_or(0, Vec::len);
             if total_bytes > MAX_PARAM_FILE_BYTES {
-                return Err(ParamError::TooLarge { name: spec.name });
+                return Err(ParamError::TooLarge { name: option_spec.name });
             }
-            columns.iter_mut().zip(values).for_each(|(column, value)| column.push(value));
+            values_by_axis.iter_mut().zip(values).for_each(|(axis_values, value)| axis_values.push(value));
         }
+        // Replace the parameter with a placeholder for the extra axis, which is appended below.
         *template = Template::default();
         template.push_placeholder(Placeholder::Values {
-            selector: ValueSelector::At(columns.len()),
+            selector: ValueSelector::At(values_by_axis.len()),
             part: PathPart::Full,
             width: 0,
         });
-        columns.push(contents);
+        values_by_axis.push(contents_by_task);
         *array = TaskArray {
-            axes: columns.into_iter().map(AxisValues::List).collect(),
+            axes: values_by_axis.into_iter().map(AxisValues::List).collect(),
             is_linked: true,
             selected_position: None,
         };

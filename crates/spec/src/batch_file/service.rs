@@ -1,4 +1,5 @@
-//! Reads a `[[service]]` table of a batch file. A service is a command that runs for as long as jobs need it.
+//! Reads a `[[service]]` table of a batch file. A service is a command that runs for as long as jobs need it. Each
+//! running copy is called a replica.
 
 use std::time::Duration;
 
@@ -96,15 +97,16 @@ const RESTART_SCHEMA: SectionSchema = SectionSchema {
 const STOP_SCHEMA: SectionSchema =
     SectionSchema { name: "stop", keys: &["signal", "grace"], aliases: &[], suggestions: &[("timeout", "grace")] };
 
-/// Name of the axis that numbers the replicas.
+/// Name of the array axis that numbers the replicas, which makes `{replica}` available as a placeholder.
 const REPLICA_AXIS: &str = "replica";
 const MAX_REPLICAS: u32 = 1_000;
-/// Maximum number of consecutive restarts, chosen to be effectively unlimited.
+/// Upper bound for the configurable limit on consecutive restarts, high enough to be effectively unlimited.
 ///
-/// This is also the default in a file without jobs, whose services run until the user stops them.
+/// This is also the default limit in a file without jobs, whose services run until the user stops them.
 const MAX_RESTARTS: u32 = 1_000_000;
-/// Default limit on consecutive restarts in a file that also has jobs, since those are waiting for the service.
-const DEFAULT_RESTARTS: u32 = 5;
+/// Default limit on consecutive restarts in a file that also has jobs. It is low so that the jobs do not wait forever
+/// for a broken service.
+const DEFAULT_MAX_RESTARTS: u32 = 5;
 const DEFAULT_RESTART_DELAY: Duration = Duration::from_secs(1);
 const DEFAULT_READY_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFAULT_LIVENESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -112,7 +114,7 @@ const DEFAULT_FAILURE_THRESHOLD: u32 = 3;
 /// Default grace period between the stop signal and SIGKILL.
 const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The supported stop signals. The first one is the default.
+/// The names and numbers of the supported stop signals. The first one is the default.
 const STOP_SIGNALS: [(&str, i32); 8] =
     [("TERM", 15), ("INT", 2), ("QUIT", 3), ("HUP", 1), ("USR1", 10), ("USR2", 12), ("WINCH", 28), ("KILL", 9)];
 
@@ -139,14 +141,14 @@ pub(super) fn read<'t>(
     let settings = settings.with_overrides(&mut section);
     let is_stateful = section.boolean("stateful").unwrap_or_default();
     let ports = read_ports(&mut section);
-    let (restarts, restart_delay) =
-        read_restart(&mut section, if job_names.has_jobs() { DEFAULT_RESTARTS } else { MAX_RESTARTS });
+    let (max_restarts, restart_delay) =
+        read_restart(&mut section, if job_names.has_jobs() { DEFAULT_MAX_RESTARTS } else { MAX_RESTARTS });
     let (stop_signal, stop_timeout) = read_stop(&mut section);
     let replica_numbers = AxisValues::Range { first: 1, step: 1, count: replicas.into() };
     let axes = vec![Axis { name: REPLICA_AXIS.to_owned(), values: replica_numbers.clone() }];
     let port_names = Some(ports.iter().map(|port| port.name.clone()).collect());
     let mut reader = JobReader { section, job_names, anchor, axes, port_names };
-    let mut spans = reader.spans(&SERVICE_SCHEMA);
+    let mut spans = reader.collect_spans(&SERVICE_SCHEMA);
     let run = reader.read_run_spec().unwrap_or_default();
     let inputs = reader.read_inputs();
     let outputs = reader.read_outputs();
@@ -176,7 +178,7 @@ pub(super) fn read<'t>(
         env,
         setup: settings.builder.job.setup,
         request: settings.builder.job.request,
-        retries: Some(restarts),
+        retries: Some(max_restarts),
         retry_wait: Some(restart_delay),
         dependencies,
         service: Some(service),
@@ -199,6 +201,7 @@ pub(super) fn peek_port_names(service: &DeValue<'_>) -> Vec<String> {
 fn read_ports(section: &mut SectionReader<'_, '_>) -> Vec<ServicePort> {
     const PORTS_HINT: &str = "use ports = [\"http\"], or { http = 8080 } for fixed port numbers";
     let Some(value) = section.value("ports") else { return Vec::new() };
+    // The name, span and number of each port. The array form has no numbers.
     let declarations: Vec<(String, std::ops::Range<usize>, Option<&DeValue<'_>>)> = match value.get_ref() {
         DeValue::Array(names) => {
             let to_declaration = |name: &Spanned<DeValue<'_>>| {
@@ -229,6 +232,7 @@ fn read_ports(section: &mut SectionReader<'_, '_>) -> Vec<ServicePort> {
             };
             section.errors().add(span.clone(), message, hint);
         }
+        // Port number 0 stands for any free port, and `None` for an invalid number.
         let number = match number {
             None => Some(0),
             Some(value) if value.as_str() == Some("any") => Some(0),
@@ -245,16 +249,18 @@ fn read_ports(section: &mut SectionReader<'_, '_>) -> Vec<ServicePort> {
 }
 
 /// Reads the `restart` key. Returns the maximum number of consecutive restarts, and the delay before the first one.
-fn read_restart(section: &mut SectionReader<'_, '_>, default_max: u32) -> (u32, Duration) {
+fn read_restart(section: &mut SectionReader<'_, '_>, default_max_restarts: u32) -> (u32, Duration) {
     match section.value("restart") {
-        None => (default_max, DEFAULT_RESTART_DELAY),
+        None => (default_max_restarts, DEFAULT_RESTART_DELAY),
         Some(value) if value.get_ref().as_table().is_some() => {
             let table = SectionReader::open_value(&RESTART_SCHEMA, value, section.errors());
-            let Some(mut table) = table else { return (default_max, DEFAULT_RESTART_DELAY) };
-            let max_restarts = table.integer("max", 0..=MAX_RESTARTS).unwrap_or(default_max);
+            let Some(mut table) = table else { return (default_max_restarts, DEFAULT_RESTART_DELAY) };
+            let max_restarts = table.integer("max", 0..=MAX_RESTARTS).unwrap_or(default_max_restarts);
             (max_restarts, table.duration("wait").unwrap_or(DEFAULT_RESTART_DELAY))
         }
-        Some(_) => (section.integer("restart", 0..=MAX_RESTARTS).unwrap_or(default_max), DEFAULT_RESTART_DELAY),
+        Some(_) => {
+            (section.integer("restart", 0..=MAX_RESTARTS).unwrap_or(default_max_restarts), DEFAULT_RESTART_DELAY)
+        }
     }
 }
 
@@ -262,8 +268,8 @@ fn read_restart(section: &mut SectionReader<'_, '_>, default_max: u32) -> (u32, 
 fn read_stop(section: &mut SectionReader<'_, '_>) -> (i32, Duration) {
     let parse_signal = |text: &str| {
         let name = text.to_ascii_uppercase();
-        let found = STOP_SIGNALS.iter().find(|(signal, _)| name.trim_start_matches("SIG") == *signal);
-        found.map(|(_, number)| *number).ok_or_else(|| {
+        let signal_entry = STOP_SIGNALS.iter().find(|(signal, _)| name.trim_start_matches("SIG") == *signal);
+        signal_entry.map(|(_, number)| *number).ok_or_else(|| {
             let suggestion = closest_match(&name, STOP_SIGNALS.iter().map(|(name, _)| *name)).unwrap_or("TERM");
             ValueError::new("unsupported stop signal", format!("did you mean \"{suggestion}\"?"))
         })
@@ -285,9 +291,11 @@ fn read_stop(section: &mut SectionReader<'_, '_>) -> (i32, Duration) {
 
 /// The keys that the `ready` and `liveness` tables have in common, before their placeholders are parsed.
 struct RawProbe {
+    /// Name of the port to connect to.
     port: Option<String>,
-    http: Option<String>,
-    status: u16,
+    http_path: Option<String>,
+    /// The expected HTTP status code, or 0 to accept any code from 200 to 399.
+    expected_status: u16,
     command: Option<Vec<Spanned<String>>>,
     shell: Option<String>,
 }
@@ -296,11 +304,13 @@ impl RawProbe {
     fn read(table: &mut SectionReader<'_, '_>) -> Self {
         Self {
             port: table.string("port"),
-            http: table.parse_with("http", |path| match path.starts_with('/') && !path.contains(char::is_whitespace) {
-                true => Ok(path.to_owned()),
-                false => Err(ValueError::new("not a URL path", "expected a path such as \"/health\"")),
+            http_path: table.parse_with("http", |path| {
+                match path.starts_with('/') && !path.contains(char::is_whitespace) {
+                    true => Ok(path.to_owned()),
+                    false => Err(ValueError::new("not a URL path", "expected a path such as \"/health\"")),
+                }
             }),
-            status: table.integer("status", 100..=599).unwrap_or(0) as u16,
+            expected_status: table.integer("status", 100..=599).unwrap_or(0) as u16,
             command: table.command_args("command"),
             shell: table.string("shell"),
         }
@@ -308,6 +318,7 @@ impl RawProbe {
 }
 
 impl JobReader<'_, '_, '_> {
+    /// Reads the `ready` key. Returns the readiness probe, and the time within which a replica must pass it.
     fn read_readiness(&mut self, ports: &[ServicePort]) -> (ProbeSpec, Duration) {
         let default_probe = || ports.first().map_or(ProbeSpec::Started, |port| ProbeSpec::Connect(port.name.clone()));
         let Some(value) = self.section.value("ready") else { return (default_probe(), DEFAULT_READY_TIMEOUT) };
@@ -344,10 +355,10 @@ impl JobReader<'_, '_, '_> {
         value: &Spanned<DeValue<'_>>,
         ports: &[ServicePort],
     ) -> Option<ProbeSpec> {
-        let RawProbe { port, http, status, command, shell } = raw_probe;
+        let RawProbe { port, http_path, expected_status, command, shell } = raw_probe;
         let span = value.span();
-        let kinds_present = [http.is_some() || port.is_some(), command.is_some(), shell.is_some()];
-        if kinds_present.iter().filter(|is_present| **is_present).count() > 1 {
+        let is_kind_present = [http_path.is_some() || port.is_some(), command.is_some(), shell.is_some()];
+        if is_kind_present.iter().filter(|is_present| **is_present).count() > 1 {
             self.report(
                 span,
                 "a check cannot combine 'command', 'shell' and a network probe ('port' or 'http')",
@@ -362,7 +373,7 @@ impl JobReader<'_, '_, '_> {
         if let Some(script) = shell {
             return self.parse_script(&script, span).map(|script| ProbeSpec::Command(RunSpec::Shell(script)));
         }
-        if http.is_none() && port.is_none() {
+        if http_path.is_none() && port.is_none() {
             return None;
         }
         let port_name = port.as_deref().or_else(|| ports.first().map(|port| port.name.as_str()));
@@ -376,6 +387,6 @@ impl JobReader<'_, '_, '_> {
             return None;
         };
         let port = port.to_owned();
-        Some(http.map_or(ProbeSpec::Connect(port.clone()), |path| ProbeSpec::Http { port, path, status }))
+        Some(http_path.map_or(ProbeSpec::Connect(port.clone()), |path| ProbeSpec::Http { port, path, expected_status }))
     }
 }

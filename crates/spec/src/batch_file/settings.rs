@@ -48,9 +48,11 @@ const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
 
 /// The settings that a job can inherit from `[defaults]`.
 ///
-/// Strings with placeholders are stored unparsed, because they must be parsed separately against the axes of each job.
+/// `env`, `workdir` and `checkpoint` are stored unparsed, because their placeholders refer to array axes, which differ
+/// from job to job.
 #[derive(Debug, Default, Clone)]
 pub(super) struct InheritableSettings {
+    /// The settings that contain no placeholders, already parsed.
     pub(super) builder: JobBuilder,
     pub(super) env: BTreeMap<String, String>,
     pub(super) workdir: Option<String>,
@@ -89,22 +91,25 @@ impl InheritableSettings {
         let parse_shared_input = |text: String| DeclaredInput::new_shared(text.as_bytes(), has_glob(text.as_bytes()));
         let gpus =
             section.value("gpus").map(|value| scalar_text(value.get_ref()).unwrap_or_default().parse::<GpuAmount>());
-        let interval = section.duration("checkpoint_interval").map(Checkpoint::validate_interval);
+        let checkpoint_interval = section.duration("checkpoint_interval").map(Checkpoint::validate_interval);
         let builder = &mut self.builder;
         set_if_some(&mut builder.sync, section.boolean("sync"));
         set_if_some(&mut builder.exclude, parse_list(section, "exclude", ExcludePattern::new));
         set_if_some(&mut builder.shared_inputs, parse_list(section, "shared_inputs", parse_shared_input));
         set_if_some(&mut builder.venv, section.boolean("venv"));
         set_if_some(&mut builder.gpus, ok_or_report(section, "gpus", gpus));
-        set_if_some(&mut builder.checkpoint_interval, ok_or_report(section, "checkpoint_interval", interval));
+        set_if_some(
+            &mut builder.checkpoint_interval,
+            ok_or_report(section, "checkpoint_interval", checkpoint_interval),
+        );
         self
     }
 }
 
-/// Overwrites `option` with `value`, unless `value` is `None`.
-fn set_if_some<T>(option: &mut T, value: Option<impl Into<T>>) {
+/// Overwrites `setting` with `value`, unless `value` is `None`.
+fn set_if_some<T>(setting: &mut T, value: Option<impl Into<T>>) {
     if let Some(value) = value {
-        *option = value.into();
+        *setting = value.into();
     }
 }
 

@@ -1,7 +1,7 @@
 //! Parses the placeholders in the strings of a batch file.
 //!
-//! - `{axis}` is the value of an axis. `{axis:04}` pads the value with zeros, and `{axis.}`, `{axis/}`, `{axis//}` and
-//!   `{axis/.}` select parts of a path.
+//! - `{axis}` is the task's value on an axis, which is a named list of values in the job's `array`. `{axis:04}` pads
+//!   the value with zeros, and `{axis.}`, `{axis/}`, `{axis//}` and `{axis/.}` select parts of a path.
 //! - `{#}` is the task number.
 //! - `{service.NAME}` refers to a service. A service can also use `{port.NAME}` and `{address}`.
 //! - `{{` and `}}` are escaped braces.
@@ -18,18 +18,19 @@ use titan_config::toml_file::check_no_nul;
 /// The names that placeholders can refer to.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TemplateScope<'n> {
+    /// The names of the job's axes.
     pub(super) axes: Vec<&'n str>,
     /// Whether a malformed placeholder is kept as literal text instead of being rejected. Set when resuming a batch
     /// that an older version accepted.
     pub(super) is_lenient: bool,
     /// The port names of each service in the file, by service name.
-    pub(super) services: Option<&'n SortedMap<String, Vec<String>>>,
-    /// The names of the current service's ports. `None` when parsing a job.
-    pub(super) ports: Option<&'n [String]>,
+    pub(super) ports_by_service: Option<&'n SortedMap<String, Vec<String>>>,
+    /// The port names of the service that is being parsed. `None` when parsing a job.
+    pub(super) current_service_ports: Option<&'n [String]>,
 }
 
 /// Maximum width to which a value can be zero-padded.
-const MAX_WIDTH: usize = 64;
+const MAX_PAD_WIDTH: usize = 64;
 
 pub(super) type TemplateError = ValueError<TemplateErrorKind>;
 
@@ -43,6 +44,7 @@ pub(super) enum TemplateErrorKind {
     Unknown { subject: &'static str, name: String },
     #[error("only services have ports")]
     PortOutsideService,
+    /// `number` is the 1-based position of the placeholder in the script.
     #[error("cannot safely quote placeholder {number} in the shell command")]
     Unquotable { number: usize },
 }
@@ -54,12 +56,12 @@ pub(super) fn parse(text: &str, scope: &TemplateScope<'_>) -> Result<Template, T
     while let Some(offset) = rest.find(['{', '}']) {
         let (literal, from_brace) = rest.split_at(offset);
         template.push_text(literal.as_bytes());
-        rest = if let Some(after) = from_brace.strip_prefix("{{") {
+        rest = if let Some(after_escape) = from_brace.strip_prefix("{{") {
             template.push_text(b"{");
-            after
-        } else if let Some(after) = from_brace.strip_prefix("}}") {
+            after_escape
+        } else if let Some(after_escape) = from_brace.strip_prefix("}}") {
             template.push_text(b"}");
-            after
+            after_escape
         } else if literal.ends_with('$') && from_brace.starts_with('{') {
             // `${…}` is shell syntax, so copy it verbatim, including any nested braces.
             let length = braced_len(from_brace);
@@ -83,6 +85,7 @@ pub(super) fn parse_shell(text: &str, scope: &TemplateScope<'_>) -> Result<Shell
     ShellTemplate::new(parse(text, scope)?).map_err(|error| {
         TemplateError::new(
             TemplateErrorKind::Unquotable { number: error.index + 1 },
+            // The reason may suggest `v={}`, but `{}` is not a placeholder in a batch file.
             error.reason.replace("v={}", "v={…}"),
         )
     })
@@ -106,72 +109,75 @@ fn braced_len(text: &str) -> usize {
 /// Parses the placeholder at the start of `text`, and returns it with its length. Returns `None` if the brace is
 /// literal text.
 fn parse_placeholder(text: &str, scope: &TemplateScope<'_>) -> Result<Option<(Placeholder, usize)>, TemplateError> {
-    let Some(inner) = text.strip_prefix('{').and_then(|rest| rest.split_once('}')).map(|(inner, _)| inner) else {
+    let Some((placeholder_text, _)) = text.strip_prefix('{').and_then(|rest| rest.split_once('}')) else {
         return Ok(None);
     };
-    let length = inner.len() + 2;
-    if inner == "#" {
+    let length = placeholder_text.len() + 2;
+    if placeholder_text == "#" {
         return Ok(Some((Placeholder::TaskNumber, length)));
     }
-    if let Some(placeholder) = parse_service_placeholder(inner, scope)? {
+    if let Some(placeholder) = parse_service_placeholder(placeholder_text, scope)? {
         return Ok(Some((placeholder, length)));
     }
-    let name_end = inner.find(|c: char| !(c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_'));
-    let (name, modifier) = inner.split_at(name_end.unwrap_or(inner.len()));
+    let name_end = placeholder_text.find(|c: char| !(c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_'));
+    let (name, modifier) = placeholder_text.split_at(name_end.unwrap_or(placeholder_text.len()));
     let is_valid_name = name.starts_with(|c: char| c.is_ascii_lowercase());
     let unknown_axis_error = |suggestion: Option<String>| {
         let suggestion =
             suggestion.map(|suggestion| format!("did you mean {{{suggestion}}}? if not, ")).unwrap_or_default();
         TemplateError::new(
-            TemplateErrorKind::UnknownAxis(shorten(inner)),
-            format!("{suggestion}use {{{{{inner}}}}} for literal braces"),
+            TemplateErrorKind::UnknownAxis(shorten(placeholder_text)),
+            format!("{suggestion}use {{{{{placeholder_text}}}}} for literal braces"),
         )
     };
     let Some((part, width)) = parse_modifier(modifier).filter(|_| is_valid_name) else {
-        return match suggest_placeholder(inner, &scope.axes) {
+        return match suggest_placeholder(placeholder_text, &scope.axes) {
             Some(suggestion) if !scope.is_lenient => Err(unknown_axis_error(Some(suggestion))),
             _ => Ok(None),
         };
     };
-    let Some(axis) = scope.axes.iter().position(|axis| *axis == name) else {
+    let Some(axis_index) = scope.axes.iter().position(|axis| *axis == name) else {
         return Err(unknown_axis_error(closest_match(name, scope.axes.iter().copied()).map(str::to_owned)));
     };
-    Ok(Some((Placeholder::Values { selector: ValueSelector::At(axis), part, width }, length)))
+    Ok(Some((Placeholder::Values { selector: ValueSelector::At(axis_index), part, width }, length)))
 }
 
 /// Parses the text between braces as a service, port or address placeholder.
 ///
 /// Returns `None` if the text is none of these, or if the file defines no services.
-fn parse_service_placeholder(inner: &str, scope: &TemplateScope<'_>) -> Result<Option<Placeholder>, TemplateError> {
+fn parse_service_placeholder(
+    placeholder_text: &str,
+    scope: &TemplateScope<'_>,
+) -> Result<Option<Placeholder>, TemplateError> {
     let unknown_name_error = |subject, name: &str, candidates: Vec<&str>| {
         let suggestion = closest_match(name, candidates.iter().copied())
             .map(|suggestion| format!("did you mean '{suggestion}'? if not, "));
-        let hint = format!("{}use {{{{{inner}}}}} for literal braces", suggestion.unwrap_or_default());
+        let hint = format!("{}use {{{{{placeholder_text}}}}} for literal braces", suggestion.unwrap_or_default());
         TemplateError::new(TemplateErrorKind::Unknown { subject, name: shorten(name) }, hint)
     };
-    if let Some(ports) = scope.ports {
-        if inner == "address" {
+    if let Some(ports) = scope.current_service_ports {
+        if placeholder_text == "address" {
             return Ok(Some(Placeholder::Address));
         }
-        if let Some(port) = inner.strip_prefix("port.") {
-            return match ports.iter().any(|declared| declared == port) {
+        if let Some(port) = placeholder_text.strip_prefix("port.") {
+            return match ports.iter().any(|declared_port| declared_port == port) {
                 true => Ok(Some(Placeholder::Port(port.to_owned()))),
                 false => Err(unknown_name_error("port", port, ports.iter().map(String::as_str).collect())),
             };
         }
     }
-    let services = scope.services.filter(|services| !services.is_empty());
-    if scope.ports.is_none() && services.is_some() && inner.starts_with("port.") {
-        let hint = format!("use {{service.NAME.PORT}}, or {{{{{inner}}}}} for literal braces");
+    let services = scope.ports_by_service.filter(|services| !services.is_empty());
+    if scope.current_service_ports.is_none() && services.is_some() && placeholder_text.starts_with("port.") {
+        let hint = format!("use {{service.NAME.PORT}}, or {{{{{placeholder_text}}}}} for literal braces");
         return Err(TemplateError::new(TemplateErrorKind::PortOutsideService, hint));
     }
-    let Some((services, reference)) = services.zip(inner.strip_prefix("service.")) else { return Ok(None) };
+    let Some((services, reference)) = services.zip(placeholder_text.strip_prefix("service.")) else { return Ok(None) };
     let (name, port) = reference.split_once('.').map_or((reference, None), |(name, port)| (name, Some(port)));
     let Some(ports) = services.get(name) else {
         return Err(unknown_name_error("service", name, services.keys().map(String::as_str).collect()));
     };
     match port {
-        Some(port) if !ports.iter().any(|declared| declared == port) => {
+        Some(port) if !ports.iter().any(|declared_port| declared_port == port) => {
             Err(unknown_name_error("port", port, ports.iter().map(String::as_str).collect()))
         }
         port => Ok(Some(Placeholder::Service { name: name.to_owned(), port: port.map(str::to_owned) })),
@@ -180,29 +186,33 @@ fn parse_service_placeholder(inner: &str, scope: &TemplateScope<'_>) -> Result<O
 
 /// Suggests the intended placeholder for a malformed one, such as `{City}`, `{ city }`, `{n:4}` or `{n:04d}`.
 ///
-/// Returns `None` if the braces contain additional words, because they are then likely to be shell or awk syntax.
-fn suggest_placeholder(inner: &str, axes: &[&str]) -> Option<String> {
-    let trimmed = inner.trim();
+/// Returns `None` if the text does not resemble an axis name with a modifier, because the braces are then likely to be
+/// shell or awk syntax.
+fn suggest_placeholder(placeholder_text: &str, axes: &[&str]) -> Option<String> {
+    let trimmed = placeholder_text.trim();
     let name_end =
         trimmed.find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || c == '-')).unwrap_or(trimmed.len());
     let (name, modifier) = trimmed.split_at(name_end);
-    let normalized = name.to_ascii_lowercase().replace('-', "_");
-    let closest_axis =
-        || closest_match(name, axes.iter().copied()).filter(|_| trimmed.len() == inner.len() && normalized != name);
-    let axis = axes.iter().copied().find(|axis| *axis == normalized).or_else(closest_axis)?;
+    let normalized_name = name.to_ascii_lowercase().replace('-', "_");
+    // Try a fuzzy match only if the text has no surrounding spaces and the name contains an uppercase letter or `-`.
+    let closest_axis = || {
+        closest_match(name, axes.iter().copied())
+            .filter(|_| trimmed.len() == placeholder_text.len() && normalized_name != name)
+    };
+    let axis = axes.iter().copied().find(|axis| *axis == normalized_name).or_else(closest_axis)?;
     let modifier = modifier.trim();
     if parse_modifier(modifier).is_some() {
         return Some(format!("{axis}{modifier}"));
     }
     let width: usize = modifier.strip_prefix(':')?.trim_end_matches('d').parse().ok()?;
-    (2..=MAX_WIDTH).contains(&width).then(|| format!("{axis}:0{width}"))
+    (2..=MAX_PAD_WIDTH).contains(&width).then(|| format!("{axis}:0{width}"))
 }
 
 /// Parses the modifier that follows an axis name. Returns the selected part of the path, and the width to zero-pad it
-/// to.
+/// to (0 for no padding).
 fn parse_modifier(modifier: &str) -> Option<(PathPart, usize)> {
     if let Some(width) = modifier.strip_prefix(":0") {
-        let width = width.parse().ok().filter(|width| (1..=MAX_WIDTH).contains(width))?;
+        let width = width.parse().ok().filter(|width| (1..=MAX_PAD_WIDTH).contains(width))?;
         return Some((PathPart::Full, width));
     }
     let part = match modifier {
@@ -226,6 +236,7 @@ mod tests {
         TemplateScope { axes: vec!["n", "wav"], ..TemplateScope::default() }
     }
 
+    /// Expands `text` for task number 5, with `n` = `7` and `wav` = `snd/a.b.wav`.
     fn expand(text: &str) -> String {
         let values = [b"7".to_vec(), b"snd/a.b.wav".to_vec()];
         String::from_utf8(parse(text, &scope()).unwrap().expand_text(&values, 5)).unwrap()

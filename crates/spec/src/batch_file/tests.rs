@@ -42,22 +42,26 @@ fn assert_rejected(text: &str, expected: &str) {
 fn parses_example_file() {
     let dir = project_dir();
     let file = parse_in(dir.path(), EXAMPLE_FILE).unwrap();
-    let counts: Vec<(&str, u64)> =
+    let task_counts: Vec<(&str, u64)> =
         file.entries.iter().map(|entry| (entry.job.name.as_str(), entry.array().count())).collect();
-    assert_eq!(counts, [("frame", 120), ("stamp", 120), ("sound", 12), ("join", 1)]);
-    let sound = &file.entries[2];
-    let task_values =
-        |index| sound.array().values(index).iter().map(|value| String::from_utf8_lossy(value).into_owned()).collect();
-    let first: Vec<String> = task_values(0);
-    let last: Vec<String> = task_values(11);
-    assert_eq!(first, ["sound/a.wav", "44100", "en"]);
-    assert_eq!(last, ["sound/b.wav", "48000", "fr"]);
-    let join = &file.entries[3].job;
+    assert_eq!(task_counts, [("frame", 120), ("stamp", 120), ("sound", 12), ("join", 1)]);
+    let sound_entry = &file.entries[2];
+    let task_values = |index| {
+        sound_entry.array().values(index).iter().map(|value| String::from_utf8_lossy(value).into_owned()).collect()
+    };
+    let first_task_values: Vec<String> = task_values(0);
+    let last_task_values: Vec<String> = task_values(11);
+    assert_eq!(first_task_values, ["sound/a.wav", "44100", "en"]);
+    assert_eq!(last_task_values, ["sound/b.wav", "48000", "fr"]);
+    let join_job = &file.entries[3].job;
     assert_eq!(
-        join.dependencies.iter().map(|dependency| (dependency.job.0, dependency.is_per_task)).collect::<Vec<_>>(),
+        join_job.dependencies.iter().map(|dependency| (dependency.job.0, dependency.is_per_task)).collect::<Vec<_>>(),
         [(1, false), (2, false)]
     );
-    assert_eq!((join.request.cpus, join.retries, join.timeout), (4, Some(1), Some(Duration::from_secs(600))));
+    assert_eq!(
+        (join_job.request.cpus, join_job.retries, join_job.timeout),
+        (4, Some(1), Some(Duration::from_secs(600)))
+    );
 }
 
 /// Returns the values of the first axis of the first job.
@@ -73,8 +77,10 @@ fn axis_numbers_are_kept_verbatim() {
     assert_eq!(first_axis_values(&file), ["3.9", "3.10", "1e-3", "0x1F", "1000", "+5", "007"]);
 }
 
+/// A legacy batch is one that Titan 0.1.0 started. It also reuses its saved `lines` values, so the file `gone` does not
+/// have to exist.
 #[test]
-fn legacy_batch_keeps_normalized_numbers() {
+fn legacy_batch_normalizes_axis_numbers() {
     let text = "[[job]]\nname = 'a'\nshell = 'x {v} {w}'\narray = { v = [3.9, 3.10], w = { lines = 'gone' } }";
     let external_axes = [vec![b"w".to_vec()]].into();
     let legacy_file = LegacyBatchFile { path: b"b.toml".to_vec(), text: text.to_owned(), external_axes };
@@ -138,9 +144,9 @@ fn workdir_and_base_directory_must_exist() {
         "working directory /no/where does not exist",
     );
     assert_rejected("base = 'no'\n[[job]]\nname = 'a'\nshell = 'x'", "/no does not exist");
-    let created_by_dependency =
+    let workdir_from_dependency =
         "[[job]]\nname = 'm'\nshell = 'mkdir w'\n[[job]]\nname = 'a'\nshell = 'x'\nworkdir = 'w'\nafter = ['m']";
-    parse_in(project_dir().path(), created_by_dependency).unwrap();
+    parse_in(project_dir().path(), workdir_from_dependency).unwrap();
 }
 
 #[test]
@@ -172,7 +178,7 @@ fn job_needs_exactly_one_command_or_kernel() {
 }
 
 #[test]
-fn kernel_job_is_validated_against_kernel() {
+fn kernel_name_params_and_outputs_are_validated() {
     assert_rejected("[[job]]\nname = 'a'\nkernel = 'mandelbort'", "did you mean 'mandelbrot'?");
     let text = "[[job]]\nname = 'a'\nkernel = 'mandelbrot'\nparams = { widht = 1 }\noutputs = ['x']";
     assert_rejected(text, "did you mean 'width'?");
@@ -209,8 +215,8 @@ fn invalid_axes_are_rejected() {
         assert_rejected(&job(axis), expected);
     }
     assert_rejected("[[job]]\nname = 'a'\nshell = 'x'\narray = { N = [1] }", "'N' is not a valid axis name");
-    let linked = "[[job]]\nname = 'a'\nshell = 'x'\nlink = true\narray = { n = [1], m = [1, 2] }";
-    assert_rejected(linked, "linked axes must have the same length: n has 1, m has 2");
+    let linked_job = "[[job]]\nname = 'a'\nshell = 'x'\nlink = true\narray = { n = [1], m = [1, 2] }";
+    assert_rejected(linked_job, "linked axes must have the same length: n has 1, m has 2");
 }
 
 #[test]
@@ -222,16 +228,20 @@ fn invalid_dependencies_are_rejected() {
     assert_rejected(&two_jobs("after = [{ job = 'a', each = true }]"), "'a' has 2 tasks and 'b' has 1");
     assert_rejected(&two_jobs("after = [{ job = 'a', when = 'soon' }]"), "unknown condition");
     assert_rejected(&two_jobs("after = [{ each = true }]"), "a dependency must name a job");
-    let cycle = "[[job]]\nname = 'a'\nshell = 'x'\nafter = ['b']\n[[job]]\nname = 'b'\nshell = 'x'\nafter = ['a']";
-    assert_rejected(cycle, "dependency cycle: a after b after a");
+    let cyclic_jobs =
+        "[[job]]\nname = 'a'\nshell = 'x'\nafter = ['b']\n[[job]]\nname = 'b'\nshell = 'x'\nafter = ['a']";
+    assert_rejected(cyclic_jobs, "dependency cycle: a after b after a");
     assert_rejected("[[job]]\nname = 'a'\nshell = 'x'\nafter = ['a']", "dependency cycle: a after a");
 }
 
 #[test]
 fn duplicate_outputs_and_unavailable_inputs_are_rejected() {
-    let array = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\n";
-    assert_rejected(&format!("{array}outputs = ['out']"), "task 1 of 'a' and task 2 of 'a' have the same output out");
-    let two_jobs = format!("{array}outputs = ['o{{n}}']\n[[job]]\nname = 'b'\nshell = 'y'\n");
+    let array_job = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\n";
+    assert_rejected(
+        &format!("{array_job}outputs = ['out']"),
+        "task 1 of 'a' and task 2 of 'a' have the same output out",
+    );
+    let two_jobs = format!("{array_job}outputs = ['o{{n}}']\n[[job]]\nname = 'b'\nshell = 'y'\n");
     assert_rejected(
         &format!("{two_jobs}inputs = ['o1']"),
         "'o1' is produced by 'a', which is not a dependency of this job",
@@ -244,8 +254,8 @@ fn duplicate_outputs_and_unavailable_inputs_are_rejected() {
 
 #[test]
 fn input_overlapping_output_requires_dependency() {
-    let producer = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\noutputs = ['e/{n}']\n";
-    let with_consumer = |keys: &str| format!("{producer}[[job]]\nname = 'b'\nshell = 'y'\n{keys}");
+    let producer_job = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\noutputs = ['e/{n}']\n";
+    let with_consumer = |keys: &str| format!("{producer_job}[[job]]\nname = 'b'\nshell = 'y'\n{keys}");
     let dir = project_dir();
     for keys in
         ["inputs = ['e/2/deep/file']", "inputs = ['e']", "inputs = ['e/*']", "stdin = 'e/1'", "inputs = ['./e//1']"]
@@ -274,7 +284,7 @@ fn mapped_input_must_stay_inside_task_directory() {
 }
 
 #[test]
-fn own_and_downstream_outputs_require_no_dependency() {
+fn input_may_overlap_own_or_downstream_outputs() {
     let dir = project_dir();
     let job_b = |keys: &str| format!("[[job]]\nname = 'b'\nshell = 'y'\n{keys}\n");
     for keys in [
@@ -284,13 +294,14 @@ fn own_and_downstream_outputs_require_no_dependency() {
     ] {
         parse_in(dir.path(), &job_b(keys)).unwrap();
     }
-    let downstream = "[[job]]\nname = 'c'\nshell = 'z'\nafter = ['b']\noutputs = ['sound/sum.csv']\n";
-    parse_in(dir.path(), &[&job_b("inputs = ['sound']"), downstream].concat()).unwrap();
-    let upstream = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\noutputs = ['r{n}.txt']\n";
-    // Repeat the check, because validation iterates over a hash map in random order.
+    let downstream_job = "[[job]]\nname = 'c'\nshell = 'z'\nafter = ['b']\noutputs = ['sound/sum.csv']\n";
+    parse_in(dir.path(), &[&job_b("inputs = ['sound']"), downstream_job].concat()).unwrap();
+    let upstream_job = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\noutputs = ['r{n}.txt']\n";
+    // Validation iterates over a hash map in random order, so repeat the check to catch a result that depends on that
+    // order.
     for _ in 0..20 {
         let keys = "after = ['a']\ninputs = ['*.txt']\noutputs = ['sum.txt']";
-        parse_in(dir.path(), &[upstream, &job_b(keys)].concat()).unwrap();
+        parse_in(dir.path(), &[upstream_job, &job_b(keys)].concat()).unwrap();
     }
 }
 
@@ -342,8 +353,8 @@ fn errors_in_one_job_do_not_hide_other_errors() {
 fn huge_array_requires_confirmation() {
     let text = "[[job]]\nname = 'a'\nshell = 'x'\narray = { n = { range = [1, 4000] }, m = { range = [1, 4000] } }";
     assert_rejected(text, "pass --yes to confirm");
-    let confirmed = BatchFileContext { allows_large_jobs: true, ..BatchFileContext::default() };
-    assert!(parse(Path::new("b.toml"), "b.toml", text, &confirmed).is_ok());
+    let confirmed_context = BatchFileContext { allows_large_jobs: true, ..BatchFileContext::default() };
+    assert!(parse(Path::new("b.toml"), "b.toml", text, &confirmed_context).is_ok());
 }
 
 fn host(name: &str, resources: &[(&str, u32)], labels: &[&str]) -> StaticHostInfo {
@@ -359,7 +370,7 @@ fn host(name: &str, resources: &[(&str, u32)], labels: &[&str]) -> StaticHostInf
 fn unsatisfiable_request_is_rejected() {
     let hosts = vec![host("one", &[("gpu", 2)], &[]), host("two", &[], &["audio"])];
     let context = BatchFileContext { hosts, ..BatchFileContext::default() };
-    let check = |keys: &str| {
+    let validate_request = |keys: &str| {
         let text = format!("[[job]]\nname = 'a'\nshell = 'x'\n{keys}");
         parse(Path::new("b.toml"), "b.toml", &text, &context).map(drop).map_err(|error| error.to_string())
     };
@@ -369,15 +380,16 @@ fn unsatisfiable_request_is_rejected() {
         ("where = 'name=three'", &["no host has the required labels"]),
         ("resources = { gpu = 1 }\nwhere = 'audio'", &["no single host meets all requirements of job 'a'"]),
     ] {
-        let error = check(keys).unwrap_err();
+        let error = validate_request(keys).unwrap_err();
         assert!(expected.iter().all(|message| error.contains(message)), "{error}");
     }
     // A remote host's operating system is unknown until the host is contacted, so an `os` constraint is accepted.
     for keys in ["cpus = 4\nmemory = '1GiB'", "where = 'os=linux,audio'", "where = '!audio'\nresources = { gpu = 2 }"] {
-        assert_eq!(check(keys), Ok(()), "{keys}");
+        assert_eq!(validate_request(keys), Ok(()), "{keys}");
     }
 }
 
+/// Returns a `[[service]]` table with the additional `keys`.
 fn service(keys: &str) -> String {
     format!("[[service]]\nname = 's'\nshell = 'x'\nports = ['p']\nreplicas = 3\n{keys}\n")
 }
@@ -387,7 +399,7 @@ fn aliases_are_equivalent_to_current_keys() {
     let parse_jobs = |text: &str| -> Vec<Job> {
         parse_in(Path::new("."), text).unwrap().entries.into_iter().map(|entry| entry.job).collect()
     };
-    for (old, new, unset) in [
+    for (with_alias, with_key, without_key) in [
         ("enough = 2", "min_ready = 2", ""),
         ("keep = ['log{replica}']", "outputs = ['log{replica}']", ""),
         ("alive = {}", "liveness = {}", ""),
@@ -395,12 +407,14 @@ fn aliases_are_equivalent_to_current_keys() {
         ("liveness = { tries = 9 }", "alive = { failure_threshold = 9 }", "liveness = {}"),
         ("restart = { most = 7 }", "restart = { max = 7 }", "restart = {}"),
     ] {
-        assert_eq!(parse_jobs(&service(old)), parse_jobs(&service(new)), "{new}");
-        assert_ne!(parse_jobs(&service(new)), parse_jobs(&service(unset)), "{new}");
+        assert_eq!(parse_jobs(&service(with_alias)), parse_jobs(&service(with_key)), "{with_key}");
+        assert_ne!(parse_jobs(&service(with_key)), parse_jobs(&service(without_key)), "{with_key}");
     }
     let jobs_with_condition = |when: &str| {
-        let first = "[[job]]\nname = 'a'\nshell = 'x'\n";
-        parse_jobs(&format!("{first}[[job]]\nname = 'b'\nshell = 'x'\nafter = [{{ job = 'a', when = '{when}' }}]"))
+        let upstream_job = "[[job]]\nname = 'a'\nshell = 'x'\n";
+        parse_jobs(&format!(
+            "{upstream_job}[[job]]\nname = 'b'\nshell = 'x'\nafter = [{{ job = 'a', when = '{when}' }}]"
+        ))
     };
     assert_eq!(jobs_with_condition("ended"), jobs_with_condition("finished"));
     assert_ne!(jobs_with_condition("finished"), jobs_with_condition("completed"));
@@ -425,7 +439,7 @@ fn aliases_are_never_suggested() {
     assert_rejected(&service("restart = { other = 1 }"), "expected one of max, wait");
     assert_rejected(&service("alive = { other = 1 }"), "command, shell, interval, failure_threshold");
     let error = parse_error(&service("other = 1"));
-    assert!(error.contains("min_ready") && !["enough", "alive", "keep"].iter().any(|old| error.contains(old)));
+    assert!(error.contains("min_ready") && !["enough", "alive", "keep"].iter().any(|alias| error.contains(alias)));
 }
 
 #[test]
@@ -455,15 +469,15 @@ fn idempotent_is_rejected_with_rerun_and_for_services() {
 
 #[test]
 fn defaults_apply_only_to_jobs_that_support_them() {
-    let kernel = "[[job]]\nname = 'k'\nkernel = 'mandelbrot'\noutputs = ['a.png']\n";
+    let kernel_job = "[[job]]\nname = 'k'\nkernel = 'mandelbrot'\noutputs = ['a.png']\n";
     let defaults = "[defaults]\ngpus = 1\nexclude = ['x']\ncheckpoint_interval = '5s'\n";
-    let file = parse_in(Path::new("."), &format!("{defaults}{kernel}[[job]]\nname = 'c'\nshell = 'x'")).unwrap();
+    let file = parse_in(Path::new("."), &format!("{defaults}{kernel_job}[[job]]\nname = 'c'\nshell = 'x'")).unwrap();
     let gpus: Vec<u32> = file.entries.iter().map(|entry| entry.job.request.gpu_thousandths).collect();
     assert_eq!(gpus, [0, 1_000]);
-    assert_rejected(&format!("{kernel}sync = false"), "a kernel job cannot have 'sync'");
-    assert_rejected(&format!("{kernel}exclude = []"), "exclude has no effect without sync = true\n");
+    assert_rejected(&format!("{kernel_job}sync = false"), "a kernel job cannot have 'sync'");
+    assert_rejected(&format!("{kernel_job}exclude = []"), "exclude has no effect without sync = true\n");
     assert_rejected(
-        &format!("{kernel}checkpoint_interval = 5"),
+        &format!("{kernel_job}checkpoint_interval = 5"),
         "checkpoint_interval has no effect without checkpoint\n",
     );
 }

@@ -21,20 +21,23 @@ use titan_proto::id::JobId;
 use super::dependency_graph::DependencyGraph;
 use super::{BatchFileContext, JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION, requests};
 use crate::batch::{InputSpec, RunSpec, Workdir};
-use crate::glob::expand;
+use crate::glob;
 use crate::paths::{DeclaredInput, DeclaredOutput, has_anchor};
 
-/// Maximum number of tasks per job whose files are checked. Later tasks of a larger array are skipped.
+/// Maximum number of tasks per job whose files are checked. Any further tasks are skipped.
 const MAX_CHECKED_TASKS: u64 = 100_000;
 /// Maximum number of tasks per job whose glob outputs are checked. This limit is lower because each pattern is compared
 /// with each input.
 const MAX_CHECKED_GLOB_TASKS: u64 = 1_000;
-/// Maximum number of pattern comparisons per batch file, which takes about a second. Errors that this limit hides are
-/// detected at run time.
+/// Maximum number of glob pattern comparisons per batch file, which take about a second in total. Any further
+/// comparisons are skipped.
 const MAX_COMPARISONS: u64 = 2_000_000;
+/// Maximum number of tasks in a job, even with `--yes`. Task indices are 32-bit.
 const MAX_TASKS: u64 = u32::MAX as u64 - 1;
 
 /// Validates the jobs against each other, and returns them in topological order.
+///
+/// `anchor` holds the base and home directories against which local paths are resolved.
 pub(super) fn validate_and_sort(
     mut entries: Vec<JobEntry>,
     anchor: Anchor<'_>,
@@ -44,15 +47,16 @@ pub(super) fn validate_and_sort(
     let base_dir = anchor.base_dir;
     entries.iter_mut().for_each(add_implied_dependencies);
     let has_remote_hosts = context.hosts.iter().any(|host| !host.is_local);
-    // Skip the file checks when resuming: an input may have been deleted after the tasks that needed it have run.
+    // Skip the file checks when resuming from a saved batch file: an input may have been deleted after the tasks that
+    // needed it have run.
     let is_new_batch = context.legacy_file.is_none();
     for (job_index, entry) in entries.iter().enumerate() {
         requests::check_satisfiable(entry, &context.hosts, errors);
         // The remaining checks would be unreliable for a job that was only partly read.
         if entry.is_valid {
-            check_task_counts(&entries, job_index, context.allows_large_jobs, errors);
+            check_task_and_output_counts(&entries, job_index, context.allows_large_jobs, errors);
             if is_new_batch && (has_remote_hosts || uses_scratch_dir(entry)) {
-                check_program(entry, base_dir, errors);
+                check_program_is_input(entry, base_dir, errors);
             }
             if is_new_batch && !has_remote_hosts {
                 check_workdir(entry, anchor, errors);
@@ -60,9 +64,9 @@ pub(super) fn validate_and_sort(
         }
     }
     let order = topological_order(&entries, errors);
-    let outputs = OutputIndex::build(&entries, order.as_deref(), errors);
+    let output_index = OutputIndex::build(&entries, order.as_deref(), errors);
     for job_index in (0..entries.len()).filter(|job_index| is_new_batch && entries[*job_index].is_valid) {
-        outputs.check_inputs(&entries, job_index, base_dir, errors);
+        output_index.check_inputs(&entries, job_index, base_dir, errors);
     }
     match order {
         Some(order) => reorder(entries, &order),
@@ -70,8 +74,8 @@ pub(super) fn validate_and_sort(
     }
 }
 
-/// Returns `true` if the job declares files, in which case its tasks run in scratch directories even on the local
-/// machine.
+/// Returns `true` if the job is a command that declares files. Its tasks then run in temporary scratch directories,
+/// even on the local machine.
 fn uses_scratch_dir(JobEntry { job, .. }: &JobEntry) -> bool {
     job.is_command() && job.has_files()
 }
@@ -84,7 +88,7 @@ fn check_workdir(entry: &JobEntry, anchor: Anchor<'_>, errors: &mut ErrorCollect
     if !entry.job.dependencies.is_empty() || entry.job.setup.is_some() || entry.array().count() == 0 {
         return;
     }
-    let (values, task_number) = entry.task_values(0);
+    let (values, task_number) = entry.task_values_and_number(0);
     let dir = anchor.resolve(Path::new(OsStr::from_bytes(&workdir.expand_text(&values, task_number))));
     if !dir.is_dir() {
         let message = format!("working directory {} does not exist", printable(&dir.to_string_lossy()));
@@ -93,12 +97,12 @@ fn check_workdir(entry: &JobEntry, anchor: Anchor<'_>, errors: &mut ErrorCollect
 }
 
 /// Reports a command whose program is a local file that is not among the job's inputs.
-fn check_program(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorCollector) {
+fn check_program_is_input(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorCollector) {
     let RunSpec::Command(args) = &entry.job.run else { return };
     if matches!(entry.job.workdir, Workdir::Path(_)) || entry.array().count() == 0 {
         return;
     }
-    let (values, task_number) = entry.task_values(0);
+    let (values, task_number) = entry.task_values_and_number(0);
     let Some(program) = args.first().map(|arg| arg.expand_text(&values, task_number)) else { return };
     let task_path = program.strip_prefix(b"./").unwrap_or(&program);
     let is_local_file =
@@ -106,7 +110,8 @@ fn check_program(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorCollector)
     let provides_program = |input: &InputSpec| match input {
         InputSpec::JobOutputs(_) => true,
         InputSpec::Mapped { to, .. } => to.expand_text(&values, task_number) == task_path,
-        // Parse the input as an output in order to use `covers`. Both kinds of declaration match the same paths.
+        // Only the output type can test whether its pattern covers a path, so parse the input as an output. Inputs and
+        // outputs have the same pattern syntax.
         InputSpec::Path(path) => DeclaredOutput::new(&path.expand_path(&values, task_number), path.has_glob())
             .is_ok_and(|output| output.pattern.covers(task_path)),
     };
@@ -124,11 +129,11 @@ fn check_program(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorCollector)
 
 /// Adds a dependency on each job whose outputs are used through a `{ job = … }` input.
 fn add_implied_dependencies(JobEntry { job, spans, .. }: &mut JobEntry) {
-    let mut upstream_jobs: SortedSet<JobId> =
+    let mut whole_job_dependencies: SortedSet<JobId> =
         job.dependencies.iter().filter(|dependency| !dependency.is_per_task).map(|dependency| dependency.job).collect();
     for (input_index, input) in job.inputs.iter().enumerate() {
         if let InputSpec::JobOutputs(producer) = *input
-            && upstream_jobs.insert(producer)
+            && whole_job_dependencies.insert(producer)
         {
             job.dependencies.push(JobDependency { job: producer, is_per_task: false, allows_failure: false });
             spans.dependencies.push(spans.inputs.get(input_index).cloned().unwrap_or_default());
@@ -139,12 +144,18 @@ fn add_implied_dependencies(JobEntry { job, spans, .. }: &mut JobEntry) {
 /// Checks the job's task count against the limits, and against the task counts of its per-task dependencies.
 ///
 /// Also checks that a kernel job has exactly one output.
-fn check_task_counts(entries: &[JobEntry], job_index: usize, allows_large_jobs: bool, errors: &mut ErrorCollector) {
+fn check_task_and_output_counts(
+    entries: &[JobEntry],
+    job_index: usize,
+    allows_large_jobs: bool,
+    errors: &mut ErrorCollector,
+) {
     let entry = &entries[job_index];
     let count = entry.array().count();
     let name = &entry.job.name;
     let spans = &entry.spans;
     if count > MAX_TASKS {
+        // The count saturates at `u64::MAX`.
         let count = if count == u64::MAX { "too many".to_owned() } else { count.to_string() };
         errors.add(
             spans.value_span("name"),
@@ -180,16 +191,17 @@ fn check_task_counts(entries: &[JobEntry], job_index: usize, allows_large_jobs: 
 /// Sorts the job indices topologically, using Kahn's algorithm. If there are cycles, reports all of them and returns
 /// `None`.
 fn topological_order(entries: &[JobEntry], errors: &mut ErrorCollector) -> Option<Vec<usize>> {
-    let mut pending_counts: Vec<usize> = entries.iter().map(|entry| entry.job.dependencies.len()).collect();
+    let mut unsorted_dependency_counts: Vec<usize> = entries.iter().map(|entry| entry.job.dependencies.len()).collect();
     let dependents = find_dependents(entries);
-    let mut ready: SortedSet<usize> = (0..entries.len()).filter(|job_index| pending_counts[*job_index] == 0).collect();
+    let mut ready_jobs: SortedSet<usize> =
+        (0..entries.len()).filter(|job_index| unsorted_dependency_counts[*job_index] == 0).collect();
     let mut order = Vec::with_capacity(entries.len());
     let mut is_sorted = vec![false; entries.len()];
     let mut first_unsorted = 0;
     let mut has_cycle = false;
     loop {
-        let next_jobs = match ready.pop_first() {
-            Some(next) => vec![next],
+        let next_jobs = match ready_jobs.pop_first() {
+            Some(next_job) => vec![next_job],
             None => {
                 first_unsorted += is_sorted[first_unsorted..].iter().take_while(|is_sorted| **is_sorted).count();
                 if first_unsorted == entries.len() {
@@ -202,9 +214,9 @@ fn topological_order(entries: &[JobEntry], errors: &mut ErrorCollector) -> Optio
         };
         next_jobs.iter().for_each(|job_index| is_sorted[*job_index] = true);
         for dependent in next_jobs.iter().flat_map(|job_index| &dependents[*job_index]).copied() {
-            pending_counts[dependent] -= 1;
-            if pending_counts[dependent] == 0 && !is_sorted[dependent] {
-                ready.insert(dependent);
+            unsorted_dependency_counts[dependent] -= 1;
+            if unsorted_dependency_counts[dependent] == 0 && !is_sorted[dependent] {
+                ready_jobs.insert(dependent);
             }
         }
         order.extend(next_jobs);
@@ -226,19 +238,19 @@ fn report_cycle(entries: &[JobEntry], start: usize, is_sorted: &[bool], errors: 
     let mut path_positions = HashMap::from([(start, 0)]);
     // Every unsorted job depends on another unsorted job, so the path must eventually revisit a job.
     let cycle_start = loop {
-        let last = path[path.len() - 1];
-        let mut upstream_jobs = entries[last].job.dependencies.iter().map(|dependency| dependency.job.0 as usize);
-        let next = upstream_jobs.find(|job| !is_sorted[*job]).expect("an unsorted job has an unsorted dependency");
-        match path_positions.entry(next) {
+        let last_job = path[path.len() - 1];
+        let mut upstream_jobs = entries[last_job].job.dependencies.iter().map(|dependency| dependency.job.0 as usize);
+        let next_job = upstream_jobs.find(|job| !is_sorted[*job]).expect("an unsorted job has an unsorted dependency");
+        match path_positions.entry(next_job) {
             hash_map::Entry::Occupied(position) => break *position.get(),
-            hash_map::Entry::Vacant(slot) => drop(slot.insert(path.len())),
+            hash_map::Entry::Vacant(vacant) => drop(vacant.insert(path.len())),
         }
-        path.push(next);
+        path.push(next_job);
     };
     let cycle = &path[cycle_start..];
     let names: Vec<&str> = cycle.iter().chain(&cycle[..1]).map(|job| entries[*job].job.name.as_str()).collect();
-    let first = &entries[cycle[0]];
-    let mut dependency_spans = first.job.dependencies.iter().zip(&first.spans.dependencies);
+    let first_entry = &entries[cycle[0]];
+    let mut dependency_spans = first_entry.job.dependencies.iter().zip(&first_entry.spans.dependencies);
     let span =
         dependency_spans.find(|(dependency, _)| !is_sorted[dependency.job.0 as usize]).map(|(_, span)| span.clone());
     let message = format!("dependency cycle: {}", names.join(" after "));
@@ -253,8 +265,8 @@ fn reorder(entries: Vec<JobEntry>, order: &[usize]) -> Vec<JobEntry> {
         new_ids[*job_index] = JobId(position);
     }
     let mut entries: Vec<Option<JobEntry>> = entries.into_iter().map(Some).collect();
-    let mut sorted: Vec<JobEntry> = order.iter().filter_map(|job_index| entries[*job_index].take()).collect();
-    for JobEntry { job, .. } in &mut sorted {
+    let mut sorted_entries: Vec<JobEntry> = order.iter().filter_map(|job_index| entries[*job_index].take()).collect();
+    for JobEntry { job, .. } in &mut sorted_entries {
         job.dependencies.iter_mut().for_each(|dependency| dependency.job = new_ids[dependency.job.0 as usize]);
         for input in &mut job.inputs {
             if let InputSpec::JobOutputs(producer) = input {
@@ -262,20 +274,20 @@ fn reorder(entries: Vec<JobEntry>, order: &[usize]) -> Vec<JobEntry> {
             }
         }
     }
-    sorted
+    sorted_entries
 }
 
 /// An index of the declared outputs of all jobs, for finding duplicate outputs and the producers of an input.
 struct OutputIndex {
     graph: DependencyGraph,
-    /// The first job and task that write each output path. Paths are relative to the base directory.
+    /// The job index and task index of the first writer of each output path. Paths are relative to the base directory.
     first_writers: HashMap<Vec<u8>, (usize, u32)>,
-    /// The last job and task that write a path, for paths that are written more than once.
+    /// Like `first_writers`, but the latest writer. Holds only the paths that are written more than once.
     last_writers: HashMap<Vec<u8>, (usize, u32)>,
     /// For each ancestor directory of an output path, the jobs that write into that directory.
     dir_writers: HashMap<Vec<u8>, SortedSet<usize>>,
-    /// Glob outputs, each with the job that declares it.
-    patterns: Vec<(OutputPattern, usize)>,
+    /// The outputs that are glob patterns, each with the index of the job that declares it.
+    glob_outputs: Vec<(OutputPattern, usize)>,
     /// Jobs with `sync = true`, which can produce files without declaring them.
     synced_jobs: Vec<usize>,
     /// Whether the index contains every output. False if a job is invalid, or has too many tasks to check them all.
@@ -289,19 +301,15 @@ type MessageAndHint = (String, String);
 
 impl OutputIndex {
     fn build(entries: &[JobEntry], order: Option<&[usize]>, errors: &mut ErrorCollector) -> Self {
-        let is_complete = entries.iter().all(|entry| entry.is_valid);
-        let comparisons_remaining = Cell::new(MAX_COMPARISONS);
-        let (first_writers, last_writers, dir_writers, patterns) = Default::default();
-        let synced_jobs = (0..entries.len()).filter(|job_index| entries[*job_index].job.sync.is_some()).collect();
         let mut output_index = Self {
             graph: DependencyGraph::new(entries, order),
-            first_writers,
-            last_writers,
-            dir_writers,
-            patterns,
-            synced_jobs,
-            is_complete,
-            comparisons_remaining,
+            first_writers: HashMap::new(),
+            last_writers: HashMap::new(),
+            dir_writers: HashMap::new(),
+            glob_outputs: Vec::new(),
+            synced_jobs: (0..entries.len()).filter(|job_index| entries[*job_index].job.sync.is_some()).collect(),
+            is_complete: entries.iter().all(|entry| entry.is_valid),
+            comparisons_remaining: Cell::new(MAX_COMPARISONS),
         };
         let job_indices = order.map_or_else(|| (0..entries.len()).collect(), <[usize]>::to_vec);
         for (job_index, entry) in job_indices
@@ -309,8 +317,8 @@ impl OutputIndex {
             .map(|job_index| (job_index, &entries[job_index]))
             .filter(|(_, entry)| entry.is_valid)
         {
-            for (position, output) in entry.job.outputs.iter().enumerate() {
-                let span = entry.spans.outputs.get(position).cloned().unwrap_or_default();
+            for (output_position, output) in entry.job.outputs.iter().enumerate() {
+                let span = entry.spans.outputs.get(output_position).cloned().unwrap_or_default();
                 if let Some(error) = output_index.add_output(entries, job_index, output, &span) {
                     errors.push(error);
                 }
@@ -319,8 +327,8 @@ impl OutputIndex {
         output_index
     }
 
-    /// Expands an output template for each checked task of a job, and indexes the paths. Returns the first error, if
-    /// any.
+    /// Expands an output template for each task of a job, up to the limit on checked tasks, and indexes the paths.
+    /// Returns the first error, if any.
     fn add_output(
         &mut self,
         entries: &[JobEntry],
@@ -342,21 +350,23 @@ impl OutputIndex {
         let count = entry.array().count();
         self.is_complete &= count <= max_tasks;
         for task_index in 0..count.min(max_tasks) as u32 {
-            let (values, task_number) = entry.task_values(task_index);
+            let (values, task_number) = entry.task_values_and_number(task_index);
             let output = match DeclaredOutput::new(&template.expand_path(&values, task_number), is_glob) {
                 Ok(output) => output,
                 Err(error) => return Some(make_error(error.to_string(), "")),
             };
             if is_glob {
-                self.patterns.extend(output.local_dir.as_os_str().is_empty().then_some((output.pattern, job_index)));
+                // Index the pattern only if its matches are downloaded directly into the base directory.
+                self.glob_outputs
+                    .extend(output.local_dir.as_os_str().is_empty().then_some((output.pattern, job_index)));
                 continue;
             }
             let path = output.local_path(&output.pattern.text).into_os_string().into_vec();
-            for end in path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(offset, _)| offset) {
-                self.dir_writers.entry(path[..end].to_vec()).or_default().insert(job_index);
+            for prefix_len in path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(offset, _)| offset) {
+                self.dir_writers.entry(path[..prefix_len].to_vec()).or_default().insert(job_index);
             }
             match self.first_writers.entry(path) {
-                hash_map::Entry::Vacant(slot) => drop(slot.insert((job_index, task_index))),
+                hash_map::Entry::Vacant(vacant) => drop(vacant.insert((job_index, task_index))),
                 hash_map::Entry::Occupied(existing) => {
                     let (other_job, other_task) = self
                         .last_writers
@@ -408,7 +418,7 @@ impl OutputIndex {
         });
         for (template, span) in inputs.chain(stdin) {
             for task_index in 0..entry.array().count().min(MAX_CHECKED_TASKS) as u32 {
-                let (values, task_number) = entry.task_values(task_index);
+                let (values, task_number) = entry.task_values_and_number(task_index);
                 let result = template.expand(&values, task_number).and_then(|input| match input {
                     Some(input) => self.check_input(entries, &input, job_index, base_dir),
                     None => Ok(()),
@@ -431,7 +441,7 @@ impl OutputIndex {
     ) -> Result<(), MessageAndHint> {
         let printable_path = printable(&String::from_utf8_lossy(&input.local_path));
         let exists_locally = || match input.is_glob {
-            true => !expand(base_dir, &input.local_path).is_empty(),
+            true => !glob::expand(base_dir, &input.local_path).is_empty(),
             false => base_dir.join(OsStr::from_bytes(&input.local_path)).exists(),
         };
         let (full_producers, partial_producers) = self.find_producers(input);
@@ -439,11 +449,12 @@ impl OutputIndex {
         {
             return Ok(());
         }
-        // Suggesting a dependency on the job itself, or on one of its dependents, would create a cycle.
+        // The error below suggests adding a dependency on the producer. Exclude the job itself and its dependents,
+        // because that dependency would create a cycle.
         let could_depend_on =
             |producer: &&usize| **producer != job_index && !self.graph.depends_on(**producer, job_index);
-        // A partial producer is required only if the input does not exist yet. Otherwise, the user may intend to use
-        // the existing files.
+        // A dependency on a partial producer is required only if the input does not exist yet. Otherwise, the user may
+        // intend to use the existing files.
         let missing_dependency = full_producers
             .iter()
             .find(could_depend_on)
@@ -463,10 +474,10 @@ impl OutputIndex {
                     format!("add after = [\"{name}\"]"),
                 ))
             }
-            // Accept the input if the index may be missing its producer. A glob is not expanded until its task is
-            // ready, so it does not have to match anything yet.
+            // Accept the input if the index may be missing its producer, or if the input already exists. A glob is not
+            // expanded until its task is ready, so it does not have to match anything yet.
             None if !self.is_complete || input.is_glob || exists_locally() => Ok(()),
-            // A synced dependency might produce the file without declaring it.
+            // A dependency with `sync = true` might produce the file without declaring it.
             None if self
                 .synced_jobs
                 .iter()
@@ -481,27 +492,29 @@ impl OutputIndex {
 
     /// Returns the jobs that produce all of `input`, and the jobs that produce only part of it.
     ///
-    /// A job produces all of an input if it outputs that path or one of its ancestor directories.
+    /// A job produces all of an input if it outputs that path or one of its ancestor directories. It produces part of
+    /// an input if it outputs a file inside that directory, or a file that matches that glob.
     fn find_producers(&self, input: &DeclaredInput) -> (SortedSet<usize>, Cow<'_, SortedSet<usize>>) {
         let path = &input.local_path;
         if input.is_glob {
             let pattern = OutputPattern { text: path.clone(), is_glob: true };
             let candidates = self.first_writers.iter().take(self.reserve_comparisons(self.first_writers.len()));
-            let matching = candidates.filter(|(path, _)| pattern.matches(path)).map(|(_, (job, _))| *job);
-            return (SortedSet::new(), Cow::Owned(matching.collect()));
+            let matching_jobs = candidates.filter(|(path, _)| pattern.matches(path)).map(|(_, (job, _))| *job);
+            return (SortedSet::new(), Cow::Owned(matching_jobs.collect()));
         }
         let parent_lengths = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(offset, _)| offset);
-        let by_path = parent_lengths
+        let path_producers = parent_lengths
             .chain([path.len()])
-            .filter_map(|end| self.first_writers.get(&path[..end]))
+            .filter_map(|prefix_len| self.first_writers.get(&path[..prefix_len]))
             .map(|(job, _)| *job);
-        let candidates = self.patterns.iter().take(self.reserve_comparisons(self.patterns.len()));
-        let by_pattern = candidates.filter(|(pattern, _)| pattern.covers(path)).map(|(_, job)| *job);
+        let candidates = self.glob_outputs.iter().take(self.reserve_comparisons(self.glob_outputs.len()));
+        let glob_producers = candidates.filter(|(pattern, _)| pattern.covers(path)).map(|(_, job)| *job);
         let partial_producers = self.dir_writers.get(path).map_or_else(Cow::default, Cow::Borrowed);
-        (by_path.chain(by_pattern).collect(), partial_producers)
+        (path_producers.chain(glob_producers).collect(), partial_producers)
     }
 
-    /// Deducts `comparisons` from the budget and returns that number, or returns 0 if the budget is insufficient.
+    /// Deducts `comparisons` from the budget, and returns how many the caller may perform: all of them, or none if the
+    /// budget is insufficient.
     fn reserve_comparisons(&self, comparisons: usize) -> usize {
         let remaining = self.comparisons_remaining.get().checked_sub(comparisons as u64);
         self.comparisons_remaining.set(remaining.unwrap_or(0));
@@ -530,6 +543,7 @@ impl InputTemplate<'_> {
             Self::Mapped { from, to } => {
                 let to = to.expand_text(values, task_number);
                 let printable_path = printable(&String::from_utf8_lossy(&to));
+                // `to` is already a path in the task directory, so the `/./` marker that starts such a path is invalid.
                 if DeclaredInput::new(&to, false).is_err() || has_anchor(&to) {
                     return Err((
                         format!("'{printable_path}' is not a path inside the task directory"),

@@ -21,18 +21,20 @@ const DEFAULT_LOCATION_HINT: &str =
 pub(super) struct ClusterFile {
     pub(super) display_path: String,
     pub(super) origin: ClusterFileOrigin,
-    /// The path as the user wrote it, relative to the current directory.
+    /// The path as it was specified or found. A relative path is relative to the current directory.
     pub(super) path: PathBuf,
     pub(super) cluster: Cluster,
 }
 
 impl ClusterFile {
     /// Finds and reads the cluster file. Returns `None` if none was specified and none exists in a default location.
-    pub(super) fn find(
+    pub(super) fn find_and_read(
         explicit_path: Option<&Path>,
         environment: &HostSelectionEnv,
     ) -> Result<Option<Self>, HostError> {
         let Some((path, origin)) = locate(explicit_path, environment) else { return Ok(None) };
+        // A file that merely happens to be in the current directory is untrusted (`Trust::Found`), which restricts its
+        // keys. A file in the user's config directory is as trusted as one that the user named.
         let (trust, hint) = match origin {
             ClusterFileOrigin::Argument => {
                 (Trust::Named, "check the --cluster path, or run 'titan init' to create a cluster file")
@@ -45,12 +47,14 @@ impl ClusterFile {
         let display_path = printable(&path.to_string_lossy());
         let text = read_text(&full_path, &display_path, hint)?;
         let is_new_batch = environment.previous_cluster_file.is_none();
+        // When resuming, parse leniently: the version of Titan that accepted the file may have had fewer checks.
         let parse = if is_new_batch { Cluster::parse } else { Cluster::parse_accepted };
         let mut cluster = parse(&text, &path, trust)?;
+        // Paths in the cluster file are relative to the file's directory.
         let base_dir = full_path.parent().unwrap_or(&environment.current_dir);
         cluster.anchor_paths(Anchor { base_dir, home: environment.home.as_deref() });
-        // Check directories only for a new batch. A missing directory must not prevent a batch from being resumed or
-        // stopped.
+        // Check that the directories in the cluster file exist, but only for a new batch. A missing directory must not
+        // prevent a batch from being resumed or stopped.
         if is_new_batch {
             cluster.check_folders(&text, &display_path)?;
         }
@@ -64,6 +68,7 @@ impl ClusterFile {
     }
 }
 
+/// Returns the path and origin of the cluster file to use, trying each source in order of precedence.
 fn locate(explicit_path: Option<&Path>, environment: &HostSelectionEnv) -> Option<(PathBuf, ClusterFileOrigin)> {
     if let Some(explicit_path) = explicit_path {
         return Some((explicit_path.to_owned(), ClusterFileOrigin::Argument));

@@ -13,6 +13,7 @@ use super::MAX_HOSTS;
 /// An error during host selection. Names and paths in the variants are already escaped for display.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
+    /// A cluster file or `--sshloginfile` file is unreadable or invalid.
     #[error(transparent)]
     File(#[from] ConfigError),
     #[error("cannot determine the current directory: {0}")]
@@ -24,6 +25,7 @@ pub enum HostError {
     EmptyClusterFile { file: String },
     #[error("no host '{name}' in {file} (hint: {hint})")]
     NotInFile { name: String, file: String, hint: String },
+    /// A host list specifies a user or port for a host in the cluster file that is not reached over SSH.
     #[error("'{name}' in {file} is not an SSH host (hint: remove the user and port)")]
     NotSsh { name: String, file: String },
     #[error(
@@ -56,7 +58,8 @@ impl Diagnostic for HostError {
     }
 }
 
-/// An error in a host list. The message is appended to the list's origin, so it starts with a space or a colon.
+/// An error in a host list. [`HostError::List`] appends the message to the list's origin, such as `--hosts`, so each
+/// message starts with a space or a colon.
 #[derive(Debug, thiserror::Error)]
 pub enum HostListError {
     #[error(" lists no hosts")]
@@ -65,8 +68,9 @@ pub enum HostListError {
     EmptyName { list: String },
     #[error(" lists more than {MAX_HOSTS} hosts")]
     TooMany,
-    #[error(" lists '{name}' twice (hint: to run N concurrent tasks on this host, use N/{short_name})")]
-    Duplicate { name: String, short_name: String },
+    /// `list_item` is how the host is written in a list: its name, or `:` for the local machine.
+    #[error(" lists '{name}' twice (hint: to run N concurrent tasks on this host, use N/{list_item})")]
+    Duplicate { name: String, list_item: String },
     #[error(": '{item}' has an invalid number of slots (hint: use SLOTS/HOST with SLOTS from 1 to {MOST_SLOTS})")]
     InvalidSlots { item: String },
     #[error(": '{item}' {source}")]

@@ -9,17 +9,22 @@ use titan_config::{parse_partial_pod, parse_pod};
 
 use super::{HostError, HostSelectionEnv, with_slots};
 
-/// Returns the hosts for `--kubernetes`. They need an image or a template only if `creates_pods` is true.
+/// Returns one host for each pod that `settings`, the value of `--kubernetes`, asks for.
+///
+/// The settings must include a container image or a pod template only if `creates_pods` is true.
 pub(super) fn pod_hosts(
     settings: &str,
     jobs: Option<Jobs>,
     environment: &HostSelectionEnv,
     creates_pods: bool,
 ) -> Result<Vec<Host>, HostError> {
-    let mut pod = if creates_pods { parse_pod(settings) } else { parse_partial_pod(settings) }?;
+    let mut pod_spec = if creates_pods { parse_pod(settings) } else { parse_partial_pod(settings) }?;
     let anchor = Anchor { base_dir: &environment.current_dir, home: environment.home.as_deref() };
-    pod.template = pod.template.map(|template| anchor.resolve(&template));
-    Ok(pod.hosts(&with_slots(Host::new(NAME, Reach::Local), None, jobs)))
+    // The template's path is relative to the current directory, and may start with `~/`.
+    pod_spec.template = pod_spec.template.map(|template| anchor.resolve(&template));
+    // Each pod's host is a copy of this one, with the `Reach::Local` placeholder replaced by the pod.
+    let base_host = with_slots(Host::new(NAME, Reach::Local), None, jobs);
+    Ok(pod_spec.hosts(&base_host))
 }
 
 /// Fails if the pod template of any host does not exist.

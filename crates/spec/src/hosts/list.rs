@@ -1,7 +1,8 @@
 //! Parses and resolves the host lists of `-S, --hosts`.
 //!
-//! A list is a comma-separated sequence of `[SLOTS/][USER@]HOST[:PORT]`, where `:` stands for the local machine. `HOST`
-//! is looked up in the cluster file, and is otherwise treated as an SSH destination. It may contain [`ranges`].
+//! A list is a comma-separated sequence of `[SLOTS/][USER@]HOST[:PORT]`, where `SLOTS` is the number of concurrent
+//! tasks. A `HOST` of `:` stands for the local machine. Any other `HOST` is looked up in the cluster file, and is
+//! treated as an SSH destination if it is not found there. A `HOST` may contain [`ranges`], as in `node[1-4]`.
 
 use std::collections::HashSet;
 
@@ -34,9 +35,9 @@ pub(super) struct HostListItem {
 
 /// Parses and concatenates the lists, expanding ranges.
 pub(super) fn parse(lists: &[String]) -> Result<Vec<HostListItem>, HostError> {
-    let mut hosts = Vec::new();
-    lists.iter().try_for_each(|list| parse_into(list, &mut hosts))?;
-    Ok(hosts)
+    let mut items = Vec::new();
+    lists.iter().try_for_each(|list| parse_into(list, &mut items))?;
+    Ok(items)
 }
 
 /// Checks the syntax of one list.
@@ -44,16 +45,16 @@ pub(super) fn validate(list: &str) -> Result<(), HostListError> {
     parse_into(list, &mut Vec::new())
 }
 
-fn parse_into(list: &str, hosts: &mut Vec<HostListItem>) -> Result<(), HostListError> {
+fn parse_into(list: &str, items: &mut Vec<HostListItem>) -> Result<(), HostListError> {
     for item in ranges::split(list).map(|item| item.trim_matches(' ')) {
         if item.is_empty() {
             return Err(HostListError::EmptyName { list: shorten(list) });
         }
         let HostListItem { slots, host } = parse_item(item)?;
-        let expanded = ranges::expand(&host, MAX_HOSTS)
+        let expanded_hosts = ranges::expand(&host, MAX_HOSTS)
             .map_err(|source| HostListError::InvalidRange { item: shorten(item), source })?;
-        hosts.extend(expanded.into_iter().map(|host| HostListItem { slots, host }));
-        if hosts.len() > MAX_HOSTS {
+        items.extend(expanded_hosts.into_iter().map(|host| HostListItem { slots, host }));
+        if items.len() > MAX_HOSTS {
             return Err(HostListError::TooMany);
         }
     }
@@ -81,26 +82,29 @@ fn parse_item(item: &str) -> Result<HostListItem, HostListError> {
     Err(error.into())
 }
 
-/// Resolves list items to hosts, in order. The name of a pool in the cluster file expands to all of its hosts.
+/// Resolves list items to hosts, in order.
+///
+/// The name of a pool (a group of Slurm nodes or Kubernetes pods in the cluster file) expands to all of the pool's
+/// hosts. `jobs` is the value of `--jobs`, which sets the slot count of items that have none.
 pub(super) fn resolve(
-    list: &[HostListItem],
+    items: &[HostListItem],
     file: Option<&ClusterFile>,
     jobs: Option<Jobs>,
 ) -> Result<Vec<Host>, HostError> {
     let mut hosts: Vec<Host> = Vec::new();
     let mut names = HashSet::new();
-    for item in list {
-        let pool: Vec<Host> = file.into_iter().flat_map(|file| file.cluster.pool(&item.host)).cloned().collect();
-        if pool.len() > 1 {
-            names.extend(pool.iter().map(|host| host.name.clone()));
-            hosts.extend(pool.into_iter().map(|host| super::with_slots(host, item.slots, jobs)));
+    for item in items {
+        let pool_hosts: Vec<Host> = file.into_iter().flat_map(|file| file.cluster.pool(&item.host)).cloned().collect();
+        if pool_hosts.len() > 1 {
+            names.extend(pool_hosts.iter().map(|host| host.name.clone()));
+            hosts.extend(pool_hosts.into_iter().map(|host| super::with_slots(host, item.slots, jobs)));
             continue;
         }
         let host = resolve_host(&item.host, file)?;
         if !names.insert(host.name.clone()) {
             let name = shorten(&host.name);
-            let short_name = if name == LOCAL_NAME { LOCAL_HOST_SHORTHAND } else { &name }.to_owned();
-            return Err(HostListError::Duplicate { name, short_name }.into());
+            let list_item = if name == LOCAL_NAME { LOCAL_HOST_SHORTHAND } else { &name }.to_owned();
+            return Err(HostListError::Duplicate { name, list_item }.into());
         }
         hosts.push(super::with_slots(host, item.slots, jobs));
     }
@@ -110,17 +114,17 @@ pub(super) fn resolve(
 fn resolve_host(text: &str, file: Option<&ClusterFile>) -> Result<Host, HostError> {
     let find_in_file = |name: &str| file.and_then(|file| file.cluster.find_host(name));
     if text == LOCAL_HOST_SHORTHAND {
-        let entry = find_in_file(LOCAL_NAME).filter(|host| host.reach == Reach::Local);
-        return Ok(entry.cloned().unwrap_or_else(|| Host::new(LOCAL_NAME, Reach::Local)));
+        let configured_host = find_in_file(LOCAL_NAME).filter(|host| host.reach == Reach::Local);
+        return Ok(configured_host.cloned().unwrap_or_else(|| Host::new(LOCAL_NAME, Reach::Local)));
     }
-    if let Some(entry) = find_in_file(text) {
-        return Ok(entry.clone());
+    if let Some(configured_host) = find_in_file(text) {
+        return Ok(configured_host.clone());
     }
     let destination = Destination::parse(text);
     if let (Ok(destination), Some(file)) = (&destination, file)
-        && let Some(entry) = find_in_file(&destination.host)
+        && let Some(configured_host) = find_in_file(&destination.host)
     {
-        return with_user_and_port(entry.clone(), destination, file);
+        return with_user_and_port(configured_host.clone(), destination, file);
     }
     // With an explicit `--cluster`, the list may contain only hosts from that file.
     if let Some(file) = file.filter(|file| file.origin == ClusterFileOrigin::Argument) {
@@ -130,14 +134,18 @@ fn resolve_host(text: &str, file: Option<&ClusterFile>) -> Result<Host, HostErro
     Ok(Host::new(destination.to_string(), Reach::from(destination)))
 }
 
-/// Overrides the user and port of a cluster file entry with those in `destination`.
-fn with_user_and_port(mut entry: Host, destination: &Destination, file: &ClusterFile) -> Result<Host, HostError> {
-    let Reach::Ssh { user, port, .. } = &mut entry.reach else {
+/// Overrides the user and port of a host from the cluster file with those in `destination`.
+fn with_user_and_port(
+    mut configured_host: Host,
+    destination: &Destination,
+    file: &ClusterFile,
+) -> Result<Host, HostError> {
+    let Reach::Ssh { user, port, .. } = &mut configured_host.reach else {
         return Err(HostError::NotSsh { name: shorten(&destination.host), file: file.display_path.clone() });
     };
     *user = destination.user.clone().or(user.take());
     *port = destination.port.or(*port);
-    Ok(entry)
+    Ok(configured_host)
 }
 
 fn unknown_host_error(name: &str, file: &ClusterFile) -> HostError {
@@ -159,7 +167,7 @@ mod tests {
     use super::*;
 
     fn parse_list(list: &str) -> Vec<(Option<u32>, String)> {
-        parse(&[list.to_owned()]).expect(list).into_iter().map(|host| (host.slots, host.host)).collect()
+        parse(&[list.to_owned()]).expect(list).into_iter().map(|item| (item.slots, item.host)).collect()
     }
 
     #[test]
@@ -191,8 +199,8 @@ mod tests {
     proptest! {
         #[test]
         fn parsed_hosts_are_never_empty_or_option_like(lists in proptest::collection::vec("[-0-9a/@:,\\[\\] ]{0,20}|.*", 0..4)) {
-            for host in parse(&lists).unwrap_or_default() {
-                prop_assert!(!host.host.is_empty() && !host.host.starts_with('-'));
+            for item in parse(&lists).unwrap_or_default() {
+                prop_assert!(!item.host.is_empty() && !item.host.starts_with('-'));
             }
         }
     }

@@ -8,20 +8,24 @@ use titan_config::toml_file::read_text;
 
 use super::{HostError, HostListError, HostSelectionEnv, list};
 
-/// Returns the entries of all files. Duplicates, which are common in PBS node files, are removed.
+/// Returns the host lists of all files. Duplicate lines are removed: the node files of the PBS scheduler, for example,
+/// commonly repeat a host.
 pub(super) fn read(files: &[PathBuf], environment: &HostSelectionEnv) -> Result<Vec<String>, HostError> {
-    let mut entries = Vec::new();
+    let mut host_lists = Vec::new();
     for file in files {
         let display_path = printable(&file.to_string_lossy());
         let text = read_text(&locate(file, environment), &display_path, "check the --sshloginfile path")?;
-        entries.extend(parse(&display_path, &text)?);
+        host_lists.extend(parse(&display_path, &text)?);
     }
     let mut seen = HashSet::new();
-    entries.retain(|entry| seen.insert(entry.clone()));
-    Ok(entries)
+    host_lists.retain(|host_list| seen.insert(host_list.clone()));
+    Ok(host_lists)
 }
 
-/// Resolves the path of a login file as GNU parallel does, including the special names `-`, `.` and `..`.
+/// Resolves the path of a login file as GNU parallel does.
+///
+/// `-` is stdin, `.` is the system-wide file, and `..` is the user's default file. Any other file that does not exist
+/// is also looked up in `~/.parallel`.
 fn locate(file: &Path, environment: &HostSelectionEnv) -> PathBuf {
     let in_parallel_dir = |name: &Path| environment.home.as_ref().map(|home| home.join(".parallel").join(name));
     let path = environment.current_dir.join(file);
@@ -33,24 +37,25 @@ fn locate(file: &Path, environment: &HostSelectionEnv) -> PathBuf {
     }
 }
 
-fn parse(file: &str, text: &str) -> Result<Vec<String>, HostError> {
-    let mut entries = Vec::new();
+fn parse(display_path: &str, text: &str) -> Result<Vec<String>, HostError> {
+    let mut host_lists = Vec::new();
     for (line_number, line) in (1..).zip(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").split(['\n', '\r']))
     {
-        let entry = line.split('#').next().unwrap_or_default().trim();
-        let error_at_line = |source| HostError::List { origin: format!("{file}:{line_number}"), source };
-        if entry.split(',').any(|host| host.trim().contains(char::is_whitespace)) || entry.starts_with('@') {
-            return Err(error_at_line(HostListError::NotAHost { line: shorten(entry) }));
+        let host_list = line.split('#').next().unwrap_or_default().trim();
+        let error_at_line = |source| HostError::List { origin: format!("{display_path}:{line_number}"), source };
+        // Reject syntax that only other tools support: ssh commands and options, and GNU parallel's `@GROUP` prefix.
+        if host_list.split(',').any(|host| host.trim().contains(char::is_whitespace)) || host_list.starts_with('@') {
+            return Err(error_at_line(HostListError::NotAHost { line: shorten(host_list) }));
         }
-        if !entry.is_empty() {
-            list::validate(entry).map_err(error_at_line)?;
-            entries.push(entry.to_owned());
+        if !host_list.is_empty() {
+            list::validate(host_list).map_err(error_at_line)?;
+            host_lists.push(host_list.to_owned());
         }
     }
-    if entries.is_empty() {
-        Err(HostError::List { origin: file.to_owned(), source: HostListError::Empty })
+    if host_lists.is_empty() {
+        Err(HostError::List { origin: display_path.to_owned(), source: HostListError::Empty })
     } else {
-        Ok(entries)
+        Ok(host_lists)
     }
 }
 

@@ -28,15 +28,22 @@ pub use requirements::{RequirementError, StaticHostInfo};
 /// The summary line for a command that runs locally because no hosts were specified.
 pub const DEFAULT_HOST_SUMMARY: &str = "hosts: localhost (no cluster file, no --hosts)";
 
-/// The host selection options of a command. Each field holds the value of the corresponding command-line option.
+/// The host selection options of a command.
 #[derive(Debug, Clone, Default)]
 pub struct HostRequest {
+    /// `--cluster`: the path of a cluster file.
     pub cluster: Option<PathBuf>,
+    /// `--hosts`: comma-separated host lists.
     pub hosts: Vec<String>,
+    /// `--sshloginfile`: files with one host list per line.
     pub login_files: Vec<PathBuf>,
+    /// `--local[=N]`: the number of agents to run on the local machine. `Some(None)` if the number is omitted.
     pub local: Option<Option<u32>>,
+    /// `--slurm[=OPTIONS]`: the `srun` options. `Some(None)` selects the nodes of the current Slurm allocation.
     pub slurm: Option<Option<String>>,
+    /// `--kubernetes`: the pod settings.
     pub kubernetes: Option<String>,
+    /// `--jobs`: the number of slots (concurrent tasks) per host.
     pub jobs: Option<Jobs>,
 }
 
@@ -52,9 +59,10 @@ pub struct HostSelectionEnv {
     pub home: Option<PathBuf>,
     /// Number of cores that this process may use.
     pub cores: u32,
-    /// The result of the cluster file search when the batch first started, which replaces a new search.
+    /// The cluster file that was found when the batch first started. A resumed batch uses it instead of searching
+    /// again.
     ///
-    /// `None` for a new batch, and `Some(None)` if that search found no file.
+    /// `None` for a new batch, and `Some(None)` if the original search found no file.
     pub previous_cluster_file: Option<Option<(PathBuf, ClusterFileOrigin)>>,
 }
 
@@ -91,8 +99,8 @@ impl HostRequest {
         self.cluster.is_some() || self.has_host_lists() || self.has_provisioning_options()
     }
 
-    /// Returns `true` if `--local`, `--slurm` or `--kubernetes` is set. These options need no cluster file or host
-    /// list.
+    /// Returns `true` if `--local`, `--slurm` or `--kubernetes` is set. These options provision their own hosts, so
+    /// they need no cluster file or host list.
     fn has_provisioning_options(&self) -> bool {
         self.local.is_some() || self.slurm.is_some() || self.kubernetes.is_some()
     }
@@ -106,35 +114,44 @@ impl HostRequest {
         self.select(environment, true)
     }
 
-    /// Like [`Self::resolve`], but also accepts a cluster file without hosts, and a Kubernetes pool without an image.
+    /// Like [`Self::resolve`], but for `titan clean`, which runs no tasks. Also accepts a cluster file without hosts,
+    /// and Kubernetes settings without a container image.
     pub fn resolve_for_cleanup(&self, environment: &HostSelectionEnv) -> Result<HostSelection, HostError> {
         self.select(environment, false)
     }
 
+    /// Selects the hosts. If `requires_hosts` is false, the selection does not have to yield hosts that can run tasks.
     fn select(&self, environment: &HostSelectionEnv, requires_hosts: bool) -> Result<HostSelection, HostError> {
         let host_lists = [self.hosts.clone(), login_file::read(&self.login_files, environment)?].concat();
-        let items = list::parse(&host_lists)?;
-        let skips_cluster_file = self.cluster.is_none() && items.is_empty() && self.has_provisioning_options();
-        let file = if skips_cluster_file { None } else { ClusterFile::find(self.cluster.as_deref(), environment)? };
-        let mut hosts = match &file {
-            Some(file) if items.is_empty() && file.cluster.hosts.is_empty() && requires_hosts => {
-                return Err(HostError::EmptyClusterFile { file: file.display_path.clone() });
+        let host_list_items = list::parse(&host_lists)?;
+        let skips_cluster_file =
+            self.cluster.is_none() && host_list_items.is_empty() && self.has_provisioning_options();
+        let cluster_file =
+            if skips_cluster_file { None } else { ClusterFile::find_and_read(self.cluster.as_deref(), environment)? };
+        let mut hosts = match &cluster_file {
+            Some(cluster_file)
+                if host_list_items.is_empty() && cluster_file.cluster.hosts.is_empty() && requires_hosts =>
+            {
+                return Err(HostError::EmptyClusterFile { file: cluster_file.display_path.clone() });
             }
-            Some(file) if items.is_empty() => {
-                file.cluster.hosts.iter().map(|host| with_slots(host.clone(), None, self.jobs)).collect()
+            Some(cluster_file) if host_list_items.is_empty() => {
+                cluster_file.cluster.hosts.iter().map(|host| with_slots(host.clone(), None, self.jobs)).collect()
             }
-            file => list::resolve(&items, file.as_ref(), self.jobs)?,
+            cluster_file => list::resolve(&host_list_items, cluster_file.as_ref(), self.jobs)?,
         };
-        let summary = format_summary(self, &hosts, file.as_ref());
-        let agents = match self.local {
-            Some(count) => local_agents(count, self.jobs, environment.cores),
-            None if summary.is_none() => local_agents(None, self.jobs, environment.cores),
+        let summary = format_summary(self, &hosts, cluster_file.as_ref());
+        let local_hosts = match self.local {
+            Some(count) => build_local_agents(count, self.jobs, environment.cores),
+            // No hosts were specified, so run locally.
+            None if summary.is_none() => build_local_agents(None, self.jobs, environment.cores),
             None => Vec::new(),
         };
-        if let Some(duplicate) = agents.iter().find(|agent| hosts.iter().any(|host| host.name == agent.name)) {
+        if let Some(duplicate) =
+            local_hosts.iter().find(|local_host| hosts.iter().any(|host| host.name == local_host.name))
+        {
             return Err(HostError::DuplicateLocal { name: duplicate.name.clone() });
         }
-        hosts.extend(agents);
+        hosts.extend(local_hosts);
         if let Some(srun_options) = &self.slurm {
             hosts.extend(slurm::node_hosts(srun_options.as_deref(), self.jobs)?);
         }
@@ -146,31 +163,35 @@ impl HostRequest {
         if let Some(duplicate) = hosts.iter().find(|host| !names.insert(&host.name)) {
             return Err(HostError::DuplicateName { name: printable(&duplicate.name) });
         }
-        // Like `srun`, default to the current directory: the nodes of a Slurm cluster share a file system.
+        // Like `srun`, run tasks in the current directory by default, because the nodes of a Slurm cluster share a file
+        // system. This does not apply to a remote Slurm cluster that is reached through an SSH login node.
         for host in hosts.iter_mut().filter(|host| matches!(host.reach, Reach::Slurm(_)) && host.login_node().is_none())
         {
             host.workdir.get_or_insert_with(|| environment.current_dir.clone());
         }
+        // In the stored form, `--local` without a number is 0, and `--slurm` without options is the empty string.
         let mut stored_request = StoredHostRequest {
-            hosts: host_lists,
-            local: self.local.map(Option::unwrap_or_default),
+            host_lists,
+            local_agent_count: self.local.map(Option::unwrap_or_default),
             jobs: self.jobs,
             slurm: self.slurm.clone().map(Option::unwrap_or_default),
             kubernetes: self.kubernetes.clone(),
             ..StoredHostRequest::default()
         };
         let mut cluster = Cluster::default();
-        if let Some(file) = file {
-            stored_request.cluster_file = Some(file.path);
-            stored_request.origin = Some(file.origin);
-            cluster = file.cluster;
+        if let Some(cluster_file) = cluster_file {
+            stored_request.cluster_file = Some(cluster_file.path);
+            stored_request.origin = Some(cluster_file.origin);
+            cluster = cluster_file.cluster;
         }
         Ok(HostSelection { summary, cluster: Cluster { hosts, ..cluster }, request: stored_request })
     }
 }
 
 impl HostSelection {
-    /// Selects the hosts of an interrupted batch again, since the user may have fixed the cluster file.
+    /// Selects the hosts of an interrupted batch again, because the user may have corrected the cluster file.
+    ///
+    /// `jobs` overrides the stored value of `--jobs`.
     pub fn reselect(batch: &Batch, jobs: Option<Jobs>) -> Result<Reselection, HostError> {
         let Some(stored_request) = batch.host_request.clone() else { return Ok(Reselection::NotApplicable) };
         if let Some(file) = stored_request.cluster_file.as_ref().filter(|file| !batch.working_dir.join(file).exists()) {
@@ -181,9 +202,9 @@ impl HostSelection {
                 .cluster_file
                 .clone()
                 .filter(|_| stored_request.origin == Some(ClusterFileOrigin::Argument)),
-            hosts: stored_request.hosts,
+            hosts: stored_request.host_lists,
             login_files: Vec::new(),
-            local: stored_request.local.map(|count| (count > 0).then_some(count)),
+            local: stored_request.local_agent_count.map(|agent_count| (agent_count > 0).then_some(agent_count)),
             jobs: jobs.or(stored_request.jobs),
             slurm: stored_request.slurm.map(|options| Some(options).filter(|options| !options.is_empty())),
             kubernetes: stored_request.kubernetes,
@@ -214,15 +235,15 @@ pub enum Reselection {
     FileMissing(PathBuf),
 }
 
-/// Sets the slot count of `host`. A count in the host list takes precedence over `-j`, which takes precedence over the
-/// cluster file.
+/// Sets the slot count of `host`. `explicit_slots`, from a host list item such as `4/HOST`, takes precedence over
+/// `--jobs`, which takes precedence over the cluster file.
 fn with_slots(host: Host, explicit_slots: Option<u32>, jobs: Option<Jobs>) -> Host {
     let slots = explicit_slots.map(Slots::Exactly).or(jobs.map(Slots::Jobs)).unwrap_or(host.slots);
     Host { slots, ..host }
 }
 
 /// Returns the local agents: a single agent that uses all cores, or `count` agents that divide the cores evenly.
-fn local_agents(count: Option<u32>, jobs: Option<Jobs>, cores: u32) -> Vec<Host> {
+fn build_local_agents(count: Option<u32>, jobs: Option<Jobs>, cores: u32) -> Vec<Host> {
     let agent = |name: String, slots: Slots| Host { slots, ..Host::new(name, Reach::Local) };
     let Some(count) = count else {
         return vec![agent(LOCAL_NAME.to_owned(), jobs.map_or(Slots::Cores, Slots::Jobs))];
@@ -240,30 +261,34 @@ fn local_agents(count: Option<u32>, jobs: Option<Jobs>, cores: u32) -> Vec<Host>
 ///
 /// `hosts` contains only the hosts from the cluster file or the host lists.
 fn format_summary(request: &HostRequest, hosts: &[Host], file: Option<&ClusterFile>) -> Option<String> {
-    let count = pluralize(hosts.len() as u64, "host");
-    let local_agents = request.local.map(|agent_count| pluralize(agent_count.unwrap_or(1).into(), "local agent"));
-    let slurm_nodes = request.slurm.as_ref().map(|srun_options| match srun_options {
+    let host_count_label = pluralize(hosts.len() as u64, "host");
+    let local_agents_label = request.local.map(|agent_count| pluralize(agent_count.unwrap_or(1).into(), "local agent"));
+    let slurm_label = request.slurm.as_ref().map(|srun_options| match srun_options {
         Some(srun_options) => format!("Slurm nodes ({})", printable(srun_options)),
         None => "the nodes of the current Slurm allocation".to_owned(),
     });
-    let pods = request.kubernetes.as_ref().map(|settings| format!("Kubernetes pods ({})", printable(settings)));
-    let extra_hosts =
-        [local_agents, slurm_nodes, pods].into_iter().flatten().reduce(|left, right| format!("{left} and {right}"));
+    let pods_label = request.kubernetes.as_ref().map(|settings| format!("Kubernetes pods ({})", printable(settings)));
+    let provisioned_hosts = [local_agents_label, slurm_label, pods_label]
+        .into_iter()
+        .flatten()
+        .reduce(|left, right| format!("{left} and {right}"));
     let option_name = if request.hosts.is_empty() { "--sshloginfile" } else { "--hosts" };
-    let hosts = match file {
-        None if hosts.is_empty() => return extra_hosts.map(|extra_hosts| format!("hosts: {extra_hosts}")),
-        None => format!("{option_name} ({count})"),
-        Some(file) if !request.has_host_lists() => format!("{} ({count})", file.description()),
+    let listed_hosts = match file {
+        None if hosts.is_empty() => {
+            return provisioned_hosts.map(|provisioned_hosts| format!("hosts: {provisioned_hosts}"));
+        }
+        None => format!("{option_name} ({host_count_label})"),
+        Some(file) if !request.has_host_lists() => format!("{} ({host_count_label})", file.description()),
         Some(file) => match hosts.iter().filter(|host| file.cluster.find_host(&host.name).is_some()).count() {
-            0 => format!("{option_name} ({count}; settings from {})", file.description()),
+            0 => format!("{option_name} ({host_count_label}; settings from {})", file.description()),
             file_host_count if file_host_count == hosts.len() => {
-                format!("{option_name} ({count} from {})", file.description())
+                format!("{option_name} ({host_count_label} from {})", file.description())
             }
             file_host_count => {
-                format!("{option_name} ({count}, including {file_host_count} from {})", file.description())
+                format!("{option_name} ({host_count_label}, including {file_host_count} from {})", file.description())
             }
         },
     };
-    let suffix = extra_hosts.map(|extra_hosts| format!(" and {extra_hosts}")).unwrap_or_default();
-    Some(format!("hosts: {hosts}{suffix}"))
+    let suffix = provisioned_hosts.map(|provisioned_hosts| format!(" and {provisioned_hosts}")).unwrap_or_default();
+    Some(format!("hosts: {listed_hosts}{suffix}"))
 }

@@ -22,25 +22,27 @@ pub struct StaticHostInfo {
 impl StaticHostInfo {
     /// Returns the properties of each host in `cluster`, in order.
     pub(crate) fn for_cluster(cluster: &Cluster) -> Vec<Self> {
-        let local_share_bytes = cluster.local_share_bytes();
-        cluster.hosts.iter().map(|host| Self::new(host, local_share_bytes)).collect()
+        let local_host_memory_bytes = cluster.local_share_bytes();
+        cluster.hosts.iter().map(|host| Self::new(host, local_host_memory_bytes)).collect()
     }
 
-    fn new(host: &Host, local_share_bytes: u64) -> Self {
+    /// `local_host_memory_bytes` is the share of the local machine's memory that each local host gets.
+    fn new(host: &Host, local_host_memory_bytes: u64) -> Self {
         let is_local = host.reach == Reach::Local;
         let cores = if is_local { titan_platform::machine::cores() } else { u32::MAX };
         let memory_bytes = host.memory.into_iter().chain(host.pod_memory_bytes()).min().unwrap_or(u64::MAX);
-        let target = if is_local { titan_platform::machine::target() } else { String::new() };
+        let target_triple = if is_local { titan_platform::machine::target() } else { String::new() };
         let slots = match host.slots {
             Slots::Exactly(slots) => slots,
+            // The slot count is not known yet. It matters only if it exceeds the core count, so use 0.
             Slots::Cores | Slots::Jobs(_) => 0,
         };
         let capacity = WorkerCapacity {
             slots,
             cores,
-            memory_bytes: if is_local { memory_bytes.min(local_share_bytes) } else { memory_bytes },
+            memory_bytes: if is_local { memory_bytes.min(local_host_memory_bytes) } else { memory_bytes },
             resources: host.resources.clone(),
-            labels: labels(&host.name, &target, &host.labels),
+            labels: labels(&host.name, &target_triple, &host.labels),
             gpus: host.allocated_gpus(),
             allocation: None,
         };
@@ -82,9 +84,9 @@ impl Diagnostic for RequirementError {
 }
 
 impl Batch {
-    /// Replaces the batch's jobs with one single-task copy of `job` per eligible host, and removes the ineligible
-    /// hosts.
-    pub fn run_on_each_host(&mut self, job: &Job) -> Result<(), RequirementError> {
+    /// Replaces the batch's jobs with one single-task copy of `job` for each host that may satisfy the job's request,
+    /// and removes the other hosts.
+    pub fn assign_job_to_each_host(&mut self, job: &Job) -> Result<(), RequirementError> {
         let mut host_infos = StaticHostInfo::for_cluster(&self.cluster).into_iter();
         self.cluster.hosts.retain(|_| host_infos.next().is_some_and(|host| host.may_satisfy(&job.request)));
         let job_for_host = |host: &Host| Job { values: JobValues::OnHost(host.name.clone()), ..job.clone() };
@@ -92,21 +94,21 @@ impl Batch {
         if self.jobs.is_empty() { Err(RequirementError::NoHost) } else { Ok(()) }
     }
 
-    /// Rejects a request if all hosts are Slurm nodes or pods that would be allocated with too few GPUs or too little
-    /// memory.
+    /// Rejects a request that the hosts' Slurm or Kubernetes allocations cannot satisfy: if every host would be
+    /// allocated too few GPUs, or if every host is a pod with too little memory.
     pub fn check_allocations(&self, request: &ResourceRequest) -> Result<(), RequirementError> {
         let hosts = &self.cluster.hosts;
-        let gpus = request.gpu_thousandths.div_ceil(THOUSANDTHS_PER_GPU);
-        let Some(first) = hosts.first() else { return Ok(()) };
-        if hosts.iter().all(|host| host.allocated_gpus().is_some_and(|allocated| allocated < gpus)) {
-            return Err(match first.pod() {
-                Some(_) => RequirementError::PodGpus { gpus },
-                None => RequirementError::SlurmGpus { gpus },
+        let required_gpus = request.gpu_thousandths.div_ceil(THOUSANDTHS_PER_GPU);
+        let Some(first_host) = hosts.first() else { return Ok(()) };
+        if hosts.iter().all(|host| host.allocated_gpus().is_some_and(|allocated_gpus| allocated_gpus < required_gpus)) {
+            return Err(match first_host.pod() {
+                Some(_) => RequirementError::PodGpus { gpus: required_gpus },
+                None => RequirementError::SlurmGpus { gpus: required_gpus },
             });
         }
-        let pod_bytes = hosts.iter().map(|host| host.pod_memory_bytes().unwrap_or(u64::MAX)).fold(0, u64::max);
-        if pod_bytes < request.memory_bytes {
-            return Err(RequirementError::PodMemory { task_bytes: request.memory_bytes, pod_bytes });
+        let max_pod_bytes = hosts.iter().map(|host| host.pod_memory_bytes().unwrap_or(u64::MAX)).fold(0, u64::max);
+        if max_pod_bytes < request.memory_bytes {
+            return Err(RequirementError::PodMemory { task_bytes: request.memory_bytes, pod_bytes: max_pod_bytes });
         }
         Ok(())
     }

@@ -11,34 +11,36 @@ use titan_config::text::printable;
 
 use super::{HostError, with_slots};
 
-/// Returns the hosts for `--slurm`.
+/// Returns the hosts for `--slurm`: the nodes to request with `srun_args`, or the nodes of the current allocation if
+/// `srun_args` is `None`.
 pub(super) fn node_hosts(srun_args: Option<&str>, jobs: Option<Jobs>) -> Result<Vec<Host>, HostError> {
     let options = parse_srun_options(srun_args.unwrap_or_default())?;
-    // Supplies the host settings that the `srun` options do not determine.
-    let template = with_slots(Host::new(NAME, Reach::Local), None, jobs);
+    // Each node's host is a copy of this one, with the `Reach::Local` placeholder replaced by the Slurm node.
+    let base_host = with_slots(Host::new(NAME, Reach::Local), None, jobs);
     match (srun_args, env::var("SLURM_JOB_NODELIST")) {
-        (None, Ok(list)) => {
-            Ok(expand_node_list(&list)?.into_iter().map(|node| allocated_host(&options, &template, node)).collect())
-        }
+        (None, Ok(node_list)) => Ok(expand_node_list(&node_list)?
+            .into_iter()
+            .map(|node_name| host_for_allocated_node(&options, &base_host, node_name))
+            .collect()),
         (None, Err(_)) => Err(HostError::NoAllocation),
-        (Some(_), _) => Ok(options.hosts(&template, options.max_nodes())),
+        (Some(_), _) => Ok(options.hosts(&base_host, options.max_nodes())),
     }
 }
 
 /// Returns the host for one node of the current allocation.
-fn allocated_host(options: &Asked, template: &Host, node: String) -> Host {
-    let mut host = options.hosts(&Host { name: node.clone(), ..template.clone() }, 1).remove(0);
+fn host_for_allocated_node(options: &Asked, base_host: &Host, node_name: String) -> Host {
+    let mut host = options.hosts(&Host { name: node_name.clone(), ..base_host.clone() }, 1).remove(0);
     if let Reach::Slurm(slurm_node) = &mut host.reach {
-        slurm_node.node = Some(node);
+        slurm_node.node = Some(node_name);
     }
     host
 }
 
 /// Expands a Slurm node list such as `n[1-4]` by running `scontrol`.
-fn expand_node_list(list: &str) -> Result<Vec<String>, HostError> {
+fn expand_node_list(node_list: &str) -> Result<Vec<String>, HostError> {
     let mut scontrol = Command::new("scontrol");
     let output =
-        scontrol.args(["show", "hostnames", list]).stdin(Stdio::null()).output().map_err(HostError::Scontrol)?;
+        scontrol.args(["show", "hostnames", node_list]).stdin(Stdio::null()).output().map_err(HostError::Scontrol)?;
     let nodes: Vec<String> = String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect();
     match nodes.is_empty() {
         false => Ok(nodes),

@@ -1,8 +1,11 @@
 //! The journal of a batch: the single interface through which its state becomes durable.
 //!
 //! The journal is backed by one of three logs, chosen when the batch directory is opened: none (`NoLog`), a local
-//! write-ahead log (`wal`), or a replicated log (in `titan-control`). Appending never blocks. It returns a position,
-//! and any action that depends on the entries must wait until that position is committed.
+//! write-ahead log (`wal`), or a replicated log (in `titan-control`).
+//!
+//! An entry is first *appended* to a buffer, then *flushed* to the log's storage, and finally *committed*, which means
+//! synced or replicated. Appending never blocks. It returns a position, and any action that depends on the entries must
+//! wait until that position is committed.
 
 mod wal;
 
@@ -30,19 +33,21 @@ pub type CommitStatus = Result<u64, Arc<io::Error>>;
 pub enum RecoveryScope {
     /// On this machine, once this process has exited. Flushed entries survive until the machine reboots.
     SameMachine,
-    /// On any replica. Other replicas see only committed entries, so an attempt may start only once its entry is
-    /// committed. The old manager may still reach agents for `overlap` after the next one has started.
+    /// On any manager replica. Other replicas see only committed entries, so an attempt may start only once its entry
+    /// is committed. `overlap` is how long the old manager may still reach agents after the next one has started.
     AnyReplica { overlap: Duration },
 }
 
 /// An append-only sequence of journal entries.
 pub trait BatchLog: Send + Sync + Debug {
-    /// Buffers entries and returns their position. The entries are not committed until the spool file `result_file` is
-    /// durable.
+    /// Buffers entries and returns their position. `result_file` is a task result that the entries refer to. They are
+    /// not committed until that file is durable.
     fn append(&self, entries: &mut dyn Iterator<Item = JournalEntry>, result_file: Option<PathBuf>) -> u64;
 
-    /// Buffers part of a running attempt's result that is already in the spool. Returns the position that must be
-    /// committed before the agent may discard those bytes.
+    /// Buffers part of a running attempt's result, which the caller has already stored locally. Returns the position
+    /// that must be committed before the agent may discard those bytes.
+    ///
+    /// Only a replicated log stores results. The default returns 0, which is always committed.
     fn append_output(&self, _attempt: AttemptId, _offset: u64, _bytes: &[u8]) -> u64 {
         0
     }
@@ -53,14 +58,14 @@ pub trait BatchLog: Send + Sync + Debug {
     /// Commits all buffered entries, blocking the calling thread. Only local logs support this.
     fn sync(&self) -> io::Result<()>;
 
-    fn committed(&self) -> &watch::Receiver<CommitStatus>;
+    fn commit_status(&self) -> &watch::Receiver<CommitStatus>;
 
     fn recovery_scope(&self) -> RecoveryScope {
         RecoveryScope::SameMachine
     }
 
-    /// Reports that this machine cannot store a result. A log that can fail over to another machine stops committing
-    /// immediately, so that the storage error does not fail any task.
+    /// Reports that this machine cannot store a result. A replicated log then stops committing immediately, so that
+    /// another machine takes over and no task is recorded as failed because of the storage error.
     fn report_storage_failure(&self, _error: &io::Error) {}
 }
 
@@ -94,7 +99,11 @@ impl BatchJournal {
     }
 
     /// Appends entries and flushes. If the log has failed, the returned position is never committed.
-    pub fn write(&self, entries: impl IntoIterator<Item = JournalEntry>, result_file: Option<PathBuf>) -> u64 {
+    pub fn append_and_flush(
+        &self,
+        entries: impl IntoIterator<Item = JournalEntry>,
+        result_file: Option<PathBuf>,
+    ) -> u64 {
         self.append(entries, result_file);
         self.0.flush().unwrap_or(u64::MAX)
     }
@@ -103,8 +112,8 @@ impl BatchJournal {
         self.0.append_output(attempt, offset, bytes)
     }
 
-    /// Starts committing all buffered entries. Returns `false` if the log has failed; [`BatchJournal::committed`] then
-    /// has the error.
+    /// Starts committing all buffered entries. Returns `false` if the log has failed; [`BatchJournal::commit_status`]
+    /// then has the error.
     pub fn flush(&self) -> bool {
         self.0.flush().is_some()
     }
@@ -112,9 +121,9 @@ impl BatchJournal {
     /// Waits until all appended entries are committed.
     pub async fn commit(&self) -> io::Result<()> {
         let position = self.0.flush().unwrap_or(u64::MAX);
-        let mut receiver = self.committed();
+        let mut receiver = self.commit_status();
         let is_committed_or_failed =
-            |committed: &CommitStatus| !committed.as_ref().is_ok_and(|committed| *committed < position);
+            |status: &CommitStatus| !status.as_ref().is_ok_and(|committed_position| *committed_position < position);
         match receiver.wait_for(is_committed_or_failed).await.map_err(io::Error::other)?.as_ref() {
             Ok(_) => Ok(()),
             Err(error) => Err(clone_io_error(error)),
@@ -126,13 +135,13 @@ impl BatchJournal {
         self.0.sync()
     }
 
-    pub fn committed(&self) -> watch::Receiver<CommitStatus> {
-        self.0.committed().clone()
+    pub fn commit_status(&self) -> watch::Receiver<CommitStatus> {
+        self.0.commit_status().clone()
     }
 
     /// Returns the highest committed position, or 0 if the log has failed.
     pub fn committed_position(&self) -> u64 {
-        self.0.committed().borrow().as_ref().map_or(0, |position| *position)
+        self.0.commit_status().borrow().as_ref().map_or(0, |position| *position)
     }
 
     pub fn recovery_scope(&self) -> RecoveryScope {
@@ -166,7 +175,7 @@ impl BatchLog for NoLog {
         Ok(())
     }
 
-    fn committed(&self) -> &watch::Receiver<CommitStatus> {
+    fn commit_status(&self) -> &watch::Receiver<CommitStatus> {
         &self.0
     }
 }

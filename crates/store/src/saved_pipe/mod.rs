@@ -1,11 +1,11 @@
 //! Saves piped input to disk as it arrives, whether or not tasks can start yet. An interrupted batch can therefore
-//! always be resumed, and then reads the saved input like any other list.
+//! always be resumed, and then reads the saved input like any other file of values.
 //!
 //! EOF does not prove that the input is complete, because Ctrl-C also kills the program that writes to the pipe. The
-//! file is therefore renamed only once the input is known to be complete.
+//! input is therefore saved as `input.part`, and renamed to `input` only once it is known to be complete.
 //!
-//! A pipe that is split into chunks is saved the same way, but as a sparse file: `retention` frees the chunks that have
-//! been processed.
+//! The data of a *split pipe* is divided into chunks, each of which becomes one task's stdin. It is saved the same way,
+//! but as a sparse file: `retention` frees the chunks that have been processed.
 
 mod retention;
 
@@ -35,11 +35,11 @@ const PARTIAL_INPUT_FILE: &str = "input.part";
 const COMPLETE_INPUT_FILE: &str = "input";
 /// File in the batch directory from which tasks get their stdin.
 ///
-/// For a split pipe, this file holds the data and the two files above are empty markers. Agents open it by path, so it
-/// cannot be renamed.
+/// For a split pipe, this file holds the data. Agents open it by path, so it cannot be renamed. The two files above are
+/// then empty, and only their names show whether the input is complete.
 pub const STDIN_FILE: &str = "stdin";
-/// How far to read ahead of the input that has been turned into tasks: about a million paths. Beyond that, the pipe's
-/// writer blocks.
+/// Maximum amount of input that is saved but not yet turned into tasks: enough for about a million file names. At this
+/// limit, reading stops and the pipe's writer blocks.
 const MAX_READ_AHEAD_BYTES: u64 = 64 << 20;
 const READ_BUFFER_BYTES: usize = 256 << 10;
 /// How long to wait after EOF for a signal that would show that the writer was killed.
@@ -69,19 +69,20 @@ struct SavedPipeInner {
 pub enum PipeFraming {
     /// Values that each end with `terminator`.
     Lines { terminator: u8 },
-    /// Data that is split into chunks. If it ends with `final_byte`, its last record is known to be complete.
+    /// The data of a split pipe. If it ends with `final_byte`, its last record is known to be complete.
     Chunks { final_byte: Option<u8> },
 }
 
 impl PipeFraming {
+    /// Returns `true` if input that ends with `last_byte` ends with a complete line or record.
     fn is_complete_after(self, last_byte: u8) -> bool {
         self == Self::Lines { terminator: last_byte } || self == Self::Chunks { final_byte: Some(last_byte) }
     }
 
-    /// Opens the file that holds the data. `marker` is [`PARTIAL_INPUT_FILE`] or [`COMPLETE_INPUT_FILE`], and is
-    /// created if missing.
-    fn open_data_file(self, batch_dir: &Path, marker: &str) -> io::Result<File> {
-        let file = open_for_append(&batch_dir.join(marker))?;
+    /// Opens the file that holds the data. `input_file_name` is [`PARTIAL_INPUT_FILE`] or [`COMPLETE_INPUT_FILE`]. That
+    /// file is created if it is missing, even for a split pipe, whose data is in [`STDIN_FILE`].
+    fn open_data_file(self, batch_dir: &Path, input_file_name: &str) -> io::Result<File> {
+        let file = open_for_append(&batch_dir.join(input_file_name))?;
         if matches!(self, Self::Chunks { .. }) { open_for_append(&batch_dir.join(STDIN_FILE)) } else { Ok(file) }
     }
 }
@@ -95,12 +96,12 @@ struct PipeState {
     /// Whether the input is discarded instead of saved.
     is_dry_run: bool,
     /// The file that the input is saved to, once the batch directory exists.
-    backing: Option<PipeBackingFile>,
+    backing_file: Option<PipeBackingFile>,
     /// Number of bytes read from the pipe.
     received_bytes: u64,
     /// Number of received bytes that have been turned into tasks.
     consumed_bytes: u64,
-    end: Option<PipeEnd>,
+    end_reason: Option<InputEndReason>,
 }
 
 #[derive(Debug, Clone)]
@@ -111,7 +112,7 @@ struct PipeBackingFile {
 
 /// The reason why no more input will arrive.
 #[derive(Debug, Clone)]
-enum PipeEnd {
+enum InputEndReason {
     Eof,
     /// A previous process saved only part of the input, and the rest is no longer available.
     Truncated,
@@ -153,18 +154,18 @@ impl SavedPipe {
             file.set_len(find_last_line(&file, terminator)?.end_offset)?;
         }
         let received_bytes = file.metadata()?.len();
-        let end = match more_input {
-            None if is_complete => Some(PipeEnd::Eof),
-            None => Some(PipeEnd::Truncated),
+        let end_reason = match more_input {
+            None if is_complete => Some(InputEndReason::Eof),
+            None => Some(InputEndReason::Truncated),
             Some(_) => None,
         };
-        let backing = PipeBackingFile { batch_dir: batch_dir.to_owned(), file: Arc::new(file) };
+        let backing_file = PipeBackingFile { batch_dir: batch_dir.to_owned(), file: Arc::new(file) };
         let pipe = Self::with_state(
             name,
             framing,
-            PipeState { backing: Some(backing.clone()), received_bytes, end, ..PipeState::default() },
+            PipeState { backing_file: Some(backing_file.clone()), received_bytes, end_reason, ..PipeState::default() },
         );
-        more_input.map_or(Ok(()), |more_input| pipe.spawn_copy_thread(backing, more_input))?;
+        more_input.map_or(Ok(()), |more_input| pipe.spawn_copy_thread(backing_file, more_input))?;
         Ok(pipe)
     }
 
@@ -201,25 +202,31 @@ impl SavedPipe {
         self.lock().is_dry_run = true;
     }
 
-    /// Retains a new chunk's data on disk until [`Self::release`] is called for it.
-    pub(crate) fn retain(&self, chunk: &InputChunk) {
+    /// Retains a new chunk's data on disk until [`Self::release_chunk`] is called for it.
+    pub(crate) fn retain_chunk(&self, chunk: &InputChunk) {
         if !self.lock().is_dry_run {
             lock(&self.0.retention).add(chunk);
         }
     }
 
-    /// Retains the chunks that have not completed according to the journal. `last` is the last chunk in the journal.
-    pub fn restore_chunks(&self, last: Option<&InputChunk>, unfinished: impl Iterator<Item = InputChunk>) {
-        *lock(&self.0.retention) = ChunkRetention::restore(last, unfinished);
+    /// Retains the chunks whose tasks have not completed according to the journal. `last_chunk` is the last chunk in
+    /// the journal.
+    pub fn restore_chunks(&self, last_chunk: Option<&InputChunk>, unfinished_chunks: impl Iterator<Item = InputChunk>) {
+        *lock(&self.0.retention) = ChunkRetention::restore(last_chunk, unfinished_chunks);
     }
 
-    /// Frees the disk space of a chunk whose task has completed or failed.
-    pub fn release(&self, chunk: &InputChunk, has_failed: bool) {
-        let freeable = lock(&self.0.retention).finish(&chunk.body, has_failed);
-        let backing = self.lock().backing.clone();
-        if let Some(backing) = backing.filter(|_| !freeable.is_empty()) {
+    /// Frees the disk space of a chunk whose task has finished. Chunks of failed tasks are kept for a retry, up to a
+    /// limit.
+    pub fn release_chunk(&self, chunk: &InputChunk, has_failed: bool) {
+        let freeable_range = lock(&self.0.retention).finish_chunk(&chunk.body, has_failed);
+        let backing_file = self.lock().backing_file.clone();
+        if let Some(backing_file) = backing_file.filter(|_| !freeable_range.is_empty()) {
             // If the file system does not support holes, the space is freed when the batch finishes.
-            let _ = titan_platform::fs::punch_hole(&backing.file, freeable.start, freeable.end - freeable.start);
+            let _ = titan_platform::fs::punch_hole(
+                &backing_file.file,
+                freeable_range.start,
+                freeable_range.end - freeable_range.start,
+            );
         }
     }
 
@@ -233,12 +240,13 @@ impl SavedPipe {
         let Some(source) = state.source.take() else { return Ok(()) };
         let file = self.0.framing.open_data_file(batch_dir, PARTIAL_INPUT_FILE)?;
         (&file).write_all(&std::mem::take(&mut state.early_bytes))?;
-        let backing = PipeBackingFile { batch_dir: batch_dir.to_owned(), file: Arc::new(file) };
-        state.backing = Some(backing.clone());
-        match state.end {
-            None => self.spawn_copy_thread(backing, source),
+        let backing_file = PipeBackingFile { batch_dir: batch_dir.to_owned(), file: Arc::new(file) };
+        state.backing_file = Some(backing_file.clone());
+        match state.end_reason {
+            None => self.spawn_copy_thread(backing_file, source),
             Some(_) => {
-                // The earlier EOF was not caused by a signal, because that signal would have stopped this process too.
+                // The pipe has already reached EOF. The input is complete, because a signal that killed the writer back
+                // then would have stopped this process too.
                 drop(state);
                 self.mark_complete();
                 Ok(())
@@ -246,18 +254,18 @@ impl SavedPipe {
         }
     }
 
-    fn spawn_copy_thread(&self, backing: PipeBackingFile, source: File) -> io::Result<()> {
+    fn spawn_copy_thread(&self, backing_file: PipeBackingFile, source: File) -> io::Result<()> {
         let pipe = self.clone();
-        let run = move || pipe.copy_to_file(&backing, source);
+        let run = move || pipe.copy_to_file(&backing_file, source);
         thread::Builder::new().name("intake".to_owned()).spawn(run).map(drop)
     }
 
     /// Copies the pipe to the backing file until EOF or an error. Runs on its own thread.
-    fn copy_to_file(&self, backing: &PipeBackingFile, mut source: File) {
+    fn copy_to_file(&self, backing_file: &PipeBackingFile, mut source: File) {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut last_byte = None;
         titan_platform::fs::enlarge_pipe(source.as_fd(), READ_BUFFER_BYTES);
-        let end = loop {
+        let end_reason = loop {
             inject_in_thread();
             let mut state = self.lock();
             while state.received_bytes.saturating_sub(state.consumed_bytes) >= MAX_READ_AHEAD_BYTES {
@@ -265,10 +273,10 @@ impl SavedPipe {
             }
             drop(state);
             let copy_result = match source.read(&mut buffer) {
-                Ok(0) => break PipeEnd::Eof,
+                Ok(0) => break InputEndReason::Eof,
                 Ok(length) => match lock(&self.0.is_sealed) {
                     is_sealed if *is_sealed => return,
-                    _guard => (&*backing.file).write_all(&buffer[..length]).map(|()| length),
+                    _guard => (&*backing_file.file).write_all(&buffer[..length]).map(|()| length),
                 },
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 Err(error) => Err(error),
@@ -279,26 +287,26 @@ impl SavedPipe {
                     self.lock().received_bytes += length as u64;
                     self.0.state_changed.notify_all();
                 }
-                Err(error) => break PipeEnd::Failed(Arc::new(error)),
+                Err(error) => break InputEndReason::Failed(Arc::new(error)),
             }
         };
-        let is_file = source.metadata().is_ok_and(|metadata| metadata.is_file());
-        // An unterminated last line may be truncated. In that case, withhold EOF from readers until a signal has been
-        // ruled out, so that the line does not become a task.
-        if is_file || last_byte.is_none_or(|last_byte| self.0.framing.is_complete_after(last_byte)) {
-            self.set_end(end.clone());
+        let is_regular_file = source.metadata().is_ok_and(|metadata| metadata.is_file());
+        // Report the end of the input right away, unless a pipe's last line is unterminated. Such a line may have been
+        // cut off by a signal and must not become a task, so readers see the end only after the grace period below.
+        if is_regular_file || last_byte.is_none_or(|last_byte| self.0.framing.is_complete_after(last_byte)) {
+            self.set_end_reason(end_reason.clone());
         }
-        if !is_file {
+        if !is_regular_file {
             thread::sleep(SIGNAL_GRACE_PERIOD);
         }
-        if is_file || !shutdown::signal_received() {
-            self.set_end(end);
+        if is_regular_file || !shutdown::signal_received() {
+            self.set_end_reason(end_reason);
             self.mark_complete();
         }
     }
 
-    fn set_end(&self, end: PipeEnd) {
-        self.lock().end.get_or_insert(end);
+    fn set_end_reason(&self, end_reason: InputEndReason) {
+        self.lock().end_reason.get_or_insert(end_reason);
         self.0.state_changed.notify_all();
     }
 
@@ -306,21 +314,24 @@ impl SavedPipe {
     /// received.
     pub(crate) fn mark_complete(&self) {
         let state = self.lock();
-        if let (Some(PipeBackingFile { batch_dir, .. }), Some(PipeEnd::Eof)) = (&state.backing, &state.end) {
-            // If the rename fails, the user is merely asked for more input that does not exist.
+        if let (Some(PipeBackingFile { batch_dir, .. }), Some(InputEndReason::Eof)) =
+            (&state.backing_file, &state.end_reason)
+        {
+            // Ignore a failed rename. It only causes a resume to ask the user for more input, although there is none.
             let _ = fs::rename(batch_dir.join(PARTIAL_INPUT_FILE), batch_dir.join(COMPLETE_INPUT_FILE));
         }
     }
 
-    /// Returns `true` if this is a split pipe whose input was not cut short by a previous process. After an input
-    /// error, that means the data itself cannot be split, so more input would not help.
-    pub fn is_unsplittable(&self) -> bool {
-        matches!(self.0.framing, PipeFraming::Chunks { .. }) && !matches!(self.lock().end, Some(PipeEnd::Truncated))
+    /// Returns `true` if this is a split pipe whose input was not cut short by a previous process. If reading values
+    /// from such a pipe fails, the data itself cannot be split, so supplying more input would not help.
+    pub fn is_split_and_not_truncated(&self) -> bool {
+        matches!(self.0.framing, PipeFraming::Chunks { .. })
+            && !matches!(self.lock().end_reason, Some(InputEndReason::Truncated))
     }
 
     /// If the saved input may be incomplete, stops appending to it and returns a notice that explains how to continue.
     pub fn seal_incomplete_input(&self, resume_command: &str) -> Option<IncompleteInputNotice> {
-        let PipeBackingFile { batch_dir, file } = self.lock().backing.clone()?;
+        let PipeBackingFile { batch_dir, file } = self.lock().backing_file.clone()?;
         if !batch_dir.join(PARTIAL_INPUT_FILE).exists() {
             return None;
         }
@@ -328,10 +339,10 @@ impl SavedPipe {
         *lock(is_sealed) = true;
         let PipeFraming::Lines { terminator } = framing else {
             let saved_bytes = file.metadata().ok()?.len();
-            let unprocessed = lock(retention).describe_unprocessed();
+            let unprocessed_ranges = lock(retention).describe_unprocessed();
             return Some(IncompleteInputNotice {
                 message: format!(
-                    "{name} was not read to the end: Titan read {}; not processed: {unprocessed}",
+                    "{name} was not read to the end: Titan read {}; not processed: {unprocessed_ranges}",
                     pluralize(saved_bytes, "byte")
                 ),
                 hint: format!(
@@ -357,21 +368,21 @@ impl SavedPipe {
         })
     }
 
-    /// Waits until `bytes` bytes have been received in total, or until the input has ended.
+    /// Waits until `min_received_bytes` bytes have been received in total, or until the input has ended.
     fn wait_for_bytes<'i>(
         &self,
         mut state: MutexGuard<'i, PipeState>,
-        bytes: u64,
+        min_received_bytes: u64,
     ) -> io::Result<MutexGuard<'i, PipeState>> {
-        while state.received_bytes < bytes {
-            match &state.end {
+        while state.received_bytes < min_received_bytes {
+            match &state.end_reason {
                 None => state = self.wait_for_change(state),
-                Some(PipeEnd::Eof) => break,
-                Some(PipeEnd::Truncated) => {
+                Some(InputEndReason::Eof) => break,
+                Some(InputEndReason::Truncated) => {
                     let message = "the input was not read to the end, and the rest is no longer available";
                     return Err(io::Error::other(message));
                 }
-                Some(PipeEnd::Failed(error)) => return Err(io::Error::other(Arc::clone(error))),
+                Some(InputEndReason::Failed(error)) => return Err(io::Error::other(Arc::clone(error))),
             }
         }
         Ok(state)
@@ -389,29 +400,31 @@ impl SavedPipe {
 impl Read for SavedPipeReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut state = self.pipe.lock();
-        if let PipeState { source: Some(source), early_bytes, is_dry_run, received_bytes, end, .. } = &mut *state {
+        // Until the batch directory exists, read directly from the pipe.
+        if let PipeState { source: Some(source), early_bytes, is_dry_run, received_bytes, end_reason, .. } = &mut *state
+        {
             let length = source.read(buffer)?;
             if !*is_dry_run {
                 early_bytes.extend(&buffer[..length]);
             }
             *received_bytes += length as u64;
             if length == 0 {
-                *end = Some(PipeEnd::Eof);
+                *end_reason = Some(InputEndReason::Eof);
             }
             self.offset = *received_bytes;
             state.consumed_bytes = self.offset;
             return Ok(length);
         }
         let state = self.pipe.wait_for_bytes(state, self.offset + 1)?;
-        let available =
+        let available_bytes =
             usize::try_from(state.received_bytes.saturating_sub(self.offset)).unwrap_or(usize::MAX).min(buffer.len());
         let file = state
-            .backing
+            .backing_file
             .as_ref()
-            .map(|backing| Arc::clone(&backing.file))
+            .map(|backing_file| Arc::clone(&backing_file.file))
             .expect("a pipe without a source has a backing file");
         drop(state);
-        let length = file.read_at(&mut buffer[..available], self.offset)?;
+        let length = file.read_at(&mut buffer[..available_bytes], self.offset)?;
         self.offset += length as u64;
         self.pipe.lock().consumed_bytes = self.offset;
         self.pipe.0.state_changed.notify_all();
@@ -420,23 +433,23 @@ impl Read for SavedPipeReader {
 }
 
 impl SkipRead for SavedPipeReader {
-    fn skip(&mut self, bytes: u64) -> io::Result<u64> {
+    fn skip(&mut self, skip_bytes: u64) -> io::Result<u64> {
         let mut state = self.pipe.lock();
         if state.source.is_some() {
             drop(state);
-            return io::copy(&mut self.take(bytes), &mut io::sink());
+            return io::copy(&mut self.take(skip_bytes), &mut io::sink());
         }
-        let target_offset = self.offset.saturating_add(bytes);
+        let target_offset = self.offset.saturating_add(skip_bytes);
         state.consumed_bytes = target_offset;
         self.pipe.0.state_changed.notify_all();
-        let skipped = self
+        let skipped_bytes = self
             .pipe
             .wait_for_bytes(state, target_offset)?
             .received_bytes
             .min(target_offset)
             .saturating_sub(self.offset);
-        self.offset += skipped;
-        Ok(skipped)
+        self.offset += skipped_bytes;
+        Ok(skipped_bytes)
     }
 }
 
@@ -458,16 +471,16 @@ struct LastLine {
 fn find_last_line(mut file: &File, terminator: u8) -> io::Result<LastLine> {
     file.seek(SeekFrom::Start(0))?;
     let mut reader = BufReader::with_capacity(READ_BUFFER_BYTES, file);
-    let mut last = LastLine::default();
+    let mut last_line = LastLine::default();
     let mut line = Vec::new();
     while reader.read_until(terminator, &mut line)? > 0 && line.last() == Some(&terminator) {
-        last.line_count += 1;
-        last.end_offset += line.len() as u64;
+        last_line.line_count += 1;
+        last_line.end_offset += line.len() as u64;
         line.pop();
-        std::mem::swap(&mut last.text, &mut line);
+        std::mem::swap(&mut last_line.text, &mut line);
         line.clear();
     }
-    Ok(last)
+    Ok(last_line)
 }
 
 #[cfg(test)]
@@ -522,11 +535,11 @@ mod tests {
         assert_eq!(notice.message, "stdin was not read to the end: Titan read 2 lines, ending with '2'");
         assert!(notice.hint.contains("tail -n +3 LIST | titan resume x -a -;"), "{}", notice.hint);
         // The directory is now in the state that a killed process would leave.
-        let reopened = SavedPipe::reopen("stdin", LINES, temp_dir.path(), None).unwrap();
-        assert!(read_all(&reopened).unwrap_err().to_string().contains("the rest is no longer available"));
-        let continued = SavedPipe::reopen("stdin", LINES, temp_dir.path(), Some(file_with("half\n4"))).unwrap();
-        assert_eq!(read_all(&continued).unwrap(), "1\n2\nhalf\n4");
-        continued.mark_complete();
+        let reopened_pipe = SavedPipe::reopen("stdin", LINES, temp_dir.path(), None).unwrap();
+        assert!(read_all(&reopened_pipe).unwrap_err().to_string().contains("the rest is no longer available"));
+        let continued_pipe = SavedPipe::reopen("stdin", LINES, temp_dir.path(), Some(file_with("half\n4"))).unwrap();
+        assert_eq!(read_all(&continued_pipe).unwrap(), "1\n2\nhalf\n4");
+        continued_pipe.mark_complete();
         assert!(!SavedPipe::is_incomplete(temp_dir.path()));
     }
 }

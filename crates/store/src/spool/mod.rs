@@ -1,9 +1,10 @@
-//! Stores task results in the batch directory. A result is written as it arrives ([`writer`]) and is assigned to its
-//! task once the manager accepts it. The sink can then read results in any order.
+//! The spool, which stores task results in the batch directory until they have been printed or saved. A result is
+//! written as it arrives ([`writer`]). It belongs to its attempt until the manager accepts it, and is then *assigned*
+//! to its task. Assigned results can be read in any order.
 //!
 //! Small results share pack files ([`packs`]). A large result has its own file, which is named after its attempt at
 //! first and renamed after its task when assigned. Only the first few kilobytes of an incoming result are held in
-//! memory. [`retained_output`] retains the output of delivered results.
+//! memory. [`retained_output`] keeps stdout and stderr for `titan logs` after a result has left the spool.
 
 mod packs;
 pub mod retained_output;
@@ -28,20 +29,20 @@ use crate::create_private_dir_all;
 use packs::{MAX_SMALL_RESULT_BYTES, PackStore};
 use writer::SpoolWriter;
 
-/// Subdirectory of the batch directory for results that the sinks have not consumed yet.
+/// Subdirectory of the batch directory for the results that have their own files.
 pub(crate) const SPOOL_DIR: &str = "spool";
 /// Subdirectory of the batch directory for pack files and for the output that is retained for `titan logs`.
 const RETAINED_DIR: &str = "kept";
 
-/// Maximum number of files that a reader keeps open. Enough for a row of tiles, and well below the usual descriptor
-/// limit of 1,024.
+/// Maximum number of files that a [`SpoolReader`] keeps open. Enough for one row of an image's tiles, and well below
+/// the usual descriptor limit of 1,024.
 const MAX_OPEN_FILES: usize = 256;
 
 const READ_BUFFER_BYTES: usize = 256 << 10;
 /// Buffer size for reading a task's stdout and stderr.
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 /// File name suffix of results that have not been assigned to a task yet.
-const PARTIAL_SUFFIX: &str = ".part";
+const UNASSIGNED_SUFFIX: &str = ".part";
 
 /// On-disk storage for task results. Clones share the same state.
 #[derive(Debug, Clone)]
@@ -55,23 +56,23 @@ pub struct Spool {
 /// An open result, positioned at its start.
 #[derive(Debug)]
 pub enum StoredResult {
-    Small(Cursor<Vec<u8>>),
-    Large(File),
+    InMemory(Cursor<Vec<u8>>),
+    OnDisk(File),
 }
 
 impl StoredResult {
     /// Returns the current length.
     pub fn stored_bytes(&self) -> io::Result<u64> {
         match self {
-            Self::Small(result) => Ok(result.get_ref().len() as u64),
-            Self::Large(file) => Ok(file.metadata()?.len()),
+            Self::InMemory(result) => Ok(result.get_ref().len() as u64),
+            Self::OnDisk(file) => Ok(file.metadata()?.len()),
         }
     }
 
     pub fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         match self {
-            Self::Small(result) => result.get_ref().get(offset as usize..).unwrap_or_default().read_exact(buffer),
-            Self::Large(file) => file.read_exact_at(buffer, offset),
+            Self::InMemory(result) => result.get_ref().get(offset as usize..).unwrap_or_default().read_exact(buffer),
+            Self::OnDisk(file) => file.read_exact_at(buffer, offset),
         }
     }
 }
@@ -79,12 +80,13 @@ impl StoredResult {
 impl Read for StoredResult {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
-            Self::Small(result) => result.read(buffer),
-            Self::Large(file) => file.read(buffer),
+            Self::InMemory(result) => result.read(buffer),
+            Self::OnDisk(file) => file.read(buffer),
         }
     }
 }
 
+/// Returns a spool for the results in a batch directory.
 pub fn batch_spool(batch_dir: &Path) -> Spool {
     Spool::new(batch_dir.join(SPOOL_DIR), batch_dir.join(RETAINED_DIR))
 }
@@ -101,7 +103,7 @@ impl Spool {
     }
 
     /// Enables retention of command output for `titan logs`.
-    pub fn retain_output(&self) {
+    pub fn enable_output_retention(&self) {
         self.packs().retains_output = true;
     }
 
@@ -129,9 +131,10 @@ impl Spool {
         create_private_dir_all(&self.dir)
     }
 
-    /// Returns a writer for the incoming results of one agent session.
-    pub fn writer(&self, max_result_bytes: u64, max_partials: usize) -> SpoolWriter {
-        SpoolWriter::new(self.clone(), max_result_bytes, max_partials)
+    /// Returns a writer for the results that arrive on one agent connection. At most `max_partial_results` results may
+    /// be incomplete at a time.
+    pub fn writer(&self, max_result_bytes: u64, max_partial_results: usize) -> SpoolWriter {
+        SpoolWriter::new(self.clone(), max_result_bytes, max_partial_results)
     }
 
     /// Assigns an attempt's result to its task. An empty result has no file, so a missing file is not an error.
@@ -139,7 +142,7 @@ impl Spool {
         if self.packs().assign(attempt, task) {
             return Ok(());
         }
-        match fs::rename(self.partial_path(attempt), self.result_path(task)) {
+        match fs::rename(self.attempt_file_path(attempt), self.task_file_path(task)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         }
@@ -148,28 +151,29 @@ impl Spool {
     /// Opens a task's result. Returns `None` if the result is empty.
     pub fn open(&self, task: TaskId) -> io::Result<Option<StoredResult>> {
         match self.packs().read_task_result(task)? {
-            Some(result) => Ok(Some(StoredResult::Small(Cursor::new(result)))),
-            None => open_result_file(&self.result_path(task)),
+            Some(result) => Ok(Some(StoredResult::InMemory(Cursor::new(result)))),
+            None => open_result_file(&self.task_file_path(task)),
         }
     }
 
     /// Opens the data received so far from an attempt. Returns `None` if there is none, or if it was already assigned
     /// or discarded.
-    pub fn open_partial(&self, attempt: AttemptId) -> io::Result<Option<StoredResult>> {
+    pub fn open_attempt_result(&self, attempt: AttemptId) -> io::Result<Option<StoredResult>> {
         match self.packs().read_attempt_result(attempt)? {
-            Some(result) => Ok(Some(StoredResult::Small(Cursor::new(result)))),
-            None => open_result_file(&self.partial_path(attempt)),
+            Some(result) => Ok(Some(StoredResult::InMemory(Cursor::new(result)))),
+            None => open_result_file(&self.attempt_file_path(attempt)),
         }
     }
 
     pub fn has_result(&self, task: TaskId) -> bool {
-        self.packs().task_pack_path(task).is_some() || self.result_path(task).exists()
+        self.packs().task_pack_path(task).is_some() || self.task_file_path(task).exists()
     }
 
     /// Checks a task's result against the length and CRC in `summary`, then syncs it to disk.
-    pub(crate) fn verify(&self, task: TaskId, summary: ResultSummary) -> Result<(), StoredResultError> {
+    pub(crate) fn verify_and_sync(&self, task: TaskId, summary: ResultSummary) -> Result<(), StoredResultError> {
         let Some(mut result) = self.open(task)? else {
-            return Err(if self.packs().torn_pack_path().is_some() {
+            // The result may have been in the unreadable part of a truncated or corrupt pack.
+            return Err(if self.packs().damaged_pack_path().is_some() {
                 StoredResultError::Corrupt
             } else {
                 StoredResultError::Missing
@@ -187,30 +191,31 @@ impl Spool {
                 }
             }
         }
-        if (total_bytes, crc.finalize()) != (summary.bytes, summary.crc) {
+        if (total_bytes, crc.finalize()) != (summary.size_bytes, summary.crc) {
             return Err(StoredResultError::Corrupt);
         }
         match result {
-            StoredResult::Small(_) => Ok(self.packs().sync(task)?),
-            StoredResult::Large(file) => Ok(titan_platform::fs::sync(&file)?),
+            StoredResult::InMemory(_) => Ok(self.packs().sync(task)?),
+            StoredResult::OnDisk(file) => Ok(titan_platform::fs::sync(&file)?),
         }
     }
 
-    /// Calls `visit` with the result of each attempt whose exit has not been recorded, according to `has_ended`.
+    /// Calls `visit` with each unassigned result whose attempt has no exit in the journal, according to
+    /// `is_exit_recorded`.
     ///
     /// The process that runs the batch may still be appending to these results. Each contains at least the bytes that
     /// were acknowledged to its agent.
     pub fn for_each_unrecorded(
         &self,
-        has_ended: impl Fn(AttemptId) -> bool,
+        is_exit_recorded: impl Fn(AttemptId) -> bool,
         mut visit: impl FnMut(AttemptId, StoredResult) -> io::Result<()>,
     ) -> io::Result<()> {
         // Read the files before the packs, so that no result is missed: a small result is added to a pack before its
         // file is removed. If an attempt is visited twice, the later copy supersedes the earlier one.
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             let attempt =
-                entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(PARTIAL_SUFFIX)?));
-            if let Some(attempt) = attempt.filter(|attempt| !has_ended(*attempt))
+                entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(UNASSIGNED_SUFFIX)?));
+            if let Some(attempt) = attempt.filter(|attempt| !is_exit_recorded(*attempt))
                 && let Some(result) = open_result_file(&entry.path())?
             {
                 visit(attempt, result)?;
@@ -218,19 +223,22 @@ impl Spool {
         }
         let mut packs = self.packs();
         packs.load()?;
-        let packed: SortedMap<AttemptId, Vec<u8>> = packs.read_unrecorded(has_ended)?.into_iter().collect();
-        packed.into_iter().try_for_each(|(attempt, result)| visit(attempt, StoredResult::Small(Cursor::new(result))))
+        let packed_results: SortedMap<AttemptId, Vec<u8>> =
+            packs.read_unrecorded(is_exit_recorded)?.into_iter().collect();
+        packed_results
+            .into_iter()
+            .try_for_each(|(attempt, result)| visit(attempt, StoredResult::InMemory(Cursor::new(result))))
     }
 
-    /// Deletes the files of all unassigned results, which are unverified. Their printed output is retained.
-    pub fn remove_partials(&self) {
+    /// Deletes the files of all unassigned results. Their stdout and stderr are retained for `titan logs`.
+    pub fn remove_unassigned_files(&self) {
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if let Some(attempt) =
-                entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(PARTIAL_SUFFIX)?))
+                entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(UNASSIGNED_SUFFIX)?))
             {
                 File::open(entry.path())
                     .into_iter()
-                    .for_each(|file| self.retain_discarded(attempt, StoredResult::Large(file)));
+                    .for_each(|file| self.retain_discarded(attempt, StoredResult::OnDisk(file)));
                 let _ = fs::remove_file(entry.path());
             }
         }
@@ -243,50 +251,57 @@ impl Spool {
     }
 
     /// Returns the path of the file that holds a task's result. For a missing result, returns the file that may have
-    /// held it.
+    /// held it: a truncated or corrupt pack if there is one, or else the task's own file.
     pub fn path(&self, task: TaskId) -> PathBuf {
         let packs = self.packs();
-        let own_file = self.result_path(task);
-        packs.task_pack_path(task).or_else(|| packs.torn_pack_path().filter(|_| !own_file.exists())).unwrap_or(own_file)
+        let task_file = self.task_file_path(task);
+        packs
+            .task_pack_path(task)
+            .or_else(|| packs.damaged_pack_path().filter(|_| !task_file.exists()))
+            .unwrap_or(task_file)
     }
 
     /// Deletes a task's result once it is no longer needed.
     pub fn remove(&self, task: TaskId) {
-        if self.packs().retire(task, false).is_none() {
-            let _ = fs::remove_file(self.result_path(task));
+        if self.packs().release_task_result(task, false).is_none() {
+            let _ = fs::remove_file(self.task_file_path(task));
         }
     }
 
     /// Deletes everything except retained output, once the batch has finished permanently.
     pub(super) fn clean_up(&self) {
-        self.remove_partials();
+        self.remove_unassigned_files();
         self.packs().release_all();
         let _ = fs::remove_dir_all(&self.dir);
     }
 
-    /// Deletes an attempt's complete or partial result.
+    /// Deletes an attempt's unassigned result, whether or not it is complete.
     pub fn discard(&self, attempt: AttemptId) {
         if self.packs().retains_output {
-            self.open_partial(attempt).into_iter().flatten().for_each(|result| self.retain_discarded(attempt, result));
+            self.open_attempt_result(attempt)
+                .into_iter()
+                .flatten()
+                .for_each(|result| self.retain_discarded(attempt, result));
         }
         if !self.packs().discard(attempt) {
-            let _ = fs::remove_file(self.partial_path(attempt));
+            let _ = fs::remove_file(self.attempt_file_path(attempt));
         }
     }
 
     /// Returns the number of bytes of an attempt's result that are in the spool.
-    pub fn partial_bytes(&self, attempt: AttemptId) -> u64 {
+    pub fn attempt_result_bytes(&self, attempt: AttemptId) -> u64 {
         let packed_bytes = self.packs().attempt_result_bytes(attempt);
-        packed_bytes.unwrap_or_else(|| fs::metadata(self.partial_path(attempt)).map_or(0, |metadata| metadata.len()))
+        packed_bytes
+            .unwrap_or_else(|| fs::metadata(self.attempt_file_path(attempt)).map_or(0, |metadata| metadata.len()))
     }
 
     /// Returns the length of a task's result.
-    pub fn result_bytes(&self, task: TaskId) -> u64 {
+    pub fn task_result_bytes(&self, task: TaskId) -> u64 {
         let packed_bytes = self.packs().task_result_bytes(task);
-        packed_bytes.unwrap_or_else(|| fs::metadata(self.result_path(task)).map_or(0, |metadata| metadata.len()))
+        packed_bytes.unwrap_or_else(|| fs::metadata(self.task_file_path(task)).map_or(0, |metadata| metadata.len()))
     }
 
-    /// Returns a reader through which a sink reads the results of a job's tasks.
+    /// Returns a reader through which a kernel reads the results of a job's tasks.
     pub fn reader(&self, job: JobId) -> SpoolReader {
         SpoolReader { spool: self.clone(), job, open_files: RefCell::new(Vec::new()) }
     }
@@ -295,16 +310,17 @@ impl Spool {
         lock(&self.packs)
     }
 
-    fn partial_path(&self, attempt: AttemptId) -> PathBuf {
-        self.dir.join(format!("{attempt}{PARTIAL_SUFFIX}"))
+    fn attempt_file_path(&self, attempt: AttemptId) -> PathBuf {
+        self.dir.join(format!("{attempt}{UNASSIGNED_SUFFIX}"))
     }
 
-    fn result_path(&self, task: TaskId) -> PathBuf {
+    fn task_file_path(&self, task: TaskId) -> PathBuf {
         self.dir.join(task.to_string())
     }
 }
 
-/// Calls `visit` with each capture record of a result, reading `buffer_bytes` at a time.
+/// Calls `visit` with each record of a command's result, reading `buffer_bytes` at a time. A record holds a chunk of
+/// stdout, stderr or an output file.
 ///
 /// All records in a buffer are visited. Reading stops if `visit` returned `false` for the last of them.
 pub fn for_each_record(
@@ -335,7 +351,7 @@ pub fn for_each_record(
 fn open_result_file(path: &Path) -> io::Result<Option<StoredResult>> {
     match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result.map(|file| Some(StoredResult::Large(file))).map_err(|error| error_with_path(path, &error)),
+        result => result.map(|file| Some(StoredResult::OnDisk(file))).map_err(|error| error_with_path(path, &error)),
     }
 }
 
@@ -355,18 +371,19 @@ pub enum StoredResultError {
 pub struct SpoolReader {
     spool: Spool,
     job: JobId,
+    /// The open files with their task indexes, least recently used first.
     open_files: RefCell<Vec<(u32, File)>>,
 }
 
 impl kernels::ResultReader for SpoolReader {
-    fn read_at(&self, task: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        if let Some(result) = self.spool.packs().read_task_result(TaskId { job: self.job, index: task })? {
+    fn read_at(&self, task_index: u32, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
+        if let Some(result) = self.spool.packs().read_task_result(TaskId { job: self.job, index: task_index })? {
             let slice = usize::try_from(offset).ok().and_then(|offset| result.get(offset..)?.get(..buffer.len()));
             buffer.copy_from_slice(slice.ok_or(io::ErrorKind::UnexpectedEof)?);
             return Ok(());
         }
         let mut open_files = self.open_files.borrow_mut();
-        let index = match open_files.iter().position(|(open_task, _)| *open_task == task) {
+        let index = match open_files.iter().position(|(open_task_index, _)| *open_task_index == task_index) {
             Some(index) => {
                 let entry = open_files.remove(index);
                 open_files.push(entry);
@@ -376,8 +393,8 @@ impl kernels::ResultReader for SpoolReader {
                 if open_files.len() >= MAX_OPEN_FILES.min(titan_agent::fd_limit::max_cached_fds()) {
                     open_files.remove(0);
                 }
-                let path = self.spool.result_path(TaskId { job: self.job, index: task });
-                open_files.push((task, File::open(&path).map_err(|error| error_with_path(&path, &error))?));
+                let path = self.spool.task_file_path(TaskId { job: self.job, index: task_index });
+                open_files.push((task_index, File::open(&path).map_err(|error| error_with_path(&path, &error))?));
                 open_files.len() - 1
             }
         };
@@ -393,7 +410,8 @@ pub fn for_each_output_record(
     mut result: StoredResult,
     mut visit: impl FnMut(CaptureChannel, &[u8]) -> io::Result<bool>,
 ) -> io::Result<()> {
-    let buffer_bytes = if let StoredResult::Small(_) = result { MAX_SMALL_RESULT_BYTES } else { OUTPUT_BUFFER_BYTES };
+    let buffer_bytes =
+        if let StoredResult::InMemory(_) = result { MAX_SMALL_RESULT_BYTES } else { OUTPUT_BUFFER_BYTES };
     let mut reached_files = false;
     for_each_record(&mut result, buffer_bytes, |channel, bytes| {
         reached_files |= matches!(channel, CaptureChannel::Entry | CaptureChannel::Content);

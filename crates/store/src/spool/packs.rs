@@ -1,7 +1,8 @@
 //! Pack files, each of which holds many small results.
 //!
-//! Results are appended as they arrive, each with its attempt ID, length and CRC. Only the journal maps attempts to
-//! tasks. A pack is deleted once none of its results is needed or retained.
+//! Results are appended as they arrive. Each is stored as a record: a header with its attempt ID, length and CRC,
+//! followed by its bytes. Only the journal maps attempts to tasks. A pack is deleted once none of its results is still
+//! needed by the batch or retained for `titan logs`.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -38,7 +39,7 @@ pub(super) struct PackStore {
     by_attempt: HashMap<AttemptId, PackLocation>,
     /// Results that have been assigned to a task and are still needed.
     by_task: HashMap<TaskId, PackLocation>,
-    /// Whether task output is retained after the sink has read it.
+    /// Whether task output is retained for `titan logs` after the batch no longer needs it.
     pub(super) retains_output: bool,
 }
 
@@ -51,7 +52,7 @@ struct PackInfo {
     /// Whether this process has synced the pack. Only relevant for packs that a previous process wrote.
     is_synced: bool,
     /// Whether the file is truncated or corrupt.
-    is_torn: bool,
+    is_damaged: bool,
 }
 
 #[derive(Debug)]
@@ -64,6 +65,7 @@ struct ActivePack {
 /// Location of a result in a pack.
 #[derive(Debug, Clone, Copy)]
 struct PackLocation {
+    /// The pack's number.
     pack: u32,
     offset: u32,
     length: u32,
@@ -88,17 +90,17 @@ impl PackStore {
     pub(super) fn load(&mut self) -> io::Result<()> {
         for (number, path) in list_packs(&self.dir) {
             let bytes = match fs::read(&path) {
-                // The process that runs the batch has just deleted this pack, because it was no longer needed.
+                // Another process, which runs the batch, has just deleted this pack because it was no longer needed.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 result => result.map_err(|error| error_with_path(&path, &error))?,
             };
-            let is_torn = !for_each_record(&bytes, |attempt, offset, result| {
+            let is_damaged = !for_each_record(&bytes, |attempt, offset, result| {
                 let location = PackLocation { pack: number, offset: offset as u32, length: result.len() as u32 };
                 self.by_attempt.insert(attempt, location);
             });
             self.next_number = number + 1;
             // The pack does not record which of its results are retained, so assume that some are.
-            self.packs.insert(number, PackInfo { has_retained_output: true, is_torn, ..PackInfo::default() });
+            self.packs.insert(number, PackInfo { has_retained_output: true, is_damaged, ..PackInfo::default() });
         }
         Ok(())
     }
@@ -109,8 +111,8 @@ impl PackStore {
             error_with_path(&path, &error)
         })?;
         self.packs.entry(location.pack).or_default().needed_count += 1;
-        let previous = self.by_attempt.insert(attempt, location);
-        self.release(previous, false);
+        let previous_location = self.by_attempt.insert(attempt, location);
+        self.release_location(previous_location, false);
         Ok(())
     }
 
@@ -118,7 +120,7 @@ impl PackStore {
     pub(super) fn add_retained(&mut self, attempt: AttemptId, result: &[u8]) -> io::Result<()> {
         self.add(attempt, result)?;
         let location = self.by_attempt.remove(&attempt);
-        self.release(location, true);
+        self.release_location(location, true);
         Ok(())
     }
 
@@ -126,7 +128,8 @@ impl PackStore {
         let active = self.active_pack()?;
         let record = [&encode_header(attempt, result), result].concat();
         if let Err(error) = (&*active.file).write_all(&record) {
-            // No record may follow a partial one. Truncate it, or stop using this pack if that fails.
+            // No record may follow a partially written one. Remove the partial record, or stop using this pack if that
+            // fails.
             if active.file.set_len(active.length).is_err() {
                 self.active = None;
             }
@@ -156,29 +159,31 @@ impl PackStore {
     /// Assigns an attempt's result to its task. Returns `false` if the result is not in a pack.
     pub(super) fn assign(&mut self, attempt: AttemptId, task: TaskId) -> bool {
         let Some(location) = self.by_attempt.remove(&attempt) else { return false };
-        let previous = self.by_task.insert(task, location);
-        self.release(previous, false);
+        let previous_location = self.by_task.insert(task, location);
+        self.release_location(previous_location, false);
         true
     }
 
     /// Discards an attempt's result. Returns `false` if the result is not in a pack.
     pub(super) fn discard(&mut self, attempt: AttemptId) -> bool {
         let location = self.by_attempt.remove(&attempt);
-        self.release(location, false)
+        self.release_location(location, false)
     }
 
-    /// Releases a task's result that is no longer needed. If `retain` is set, it stays on disk for `titan logs`.
+    /// Releases a task's result that is no longer needed. If `should_retain` is set, it stays on disk for `titan logs`.
     /// Returns the result's length, or `None` if it is not in a pack.
-    pub(super) fn retire(&mut self, task: TaskId, retain: bool) -> Option<u64> {
+    pub(super) fn release_task_result(&mut self, task: TaskId, should_retain: bool) -> Option<u64> {
         let location = self.by_task.remove(&task);
-        self.release(location, retain).then(|| location.map_or(0, |location| location.length.into()))
+        self.release_location(location, should_retain).then(|| location.map_or(0, |location| location.length.into()))
     }
 
-    fn release(&mut self, location: Option<PackLocation>, retain: bool) -> bool {
+    /// Marks the result at `location` as no longer needed, and deletes its pack if possible. Returns `false` if
+    /// `location` is `None`.
+    fn release_location(&mut self, location: Option<PackLocation>, should_retain: bool) -> bool {
         let Some(PackLocation { pack: number, .. }) = location else { return false };
         if let Some(pack) = self.packs.get_mut(&number) {
             pack.needed_count = pack.needed_count.saturating_sub(1);
-            pack.has_retained_output |= retain;
+            pack.has_retained_output |= should_retain;
         }
         if self.active.as_ref().is_none_or(|active| active.number != number) {
             self.remove_if_unneeded(number);
@@ -217,13 +222,13 @@ impl PackStore {
         self.by_attempt.get(&attempt).map(|location| self.read(*location)).transpose()
     }
 
-    /// Reads the unassigned results of the attempts for which `has_ended` returns `false`.
+    /// Reads the unassigned results whose attempts have no exit in the journal, according to `is_exit_recorded`.
     pub(super) fn read_unrecorded(
         &self,
-        has_ended: impl Fn(AttemptId) -> bool,
+        is_exit_recorded: impl Fn(AttemptId) -> bool,
     ) -> io::Result<Vec<(AttemptId, Vec<u8>)>> {
-        let unrecorded = self.by_attempt.iter().filter(|(attempt, _)| !has_ended(**attempt));
-        unrecorded.map(|(attempt, location)| Ok((*attempt, self.read(*location)?))).collect()
+        let unrecorded_locations = self.by_attempt.iter().filter(|(attempt, _)| !is_exit_recorded(**attempt));
+        unrecorded_locations.map(|(attempt, location)| Ok((*attempt, self.read(*location)?))).collect()
     }
 
     /// Returns the length of an attempt's unassigned result.
@@ -241,8 +246,8 @@ impl PackStore {
     }
 
     /// Returns the path of a truncated or corrupt pack, if there is one. A missing result may have been in that pack.
-    pub(super) fn torn_pack_path(&self) -> Option<PathBuf> {
-        self.packs.iter().find(|(_, pack)| pack.is_torn).map(|(number, _)| self.path(*number))
+    pub(super) fn damaged_pack_path(&self) -> Option<PathBuf> {
+        self.packs.iter().find(|(_, pack)| pack.is_damaged).map(|(number, _)| self.path(*number))
     }
 
     /// Syncs the pack that holds a task's result, unless it is already synced. A previous process may have left it
@@ -281,13 +286,13 @@ impl PackStore {
 /// Scans the packs in `dir` for an attempt's result. For processes that do not have the batch open.
 pub(super) fn find_result(dir: &Path, target: AttemptId) -> Option<Vec<u8>> {
     list_packs(dir).into_iter().rev().find_map(|(_, path)| {
-        let mut found = None;
+        let mut last_match = None;
         for_each_record(&fs::read(path).ok()?, |attempt, _, result| {
             if attempt == target {
-                found = Some(result.to_vec());
+                last_match = Some(result.to_vec());
             }
         });
-        found
+        last_match
     })
 }
 
@@ -321,6 +326,7 @@ fn record_crc(header: &[u8; HEADER_BYTES], result: &[u8]) -> u32 {
 fn for_each_record(bytes: &[u8], mut visit: impl FnMut(AttemptId, usize, &[u8])) -> bool {
     let mut offset = 0;
     while let Some(header) = bytes[offset..].first_chunk::<HEADER_BYTES>() {
+        // The fields are epoch (0), attempt number (1), length (2) and CRC (3).
         let field =
             |index: usize| u32::from_le_bytes(*header[index * 4..].first_chunk().expect("the header has four fields"));
         offset += HEADER_BYTES;
@@ -379,7 +385,10 @@ mod tests {
         assert_eq!(file_count(temp_dir.path()), 3);
         // The first pack is deleted. The second has one retained result, and the third is still active.
         for number in 0..3 * results_per_pack {
-            assert_eq!(packs.retire(task(number), number == results_per_pack), Some(MAX_SMALL_RESULT_BYTES as u64));
+            assert_eq!(
+                packs.release_task_result(task(number), number == results_per_pack),
+                Some(MAX_SMALL_RESULT_BYTES as u64)
+            );
         }
         assert_eq!(file_count(temp_dir.path()), 2);
         assert!(
@@ -395,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn torn_pack_yields_exactly_its_intact_records() {
+    fn damaged_pack_yields_exactly_its_intact_records() {
         let temp_dir = tempfile::tempdir().unwrap();
         let mut packs = PackStore::new(temp_dir.path().to_owned());
         let results = [&b"one"[..], b"", b"three"];
@@ -405,31 +414,31 @@ mod tests {
             record_ends.push(record_ends.last().unwrap() + HEADER_BYTES + result.len());
         }
         let path = packs.path(1);
-        let original = fs::read(&path).unwrap();
-        for valid_bytes in 0..=original.len() {
+        let original_bytes = fs::read(&path).unwrap();
+        for valid_bytes in 0..=original_bytes.len() {
             for zero_fill in [false, true] {
-                let mut bytes = original[..valid_bytes].to_vec();
+                let mut bytes = original_bytes[..valid_bytes].to_vec();
                 // After a power failure, data that never reached the disk may read as zeros.
-                bytes.resize(if zero_fill { original.len() } else { valid_bytes }, 0);
+                bytes.resize(if zero_fill { original_bytes.len() } else { valid_bytes }, 0);
                 fs::write(&path, &bytes).unwrap();
-                let mut reloaded = PackStore::new(temp_dir.path().to_owned());
-                reloaded.load().unwrap();
+                let mut reloaded_packs = PackStore::new(temp_dir.path().to_owned());
+                reloaded_packs.load().unwrap();
                 let intact_count = record_ends.iter().filter(|end| **end > 0 && **end <= valid_bytes).count();
                 for (number, result) in (0..).zip(results) {
-                    let found = reloaded.read_attempt_result(attempt(number)).unwrap();
+                    let actual = reloaded_packs.read_attempt_result(attempt(number)).unwrap();
                     assert_eq!(
-                        found.as_deref(),
+                        actual.as_deref(),
                         (number < intact_count as u32).then_some(result),
                         "torn at {valid_bytes}"
                     );
                 }
                 assert_eq!(
-                    reloaded.torn_pack_path().is_some(),
-                    !record_ends.contains(&bytes.len()) || bytes != original[..bytes.len()]
+                    reloaded_packs.damaged_pack_path().is_some(),
+                    !record_ends.contains(&bytes.len()) || bytes != original_bytes[..bytes.len()]
                 );
-                reloaded.add(attempt(9), b"new").unwrap();
-                assert_eq!(reloaded.read_attempt_result(attempt(9)).unwrap().unwrap(), b"new");
-                fs::remove_file(reloaded.path(2)).unwrap();
+                reloaded_packs.add(attempt(9), b"new").unwrap();
+                assert_eq!(reloaded_packs.read_attempt_result(attempt(9)).unwrap().unwrap(), b"new");
+                fs::remove_file(reloaded_packs.path(2)).unwrap();
             }
         }
     }

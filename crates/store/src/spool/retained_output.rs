@@ -1,7 +1,7 @@
-//! Retains task output for `titan logs`, up to a size limit.
+//! Retains task output for `titan logs`, up to a size limit, once a result is no longer needed in the [`Spool`].
 //!
-//! A small result stays in its pack, including any output files that it contains. Of a large result, only stdout and
-//! stderr are retained.
+//! A small result stays in the pack file that it shares with other results, including any output files that it
+//! contains. Of a large result, only stdout and stderr are retained.
 
 use std::fs::{self, File};
 use std::io::{self, Cursor, Write};
@@ -21,7 +21,8 @@ const MAX_BYTES_PER_TASK: u64 = 1 << 20;
 /// size.
 const MAX_TOTAL_BYTES: u64 = 64 << 20;
 
-const DISCARDED_PREFIX: &str = "attempt-";
+/// File name prefix for the output of a discarded attempt. The attempt ID follows.
+const DISCARDED_FILE_PREFIX: &str = "attempt-";
 
 /// The retained output of one job.
 #[derive(Debug)]
@@ -36,35 +37,37 @@ impl RetainedOutput {
     pub fn new(batch_dir: &Path, spool: Spool) -> io::Result<Self> {
         let dir = batch_dir.join(RETAINED_DIR);
         create_private_dir_all(&dir)?;
-        spool.retain_output();
+        spool.enable_output_retention();
         Ok(Self { dir, spool, total_bytes: 0 })
     }
 
-    /// Removes a reported task's result from the spool, and retains its output if the size limit allows.
+    /// Removes a task's result from the spool once it has been printed or saved, and retains its output if the size
+    /// limit allows.
     ///
-    /// `attempt` is the attempt that produced the result, if known.
-    pub fn retire(&mut self, task: TaskId, attempt: Option<AttemptId>, has_files: bool) {
+    /// `attempt` is the attempt that produced the result, if known. `has_output_files` must be `true` if the result may
+    /// contain files in addition to stdout and stderr.
+    pub fn remove_and_retain(&mut self, task: TaskId, attempt: Option<AttemptId>, has_output_files: bool) {
         if self.total_bytes >= MAX_TOTAL_BYTES {
             return self.spool.remove(task);
         }
-        if let Some(bytes) = self.spool.packs().retire(task, true) {
-            self.total_bytes += bytes;
+        if let Some(size_bytes) = self.spool.packs().release_task_result(task, true) {
+            self.total_bytes += size_bytes;
             return;
         }
         let from = self.spool.path(task);
         let to = self.dir.join(task.to_string());
-        let Ok(bytes) = fs::metadata(&from).map(|metadata| metadata.len()) else { return };
-        let retained_bytes = match has_files || bytes > MAX_BYTES_PER_TASK {
-            false => fs::rename(&from, &to).map(|()| bytes),
-            true => self.retain_printed_output(&from, &to, attempt),
+        let Ok(size_bytes) = fs::metadata(&from).map(|metadata| metadata.len()) else { return };
+        let retained_bytes = match has_output_files || size_bytes > MAX_BYTES_PER_TASK {
+            false => fs::rename(&from, &to).map(|()| size_bytes),
+            true => self.retain_stdout_and_stderr(&from, &to, attempt),
         };
         self.total_bytes += retained_bytes.unwrap_or(0);
         self.spool.remove(task);
     }
 
     /// Retains a task's stdout and stderr, up to the per-task limit. Returns the number of bytes retained.
-    fn retain_printed_output(&self, from: &Path, to: &Path, attempt: Option<AttemptId>) -> io::Result<u64> {
-        let output = extract_printed_output(StoredResult::Large(File::open(from)?))?;
+    fn retain_stdout_and_stderr(&self, from: &Path, to: &Path, attempt: Option<AttemptId>) -> io::Result<u64> {
+        let output = extract_stdout_and_stderr(StoredResult::OnDisk(File::open(from)?))?;
         match attempt {
             _ if output.is_empty() => {}
             Some(attempt) if output.len() <= MAX_SMALL_RESULT_BYTES => {
@@ -77,7 +80,7 @@ impl RetainedOutput {
 }
 
 /// Returns the stdout and stderr records of a result, up to the per-task limit.
-fn extract_printed_output(result: StoredResult) -> io::Result<Vec<u8>> {
+fn extract_stdout_and_stderr(result: StoredResult) -> io::Result<Vec<u8>> {
     let mut output = Vec::new();
     for_each_output_record(result, |channel, bytes| {
         output.extend_from_slice(&encode_header(channel, bytes.len() as u32));
@@ -95,36 +98,41 @@ pub(super) fn retain_discarded(
     result: StoredResult,
     total_bytes: &AtomicU64,
 ) -> io::Result<()> {
-    const MIN_FILE_BYTES: u64 = 4 << 10;
-    let output = extract_printed_output(result)?;
+    // Even a tiny file occupies a disk block.
+    const MIN_COUNTED_FILE_BYTES: u64 = 4 << 10;
+    let output = extract_stdout_and_stderr(result)?;
     if !output.is_empty()
-        && total_bytes.fetch_add(MIN_FILE_BYTES.max(output.len() as u64), Ordering::Relaxed) < MAX_TOTAL_BYTES
+        && total_bytes.fetch_add(MIN_COUNTED_FILE_BYTES.max(output.len() as u64), Ordering::Relaxed) < MAX_TOTAL_BYTES
     {
         create_private_dir_all(dir)?;
-        create_private_file(&dir.join(format!("{DISCARDED_PREFIX}{attempt}")))?.write_all(&output)?;
+        create_private_file(&dir.join(format!("{DISCARDED_FILE_PREFIX}{attempt}")))?.write_all(&output)?;
     }
     Ok(())
 }
 
 /// Opens the output of an attempt whose result was discarded or is incomplete.
 pub fn open_discarded(batch_dir: &Path, attempt: AttemptId) -> Option<StoredResult> {
-    let retained = File::open(batch_dir.join(RETAINED_DIR).join(format!("{DISCARDED_PREFIX}{attempt}")));
-    retained.or_else(|_| File::open(batch_spool(batch_dir).partial_path(attempt))).ok().map(StoredResult::Large)
+    let retained_file = File::open(batch_dir.join(RETAINED_DIR).join(format!("{DISCARDED_FILE_PREFIX}{attempt}")));
+    retained_file
+        .or_else(|_| File::open(batch_spool(batch_dir).attempt_file_path(attempt)))
+        .ok()
+        .map(StoredResult::OnDisk)
 }
 
 /// Moves a discarded attempt's output to another batch directory. Returns `false` if there is none or the move fails.
 pub fn move_discarded(from_batch_dir: &Path, to_batch_dir: &Path, attempt: AttemptId) -> bool {
-    let relative_path = Path::new(RETAINED_DIR).join(format!("{DISCARDED_PREFIX}{attempt}"));
+    let relative_path = Path::new(RETAINED_DIR).join(format!("{DISCARDED_FILE_PREFIX}{attempt}"));
     from_batch_dir.join(&relative_path).exists()
         && create_private_dir_all(&to_batch_dir.join(RETAINED_DIR))
             .and_then(|()| fs::rename(from_batch_dir.join(&relative_path), to_batch_dir.join(relative_path)))
             .is_ok()
 }
 
-/// Opens a task's retained output, which is a sequence of capture records. `attempt` is the task's final attempt.
+/// Opens a task's retained output, which can be read with [`for_each_output_record`]. `attempt` is the task's final
+/// attempt.
 pub fn open(batch_dir: &Path, task: TaskId, attempt: Option<AttemptId>) -> Option<StoredResult> {
     let dir = batch_dir.join(RETAINED_DIR);
-    let packed = attempt.and_then(|attempt| packs::find_result(&dir, attempt));
-    let open_file = || File::open(dir.join(task.to_string())).ok().map(StoredResult::Large);
-    packed.map(|result| StoredResult::Small(Cursor::new(result))).or_else(open_file)
+    let packed_result = attempt.and_then(|attempt| packs::find_result(&dir, attempt));
+    let open_file = || File::open(dir.join(task.to_string())).ok().map(StoredResult::OnDisk);
+    packed_result.map(|result| StoredResult::InMemory(Cursor::new(result))).or_else(open_file)
 }

@@ -1,8 +1,8 @@
-//! An abstraction over the operating system services that a batch uses: threads, log files, the boot clock and
+//! An abstraction over the operating system services that a batch uses: threads, log files, the boot ID, the uptime and
 //! [`network`] changes.
 //!
-//! The only other sources of nondeterminism are tokio's timers and the launch transport. The simulation replaces all
-//! three, which lets it run the production code on one thread in virtual time.
+//! The only other sources of nondeterminism are tokio's timers and the connections to agents. The simulator replaces
+//! those two and [`System`], which lets it run the production code on one thread in virtual time.
 
 mod network;
 
@@ -22,8 +22,8 @@ pub use network::NetworkWatcher;
 
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Erases the type of a future before it is spawned. This reduces code size, because tokio instantiates its task code
-/// four times per future type.
+/// Erases the type of a future before it is spawned. This reduces code size, because tokio generates four copies of its
+/// task code for each distinct future type.
 pub fn boxed<T>(future: impl Future<Output = T> + Send + 'static) -> BoxFuture<'static, T> {
     Box::pin(future)
 }

@@ -13,6 +13,7 @@ pub(super) const MAX_DECIMAL_PLACES: usize = 10_000;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Decimal {
     is_negative: bool,
+    /// Digit values from 0 to 9, most significant first.
     digits: Vec<u8>,
     /// Number of `digits` before the decimal point. May be negative or exceed the number of digits.
     point_position: i32,
@@ -47,14 +48,14 @@ impl Decimal {
         Some(sum.to_decimal_string(self.decimal_places().max(other.decimal_places()) + 1))
     }
 
-    /// Computes `self - other` in full precision, then rounds the result to 53 bits.
+    /// Computes `self - other` in full precision, then rounds the result to 53 bits. The result's imaginary part is 0.
     pub(crate) fn subtract(&self, other: &Self) -> Option<ScaledComplex> {
-        Some(self.add_or_subtract(other, true)?.to_scaled())
+        Some(self.add_or_subtract(other, true)?.to_scaled_complex())
     }
 
-    /// Rounds the number to 53 bits.
-    pub(crate) fn to_scaled(&self) -> Option<ScaledComplex> {
-        Some(self.to_fixed_point(self.required_limbs())?.to_scaled())
+    /// Converts the number to a [`ScaledComplex`] with a 53-bit mantissa and an imaginary part of 0.
+    pub(crate) fn to_scaled_complex(&self) -> Option<ScaledComplex> {
+        Some(self.to_fixed_point(self.required_limbs())?.to_scaled_complex())
     }
 
     fn add_or_subtract(&self, other: &Self, subtract: bool) -> Option<FixedPoint> {
@@ -68,7 +69,8 @@ impl Decimal {
         (self.digits.len() as i32 - self.point_position).max(0) as usize
     }
 
-    /// Returns the number of limbs that hold all decimal places, plus 64 guard bits.
+    /// Returns the number of 64-bit limbs that a [`FixedPoint`] needs to hold this number with at least 64 guard bits.
+    /// A limb holds 19 decimal digits.
     fn required_limbs(&self) -> usize {
         self.decimal_places() / 19 + 3
     }
@@ -80,21 +82,22 @@ impl Decimal {
     /// Returns `log2(self / other)`, or `None` unless both numbers are positive and in range.
     pub(crate) fn log2_ratio(&self, other: &Self) -> Option<f64> {
         let to_positive = |number: &Self| {
-            Some(number.to_fixed_point(super::max_width_limbs())?.to_scaled()).filter(|value| value.is_positive())
+            Some(number.to_fixed_point(super::limbs_for_min_width())?.to_scaled_complex())
+                .filter(|value| value.is_positive())
         };
         let numerator = to_positive(self)?;
         let denominator = to_positive(other)?;
         Some(
             f64::from(numerator.exponent() - denominator.exponent())
-                + libm::log2(numerator.mantissa() / denominator.mantissa()),
+                + libm::log2(numerator.real_mantissa() / denominator.real_mantissa()),
         )
     }
 
     /// Converts to fixed point. Returns `None` if the integer part has more than 18 digits.
     pub(super) fn to_fixed_point(&self, limb_count: usize) -> Option<FixedPoint> {
-        let split = self.point_position.clamp(0, self.digits.len() as i32) as usize;
-        let (integer_digits, fraction_digits) = self.digits.split_at(split);
-        let trailing_zeros = (self.point_position - split as i32).max(0) as usize;
+        let split_index = self.point_position.clamp(0, self.digits.len() as i32) as usize;
+        let (integer_digits, fraction_digits) = self.digits.split_at(split_index);
+        let trailing_zeros = (self.point_position - split_index as i32).max(0) as usize;
         let integer_digits = integer_digits
             .iter()
             .copied()
@@ -123,7 +126,7 @@ impl fmt::Display for Decimal {
             -5..=0 => write!(f, "{sign}0.{}{digits}", "0".repeat(-point_position as usize)),
             1.. if digits.len() <= point_position as usize => write!(f, "{sign}{digits:0<0$}", point_position as usize),
             1.. => write!(f, "{sign}{}.{}", &digits[..point_position as usize], &digits[point_position as usize..]),
-            // `parse` would reject such an exponent, so flush the number to zero.
+            // The exponent would be too negative for `parse` to accept, so the number is formatted as zero.
             _ if point_position.unsigned_abs() as usize >= MAX_DECIMAL_PLACES => f.write_str("0"),
             _ if digits.len() == 1 => write!(f, "{sign}{digits}e{}", point_position - 1),
             _ => write!(f, "{sign}{}.{}e{}", &digits[..1], &digits[1..], point_position - 1),
@@ -136,7 +139,7 @@ mod tests {
     use super::*;
 
     fn parse_to_f64(text: &str) -> Option<f64> {
-        Some(Decimal::parse(text)?.to_fixed_point(20)?.to_scaled().to_f64_parts().0)
+        Some(Decimal::parse(text)?.to_fixed_point(20)?.to_scaled_complex().to_f64_parts().0)
     }
 
     #[test]

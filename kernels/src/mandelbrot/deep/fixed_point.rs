@@ -1,7 +1,7 @@
 //! Arbitrary-precision fixed-point numbers for the reference orbit.
 //!
-//! Integer arithmetic gives identical results on every machine. The iteration needs only the high half of each square,
-//! which takes a quarter of the multiplications of the full product that a general-purpose bignum crate computes. This
+//! Integer arithmetic gives identical results on every machine. Iterating z² + c needs only the high half of each
+//! square, which takes a quarter as many multiplications as the full product of a general-purpose bignum crate. This
 //! implementation does not allocate while iterating, and is about as fast as such a crate at the deepest zooms.
 
 use serde::{Deserialize, Serialize};
@@ -58,8 +58,8 @@ impl FixedPoint {
     pub(super) fn set_square(&mut self, number: &Self) {
         let limbs = &number.limbs[..];
         let integer_limb = limbs.len() - 1;
-        // Schoolbook multiplication: column k sums the products of limbs i and k - i. The low columns are discarded,
-        // and only the highest of them is computed, because its carry is significant.
+        // Schoolbook multiplication: column k sums the products of limbs i and k - i. The columns below `integer_limb`
+        // are beyond the result's precision. Only the highest of them is computed, because its carry is significant.
         let mut carry = 0_u128;
         for column in integer_limb - 1..=2 * integer_limb {
             let first_limb = column.saturating_sub(integer_limb);
@@ -73,7 +73,8 @@ impl FixedPoint {
                 accumulate(u128::from(limbs[column / 2]).pow(2));
             }
             accumulate(carry);
-            // The first two columns both write to limb 0, so the discarded column is overwritten.
+            // `first_limb` is 0 for the first two columns, so the second overwrites the first, which was needed only
+            // for its carry.
             self.limbs[first_limb] = sum as u64;
             carry = sum >> 64 | u128::from(overflow) << 64;
         }
@@ -124,13 +125,13 @@ impl FixedPoint {
             }
             return;
         }
-        let is_smaller = self.limbs.iter().rev().lt(other.limbs.iter().rev());
+        let has_smaller_magnitude = self.limbs.iter().rev().lt(other.limbs.iter().rev());
         let mut borrow = false;
         for (limb, &other_limb) in self.limbs.iter_mut().zip(&other.limbs) {
-            let (minuend, subtrahend) = if is_smaller { (other_limb, *limb) } else { (*limb, other_limb) };
+            let (minuend, subtrahend) = if has_smaller_magnitude { (other_limb, *limb) } else { (*limb, other_limb) };
             (*limb, borrow) = minuend.borrowing_sub(subtrahend, borrow);
         }
-        self.is_negative = if is_smaller { other_is_negative } else { self.is_negative };
+        self.is_negative = if has_smaller_magnitude { other_is_negative } else { self.is_negative };
     }
 
     /// Returns true if the numbers differ by less than 2^16 units in the last place.
@@ -147,24 +148,24 @@ impl FixedPoint {
         self.limbs.len()
     }
 
-    /// Converts the 64 most significant bits to a real [`ScaledComplex`].
-    pub(super) fn to_scaled(&self) -> ScaledComplex {
+    /// Converts the 64 most significant bits to a [`ScaledComplex`] whose imaginary part is 0.
+    pub(super) fn to_scaled_complex(&self) -> ScaledComplex {
         let Some(top_limb) = self.limbs.iter().rposition(|&limb| limb != 0) else { return ScaledComplex::ZERO };
         let next_limb = if top_limb > 0 { self.limbs[top_limb - 1] } else { 0 };
         let shift = self.limbs[top_limb].leading_zeros();
-        let bits = (u128::from(self.limbs[top_limb]) << 64 | u128::from(next_limb)) << shift >> 64;
-        let value = bits as u64 as f64;
+        let top_bits = (u128::from(self.limbs[top_limb]) << 64 | u128::from(next_limb)) << shift >> 64;
+        let value = top_bits as u64 as f64;
         let exponent = 64 * (top_limb as i32 + 1 - self.limbs.len() as i32) - shift as i32;
         ScaledComplex::new(if self.is_negative { -value } else { value }, 0.0, exponent)
     }
 
-    /// Converts a real number, truncating any excess precision. Its absolute value must be below 2^63.
-    pub(super) fn from_scaled(number: ScaledComplex, limb_count: usize) -> Self {
+    /// Converts the real part of `number`, truncating any excess precision. Its absolute value must be below 2^63.
+    pub(super) fn from_scaled_complex(number: ScaledComplex, limb_count: usize) -> Self {
         let mut fixed = Self::zero(limb_count);
-        let value = number.mantissa();
-        let bits = (value.abs() * (1u64 << 52) as f64) as u64;
+        let value = number.real_mantissa();
+        let mantissa_bits = (value.abs() * (1u64 << 52) as f64) as u64;
         let bit_offset = number.exponent() - 52 + 64 * (limb_count as i32 - 1);
-        for bit in (0..64).filter(|bit| bits >> bit & 1 == 1 && bit_offset + bit >= 0) {
+        for bit in (0..64).filter(|bit| mantissa_bits >> bit & 1 == 1 && bit_offset + bit >= 0) {
             fixed.limbs[(bit_offset + bit) as usize / 64] |= 1 << ((bit_offset + bit) % 64);
         }
         fixed.is_negative = value < 0.0;

@@ -1,16 +1,20 @@
-//! Finds a minibrot near a point. The point's orbit gives the period, and Newton's method locates the nucleus.
+//! Finds a minibrot (a small copy of the Mandelbrot set) near a point.
+//!
+//! A minibrot's *nucleus* is the value of c for which z returns to exactly 0 after some number of iterations, the
+//! *period*. Iterating the given point yields candidate periods, and Newton's method then locates the nucleus.
 
 use super::fixed_point::FixedPoint;
 use super::orbit::{CANCEL_CHECK_ITERATIONS, PreciseOrbit};
 use super::scaled_complex::ScaledComplex;
-use super::{Decimal, SPACING_EXPONENT_RANGE, limbs_for_spacing, max_width_limbs};
+use super::{Decimal, SPACING_EXPONENT_RANGE, limbs_for_min_width, limbs_for_spacing};
 use crate::kernel::{CancelFlag, Cancelled};
 
 /// Search radii as fractions of the view's width, in the order in which they are tried.
 const SEARCH_RADII: [f64; 5] = [1.0 / 16.0, 1.0 / 4.0, 1.0, 1.0 / 128.0, 1.0 / 1024.0];
 /// Maximum number of candidate periods for each radius.
 const MAX_CANDIDATE_PERIODS: usize = 4;
-/// Maximum number of Newton steps that gain less than 8 bits. Near the root, each step gains about 50.
+/// Maximum number of Newton steps that improve the accuracy by less than 8 bits. Near the root, each step gains about
+/// 50 bits.
 const MAX_SLOW_STEPS: u32 = 64;
 /// The nucleus is located to within `2^-ACCURACY_BITS` times the minibrot's size.
 const ACCURACY_BITS: i32 = 40;
@@ -31,7 +35,7 @@ pub struct Minibrot {
 impl Minibrot {
     /// Finds the lowest-period minibrot near the center of a view.
     ///
-    /// Returns `None` if the view is invalid or no minibrot has a period of at most `max_period`.
+    /// Returns `None` if the view is invalid or no minibrot with a period of at most `max_period` is found.
     ///
     /// # Errors
     /// Returns [`Cancelled`] if `cancel` is set.
@@ -64,26 +68,28 @@ impl Minibrot {
 }
 
 fn parse_view(center: &str, width: &str) -> Option<([FixedPoint; 2], ScaledComplex)> {
-    let width = Decimal::parse(width)?.to_fixed_point(max_width_limbs())?.to_scaled();
+    let width = Decimal::parse(width)?.to_fixed_point(limbs_for_min_width())?.to_scaled_complex();
     let (re, im) =
         center.split_once(',').filter(|_| width.is_positive() && SPACING_EXPONENT_RANGE.contains(&width.exponent()))?;
     let [re, im] =
         [re, im].map(|component| Decimal::parse(component.trim())?.to_fixed_point(limbs_for_spacing(&width)));
     Some(([re?, im?], width))
-        .filter(|(center, _)| center.iter().all(|component| component.to_scaled().max_norm() < 1e3))
+        .filter(|(center, _)| center.iter().all(|component| component.to_scaled_complex().max_norm() < 1e3))
 }
 
+/// Runs the iteration numbered `iteration`, and checks `cancel` once every [`CANCEL_CHECK_ITERATIONS`] iterations.
 fn advance_cancellable(orbit: &mut PreciseOrbit, iteration: u32, cancel: &CancelFlag) -> Result<(), Cancelled> {
     orbit.advance();
     if iteration as usize % CANCEL_CHECK_ITERATIONS == 1 && cancel.is_set() { Err(Cancelled) } else { Ok(()) }
 }
 
-/// The value of z after one period, and its derivatives with respect to c and to the first point z₁.
+/// The value of z after one period, and its derivatives with respect to c and to z₁, the value after one iteration.
 struct PeriodDerivatives {
     z: ScaledComplex,
     dz_dc: ScaledComplex,
     dz_dz1: ScaledComplex,
-    /// Whether the component is a cardioid rather than a disk. Meaningful only if c is its nucleus.
+    /// Whether c lies in a cardioid (the body of a minibrot) rather than in a disk-shaped bulb. Meaningful only if c is
+    /// a nucleus.
     is_cardioid: bool,
 }
 
@@ -136,8 +142,8 @@ fn refine_nucleus(
     cancel: &CancelFlag,
 ) -> Result<Option<Minibrot>, Cancelled> {
     let mut previous_step = width;
-    let mut slow_steps = 0;
-    while slow_steps < MAX_SLOW_STEPS {
+    let mut slow_step_count = 0;
+    while slow_step_count < MAX_SLOW_STEPS {
         let Some(PeriodDerivatives { z, dz_dc, dz_dz1, is_cardioid }) = compute_derivatives(&c, period, cancel)? else {
             return Ok(None);
         };
@@ -166,9 +172,9 @@ fn refine_nucleus(
         let limb_count = c[0].limb_count().max(limbs_for_spacing(&tolerance));
         for (component, step) in c.iter_mut().zip(step.split_re_im()) {
             *component = component.resized(limb_count);
-            component.add_or_subtract(&FixedPoint::from_scaled(step, limb_count), true);
+            component.add_or_subtract(&FixedPoint::from_scaled_complex(step, limb_count), true); // c -= step
         }
-        slow_steps += u32::from(!step.is_smaller_than(previous_step.mul_pow2(-8)));
+        slow_step_count += u32::from(!step.is_smaller_than(previous_step.mul_pow2(-8)));
         previous_step = step;
     }
     Ok(None)

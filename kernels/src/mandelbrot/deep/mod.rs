@@ -1,15 +1,16 @@
 //! Perturbation rendering, for deep zooms whose pixel spacing is too small for `f64`.
 //!
 //! The orbit of the image's center is computed once in full precision and serves as the reference orbit. Each pixel is
-//! then iterated as an `f64` delta from that orbit. A pixel that gets closer to 0 than to the reference orbit is
-//! rebased to the start of the orbit, so a single reference is enough. Periodicity checking detects interior pixels.
+//! then iterated as an `f64` delta from that orbit. When a pixel's z gets closer to 0 than to the reference orbit, the
+//! pixel is *rebased*: z becomes its new delta, relative to the start of the orbit. A single reference orbit is
+//! therefore enough. Pixels inside the set are detected when their iteration enters a cycle.
 //!
 //! # Modules
 //!
 //! - [`orbit`] computes the reference orbit.
-//! - [`bla`] builds the approximation steps that skip iterations while a delta is small.
+//! - [`bla`] builds the bivariate linear approximation (BLA) table, which skips iterations while a delta is small.
 //! - [`pixel`] iterates pixels, using the vectorized loop in `simd_loop`.
-//! - [`minibrot`] locates minibrots.
+//! - [`minibrot`] locates minibrots, the small copies of the Mandelbrot set.
 //! - [`decimal`], [`fixed_point`] and [`scaled_complex`] provide the number types.
 
 mod bla;
@@ -55,17 +56,17 @@ const SPACING_EXPONENT_RANGE: RangeInclusive<i32> = -17_000..=20;
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct DeepLocation {
     center: [FixedPoint; 2],
-    /// Distance between adjacent pixels in the complex plane.
+    /// Distance between adjacent pixels in the complex plane. The imaginary part is 0.
     pixel_spacing: ScaledComplex,
 }
 
 impl DeepLocation {
-    /// Creates the location of an image that is `columns` pixels wide. Returns `None` if the center or width is out of
-    /// range.
+    /// Creates the location of an image that has `columns` pixels per row and spans `width` in the complex plane.
+    /// Returns `None` if the center or width is out of range.
     pub(super) fn new(center: [&Decimal; 2], width: &Decimal, columns: u32) -> Option<Self> {
         Self::from_spacing(
             center,
-            width.to_fixed_point(max_width_limbs())?.to_scaled().mul_parts(1.0 / f64::from(columns), 0.0),
+            width.to_fixed_point(limbs_for_min_width())?.to_scaled_complex().mul_parts(1.0 / f64::from(columns), 0.0),
         )
     }
 
@@ -77,7 +78,7 @@ impl DeepLocation {
         scale: ScaledComplex,
     ) -> Option<Self> {
         let pixel_spacing =
-            width.to_fixed_point(max_width_limbs())?.to_scaled().mul_parts(1.0 / f64::from(columns), 0.0);
+            width.to_fixed_point(limbs_for_min_width())?.to_scaled_complex().mul_parts(1.0 / f64::from(columns), 0.0);
         Self::from_spacing(center, pixel_spacing.mul(scale))
     }
 
@@ -99,7 +100,8 @@ impl DeepLocation {
         self.pixel_spacing.mul_parts((f64::from(size.width) + f64::from(size.height)) / 2.0, 0.0)
     }
 
-    /// Computes the reference orbit up to `max_iterations`. Extends `cached_orbit` if it belongs to this location.
+    /// Computes the reference orbit up to `max_iterations`. Extends `cached_orbit` instead of starting over if it was
+    /// computed for this location.
     pub(super) fn compute_orbit(
         &self,
         cached_orbit: Option<Arc<ReferenceOrbit>>,
@@ -136,12 +138,12 @@ impl DeepLocation {
     }
 }
 
-/// Returns the number of limbs needed to represent the smallest supported width.
-fn max_width_limbs() -> usize {
+/// Returns the number of 64-bit limbs that a [`FixedPoint`] needs to represent the smallest supported width.
+fn limbs_for_min_width() -> usize {
     (GUARD_BITS - SPACING_EXPONENT_RANGE.start()) as usize / 64 + 1
 }
 
-/// Returns the number of limbs needed to distinguish pixels that are `pixel_spacing` apart.
+/// Returns the number of 64-bit limbs that a [`FixedPoint`] needs to distinguish pixels that are `pixel_spacing` apart.
 fn limbs_for_spacing(pixel_spacing: &ScaledComplex) -> usize {
     ((GUARD_BITS - pixel_spacing.exponent()) as usize).div_ceil(64) + 1
 }

@@ -1,7 +1,7 @@
 //! The reference orbit: the orbit of the image's center, computed in full precision and stored as `f64`.
 //!
-//! Each agent computes the orbit once, because transferring it would often take longer. Only local agents reuse the
-//! orbit that was computed during planning.
+//! Each agent computes the orbit itself, once, because transferring it would often take longer. Only agents on the
+//! machine that planned the render reuse the orbit that was computed during planning.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -14,19 +14,24 @@ use crate::kernel::{CancelFlag, Cancelled};
 /// Number of iterations between cancellation checks.
 pub(super) const CANCEL_CHECK_ITERATIONS: usize = 1 << 10;
 
-/// 2^-450. Smaller numbers need an extended exponent, because their squares come close to underflowing `f64`.
+/// 2^-450. Smaller numbers need the extended exponent range of [`ScaledComplex`], because their squares come close to
+/// underflowing `f64`.
 pub(super) const TINY_THRESHOLD: f64 = f64::from_bits((1023 - 450) << 52);
 
-/// The orbit ends at the first period for which a nucleus lies within `2^PERIOD_RADIUS_LOG2` pixels of the center.
-const PERIOD_RADIUS_LOG2: i32 = 8;
+/// The orbit ends early if a minibrot's nucleus (a c whose orbit returns to exactly 0) lies within
+/// `2^NUCLEUS_DISTANCE_LOG2` pixels of the center. See [`ReferenceOrbit::is_complete`].
+const NUCLEUS_DISTANCE_LOG2: i32 = 8;
 
 /// The state of the iteration z <- z² + c in full precision, with the derivative dz/dc in 53-bit precision.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct PreciseOrbit {
     c: [FixedPoint; 2],
     z: [FixedPoint; 2],
+    /// Buffers for the squares of z's components, so that iterating does not allocate.
     scratch: [FixedPoint; 2],
+    /// `z`, rounded to 53 bits.
     pub(super) rounded_z: ScaledComplex,
+    /// dz/dc.
     pub(super) derivative: ScaledComplex,
 }
 
@@ -57,7 +62,7 @@ impl PreciseOrbit {
         y.add_or_subtract(xx, true); // 2xy
         y.add_or_subtract(im, false); // 2xy + im
         self.derivative = self.derivative.mul(self.rounded_z).mul_pow2(1).add(ScaledComplex::ONE);
-        self.rounded_z = x.to_scaled().add(y.to_scaled().mul_parts(0.0, 1.0));
+        self.rounded_z = x.to_scaled_complex().add(y.to_scaled_complex().mul_parts(0.0, 1.0));
     }
 
     pub(super) fn has_escaped(&self) -> bool {
@@ -77,6 +82,7 @@ pub(in crate::mandelbrot) struct ReferenceOrbit {
     pub(super) points: Vec<[f64; 2]>,
     /// Extended-exponent copies of the points below [`TINY_THRESHOLD`], sorted by orbit index.
     tiny_points: Vec<(usize, ScaledComplex)>,
+    /// The full-precision state at the last point.
     precise: PreciseOrbit,
     /// The binary exponent of the pixel spacing.
     spacing_log2: i32,
@@ -124,11 +130,12 @@ impl ReferenceOrbit {
     /// Returns true if no further points are needed: the orbit has escaped, entered a cycle or completed one period of
     /// a nearby minibrot.
     ///
-    /// Pixels rebase at the end of the orbit, which rounds the last point to 53 bits. If a minibrot's nucleus is near
-    /// the center, that error is far smaller than a pixel, so one period is enough.
+    /// A pixel that reaches the end of the orbit adds the last point, rounded to 53 bits, to its delta and restarts at
+    /// index 0. If a minibrot's nucleus is near the center, the last point is close to 0 and its rounding error is far
+    /// smaller than a pixel, so one period is enough.
     fn is_complete(&self) -> bool {
         let is_near_nucleus =
-            self.precise.has_root_within(ScaledComplex::ONE.mul_pow2(self.spacing_log2 + PERIOD_RADIUS_LOG2));
+            self.precise.has_root_within(ScaledComplex::ONE.mul_pow2(self.spacing_log2 + NUCLEUS_DISTANCE_LOG2));
         is_near_nucleus || self.precise.has_escaped() || self.cycle_start.is_some()
     }
 

@@ -1,8 +1,8 @@
-//! Computes the iteration counts of pixels by perturbation.
+//! Computes the iteration counts of pixels by perturbation: each pixel is iterated as a delta from a reference orbit.
 //!
-//! The pixels are processed in rounds. In each round, a pixel whose delta is too small for `f64` is first iterated in
-//! scalar code with an extended exponent. All unfinished pixels are then packed into full groups for the SIMD loop in
-//! `simd_loop`.
+//! The pixels are processed in rounds. In each round, a pixel whose delta is *tiny* (too small for `f64`) is first
+//! iterated in scalar code with an extended exponent. All unfinished pixels are then packed into groups, one pixel per
+//! SIMD lane, for the loop in `simd_loop`.
 
 use super::PerturbationReference;
 use super::bla::BlaStep;
@@ -16,7 +16,8 @@ use crate::simd::Simd;
 /// Maximum number of lanes in a group, over all instruction sets.
 const MAX_GROUP_LANES: usize = 24;
 
-/// Maximum number of iterations between cancellation checks, not counting those that a single BLA step skips.
+/// Maximum number of iterations between cancellation checks. A single bivariate linear approximation (BLA) step, which
+/// skips many iterations at once, may overshoot this limit.
 pub(in crate::mandelbrot) const CANCEL_CHECK_ITERATIONS: usize = 1 << 18;
 
 /// The square of [`TINY_THRESHOLD`].
@@ -24,28 +25,30 @@ pub(in crate::mandelbrot) const TINY_THRESHOLD_SQUARED: f64 = TINY_THRESHOLD * T
 
 /// The iteration state of an unfinished pixel.
 struct DeepPixel {
-    /// Index of the pixel in the caller's list.
-    id: usize,
+    /// Index of the pixel in the caller's list of offsets, and in the results.
+    result_index: usize,
     /// Delta from the reference orbit.
     z: ScaledComplex,
     /// Offset from the image's center.
     c: ScaledComplex,
+    /// Index of the reference point that `z` is relative to.
     orbit_index: usize,
     /// Number of iterations so far.
     count: u64,
-    /// `z` and `orbit_index` when `cycle_checks` was last a power of two, for Brent's cycle detection.
+    /// The values of `z` and `orbit_index` when `cycle_check_count` was last a power of two, for Brent's cycle
+    /// detection.
     checkpoint: (ScaledComplex, usize),
-    cycle_checks: u32,
+    cycle_check_count: u32,
 }
 
 /// A group of pixels in structure-of-arrays layout, for the SIMD loop.
 #[derive(Default)]
 pub(in crate::mandelbrot) struct DeepPixelGroup {
     pub(in crate::mandelbrot) len: usize,
-    /// Delta from the reference orbit.
+    /// Delta from the reference orbit: x + y·i.
     pub(in crate::mandelbrot) x: [f64; MAX_GROUP_LANES],
     pub(in crate::mandelbrot) y: [f64; MAX_GROUP_LANES],
-    /// Offset from the image's center.
+    /// Offset from the image's center: re + im·i.
     pub(in crate::mandelbrot) re: [f64; MAX_GROUP_LANES],
     pub(in crate::mandelbrot) im: [f64; MAX_GROUP_LANES],
     pub(in crate::mandelbrot) orbit_index: [f64; MAX_GROUP_LANES],
@@ -60,10 +63,10 @@ pub(in crate::mandelbrot) struct DeepPixelGroup {
 impl DeepPixel {
     /// Returns true if the pixel's state equals its checkpoint, which means that it is in a cycle. Updates the
     /// checkpoint when it is due.
-    fn check_cycle(&mut self) -> bool {
-        let is_repeat = self.cycle_checks > 0 && (self.z, self.orbit_index) == self.checkpoint;
-        self.cycle_checks += 1;
-        if self.cycle_checks.is_power_of_two() {
+    fn detect_cycle(&mut self) -> bool {
+        let is_repeat = self.cycle_check_count > 0 && (self.z, self.orbit_index) == self.checkpoint;
+        self.cycle_check_count += 1;
+        if self.cycle_check_count.is_power_of_two() {
             self.checkpoint = (self.z, self.orbit_index);
         }
         is_repeat
@@ -94,8 +97,15 @@ impl PerturbationReference {
         cancel: &CancelFlag,
     ) -> Result<Vec<EscapeResult>, Cancelled> {
         // The first iteration always maps 0 to c, so pixels start after it.
-        let new_pixel =
-            |(id, c)| DeepPixel { id, z: c, c, orbit_index: 1, count: 1, checkpoint: (c, 0), cycle_checks: 0 };
+        let new_pixel = |(result_index, c)| DeepPixel {
+            result_index,
+            z: c,
+            c,
+            orbit_index: 1,
+            count: 1,
+            checkpoint: (c, 0),
+            cycle_check_count: 0,
+        };
         let mut pixels: Vec<DeepPixel> = offsets.into_iter().enumerate().map(new_pixel).collect();
         let mut results =
             vec![
@@ -104,17 +114,19 @@ impl PerturbationReference {
             ];
         let mut is_finished = vec![false; pixels.len()];
         while !pixels.is_empty() {
-            pixels.retain_mut(|pixel| !is_finished[pixel.id] && self.iterate_tiny(pixel, max_iterations, cancel));
-            for chunk in pixels.chunks_mut(escape::deep_group_width(simd)) {
+            pixels.retain_mut(|pixel| {
+                !is_finished[pixel.result_index] && self.iterate_while_tiny(pixel, max_iterations, cancel)
+            });
+            for chunk in pixels.chunks_mut(escape::deep_group_lane_count(simd)) {
                 let mut group = DeepPixelGroup::from_pixels(chunk);
                 escape::iterate_deep_group(simd, self, &mut group, max_iterations, cancel)?;
                 for (lane, pixel) in chunk.iter_mut().enumerate() {
                     pixel.z = ScaledComplex::new(group.x[lane], group.y[lane], 0);
                     pixel.orbit_index = group.orbit_index[lane] as usize;
                     pixel.count = (group.count_offset[lane] + group.orbit_index[lane]) as u64;
-                    is_finished[pixel.id] = (group.escaped_lanes | group.interior_lanes) >> lane & 1 == 1;
+                    is_finished[pixel.result_index] = (group.escaped_lanes | group.interior_lanes) >> lane & 1 == 1;
                     if group.escaped_lanes >> lane & 1 == 1 {
-                        results[pixel.id] = self.finish_escaped(pixel);
+                        results[pixel.result_index] = self.finish_escaped(pixel);
                     }
                 }
             }
@@ -126,11 +138,11 @@ impl PerturbationReference {
     ///
     /// Returns true if the pixel should continue in the SIMD loop, and false if it is inside the set or `cancel` is
     /// set.
-    fn iterate_tiny(&self, pixel: &mut DeepPixel, max_iterations: u32, cancel: &CancelFlag) -> bool {
-        let (last_index, cycle_start) = self.orbit_end();
+    fn iterate_while_tiny(&self, pixel: &mut DeepPixel, max_iterations: u32, cancel: &CancelFlag) -> bool {
+        let (last_index, cycle_start) = self.last_index_and_cycle_start();
         // Check for a cycle on entry too. A pixel may alternate between this loop and the SIMD loop, in which case
         // neither loop sees a complete cycle.
-        if pixel.z.max_norm() < TINY_THRESHOLD && pixel.check_cycle() {
+        if pixel.z.max_norm() < TINY_THRESHOLD && pixel.detect_cycle() {
             return false;
         }
         loop {
@@ -141,9 +153,9 @@ impl PerturbationReference {
             if pixel.count >= u64::from(max_iterations) || cancel.is_set() {
                 return false;
             }
-            if let Some(new_state) = self.rebase_or_wrap(pixel, (last_index, cycle_start)) {
+            if let Some(new_state) = self.state_after_rebase_or_wrap(pixel, (last_index, cycle_start)) {
                 (pixel.z, pixel.orbit_index) = new_state;
-                if pixel.check_cycle() {
+                if pixel.detect_cycle() {
                     return false;
                 }
                 continue;
@@ -162,9 +174,13 @@ impl PerturbationReference {
         }
     }
 
-    /// Returns the new delta and orbit index of a pixel with a tiny delta if it must rebase or wrap around to the start
-    /// of the reference orbit's cycle. Returns `None` if it can continue from its current index.
-    fn rebase_or_wrap(
+    /// Returns the new delta and orbit index of a pixel with a tiny delta, or `None` if it can continue from its
+    /// current index.
+    ///
+    /// A pixel that is closer to 0 than to the reference point is *rebased*: its full value of z becomes the delta at
+    /// index 0. A pixel at the end of the orbit *wraps* to the start of the orbit's cycle, or is rebased if there is no
+    /// cycle.
+    fn state_after_rebase_or_wrap(
         &self,
         pixel: &DeepPixel,
         (last_index, cycle_start): (usize, Option<usize>),
@@ -191,7 +207,7 @@ impl PerturbationReference {
     /// Returns the last orbit index that a pixel can reach and, if the orbit is periodic, the earlier index that has
     /// the same point.
     #[inline(always)]
-    pub(in crate::mandelbrot) fn orbit_end(&self) -> (usize, Option<usize>) {
+    pub(in crate::mandelbrot) fn last_index_and_cycle_start(&self) -> (usize, Option<usize>) {
         let last_index = self.bla_table.last_index;
         (last_index, self.orbit.cycle_start.filter(|_| last_index == self.orbit.last_index()))
     }
@@ -204,6 +220,7 @@ impl PerturbationReference {
 
     /// Runs the extra iterations that smooth coloring needs on an escaped pixel, and returns its result.
     fn finish_escaped(&self, pixel: &DeepPixel) -> EscapeResult {
+        // The orbit's point at index 1 is the image's center.
         let [[x, y], center] = [pixel.orbit_index, 1].map(|index| self.orbit.points[index]);
         let z = pixel.z.to_f64_parts();
         let c = pixel.c.to_f64_parts();

@@ -18,6 +18,8 @@ pub(crate) struct ScaledComplex {
 const MAX_EXPONENT_GAP: i32 = 120;
 
 impl ScaledComplex {
+    /// The exponent is so low that zero is negligible in any sum, but high enough that exponent arithmetic cannot
+    /// overflow.
     pub(super) const ZERO: Self = Self { re: 0.0, im: 0.0, exponent: i32::MIN / 4 };
     pub(super) const ONE: Self = Self { re: 1.0, im: 0.0, exponent: 0 };
 
@@ -32,6 +34,7 @@ impl ScaledComplex {
         Self { re: re * scale, im: im * scale, exponent: exponent + shift }
     }
 
+    /// Returns true if the real part is positive.
     pub(in crate::mandelbrot) fn is_positive(self) -> bool {
         self.re > 0.0
     }
@@ -53,7 +56,7 @@ impl ScaledComplex {
     }
 
     /// Returns the mantissa of the real part.
-    pub(super) fn mantissa(self) -> f64 {
+    pub(super) fn real_mantissa(self) -> f64 {
         self.re
     }
 
@@ -75,7 +78,7 @@ impl ScaledComplex {
         (self.re * scale, self.im * scale)
     }
 
-    /// Returns max(|re|, |im|) as two `f64` factors, for values that would underflow a single `f64`.
+    /// Returns two `f64` factors whose product is max(|re|, |im|), for values that would underflow a single `f64`.
     ///
     /// Each factor has half of the exponent. Both are 0 if the value is below about 1e-600.
     pub(super) fn max_norm_factors(self) -> [f64; 2] {

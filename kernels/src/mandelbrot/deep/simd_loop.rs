@@ -1,21 +1,28 @@
 //! The SIMD perturbation loop, as a macro that each instruction set's module expands.
 //!
-//! The active lanes of a group share an index into the reference orbit, but each lane decides independently when to
-//! rebase and which BLA step to take. A lane that gets ahead of the others is parked until they catch up. A pixel's
-//! result therefore depends neither on the other pixels in its group nor on the group's width, so pixels can be
-//! regrouped freely to keep the vectors full.
+//! Each lane iterates one pixel as a delta from the reference orbit. The lanes that are running share an index into
+//! that orbit, but each lane makes two decisions independently:
+//!
+//! - When to *rebase*: make its full z (reference point plus delta) the new delta, and restart at index 0.
+//! - Which bivariate linear approximation (BLA) step to take. A BLA step skips many iterations at once.
+//!
+//! A lane that gets ahead of the others is *parked*: its state is saved until they catch up. A pixel's result therefore
+//! depends neither on the other pixels in its group nor on the group's size, so pixels can be regrouped freely to keep
+//! the vectors full.
 
+/// Defines the perturbation loop for groups of `$vectors` vectors. `$features` are the `target_feature` attributes.
 macro_rules! define_perturbation_loop {
     ($vectors:literal, $(#[$features:meta])*) => {
         use crate::mandelbrot::deep::{self, BlaStep, PerturbationReference};
 
         /// Returns the number of pixels that are iterated together.
         $(#[$features])*
-        pub(super) fn deep_group_width() -> usize {
+        pub(super) fn deep_group_lane_count() -> usize {
             $vectors * LANES
         }
 
-        /// Iterates a group until at most half of its pixels are unfinished.
+        /// Iterates a group until at least half of its pixels have finished or have a delta that is too small for
+        /// `f64`.
         $(#[$features])*
         pub(super) fn iterate_deep_group(
             reference: &PerturbationReference,
@@ -39,7 +46,7 @@ macro_rules! define_perturbation_loop {
             x: [Vector; N],
             y: [Vector; N],
             orbit_index: [Vector; N],
-            /// The reference point plus the delta. Valid only for lanes that have stopped.
+            /// The reference point plus the delta. Valid only for lanes that `sweep` has advanced as far as it can.
             full_x: [Vector; N],
             full_y: [Vector; N],
         }
@@ -60,7 +67,8 @@ macro_rules! define_perturbation_loop {
             let mut state = ParkedLanes { x, y, orbit_index, full_x: x, full_y: y };
             let c = (load_all(&group.re), load_all(&group.im));
             let mut count_offset = load_all(&group.count_offset);
-            let (last_index, cycle_start) = reference.orbit_end();
+            let (last_index, cycle_start) = reference.last_index_and_cycle_start();
+            // The lanes that this call is still iterating.
             let mut live_lanes = u64::MAX >> (64 - group.len);
             // The state when `sweep_count` was last a power of two, for Brent's cycle detection.
             let mut checkpoint = state;
@@ -68,21 +76,24 @@ macro_rules! define_perturbation_loop {
             while live_lanes.count_ones() as usize > group.len / 2 {
                 sweep(reference, &mut state, &c, (live_lanes, last_index), cancel)?;
 
-                // Retire the lanes that have reached the limit, escaped, or become too small for `f64`.
-                let full_norm = norms_squared(&state.full_x, &state.full_y);
-                let delta_norm = norms_squared(&state.x, &state.y);
+                // Drop the lanes that have reached the iteration limit, escaped, or become too small for `f64`.
+                let full_norm_squared = norms_squared(&state.full_x, &state.full_y);
+                let delta_norm_squared = norms_squared(&state.x, &state.y);
                 let count = std::array::from_fn(|i| add(count_offset[i], state.orbit_index[i]));
                 group.interior_lanes |= live_lanes & !lanes_gt(&splat_all(f64::from(max_iterations)), &count);
                 group.escaped_lanes |=
-                    live_lanes & !group.interior_lanes & lanes_gt(&full_norm, &splat_all(BAILOUT_SQUARED));
+                    live_lanes & !group.interior_lanes & lanes_gt(&full_norm_squared, &splat_all(BAILOUT_SQUARED));
                 live_lanes &= !(group.interior_lanes
                     | group.escaped_lanes
-                    | lanes_gt(&splat_all(deep::TINY_THRESHOLD_SQUARED), &delta_norm));
+                    | lanes_gt(&splat_all(deep::TINY_THRESHOLD_SQUARED), &delta_norm_squared));
 
-                // Rebase the remaining lanes. If the reference orbit is periodic, a lane that has merely reached its
-                // end keeps its delta and wraps around to the start of the cycle instead.
-                let rebased_lanes =
-                    if cycle_start.is_some() { live_lanes & lanes_gt(&delta_norm, &full_norm) } else { live_lanes };
+                // Rebase the remaining lanes. If the reference orbit is periodic, a lane that stopped only because it
+                // reached the orbit's end keeps its delta and wraps around to the start of the cycle instead.
+                let rebased_lanes = if cycle_start.is_some() {
+                    live_lanes & lanes_gt(&delta_norm_squared, &full_norm_squared)
+                } else {
+                    live_lanes
+                };
                 assign_lanes(&mut state.x, rebased_lanes, &state.full_x);
                 assign_lanes(&mut state.y, rebased_lanes, &state.full_y);
                 assign_lanes(&mut state.orbit_index, live_lanes, &splat_all(cycle_start.unwrap_or(0) as f64));
@@ -127,7 +138,7 @@ macro_rules! define_perturbation_loop {
                 let mut index = min_orbit_index(&state.orbit_index, pending_lanes);
                 let mut active_lanes = pending_lanes & lanes_eq(&state.orbit_index, &splat_all(index as f64));
                 pending_lanes &= !active_lanes;
-                // The cap makes the inner loop return regularly, so that the outer loop can check `cancel`.
+                // Limit the inner loop's length, so that the outer loop checks `cancel` regularly.
                 let mut end_index =
                     min_orbit_index(&state.orbit_index, pending_lanes).min(index + deep::CANCEL_CHECK_ITERATIONS);
                 let mut x = state.x;
@@ -136,12 +147,12 @@ macro_rules! define_perturbation_loop {
                     let [re, im] = points[index].map(|component| splat(component));
                     let full_x = x.map(|x| add(x, re));
                     let full_y = y.map(|y| add(y, im));
-                    let full_norm = norms_squared(&full_x, &full_y);
-                    let delta_norm = norms_squared(&x, &y);
+                    let full_norm_squared = norms_squared(&full_x, &full_y);
+                    let delta_norm_squared = norms_squared(&x, &y);
                     let stopped_lanes = if index == last_index {
                         active_lanes
                     } else {
-                        active_lanes & lanes_to_stop(&full_norm, &delta_norm)
+                        active_lanes & lanes_to_stop(&full_norm_squared, &delta_norm_squared)
                     };
                     if stopped_lanes != 0 {
                         park(state, stopped_lanes, (&x, &y), index);
@@ -149,16 +160,18 @@ macro_rules! define_perturbation_loop {
                         assign_lanes(&mut state.full_y, stopped_lanes, &full_y);
                         active_lanes &= !stopped_lanes;
                     }
-                    // Longer BLA steps have smaller radii, so each set of eligible lanes is a subset of the last.
+                    // The steps come shortest first, and longer steps have smaller radii. The lanes that are eligible
+                    // for a step are therefore also eligible for the previous one.
                     let mut longest_step = None;
                     for (step, step_len) in reference.bla_steps_at(index) {
                         let eligible_lanes =
-                            active_lanes & lanes_gt(&splat_all(step.radius * step.radius), &delta_norm);
+                            active_lanes & lanes_gt(&splat_all(step.radius * step.radius), &delta_norm_squared);
                         if eligible_lanes == 0 {
                             break;
                         }
                         if eligible_lanes != active_lanes {
-                            // The lanes that cannot take this step take the previous one, and are parked.
+                            // The lanes that cannot take this step take the previous one (or a single iteration if
+                            // there is none), and are parked.
                             let (x, y) = match longest_step {
                                 Some((step, _)) => apply_bla(step, (x, y), c),
                                 None => iterate_delta(points[index], (x, y), c),
@@ -226,16 +239,16 @@ macro_rules! define_perturbation_loop {
         }
 
         /// Returns the lanes that have escaped, are closer to 0 than to the reference orbit, or are too small for
-        /// `f64`. Both norms are squared.
+        /// `f64`.
         #[inline]
         $(#[$features])*
-        fn lanes_to_stop<const N: usize>(full_norm: &[Vector; N], delta_norm: &[Vector; N]) -> u64 {
+        fn lanes_to_stop<const N: usize>(full_norm_squared: &[Vector; N], delta_norm_squared: &[Vector; N]) -> u64 {
             let mut running_lanes = 0;
             for i in 0..N {
-                let is_bounded =
-                    mask_and(cmp_le(full_norm[i], splat(BAILOUT_SQUARED)), cmp_le(delta_norm[i], full_norm[i]));
-                let fits_f64 = cmp_le(splat(deep::TINY_THRESHOLD_SQUARED), delta_norm[i]);
-                running_lanes |= to_bitmask(mask_and(is_bounded, fits_f64)) << (i * LANES);
+                let is_bounded = cmp_le(full_norm_squared[i], splat(BAILOUT_SQUARED));
+                let can_continue = mask_and(is_bounded, cmp_le(delta_norm_squared[i], full_norm_squared[i]));
+                let fits_f64 = cmp_le(splat(deep::TINY_THRESHOLD_SQUARED), delta_norm_squared[i]);
+                running_lanes |= to_bitmask(mask_and(can_continue, fits_f64)) << (i * LANES);
             }
             !running_lanes
         }

@@ -1,6 +1,6 @@
 //! Compares perturbation with full-precision orbits, and with the `f64` kernel at zooms where `f64` is accurate.
 //!
-//! The `dragon` view is not compared, because its full-precision orbits take minutes.
+//! The `dragon` preset is not compared, because its full-precision orbits take minutes.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
@@ -29,7 +29,7 @@ fn make_location(center: &str, width: &str) -> DeepLocation {
     DeepLocation::new([&decimal(re), &decimal(im)], &decimal(width), SIZE.width).unwrap()
 }
 
-/// Returns the coordinates of pixels that are scattered across the image.
+/// Returns the coordinates of pixels that are scattered across the image. The strides are arbitrary primes.
 fn scattered_pixels(pixel_count: u32) -> impl Iterator<Item = (u32, u32)> {
     (0..pixel_count).map(|i| (i * 7919 % SIZE.width, i * 104_729 % SIZE.height))
 }
@@ -52,7 +52,7 @@ fn iterate_pixels(location: &DeepLocation, offsets: &[ScaledComplex], max_iterat
 fn exact_count(location: &DeepLocation, offset: ScaledComplex, max_iterations: u32) -> u32 {
     let mut point = location.center.clone();
     for (component, offset) in point.iter_mut().zip(offset.split_re_im()) {
-        component.add_or_subtract(&FixedPoint::from_scaled(offset, component.limb_count()), ADD);
+        component.add_or_subtract(&FixedPoint::from_scaled_complex(offset, component.limb_count()), ADD);
     }
     let mut orbit = PreciseOrbit::new(&point);
     let escapes_next = |_: &u32| {
@@ -73,12 +73,13 @@ fn count_mismatches(location: &DeepLocation, max_iterations: u32, pixel_count: u
         .count()
 }
 
-fn count_view_mismatches(name: &str, pixel_count: u32) -> usize {
+fn count_preset_mismatches(name: &str, pixel_count: u32) -> usize {
     let view = views::find(name).unwrap();
     count_mismatches(&make_location(view.center, view.width), view.max_iterations, pixel_count)
 }
 
-/// Finds a minibrot near i that is about 10^(-2 * `digits`) wide.
+/// Finds a minibrot (a small copy of the set) near the point i + (`re` + `im`·i) · 10^-`digits`. The minibrot is about
+/// 10^(-2 · `digits`) wide.
 fn minibrot_near_i(digits: u32, re: u32, im: u32) -> Minibrot {
     let center = format!("{re}e-{digits},1.{im:0>width$}", width = digits as usize);
     Minibrot::find_near(&center, &format!("400e-{digits}"), 100_000, &CancelFlag::default()).unwrap().unwrap()
@@ -86,19 +87,20 @@ fn minibrot_near_i(digits: u32, re: u32, im: u32) -> Minibrot {
 
 #[test]
 fn counts_match_full_precision_orbits() {
-    assert_eq!(["amulet", "flake"].map(|name| count_view_mismatches(name, 304)), [0, 0]);
-    assert_eq!(count_view_mismatches("lace", 16), 0);
+    assert_eq!(["amulet", "flake"].map(|name| count_preset_mismatches(name, 304)), [0, 0]);
+    assert_eq!(count_preset_mismatches("lace", 16), 0);
     let center =
         "-1.7598171308048478136108250105617982382439999999999999999998,-0.01259331079974986538374663184326485845034";
     assert_eq!(count_mismatches(&make_location(center, "1.00002e-15"), 20_000, 304), 0);
-    // In this view, rounding changes about one count in 300.
-    assert!(count_view_mismatches("starfish", 304) <= 1);
+    // In this view, rounding errors change the iteration count of about one pixel in 300.
+    assert!(count_preset_mismatches("starfish", 304) <= 1);
 }
 
 #[test]
 fn bla_step_never_skips_rebase() {
-    // The `rug` location from rust-fractal-core. Its reference orbit comes so close to 0 that the pixel deltas are
-    // larger than the reference point.
+    // The `rug` location from the rust-fractal-core project. Its reference orbit comes so close to 0 that the pixels'
+    // deltas are larger than the reference point. The pixels must then rebase (restart at the orbit's first point), and
+    // a bivariate linear approximation (BLA) step must not skip over that iteration.
     let center = "-0.7985611590204708567171630392809740137619313134790635328292948548669324869519,\
                   -0.1659296203839650236898870138072480490346065399244869387004276756584620522659";
     assert_eq!(count_mismatches(&make_location(center, "2.14e-56"), 100000, 100), 0);
@@ -188,10 +190,10 @@ fn results_are_independent_of_grouping_and_instruction_set() {
         let offsets = scattered_offsets(&location, 100);
         let cancel = CancelFlag::default();
         let reference = PerturbationReference::compute(&location, SIZE, max_iterations, &cancel).unwrap();
-        let iterate_single = |offset: &ScaledComplex| {
+        let iterate_single_pixel = |offset: &ScaledComplex| {
             reference.iterate_pixels(Simd::Portable, [*offset], max_iterations, &cancel).unwrap()[0]
         };
-        let expected: Vec<EscapeResult> = offsets.iter().map(iterate_single).collect();
+        let expected: Vec<EscapeResult> = offsets.iter().map(iterate_single_pixel).collect();
         for simd in Simd::available() {
             assert_eq!(
                 reference.iterate_pixels(simd, offsets.clone(), max_iterations, &cancel).unwrap(),
@@ -216,7 +218,10 @@ fn minibrot_interior_is_detected_at_any_depth() {
         // A center that is inside the minibrot, but far from its nucleus.
         let mut off_nucleus = at_nucleus.with_scaled_spacing(0.01);
         off_nucleus.center[0].add_or_subtract(
-            &FixedPoint::from_scaled(at_nucleus.pixel_spacing.mul_parts(20.0, 0.0), off_nucleus.center[0].limb_count()),
+            &FixedPoint::from_scaled_complex(
+                at_nucleus.pixel_spacing.mul_parts(20.0, 0.0),
+                off_nucleus.center[0].limb_count(),
+            ),
             ADD,
         );
         for location in [at_nucleus.with_scaled_spacing(0.02), off_nucleus] {

@@ -9,6 +9,8 @@ use std::arch::x86_64::{
     _mm256_storeu_pd, _mm256_sub_pd,
 };
 
+// These macros expand to the Mandelbrot loops, which call the operations below. The numeric argument is the number of
+// vectors that the perturbation loop iterates together.
 define_main_loop!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 define_exact_count!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 define_interior_detection!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
@@ -18,14 +20,15 @@ define_perturbation_loop!(3, #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcn
 /// Number of `f64` lanes in a vector.
 const LANES: usize = 4;
 
-/// Number of vectors in a group, which is enough to hide the latency of an iteration. The values of c are read from
-/// memory.
+/// Number of vectors that the main loop iterates together, which is enough to hide the latency of an iteration. Only z
+/// stays in registers, and c is read from memory.
 const GROUP_VECTORS: usize = 6;
 
 type Vector = __m256d;
+/// One condition per lane: all ones for true, and all zeros for false.
 type Mask = __m256d;
 
-/// The mask for each bitmask.
+/// The [`Mask`] for each integer bitmask, which has one bit per lane.
 ///
 /// A lookup table hides the mask from the optimizer. Otherwise, a blend followed by a store would become a masked
 /// store, which takes dozens of cycles on some CPUs.
@@ -112,8 +115,8 @@ fn cmp_le(a: Vector, b: Vector) -> Mask {
 
 /// Returns a bitmask of the lanes that are greater than `threshold` or NaN.
 ///
-/// Tests the sign bit of `threshold - a`, because subtraction has its own execution units. A NaN that results from
-/// infinities also has its sign bit set.
+/// Tests the sign bit of `threshold - a` instead of comparing, because subtraction runs on separate execution units.
+/// This also detects NaN: the NaN that x86 produces from infinite operands has its sign bit set.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
 fn bitmask_gt(a: Vector, threshold: f64) -> u64 {
@@ -221,16 +224,18 @@ fn store(vector: Vector, dst: &mut [f64], offset: usize) {
     }
 }
 
-/// Like `select`, but uses bitwise operations, so each lane of `mask` must be all ones or all zeros. Use it when the
-/// result is stored to the address that `if_false` was loaded from.
+/// Like `select`, but uses bitwise operations, so each lane of `mask` must be all ones or all zeros.
+///
+/// Use it when the result is stored to the address that `if_false` was loaded from. The compiler could turn `select`
+/// into a slow masked store there.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
 fn bitwise_select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
     _mm256_or_pd(_mm256_andnot_pd(mask, if_false), _mm256_and_pd(mask, if_true))
 }
 
-/// Emits the assembly for one iteration of one vector. The arguments are the registers for x and y, the byte offset of
-/// c, and two scratch registers.
+/// Emits the assembly for one iteration of one vector. The arguments are the registers for x and y, the vector's byte
+/// offset in `re` and `im`, and two scratch registers.
 #[rustfmt::skip]
 macro_rules! step {
     ($x:literal, $y:literal, $offset:literal, $t:literal, $u:literal) => {
@@ -244,10 +249,11 @@ macro_rules! step {
     };
 }
 
-/// Iterates z <- z² + c on every lane, without escape checks. `iterations` must be at least 1.
+/// Iterates z <- z² + c on every lane, without escape checks, where z = (x, y) and c = (re, im). `iterations` must be
+/// at least 1.
 ///
-/// This is written in assembly because x and y of six vectors occupy 12 of the 16 registers. The compiler's instruction
-/// order spills some of them in each iteration, which takes a third longer.
+/// This is written in assembly because x and y of six vectors occupy 12 of the 16 registers. Compiler-generated code
+/// spills some of them in each iteration, which makes the loop take a third longer.
 #[inline]
 #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]
 fn iterate(

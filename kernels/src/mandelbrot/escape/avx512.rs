@@ -7,6 +7,8 @@ use std::arch::x86_64::{
     _mm512_min_pd, _mm512_mul_pd, _mm512_reduce_min_pd, _mm512_set1_pd, _mm512_storeu_pd, _mm512_sub_pd,
 };
 
+// These macros expand to the Mandelbrot loops, which call the operations below. The numeric argument is the number of
+// vectors that the perturbation loop iterates together.
 define_main_loop!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
 define_exact_count!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
 define_interior_detection!(#[target_feature(enable = "avx512f,avx2,fma,bmi1,bmi2,popcnt")]);
@@ -16,8 +18,8 @@ define_perturbation_loop!(3, #[target_feature(enable = "avx512f,avx2,fma,bmi1,bm
 /// Number of `f64` lanes in a vector.
 const LANES: usize = 8;
 
-/// Number of vectors in a group, which is enough to hide the latency of an iteration. Each vector uses three of the 32
-/// registers, and the values of c are read from memory.
+/// Number of vectors that the main loop iterates together, which is enough to hide the latency of an iteration. Each
+/// vector uses three of the 32 registers to iterate z, and c is read from memory.
 const GROUP_VECTORS: usize = 7;
 
 type Vector = __m512d;
@@ -165,7 +167,7 @@ fn bitwise_select(mask: Mask, if_true: Vector, if_false: Vector) -> Vector {
 }
 
 /// Emits the assembly for one iteration of one vector. The arguments are the registers for x, y and the next y, and the
-/// byte offset of c. The old y register is clobbered.
+/// vector's byte offset in `re` and `im`. The old y register is clobbered.
 #[rustfmt::skip]
 macro_rules! step {
     ($x:literal, $y:literal, $next:literal, $offset:literal) => {
@@ -178,7 +180,7 @@ macro_rules! step {
     };
 }
 
-/// Iterates z <- z² + c on every lane, without escape checks.
+/// Iterates z <- z² + c on every lane, without escape checks, where z = (x, y) and c = (re, im).
 ///
 /// This is written in assembly so that the registers for y and the next y can swap roles in each iteration. A pair of
 /// iterations then needs no register moves, whereas the compiler emits 15 moves per 20 arithmetic instructions.
@@ -190,13 +192,14 @@ fn iterate(
     (re, im): (&[f64; GROUP_LANES], &[f64; GROUP_LANES]),
     iterations: u32,
 ) {
+    // The assembly runs pairs of iterations, so an odd iteration is run separately.
     if !iterations.is_multiple_of(2) {
         for i in 0..GROUP_VECTORS {
-            let a = x[i];
-            let b = y[i];
+            let old_x = x[i];
+            let old_y = y[i];
             let offset = i * LANES;
-            x[i] = multiply_add(a, a, subtract_product(load(re, offset), b, b));
-            y[i] = multiply_add(add(a, a), b, load(im, offset));
+            x[i] = multiply_add(old_x, old_x, subtract_product(load(re, offset), old_y, old_y));
+            y[i] = multiply_add(add(old_x, old_x), old_y, load(im, offset));
         }
     }
     if iterations < 2 {

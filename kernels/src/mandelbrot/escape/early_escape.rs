@@ -1,7 +1,11 @@
 //! Filters out pixels that escape within the first few iterations, before they enter the main loop.
 //!
-//! Such pixels would occupy a lane for only one block. In regions where they are common, each chunk of pixels therefore
-//! runs one short block first. The pixels that escape go to a separate queue, and the rest start over in the main loop.
+//! The main loop runs *blocks* of iterations on *groups* of SIMD lanes, and takes its pixels from a [`PixelFeed`] that
+//! buffers one *chunk* of pixels at a time. A pixel that escapes early would be loaded into a lane for just one block.
+//! In regions where such pixels are common, each chunk therefore runs one short block first. The pixels that escape go
+//! to a separate queue, and the rest start over in the main loop.
+//!
+//! [`PixelFeed`]: super::feed::PixelFeed
 
 /// Number of iterations that the filter runs.
 pub(super) const EARLY_BLOCK_LEN: u32 = 16;
@@ -14,7 +18,8 @@ macro_rules! define_early_escape_filter {
         use super::early_escape::{BACKOFF_CHUNKS, EARLY_BLOCK_LEN};
 
         struct EarlyEscapeFilter {
-            /// Pixels that escaped within `EARLY_BLOCK_LEN` iterations.
+            /// Pixels that escaped within `EARLY_BLOCK_LEN` iterations. That is always their first block, so the
+            /// queue's `start_z` and `iterations_before_block` remain 0.
             queue: EscapeQueue,
             /// Number of upcoming chunks that bypass the filter.
             chunks_to_skip: u32,
@@ -34,6 +39,7 @@ macro_rules! define_early_escape_filter {
             }
             let start = state.feed.start;
             let end = state.feed.end;
+            // Mark the buffer as empty. `filter_group` appends the pixels that do not escape.
             state.feed.end = start;
             for offset in (start..end).step_by(GROUP_LANES) {
                 filter_group(state, offset, (end - offset).min(GROUP_LANES));
@@ -45,8 +51,8 @@ macro_rules! define_early_escape_filter {
                 if 2 * state.feed.ready_count() > ready_count { BACKOFF_CHUNKS } else { 0 };
         }
 
-        /// Filters the `len` pixels at `offset` in the feed's buffer. The survivors are written back at `feed.end`,
-        /// which compacts the buffer in place.
+        /// Filters the `len` pixels at `offset` in the feed's buffer. The pixels that do not escape are written back at
+        /// `feed.end`, which compacts the buffer in place.
         $(#[$features])*
         fn filter_group<P: Painter>(state: &mut LoopState<'_, '_, P>, offset: usize, len: usize) {
             let feed = &mut state.feed;
@@ -59,11 +65,11 @@ macro_rules! define_early_escape_filter {
             iterate(&mut x, &mut y, (&re.0, &im.0), EARLY_BLOCK_LEN / 2);
             let mid_z = (x, y);
             iterate(&mut x, &mut y, (&re.0, &im.0), EARLY_BLOCK_LEN / 2);
-            let escaped_lanes = find_escaped_lanes(&x, &y);
+            let group_escaped_lanes = find_escaped_lanes(&x, &y);
             for i in 0..GROUP_VECTORS {
                 let first_lane = i * LANES;
                 let valid_lanes = ALL_LANES & !(u64::MAX << len.saturating_sub(first_lane).min(LANES));
-                let escaped_lanes = escaped_lanes >> first_lane & valid_lanes;
+                let escaped_lanes = group_escaped_lanes >> first_lane & valid_lanes;
                 let re = load(&re.0, first_lane);
                 let im = load(&im.0, first_lane);
                 let index = load(&feed.index, offset + first_lane);

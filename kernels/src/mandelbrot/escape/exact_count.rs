@@ -1,16 +1,18 @@
-//! Finds the exact iteration counts of pixels that escaped somewhere within a block.
+//! Finds the exact iteration counts of escaped pixels. The main loop checks for escapes only at the end of each *block*
+//! of iterations, so it knows only the block in which a pixel escaped.
 //!
-//! Escaped pixels wait in a queue until they fill a group. The search starts at the block's midpoint if the pixel had
-//! not escaped by then, and otherwise at the block's start. It then bisects the remaining half block: it tries to
-//! advance by a quarter of a block, an eighth and so on down to one iteration, and undoes each advance after which the
-//! pixel has escaped. Finally, the pixels run the extra iterations for smooth coloring and are painted.
+//! Escaped pixels wait in a queue until they fill a *group*, the SIMD lanes that are iterated together. The search
+//! starts at the block's midpoint if the pixel had not escaped by then, and otherwise at the block's start. It then
+//! bisects the remaining half block: it tries to advance by a quarter of a block, an eighth and so on down to one
+//! iteration, and undoes each advance after which the pixel has escaped. Finally, the pixels run the extra iterations
+//! for smooth coloring and are passed to the `Painter`.
 
 macro_rules! define_exact_count {
     ($(#[$features:meta])*) => {
         use super::{MAX_SMOOTHING_ITERATIONS, PixelBatch, SMOOTH_BAILOUT_SQUARED, round_to_u64};
 
-        /// A full group can be pushed while almost a full group is waiting. One more vector of padding allows a
-        /// full-vector store at the tail.
+        /// Capacity of an `EscapeQueue`, in pixels. A full group can be pushed while almost a full group is waiting.
+        /// One more vector of padding allows a full-vector store at the tail.
         const QUEUE_CAPACITY: usize = 2 * GROUP_LANES + LANES;
 
         /// Escaped pixels whose exact counts have not been determined yet.
@@ -18,14 +20,13 @@ macro_rules! define_exact_count {
             len: usize,
             /// Length of the blocks in which the pixels escaped.
             block_len: u32,
-            /// z at the start of the block in which the pixel escaped.
+            /// z, as `[x, y]`, at the start of the block in which the pixel escaped.
             start_z: [[f64; QUEUE_CAPACITY]; 2],
             /// z at the midpoint of that block.
             mid_z: [[f64; QUEUE_CAPACITY]; 2],
             re: [f64; QUEUE_CAPACITY],
             im: [f64; QUEUE_CAPACITY],
-            /// Number of iterations before that block.
-            iterations: [f64; QUEUE_CAPACITY],
+            iterations_before_block: [f64; QUEUE_CAPACITY],
             /// Pixel indices, bit-cast to `f64`.
             index: [f64; QUEUE_CAPACITY],
         }
@@ -49,7 +50,7 @@ macro_rules! define_exact_count {
                 mid_z: [zero; 2],
                 re: zero,
                 im: zero,
-                iterations: zero,
+                iterations_before_block: zero,
                 index: zero,
             }
         }
@@ -61,6 +62,7 @@ macro_rules! define_exact_count {
             let len = queue.len.min(GROUP_LANES);
             let mut group = advance_to_before_escape(queue);
             let max_iterations = splat(max_iterations);
+            // Count the iteration in which each pixel escapes, without exceeding the iteration limit.
             for iterations in &mut group.iterations {
                 *iterations = min(add(*iterations, splat(1.0)), max_iterations);
             }
@@ -89,8 +91,8 @@ macro_rules! define_exact_count {
 
         /// Returns the queue's first group, with each pixel advanced to the last iteration before its escape.
         ///
-        /// This function is neither generic nor inlined. Its callees therefore have a single call site, regardless of
-        /// the number of `Painter` types, and the compiler inlines them.
+        /// This function is neither generic nor inlined, so it is compiled once regardless of the number of `Painter`
+        /// types. The functions that it calls therefore have a single call site, and the compiler inlines them.
         #[inline(never)]
         $(#[$features])*
         fn advance_to_before_escape(queue: &EscapeQueue) -> BisectionGroup<'_> {
@@ -111,10 +113,11 @@ macro_rules! define_exact_count {
         #[inline]
         $(#[$features])*
         fn remove_front(queue: &mut EscapeQueue, len: usize) {
-            let EscapeQueue { start_z: [start_x, start_y], mid_z: [mid_x, mid_y], re, im, iterations, index, .. } =
-                queue;
+            let EscapeQueue {
+                start_z: [start_x, start_y], mid_z: [mid_x, mid_y], re, im, iterations_before_block, index, ..
+            } = queue;
             queue.len -= len;
-            for array in [start_x, start_y, mid_x, mid_y, re, im, iterations, index] {
+            for array in [start_x, start_y, mid_x, mid_y, re, im, iterations_before_block, index] {
                 for offset in (0..queue.len).step_by(LANES) {
                     store(load(array, GROUP_LANES + offset), array, offset);
                 }
@@ -134,8 +137,8 @@ macro_rules! define_exact_count {
                 let offset = i * LANES;
                 let x = load(&queue.mid_z[0], offset);
                 let y = load(&queue.mid_z[1], offset);
-                let is_bounded = cmp_le(norm_squared(x, y), splat(BAILOUT_SQUARED));
-                let iterations = load(&queue.iterations, offset);
+                let is_bounded = cmp_le(magnitude_squared(x, y), splat(BAILOUT_SQUARED));
+                let iterations = load(&queue.iterations_before_block, offset);
                 group.x[i] = select(is_bounded, x, load(&queue.start_z[0], offset));
                 group.y[i] = select(is_bounded, y, load(&queue.start_z[1], offset));
                 group.iterations[i] =
@@ -169,7 +172,7 @@ macro_rules! define_exact_count {
         fn try_advance(group: &mut BisectionGroup<'_>, iterations: u32) {
             let (x, y) = z_after(group, iterations);
             for i in 0..GROUP_VECTORS {
-                let is_bounded = cmp_le(norm_squared(x[i], y[i]), splat(BAILOUT_SQUARED));
+                let is_bounded = cmp_le(magnitude_squared(x[i], y[i]), splat(BAILOUT_SQUARED));
                 let new_iterations = add(group.iterations[i], splat(f64::from(iterations)));
                 group.x[i] = select(is_bounded, x[i], group.x[i]);
                 group.y[i] = select(is_bounded, y[i], group.y[i]);
@@ -194,27 +197,29 @@ macro_rules! define_exact_count {
         fn run_smoothing_iterations(group: &mut BisectionGroup<'_>, max_iterations: Vector) -> GroupVectors {
             (group.x, group.y) = z_after(group, 1);
             let counts = group.iterations;
-            let mut norms = group.x;
+            let mut magnitudes_squared = group.x;
             for i in 0..GROUP_VECTORS {
-                norms[i] = norm_squared(group.x[i], group.y[i]);
-                // Pixels at the iteration limit count as interior. An infinite norm excludes them from the loop below.
-                norms[i] = select(cmp_le(max_iterations, counts[i]), splat(f64::INFINITY), norms[i]);
+                magnitudes_squared[i] = magnitude_squared(group.x[i], group.y[i]);
+                // Pixels at the iteration limit count as inside the set. An infinite magnitude excludes them from the
+                // loop below.
+                let is_at_limit = cmp_le(max_iterations, counts[i]);
+                magnitudes_squared[i] = select(is_at_limit, splat(f64::INFINITY), magnitudes_squared[i]);
             }
             for _ in 0..MAX_SMOOTHING_ITERATIONS {
-                if !any_le(&norms, splat(SMOOTH_BAILOUT_SQUARED)) {
+                if !any_le(&magnitudes_squared, splat(SMOOTH_BAILOUT_SQUARED)) {
                     break;
                 }
                 let (x, y) = z_after(group, 1);
                 for i in 0..GROUP_VECTORS {
-                    let is_active = cmp_le(norms[i], splat(SMOOTH_BAILOUT_SQUARED));
+                    let is_active = cmp_le(magnitudes_squared[i], splat(SMOOTH_BAILOUT_SQUARED));
                     group.x[i] = x[i];
                     group.y[i] = y[i];
-                    norms[i] = select(is_active, norm_squared(x[i], y[i]), norms[i]);
+                    magnitudes_squared[i] = select(is_active, magnitude_squared(x[i], y[i]), magnitudes_squared[i]);
                     let new_iterations = add(group.iterations[i], splat(1.0));
                     group.iterations[i] = select(is_active, new_iterations, group.iterations[i]);
                 }
             }
-            norms
+            magnitudes_squared
         }
 
         /// Returns true if any lane is less than or equal to `threshold`.

@@ -3,8 +3,9 @@
 //! Three kinds of pixels bypass the lanes of the main loop:
 //!
 //! - Pixels in the main cardioid or the period-2 bulb are painted without iterating.
-//! - Pixels near the bailout circle are computed with the scalar loop.
-//! - Pixels next to a known or suspected interior pixel become candidates for interior detection.
+//! - Pixels near the bailout circle |c| = 2 are computed with the scalar loop.
+//! - Pixels next to a known or suspected interior pixel (one that never escapes) become *candidates* for interior
+//!   detection. A candidate is expected to converge to a cycle with the same period as its neighbor's.
 
 use super::interior::MIN_ITERATION_LIMIT;
 use super::{Cancelled, Painter, PixelBatch, scalar};
@@ -12,11 +13,12 @@ use crate::CancelFlag;
 use crate::mandelbrot::grid::{Rect, SampleGrid};
 use crate::mandelbrot::shortcuts::{is_near_bailout_circle, never_escapes};
 
-/// Number of pixels that are classified at a time. A chunk fits in the L1 cache.
+/// Number of pixels in a chunk, which is a part of a row that is classified and buffered at once. A chunk fits in the
+/// L1 cache.
 const CHUNK_LEN: usize = 256;
 
-/// Maximum number of lanes in a group. The chunk buffers have this much padding, so that a full group can be loaded
-/// from any offset.
+/// Maximum number of lanes that the main loop loads together. The buffers have this much padding, so that such a load
+/// can start at any offset.
 pub(super) const MAX_GROUP_LANES: usize = 56;
 
 /// Classification of a pixel that goes to the main loop: no flag is set.
@@ -50,7 +52,8 @@ pub(super) struct PixelFeed<'a> {
     pub(super) im: [f64; CHUNK_LEN + MAX_GROUP_LANES],
     pub(super) index: [f64; CHUNK_LEN + MAX_GROUP_LANES],
     /// The period of the most recent known or suspected interior pixel in each column. The period is 0 if there is no
-    /// such pixel, or if interior detection rejected it.
+    /// such pixel, or if interior detection rejected it. Empty if the iteration limit is too low for interior
+    /// detection.
     column_periods: Vec<u32>,
     /// Suspected interior pixels, each with the period of a neighboring pixel.
     pub(super) interior_candidates: Vec<(PendingPixel, u32)>,
@@ -90,7 +93,8 @@ impl<'a> PixelFeed<'a> {
         self.requeued_pixels.push(pixel);
     }
 
-    /// Returns the number of buffered pixels. If it is 0, [`PixelFeed::refill`] may load more.
+    /// Returns the number of buffered pixels that are ready for the main loop. If it is 0, [`PixelFeed::refill`] may
+    /// load more.
     #[inline(always)]
     pub(super) fn ready_count(&self) -> usize {
         self.end - self.start
@@ -137,29 +141,31 @@ impl<'a> PixelFeed<'a> {
         let grid = *self.grid;
         let row = self.rect.top + self.row;
         let periods = self.neighbor_periods(len);
-        let mut classes = [NORMAL; CHUNK_LEN];
-        let mut combined_classes = NORMAL;
-        for (i, ((re, im), class)) in self.re.iter_mut().zip(&mut self.im).zip(&mut classes).enumerate().take(len) {
+        let mut classifications = [NORMAL; CHUNK_LEN];
+        let mut combined_flags = NORMAL;
+        for (i, ((re, im), classification)) in
+            self.re.iter_mut().zip(&mut self.im).zip(&mut classifications).enumerate().take(len)
+        {
             (*re, *im) = grid.point(first_column + i as u32, row);
-            *class = (u64::from(never_escapes(*re, *im)) * INTERIOR)
+            *classification = (u64::from(never_escapes(*re, *im)) * INTERIOR)
                 | (u64::from(is_near_bailout_circle(*re, *im)) * NEAR_BAILOUT);
-            combined_classes |= *class;
+            combined_flags |= *classification;
         }
         for (index, i) in self.index.iter_mut().zip(first_index..) {
             *index = f64::from_bits(i);
         }
         self.start = 0;
         self.end = len;
-        if combined_classes != NORMAL || periods.is_some() {
+        if combined_flags != NORMAL || periods.is_some() {
             let periods = periods.unwrap_or([0; CHUNK_LEN]);
             self.end = 0;
-            for (i, (&class, &period)) in classes.iter().zip(&periods).enumerate().take(len) {
+            for (i, (&classification, &period)) in classifications.iter().zip(&periods).enumerate().take(len) {
                 let re = self.re[i];
                 let im = self.im[i];
                 let index = self.index[i];
-                if class & INTERIOR != 0 {
+                if classification & INTERIOR != 0 {
                     painter.paint_interior(index.to_bits());
-                } else if class != NORMAL {
+                } else if classification != NORMAL {
                     paint_near_bailout((re, im), index.to_bits(), self.max_iterations, painter, cancel)?;
                 } else if period > 0 {
                     self.column_periods[self.column as usize + i] = period;

@@ -11,30 +11,32 @@
 //! 2. Let s = r² and m = |z|². Applying (a + b)² <= a²(1 + h) + b²(1 + 1/h) twice with h = 2^-10 gives the new squared
 //!    radius s' = s·(4.01 m + 1030 s) + 2^-85.
 //! 3. Suppose that after n iterations, both s' and the squared distance of z from its starting point are at most
-//!    0.24 r². Then the disk maps into itself, and n is a multiple of the cycle's period.
+//!    0.24 r². The new radius and the distance are then each below r/2, so the disk maps into itself, and n is a
+//!    multiple of the cycle's period.
 //! 4. An orbit that exceeds |z|² = 4 diverges (see `shortcuts::is_near_bailout_circle`). This orbit returned to its
 //!    starting point and stays bounded, so it did not escape during the n iterations and never will.
 //!
 //! # Candidates
 //!
 //! A failed proof wastes about a hundred iterations, so the proof is attempted only for *candidates*: pixels next to a
-//! known or suspected interior pixel, which probably have the same period. Candidates run in separate groups without
-//! escape checks, and the proof is attempted at the end of each stage (see [`stage_start`]). A candidate that escapes
-//! or fails the last attempt starts over in the main loop.
+//! known or suspected interior pixel, which probably have the same period. Candidates are iterated apart from the main
+//! loop, in *groups* of SIMD lanes and without escape checks. They run in *stages* of increasing length (see
+//! [`iterations_before_stage`]), and the proof is attempted at the end of each stage. A candidate that escapes or fails
+//! the last attempt starts over in the main loop.
 //!
-//! When the main loop finds an interior pixel, through the iteration limit or periodicity checking, this module
-//! searches for the pixel's period so that its neighbors can become candidates.
+//! The main loop finds interior pixels too: those that reach the iteration limit or repeat an earlier z exactly
+//! (*periodicity checking*). This module searches for their periods, so that their neighbors can become candidates.
 
 /// Maximum number of stages for a candidate.
 ///
-/// The last stage ends after 6144 iterations. A candidate that is still unproven then is close to the boundary or has a
-/// different period than its neighbor, and is left to periodicity checking.
+/// The last stage ends after 6144 iterations. A candidate that is still unproven at that point is close to the set's
+/// boundary or has a different period than its neighbor. It is left to the main loop's periodicity checking.
 pub(super) const MAX_STAGES: usize = 4;
 
 /// Returns the number of iterations that a candidate has run when it enters `stage`: 0, 96, 384 and so on.
 ///
 /// The first stage is 96 iterations long because a proof attempt costs about that much.
-pub(super) fn stage_start(stage: usize) -> u32 {
+pub(super) fn iterations_before_stage(stage: usize) -> u32 {
     if stage == 0 { 0 } else { 96 << (2 * (stage - 1)) }
 }
 
@@ -51,8 +53,8 @@ pub(super) fn max_search_period(max_iterations: u32) -> u32 {
     (max_iterations / 32).clamp(32, 512)
 }
 
-/// Number of periods within which a disk must map into itself. A weakly attracting cycle needs more than one period to
-/// shrink the disk to half its size.
+/// Length of a proof attempt, in periods. A weakly attracting cycle needs more than one period to halve the disk's
+/// radius, as step 3 of the proof requires.
 pub(super) const PERIODS_PER_ATTEMPT: u32 = 2;
 
 /// Minimum iteration limit for interior detection. With a lower limit, orbits are simply iterated to the limit.
@@ -74,7 +76,7 @@ macro_rules! define_interior_detection {
             im: LaneArray,
             /// Pixel indices, bit-cast to `f64`.
             index: LaneArray,
-            /// The expected period, taken from a neighboring interior pixel.
+            /// The expected period, taken from a neighboring interior pixel. 0 for pixels that await a period search.
             period: LaneArray,
         }
 
@@ -96,7 +98,8 @@ macro_rules! define_interior_detection {
 
         fn new_interior_detector(max_iterations: u32) -> InteriorDetector {
             let stages = (0..interior::MAX_STAGES).take_while(|&stage| {
-                max_iterations >= interior::MIN_ITERATION_LIMIT && interior::stage_start(stage) < max_iterations
+                max_iterations >= interior::MIN_ITERATION_LIMIT
+                    && interior::iterations_before_stage(stage) < max_iterations
             });
             InteriorDetector {
                 stages: stages.map(|_| empty_interior_group()).collect(),
@@ -133,8 +136,8 @@ macro_rules! define_interior_detection {
             }
         }
 
-        /// Refills the feed until a pixel is ready for the main loop or no pixels remain. Runs interior detection and
-        /// the early-escape filter on each new chunk.
+        /// Refills the pixel feed until a pixel is ready for the main loop or no pixels remain. Runs interior detection
+        /// and the early-escape filter on the new pixels.
         #[inline(never)]
         $(#[$features])*
         fn refill_feed<P: Painter>(state: &mut LoopState<'_, '_, P>) -> Result<(), Cancelled> {
@@ -177,9 +180,11 @@ macro_rules! define_interior_detection {
             let next_stage = stage + 1;
             let max_iterations = state.max_iterations as u32;
             let mut candidates = std::mem::replace(&mut state.interior.stages[stage], empty_interior_group());
-            let stage_end = interior::stage_start(next_stage).min(max_iterations);
-            let bounded_lanes = iterate_candidates(&mut candidates, stage_end - interior::stage_start(stage));
+            let stage_end = interior::iterations_before_stage(next_stage).min(max_iterations);
+            let stage_len = stage_end - interior::iterations_before_stage(stage);
+            let bounded_lanes = iterate_candidates(&mut candidates, stage_len);
             let interior_lanes = if stage_end == max_iterations {
+                // A pixel that reaches the iteration limit counts as interior without a proof.
                 bounded_lanes
             } else {
                 let proof_iterations = candidates.max_period() * interior::PERIODS_PER_ATTEMPT;
@@ -209,7 +214,7 @@ macro_rules! define_interior_detection {
             !find_escaped_lanes(&x, &y) & ((1 << candidates.len) - 1)
         }
 
-        /// Returns the subset of `lanes` for which the disk around z maps into itself within `max_iterations`.
+        /// Returns the subset of `lanes` for which the disk around z maps into itself within `proof_iterations`.
         ///
         /// Calls `on_trapped` once for each of these lanes, with the lane's index and the number of iterations that the
         /// disk needed. The names `s` and `m` follow the proof in the module documentation.
@@ -218,7 +223,7 @@ macro_rules! define_interior_detection {
             group: &InteriorGroup,
             lanes: u64,
             radius_squared: f64,
-            max_iterations: u32,
+            proof_iterations: u32,
             mut on_trapped: impl FnMut(usize, u32),
         ) -> u64 {
             let x0 = load_group(&group.x.0);
@@ -228,16 +233,16 @@ macro_rules! define_interior_detection {
             let mut s = [splat(radius_squared); GROUP_VECTORS];
             let threshold = splat(0.24 * radius_squared);
             let mut trapped_lanes = 0;
-            for iteration in 1..=max_iterations {
+            for iteration in 1..=proof_iterations {
                 for i in 0..GROUP_VECTORS {
-                    let m = norm_squared(x[i], y[i]);
+                    let m = magnitude_squared(x[i], y[i]);
                     let growth = multiply_add(splat(4.01), m, multiply(splat(1030.0), s[i]));
                     s[i] = multiply_add(s[i], growth, splat(interior::ROUNDING_ERROR_BOUND));
                 }
                 iterate(&mut x, &mut y, (&group.re.0, &group.im.0), 1);
                 let mut new_lanes = 0;
                 for i in 0..GROUP_VECTORS {
-                    let distance_squared = norm_squared(subtract(x[i], x0[i]), subtract(y[i], y0[i]));
+                    let distance_squared = magnitude_squared(subtract(x[i], x0[i]), subtract(y[i], y0[i]));
                     let is_trapped = mask_and(cmp_le(distance_squared, threshold), cmp_le(s[i], threshold));
                     new_lanes |= to_bitmask(is_trapped) << (i * LANES);
                 }
@@ -270,6 +275,7 @@ macro_rules! define_interior_detection {
             let feed = &mut state.feed;
             let max_period = interior::max_search_period(state.max_iterations as u32);
             let all_lanes = (1u64 << GROUP_LANES) - 1;
+            // An even stage number selects the smaller of the two disks.
             let radius_squared = interior::disk_radius_squared(2);
             let trapped_lanes = find_trapped_lanes(&group, all_lanes, radius_squared, max_period, |lane, period| {
                 feed.set_column_period(group.index.0[lane].to_bits(), period);

@@ -1,18 +1,22 @@
 //! The main SIMD escape loop, as a macro that each instruction set's module expands.
 //!
-//! Pixels are iterated in *blocks*, with a single escape check at the end of each block. One check is enough because an
-//! escaped point never returns, except near the bailout circle (see `shortcuts::is_near_bailout_circle`). The rarer
-//! escapes are, the longer the blocks (see [`block_len_for`]).
+//! Pixels run *blocks* of iterations, with a single escape check at the end of each block. One check is enough because
+//! |z| stays above 2 once a point has escaped, unless |c| is very close to 2 (see `shortcuts::is_near_bailout_circle`).
+//! The rarer escapes are, the longer the blocks (see [`block_len_for`]).
 //!
-//! Two groups of vectors alternate. While one group runs a block, the finished lanes of the other group are retired, so
-//! that the branch mispredictions of retiring overlap with arithmetic. Lanes are retired a vector at a time: the
-//! escaped pixels are compressed into a queue, and new pixels are expanded into the free lanes. The queue stores z at
-//! the start and the midpoint of the block, from which `exact_count` finds the exact iteration count.
+//! The vectors that are iterated together form a *group*, and two groups alternate. While one group runs a block, the
+//! finished lanes of the other group are *retired*: their pixels are removed and replaced with new ones. The branch
+//! mispredictions of retiring thus overlap with arithmetic. Lanes are retired a vector at a time: the escaped pixels
+//! are compressed into a queue, and new pixels are expanded into the free lanes. The queue stores z at the start and
+//! the midpoint of the block, from which `exact_count` finds the exact iteration count.
 //!
 //! Lanes have no iteration counters. Instead, a shared clock counts iterations, and each lane records its start time. A
 //! group checks for the iteration limit only when its oldest lane may have reached it.
+//!
+//! *Periodicity checking* compares each lane's z with an earlier value, its *checkpoint*. If they are equal, the orbit
+//! is in a cycle and the pixel never escapes.
 
-/// Number of iterations per lane in one round.
+/// Number of iterations per lane in one *round*, which consists of several blocks.
 ///
 /// After each round, the loop checks for cancellation, runs the periodicity check and adapts the block length. A round
 /// takes a few microseconds, or a fraction of a millisecond if FMA is emulated in software.
@@ -97,7 +101,7 @@ macro_rules! define_main_loop {
             escape_count: usize,
             /// Number of lanes that hold a pixel.
             busy_lane_count: usize,
-            /// Pixels that escaped in blocks of the current length.
+            /// Escaped pixels that await their exact iteration counts. Its `block_len` is the current block length.
             queue: EscapeQueue,
             early_filter: EarlyEscapeFilter,
             interior: InteriorDetector,
@@ -109,7 +113,7 @@ macro_rules! define_main_loop {
 
         /// Computes and paints all pixels of `feed`.
         $(#[$features])*
-        pub(super) fn run<P: Painter>(
+        pub(super) fn run_main_loop<P: Painter>(
             feed: PixelFeed<'_>,
             max_iterations: u32,
             painter: &mut P,
@@ -119,6 +123,7 @@ macro_rules! define_main_loop {
                 groups: [idle_group(), idle_group()],
                 now: 0.0,
                 escape_count: 0,
+                // The initial refill below subtracts the lanes for which there is no pixel.
                 busy_lane_count: 2 * GROUP_LANES,
                 queue: empty_queue(block_len_for(0.0)),
                 early_filter: EarlyEscapeFilter { queue: empty_queue(EARLY_BLOCK_LEN), chunks_to_skip: 0 },
@@ -149,7 +154,7 @@ macro_rules! define_main_loop {
             Ok(())
         }
 
-        /// Runs one round of blocks. No lane is waiting to be retired before or after a round.
+        /// Runs one round of blocks on both groups. All finished lanes have been retired when this function returns.
         $(#[$features])*
         fn run_round<P: Painter>(state: &mut LoopState<'_, '_, P>) -> Result<(), Cancelled> {
             let block_len = state.queue.block_len;
@@ -179,21 +184,22 @@ macro_rules! define_main_loop {
         /// Iterates one group without escape checks, for benchmarking. Returns the total iterations over all lanes.
         $(#[$features])*
         pub(super) fn run_bare_iterations(iterations: u32) -> u64 {
-            let mut c = (LaneArray([-0.1; GROUP_LANES]), LaneArray([0.1; GROUP_LANES]));
-            for (lane, re) in c.0.0.iter_mut().enumerate() {
+            let mut re = LaneArray([-0.1; GROUP_LANES]);
+            let im = LaneArray([0.1; GROUP_LANES]);
+            for (lane, re) in re.0.iter_mut().enumerate() {
                 *re -= 0.001 * lane as f64;
             }
             let mut x = [splat(0.0); GROUP_VECTORS];
             let mut y = [splat(0.0); GROUP_VECTORS];
-            let c = std::hint::black_box(c);
-            iterate(&mut x, &mut y, (&c.0.0, &c.1.0), iterations);
+            let (re, im) = std::hint::black_box((re, im));
+            iterate(&mut x, &mut y, (&re.0, &im.0), iterations);
             std::hint::black_box((x, y));
             u64::from(iterations) * GROUP_LANES as u64
         }
 
         #[inline]
         $(#[$features])*
-        fn norm_squared(x: Vector, y: Vector) -> Vector {
+        fn magnitude_squared(x: Vector, y: Vector) -> Vector {
             multiply_add(x, x, multiply(y, y))
         }
 
@@ -250,13 +256,13 @@ macro_rules! define_main_loop {
             group.escaped_lanes = find_escaped_lanes(&x, &y);
         }
 
-        /// Returns a bitmask of the lanes that are outside the bailout radius.
+        /// Returns a bitmask of the lanes that have escaped, which means that |z|² exceeds `BAILOUT_SQUARED`.
         #[inline]
         $(#[$features])*
         fn find_escaped_lanes(x: &GroupVectors, y: &GroupVectors) -> u64 {
             let mut escaped_lanes = 0;
             for i in 0..GROUP_VECTORS {
-                escaped_lanes |= bitmask_gt(norm_squared(x[i], y[i]), BAILOUT_SQUARED) << (i * LANES);
+                escaped_lanes |= bitmask_gt(magnitude_squared(x[i], y[i]), BAILOUT_SQUARED) << (i * LANES);
             }
             escaped_lanes
         }
@@ -289,8 +295,8 @@ macro_rules! define_main_loop {
             Ok(())
         }
 
-        /// Removes the lanes of the first non-empty vector from a group's bitmask. Returns the vector's lane offset
-        /// within the group, and the removed lanes as a bitmask relative to that offset.
+        /// Finds the first vector that has any lane set in the group's bitmask `group_lanes`, and clears that vector's
+        /// bits. Returns the vector's lane offset within the group, and the cleared bits relative to that offset.
         #[inline]
         fn pop_vector_lanes(group_lanes: &mut u64) -> Option<(usize, u64)> {
             if *group_lanes == 0 {
@@ -324,7 +330,7 @@ macro_rules! define_main_loop {
             store(compress(lanes, load(&group.im.0, offset)), &mut queue.im, tail);
             store(compress(lanes, load(&group.index.0, offset)), &mut queue.index, tail);
             let iterations = subtract(splat(block_start_time), load(&group.start_time.0, offset));
-            store(compress(lanes, iterations), &mut queue.iterations, tail);
+            store(compress(lanes, iterations), &mut queue.iterations_before_block, tail);
             queue.len += lanes.count_ones() as usize;
         }
 
@@ -434,8 +440,8 @@ macro_rules! define_main_loop {
                 let pixel = state.feed.next_pixel();
                 let PendingPixel { re, im, index } = pixel.unwrap_or_default();
                 let group = &mut state.groups[group_index];
-                for z in &mut group.z[group.current_buffer] {
-                    z.0[lane] = 0.0;
+                for component in &mut group.z[group.current_buffer] {
+                    component.0[lane] = 0.0;
                 }
                 group.re.0[lane] = re;
                 group.im.0[lane] = im;
@@ -515,10 +521,10 @@ macro_rules! define_iterate {
             let im = load_group(im);
             for _ in 0..iterations {
                 for i in 0..GROUP_VECTORS {
-                    let a = x[i];
-                    let b = y[i];
-                    x[i] = multiply_add(a, a, subtract_product(re[i], b, b));
-                    y[i] = multiply_add(add(a, a), b, im[i]);
+                    let old_x = x[i];
+                    let old_y = y[i];
+                    x[i] = multiply_add(old_x, old_x, subtract_product(re[i], old_y, old_y));
+                    y[i] = multiply_add(add(old_x, old_x), old_y, im[i]);
                 }
             }
         }

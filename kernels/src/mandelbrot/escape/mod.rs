@@ -2,23 +2,24 @@
 //!
 //! # Definition
 //!
-//! Starting from z = (x, y) = 0, one iteration is `(x, y) <- (fma(x, x, fma(-y, y, re)), fma(x + x, y, im))`. A point's
-//! iteration count is the number of iterations until `fma(x, x, y * y) > 4`, capped at the iteration limit. For smooth
-//! coloring, an escaped point then runs up to 8 extra iterations, until |z|² > 2^16. These do not add to its count. The
-//! `scalar` module implements this definition directly.
+//! For the point c = (re, im), z = (x, y) starts at 0, and one iteration is
+//! `(x, y) <- (fma(x, x, fma(-y, y, re)), fma(x + x, y, im))`. A point's iteration count is the number of iterations
+//! until `fma(x, x, y * y) > 4`, capped at the iteration limit. For smooth coloring, an escaped point then runs up to 8
+//! extra iterations, until |z|² > 2^16. These do not add to its count. The `scalar` module implements this definition
+//! directly.
 //!
 //! # SIMD implementation
 //!
 //! The SIMD algorithm is written once, as macros:
 //!
-//! - `main_loop` iterates pixels in blocks and refills the lanes that finish.
+//! - `main_loop` runs *blocks* of iterations with one escape check per block, and refills the lanes that finish.
 //! - `exact_count` finds the iteration within a block at which a pixel escaped.
 //! - `interior` proves that a pixel never escapes, long before it reaches the limit.
 //! - `early_escape` filters out pixels that escape within the first few iterations.
 //!
-//! `portable`, `avx2`, `avx512` and `neon` each expand the macros and define the same set of vector operations for
-//! them. `feed` supplies the pixels. To force an instruction set, set `TITAN_SIMD` to its name. The variable is read
-//! only once.
+//! `portable`, `avx2`, `avx512` and `neon` each expand the macros and define the vector operations that the macros
+//! call. `feed` supplies the pixels. To force an instruction set, set the environment variable `TITAN_SIMD` to its
+//! name. The variable is read once per process.
 
 #[macro_use]
 mod main_loop;
@@ -136,15 +137,16 @@ pub fn compute<P: Painter>(
     cancel: &CancelFlag,
 ) -> Result<(), Cancelled> {
     let feed = PixelFeed::new(grid, rect, max_iterations);
-    dispatch!(simd, run(feed, max_iterations, painter, cancel))
+    dispatch!(simd, run_main_loop(feed, max_iterations, painter, cancel))
 }
 
 /// Returns the number of pixels that the perturbation loop of `simd` iterates together.
-pub(super) fn deep_group_width(simd: Simd) -> usize {
-    dispatch!(simd, deep_group_width())
+pub(super) fn deep_group_lane_count(simd: Simd) -> usize {
+    dispatch!(simd, deep_group_lane_count())
 }
 
-/// Iterates a group by perturbation until at most half of its pixels are unfinished.
+/// Iterates a group by perturbation until at least half of its pixels have finished or have a delta from the reference
+/// orbit that is too small for `f64`.
 pub(super) fn iterate_deep_group(
     simd: Simd,
     reference: &PerturbationReference,

@@ -6,6 +6,8 @@ use std::arch::aarch64::{
     vmulq_f64, vst1q_f64, vsubq_f64,
 };
 
+// These macros expand to the Mandelbrot loops, which call the operations below. The numeric argument is the number of
+// vectors that the perturbation loop iterates together.
 define_main_loop!(#[target_feature(enable = "neon")]);
 define_exact_count!(#[target_feature(enable = "neon")]);
 define_interior_detection!(#[target_feature(enable = "neon")]);
@@ -16,8 +18,8 @@ define_iterate!(#[target_feature(enable = "neon")]);
 /// Number of `f64` lanes in a vector.
 const LANES: usize = 2;
 
-/// Number of vectors in a group. This is enough to hide the latency of an iteration, while x, y and c of all vectors
-/// still fit in the 32 registers.
+/// Number of vectors that the main loop iterates together. This is enough to hide the latency of an iteration of z <-
+/// z² + c, while z and c of all vectors still fit in the 32 registers.
 const GROUP_VECTORS: usize = 6;
 
 type Vector = float64x2_t;

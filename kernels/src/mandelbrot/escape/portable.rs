@@ -2,6 +2,8 @@
 //!
 //! They are the fallback for x86-64 CPUs without FMA and for architectures that have no SIMD implementation.
 
+// These macros expand to the Mandelbrot loops, which call the operations below. The numeric argument is the number of
+// vectors that the perturbation loop iterates together.
 define_main_loop!();
 define_exact_count!();
 define_interior_detection!();
@@ -12,7 +14,7 @@ define_perturbation_loop!(2,);
 /// Number of `f64` lanes in a vector.
 const LANES: usize = 4;
 
-/// Number of vectors in a group.
+/// Number of vectors that the main loop iterates together.
 const GROUP_VECTORS: usize = 2;
 
 type Vector = [f64; LANES];

@@ -1,6 +1,6 @@
 //! The scalar escape loop, which defines the results that the SIMD code must reproduce.
 //!
-//! It also computes the few points near the bailout circle, which the SIMD code cannot handle.
+//! It also computes the few points with |c| very close to 2, which need an escape check after every iteration.
 
 use super::{BAILOUT_SQUARED, Cancelled, MAX_SMOOTHING_ITERATIONS, SMOOTH_BAILOUT_SQUARED};
 use crate::CancelFlag;
@@ -34,7 +34,7 @@ pub(crate) fn iterate_point(
     let mut x = 0.0;
     let mut y = 0.0;
     let mut count = 0;
-    while count < max_iterations && norm_squared(x, y) <= BAILOUT_SQUARED {
+    while count < max_iterations && magnitude_squared(x, y) <= BAILOUT_SQUARED {
         (x, y) = iterate_once(x, y, re, im);
         count += 1;
         if count % CANCEL_CHECK_ITERATIONS == 0 && cancel.is_set() {
@@ -55,16 +55,16 @@ fn run_smoothing_iterations(
     let mut total_iterations = count;
     while count < max_iterations
         && total_iterations < count + MAX_SMOOTHING_ITERATIONS
-        && norm_squared(x, y) <= SMOOTH_BAILOUT_SQUARED
+        && magnitude_squared(x, y) <= SMOOTH_BAILOUT_SQUARED
     {
         (x, y) = iterate_once(x, y, re, im);
         total_iterations += 1;
     }
-    EscapeResult { count, total_iterations, magnitude_squared: norm_squared(x, y) }
+    EscapeResult { count, total_iterations, magnitude_squared: magnitude_squared(x, y) }
 }
 
 #[inline(always)]
-fn norm_squared(x: f64, y: f64) -> f64 {
+fn magnitude_squared(x: f64, y: f64) -> f64 {
     x.mul_add(x, y * y)
 }
 

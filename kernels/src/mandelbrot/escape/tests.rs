@@ -10,7 +10,8 @@ use super::*;
 use crate::mandelbrot::grid::ComplexPoint;
 use crate::raster::Size;
 
-/// A pixel's iteration count and, if it escaped, its total iterations and the bits of |z|².
+/// A pixel's iteration count and, if it escaped, its smoothing result: the total iterations and the bit pattern of the
+/// final |z|².
 type PixelOutcome = (u32, Option<(u32, u64)>);
 
 /// A painter that records the outcome of each pixel in row-major order.
@@ -20,7 +21,7 @@ struct RecordingPainter {
 }
 
 impl RecordingPainter {
-    fn set(&mut self, index: usize, outcome: PixelOutcome) {
+    fn record(&mut self, index: usize, outcome: PixelOutcome) {
         assert_eq!(self.outcomes[index].replace(outcome), None, "pixel {index} is painted twice");
     }
 }
@@ -31,15 +32,15 @@ impl Painter for RecordingPainter {
     fn paint_batch(&mut self, batch: PixelBatch<'_>) {
         for (i, &index) in batch.indices.iter().enumerate() {
             let count = batch.counts[i];
-            let smoothing = (count < self.max_iterations)
+            let smoothing_result = (count < self.max_iterations)
                 .then(|| (batch.total_iterations[i] as u32, batch.magnitudes_squared[i].to_bits()));
-            self.set(index as usize, (count, smoothing));
+            self.record(index as usize, (count, smoothing_result));
         }
     }
 
     fn paint_interior(&mut self, index: u64) {
         let max_iterations = self.max_iterations;
-        self.set(index as usize, (max_iterations, None));
+        self.record(index as usize, (max_iterations, None));
     }
 }
 
@@ -55,9 +56,9 @@ fn render_scalar(grid: &SampleGrid, rect: Rect, max_iterations: u32) -> Recordin
         for column in rect.left..rect.left + rect.width {
             let (re, im) = grid.point(column, row);
             let result = scalar::iterate_point(re, im, max_iterations, &CancelFlag::default()).unwrap();
-            let smoothing =
+            let smoothing_result =
                 (result.count < max_iterations).then(|| (result.total_iterations, result.magnitude_squared.to_bits()));
-            outcomes.push(Some((result.count, smoothing)));
+            outcomes.push(Some((result.count, smoothing_result)));
         }
     }
     RecordingPainter { outcomes, max_iterations }
@@ -87,13 +88,13 @@ proptest! {
     #[test]
     fn every_instruction_set_matches_scalar(
         (re, im) in (-2.2..0.8f64, -1.3..1.3f64),
-        zoom in 0..40i32,
+        zoom_log2 in 0..40i32,
         (left, top) in (0..5u32, 0..5u32),
         (width, height) in (1..40u32, 1..20u32),
         max_iterations in prop_oneof![Just(1u32), Just(2), Just(15), Just(16), Just(17), Just(33), 1..1000u32],
     ) {
         let rect = Rect { left, top, width, height };
-        assert_matches_scalar(ComplexPoint { re, im }, 3.0 / f64::from(zoom).exp2(), rect, max_iterations);
+        assert_matches_scalar(ComplexPoint { re, im }, 3.0 / f64::from(zoom_log2).exp2(), rect, max_iterations);
     }
 }
 
@@ -120,9 +121,9 @@ fn periodic_interior_matches_scalar() {
 fn bulb_boundaries_match_scalar() {
     // Points on the boundaries of the bulbs of period 3, 4 and 5, the bulb to the left of the period-2 bulb, and a bulb
     // of period 31.
-    let edges =
+    let boundary_points =
         [(-0.1226, 0.8391), (-0.2200, 0.7449), (0.2823, 0.5590), (0.3800, 0.3400), (-1.3681, 0.0), (-0.7463, 0.1008)];
-    for (re, im) in edges {
+    for (re, im) in boundary_points {
         for width in [0.05, 0.001, 1e-6] {
             let rect = Rect { left: 3, top: 0, width: 90, height: 50 };
             assert_matches_scalar(ComplexPoint { re, im }, width, rect, 2500);
@@ -132,25 +133,27 @@ fn bulb_boundaries_match_scalar() {
 
 #[test]
 fn limits_near_interior_stage_boundaries_match_scalar() {
-    // The view shows the period-3 bulb, its period-9 satellite and a minibrot.
+    // The view shows the period-3 bulb, the period-9 bulb attached to it, and a minibrot. The limits straddle the one
+    // that enables interior detection (256), and the iteration counts at which it attempts a proof.
     for max_iterations in [255, 256, 257, 383, 384, 385, 1535, 1536, 1537, 6143, 6144, 6145] {
         let rect = Rect { left: 0, top: 0, width: 60, height: 30 };
         assert_matches_scalar(ComplexPoint::new(-0.1226, 0.8391), 0.06, rect, max_iterations);
     }
 }
 
-/// Returns the user CPU time of a thread, given its directory in /proc.
+/// Returns the user CPU time of a thread in whole seconds, given the thread's directory in /proc.
 fn cpu_seconds(thread_dir: &std::path::Path) -> u64 {
     const TICKS_PER_SECOND: u64 = 100;
+    const UTIME_INDEX_AFTER_NAME: usize = 11;
     let stat = std::fs::read_to_string(thread_dir.join("stat")).unwrap();
     let (_, after_name) = stat.rsplit_once(") ").unwrap();
-    after_name.split(' ').nth(11).unwrap().parse::<u64>().unwrap() / TICKS_PER_SECOND
+    after_name.split(' ').nth(UTIME_INDEX_AFTER_NAME).unwrap().parse::<u64>().unwrap() / TICKS_PER_SECOND
 }
 
 #[test]
 fn interior_with_mixed_periods_finishes_long_before_limit() {
-    // The view shows satellites of the period-3 bulb, so neighboring pixels have different periods. Iterating one group
-    // to the limit would take at least several seconds, and there are hundreds of groups.
+    // The view shows small bulbs attached to the period-3 bulb, so neighboring pixels have different periods. Iterating
+    // one SIMD group of pixels to the limit would take at least several seconds, and there are hundreds of groups.
     let max_iterations = 1 << 31;
     let side = 64;
     let grid = SampleGrid::new(ComplexPoint::new(-0.1226, 0.8391), 0.03, Size::square(side));
@@ -189,7 +192,7 @@ fn interior_with_mixed_periods_finishes_long_before_limit() {
 
 #[test]
 fn early_escapes_match_scalar() {
-    // These widths produce groups that are full, nearly full, or cut short by the end of a row.
+    // These row lengths produce SIMD groups that are full, nearly full, or cut short by the end of a row.
     for width in [1, 23, 24, 25, 40, 47, 300] {
         let rect = Rect { left: 0, top: 0, width, height: 20 };
         assert_matches_scalar(ComplexPoint::new(-0.5, 0.9), 2.0, rect, 300);

@@ -1,4 +1,5 @@
-//! Parses the location files of Kalles Fraktaler (`.kfr`), Fraktaler-3 and rust-fractal (both `.toml`).
+//! Parses the location files of three other fractal renderers: Kalles Fraktaler (`.kfr`), and Fraktaler-3 and
+//! rust-fractal (both `.toml`).
 
 use super::{FileSettings, LocationFile, ViewRegion, invalid_number_error, metadata, unsupported_formula_error};
 use crate::OptionError;
@@ -7,11 +8,11 @@ use crate::raster::Size;
 
 /// The setting names and conventions of one renderer's location files.
 struct LocationFormat {
-    /// The keys of the center's real part, its imaginary part, the zoom and the iteration limit.
-    location_keys: [&'static str; 4],
+    /// Names of the settings for the center's real part, its imaginary part, the zoom and the iteration limit.
+    location_settings: [&'static str; 4],
     /// Values of settings that a file may omit.
     defaults: &'static [(&'static str, &'static str)],
-    /// Returns the rotation in degrees, and whether the image is mirrored.
+    /// Returns the counterclockwise rotation in degrees, and whether the image is mirrored.
     parse_orientation: fn(&FileSettings) -> Result<(f64, bool), OptionError>,
     /// Settings that select the formula, each with the values that mean z² + c.
     formula_settings: &'static [(&'static str, &'static [&'static str])],
@@ -20,10 +21,10 @@ struct LocationFormat {
 }
 
 const KALLES_FRAKTALER: LocationFormat = LocationFormat {
-    location_keys: ["Re", "Im", "Zoom", "Iterations"],
+    location_settings: ["Re", "Im", "Zoom", "Iterations"],
     defaults: &[],
     parse_orientation: |settings| {
-        // Before version 2.15, the angle was `Rotate`, clockwise and in radians.
+        // Kalles Fraktaler before version 2.15 stored the angle as `Rotate`, clockwise and in radians.
         let degrees = parse_angle(settings, "RotateAngle")? - parse_angle(settings, "Rotate")?.to_degrees();
         Ok((degrees, !is_enabled(settings, "ImagPointsUp")))
     },
@@ -32,7 +33,7 @@ const KALLES_FRAKTALER: LocationFormat = LocationFormat {
 };
 
 const FRAKTALER_3: LocationFormat = LocationFormat {
-    location_keys: ["location.real", "location.imag", "location.zoom", "bailout.iterations"],
+    location_settings: ["location.real", "location.imag", "location.zoom", "bailout.iterations"],
     defaults: &[("location.real", "0"), ("location.imag", "0"), ("location.zoom", "1"), ("bailout.iterations", "1024")],
     parse_orientation: |settings| {
         let degrees = parse_angle(settings, "transform.rotate")?;
@@ -51,7 +52,7 @@ const FRAKTALER_3: LocationFormat = LocationFormat {
 };
 
 const RUST_FRACTAL: LocationFormat = LocationFormat {
-    location_keys: ["real", "imag", "zoom", "iterations"],
+    location_settings: ["real", "imag", "zoom", "iterations"],
     defaults: &[],
     parse_orientation: |settings| Ok((parse_angle(settings, "rotate")?, true)),
     formula_settings: &[("fractal_type", &["mandelbrot"]), ("fractal_power", &["2"])],
@@ -62,13 +63,13 @@ const RUST_FRACTAL: LocationFormat = LocationFormat {
 pub(super) fn parse(text: &str, size: Size) -> Result<LocationFile, OptionError> {
     let (format, settings) = detect_format(text)?;
     check_formula(format, &settings)?;
-    let [re_key, im_key, zoom_key, iterations_key] = format.location_keys;
+    let [re_setting, im_setting, zoom_setting, iterations_setting] = format.location_settings;
     let default_for = |name: &str| format.defaults.iter().find(|(key, _)| *key == name).map(|(_, value)| *value);
-    let get = |name: &str| settings.get(name).or_else(|| default_for(name));
+    let get_or_default = |name: &str| settings.get(name).or_else(|| default_for(name));
     let get_required = |name: &str| {
         let missing_error =
             || option_error("location", format!("the file does not set {name}"), "add the missing setting to the file");
-        get(name).map(str::to_owned).ok_or_else(missing_error)
+        get_or_default(name).map(str::to_owned).ok_or_else(missing_error)
     };
     let get_coordinate = |name: &str| {
         let text = get_required(name)?;
@@ -76,16 +77,16 @@ pub(super) fn parse(text: &str, size: Size) -> Result<LocationFile, OptionError>
     };
     let (rotation_degrees, is_mirrored) = (format.parse_orientation)(&settings)?;
     let region = ViewRegion {
-        re: get_coordinate(re_key)?,
-        im: get_coordinate(im_key)?,
-        height: 4.0,
-        zoom: get_required(zoom_key)?,
+        re: get_coordinate(re_setting)?,
+        im: get_coordinate(im_setting)?,
+        unzoomed_height: 4.0,
+        zoom: get_required(zoom_setting)?,
         rotation_degrees,
         is_mirrored,
     };
     let mut location = LocationFile::from_region(region, size)
-        .ok_or_else(|| invalid_number_error(zoom_key, get(zoom_key).unwrap_or_default()))?;
-    location.options.extend(get(iterations_key).map(|limit| ("iterations", limit.to_owned())));
+        .ok_or_else(|| invalid_number_error(zoom_setting, get_or_default(zoom_setting).unwrap_or_default()))?;
+    location.options.extend(get_or_default(iterations_setting).map(|limit| ("iterations", limit.to_owned())));
     for (name, neutral_value) in format.distortion_settings {
         if let Some(value) = settings.get(name).filter(|value| !values_match(value, neutral_value)) {
             location.add_distortion_notice(&format!("{name} {}", value.escape_debug()));
@@ -96,19 +97,21 @@ pub(super) fn parse(text: &str, size: Size) -> Result<LocationFile, OptionError>
 }
 
 fn detect_format(text: &str) -> Result<(&'static LocationFormat, FileSettings), OptionError> {
+    // A format is recognized by its settings for the center and the zoom, which are the first three.
     let matches_format = |format: &LocationFormat, settings: &FileSettings| {
-        format.location_keys[..3].iter().any(|name| settings.get(name).is_some())
+        format.location_settings[..3].iter().any(|name| settings.get(name).is_some())
     };
     let (reason, hint) = match (FileSettings::from_toml(text), FileSettings::from_lines(text)) {
         (Ok(toml), _) if matches_format(&FRAKTALER_3, &toml) => return Ok((&FRAKTALER_3, toml)),
         (Ok(toml), _) if matches_format(&RUST_FRACTAL, &toml) => return Ok((&RUST_FRACTAL, toml)),
-        // Fraktaler-3 omits default values, so its initial view has no location.
+        // Fraktaler-3 omits default values, so a file that shows its default view has no location settings.
         (Ok(toml), _) if toml.get("program") == Some("fraktaler-3") => return Ok((&FRAKTALER_3, toml)),
         (Err(_), lines) if matches_format(&KALLES_FRAKTALER, &lines) => return Ok((&KALLES_FRAKTALER, lines)),
+        // The text resembles one of the TOML formats, so report the syntax error.
         (Err(error), _) if text.contains("real") && text.contains('=') => {
-            let line =
+            let line_number =
                 error.span().map_or(0, |span| text.as_bytes()[..span.start].split(|byte| *byte == b'\n').count());
-            (format!("invalid TOML: line {line}: {}", error.message()), "correct that line of the file")
+            (format!("invalid TOML: line {line_number}: {}", error.message()), "correct that line of the file")
         }
         _ => (
             "the file does not contain a location".to_owned(),
@@ -118,6 +121,7 @@ fn detect_format(text: &str) -> Result<(&'static LocationFormat, FileSettings), 
     Err(option_error("location", reason, hint))
 }
 
+/// Returns an error if the file selects a formula other than z² + c.
 fn check_formula(format: &LocationFormat, settings: &FileSettings) -> Result<(), OptionError> {
     if is_enabled(settings, "UseHybridFormula") && !settings.get("HybridFormula").is_some_and(is_mandelbrot_hybrid) {
         return Err(unsupported_formula_error("UseHybridFormula 1"));
@@ -133,14 +137,17 @@ fn check_formula(format: &LocationFormat, settings: &FileSettings) -> Result<(),
     Ok(())
 }
 
-/// Returns true if a Kalles Fraktaler hybrid formula is equivalent to z² + c.
+/// Returns true if a hybrid formula, Kalles Fraktaler's notation for custom formulas, is equivalent to z² + c.
 ///
-/// Each stanza has the form `REPEATS|TERM;TERM;OPERATOR`. A term consists of four fold flags, a power and a complex
-/// factor.
+/// The formula consists of parts that are separated by `/`. The parts that define an iteration step, called stanzas,
+/// have the form `REPEATS|TERM;TERM;OPERATOR`. A term consists of four flags for absolute value and negation, a power,
+/// and a complex factor.
 fn is_mandelbrot_hybrid(formula: &str) -> bool {
     let is_mandelbrot_stanza = |stanza: &str| {
         let numbers: Option<Vec<f64>> =
             stanza.split(['|', ';', ',']).map(|number| number.trim().parse().ok()).collect();
+        // The first term must be 1·z² with no flags. The second must have the factor 0, and be added (0) or
+        // subtracted (1).
         matches!(numbers.as_deref(), Some([_, 0.0, 0.0, 0.0, 0.0, 2.0, 1.0, 0.0, _, _, _, _, _, 0.0, 0.0, 0.0 | 1.0]))
     };
     formula.contains('|') && formula.split('/').filter(|part| part.contains('|')).all(is_mandelbrot_stanza)

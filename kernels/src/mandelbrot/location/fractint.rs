@@ -1,4 +1,5 @@
-//! Parses Fractint parameter files (`.par`), which list entries of the form `Name { key=value ... }`.
+//! Parses the parameter files (`.par`) of the fractal renderer Fractint, which list entries of the form
+//! `Name { key=value ... }`.
 
 use super::{LocationFile, ViewRegion, invalid_number_error, unsupported_formula_error};
 use crate::OptionError;
@@ -8,12 +9,14 @@ use crate::raster::Size;
 
 /// The aspect ratio of Fractint's images.
 const ASPECT_RATIO: f64 = 4.0 / 3.0;
-/// Relative stretch up to which no notice is shown. Fractint's own rounding errors stay below this value.
+/// Titan ignores any stretch (distortion of the aspect ratio, or skew), and shows a notice if the relative stretch
+/// exceeds this value. Fractint's own rounding errors stay below it.
 const NEGLIGIBLE_STRETCH: f64 = 0.02;
 /// The region of an entry that has neither `center-mag` nor `corners`.
 const DEFAULT_CORNERS: &str = "-2.5/1.5/-1.5/1.5";
 
-struct ParEntry {
+/// A named set of parameters in a `.par` file.
+struct FractintEntry {
     name: String,
     /// The text between the braces, in lowercase.
     body: String,
@@ -53,7 +56,7 @@ pub(super) fn parse(text: &str, name: Option<&str>, size: Size) -> Result<Locati
     Ok(location)
 }
 
-fn parse_entries(text: &str) -> Vec<ParEntry> {
+fn parse_entries(text: &str) -> Vec<FractintEntry> {
     // A semicolon starts a comment, and a backslash joins the next line.
     let mut uncommented = String::new();
     for line in text.lines().map(|line| line.split(';').next().unwrap_or_default().trim()) {
@@ -62,13 +65,14 @@ fn parse_entries(text: &str) -> Vec<ParEntry> {
     let parse_entry = |text: &str| {
         let (header, body) = text.split_once('{')?;
         let name = header.trim_end().lines().last()?.to_owned();
-        // Entries such as `frm:name` hold formulas.
-        (!name.contains(':') && name != "comment").then(|| ParEntry { name, body: body.to_ascii_lowercase() })
+        // Skip `comment` blocks, and prefixed entries such as `frm:name`, which hold formulas instead of parameters.
+        (!name.contains(':') && name != "comment").then(|| FractintEntry { name, body: body.to_ascii_lowercase() })
     };
     uncommented.split('}').filter_map(parse_entry).collect()
 }
 
-impl ParEntry {
+impl FractintEntry {
+    /// Returns the last value of the setting `key`, which is empty if the setting has no `=`.
     fn get(&self, key: &str) -> Option<&str> {
         let mut settings = self.body.split_whitespace().map(|token| token.split_once('=').unwrap_or((token, "")));
         settings.rfind(|(name, _)| *name == key).map(|(_, value)| value)
@@ -80,14 +84,18 @@ impl ParEntry {
         let check_setting = |key: &str, is_supported: &dyn Fn(&str) -> bool| {
             self.get(key).filter(|value| !is_supported(value)).map(|value| format!("{key}={}", value.escape_debug()))
         };
+        // The first two `params` are the initial z, and the first number of `invert` is the radius of an inversion.
         check_setting("type", &|name| matches!(name, "mandel" | "mandelfp"))
             .or_else(|| check_setting("params", &|numbers| numbers.split('/').take(2).all(is_zero)))
             .or_else(|| check_setting("invert", &|numbers| numbers.split('/').take(1).all(is_zero)))
     }
 }
 
-/// Parses `X/Y/MAGNIFICATION/X-FACTOR/ROTATION/SKEW`, of which the last three are optional. Returns the region and its
-/// relative stretch.
+/// Parses the value of `center-mag`: `X/Y/MAGNIFICATION/X-FACTOR/ROTATION/SKEW`, of which the last three are optional.
+/// Returns the region and its relative stretch.
+///
+/// `X-FACTOR` is an extra horizontal magnification. A negative factor mirrors the image, and 0 means that it was
+/// omitted.
 fn parse_center_mag(fields: &[&str]) -> Option<(ViewRegion, f64)> {
     let number_at = |index: usize| match fields.get(index) {
         None | Some(&"") => Some(0.0),
@@ -103,32 +111,36 @@ fn parse_center_mag(fields: &[&str]) -> Option<(ViewRegion, f64)> {
     let rotation_degrees = if is_mirrored { 180.0 - degrees } else { degrees };
     let stretch = if x_factor == 0.0 { 0.0 } else { (x_factor.abs() - 1.0).abs() };
     Some((
-        ViewRegion { re, im, height: 2.0, zoom, rotation_degrees, is_mirrored },
+        ViewRegion { re, im, unzoomed_height: 2.0, zoom, rotation_degrees, is_mirrored },
         stretch.max(skew.to_radians().abs()),
     ))
 }
 
-/// Parses `LEFT/RIGHT/BOTTOM/TOP`, optionally followed by the bottom left corner of a rotated region. Returns the
-/// region and its relative stretch.
+/// Parses the value of `corners`: `LEFT/RIGHT/BOTTOM/TOP`, optionally followed by the bottom left corner of a rotated
+/// region. Returns the region and its relative stretch.
 fn parse_corners(fields: &[&str]) -> Option<(ViewRegion, f64)> {
     let numbers: Vec<Decimal> = fields.iter().map(|field| Decimal::parse(field)).collect::<Option<_>>()?;
-    let ([left, right, bottom, top], corner) = numbers.split_first_chunk()?;
-    let (x, y) = if let [x, y] = corner { (x, y) } else { (left, bottom) };
+    let ([left, right, bottom, top], explicit_corner) = numbers.split_first_chunk()?;
+    let (corner_x, corner_y) =
+        if let [corner_x, corner_y] = explicit_corner { (corner_x, corner_y) } else { (left, bottom) };
     // Returns the edge from the bottom left corner to a point as a complex number, or `None` if its length is 0.
     let edge_to = |to_x: &Decimal, to_y: &Decimal| -> Option<ScaledComplex> {
-        Some(to_x.subtract(x)?.add(to_y.subtract(y)?.mul_parts(0.0, 1.0))).filter(|edge| edge.abs().is_positive())
+        Some(to_x.subtract(corner_x)?.add(to_y.subtract(corner_y)?.mul_parts(0.0, 1.0)))
+            .filter(|edge| edge.abs().is_positive())
     };
     let bottom_edge = edge_to(right, bottom)?;
     let left_edge = edge_to(left, top)?;
-    let (skew, aspect) = left_edge.mul(bottom_edge.inverse()).mul_parts(ASPECT_RATIO, 0.0).to_f64_parts();
-    let is_mirrored = aspect < 0.0;
+    // Divide the edges as complex numbers, and scale by the aspect ratio. An undistorted region gives i, or -i if it is
+    // mirrored. A real part indicates skew.
+    let (skew, relative_aspect) = left_edge.mul(bottom_edge.inverse()).mul_parts(ASPECT_RATIO, 0.0).to_f64_parts();
+    let is_mirrored = relative_aspect < 0.0;
     let region = ViewRegion {
         re: left.midpoint(right)?,
         im: bottom.midpoint(top)?,
-        height: 1.0,
+        unzoomed_height: 1.0,
         zoom: left_edge.abs().inverse().to_scientific_string(),
         rotation_degrees: bottom_edge.arg().to_degrees() * if is_mirrored { 1.0 } else { -1.0 },
         is_mirrored,
     };
-    Some((region, (aspect.abs() - 1.0).abs().max(skew.abs())))
+    Some((region, (relative_aspect.abs() - 1.0).abs().max(skew.abs())))
 }

@@ -1,7 +1,7 @@
 //! The parameters that Titan saves in `.kfr` files and PNG comments.
 //!
-//! The text is a Kalles Fraktaler location, so Kalles Fraktaler can open both kinds of file. Options that it lacks are
-//! stored in settings named `Titan-OPTION`.
+//! The text is in the location format of Kalles Fraktaler, another fractal renderer, which can therefore open both the
+//! `.kfr` files and the PNG images. Each option that the format lacks is stored in a setting named `Titan-OPTION`.
 
 use super::FileSettings;
 use crate::mandelbrot::deep::Decimal;
@@ -25,20 +25,20 @@ pub(in crate::mandelbrot) fn format_location(
     params: &ImageParams,
     color_options: &[(&str, String)],
 ) -> String {
-    let normalize =
+    let normalize_number =
         |text: &str| Decimal::parse(text.trim()).map_or_else(|| text.trim().to_owned(), |number| number.to_string());
     let (re, im) = coordinates.center.split_once(',').unwrap_or_default();
     let size = params.tiling.size;
     let standard_settings = [
-        ("Re", normalize(re)),
-        ("Im", normalize(im)),
-        ("Zoom", format_zoom(&normalize(coordinates.width), size).unwrap_or_default()),
+        ("Re", normalize_number(re)),
+        ("Im", normalize_number(im)),
+        ("Zoom", format_zoom(&normalize_number(coordinates.width), size).unwrap_or_default()),
         ("Iterations", params.max_iterations.to_string()),
         ("ImagPointsUp", "1".to_owned()),
         ("RotateAngle", params.rotation_degrees.to_string()),
     ];
     let mut titan_options = vec![
-        ("width", normalize(coordinates.width)),
+        ("width", normalize_number(coordinates.width)),
         ("size", size.to_string()),
         ("samples", params.samples_per_axis.pow(2).to_string()),
     ];
@@ -54,27 +54,29 @@ pub(in crate::mandelbrot) fn saved_option(settings: &FileSettings, name: &str) -
     settings.get(&format!("Titan-{name}")).map(str::to_owned)
 }
 
-/// Returns the options that only files saved by Titan contain.
+/// Returns the names and values of the options in the `Titan-` settings. `settings` is the parsed form of `text`.
 pub(super) fn saved_options(text: &str, settings: &FileSettings) -> Vec<(&'static str, String)> {
-    let get = |name: &'static str| Some((name, saved_option(settings, name)?));
-    // `Zoom` is rounded, so prefer the exact width. If the two disagree, the user has edited `Zoom`, which then takes
-    // precedence.
+    let get_option = |name: &'static str| Some((name, saved_option(settings, name)?));
+    // `Zoom` is rounded, so prefer the exact `Titan-width`. If the two disagree, the user has edited `Zoom`, which then
+    // takes precedence.
     let matches_zoom = |(_, width): &(&str, String)| {
-        get("size").and_then(|(_, size)| format_zoom(width, parse_dimensions(&size)?)).as_deref()
+        get_option("size").and_then(|(_, size)| format_zoom(width, parse_dimensions(&size)?)).as_deref()
             == settings.get("Zoom")
     };
+    // The `palette` option accepts a file's contents, and reads the color settings from them.
     let palette = settings.get(PALETTE_KEY).map(|_| ("palette", text.to_owned()));
     ["size", "samples", "from-count"]
         .into_iter()
-        .filter_map(get)
-        .chain(get("width").filter(matches_zoom))
+        .filter_map(get_option)
+        .chain(get_option("width").filter(matches_zoom))
         .chain(palette)
         .collect()
 }
 
 /// Formats the value of `Zoom`: 4 divided by the image's height in the complex plane.
 fn format_zoom(width: &str, Size { width: columns, height: rows }: Size) -> Option<String> {
-    let width = Decimal::parse(width)?.to_scaled().filter(|width| width.is_positive() && columns.min(rows) > 0)?;
+    let width =
+        Decimal::parse(width)?.to_scaled_complex().filter(|width| width.is_positive() && columns.min(rows) > 0)?;
     Some(
         width
             .inverse()

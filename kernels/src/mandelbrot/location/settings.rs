@@ -1,4 +1,4 @@
-//! Parses the key-value settings of a `.kfr`, `.kfp` or TOML file.
+//! Parses the settings of a location or palette file, which is either TOML or has one `Name: value` pair per line.
 
 use toml::de::{DeTable, DeValue};
 
@@ -21,6 +21,7 @@ impl FileSettings {
         Ok(settings)
     }
 
+    /// Adds `value` under `name`. A table or array adds one setting for each value that it contains.
     fn add_flattened(&mut self, name: &str, value: &DeValue<'_>) {
         let text = match value {
             DeValue::Table(table) => {

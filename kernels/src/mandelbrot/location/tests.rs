@@ -1,7 +1,10 @@
+//! Tests for parsing the location files of other fractal renderers.
+
 use proptest::prelude::*;
 
 use super::*;
 
+/// Parses `text` as the `--location` file of a 1600x1000 image. `entry` is the value of `--entry`.
 fn parse_location(text: &str, entry: Option<&str>) -> Result<LocationFile, String> {
     let options = [("location", Some(text)), ("entry", entry)];
     let options = options.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?.to_owned()))).collect();
@@ -50,6 +53,7 @@ fn parses_rust_fractal_files() {
     assert_eq!(parse_to_args(file), "--center -0.746,-0.102 --iterations 2000 --rotate -38 --width 6.4e-3");
 }
 
+/// A Fractint parameter file with a Julia set, two Mandelbrot entries and a formula.
 const PAR_FILE: &str = "; A comment { with braces }\nJulia { reset type=julia corners=-2/2/-1.5/1.5 }\n\n\
                    Valley  { ; by somebody\r\n  reset=2004 type=mandel\r\n  center-mag=-0.7\\\r\n   46/+0.102/1e+003/0.9998/15\r\n  \
                    params=0/0 maxiter=500 colors=000<3>zzz\r\n}\nfrm:Other {\n z = 0: z = z*z\n}\n\
@@ -71,7 +75,8 @@ fn fractint_corners_and_center_mag_are_equivalent() {
         let angle = options["rotate"].parse::<f64>().unwrap().rem_euclid(360.0);
         format!("{} {:.4} {angle:.4}", options["center"], options["width"].parse::<f64>().unwrap())
     };
-    // The corners are top left (xmin, ymax), bottom right (xmax, ymin) and bottom left.
+    // `corners` lists xmin/xmax/ymin/ymax, where (xmin, ymax) is the top left corner and (xmax, ymin) the bottom right.
+    // Two further numbers give the bottom left corner of a rotated region.
     assert_eq!(normalized_region("corners=4/-2/-2/6/-2/6"), normalized_region("center-mag=1/2/0.3333333/1/90"));
     assert_eq!(normalized_region("corners=5/-3/-1/5"), normalized_region("center-mag=1/2/0.3333333/-1"));
 }

@@ -3,9 +3,10 @@
 //! One ramp serves all frames, so a point keeps its color throughout the video. Every frame should show enough of the
 //! gradient, whether its counts span ten iterations or many thousands.
 //!
-//! The counts are sampled along a spiral from the edge of the first frame to the center of the last. The quantiles of
-//! each frame's counts define intervals, and each interval requires a minimum slope. Where intervals overlap, the ramp
-//! takes the steepest slope.
+//! The counts are sampled along a spiral from the edge of the first frame to the center of the last. The spiral's
+//! radius halves with each *octave*. The quantiles of each frame's counts divide them into intervals. Each interval
+//! must span a fixed share of the gradient, which gives the ramp a minimum slope there. Where intervals overlap, the
+//! ramp takes the steepest slope.
 
 use std::collections::BinaryHeap;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use crate::mandelbrot::ramp::PaletteRamp;
 /// Radius of a disk with about the area of a frame, as a fraction of [`DeepLocation::max_offset`].
 const FRAME_RADIUS_RATIO: f64 = 0.55;
 const SAMPLES_PER_OCTAVE: u32 = 48;
-/// Number of consecutive octaves that share a BLA table and an iteration limit.
+/// Number of consecutive octaves in a *band*. The samples of a band share an iteration limit and a
+/// [`PerturbationReference`].
 const OCTAVES_PER_BAND: u32 = 64;
 /// Number of octaves of the spiral that count as visible in a frame. Deeper samples cover only about 1% of its area.
 const VISIBLE_OCTAVES: u32 = 3;
@@ -34,11 +36,11 @@ const QUANTILES: [f64; 5] = [0.05, 0.25, 0.5, 0.75, 0.95];
 const CYCLES_PER_INTERVAL: f64 = 0.1;
 /// Minimum width of an interval, in iterations. This caps the slope of the ramp.
 const MIN_INTERVAL_WIDTH: f64 = 0.5;
-/// Smooth counts are rounded to multiples of `1 / COUNT_RESOLUTION`.
+/// Smooth (fractional) iteration counts are rounded to multiples of `1 / COUNT_RESOLUTION`.
 const COUNT_RESOLUTION: f64 = 8.0;
-/// Maximum number of consecutive points that simplification merges into one segment.
+/// Maximum number of consecutive points that [`simplify_polyline`] merges into one segment.
 const MAX_SEGMENT_POINTS: usize = 100;
-/// Maximum error that simplification may introduce, in gradient cycles.
+/// Maximum error that [`simplify_polyline`] may introduce, in gradient cycles.
 const TOLERANCE_CYCLES: f64 = 0.01;
 
 /// Smooth iteration counts along the spiral, from the outside in. A sample that did not escape is infinite.
@@ -92,11 +94,11 @@ impl SpiralSamples {
         cancel: &CancelFlag,
     ) -> Result<Self, Cancelled> {
         let mut counts = vec![f64::INFINITY; (octaves * SAMPLES_PER_OCTAVE) as usize];
-        let mut band_limit = max_iterations;
+        let mut band_max_iterations = max_iterations;
         for band in (0..octaves.div_ceil(OCTAVES_PER_BAND)).rev() {
             let first_octave = band * OCTAVES_PER_BAND;
             let radius = radius.mul_pow2(-(first_octave as i32));
-            let reference = PerturbationReference::from_orbit(Arc::clone(orbit), radius, band_limit);
+            let reference = PerturbationReference::from_orbit(Arc::clone(orbit), radius, band_max_iterations);
             let counts = &mut counts[(first_octave * SAMPLES_PER_OCTAVE) as usize..];
             let offset = |sample_index: usize| {
                 let scale = libm::exp2(-(sample_index as f64) / f64::from(SAMPLES_PER_OCTAVE));
@@ -107,30 +109,33 @@ impl SpiralSamples {
             let offsets: Vec<ScaledComplex> =
                 (0..counts.len().min((OCTAVES_PER_BAND * SAMPLES_PER_OCTAVE) as usize)).map(offset).collect();
             let iterate_chunk = |offsets: &[ScaledComplex]| {
-                reference.iterate_pixels(Simd::selected(), offsets.iter().copied(), band_limit, cancel)
+                reference.iterate_pixels(Simd::selected(), offsets.iter().copied(), band_max_iterations, cancel)
             };
             let results = offsets
                 .par_chunks(SAMPLES_PER_OCTAVE as usize)
                 .map(iterate_chunk)
                 .collect::<Result<Vec<_>, _>>()?
                 .concat();
-            for (count, result) in counts.iter_mut().zip(&results).filter(|(_, result)| result.count < band_limit) {
+            for (count, result) in
+                counts.iter_mut().zip(&results).filter(|(_, result)| result.count < band_max_iterations)
+            {
                 *count = (smooth_count(f64::from(result.total_iterations), result.magnitude_squared)
                     * COUNT_RESOLUTION)
                     .round()
                     / COUNT_RESOLUTION;
             }
             let mut escaped_counts: Vec<u32> = results.iter().map(|result| result.count).collect();
-            escaped_counts.retain(|count| *count < band_limit);
+            escaped_counts.retain(|count| *count < band_max_iterations);
             escaped_counts.sort_unstable();
             if let Some(median) = escaped_counts.get(escaped_counts.len() / 2) {
-                band_limit = band_limit.min(median.saturating_mul(3).max(1 << 10));
+                band_max_iterations = band_max_iterations.min(median.saturating_mul(3).max(1 << 10));
             }
         }
         Ok(Self(counts))
     }
 
-    /// Returns the intervals between the area-weighted count quantiles of the frame at `half_octave`.
+    /// Returns the intervals between the area-weighted count quantiles of the frame that is `half_octave / 2` octaves
+    /// deeper than the first frame.
     fn frame_intervals(&self, half_octave: u32) -> Vec<CountInterval> {
         let first_sample = (half_octave * SAMPLES_PER_OCTAVE / 2) as usize;
         let visible_counts =
@@ -142,15 +147,15 @@ impl SpiralSamples {
         let total_area: f64 = samples.iter().map(|sample| sample.1).sum();
         let mut cumulative_area = 0.0;
         let mut quantiles = QUANTILES.iter().peekable();
-        let mut counts = Vec::new();
+        let mut quantile_counts = Vec::new();
         for (count, area) in samples {
             cumulative_area += area;
             while quantiles.next_if(|quantile| **quantile * total_area <= cumulative_area).is_some() {
-                counts.push(count);
+                quantile_counts.push(count);
             }
         }
-        counts.retain(|count| count.is_finite());
-        counts.windows(2).map(|pair| CountInterval::new(pair[0], pair[1])).collect()
+        quantile_counts.retain(|count| count.is_finite());
+        quantile_counts.windows(2).map(|pair| CountInterval::new(pair[0], pair[1])).collect()
     }
 }
 
@@ -161,9 +166,11 @@ fn ramp_from_intervals(mut intervals: Vec<CountInterval>, max_iterations: f64) -
     let mut breakpoints: Vec<f64> = intervals.iter().flat_map(|interval| [interval.start, interval.end]).collect();
     breakpoints.sort_by(f64::total_cmp);
     breakpoints.dedup();
+    // A max-heap of (slope, end) for the intervals that have started. An interval that has ended is removed once it
+    // reaches the top.
     let mut active_intervals = BinaryHeap::new();
     let mut intervals = intervals.into_iter().peekable();
-    let mut position = 0.0;
+    let mut gradient_position = 0.0;
     let mut points = vec![(1.0, 0.0)];
     for (count, next_count) in breakpoints.iter().zip(&breakpoints[1.min(breakpoints.len())..]) {
         while let Some(interval) = intervals.next_if(|interval| interval.start <= *count) {
@@ -174,9 +181,9 @@ fn ramp_from_intervals(mut intervals: Vec<CountInterval>, max_iterations: f64) -
             active_intervals.pop();
         }
         if *count > 1.0 {
-            points.push((*count, position));
+            points.push((*count, gradient_position));
         }
-        position +=
+        gradient_position +=
             active_intervals.peek().map_or(0.0, |(slope_bits, _)| f64::from_bits(*slope_bits) * (next_count - count));
     }
     // Beyond the last interval, halve the slope with each segment until the ramp reaches the iteration limit.
@@ -184,12 +191,12 @@ fn ramp_from_intervals(mut intervals: Vec<CountInterval>, max_iterations: f64) -
         let mut width = (last - second_last).max(MIN_INTERVAL_WIDTH);
         let mut count = last;
         while count < max_iterations {
-            points.push((count, position));
+            points.push((count, gradient_position));
             count += width;
-            position += CYCLES_PER_INTERVAL;
+            gradient_position += CYCLES_PER_INTERVAL;
             width *= 2.0;
         }
-        points.push((count, position));
+        points.push((count, gradient_position));
     }
     PaletteRamp::new(simplify_polyline(&points)).expect("the points are in ascending order")
 }
@@ -224,22 +231,33 @@ fn simplify_polyline(points: &[(f64, f64)]) -> Vec<(f64, f64)> {
 mod tests {
     use super::*;
 
+    fn position_at(ramp: &PaletteRamp, count: f64) -> f64 {
+        let mut segment_hint = 0;
+        ramp.position_at(count, &mut segment_hint)
+    }
+
     #[test]
     fn slope_follows_narrowest_overlapping_interval() {
         let ramp = ramp_from_intervals(
             vec![CountInterval::new(100.0, 200.0), CountInterval::new(140.0, 150.0), CountInterval::new(300.0, 300.0)],
             1e6,
         );
-        let rise = |from: f64, to: f64| ramp.position_at(to, &mut 0) - ramp.position_at(from, &mut 0);
+        let position_change = |from: f64, to: f64| position_at(&ramp, to) - position_at(&ramp, from);
         let is_near = |a: f64, b: f64| (a - b).abs() < 2.0 * TOLERANCE_CYCLES;
-        assert!(is_near(rise(140.0, 150.0), CYCLES_PER_INTERVAL) && is_near(rise(300.0, 300.5), CYCLES_PER_INTERVAL));
         assert!(
-            is_near(rise(100.0, 140.0), 0.4 * CYCLES_PER_INTERVAL)
-                && is_near(rise(150.0, 200.0), 0.5 * CYCLES_PER_INTERVAL)
+            is_near(position_change(140.0, 150.0), CYCLES_PER_INTERVAL)
+                && is_near(position_change(300.0, 300.5), CYCLES_PER_INTERVAL)
         );
-        assert!(rise(1000.0, 1e6) > CYCLES_PER_INTERVAL && rise(1000.0, 1e6) < 20.0 * CYCLES_PER_INTERVAL);
+        assert!(
+            is_near(position_change(100.0, 140.0), 0.4 * CYCLES_PER_INTERVAL)
+                && is_near(position_change(150.0, 200.0), 0.5 * CYCLES_PER_INTERVAL)
+        );
+        assert!(
+            position_change(1000.0, 1e6) > CYCLES_PER_INTERVAL
+                && position_change(1000.0, 1e6) < 20.0 * CYCLES_PER_INTERVAL
+        );
         assert_eq!(
-            ramp_from_intervals(Vec::new(), 50.0).position_at(20.0, &mut 0),
+            position_at(&ramp_from_intervals(Vec::new(), 50.0), 20.0),
             0.0,
             "a video of only interior points has a flat ramp"
         );
@@ -254,7 +272,7 @@ mod tests {
         assert!(
             points
                 .iter()
-                .all(|(count, position)| (ramp.position_at(*count, &mut 0) - position).abs() < 1.5 * TOLERANCE_CYCLES)
+                .all(|(count, position)| (position_at(&ramp, *count) - position).abs() < 1.5 * TOLERANCE_CYCLES)
         );
     }
 }

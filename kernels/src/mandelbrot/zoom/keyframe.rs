@@ -1,4 +1,4 @@
-//! Extracts video frames from a keyframe and converts them to YUV.
+//! Extracts video frames from a *keyframe*, an oversized image that several frames share, and converts them to YUV.
 //!
 //! A frame is a centered crop of the keyframe, downscaled with a box filter in linear light. Sums are computed in a
 //! fixed order and without FMA, so frames are bit-identical on every machine.
@@ -17,11 +17,11 @@ pub(super) struct Keyframe {
     pixels: Vec<LinearRgb>,
 }
 
-/// The source pixels that one output pixel covers along one axis: the index of the first, and the weights of three
-/// consecutive pixels.
+/// The source pixels that one output pixel covers along one axis: the index of the first source pixel, and the weights
+/// of that pixel and the next two.
 type FilterTaps = (usize, [f32; 3]);
 
-/// Lookup table from linear intensity, in buckets of 16, to sRGB.
+/// Lookup table from linear intensity to sRGB. Each entry covers 16 consecutive intensities.
 static LINEAR_TO_SRGB: LazyLock<[u8; 4096]> = LazyLock::new(|| {
     std::array::from_fn(|bucket| crate::mandelbrot::supersampling::linear_to_srgb(bucket as u32 * 16 + 8))
 });
@@ -33,9 +33,9 @@ impl Keyframe {
         Self { size, pixels: rgb.as_chunks().0.iter().map(to_linear).collect() }
     }
 
-    /// Crops the central `width_fraction` of the keyframe's width and scales it to `size`.
-    pub(super) fn extract_frame(&self, width_fraction: f64, size: Size) -> Vec<[u8; 3]> {
-        let scale = width_fraction * f64::from(self.size.width) / f64::from(size.width);
+    /// Crops the central `crop_fraction` of the keyframe's width and scales it to `size`.
+    pub(super) fn extract_frame(&self, crop_fraction: f64, size: Size) -> Vec<[u8; 3]> {
+        let scale = crop_fraction * f64::from(self.size.width) / f64::from(size.width);
         let column_taps = box_filter_taps(self.size.width, size.width, scale);
         let row_taps = box_filter_taps(self.size.height, size.height, scale);
         let columns = self.size.width as usize;
@@ -74,10 +74,12 @@ fn box_filter_taps(source_len: u32, output_len: u32, scale: f64) -> Vec<FilterTa
     let taps_for = |pixel: u32| {
         // Rounding can put the first pixel slightly outside the image.
         let start = (crop_start + f64::from(pixel) * scale).max(0.0);
-        let first = start.floor();
+        let first_source_pixel = start.floor();
         let end = start + scale;
-        let weight = |tap: f64| ((end.min(first + tap + 1.0) - start.max(first + tap)).max(0.0) / scale) as f32;
-        (first as usize, [weight(0.0), weight(1.0), weight(2.0)])
+        let weight = |tap: f64| {
+            ((end.min(first_source_pixel + tap + 1.0) - start.max(first_source_pixel + tap)).max(0.0) / scale) as f32
+        };
+        (first_source_pixel as usize, [weight(0.0), weight(1.0), weight(2.0)])
     };
     (0..output_len).map(taps_for).collect()
 }
@@ -96,6 +98,7 @@ pub(super) fn rgb_to_yuv420(frame: &[[u8; 3]], size: Size, matrix: YuvMatrix) ->
         YuvMatrix::Bt601 => [[16829, 33039, 6416], [-9714, -19070, 28784], [28784, -24103, -4681]],
         YuvMatrix::Bt709 => [[11966, 40254, 4064], [-6596, -22189, 28784], [28784, -26145, -2639]],
     };
+    // Converts the sum of `pixel_count` pixels to one rounded sample. `offset` is the plane's value for black.
     let convert = |(weights, offset): ([i32; 3], i32), rgb: [i32; 3], pixel_count: i32| {
         let sum: i32 = weights.iter().zip(rgb).map(|(weight, channel)| weight * channel).sum();
         ((sum + (32768 + (offset << 16)) * pixel_count) / (pixel_count << 16)) as u8
@@ -133,6 +136,7 @@ mod tests {
         let frame = keyframe.extract_frame(0.75, Size::square(8));
         assert_eq!(frame.len(), 64);
         assert!(frame.iter().all(|pixel| pixel[0] >= 199 && pixel[1] == pixel[2]));
+        // Pixel 0 is a corner, and pixel 27 is next to the center.
         assert_eq!((frame[0], frame[27]), (white, red));
     }
 

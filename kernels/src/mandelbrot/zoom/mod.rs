@@ -1,8 +1,8 @@
 //! The `zoom` kernel, which renders a video that zooms into the Mandelbrot set.
 //!
-//! Consecutive frames show nearly the same points, so a task covers several frames within one half octave of zoom. The
-//! host renders a single *keyframe*, which is larger than a frame, and crops and scales it to produce each frame. A
-//! task with only one frame works the same way.
+//! Consecutive frames show nearly the same points, so a task covers several frames whose zoom differs by less than a
+//! factor of √2 (half an octave). The host renders a single *keyframe*, an image that is larger than a frame, and crops
+//! and scales it to produce each frame. A task with only one frame also renders a keyframe.
 //!
 //! Hosts compress frames losslessly, and the local machine encodes the video. Encoding on the hosts would need an
 //! I-frame per task, which makes a 30-second video 1.5 times as large. The output would also depend on each host's
@@ -10,7 +10,8 @@
 //!
 //! # Modules
 //!
-//! - This module resolves the `options` into the parameters in `video`, and `plan` describes the tasks.
+//! - `options` declares the command-line options, which this module resolves into the parameters defined in `video`.
+//! - `plan` describes the tasks to the scheduler.
 //! - `schedule` computes the depth of each frame and groups the frames into tasks.
 //! - `auto_ramp` chooses the mapping from iteration counts to colors.
 //! - `renderer` runs a task, and `keyframe` extracts its frames.
@@ -40,13 +41,13 @@ use renderer::VideoRenderer;
 use schedule::{MAX_FRAMES, ZoomSchedule};
 use video::{FrameFormat, VideoOutputs, VideoParams, ZoomTarget};
 
-/// Maximum width of the first frame.
+/// Maximum width of the first frame in the complex plane.
 const MAX_INITIAL_WIDTH: f64 = 1000.0;
 /// Factor by which a preview's width and height are reduced.
 const PREVIEW_DOWNSCALE: u32 = 8;
 /// Maximum frame rate of a preview.
 const MAX_PREVIEW_FPS: u32 = 10;
-/// Maximum product of a preview's frame rate and iteration limit. A higher limit lowers the frame rate.
+/// Maximum product of a preview's frame rate and iteration limit. A high iteration limit thus lowers the frame rate.
 const PREVIEW_ITERATION_BUDGET: u32 = 600_000;
 
 /// The kernel that renders zoom videos.
@@ -136,6 +137,7 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
         let downscale = |pixels: u32| (pixels / PREVIEW_DOWNSCALE).next_multiple_of(2).max(2);
         params.tiling.size = Size::new(downscale(columns), downscale(rows));
     }
+    // This internal option marks a resumed batch from an earlier release, whose defaults and frame format still apply.
     let is_format_2 = request.options.contains_key(FORMAT_2);
     let default_width = if is_format_2 { 3.0 } else { width_to_fit_set(&params) }.to_string();
     let initial_width =
@@ -180,12 +182,16 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
     }
     let schedule = ZoomSchedule { octaves, frame_count: frame_count as u32, is_eased: parse_is_eased(request)? };
     let target = ZoomTarget { initial_width: initial_width.to_owned(), center };
+    // The ramp maps iteration counts to colors. It is stored with the batch, so that resuming does not recompute it.
     let stored_ramp = request.options.get(RAMP_OPTION).and_then(|ramp| ramp.parse().ok());
-    let matrix =
-        if request.options.contains_key(PlanRequest::ENCODED_OPTION) { YuvMatrix::Bt709 } else { YuvMatrix::Bt601 };
+    let yuv_matrix = if request.options.contains_key(PlanRequest::PIPE_TO_ENCODER_OPTION) {
+        YuvMatrix::Bt709
+    } else {
+        YuvMatrix::Bt601
+    };
     let format = match stored_ramp {
         _ if is_format_2 => FrameFormat::V2,
-        Some(ramp) => FrameFormat::V3(ramp, matrix),
+        Some(ramp) => FrameFormat::V3(ramp, yuv_matrix),
         None => {
             let final_location = target
                 .final_location(params.tiling.size, octaves)
@@ -196,7 +202,7 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
                 &CancelFlag::default(),
             );
             let orbit = orbit.insert(extended_orbit.expect("the cancel flag is never set"));
-            FrameFormat::V3(auto_ramp::build_ramp(&final_location, orbit, &params, octaves), matrix)
+            FrameFormat::V3(auto_ramp::build_ramp(&final_location, orbit, &params, octaves), yuv_matrix)
         }
     };
     let outputs = VideoOutputs {
@@ -206,15 +212,16 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
     Ok(VideoPlan { video: VideoParams::new(params, schedule, format, fps, target, outputs), notices, orbit })
 }
 
-/// Returns the frame width that fits the entire set, with a margin.
+/// Returns the width in the complex plane at which a frame fits the entire set, with a margin.
 fn width_to_fit_set(params: &ImageParams) -> f64 {
     /// The upper half of a polygon that encloses the set.
     const HULL: [(f64, f64); 4] = [(-2.1, 0.05), (-0.3, 1.25), (0.2, 1.15), (0.6, 0.5)];
     let Size { width: columns, height: rows } = params.tiling.size;
-    let to_image = Rotation::from_degrees(-params.rotation_degrees);
+    let inverse_rotation = Rotation::from_degrees(-params.rotation_degrees);
     let width_to_fit_point = |(re, im): (f64, f64)| {
-        let (right, up) = to_image.to_plane(re - params.center.re, im - params.center.im);
-        2.0 * right.abs().max(up.abs() * f64::from(columns) / f64::from(rows))
+        // The point's offset from the center, along the image's axes.
+        let (x, y) = inverse_rotation.to_plane(re - params.center.re, im - params.center.im);
+        2.0 * x.abs().max(y.abs() * f64::from(columns) / f64::from(rows))
     };
     let corners = HULL.into_iter().flat_map(|(re, im)| [(re, im), (re, -im)]);
     ((corners.map(width_to_fit_point).fold(0.0, f64::max) * 10.0).ceil() / 10.0).min(MAX_INITIAL_WIDTH)

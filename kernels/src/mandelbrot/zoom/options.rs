@@ -7,7 +7,8 @@ use crate::{OptionSpec, OutputKind, OutputSpec};
 pub(super) const VIDEO_OUTPUT: &str = "output";
 /// Name of the output for the directory of frame files.
 pub(super) const FRAMES_OUTPUT: &str = "frames";
-/// Name of the internal option that stores the palette ramp chosen during planning.
+/// Name of the internal option that stores the palette ramp (the mapping from iteration counts to gradient positions)
+/// that was chosen during planning.
 pub(super) const RAMP_OPTION: &str = "spread";
 
 pub(super) static OPTIONS: &[OptionSpec] = &[

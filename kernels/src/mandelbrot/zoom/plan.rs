@@ -10,15 +10,18 @@ use crate::mandelbrot::deep::ReferenceOrbit;
 use crate::mandelbrot::tile::RGB_BYTES;
 use crate::{KernelPlan, OutputFactory, ResultSink};
 
-/// Memory per keyframe pixel: the rendered sRGB bytes plus three 16-bit linear channels.
+/// Memory per pixel of a keyframe, the image from which a task's frames are cropped: the rendered sRGB bytes plus three
+/// 16-bit linear channels.
 const KEYFRAME_PIXEL_BYTES: u64 = RGB_BYTES + 6;
 /// Memory that a task needs in addition to its images.
 const TASK_OVERHEAD_BYTES: u64 = 2 << 20;
 
-/// A video's parameters, with the notices and the reference orbit that planning produced.
+/// The result of planning a video.
 pub(super) struct VideoPlan {
     pub(super) video: VideoParams,
+    /// Messages for the user about values that planning chose or options that it ignored.
     pub(super) notices: Vec<String>,
+    /// The reference orbit, if planning computed one. Local agents reuse it.
     pub(super) orbit: Option<Arc<ReferenceOrbit>>,
 }
 
@@ -43,6 +46,7 @@ impl KernelPlan for VideoPlan {
 
     fn task_memory_bytes(&self) -> u64 {
         let orbit_bytes = self.video.last_frame.orbit_bytes();
+        // The smaller the crop fraction, the larger the keyframe, so 0 gives the maximum size.
         let keyframe_bytes = self.video.keyframe_size(0.0).area() * KEYFRAME_PIXEL_BYTES;
         let max_result_bytes = (0..self.task_count()).map(|task| self.result_bytes(task)).max().unwrap_or_default();
         max_result_bytes

@@ -11,12 +11,13 @@ use crate::mandelbrot::render::TileRenderer;
 use crate::raster::Size;
 use crate::{CancelFlag, Compute, ComputeError, SharedOnceCell};
 
-/// Renders a task's keyframe and extracts the task's frames from it.
+/// Renders a task's keyframe, a single oversized image, and crops and scales it to produce each of the task's frames.
 pub(super) struct VideoRenderer {
     video: VideoParams,
     palette: Arc<Palette>,
     /// The reference orbit for all keyframes, at the precision that the last frame needs.
     orbit: SharedOnceCell<Arc<ReferenceOrbit>>,
+    /// The orbit from planning, if this host received it. `orbit` is initialized from it.
     preloaded_orbit: PreloadedOrbit,
 }
 
@@ -41,6 +42,7 @@ impl VideoRenderer {
             )),
             None => None,
         };
+        // The image is a single tile, with index 0. Its RGB data follows a header, which is stripped.
         let rgb_offset = params.tile_layout(0).rgb_offset(0) as usize;
         let mut tile = TileRenderer::with_palette(params, Arc::clone(&self.palette), reference).compute(0, cancel)?;
         tile.drain(..rgb_offset);
@@ -66,17 +68,18 @@ impl Compute for VideoRenderer {
         }
         let frames = video.frame_range(task);
         let keyframe_depth = video.schedule.depth_at(frames.start);
-        let width_fraction = |frame| video.schedule.depth_at(frame).relative_width / keyframe_depth.relative_width;
-        let size = video.keyframe_size(width_fraction(frames.end - 1));
+        let crop_fraction = |frame| video.schedule.depth_at(frame).relative_width / keyframe_depth.relative_width;
+        let size = video.keyframe_size(crop_fraction(frames.end - 1));
         let keyframe = Keyframe::new(size, &self.render_rgb(keyframe_depth, size, cancel)?);
         let mut result = Vec::new();
         for frame in frames {
             if cancel.is_set() {
                 return Err(ComputeError::Cancelled);
             }
-            let append_result =
-                video.append_frame(&keyframe.extract_frame(width_fraction(frame), video.frame_size()), &mut result);
-            append_result.map_err(|error| ComputeError::NoResult { reason: error.to_string() })?;
+            let pixels = keyframe.extract_frame(crop_fraction(frame), video.frame_size());
+            video
+                .append_frame(&pixels, &mut result)
+                .map_err(|error| ComputeError::NoResult { reason: error.to_string() })?;
         }
         Ok(result)
     }
@@ -136,6 +139,8 @@ mod tests {
         });
         assert_eq!(video_only.len(), 18);
         assert!(video_only == with_frame_files);
+
+        // A task index past the end is rejected.
         let video = video_params(&[], &[VIDEO_OUTPUT]);
         let renderer = VideoRenderer::new(video.clone());
         let task_count = video.task_count();
@@ -151,9 +156,9 @@ mod tests {
         for (frame_index, frame) in render_rgb_frames(&video).iter().enumerate() {
             let mut greens: Vec<u8> = frame.iter().skip(1).step_by(3).copied().collect();
             greens.sort_unstable();
-            let dark = greens[greens.len() / 10];
-            let bright = greens[greens.len() * 9 / 10];
-            assert!(bright - dark > 60, "frame {frame_index}: {dark} to {bright}");
+            let dark_level = greens[greens.len() / 10];
+            let bright_level = greens[greens.len() * 9 / 10];
+            assert!(bright_level - dark_level > 60, "frame {frame_index}: {dark_level} to {bright_level}");
         }
     }
 
@@ -166,16 +171,17 @@ mod tests {
         };
         let total_difference =
             |a: &[u8], b: &[u8]| a.iter().zip(b).map(|(a, b)| u64::from(a.abs_diff(*b))).sum::<u64>();
+        // The total difference between adjacent pixels, which are 3 bytes apart.
         let roughness = |frame: &[u8]| total_difference(frame, &frame[3..]) as f64;
         // At 7 fps, each frame has its own keyframe. At 49 fps, eight frames share a keyframe, and every eighth frame
         // has the same depth as a frame at 7 fps.
         let with_own_keyframes = render_at_fps("7");
         let with_shared_keyframes = render_at_fps("49");
-        for (frame, other_frame) in with_own_keyframes.iter().zip(with_shared_keyframes.iter().step_by(8)) {
-            let ratio = roughness(frame) / roughness(other_frame);
+        for (frame, shared_keyframe_frame) in with_own_keyframes.iter().zip(with_shared_keyframes.iter().step_by(8)) {
+            let ratio = roughness(frame) / roughness(shared_keyframe_frame);
             assert!((0.93..1.07).contains(&ratio), "{ratio}");
             assert!(
-                (total_difference(frame, other_frame) as f64) < roughness(frame),
+                (total_difference(frame, shared_keyframe_frame) as f64) < roughness(frame),
                 "both frames should show the same view"
             );
         }

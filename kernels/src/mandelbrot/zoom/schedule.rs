@@ -16,7 +16,8 @@ pub(super) const MAX_FRAMES: f64 = 1e6;
 pub(super) struct FrameDepth {
     /// Index of the half octave that contains the frame.
     pub(super) half_octave: u32,
-    /// The frame's width, relative to the width at which that half octave starts.
+    /// The width of the frame's view, as a fraction of the view's width at the start of that half octave. It is in
+    /// (1/√2, 1].
     pub(super) relative_width: f64,
 }
 
@@ -101,6 +102,7 @@ mod tests {
     fn tasks_partition_frames_within_half_octaves() {
         let schedule = ZoomSchedule { octaves: 5.0, frame_count: 100, is_eased: true };
         let tasks = schedule.split_into_tasks(7);
+        // Each task starts where the previous one ends.
         assert!(
             tasks
                 .iter()

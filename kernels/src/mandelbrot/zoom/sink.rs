@@ -14,20 +14,20 @@ pub(super) struct VideoSink {
     task_states: Vec<TaskResultState>,
     /// The first task whose frames have not been written.
     next_task: usize,
-    outputs: Box<dyn OutputFactory>,
+    output_factory: Box<dyn OutputFactory>,
     video_stream: Option<Box<dyn Write + Send>>,
-    /// The most recent frame of the video stream. Initially black.
+    /// The most recent frame of the video stream, which is repeated in place of missing frames. Initially black.
     last_yuv_frame: Vec<u8>,
     pixels_written: u64,
 }
 
 impl VideoSink {
-    pub(super) fn new(video: VideoParams, mut outputs: Box<dyn OutputFactory>) -> io::Result<Self> {
+    pub(super) fn new(video: VideoParams, mut output_factory: Box<dyn OutputFactory>) -> io::Result<Self> {
         let mut video_stream = None;
         if video.outputs.has_video {
             let Size { width, height } = video.frame_size();
             let fps = video.fps;
-            let video_stream = video_stream.insert(outputs.create(VIDEO_OUTPUT, None)?);
+            let video_stream = video_stream.insert(output_factory.create(VIDEO_OUTPUT, None)?);
             writeln!(video_stream, "YUV4MPEG2 W{width} H{height} F{fps}:1 Ip A1:1 C420jpeg XCOLORRANGE=LIMITED")?;
         }
         let task_states = vec![TaskResultState::Pending; video.task_count() as usize];
@@ -36,13 +36,14 @@ impl VideoSink {
             video,
             task_states,
             next_task: 0,
-            outputs,
+            output_factory,
             video_stream,
             last_yuv_frame: black_frame,
             pixels_written: 0,
         })
     }
 
+    /// Writes the frames of consecutive tasks, from `next_task` up to the first task that is still pending.
     fn write_ready_frames(&mut self, results: &dyn ResultReader) -> io::Result<()> {
         while let Some(state) = self.task_states.get(self.next_task).filter(|state| **state != TaskResultState::Pending)
         {
@@ -54,7 +55,7 @@ impl VideoSink {
                 if state == TaskResultState::Completed {
                     let png = self.video.read_frame_png(task, &mut offset, results)?;
                     if self.video.outputs.has_frame_files {
-                        let file = self.outputs.create(FRAMES_OUTPUT, Some(&format!("{:05}.png", frame + 1)));
+                        let file = self.output_factory.create(FRAMES_OUTPUT, Some(&format!("{:05}.png", frame + 1)));
                         file?.write_all(&png)?;
                     }
                     if self.video.outputs.has_video {

@@ -1,4 +1,7 @@
 //! The parameters of a zoom video, and the format of the frames in a task's result.
+//!
+//! Each task renders one oversized image, its *keyframe*, and crops and scales it to produce several consecutive
+//! frames. Zoom depth is measured in *octaves*: each octave halves the width of the view in the complex plane.
 
 use std::io;
 use std::ops::Range;
@@ -26,7 +29,8 @@ const MAX_TASK_YUV_BYTES: u64 = 64 << 20;
 const LENGTH_PREFIX_BYTES: usize = 4;
 /// Minimum ratio of keyframe resolution to frame resolution, along each axis.
 ///
-/// At a ratio of 1, a frame that has its own keyframe would not be filtered, and would look grainier than the others.
+/// At a ratio of 1, a frame that shares its keyframe with no other frame would not be downscaled, and would look
+/// grainier than the others.
 const KEYFRAME_OVERSAMPLING: f64 = 1.125;
 
 /// The center of all frames and the width of the first frame, as decimal strings in full precision.
@@ -59,7 +63,7 @@ impl ZoomTarget {
 pub(super) enum FrameFormat {
     /// Colors follow the square root of the iteration count. Frames are stored uncompressed, and YUV uses BT.709.
     V2,
-    /// Colors follow a ramp. Each frame is stored as a little-endian `u32` length followed by a PNG image.
+    /// Colors follow the [`PaletteRamp`]. Each frame is stored as a little-endian `u32` length followed by a PNG image.
     V3(PaletteRamp, YuvMatrix),
 }
 
@@ -141,7 +145,7 @@ impl VideoParams {
 
     /// Returns the dimensions of the image that stores a frame. The image is RGB if frame files were requested.
     /// Otherwise, it is a grayscale image that holds the YUV planes.
-    fn stored_size(&self) -> Size {
+    fn stored_image_size(&self) -> Size {
         let Size { width: columns, height: rows } = self.frame_size();
         Size::new(columns, if self.outputs.has_frame_files { rows } else { rows * 3 / 2 })
     }
@@ -155,7 +159,7 @@ impl VideoParams {
         }
         let prefix_offset = result.len();
         result.extend([0; LENGTH_PREFIX_BYTES]);
-        in_memory_png::write(&mut *result, self.stored_size(), pixels)?;
+        in_memory_png::write(&mut *result, self.stored_image_size(), pixels)?;
         let length = (result.len() - prefix_offset - LENGTH_PREFIX_BYTES) as u32;
         result[prefix_offset..][..LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_le_bytes());
         Ok(())
@@ -169,13 +173,13 @@ impl VideoParams {
         results: &dyn ResultReader,
     ) -> io::Result<Vec<u8>> {
         if self.format == FrameFormat::V2 {
-            let bytes =
+            let frame_len =
                 if self.outputs.has_frame_files { self.pixels_per_frame() * RGB_BYTES } else { self.yuv_frame_bytes() };
-            let mut pixels = vec![0; bytes as usize];
+            let mut pixels = vec![0; frame_len as usize];
             let mut png = Vec::new();
             results.read_at(task, *offset, &mut pixels)?;
-            *offset += bytes;
-            in_memory_png::write(&mut png, self.stored_size(), &pixels)?;
+            *offset += frame_len;
+            in_memory_png::write(&mut png, self.stored_image_size(), &pixels)?;
             return Ok(png);
         }
         let mut length = [0; LENGTH_PREFIX_BYTES];
@@ -198,18 +202,22 @@ impl VideoParams {
         }
     }
 
-    /// Returns the size of a keyframe whose narrowest frame spans `min_width_fraction` of the keyframe's width.
-    pub(super) fn keyframe_size(&self, min_width_fraction: f64) -> Size {
+    /// Returns the size in pixels of a task's keyframe.
+    ///
+    /// `min_crop_fraction` is the fraction of the keyframe's columns that the task's deepest frame is cropped from. A
+    /// smaller fraction needs a larger keyframe, up to √2 times the frame's size along each axis.
+    pub(super) fn keyframe_size(&self, min_crop_fraction: f64) -> Size {
         let Size { width: columns, height: rows } = self.frame_size();
-        let width = (f64::from(columns) * (KEYFRAME_OVERSAMPLING / min_width_fraction).min(std::f64::consts::SQRT_2))
-            .ceil() as u32;
-        Size::new(width, (u64::from(rows) * u64::from(width)).div_ceil(u64::from(columns)) as u32)
+        let keyframe_columns = (f64::from(columns)
+            * (KEYFRAME_OVERSAMPLING / min_crop_fraction).min(std::f64::consts::SQRT_2))
+        .ceil() as u32;
+        Size::new(keyframe_columns, (u64::from(rows) * u64::from(keyframe_columns)).div_ceil(u64::from(columns)) as u32)
     }
 
     /// Returns the parameters for rendering an image of the given size at `depth`.
     pub(super) fn image_params(&self, depth: FrameDepth, size: Size) -> Result<ImageParams, ParamsError> {
         let FrameDepth { half_octave, relative_width } = depth;
-        let octave_width =
+        let width_at_octave_start =
             (0..half_octave / 2).fold(self.target.initial_width.parse().unwrap_or(0.0), |width: f64, _| width / 2.0);
         let scale = if half_octave.is_multiple_of(2) {
             relative_width
@@ -217,7 +225,7 @@ impl VideoParams {
             relative_width * std::f64::consts::FRAC_1_SQRT_2
         };
         let mut params = ImageParams {
-            width: octave_width * scale,
+            width: width_at_octave_start * scale,
             tiling: Tiling::single_tile(size),
             has_counts: false,
             deep_location: None,
@@ -342,9 +350,9 @@ pub(super) mod tests {
             video.image_params(FrameDepth { half_octave, relative_width: 1.0 }, video.keyframe_size(1.0)).unwrap()
         };
         let keyframes: Vec<ImageParams> = (0..202).map(keyframe_at).collect();
-        let first_deep = keyframes.iter().position(|keyframe| keyframe.deep_location.is_some()).unwrap();
-        assert!((60..80).contains(&first_deep), "{first_deep}");
-        assert!(keyframes[first_deep..].iter().all(|keyframe| keyframe.deep_location.is_some()));
+        let first_deep_index = keyframes.iter().position(|keyframe| keyframe.deep_location.is_some()).unwrap();
+        assert!((60..80).contains(&first_deep_index), "{first_deep_index}");
+        assert!(keyframes[first_deep_index..].iter().all(|keyframe| keyframe.deep_location.is_some()));
         assert!(
             keyframes
                 .windows(2)
@@ -358,6 +366,7 @@ pub(super) mod tests {
         let [video_only, with_frame_files] =
             [&[VIDEO_OUTPUT][..], &[VIDEO_OUTPUT, FRAMES_OUTPUT]].map(|outputs| video_params(&options, outputs));
         assert_eq!(video_only.task_frames, with_frame_files.task_frames);
+        // Check that the task size limit took effect, by splitting some half octave into several tasks.
         let half_octave = |frames: &Range<u32>| video_only.schedule.depth_at(frames.start).half_octave;
         assert!(video_only.task_frames.windows(2).any(|pair| half_octave(&pair[0]) == half_octave(&pair[1])));
     }

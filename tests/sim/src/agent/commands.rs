@@ -16,7 +16,7 @@ use crate::scenario::{StartBarrier, TaskPlan};
 
 /// An action of a command that the agent must handle.
 pub(super) enum CommandAction {
-    /// Captured output, already framed.
+    /// Captured output, already framed as records of the [`capture`] format.
     Write(Vec<u8>),
     BecomeReady,
     Exit(CommandExit, AttemptCompletion),
@@ -24,6 +24,7 @@ pub(super) enum CommandAction {
 
 /// An entry in a command's timeline.
 enum PlannedAction {
+    /// Writes output that is already framed as capture records.
     Write(Vec<u8>),
     BecomeReady,
     Exit(CommandExit),
@@ -33,10 +34,13 @@ struct SimCommand {
     started_at: Instant,
     /// Remaining actions in reverse order, so that the next one can be popped.
     timeline: Vec<(Instant, PlannedAction)>,
+    /// A condition that suspends the timeline. `None` once the condition is met.
     barrier: Option<StartBarrier>,
-    /// The output file, already framed.
+    /// The output file, already framed as capture records.
     output_file: Option<Vec<u8>>,
+    /// Number of output bytes sent so far, including their framing.
     sent_bytes: u64,
+    /// Checksum of the bytes sent so far.
     crc: crc32fast::Hasher,
 }
 
@@ -45,43 +49,42 @@ struct SimCommand {
 pub(super) struct CommandTable(BTreeMap<AttemptId, SimCommand>);
 
 impl CommandTable {
-    pub(super) fn start_task(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &CommandBehavior) {
+    pub(super) fn start_task(&mut self, attempt: AttemptId, plan: TaskPlan, behavior: &CommandBehavior) {
         let now = Instant::now();
         let CommandBehavior { exit, output, .. } = behavior;
-        let writes = output.chunks(output.len().div_ceil(task.write_count as usize).max(1)).zip(1..);
-        let writes = writes.map(|(bytes, number)| {
+        let chunks = output.chunks(output.len().div_ceil(plan.write_count as usize).max(1));
+        let writes = chunks.zip(1..).map(|(bytes, write_number)| {
             (
-                now + task.duration * number / task.write_count,
+                now + plan.duration * write_number / plan.write_count,
                 PlannedAction::Write(frame_output(CaptureChannel::Stdout, bytes)),
             )
         });
         self.start(
             attempt,
-            task,
+            plan,
             behavior,
-            writes.chain([(now + task.duration, PlannedAction::Exit(*exit))]).collect(),
+            writes.chain([(now + plan.duration, PlannedAction::Exit(*exit))]).collect(),
         );
     }
 
-    pub(super) fn start_replica(&mut self, attempt: AttemptId, task: TaskPlan, behavior: &CommandBehavior) {
-        self.start(attempt, task, behavior, vec![(Instant::now() + task.duration, PlannedAction::BecomeReady)]);
+    pub(super) fn start_replica(&mut self, attempt: AttemptId, plan: TaskPlan, behavior: &CommandBehavior) {
+        self.start(attempt, plan, behavior, vec![(Instant::now() + plan.duration, PlannedAction::BecomeReady)]);
     }
 
     fn start(
         &mut self,
         attempt: AttemptId,
-        task: TaskPlan,
+        plan: TaskPlan,
         behavior: &CommandBehavior,
         mut timeline: Vec<(Instant, PlannedAction)>,
     ) {
         timeline.reverse();
-        let barrier = task.barrier;
         let output_file = behavior.output_file.as_ref().map(|(path, content)| frame_file(path, content));
         self.0.insert(
             attempt,
             SimCommand {
                 started_at: Instant::now(),
-                barrier,
+                barrier: plan.barrier,
                 timeline,
                 output_file,
                 sent_bytes: 0,
@@ -112,6 +115,7 @@ impl CommandTable {
         self.0.values().filter_map(SimCommand::next_deadline).min()
     }
 
+    /// Removes and returns an action that is due, if any. A command is removed from the table when it exits.
     pub(super) fn next_due_action(&mut self) -> Option<(AttemptId, CommandAction)> {
         let now = Instant::now();
         let (attempt, planned_action) =
@@ -124,7 +128,7 @@ impl CommandTable {
                 CommandAction::Write(bytes)
             }
             PlannedAction::BecomeReady => CommandAction::BecomeReady,
-            PlannedAction::Exit(exit) => CommandAction::Exit(exit, self.0.remove(&attempt)?.finish(exit)),
+            PlannedAction::Exit(exit) => CommandAction::Exit(exit, self.0.remove(&attempt)?.into_completion(exit)),
         };
         Some((attempt, action))
     }
@@ -142,9 +146,9 @@ impl SimCommand {
         self.output_file.take_if(|_| succeeds).map(PlannedAction::Write).or_else(|| Some(self.timeline.pop()?.1))
     }
 
-    fn finish(self, exit: CommandExit) -> AttemptCompletion {
+    fn into_completion(self, exit: CommandExit) -> AttemptCompletion {
         let wall_us = (self.started_at.elapsed().as_micros() as u64).max(1);
-        let summary = ResultSummary { bytes: self.sent_bytes, crc: self.crc.finalize(), compute_us: wall_us };
+        let summary = ResultSummary { size_bytes: self.sent_bytes, crc: self.crc.finalize(), compute_us: wall_us };
         let (outcome, exit_code) = match exit {
             CommandExit::Success => (AttemptOutcome::Completed(summary), Some(0)),
             CommandExit::Failure => (
@@ -162,13 +166,15 @@ impl SimCommand {
     }
 }
 
+/// Encodes an output file as capture records: its metadata, followed by its content.
 fn frame_file(path: &str, content: &[u8]) -> Vec<u8> {
-    let kind = FileEntryKind::File { bytes: content.len() as u64, content: ContentSource::Inline };
+    let kind = FileEntryKind::File { size_bytes: content.len() as u64, content: ContentSource::Inline };
     let entry =
         encode_entry(&FileEntry { path: path.into(), mode: 0o644, mtime_ns: 0, kind }).expect("the path is short");
     [frame_output(CaptureChannel::Entry, &entry), frame_output(CaptureChannel::Content, content)].concat()
 }
 
+/// Encodes `output` as capture records on `channel`, each with a header.
 fn frame_output(channel: CaptureChannel, output: &[u8]) -> Vec<u8> {
     let mut framed = Vec::new();
     for record in output.chunks(MAX_RECORD_BYTES) {

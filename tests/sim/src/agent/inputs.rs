@@ -1,4 +1,4 @@
-//! Reads the inputs that the agent's fetcher has staged for a command.
+//! Reads a command's input files, after the agent has fetched them.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -11,7 +11,7 @@ use titan_proto::files::{ContentSource, FileEntry, FileEntryKind};
 
 use crate::project::FileContents;
 
-/// Returns the files in the task's directory, and its stdin.
+/// Returns the files that would be in the task's directory, and the bytes of the task's stdin.
 pub(super) fn read(staged: &StagedInputs) -> io::Result<(FileContents, Vec<u8>)> {
     let mut files = FileContents::new();
     let mut stdin = Vec::new();
@@ -26,9 +26,10 @@ pub(super) fn read(staged: &StagedInputs) -> io::Result<(FileContents, Vec<u8>)>
     Ok((files, stdin))
 }
 
+/// Returns the content of `entry`, or `None` if it is not a regular file.
 fn read_content(staged: &StagedInputs, entry: &FileEntry) -> io::Result<Option<Vec<u8>>> {
-    let FileEntryKind::File { bytes, content: source } = &entry.kind else { return Ok(None) };
-    let mut buffer = vec![0; *bytes as usize];
+    let FileEntryKind::File { size_bytes, content: source } = &entry.kind else { return Ok(None) };
+    let mut buffer = vec![0; *size_bytes as usize];
     let (path, offset) = match source {
         _ if buffer.is_empty() => return Ok(Some(buffer)),
         ContentSource::Blob(blob) => (blob_path(&staged.store_dirs[0], *blob), 0),

@@ -1,4 +1,5 @@
-//! A simulated agent: the real decision core, session and blob fetcher, with simulated commands.
+//! A simulated agent. It uses the real agent's state machine, session protocol and input file fetcher, but its commands
+//! are simulated.
 //!
 //! The connection handling mirrors `titan-agent/src/serve/server`, which cannot run here because it needs real threads
 //! and processes.
@@ -38,6 +39,7 @@ use crate::workload::parse_command;
 use commands::{CommandAction, CommandTable};
 
 const TICK_INTERVAL: Duration = Duration::from_millis(500);
+/// Heartbeat interval until the manager configures another one.
 const INITIAL_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 const READ_BUFFER_BYTES: usize = 16 << 10;
@@ -50,13 +52,17 @@ struct SimConnection {
 }
 
 enum SimConnectionPhase {
+    /// Holds the bytes of the manager's handshake that have arrived so far.
     Handshake(Vec<u8>),
     Established(FrameDecoder),
 }
 
+/// The event that woke up the agent's main loop.
 enum AgentWakeup {
     Accepted(SimSocket),
+    /// This many bytes were read from the connection.
     Read(usize),
+    /// This many bytes of the send buffer were written to the connection.
     Wrote(usize),
     Disconnected,
     Timer,
@@ -68,27 +74,31 @@ pub(crate) struct SimAgent {
     oracle: Arc<Oracle>,
     rng: SeededRng,
     started_at: Instant,
+    /// The real agent's state machine.
     core: core::Agent,
+    /// Sequences, acknowledges and retransmits the frames that are exchanged with the manager.
     session: Session,
+    /// The ID and epoch of the current session. `None` until a manager has completed a handshake.
     manager_session: Option<ManagerSession>,
     /// Time at which the first connection of the current session was opened.
     session_opened_at: Instant,
     connection: Option<SimConnection>,
     commands: CommandTable,
     /// The task of each running command.
-    tasks: BTreeMap<AttemptId, TaskId>,
+    running_tasks: BTreeMap<AttemptId, TaskId>,
     cache_dir: PathBuf,
     fetcher: BlobFetcher,
     /// Unhandled events of the fetcher. In the real agent, the fetcher's thread posts them.
     fetch_events: VecDeque<FetchEvent>,
+    /// The fetched input files of each attempt that has not started yet.
     staged_inputs: BTreeMap<AttemptId, StagedInputs>,
-    /// Bytes of output that each attempt has produced.
-    output_bytes: BTreeMap<AttemptId, u64>,
-    /// Unacknowledged output of each attempt that the previous manager started and the current manager has not adopted
-    /// yet.
+    /// Total number of output bytes that each attempt has produced.
+    output_lengths: BTreeMap<AttemptId, u64>,
+    /// Unacknowledged output of attempts that an earlier manager started. It is buffered until the current manager
+    /// adopts the attempt, that is, asks to receive its output and outcome.
     unadopted_output: BTreeMap<AttemptId, Vec<u8>>,
-    /// True if the manager may have marked the host as unhealthy, and has not configured it or assigned it a task
-    /// since.
+    /// True if the manager may have marked the host as unhealthy. Cleared when the manager configures the agent or
+    /// assigns it a task.
     may_be_marked_unhealthy: bool,
     exit_cause: Option<AgentExitCause>,
 }
@@ -113,25 +123,25 @@ impl SimAgent {
             session_opened_at: Instant::now(),
             connection: None,
             commands: CommandTable::default(),
-            tasks: BTreeMap::new(),
+            running_tasks: BTreeMap::new(),
             cache_dir,
             fetcher: BlobFetcher::default(),
             fetch_events: VecDeque::new(),
             staged_inputs: BTreeMap::new(),
-            output_bytes: BTreeMap::new(),
+            output_lengths: BTreeMap::new(),
             unadopted_output: BTreeMap::new(),
             may_be_marked_unhealthy: false,
             exit_cause: None,
         }
     }
 
-    pub(crate) async fn run(mut self, mut listener: mpsc::Receiver<SimSocket>) {
+    pub(crate) async fn run(mut self, mut connection_receiver: mpsc::Receiver<SimSocket>) {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut next_tick = Instant::now();
         while self.exit_cause.is_none() {
             let deadlines = [self.fill_send_buffer(), self.commands.next_deadline()].into_iter().flatten();
             let wakeup = tokio::select! {
-                Some(socket) = listener.recv() => AgentWakeup::Accepted(socket),
+                Some(socket) = connection_receiver.recv() => AgentWakeup::Accepted(socket),
                 wakeup = read_or_write(self.connection.as_mut(), &mut buffer) => wakeup,
                 () = sleep_until(deadlines.fold(next_tick, Instant::min)) => AgentWakeup::Timer,
             };
@@ -144,7 +154,7 @@ impl SimAgent {
                         .for_each(|connection| connection.send_buffer = connection.send_buffer.slice(length..));
                 }
                 AgentWakeup::Disconnected => self.disconnect(),
-                AgentWakeup::Timer => self.run_commands(),
+                AgentWakeup::Timer => self.run_due_actions(),
             }
             if Instant::now() >= next_tick {
                 next_tick = Instant::now() + TICK_INTERVAL;
@@ -166,7 +176,8 @@ impl SimAgent {
     fn tick(&mut self) {
         self.handle(AgentEvent::Tick);
         self.commands.release_barriers(|barrier| self.oracle.is_barrier_open(barrier));
-        self.may_be_marked_unhealthy |= self.may_appear_unhealthy(self.core.lease().0);
+        let (lease_renewed_at, _) = self.core.lease();
+        self.may_be_marked_unhealthy |= self.may_appear_unhealthy(lease_renewed_at);
         let is_handshake_expired = |connection: &SimConnection| {
             matches!(connection.phase, SimConnectionPhase::Handshake(_))
                 && connection.opened_at.elapsed() > HANDSHAKE_TIMEOUT
@@ -208,14 +219,15 @@ impl SimAgent {
         }
     }
 
-    /// Refills the send buffer if it is empty and the connection is established. In that case, returns the next
-    /// heartbeat deadline.
+    /// Refills the send buffer from the session, and returns the next heartbeat deadline.
+    ///
+    /// Returns `None` without refilling if there is no established connection, or if the buffer still holds data.
     fn fill_send_buffer(&mut self) -> Option<Instant> {
         let now = self.now();
-        let is_idle = |connection: &&mut SimConnection| {
+        let needs_refill = |connection: &&mut SimConnection| {
             connection.send_buffer.is_empty() && matches!(connection.phase, SimConnectionPhase::Established(_))
         };
-        let connection = self.connection.as_mut().filter(is_idle)?;
+        let connection = self.connection.as_mut().filter(needs_refill)?;
         connection.send_buffer = self.session.poll_transmit(now).unwrap_or_default().into();
         Some(self.started_at + self.session.next_deadline().since(Timestamp::default()))
     }
@@ -265,24 +277,27 @@ impl SimAgent {
             }
             AdmissionDecision::Shutdown => {
                 // The manager may see the lease expire just before the agent's next tick would.
-                let (renewed_at, lease) = self.core.lease();
-                let is_expired = self.now().since(renewed_at) >= lease;
+                let (renewed_at, lease_duration) = self.core.lease();
+                let is_expired = self.now().since(renewed_at) >= lease_duration;
                 self.exit_cause =
                     Some(if is_expired { AgentExitCause::LeaseExpired } else { AgentExitCause::ShutDown });
             }
         }
     }
 
+    /// Starts a session with a manager that replaces the previous one, and offers it the existing attempts to adopt.
     fn take_over(&mut self) {
-        let session = Session::new(self.now(), INITIAL_HEARTBEAT_INTERVAL);
-        let streams = std::mem::replace(&mut self.session, session).into_unacknowledged();
+        let new_session = Session::new(self.now(), INITIAL_HEARTBEAT_INTERVAL);
+        let unacked_streams = std::mem::replace(&mut self.session, new_session).into_unacknowledged();
         self.handle(AgentEvent::TakenOver);
         let mut attempts = Vec::new();
         for (attempt, task, state) in self.core.held_attempts() {
             let unacked_output = self.unadopted_output.entry(attempt).or_default();
-            unacked_output.extend(streams.get(&attempt.stream_id()).into_iter().flatten());
-            let first_offset =
-                self.output_bytes.get(&attempt).map_or(0, |bytes| bytes.saturating_sub(unacked_output.len() as u64));
+            unacked_output.extend(unacked_streams.get(&attempt.stream_id()).into_iter().flatten());
+            let first_offset = self
+                .output_lengths
+                .get(&attempt)
+                .map_or(0, |length| length.saturating_sub(unacked_output.len() as u64));
             attempts.push(HeldAttempt { attempt, task, state, first_offset });
         }
         self.fetch_events.clear();
@@ -294,7 +309,7 @@ impl SimAgent {
         while self.exit_cause.is_none()
             && let Some(SimConnection { phase: SimConnectionPhase::Established(decoder), .. }) = &mut self.connection
         {
-            match decoder.next_frame().expect("the manager sends valid frames") {
+            match decoder.next_item().expect("the manager sends valid frames") {
                 None => break,
                 Some(WireItem::Goodbye) => self.handle(AgentEvent::Goodbye),
                 Some(WireItem::Frame(frame)) => {
@@ -303,18 +318,22 @@ impl SimAgent {
                         IncomingPayload::Control(bytes) => {
                             self.on_message(codec::decode(&bytes).expect("the manager sends valid messages"));
                         }
-                        IncomingPayload::Bulk { stream, data } => self.fetch(FetchCommand::ChunkData { stream, data }),
+                        IncomingPayload::Bulk { stream: stream_id, data } => {
+                            self.send_to_fetcher(FetchCommand::ChunkData { stream_id, data });
+                        }
                         IncomingPayload::Heartbeat => {}
                     }
                 }
             }
         }
-        if let Some(at) = self.session.last_acked_send_time().filter(|at| *at > self.core.lease().0) {
-            self.handle(AgentEvent::LeaseRenewed { at });
+        let (lease_renewed_at, _) = self.core.lease();
+        if let Some(sent_at) = self.session.last_acked_send_time().filter(|sent_at| *sent_at > lease_renewed_at) {
+            self.handle(AgentEvent::LeaseRenewed { at: sent_at });
         }
     }
 
     fn on_message(&mut self, message: ToAgent) {
+        // Leave routine messages out of the trace.
         match &message {
             ToAgent::Configure(_)
             | ToAgent::DefineJob { .. }
@@ -327,10 +346,10 @@ impl SimAgent {
             self.oracle.record_outcome_ack(attempt);
         }
         // A message that was delayed by a partition does not prove that the manager still considers the host healthy.
-        let is_recent =
+        let is_contact_recent =
             self.session.last_acked_send_time().is_some_and(|last_contact| !self.may_appear_unhealthy(last_contact));
         self.may_be_marked_unhealthy &=
-            !(is_recent && matches!(message, ToAgent::Configure(_) | ToAgent::Start { .. }));
+            !(is_contact_recent && matches!(message, ToAgent::Configure(_) | ToAgent::Start { .. }));
         self.handle(AgentEvent::Message(message));
     }
 
@@ -344,7 +363,8 @@ impl SimAgent {
         match effect {
             AgentEffect::Configure(configure) => {
                 self.session.set_heartbeat_interval(Duration::from_millis(configure.heartbeat_ms));
-                self.fetcher = BlobFetcher::new(configure.host, vec![self.cache_dir.clone()], configure.cache_bytes);
+                self.fetcher =
+                    BlobFetcher::new(configure.host, vec![self.cache_dir.clone()], configure.max_cache_bytes);
             }
             AgentEffect::PrepareJob { .. } | AgentEffect::SetEndpoints { .. } | AgentEffect::SetSlots(_) => {}
             // Hold back the outcome until the new manager adopts the attempt. `resend` then sends it.
@@ -352,7 +372,7 @@ impl SimAgent {
                 if self.unadopted_output.contains_key(&attempt) => {}
             AgentEffect::Send(message) => self.session.send(encode(&message)),
             AgentEffect::SendResult { attempt, result, outcome } => {
-                self.session.send_bulk(attempt.stream_id(), result, encode(&outcome));
+                self.session.send_final_chunk(attempt.stream_id(), result, encode(&outcome));
             }
             AgentEffect::ResendStream { attempt, received_bytes, outcome, .. } => {
                 self.resend(attempt, received_bytes, outcome);
@@ -360,7 +380,7 @@ impl SimAgent {
             AgentEffect::DiscardStream { attempt } => {
                 self.oracle.record_discard(attempt);
                 self.unadopted_output.remove(&attempt);
-                self.output_bytes.remove(&attempt);
+                self.output_lengths.remove(&attempt);
             }
             AgentEffect::Start { attempt, task, payload, waits_for_slot: false, .. } => {
                 self.start_command(attempt, task, &payload);
@@ -375,25 +395,34 @@ impl SimAgent {
             AgentEffect::Start { waits_for_slot: true, .. } | AgentEffect::Withdraw { .. } => {
                 unreachable!("simulated batches are too small to queue commands ahead of their slots")
             }
-            AgentEffect::AddFileEntries { set, entries } => self.fetch(FetchCommand::AddEntries { set, entries }),
-            AgentEffect::StageInputs { attempt, sets } => self.fetch(FetchCommand::Stage { attempt, sets }),
-            AgentEffect::FinishChunk { stream, failure } => self.fetch(FetchCommand::ChunkFinished { stream, failure }),
+            AgentEffect::AddFileEntries { set, entries } => {
+                self.send_to_fetcher(FetchCommand::AddEntries { set, entries });
+            }
+            AgentEffect::StageInputs { attempt, sets } => self.send_to_fetcher(FetchCommand::Stage { attempt, sets }),
+            AgentEffect::FinishChunk { stream: stream_id, failure } => {
+                self.send_to_fetcher(FetchCommand::ChunkFinished { stream_id, failure });
+            }
             AgentEffect::ReleaseInputs { attempt } => {
                 self.staged_inputs.remove(&attempt);
-                self.fetch(FetchCommand::Release { attempt });
+                self.send_to_fetcher(FetchCommand::Release { attempt });
             }
         }
     }
 
-    fn fetch(&mut self, command: FetchCommand) {
+    fn send_to_fetcher(&mut self, command: FetchCommand) {
         self.fetch_events.extend(self.fetcher.handle(command));
     }
 
     fn handle_fetch_events(&mut self) {
         while let Some(event) = self.fetch_events.pop_front() {
             match event {
-                FetchEvent::RequestChunk { stream, blob, offset, bytes } => {
-                    self.session.send(encode(&ToManager::RequestBlobChunk { stream, blob, offset, bytes }));
+                FetchEvent::RequestChunk { stream_id, blob, offset, length_bytes } => {
+                    self.session.send(encode(&ToManager::RequestBlobChunk {
+                        stream: stream_id,
+                        blob,
+                        offset,
+                        length_bytes,
+                    }));
                 }
                 FetchEvent::Staged { attempt, result } => {
                     let failure = result.map(|inputs| self.staged_inputs.insert(attempt, inputs)).err();
@@ -408,11 +437,11 @@ impl SimAgent {
     fn resend(&mut self, attempt: AttemptId, received_bytes: u64, outcome: Option<ToManager>) {
         let unacked_output = Bytes::from(self.unadopted_output.remove(&attempt).unwrap_or_default());
         let first_offset =
-            self.output_bytes.get(&attempt).map_or(0, |bytes| bytes.saturating_sub(unacked_output.len() as u64));
+            self.output_lengths.get(&attempt).map_or(0, |length| length.saturating_sub(unacked_output.len() as u64));
         let unacked_output = unacked_output
             .slice(received_bytes.saturating_sub(first_offset).min(unacked_output.len() as u64) as usize..);
         match outcome {
-            Some(outcome) => self.session.send_bulk(attempt.stream_id(), unacked_output, encode(&outcome)),
+            Some(outcome) => self.session.send_final_chunk(attempt.stream_id(), unacked_output, encode(&outcome)),
             None => self.session.send_chunk(attempt.stream_id(), unacked_output),
         }
     }
@@ -421,33 +450,36 @@ impl SimAgent {
         let (version, value) = parse_command(payload);
         let start =
             CommandStart { agent: self.id, attempt, task, version, value, session_opened_at: self.session_opened_at };
-        let behavior = self.oracle.record_task_start(&start);
+        let behavior = self.oracle.on_command_start(&start);
         match inputs::read(&self.staged_inputs.remove(&attempt).unwrap_or_default()) {
             Ok((files, stdin)) => self.oracle.check_inputs(task, files, &stdin),
             Err(error) => self.oracle.fail(OracleRule::Files, format!("task {task} cannot read its inputs: {error}")),
         }
-        self.tasks.insert(attempt, task);
-        match self.scenario.job(task).kind {
-            JobKind::Service => self.commands.start_replica(attempt, self.scenario.task(task), &behavior),
+        self.running_tasks.insert(attempt, task);
+        match self.scenario.job_plan(task).kind {
+            JobKind::Service => self.commands.start_replica(attempt, self.scenario.task_plan(task), &behavior),
             JobKind::SideEffects | JobKind::Idempotent => {
-                self.commands.start_task(attempt, self.scenario.task(task), &behavior);
+                self.commands.start_task(attempt, self.scenario.task_plan(task), &behavior);
             }
         }
     }
 
+    /// Signals a command to stop with the given `exit`. A service replica that stops gracefully uses its job's shutdown
+    /// delay, if there is one. Other commands exit after a short random delay.
     fn signal_command(&mut self, attempt: AttemptId, exit: CommandExit) {
-        let shutdown_delay = self.tasks.get(&attempt).and_then(|task| self.scenario.job(*task).shutdown_delay);
+        let shutdown_delay =
+            self.running_tasks.get(&attempt).and_then(|task| self.scenario.job_plan(*task).shutdown_delay);
         let delay =
             shutdown_delay.filter(|_| exit == CommandExit::Success).unwrap_or_else(|| self.rng.millis_between(1, 300));
         self.oracle.record_progress();
         self.commands.signal(attempt, exit, delay);
     }
 
-    fn run_commands(&mut self) {
+    fn run_due_actions(&mut self) {
         while let Some((attempt, action)) = self.commands.next_due_action() {
             match action {
                 CommandAction::Write(bytes) => {
-                    *self.output_bytes.entry(attempt).or_default() += bytes.len() as u64;
+                    *self.output_lengths.entry(attempt).or_default() += bytes.len() as u64;
                     match self.unadopted_output.get_mut(&attempt) {
                         Some(unacked_output) => unacked_output.extend(bytes),
                         None => self.session.send_chunk(attempt.stream_id(), bytes.into()),
@@ -458,9 +490,9 @@ impl SimAgent {
                     self.handle(AgentEvent::ReplicaReady { attempt, endpoint });
                 }
                 CommandAction::Exit(exit, completion) => {
-                    self.oracle.record_task_exit(attempt, exit);
+                    self.oracle.on_command_exit(attempt, exit);
                     if let Some(task) =
-                        self.tasks.remove(&attempt).filter(|task| self.scenario.task(*task).emits_warning)
+                        self.running_tasks.remove(&attempt).filter(|task| self.scenario.task_plan(*task).emits_warning)
                     {
                         let message = ToManager::Warning { text: format!("task {task} skipped a file") };
                         self.handle(AgentEvent::Notice { attempt, message });
@@ -473,7 +505,8 @@ impl SimAgent {
 }
 
 impl Drop for SimAgent {
-    /// Records the exit, which also stops all commands: the real agent's watcher process kills them on any exit.
+    /// Reports the agent's exit to the oracle, which then considers all its commands stopped. A real agent has a
+    /// watcher process that kills the commands on any exit.
     fn drop(&mut self) {
         let exit_cause = match self.exit_cause {
             Some(AgentExitCause::ShutDown) if self.may_be_marked_unhealthy => AgentExitCause::ShutDownAfterPartition,

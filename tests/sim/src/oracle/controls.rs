@@ -1,4 +1,7 @@
 //! Tracks control requests, such as pause, drain and retry, and checks that they take effect.
+//!
+//! A *hold* is a pause, a drain or a task cancellation: it forbids certain tasks to start. A *release* lifts all pauses
+//! and drains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,19 +19,20 @@ const HOLD_GRACE_PERIOD: Duration = Duration::from_millis(1_500);
 #[derive(Default)]
 pub(super) struct ControlHistory {
     requested_holds: BTreeSet<SchedulingHold>,
+    /// The time at which each hold was first acknowledged.
     acked_holds: BTreeMap<SchedulingHold, Instant>,
     /// True once a release has been requested. The client may have been killed, so the release may take effect at any
     /// time.
     is_release_requested: bool,
     /// Number of retry requests. Each request resets a failed task's attempt budget once.
-    pub(super) retry_requests: u32,
+    pub(super) retry_request_count: u32,
     /// Number of retry requests that were committed or rejected.
-    pub(super) retry_responses: u32,
-    /// True once an `AddValues` request has been acknowledged, after which the added tasks must run. Until then,
+    pub(super) retry_response_count: u32,
+    /// True once a request to add values has been acknowledged, after which the added tasks must run. Until then,
     /// running them is optional.
     pub(super) has_added_values: bool,
     /// Hosts that the user declared dead, each with the total number of agents that had started at that time.
-    dead_hosts: BTreeMap<MachineId, usize>,
+    hosts_declared_dead: BTreeMap<MachineId, usize>,
 }
 
 impl ControlHistory {
@@ -36,7 +40,7 @@ impl ControlHistory {
         self.requested_holds.contains(&SchedulingHold::Cancel(task))
     }
 
-    pub(super) fn is_cancelled(&self, task: TaskId) -> bool {
+    pub(super) fn is_task_cancel_acked(&self, task: TaskId) -> bool {
         self.acked_holds.contains_key(&SchedulingHold::Cancel(task))
     }
 
@@ -44,10 +48,10 @@ impl ControlHistory {
         self.requested_holds.contains(&SchedulingHold::Drain(machine))
     }
 
-    /// Returns true if the agent started after the user declared its host dead, which means that the host was in fact
-    /// alive.
+    /// Returns true if an agent started on `machine` after the user declared that host dead, which means that the host
+    /// was in fact alive. `agent_index` is the agent's position in the order of all agent starts.
     pub(super) fn is_wrongly_declared_dead(&self, machine: MachineId, agent_index: usize) -> bool {
-        self.dead_hosts.get(&machine).is_some_and(|agent_count| agent_index >= *agent_count)
+        self.hosts_declared_dead.get(&machine).is_some_and(|agent_count| agent_index >= *agent_count)
     }
 }
 
@@ -73,21 +77,22 @@ impl Oracle {
     }
 
     pub(crate) fn record_retry_request(&self) {
-        lock(&self.history).controls.retry_requests += 1;
+        lock(&self.history).controls.retry_request_count += 1;
     }
 
     pub(crate) fn record_retry_response(&self) {
-        lock(&self.history).controls.retry_responses += 1;
+        lock(&self.history).controls.retry_response_count += 1;
     }
 
     pub(crate) fn record_add_values_ack(&self) {
         lock(&self.history).controls.has_added_values = true;
     }
 
+    /// Records a request to declare `machine` dead. The oracle also treats it as a request to drain the host.
     pub(crate) fn record_down_request(&self, machine: MachineId) {
         let mut history = lock(&self.history);
         let agent_count = history.agents.len();
-        history.controls.dead_hosts.entry(machine).or_insert(agent_count);
+        history.controls.hosts_declared_dead.entry(machine).or_insert(agent_count);
         history.controls.requested_holds.insert(SchedulingHold::Drain(machine));
     }
 }
@@ -98,7 +103,8 @@ impl OracleHistory {
         let releasable_holds = [SchedulingHold::Pause, SchedulingHold::Drain(machine)]
             .into_iter()
             .filter(|_| !self.controls.is_release_requested);
-        // A hold is binding if this manager connected after the ack, or if the grace period has passed without faults.
+        // A hold is binding if the manager that starts the task connected to the agent after the hold was acknowledged,
+        // or if the grace period has passed without faults.
         releasable_holds.chain([SchedulingHold::Cancel(start.task)]).find(|hold| {
             self.controls.acked_holds.get(hold).is_some_and(|acked_at| {
                 start.session_opened_at > *acked_at

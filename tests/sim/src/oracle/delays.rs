@@ -15,33 +15,35 @@ const MAX_START_LATENCY: Duration = Duration::from_millis(500);
 
 impl Oracle {
     pub(super) fn check_delays(&self, history: &OracleHistory, task: TaskId) {
-        let job = self.scenario.job(task);
-        let delay = self.scenario.start_delay;
-        let check = |name: &str, elapsed: Duration, minimum: Duration| {
-            self.count_event(format!("wait: {name}"));
-            if elapsed < minimum {
+        let job = self.scenario.job_plan(task);
+        let start_delay = self.scenario.start_delay;
+        let check_min_delay = |delay_name: &str, elapsed: Duration, min_delay: Duration| {
+            self.count_event(format!("wait: {delay_name}"));
+            if elapsed < min_delay {
                 self.fail(
                     OracleRule::Wait,
-                    format!("task {task} started after {elapsed:?}, but its {name} is {minimum:?}"),
+                    format!("task {task} started after {elapsed:?}, but its {delay_name} is {min_delay:?}"),
                 );
             }
         };
-        if !delay.is_zero()
+        if !start_delay.is_zero()
             && let Some(previous_start) = history.executions.values().map(|execution| execution.started_at).max()
         {
-            check("start delay", previous_start.elapsed(), delay - MAX_START_LATENCY);
+            check_min_delay("start delay", previous_start.elapsed(), start_delay - MAX_START_LATENCY);
         }
-        // A speculative copy may start before the failure is known, and a manual retry skips the delay.
-        let is_sequential = job.kind == JobKind::SideEffects || !self.scenario.speculates;
-        let is_reset = history.controls.retry_requests > 0 || !history.interruptions.is_empty();
+        // A speculative attempt may start before the failure is known. A manual retry skips the retry delay, and so may
+        // a resume after Ctrl-C or a full local disk.
+        let are_attempts_sequential = job.kind == JobKind::SideEffects || !self.scenario.speculates;
+        let may_skip_retry_delay = history.controls.retry_request_count > 0 || !history.interruptions.is_empty();
         let failures = history
             .executions_of(task)
             .filter(|execution| execution.exit == Some(CommandExit::Failure) && !history.is_outcome_lost(execution));
-        if let Some(initial_delay) = job.retry_wait.filter(|_| is_sequential && !is_reset)
+        if let Some(initial_delay) = job.retry_wait.filter(|_| are_attempts_sequential && !may_skip_retry_delay)
             && let Some((failure_index, failed_at)) =
                 failures.filter_map(|execution| execution.exited_at).enumerate().last()
         {
-            check("retry wait", failed_at.elapsed(), initial_delay * (1 << failure_index));
+            // The delay doubles with each failure.
+            check_min_delay("retry wait", failed_at.elapsed(), initial_delay * (1 << failure_index));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Compares a run with manager changes against a baseline run of the same batch with a single manager.
+//! Compares a run in which the manager changes (by resume, detach or failover) against a baseline run of the same batch
+//! with a single manager.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -12,7 +13,7 @@ use crate::outcome::OracleRule;
 /// The observable results of a finished batch, which must not depend on manager changes.
 pub(crate) struct BatchObservation {
     /// Total number of command starts, signals and exits.
-    pub(crate) progress: u64,
+    pub(crate) progress_count: u64,
     /// Formatted values, keyed by a description such as "state of task 0".
     facts: BTreeMap<String, String>,
 }
@@ -20,11 +21,12 @@ pub(crate) struct BatchObservation {
 impl Oracle {
     /// Records that a command started, was signaled or exited.
     pub(crate) fn record_progress(&self) {
-        self.progress.send_modify(|progress| *progress += 1);
+        self.progress_count.send_modify(|progress_count| *progress_count += 1);
     }
 
-    pub(crate) async fn wait_for_progress(&self, target: u64) {
-        let _ = self.progress.subscribe().wait_for(|progress| *progress >= target).await;
+    /// Waits until the total number of command starts, signals and exits reaches `target_count`.
+    pub(crate) async fn wait_for_progress(&self, target_count: u64) {
+        let _ = self.progress_count.subscribe().wait_for(|progress_count| *progress_count >= target_count).await;
     }
 
     pub(crate) fn record_warning(&self, warning: String) {
@@ -36,6 +38,7 @@ impl Oracle {
         lock(&self.history).batch_exit = Some((completion, exit_code));
     }
 
+    /// Collects the batch's observable results so far.
     pub(crate) fn observation(&self) -> BatchObservation {
         let history = lock(&self.history);
         let mut facts = BTreeMap::new();
@@ -51,9 +54,9 @@ impl Oracle {
         for (task, output) in &history.printed_output {
             add_fact(format!("length and CRC of the output of task {task}"), &digest(output));
         }
-        for job in (0..self.scenario.jobs.len() as u32).filter(|_| self.scenario.keeps_order) {
-            let order = history.print_order.iter().filter(|task| task.job.0 == job).map(|task| task.index);
-            add_fact(format!("order of the output of job {job}"), &Vec::from_iter(order));
+        for job_index in (0..self.scenario.jobs.len() as u32).filter(|_| self.scenario.keeps_order) {
+            let order = history.print_order.iter().filter(|task| task.job.0 == job_index).map(|task| task.index);
+            add_fact(format!("order of the output of job {job_index}"), &Vec::from_iter(order));
         }
         for (path, content) in self.project.read_all() {
             add_fact(format!("length and CRC of {path}"), &digest(&content));
@@ -62,7 +65,7 @@ impl Oracle {
             add_fact(format!("warning '{warning}'"), &format_args!("shown"));
         }
         add_fact("verdict and exit code".to_owned(), &history.batch_exit);
-        BatchObservation { progress: *self.progress.borrow(), facts }
+        BatchObservation { progress_count: *self.progress_count.borrow(), facts }
     }
 
     pub(crate) fn compare_with_baseline(&self, expected: &BatchObservation) {

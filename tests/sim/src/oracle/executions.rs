@@ -1,5 +1,8 @@
 //! Checks the commands that agents run: attempts do not overlap, tasks are not rerun without cause, and requests take
 //! effect.
+//!
+//! An *execution* is one run of a task's command. An *interruption* is a stop of the batch by Ctrl-C or a full local
+//! disk.
 
 use std::time::Duration;
 
@@ -18,6 +21,7 @@ use crate::scenario::{JobKind, MachineId, StartBarrier};
 /// Time within which an acknowledged cancellation must stop all tasks in the absence of faults.
 const CANCEL_GRACE_PERIOD: Duration = Duration::from_millis(1_500);
 
+/// The index of an agent process, in the order in which agents started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct AgentId(usize);
 
@@ -37,6 +41,7 @@ pub(crate) enum AgentExitCause {
 pub(crate) enum CommandExit {
     Success,
     Failure,
+    /// The command was cancelled, or its agent exited.
     Stopped,
 }
 
@@ -46,9 +51,9 @@ pub(crate) struct CommandStart {
     pub(crate) agent: AgentId,
     pub(crate) attempt: AttemptId,
     pub(crate) task: TaskId,
-    /// The command's first argument.
+    /// The command's first argument, which changes with each service update.
     pub(crate) version: u32,
-    /// The command's second argument.
+    /// The command's second argument: the task's parameter value.
     pub(crate) value: String,
     /// Time at which the manager that started the command first connected to this agent.
     pub(crate) session_opened_at: Instant,
@@ -61,6 +66,7 @@ pub(crate) struct CommandStart {
 pub(crate) struct CommandBehavior {
     /// How the command exits unless it is stopped.
     pub(crate) exit: CommandExit,
+    /// The bytes that the command writes to stdout.
     pub(crate) output: Vec<u8>,
     /// The path and content of the file that the command writes if it succeeds.
     pub(crate) output_file: Option<(String, Vec<u8>)>,
@@ -68,7 +74,7 @@ pub(crate) struct CommandBehavior {
 
 pub(super) struct AgentRecord {
     machine: MachineId,
-    has_session: bool,
+    has_had_session: bool,
     exit_cause: Option<AgentExitCause>,
 }
 
@@ -77,8 +83,9 @@ pub(super) struct ExecutionRecord {
     pub(super) behavior: CommandBehavior,
     pub(super) started_at: Instant,
     pub(super) exited_at: Option<Instant>,
+    /// How the command exited. `None` while it is running.
     pub(super) exit: Option<CommandExit>,
-    /// True if a manager has instructed the agent to discard the attempt.
+    /// True if a manager has instructed the agent to discard the attempt, normally because it has recorded the outcome.
     is_discarded: bool,
     /// Time at which the agent received the manager's acknowledgment of the outcome.
     pub(super) acked_at: Option<Instant>,
@@ -87,13 +94,13 @@ pub(super) struct ExecutionRecord {
 impl Oracle {
     pub(crate) fn record_agent_start(&self, machine: MachineId) -> AgentId {
         let agents = &mut lock(&self.history).agents;
-        agents.push(AgentRecord { machine, has_session: false, exit_cause: None });
+        agents.push(AgentRecord { machine, has_had_session: false, exit_cause: None });
         AgentId(agents.len() - 1)
     }
 
     pub(crate) fn record_session_start(&self, agent: AgentId, epoch: Epoch) {
         let mut history = lock(&self.history);
-        history.agents[agent.0].has_session = true;
+        history.agents[agent.0].has_had_session = true;
         history.max_epoch = history.max_epoch.max(epoch);
     }
 
@@ -102,10 +109,11 @@ impl Oracle {
         lock(&self.history)
             .agents
             .iter()
-            .find(|agent| agent.has_session && agent.exit_cause.is_none())
+            .find(|agent| agent.has_had_session && agent.exit_cause.is_none())
             .map(|agent| agent.machine)
     }
 
+    /// Records an agent's exit, which stops its running commands. Checks that no lease expires without a fault.
     pub(crate) fn record_agent_exit(&self, agent: AgentId, exit_cause: AgentExitCause) {
         let mut history = lock(&self.history);
         let machine = history.agents[agent.0].machine;
@@ -127,7 +135,7 @@ impl Oracle {
     }
 
     /// Checks and records the start of a command, and returns how the command must behave.
-    pub(crate) fn record_task_start(&self, start: &CommandStart) -> CommandBehavior {
+    pub(crate) fn on_command_start(&self, start: &CommandStart) -> CommandBehavior {
         let CommandStart { attempt, task, version, .. } = *start;
         info!(%task, %attempt, version, "task started");
         let mut history = lock(&self.history);
@@ -159,7 +167,7 @@ impl Oracle {
     ///
     /// It depends on the earlier executions rather than on the attempt ID, which differs between managers.
     fn next_behavior(&self, history: &OracleHistory, task: TaskId) -> CommandBehavior {
-        let plan = self.scenario.task(task);
+        let plan = self.scenario.task_plan(task);
         let execution_count = history.executions_of(task).count() as u64;
         let mut rng = SeededRng::new((u64::from(task.job.0) << 48) | (u64::from(task.index) << 32) | execution_count);
         CommandBehavior {
@@ -171,19 +179,20 @@ impl Oracle {
             output: rng.bytes(plan.output_bytes),
             output_file: self
                 .scenario
-                .job(task)
+                .job_plan(task)
                 .files
-                .has_output()
+                .has_output_file()
                 .then(|| (output_path(task), rng.bytes(plan.file_bytes))),
         }
     }
 
+    /// Returns the violated rule and the reason if the command was not allowed to start.
     fn check_start(&self, history: &OracleHistory, start: &CommandStart) -> Result<(), (OracleRule, String)> {
-        let job = self.scenario.job(start.task);
+        let job = self.scenario.job_plan(start.task);
         if history.executions.contains_key(&start.attempt) {
             return Err((OracleRule::Rerun, "that attempt has run before".to_owned()));
         }
-        if !job.source.is_split() && start.value != task_value(start.task.index) {
+        if !job.source.is_chunked() && start.value != task_value(start.task.index) {
             return Err((OracleRule::Output, format!("it has the value '{}'", start.value)));
         }
         if let Some(acked_at) = history.cancel_acked_at
@@ -208,27 +217,30 @@ impl Oracle {
         if !may_overlap
             && let Some(running_execution) = history
                 .executions_of(start.task)
-                .find(|execution| execution.exit.is_none() && !history.is_on_host_declared_dead(execution))
+                .find(|execution| execution.exit.is_none() && !history.is_on_host_wrongly_declared_dead(execution))
         {
             return Err((OracleRule::Overlap, format!("attempt {} is still running", running_execution.start.attempt)));
         }
-        // Look for an earlier execution that makes this rerun illegal. Executions with a lost outcome never do.
-        let mut intact_executions =
+        // Look for an earlier execution that makes this rerun illegal. An execution whose outcome was lost never makes
+        // a rerun illegal.
+        let mut executions_not_lost =
             history.executions_of(start.task).filter(|execution| !history.is_outcome_lost(execution));
-        let blocking_execution = match job.kind {
+        let conflicting_execution = match job.kind {
             JobKind::SideEffects => {
-                let mut retry_budget = 0..job.retries + history.controls.retry_requests * (job.retries + 1);
-                intact_executions
+                // Each failure consumes one retry. Each retry request grants another `retries + 1` attempts.
+                let mut retry_budget = 0..job.retries + history.controls.retry_request_count * (job.retries + 1);
+                executions_not_lost
                     .find(|execution| execution.exit != Some(CommandExit::Failure) || retry_budget.next().is_none())
             }
             // Titan may rerun these tasks speculatively, or as soon as their host stops responding.
             JobKind::Idempotent => None,
             JobKind::Service if may_overlap && history.disrupted_until.is_some() => None,
+            // A replica may restart only if it was updated, lost, moved or stopped early.
             JobKind::Service => {
                 let previous = history.executions_of(start.task).last();
                 // A drain, or a detach that excludes the host, moves a replica by stopping it gracefully and starting
                 // it elsewhere.
-                let is_moved = |previous: &ExecutionRecord| {
+                let was_moved = |previous: &ExecutionRecord| {
                     let is_drained = history.controls.may_be_drained(history.machine_of(&previous.start));
                     (history.is_detach_requested || is_drained) && previous.exit == Some(CommandExit::Success)
                 };
@@ -236,25 +248,25 @@ impl Oracle {
                     .filter(|previous| {
                         previous.start.version == start.version
                             && !history.is_outcome_lost(previous)
-                            && !is_moved(previous)
+                            && !was_moved(previous)
                     })
                     .filter(|previous| !self.was_stopped_early(history, previous))
             }
         };
-        blocking_execution.map_or(Ok(()), |ExecutionRecord { start, exit, .. }| {
+        conflicting_execution.map_or(Ok(()), |ExecutionRecord { start, exit, .. }| {
             let machine = history.agents[start.agent.0].machine;
             Err((OracleRule::Rerun, format!("attempt {} on {machine:?} ({exit:?}) was not lost", start.attempt)))
         })
     }
 
-    /// Returns true if `replica` was stopped before all tasks had run, because a full project disk interrupted the
-    /// batch.
+    /// Returns true if `replica` was stopped before all tasks had run, because the disk of the project directory was
+    /// full.
     ///
-    /// Unlike other interruptions, a full project disk lets running tasks finish, so it does not justify rerunning
-    /// them.
+    /// This case is separate from `is_outcome_lost`: unlike other interruptions, it lets running tasks finish, so it
+    /// does not justify rerunning them.
     fn was_stopped_early(&self, history: &OracleHistory, replica: &ExecutionRecord) -> bool {
         let is_unfinished = |task: TaskId| {
-            self.scenario.job(task).kind != JobKind::Service
+            self.scenario.job_plan(task).kind != JobKind::Service
                 && history.deliveries.get(&task).is_some_and(|delivery| delivery.state == TaskLifecycle::Cancelled)
                 && history
                     .executions_of(task)
@@ -269,16 +281,17 @@ impl Oracle {
             && self.tasks().any(is_unfinished)
     }
 
-    pub(crate) fn record_task_exit(&self, attempt: AttemptId, exit: CommandExit) {
+    /// Records the exit of a command, and checks that it did not keep running for too long after a cancellation.
+    pub(crate) fn on_command_exit(&self, attempt: AttemptId, exit: CommandExit) {
         let mut history = lock(&self.history);
-        let is_overdue = history.is_cancel_overdue();
+        let is_cancel_overdue = history.is_cancel_overdue();
         let execution = history.executions.get_mut(&attempt).expect("only started commands exit");
         let task = execution.start.task;
         info!(%task, %attempt, ?exit, "task exited");
         execution.exit = Some(exit);
         execution.exited_at = Some(Instant::now());
         self.record_progress();
-        if is_overdue {
+        if is_cancel_overdue {
             self.fail(OracleRule::Cancel, format!("task {task} kept running after a cancel was acknowledged"));
         }
     }
@@ -298,30 +311,31 @@ impl Oracle {
     pub(crate) fn is_barrier_open(&self, barrier: StartBarrier) -> bool {
         let history = lock(&self.history);
         match barrier {
-            StartBarrier::Started(count) => history.executions.len() >= count,
-            StartBarrier::Recorded(task) => history.executions_of(task).any(|execution| execution.is_discarded),
-            StartBarrier::Forever => false,
+            StartBarrier::AttemptsStarted(count) => history.executions.len() >= count,
+            StartBarrier::OutcomeRecorded(task) => history.executions_of(task).any(|execution| execution.is_discarded),
+            StartBarrier::NeverOpens => false,
         }
     }
 
-    /// Returns a replica that is missing, runs more than once, or runs an outdated version.
-    pub(crate) fn find_outdated_replica(&self) -> Option<TaskId> {
+    /// Returns a service replica that is missing, runs more than once, or runs an outdated version.
+    pub(crate) fn find_incorrect_replica(&self) -> Option<TaskId> {
         let history = lock(&self.history);
-        let is_current =
+        let is_current_version =
             |version| version == history.acknowledged_version || history.pending_versions.contains(&version);
         self.tasks().find(|task| {
             let running_executions: Vec<_> =
                 history.executions_of(*task).filter(|execution| execution.exit.is_none()).collect();
-            !matches!(running_executions[..], [execution] if is_current(execution.start.version))
+            !matches!(running_executions[..], [execution] if is_current_version(execution.start.version))
         })
     }
 
     pub(super) fn tasks(&self) -> impl Iterator<Item = TaskId> {
-        (0..self.scenario.jobs.len()).flat_map(|job| self.tasks_of(job))
+        (0..self.scenario.jobs.len()).flat_map(|job_index| self.tasks_of(job_index))
     }
 
-    pub(super) fn tasks_of(&self, job: usize) -> impl Iterator<Item = TaskId> + use<> {
-        (0..self.scenario.jobs[job].tasks.len() as u32).map(move |index| TaskId { job: JobId(job as u32), index })
+    pub(super) fn tasks_of(&self, job_index: usize) -> impl Iterator<Item = TaskId> + use<> {
+        (0..self.scenario.jobs[job_index].tasks.len() as u32)
+            .map(move |index| TaskId { job: JobId(job_index as u32), index })
     }
 }
 
@@ -344,10 +358,10 @@ impl OracleHistory {
             start.attempt.epoch <= interruption.epoch
                 && acked_at.is_none_or(|acked_at| acked_at >= interruption.started_at)
         });
-        (has_agent_failed && acked_at.is_none()) || is_interrupted || self.is_on_host_declared_dead(execution)
+        (has_agent_failed && acked_at.is_none()) || is_interrupted || self.is_on_host_wrongly_declared_dead(execution)
     }
 
-    fn is_on_host_declared_dead(&self, ExecutionRecord { start, .. }: &ExecutionRecord) -> bool {
+    fn is_on_host_wrongly_declared_dead(&self, ExecutionRecord { start, .. }: &ExecutionRecord) -> bool {
         self.controls.is_wrongly_declared_dead(self.machine_of(start), start.agent.0)
     }
 
@@ -355,6 +369,7 @@ impl OracleHistory {
         self.agents[start.agent.0].machine
     }
 
+    /// Returns true if a cancellation of the batch was acknowledged, and its grace period has passed without faults.
     fn is_cancel_overdue(&self) -> bool {
         self.cancel_acked_at
             .is_some_and(|acked_at| acked_at.elapsed() > CANCEL_GRACE_PERIOD && self.is_stable_since(acked_at))

@@ -13,42 +13,46 @@ use crate::scenario::JobKind;
 impl Oracle {
     /// Checks the files and the stdin that a task starts with.
     pub(crate) fn check_inputs(&self, task: TaskId, mut files: FileContents, stdin: &[u8]) {
-        let job = self.scenario.job(task);
+        let job = self.scenario.job_plan(task);
         let history = lock(&self.history);
         let inputs = &self.project.inputs;
-        let fail = |input_name: &str| {
+        let fail_for_input = |input_name: &str| {
             self.fail(OracleRule::Files, format!("task {task} started with a wrong or missing {input_name}"));
         };
-        if stdin != if job.source.is_split() { &inputs[SOURCE_FILE][chunk_range(task.index)] } else { &[] } {
-            fail("chunk");
+        let expected_stdin: &[u8] =
+            if job.source.is_chunked() { &inputs[SOURCE_FILE][chunk_range(task.index)] } else { &[] };
+        if stdin != expected_stdin {
+            fail_for_input("chunk");
         }
-        let task_input = job.files.has_input.then(|| input_path(task.index));
+        let task_input_path = job.files.has_input.then(|| input_path(task.index));
         for (path, content) in
-            inputs.iter().filter(|(path, _)| job.files.syncs_project || task_input.as_ref() == Some(path))
+            inputs.iter().filter(|(path, _)| job.files.syncs_project || task_input_path.as_ref() == Some(path))
         {
             if files.remove(path).as_ref() != Some(content) {
-                fail(path);
+                fail_for_input(path);
             }
         }
+        // A job that syncs the project receives the output files of all jobs that it depends on, directly or
+        // indirectly. Any other job receives only those of its `input_job`.
         let jobs = &self.scenario.jobs;
         let provides_inputs = |job_index: &usize| match job.files.syncs_project {
-            true => jobs[*job_index].kind != JobKind::Service && jobs[*job_index].files.has_output(),
+            true => jobs[*job_index].kind != JobKind::Service && jobs[*job_index].files.has_output_file(),
             false => job.files.input_job == Some(*job_index),
         };
-        for producer in std::iter::successors(job.dependency, |job_index| jobs[*job_index].dependency)
+        for producer_task in std::iter::successors(job.dependency, |job_index| jobs[*job_index].dependency)
             .filter(provides_inputs)
-            .flat_map(|job| self.tasks_of(job))
+            .flat_map(|job_index| self.tasks_of(job_index))
         {
-            let path = output_path(producer);
-            if !files.remove(&path).is_some_and(|content| history.has_produced(producer, &content)) {
-                fail(&path);
+            let path = output_path(producer_task);
+            if !files.remove(&path).is_some_and(|content| history.has_produced(producer_task, &content)) {
+                fail_for_input(&path);
             }
         }
         // Any remaining file is unexpected.
-        files.keys().for_each(|path| fail(path));
+        files.keys().for_each(|path| fail_for_input(path));
     }
 
-    /// Checks that the project contains the output file of a completed task.
+    /// Checks that the project contains the output file of a task that was reported as completed.
     pub(super) fn check_output_file(&self, history: &OracleHistory, task: TaskId, delivery: DeliveryRecord) {
         let attempt = delivery.attempt.filter(|_| delivery.state == TaskLifecycle::Completed);
         if let Some(execution) = attempt.and_then(|attempt| history.executions.get(&attempt))
@@ -81,6 +85,7 @@ impl Oracle {
 }
 
 impl OracleHistory {
+    /// Returns true if a successful attempt of `task` wrote an output file with this content.
     fn has_produced(&self, task: TaskId, content: &[u8]) -> bool {
         let successes = self.executions_of(task).filter(|execution| execution.exit == Some(CommandExit::Success));
         successes

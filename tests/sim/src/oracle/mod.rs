@@ -1,5 +1,9 @@
 //! Checks Titan's guarantees as a black box. The oracle observes only the commands that agents run and the output that
 //! the user sees, never Titan's internal state.
+//!
+//! - An *execution* is one run of a task's command on an agent.
+//! - A *delivery* is one report of a task's result to the user.
+//! - A *disruption* is an injected fault, or another event with similar effects, such as a killed manager.
 
 mod controls;
 mod delays;
@@ -34,42 +38,49 @@ pub(crate) const RECOVERY_TIME: Duration = Duration::from_secs(10);
 pub(crate) struct Oracle {
     scenario: Arc<SimScenario>,
     project: Arc<SimProject>,
-    progress: watch::Sender<u64>,
+    /// Number of command starts, signals and exits so far.
+    progress_count: watch::Sender<u64>,
     history: Mutex<OracleHistory>,
     outcome: Mutex<SimulationOutcome>,
     violation_notify: Notify,
 }
 
+/// Everything that the oracle has observed so far.
 #[derive(Default)]
 struct OracleHistory {
     agents: Vec<AgentRecord>,
     executions: BTreeMap<AttemptId, ExecutionRecord>,
+    /// The most recent delivery for each task.
     deliveries: BTreeMap<TaskId, DeliveryRecord>,
     /// The bytes printed for each task, across all processes.
     printed_output: BTreeMap<TaskId, Vec<u8>>,
-    /// The bytes printed since the last task was reported.
+    /// The bytes printed after the most recent delivery.
     unreported_stdout: Vec<u8>,
+    /// True if a local disk fault may have lost Titan's record of what it has printed.
     may_reprint: bool,
     print_order: Vec<TaskId>,
     warnings: BTreeSet<String>,
     /// The completion status and exit code of the last run or download.
     batch_exit: Option<(BatchCompletion, u8)>,
-    /// The highest epoch that any agent has seen.
+    /// The highest manager epoch that any agent has seen. Each new manager has a higher epoch than its predecessor.
     max_epoch: Epoch,
     /// The machine on which the most recent manager started.
     manager_machine: Option<MachineId>,
-    /// The time by which all faults injected so far are repaired.
+    /// The time at which the last disruption so far ends. `None` if there has been no disruption.
     disrupted_until: Option<Instant>,
     interruptions: Vec<Interruption>,
+    /// The time at which the disk of the project directory first became full.
     project_disk_filled_at: Option<Instant>,
     /// True if a process that delivers results exited abruptly, and so may have failed to record a delivery.
     may_redeliver: bool,
     is_detach_requested: bool,
     cancel_requested_at: Option<Instant>,
     cancel_acked_at: Option<Instant>,
-    requested_version: u32,
+    /// Version of the most recently requested service update. Updates are numbered from 1.
+    last_requested_version: u32,
     /// Versions of unacknowledged service updates, which may take effect at any time.
     pending_versions: BTreeSet<u32>,
+    /// Version of the most recently acknowledged service update, or 0 if there is none.
     acknowledged_version: u32,
     controls: controls::ControlHistory,
 }
@@ -77,6 +88,7 @@ struct OracleHistory {
 /// An event in which the foreground process stopped its tasks, because of Ctrl-C or a full local disk.
 struct Interruption {
     started_at: Instant,
+    /// The epoch of the manager that was interrupted.
     epoch: Epoch,
 }
 
@@ -85,7 +97,7 @@ impl Oracle {
         Self {
             scenario,
             project,
-            progress: watch::Sender::new(0),
+            progress_count: watch::Sender::new(0),
             history: Mutex::default(),
             outcome: Mutex::default(),
             violation_notify: Notify::new(),
@@ -104,7 +116,7 @@ impl Oracle {
         self.violation_notify.notified().await;
     }
 
-    /// Increments the coverage count of `event`.
+    /// Counts an occurrence of `event`, for the coverage summary.
     pub(crate) fn count_event(&self, event: impl Into<String>) {
         *lock(&self.outcome).counts.entry(event.into()).or_default() += 1;
     }
@@ -127,7 +139,7 @@ impl Oracle {
         lock(&self.history).manager_machine.unwrap_or(MachineId::LOCAL)
     }
 
-    /// Records a fault that lasts for `duration`.
+    /// Records a disruption that lasts for `duration`.
     pub(crate) fn record_disruption(&self, duration: Duration) {
         let mut history = lock(&self.history);
         history.disrupted_until = history.disrupted_until.max(Some(Instant::now() + duration));
@@ -137,12 +149,12 @@ impl Oracle {
         lock(&self.history).disrupted_until.is_none()
     }
 
-    /// Returns true if no fault can have had an effect at or after `since`.
-    pub(crate) fn is_stable_since(&self, since: Instant) -> bool {
-        lock(&self.history).is_stable_since(since)
+    /// Returns true if Titan had recovered from all disruptions by `start`, and none has occurred afterward.
+    pub(crate) fn is_stable_since(&self, start: Instant) -> bool {
+        lock(&self.history).is_stable_since(start)
     }
 
-    /// Records that the foreground process, which has now exited, had been stopping its tasks since `started_at`.
+    /// Records that the foreground process has exited after an [`Interruption`] that started at `started_at`.
     pub(crate) fn record_interruption(&self, started_at: Instant) {
         let mut history = lock(&self.history);
         let epoch = history.max_epoch;
@@ -153,6 +165,7 @@ impl Oracle {
         lock(&self.history).project_disk_filled_at.get_or_insert_with(Instant::now);
     }
 
+    /// Allows results to be delivered again, because a process may have exited before it recorded their delivery.
     pub(crate) fn allow_redelivery(&self) {
         lock(&self.history).may_redeliver = true;
     }
@@ -180,8 +193,8 @@ impl Oracle {
     /// Records a service update request, and returns the version that it installs.
     pub(crate) fn record_update_request(&self) -> u32 {
         let mut history = lock(&self.history);
-        history.requested_version += 1;
-        let version = history.requested_version;
+        history.last_requested_version += 1;
+        let version = history.last_requested_version;
         history.pending_versions.insert(version);
         version
     }
@@ -194,8 +207,8 @@ impl Oracle {
 }
 
 impl OracleHistory {
-    fn is_stable_since(&self, since: Instant) -> bool {
-        self.disrupted_until.is_none_or(|until| until + RECOVERY_TIME < since)
+    fn is_stable_since(&self, start: Instant) -> bool {
+        self.disrupted_until.is_none_or(|until| until + RECOVERY_TIME < start)
     }
 
     fn executions_of(&self, task: TaskId) -> impl Iterator<Item = &ExecutionRecord> {

@@ -1,5 +1,5 @@
 //! Checks the results that the user receives. Every task must be reported with its true final state, and with the
-//! complete output of a single attempt.
+//! complete output of a single attempt. One such report is called a *delivery*.
 
 use titan_manager::{HaltCondition, TaskLifecycle, TaskOutcome};
 use titan_platform::sync::lock;
@@ -11,7 +11,7 @@ use super::{CommandExit, Oracle, OracleHistory};
 use crate::outcome::OracleRule;
 use crate::scenario::JobKind;
 
-/// The most recent result that was reported for a task.
+/// The state and the attempt with which a task was reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct DeliveryRecord {
     pub(super) state: TaskLifecycle,
@@ -19,6 +19,7 @@ pub(super) struct DeliveryRecord {
 }
 
 impl Oracle {
+    /// Checks and records the result that Titan has reported for a task.
     pub(crate) fn record_delivery(&self, outcome: &TaskOutcome, output: &[u8]) {
         let task = outcome.task;
         let delivery = DeliveryRecord { state: outcome.state, attempt: outcome.attempt };
@@ -35,13 +36,14 @@ impl Oracle {
         // effect, so the next manager still sees them as failed.
         let stays_failed = outcome.state == TaskLifecycle::Cancelled
             && outcome.reason.is_none()
-            && history.controls.retry_responses < history.controls.retry_requests
+            && history.controls.retry_response_count < history.controls.retry_request_count
             && history.deliveries.get(&task).is_some_and(|previous| previous.state == TaskLifecycle::Failed);
         if !stays_failed {
             history.deliveries.insert(task, delivery);
         }
     }
 
+    /// Returns the violated rule and the reason if `delivery` contradicts what the oracle has observed.
     fn check_delivery(
         &self,
         history: &OracleHistory,
@@ -49,33 +51,39 @@ impl Oracle {
         delivery: DeliveryRecord,
         output: &[u8],
     ) -> Result<(), (OracleRule, String)> {
-        let job = self.scenario.job(task);
+        let job = self.scenario.job_plan(task);
         // A resumed batch restarts its services, so a replica may be reported more than once.
         if job.kind == JobKind::Service && delivery.state != TaskLifecycle::Failed {
             return Ok(());
         }
-        // A replica fails if a fault makes its host unavailable before its outputs are downloaded.
-        let may_lose_host = self.scenario.changes.is_empty() && history.disrupted_until.is_some();
-        if job.kind == JobKind::Service && job.files.has_output() && delivery.attempt.is_none() && may_lose_host {
+        // A replica fails if a fault makes its host unavailable before its outputs are downloaded. This cannot happen
+        // in scenarios with manager changes, whose hosts stay healthy.
+        let may_lose_host = self.scenario.manager_changes.is_empty() && history.disrupted_until.is_some();
+        if job.kind == JobKind::Service && job.files.has_output_file() && delivery.attempt.is_none() && may_lose_host {
             return Ok(());
         }
-        // If a task failed, was retried and was then cancelled, a download also delivers the original failure.
-        let may_precede_retry = delivery.state == TaskLifecycle::Failed && history.controls.retry_requests > 0;
-        if history.controls.is_cancelled(task) && delivery.state != TaskLifecycle::Cancelled && !may_precede_retry {
+        // If a task failed, was retried and was then cancelled, downloading the detached batch also reports the
+        // original failure.
+        let may_precede_retry = delivery.state == TaskLifecycle::Failed && history.controls.retry_request_count > 0;
+        if history.controls.is_task_cancel_acked(task)
+            && delivery.state != TaskLifecycle::Cancelled
+            && !may_precede_retry
+        {
             return Err((OracleRule::Control, "its cancellation was acknowledged".to_owned()));
         }
-        let is_retried = |previous: &DeliveryRecord| {
-            previous.state == TaskLifecycle::Failed && history.controls.retry_requests > 0 && *previous != delivery
+        let was_retried = |previous: &DeliveryRecord| {
+            previous.state == TaskLifecycle::Failed && history.controls.retry_request_count > 0 && *previous != delivery
         };
+        // A final result may be reported again only if it is unchanged and a crash may have lost the first delivery.
         if let Some(previous) = history
             .deliveries
             .get(&task)
-            .filter(|previous| previous.state != TaskLifecycle::Cancelled && !is_retried(previous))
+            .filter(|previous| previous.state != TaskLifecycle::Cancelled && !was_retried(previous))
             && (*previous != delivery || !history.may_redeliver)
         {
             return Err((OracleRule::Result, format!("it was already reported as {previous:?}")));
         }
-        let exit = match delivery.state {
+        let expected_exit = match delivery.state {
             TaskLifecycle::Completed => CommandExit::Success,
             TaskLifecycle::Failed if history.failure_count(task) > job.retries => CommandExit::Failure,
             TaskLifecycle::Cancelled => return Ok(()),
@@ -83,15 +91,15 @@ impl Oracle {
         };
         let execution = delivery.attempt.and_then(|attempt| history.executions.get(&attempt));
         let Some(execution) =
-            execution.filter(|execution| execution.start.task == task && execution.exit == Some(exit))
+            execution.filter(|execution| execution.start.task == task && execution.exit == Some(expected_exit))
         else {
             return Err((OracleRule::Result, format!("attempt {:?} did not end that way", delivery.attempt)));
         };
-        let expected = &execution.behavior.output;
-        if output != expected {
+        let expected_output = &execution.behavior.output;
+        if output != expected_output {
             return Err((
                 OracleRule::Output,
-                format!("its {} bytes differ from the {} written", output.len(), expected.len()),
+                format!("its {} bytes differ from the {} written", output.len(), expected_output.len()),
             ));
         }
         Ok(())
@@ -100,11 +108,11 @@ impl Oracle {
     /// Checks the number of completed tasks that `titan status` reported.
     pub(crate) fn check_status(&self, completed_count: u64) {
         let history = lock(&self.history);
-        let has_succeeded = |task: &TaskId| {
-            self.scenario.job(*task).kind == JobKind::Service
+        let may_count_as_completed = |task: &TaskId| {
+            self.scenario.job_plan(*task).kind == JobKind::Service
                 || history.executions_of(*task).any(|execution| execution.exit == Some(CommandExit::Success))
         };
-        let succeeded_count = self.tasks().filter(has_succeeded).count();
+        let succeeded_count = self.tasks().filter(may_count_as_completed).count();
         if completed_count > succeeded_count as u64 {
             self.fail(
                 OracleRule::Status,
@@ -120,7 +128,7 @@ impl Oracle {
         self.scenario.halt.is_some_and(|halt| match halt.condition {
             HaltCondition::Failed(minimum) => count_in_state(TaskLifecycle::Failed) >= minimum,
             HaltCondition::Completed(minimum) => count_in_state(TaskLifecycle::Completed) >= minimum,
-            HaltCondition::Ended(minimum) => {
+            HaltCondition::Finished(minimum) => {
                 count_in_state(TaskLifecycle::Completed) + count_in_state(TaskLifecycle::Failed) >= minimum
             }
             HaltCondition::FailedPercent(_) => unreachable!("no scenario halts at a percentage"),
@@ -128,23 +136,25 @@ impl Oracle {
     }
 
     /// Checks that no task or result was lost, after the batch has finished.
-    pub(crate) fn check_finished_batch(&self, is_cancelled: bool) {
+    pub(crate) fn check_finished_batch(&self, is_batch_cancelled: bool) {
         self.check_stdout_complete();
         let history = lock(&self.history);
-        let cancel_requested_at = history.cancel_requested_at.filter(|_| is_cancelled);
+        let cancel_requested_at = history.cancel_requested_at.filter(|_| is_batch_cancelled);
         let state_of = |task| history.deliveries.get(&task).map(|delivery| delivery.state);
-        for (index, job) in self.scenario.jobs.iter().enumerate().filter(|(_, job)| job.kind != JobKind::Service) {
-            let is_blocked = job.dependency.is_some_and(|dependency| {
+        for (job_index, job) in self.scenario.jobs.iter().enumerate().filter(|(_, job)| job.kind != JobKind::Service) {
+            let is_dependency_unmet = job.dependency.is_some_and(|dependency| {
                 self.scenario.jobs[dependency].kind != JobKind::Service
                     && self.tasks_of(dependency).any(|task| state_of(task) != Some(TaskLifecycle::Completed))
             });
             // Adding values is atomic. A manager that cannot commit the request reports the added tasks as cancelled.
             let initial_task_count = job.tasks.len() - job.added_task_count;
             let has_run = |task| state_of(task).is_some_and(|state| state != TaskLifecycle::Cancelled);
-            let is_added =
-                history.controls.has_added_values || self.tasks_of(index).skip(initial_task_count).any(has_run);
-            for task in self.tasks_of(index).take(if is_added { job.tasks.len() } else { initial_task_count }) {
-                let has_lost_result = |cutoff| {
+            let were_values_added =
+                history.controls.has_added_values || self.tasks_of(job_index).skip(initial_task_count).any(has_run);
+            for task in
+                self.tasks_of(job_index).take(if were_values_added { job.tasks.len() } else { initial_task_count })
+            {
+                let has_success_acked_before = |cutoff| {
                     history.executions_of(task).any(|execution| {
                         execution.exit == Some(CommandExit::Success)
                             && execution.acked_at.is_some_and(|acked_at| acked_at < cutoff)
@@ -154,9 +164,9 @@ impl Oracle {
                 let is_accounted_for = match (state_of(task), cancel_requested_at) {
                     (Some(TaskLifecycle::Completed | TaskLifecycle::Failed), _) => true,
                     (Some(TaskLifecycle::Cancelled), _) if history.controls.may_be_cancelled(task) => true,
-                    (_, None) if self.may_have_halted(&history) => !has_lost_result(Instant::now()),
-                    (state, None) => state.is_some() && is_blocked,
-                    (_, Some(requested_at)) => !has_lost_result(requested_at),
+                    (_, None) if self.may_have_halted(&history) => !has_success_acked_before(Instant::now()),
+                    (state, None) => state.is_some() && is_dependency_unmet,
+                    (_, Some(requested_at)) => !has_success_acked_before(requested_at),
                 };
                 if !is_accounted_for {
                     self.fail(

@@ -1,5 +1,5 @@
-//! Extends a plain scenario with features that add state to a batch, such as files, chunks, retry delays and halt
-//! policies.
+//! Extends a scenario of plain commands with features that add state to a batch, such as files, chunks, retry delays
+//! and halt policies.
 
 use titan_manager::{HaltCondition, HaltPolicy};
 use titan_random::SeededRng;
@@ -9,11 +9,12 @@ use super::{
     generate_service,
 };
 
-/// Limit on the size of a job, because tasks with files take longer to simulate.
+/// Limits the size of jobs, because tasks with files take longer to simulate.
 const MAX_TASKS_PER_JOB: usize = 14;
 
 impl SimScenario {
     pub(super) fn add_features(&mut self, rng: &mut SeededRng) {
+        // A batch with a single job sometimes reads chunks of its input, or gets a service to depend on.
         match &mut self.jobs[..] {
             [job] if job.kind != JobKind::Service && rng.percent_chance(35) => {
                 job.source = rng.pick(&[ValueSource::FileChunks, ValueSource::PipeChunks]);
@@ -26,22 +27,26 @@ impl SimScenario {
             _ => {}
         }
         for index in 0..self.jobs.len() {
-            let has_usable_outputs = |job: &JobPlan| job.kind != JobKind::Service && job.files.declares_output;
-            let producer_job =
-                self.jobs[index].dependency.filter(|dependency| has_usable_outputs(&self.jobs[*dependency]));
-            self.jobs[index].add_features(rng, producer_job);
+            let can_provide_inputs = |job: &JobPlan| job.kind != JobKind::Service && job.files.declares_output;
+            let input_job =
+                self.jobs[index].dependency.filter(|dependency| can_provide_inputs(&self.jobs[*dependency]));
+            self.jobs[index].add_features(rng, input_job);
         }
         self.keeps_order |= rng.percent_chance(25);
         self.tags_output = rng.percent_chance(20);
         self.has_slow_reader = rng.percent_chance(30);
         if self.jobs.len() == 1 && !self.has_only_services() && rng.percent_chance(25) {
-            let count = rng.between(1, 5);
-            let condition =
-                rng.pick(&[HaltCondition::Failed(1), HaltCondition::Completed(count), HaltCondition::Ended(count)]);
+            let halt_threshold = rng.between(1, 5);
+            let condition = rng.pick(&[
+                HaltCondition::Failed(1),
+                HaltCondition::Completed(halt_threshold),
+                HaltCondition::Finished(halt_threshold),
+            ]);
             self.halt = Some(HaltPolicy { is_immediate: rng.percent_chance(30), condition });
         }
     }
 
+    /// Sometimes schedules a full disk on the local machine. If stdout has a slow reader, also schedules a Ctrl-C.
     pub(super) fn add_local_faults(&mut self, rng: &mut SeededRng) {
         if rng.percent_chance(35) {
             let fault = rng.pick(&[SimFault::FullLocalDisk, SimFault::FullProjectDisk]);

@@ -4,7 +4,8 @@
 //! these scenarios:
 //!
 //! - `features` adds files, chunks, retry delays, halt policies, a slow stdout reader and a full local disk.
-//! - `differential` generates timing-independent batches on healthy hosts, with manager changes.
+//! - `differential` generates timing-independent batches on healthy hosts. Each one runs with and without manager
+//!   changes (resume, detach or failover), so that the results can be compared.
 //!
 //! Regression tests name specific seeds, so the order of random draws must not change.
 
@@ -19,6 +20,7 @@ use titan_manager::HaltPolicy;
 use titan_proto::id::{JobId, TaskId};
 use titan_random::SeededRng;
 
+/// The kind of scenario that a seed generates. See the module documentation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ScenarioFamily {
     Plain,
@@ -60,22 +62,26 @@ pub struct SimScenario {
     /// A host that is not part of the batch until the user adds it.
     pub(crate) spare_host: Option<MachineId>,
     pub(crate) lease: Duration,
+    /// Time without a heartbeat after which the manager considers a host unhealthy.
     pub(crate) unhealthy_after: Duration,
     pub(crate) max_latency_ms: u64,
-    pub(crate) delays: MaxDelays,
+    pub(crate) max_delays: MaxDelays,
+    /// Whether results are printed in input order, rather than in completion order.
     pub(crate) keeps_order: bool,
+    /// Whether each line of output is prefixed with its task's values.
     pub(crate) tags_output: bool,
+    /// Whether the manager may start a duplicate attempt of a slow task.
     pub(crate) speculates: bool,
     pub(crate) halt: Option<HaltPolicy>,
+    /// Minimum time between task starts, as with `--delay`.
     pub(crate) start_delay: Duration,
     /// Whether stdout is a pipe that is often full.
     pub(crate) has_slow_reader: bool,
     pub(crate) jobs: Vec<JobPlan>,
     /// Steps with their time offsets from the start of the simulation. The first step submits the batch.
     pub(crate) schedule: Vec<(Duration, ScheduleStep)>,
-    /// Manager changes. If there are any, the batch also runs without them, and both runs must produce the same
-    /// results.
-    pub(crate) changes: Vec<PlannedChange>,
+    /// If there are any manager changes, the batch also runs without them, and both runs must produce the same results.
+    pub(crate) manager_changes: Vec<PlannedChange>,
 }
 
 /// Maximum delays, which model slow machines and disks.
@@ -92,11 +98,12 @@ pub(crate) struct JobPlan {
     pub(crate) source: ValueSource,
     pub(crate) files: FilePlan,
     pub(crate) retries: u32,
+    /// Delay before the first retry of a failed task.
     pub(crate) retry_wait: Option<Duration>,
     /// Shutdown time of each replica, for a service that stops slowly. Such a service is ready only once all its
     /// replicas are.
     pub(crate) shutdown_delay: Option<Duration>,
-    /// The job that must finish first, or the service that must be ready.
+    /// Index of the job that must finish first, or of the service that must be ready.
     pub(crate) dependency: Option<usize>,
     pub(crate) tasks: Vec<TaskPlan>,
     /// Number of trailing entries in `tasks` that exist only if the user adds them to the running batch.
@@ -106,21 +113,25 @@ pub(crate) struct JobPlan {
 /// The input and output files of a job's tasks.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct FilePlan {
+    /// Whether each task reads its own input file.
     pub(crate) has_input: bool,
+    /// Whether each task declares an output file.
     pub(crate) declares_output: bool,
+    /// Whether tasks run in a copy of the project, as with `--sync`. Each task then also writes an output file.
     pub(crate) syncs_project: bool,
-    /// The job whose outputs are inputs of this one.
+    /// Index of the job whose outputs are inputs of this one.
     pub(crate) input_job: Option<usize>,
 }
 
 impl FilePlan {
-    pub(crate) fn has_output(self) -> bool {
+    pub(crate) fn has_output_file(self) -> bool {
         self.declares_output || self.syncs_project
     }
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum JobKind {
+    /// Attempts of a task must never overlap.
     #[default]
     SideEffects,
     /// Attempts of a task may overlap, because the user has allowed that or has declared the task's outputs.
@@ -128,11 +139,15 @@ pub(crate) enum JobKind {
     Service,
 }
 
+/// Where the parameter values of a job's tasks come from.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum ValueSource {
+    /// A task array, as in a batch file.
     #[default]
     Array,
+    /// Command-line arguments.
     Arguments,
+    /// The lines of a file.
     File,
     /// Chunks of a file, as with `--pipepart`.
     FileChunks,
@@ -141,7 +156,7 @@ pub(crate) enum ValueSource {
 }
 
 impl ValueSource {
-    pub(crate) fn is_split(self) -> bool {
+    pub(crate) fn is_chunked(self) -> bool {
         matches!(self, Self::FileChunks | Self::PipeChunks)
     }
 }
@@ -166,11 +181,11 @@ pub(crate) struct TaskPlan {
 /// A condition that a command waits for before its run time starts to elapse.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum StartBarrier {
-    /// This many tasks have started.
-    Started(usize),
+    /// At least this many attempts have started in the batch.
+    AttemptsStarted(usize),
     /// A manager has recorded the outcome of this task.
-    Recorded(TaskId),
-    Forever,
+    OutcomeRecorded(TaskId),
+    NeverOpens,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -185,13 +200,21 @@ pub(crate) enum ScheduleStep {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UserCommand {
+    /// Submits the batch and runs it in the foreground.
     Run,
-    RunDetached { managers: usize },
-    Detach { managers: usize },
+    /// Submits the batch as a detached batch, with `managers` manager replicas.
+    RunDetached {
+        managers: usize,
+    },
+    /// Hands the running batch over to its hosts, with `managers` manager replicas.
+    Detach {
+        managers: usize,
+    },
     Attach,
     Resume,
     Status,
     Cancel,
+    /// Updates the batch's services to a new version.
     Update,
     Control(ControlRequest),
 }
@@ -202,9 +225,12 @@ pub(crate) enum ControlRequest {
     Hold(SchedulingHold),
     /// Unpauses the batch and undrains all hosts.
     Release,
+    /// Retries all failed tasks.
     Retry,
+    /// Sets the number of slots on a host.
     Slots(MachineId, u32),
     AddHost(MachineId),
+    /// Adds the last [`JobPlan::added_task_count`] tasks of the first job.
     AddValues,
     /// Declares a powered-off host dead, if there is one.
     Down,
@@ -226,15 +252,18 @@ pub(crate) enum SimFault {
     PowerLoss,
     /// Kills all processes of a machine without closing their connections. Its disk loses nothing.
     Crash,
-    /// Appends to write-ahead logs fail.
+    /// Appends to write-ahead logs fail. Other writes are unaffected.
     FullDisk,
     /// No file on the local machine can be written.
     FullLocalDisk,
     /// Writes in the project directory fail. The batch directory is unaffected, as if it were on another disk.
     FullProjectDisk,
     ResetConnections,
+    /// Blocks all traffic to and from the target.
     Isolate,
+    /// Blocks the traffic to the target.
     DropIncoming,
+    /// Blocks the traffic from the target.
     DropOutgoing,
     /// Blocks the traffic between the target and one other machine.
     CutLink(MachineId),
@@ -262,7 +291,7 @@ impl SimScenario {
         let slots: Vec<u32> = [local_slots].into_iter().chain((0..host_count).map(|_| rng.pick(&[1, 1, 2]))).collect();
         let has_only_services = family != ScenarioFamily::Differential && rng.percent_chance(12);
         let mut jobs = if has_only_services { generate_services(rng) } else { generate_jobs(rng, slots.iter().sum()) };
-        // Draw from a clone, so that this decision does not affect later draws.
+        // In some scenarios, tasks print nothing. Draw from a clone, so that this decision does not affect later draws.
         if rng.clone().fork().percent_chance(20) {
             jobs.iter_mut().flat_map(|job| &mut job.tasks).for_each(|task| task.output_bytes = 0);
         }
@@ -275,10 +304,10 @@ impl SimScenario {
             halt: None,
             start_delay: Duration::ZERO,
             has_slow_reader: false,
-            changes: Vec::new(),
+            manager_changes: Vec::new(),
             lease: Duration::from_secs(rng.pick(&[5, 12, 12])),
             max_latency_ms: rng.pick(&[2, 2, 10, 40]),
-            delays: MaxDelays {
+            max_delays: MaxDelays {
                 process_start_ms: rng.pick(&[10, 100, 700]),
                 thread_start_ms: rng.pick(&[0, 20, 400]),
                 thread_wake_ms: rng.pick(&[0, 0, 5, 40]),
@@ -305,21 +334,22 @@ impl SimScenario {
         scenario
     }
 
+    /// Adds random control requests to the schedule, and adjusts the first job so that they have an effect.
     fn add_controls(&mut self, rng: &mut SeededRng, host_count: usize) {
         let mut controls = Vec::new();
-        // With three or five hosts, every host may be needed as a manager replica, so none can be a spare.
+        // With one, three or five hosts, every host may be needed as a manager replica, so none can be a spare.
         if matches!(host_count, 2 | 4) && rng.percent_chance(60) {
             self.spare_host = Some(MachineId(host_count));
             controls.push((rng.millis_between(200, 6_000), ControlRequest::AddHost(MachineId(host_count))));
         }
         for _ in 0..rng.between(1, 4) {
             let host = MachineId(rng.between(1, host_count as u64) as usize);
-            let job = rng.between(1, self.jobs.len() as u64) - 1;
-            let index = rng.between(1, self.jobs[job as usize].tasks.len() as u64) as u32 - 1;
+            let job_index = rng.between(1, self.jobs.len() as u64) - 1;
+            let index = rng.between(1, self.jobs[job_index as usize].tasks.len() as u64) as u32 - 1;
             let holds = [
                 SchedulingHold::Pause,
                 SchedulingHold::Drain(host),
-                SchedulingHold::Cancel(TaskId { job: JobId(job as u32), index }),
+                SchedulingHold::Cancel(TaskId { job: JobId(job_index as u32), index }),
             ];
             let other_controls = [
                 ControlRequest::Retry,
@@ -333,6 +363,7 @@ impl SimScenario {
             ));
         }
         if let Some(job) = self.jobs.first_mut().filter(|job| job.kind != JobKind::Service && rng.percent_chance(40)) {
+            // Make the first tasks exhaust their retries, so that the retry requests find failed tasks.
             job.tasks.iter_mut().take(3).for_each(|task| task.failure_count = (job.retries + 1) * rng.pick(&[1, 1, 2]));
             controls.extend([(); 3].map(|()| (rng.millis_between(1_000, 9_000), ControlRequest::Retry)));
         }
@@ -343,6 +374,7 @@ impl SimScenario {
             let max_offset_ms = rng.pick(&[600, 8_000, 12_000]);
             controls.push((rng.millis_between(1, max_offset_ms), ControlRequest::AddValues));
         }
+        // Follow each power loss with a request to declare a powered-off host dead.
         for (offset, step) in &self.schedule {
             if matches!(step, ScheduleStep::Fault(SimFault::PowerLoss, ..)) {
                 controls.push((*offset + rng.millis_between(1, 2_500), ControlRequest::Down));
@@ -364,16 +396,17 @@ impl SimScenario {
         self.machines().find(|machine| machine.name() == name).expect("all hosts are simulated")
     }
 
-    pub(crate) fn job(&self, task: TaskId) -> &JobPlan {
+    pub(crate) fn job_plan(&self, task: TaskId) -> &JobPlan {
         &self.jobs[task.job.0 as usize]
     }
 
-    pub(crate) fn task(&self, task: TaskId) -> TaskPlan {
-        self.job(task).tasks[task.index as usize]
+    pub(crate) fn task_plan(&self, task: TaskId) -> TaskPlan {
+        self.job_plan(task).tasks[task.index as usize]
     }
 
-    pub(crate) fn has_output(&self) -> bool {
-        self.jobs.iter().any(|job| job.files.has_output() || job.tasks.iter().any(|task| task.output_bytes > 0))
+    /// Returns true if any task writes to stdout or to an output file.
+    pub(crate) fn has_any_output(&self) -> bool {
+        self.jobs.iter().any(|job| job.files.has_output_file() || job.tasks.iter().any(|task| task.output_bytes > 0))
     }
 
     /// Returns true if all jobs are services, in which case the batch runs until it is cancelled.
@@ -398,10 +431,12 @@ fn generate_jobs(rng: &mut SeededRng, total_slots: u32) -> Vec<JobPlan> {
     let job_count = rng.pick(&[1, 1, 1, 2, 3]);
     let task_count = rng.between(5, 30);
     // Choose task durations so that the batch outlasts most of the schedule.
-    let mean_ms = (rng.between(5_000, 10_000) * u64::from(total_slots) / task_count).min(4_000);
+    let mean_duration_ms = (rng.between(5_000, 10_000) * u64::from(total_slots) / task_count).min(4_000);
     let failure_percent = rng.pick(&[0, 0, 15]);
     for _ in 0..job_count {
-        let tasks = (0..task_count.div_ceil(job_count)).map(|_| generate_task(rng, mean_ms, failure_percent)).collect();
+        let tasks = (0..task_count.div_ceil(job_count))
+            .map(|_| generate_task(rng, mean_duration_ms, failure_percent))
+            .collect();
         let has_dependency = jobs.last().is_some_and(|job| job.kind == JobKind::Service || rng.percent_chance(60));
         jobs.push(JobPlan {
             kind: if rng.percent_chance(20) { JobKind::Idempotent } else { JobKind::SideEffects },
@@ -418,7 +453,7 @@ fn generate_jobs(rng: &mut SeededRng, total_slots: u32) -> Vec<JobPlan> {
     jobs
 }
 
-fn generate_task(rng: &mut SeededRng, mean_ms: u64, failure_percent: u64) -> TaskPlan {
+fn generate_task(rng: &mut SeededRng, mean_duration_ms: u64, failure_percent: u64) -> TaskPlan {
     let output_bytes = match rng.between(0, 99) {
         0..10 => 0,
         10..92 => rng.between(8, 600),
@@ -429,7 +464,7 @@ fn generate_task(rng: &mut SeededRng, mean_ms: u64, failure_percent: u64) -> Tas
         duration: if rng.percent_chance(15) {
             rng.millis_between(1, 30)
         } else {
-            rng.millis_between(mean_ms / 4, mean_ms * 2)
+            rng.millis_between(mean_duration_ms / 4, mean_duration_ms * 2)
         },
         output_bytes: output_bytes as usize,
         write_count: rng.pick(&[1, 1, 2, 3]),
@@ -449,11 +484,12 @@ fn pick_manager_count(rng: &mut SeededRng, host_count: usize) -> usize {
 fn generate_schedule(rng: &mut SeededRng, host_count: usize, has_only_services: bool) -> Vec<(Duration, ScheduleStep)> {
     let managers = pick_manager_count(rng, host_count);
     let first_command = if rng.percent_chance(35) { UserCommand::RunDetached { managers } } else { UserCommand::Run };
-    let mut commands = vec![UserCommand::Attach, UserCommand::Attach, UserCommand::Status, UserCommand::Resume];
+    let mut candidate_commands =
+        vec![UserCommand::Attach, UserCommand::Attach, UserCommand::Status, UserCommand::Resume];
     let mut schedule = vec![(Duration::ZERO, generate_user_step(rng, first_command))];
     if first_command == UserCommand::Run && rng.percent_chance(70) {
         schedule.push((rng.millis_between(1, 4_000), generate_user_step(rng, UserCommand::Detach { managers })));
-        commands.push(UserCommand::Detach { managers });
+        candidate_commands.push(UserCommand::Detach { managers });
     }
     if rng.percent_chance(25) {
         schedule.push((rng.millis_between(500, 8_000), generate_user_step(rng, UserCommand::Cancel)));
@@ -462,10 +498,10 @@ fn generate_schedule(rng: &mut SeededRng, host_count: usize, has_only_services: 
         schedule.push((rng.millis_between(1, 6_000), ScheduleStep::Interrupt));
     }
     if has_only_services {
-        commands.extend([UserCommand::Update; 5]);
+        candidate_commands.extend([UserCommand::Update; 5]);
     }
     for _ in 0..rng.between(0, 5) {
-        let command = rng.pick(&commands);
+        let command = rng.pick(&candidate_commands);
         schedule.push((rng.millis_between(1, 9_000), generate_user_step(rng, command)));
     }
     for _ in 0..rng.pick(&[0, 0, 1, 1, 2, 2, 3, 5]) {
@@ -480,13 +516,14 @@ fn generate_schedule(rng: &mut SeededRng, host_count: usize, has_only_services: 
     schedule
 }
 
+/// Generates a step that runs `command`, and that sometimes kills it after a random time.
 fn generate_user_step(rng: &mut SeededRng, command: UserCommand) -> ScheduleStep {
-    let (kill_percent, max_lifetimes_ms) = match command {
+    let (kill_percent, lifetime_limit_choices_ms) = match command {
         UserCommand::Run | UserCommand::Resume => (15, [1_000, 3_000, 6_000]),
         UserCommand::Attach => (50, [300, 2_000, 5_000]),
         _ => (20, [60, 400, 2_000]),
     };
-    let max_lifetime_ms = rng.pick(&max_lifetimes_ms);
+    let max_lifetime_ms = rng.pick(&lifetime_limit_choices_ms);
     ScheduleStep::User(command, rng.percent_chance(kill_percent).then(|| rng.millis_between(1, max_lifetime_ms)))
 }
 
@@ -516,8 +553,8 @@ fn generate_fault(rng: &mut SeededRng, host_count: usize) -> ScheduleStep {
 
 impl fmt::Display for SimScenario {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { slots, lease, max_latency_ms, delays, .. } = self;
-        writeln!(formatter, "  slots {slots:?}, lease {lease:?}, latency {max_latency_ms} ms, {delays:?}")?;
+        let Self { slots, lease, max_latency_ms, max_delays, .. } = self;
+        writeln!(formatter, "  slots {slots:?}, lease {lease:?}, latency {max_latency_ms} ms, {max_delays:?}")?;
         let Self { keeps_order, has_slow_reader, halt, start_delay, .. } = self;
         writeln!(formatter, "  ordered {keeps_order}, slow reader {has_slow_reader}, {halt:?}, delay {start_delay:?}")?;
         for (index, JobPlan { kind, source, retries, dependency, tasks, files, retry_wait, .. }) in
@@ -530,7 +567,7 @@ impl fmt::Display for SimScenario {
             )?;
             writeln!(formatter, "    retry wait {retry_wait:?}, {files:?}")?;
         }
-        self.changes.iter().try_for_each(|change| writeln!(formatter, "  {change:?}"))?;
+        self.manager_changes.iter().try_for_each(|change| writeln!(formatter, "  {change:?}"))?;
         self.schedule
             .iter()
             .try_for_each(|(offset, step)| writeln!(formatter, "  {:6.3} {step:?}", offset.as_secs_f64()))

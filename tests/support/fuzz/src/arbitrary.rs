@@ -44,9 +44,9 @@ fn random_text() -> String {
 
 /// Defines a `Deserializer` method for each numeric type.
 macro_rules! deserialize_numbers {
-    ($($method:ident $visit:ident $kind:ty,)*) => {$(
+    ($($method:ident $visit:ident $number_type:ty,)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ValueError> {
-            visitor.$visit(draw::number() as $kind)
+            visitor.$visit(draw::number() as $number_type)
         }
     )*};
 }
@@ -68,6 +68,7 @@ impl<'de> Deserializer<'de> for RandomDeserializer {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ValueError> {
+        // Types that rely on a self-describing format do not request a shape, so no value can be generated for them.
         Err(ValueError::custom("a type that doesn't say what it is"))
     }
 
@@ -157,6 +158,7 @@ impl<'de> Deserializer<'de> for RandomDeserializer {
     }
 }
 
+/// Provides a fixed number of random sequence elements or map entries.
 struct RandomItems {
     remaining: usize,
 }
@@ -183,6 +185,7 @@ impl<'de> MapAccess<'de> for RandomItems {
     }
 }
 
+/// Selects the enum variant with this index, and provides random data for its fields.
 struct RandomVariant(u32);
 
 impl<'de> EnumAccess<'de> for RandomVariant {

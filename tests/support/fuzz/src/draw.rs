@@ -1,4 +1,5 @@
-//! Draws random numbers, bytes and text from bolero's current driver.
+//! Draws random numbers, bytes and text from bolero's current driver: the source of randomness for one fuzz input,
+//! which is either a seeded generator or a finite buffer from the fuzzer.
 
 use bolero::{Any, any};
 
@@ -13,7 +14,8 @@ pub fn below(limit: usize) -> usize {
 
 /// Returns `true` with a probability of 1 in `n`.
 pub fn one_in(n: usize) -> bool {
-    // A driver that has run out of bytes draws zeros, which must not select the rare case.
+    // Compare with `n - 1` rather than 0: a driver that has run out of bytes always draws 0, and that should yield
+    // `false`.
     below(n) == n - 1
 }
 

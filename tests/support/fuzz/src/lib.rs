@@ -26,8 +26,10 @@ use bolero::{BorrowedInput, ByteSliceGenerator, DefaultEngine, TestTarget};
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::SeedableRng;
 
-const INPUTS_ENV_VAR: &str = "TITAN_FUZZ_INPUTS";
-const SEED_ENV_VAR: &str = "TITAN_FUZZ_SEED";
+/// Environment variable that overrides [`DEFAULT_INPUT_COUNT`].
+const INPUT_COUNT_ENV_VAR: &str = "TITAN_FUZZ_INPUTS";
+/// Environment variable with the seed of the first input. Each further input uses the next seed.
+const FIRST_SEED_ENV_VAR: &str = "TITAN_FUZZ_SEED";
 const DEFAULT_INPUT_COUNT: u64 = 4_000;
 /// An input that runs longer than this is treated as a hang.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,7 +37,7 @@ const INPUT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Runs a fuzz target repeatedly. The target is a closure that generates one input and passes it to the code under
 /// test.
 ///
-/// A failure report shows the seed under `Input`.
+/// If the target panics, bolero prints the input's seed under the heading `Input`.
 #[macro_export]
 macro_rules! check {
     ($target:expr) => {
@@ -43,21 +45,25 @@ macro_rules! check {
     };
 }
 
+/// The implementation of [`check!`].
 #[doc(hidden)]
 pub fn run(engine: TestTarget<ByteSliceGenerator, DefaultEngine, BorrowedInput>, target: &dyn Fn()) {
     let target = AssertUnwindSafe(target);
+    // Under `cargo bolero`, or if random inputs are requested, let bolero choose the inputs.
     if cfg!(fuzzing) || env::var_os("BOLERO_RANDOM_ITERATIONS").is_some() {
         engine.run(|| (*target)());
         return;
     }
     // bolero gets its seeds from the operating system. To make runs reproducible, enumerate a fixed range of seeds
     // instead.
-    let first_seed = read_env_number(SEED_ENV_VAR).unwrap_or(0);
-    let seeds = first_seed..first_seed.saturating_add(read_env_number(INPUTS_ENV_VAR).unwrap_or(DEFAULT_INPUT_COUNT));
+    let first_seed = read_env_number(FIRST_SEED_ENV_VAR).unwrap_or(0);
+    let seeds =
+        first_seed..first_seed.saturating_add(read_env_number(INPUT_COUNT_ENV_VAR).unwrap_or(DEFAULT_INPUT_COUNT));
     let options = Options::default().with_max_len(usize::MAX);
     let watchdog = start_watchdog();
     engine.exhaustive().with_generator(seeds).cloned().for_each(|seed: u64| {
         watchdog.send(seed).expect("the watchdog runs until its sender is dropped");
+        // Make the functions in `draw` use a generator with this seed while the target runs.
         scope::with(Box::new(Object(Rng::new(SplitMix64::seed_from_u64(seed), &options))), *target);
     });
 }
@@ -88,7 +94,8 @@ fn start_watchdog() -> Sender<u64> {
             }
         }
         // Write to stderr directly: the test harness captures `eprintln!`, and aborting discards captured output.
-        let _ = writeln!(io::stderr(), "{} hangs with {SEED_ENV_VAR}={seed}", test_thread.name().unwrap_or_default());
+        let _ =
+            writeln!(io::stderr(), "{} hangs with {FIRST_SEED_ENV_VAR}={seed}", test_thread.name().unwrap_or_default());
         process::abort();
     });
     sender

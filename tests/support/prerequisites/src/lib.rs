@@ -1,7 +1,7 @@
 //! Checks the prerequisites of a test, such as installed programs or root access.
 //!
 //! If a prerequisite is missing, the check reports the test as skipped and returns `false`, and the test should return
-//! early. If [`NO_SKIP_ENV_VAR`] is set, as it is in CI, the check panics instead.
+//! early. If [`NO_SKIP_ENV_VAR`] is `1`, as it is in CI, the check panics instead.
 
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -17,8 +17,8 @@ pub const SYSTEM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/sbin", "/sbin", "/u
 
 /// Returns the path of an installed program.
 pub fn find_program(program: &str) -> Option<PathBuf> {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let dirs = env::split_paths(&path).chain(SYSTEM_DIRS.map(PathBuf::from));
+    let search_path = env::var_os("PATH").unwrap_or_default();
+    let dirs = env::split_paths(&search_path).chain(SYSTEM_DIRS.map(PathBuf::from));
     dirs.map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
@@ -60,13 +60,14 @@ pub fn can_unshare(options: &[&str], script: &str) -> bool {
     }
     let mut command = Command::new("unshare");
     command.args(options).args(["sh", "-c", script]).env("PATH", SYSTEM_DIRS.join(":")).stdin(Stdio::null());
-    let (succeeded, reason) = match command.output() {
+    let (succeeded, error_message) = match command.output() {
         Ok(output) => (output.status.success(), String::from_utf8_lossy(&output.stderr).trim().replace('\n', " ")),
         Err(error) => (false, error.to_string()),
     };
-    require(succeeded, &format!("permission to use namespaces ({reason})"))
+    require(succeeded, &format!("permission to use namespaces ({error_message})"))
 }
 
+/// Returns the name of the Debian package that provides `program`.
 fn debian_package(program: &str) -> &str {
     match program {
         "bridge" | "ip" | "tc" => "iproute2",

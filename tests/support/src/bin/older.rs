@@ -1,7 +1,7 @@
 //! Runs a command under a seccomp filter that simulates an older system.
 //!
 //! - `older kernel COMMAND…` rejects the syscalls that were added after Linux 4.18.
-//! - `older emulator COMMAND…` rejects `clone` with `CLONE_PIDFD`.
+//! - `older emulator COMMAND…` rejects `clone` with `CLONE_PIDFD`, as some emulators do.
 
 #[cfg(target_os = "linux")]
 use std::collections::BTreeMap;
@@ -38,18 +38,21 @@ fn main() -> ExitCode {
 #[cfg(target_os = "linux")]
 fn install_seccomp_filter(mode: &str) -> Result<(), Box<dyn Error>> {
     let (rules, errno) = match mode {
+        // An empty rule list matches every call of the syscall.
         "kernel" => (NEWER_SYSCALLS.map(|syscall| (syscall, Vec::new())).collect(), libc::ENOSYS),
         "emulator" => {
-            let flag = libc::CLONE_PIDFD as u64;
-            let has_pidfd_flag = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(flag), flag)?;
+            let pidfd_flag = libc::CLONE_PIDFD as u64;
+            // Argument 0 of `clone` holds the flags.
+            let has_pidfd_flag =
+                SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(pidfd_flag), pidfd_flag)?;
             (BTreeMap::from([(libc::SYS_clone, vec![SeccompRule::new(vec![has_pidfd_flag])?])]), libc::EINVAL)
         }
         _ => return Err(format!("there is no {mode}").into()),
     };
     let deny_action = SeccompAction::Errno(errno.unsigned_abs());
     let filter = SeccompFilter::new(rules, SeccompAction::Allow, deny_action, std::env::consts::ARCH.try_into()?)?;
-    let program: BpfProgram = filter.try_into()?;
-    Ok(apply_filter(&program)?)
+    let bpf_program: BpfProgram = filter.try_into()?;
+    Ok(apply_filter(&bpf_program)?)
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -1,8 +1,8 @@
 //! A fault-injecting proxy between this process's stdio and a TCP address or a child process.
 //!
 //! - `wire delay MS ADDRESS:PORT` delays all data by `MS` milliseconds. Tests use it as an ssh `ProxyCommand`.
-//! - `wire damage DIR PROGRAM ARGUMENT…` corrupts data on demand. Creating the file `DIR/there` flips one bit of the
-//!   program's input, and creating `DIR/back` flips one bit of its output. The file is then removed.
+//! - `wire damage DIR PROGRAM ARGUMENT…` corrupts data on demand. Creating a file named `there` in `DIR` flips one bit
+//!   of the program's input, and creating one named `back` flips one bit of its output. The file is then removed.
 
 use std::env;
 use std::fs;
@@ -71,9 +71,9 @@ fn proxy_with_corruption(trigger_dir: &Path, program: &str, program_args: &[&str
     let mut child = Command::new(program).args(program_args).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
     let child_stdin = child.stdin.take();
     let child_stdout = child.stdout.take();
-    let trigger_file = trigger_dir.join("there");
+    let input_trigger_file = trigger_dir.join("there");
     thread::spawn(move || {
-        child_stdin.map(|child_stdin| copy_with_corruption(io::stdin().lock(), child_stdin, &trigger_file))
+        child_stdin.map(|child_stdin| copy_with_corruption(io::stdin().lock(), child_stdin, &input_trigger_file))
     });
     let result = child_stdout.map_or(Ok(()), |child_stdout| {
         copy_with_corruption(child_stdout, io::stdout().lock(), &trigger_dir.join("back"))

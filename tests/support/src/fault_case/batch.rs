@@ -10,7 +10,11 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Directory on each host for the gate files and for the marker files in which command tasks record their start.
+/// Directory on each host for the test's own files:
+///
+/// - `go` is the gate file, which unblocks the tasks.
+/// - `end` is a second gate file, which some cases use to block the last tile.
+/// - A marker file, named after a command task's input value, gets one line each time that the task starts.
 pub const MARKER_DIR: &str = "/run/matrix";
 /// Number of tasks in the command workload.
 pub const COMMAND_TASK_COUNT: usize = 16;
@@ -40,11 +44,12 @@ pub struct TestBatch {
 
 impl TestBatch {
     pub(super) fn new(cluster: &TestCluster, case: &FaultCase, workload: TestWorkload) -> Self {
-        let faults = format!("block:{UNBLOCKED_TASK_COUNT}..:{MARKER_DIR}/go");
-        let cluster_file = case.timeouts.apply((case.create_cluster_file)(cluster, &faults));
-        let cluster_path = cluster.write_cluster_file(&cluster_file);
+        // Make the agents block each tile from number `UNBLOCKED_TASK_COUNT` on, until the gate file exists.
+        let agent_faults = format!("block:{UNBLOCKED_TASK_COUNT}..:{MARKER_DIR}/go");
+        let cluster_file = case.timeouts.apply((case.create_cluster_file)(cluster, &agent_faults));
+        let cluster_file_path = cluster.write_cluster_file(&cluster_file);
         let results_path = cluster.unique_work_path("out");
-        let args = workload.titan_args(cluster, case, &cluster_path, &results_path);
+        let args = workload.titan_args(cluster, case, &cluster_file_path, &results_path);
         Self { workload, args, results_path, expected_results: workload.compute_expected_results(case, cluster) }
     }
 }
@@ -63,7 +68,7 @@ impl TestWorkload {
         self,
         cluster: &TestCluster,
         case: &FaultCase,
-        cluster_path: &Path,
+        cluster_file_path: &Path,
         results_path: &Path,
     ) -> Vec<OsString> {
         let mut args: Vec<OsString> = Vec::new();
@@ -77,7 +82,7 @@ impl TestWorkload {
                 args.extend(["-o".into(), results_path.into()]);
             }
         }
-        args.extend(["--cluster".into(), cluster_path.into()]);
+        args.extend(["--cluster".into(), cluster_file_path.into()]);
         args.extend(case.extra_args.iter().map(Into::into));
         if self == Self::Command {
             let wait_for_gate =
@@ -91,7 +96,7 @@ impl TestWorkload {
         args
     }
 
-    /// Reads the results of a batch, keyed by name.
+    /// Reads the results of a batch: the stdout and stderr of each command task, or the image under the key `picture`.
     pub fn read_results(self, results_path: &Path) -> BTreeMap<String, Vec<u8>> {
         match self {
             Self::Command => read_streams(results_path),
@@ -113,8 +118,8 @@ impl TestWorkload {
     }
 }
 
-/// Writes the map's input values to a file. They cannot be passed as arguments, because more options are appended
-/// later.
+/// Writes the input values of `titan map` to a file. They cannot follow `:::` on the command line, because the options
+/// that are appended later would then be taken as values.
 fn write_values_file(cluster: &TestCluster) -> PathBuf {
     let values: String = (1..=COMMAND_TASK_COUNT).map(|number| format!("{number}\n")).collect();
     cluster.write("numbers", &values)

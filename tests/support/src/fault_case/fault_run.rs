@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 /// Number of slots per host in the generated cluster files.
 const SLOTS_PER_HOST: usize = 2;
-/// A suffix that identifies the command line of an agent process.
+/// The suffix that identifies an agent's command line. The agent's parent, the watcher, appends it.
 pub const AGENT_PATTERN: &str = " watched";
 
 /// One execution of a [`FaultCase`]: the cluster and the batch that runs on it.
 pub struct FaultRun {
-    /// The client and the hosts.
+    /// The simulated hosts, and the client machine on which titan runs.
     pub cluster: TestCluster,
     /// The type of the batch's tasks.
     pub workload: TestWorkload,
@@ -28,16 +28,18 @@ pub struct FaultRun {
     pub(super) results_path: PathBuf,
     pub(super) expected_results: BTreeMap<String, Vec<u8>>,
     titan: Option<BatchProcess>,
+    /// Empty until [`wait_until_midway`](Self::wait_until_midway) has been called.
     batch_id: String,
     pub(super) fault: InjectedFault,
-    /// The events of earlier titan processes that ran this batch, formatted as text.
-    pub previous_events: String,
+    /// The events of the titan processes that ran this batch and have exited, formatted as text.
+    pub event_history: String,
     /// Number of titan processes that have run this batch, including the current one.
-    pub(super) titan_run_count: u64,
+    pub(super) titan_process_count: u64,
 }
 
 /// The tasks and agents that were running when the fault was injected, and the recovery timer.
 pub(super) struct InjectedFault {
+    /// The time from which `recovery_time` is measured.
     timer_start: Instant,
     /// Whether the recovery timer has been restarted since the fault was injected.
     is_timer_restarted: bool,
@@ -45,6 +47,7 @@ pub(super) struct InjectedFault {
     pub(super) running_tasks: BTreeMap<&'static str, Vec<u64>>,
     /// The agent processes on each affected host.
     agents: BTreeMap<&'static str, Vec<ProcessInfo>>,
+    /// How long recovery took. `None` until the batch has recovered.
     pub(super) recovery_time: Option<Duration>,
 }
 
@@ -64,10 +67,7 @@ impl FaultRun {
     /// Creates the cluster for `case` and starts its batch.
     pub(super) fn start(case: &FaultCase, workload: TestWorkload) -> Self {
         let cluster = TestCluster::with_testbed((case.create_testbed)());
-        let batch = TestBatch::new(&cluster, case, workload);
-        let fault = InjectedFault::new();
-        let TestBatch { args, results_path, expected_results, .. } = batch;
-        let batch_id = String::new();
+        let TestBatch { args, results_path, expected_results, .. } = TestBatch::new(&cluster, case, workload);
         let mut run = Self {
             cluster,
             workload,
@@ -75,10 +75,10 @@ impl FaultRun {
             results_path,
             expected_results,
             titan: None,
-            batch_id,
-            fault,
-            previous_events: String::new(),
-            titan_run_count: 0,
+            batch_id: String::new(),
+            fault: InjectedFault::new(),
+            event_history: String::new(),
+            titan_process_count: 0,
         };
         run.running_hosts().iter().for_each(|host| create_marker_dir(host));
         run.spawn_titan(&args);
@@ -96,10 +96,10 @@ impl FaultRun {
         self.spawn_titan(&["resume", "--retry-failed", &batch_id]);
     }
 
-    /// Asserts that beta was never UNHEALTHY.
+    /// Asserts that no exited titan process reported the host `beta` as UNHEALTHY.
     #[track_caller]
     pub fn assert_beta_stayed_healthy(&self) {
-        assert!(!self.previous_events.contains("host beta unhealthy"), "{}", self.previous_events);
+        assert!(!self.event_history.contains("host beta unhealthy"), "{}", self.event_history);
     }
 
     /// Returns the tasks that were running on the affected hosts when the fault was injected.
@@ -109,10 +109,11 @@ impl FaultRun {
 
     /// Makes `titan` the process that runs the batch, killing the previous process if it is still running.
     pub fn replace_titan(&mut self, titan: BatchProcess) {
+        // Dropping the previous process kills it.
         self.titan = None;
         self.restart_recovery_timer();
         self.titan = Some(titan);
-        self.titan_run_count += 1;
+        self.titan_process_count += 1;
     }
 
     /// Prepares another batch for the same hosts, without starting it.
@@ -137,15 +138,17 @@ impl FaultRun {
         self.titan.as_mut().expect("titan is not running")
     }
 
-    /// Waits until at least one task has completed and blocked tasks occupy all slots of the affected hosts.
+    /// Waits until at least one task has completed, and all slots of the affected hosts are occupied by tasks that are
+    /// blocked on the gate file in [`MARKER_DIR`].
     #[track_caller]
     pub fn wait_until_midway(&mut self) {
         let affected_hosts = self.case.affected_hosts;
-        let has_previous_run = !self.previous_events.is_empty();
+        let has_earlier_process = !self.event_history.is_empty();
         let description = "some tasks are COMPLETED and some RUNNING on each affected host";
         let events = self.titan().wait_and_capture_events(description, |events| {
-            let is_midway = has_previous_run || !events.completed_tasks().is_empty();
-            is_midway && affected_hosts.iter().all(|host| blocked_tasks_on(events, host).len() == SLOTS_PER_HOST)
+            let has_completed_task = has_earlier_process || !events.completed_tasks().is_empty();
+            has_completed_task
+                && affected_hosts.iter().all(|host| blocked_tasks_on(events, host).len() == SLOTS_PER_HOST)
         });
         if self.batch_id.is_empty() {
             self.batch_id = self.latest_batch_id();
@@ -157,7 +160,7 @@ impl FaultRun {
     #[track_caller]
     fn record_pre_fault_state(&mut self, events: &StderrEventLog) {
         assert!(
-            !events.completed_tasks().is_empty() || !self.previous_events.is_empty(),
+            !events.completed_tasks().is_empty() || !self.event_history.is_empty(),
             "no task is COMPLETED yet:\n{events}"
         );
         let affected_hosts = self.case.affected_hosts;
@@ -184,7 +187,7 @@ impl FaultRun {
     }
 
     /// Restarts the recovery timer, unless the case has already restarted it or has already recovered.
-    pub fn restart_recovery_timer_once(&mut self) {
+    pub fn ensure_recovery_timer_restarted(&mut self) {
         if !self.fault.is_timer_restarted && self.fault.recovery_time.is_none() {
             self.restart_recovery_timer();
         }
@@ -197,14 +200,14 @@ impl FaultRun {
         thread::sleep(duration);
     }
 
-    /// Returns the agent processes on `host`.
-    pub fn agent_processes(&self, host: &str) -> Vec<ProcessInfo> {
-        let mut processes = self.host(host).processes();
+    /// Returns the agent processes on a host.
+    pub fn agent_processes(&self, host_name: &str) -> Vec<ProcessInfo> {
+        let mut processes = self.host(host_name).processes();
         processes.retain(|process| process.command_line().ends_with(AGENT_PATTERN));
         processes
     }
 
-    /// Unblocks all tasks on all running hosts.
+    /// Unblocks all tasks on all running hosts, by creating both gate files in [`MARKER_DIR`].
     pub fn unblock_tasks(&self) {
         for host in self.running_hosts() {
             host.exec(&format!("mkdir -p -m 777 {MARKER_DIR}; touch {MARKER_DIR}/go {MARKER_DIR}/end"));
@@ -216,7 +219,7 @@ impl FaultRun {
     pub fn wait_for_titan_exit(&mut self, expected_code: i32) -> BatchProcessOutput {
         let output = self.titan.take().expect("titan is not running").finish();
         assert_eq!(crate::program::exit_code(output.status), expected_code, "{}", output.events);
-        let _ = writeln!(self.previous_events, "{}", output.events);
+        let _ = writeln!(self.event_history, "{}", output.events);
         output
     }
 
@@ -258,7 +261,7 @@ impl FaultRun {
         match self.case.recovery {
             _ if self.fault.recovery_time.is_some() => {}
             ExpectedRecovery::SameAttempt => {
-                // Keep the other hosts blocked, so that they cannot take over the affected hosts' tiles.
+                // Keep the other hosts blocked, so that they cannot take over the affected hosts' tasks.
                 self.case.affected_hosts.iter().for_each(|host| unblock_tasks_on(self.host(host)));
                 self.wait_for_original_attempts();
             }
@@ -267,10 +270,10 @@ impl FaultRun {
         self.unblock_tasks();
     }
 
-    /// Waits until titan reports `host` as healthy.
+    /// Waits until titan reports the host as healthy.
     #[track_caller]
-    pub fn wait_until_healthy(&mut self, host: &str) {
-        self.titan().wait_for_events(&format!("{host} is healthy"), |events| events.is_healthy(host));
+    pub fn wait_until_healthy(&mut self, host_name: &str) {
+        self.titan().wait_for_events(&format!("{host_name} is healthy"), |events| events.is_healthy(host_name));
     }
 
     /// Treats all unfinished tasks as affected. Use this for faults on the client, which affect whichever result
@@ -280,6 +283,7 @@ impl FaultRun {
         let unfinished = self.export_tasks().into_iter().filter(|task| task["state"] != "COMPLETED");
         let tasks: Vec<u64> = unfinished.filter_map(|task| task["task"].as_u64()).collect();
         assert!(!tasks.is_empty(), "the fault has not affected any task");
+        // `laptop` is the client's host name.
         self.fault.running_tasks = BTreeMap::from([("laptop", tasks)]);
     }
 
@@ -308,12 +312,13 @@ impl FaultRun {
     pub fn wait_for_retries(&mut self) {
         // New attempts need free slots. Keep the affected hosts blocked while their original attempts could still
         // complete the tasks.
-        let is_resumed = self.titan_run_count > 1;
+        let is_resumed = self.titan_process_count > 1;
         match is_resumed {
             true => self.unblock_tasks(),
             false => self.unaffected_hosts().for_each(unblock_tasks_on),
         }
         let tasks = self.affected_tasks();
+        // A resumed titan process does not report the start of the original attempt.
         let expected_starts = if is_resumed { 1 } else { 2 };
         self.titan().wait_for_events(&format!("{tasks:?} are retried"), |events| {
             tasks.iter().all(|task| events.start_count(*task) >= expected_starts)
@@ -335,9 +340,9 @@ impl FaultRun {
     }
 }
 
-/// Returns the tasks that are running on `host` and waiting for the gate file.
-fn blocked_tasks_on(events: &StderrEventLog, host: &str) -> Vec<u64> {
-    events.tasks_running_on(host).into_iter().filter(|task| *task >= UNBLOCKED_TASK_COUNT).collect()
+/// Returns the tasks that are running on the host and waiting for the gate file.
+fn blocked_tasks_on(events: &StderrEventLog, host_name: &str) -> Vec<u64> {
+    events.tasks_running_on(host_name).into_iter().filter(|task| *task >= UNBLOCKED_TASK_COUNT).collect()
 }
 
 /// Creates [`MARKER_DIR`] on `host`.
@@ -345,7 +350,7 @@ pub fn create_marker_dir(host: &TestHost) {
     host.exec(&format!("mkdir -p -m 777 {MARKER_DIR}"));
 }
 
-/// Unblocks the tasks on `host`.
+/// Unblocks the tasks on `host`, except a tile that waits for the second gate file, `end`.
 pub fn unblock_tasks_on(host: &TestHost) {
     host.exec(&format!("mkdir -p -m 777 {MARKER_DIR}; touch {MARKER_DIR}/go"));
 }

@@ -1,5 +1,6 @@
-//! The harness for the fault matrix. Each test injects one fault into a batch that is running over real SSH, then
-//! checks titan's guarantees.
+//! The harness for the fault matrix: one test for each combination of fault and workload. Each test injects its fault
+//! into a batch that is running over real SSH on simulated hosts (by default, alpha and beta), then checks titan's
+//! guarantees. The batch's tasks block midway until the test unblocks them.
 //!
 //! A [`FaultCase`] describes the fault and the expected recovery. Every case prints its recovery time and asserts that:
 //!
@@ -28,13 +29,13 @@ pub use fault_run::FaultRun;
 /// [`FaultCase`] returned by the function `my_case`.
 #[macro_export]
 macro_rules! matrix_tests {
-    (@kind commands) => { $crate::fault_case::TestWorkload::Command };
-    (@kind kernels) => { $crate::fault_case::TestWorkload::Kernel };
-    ($($case:ident: $($kind:ident),+;)+) => {$(
+    (@workload commands) => { $crate::fault_case::TestWorkload::Command };
+    (@workload kernels) => { $crate::fault_case::TestWorkload::Kernel };
+    ($($case:ident: $($workload:ident),+;)+) => {$(
         mod $case {$(
             #[test]
-            fn $kind() {
-                super::$case().run($crate::matrix_tests!(@kind $kind));
+            fn $workload() {
+                super::$case().run($crate::matrix_tests!(@workload $workload));
             }
         )+}
     )+};
@@ -43,15 +44,16 @@ macro_rules! matrix_tests {
 /// A fault to inject into a running batch, and the expected recovery.
 #[derive(Clone, Copy)]
 pub struct FaultCase {
-    /// Creates the testbed.
+    /// Creates the simulated hosts and the machine on which titan runs.
     pub create_testbed: fn() -> Testbed,
-    /// Creates the cluster file. The second argument is the list of faults to inject into the agents.
+    /// Creates the cluster file. The second argument is the agents' `TITAN_TEST_FAULTS` value, which makes kernel tasks
+    /// block midway.
     pub create_cluster_file: fn(&TestCluster, &str) -> ClusterFileBuilder,
     /// The timeouts that apply to unresponsive hosts.
     pub timeouts: TimeoutProfile,
     /// Additional titan arguments for the batch.
     pub extra_args: &'static [&'static str],
-    /// Shell script that each command task runs first.
+    /// Shell script that each command task runs first, before it blocks.
     pub task_prologue: &'static str,
     /// Shell script that each command task runs after it is unblocked and before `task_script`.
     pub after_unblock_script: &'static str,
@@ -59,14 +61,14 @@ pub struct FaultCase {
     pub task_script: &'static str,
     /// Whether the test must not run concurrently with other heavy tests.
     pub is_exclusive: bool,
-    /// The hosts that must be running tasks when the fault is injected.
+    /// The names of the hosts that must be running tasks when the fault is injected.
     pub affected_hosts: &'static [&'static str],
     /// Injects the fault, and reverts it if it is temporary.
     pub inject_fault: fn(&mut FaultRun),
     /// What should happen to the tasks that were running on the affected hosts.
     pub recovery: ExpectedRecovery,
-    /// Cleans up after the fault, once the batch has finished.
-    pub cleanup: fn(&FaultRun),
+    /// Runs once the batch has finished, to clean up after the fault or to make additional assertions.
+    pub after_batch: fn(&FaultRun),
 }
 
 /// What should happen to the tasks that are running when the fault is injected.
@@ -83,7 +85,8 @@ pub enum ExpectedRecovery {
 pub enum TimeoutProfile {
     /// No timeout expires during the test.
     Long,
-    /// An unresponsive host quickly becomes UNHEALTHY, but its lease does not expire.
+    /// An unresponsive host quickly becomes UNHEALTHY, but its lease does not expire. The lease is how long an agent
+    /// keeps running without contact with the manager.
     ShortHealthTimeout,
     /// An unresponsive host quickly becomes UNHEALTHY, and its lease expires soon after.
     ShortLease,
@@ -94,7 +97,7 @@ impl FaultCase {
     /// expected to continue.
     pub const fn new(inject_fault: fn(&mut FaultRun)) -> Self {
         Self {
-            create_testbed: two_hosts,
+            create_testbed: create_two_host_testbed,
             create_cluster_file: ssh_cluster_file,
             timeouts: TimeoutProfile::Long,
             extra_args: &[],
@@ -105,7 +108,7 @@ impl FaultCase {
             affected_hosts: &["beta"],
             inject_fault,
             recovery: ExpectedRecovery::SameAttempt,
-            cleanup: |_| {},
+            after_batch: |_| {},
         }
     }
 
@@ -114,8 +117,8 @@ impl FaultCase {
         Self { timeouts: TimeoutProfile::ShortHealthTimeout, ..Self::new(inject_fault) }
     }
 
-    /// Creates a case in which beta becomes UNHEALTHY and alpha reruns beta's tiles. `inject_fault` must leave beta
-    /// reachable.
+    /// Creates a case for the kernel workload in which beta becomes UNHEALTHY and alpha reruns beta's tasks (image
+    /// tiles). `inject_fault` must make beta reachable again before it returns.
     pub const fn with_rerun_tiles(inject_fault: fn(&mut FaultRun)) -> Self {
         Self {
             recovery: ExpectedRecovery::NewAttempt,
@@ -133,7 +136,7 @@ impl FaultCase {
         let mut run = FaultRun::start(self, workload);
         run.wait_until_midway();
         (self.inject_fault)(&mut run);
-        run.restart_recovery_timer_once();
+        run.ensure_recovery_timer_restarted();
         run.wait_for_recovery();
         println!("recovered after {:.1} s", run.finish_and_verify().as_secs_f64());
     }
@@ -150,24 +153,25 @@ impl TimeoutProfile {
     }
 }
 
-fn two_hosts() -> Testbed {
+fn create_two_host_testbed() -> Testbed {
     Testbed::new(2)
 }
 
-/// Returns a cluster file that lists all of the testbed's hosts as SSH hosts.
-pub fn ssh_cluster_file(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+/// Returns a cluster file that lists all of the testbed's hosts as SSH hosts, with `TITAN_TEST_FAULTS` set to
+/// `agent_faults`.
+pub fn ssh_cluster_file(cluster: &TestCluster, agent_faults: &str) -> ClusterFileBuilder {
     cluster
         .testbed
         .hosts()
         .iter()
-        .fold(ClusterFileBuilder::new(), |cluster_file, host| cluster_file.host(host.name(), faults))
+        .fold(ClusterFileBuilder::new(), |cluster_file, host| cluster_file.host(host.name(), agent_faults))
 }
 
-/// Blocks the last tile until [`FaultRun::unblock_tasks`] is called, so that one host cannot finish the batch before
-/// the other has recovered.
-fn cluster_file_with_last_tile_blocked(cluster: &TestCluster, faults: &str) -> ClusterFileBuilder {
+/// Like [`ssh_cluster_file`], but also blocks the last tile until [`FaultRun::unblock_tasks`] is called, so that one
+/// host cannot finish the batch before the other has recovered.
+fn cluster_file_with_last_tile_blocked(cluster: &TestCluster, agent_faults: &str) -> ClusterFileBuilder {
     ssh_cluster_file(
         cluster,
-        &format!("{faults},block:{}:{}/end", TestWorkload::Kernel.task_count() - 1, batch::MARKER_DIR),
+        &format!("{agent_faults},block:{}:{}/end", TestWorkload::Kernel.task_count() - 1, batch::MARKER_DIR),
     )
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 /// Writes a copy of titan to `dir` that reports a different build ID, and returns its path. The build hash in the
 /// executable is overwritten with zeros of the same length.
 pub fn write_patched_titan(dir: &Path) -> PathBuf {
-    let build = titan_agent::build_id();
-    let (_, hash) = build.split_once('+').expect("the build ID ends with a hash");
+    let build_id = titan_agent::build_id();
+    let (_, hash) = build_id.split_once('+').expect("the build ID ends with a hash");
     let mut bytes = fs::read(program::titan_path()).expect("failed to read the titan executable");
     let mut offsets = Vec::new();
     for offset in 0..bytes.len() - hash.len() {

@@ -15,7 +15,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 /// Timeout for all waits. Most take a few seconds, and the margin is for heavily loaded machines.
-const RUN_TIMEOUT: Duration = Duration::from_secs(120);
+const BATCH_WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A titan process that is running a batch. The process is killed on drop.
 pub struct BatchProcess {
@@ -24,6 +24,7 @@ pub struct BatchProcess {
     events: Arc<Mutex<StderrEventLog>>,
     stderr_reader: Option<JoinHandle<()>>,
     stdout_reader: Option<JoinHandle<Vec<u8>>>,
+    /// Files that blocked tasks wait for. [`finish`](Self::finish) creates them.
     gate_files: Vec<PathBuf>,
 }
 
@@ -35,7 +36,7 @@ pub struct BatchProcessOutput {
     pub events: StderrEventLog,
     /// The JSON summary on the last line of stdout, or `null` if there is none.
     pub summary: Value,
-    /// The contents of the output file, if it exists.
+    /// The contents of the output file, if it exists. For a render, this is the PNG image.
     pub image: Option<Vec<u8>>,
 }
 
@@ -98,7 +99,7 @@ impl BatchProcess {
     ) -> StderrEventLog {
         let mut has_exited = false;
         let mut matching_events = None;
-        poll_until(RUN_TIMEOUT, || {
+        poll_until(BATCH_WAIT_TIMEOUT, || {
             // Check for EOF rather than for exit, because the pipe may still hold unread events after the process
             // exits.
             let is_stderr_closed = self.stderr_reader.as_ref().is_none_or(JoinHandle::is_finished);
@@ -107,15 +108,16 @@ impl BatchProcess {
             has_exited = is_stderr_closed && matching_events.is_none();
             matching_events.is_some() || has_exited
         });
-        let state = if has_exited { "exited" } else { "timed out" };
-        matching_events.unwrap_or_else(|| panic!("titan {state} while waiting until {description}:\n{}", self.events()))
+        let failure = if has_exited { "exited" } else { "timed out" };
+        matching_events
+            .unwrap_or_else(|| panic!("titan {failure} while waiting until {description}:\n{}", self.events()))
     }
 
-    /// Waits until each of `hosts` has completed some tiles and is running others.
+    /// Waits until each of the named hosts has completed some tiles (the tasks of a render) and is running others.
     #[track_caller]
-    pub fn wait_until_midway(&mut self, hosts: &[&str]) {
-        let description = format!("some tiles are COMPLETED and some RUNNING on {}", hosts.join(", "));
-        self.wait_for_events(&description, |events| hosts.iter().all(|host| events.is_midway_on(host)));
+    pub fn wait_until_midway(&mut self, host_names: &[&str]) {
+        let description = format!("some tiles are COMPLETED and some RUNNING on {}", host_names.join(", "));
+        self.wait_for_events(&description, |events| host_names.iter().all(|name| events.is_midway_on(name)));
     }
 
     /// Sends a signal to titan. Panics if titan has already exited.
@@ -132,7 +134,7 @@ impl BatchProcess {
         for file in &self.gate_files {
             fs::write(file, "").expect("the testbed directory is writable");
         }
-        let has_exited = poll_until(RUN_TIMEOUT, || self.has_exited());
+        let has_exited = poll_until(BATCH_WAIT_TIMEOUT, || self.has_exited());
         assert!(has_exited, "titan did not exit:\n{}", self.events());
         let status = self.child.wait().expect("failed to wait for titan");
         if let Some(reader) = self.stderr_reader.take() {
@@ -173,7 +175,8 @@ impl BatchProcessOutput {
         self
     }
 
-    /// Asserts that the exit code is 0, each tile completed exactly once, and the image is identical to a local render.
+    /// Asserts that titan rendered the [`reference_image`]: the exit code is 0, each tile completed exactly once, and
+    /// the image is identical to a local render.
     #[track_caller]
     pub fn assert_render_succeeded(&self) -> &Self {
         self.assert_exit_code(0);
@@ -196,10 +199,10 @@ impl BatchProcessOutput {
         entry.unwrap_or_else(|| panic!("no host {name} in the summary {}\n{}", self.summary, self.events))
     }
 
-    /// Returns the summary's explanation of why `host` was unavailable, formatted as `REASON; HINT`.
+    /// Returns the summary's explanation of why the host `name` was unavailable, formatted as `REASON; HINT`.
     #[track_caller]
-    pub fn host_error(&self, host: &str) -> String {
-        let host = self.host_summary(host);
+    pub fn host_error(&self, name: &str) -> String {
+        let host = self.host_summary(name);
         format!("{}; {}", host["reason"].as_str().unwrap_or_default(), host["hint"].as_str().unwrap_or_default())
     }
 }

@@ -1,9 +1,10 @@
-//! Builds cluster files for tests.
+//! Builds cluster files for tests. A cluster file is the TOML file that lists titan's hosts and scheduler settings.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// The lease duration for tests of lease expiry.
+/// The lease duration for tests of lease expiry. The lease is how long an agent keeps running without contact with the
+/// manager.
 pub const SHORT_LEASE: Duration = Duration::from_secs(6);
 
 /// A builder for the contents of a cluster file.
@@ -20,9 +21,9 @@ impl ClusterFileBuilder {
         Self::default()
     }
 
-    /// Creates a builder and adds each of `hosts` with [`host`](Self::host).
-    pub fn with_hosts(hosts: &[&str], faults: &str) -> Self {
-        hosts.iter().fold(Self::new(), |builder, host| builder.host(host, faults))
+    /// Creates a builder and adds each of `host_names` with [`host`](Self::host).
+    pub fn with_hosts(host_names: &[&str], faults: &str) -> Self {
+        host_names.iter().fold(Self::new(), |builder, name| builder.host(name, faults))
     }
 
     /// Adds an SSH host with two slots. `faults` is the value of `TITAN_TEST_FAULTS` for its agent.
@@ -39,11 +40,11 @@ impl ClusterFileBuilder {
         ))
     }
 
-    /// Like [`host`](Self::host), but connects by running the command `args`, which must start a shell.
+    /// Like [`host`](Self::host), but connects by running `connect_command`, which must start a shell.
     #[must_use]
-    pub fn command_host(self, name: &str, args: &[&str], faults: &str) -> Self {
+    pub fn command_host(self, name: &str, connect_command: &[&str], faults: &str) -> Self {
         let env = format!("{{ TITAN_TEST_FAULTS = {faults:?} }}");
-        self.push_host_table(&format!("command = {args:?}\nname = {name:?}\nslots = 2\nenv = {env}"))
+        self.push_host_table(&format!("command = {connect_command:?}\nname = {name:?}\nslots = 2\nenv = {env}"))
     }
 
     /// Adds a TOML line to the `[ssh]` table.
@@ -60,7 +61,7 @@ impl ClusterFileBuilder {
         self
     }
 
-    /// Shortens the heartbeat and tick intervals, without changing any timeout.
+    /// Shortens the heartbeat interval and the scheduler's timer tick, without changing any timeout.
     #[must_use]
     pub fn short_heartbeat(self) -> Self {
         self.scheduler_setting("tick = '100ms'").scheduler_setting("heartbeat = '300ms'")

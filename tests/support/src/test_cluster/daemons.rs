@@ -1,5 +1,7 @@
-//! Helpers for the host daemons of a detached batch: querying status, finding the leader, and matching daemon
-//! processes.
+//! Helpers for detached batches: querying status, finding the leader, and matching daemon processes.
+//!
+//! A detached batch runs without the titan process that started it. Each host runs a daemon, and one daemon, the
+//! leader, runs the manager that schedules the tasks.
 
 use serde_json::Value;
 

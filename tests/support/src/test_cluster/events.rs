@@ -30,9 +30,9 @@ impl StderrEventLog {
         self.0.len()
     }
 
-    /// Returns the events after the first `count`.
+    /// Returns a copy of the log without its first `count` events.
     #[must_use]
-    pub fn since(&self, count: usize) -> Self {
+    pub fn without_first(&self, count: usize) -> Self {
         Self(self.0.iter().skip(count).cloned().collect())
     }
 

@@ -1,7 +1,8 @@
-//! Runs titan on a testbed and checks that it leaves nothing behind.
+//! Runs titan on a [`Testbed`], a simulated network of SSH hosts and a client machine, and checks that titan leaves
+//! nothing behind.
 //!
 //! Most tests render a small reference image that has many tiles. A fault injected into the agents can block the render
-//! midway. All helpers panic on failure.
+//! midway, until the test creates a *gate file* on each host. All helpers panic on failure.
 //!
 //! - [`batch_process`]: a running titan process and its result.
 //! - [`cluster_file`]: builds cluster files.
@@ -45,6 +46,7 @@ pub const BLOCKING_SCRIPT: &str = "until test -e /etc/ssh/finish; do sleep 0.1; 
 pub struct TestCluster {
     /// The client and the hosts.
     pub testbed: Testbed,
+    /// The state of the machines before titan first ran. Leftover checks compare against it.
     baseline: TestbedSnapshot,
     next_file_id: AtomicU32,
 }
@@ -95,30 +97,35 @@ impl TestCluster {
         BatchProcess::spawn(command, image_path).with_gate_files(gate_files)
     }
 
-    /// Renders the reference image, and ensures that each of `hosts` completes some tiles even if it connects late.
+    /// Renders the reference image, and ensures that each of the named hosts completes some tiles even if it connects
+    /// late.
     #[track_caller]
-    pub fn render_on_each_host(&self, hosts: &[&str]) -> BatchProcessOutput {
-        let mut process = self.spawn_render(&ClusterFileBuilder::with_hosts(hosts, BLOCK_UNTIL_FINISH));
-        process.wait_until_midway(hosts);
+    pub fn render_on_each_host(&self, host_names: &[&str]) -> BatchProcessOutput {
+        let mut process = self.spawn_render(&ClusterFileBuilder::with_hosts(host_names, BLOCK_UNTIL_FINISH));
+        process.wait_until_midway(host_names);
         process.finish()
     }
 
-    /// Renders the reference image, and delays completion until titan reports each of `down_hosts` as down.
+    /// Renders the reference image, and delays completion until titan reports each of `down_host_names` as down.
     ///
     /// `cluster_file` must inject the fault [`BLOCK_UNTIL_FINISH`].
     #[track_caller]
-    pub fn render_with_hosts_down(&self, cluster_file: &ClusterFileBuilder, down_hosts: &[&str]) -> BatchProcessOutput {
+    pub fn render_with_hosts_down(
+        &self,
+        cluster_file: &ClusterFileBuilder,
+        down_host_names: &[&str],
+    ) -> BatchProcessOutput {
         let mut process = self.spawn_render(cluster_file);
-        process.wait_for_events(&format!("{down_hosts:?} are down"), |events| {
-            down_hosts.iter().all(|host| events.host_was_in_state(host, "down"))
+        process.wait_for_events(&format!("{down_host_names:?} are down"), |events| {
+            down_host_names.iter().all(|name| events.host_was_in_state(name, "down"))
         });
         process.finish()
     }
 
-    /// Allows the blocked tasks on `hosts` to continue.
-    pub fn unblock_tasks(&self, hosts: &[&str]) {
-        for host in hosts {
-            fs::write(gate_path(self.testbed.host(host)), "").expect("the testbed directory is writable");
+    /// Allows the blocked tasks on the named hosts to continue.
+    pub fn unblock_tasks(&self, host_names: &[&str]) {
+        for name in host_names {
+            fs::write(gate_path(self.testbed.host(name)), "").expect("the testbed directory is writable");
         }
     }
 
@@ -162,14 +169,14 @@ impl TestCluster {
 
     /// Like [`assert_no_leftovers`](Self::assert_no_leftovers), but ignores files on the client.
     #[track_caller]
-    pub fn assert_no_leftover_processes(&self, timeout: Duration) {
+    pub fn assert_no_leftovers_except_client_files(&self, timeout: Duration) {
         let testbed_dir = self.testbed.dir().to_owned();
         self.baseline.assert_restored(&self.testbed, timeout, |path| {
             is_allowed_leftover(path) || path.starts_with(&testbed_dir)
         });
     }
 
-    /// Asserts that no file was added to or removed from any host.
+    /// Asserts that no file was added to or removed from any host, and that no new process or socket remains.
     #[track_caller]
     pub fn assert_hosts_untouched(&self) {
         let testbed_dir = self.testbed.dir().to_owned();
@@ -184,8 +191,8 @@ impl TestCluster {
     }
 }
 
-/// Returns the path of the file that unblocks a host's tasks. It is in `/etc/ssh` because tests can write there even
-/// while the host is powered off.
+/// Returns the path of the gate file that unblocks a host's tasks. It is in `/etc/ssh` because tests can write there
+/// even while the host is powered off.
 fn gate_path(host: &TestHost) -> PathBuf {
     host.etc_ssh_dir().join("finish")
 }
@@ -196,36 +203,39 @@ fn is_allowed_leftover(path: &Path) -> bool {
     let is_agent_cache_dir = |dir: &Path| {
         dir.ends_with(".cache/titan") || dir.parent().is_some_and(|parent| is_fallback_cache_dir(parent, dir))
     };
-    let is_agent = || {
+    let is_agent_executable = || {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         name.starts_with("agent-") && path.parent().is_some_and(is_agent_cache_dir)
     };
+    // The cache stores uploaded files as `blobs/XX/HASH`, where `XX` is a two-character shard name.
     let is_blob_store = |path: &Path| path.ends_with("blobs") && path.parent().is_some_and(is_agent_cache_dir);
-    let is_shard =
+    let is_blob_shard_dir =
         |path: &Path| path.file_name().is_some_and(|name| name.len() == 2) && path.parent().is_some_and(is_blob_store);
-    let is_blob = || path.file_name().is_some_and(|name| name.len() == 64) && path.parent().is_some_and(is_shard);
-    let is_task_cache_dir = |dir: &Path| {
+    let is_blob =
+        || path.file_name().is_some_and(|name| name.len() == 64) && path.parent().is_some_and(is_blob_shard_dir);
+    let is_cache_subdir = |dir: &Path| {
         ["kept", "projects", "venvs", "hashes", "locks"].iter().any(|name| dir.ends_with(name))
             && dir.parent().is_some_and(is_agent_cache_dir)
     };
     let batch_state_dirs = [".local", ".local/state", ".local/state/titan", ".local/state/titan/batches"];
     path.ends_with(".cache")
         || is_agent_cache_dir(path)
-        || is_agent()
+        || is_agent_executable()
+        // The shared libraries that accompany an agent executable, in a `.lib` directory.
         || path.parent().is_some_and(|parent| {
             parent.extension().is_some_and(|extension| extension == "lib") && is_allowed_leftover(parent)
         })
         || path.ancestors().any(|dir| dir.ends_with("home/.local/state/titan/control-masters"))
         || is_blob_store(path)
-        || is_shard(path)
+        || is_blob_shard_dir(path)
         || is_blob()
-        || path.ancestors().any(is_task_cache_dir)
+        || path.ancestors().any(is_cache_subdir)
         || batch_state_dirs.iter().any(|dir| path.ends_with(Path::new("home").join(dir)))
         || path.ancestors().any(|dir| dir.ends_with("home/.local/state/titan/batches"))
         || path.components().any(|component| component.as_os_str() == "fish")
         || ["/home/worker/.config", "/home/worker/.local", "/home/worker/.local/share"]
             .iter()
-            .any(|shell_dir| path == Path::new(shell_dir))
+            .any(|login_shell_dir| path == Path::new(login_shell_dir))
 }
 
 /// Returns `true` if `dir` is an agent cache named `titan-UID` in a system temporary directory.

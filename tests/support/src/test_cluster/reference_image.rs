@@ -31,7 +31,8 @@ pub fn expected_png() -> &'static [u8] {
     })
 }
 
-/// Asserts that the PNG data `actual` differs from the expected image in `tile` and nowhere else.
+/// Asserts that only `tile` is missing from the PNG data `actual`: the image differs from the expected one in that tile
+/// and nowhere else.
 #[track_caller]
 pub fn assert_only_tile_missing(actual: &[u8], tile: u32) {
     let decode = |bytes: &[u8]| image::load_from_memory(bytes).expect("failed to decode the image").to_rgba8();
@@ -39,9 +40,9 @@ pub fn assert_only_tile_missing(actual: &[u8], tile: u32) {
     let actual = decode(actual);
     assert_eq!(expected.dimensions(), actual.dimensions());
     let differing_tiles: Vec<u32> = (0..TILE_COUNT as u32)
-        .filter(|tile| {
-            let left = (tile % TILES_PER_ROW) * TILE_SIZE_PIXELS;
-            let top = (tile / TILES_PER_ROW) * TILE_SIZE_PIXELS;
+        .filter(|candidate_tile| {
+            let left = (candidate_tile % TILES_PER_ROW) * TILE_SIZE_PIXELS;
+            let top = (candidate_tile / TILES_PER_ROW) * TILE_SIZE_PIXELS;
             let mut pixels = (0..TILE_SIZE_PIXELS * TILE_SIZE_PIXELS)
                 .map(|i| (left + i % TILE_SIZE_PIXELS, top + i / TILE_SIZE_PIXELS));
             pixels.any(|(x, y)| expected.get_pixel(x, y) != actual.get_pixel(x, y))

@@ -11,8 +11,8 @@ use serde_json::Value;
 
 use super::{TestEnv, TestProcess};
 
-/// Returns a command for a shell script that starts with `$titan`. The shell execs titan, so signals reach titan
-/// directly.
+/// Returns a command that runs `script`, a single shell command that starts with `$titan`. The shell execs titan, so
+/// signals reach titan directly.
 pub fn exec_command(env: &TestEnv, script: &str) -> Command {
     env.sh_command(&format!("exec {script}"))
 }
@@ -52,7 +52,8 @@ pub fn count_tasks_in_state(env: &TestEnv, state: &str) -> usize {
     task_states(env).values().filter(|task_state| *task_state == state).count()
 }
 
-/// Returns how many times each task has started. Tasks record a start by appending their value to the file `begun`.
+/// Returns how many times each task has started, keyed by the task's input value. Tasks record a start by appending
+/// that value to a file named `begun`.
 pub fn task_start_counts(env: &TestEnv) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
     for value in fs::read_to_string(env.path("begun")).unwrap_or_default().lines() {
@@ -61,21 +62,23 @@ pub fn task_start_counts(env: &TestEnv) -> BTreeMap<String, usize> {
     counts
 }
 
-/// Returns a shell script that runs a `titan map` whose tasks are safe to run twice.
+/// Returns a shell script that runs a `titan map` whose tasks are safe to run twice. `value_args` is the part of the
+/// command line that provides the input values, such as `::: 1 2 3`.
 ///
 /// Each task records its start for [`task_start_counts`], then blocks until the file `go` exists. Tasks with values up
 /// to `unblocked_count` do not block.
-pub fn blocking_map_script(env: &TestEnv, options: &str, unblocked_count: u32, values: &str) -> String {
+pub fn blocking_map_script(env: &TestEnv, options: &str, unblocked_count: u32, value_args: &str) -> String {
     let work_dir = env.path("").display().to_string();
-    let script = format!(
+    let task_script = format!(
         "echo {{}} >> {work_dir}/begun; test {{}} -le {unblocked_count} || while ! test -e {work_dir}/go; do sleep 0.02; done; \
          echo out {{}}; echo {{}} > {{}}.txt"
     );
-    format!("$titan map -j2 {options} -o '{{}}.txt' -s '{script}' {values}")
+    format!("$titan map -j2 {options} -o '{{}}.txt' -s '{task_script}' {value_args}")
 }
 
 /// Kills titan with SIGKILL and waits for it to exit.
 pub fn kill_titan(mut process: TestProcess) {
     process.send_signal(Signal::KILL);
+    // 137 is 128 plus the number of SIGKILL.
     assert_eq!(process.wait().exit_code, 137);
 }

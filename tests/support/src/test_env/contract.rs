@@ -5,8 +5,9 @@
 //! `map of TYPE`, `"A" "B"` (one of these strings), or several types joined by `or`. `TYPE?` means `TYPE or null`.
 //!
 //! Every key is required unless its description starts with "only if `KEY`:". An object that is not nested in any other
-//! object is top-level. It implicitly has the keys `titan` and `type`, where `type` is the last segment of the object's
-//! name. Each key under `## Legacy keys` must appear together with its replacement and have the corresponding value.
+//! object is top-level. It implicitly has the keys `titan` (the schema version) and `type` (the last dot-separated
+//! segment of the object's name). Each key under `## Legacy keys` must appear together with its replacement and have
+//! the corresponding value.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,6 +17,7 @@ use serde_json::{Map, Value};
 /// The schemas of all documented JSON objects.
 #[derive(Debug)]
 pub struct JsonContract {
+    /// The keys of each object, by object name.
     objects: BTreeMap<String, Vec<KeySpec>>,
     legacy_keys: Vec<LegacyKey>,
 }
@@ -24,6 +26,7 @@ pub struct JsonContract {
 #[derive(Debug)]
 struct KeySpec {
     name: String,
+    /// The type as the document writes it, with `?` expanded to `or null`.
     value_type: String,
     /// If set, this key must be present exactly when the boolean key with this name is `true`.
     condition_key: Option<String>,
@@ -32,14 +35,16 @@ struct KeySpec {
 /// A deprecated key that titan emits alongside its replacement.
 #[derive(Debug)]
 struct LegacyKey {
-    object: String,
+    object_name: String,
     name: String,
+    /// The name of the key that replaces this one.
     current_name: String,
     /// Maps a value of the current key to the value of the legacy key, where the two differ.
     value_map: BTreeMap<String, Value>,
 }
 
 impl LegacyKey {
+    /// Returns an error message if this key's value in `object` does not correspond to the value of its replacement.
     fn validate(&self, object: &Map<String, Value>, location: &str) -> Option<String> {
         let legacy_value = |value: &Value| self.value_map.get(value.as_str()?);
         let expected = object.get(&self.current_name).map(|value| legacy_value(value).unwrap_or(value));
@@ -73,21 +78,21 @@ impl JsonContract {
         }
         assert!(!objects.is_empty(), "the document describes no object");
         let value_types = objects.values().flatten().flat_map(|key| key.value_type.split(" or "));
-        let nested_objects: Vec<String> =
+        let nested_object_names: Vec<String> =
             value_types.filter_map(|value_type| Some(value_type.split_once("object ")?.1.to_owned())).collect();
-        for (name, keys) in objects.iter_mut().filter(|(name, _)| !nested_objects.contains(name)) {
-            let required_key = |name: &str, value_type: &str| KeySpec {
-                name: name.into(),
+        for (name, keys) in objects.iter_mut().filter(|(name, _)| !nested_object_names.contains(name)) {
+            let required_key = |key_name: &str, value_type: &str| KeySpec {
+                name: key_name.into(),
                 value_type: value_type.into(),
                 condition_key: None,
             };
             let type_tag = name.rsplit('.').next().unwrap_or(name);
             keys.extend([required_key("titan", "integer"), required_key("type", &format!("\"{type_tag}\""))]);
         }
-        for LegacyKey { object, name, current_name, .. } in &legacy_keys {
+        for LegacyKey { object_name, name, current_name, .. } in &legacy_keys {
             let is_documented =
-                objects.get(object).is_some_and(|keys| keys.iter().any(|key| key.name == *current_name));
-            assert!(is_documented, "legacy key '{name}': the document has no {object}.{current_name}");
+                objects.get(object_name).is_some_and(|keys| keys.iter().any(|key| key.name == *current_name));
+            assert!(is_documented, "legacy key '{name}': the document has no {object_name}.{current_name}");
         }
         Self { objects, legacy_keys }
     }
@@ -113,12 +118,14 @@ impl JsonContract {
         assert!(errors.is_empty(), "{}\nin {value}", errors.join("\n"));
     }
 
+    /// Returns the errors from validating `value` as the documented object `name`. `location` is the path of `value`,
+    /// for error messages.
     fn validate_object(&self, name: &str, value: &Value, location: &str) -> Vec<String> {
         let Some(keys) = self.objects.get(name) else {
             return vec![format!("{location}: the document has no object '{name}'")];
         };
         let Value::Object(object) = value else { return vec![format!("{location}: {value} is not an object")] };
-        let legacy_keys = || self.legacy_keys.iter().filter(|key| key.object == name);
+        let legacy_keys = || self.legacy_keys.iter().filter(|key| key.object_name == name);
         let documented_names = || keys.iter().map(|key| &key.name).chain(legacy_keys().map(|key| &key.name));
         let unknown_keys = object.keys().filter(|key| !documented_names().any(|known_name| known_name == *key));
         let mut errors: Vec<String> =
@@ -209,12 +216,15 @@ fn parse_key(cells: &[&str]) -> KeySpec {
 
 /// Parses a row of the legacy keys table.
 fn parse_legacy_key(cells: &[&str]) -> LegacyKey {
-    let [object, name, current_name, values] = cells else { panic!("expected four columns: {cells:?}") };
-    let pairs = values.split_terminator(", ").map(|pair| pair.split_once(" for ").expect(values));
+    let [object_name, name, current_name, value_differences] = cells else {
+        panic!("expected four columns: {cells:?}")
+    };
+    // The last column has the form `LEGACY for CURRENT, LEGACY for CURRENT`.
+    let pairs = value_differences.split_terminator(", ").map(|pair| pair.split_once(" for ").expect(value_differences));
     let value_map =
         pairs.map(|(legacy_value, current_value)| (current_value.to_owned(), Value::from(legacy_value))).collect();
     LegacyKey {
-        object: strip_backticks(object),
+        object_name: strip_backticks(object_name),
         name: strip_backticks(name),
         current_name: strip_backticks(current_name),
         value_map,

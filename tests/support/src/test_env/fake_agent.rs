@@ -4,16 +4,19 @@ use titan_proto::PROTOCOL_VERSION;
 use titan_proto::handshake::{Hello, HostEnvironment, PeerRole};
 use titan_proto::id::Epoch;
 
-/// Shell script that consumes titan's bootstrap script from stdin and prints a reply. `ANSWER` is a placeholder for the
-/// reply. Titan treats all subsequent output as coming from the agent.
+/// Shell script that fakes a host's reply to the bootstrap script, which titan sends to install and start the agent.
+///
+/// It reads the bootstrap script from stdin without running it, and prints one reply, for which `ANSWER` is a
+/// placeholder. Titan recognizes the reply by a marker, which the bootstrap script assigns to `m`. Titan treats all
+/// subsequent output as coming from the agent.
 const REPLY_SCRIPT: &str = r#"while read -r line; do case "$line" in m=*) mark=${line#m=};; "titan_start; }") break;; esac; done; printf '%s ANSWER\n' "$mark""#;
 
-/// Encodes an agent's `Hello` message with the given protocol version and build.
-pub fn encode_hello(version: u16, build: &str) -> Vec<u8> {
+/// Encodes an agent's `Hello` message with the given protocol version and build ID.
+pub fn encode_hello(protocol_version: u16, build_id: &str) -> Vec<u8> {
     let hello = Hello {
-        version,
+        version: protocol_version,
         role: PeerRole::Agent,
-        build: build.to_owned(),
+        build: build_id.to_owned(),
         target: "x86_64-linux".to_owned(),
         cores: 2,
         memory_bytes: 4 << 30,
@@ -29,7 +32,7 @@ pub fn encode_hello(version: u16, build: &str) -> Vec<u8> {
     hello.encode()
 }
 
-/// Encodes a `Hello` message that matches titan's own protocol version and build.
+/// Encodes a `Hello` message that matches titan's own protocol version and build ID.
 pub fn valid_hello() -> Vec<u8> {
     encode_hello(PROTOCOL_VERSION, &titan_agent::build_id())
 }

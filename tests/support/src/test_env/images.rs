@@ -1,10 +1,12 @@
 //! Readers for PNG and NumPy output files, and a naive Mandelbrot renderer that computes the expected results.
+//!
+//! A pixel's *escape count* is the number of Mandelbrot iterations before its point diverges.
 
 use std::path::Path;
 
 use image::RgbImage;
 
-/// The escape count that marks the pixels of a missing tile.
+/// The escape count that titan writes for each pixel of a tile (a section of the image) that it did not compute.
 pub const MISSING_PIXEL: u32 = u32::MAX;
 
 /// The parameters of a reference render: a region of the complex plane, a resolution and an iteration limit.
@@ -17,7 +19,7 @@ pub struct ReferenceView {
     /// Width and height in pixels.
     pub size: (u32, u32),
     /// Maximum number of iterations per pixel.
-    pub iterations: u32,
+    pub max_iterations: u32,
 }
 
 /// The escape count of each pixel in an image.
@@ -37,7 +39,7 @@ impl ReferenceView {
         let re = |i: u32| self.center.0 + (f64::from(i) + 0.5 - f64::from(columns) / 2.0) * pixel_size;
         let im = |j: u32| self.center.1 - (f64::from(j) + 0.5 - f64::from(rows) / 2.0) * pixel_size;
         let pixels = (0..rows).flat_map(|j| (0..columns).map(move |i| (i, j)));
-        let values = pixels.map(|(i, j)| escape_count(re(i), im(j), self.iterations)).collect();
+        let values = pixels.map(|(i, j)| escape_count(re(i), im(j), self.max_iterations)).collect();
         EscapeCountGrid { size: self.size, values }
     }
 }
@@ -62,6 +64,7 @@ impl EscapeCountGrid {
     pub fn read_npy(path: &Path) -> Self {
         let bytes = std::fs::read(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         assert_eq!(bytes[..8], *b"\x93NUMPY\x01\x00");
+        // The magic string and version are followed by a 2-byte header length. The header starts at offset 10.
         let data_offset = 10 + usize::from(u16::from_le_bytes([bytes[8], bytes[9]]));
         let header = String::from_utf8_lossy(&bytes[10..data_offset]).into_owned();
         assert!(header.contains("'descr': '<u4'") && header.contains("'fortran_order': False"), "{header}");
@@ -70,7 +73,7 @@ impl EscapeCountGrid {
         let dimensions: Vec<u32> =
             shape.split(", ").map(|dimension| dimension.parse().expect("invalid dimension")).collect();
         let values: Vec<u32> =
-            bytes[data_offset..].as_chunks().0.iter().map(|value| u32::from_le_bytes(*value)).collect();
+            bytes[data_offset..].as_chunks().0.iter().map(|value_bytes| u32::from_le_bytes(*value_bytes)).collect();
         assert_eq!(values.len(), (dimensions[0] * dimensions[1]) as usize);
         Self { size: (dimensions[1], dimensions[0]), values }
     }

@@ -59,7 +59,8 @@ impl Drop for TestEnv {
             failure_report::print_preserved_dir(self.root.path());
             self.root.disable_cleanup(true);
         }
-        // Otherwise, the agents of a killed titan would run until their lease expires and slow down later tests.
+        // Kill all remaining processes. The agents of a killed titan would otherwise keep waiting for it to reconnect,
+        // and slow down later tests.
         self.processes().into_iter().for_each(|(pid, _)| process::send_signal(pid, Signal::KILL));
     }
 }
@@ -157,13 +158,14 @@ impl TestEnv {
         TestProcess::spawn(&mut self.titan_command(args)).wait()
     }
 
-    /// Like [`run_titan`](Self::run_titan), but injects `faults` into the agents.
+    /// Like [`run_titan`](Self::run_titan), but injects `faults`, a `TITAN_TEST_FAULTS` value, into the agents.
     #[track_caller]
     pub fn run_titan_with_faults(&self, faults: &str, args: &str) -> ProcessOutput {
         TestProcess::spawn(self.titan_command(args).env(titan_agent::faults::VARIABLE, faults)).wait()
     }
 
-    /// Spawns titan with `faults` injected into its agents, and waits until a task starts. `args` must include `-v`.
+    /// Spawns titan with `faults` injected into its agents, and waits until a task starts. `args` must include `-v`, so
+    /// that titan logs the start.
     #[track_caller]
     pub fn spawn_titan_with_faults(&self, faults: &str, args: &str) -> TestProcess {
         let mut process = TestProcess::spawn(self.titan_command(args).env(titan_agent::faults::VARIABLE, faults));
@@ -177,10 +179,10 @@ impl TestEnv {
         self.root.path().join("gate")
     }
 
-    /// Returns a fault specification that makes agents block kernel tasks until [`unblock_tasks`](Self::unblock_tasks)
-    /// is called. `tasks` is a task number `N` or a range `N..`.
-    pub fn blocking_fault(&self, tasks: &str) -> String {
-        format!("block:{tasks}:{}", self.gate_path().display())
+    /// Returns a `TITAN_TEST_FAULTS` value that makes agents block the tasks of built-in kernels until
+    /// [`unblock_tasks`](Self::unblock_tasks) is called. `task_range` is a task number `N` or a range `N..`.
+    pub fn blocking_fault(&self, task_range: &str) -> String {
+        format!("block:{task_range}:{}", self.gate_path().display())
     }
 
     /// Returns a shell script that blocks until [`unblock_tasks`](Self::unblock_tasks) is called.
@@ -200,14 +202,14 @@ impl TestEnv {
         if !(is_root() && has_programs(&["mount"]) && can_unshare(&["-m"], "mount -t tmpfs none /tmp")) {
             return None;
         }
-        let mount =
+        let mount_script =
             format!("mkdir -p {mount_point} && mount -t tmpfs -o size={size_bytes},mode=700 none {mount_point}");
         Some(
             TestProcess::spawn(self.command("unshare").args([
                 "-m",
                 "sh",
                 "-c",
-                &format!("{mount} || exit 99\n{script}"),
+                &format!("{mount_script} || exit 99\n{script}"),
             ]))
             .wait(),
         )
@@ -227,7 +229,8 @@ impl TestEnv {
         let root = self.root.path();
         let batch_ids = file_names(&self.batches_dir()).into_iter().filter(|name| name != ".lock");
         let mut files: Vec<String> =
-            batch_ids.flat_map(|name| batch_leftovers(&self.batches_dir().join(name))).collect();
+            batch_ids.flat_map(|batch_id| batch_leftovers(&self.batches_dir().join(batch_id))).collect();
+        // Titan's temporary output files have `.titan-` in their names.
         files.extend(file_names(&root.join("work")).into_iter().filter(|name| name.contains(".titan-")));
         files.extend(file_names(&root.join("run")));
         files.extend(file_names(&root.join("tmp")));
@@ -238,14 +241,15 @@ impl TestEnv {
     ///
     /// The result is empty on systems without `/proc`.
     pub fn processes(&self) -> Vec<(u32, String)> {
-        let marker = format!("HOME={}", self.home().display());
+        let home_entry = format!("HOME={}", self.home().display());
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-        pids.filter_map(|pid| Some((pid, process_name_if_marked(pid, marker.as_bytes())?))).collect()
+        pids.filter_map(|pid| Some((pid, process_name_if_env_contains(pid, home_entry.as_bytes())?))).collect()
     }
 
     /// Returns the PIDs of the agents in this environment, excluding the watcher process that is each agent's parent.
     pub fn agent_pids(&self) -> Vec<u32> {
+        // The watcher sets this variable when it starts the agent.
         let is_agent = |pid: &u32| {
             let environ = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
             environ.split(|byte| *byte == 0).any(|variable| variable.starts_with(b"TITAN_AGENT_WATCHED="))
@@ -315,7 +319,7 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
     if !is_unlocked {
         return vec![relative_path("")];
     }
-    // A batch has the file `ended` once it has finished. An unfinished batch also keeps the files that it needs to resume.
+    // The file `ended` marks a finished batch. An unfinished batch also keeps the files that it needs to resume.
     let allowed_names: &[&str] = match batch_dir.join("ended").exists() {
         true => &[
             "lock",
@@ -373,14 +377,14 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
     names.filter(|name| !allowed_names.contains(&name.as_str())).map(|name| relative_path(&name)).collect()
 }
 
-/// Returns the name of a process if it is alive and its environment contains the entry `marker`.
-fn process_name_if_marked(pid: u32, marker: &[u8]) -> Option<String> {
+/// Returns the name of a process if it is alive and its environment contains `env_entry` (`NAME=VALUE`).
+fn process_name_if_env_contains(pid: u32, env_entry: &[u8]) -> Option<String> {
     let proc_dir = Path::new("/proc").join(pid.to_string());
     let environ = fs::read(proc_dir.join("environ")).ok()?;
     let stat = fs::read_to_string(proc_dir.join("stat")).ok()?;
     let is_zombie = stat.rsplit_once(") ")?.1.starts_with('Z');
-    let has_marker = environ.split(|byte| *byte == 0).any(|variable| variable == marker);
-    (has_marker && !is_zombie).then(|| fs::read_to_string(proc_dir.join("comm")).unwrap_or_default().trim().to_owned())
+    let has_entry = environ.split(|byte| *byte == 0).any(|variable| variable == env_entry);
+    (has_entry && !is_zombie).then(|| fs::read_to_string(proc_dir.join("comm")).unwrap_or_default().trim().to_owned())
 }
 
 /// Extracts the JSON data that is embedded in an HTML report.

@@ -9,7 +9,7 @@ use std::process::Command;
 use super::TestEnv;
 use crate::program;
 
-/// Directories under which an agent may create its socket directory.
+/// Directories in which an agent may create the per-user directory for its Unix sockets.
 const SOCKET_DIR_PARENTS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 
 /// A [`TestEnv`] whose commands run as a different user.
@@ -27,16 +27,16 @@ impl OtherUserEnv {
             return None;
         }
         let env = TestEnv::new();
-        let root = env.home().parent().expect("the home directory has a parent").to_owned();
-        for dir in [root.clone(), env.home(), env.path(""), root.join("run"), root.join("tmp")] {
+        let root_dir = env.home().parent().expect("the home directory has a parent").to_owned();
+        for dir in [root_dir.clone(), env.home(), env.path(""), root_dir.join("run"), root_dir.join("tmp")] {
             chown(dir, Some(uid), Some(uid)).expect("failed to change the owner");
         }
-        fs::set_permissions(root, fs::Permissions::from_mode(0o755)).expect("failed to set permissions");
-        let user = Self { env, uid };
-        user.remove_socket_dirs();
+        fs::set_permissions(root_dir, fs::Permissions::from_mode(0o755)).expect("failed to set permissions");
+        let user_env = Self { env, uid };
+        user_env.remove_socket_dirs();
         // Copy the executable, because the checkout may be in a directory that the other user cannot access.
-        program::write_executable(&user.executable(), &fs::read(program::titan_path()).expect("titan is built"));
-        Some(user)
+        program::write_executable(&user_env.executable(), &fs::read(program::titan_path()).expect("titan is built"));
+        Some(user_env)
     }
 
     /// Returns the path of the copy of titan that this user can execute.

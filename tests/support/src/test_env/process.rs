@@ -21,7 +21,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 pub struct TestProcess {
     child: Child,
-    args: String,
+    /// The command's arguments, formatted for the failure report.
+    args_label: String,
     stdout: StreamCollector,
     stderr: StreamCollector,
 }
@@ -36,12 +37,12 @@ struct StreamCollector {
 impl StreamCollector {
     fn spawn(stream: Option<impl Read + Send + 'static>) -> Self {
         let bytes = Arc::<Mutex<Vec<u8>>>::default();
-        let thread_bytes = Arc::clone(&bytes);
+        let shared_bytes = Arc::clone(&bytes);
         let thread = stream.map(|mut stream| {
             thread::spawn(move || {
                 let mut buffer = [0; 64 << 10];
                 while let Ok(length @ 1..) = stream.read(&mut buffer) {
-                    thread_bytes.lock().expect("mutex poisoned").extend_from_slice(&buffer[..length]);
+                    shared_bytes.lock().expect("mutex poisoned").extend_from_slice(&buffer[..length]);
                 }
             })
         });
@@ -74,7 +75,7 @@ impl TestProcess {
         let mut child = child.unwrap_or_else(|error| panic!("{command:?}: {error}"));
         let stdout = StreamCollector::spawn(child.stdout.take());
         let stderr = StreamCollector::spawn(child.stderr.take());
-        Self { child, args: format!("{:?}", command.get_args().collect::<Vec<_>>()), stdout, stderr }
+        Self { child, args_label: format!("{:?}", command.get_args().collect::<Vec<_>>()), stdout, stderr }
     }
 
     /// Returns the process ID.
@@ -140,7 +141,7 @@ impl Drop for TestProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        failure_report::print_output(&format!("stderr of {}", self.args), &self.stderr.snapshot());
+        failure_report::print_output(&format!("stderr of {}", self.args_label), &self.stderr.snapshot());
     }
 }
 
@@ -230,8 +231,8 @@ impl ProcessOutput {
     #[track_caller]
     pub fn assert_interrupted(&self, progress: &str) {
         let prefix = format!("interrupted: {progress} done; resume with: titan resume ");
-        let id = self.last_stderr_line().strip_prefix(&prefix);
-        assert!(id.is_some_and(|id| id.len() == 4), "{}", self.stderr);
+        let batch_id = self.last_stderr_line().strip_prefix(&prefix);
+        assert!(batch_id.is_some_and(|batch_id| batch_id.len() == 4), "{}", self.stderr);
     }
 
     /// Returns the last line of stderr.

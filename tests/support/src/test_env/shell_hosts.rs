@@ -1,7 +1,8 @@
 //! A cluster whose hosts are shells on the local machine, for tests of detached batches.
 //!
-//! Provides the cluster file, access to the host daemons, and viewers (`titan attach` processes). Each host has its own
-//! state directory, which distinguishes its processes from those of other hosts.
+//! In a detached batch, each host runs a daemon, and one daemon, the leader, schedules the tasks. This module provides
+//! the cluster file, access to the daemons, and viewers (`titan attach` processes). Each host has its own state
+//! directory, which distinguishes its processes from those of other hosts.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -18,22 +19,23 @@ use super::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use crate::program::titan_path;
 use crate::testbed::wait_until;
 
-/// Host names for a cluster in which every host is a manager replica.
+/// Host names for a cluster in which every host is a manager replica: it stores the batch's journal and can become the
+/// leader.
 pub const THREE_HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 /// Environment variable that identifies the descendants of a viewer. Each concurrent viewer has a different value.
 const VIEWER_ENV_VAR: &str = "TEST_VIEWER";
 
 /// Writes the cluster file `c.toml`. Tasks can read the name of their host from `$HOST_NAME`. The host name `local`
 /// selects the local machine.
-pub fn write_shell_cluster(env: &TestEnv, hosts: &[&str], slots: u32) {
+pub fn write_shell_cluster(env: &TestEnv, host_names: &[&str], slots: u32) {
     let host_table = |host: &&str| {
-        let launcher = match *host {
+        let connection_settings = match *host {
             "local" => "local = true".to_owned(),
             _ => format!("name = '{host}'\ncommand = ['env', '{}', 'sh']", state_home_assignment(env, host)),
         };
-        format!("[[host]]\n{launcher}\nslots = {slots}\nenv = {{ HOST_NAME = '{host}' }}\n")
+        format!("[[host]]\n{connection_settings}\nslots = {slots}\nenv = {{ HOST_NAME = '{host}' }}\n")
     };
-    let tables: String = hosts.iter().map(host_table).collect();
+    let tables: String = host_names.iter().map(host_table).collect();
     env.write("c.toml", format!("[scheduler]\ntick = '100ms'\nheartbeat = '300ms'\nspeculate = 'off'\n{tables}"));
     seed_agent_cache(env);
 }
@@ -43,13 +45,13 @@ pub fn write_shell_cluster(env: &TestEnv, hosts: &[&str], slots: u32) {
 ///
 /// If linking fails, titan falls back to uploading the file.
 fn seed_agent_cache(env: &TestEnv) {
-    static HASH: LazyLock<String> = LazyLock::new(|| {
+    static TITAN_SHA256: LazyLock<String> = LazyLock::new(|| {
         let hash = Sha256::digest(fs::read(titan_path()).expect("titan is built"));
         hash.iter().map(|byte| format!("{byte:02x}")).collect()
     });
     let cache_dir = env.home().join(".cache/titan");
     DirBuilder::new().recursive(true).mode(0o700).create(&cache_dir).expect("the home directory is writable");
-    let _ = fs::hard_link(titan_path(), cache_dir.join(format!("agent-{}", *HASH)));
+    let _ = fs::hard_link(titan_path(), cache_dir.join(format!("agent-{}", *TITAN_SHA256)));
 }
 
 /// Returns a script for `titan map -s` that records its start for [`task_start_counts`], blocks, and prints its value.
@@ -58,14 +60,15 @@ fn seed_agent_cache(env: &TestEnv) {
 /// [`unblock_matching_tasks`].
 pub fn blocking_task_script(env: &TestEnv, unblocked_count: u32) -> String {
     let start_log = env.path("begun");
+    // A gate is a file whose creation unblocks tasks. A selective gate is named `go-VALUE` or `go-HOST`.
     let global_gate = env.gate_path();
-    let selective_gate = env.path("go");
+    let selective_gate_prefix = env.path("go");
     let start_log = start_log.display();
     let global_gate = global_gate.display();
-    let selective_gate = selective_gate.display();
+    let selective_gate_prefix = selective_gate_prefix.display();
     format!(
-        "echo {{}} >>{start_log}; until test {{}} -le {unblocked_count} || test -e {global_gate} || test -e {selective_gate}-{{}} || \
-         test -e {selective_gate}-$HOST_NAME; do sleep 0.05; done; echo {{}}"
+        "echo {{}} >>{start_log}; until test {{}} -le {unblocked_count} || test -e {global_gate} || test -e {selective_gate_prefix}-{{}} || \
+         test -e {selective_gate_prefix}-$HOST_NAME; do sleep 0.05; done; echo {{}}"
     )
 }
 
@@ -116,7 +119,7 @@ pub fn wait_for_leader(env: &TestEnv) -> String {
     status["leader"].as_str().expect("checked by the condition").to_owned()
 }
 
-/// Kills the leader's `serve` process and waits until another process becomes the leader.
+/// Kills the leader's daemon (its `serve` process) and waits until another process becomes the leader.
 #[track_caller]
 pub fn kill_leader(env: &TestEnv) {
     let killed_pids = daemon_pids(env, &wait_for_leader(env), "serve");
@@ -128,10 +131,12 @@ pub fn kill_leader(env: &TestEnv) {
     });
 }
 
-/// Returns the PIDs of a host's daemon processes with the given role, `serve` or `supervise`.
+/// Returns the PIDs of a host's daemon processes with the given role: `serve` for the daemon itself, or `supervise` for
+/// the process that restarts it.
 pub fn daemon_pids(env: &TestEnv, host: &str, role: &str) -> Vec<u32> {
     let mut daemon_dirs = fs::read_dir(state_home(env, host).join("titan/daemons")).into_iter().flatten().flatten();
     let Some(daemon_dir) = daemon_dirs.next() else { return Vec::new() };
+    // On a daemon's command line, the name of its directory is followed by its role.
     let expected_args = [daemon_dir.file_name().to_string_lossy().into_owned(), role.to_owned()];
     let is_daemon = |pid: &u32| read_proc_strings(*pid, "cmdline").windows(2).any(|pair| pair == expected_args);
     env.processes().into_iter().map(|(pid, _)| pid).filter(is_daemon).collect()
@@ -143,11 +148,14 @@ pub fn spawn_viewer(env: &TestEnv) -> TestProcess {
     let viewer_id = format!("{:?}", std::time::Instant::now());
     let viewer = TestProcess::spawn(env.titan_command("attach").env(VIEWER_ENV_VAR, &viewer_id));
     let marker = format!("{VIEWER_ENV_VAR}={viewer_id}");
-    let is_connection = |pid: u32| {
+    // A connection to a host is a descendant of the viewer with that host's `XDG_STATE_HOME`.
+    let is_viewer_connection = |pid: u32| {
         let environ = read_proc_strings(pid, "environ");
         environ.contains(&marker) && environ.iter().any(|variable| variable.starts_with("XDG_STATE_HOME="))
     };
-    wait_until(WAIT_TIMEOUT, "the viewer is connected", || env.processes().iter().any(|(pid, _)| is_connection(*pid)));
+    wait_until(WAIT_TIMEOUT, "the viewer is connected", || {
+        env.processes().iter().any(|(pid, _)| is_viewer_connection(*pid))
+    });
     viewer
 }
 
@@ -155,6 +163,7 @@ pub fn spawn_viewer(env: &TestEnv) -> TestProcess {
 #[track_caller]
 pub fn cancel_and_clean_up(env: &TestEnv, batch: &str) {
     env.run_titan(&format!("cancel {batch}")).assert_exit_code(0);
+    // `attach` downloads the results. It exits with code 1 because the batch was cancelled.
     env.run_titan(&format!("attach {batch}")).assert_exit_code(1);
     env.wait_for_cleanup();
 }

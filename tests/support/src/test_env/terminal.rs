@@ -22,6 +22,7 @@ pub struct PseudoTerminal {
     master: File,
     slave: File,
     output: Arc<Mutex<Vec<u8>>>,
+    /// Set by [`close`](Self::close) to stop the reader thread.
     is_closing: Arc<AtomicBool>,
 }
 
@@ -66,7 +67,8 @@ impl PseudoTerminal {
     /// Hangs up the terminal, as closing its window would. The attached programs receive SIGHUP.
     pub fn close(mut self) {
         self.is_closing.store(true, Ordering::Relaxed);
-        // Wake the reader thread so that it drops its duplicate of the master.
+        // The hangup occurs only once every descriptor of the master is closed. Wake the reader thread so that it drops
+        // its duplicate.
         self.slave.write_all(b"\n").expect("failed to write to the pty slave");
     }
 
@@ -111,6 +113,8 @@ fn render_screen(output: &str) -> String {
             '\r' => screen.column = 0,
             '\n' => screen.move_down(1),
             '\x1b' if chars.next_if_eq(&'[').is_some() => {
+                // An escape sequence is `ESC [`, its parameters, and a final letter that selects the operation. A
+                // truncated sequence is treated as `m` (set color), which is ignored.
                 let mut parameters = String::new();
                 let mut final_char = chars.next();
                 while let Some(c) = final_char.filter(|c| !c.is_ascii_alphabetic()) {
@@ -127,6 +131,7 @@ fn render_screen(output: &str) -> String {
     lines.iter().map(|line| line.trim_end()).collect::<Vec<_>>().join("\n").trim_end().to_owned()
 }
 
+/// The lines of a simulated screen, and the cursor position.
 struct VirtualScreen {
     lines: Vec<Vec<char>>,
     row: usize,
@@ -155,12 +160,12 @@ impl VirtualScreen {
         }
     }
 
-    fn apply_escape_sequence(&mut self, command: char, count: usize) {
-        match command {
-            'A' => self.row = self.row.saturating_sub(count),
-            'B' => self.move_down(count),
-            'K' => self.lines[self.row].clear(),
-            'J' => self.lines.truncate(self.row + 1),
+    fn apply_escape_sequence(&mut self, final_char: char, line_count: usize) {
+        match final_char {
+            'A' => self.row = self.row.saturating_sub(line_count), // Cursor up.
+            'B' => self.move_down(line_count),                     // Cursor down.
+            'K' => self.lines[self.row].clear(),                   // Erase the current line.
+            'J' => self.lines.truncate(self.row + 1),              // Erase the lines below the cursor.
             _ => {}
         }
     }

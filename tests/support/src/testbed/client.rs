@@ -6,9 +6,9 @@
 //! ssh finds `~/.ssh` through `/etc/passwd` rather than `$HOME`. The client's mount namespace therefore has a passwd
 //! file that points to the testbed's home directory.
 //!
-//! The client has no PID namespace because entering one requires a fork. The test would then hold a handle to the
-//! program's parent, and signals would not reach the program. Instead, client processes are identified by their network
-//! namespace.
+//! The client has no PID namespace of its own, because entering one requires a fork. The test would then hold a handle
+//! to the program's parent, and signals would not reach the program. Client processes are therefore identified by their
+//! network namespace.
 
 use super::holder::NamespaceHolder;
 use super::processes::{self, ProcessInfo};
@@ -35,7 +35,8 @@ pub struct ClientMachine {
     holder: NamespaceHolder,
     user_dirs: UserDirs,
     etc_dir: PathBuf,
-    hosts_file: String,
+    /// The contents of `/etc/hosts` while name resolution works.
+    etc_hosts: String,
 }
 
 /// How host name lookups behave on the client.
@@ -52,26 +53,27 @@ pub enum NameResolution {
 impl ClientMachine {
     /// Starts the client, which removes `testbed_dir` when it shuts down. The user's ssh key must already exist.
     pub(super) fn start(testbed_dir: &Path, user_dirs: UserDirs, hosts: &[HostSpec], host_keys: &[String]) -> Self {
-        let dir = testbed_dir.join("laptop");
-        let etc_dir = dir.join("etc");
+        let client_dir = testbed_dir.join("laptop");
+        let etc_dir = client_dir.join("etc");
         fs::create_dir_all(&etc_dir).expect("the testbed directory is writable");
         write_file(&etc_dir.join("passwd"), &etc::client_passwd(&user_dirs.home()));
-        let hosts_file = network::hosts_file(hosts.iter().map(|host| host.name.as_str()));
-        write_resolver_files(&etc_dir, NameResolution::Working, &hosts_file);
+        let etc_hosts = network::hosts_file(hosts.iter().map(|host| host.name.as_str()));
+        write_resolver_files(&etc_dir, NameResolution::Working, &etc_hosts);
         write_file(&etc_dir.join("network"), &network::client_ip_commands(hosts.len()));
         write_file(&user_dirs.ssh_dir().join("config"), &ssh_config(hosts));
         write_file(&user_dirs.ssh_dir().join("known_hosts"), &known_hosts(hosts, host_keys));
 
         let env_vars = [("RIG_DIR", testbed_dir.display().to_string())];
         let script = include_str!("laptop.sh");
-        let mut holder = NamespaceHolder::spawn(&["-m", "-u", "-i", "-n"], script, &env_vars, &dir);
+        // The flags create mount, UTS, IPC and network namespaces.
+        let mut holder = NamespaceHolder::spawn(&["-m", "-u", "-i", "-n"], script, &env_vars, &client_dir);
         holder.wait_until_ready();
-        Self { holder, user_dirs, etc_dir, hosts_file }
+        Self { holder, user_dirs, etc_dir, etc_hosts }
     }
 
     /// Sets the behavior of subsequent host name lookups.
     pub fn set_name_resolution(&self, resolution: NameResolution) {
-        write_resolver_files(&self.etc_dir, resolution, &self.hosts_file);
+        write_resolver_files(&self.etc_dir, resolution, &self.etc_hosts);
     }
 
     /// Returns a command that runs `program` in the client's namespaces, with the client's home and XDG directories.
@@ -86,8 +88,8 @@ impl ClientMachine {
         command
     }
 
-    /// Returns the processes in the client's network namespace, except the namespace holder. The PIDs are valid in the
-    /// test's PID namespace.
+    /// Returns the processes in the client's network namespace, except the holder process that keeps the namespace
+    /// alive. The PIDs are valid in the test's PID namespace.
     pub fn processes(&self) -> Vec<ProcessInfo> {
         let holder_proc_dir = self.proc_dir();
         let Ok(net_namespace) = fs::read_link(holder_proc_dir.join("ns/net")) else { return Vec::new() };
@@ -138,6 +140,7 @@ impl ClientMachine {
         command
     }
 
+    /// Returns the `/proc` directory of the process that keeps the client's namespaces alive.
     fn proc_dir(&self) -> PathBuf {
         PathBuf::from(format!("/proc/{}", self.holder.pid()))
     }
@@ -152,17 +155,18 @@ impl Deref for ClientMachine {
 }
 
 /// Writes the resolver configuration. The files are bind-mounted on the client, so they must be overwritten in place.
-fn write_resolver_files(etc_dir: &Path, resolution: NameResolution, hosts_file: &str) {
+fn write_resolver_files(etc_dir: &Path, resolution: NameResolution, etc_hosts: &str) {
     let sources = if resolution == NameResolution::ServerUnreachable { "files dns" } else { "files" };
     write_file(&etc_dir.join("nsswitch.conf"), &format!("passwd: files\ngroup: files\nhosts: {sources}\n"));
     // No name server listens at this address.
     write_file(&etc_dir.join("resolv.conf"), "nameserver 127.0.0.1\n");
     write_file(
         &etc_dir.join("hosts"),
-        if resolution == NameResolution::Working { hosts_file } else { "127.0.0.1 localhost\n" },
+        if resolution == NameResolution::Working { etc_hosts } else { "127.0.0.1 localhost\n" },
     );
 }
 
+/// Returns the contents of `~/.ssh/config`. Host addresses start at node index 1, because the client has index 0.
 fn ssh_config(hosts: &[HostSpec]) -> String {
     let mut config = String::new();
     for (index, host) in hosts.iter().enumerate() {
@@ -171,9 +175,9 @@ fn ssh_config(hosts: &[HostSpec]) -> String {
     config + &format!("Host *\n    User {}\n    StrictHostKeyChecking yes\n", etc::WORKER_USER)
 }
 
-fn known_hosts(hosts: &[HostSpec], keys: &[String]) -> String {
+fn known_hosts(hosts: &[HostSpec], host_keys: &[String]) -> String {
     let format_entry = |(index, (host, key)): (usize, (&HostSpec, &String))| {
         format!("{},{} {key}\n", host.name, network::address(index + 1))
     };
-    hosts.iter().zip(keys).enumerate().map(format_entry).collect()
+    hosts.iter().zip(host_keys).enumerate().map(format_entry).collect()
 }

@@ -20,10 +20,18 @@ const WORKER_UID: u32 = 60213;
 const PASSWORD_HASH: &str =
     "$6$titanrig$otMKWhxVEdxpMTaOh0HLm3KQKJCbP1LA.h/7f68jlkfftN54cXo8wPSlcXtpzscXLkDVtGY69aX9LmPLLoYsC0";
 
-/// Writes a host's configuration under `dir`. The files in `etc` are bind-mounted individually, and `ssh` is mounted as
-/// `/etc/ssh`.
-pub(super) fn write_host_files(dir: &Path, spec: &HostSpec, node_index: usize, hosts_file: &str, client_key: &str) {
-    let etc_dir = dir.join("etc");
+/// Writes a host's configuration under `host_dir`. On the host, the files in the subdirectory `etc` are bind-mounted
+/// individually, and the subdirectory `ssh` is mounted as `/etc/ssh`.
+///
+/// `node_index` is the host's number on the network, and `etc_hosts` is the contents of `/etc/hosts`.
+pub(super) fn write_host_files(
+    host_dir: &Path,
+    spec: &HostSpec,
+    node_index: usize,
+    etc_hosts: &str,
+    client_public_key: &str,
+) {
+    let etc_dir = host_dir.join("etc");
     fs::create_dir_all(&etc_dir).expect("the testbed directory is writable");
     let shell = spec.shell.find_path().unwrap_or_else(|| panic!("{:?} isn't installed", spec.shell));
     let passwd_entry = format!("{WORKER_USER}:x:{WORKER_UID}:{WORKER_UID}::/home/{WORKER_USER}:{}\n", shell.display());
@@ -33,19 +41,19 @@ pub(super) fn write_host_files(dir: &Path, spec: &HostSpec, node_index: usize, h
         &read_with_extra_line("/etc/group", &format!("{WORKER_USER}:x:{WORKER_UID}:\n")),
     );
     write_file(&etc_dir.join("shadow"), &format!("root:*:20000::::::\n{WORKER_USER}:{PASSWORD_HASH}:20000::::::\n"));
-    write_file(&etc_dir.join("hosts"), hosts_file);
+    write_file(&etc_dir.join("hosts"), etc_hosts);
     write_file(&etc_dir.join("machine-id"), &format!("{node_index:032x}\n"));
 
-    let ssh_dir = dir.join("ssh");
+    let ssh_dir = host_dir.join("ssh");
     fs::create_dir_all(&ssh_dir).expect("the testbed directory is writable");
-    let authorized_key = if spec.accepts_key { client_key } else { "" };
+    let authorized_key = if spec.accepts_client_key { client_public_key } else { "" };
     write_file(&ssh_dir.join("authorized_keys"), &format!("{authorized_key}\n"));
     write_file(&ssh_dir.join("sshd_config"), &sshd_config(spec, node_index));
 }
 
-/// Generates a new host key in the host directory `dir`, and returns the public key.
-pub(super) fn generate_host_key(dir: &Path) -> String {
-    tools::generate_ssh_key(&dir.join("ssh/ssh_host_ed25519_key"))
+/// Generates a new host key in `host_dir`, and returns the public key.
+pub(super) fn generate_host_key(host_dir: &Path) -> String {
+    tools::generate_ssh_key(&host_dir.join("ssh/ssh_host_ed25519_key"))
 }
 
 /// Creates a home directory that contains the files listed in `spec`.
@@ -80,7 +88,7 @@ pub(super) fn client_passwd(home: &Path) -> String {
 }
 
 fn sshd_config(spec: &HostSpec, node_index: usize) -> String {
-    let password_auth = if spec.accepts_key { "no" } else { "yes" };
+    let password_auth = if spec.accepts_client_key { "no" } else { "yes" };
     // sshd uses the first value of each option, so the test's own settings come first.
     format!(
         "{}ListenAddress {}\n\
@@ -98,8 +106,8 @@ fn sshd_config(spec: &HostSpec, node_index: usize) -> String {
     )
 }
 
-fn read_with_extra_line(file: &str, line: &str) -> String {
-    fs::read_to_string(file).unwrap_or_default() + line
+fn read_with_extra_line(path: &str, line: &str) -> String {
+    fs::read_to_string(path).unwrap_or_default() + line
 }
 
 fn chown_to_worker(path: &Path) {

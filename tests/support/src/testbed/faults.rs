@@ -15,10 +15,11 @@ const PORT_DISABLED: &str = "0";
 const PORT_FORWARDING: &str = "3";
 
 /// A classic BPF program that drops every packet, in tc's `bytecode` format: the instruction count, followed by the
-/// instructions.
+/// instructions. The only instruction returns 2 (`TC_ACT_SHOT`).
 const DROP_ALL_BPF: &str = "1,6 0 0 2";
 
-/// The state directory of the `worker` account, relative to its home directory.
+/// The XDG state directory of the host's login account, relative to its home directory. Titan stores detached batches
+/// there.
 const STATE_DIR: &str = ".local/state";
 
 impl TestHost {
@@ -49,16 +50,17 @@ impl TestHost {
 
     /// Kills the listening sshd. Existing sessions continue, but new connections are refused.
     pub fn stop_sshd(&self) {
-        let listener_pid = self.listener_pid().unwrap_or_else(|| panic!("{} has no listening sshd", self.name()));
-        self.exec_checked(&format!("rm /run/sshd.pid && kill -KILL {listener_pid}"));
-        let has_exited = || self.sshd_processes().iter().all(|process| process.pid != listener_pid);
+        let listening_sshd_pid =
+            self.listening_sshd_pid().unwrap_or_else(|| panic!("{} has no listening sshd", self.name()));
+        self.exec_checked(&format!("rm /run/sshd.pid && kill -KILL {listening_sshd_pid}"));
+        let has_exited = || self.sshd_processes().iter().all(|process| process.pid != listening_sshd_pid);
         wait_until(WAIT_TIMEOUT, "sshd has exited", has_exited);
     }
 
     /// Kills the sshd processes of all sessions. Their connections close, and their programs see EOF on stdin.
     pub fn kill_ssh_sessions(&self) {
-        let listener_pid = self.listener_pid();
-        for session in self.sshd_processes().iter().filter(|process| Some(process.pid) != listener_pid) {
+        let listening_sshd_pid = self.listening_sshd_pid();
+        for session in self.sshd_processes().iter().filter(|process| Some(process.pid) != listening_sshd_pid) {
             // Ignore failures: a session consists of several processes, and killing one may already have stopped the
             // others.
             self.exec(&format!("kill -KILL {}", session.pid));
@@ -74,7 +76,7 @@ impl TestHost {
 
     /// Replaces the host key with one that the client does not know, and restarts sshd.
     pub fn change_host_key(&self) {
-        etc::generate_host_key(self.dir());
+        etc::generate_host_key(self.host_dir());
         self.stop_sshd();
         self.start_sshd();
     }
@@ -113,12 +115,13 @@ impl TestHost {
         self.signal_matching(pattern, Signal::CONT)
     }
 
-    /// Moves titan's processes on this host into a cgroup with a memory limit, which simulates a machine that is low on
-    /// memory. The limit also covers their future children.
+    /// Moves all of this host's processes, except init and sshd, into a cgroup with a memory limit. This simulates a
+    /// machine that is low on memory. The limit also covers their future children.
     pub fn limit_memory(&self, limit_bytes: u64) {
         let pids: Vec<String> = self.processes().iter().map(|process| process.pid.to_string()).collect();
         assert!(!pids.is_empty(), "no processes are running on {}", self.name());
         let cgroup = self.memory_cgroup_name();
+        // The first branch is for cgroup v1, and the second for cgroup v2.
         self.exec_checked(&format!(
             "if cd /sys/fs/cgroup/memory 2>/dev/null; then mkdir {cgroup} && echo {limit_bytes} > {cgroup}/memory.limit_in_bytes; \
              else cd /sys/fs/cgroup && echo +memory > cgroup.subtree_control && mkdir {cgroup} && echo {limit_bytes} > \
@@ -208,7 +211,7 @@ impl TestHost {
 
     /// Waits for sshd's PID file, which sshd writes once it is listening.
     pub(super) fn wait_for_sshd(&self) {
-        let has_pid_file = || self.root().is_some_and(|root| root.join("run/sshd.pid").exists());
+        let has_pid_file = || self.root_dir().is_some_and(|root| root.join("run/sshd.pid").exists());
         wait_until(
             WAIT_TIMEOUT,
             &format!("{}'s sshd listens; its log: {}", self.name(), self.sshd_log()),
@@ -217,13 +220,13 @@ impl TestHost {
     }
 
     /// Returns the PID of the listening sshd, in the host's PID namespace.
-    fn listener_pid(&self) -> Option<u32> {
-        let text = fs::read_to_string(self.root()?.join("run/sshd.pid")).ok()?;
+    fn listening_sshd_pid(&self) -> Option<u32> {
+        let text = fs::read_to_string(self.root_dir()?.join("run/sshd.pid")).ok()?;
         text.trim().parse().ok()
     }
 
     fn sshd_processes(&self) -> Vec<ProcessInfo> {
-        self.root().map(|root| processes::list(&root.join("proc"), is_sshd)).unwrap_or_default()
+        self.root_dir().map(|root| processes::list(&root.join("proc"), is_sshd)).unwrap_or_default()
     }
 
     fn set_port_state(&self, state: &str) {
@@ -236,6 +239,7 @@ impl TestHost {
     }
 
     fn filter_outbound(&self, bpf_program: &str) -> io::Result<()> {
+        // Packets that the host sends arrive as ingress traffic on its bridge port.
         let script = tc_filter_script(&self.bridge_port(), bpf_program);
         check_tc_output(&self.client.network_command("sh").args(["-c", &script]).output()?)
     }
@@ -251,9 +255,11 @@ impl TestHost {
 /// Returns a BPF program that drops `percent` percent of the packets by comparing a random number with a threshold.
 fn random_drop_bpf(percent: u32) -> String {
     let threshold = u64::from(u32::MAX) * u64::from(100 - percent) / 100;
+    // The four instructions: load a random number, compare it with the threshold, drop the packet, pass the packet.
     format!("4,32 0 0 4294963256,53 0 1 {threshold},6 0 0 2,6 0 0 4294967295")
 }
 
+/// Returns a shell script that applies `bpf_program` to the packets that `device` receives.
 fn tc_filter_script(device: &str, bpf_program: &str) -> String {
     format!(
         "{{ tc qdisc add dev {device} clsact 2>/dev/null || true; }} && \

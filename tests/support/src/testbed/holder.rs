@@ -7,12 +7,13 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Stdio};
 
-/// A script that keeps the namespaces of the client, a host or a sandbox alive.
+/// A shell script that keeps the Linux namespaces of a simulated machine or a container engine alive.
 ///
 /// The script runs until its stdin is closed, which also happens if the test is killed. When it exits, all processes in
 /// its namespaces are killed.
 pub(crate) struct NamespaceHolder {
     child: Child,
+    /// The script's stdin. Nothing is written to it: closing it stops the script.
     keepalive_pipe: Option<ChildStdin>,
     stdout: BufReader<ChildStdout>,
     log_path: PathBuf,

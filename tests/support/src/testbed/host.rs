@@ -20,12 +20,13 @@ const FULL_HOME_KIB: u32 = 64;
 /// Directories that are checked for leftover files, in addition to the home directory.
 const WATCHED_DIRS: [&str; 5] = ["/root", "/tmp", "/var/tmp", "/run", "/dev/shm"];
 
-/// A host in a testbed. The methods that inject faults are in [`faults`](super::faults).
+/// A host in a [`Testbed`](super::Testbed). The methods that inject faults are in [`faults`](super::faults).
 pub struct TestHost {
     spec: HostSpec,
+    /// The host's number on the network, from which its addresses are derived.
     node_index: usize,
-    dir: PathBuf,
-    home_dir: PathBuf,
+    host_dir: PathBuf,
+    home_source: PathBuf,
     pub(super) client: Arc<ClientMachine>,
     power: Mutex<PowerState>,
 }
@@ -33,37 +34,39 @@ pub struct TestHost {
 /// Whether a host is running, and how many times it has booted.
 struct PowerState {
     boot_count: u32,
-    instance: Option<BootedHost>,
+    /// `None` while the host is powered off.
+    booted_host: Option<BootedHost>,
 }
 
 struct BootedHost {
     holder: NamespaceHolder,
-    /// The PID of the host's init process, as seen from the test's PID namespace.
+    /// The PID of the host's init process, as seen from the test's PID namespace. It is 0 until
+    /// [`TestHost::finish_boot`] has read it.
     init_pid: u32,
 }
 
 impl TestHost {
-    /// Creates a host without booting it. Its `/etc` files must already exist in `dir`.
+    /// Creates a host without booting it. Its `/etc` files must already exist in `host_dir`.
     pub(super) fn new(
         spec: HostSpec,
         node_index: usize,
         host_count: usize,
-        dir: PathBuf,
+        host_dir: PathBuf,
         client: Arc<ClientMachine>,
     ) -> Self {
-        let home_dir = match spec.home {
-            HomeKind::Shared => dir.with_file_name("shared-home"),
-            _ => dir.join("home"),
+        let home_source = match spec.home {
+            HomeKind::Shared => host_dir.with_file_name("shared-home"),
+            _ => host_dir.join("home"),
         };
-        etc::create_home(&home_dir, &spec);
-        write_file(&dir.join("network"), &network::host_ip_commands(node_index, host_count));
+        etc::create_home(&home_source, &spec);
+        write_file(&host_dir.join("network"), &network::host_ip_commands(node_index, host_count));
         Self {
             spec,
             node_index,
-            dir,
-            home_dir,
+            host_dir,
+            home_source,
             client,
-            power: Mutex::new(PowerState { boot_count: 0, instance: None }),
+            power: Mutex::new(PowerState { boot_count: 0, booted_host: None }),
         }
     }
 
@@ -77,7 +80,7 @@ impl TestHost {
         network::address(self.node_index)
     }
 
-    /// Returns the home directory of the `worker` account, as a path on the host.
+    /// Returns the home directory of `worker`, the account that ssh logs in to, as a path on the host.
     pub fn home(&self) -> PathBuf {
         Path::new("/home").join(etc::WORKER_USER)
     }
@@ -85,17 +88,17 @@ impl TestHost {
     /// Returns the directory on the test machine that is mounted as the home directory. For [`HomeKind::Full`] and
     /// [`HomeKind::Small`], the host gets a copy instead.
     pub fn home_source(&self) -> &Path {
-        &self.home_dir
+        &self.home_source
     }
 
     /// Returns `true` if the host is powered on.
     pub fn is_up(&self) -> bool {
-        self.lock_power().instance.is_some()
+        self.lock_power().booted_host.is_some()
     }
 
     /// Returns the directory on the test machine that is mounted as the host's `/etc/ssh`.
     pub fn etc_ssh_dir(&self) -> PathBuf {
-        self.dir.join("ssh")
+        self.host_dir.join("ssh")
     }
 
     /// Returns the contents of sshd's log.
@@ -110,27 +113,28 @@ impl TestHost {
 
     /// Runs a shell script on the host as the `worker` account, in its home directory, bypassing ssh.
     pub fn exec_as_worker(&self, script: &str) -> Output {
-        let user = format!("--reuid={}", etc::WORKER_USER);
-        let group = format!("--regid={}", etc::WORKER_USER);
-        let mut command = self.nsenter_command(&["setpriv", &user, &group, "--init-groups", "sh", "-c"]);
+        let user_option = format!("--reuid={}", etc::WORKER_USER);
+        let group_option = format!("--regid={}", etc::WORKER_USER);
+        let mut command = self.nsenter_command(&["setpriv", &user_option, &group_option, "--init-groups", "sh", "-c"]);
         command.env("HOME", self.home()).arg(format!("cd && {script}"));
         command.output().expect("failed to run nsenter")
     }
 
     /// Returns the host's processes, except init and sshd. The result is empty if the host is powered off.
     pub fn processes(&self) -> Vec<ProcessInfo> {
-        let Some(root) = self.root() else { return Vec::new() };
+        let Some(root_dir) = self.root_dir() else { return Vec::new() };
+        // Init is PID 1.
         let is_included = |proc_dir: &Path| !proc_dir.ends_with("1") && !is_sshd(proc_dir);
-        processes::list(&root.join("proc"), is_included)
+        processes::list(&root_dir.join("proc"), is_included)
     }
 
     /// Returns all paths under `/root`, `/tmp`, `/var/tmp`, `/run`, `/dev/shm` and the home directory, except sshd's
     /// own files. The result is empty if the host is powered off.
     pub fn files(&self) -> BTreeSet<PathBuf> {
         let mut paths = BTreeSet::new();
-        let Some(root) = self.root() else { return paths };
+        let Some(root_dir) = self.root_dir() else { return paths };
         for dir in WATCHED_DIRS.into_iter().map(PathBuf::from).chain([self.home()]) {
-            files::collect_paths(&root, &dir, &mut paths);
+            files::collect_paths(&root_dir, &dir, &mut paths);
         }
         paths.retain(|path| !path.starts_with("/run/sshd") && path != Path::new("/run/sshd.pid"));
         paths
@@ -139,7 +143,7 @@ impl TestHost {
     /// Returns the addresses of all listening sockets, including sshd's, in `/proc/net` format. For example,
     /// `tcp 0101D50A:0016` is 10.213.1.1:22.
     pub fn listeners(&self) -> BTreeSet<String> {
-        let init_pid = self.lock_power().instance.as_ref().map(|instance| instance.init_pid);
+        let init_pid = self.lock_power().booted_host.as_ref().map(|booted_host| booted_host.init_pid);
         init_pid.map(|pid| processes::read_listeners(&PathBuf::from(format!("/proc/{pid}")))).unwrap_or_default()
     }
 
@@ -149,28 +153,29 @@ impl TestHost {
 
     /// Returns `true` if the host boots when the testbed starts.
     pub(super) fn is_powered_at_start(&self) -> bool {
-        self.spec.starts_powered
+        self.spec.starts_powered_on
     }
 
     /// Starts booting the host. Call [`Self::finish_boot`] to wait for the boot to complete.
     pub(super) fn start_boot(&self) {
         let mut power = self.lock_power();
-        if power.instance.is_some() {
+        if power.booted_host.is_some() {
             return;
         }
         power.boot_count += 1;
         let env_vars = self.boot_env_vars(power.boot_count);
+        // These flags create mount, UTS, IPC, network and PID namespaces, and fork the script as PID 1.
         let unshare_args = ["-m", "-u", "-i", "-n", "-p", "-f", "--kill-child"];
-        let holder = NamespaceHolder::spawn(&unshare_args, include_str!("host.sh"), &env_vars, &self.dir);
-        power.instance = Some(BootedHost { holder, init_pid: 0 });
+        let holder = NamespaceHolder::spawn(&unshare_args, include_str!("host.sh"), &env_vars, &self.host_dir);
+        power.booted_host = Some(BootedHost { holder, init_pid: 0 });
     }
 
     /// Waits until the host has booted and its sshd, if enabled, is listening.
     pub(super) fn finish_boot(&self) {
         let mut power = self.lock_power();
-        let Some(instance) = &mut power.instance else { return };
-        instance.init_pid = instance.holder.read_line().parse().expect("the script's first line is its pid");
-        instance.holder.wait_until_ready();
+        let Some(booted_host) = &mut power.booted_host else { return };
+        booted_host.init_pid = booted_host.holder.read_line().parse().expect("the script's first line is its pid");
+        booted_host.holder.wait_until_ready();
         drop(power);
         if self.spec.starts_sshd {
             self.wait_for_sshd();
@@ -179,37 +184,37 @@ impl TestHost {
 
     /// Starts shutting down the host, without waiting.
     pub(super) fn request_shutdown(&self) {
-        if let Some(instance) = &mut self.lock_power().instance {
-            instance.holder.request_shutdown();
+        if let Some(booted_host) = &mut self.lock_power().booted_host {
+            booted_host.holder.request_shutdown();
         }
     }
 
     /// Kills all of the host's processes at once, and waits for the shutdown.
     pub(super) fn shut_down(&self) {
-        self.lock_power().instance = None;
+        self.lock_power().booted_host = None;
     }
 
-    /// Returns the name of the client-side end of this host's veth pair.
+    /// Returns the name of this host's port on the client's network bridge, which is one end of a veth pair.
     ///
     /// The name changes on each boot, because the kernel removes the previous pair asynchronously.
     pub(super) fn bridge_port(&self) -> String {
-        port_name(self.node_index, self.lock_power().boot_count)
+        bridge_port_name(self.node_index, self.lock_power().boot_count)
     }
 
     /// Returns the host's subdirectory of the testbed directory.
-    pub(super) fn dir(&self) -> &Path {
-        &self.dir
+    pub(super) fn host_dir(&self) -> &Path {
+        &self.host_dir
     }
 
     /// Returns a path through which the test can access the host's root directory, or `None` if the host is powered
     /// off.
-    pub(super) fn root(&self) -> Option<PathBuf> {
+    pub(super) fn root_dir(&self) -> Option<PathBuf> {
         let power = self.lock_power();
-        power.instance.as_ref().map(|instance| PathBuf::from(format!("/proc/{}/root", instance.init_pid)))
+        power.booted_host.as_ref().map(|booted_host| PathBuf::from(format!("/proc/{}/root", booted_host.init_pid)))
     }
 
     fn nsenter_command(&self, args: &[&str]) -> Command {
-        let init_pid = self.lock_power().instance.as_ref().map(|instance| instance.init_pid);
+        let init_pid = self.lock_power().booted_host.as_ref().map(|booted_host| booted_host.init_pid);
         let init_pid = init_pid.unwrap_or_else(|| panic!("{} is powered off", self.name()));
         let mut nsenter = tools::isolated_command("nsenter");
         nsenter.args(["-t", &init_pid.to_string(), "-m", "-u", "-i", "-n", "-p", "--"]).args(args);
@@ -217,6 +222,7 @@ impl TestHost {
         nsenter
     }
 
+    /// Returns the environment variables that configure `host.sh`. `LAPTOP_NET` is the client's network namespace.
     fn boot_env_vars(&self, boot_count: u32) -> Vec<(&'static str, String)> {
         let yes_or_no = |flag: bool| if flag { "yes" } else { "no" }.to_owned();
         let (home_kib, mount_flags) = match self.spec.home {
@@ -229,18 +235,21 @@ impl TestHost {
         let sshd = tools::find_program("sshd").expect("checked by should_skip()");
         vec![
             ("HOST", self.spec.name.clone()),
-            ("HOST_DIR", self.dir.display().to_string()),
-            ("HOME_DIR", self.home_dir.display().to_string()),
+            ("HOST_DIR", self.host_dir.display().to_string()),
+            ("HOME_DIR", self.home_source.display().to_string()),
             ("WORKER", etc::WORKER_USER.to_owned()),
             ("MAC", network::mac_address(self.node_index)),
-            ("PORT", port_name(self.node_index, boot_count)),
+            ("PORT", bridge_port_name(self.node_index, boot_count)),
             ("LAPTOP_NET", self.client.net_namespace_path()),
             ("HOME_KIB", home_kib),
             ("HOME_FILLED", yes_or_no(self.spec.home == HomeKind::Full)),
             ("HOME_FLAGS", mount_flags.to_owned()),
             ("SHARED_FLAGS", if self.spec.noexec_everywhere { ",noexec" } else { "" }.to_owned()),
             ("START_SSHD", yes_or_no(self.spec.starts_sshd)),
-            ("ROOT", self.spec.chroot_dir.as_ref().map(|root| root.display().to_string()).unwrap_or_default()),
+            (
+                "ROOT",
+                self.spec.chroot_dir.as_ref().map(|chroot_dir| chroot_dir.display().to_string()).unwrap_or_default(),
+            ),
             ("SSHD", sshd.display().to_string()),
         ]
     }
@@ -250,7 +259,7 @@ impl TestHost {
     }
 }
 
-fn port_name(node_index: usize, boot_count: u32) -> String {
+fn bridge_port_name(node_index: usize, boot_count: u32) -> String {
     format!("h{node_index}b{boot_count}")
 }
 

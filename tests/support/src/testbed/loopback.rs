@@ -1,4 +1,5 @@
-//! A lightweight alternative to the full testbed: an sshd on a loopback port that needs neither namespaces nor root.
+//! An sshd on a loopback port. It is a lightweight alternative to a [`Testbed`](super::Testbed), and needs neither
+//! namespaces nor root.
 //!
 //! The sshd runs as the current user and accepts logins only for that account, with its real login shell. Sessions get
 //! a temporary `$HOME`, `$TMPDIR` and `$XDG_*` directories.
@@ -29,7 +30,8 @@ pub const LOOPBACK_HOST: &str = "loopback";
 /// Starting sshd is retried because another process may claim the chosen port before sshd binds it.
 const MAX_START_ATTEMPTS: u32 = 5;
 
-/// Shell script that starts sshd and kills it when stdin closes, which also happens if the test is killed.
+/// Shell script that starts sshd and prints its PID. When stdin closes, which also happens if the test is killed, the
+/// script kills sshd. It then removes the test's directory, `$RIG_DIR`, unless that contains a file named `keep`.
 const SSHD_SCRIPT: &str = r#"
 "$SSHD" -D -f "$RIG_DIR/sshd_config" -E "$RIG_DIR/sshd.log" </dev/null >/dev/null 2>&1 &
 sshd=$!
@@ -47,7 +49,9 @@ pub struct LoopbackSshd {
     client_dirs: UserDirs,
     host_dirs: UserDirs,
     port: u16,
-    holder: Child,
+    /// The shell that runs [`SSHD_SCRIPT`].
+    script_process: Child,
+    /// The script's stdin. Closing it stops sshd.
     keepalive_pipe: Option<ChildStdin>,
     sshd_pid: u32,
 }
@@ -101,8 +105,8 @@ impl LoopbackSshd {
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new(program);
         self.client_dirs.apply_env(&mut command);
-        let path = env::var_os("PATH").unwrap_or_default();
-        let dirs = [self.dir.join("bin")].into_iter().chain(env::split_paths(&path));
+        let inherited_path = env::var_os("PATH").unwrap_or_default();
+        let dirs = [self.dir.join("bin")].into_iter().chain(env::split_paths(&inherited_path));
         command.env("PATH", env::join_paths(dirs).expect("PATH entries contain no colons"));
         command
     }
@@ -111,11 +115,11 @@ impl LoopbackSshd {
     /// [`command`](Self::command), and their descendants. sshd's own processes are not included.
     pub fn processes(&self) -> Vec<ProcessInfo> {
         let dir_prefix = format!("{}/", self.dir.display());
-        let is_in_testbed = |proc_dir: &Path| {
+        let refers_to_dir = |proc_dir: &Path| {
             let environ = fs::read(proc_dir.join("environ")).unwrap_or_default();
             String::from_utf8_lossy(&environ).contains(&dir_prefix)
         };
-        processes::list(Path::new("/proc"), is_in_testbed)
+        processes::list(Path::new("/proc"), refers_to_dir)
     }
 
     fn spawn() -> Self {
@@ -126,10 +130,10 @@ impl LoopbackSshd {
         let dir = TestbedDir::create();
         let client_dirs = UserDirs::create(dir.join("client"));
         let host_dirs = UserDirs::create(dir.join("host"));
-        let port = free_port();
-        write_files(&dir, &client_dirs, &host_dirs, port);
+        let port = find_free_port();
+        write_ssh_files(&dir, &client_dirs, &host_dirs, port);
 
-        let mut holder = tools::isolated_command("sh")
+        let mut script_process = tools::isolated_command("sh")
             .args(["-c", SSHD_SCRIPT])
             .env("RIG_DIR", dir.as_os_str())
             .env("SSHD", tools::find_program("sshd").expect("checked by should_skip()"))
@@ -137,13 +141,13 @@ impl LoopbackSshd {
             .stdout(Stdio::piped())
             .spawn()
             .expect("failed to spawn sh");
-        let keepalive_pipe = holder.stdin.take();
-        let sshd_pid = read_pid(&mut holder);
-        Self { dir, client_dirs, host_dirs, port, holder, keepalive_pipe, sshd_pid }
+        let keepalive_pipe = script_process.stdin.take();
+        let sshd_pid = read_pid(&mut script_process);
+        Self { dir, client_dirs, host_dirs, port, script_process, keepalive_pipe, sshd_pid }
     }
 
     fn is_running(&self) -> bool {
-        processes::children_of(self.holder.id()).iter().any(|process| process.pid == self.sshd_pid)
+        processes::children_of(self.script_process.id()).iter().any(|process| process.pid == self.sshd_pid)
     }
 
     fn is_responding(&self) -> bool {
@@ -178,41 +182,42 @@ impl Drop for LoopbackSshd {
             sessions.is_empty() && other_processes.is_empty()
         });
         self.keepalive_pipe = None;
-        let _ = self.holder.wait();
+        let _ = self.script_process.wait();
     }
 }
 
-fn free_port() -> u16 {
+fn find_free_port() -> u16 {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind a loopback port");
     listener.local_addr().expect("the socket is bound").port()
 }
 
 /// Reads sshd's PID from the script's stdout.
-fn read_pid(holder: &mut Child) -> u32 {
-    let mut stdout = holder.stdout.take().expect("stdout is piped");
+fn read_pid(script_process: &mut Child) -> u32 {
+    let mut stdout = script_process.stdout.take().expect("stdout is piped");
     let mut text = String::new();
     stdout.read_to_string(&mut text).expect("the script writes digits, then closes stdout");
     text.trim().parse().expect("the script's first line is a pid")
 }
 
-fn write_files(dir: &Path, client: &UserDirs, host: &UserDirs, port: u16) {
+/// Writes the keys, the client and server configuration, and the `ssh` wrapper.
+fn write_ssh_files(dir: &Path, client_dirs: &UserDirs, host_dirs: &UserDirs, port: u16) {
     let host_key = tools::generate_ssh_key(&dir.join("host_key"));
-    let client_key = tools::generate_ssh_key(&client.ssh_dir().join("id_ed25519"));
+    let client_key = tools::generate_ssh_key(&client_dirs.ssh_dir().join("id_ed25519"));
     write_file(&dir.join("authorized_keys"), &format!("{client_key}\n"));
-    write_file(&client.ssh_dir().join("known_hosts"), &format!("[127.0.0.1]:{port} {host_key}\n"));
-    write_file(&client.ssh_dir().join("config"), &client_config(client, port));
-    write_file(&dir.join("sshd_config"), &sshd_config(dir, host, port));
+    write_file(&client_dirs.ssh_dir().join("known_hosts"), &format!("[127.0.0.1]:{port} {host_key}\n"));
+    write_file(&client_dirs.ssh_dir().join("config"), &client_config(client_dirs, port));
+    write_file(&dir.join("sshd_config"), &sshd_config(dir, host_dirs, port));
 
     let bin_dir = dir.join("bin");
     fs::create_dir_all(&bin_dir).expect("the testbed directory is writable");
     let ssh = tools::find_program("ssh").expect("checked by should_skip()");
-    let config = client.ssh_dir().join("config");
-    let wrapper = format!("#!/bin/sh\nexec {} -F {} \"$@\"\n", ssh.display(), config.display());
+    let config_path = client_dirs.ssh_dir().join("config");
+    let wrapper = format!("#!/bin/sh\nexec {} -F {} \"$@\"\n", ssh.display(), config_path.display());
     program::write_executable(&bin_dir.join("ssh"), wrapper.as_bytes());
 }
 
-fn client_config(client: &UserDirs, port: u16) -> String {
-    let ssh_dir = client.ssh_dir().display().to_string();
+fn client_config(client_dirs: &UserDirs, port: u16) -> String {
+    let ssh_dir = client_dirs.ssh_dir().display().to_string();
     format!(
         "Host {LOOPBACK_HOST}\n    HostName 127.0.0.1\n    Port {port}\n\
          Host *\n    IdentityFile {ssh_dir}/id_ed25519\n    IdentitiesOnly yes\n    \
@@ -220,9 +225,9 @@ fn client_config(client: &UserDirs, port: u16) -> String {
     )
 }
 
-fn sshd_config(dir: &Path, host: &UserDirs, port: u16) -> String {
+fn sshd_config(dir: &Path, host_dirs: &UserDirs, port: u16) -> String {
     let env_assignments: Vec<String> =
-        host.env_vars().iter().map(|(name, path)| format!("{name}={}", path.display())).collect();
+        host_dirs.env_vars().iter().map(|(name, path)| format!("{name}={}", path.display())).collect();
     format!(
         "ListenAddress 127.0.0.1:{port}\n\
          HostKey {dir}/host_key\n\

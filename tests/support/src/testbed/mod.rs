@@ -26,7 +26,7 @@
 //! ```
 //!
 //! # Modules
-//! - [`client`], [`host`]: the machines, which `laptop.sh` and `host.sh` set up.
+//! - [`client`], [`host`]: the machines, which `laptop.sh` (the client) and `host.sh` set up.
 //! - [`faults`]: injects faults into a host.
 //! - [`loopback`]: a lightweight alternative that needs neither namespaces nor root.
 //! - [`prerequisites`]: checks whether this machine can run a testbed.
@@ -102,16 +102,17 @@ impl Testbed {
         let permit = BudgetPermit::acquire(specs.len());
         let dir = TestbedDir::create();
         let user_dirs = UserDirs::create(dir.to_owned());
-        let client_key = tools::generate_ssh_key(&user_dirs.ssh_dir().join("id_ed25519"));
-        let hosts_file = network::hosts_file(specs.iter().map(|spec| spec.name.as_str()));
+        let client_public_key = tools::generate_ssh_key(&user_dirs.ssh_dir().join("id_ed25519"));
+        let etc_hosts = network::hosts_file(specs.iter().map(|spec| spec.name.as_str()));
+        // The client is node 0 of the network, so a host's node index is its position in `specs` plus 1.
         let host_dir = |node_index: usize| dir.join("hosts").join(node_index.to_string());
-        let write_host = |(index, spec): (usize, &HostSpec)| {
-            etc::write_host_files(&host_dir(index + 1), spec, index + 1, &hosts_file, &client_key);
+        let prepare_host = |(index, spec): (usize, &HostSpec)| {
+            etc::write_host_files(&host_dir(index + 1), spec, index + 1, &etc_hosts, &client_public_key);
             etc::generate_host_key(&host_dir(index + 1))
         };
-        let host_keys: Vec<String> = specs.iter().enumerate().map(write_host).collect();
+        let host_public_keys: Vec<String> = specs.iter().enumerate().map(prepare_host).collect();
 
-        let client = Arc::new(ClientMachine::start(&dir, user_dirs, &specs, &host_keys));
+        let client = Arc::new(ClientMachine::start(&dir, user_dirs, &specs, &host_public_keys));
         let host_count = specs.len();
         let new_host =
             |(index, spec)| TestHost::new(spec, index + 1, host_count, host_dir(index + 1), Arc::clone(&client));
@@ -170,6 +171,7 @@ impl Testbed {
 
 impl InventorySource for Testbed {
     fn inventories(&self) -> BTreeMap<String, MachineInventory> {
+        // `laptop` is the client's host name.
         let client = ("laptop".to_owned(), self.client.inventory());
         let running_hosts = self.hosts.iter().filter(|host| host.is_up());
         running_hosts.map(|host| (host.name().to_owned(), host.inventory())).chain([client]).collect()

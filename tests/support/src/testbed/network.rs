@@ -1,4 +1,5 @@
-//! The testbed's network addresses, and the `ip -batch` commands that configure them.
+//! The network addresses of a testbed's nodes (the client machine and the SSH hosts), and the `ip -batch` commands that
+//! configure them.
 //!
 //! Every testbed uses the same addresses, because each has its own network namespaces. Neighbor entries are static, so
 //! packets to a partitioned host are dropped silently. With dynamic entries, a failed ARP query would produce an early
@@ -18,9 +19,10 @@ pub(super) fn address(node_index: usize) -> Ipv4Addr {
     if node_index == CLIENT_INDEX {
         return Ipv4Addr::new(10, 213, 0, 1);
     }
+    // Each value of the third octet is used for 250 hosts.
     let subnet = (node_index - 1) / 250;
-    let host = (node_index - 1) % 250;
-    Ipv4Addr::new(10, 213, 1 + subnet as u8, 1 + host as u8)
+    let offset_in_subnet = (node_index - 1) % 250;
+    Ipv4Addr::new(10, 213, 1 + subnet as u8, 1 + offset_in_subnet as u8)
 }
 
 /// Returns a locally administered MAC address, derived from the node's IP address.
@@ -58,10 +60,10 @@ fn interface_ip_commands(device: &str, node_index: usize, host_count: usize) -> 
     commands
 }
 
-/// Returns the contents of `/etc/hosts` for the client and all hosts.
-pub(super) fn hosts_file<'a>(names: impl Iterator<Item = &'a str>) -> String {
+/// Returns the contents of `/etc/hosts` for the client and all hosts. The client is named `laptop`.
+pub(super) fn hosts_file<'a>(host_names: impl Iterator<Item = &'a str>) -> String {
     let mut contents = format!("127.0.0.1 localhost\n{} laptop\n", address(CLIENT_INDEX));
-    for (index, name) in names.enumerate() {
+    for (index, name) in host_names.enumerate() {
         let _ = writeln!(contents, "{} {name}", address(index + 1));
     }
     contents

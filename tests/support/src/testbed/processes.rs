@@ -32,12 +32,13 @@ pub(super) fn list(procfs_root: &Path, filter: impl Fn(&Path) -> bool) -> Vec<Pr
 
 fn read_process(procfs_root: &Path, pid: u32, filter: &impl Fn(&Path) -> bool) -> Option<ProcessInfo> {
     let proc_dir = procfs_root.join(pid.to_string());
-    if !filter(&proc_dir) || stat_fields(&proc_dir)?.starts_with('Z') {
+    if !filter(&proc_dir) || read_stat_fields(&proc_dir)?.starts_with('Z') {
         return None;
     }
     let bytes = fs::read(proc_dir.join("cmdline")).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let mut args: Vec<String> = text.trim_end_matches('\0').split('\0').map(str::to_owned).collect();
+    // The command line is empty for a process that is exiting, so fall back to its name.
     if bytes.is_empty() {
         args = vec![fs::read_to_string(proc_dir.join("comm")).ok()?.trim_end().to_owned()];
     }
@@ -45,8 +46,8 @@ fn read_process(procfs_root: &Path, pid: u32, filter: &impl Fn(&Path) -> bool) -
 }
 
 /// Returns all descendants of a process in the test's PID namespace.
-pub(super) fn descendants_of(ancestor: u32) -> Vec<ProcessInfo> {
-    let mut descendants = children_of(ancestor);
+pub(super) fn descendants_of(ancestor_pid: u32) -> Vec<ProcessInfo> {
+    let mut descendants = children_of(ancestor_pid);
     let mut next_index = 0;
     while let Some(process) = descendants.get(next_index) {
         descendants.extend(children_of(process.pid));
@@ -56,10 +57,10 @@ pub(super) fn descendants_of(ancestor: u32) -> Vec<ProcessInfo> {
 }
 
 /// Returns the children of a process in the test's PID namespace.
-pub(super) fn children_of(parent: u32) -> Vec<ProcessInfo> {
+pub(super) fn children_of(parent_pid: u32) -> Vec<ProcessInfo> {
     let is_child = |proc_dir: &Path| {
-        let fields = stat_fields(proc_dir).unwrap_or_default();
-        fields.split(' ').nth(1).and_then(|field| field.parse().ok()) == Some(parent)
+        let fields = read_stat_fields(proc_dir).unwrap_or_default();
+        fields.split(' ').nth(1).and_then(|field| field.parse().ok()) == Some(parent_pid)
     };
     list(Path::new("/proc"), is_child)
 }
@@ -72,7 +73,7 @@ pub(super) fn send_signal(process: &ProcessInfo, signal: Signal) {
 }
 
 /// Returns the part of `/proc/PID/stat` after the program name. It starts with the state and the parent PID.
-fn stat_fields(proc_dir: &Path) -> Option<String> {
+fn read_stat_fields(proc_dir: &Path) -> Option<String> {
     let stat = fs::read_to_string(proc_dir.join("stat")).ok()?;
     let (_, fields) = stat.rsplit_once(") ")?;
     Some(fields.to_owned())
@@ -86,6 +87,7 @@ pub(super) fn read_listeners(proc_dir: &Path) -> BTreeSet<String> {
     tables.into_iter().flat_map(|(table, state)| read_sockets(proc_dir, table, state)).collect()
 }
 
+/// Returns the local address of each socket in `/proc/PID/net/TABLE` whose state is `required_state`.
 fn read_sockets(proc_dir: &Path, table: &str, required_state: &str) -> Vec<String> {
     let text = fs::read_to_string(proc_dir.join("net").join(table)).unwrap_or_default();
     let parse_row = |line: &str| {

@@ -1,9 +1,9 @@
-//! The configuration of a testbed host.
+//! The configuration of a simulated SSH host in a [`Testbed`](super::Testbed).
 
 use super::tools;
 use std::path::PathBuf;
 
-/// The login shell of a host's `worker` account. sshd uses it to run each remote command.
+/// The login shell of `worker`, the account that ssh logs in to. sshd uses the shell to run each remote command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LoginShell {
     /// GNU bash, which reads `.bashrc` for ssh commands.
@@ -74,12 +74,14 @@ pub struct HostSpec {
     pub(super) name: String,
     pub(super) shell: LoginShell,
     pub(super) home: HomeKind,
+    /// Whether the temporary directories are mounted `noexec`, in addition to the home directory.
     pub(super) noexec_everywhere: bool,
+    /// The relative path and the contents of each file to create in the home directory.
     pub(super) home_files: Vec<(PathBuf, String)>,
-    pub(super) accepts_key: bool,
+    pub(super) accepts_client_key: bool,
     pub(super) extra_sshd_config: String,
     pub(super) starts_sshd: bool,
-    pub(super) starts_powered: bool,
+    pub(super) starts_powered_on: bool,
     pub(super) chroot_dir: Option<PathBuf>,
 }
 
@@ -93,10 +95,10 @@ impl HostSpec {
             home: HomeKind::Private,
             noexec_everywhere: false,
             home_files: Vec::new(),
-            accepts_key: true,
+            accepts_client_key: true,
             extra_sshd_config: String::new(),
             starts_sshd: true,
-            starts_powered: true,
+            starts_powered_on: true,
             chroot_dir: None,
         }
     }
@@ -142,13 +144,14 @@ impl HostSpec {
 
     /// Disables key authentication, so that logins require [`WORKER_PASSWORD`](super::WORKER_PASSWORD).
     pub fn password_only(mut self) -> Self {
-        self.accepts_key = false;
+        self.accepts_client_key = false;
         self
     }
 
     /// Runs ssh sessions in a chroot that is a copy of `chroot_dir`, so they use its `/bin/sh` and its libraries.
-    pub fn root_file_system(mut self, chroot_dir: PathBuf) -> Self {
+    pub fn chroot(mut self, chroot_dir: PathBuf) -> Self {
         self.chroot_dir = Some(chroot_dir);
+        // When the host boots, it copies `chroot_dir` to `/mnt`.
         self.shell(LoginShell::Other("/bin/sh".into())).sshd_option("ChrootDirectory /mnt")
     }
 
@@ -167,7 +170,7 @@ impl HostSpec {
 
     /// Leaves the host powered off, so packets to it are dropped until `TestHost::power_on` is called.
     pub fn powered_off(mut self) -> Self {
-        self.starts_powered = false;
+        self.starts_powered_on = false;
         self
     }
 }

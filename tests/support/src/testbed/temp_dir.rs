@@ -9,7 +9,8 @@ use std::thread;
 
 /// A testbed's temporary directory, removed on drop.
 ///
-/// The testbed's shell script normally removes the directory first, which also covers the case that the test is killed.
+/// Normally the directory is already gone by then: the shell script that set up the testbed removes it on exit, which
+/// also happens if the test is killed.
 pub(super) struct TestbedDir(PathBuf);
 
 impl TestbedDir {

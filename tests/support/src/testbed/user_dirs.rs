@@ -66,12 +66,12 @@ impl UserDirs {
         self.root.join("tmp")
     }
 
-    /// Returns the directory for a test's own inputs and outputs. Snapshots ignore it.
+    /// Returns the directory for a test's own inputs and outputs. It is not checked for leftover files.
     pub fn work_dir(&self) -> PathBuf {
         self.root.join("work")
     }
 
-    /// Returns the directories that snapshots check for leftover files.
+    /// Returns the directories that a [`TestbedSnapshot`](super::TestbedSnapshot) checks for leftover files.
     pub(super) fn watched_dirs(&self) -> [PathBuf; 3] {
         [self.home(), self.runtime_dir(), self.tmp_dir()]
     }

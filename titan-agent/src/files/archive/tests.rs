@@ -16,17 +16,17 @@ fn round_trip_makes_symlinks_relative_and_skips_escaping_ones() {
     let source = tempfile::tempdir().unwrap();
     let dest = tempfile::tempdir().unwrap();
     // APFS refuses names that are not UTF-8.
-    let name: &[u8] = if cfg!(target_os = "linux") { b"run/a\xff \n*" } else { b"run/a \n*" };
-    let name = as_path(name);
+    let unusual_name: &[u8] = if cfg!(target_os = "linux") { b"run/a\xff \n*" } else { b"run/a \n*" };
+    let unusual_name = as_path(unusual_name);
     fs::create_dir_all(source.path().join("run/empty")).unwrap();
-    fs::write(source.path().join(name), vec![7; 100_000]).unwrap();
+    fs::write(source.path().join(unusual_name), vec![7; 100_000]).unwrap();
     symlink(source.path().join("run/empty"), source.path().join("run/absolute")).unwrap();
     symlink("empty/../../run", source.path().join("run/detour")).unwrap();
     symlink("/etc/passwd", source.path().join("run/outside")).unwrap();
     let mut unpacker = ArchiveUnpacker::new(dest.path());
     pack_to_vec(source.path()).chunks(999).for_each(|chunk| unpacker.push(chunk).unwrap());
     unpacker.finish().unwrap();
-    assert_eq!(fs::read(dest.path().join(name)).unwrap(), vec![7; 100_000]);
+    assert_eq!(fs::read(dest.path().join(unusual_name)).unwrap(), vec![7; 100_000]);
     assert_eq!(fs::read_link(dest.path().join("run/absolute")).unwrap(), Path::new("empty"));
     assert_eq!(fs::read_link(dest.path().join("run/detour")).unwrap(), Path::new("."));
     assert!(dest.path().join("run/empty").is_dir() && !dest.path().join("run/outside").is_symlink());
@@ -35,9 +35,9 @@ fn round_trip_makes_symlinks_relative_and_skips_escaping_ones() {
 
 #[test]
 fn unpack_rejects_escaping_paths_and_truncated_files() {
-    let file = |path| entry_record(path, FileEntryKind::File { bytes: 0, content: ContentSource::Inline });
+    let file = |path| entry_record(path, FileEntryKind::File { size_bytes: 0, content: ContentSource::Inline });
     let link = |path, target: &str| entry_record(path, FileEntryKind::Symlink { target: target.into() });
-    let truncated = entry_record("a", FileEntryKind::File { bytes: 1, content: ContentSource::Inline });
+    let truncated = entry_record("a", FileEntryKind::File { size_bytes: 1, content: ContentSource::Inline });
     for archive in [file("../a"), file("/a"), link("l", ".."), [link("d/l", ".."), file("d/l/a")].concat(), truncated] {
         let dest = tempfile::tempdir().unwrap();
         assert!(ArchiveUnpacker::new(dest.path()).unpack_all(&archive[..]).is_err(), "{}", archive.escape_ascii());
@@ -45,7 +45,7 @@ fn unpack_rejects_escaping_paths_and_truncated_files() {
 }
 
 #[test]
-fn requested_mode_undoes_umask_but_preserves_explicit_modes() {
+fn infer_requested_mode_undoes_umask_except_for_explicit_modes() {
     for (mode, umask, expected) in [
         (0o644, 0o022, 0o666),
         (0o755, 0o022, 0o777),

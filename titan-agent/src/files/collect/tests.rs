@@ -41,7 +41,7 @@ fn finds_files_directories_and_globs() {
 }
 
 #[test]
-fn error_names_missing_output() {
+fn missing_output_is_named_in_error() {
     let dir = create_task_dir();
     assert_eq!(collect_paths(dir.path(), &[literal("no.txt")]).unwrap_err(), "the task did not create output no.txt");
     assert_eq!(collect_paths(dir.path(), &[glob("no/*.txt")]).unwrap_err(), "the task did not create output no/*.txt");

@@ -18,41 +18,44 @@ impl TestFetcher {
         Self { inner: BlobFetcher::new("h".into(), store_dirs, 1 << 30), temp_dir }
     }
 
-    fn send_command(&mut self, command: FetchCommand) -> Vec<FetchEvent> {
+    fn handle(&mut self, command: FetchCommand) -> Vec<FetchEvent> {
         self.inner.handle(command)
     }
 
-    /// Stages attempt `number` with one input file for each of the `contents`.
+    /// Requests the inputs of attempt `number`: one file for each of the `contents`.
     fn stage(&mut self, number: u32, contents: &[&[u8]]) -> Vec<FetchEvent> {
-        let set = FileSetId::Attempt(attempt(number));
+        let set = FileSetId::Attempt(attempt_id(number));
         let entries = contents.iter().map(|content| file_entry(content)).collect();
-        self.send_command(FetchCommand::AddEntries { set, entries });
-        self.send_command(FetchCommand::Stage { attempt: attempt(number), sets: vec![set] })
+        self.handle(FetchCommand::AddEntries { set, entries });
+        self.handle(FetchCommand::Stage { attempt: attempt_id(number), sets: vec![set] })
     }
 
-    fn deliver_chunk(&mut self, stream: u64, content: &[u8]) -> Vec<FetchEvent> {
-        let mut events = self.send_command(FetchCommand::ChunkData { stream, data: Bytes::copy_from_slice(content) });
-        events.extend(self.send_command(FetchCommand::ChunkFinished { stream, failure: None }));
+    fn deliver_chunk(&mut self, stream_id: u64, content: &[u8]) -> Vec<FetchEvent> {
+        let mut events = self.handle(FetchCommand::ChunkData { stream_id, data: Bytes::copy_from_slice(content) });
+        events.extend(self.handle(FetchCommand::ChunkFinished { stream_id, failure: None }));
         events
     }
 }
 
-fn attempt(number: u32) -> AttemptId {
+fn attempt_id(number: u32) -> AttemptId {
     AttemptId { epoch: Epoch(1), number }
 }
 
 fn file_entry(content: &[u8]) -> FileEntry {
     let blob = BlobId(Sha256::digest(content).into());
-    let kind = FileEntryKind::File { bytes: content.len() as u64, content: ContentSource::Blob(blob) };
+    let kind = FileEntryKind::File { size_bytes: content.len() as u64, content: ContentSource::Blob(blob) };
     FileEntry { path: b"f".to_vec(), mode: 0o644, mtime_ns: 0, kind }
 }
 
+/// Returns the stream ID of each chunk request. The fetcher numbers its streams consecutively from 0.
 fn requested_streams(events: &[FetchEvent]) -> Vec<u64> {
-    let stream_id =
-        |event: &FetchEvent| if let FetchEvent::RequestChunk { stream, .. } = event { Some(*stream) } else { None };
-    events.iter().filter_map(stream_id).collect()
+    let requested_stream = |event: &FetchEvent| {
+        if let FetchEvent::RequestChunk { stream_id, .. } = event { Some(*stream_id) } else { None }
+    };
+    events.iter().filter_map(requested_stream).collect()
 }
 
+/// Returns the attempt number and the result of each [`FetchEvent::Staged`].
 fn staging_results(events: &[FetchEvent]) -> Vec<(u32, Result<(), String>)> {
     let staging_result = |event: &FetchEvent| match event {
         FetchEvent::Staged { attempt, result: Ok(_) } => Some((attempt.number, Ok(()))),
@@ -96,7 +99,7 @@ fn hash_mismatch_fails_only_attempts_that_need_blob() {
 fn manager_error_becomes_failure_reason() {
     let mut fetcher = TestFetcher::new();
     fetcher.stage(1, &[b"one"]);
-    let events = fetcher.send_command(FetchCommand::ChunkFinished { stream: 0, failure: Some("a.mov is gone".into()) });
+    let events = fetcher.handle(FetchCommand::ChunkFinished { stream_id: 0, failure: Some("a.mov is gone".into()) });
     assert_eq!(staging_results(&events), [(1, Err("a.mov is gone".to_owned()))]);
 }
 
@@ -121,7 +124,7 @@ fn requests_respect_in_flight_limit() {
 fn release_discards_unneeded_download() {
     let mut fetcher = TestFetcher::new();
     fetcher.stage(1, &[b"one"]);
-    fetcher.send_command(FetchCommand::Release { attempt: attempt(1) });
+    fetcher.handle(FetchCommand::Release { attempt: attempt_id(1) });
     assert!(fetcher.deliver_chunk(0, b"one").is_empty());
     assert_eq!(requested_streams(&fetcher.stage(2, &[b"one"])), [1]);
 }
@@ -132,7 +135,7 @@ fn write_error_restarts_downloads_in_next_store() {
     assert_eq!(requested_streams(&fetcher.stage(1, &[b"one"])), [0]);
     fetcher.deliver_chunk(0, b"one");
     assert_eq!(requested_streams(&fetcher.stage(2, &[b"two"])), [1]);
-    // Makes writes to a store fail, as on a full disk.
+    // Makes writes to a store fail, as on a full disk, by replacing its directory for partial blobs with a file.
     let break_store = |name: &str| {
         let store_dir = fetcher.temp_dir.path().join(name);
         for entry in std::fs::read_dir(store_dir).unwrap().flatten() {
@@ -148,8 +151,9 @@ fn write_error_restarts_downloads_in_next_store() {
         panic!("expected requests for both blobs: {events:?}")
     };
     assert_eq!(staging_results(&fetcher.deliver_chunk(1, b"two")), [], "data on the old stream must be ignored");
-    let chunk_bytes =
-        |event: &FetchEvent| if let FetchEvent::RequestChunk { bytes, .. } = event { Some(*bytes) } else { None };
+    let chunk_bytes = |event: &FetchEvent| {
+        if let FetchEvent::RequestChunk { length_bytes, .. } = event { Some(*length_bytes) } else { None }
+    };
     // The requests are in hash order, so identify each blob by its length.
     let (stream_for_two, stream_for_three) = match events.iter().filter_map(chunk_bytes).collect::<Vec<_>>()[..] {
         [3, 5] => (first_stream, second_stream),
@@ -162,7 +166,7 @@ fn write_error_restarts_downloads_in_next_store() {
         panic!("expected both blobs to be stored: {events:?}")
     };
     for content in [b"one", b"two"] {
-        let path = crate::files::blobs::find_path(&staged.store_dirs, BlobId(Sha256::digest(content).into()));
+        let path = crate::files::blobs::find_blob_path(&staged.store_dirs, BlobId(Sha256::digest(content).into()));
         assert_eq!(std::fs::read(path).unwrap(), content);
     }
 }
@@ -194,8 +198,8 @@ fn path_outside_task_directory_fails_attempt() {
     let mut fetcher = TestFetcher::new();
     let set = FileSetId::Job(JobId(0));
     let entries = vec![FileEntry { path: b"../x".to_vec(), ..file_entry(b"") }];
-    fetcher.send_command(FetchCommand::AddEntries { set, entries });
-    let events = fetcher.send_command(FetchCommand::Stage { attempt: attempt(1), sets: vec![set] });
+    fetcher.handle(FetchCommand::AddEntries { set, entries });
+    let events = fetcher.handle(FetchCommand::Stage { attempt: attempt_id(1), sets: vec![set] });
     assert_eq!(staging_results(&events), [(1, Err("path '../x' is not inside the task directory".to_owned()))]);
 }
 
@@ -203,15 +207,13 @@ fn path_outside_task_directory_fails_attempt() {
 fn releasing_rejected_attempt_preserves_shared_download() {
     let mut fetcher = TestFetcher::new();
     fetcher.stage(1, &[b"one"]);
-    let set = FileSetId::Attempt(attempt(2));
+    let set = FileSetId::Attempt(attempt_id(2));
     let entries = vec![file_entry(b"one"), FileEntry { path: b"/x".to_vec(), ..file_entry(b"") }];
-    fetcher.send_command(FetchCommand::AddEntries { set, entries });
+    fetcher.handle(FetchCommand::AddEntries { set, entries });
     assert!(
-        staging_results(&fetcher.send_command(FetchCommand::Stage { attempt: attempt(2), sets: vec![set] }))[0]
-            .1
-            .is_err()
+        staging_results(&fetcher.handle(FetchCommand::Stage { attempt: attempt_id(2), sets: vec![set] }))[0].1.is_err()
     );
-    fetcher.send_command(FetchCommand::Release { attempt: attempt(2) });
+    fetcher.handle(FetchCommand::Release { attempt: attempt_id(2) });
     assert_eq!(staging_results(&fetcher.deliver_chunk(0, b"one")), [(1, Ok(()))]);
 }
 
@@ -221,7 +223,7 @@ fn chunks_of_abandoned_download_are_ignored() {
     let content = vec![7; 3 << 20];
     let stale_streams = requested_streams(&fetcher.stage(1, &[&content]));
     assert_eq!(stale_streams.len(), 3);
-    fetcher.send_command(FetchCommand::Release { attempt: attempt(1) });
+    fetcher.handle(FetchCommand::Release { attempt: attempt_id(1) });
     let new_streams = requested_streams(&fetcher.stage(2, &[&content]));
     assert_eq!(new_streams.len(), 3);
     for stream in stale_streams {

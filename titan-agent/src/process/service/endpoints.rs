@@ -15,12 +15,12 @@ use titan_proto::message::AttemptOutcome;
 use titan_proto::service::ServiceEndpoint;
 
 use super::super::environment::{TaskEnvironment, to_env_name};
-use crate::scratch::ScratchRoot;
+use crate::scratch::ScratchDirs;
 
 /// The service endpoints that the manager has announced.
 #[derive(Debug)]
 pub(crate) struct EndpointRegistry {
-    scratch: Arc<ScratchRoot>,
+    scratch: Arc<ScratchDirs>,
     /// The endpoints of the ready replicas, keyed by service name.
     endpoints_by_service: Mutex<SortedMap<String, Vec<ServiceEndpoint>>>,
     /// Serializes writes of address files, so that an older state never overwrites a newer one.
@@ -28,42 +28,43 @@ pub(crate) struct EndpointRegistry {
 }
 
 impl EndpointRegistry {
-    pub(crate) fn new(scratch: Arc<ScratchRoot>) -> Self {
+    pub(crate) fn new(scratch: Arc<ScratchDirs>) -> Self {
         Self { scratch, endpoints_by_service: Mutex::default(), write_lock: Mutex::default() }
     }
 
     /// Replaces the endpoints of a service. The address file is rewritten on a background thread, because disk I/O may
-    /// be slow.
+    /// be slow. A new service has no file to rewrite until a task that requires it starts.
     pub(crate) fn update(self: &Arc<Self>, service: String, endpoints: Vec<ServiceEndpoint>) {
-        let is_new = lock(&self.endpoints_by_service).insert(service.clone(), endpoints).is_none();
+        let is_new_service = lock(&self.endpoints_by_service).insert(service.clone(), endpoints).is_none();
         let registry = Arc::clone(self);
-        if !is_new {
+        if !is_new_service {
             // If the thread cannot be spawned, the file stays stale until the next task starts and rewrites it.
             let _ =
                 thread::Builder::new().name("service".to_owned()).spawn(move || registry.write_address_file(&service));
         }
     }
 
-    /// Returns the address of one of the service's replicas, selected round-robin.
+    /// Returns the address of one of the service's replicas, selected round-robin. Without `port_name`, the address has
+    /// the replica's first port.
     pub(in super::super) fn select_address(
         &self,
         service: &str,
-        port: Option<&str>,
+        port_name: Option<&str>,
         round_robin_index: u64,
     ) -> Option<String> {
         let endpoints_by_service = lock(&self.endpoints_by_service);
         let endpoints = endpoints_by_service.get(service)?;
         let index = round_robin_index.checked_rem(endpoints.len() as u64)?;
-        endpoints[index as usize].format_address(port)
+        endpoints[index as usize].format_address(port_name)
     }
 
-    /// Atomically writes a service's address file, which has one line per replica with one tab-separated address per
-    /// port.
+    /// Atomically writes a service's address file, and returns its path. The file has one line per replica, with one
+    /// tab-separated address per port.
     fn write_address_file(&self, service: &str) -> io::Result<PathBuf> {
         let _guard = lock(&self.write_lock);
         let endpoints = lock(&self.endpoints_by_service).get(service).cloned().unwrap_or_default();
         let lines = endpoints.iter().map(|endpoint| format!("{}\n", format_addresses(endpoint).join("\t")));
-        let path = self.scratch.ensure_dir()?.join(format!("service-{service}"));
+        let path = self.scratch.ensure_primary_dir()?.join(format!("service-{service}"));
         let temp_path = path.with_extension("new");
         fs::write(&temp_path, lines.collect::<String>())?;
         fs::rename(&temp_path, &path)?;
@@ -80,25 +81,27 @@ impl EndpointRegistry {
         for service in required_services {
             let endpoints = lock(&self.endpoints_by_service).get(service).cloned().unwrap_or_default();
             let Some(first_endpoint) = endpoints.first() else {
+                // The `inputs_changed` outcome makes the manager retry the task once the service is up.
                 return Err(AttemptOutcome::inputs_changed(format!("service {service} is not available")));
             };
-            let variable = format!("TITAN_SERVICE_{}", to_env_name(service));
-            let join_addresses = |port: Option<&str>| {
-                endpoints.iter().filter_map(|endpoint| endpoint.format_address(port)).collect::<Vec<_>>().join(" ")
+            let env_name = format!("TITAN_SERVICE_{}", to_env_name(service));
+            let join_addresses = |port_name: Option<&str>| {
+                endpoints.iter().filter_map(|endpoint| endpoint.format_address(port_name)).collect::<Vec<_>>().join(" ")
             };
-            for (port, _) in &first_endpoint.ports {
-                environment.set(format!("{variable}_{}", to_env_name(port)), join_addresses(Some(port)));
+            for (port_name, _) in &first_endpoint.ports {
+                environment.set(format!("{env_name}_{}", to_env_name(port_name)), join_addresses(Some(port_name)));
             }
-            environment.set(&variable, join_addresses(None));
+            environment.set(&env_name, join_addresses(None));
             let path = self.write_address_file(service).map_err(|error| {
                 AttemptOutcome::host_degraded(format!("cannot write the address file for service {service}: {error}"))
             })?;
-            environment.set(format!("{variable}_FILE"), path);
+            environment.set(format!("{env_name}_FILE"), path);
         }
         Ok(())
     }
 }
 
+/// Returns one socket address per port, or only the IP address if the endpoint has no ports.
 fn format_addresses(endpoint: &ServiceEndpoint) -> Vec<String> {
     match &endpoint.ports[..] {
         [] => endpoint.format_address(None).into_iter().collect(),
@@ -117,7 +120,7 @@ mod tests {
 
     #[test]
     fn exposes_all_replicas_and_selects_round_robin() {
-        let scratch = Arc::new(ScratchRoot::new(&format!("known-{}", std::process::id())));
+        let scratch = Arc::new(ScratchDirs::new(&format!("known-{}", std::process::id())));
         let registry = Arc::new(EndpointRegistry::new(Arc::clone(&scratch)));
         let required_services = ["my-db".to_owned()];
         let mut environment = TaskEnvironment::default();

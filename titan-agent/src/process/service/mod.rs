@@ -32,13 +32,13 @@ pub(super) struct ServiceReplica {
 
 /// Ports that are assigned to this agent's replicas, whether or not they are currently bound.
 static RESERVED_PORTS: Mutex<SortedSet<u16>> = Mutex::new(SortedSet::new());
-/// The ports on which each replica last became ready. A restarted replica gets the same ports if possible, so that its
-/// clients need not look it up again.
+/// The name and number of each port on which a replica last became ready. A restarted replica gets the same ports if
+/// possible, so that its clients need not look it up again.
 static PREVIOUS_PORTS: Mutex<SortedMap<TaskId, Vec<(String, u16)>>> = Mutex::new(SortedMap::new());
 
 impl ServiceReplica {
     /// Chooses the address and ports for a new replica.
-    pub(super) fn new(service: &ServiceConfig, task: TaskId, host: &str) -> Result<Self, AttemptOutcome> {
+    pub(super) fn new(service: &ServiceConfig, task: TaskId, host_name: &str) -> Result<Self, AttemptOutcome> {
         // Remove the entry, so that these ports are not tried again if the replica fails to become ready on them.
         let previous_ports = lock(&PREVIOUS_PORTS).remove(&task).unwrap_or_default();
 
@@ -47,23 +47,24 @@ impl ServiceReplica {
             false => IpAddr::V4(Ipv4Addr::LOCALHOST),
         };
         let assign_port = |port: &ServicePort| -> Result<(String, u16), AttemptOutcome> {
+            // Port number 0 requests any free port. For a fixed number, only check that the port is free.
             if port.number > 0 {
                 return match TcpListener::bind((address, port.number)) {
-                    Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                        Err(AttemptOutcome::host_degraded(format!("port {} is already in use on {host}", port.number)))
-                    }
+                    Err(error) if error.kind() == io::ErrorKind::AddrInUse => Err(AttemptOutcome::host_degraded(
+                        format!("port {} is already in use on {host_name}", port.number),
+                    )),
                     // Ignore other bind errors, which the service itself can report more accurately.
                     _ => Ok((port.name.clone(), port.number)),
                 };
             }
             let preferred_port = previous_ports.iter().find(|(name, _)| *name == port.name).map(|(_, number)| *number);
-            let result = reserve_free_port(address, preferred_port);
+            let reserve_result = reserve_free_port(address, preferred_port);
             let to_outcome = |error| {
                 AttemptOutcome::host_degraded(format!(
-                    "cannot find a free port for address {address} on {host}: {error}"
+                    "cannot find a free port for address {address} on {host_name}: {error}"
                 ))
             };
-            Ok((port.name.clone(), result.map_err(to_outcome)?))
+            Ok((port.name.clone(), reserve_result.map_err(to_outcome)?))
         };
         let ports = service.ports.iter().map(assign_port).collect::<Result<_, _>>()?;
         Ok(Self { endpoint: ServiceEndpoint { address, ports }, log_tail: Vec::new() })
@@ -136,18 +137,21 @@ mod tests {
     /// Requests any free port.
     const ANY_PORT: u16 = 0;
 
-    fn task(task_index: u32) -> TaskId {
+    fn task_id(task_index: u32) -> TaskId {
         TaskId { job: JobId(0), index: task_index }
     }
 
-    fn try_new_replica(task_index: u32, ports: &[u16]) -> Result<ServiceReplica, AttemptOutcome> {
-        let ports =
-            ports.iter().zip(0..).map(|(number, i)| ServicePort { name: format!("p{i}"), number: *number }).collect();
-        ServiceReplica::new(&ServiceConfig { ports, ..ServiceConfig::default() }, task(task_index), "h")
+    fn try_new_replica(task_index: u32, port_numbers: &[u16]) -> Result<ServiceReplica, AttemptOutcome> {
+        let ports = port_numbers
+            .iter()
+            .zip(0..)
+            .map(|(number, i)| ServicePort { name: format!("p{i}"), number: *number })
+            .collect();
+        ServiceReplica::new(&ServiceConfig { ports, ..ServiceConfig::default() }, task_id(task_index), "h")
     }
 
-    fn new_replica(task_index: u32, ports: &[u16]) -> ServiceReplica {
-        try_new_replica(task_index, ports).unwrap_or_else(|outcome| panic!("{outcome:?}"))
+    fn new_replica(task_index: u32, port_numbers: &[u16]) -> ServiceReplica {
+        try_new_replica(task_index, port_numbers).unwrap_or_else(|outcome| panic!("{outcome:?}"))
     }
 
     #[test]
@@ -161,12 +165,12 @@ mod tests {
     #[test]
     fn restarted_replica_reuses_its_port_if_free() {
         let first = new_replica(1, &[ANY_PORT]);
-        remember_ports(task(1), &first.endpoint);
+        remember_ports(task_id(1), &first.endpoint);
         let endpoint = first.endpoint.clone();
         let port = first.endpoint.ports[0].1;
         drop(first);
         assert_eq!(new_replica(1, &[ANY_PORT]).endpoint, endpoint);
-        remember_ports(task(1), &endpoint);
+        remember_ports(task_id(1), &endpoint);
         let _other_listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
         assert_ne!(new_replica(1, &[ANY_PORT]).endpoint, endpoint);
         let error = format!("{:?}", try_new_replica(2, &[port]).err());

@@ -25,16 +25,18 @@ impl AgentServer {
                 self.check_capacity()?;
             }
             AgentEffect::PrepareJob { job, payload } => {
+                // `register_job` returns true if the job may have lowered the host's capacity.
                 if self.executors.as_mut().is_some_and(|executors| executors.register_job(job, payload)) {
                     self.check_capacity()?;
                 }
             }
-            // The outcome of an unadopted attempt is sent once the manager adopts the attempt.
+            // After a manager change, hold back an attempt's outcome and result until the new manager has adopted the
+            // attempt. `ResendStream` then sends them.
             AgentEffect::Send(ToManager::Finished { attempt, .. }) if self.unadopted_output.contains_key(&attempt) => {}
             AgentEffect::Send(message) => self.send(&message),
             AgentEffect::SendResult { attempt, .. } if self.unadopted_output.contains_key(&attempt) => {}
             AgentEffect::SendResult { attempt, result, outcome } => {
-                self.session.send_bulk(attempt.stream_id(), result, encode(&outcome));
+                self.session.send_final_chunk(attempt.stream_id(), result, encode(&outcome));
             }
             AgentEffect::ResendStream { attempt, received_bytes, result, outcome } => {
                 self.resend_stream(attempt, received_bytes, result, outcome);
@@ -42,6 +44,8 @@ impl AgentServer {
             AgentEffect::DiscardStream { attempt } => {
                 self.unadopted_output.remove(&attempt);
                 self.streamed_bytes.remove(&attempt);
+                // The host's copies of the attempt's output files are no longer needed. The fetcher thread deletes
+                // them, because the event loop must not block.
                 self.scratch
                     .take_sent_dir(attempt)
                     .into_iter()
@@ -55,24 +59,25 @@ impl AgentServer {
                 let was_withdrawn = self.withdraw(attempt);
                 self.drive_agent(AgentEvent::WithdrawReply { attempt, was_withdrawn })?;
             }
+            // An attempt that has not started yet is withdrawn instead, and counts as cancelled.
             AgentEffect::Stop { attempt } | AgentEffect::Retire { attempt } if self.withdraw(attempt) => {
                 self.drive_agent(AgentEvent::AttemptFinished { attempt, completion: AttemptCompletion::Cancelled })?;
             }
             AgentEffect::Stop { attempt } => self.executors.iter_mut().for_each(|executors| executors.stop(attempt)),
             AgentEffect::Retire { attempt } => {
-                self.executors.iter().for_each(|executors| executors.commands.retire(attempt));
+                self.executors.iter().for_each(|executors| executors.commands.retire_replica(attempt));
             }
             AgentEffect::SetEndpoints { service, endpoints } => {
                 if let Some(executors) = &self.executors {
-                    executors.host.services.update(service, endpoints);
+                    executors.host_context.services.update(service, endpoints);
                 }
             }
             AgentEffect::AddFileEntries { set, entries } => {
                 self.send_to_fetcher(FetchCommand::AddEntries { set, entries });
             }
             AgentEffect::StageInputs { attempt, sets } => self.send_to_fetcher(FetchCommand::Stage { attempt, sets }),
-            AgentEffect::FinishChunk { stream, failure } => {
-                self.send_to_fetcher(FetchCommand::ChunkFinished { stream, failure });
+            AgentEffect::FinishChunk { stream: stream_id, failure } => {
+                self.send_to_fetcher(FetchCommand::ChunkFinished { stream_id, failure });
             }
             AgentEffect::ReleaseInputs { attempt } => {
                 self.staged_inputs.remove(&attempt);
@@ -84,7 +89,8 @@ impl AgentServer {
     }
 
     fn configure(&mut self, config: SessionConfig) -> Result<(), ServeError> {
-        let SessionConfig { slots, heartbeat_ms, cache_bytes, reports_load, declared_gpus, reports_gpus, .. } = config;
+        let SessionConfig { slots, heartbeat_ms, max_cache_bytes, reports_load, declared_gpus, reports_gpus, .. } =
+            config;
         self.session.set_heartbeat_interval(Duration::from_millis(heartbeat_ms.max(1)));
         self.reports_load = reports_load;
         if reports_load {
@@ -96,46 +102,46 @@ impl AgentServer {
             sender.send(ServerEvent::Fetcher(event));
         };
         let scratch_dirs =
-            [&*self.scratch.path].into_iter().chain(self.scratch.fallback_dir()).map(Path::to_owned).collect();
-        let fetcher = files::spawn_fetch_thread(config.host.clone(), cache_bytes, scratch_dirs, notify);
-        self.fetcher = Some(fetcher.map_err(ServeError::Thread)?);
+            [&*self.scratch.primary_dir].into_iter().chain(self.scratch.fallback_dir()).map(Path::to_owned).collect();
+        let fetcher = files::spawn_fetch_thread(config.host.clone(), max_cache_bytes, scratch_dirs, notify);
+        self.fetcher = Some(fetcher.map_err(ServeError::ThreadSpawn)?);
         match &mut self.executors {
-            // After a takeover, keep the executors, which still run the previous manager's attempts.
+            // A new manager has taken over. Keep the executors, which still run the previous manager's attempts.
             Some(executors) => {
                 executors.set_slots(slots);
-                executors.host.manager_generation.fetch_add(1, Ordering::Relaxed);
+                executors.host_context.manager_generation.fetch_add(1, Ordering::Relaxed);
                 if let Some(status) = self.gpu_status.clone() {
                     self.send(&ToManager::Gpus(status));
                 }
             }
             None => {
-                let host = HostContext::new(config, Arc::clone(&self.scratch));
-                host.gpus().set_declared_count(declared_gpus);
+                let host_context = HostContext::new(config, Arc::clone(&self.scratch));
+                host_context.gpus().set_declared_count(declared_gpus);
                 if reports_gpus {
                     let sender = self.event_sender.clone();
-                    let report = move |status| sender.send(ServerEvent::Gpus(status));
-                    host.gpus().spawn_monitor(report).map_err(ServeError::Thread)?;
+                    let notify = move |status| sender.send(ServerEvent::Gpus(status));
+                    host_context.gpus().spawn_monitor(notify).map_err(ServeError::ThreadSpawn)?;
                 }
                 let listener = Arc::new(self.event_sender.clone());
-                self.executors = Some(Executors::new(host, slots, Arc::clone(&self.output_budget), listener));
+                self.executors = Some(Executors::new(host_context, slots, Arc::clone(&self.output_budget), listener));
             }
         }
         self.check_capacity()
     }
 
-    /// Submits all attempts that the start queue has released to their executors.
+    /// Submits the attempts that the start queue has released to their executors. Stops at the first one that fails.
     pub(super) fn start_ready_attempts(&mut self) -> Result<(), ServeError> {
         let mut failure = None;
         if let Some(executors) = &mut self.executors {
-            let mut submitted_kernel = false;
+            let mut has_submitted_kernel_task = false;
             while failure.is_none()
-                && let Some(start) = self.start_queue.pop_ready()
+                && let Some(pending_start) = self.start_queue.pop_ready()
             {
-                submitted_kernel |= !start.is_command();
-                let attempt = start.attempt;
-                failure = executors.start(start).err().map(|outcome| (attempt, outcome));
+                has_submitted_kernel_task |= !pending_start.is_command();
+                let attempt = pending_start.attempt;
+                failure = executors.start(pending_start).err().map(|outcome| (attempt, outcome));
             }
-            if submitted_kernel {
+            if has_submitted_kernel_task {
                 executors.kernels.slot_pool.wake_all();
             }
         }

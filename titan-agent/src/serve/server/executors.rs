@@ -7,23 +7,23 @@ use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, JobPayload, TaskPayload};
 
 use super::start_queue::PendingStart;
+use crate::attempt_events::AttemptListener;
 use crate::capacity::CapacityEstimator;
-use crate::compute::KernelExecutor;
-use crate::executor::AttemptListener;
 use crate::fd_limit;
 use crate::files::retained::AttemptKey;
+use crate::kernel_executor::KernelExecutor;
 use crate::process::{CommandExecutor, FDS_PER_ATTEMPT, HostContext, OutputBudget};
 use crate::slot_pool::SlotPool;
 
-/// How long events are batched while more commands are queued. Each wakeup of the manager costs as much as a short
-/// task.
+/// How long events are batched while more commands are queued. Reporting each event separately would wake the manager
+/// each time, which costs as much as running a short task.
 pub(super) const COMMAND_BATCHING_DELAY: Duration = Duration::from_millis(10);
 /// How long events are batched while more kernel tasks are queued. A short delay is enough to collect many of them.
 const KERNEL_BATCHING_DELAY: Duration = Duration::from_millis(1);
 
 /// The kernel and command executors. They are created once a manager has configured the number of slots.
 pub(super) struct Executors {
-    pub(super) host: Arc<HostContext>,
+    pub(super) host_context: Arc<HostContext>,
     slots: u32,
     capacity_estimator: CapacityEstimator,
     pub(super) kernels: KernelExecutor,
@@ -33,15 +33,15 @@ pub(super) struct Executors {
 impl Executors {
     /// Creates the executors, which report the events of their attempts to `listener`.
     pub(super) fn new(
-        host: HostContext,
+        host_context: HostContext,
         slots: u32,
         output_budget: Arc<OutputBudget>,
         listener: Arc<dyn AttemptListener>,
     ) -> Self {
-        let host = Arc::new(host);
+        let host_context = Arc::new(host_context);
         let kernels = KernelExecutor::new(slots, Arc::clone(&listener));
-        let commands = CommandExecutor::new(Arc::clone(&host), slots, output_budget, listener);
-        Self { host, slots, capacity_estimator: CapacityEstimator::default(), kernels, commands }
+        let commands = CommandExecutor::new(Arc::clone(&host_context), slots, output_budget, listener);
+        Self { host_context, slots, capacity_estimator: CapacityEstimator::default(), kernels, commands }
     }
 
     /// Changes the number of slots, without affecting running attempts.
@@ -51,18 +51,19 @@ impl Executors {
         self.slot_pools().iter().for_each(|pool| pool.set_max_threads(slots));
     }
 
-    /// Returns the slot pools for commands and for kernel tasks.
+    /// Returns the slot pools for commands and for kernel tasks. The pool for service replicas is not limited by slots.
     fn slot_pools(&self) -> [&SlotPool; 2] {
         [&self.commands.task_pool, &self.kernels.slot_pool]
     }
 
-    /// Estimates the host's capacity and limits the slot pools to it.
+    /// Estimates the host's capacity (how many tasks its resource limits allow at once), and limits the slot pools to
+    /// it.
     ///
     /// Returns the capacity, and the reason if it is below the slot count.
-    pub(super) fn update_capacity(&mut self, running: u32) -> (u32, String) {
+    pub(super) fn update_capacity(&mut self, running_tasks: u32) -> (u32, String) {
         let shortage = self.slot_pools().iter().find_map(|pool| pool.take_shortage());
         let fds_per_task = self.commands.has_jobs().then_some(FDS_PER_ATTEMPT);
-        let (capacity, reason) = self.capacity_estimator.estimate(self.slots, fds_per_task, running, shortage);
+        let (capacity, reason) = self.capacity_estimator.estimate(self.slots, fds_per_task, running_tasks, shortage);
         self.slot_pools().iter().for_each(|pool| pool.set_max_threads(capacity));
         (capacity, reason)
     }
@@ -78,21 +79,21 @@ impl Executors {
     /// Returns true for the first command job, which may lower the capacity: commands need more resources than kernel
     /// tasks.
     pub(super) fn register_job(&mut self, job: JobId, payload: JobPayload) -> bool {
-        let had_commands = self.commands.has_jobs();
+        let had_command_jobs = self.commands.has_jobs();
         match payload {
             JobPayload::Kernel { name, params, timeout_ms } => {
                 self.kernels.register_job(job, &name, &params, timeout_ms);
             }
             JobPayload::Command(spec) => self.commands.register_job(job, spec),
         }
-        self.commands.has_jobs() != had_commands
+        self.commands.has_jobs() != had_command_jobs
     }
 
     /// Submits an attempt to its executor. If this fails, no events follow for the attempt.
     ///
     /// After submitting kernel tasks, the caller must call [`SlotPool::wake_all`].
-    pub(super) fn start(&mut self, start: PendingStart) -> Result<(), AttemptOutcome> {
-        let PendingStart { attempt, task, attempt_count, payload, inputs, waits_for_slot } = start;
+    pub(super) fn start(&mut self, pending_start: PendingStart) -> Result<(), AttemptOutcome> {
+        let PendingStart { attempt, task, attempt_count, payload, inputs, waits_for_slot } = pending_start;
         match payload {
             TaskPayload::Command(command) => {
                 self.commands.start(AttemptKey { task, attempt }, attempt_count, *command, inputs, waits_for_slot)?;
@@ -110,7 +111,7 @@ impl Executors {
 
     pub(super) fn stop(&mut self, attempt: AttemptId) {
         if self.commands.contains(attempt) {
-            self.commands.stop(attempt);
+            self.commands.cancel(attempt);
         } else {
             self.kernels.stop(attempt);
         }
@@ -143,9 +144,9 @@ impl Executors {
 
     /// Removes the queued attempts that have waited too long for system resources, and returns their outcomes.
     pub(super) fn take_starved(&self) -> Vec<(AttemptId, AttemptOutcome)> {
-        let mut starved = self.kernels.take_starved(&self.host.name);
-        starved.extend(self.commands.task_pool.take_starved(&self.host.name));
-        starved.extend(self.commands.service_pool.take_starved(&self.host.name));
+        let mut starved = self.kernels.take_starved(&self.host_context.name);
+        starved.extend(self.commands.task_pool.take_starved(&self.host_context.name));
+        starved.extend(self.commands.service_pool.take_starved(&self.host_context.name));
         starved
     }
 }

@@ -1,4 +1,7 @@
 //! The handshake with a manager, and the takeover of attempts when the manager changes.
+//!
+//! In the handshake, each side sends a [`Hello`]. After a takeover, the agent lists the attempts that it still holds,
+//! and buffers their output until the new manager *adopts* them.
 
 use bytes::Bytes;
 use titan_platform::machine;
@@ -31,6 +34,7 @@ impl AgentServer {
             session: self.manager_session.map(|current| current.id),
             epoch: self.manager_session.map_or(Epoch(0), |current| current.epoch),
             last_received: self.session.last_received(),
+            // An agent that accepts reconnects has a socket, and holds the lock that excludes other agents from it.
             is_sole_agent: self.accepts_reconnects,
             adopts_attempts: false,
             environment: host_environment::from_env(),
@@ -48,8 +52,8 @@ impl AgentServer {
             Ok(Some(decoded)) => decoded,
             Err(error) => return self.reject_connection(error.into()),
         };
-        let (hello, rest) = match decoded {
-            (HandshakeMessage::Hello(hello), length) => (hello, buffer.split_off(length)),
+        let (hello, frame_bytes) = match decoded {
+            (HandshakeMessage::Hello(hello), hello_len) => (hello, buffer.split_off(hello_len)),
             (HandshakeMessage::Goodbye, _) => {
                 self.exit_reason = Some(AgentExitReason::Goodbye);
                 return Ok(());
@@ -73,35 +77,35 @@ impl AgentServer {
         }
         if let Some(connection) = &mut self.connection {
             let mut decoder = FrameDecoder::default();
-            decoder.push(&rest);
+            decoder.push(&frame_bytes);
             connection.phase = ConnectionPhase::Established(decoder);
         }
         self.process_frames()
     }
 
     /// Starts a session with a new manager, and reports the attempts that the agent still holds.
-    fn take_over(&mut self, requested: ManagerSession) -> Result<(), ServeError> {
-        self.manager_session = Some(requested);
-        let session = Session::new(self.now(), INITIAL_HEARTBEAT_INTERVAL);
-        let unacknowledged_streams = std::mem::replace(&mut self.session, session).into_unacknowledged();
+    fn take_over(&mut self, new_manager_session: ManagerSession) -> Result<(), ServeError> {
+        self.manager_session = Some(new_manager_session);
+        let new_session = Session::new(self.now(), INITIAL_HEARTBEAT_INTERVAL);
+        let unacknowledged_streams = std::mem::replace(&mut self.session, new_session).into_unacknowledged();
         self.drive_agent(AgentEvent::TakenOver)?;
         let mut attempts = Vec::new();
         for (attempt, task, state) in self.agent.held_attempts().into_iter().take(MAX_HELD_ATTEMPTS) {
             // After consecutive takeovers, some output may still be buffered from an earlier manager. That output is
             // older, so it comes first.
-            let mut retained_output = self.unadopted_output.remove(&attempt).unwrap_or_default();
-            retained_output.extend(unacknowledged_streams.get(&attempt.stream_id()).into_iter().flatten());
+            let mut buffered_output = self.unadopted_output.remove(&attempt).unwrap_or_default();
+            buffered_output.extend(unacknowledged_streams.get(&attempt.stream_id()).into_iter().flatten());
             let streamed_bytes = self.streamed_bytes.get(&attempt).copied().unwrap_or(0);
             attempts.push(HeldAttempt {
                 attempt,
                 task,
                 state,
-                first_offset: streamed_bytes.saturating_sub(retained_output.len() as u64),
+                first_offset: streamed_bytes.saturating_sub(buffered_output.len() as u64),
             });
-            self.unadopted_output.insert(attempt, retained_output);
+            self.unadopted_output.insert(attempt, buffered_output);
         }
-        // Discard the fetcher and the staged inputs, which only queued attempts needed. Dispatched attempts already own
-        // their inputs.
+        // Discard the thread that fetches input files, and the fetched inputs of attempts that were still queued. The
+        // attempts that were passed to an executor already own their inputs.
         self.fetcher = None;
         self.staged_inputs.clear();
         self.send(&ToManager::HeldAttempts { attempts });
@@ -117,34 +121,35 @@ impl AgentServer {
         result: Bytes,
         outcome: Option<ToManager>,
     ) {
-        let retained_output = self.unadopted_output.remove(&attempt).unwrap_or_default();
-        // A kernel's result is available in full. For a command, only the unacknowledged tail of its output is
-        // available.
-        let (bytes, start_offset) = match result.is_empty() {
+        let buffered_output = self.unadopted_output.remove(&attempt).unwrap_or_default();
+        // A kernel's result is available in full. A command has an empty `result`, and only the unacknowledged tail of
+        // its output is available.
+        let (available_data, start_offset) = match result.is_empty() {
             true => {
                 let start_offset = self
                     .streamed_bytes
                     .get(&attempt)
                     .copied()
                     .unwrap_or(0)
-                    .saturating_sub(retained_output.len() as u64);
-                (retained_output.into(), start_offset)
+                    .saturating_sub(buffered_output.len() as u64);
+                (buffered_output.into(), start_offset)
             }
             false => (result, 0),
         };
-        let skipped_bytes =
-            usize::try_from(received_bytes.saturating_sub(start_offset)).unwrap_or(usize::MAX).min(bytes.len());
-        let bytes = bytes.slice(skipped_bytes..);
+        let skipped_bytes = usize::try_from(received_bytes.saturating_sub(start_offset))
+            .unwrap_or(usize::MAX)
+            .min(available_data.len());
+        let missing_data = available_data.slice(skipped_bytes..);
         match outcome {
-            Some(outcome) => self.session.send_bulk(attempt.stream_id(), bytes, encode(&outcome)),
-            None => self.session.send_chunk(attempt.stream_id(), bytes),
+            Some(outcome) => self.session.send_final_chunk(attempt.stream_id(), missing_data, encode(&outcome)),
+            None => self.session.send_chunk(attempt.stream_id(), missing_data),
         }
     }
 
-    /// Closes the current connection because of `reason`.
+    /// Rejects the current connection because of `reason`.
     ///
-    /// If the agent has a session, it waits for that session's manager to reconnect. Otherwise, it returns the error
-    /// and exits.
+    /// If the agent has a session, this closes the connection, and the agent waits for that session's manager to
+    /// reconnect. Otherwise, this returns `reason` as an error, which makes the agent exit.
     pub(super) fn reject_connection(&mut self, reason: ServeError) -> Result<(), ServeError> {
         if self.manager_session.is_none() {
             return Err(reason);

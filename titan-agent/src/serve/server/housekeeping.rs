@@ -1,5 +1,5 @@
-//! The server's periodic work: checking timeouts, measuring the host's load and capacity, and propagating the lease to
-//! the watcher and the executors.
+//! The event loop's periodic work: checking timeouts, measuring the host's load and capacity, and passing the lease's
+//! expiry to the executors and to the watcher (the parent process that enforces the lease).
 
 use std::time::{Duration, Instant};
 
@@ -10,8 +10,8 @@ use titan_proto::time::Timestamp;
 
 use super::AgentServer;
 use super::executors::Executors;
+use crate::attempt_events::AttemptEvent;
 use crate::core::{AgentEvent, AttemptCompletion};
-use crate::executor::AttemptEvent;
 use crate::serve::connection::ConnectionPhase;
 use crate::serve::error::ServeError;
 
@@ -37,7 +37,10 @@ impl AgentServer {
         if self.reports_load && self.now().since(self.load_reported_at) >= LOAD_REPORT_INTERVAL {
             self.report_load();
         }
-        let handshake_timed_out = |phase: &ConnectionPhase| matches!(phase, ConnectionPhase::Handshaking { deadline, .. } if Instant::now() > *deadline);
+        let handshake_timed_out = |phase: &ConnectionPhase| match phase {
+            ConnectionPhase::Handshaking { deadline, .. } => Instant::now() > *deadline,
+            ConnectionPhase::Established(_) => false,
+        };
         if self.connection.as_ref().is_some_and(|connection| handshake_timed_out(&connection.phase)) {
             return self.reject_connection(ServeError::HandshakeTimeout);
         }
@@ -60,33 +63,35 @@ impl AgentServer {
         Ok(any_starved)
     }
 
-    /// Re-estimates the host's capacity, which depends on everything else that runs on the host.
+    /// Re-estimates how many tasks the host can run at once, which depends on everything else that runs on the host.
     pub(super) fn check_capacity(&mut self) -> Result<(), ServeError> {
         self.capacity_checked_at = self.now();
-        let running = self.agent.running_count() as u32;
+        let running_tasks = self.agent.running_count() as u32;
         let Some(executors) = &mut self.executors else { return Ok(()) };
-        let (capacity, reason) = executors.update_capacity(running);
+        let (capacity, reason) = executors.update_capacity(running_tasks);
         self.drive_agent(AgentEvent::CapacityMeasured { capacity, reason })
     }
 
-    /// Reports the lease to the watcher if it has changed since the last report.
+    /// Reports the remaining lease to the watcher if the lease has changed since the last report.
+    ///
+    /// A lease duration of zero means that the lease never expires.
     pub(super) fn report_lease(&mut self) {
-        let (renewed_at, lease) = self.agent.lease();
+        let (renewed_at, lease_duration) = self.agent.lease();
         let now = self.now();
         if let Some(reporter) = &mut self.lease_reporter
-            && (renewed_at, lease) != self.reported_lease
+            && (renewed_at, lease_duration) != self.reported_lease
         {
-            reporter.report((!lease.is_zero()).then(|| lease.saturating_sub(now.since(renewed_at))));
-            self.reported_lease = (renewed_at, lease);
+            reporter.report((!lease_duration.is_zero()).then(|| lease_duration.saturating_sub(now.since(renewed_at))));
+            self.reported_lease = (renewed_at, lease_duration);
         }
     }
 
-    /// Passes the lease's expiry to the executors, so that no waiting attempt starts after it even if the event loop is
-    /// delayed.
+    /// Passes the lease's expiry to the executors, so that no waiting attempt starts after the expiry even if the event
+    /// loop is delayed.
     pub(super) fn update_start_deadline(&self) {
-        let (renewed_at, lease) = self.agent.lease();
-        let expiry = self.start_uptime + (renewed_at + lease).since(Timestamp::default());
-        let deadline = (!lease.is_zero()).then_some(expiry);
+        let (renewed_at, lease_duration) = self.agent.lease();
+        let expiry_uptime = self.start_uptime + (renewed_at + lease_duration).since(Timestamp::default());
+        let deadline = (!lease_duration.is_zero()).then_some(expiry_uptime);
         if let Some(executors) = &self.executors {
             executors.set_start_deadline(deadline);
         }
@@ -99,6 +104,7 @@ impl AgentServer {
             self.reports_load = false;
             let text = format!("limits on load and free memory are not enforced: cannot measure them: {error}");
             self.send(&ToManager::Warning { text });
+            // Report an idle host with unlimited memory, so that no limit applies.
             (0, u64::MAX)
         });
         self.send(&ToManager::Load { load_hundredths, free_memory_bytes });

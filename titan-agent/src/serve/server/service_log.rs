@@ -17,7 +17,8 @@ const REFILL_BYTES_PER_SEC: u64 = 256 << 10;
 pub(super) struct ServiceLogLimiter {
     available_bytes: u64,
     refilled_at: Timestamp,
-    /// Number of bytes that were dropped for each replica since its last message.
+    /// Number of bytes that were dropped for each replica since its last forwarded message. A replica is identified by
+    /// its task.
     dropped_bytes: SortedMap<TaskId, u64>,
 }
 
@@ -46,9 +47,9 @@ impl ServiceLogLimiter {
                 .min(MAX_BURST_BYTES);
         }
         self.refilled_at = now;
-        let bytes = text.len() as u64;
-        let Some(remaining_bytes) = self.available_bytes.checked_sub(bytes) else {
-            *self.dropped_bytes.entry(task).or_default() += bytes;
+        let text_len = text.len() as u64;
+        let Some(remaining_bytes) = self.available_bytes.checked_sub(text_len) else {
+            *self.dropped_bytes.entry(task).or_default() += text_len;
             return None;
         };
         self.available_bytes = remaining_bytes;
@@ -72,16 +73,17 @@ mod tests {
         let mut limiter = ServiceLogLimiter::default();
         let mut now = Timestamp::default();
         let task = TaskId { job: JobId(0), index: 1 };
-        let mut write = |now, is_connected| limiter.admit(now, is_connected, task, vec![0; 64 << 10]);
+        let mut log_64_kib = |now, is_connected| limiter.admit(now, is_connected, task, vec![0; 64 << 10]);
+        // Sixteen messages empty the 1 MiB bucket.
         for _ in 0..16 {
-            assert!(matches!(write(now, CONNECTED), Some(ToManager::ReplicaOutput { dropped_bytes: 0, .. })));
+            assert!(matches!(log_64_kib(now, CONNECTED), Some(ToManager::ReplicaOutput { dropped_bytes: 0, .. })));
         }
-        assert_eq!((write(now, CONNECTED), write(now, CONNECTED)), (None, None));
+        assert_eq!((log_64_kib(now, CONNECTED), log_64_kib(now, CONNECTED)), (None, None));
         now = now + Duration::from_secs(9);
-        assert_eq!(write(now, DISCONNECTED), None, "no refill while disconnected");
+        assert_eq!(log_64_kib(now, DISCONNECTED), None, "no refill while disconnected");
         now = now + Duration::from_secs(1);
         assert!(
-            matches!(write(now, CONNECTED), Some(ToManager::ReplicaOutput { dropped_bytes, .. }) if dropped_bytes == 3 * (64 << 10))
+            matches!(log_64_kib(now, CONNECTED), Some(ToManager::ReplicaOutput { dropped_bytes, .. }) if dropped_bytes == 3 * (64 << 10))
         );
     }
 }

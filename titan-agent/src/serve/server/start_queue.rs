@@ -1,7 +1,7 @@
 //! Delays attempts that could crash the agent until they have been announced to the manager.
 //!
 //! An attempt is announced once its `Started` message has been written to the connection. If the attempt then crashes
-//! the agent, the manager knows that it was running and counts the loss against its task.
+//! the agent, the manager knows that it was running, and counts the crash against its task.
 
 use std::collections::VecDeque;
 
@@ -14,6 +14,7 @@ use crate::files::StagedInputs;
 pub(super) struct PendingStart {
     pub(super) attempt: AttemptId,
     pub(super) task: TaskId,
+    /// Number of attempts of this task so far, including this one.
     pub(super) attempt_count: u32,
     pub(super) payload: TaskPayload,
     pub(super) inputs: StagedInputs,
@@ -42,7 +43,7 @@ pub(super) struct StartQueue {
     unannounced: VecDeque<PendingStart>,
     /// Number of leading attempts in `unannounced` whose announcements are part of the write in progress.
     announcing_count: usize,
-    /// Whether there were unannounced attempts at the last tick, and no write has completed since.
+    /// Whether there were unannounced attempts at the last call to [`Self::tick`], and no write has completed after it.
     is_stalled: bool,
     /// Attempts that may start now.
     ready: VecDeque<PendingStart>,
@@ -70,10 +71,11 @@ impl StartQueue {
         self.is_stalled = false;
     }
 
-    /// Releases all unannounced attempts if the connection is down or has stalled for a full tick, so that slots do not
-    /// sit idle.
+    /// Releases all unannounced attempts if the connection is down or has stalled since the previous call, so that
+    /// slots do not sit idle. The event loop calls this periodically.
     pub(super) fn tick(&mut self, is_connected: bool) {
         if self.is_stalled || !is_connected {
+            // Proceed as if all announcements had been written.
             self.on_write_started();
             self.on_write_finished();
         }
@@ -164,6 +166,7 @@ mod tests {
         }
         queue.on_write_started();
         let mut withdraw = |number| queue.withdraw(AttemptId { epoch: Epoch(1), number });
+        // Attempt 4 is a kernel task, and attempt 5 is not queued.
         assert_eq!([1, 2, 4, 5].map(&mut withdraw), [true, true, false, false]);
         queue.on_write_finished();
         assert_eq!(drain_ready(&mut queue), [3, 4]);

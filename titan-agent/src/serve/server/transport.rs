@@ -1,4 +1,4 @@
-//! Moves frames between the session and the current connection.
+//! Moves frames between the current connection and the session, the reliable message channel that outlives connections.
 
 use titan_proto::codec;
 use titan_proto::frame::WireItem;
@@ -14,14 +14,14 @@ use crate::serve::connection::{
 };
 use crate::serve::error::ServeError;
 
-/// Writes are not delayed once this much output is unacknowledged.
+/// Writes are no longer delayed for batching once this much task output is unacknowledged.
 const MAX_BATCHED_BYTES: u64 = 16 << 10;
 
 impl AgentServer {
     /// Opens a connection, replacing the current one.
     ///
-    /// Any further input from the old connection is ignored. The agent's hello reports the last frame received, so that
-    /// the manager can resend the rest.
+    /// Any further input from the old connection is ignored. The agent's handshake message reports the last frame
+    /// received, so that the manager can resend the rest.
     pub(super) fn open_connection(&mut self, streams: ConnectionStreams) -> Result<(), ServeError> {
         let id = ManagerConnectionId(self.next_connection_id);
         self.next_connection_id += 1;
@@ -39,13 +39,13 @@ impl AgentServer {
         // Ignore events from a connection that has been replaced.
         let Some(connection) = self.connection.as_mut().filter(|connection| connection.id == id) else { return Ok(()) };
         match event {
-            ManagerConnectionEvent::Received(received) => match &mut connection.phase {
+            ManagerConnectionEvent::Received(bytes) => match &mut connection.phase {
                 ConnectionPhase::Handshaking { buffer, .. } => {
-                    buffer.extend(received);
+                    buffer.extend(bytes);
                     self.process_hello()
                 }
                 ConnectionPhase::Established(decoder) => {
-                    decoder.push(&received);
+                    decoder.push(&bytes);
                     self.process_frames()
                 }
             },
@@ -71,16 +71,17 @@ impl AgentServer {
     /// Decodes and handles all complete frames that have been received.
     pub(super) fn process_frames(&mut self) -> Result<(), ServeError> {
         while let Some(ManagerConnection { phase: ConnectionPhase::Established(decoder), .. }) = &mut self.connection {
-            let event = match decoder.next_frame() {
+            let event = match decoder.next_item() {
                 Ok(None) => break,
-                // Close a corrupted connection instead of exiting, since the manager can reconnect.
+                // Close a corrupted connection instead of exiting, because the manager can reconnect.
                 Err(_) if self.accepts_reconnects => return self.close_connection(),
                 Err(error) => return Err(error.into()),
                 Ok(Some(WireItem::Goodbye)) => AgentEvent::Goodbye,
                 Ok(Some(WireItem::Frame(frame))) => match self.session.on_frame(self.now(), frame)? {
                     IncomingPayload::Control(bytes) => AgentEvent::Message(codec::decode(&bytes)?),
-                    IncomingPayload::Bulk { stream, data } => {
-                        self.send_to_fetcher(FetchCommand::ChunkData { stream, data });
+                    // Bulk data is the content of input files, which a separate thread writes to disk.
+                    IncomingPayload::Bulk { stream: stream_id, data } => {
+                        self.send_to_fetcher(FetchCommand::ChunkData { stream_id, data });
                         continue;
                     }
                     IncomingPayload::Heartbeat => continue,
@@ -88,11 +89,15 @@ impl AgentServer {
             };
             self.drive_agent(event)?;
         }
-        if let Some(sent_at) = self.session.last_acked_send_time().filter(|sent_at| *sent_at > self.agent.lease().0) {
+        let (renewed_at, _) = self.agent.lease();
+        if let Some(sent_at) = self.session.last_acked_send_time().filter(|sent_at| *sent_at > renewed_at) {
             self.drive_agent(AgentEvent::LeaseRenewed { at: sent_at })?;
         }
-        // Report a changed lease duration immediately. A mere renewal can wait for the next tick.
-        if self.agent.lease().1 != self.reported_lease.1 {
+        // Report a changed lease duration to the agent's parent process immediately. A mere renewal can wait for the
+        // next periodic report.
+        let (_, lease_duration) = self.agent.lease();
+        let (_, reported_duration) = self.reported_lease;
+        if lease_duration != reported_duration {
             self.report_lease();
         }
         self.update_start_deadline();
@@ -101,9 +106,10 @@ impl AgentServer {
 
     /// Writes the session's pending frames, and returns the time at which to call this again.
     ///
-    /// Returns `None` if there is no established connection or a write is in progress. In that case, nothing can be
-    /// sent until the next connection event, not even a heartbeat.
+    /// Returns `None` if there is no established connection, or if a write is in progress, including one that this call
+    /// started. In that case, nothing can be sent until the next connection event, not even a heartbeat.
     pub(super) fn transmit(&mut self) -> Option<Timestamp> {
+        // Output that is buffered until a new manager adopts its attempt also counts as unacknowledged.
         let unadopted_bytes: usize = self.unadopted_output.values().map(Vec::len).sum();
         self.output_budget.set_unacked_bytes(self.session.unacked_bulk_bytes() + unadopted_bytes as u64);
         if !matches!(
@@ -121,6 +127,7 @@ impl AgentServer {
             return Some(self.session.next_deadline());
         };
         connection.write(bytes);
+        // If no control message remains queued, this write includes the `Started` messages of all waiting attempts.
         if self.session.is_control_flushed() {
             self.start_queue.on_write_started();
         }

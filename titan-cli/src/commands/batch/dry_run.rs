@@ -19,24 +19,25 @@ use crate::stdio::{print, print_stderr};
 pub(super) fn print_tasks(batch: &Batch) -> Result<u8, CliError> {
     print_hosts(batch);
     for job in &batch.jobs {
-        let prepared = PreparedJob::new(batch, job, Path::new(""))?;
-        let task_count = prepared.spec.task_count / prepared.spec.group_size.max(1);
+        let prepared_job = PreparedJob::new(batch, job, Path::new(""))?;
+        // The scheduler may split one user-visible task into a group of tasks. Count each group once.
+        let task_count = prepared_job.spec.task_count / prepared_job.spec.group_size.max(1);
         let dependency_names: Vec<&str> =
             job.dependencies.iter().map(|dependency| batch.jobs[dependency.job.0 as usize].name.as_str()).collect();
-        let after_suffix = if dependency_names.is_empty() {
+        let dependencies_suffix = if dependency_names.is_empty() {
             String::new()
         } else {
             format!(", after {}", dependency_names.join(", "))
         };
         let tasks_label = pluralize(u64::from(task_count), "task");
         print_stderr(&format!(
-            "  {}: {tasks_label}{after_suffix}; {}",
+            "  {}: {tasks_label}{dependencies_suffix}; {}",
             job.name,
-            describe_rerun_policy(prepared.spec.rerun)
+            describe_rerun_policy(prepared_job.spec.rerun)
         ));
         print_shared_inputs(batch, job)?;
         for index in 0..task_count {
-            match &prepared.tasks {
+            match &prepared_job.tasks {
                 PreparedTasks::KernelArray(kernel_array) => print_kernel_task(kernel_array, index)?,
                 _ => print_command_task(batch, job, index)?,
             }
@@ -59,8 +60,10 @@ fn print_kernel_task(kernel_array: &KernelArray, index: u32) -> Result<(), CliEr
 fn print_command_task(batch: &Batch, job: &Job, index: u32) -> Result<(), CliError> {
     let JobValues::Array(array) = &job.values else { return Ok(()) };
     let values = array.values(index);
+    // The sequence number is the element's position in the full array. It differs from `task_number` below only if
+    // `--only` selects a single element.
     let sequence_number = u64::from(array.position(index)) + 1;
-    let files = task_files(job, &values, sequence_number, true).unwrap_or_default();
+    let files = task_files(job, &values, sequence_number, /* runs_in_scratch */ true).unwrap_or_default();
     print_task(&command_line(job, &values, sequence_number), &files)?;
     let task_number = u64::from(index) + 1;
     if task_number <= MAX_INSPECTED_TASKS {

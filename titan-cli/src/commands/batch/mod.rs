@@ -35,8 +35,8 @@ pub(crate) struct BatchArgs {
     #[arg(long, value_name = "JOB[:N]", help_heading = None)]
     pub(crate) only: Option<String>,
     /// Allow jobs with more than ten million tasks
-    #[arg(long, help_heading = None)]
-    pub(crate) yes: bool,
+    #[arg(long = "yes", value_name = "YES", help_heading = None)]
+    pub(crate) allow_large_jobs: bool,
     /// Reuse results from earlier runs of this file. Titan skips a task if its command, environment, input contents and
     /// outputs are all unchanged
     #[arg(long, conflicts_with = "fresh", help_heading = None)]
@@ -68,7 +68,7 @@ Example batch file (see docs/reference/batch-file.md for all keys):
   outputs = [\"{file}.gz\"]";
 
 pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
-    if (args.check || args.dry_run) && args.common.noise.json {
+    if (args.check || args.dry_run) && args.common.reporting.json {
         let hint = "remove --json; --dry-run and --check print plain text";
         return Err(CliError::with_hint(exit::USAGE, "--json cannot be used with --dry-run or --check", hint));
     }
@@ -96,23 +96,24 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
             hint,
         ));
     }
-    let options = StartOptions { suggest_reuse: !args.fresh, ..frontend::start_options(&args.common.state) };
-    Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?, &args.common.state)?)
+    let options = StartOptions { suggest_reuse: !args.fresh, ..frontend::start_options(&args.common.storage) };
+    Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?, &args.common.storage)?)
 }
 
-/// Updates the batch file's services if an existing batch is already running them, and returns the exit code.
+/// If a batch from the same batch file is already running, updates its services and returns the exit code.
 ///
-/// Returns `None` if there is nothing to update, in which case the caller starts a new batch.
-pub(super) fn update_services(args: &BatchArgs) -> Result<Option<u8>, CliError> {
+/// Returns `None` if there is no such batch, if either batch has a job that is not a service, or if the options rule
+/// out an update. The caller then starts a new batch.
+pub(super) fn try_update_services(args: &BatchArgs) -> Result<Option<u8>, CliError> {
     if args.check || args.dry_run || args.only.is_some() {
         return Ok(None);
     }
     let batch = build_batch(args)?;
-    let store = BatchStore::locate(args.common.state.batch_dir.as_deref())?;
-    let Some(running_batch) = BatchHandle::update_services(&batch, &store, &frontend::terminal())? else {
+    let store = BatchStore::locate(args.common.storage.batch_dir.as_deref())?;
+    let Some(handle) = BatchHandle::update_services(&batch, &store, &frontend::terminal())? else {
         return Ok(None);
     };
-    let running_batch = running_batch.stored;
+    let running_batch = handle.stored;
     print(format!("{}\n", running_batch.id))?;
     if !batch.output.verbosity.is_quiet() {
         print_stderr(&format!(
@@ -121,12 +122,12 @@ pub(super) fn update_services(args: &BatchArgs) -> Result<Option<u8>, CliError> 
             running_batch.id,
             running_batch.command("status -f")
         ));
-        if let Some(holder) =
+        if let Some(lock_holder) =
             lock::batch_holder(&running_batch.path).filter(|_| !background::is_detached(&running_batch))
         {
             let cancel_command = running_batch.command("cancel");
             print_stderr(&format!(
-                "  the services were started without --detach, so they will stop when {holder} exits; to start over, \
+                "  the services were started without --detach, so they will stop when {lock_holder} exits; to start over, \
                  run: {cancel_command}"
             ));
         }
@@ -137,11 +138,11 @@ pub(super) fn update_services(args: &BatchArgs) -> Result<Option<u8>, CliError> 
 fn build_batch(args: &BatchArgs) -> Result<Batch, CliError> {
     let batch = args.common.new_batch("", BatchKind::Command)?;
     let context = BatchFileContext::for_cluster(&batch.cluster);
-    load(args, &args.file, batch, context)
+    load_jobs(args, &args.file, batch, context)
 }
 
 /// Adds the jobs from the batch file at `path` to `batch`.
-pub(super) fn load(
+pub(super) fn load_jobs(
     args: &BatchArgs,
     path: &Path,
     mut batch: Batch,
@@ -152,7 +153,7 @@ pub(super) fn load(
     if batch.output.json {
         batch.output.mode.mute();
     }
-    let context = BatchFileContext { allows_large_jobs: args.yes, ..context };
+    let context = BatchFileContext { allows_large_jobs: args.allow_large_jobs, ..context };
     Ok(batch_file::load(
         batch,
         &BatchFileRequest { path, display_path: &args.file, only: args.only.as_deref(), context },

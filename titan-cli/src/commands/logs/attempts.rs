@@ -11,19 +11,21 @@ use titan_store::spool::retained_output;
 use titan_store::view;
 
 use super::events::EventDecoder;
-use super::{LogSource, TaskOutputTail};
+use super::{LogSource, TaskOutputPrinter};
 use crate::exit::CliError;
 
-/// Prints the output of the last `max_attempts` attempts that were retried, interrupted or lost.
+/// Prints the output of the task's attempts that were retried, interrupted or lost. Only the last `max_attempts`
+/// attempts that have output are printed.
 ///
-/// Returns `false` if none of those attempts has any output.
-pub(super) fn print_incomplete(
+/// Returns `true` if any such attempt has output.
+pub(super) fn print_incomplete_attempts(
     source: &LogSource,
     task: TaskId,
     max_attempts: usize,
-    json: bool,
+    as_json: bool,
 ) -> Result<bool, CliError> {
     let batch = source.readable_batch();
+    // The decoder is only used to look up host names.
     let mut decoder = EventDecoder::default();
     let mut final_attempt = None;
     let mut attempt_hosts: SortedMap<AttemptId, HostId> = SortedMap::new();
@@ -55,6 +57,7 @@ pub(super) fn print_incomplete(
     };
     let incomplete_attempts =
         attempt_hosts.iter().filter(|(attempt, _)| Some(**attempt) != final_attempt && !is_running(attempt));
+    // For a detached batch, look in the temporary copy of the hosts' data first, then in the local batch directory.
     let open_output = |attempt| {
         retained_output::open_discarded(&batch.path, attempt)
             .or_else(|| retained_output::open_discarded(&source.batch.path, attempt))
@@ -63,11 +66,13 @@ pub(super) fn print_incomplete(
         incomplete_attempts.filter_map(|(attempt, host)| Some((attempt, host.0, open_output(*attempt)?))).collect();
     let has_output = !outputs.is_empty();
     let skip_count = outputs.len().saturating_sub(max_attempts);
-    for (attempt, host, file) in outputs.into_iter().skip(skip_count) {
-        let host = printable(&decoder.host_name(host).unwrap_or_default());
-        crate::stdio::print_stderr(&format!("titan: output of attempt {attempt} on {host}, which did not complete:"));
-        TaskOutputTail { file, splitter: RecordSplitter::default(), read_bytes: [0, 0], skip_bytes: [0, 0] }
-            .print_new_output(json, task)?;
+    for (attempt, host_index, file) in outputs.into_iter().skip(skip_count) {
+        let host_name = printable(&decoder.host_name(host_index).unwrap_or_default());
+        crate::stdio::print_stderr(&format!(
+            "titan: output of attempt {attempt} on {host_name}, which did not complete:"
+        ));
+        TaskOutputPrinter { file, splitter: RecordSplitter::default(), read_bytes: [0, 0], skip_bytes: [0, 0] }
+            .print_new_output(as_json, task)?;
     }
     Ok(has_output)
 }

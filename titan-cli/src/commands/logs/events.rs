@@ -9,7 +9,7 @@ use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_engine::json::format_line;
-use titan_manager::journal::{BootId, JobName, JournalEntry};
+use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry};
 use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::view;
@@ -24,8 +24,9 @@ use crate::signals::SignalListener;
 /// Prints the batch's events. With `--follow`, keeps printing until the batch finishes.
 pub(super) async fn print_events(args: &LogsArgs, mut source: LogSource) -> Result<u8, CliError> {
     let mut signals = SignalListener::install()?;
-    // Deduplicate events by content rather than by position, because `titan attach` replaces the hosts' journal with a
-    // local one that has different entries.
+    // Each poll rereads the entire journal, so skip the events that were already printed. Identify them by content
+    // rather than by position, because `titan attach` replaces a detached batch's journal with a local one that has
+    // different entries.
     let hasher = RandomState::new();
     let mut printed_keys = HashSet::<u64>::new();
     let mut was_running = true;
@@ -35,21 +36,27 @@ pub(super) async fn print_events(args: &LogsArgs, mut source: LogSource) -> Resu
         let mut decoder = EventDecoder::default();
         let mut lines = String::new();
         let mut new_keys = Vec::new();
-        let mut has_final_exit = false;
+        let mut has_batch_finished = false;
         view::read_journal(&batch.path, |entry| {
             let event = decoder.decode(&entry);
             decoder.apply(&entry);
             if let Some(event) = event {
-                has_final_exit = matches!(entry, JournalEntry::ManagerExited { is_final: true, .. });
+                has_batch_finished = matches!(entry, JournalEntry::ManagerExited { is_final: true, .. });
                 let key = match &entry {
-                    // For a task with output files, the finish time may differ between the two journals, so leave it
-                    // out of the key.
+                    // For a task with output files, the finish time may differ between the remote and the local
+                    // journal, so leave that time out of the key.
                     JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. }
                         if outcome.has_result =>
                     {
-                        hasher.hash_one((event.kind, outcome.task, outcome.attempt))
+                        hasher.hash_one((event.legacy_kind, outcome.task, outcome.attempt))
                     }
-                    _ => hasher.hash_one((event.at_ms, event.kind, &event.label, &event.host, &event.description)),
+                    _ => hasher.hash_one((
+                        event.at_ms,
+                        event.legacy_kind,
+                        &event.task_label,
+                        &event.host,
+                        &event.description,
+                    )),
                 };
                 if !printed_keys.contains(&key) {
                     new_keys.push(key);
@@ -63,7 +70,7 @@ pub(super) async fn print_events(args: &LogsArgs, mut source: LogSource) -> Resu
         // The status and the journal of a detached batch are fetched separately, so either one may show that the batch
         // has finished one poll before the other.
         let expects_more =
-            if source.snapshot.is_some() { !has_final_exit && (is_running || was_running) } else { is_running };
+            if source.snapshot.is_some() { !has_batch_finished && (is_running || was_running) } else { is_running };
         was_running = is_running;
         if !args.follow || !expects_more {
             return Ok(exit::SUCCESS);
@@ -77,9 +84,10 @@ pub(super) async fn print_events(args: &LogsArgs, mut source: LogSource) -> Resu
 /// Converts journal entries to events, using the job names, host names and assignments from earlier entries.
 #[derive(Default)]
 pub(super) struct EventDecoder {
-    jobs: Vec<JobName>,
-    hosts: Vec<String>,
-    /// Boot ID of the most recent manager.
+    jobs: Vec<JobDisplayInfo>,
+    host_names: Vec<String>,
+    /// Boot ID of the most recent manager, or `None` before the first one. [`BootId::Replicated`] means that the
+    /// manager ran on the hosts of a detached batch.
     boot_id: Option<BootId>,
     /// The task and host index of each assigned attempt.
     assignments: SortedMap<AttemptId, (TaskId, u32)>,
@@ -90,24 +98,26 @@ pub(super) struct EventDecoder {
 struct BatchEvent {
     at_ms: u64,
     task: Option<TaskId>,
-    label: Option<String>,
-    kind: &'static str,
+    task_label: Option<String>,
+    /// The value of the JSON key `event`. [`Self::to_json`] maps it to the current name.
+    legacy_kind: &'static str,
     host: Option<String>,
     reason: Option<String>,
-    seconds: Option<f64>,
+    /// Run time of a completed task.
+    wall_seconds: Option<f64>,
     description: String,
 }
 
 impl EventDecoder {
     /// Updates the decoder's state with `entry`.
     pub(super) fn apply(&mut self, entry: &JournalEntry) {
-        if let JournalEntry::ManagerStarted { hosts, jobs, boot, .. } = entry {
-            self.hosts = hosts.clone();
+        if let JournalEntry::ManagerStarted { host_names, jobs, boot, .. } = entry {
+            self.host_names = host_names.clone();
             self.jobs = jobs.clone();
             self.boot_id = Some(boot.clone());
         }
         if let JournalEntry::HostAdded(host) = entry {
-            host.add_to(&mut self.hosts);
+            host.add_to(&mut self.host_names);
         }
         if let JournalEntry::Manager { record: ManagerRecord::AttemptAssigned { task, attempt, host }, .. } = entry {
             self.assignments.insert(*attempt, (*task, host.0));
@@ -115,22 +125,26 @@ impl EventDecoder {
     }
 
     pub(super) fn host_name(&self, index: u32) -> Option<String> {
-        self.hosts.get(index as usize).cloned()
+        self.host_names.get(index as usize).cloned()
     }
 
     /// Returns the event for `entry`, or `None` if the entry is not shown. Call this before [`Self::apply`].
     fn decode(&self, entry: &JournalEntry) -> Option<BatchEvent> {
-        let batch_event =
-            |at_ms: u64, kind, description: String| BatchEvent { at_ms, kind, description, ..BatchEvent::default() };
+        let new_event = |at_ms: u64, legacy_kind, description: String| BatchEvent {
+            at_ms,
+            legacy_kind,
+            description,
+            ..BatchEvent::default()
+        };
         match entry {
-            JournalEntry::ManagerStarted { hosts, boot, at_ms, .. } => {
+            JournalEntry::ManagerStarted { host_names, boot, at_ms, .. } => {
                 let status = match (&self.boot_id, boot) {
                     (None, _) => "STARTED",
                     (Some(BootId::Replicated), BootId::Replicated) => "STARTED (new leader)",
                     (Some(_), BootId::Replicated) => "STARTED (detached)",
                     (Some(_), _) => "STARTED (resumed)",
                 };
-                Some(batch_event(*at_ms, "BEGAN", format!("batch {status} on {}", printable(&hosts.join(", ")))))
+                Some(new_event(*at_ms, "BEGAN", format!("batch {status} on {}", printable(&host_names.join(", ")))))
             }
             JournalEntry::Manager { record, at_ms } => self.decode_record(record, *at_ms),
             JournalEntry::ManagerExited { completion, is_final, at_ms, .. } => {
@@ -139,14 +153,11 @@ impl EventDecoder {
                     "batch {status}: {} completed, {} failed, {} cancelled",
                     completion.completed, completion.failed, completion.cancelled
                 );
-                Some(batch_event(*at_ms, "ENDED", description))
+                Some(new_event(*at_ms, "ENDED", description))
             }
             JournalEntry::HostAdded(host) => {
                 let description = format!("added host {}", printable(&host.name));
-                Some(BatchEvent {
-                    reason: Some(description.clone()),
-                    ..batch_event(host.at_ms, "CONTROL", description)
-                })
+                Some(BatchEvent { reason: Some(description.clone()), ..new_event(host.at_ms, "CONTROL", description) })
             }
             JournalEntry::ValuesRead { .. }
             | JournalEntry::TaskIdentified { .. }
@@ -158,40 +169,42 @@ impl EventDecoder {
             | JournalEntry::Output(_)
             | JournalEntry::ServiceUpdated { .. }
             | JournalEntry::CancelRequested
-            | JournalEntry::ServiceFiles { .. }
+            | JournalEntry::ServiceFilesChanged { .. }
             | JournalEntry::Timeline { .. } => None,
         }
     }
 
     fn decode_record(&self, record: &ManagerRecord, at_ms: u64) -> Option<BatchEvent> {
-        let task_event =
-            |task: TaskId, kind, host: Option<u32>, reason: Option<&String>, description: String| BatchEvent {
-                at_ms,
-                task: Some(task),
-                label: Some(task_label(&self.jobs, task)),
-                kind,
-                host: host.and_then(|host| self.host_name(host)),
-                reason: reason.cloned(),
-                seconds: None,
-                description,
+        let new_task_event =
+            |task: TaskId, legacy_kind, host_index: Option<u32>, reason: Option<&String>, description: String| {
+                BatchEvent {
+                    at_ms,
+                    task: Some(task),
+                    task_label: Some(task_label(&self.jobs, task)),
+                    legacy_kind,
+                    host: host_index.and_then(|host| self.host_name(host)),
+                    reason: reason.cloned(),
+                    wall_seconds: None,
+                    description,
+                }
             };
         match record {
             ManagerRecord::AttemptAssigned { task, attempt, host } => {
                 let description =
                     if self.assignments.contains_key(attempt) { "ADOPTED by the new manager" } else { "ASSIGNED" };
-                Some(task_event(*task, "GIVEN", Some(host.0), None, description.to_owned()))
+                Some(new_task_event(*task, "GIVEN", Some(host.0), None, description.to_owned()))
             }
             ManagerRecord::AttemptDropped { attempt } => {
-                let (task, host) = *self.assignments.get(attempt)?;
+                let (task, host_index) = *self.assignments.get(attempt)?;
                 let description =
                     "REVERTED to pending: the attempt was interrupted or never started; the task runs again \
                             when the batch continues or is resumed"
                         .to_owned();
-                Some(task_event(task, "TAKEN_BACK", Some(host), None, description))
+                Some(new_task_event(task, "TAKEN_BACK", Some(host_index), None, description))
             }
             ManagerRecord::AttemptFailed { task, host, reason, .. } => {
                 let description = format!("attempt failed: {}", printable(reason));
-                Some(task_event(*task, "ATTEMPT_FAILED", Some(host.0), Some(reason), description))
+                Some(new_task_event(*task, "ATTEMPT_FAILED", Some(host.0), Some(reason), description))
             }
             ManagerRecord::TaskFinished {
                 outcome: TaskOutcome { task, state, host, reason, process, .. },
@@ -199,7 +212,7 @@ impl EventDecoder {
             } => {
                 let wall_us = process.map(|process| process.wall_us).or(summary.map(|summary| summary.compute_us));
                 let wall_time = wall_us.filter(|_| *state == TaskLifecycle::Completed).map(Duration::from_micros);
-                let (kind, mut description) = match state {
+                let (legacy_kind, mut description) = match state {
                     TaskLifecycle::Completed => ("COMPLETED", "COMPLETED".to_owned()),
                     TaskLifecycle::Failed => ("FAILED", "FAILED".to_owned()),
                     _ => ("CANCELLED", "CANCELLED".to_owned()),
@@ -210,14 +223,14 @@ impl EventDecoder {
                 if let Some(wall_time) = wall_time {
                     description.push_str(&format!(" in {}", human_duration(wall_time)));
                 }
-                let event = task_event(*task, kind, host.map(|host| host.0), reason.as_ref(), description);
-                Some(BatchEvent { seconds: wall_time.map(|wall_time| wall_time.as_secs_f64()), ..event })
+                let event = new_task_event(*task, legacy_kind, host.map(|host| host.0), reason.as_ref(), description);
+                Some(BatchEvent { wall_seconds: wall_time.map(|wall_time| wall_time.as_secs_f64()), ..event })
             }
             ManagerRecord::Control { control, .. } => {
                 let description = describe_control(control, |host| self.host_name(host.0).unwrap_or_default());
                 Some(BatchEvent {
                     at_ms,
-                    kind: "CONTROL",
+                    legacy_kind: "CONTROL",
                     reason: Some(description.clone()),
                     description,
                     ..BatchEvent::default()
@@ -237,14 +250,15 @@ impl BatchEvent {
     fn to_text(&self) -> String {
         let timestamp = timestamp_json(self.at_ms);
         let timestamp = timestamp.as_str().unwrap_or("?");
-        let task = self.label.as_ref().map(|label| format!("task {}  ", printable(label))).unwrap_or_default();
-        let host = self.host.as_ref().map(|host| format!("  (host {})", printable(host))).unwrap_or_default();
-        format!("{timestamp}  {task}{}{host}", self.description)
+        let task_prefix =
+            self.task_label.as_ref().map(|label| format!("task {}  ", printable(label))).unwrap_or_default();
+        let host_suffix = self.host.as_ref().map(|host| format!("  (host {})", printable(host))).unwrap_or_default();
+        format!("{timestamp}  {task_prefix}{}{host_suffix}", self.description)
     }
 
     fn to_json(&self) -> Value {
-        // The `event` key keeps its legacy values for compatibility, and `kind` has the current names.
-        let kind = match self.kind {
+        // The `event` key keeps its legacy values for compatibility, and the `kind` key has the current names.
+        let kind = match self.legacy_kind {
             "BEGAN" => "STARTED",
             "GIVEN" => "ASSIGNED",
             "ENDED" => "STOPPED",
@@ -254,13 +268,13 @@ impl BatchEvent {
         json!({
             "at": timestamp_json(self.at_ms),
             "kind": kind,
-            "event": self.kind,
+            "event": self.legacy_kind,
             "job": self.task.map(|task| task.job.0),
             "task": self.task.map(|task| task.index),
-            "label": self.label,
+            "label": self.task_label,
             "host": self.host,
             "reason": self.reason,
-            "seconds": self.seconds,
+            "seconds": self.wall_seconds,
         })
     }
 }

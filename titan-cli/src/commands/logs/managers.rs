@@ -17,12 +17,13 @@ pub(super) async fn print_logs(batch: &StoredBatch, as_json: bool) -> Result<u8,
             "replicas delete their logs after the download; for a local manager's diagnostics, set TITAN_LOG=debug";
         CliError::with_hint(exit::USAGE, message, hint)
     })?;
-    let mut code = exit::NO_WORKERS;
-    for (host, log) in
+    // The exit code changes to success as soon as one log is fetched.
+    let mut exit_code = exit::NO_WORKERS;
+    for (host, fetch_result) in
         crate::commands::frontend::batch_handle(batch.clone()).client().diagnostics(&detach_record).await?
     {
-        let log = log.map(|log| String::from_utf8_lossy(&log).into_owned()).map_err(|error| error.to_string());
-        code = if log.is_ok() { exit::SUCCESS } else { code };
+        let log = fetch_result.map(|log| String::from_utf8_lossy(&log).into_owned()).map_err(|error| error.to_string());
+        exit_code = if log.is_ok() { exit::SUCCESS } else { exit_code };
         match &log {
             _ if as_json => {
                 let object = json!({ "host": host, "log": log.as_ref().ok(), "reason": log.as_ref().err() });
@@ -34,5 +35,5 @@ pub(super) async fn print_logs(batch: &StoredBatch, as_json: bool) -> Result<u8,
             Err(reason) => print_stderr(&printable(&format!("titan: cannot fetch the log of {host}: {reason}"))),
         }
     }
-    Ok(code)
+    Ok(exit_code)
 }

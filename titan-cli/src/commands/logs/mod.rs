@@ -36,7 +36,7 @@ use self::services::ServiceLogs;
 use super::frontend;
 use super::status::wait_for_next_poll;
 use crate::exit::{self, CliError};
-use crate::options::StateArgs;
+use crate::options::StorageOptions;
 use crate::signals::SignalListener;
 
 /// Show the event log of a batch, or the stdout and stderr of a task or service
@@ -59,7 +59,7 @@ pub(crate) struct LogsArgs {
     #[arg(long, conflicts_with_all = ["task", "follow"])]
     managers: bool,
     #[command(flatten)]
-    state: StateArgs,
+    storage: StorageOptions,
     /// Print one JSON object per line
     #[arg(long, help_heading = "Output")]
     json: bool,
@@ -78,16 +78,16 @@ all batches. Retry failed tasks with 'titan resume BATCH --retry-failed'.";
 
 /// Polling interval of `--follow` for a local batch.
 const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Polling interval of `--follow` for a batch that is managed by its hosts.
+/// Polling interval of `--follow` for a detached batch that is managed by remote hosts.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const READ_BUFFER_BYTES: usize = 64 << 10;
 
 pub(super) fn run(args: &LogsArgs) -> Result<u8, CliError> {
-    let store = BatchStore::locate_existing(args.state.batch_dir.as_deref())?;
+    let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
+    // A number without a task argument was probably meant as a task, so the hint explains the syntax.
     let batch = store.resolve(&args.batch).map_err(|error| match (&args.task, args.batch.parse::<u32>()) {
-        (None, Ok(task)) => {
-            error.with_hint(format!("to show task {task}, also specify its batch: titan logs BATCH {task}"))
-        }
+        (None, Ok(task_number)) => error
+            .with_hint(format!("to show task {task_number}, also specify its batch: titan logs BATCH {task_number}")),
         _ => error,
     })?;
     if args.managers {
@@ -95,12 +95,13 @@ pub(super) fn run(args: &LogsArgs) -> Result<u8, CliError> {
     }
     let source = LogSource::new(batch)?;
     match &args.task {
-        Some(task) => titan_engine::runtime::block_on(print_task_output(args, source, task)),
+        Some(selector) => titan_engine::runtime::block_on(print_task_output(args, source, selector)),
         None => titan_engine::runtime::block_on(events::print_events(args, source)),
     }
 }
 
-/// Locates a batch's logs, which are in the batch directory or, for a detached batch, in a downloaded snapshot.
+/// Locates a batch's logs. They are in the batch directory or, for a detached batch, in a *snapshot*: a temporary
+/// directory with a copy of the data on the hosts.
 struct LogSource {
     batch: StoredBatch,
     snapshot: Option<DetachedBatchSnapshot>,
@@ -120,7 +121,7 @@ impl LogSource {
 
     fn is_running(&self) -> bool {
         match &self.snapshot {
-            Some(snapshot) => BatchProgress::read(&snapshot.path).is_none_or(|progress| progress.end.is_none()),
+            Some(snapshot) => BatchProgress::read(&snapshot.path).is_none_or(|progress| progress.end_marker.is_none()),
             None => !matches!(BatchOwner::detect(&self.batch.path), BatchOwner::Unowned),
         }
     }
@@ -141,38 +142,45 @@ impl LogSource {
 /// Prints the output of a task or service. With `--follow`, keeps printing until the task or batch finishes.
 async fn print_task_output(args: &LogsArgs, mut source: LogSource, selector: &str) -> Result<u8, CliError> {
     let mut signals = SignalListener::install()?;
-    let recovered = view::recover_state(&source.readable_batch().path)?;
-    let task = find_task(&recovered, selector)?;
-    if let Some(logs) = find_service_logs(&source.readable_batch().path, &recovered, selector, task) {
+    let recovered_state = view::recover_state(&source.readable_batch().path)?;
+    let task = find_task(&recovered_state, selector)?;
+    if let Some(logs) = find_service_logs(&source.readable_batch().path, &recovered_state, selector, task) {
         return print_service_logs(args, source, logs, signals).await;
     }
-    let mut has_printed = args.all_attempts && attempts::print_incomplete(&source, task, usize::MAX, args.json)?;
-    let mut tails: SortedMap<String, TaskOutputTail> = SortedMap::new();
+    let mut has_printed = args.all_attempts
+        && attempts::print_incomplete_attempts(&source, task, /* max_attempts */ usize::MAX, args.json)?;
+    // One printer per output file, by the key in `OpenedTaskOutput::keyed_file`.
+    let mut printers: SortedMap<String, TaskOutputPrinter> = SortedMap::new();
     loop {
         let is_running = source.is_running();
         let batch = source.readable_batch();
         let final_attempt = find_final_attempt(&batch, task)?;
         let output = open_task_output(&source, task, final_attempt);
         let is_final = output.is_final;
-        if let Some((file_key, file)) = output.file {
+        if let Some((file_key, file)) = output.keyed_file {
             // The same output can reappear in a different file: it may be moved when the task finishes, and each
             // snapshot has a new copy. Skip the bytes that were already printed from the previous file.
-            let last_tail_bytes = tails.values().next_back().filter(|_| is_final).map(|tail| tail.read_bytes);
+            let previous_file_bytes =
+                printers.values().next_back().filter(|_| is_final).map(|printer| printer.read_bytes);
             let previous_snapshot_bytes =
-                source.snapshot.as_ref().and_then(|_| tails.remove(&file_key)).map(|tail| tail.read_bytes);
-            let printed_bytes = previous_snapshot_bytes.or(last_tail_bytes).unwrap_or_default();
-            let new_tail = || TaskOutputTail {
+                source.snapshot.as_ref().and_then(|_| printers.remove(&file_key)).map(|printer| printer.read_bytes);
+            let printed_bytes = previous_snapshot_bytes.or(previous_file_bytes).unwrap_or_default();
+            let new_printer = || TaskOutputPrinter {
                 file,
                 splitter: RecordSplitter::default(),
                 read_bytes: [0, 0],
                 skip_bytes: printed_bytes,
             };
-            tails.entry(file_key).or_insert_with(new_tail).print_new_output(args.json, task)?;
+            printers.entry(file_key).or_insert_with(new_printer).print_new_output(args.json, task)?;
         }
         if !args.follow || is_final || !is_running {
-            has_printed |= !tails.is_empty();
-            if !has_printed && (final_attempt.is_some() || !attempts::print_incomplete(&source, task, 1, args.json)?) {
-                explain_missing_output(&batch, &recovered, task);
+            has_printed |= !printers.is_empty();
+            // If there is neither output nor a final attempt, fall back to the last attempt that did not complete.
+            if !has_printed
+                && (final_attempt.is_some()
+                    || !attempts::print_incomplete_attempts(&source, task, /* max_attempts */ 1, args.json)?)
+            {
+                explain_missing_output(&batch, &recovered_state, task);
             }
             return Ok(exit::SUCCESS);
         }
@@ -187,13 +195,13 @@ async fn print_task_output(args: &LogsArgs, mut source: LogSource, selector: &st
 /// Returns `None` if the task has no service log.
 fn find_service_logs(
     batch_dir: &Path,
-    recovered: &RecoveredState,
+    recovered_state: &RecoveredState,
     selector: &str,
     task: TaskId,
 ) -> Option<ServiceLogs> {
-    let job_tasks = (0..recovered.task_count(task.job)).map(|index| TaskId { index, ..task });
+    let job_tasks = (0..recovered_state.task_count(task.job)).map(|index| TaskId { index, ..task });
     let selected_tasks = job_tasks.filter(|candidate| !selector.contains(':') || *candidate == task);
-    ServiceLogs::find(batch_dir, selected_tasks.map(|task| (task, task_label(&recovered.job_names, task))))
+    ServiceLogs::find(batch_dir, selected_tasks.map(|task| (task, task_label(&recovered_state.job_display_info, task))))
 }
 
 async fn print_service_logs(
@@ -211,14 +219,14 @@ async fn print_service_logs(
     }
 }
 
-fn explain_missing_output(batch: &StoredBatch, recovered: &RecoveredState, task: TaskId) {
-    let label = task_label(&recovered.job_names, task);
-    let explanation = match recovered.is_reported(task) {
+fn explain_missing_output(batch: &StoredBatch, recovered_state: &RecoveredState, task: TaskId) {
+    let label = task_label(&recovered_state.job_display_info, task);
+    let explanation = match recovered_state.is_reported(task) {
         true => {
             "has no stored output: either the task printed nothing, or its output exceeded the log size limit (use \
              --results DIR to save all output)"
         }
-        false if recovered.has_finished(task) => "has no output",
+        false if recovered_state.has_finished(task) => "has no output",
         false => "has no output yet",
     };
     crate::stdio::print_stderr(&format!("titan: task {} of batch {} {explanation}", printable(&label), batch.id));
@@ -227,7 +235,7 @@ fn explain_missing_output(batch: &StoredBatch, recovered: &RecoveredState, task:
 /// The file that currently holds a task's output.
 struct OpenedTaskOutput {
     /// A key that identifies the file across polls, and the open file. `None` if there is no output.
-    file: Option<(String, StoredResult)>,
+    keyed_file: Option<(String, StoredResult)>,
     /// Whether the file is the task's final result, so that no more output will follow.
     is_final: bool,
 }
@@ -249,29 +257,35 @@ fn find_final_attempt(batch: &StoredBatch, task: TaskId) -> Result<Option<Attemp
 fn open_task_output(source: &LogSource, task: TaskId, final_attempt: Option<AttemptId>) -> OpenedTaskOutput {
     let batch = source.readable_batch();
     let open_result_in = |batch_dir: &Path| {
-        let open_spooled = || File::open(batch_dir.join("spool").join(task.to_string())).ok().map(StoredResult::Large);
-        retained_output::open(batch_dir, task, final_attempt).or_else(open_spooled)
+        // A result waits in the `spool` subdirectory until Titan has reported it to the user.
+        let open_unreported =
+            || File::open(batch_dir.join("spool").join(task.to_string())).ok().map(StoredResult::OnDisk);
+        retained_output::open(batch_dir, task, final_attempt).or_else(open_unreported)
     };
     // A snapshot omits results that were already downloaded, so fall back to the local batch directory.
     let open_local = || source.snapshot.as_ref().and(final_attempt).and_then(|_| open_result_in(&source.batch.path));
     if let Some(file) = open_result_in(&batch.path).or_else(open_local) {
-        return OpenedTaskOutput { file: Some(("kept".to_owned(), file)), is_final: true };
+        // The key is arbitrary, but must differ from the attempt IDs that are the keys of partial output.
+        return OpenedTaskOutput { keyed_file: Some(("kept".to_owned(), file)), is_final: true };
     }
     let progress = BatchProgress::read(&batch.path).unwrap_or_default();
     let mut running_tasks = progress.workers.iter().flat_map(|worker| &worker.running);
-    let attempt = running_tasks.find(|running| (running.job, running.task) == (task.job.0, task.index));
-    let file = attempt.and_then(|running| {
+    let running_task =
+        running_tasks.find(|running_task| (running_task.job, running_task.task) == (task.job.0, task.index));
+    // `open_discarded` also opens the partial output of an attempt that is still running.
+    let keyed_file = running_task.and_then(|running_task| {
         Some((
-            running.attempt.clone(),
-            retained_output::open_discarded(&batch.path, AttemptId::parse(&running.attempt)?)?,
+            running_task.attempt.clone(),
+            retained_output::open_discarded(&batch.path, AttemptId::parse(&running_task.attempt)?)?,
         ))
     });
-    OpenedTaskOutput { file, is_final: false }
+    OpenedTaskOutput { keyed_file, is_final: false }
 }
 
-/// Incrementally prints a file of capture records that may still be growing.
-struct TaskOutputTail {
+/// Incrementally prints a task's output file, which may still be growing.
+struct TaskOutputPrinter {
     file: StoredResult,
+    /// Splits the file into records, each of which holds a chunk of stdout, of stderr, or of an output file.
     splitter: RecordSplitter,
     /// Number of stdout and stderr bytes read so far, including skipped bytes.
     read_bytes: [usize; 2],
@@ -279,9 +293,9 @@ struct TaskOutputTail {
     skip_bytes: [usize; 2],
 }
 
-impl TaskOutputTail {
+impl TaskOutputPrinter {
     /// Prints the output that was appended since the last call.
-    fn print_new_output(&mut self, json: bool, task: TaskId) -> Result<(), CliError> {
+    fn print_new_output(&mut self, as_json: bool, task: TaskId) -> Result<(), CliError> {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         loop {
             let length = self.file.read(&mut buffer).map_err(|error| read_error(&error))?;
@@ -291,16 +305,16 @@ impl TaskOutputTail {
             let mut print_result = Ok(());
             let Self { splitter, read_bytes, skip_bytes, .. } = self;
             let split_result = splitter.push(&buffer[..length], |channel, bytes| {
-                let stream = match channel {
+                let stream_index = match channel {
                     CaptureChannel::Stdout => 0,
                     CaptureChannel::Stderr => 1,
                     CaptureChannel::Entry | CaptureChannel::Content => return,
                 };
-                let skipped = skip_bytes[stream].min(bytes.len());
-                skip_bytes[stream] -= skipped;
-                read_bytes[stream] += bytes.len();
-                if print_result.is_ok() && skipped < bytes.len() {
-                    print_result = print_chunk(stream, &bytes[skipped..], json, task);
+                let skipped_len = skip_bytes[stream_index].min(bytes.len());
+                skip_bytes[stream_index] -= skipped_len;
+                read_bytes[stream_index] += bytes.len();
+                if print_result.is_ok() && skipped_len < bytes.len() {
+                    print_result = print_chunk(stream_index, &bytes[skipped_len..], as_json, task);
                 }
             });
             print_result?;
@@ -309,15 +323,15 @@ impl TaskOutputTail {
     }
 }
 
-/// Prints a chunk of task output. `stream` is 0 for stdout and 1 for stderr.
-fn print_chunk(stream: usize, bytes: &[u8], json: bool, task: TaskId) -> Result<(), CliError> {
-    if json {
-        let stream = ["stdout", "stderr"][stream];
+/// Prints a chunk of task output. `stream_index` is 0 for stdout and 1 for stderr.
+fn print_chunk(stream_index: usize, bytes: &[u8], as_json: bool, task: TaskId) -> Result<(), CliError> {
+    if as_json {
+        let stream_name = ["stdout", "stderr"][stream_index];
         let text = titan_lifecycle::logs::task_json::bytes_to_json(bytes);
-        let object = json!({ "job": task.job.0, "task": task.index, "stream": stream, "text": text });
+        let object = json!({ "job": task.job.0, "task": task.index, "stream": stream_name, "text": text });
         return crate::stdio::print_json("output", object).map(drop);
     }
-    if stream == 1 {
+    if stream_index == 1 {
         let _ = io::stderr().write_all(bytes);
         return Ok(());
     }
@@ -329,6 +343,6 @@ fn read_error(error: &io::Error) -> CliError {
 }
 
 /// Resolves a task selector such as `17`, `JOB` or `JOB:17`.
-pub(super) fn find_task(recovered: &RecoveredState, selector: &str) -> Result<TaskId, CliError> {
-    Ok(view::find_task(&recovered.job_names, |job| recovered.task_count(job), selector)?)
+pub(super) fn find_task(recovered_state: &RecoveredState, selector: &str) -> Result<TaskId, CliError> {
+    Ok(view::find_task(&recovered_state.job_display_info, |job| recovered_state.task_count(job), selector)?)
 }

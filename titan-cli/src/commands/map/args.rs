@@ -1,4 +1,4 @@
-//! The arguments of `titan map`. The doc comments on the clap types are the `--help` text.
+//! The arguments of `titan map`. The doc comments on [`MapArgs`] and on the option fields are the `--help` text.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ use crate::options::CommonOptions;
 pub(crate) struct MapArgs {
     /// Command, its arguments and the sources of values; Titan's options must come before the command
     #[arg(value_name = "COMMAND", trailing_var_arg = true, hide = true)]
-    pub(crate) words: Vec<OsString>,
+    pub(crate) command_and_sources: Vec<OsString>,
     #[command(flatten)]
     pub(crate) common: CommonOptions,
     #[command(flatten)]
@@ -68,7 +68,9 @@ Examples:
 Use 'titan status' to see progress and 'titan logs BATCH' to see failures.
 Use 'titan resume' to continue an interrupted batch.";
 
-/// Default and maximum length of a packed command line. Linux limits one argument, such as a script, to 128 KiB.
+/// Default and maximum length of a command line that is packed with values by `--xargs`, `-m` or `-X`.
+///
+/// Linux limits a single argument, such as a script, to 128 KiB.
 pub(super) const MAX_COMMAND_BYTES: u32 = 128_000;
 
 /// Examples that appear in `--help`, but not in `-h`.
@@ -80,7 +82,7 @@ More examples:
   titan map -a commands.txt
   titan map --base run --csv --header : ./run {model} {seed} :::: table.csv ::: seed 1 2";
 
-/// Where values come from and how they become arguments.
+/// Options that control where values come from and how they become arguments.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Values")]
 pub(crate) struct ValueOptions {
@@ -165,6 +167,7 @@ impl ValueOptions {
         self.pack_mode().is_some()
     }
 
+    /// Returns how values are packed into command lines, or `None` if each task gets a fixed number of values.
     pub(super) fn pack_mode(&self) -> Option<PackMode> {
         let modes =
             [(self.xargs, PackMode::Fill), (self.multiple, PackMode::Spread), (self.context_replace, PackMode::Repeat)];
@@ -172,7 +175,7 @@ impl ValueOptions {
     }
 }
 
-/// Files that tasks get and leave.
+/// Options that declare the input and output files of tasks.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Files")]
 pub(crate) struct FileOptions {
@@ -203,11 +206,11 @@ pub(crate) struct FileOptions {
     #[arg(long, value_name = "TIME", value_parser = parse_checkpoint_interval, requires = "checkpoint")]
     pub(crate) checkpoint_interval: Option<Duration>,
     /// Allow a value or program to be a local file that is not declared as an input, and several tasks to declare the same output
-    #[arg(long)]
-    pub(crate) no_stage_check: bool,
+    #[arg(long = "no-stage-check")]
+    pub(crate) skip_file_checks: bool,
 }
 
-/// How the processes of tasks run.
+/// Options that control how task processes run, and which resources they need.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Tasks")]
 pub(crate) struct ProcessOptions {
@@ -269,10 +272,10 @@ pub(crate) struct ProcessOptions {
     pub(crate) resources: Vec<(String, u32)>,
     /// Run only on hosts that match all of these labels, such as audio,!slow,os=linux
     #[arg(long = "where", value_name = "LABELS", value_parser = parse_where)]
-    pub(crate) wanted: Vec<LabelConstraints>,
+    pub(crate) label_constraints: Vec<LabelConstraints>,
 }
 
-/// Ways to print and keep the output of tasks.
+/// Options that control how task output is printed and saved.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Output")]
 pub(crate) struct PrintingOptions {

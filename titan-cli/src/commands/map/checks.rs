@@ -19,7 +19,7 @@ pub(super) fn check_options(args: &MapArgs) -> Result<(), CliError> {
     gnu::check(args)?;
     let is_resuming = args.printing.resume || args.printing.resume_failed;
     if let Some(path) = args.printing.results.as_ref().filter(|_| !is_resuming) {
-        results::check(path).map_err(|error| {
+        results::check_empty(path).map_err(|error| {
             CliError::with_hint(exit::USAGE, format!("--results: {error}"), "specify a new or empty directory")
         })?;
     }
@@ -35,11 +35,11 @@ pub(super) fn check_options(args: &MapArgs) -> Result<(), CliError> {
         let message = format!("--tmpdir {}: no such directory", printable(&directory.to_string_lossy()));
         return Err(CliError::with_hint(exit::USAGE, message, "create the directory first"));
     }
-    if args.printing.dry_run && args.common.noise.json {
+    if args.printing.dry_run && args.common.reporting.json {
         let hint = "remove --json; a dry run prints one line per task";
         return Err(CliError::with_hint(exit::USAGE, "--json cannot be used with --dry-run", hint));
     }
-    if args.common.noise.json && args.printing.tag {
+    if args.common.reporting.json && args.printing.tag {
         let hint = "remove --tag; each JSON object already includes its task's values";
         return Err(CliError::with_hint(exit::USAGE, "--tag cannot be used with --json", hint));
     }
@@ -58,12 +58,13 @@ fn parse_env_var(arg: &OsStr) -> Result<EnvVar, CliError> {
             let message = format!("--env {}: the variable name is missing", arg.display());
             return Err(CliError::with_hint(exit::USAGE, message, "use --env NAME=VALUE"));
         }
-        return Ok(env_var(&bytes[..equals_index], &bytes[equals_index + 1..]));
+        return Ok(new_env_var(&bytes[..equals_index], &bytes[equals_index + 1..]));
     }
+    // Without a value, the name refers to a local environment variable, or else to an exported bash function.
     let function_var = bash_function_var(bytes);
     match (std::env::var_os(arg), std::env::var_os(OsStr::from_bytes(&function_var))) {
-        (Some(value), _) if !arg.is_empty() => Ok(env_var(bytes, value.as_bytes())),
-        (_, Some(value)) => Ok(env_var(&function_var, value.as_bytes())),
+        (Some(value), _) if !arg.is_empty() => Ok(new_env_var(bytes, value.as_bytes())),
+        (_, Some(value)) => Ok(new_env_var(&function_var, value.as_bytes())),
         _ => {
             let message = format!("--env {}: the variable is not set in the local environment", arg.display());
             Err(CliError::with_hint(exit::USAGE, message, "use --env NAME=VALUE, or export the variable first"))
@@ -71,7 +72,7 @@ fn parse_env_var(arg: &OsStr) -> Result<EnvVar, CliError> {
     }
 }
 
-pub(crate) fn env_var(name: &[u8], value: &[u8]) -> EnvVar {
+pub(crate) fn new_env_var(name: &[u8], value: &[u8]) -> EnvVar {
     EnvVar { name: name.to_vec(), value: value.into() }
 }
 
@@ -84,15 +85,15 @@ fn bash_function_var(function_name: &[u8]) -> Vec<u8> {
 /// function.
 pub(super) fn check_shell_function(cluster: &Cluster, command: &[Vec<u8>], env: &[EnvVar]) -> Result<(), CliError> {
     let remote_host = cluster.hosts.iter().find(|host| host.reach != Reach::Local);
-    let (Some(host), Some(name)) = (remote_host, command.first()) else { return Ok(()) };
-    let function_var = bash_function_var(name);
-    let is_exported_function = !name.contains(&0) && std::env::var_os(OsStr::from_bytes(&function_var)).is_some();
-    let name = printable(&String::from_utf8_lossy(name));
-    if !is_exported_function || env.iter().any(|var| var.name == function_var) || program_exists(&name) {
+    let (Some(host), Some(program)) = (remote_host, command.first()) else { return Ok(()) };
+    let function_var = bash_function_var(program);
+    let is_exported_function = !program.contains(&0) && std::env::var_os(OsStr::from_bytes(&function_var)).is_some();
+    let program = printable(&String::from_utf8_lossy(program));
+    if !is_exported_function || env.iter().any(|var| var.name == function_var) || program_exists(&program) {
         return Ok(());
     }
-    let message = format!("'{name}' is a local shell function and is not available on {}", host.name);
-    Err(CliError::with_hint(exit::USAGE, message, format!("copy the function to the hosts with --env {name}")))
+    let message = format!("'{program}' is a local shell function and is not available on {}", host.name);
+    Err(CliError::with_hint(exit::USAGE, message, format!("copy the function to the hosts with --env {program}")))
 }
 
 /// Validates `--workdir DIR`.

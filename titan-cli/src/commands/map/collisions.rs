@@ -18,20 +18,26 @@ use crate::exit::{self, CliError};
 
 /// Maximum number of tasks to compare. Collisions among later tasks are detected when those tasks finish.
 pub(super) const MAX_CHECKED_TASKS: usize = 100_000;
-/// Extensions that identify a path as a file even before it exists.
+/// Space-separated extensions that identify a path as a file even before it exists.
 const FILE_EXTENSIONS: &str = "bin bz2 csv dat exr gif gz h5 hdf5 html jpeg jpg json jsonl log mat md mkv mp3 mp4 nc npy npz onnx \
     out pdf pickle pkl png pt pth rds safetensors svg tar tif tiff tsv txt wav webp xlsx xml xz yaml yml zip zst";
 
-pub(super) fn check<'v>(batch: &Batch, job: &Job, tasks: impl Iterator<Item = &'v ValueRow>) -> Result<(), CliError> {
+/// Fails if two tasks with different values declare the same output file. `value_rows` has one row per task.
+pub(super) fn check<'v>(
+    batch: &Batch,
+    job: &Job,
+    value_rows: impl Iterator<Item = &'v ValueRow>,
+) -> Result<(), CliError> {
+    // Maps each output path to the number and values of the first task that declares it.
     let mut first_writers: HashMap<Vec<u8>, (u64, &ValueRow)> = HashMap::new();
-    for (number, values) in (1..).zip(tasks) {
-        let files = task_files(job, values, number, true).unwrap_or_default();
+    for (task_number, values) in (1..).zip(value_rows) {
+        let files = task_files(job, values, task_number, /* runs_in_scratch */ true).unwrap_or_default();
         for output in files.outputs.iter().filter(|output| !output.pattern.is_glob) {
-            let (first_number, first_values) = *first_writers
+            let (first_task_number, first_values) = *first_writers
                 .entry(output.declared_path().into_os_string().into_encoded_bytes())
-                .or_insert((number, values));
+                .or_insert((task_number, values));
             // Tasks with the same values probably write the same content.
-            if first_values == values || !is_file(batch, output) {
+            if first_values == values || !is_certainly_file(batch, output) {
                 continue;
             }
             if is_input(batch, job, &files, output) {
@@ -39,7 +45,7 @@ pub(super) fn check<'v>(batch: &Batch, job: &Job, tasks: impl Iterator<Item = &'
             }
             let path = output.declared_path();
             let message = format!(
-                "tasks {first_number} and {number} would both write the output {}",
+                "tasks {first_task_number} and {task_number} would both write the output {}",
                 printable(&path.to_string_lossy())
             );
             let hint = "give each task its own output with a placeholder such as {} or {#}, in both -o and the command; to skip this \
@@ -50,7 +56,8 @@ pub(super) fn check<'v>(batch: &Batch, job: &Job, tasks: impl Iterator<Item = &'
     Ok(())
 }
 
-fn is_file(batch: &Batch, output: &DeclaredOutput) -> bool {
+/// Returns `true` if `output` is an existing file, or if it does not exist but has a well-known file extension.
+fn is_certainly_file(batch: &Batch, output: &DeclaredOutput) -> bool {
     let path = batch.root.join(output.declared_path());
     let is_file_extension = |extension: &OsStr| {
         FILE_EXTENSIONS.split(' ').any(|candidate| candidate.as_bytes().eq_ignore_ascii_case(extension.as_bytes()))

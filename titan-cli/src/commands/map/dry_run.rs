@@ -17,42 +17,49 @@ use crate::commands::dry_run::{
 use crate::exit::{self, CliError};
 use crate::stdio::print_stderr;
 
-pub(super) fn dry_run(batch: &Batch, values: ValueRows, logged_tasks: &LoggedTasks) -> Result<u8, CliError> {
+/// Prints the hosts, and then every task except the `logged_tasks`, which `--resume` skips.
+pub(super) fn dry_run(batch: &Batch, value_rows: ValueRows, logged_tasks: &LoggedTasks) -> Result<u8, CliError> {
     print_hosts(batch);
     let Some(job) = batch.jobs.first() else { return Ok(exit::SUCCESS) };
     print_shared_inputs(batch, job)?;
     let is_each_host = matches!(job.values, JobValues::OnHost(_));
-    let values = if is_each_host { Box::new(std::iter::once(Ok(Vec::new()))) } else { values };
+    // With `--each-host`, every host runs the same command, so show a single task without values.
+    let value_rows = if is_each_host { Box::new(std::iter::once(Ok(Vec::new()))) } else { value_rows };
     let mut task_count = 0;
-    for (number, values) in (1..).zip(values) {
+    for (task_number, values) in (1..).zip(value_rows) {
         let values = values.map_err(|reason| CliError::new(exit::USAGE, reason))?;
-        if !u32::try_from(number - 1).is_ok_and(|index| logged_tasks.contains_key(&index)) {
-            show_task(job, &values, number)?;
+        if !u32::try_from(task_number - 1).is_ok_and(|index| logged_tasks.contains_key(&index)) {
+            show_task(job, &values, task_number)?;
             task_count += 1;
         }
     }
-    let rerun = PreparedJob::new(batch, job, Path::new(""))?.spec.rerun;
-    let assumption = if rerun != RerunPolicy::Lost && !job.is_idempotent {
+    let rerun_policy = PreparedJob::new(batch, job, Path::new(""))?.spec.rerun;
+    // Every policy except `Lost` allows two attempts of a task to run at the same time.
+    let assumption_note = if rerun_policy != RerunPolicy::Lost && !job.is_idempotent {
         " (Titan assumes that the task has no side effects besides its outputs)"
     } else {
         ""
     };
-    print_stderr(&format!("  {}; {}{assumption}", pluralize(task_count, "task"), describe_rerun_policy(rerun)));
+    print_stderr(&format!(
+        "  {}; {}{assumption_note}",
+        pluralize(task_count, "task"),
+        describe_rerun_policy(rerun_policy)
+    ));
     Ok(exit::SUCCESS)
 }
 
-fn show_task(job: &Job, values: &[Vec<u8>], number: u64) -> Result<(), CliError> {
-    let line = command_line(job, values, number);
-    let label = format!("  task {number}");
-    match task_files(job, values, number, job.has_files()) {
+fn show_task(job: &Job, values: &[Vec<u8>], task_number: u64) -> Result<(), CliError> {
+    let command = command_line(job, values, task_number);
+    let label = format!("  task {task_number}");
+    match task_files(job, values, task_number, job.has_files()) {
         Ok(files) => {
-            print_task(&line, &files)?;
-            if number <= MAX_INSPECTED_TASKS {
-                print_input_summary(&label, Path::new(""), &files.inputs, false);
+            print_task(&command, &files)?;
+            if task_number <= MAX_INSPECTED_TASKS {
+                print_input_summary(&label, Path::new(""), &files.inputs, /* has_dependencies */ false);
             }
         }
         Err(error) => {
-            print_task(&line, &TaskFiles::default())?;
+            print_task(&command, &TaskFiles::default())?;
             print_stderr(&format!("{label}: {error}"));
         }
     }

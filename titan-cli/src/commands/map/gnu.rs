@@ -92,13 +92,13 @@ impl Args for GnuOptions {
 
 impl FromArgMatches for GnuOptions {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let hints = unsupported_options().map(|(arg, hint)| (arg.get_id().to_string(), hint));
+        let hints_by_option = unsupported_options().map(|(arg, hint)| (arg.get_id().to_string(), hint));
         let is_set = |name: &str| matches.value_source(name) == Some(ValueSource::CommandLine);
         let custom_placeholder = |(name, _, standard_placeholder)| {
             Some((matches.get_one::<String>(name)?.clone().into_bytes(), standard_placeholder))
         };
         let custom_placeholders = PLACEHOLDER_OPTIONS.into_iter().filter_map(custom_placeholder).collect();
-        Ok(Self { unsupported: hints.into_iter().find(|(name, _)| is_set(name)), custom_placeholders })
+        Ok(Self { unsupported: hints_by_option.into_iter().find(|(name, _)| is_set(name)), custom_placeholders })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -113,7 +113,7 @@ pub(super) fn check(args: &MapArgs) -> Result<(), CliError> {
         return Err(CliError::with_hint(exit::USAGE, format!("{option} is not supported"), hint));
     }
     let has_marker = |arg: &OsString, marker: &[u8]| arg.as_bytes().windows(2).any(|pair| pair == marker);
-    let mut command_args = args.words.iter().chain(&args.values.script);
+    let mut command_args = args.command_and_sources.iter().chain(&args.values.script);
     match command_args.find(|arg| has_marker(arg, b"{=") && has_marker(arg, b"=}")) {
         Some(arg) => {
             let message =
@@ -127,7 +127,7 @@ pub(super) fn check(args: &MapArgs) -> Result<(), CliError> {
 /// Warns of arguments that GNU parallel would interpret, but that Titan passes to the program unchanged.
 pub(super) fn warn_of_shell_syntax(command: &[OsString], args: &MapArgs) {
     let command_args: Vec<&[u8]> = command.iter().map(|arg| arg.as_bytes()).collect();
-    if let Some((arg, hint)) = find_uninterpreted_syntax(&command_args).filter(|_| !args.common.noise.quiet) {
+    if let Some((arg, hint)) = find_uninterpreted_syntax(&command_args).filter(|_| !args.common.reporting.quiet) {
         let arg = printable(&String::from_utf8_lossy(arg));
         print_stderr(&format!("titan: warning: '{arg}' is passed to the program unchanged; {hint}"));
     }
@@ -136,34 +136,37 @@ pub(super) fn warn_of_shell_syntax(command: &[OsString], args: &MapArgs) {
 /// Returns the first argument that looks like Perl or shell syntax, and a hint.
 fn find_uninterpreted_syntax<'a>(args: &[&'a [u8]]) -> Option<(&'a [u8], String)> {
     const OPERATORS: [&str; 11] = ["|", "||", "&&", "&", ";", ">", ">>", "<", "2>", "2>&1", ">&2"];
-    /// Programs that accept shell operators as arguments, or pass them to a shell.
-    const INTERPRETERS: [&str; 10] = ["find", "fd", "expr", "test", "[", "tr", "ssh", "sh", "bash", "eval"];
-    let perl_start = args.iter().position(|arg| memchr::memmem::find(arg, b"{=").is_some());
-    if let Some(start) = perl_start.filter(|start| args[*start..].iter().any(|arg| arg.ends_with(b"=}"))) {
+    /// Programs whose arguments are not checked, because they accept shell operators or pass them to a shell.
+    const EXEMPT_PROGRAMS: [&str; 10] = ["find", "fd", "expr", "test", "[", "tr", "ssh", "sh", "bash", "eval"];
+    let perl_start_index = args.iter().position(|arg| memchr::memmem::find(arg, b"{=").is_some());
+    if let Some(start) = perl_start_index.filter(|start| args[*start..].iter().any(|arg| arg.ends_with(b"=}"))) {
         return Some((args[start], format!("Perl expressions are not supported: {PERL_HINT}")));
     }
     let program = args.first()?.rsplit(|byte| *byte == b'/').next()?;
-    if INTERPRETERS.iter().any(|name| name.as_bytes() == program) {
+    if EXEMPT_PROGRAMS.iter().any(|name| name.as_bytes() == program) {
         return None;
     }
+    // `pair` holds the previous argument, which is at `index`, and the argument to check.
     let is_shell_syntax = |(index, pair): &(usize, &[&[u8]])| {
         let is_option_value = pair[0].starts_with(b"-") && pair[0].len() > 1;
         let arg = pair[1];
         let is_operator = OPERATORS.iter().any(|operator| operator.as_bytes() == arg);
-        let is_script = [&b"sed"[..], b"awk", b"gawk"].contains(&program) || arg.contains(&b' ');
-        let is_followed_by_text = index + 2 < args.len() || !arg.ends_with(b";");
-        let has_command_separator =
-            !is_script && is_followed_by_text && (arg.ends_with(b";") || arg.windows(2).any(|window| window == b"};"));
+        let may_be_script = [&b"sed"[..], b"awk", b"gawk"].contains(&program) || arg.contains(&b' ');
+        // A semicolon at the very end of the command does not separate two commands.
+        let is_not_trailing_semicolon = index + 2 < args.len() || !arg.ends_with(b";");
+        let has_command_separator = !may_be_script
+            && is_not_trailing_semicolon
+            && (arg.ends_with(b";") || arg.windows(2).any(|window| window == b"};"));
         let is_redirection = arg.starts_with(b">") && arg.contains(&b'{');
         let is_expansion =
-            arg.starts_with(b"$(") || arg.starts_with(b"$PARALLEL_") || (program == b"echo" && is_variable(arg));
+            arg.starts_with(b"$(") || arg.starts_with(b"$PARALLEL_") || (program == b"echo" && is_shell_variable(arg));
         is_expansion || (!is_option_value && (is_operator || has_command_separator || is_redirection))
     };
     let (_, pair) = args.windows(2).enumerate().find(is_shell_syntax)?;
     Some((pair[1], "to have a shell interpret it, use: titan map -s 'SCRIPT'".to_owned()))
 }
 
-fn is_variable(arg: &[u8]) -> bool {
+fn is_shell_variable(arg: &[u8]) -> bool {
     matches!(arg, [b'$', b'{' | b'_' | b'A'..=b'Z' | b'a'..=b'z', ..])
 }
 
@@ -171,7 +174,7 @@ fn is_variable(arg: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    fn flagged_arg(line: &str) -> Option<String> {
+    fn first_suspicious_arg(line: &str) -> Option<String> {
         let args: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
         find_uninterpreted_syntax(&args).map(|(arg, _)| String::from_utf8_lossy(arg).into_owned())
     }
@@ -186,14 +189,14 @@ mod tests {
             ("md5sum {} >{}.md5", ">{}.md5"),
             ("echo $HOME", "$HOME"),
         ] {
-            assert_eq!(flagged_arg(line).as_deref(), Some(expected), "{line}");
+            assert_eq!(first_suspicious_arg(line).as_deref(), Some(expected), "{line}");
         }
     }
 
     #[test]
-    fn legitimate_arguments_are_not_flagged() {
+    fn legitimate_arguments_cause_no_warning() {
         for line in ["find {} -exec rm x ;", "cut -d ; -f1", "sed s/a/b/; {}", "tr | ,", "awk $NF {}", "psql {};", ""] {
-            assert_eq!(flagged_arg(line), None, "{line}");
+            assert_eq!(first_suspicious_arg(line), None, "{line}");
         }
     }
 }

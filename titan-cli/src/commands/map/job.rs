@@ -22,7 +22,9 @@ use super::args::{MapArgs, ValueOptions};
 use super::checks;
 use crate::exit::{self, CliError};
 
-/// Builds the job, without its values. `parser` defines the available placeholders.
+/// Builds the job, without its values.
+///
+/// `parser` defines the available placeholders. `chunk_stdin` is the stdin of the tasks with `--pipe` or `--pipepart`.
 pub(crate) fn build(
     args: &MapArgs,
     batch: &Batch,
@@ -32,11 +34,12 @@ pub(crate) fn build(
     chunk_stdin: Option<StdinSpec>,
 ) -> Result<Job, CliError> {
     let MapArgs { values, files, process, printing, .. } = args;
-    let appends_values = values.max_args != Some(0) && !args.split.is_active();
-    let template = |text: &OsString| parse_template(text, parser);
+    let should_append_values = values.max_args != Some(0) && !args.split.is_active();
+    let to_template = |text: &OsString| parse_template(text, parser);
+    // `--trc PATTERN` is shorthand for `-i {} -o PATTERN`.
     let trc_input = (!files.trc.is_empty()).then(|| OsStr::from_bytes(parser.default_placeholder).to_owned());
-    let inputs = files.inputs.iter().chain(&trc_input).map(|text| template(text).map(InputSpec::Path));
-    let exclude = files
+    let inputs = files.inputs.iter().chain(&trc_input).map(|text| to_template(text).map(InputSpec::Path));
+    let exclude_patterns = files
         .exclude
         .iter()
         .map(|text| ExcludePattern::new(text.clone()).map_err(|error| usage_error("--exclude", &error)));
@@ -47,17 +50,17 @@ pub(crate) fn build(
     let job = Job {
         name: "map".to_owned(),
         run: match &values.script {
-            Some(script) => RunSpec::Shell(parse_script(script.as_bytes(), parser, appends_values)?),
+            Some(script) => RunSpec::Shell(parse_script(script.as_bytes(), parser, should_append_values)?),
             None if command.is_empty() => RunSpec::Command(values_as_shell_command()),
-            None => RunSpec::Command(parse_command(command, parser, appends_values)?),
+            None => RunSpec::Command(parse_command(command, parser, should_append_values)?),
         },
         stdin: match &process.stdin {
             None => chunk_stdin.unwrap_or_default(),
             Some(stdin) if stdin == "-" => StdinSpec::Saved,
-            Some(stdin) => StdinSpec::File(template(stdin)?),
+            Some(stdin) => StdinSpec::File(to_template(stdin)?),
         },
         inputs: inputs.collect::<Result<_, _>>()?,
-        outputs: files.outputs.iter().chain(&files.trc).map(template).collect::<Result<_, _>>()?,
+        outputs: files.outputs.iter().chain(&files.trc).map(to_template).collect::<Result<_, _>>()?,
         env,
         setup: process.setup.as_ref().map(|setup| setup.as_bytes().to_vec()),
         timeout: process.timeout,
@@ -67,7 +70,7 @@ pub(crate) fn build(
             cpus: process.cpus.unwrap_or(0),
             memory_bytes: process.memory.unwrap_or(0),
             resources: process.resources.iter().cloned().collect(),
-            constraints: process.wanted.iter().flat_map(|labels| labels.0.clone()).collect(),
+            constraints: process.label_constraints.iter().flat_map(|labels| labels.0.clone()).collect(),
             ..ResourceRequest::default()
         },
         ..Job::default()
@@ -79,11 +82,11 @@ pub(crate) fn build(
         job,
         workdir: process.workdir.as_ref().map(parse_workdir),
         sync: files.sync.then_some(true),
-        exclude: (!files.exclude.is_empty()).then(|| exclude.collect()).transpose()?,
+        exclude: (!files.exclude.is_empty()).then(|| exclude_patterns.collect()).transpose()?,
         shared_inputs: Some(shared_inputs.collect::<Result<_, _>>()?),
         venv: process.venv.then_some(true),
         gpus: process.gpus,
-        checkpoint: files.checkpoint.as_ref().map(template).transpose()?,
+        checkpoint: files.checkpoint.as_ref().map(to_template).transpose()?,
         checkpoint_interval: files.checkpoint_interval,
         idempotent: process.idempotent.then_some(true),
     };
@@ -96,26 +99,26 @@ pub(crate) fn build(
 
 /// Converts a job validation error to a usage error that names the offending flag.
 fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, process, .. }: &MapArgs) -> CliError {
-    let default_flag = format!("--{}", option.key().replace('_', "-"));
-    let (flag, text) = match *option {
+    let derived_flag = format!("--{}", option.key().replace('_', "-"));
+    let (flag, flag_value) = match *option {
         JobOption::Input(index) => ("--input", files.inputs.get(index)),
         JobOption::Output(index) if index < files.outputs.len() => ("--output", files.outputs.get(index)),
         JobOption::Output(index) => ("--trc", files.trc.get(index - files.outputs.len())),
-        JobOption::Stdin => (&*default_flag, process.stdin.as_ref()),
-        JobOption::Workdir => (&*default_flag, process.workdir.as_ref()),
-        _ => (&*default_flag, None),
+        JobOption::Stdin => (&*derived_flag, process.stdin.as_ref()),
+        JobOption::Workdir => (&*derived_flag, process.workdir.as_ref()),
+        _ => (&*derived_flag, None),
     };
-    let text = text.map(|text| text.to_string_lossy()).unwrap_or_default();
+    let flag_value = flag_value.map(|flag_value| flag_value.to_string_lossy()).unwrap_or_default();
     let (message, hint) = match kind {
-        JobErrorKind::SlotInPath => (format!("{flag} {text}: {kind}"), "use {#} (the task number) instead"),
-        JobErrorKind::ConflictsWithFiles => (
+        JobErrorKind::SlotInPath => (format!("{flag} {flag_value}: {kind}"), "use {#} (the task number) instead"),
+        JobErrorKind::WorkdirConflictsWithFiles => (
             format!(
-                "{flag} {text} cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run \
+                "{flag} {flag_value} cannot be used with -i, -o, --base, --sync or --checkpoint, because those options run \
                  tasks in scratch directories"
             ),
             "remove --workdir; or, if all hosts share a file system, remove those options",
         ),
-        JobErrorKind::ChunkHasNoValues => (
+        JobErrorKind::PlaceholderWithChunkedStdin => (
             format!("with --pipe or --pipepart, {kind}"),
             "use {#} for the chunk number, or /dev/stdin as a file name; to pass {} literally, add -I @@",
         ),
@@ -135,35 +138,39 @@ fn values_as_shell_command() -> Vec<Template> {
     vec![Template::from(&b"/bin/sh"[..]), Template::from(&b"-c"[..]), script]
 }
 
-/// Parses a program and its arguments. If they have no placeholder and `appends_values` is set, appends `{}`.
+/// Parses a program and its arguments. If they have no placeholder and `should_append_values` is set, appends `{}`.
 fn parse_command(
     args: &[OsString],
     parser: &TemplateParser<'_>,
-    appends_values: bool,
+    should_append_values: bool,
 ) -> Result<Vec<Template>, CliError> {
     let mut templates = args.iter().map(|arg| parse_template(arg, parser)).collect::<Result<Vec<_>, _>>()?;
-    if !templates.iter().any(Template::has_placeholders) && appends_values {
+    if !templates.iter().any(Template::has_placeholders) && should_append_values {
         templates.push(parser.parse(parser.default_placeholder).expect("the default placeholder is always valid"));
     }
     Ok(templates)
 }
 
-/// Parses a shell script. If it has no placeholder and `appends_values` is set, appends `{}`.
-fn parse_script(script: &[u8], parser: &TemplateParser<'_>, appends_values: bool) -> Result<ShellTemplate, CliError> {
+/// Parses a shell script. If it has no placeholder and `should_append_values` is set, appends `{}`.
+fn parse_script(
+    script: &[u8],
+    parser: &TemplateParser<'_>,
+    should_append_values: bool,
+) -> Result<ShellTemplate, CliError> {
     let parse = |script: &[u8]| {
         let result = parser.parse_with_offsets(script);
         result.map_err(|error| placeholder_error(&String::from_utf8_lossy(script), &error))
     };
     let script_with_placeholder = [script.trim_ascii_end(), b" ", parser.default_placeholder].concat();
     let mut script = script;
-    let (mut template, mut offsets) = parse(script)?;
-    if !template.has_placeholders() && appends_values {
-        (template, offsets) = parse(&script_with_placeholder)?;
+    let (mut template, mut placeholder_offsets) = parse(script)?;
+    if !template.has_placeholders() && should_append_values {
+        (template, placeholder_offsets) = parse(&script_with_placeholder)?;
         script = &script_with_placeholder;
     }
     ShellTemplate::new(template).map_err(|error| {
         let text = String::from_utf8_lossy(script);
-        let offset = offsets.get(error.index).copied().unwrap_or(0);
+        let offset = placeholder_offsets.get(error.index).copied().unwrap_or(0);
         error_with_caret(&text, offset, &format!("cannot use a placeholder at this position: {}", error.reason))
     })
 }
@@ -172,7 +179,7 @@ fn parse_template(arg: &OsStr, parser: &TemplateParser<'_>) -> Result<Template, 
     parser.parse(arg.as_bytes()).map_err(|error| placeholder_error(&arg.to_string_lossy(), &error))
 }
 
-/// Parses the prefix of `--tagstring`.
+/// Parses the value of `--tagstring`, which is the prefix for output lines. In the value, `\t` stands for a tab.
 pub(super) fn parse_tagstring(text: &OsStr, parser: &TemplateParser<'_>) -> Result<Template, CliError> {
     let unescaped_text = text.to_str().map_or_else(|| text.to_owned(), |text| text.replace("\\t", "\t").into());
     let template = parse_template(&unescaped_text, parser)?;
@@ -201,15 +208,17 @@ pub(super) fn check_nonempty_options(options: &ValueOptions) -> Result<(), CliEr
 }
 
 /// Checks that there is something to run, and that a shell command line was not passed without `-s`.
+///
+/// `has_inline_sources` is `true` if a `:::` or `::::` source follows the command.
 pub(super) fn check_command(
     command: &[OsString],
-    has_sources: bool,
+    has_inline_sources: bool,
     args: &MapArgs,
     batch: &Batch,
 ) -> Result<(), CliError> {
-    let has_values = has_sources || !args.values.arg_files.is_empty() || is_stdin_redirected();
-    let is_grouped = args.values.is_packed() || args.values.max_args.is_some();
-    let runs_values_as_commands = has_values && !args.split.is_active() && !is_grouped && !args.process.each_host;
+    let has_values = has_inline_sources || !args.values.arg_files.is_empty() || is_stdin_redirected();
+    let groups_values = args.values.is_packed() || args.values.max_args.is_some();
+    let runs_values_as_commands = has_values && !args.split.is_active() && !groups_values && !args.process.each_host;
     match (command, &args.values.script) {
         ([], Some(_)) => Ok(()),
         ([], None) if runs_values_as_commands => Ok(()),
@@ -235,6 +244,8 @@ fn is_stdin_redirected() -> bool {
         .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) != FileType::CharacterDevice)
 }
 
+/// Rejects a one-argument command that contains whitespace or shell syntax, unless it names an executable file and all
+/// hosts are local.
 fn check_not_shell_line(arg: &OsStr, batch: &Batch) -> Result<(), CliError> {
     let looks_like_shell = arg.as_bytes().iter().any(|byte| b" \t\n|&;<>$".contains(byte));
     if !looks_like_shell || (batch.cluster.is_local() && is_executable(&batch.working_dir.join(arg))) {
@@ -285,7 +296,14 @@ mod tests {
             custom_placeholders: &[],
             plus: None,
         };
-        build(&args, &Batch::default(), &args.words, &parser, checks::parse_env_vars(&args.process.env)?, None)
+        build(
+            &args,
+            &Batch::default(),
+            &args.command_and_sources,
+            &parser,
+            checks::parse_env_vars(&args.process.env)?,
+            None,
+        )
     }
 
     #[test]

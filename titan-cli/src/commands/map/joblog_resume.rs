@@ -40,8 +40,9 @@ pub(super) fn read_logged_tasks(options: &PrintingOptions) -> Result<LoggedTasks
         CliError::with_hint(exit::USAGE, format!("--joblog {error}"), hint)
     })?;
     let mut logged_tasks = LoggedTasks::new();
-    for joblog::JobLogEntry { sequence, succeeded, command } in log_entries {
-        let index = sequence.checked_sub(1).and_then(|index| u32::try_from(index).ok());
+    for joblog::JobLogEntry { task_number, succeeded, command } in log_entries {
+        // The job log numbers tasks from 1.
+        let index = task_number.checked_sub(1).and_then(|index| u32::try_from(index).ok());
         if let Some(index) = index.filter(|_| succeeded || !resume_failed) {
             logged_tasks.insert(index, command);
         }
@@ -51,7 +52,8 @@ pub(super) fn read_logged_tasks(options: &PrintingOptions) -> Result<LoggedTasks
 
 /// Records `logged_tasks` as completed in the journal of a new batch, as if an earlier run had executed them.
 ///
-/// The tasks in `unlogged_results` are recorded as finished but not reported, so their output is still printed.
+/// `unlogged_results` holds the tasks that the previous batch finished, but neither printed nor logged. They are
+/// recorded as finished but not yet reported, so that the new batch prints their output.
 pub(super) fn skip_finished_tasks(
     logged_tasks: &LoggedTasks,
     unlogged_results: Option<&UnloggedResults>,
@@ -66,22 +68,24 @@ pub(super) fn skip_finished_tasks(
     let (Some(last_index), Some(Job { values: JobValues::Lists(lists), .. })) = (last_index, batch.jobs.first()) else {
         return Ok(());
     };
-    let values = values::open(lists, &batch.working_dir, directory.saved_pipe(), &warning_handler(false))?.values;
+    let value_rows =
+        values::open(lists, &batch.working_dir, directory.saved_pipe(), &warning_handler(/* is_enabled */ false))?
+            .values;
     let mut task_count = 0;
-    let mut entries = Vec::new();
-    let mut mismatches = Vec::new();
-    for (index, task_values) in (0..=last_index).zip(values) {
+    let mut journal_entries = Vec::new();
+    let mut command_mismatches = Vec::new();
+    for (index, task_values) in (0..=last_index).zip(value_rows) {
         let task_values = task_values.map_err(|reason| CliError::new(exit::USAGE, reason))?;
         let task = TaskId { job: MAP_JOB_ID, index };
         let command = command_line(&batch.jobs[0], &task_values, u64::from(index) + 1);
-        entries.push(JournalEntry::ValuesRead { task, values: task_values });
+        journal_entries.push(JournalEntry::ValuesRead { task, values: task_values });
         if let Some(logged_command) = logged_tasks.get(&index) {
-            mismatches.extend((!eq_ignoring_quoting(logged_command, &command)).then_some((
+            command_mismatches.extend((!eq_ignoring_quoting(logged_command, &command)).then_some((
                 index,
                 logged_command,
                 command,
             )));
-            entries.extend([
+            journal_entries.extend([
                 JournalEntry::Manager { record: completed_record(task), at_ms: now_ms() },
                 JournalEntry::TaskReported { task },
             ]);
@@ -89,7 +93,7 @@ pub(super) fn skip_finished_tasks(
             && let Some(outcome) =
                 unlogged_results.copy_result(index, &command, directory).map_err(titan_config::Error::from)?
         {
-            entries.push(JournalEntry::Manager {
+            journal_entries.push(JournalEntry::Manager {
                 record: ManagerRecord::TaskFinished { outcome, summary: None },
                 at_ms: now_ms(),
             });
@@ -97,16 +101,16 @@ pub(super) fn skip_finished_tasks(
         task_count = index + 1;
     }
     let job_grown = ManagerRecord::JobGrown { job: MAP_JOB_ID, task_count };
-    entries.push(JournalEntry::Manager { record: job_grown, at_ms: now_ms() });
-    directory.journal().write(entries.iter().cloned(), None);
-    entries.into_iter().for_each(|entry| recovered.add(entry, true));
-    if let Some((index, logged_command, command)) = mismatches.first() {
+    journal_entries.push(JournalEntry::Manager { record: job_grown, at_ms: now_ms() });
+    directory.journal().append_and_flush(journal_entries.iter().cloned(), None);
+    journal_entries.into_iter().for_each(|entry| recovered.apply(entry, /* is_synced */ true));
+    if let Some((index, logged_command, command)) = command_mismatches.first() {
         let format_command =
             |command: &[u8]| truncate_chars(&printable(&String::from_utf8_lossy(command)), MAX_COMMAND_CHARS);
         crate::stdio::print_stderr(&format!(
             "titan: warning: skipped {} that the job log lists with a different command (task {} was '{}' and is now \
              '{}'); --resume matches tasks by number only",
-            pluralize(mismatches.len() as u64, "task"),
+            pluralize(command_mismatches.len() as u64, "task"),
             index + 1,
             format_command(logged_command),
             format_command(command),

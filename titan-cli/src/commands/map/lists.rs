@@ -1,4 +1,5 @@
-//! Builds value lists from the sources and options, and opens the sources that are pipes.
+//! Builds a job's [`ValueLists`]: the sources of its values (`:::` lists, files or pipes) and the options for reading
+//! them. Also opens the sources that are pipes.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -24,12 +25,12 @@ use crate::exit::{self, CliError};
 pub(super) fn build(
     args: &MapArgs,
     sources: Vec<ListSource>,
-    slots: usize,
+    slot_count: usize,
 ) -> Result<(ValueLists, Option<SavedPipe>), CliError> {
     let options = &args.values;
     let read_options = parse_read_options(options)?;
     check_stdin_use(&sources, args)?;
-    let file_bytes = match sources.first().map(|source| &source.kind) {
+    let first_file_size_bytes = match sources.first().map(|source| &source.kind) {
         Some(ListSourceKind::File(path)) if path != "-" => fs::metadata(path).map_or(0, |metadata| metadata.len()),
         _ => 0,
     };
@@ -39,7 +40,7 @@ pub(super) fn build(
         is_csv: options.csv,
         column_separator: options.colsep.as_ref(),
         delimiter: read_options.delimiter.clone(),
-        bytes_per_slot: file_bytes / slots.max(1) as u64,
+        bytes_per_slot: first_file_size_bytes / slot_count.max(1) as u64,
     })?;
     let shuffle_seed = options.shuf.then(random_seed);
     let lists = ValueLists {
@@ -51,13 +52,13 @@ pub(super) fn build(
         packing: None,
         column_names: Vec::new(),
     };
-    open_pipes(lists, u64::MAX)
+    open_pipes(lists, /* max_bytes */ u64::MAX)
 }
 
 /// Opens the sources that are pipes.
 ///
-/// If a pipe is the only source and is not shuffled, it is returned unread. Otherwise, each pipe is read completely and
-/// stored in the lists, and must not exceed `max_bytes`.
+/// If a pipe is the only source and is not shuffled, it is returned unread, as a [`SavedPipe`] that saves the input as
+/// it arrives. Otherwise, each pipe is read completely and stored in the lists, and must not exceed `max_bytes`.
 pub(crate) fn open_pipes(mut lists: ValueLists, max_bytes: u64) -> Result<(ValueLists, Option<SavedPipe>), CliError> {
     while let Some(path) = find_pipe(&lists.sources) {
         let (display_name, pipe) = open_pipe(&path)?;
@@ -75,7 +76,7 @@ pub(crate) fn open_pipes(mut lists: ValueLists, max_bytes: u64) -> Result<(Value
             return Err(CliError::with_hint(exit::USAGE, message, "pass them in parts"));
         }
         for source in lists.sources.iter_mut().filter(|source| source.kind == ListSourceKind::File(path.clone())) {
-            source.kind = ListSourceKind::Text { name: display_name.clone(), text: text.clone() };
+            source.kind = ListSourceKind::BufferedPipe { name: display_name.clone(), text: text.clone() };
         }
     }
     Ok((lists, None))
@@ -132,14 +133,14 @@ fn check_stdin_use(sources: &[ListSource], args: &MapArgs) -> Result<(), CliErro
 }
 
 pub(crate) fn parse_read_options(options: &ValueOptions) -> Result<ValueReadOptions, CliError> {
-    let columns = parse_column_format(options)?;
+    let column_format = parse_column_format(options)?;
     Ok(ValueReadOptions {
-        delimiter: parse_delimiter(options, columns.is_some())?,
-        skips_empty: options.no_run_if_empty,
-        columns,
+        delimiter: parse_delimiter(options, column_format.is_some())?,
+        skips_empty_values: options.no_run_if_empty,
+        column_format,
         has_header: options.header.is_some(),
         rows_per_task: options.max_args.filter(|_| !options.is_packed()).map_or(1, |count| count.max(1) as usize),
-        links_all: options.link,
+        links_all_sources: options.link,
         filter: RowFilter {
             trims_start: options.trim.as_ref().is_some_and(|sides| sides.contains('l')),
             trims_end: options.trim.as_ref().is_some_and(|sides| sides.contains('r')),

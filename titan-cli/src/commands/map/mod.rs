@@ -50,44 +50,49 @@ use crate::stdio::warning_handler;
 use args::{MAX_COMMAND_BYTES, MapArgs};
 use unlogged_results::UnloggedResults;
 
+/// Runs `titan map`, and returns the exit code.
 pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     let mut batch = apply_options(args, args.common.new_batch("map", BatchKind::Command)?);
     checks::check_options(args)?;
-    let options = &args.values;
-    job::check_nonempty_options(options)?;
-    let separator = options.arg_sep.clone().unwrap_or_else(|| ":::".into());
-    let (command, inline_sources) = sources::split_command(&args.words, &separator, options.arg_file_sep.as_deref());
+    let value_options = &args.values;
+    job::check_nonempty_options(value_options)?;
+    let separator = value_options.arg_sep.clone().unwrap_or_else(|| ":::".into());
+    let (command, inline_sources) =
+        sources::split_command(&args.command_and_sources, &separator, value_options.arg_file_sep.as_deref());
     job::check_command(&command, !inline_sources.is_empty(), args, &batch)?;
     gnu::warn_of_shell_syntax(&command, args);
     let sources = collect_sources(args, inline_sources)?;
     let chunk_stdin = args.split.chunk_stdin(&sources)?;
-    let slots = batch.cluster.hosts.iter().map(|host| host.guessed_slots() as usize).sum();
-    let (mut lists, saved_pipe) = lists::build(args, sources, slots)?;
+    let slot_count = batch.cluster.hosts.iter().map(|host| host.guessed_slots() as usize).sum();
+    let (mut lists, saved_pipe) = lists::build(args, sources, slot_count)?;
     if let Some(saved_pipe) = saved_pipe.as_ref().filter(|_| args.printing.dry_run) {
         saved_pipe.set_dry_run();
     }
-    // Show warnings only in a dry run. A real run opens the lists again, and shows them then.
+    // Show warnings about the values only in a dry run. A real run opens the lists again later, and shows the warnings
+    // then.
     let mut task_inputs =
         values::open(&lists, &batch.working_dir, saved_pipe.as_ref(), &warning_handler(args.printing.dry_run))?;
     let column_names: Vec<_> = task_inputs.headers.iter().flat_map(TableHeader::names).cloned().collect();
     let parser = TemplateParser {
-        default_placeholder: options.replace.as_deref().map_or(b"{}", OsStrExt::as_bytes),
+        default_placeholder: value_options.replace.as_deref().map_or(b"{}", OsStrExt::as_bytes),
         column_names: &column_names,
         value_count: task_inputs.values_per_task,
         headers: &task_inputs.headers,
         custom_placeholders: &args.gnu.custom_placeholders,
-        plus: options.plus.then(|| PlusOptions { task_count: task_inputs.task_count.filter(|_| !options.is_packed()) }),
+        plus: value_options
+            .plus
+            .then(|| PlusOptions { task_count: task_inputs.task_count.filter(|_| !value_options.is_packed()) }),
     };
     if let Some(text) = &args.printing.tagstring {
         batch.output.mode = task_output_mode(args, Some(job::parse_tagstring(text, &parser)?));
     }
     let env = checks::parse_env_vars(&args.process.env)?;
     let mut job = job::build(args, &batch, &command, &parser, env, chunk_stdin)?;
-    if let Some(mode) = options.pack_mode() {
-        let max_bytes = options.max_chars.unwrap_or(MAX_COMMAND_BYTES) as usize;
-        let packing = job.pack(mode, max_bytes, slots).map_err(Error::from)?;
+    if let Some(mode) = value_options.pack_mode() {
+        let max_bytes = value_options.max_chars.unwrap_or(MAX_COMMAND_BYTES) as usize;
+        let packing = job.enable_packing(mode, max_bytes, slot_count).map_err(Error::from)?;
         lists.packing =
-            Some(PackingLimits { max_rows: options.max_args.map(|count| count.max(1) as usize), ..packing });
+            Some(PackingLimits { max_rows: value_options.max_args.map(|count| count.max(1) as usize), ..packing });
     }
     task_inputs = lists.apply_packing(task_inputs);
     job.values = JobValues::Lists(ValueLists { column_names: column_names.clone(), ..lists });
@@ -100,11 +105,11 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     if args.printing.dry_run {
         return dry_run::dry_run(&batch, task_inputs.values, &logged_tasks);
     }
-    let batch_dir = args.common.state.batch_dir.as_deref();
+    let storage_dir = args.common.storage.batch_dir.as_deref();
     let append_to_logs = args.printing.resume || args.printing.resume_failed;
-    let previous_results =
-        append_to_logs.then(|| UnloggedResults::find(&batch, batch_dir, args.printing.resume_failed)).flatten();
-    let start_options = StartOptions { append_to_logs, ..frontend::start_options(&args.common.state) };
+    let unlogged_results =
+        append_to_logs.then(|| UnloggedResults::find(&batch, storage_dir, args.printing.resume_failed)).flatten();
+    let start_options = StartOptions { append_to_logs, ..frontend::start_options(&args.common.storage) };
     let mut new_batch = NewBatch::create(batch, start_options, frontend::terminal())?;
     let OpenBatch { batch, directory, recovered, .. } = &mut new_batch.0;
     if let Some(saved_pipe) = saved_pipe {
@@ -115,9 +120,10 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     if batch.jobs.iter().any(|job| job.stdin == StdinSpec::Saved) {
         save_stdin(directory)?;
     }
-    joblog_resume::skip_finished_tasks(&logged_tasks, previous_results.as_ref(), batch, directory, recovered)?;
-    drop(previous_results);
-    Ok(crate::batch::run(new_batch.open()?, &args.common.state)?)
+    joblog_resume::skip_finished_tasks(&logged_tasks, unlogged_results.as_ref(), batch, directory, recovered)?;
+    // Release the lock on the previous batch's directory before the new batch runs.
+    drop(unlogged_results);
+    Ok(crate::batch::run(new_batch.open()?, &args.common.storage)?)
 }
 
 /// Applies the batch settings that only `titan map` has options for.
@@ -144,19 +150,19 @@ pub(crate) fn apply_options(args: &MapArgs, batch: Batch) -> Batch {
 }
 
 fn task_output_mode(args: &MapArgs, tag_template: Option<Template>) -> TaskOutputMode {
-    let options = &args.printing;
-    let order = if options.keep_order { OutputOrder::Input } else { OutputOrder::Completion };
-    let has_tag = options.tag || args.process.each_host;
+    let printing = &args.printing;
+    let order = if printing.keep_order { OutputOrder::Input } else { OutputOrder::Completion };
+    let has_tag = printing.tag || args.process.each_host;
     let tag = tag_template.map_or(if has_tag { LineTag::Values } else { LineTag::None }, LineTag::Template);
     // Clap rejects any combination of these options, except `--json` with `--no-output`.
-    if args.common.noise.json {
-        TaskOutputMode::Json { order, is_muted: options.no_output }
-    } else if options.line_buffer {
+    if args.common.reporting.json {
+        TaskOutputMode::Json { order, is_muted: printing.no_output }
+    } else if printing.line_buffer {
         TaskOutputMode::Lines { tag }
-    } else if options.no_output {
+    } else if printing.no_output {
         TaskOutputMode::Grouped { order, tag, destination: OutputDestination::Discard }
-    } else if options.to_files {
-        let directory = options.tmpdir.clone().unwrap_or_else(std::env::temp_dir);
+    } else if printing.to_files {
+        let directory = printing.tmpdir.clone().unwrap_or_else(std::env::temp_dir);
         let destination = OutputDestination::Files(std::path::absolute(&directory).unwrap_or(directory));
         TaskOutputMode::Grouped { order, tag, destination }
     } else {
@@ -174,6 +180,7 @@ pub(crate) fn collect_sources(args: &MapArgs, inline_sources: Vec<ListSource>) -
             let message = "--each-host takes no values: the command runs once on every host";
             return Err(CliError::with_hint(exit::USAGE, message, "remove either the values or --each-host"));
         }
+        // Add an empty source, so that values are not read from stdin.
         sources.push(ListSource { kind: ListSourceKind::Values(Vec::new()), is_linked: false });
     }
     if sources.is_empty() {
@@ -193,9 +200,10 @@ pub(crate) fn collect_sources(args: &MapArgs, inline_sources: Vec<ListSource>) -
     Ok(sources)
 }
 
+/// Sets the batch's jobs to `job`, or to one copy of `job` per host with `--each-host`.
 pub(crate) fn set_jobs(args: &MapArgs, batch: &mut Batch, job: Job) -> Result<(), Error> {
     if args.process.each_host {
-        return Ok(batch.run_on_each_host(&job)?);
+        return Ok(batch.assign_job_to_each_host(&job)?);
     }
     batch.jobs = vec![job];
     Ok(())
@@ -206,28 +214,29 @@ pub(crate) fn set_jobs(args: &MapArgs, batch: &mut Batch, job: Job) -> Result<()
 /// If the number of tasks is unknown, as with a pipe, no values are read, because reading could block.
 fn check_first_tasks(args: &MapArgs, batch: &Batch, task_inputs: &mut TaskInputs) -> Result<(), CliError> {
     let Some(job) = batch.jobs.first() else { return Ok(()) };
-    let checks_files = !args.files.no_stage_check && workdir(batch, job) == TaskWorkdir::Scratch;
+    let should_check_files = !args.files.skip_file_checks && workdir(batch, job) == TaskWorkdir::Scratch;
     // With `--halt`, tasks may share an output on purpose, because only one of them is expected to write it.
-    let compares_outputs = checks_files && !job.outputs.is_empty() && batch.settings.halt.is_none();
+    let should_compare_outputs = should_check_files && !job.outputs.is_empty() && batch.settings.halt.is_none();
     let prefetch_count =
-        task_inputs.task_count.map_or(0, |_| if compares_outputs { collisions::MAX_CHECKED_TASKS } else { 1 });
-    let prefetched: Vec<_> = task_inputs.values.by_ref().take(prefetch_count).collect();
-    if compares_outputs {
-        collisions::check(batch, job, prefetched.iter().flatten())?;
+        task_inputs.task_count.map_or(0, |_| if should_compare_outputs { collisions::MAX_CHECKED_TASKS } else { 1 });
+    let prefetched_values: Vec<_> = task_inputs.values.by_ref().take(prefetch_count).collect();
+    if should_compare_outputs {
+        collisions::check(batch, job, prefetched_values.iter().flatten())?;
     }
-    let first_values = prefetched.first().and_then(|values| values.as_ref().ok()).cloned();
-    let rest = std::mem::replace(&mut task_inputs.values, Box::new(std::iter::empty()));
-    task_inputs.values = Box::new(prefetched.into_iter().chain(rest));
+    let first_values = prefetched_values.first().and_then(|values| values.as_ref().ok()).cloned();
+    // Put the prefetched values back at the front of the iterator.
+    let remaining_values = std::mem::replace(&mut task_inputs.values, Box::new(std::iter::empty()));
+    task_inputs.values = Box::new(prefetched_values.into_iter().chain(remaining_values));
     let command = match &job.run {
         titan_spec::batch::RunSpec::Command(_) => {
-            expand_command(&job.run, first_values.as_deref().unwrap_or_default(), 1)
+            expand_command(&job.run, first_values.as_deref().unwrap_or_default(), /* task number */ 1)
         }
         _ => Vec::new(),
     };
     let command: Vec<Vec<u8>> = command.iter().map(CommandArg::preview).collect();
     checks::check_shell_function(&batch.cluster, &command, &job.env)?;
     batch.check_allocations(&job.request).map_err(Error::from)?;
-    if checks_files {
+    if should_check_files {
         undeclared_inputs::check(batch, job, &command, first_values.as_ref())?;
     }
     Ok(())

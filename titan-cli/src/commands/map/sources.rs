@@ -8,7 +8,9 @@ use std::path::PathBuf;
 
 use titan_spec::batch::{ListSource, ListSourceKind};
 
-/// Splits `args` into a command and its sources. `separator` replaces `:::`, and `file_separator` replaces `::::`.
+/// Splits `args` into a command and its sources.
+///
+/// `separator` introduces values, and is usually `:::`. `file_separator` introduces files, and defaults to `::::`.
 pub(crate) fn split_command(
     args: &[OsString],
     separator: &OsStr,
@@ -50,7 +52,9 @@ pub(crate) fn remove_empty_values(sources: &mut [ListSource]) {
 /// An argument that starts a source: `:::`, `:::+`, `::::` or `::::+`.
 #[derive(Debug, Clone, Copy)]
 struct SourceSeparator {
+    /// Whether the following arguments are files of values (`::::`) rather than the values themselves (`:::`).
     introduces_files: bool,
+    /// Whether the separator ends in `+`, which pairs the source's values one-to-one with the previous source's.
     is_linked: bool,
 }
 

@@ -18,10 +18,11 @@ use titan_spec::paths::FileVersion;
 use crate::exit::{self, CliError};
 
 /// Range of the default chunk size. Larger chunks need fewer tasks, but more work is repeated after a failure.
-const DEFAULT_BLOCK_BYTES: RangeInclusive<u64> = (1 << 20)..=(64 << 20);
+const DEFAULT_CHUNK_BYTES_RANGE: RangeInclusive<u64> = (1 << 20)..=(64 << 20);
 /// Default number of chunks per slot when splitting a file. This is enough to balance hosts of different speeds.
 const CHUNKS_PER_SLOT: u64 = 10;
 
+/// Options that split the input into chunks.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Splitting input")]
 #[command(group = ArgGroup::new("split").conflicts_with_all([
@@ -53,7 +54,9 @@ pub(crate) struct SplitOptions {
 
 /// The settings outside [`SplitOptions`] that affect how the input is split.
 pub(super) struct SplitContext<'a> {
+    /// The value of `-N`.
     pub(super) records_per_task: Option<u32>,
+    /// The value of `--header`.
     pub(super) header: Option<&'a str>,
     pub(super) is_csv: bool,
     pub(super) column_separator: Option<&'a OsString>,
@@ -62,8 +65,10 @@ pub(super) struct SplitContext<'a> {
     pub(super) bytes_per_slot: u64,
 }
 
+/// An invalid value of `--block`, the option that sets the chunk size.
 #[derive(Debug, thiserror::Error)]
 enum BlockSizeError {
+    /// GNU parallel interprets a negative size as a number of chunks per slot.
     #[error("a number of chunks per slot is not supported: specify a size")]
     Negative,
     #[error("the size must be at least one byte")]
@@ -73,9 +78,9 @@ enum BlockSizeError {
 }
 
 fn parse_block_size(text: &str) -> Result<u64, BlockSizeError> {
-    // As in GNU parallel, a lowercase suffix such as `k` means a power of 1000.
-    let unit = if text.ends_with(['k', 'm', 'g', 't']) { "B" } else { "" };
-    match parse_size(&format!("{text}{unit}")) {
+    // As in GNU parallel, a lowercase suffix such as `k` means a power of 1000. `parse_size` spells that unit `kB`.
+    let decimal_unit_suffix = if text.ends_with(['k', 'm', 'g', 't']) { "B" } else { "" };
+    match parse_size(&format!("{text}{decimal_unit_suffix}")) {
         _ if text.starts_with('-') => Err(BlockSizeError::Negative),
         Ok(0) => Err(BlockSizeError::Zero),
         result => Ok(result?),
@@ -99,21 +104,23 @@ impl SplitOptions {
             return Ok(None);
         }
         let header = match context.header {
+            // By default, CSV input has one header row, and other input has none.
             None => HeaderRule::Lines(context.is_csv.into()),
             Some(text) => HeaderRule::parse(text).map_err(|error| {
                 let message = format!("invalid --header '{}': {error}", printable(text));
                 usage_error(message, "use ':' for one line, a number of lines, or a regular expression")
             })?,
         };
-        let min_bytes = match (context.records_per_task, self.block) {
+        let min_chunk_bytes = match (context.records_per_task, self.block) {
             (Some(0), _) => return Err(usage_error("-N must be at least 1 when splitting input", "use -N1")),
             (Some(_), _) => 0,
             (None, Some(block)) => block,
             (None, None) => (context.bytes_per_slot / CHUNKS_PER_SLOT)
-                .clamp(*DEFAULT_BLOCK_BYTES.start(), *DEFAULT_BLOCK_BYTES.end()),
+                .clamp(*DEFAULT_CHUNK_BYTES_RANGE.start(), *DEFAULT_CHUNK_BYTES_RANGE.end()),
         };
+        // `-L` combines several lines into one record, but the splitter counts each line as a record.
         let record_multiple = u64::from(context.records_per_task.unwrap_or(1)) * u64::from(self.max_lines.unwrap_or(1));
-        Ok(Some(SplitRules { records: self.record_format(context)?, header, min_bytes, record_multiple }))
+        Ok(Some(SplitRules { record_format: self.record_format(context)?, header, min_chunk_bytes, record_multiple }))
     }
 
     fn record_format(&self, context: &SplitContext<'_>) -> Result<RecordFormat, CliError> {
@@ -132,26 +139,26 @@ impl SplitOptions {
             }
             (false, None) => {}
         }
-        let end = match (&self.recend, &context.delimiter) {
+        let end_marker = match (&self.recend, &context.delimiter) {
             (Some(text), _) => unescape("--recend", text)?,
             (None, ValueDelimiter::Text(delimiter)) => delimiter.clone(),
             (None, _) if self.recstart.is_some() => Vec::new(),
             (None, _) => b"\n".to_vec(),
         };
         Ok(RecordFormat::Delimited {
-            end,
-            start: unescape("--recstart", self.recstart.as_deref().unwrap_or_default())?,
+            end_marker,
+            start_marker: unescape("--recstart", self.recstart.as_deref().unwrap_or_default())?,
         })
     }
 
     /// Validates the sources, and returns the stdin of the tasks. Returns `None` if the input is a list of values.
     pub(super) fn chunk_stdin(&self, sources: &[ListSource]) -> Result<Option<StdinSpec>, CliError> {
-        let file = match sources {
+        let file_path = match sources {
             _ if !self.is_active() => return Ok(None),
             [ListSource { kind: ListSourceKind::File(path), .. }] => Some(path),
             _ => None,
         };
-        match file {
+        match file_path {
             Some(path) if self.pipe && path.as_os_str() == "-" => Ok(Some(StdinSpec::PipeChunk)),
             _ if self.pipe => {
                 Err(usage_error("--pipe reads stdin, and takes no values", "to split a file, use --pipepart -a FILE"))

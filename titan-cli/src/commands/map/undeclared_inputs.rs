@@ -1,7 +1,7 @@
 //! Detects local files that the user forgot to declare as inputs.
 //!
-//! Tasks that run in a scratch directory see only their declared inputs. This module checks whether the first value or
-//! the program is a local file that they would not find.
+//! Tasks that run in a scratch (temporary) directory see only their declared inputs. This module checks whether the
+//! first task's first value or its program is a local file that the task would not find.
 
 use std::cell::LazyCell;
 use std::ffi::OsStr;
@@ -26,14 +26,15 @@ pub(super) fn check(
     command: &[Vec<u8>],
     first_values: Option<&ValueRow>,
 ) -> Result<(), CliError> {
-    let remote_hosts: Vec<&str> =
+    let remote_host_names: Vec<&str> =
         batch.cluster.hosts.iter().filter(|host| host.reach != Reach::Local).map(|host| host.name.as_str()).collect();
     let files = match first_values {
-        Some(values) if !remote_hosts.is_empty() => {
-            task_files(job, values, 1, true).map_err(|error| CliError::new(exit::USAGE, error))?
+        Some(values) if !remote_host_names.is_empty() => {
+            task_files(job, values, /* task number */ 1, /* runs_in_scratch */ true)
+                .map_err(|error| CliError::new(exit::USAGE, error))?
         }
-        // Ignore an invalid path here. Its task reports the error when it runs.
-        Some(values) => task_files(job, values, 1, true).unwrap_or_default(),
+        // If all hosts are local, ignore an invalid path here. The task reports the error when it runs.
+        Some(values) => task_files(job, values, /* task number */ 1, /* runs_in_scratch */ true).unwrap_or_default(),
         None => TaskFiles::default(),
     };
     // Ignore a missing input here. Its task reports the error when it runs.
@@ -52,24 +53,24 @@ pub(super) fn check(
     };
     let undeclared_error = |arg: &[u8], option: &str| {
         let arg = printable(&String::from_utf8_lossy(arg));
-        let message = match remote_hosts.is_empty() {
+        let message = match remote_host_names.is_empty() {
             _ if job.sync.is_some() => format!("'{arg}' is a local file that --sync leaves out: add {option}"),
             true => format!("'{arg}' is a local file, but tasks run in scratch directories: add {option} or --sync"),
             false => format!(
                 "'{arg}' is a local file, but tasks run on {}: add {option} to upload the file, or --sync \
                  to upload the current directory (on a shared file system, use --workdir DIR instead; to skip this check, use --no-stage-check)",
-                remote_hosts.join(", ")
+                remote_host_names.join(", ")
             ),
         };
         Err(CliError::new(exit::USAGE, message))
     };
-    // If all hosts are local, a value that matches a file may be intended only as a name.
-    let value = first_values.and_then(|values| values.first()).filter(|_| !remote_hosts.is_empty());
-    if let Some(value) = value.filter(|value| is_undeclared_file(value)) {
+    // If all hosts are local, do not check the value: even if it matches a file, it may be intended only as a name.
+    let first_value = first_values.and_then(|values| values.first()).filter(|_| !remote_host_names.is_empty());
+    if let Some(value) = first_value.filter(|value| is_undeclared_file(value)) {
         return undeclared_error(value, "-i {}");
     }
-    let program = command.first().filter(|arg| arg.contains(&b'/') && arg.first() != Some(&b'/'));
-    if let Some(program) = program.filter(|arg| is_undeclared_file(arg)) {
+    let relative_program_path = command.first().filter(|arg| arg.contains(&b'/') && arg.first() != Some(&b'/'));
+    if let Some(program) = relative_program_path.filter(|arg| is_undeclared_file(arg)) {
         if Path::new(OsStr::from_bytes(program)).ancestors().any(|dir| dir.join("pyvenv.cfg").exists()) {
             let message = format!(
                 "'{}' is in a local virtual environment, which tasks do not get",

@@ -1,6 +1,7 @@
-//! Recovers the results of tasks that an interrupted batch finished but did not print.
+//! Recovers the *unlogged* results of an interrupted batch.
 //!
-//! These tasks are missing from the job log. `--resume` reuses their results instead of running them again.
+//! A task is written to the job log only when its output is printed, so the log lacks the tasks that had finished but
+//! were not printed yet. `--resume` reuses their results instead of running them again.
 
 use std::path::Path;
 use std::{fs, io};
@@ -15,27 +16,33 @@ use titan_store::{BatchStore, create_private_file};
 
 use crate::commands::legacy_format;
 
-/// The unprinted results of the previous batch that wrote to the same job log.
+/// The unlogged results of the previous batch that wrote to the same job log.
 pub(super) struct UnloggedResults {
+    /// The directory of the previous batch.
     directory: BatchDir,
     /// The command line and outcome of each task, by index. Host IDs in the outcomes refer to the new batch.
     tasks: SortedMap<u32, (Vec<u8>, TaskOutcome)>,
 }
 
 impl UnloggedResults {
-    /// Opens the most recent batch that used the same job log as `new_batch`.
+    /// Loads the unlogged results of the most recent batch that used the same job log as `new_batch`.
+    ///
+    /// `storage_dir` is the value of `--batch-dir`. With `retry_failed`, only the results of completed tasks are
+    /// loaded.
     ///
     /// Returns `None` if there is no such batch, if it is still running, or if it has finished and printed all its
     /// results.
-    pub(super) fn find(new_batch: &Batch, batch_dir: Option<&Path>, retry_failed: bool) -> Option<Self> {
-        // A deleted or empty log means that the user wants to start over.
-        let joblog_path =
+    pub(super) fn find(new_batch: &Batch, storage_dir: Option<&Path>, retry_failed: bool) -> Option<Self> {
+        let canonical_joblog_path =
             |batch: &Batch| fs::canonicalize(batch.working_dir.join(batch.output.joblog_path.as_ref()?)).ok();
-        let path = joblog_path(new_batch).filter(|path| fs::metadata(path).is_ok_and(|metadata| metadata.len() > 0))?;
-        let store = BatchStore::locate_existing(batch_dir).ok()?;
+        // A deleted or empty log means that the user wants to start over.
+        let joblog_path = canonical_joblog_path(new_batch)
+            .filter(|joblog_path| fs::metadata(joblog_path).is_ok_and(|metadata| metadata.len() > 0))?;
+        let store = BatchStore::locate_existing(storage_dir).ok()?;
         let previous_batch = store.list().into_iter().find(|stored_batch| {
             let specification = stored_batch.specification(&legacy_format::convert_hosts);
-            specification.is_ok_and(|specification| joblog_path(&specification.batch).as_ref() == Some(&path))
+            specification
+                .is_ok_and(|specification| canonical_joblog_path(&specification.batch).as_ref() == Some(&joblog_path))
         })?;
         if EndMarker::read(&previous_batch.path).is_some() && !previous_batch.has_unprinted_results() {
             return None;
@@ -47,14 +54,14 @@ impl UnloggedResults {
         let outcomes: Vec<TaskOutcome> = recovered.unreported_outcomes().filter(is_reusable).cloned().collect();
         let tasks = outcomes.into_iter().filter_map(|outcome| {
             let command = command_line(job, &recovered.take_values(outcome.task)?, u64::from(outcome.task.index) + 1);
-            let host_name = outcome.host.and_then(|host| recovered.hosts.get(host.0 as usize));
-            let host = new_batch
+            let host_name = outcome.host.and_then(|host| recovered.host_names.get(host.0 as usize));
+            let new_host_id = new_batch
                 .cluster
                 .hosts
                 .iter()
                 .position(|host| Some(&host.name) == host_name)
                 .map(|index| HostId(index as u32));
-            Some((outcome.task.index, (command, TaskOutcome { host, attempt: None, ..outcome })))
+            Some((outcome.task.index, (command, TaskOutcome { host: new_host_id, attempt: None, ..outcome })))
         });
         Some(Self { directory, tasks: tasks.collect() })
     }
@@ -70,15 +77,16 @@ impl UnloggedResults {
         &self,
         index: u32,
         command: &[u8],
-        new_dir: &BatchDir,
+        new_batch_dir: &BatchDir,
     ) -> io::Result<Option<TaskOutcome>> {
         let Some((_, outcome)) = self.tasks.get(&index).filter(|(previous_command, _)| previous_command == command)
         else {
             return Ok(None);
         };
+        // A batch stores the output of its tasks in its spool.
         if let Some(mut source) = self.directory.spool().open(outcome.task)? {
-            new_dir.spool().create_dir()?;
-            let mut destination = create_private_file(&new_dir.spool().path(outcome.task))?;
+            new_batch_dir.spool().create_dir()?;
+            let mut destination = create_private_file(&new_batch_dir.spool().path(outcome.task))?;
             io::copy(&mut source, &mut destination)?;
             titan_platform::fs::sync(&destination)?;
         }

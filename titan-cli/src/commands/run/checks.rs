@@ -1,4 +1,4 @@
-//! Validates a kernel's output targets before any host is contacted.
+//! Validates where a kernel's outputs go (files, directories or stdout) before any host is contacted.
 
 use std::io::{self, IsTerminal};
 
@@ -13,10 +13,10 @@ use crate::exit::{self, CliError};
 use crate::stdio::print_stderr;
 
 /// Checks that at most one output goes to stdout, and that stdout can accept it.
-pub(super) fn check_stdout_target(run: &KernelRun, json: bool) -> Result<(), CliError> {
+pub(super) fn check_stdout_target(run: &KernelRun, has_json_flag: bool) -> Result<(), CliError> {
     match run.outputs.values().filter(|target| **target == OutputTarget::Stdout).count() {
         0 => Ok(()),
-        1 if json => Err(CliError::with_hint(
+        1 if has_json_flag => Err(CliError::with_hint(
             exit::USAGE,
             "cannot write an output to stdout with --json",
             "specify a file instead of -",
@@ -31,12 +31,12 @@ pub(super) fn check_stdout_target(run: &KernelRun, json: bool) -> Result<(), Cli
     }
 }
 
-/// Checks that video outputs can be encoded locally.
+/// Checks that each video output has a supported format.
 ///
-/// If no encoder is installed, replaces each video output with a directory of frames.
-pub(super) fn check_video_encoding(run: &mut KernelRun) -> Result<(), CliError> {
-    let specs = kernels::find(&run.kernel).map_or(&[][..], |kernel| kernel.outputs());
-    for OutputSpec { name, kind, .. } in specs {
+/// If no encoder is installed locally, replaces each video output with a directory of frames.
+pub(super) fn prepare_video_outputs(run: &mut KernelRun) -> Result<(), CliError> {
+    let output_specs = kernels::find(&run.kernel).map_or(&[][..], |kernel| kernel.outputs());
+    for OutputSpec { name, kind, .. } in output_specs {
         let (OutputKind::Video { fallback_output }, Some(OutputTarget::Video(path))) = (kind, run.outputs.get(*name))
         else {
             continue;
@@ -47,7 +47,7 @@ pub(super) fn check_video_encoding(run: &mut KernelRun) -> Result<(), CliError> 
                 format!("--{name} {}: cannot determine the video format from the file extension", path.display());
             CliError::with_hint(exit::USAGE, message, hint)
         })?;
-        if titan_launch::child::program_exists(video::ENCODER) {
+        if titan_launch::child::program_exists(video::ENCODER_PROGRAM) {
             video::codec_warning(format).inspect(|warning| print_stderr(&format!("titan: {warning}")));
             continue;
         }
@@ -57,10 +57,11 @@ pub(super) fn check_video_encoding(run: &mut KernelRun) -> Result<(), CliError> 
         let frames_target =
             run.outputs.entry((*fallback_output).to_owned()).or_insert_with(|| OutputTarget::Directory(frames_dir));
         let frames_dir = frames_target.path().unwrap_or(&path);
+        // The suggested command assumes 25 frames per second if the kernel does not specify a frame rate.
         print_stderr(&format!(
             "titan: {0} is not installed, so the frames will be saved as images in {1}/; to encode the video, install \
              {0} ({INSTALL_COMMAND} {0}) and run: {2}",
-            video::ENCODER,
+            video::ENCODER_PROGRAM,
             frames_dir.display(),
             video::manual_encode_command(frames_dir, plan.frames_per_second().unwrap_or(25), plan.frame_count(), &path),
         ));
@@ -70,7 +71,7 @@ pub(super) fn check_video_encoding(run: &mut KernelRun) -> Result<(), CliError> 
 
 /// Rejects `-` as an output directory. A directory cannot be written to stdout, and the user is unlikely to want a
 /// directory of that name.
-pub(super) fn check_directories(run: &KernelRun) -> Result<(), CliError> {
+pub(super) fn reject_dash_as_directory(run: &KernelRun) -> Result<(), CliError> {
     let is_dash = |target: &OutputTarget| matches!(target, OutputTarget::Directory(path) if path.as_os_str() == "-");
     match run.outputs.iter().find(|(_, target)| is_dash(target)) {
         Some((name, _)) => {

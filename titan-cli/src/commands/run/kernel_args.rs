@@ -17,7 +17,7 @@ use crate::exit::{self, CliError};
 /// The parsed subcommand of `titan run`.
 #[derive(Debug, Clone)]
 pub(crate) enum KernelChoice {
-    /// A built-in kernel and its options. `slots` is 0, because the hosts have not been selected yet.
+    /// A built-in kernel and its options. [`KernelRun::slots`] is 0, because the hosts have not been selected yet.
     Known(KernelRun),
     /// A name that matches no kernel.
     Unknown(String),
@@ -58,10 +58,12 @@ impl FromArgMatches for KernelChoice {
             };
             Some((spec.name.to_owned(), target))
         });
-        let kernel = name.to_owned();
-        let options = options.collect();
-        let outputs = outputs.collect();
-        Ok(Self::Known(KernelRun { kernel, options, outputs, slots: 0 }))
+        Ok(Self::Known(KernelRun {
+            kernel: name.to_owned(),
+            options: options.collect(),
+            outputs: outputs.collect(),
+            slots: 0,
+        }))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -75,12 +77,14 @@ fn kernel_command(kernel: &'static dyn Kernel) -> Command {
         let arg = build_arg(spec.name, spec.value_name, spec.help, spec.default).allow_hyphen_values(true);
         match spec {
             _ if file_option::accepts_file(spec) => {
-                let names = format!(" [names: {}]", spec.choices.join(", "));
-                let names = if spec.choices.is_empty() { "" } else { &names };
-                let help = format!("{}{names}", arg.get_help().cloned().unwrap_or_default());
-                let anchor = Anchor { base_dir: Path::new(""), home: None };
-                arg.help(help).value_parser(move |value: &str| file_option::resolve_value(spec, value, anchor))
+                let choices_note = format!(" [names: {}]", spec.choices.join(", "));
+                let choices_note = if spec.choices.is_empty() { "" } else { &choices_note };
+                let help = format!("{}{choices_note}", arg.get_help().cloned().unwrap_or_default());
+                // Resolve relative paths against the current directory, and do not expand `~`.
+                let path_base = Anchor { base_dir: Path::new(""), home: None };
+                arg.help(help).value_parser(move |value: &str| file_option::resolve_value(spec, value, path_base))
             }
+            // An option without a value name is a flag. The kernel receives "yes" if the flag is present.
             OptionSpec { value_name: "", .. } => {
                 arg.num_args(0).allow_hyphen_values(false).action(ArgAction::Set).default_missing_value("yes")
             }
@@ -113,16 +117,16 @@ impl KernelChoice {
         };
         let names: Vec<&str> = KERNELS.iter().map(|kernel| kernel.name()).collect();
         let kernel_list = names.join(", ");
-        let short_name = shorten(name);
+        let truncated_name = shorten(name);
         if titan_launch::child::program_exists(name) {
             let message = format!(
-                "titan run only runs built-in kernels ({kernel_list}); to run a command, use: titan map -- {short_name}"
+                "titan run only runs built-in kernels ({kernel_list}); to run a command, use: titan map -- {truncated_name}"
             );
             return Err(CliError::new(exit::USAGE, message));
         }
         let suggestion =
             closest_match(name, names).map(|suggestion| format!("did you mean '{suggestion}'? ")).unwrap_or_default();
-        let message = format!("unknown kernel '{short_name}' (available: {kernel_list})");
+        let message = format!("unknown kernel '{truncated_name}' (available: {kernel_list})");
         Err(CliError::with_hint(
             exit::USAGE,
             message,

@@ -60,65 +60,67 @@ Examples:
 pub(super) fn run(args: &RunArgs) -> Result<u8, CliError> {
     let requested_run = args.kernel.kernel_run()?;
     let mut batch = args.common.new_batch(&requested_run.kernel, BatchKind::Kernel)?;
-    let slots = batch.cluster.hosts.iter().map(Host::guessed_slots).fold(0, u32::saturating_add);
-    let mut run = KernelRun { slots, ..requested_run.clone() };
-    checks::check_video_encoding(&mut run)?;
+    let total_slots = batch.cluster.hosts.iter().map(Host::guessed_slots).fold(0, u32::saturating_add);
+    let mut kernel_run = KernelRun { slots: total_slots, ..requested_run.clone() };
+    checks::prepare_video_outputs(&mut kernel_run)?;
     if !args.dry_run {
-        checks::check_stdout_target(&run, batch.output.json)?;
+        checks::check_stdout_target(&kernel_run, batch.output.json)?;
     }
-    checks::check_directories(&run)?;
-    let plan = plan_with_notice(&run, batch.output.verbosity.is_quiet())?;
-    run.options.extend(plan.resolved_options().into_iter().map(|(name, value)| (name.to_owned(), value)));
+    checks::reject_dash_as_directory(&kernel_run)?;
+    let plan = plan_with_notice(&kernel_run, batch.output.verbosity.is_quiet())?;
+    kernel_run.options.extend(plan.resolved_options().into_iter().map(|(name, value)| (name.to_owned(), value)));
     if !batch.output.verbosity.is_quiet() {
         plan.notices().iter().for_each(|notice| print_stderr(&format!("titan: {notice}")));
     }
-    checks::check_image_formats(&*plan, &run)?;
+    checks::check_image_formats(&*plan, &kernel_run)?;
     if args.dry_run {
-        return dry_run(&*plan, &batch);
+        return print_dry_run(&*plan, &batch);
     }
-    kernel::check_outputs_writable(&run, &batch.working_dir)?;
+    kernel::check_outputs_writable(&kernel_run, &batch.working_dir)?;
     kernel::check_local_memory(&*plan, &batch.cluster)?;
-    batch.jobs = vec![run.clone().into()];
+    batch.jobs = vec![kernel_run.clone().into()];
     let mut open_batch =
-        NewBatch::create(batch, frontend::start_options(&args.common.state), frontend::terminal())?.open()?;
-    kernel::disk_space::check(&*plan, open_batch.directory.path(), &run, &open_batch.batch.working_dir)?;
-    let _precomputed = PrecomputedFile::share(plan, open_batch.directory.path(), &mut open_batch.batch.cluster);
-    Ok(crate::batch::run(open_batch, &args.common.state)?)
+        NewBatch::create(batch, frontend::start_options(&args.common.storage), frontend::terminal())?.open()?;
+    kernel::disk_space::check(&*plan, open_batch.directory.path(), &kernel_run, &open_batch.batch.working_dir)?;
+    let _precomputed_file_guard =
+        PrecomputedFile::share(plan, open_batch.directory.path(), &mut open_batch.batch.cluster);
+    Ok(crate::batch::run(open_batch, &args.common.storage)?)
 }
 
-/// Plans the kernel run, and prints a notice if planning is slow.
-fn plan_with_notice(run: &KernelRun, is_quiet: bool) -> Result<Box<dyn KernelPlan>, CliError> {
+/// Plans the kernel run, which divides the work into tasks. Prints a notice if planning is slow.
+fn plan_with_notice(kernel_run: &KernelRun, is_quiet: bool) -> Result<Box<dyn KernelPlan>, CliError> {
     let (done_tx, done_rx) = mpsc::channel::<()>();
-    let kernel = kernels::find(&run.kernel).filter(|_| !is_quiet);
+    let kernel = kernels::find(&kernel_run.kernel).filter(|_| !is_quiet);
     thread::spawn(move || {
         if let (Some(kernel), Err(RecvTimeoutError::Timeout)) = (kernel, done_rx.recv_timeout(PLANNING_NOTICE_DELAY)) {
             print_stderr(&format!("titan: {} {}", kernel.name(), kernel.planning_message()));
         }
     });
-    let plan = kernel::build_plan(run);
+    let plan = kernel::build_plan(kernel_run);
+    // Dropping the sender wakes the thread, which then exits without printing the notice.
     drop(done_tx);
     Ok(plan?)
 }
 
-/// Checks that a resumed batch can write its kernel outputs to stdout.
-pub(super) fn check_stdout(batch: &Batch) -> Result<(), CliError> {
+/// Checks that stdout can accept any kernel output that a resumed batch would write to it.
+pub(super) fn check_stdout_targets(batch: &Batch) -> Result<(), CliError> {
     batch.jobs.iter().try_for_each(|job| match &job.run {
-        RunSpec::Kernel(run) => checks::check_stdout_target(run, batch.output.json),
+        RunSpec::Kernel(kernel_run) => checks::check_stdout_target(kernel_run, batch.output.json),
         _ => Ok(()),
     })
 }
 
-fn dry_run(plan: &dyn KernelPlan, batch: &Batch) -> Result<u8, CliError> {
+fn print_dry_run(plan: &dyn KernelPlan, batch: &Batch) -> Result<u8, CliError> {
     if batch.output.json {
         let hint = "remove --json; a dry run prints one line per task";
         return Err(CliError::with_hint(exit::USAGE, "--json cannot be used with --dry-run", hint));
     }
     super::dry_run::print_hosts(batch);
-    let tasks = 0..plan.task_count();
-    let result_size = human_size(tasks.clone().map(|task| plan.result_bytes(task)).sum());
+    let task_indices = 0..plan.task_count();
+    let result_size = human_size(task_indices.clone().map(|task_index| plan.result_bytes(task_index)).sum());
     print_stderr(&format!(
         "  {}, no files to upload, {result_size} of results",
         pluralize(plan.task_count().into(), "task")
     ));
-    print(tasks.map(|task| plan.describe_task(task) + "\n").collect::<String>())
+    print(task_indices.map(|task_index| plan.describe_task(task_index) + "\n").collect::<String>())
 }

@@ -1,4 +1,5 @@
-//! Shares data computed during planning, such as a reference orbit, with local agents so that they do not recompute it.
+//! Shares data that a kernel computed during planning, such as a Mandelbrot reference orbit, with local agents so that
+//! they do not recompute it.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -21,15 +21,15 @@ fn first_context(script: &str) -> Result<QuoteContext, &'static str> {
 fn expand(script: &str, value: &[u8]) -> Option<Vec<u8>> {
     let ranges = placeholder_ranges(script);
     let contexts = quote_contexts(script.as_bytes(), &ranges).ok()?;
-    let mut line = Vec::new();
+    let mut expanded_script = Vec::new();
     let mut start = 0;
     for (range, context) in ranges.iter().zip(contexts) {
-        line.extend_from_slice(&script.as_bytes()[start..range.start]);
-        line.extend(quote(&[value.to_vec()], context));
+        expanded_script.extend_from_slice(&script.as_bytes()[start..range.start]);
+        expanded_script.extend(quote(&[value.to_vec()], context));
         start = range.end;
     }
-    line.extend_from_slice(&script.as_bytes()[start..]);
-    Some(line)
+    expanded_script.extend_from_slice(&script.as_bytes()[start..]);
+    Some(expanded_script)
 }
 
 #[test]
@@ -119,22 +119,24 @@ fn join_quoted_quotes_only_unsafe_args() {
     assert_eq!(String::from_utf8(join_quoted(&args)).unwrap(), r"echo 'a b' 'it'\''s' '' 'x=1' 'if'");
 }
 
-/// The installed shells. Missing shells are reported as skipped.
+/// The shells to test with. A shell that is not installed is omitted, and reported as a skipped prerequisite.
 static SHELLS: std::sync::LazyLock<Vec<&str>> = std::sync::LazyLock::new(|| {
     ["sh", "dash", "bash"].into_iter().filter(|shell| titan_prerequisites::has_programs(&[shell])).collect()
 });
 
-/// Runs `line` in a temporary directory. Returns its stdout, and whether an injected command created the file `PWNED`.
-fn run_in_shell(shell: &str, line: &[u8]) -> (Vec<u8>, bool) {
+/// Runs `script` in a temporary directory. Returns its stdout, and whether an injected command created the file
+/// `PWNED`.
+fn run_in_shell(shell: &str, script: &[u8]) -> (Vec<u8>, bool) {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(shell);
-    command.arg("-c").arg(OsStr::from_bytes(line)).stdin(Stdio::null()).current_dir(dir.path());
+    command.arg("-c").arg(OsStr::from_bytes(script)).stdin(Stdio::null()).current_dir(dir.path());
+    // In the script `p $a{}`, an unquoted value `bc` would extend the variable name to `abc`. Define both variables.
     let output = command.env("a", "VARIABLE").env("abc", "VARIABLE").output().unwrap();
     let was_injected = dir.path().join("PWNED").exists();
     (output.stdout, was_injected)
 }
 
-/// Returns values that attempt to escape from their quotes, for each context that the scanner could misidentify.
+/// Returns values that would be misinterpreted, most of them as a command, if they were quoted for the wrong context.
 fn injection_payloads() -> Vec<Vec<u8>> {
     let payloads = [
         "; >PWNED; ",
@@ -163,7 +165,8 @@ fn injection_payloads() -> Vec<Vec<u8>> {
     payloads.iter().map(|payload| payload.as_bytes().to_vec()).filter(|value| is_preserved_by_shell(value)).collect()
 }
 
-/// macOS ships bash 3.2, which uses 0x01 and 0x7f as internal escape bytes in command substitutions.
+/// Returns `false` if the system's shell would corrupt `value` however it is quoted. macOS ships bash 3.2, which uses
+/// 0x01 and 0x7f as internal escape bytes in command substitutions.
 fn is_preserved_by_shell(value: &[u8]) -> bool {
     !cfg!(target_vendor = "apple") || !value.iter().any(|byte| matches!(byte, 0x01 | 0x7f))
 }
@@ -219,19 +222,21 @@ const SCRIPTS: [&str; 38] = [
 fn values_cannot_inject_commands_in_any_shell() {
     for script in SCRIPTS {
         for value in injection_payloads() {
-            let Some(line) = expand(&format!("p() {{ printf '<%s>' \"$@\"; }}\n{script}"), &value) else {
+            let Some(expanded_script) = expand(&format!("p() {{ printf '<%s>' \"$@\"; }}\n{script}"), &value) else {
                 continue;
             };
             for shell in &*SHELLS {
-                let (stdout, was_injected) = run_in_shell(shell, &line);
-                let printable_line = String::from_utf8_lossy(&line);
-                assert!(!was_injected, "{shell} ran a value: {printable_line}");
+                let (stdout, was_injected) = run_in_shell(shell, &expanded_script);
+                let printable_script = String::from_utf8_lossy(&expanded_script);
+                assert!(!was_injected, "{shell} ran a value: {printable_script}");
                 // Command substitution strips trailing newlines.
                 let expected = trim_trailing_newlines(&value);
                 let was_printed =
                     expected.is_empty() || stdout.windows(expected.len()).any(|window| window == expected);
-                assert!(was_printed || script.starts_with("cat"), "{shell} lost a value: {printable_line}");
-                assert!(!String::from_utf8_lossy(&stdout).contains("/root"), "{shell}: {printable_line}");
+                // The scripts that start with `cat` do not print the value.
+                assert!(was_printed || script.starts_with("cat"), "{shell} lost a value: {printable_script}");
+                // With the value `root`, `~{}` must not expand to that user's home directory.
+                assert!(!String::from_utf8_lossy(&stdout).contains("/root"), "{shell}: {printable_script}");
             }
         }
     }
@@ -250,9 +255,9 @@ proptest! {
     #[test]
     fn quoted_values_round_trip_through_shell(
         values in proptest::collection::vec(proptest::collection::vec(1_u8.., 0..12), 1..20),
-        texts in proptest::collection::vec("[ -~\n\t'\"\\\\$`!*?~#;&|(){}\\[\\]=]{0,12}", 1..20),
+        ascii_values in proptest::collection::vec("[ -~\n\t'\"\\\\$`!*?~#;&|(){}\\[\\]=]{0,12}", 1..20),
     ) {
-        let values: Vec<Vec<u8>> = values.into_iter().chain(texts.into_iter().map(String::into_bytes)).filter(|value| is_preserved_by_shell(value)).collect();
+        let values: Vec<Vec<u8>> = values.into_iter().chain(ascii_values.into_iter().map(String::into_bytes)).filter(|value| is_preserved_by_shell(value)).collect();
         let mut expected = Vec::new();
         let mut script = Vec::new();
         for value in &values {
@@ -270,12 +275,12 @@ proptest! {
         fragments in proptest::collection::vec(proptest::sample::select([&SCRIPT_FRAGMENTS[..], &[CASE_FRAGMENT]].concat()), 1..14),
     ) {
         let script = fragments.concat();
-        if let Some(benign_line) = expand(&script, b"x") {
-            // Skip a shell in which the script triggers the check even with a harmless value.
-            for shell in SHELLS.iter().filter(|shell| **shell != "sh" && !run_in_shell(shell, &benign_line).1) {
+        if let Some(benign_script) = expand(&script, b"x") {
+            // Skip any shell in which the script creates `PWNED` even with a harmless value.
+            for shell in SHELLS.iter().filter(|shell| **shell != "sh" && !run_in_shell(shell, &benign_script).1) {
                 for value in injection_payloads() {
-                    let line = expand(&script, &value).unwrap();
-                    prop_assert!(!run_in_shell(shell, &line).1, "{} ran a value: {}", shell, String::from_utf8_lossy(&line));
+                    let malicious_script = expand(&script, &value).unwrap();
+                    prop_assert!(!run_in_shell(shell, &malicious_script).1, "{} ran a value: {}", shell, String::from_utf8_lossy(&malicious_script));
                 }
             }
         }

@@ -24,32 +24,32 @@ impl<R: Read> SkipRead for ShortReader<R> {
     }
 }
 
-fn rules(records: RecordFormat, min_bytes: u64, record_multiple: u64) -> SplitRules {
-    SplitRules { records, header: HeaderRule::Lines(0), min_bytes, record_multiple }
+fn rules(record_format: RecordFormat, min_chunk_bytes: u64, record_multiple: u64) -> SplitRules {
+    SplitRules { record_format, header: HeaderRule::Lines(0), min_chunk_bytes, record_multiple }
 }
 
-fn by_min_bytes(records: RecordFormat, min_bytes: u64) -> SplitRules {
-    rules(records, min_bytes, 1)
+fn by_min_chunk_bytes(record_format: RecordFormat, min_chunk_bytes: u64) -> SplitRules {
+    rules(record_format, min_chunk_bytes, 1)
 }
 
-fn by_record_count(records: RecordFormat, record_count: u64) -> SplitRules {
-    rules(records, 0, record_count)
+fn by_record_count(record_format: RecordFormat, record_count: u64) -> SplitRules {
+    rules(record_format, 0, record_count)
 }
 
-fn one_record_per_chunk(records: RecordFormat) -> SplitRules {
-    by_record_count(records, 1)
+fn one_record_per_chunk(record_format: RecordFormat) -> SplitRules {
+    by_record_count(record_format, 1)
 }
 
-fn delimited(end: &str, start: &str) -> RecordFormat {
-    RecordFormat::Delimited { end: end.into(), start: start.into() }
+fn delimited(end_marker: &str, start_marker: &str) -> RecordFormat {
+    RecordFormat::Delimited { end_marker: end_marker.into(), start_marker: start_marker.into() }
 }
 
 fn chunk_text(text: &str, InputChunk { header_bytes, body }: &InputChunk) -> String {
     format!("{}{}", &text[..*header_bytes as usize], &text[body.start as usize..body.end as usize])
 }
 
-/// Returns the stdin of each task. Also asserts that the chunks do not depend on the read size or on where splitting
-/// resumes.
+/// Returns the text of each chunk, including its header. Also asserts that the chunks do not depend on the read size or
+/// on where splitting resumes.
 fn split(text: &str, rules: &SplitRules) -> Vec<String> {
     let read_chunks = |max_read_bytes, resume_after| -> Vec<InputChunk> {
         rules.chunks(ShortReader { input: text.as_bytes(), max_read_bytes }, resume_after).map(Result::unwrap).collect()
@@ -74,33 +74,33 @@ fn first_error(input: impl Read, rules: &SplitRules) -> String {
 
 #[test]
 fn chunk_ends_at_first_newline_after_min_bytes() {
-    assert_eq!(split("a\nbb\nccc\nd\ne", &by_min_bytes(RecordFormat::lines(), 4)), ["a\nbb\n", "ccc\n", "d\ne"]);
-    assert_eq!(split("", &by_min_bytes(RecordFormat::lines(), 4)), [""; 0]);
+    assert_eq!(split("a\nbb\nccc\nd\ne", &by_min_chunk_bytes(RecordFormat::lines(), 4)), ["a\nbb\n", "ccc\n", "d\ne"]);
+    assert_eq!(split("", &by_min_chunk_bytes(RecordFormat::lines(), 4)), [""; 0]);
 }
 
 #[test]
 fn chunks_end_only_after_multiples_of_record_count() {
     assert_eq!(split("1\n2\n3\n4\n5\n", &by_record_count(RecordFormat::lines(), 2)), ["1\n2\n", "3\n4\n", "5\n"]);
     assert_eq!(
-        split("1\n2\n3\n4\n5\n", &SplitRules { record_multiple: 2, ..by_min_bytes(RecordFormat::lines(), 5) }),
+        split("1\n2\n3\n4\n5\n", &SplitRules { record_multiple: 2, ..by_min_chunk_bytes(RecordFormat::lines(), 5) }),
         ["1\n2\n3\n4\n", "5\n"]
     );
 }
 
 #[test]
-fn boundary_lies_between_end_and_start_delimiters() {
+fn boundary_lies_between_end_and_start_markers() {
     let text = "/foo, bar/, /baz, qux/,";
     assert_eq!(split(text, &one_record_per_chunk(delimited(", ", ""))), ["/foo, ", "bar/, ", "/baz, ", "qux/,"]);
     assert_eq!(split(text, &one_record_per_chunk(delimited("", "/"))), ["/foo, bar", "/, ", "/baz, qux", "/,"]);
     assert_eq!(split(text, &one_record_per_chunk(delimited(", ", "/"))), ["/foo, bar/, ", "/baz, qux/,"]);
-    assert_eq!(split("abcdefg", &by_min_bytes(delimited("", ""), 3)), ["abc", "def", "g"]);
+    assert_eq!(split("abcdefg", &by_min_chunk_bytes(delimited("", ""), 3)), ["abc", "def", "g"]);
     assert_eq!(split("abcde", &by_record_count(delimited("", ""), 2)), ["ab", "cd", "e"]);
 }
 
 #[test]
 fn header_is_repeated_in_each_chunk() {
-    let with_header = |header| SplitRules {
-        header: HeaderRule::parse(header).unwrap(),
+    let with_header = |header_option| SplitRules {
+        header: HeaderRule::parse(header_option).unwrap(),
         ..one_record_per_chunk(RecordFormat::lines())
     };
     assert_eq!(split("h\n1\n2\n", &with_header(":")), ["h\n1\n", "h\n2\n"]);
@@ -108,7 +108,7 @@ fn header_is_repeated_in_each_chunk() {
     assert_eq!(split("%a\n%b\n1\n2\n", &with_header("(%.*\n)*")), ["%a\n%b\n1\n", "%a\n%b\n2\n"]);
     assert_eq!(split("h\n", &with_header(":")), ["h\n"]);
     assert_eq!(
-        split("h\r1\r2\r", &SplitRules { records: delimited("\r", ""), ..with_header(":") }),
+        split("h\r1\r2\r", &SplitRules { record_format: delimited("\r", ""), ..with_header(":") }),
         ["h\r1\r", "h\r2\r"]
     );
     assert_eq!(first_error(&b"1\n"[..], &with_header("#")), "the input does not start with '#'");
@@ -131,10 +131,10 @@ fn csv_separator_is_detected_from_first_row() {
 
 #[test]
 fn unsplittable_input_is_rejected_with_offset() {
-    let csv = one_record_per_chunk(RecordFormat::csv(None));
-    assert_eq!(first_error(&b"a\n\"b\nc\n"[..], &csv), "the CSV row at byte 2 has an unclosed quote");
-    assert!(first_error(&b"\xff\xfea\0\n\0"[..], &csv).starts_with("UTF-16 text cannot be split"));
-    for (prefix, rules) in [(&b"a\n"[..], one_record_per_chunk(RecordFormat::lines())), (b"a\n\"", csv)] {
+    let csv_rules = one_record_per_chunk(RecordFormat::csv(None));
+    assert_eq!(first_error(&b"a\n\"b\nc\n"[..], &csv_rules), "the CSV row at byte 2 has an unclosed quote");
+    assert!(first_error(&b"\xff\xfea\0\n\0"[..], &csv_rules).starts_with("UTF-16 text cannot be split"));
+    for (prefix, rules) in [(&b"a\n"[..], one_record_per_chunk(RecordFormat::lines())), (b"a\n\"", csv_rules)] {
         let oversized_input = prefix.chain(io::repeat(b'x').take(2 * MAX_RECORD_BYTES));
         assert!(first_error(oversized_input, &rules).starts_with("the record near byte 2 exceeds the limit of 256"));
     }
@@ -144,36 +144,36 @@ proptest! {
     #[test]
     fn csv_chunks_consist_of_complete_rows(
         table in prop::collection::vec(prop::collection::vec("[a,\"\n\r ]{0,4}", 1..4), 1..12),
-        min_bytes in 0..40_u64,
-        count in 1..6_u64,
+        min_chunk_bytes in 0..40_u64,
+        chunk_count in 1..6_u64,
     ) {
         let quote = |cell: &String| format!("\"{}\"", cell.replace('"', "\"\""));
         let rows: Vec<String> =
             table.iter().map(|row| row.iter().map(quote).collect::<Vec<_>>().join(",") + "\n").collect();
         let text = rows.concat();
         let header_bytes = rows[0].len();
-        let rules = SplitRules { header: HeaderRule::Lines(1), ..by_min_bytes(RecordFormat::csv(None), min_bytes) };
-        let divided_chunks = rules.divide(ShortReader { input: text.as_bytes(), max_read_bytes: 3 }, text.len() as u64, count).unwrap();
-        prop_assert_eq!(divided_chunks.len() as u64, count);
+        let rules = SplitRules { header: HeaderRule::Lines(1), ..by_min_chunk_bytes(RecordFormat::csv(None), min_chunk_bytes) };
+        let divided_chunks = rules.divide(ShortReader { input: text.as_bytes(), max_read_bytes: 3 }, text.len() as u64, chunk_count).unwrap();
+        prop_assert_eq!(divided_chunks.len() as u64, chunk_count);
         for chunks in [split(&text, &rules), divided_chunks.iter().map(|chunk| chunk_text(&text, chunk)).collect()] {
-            let mut joined = rows[0].clone();
+            let mut reassembled = rows[0].clone();
             for chunk in chunks {
                 prop_assert_eq!(&chunk[..header_bytes], &rows[0]);
-                joined += &chunk[header_bytes..];
-                prop_assert!((1..=rows.len()).any(|row_count| rows[..row_count].concat() == joined));
+                reassembled += &chunk[header_bytes..];
+                prop_assert!((1..=rows.len()).any(|row_count| rows[..row_count].concat() == reassembled));
             }
-            prop_assert_eq!(&joined, &text);
+            prop_assert_eq!(&reassembled, &text);
         }
     }
 
     #[test]
     fn no_byte_is_lost_or_repeated(
-        text in "[ab\n]{0,40}", end in "[ab\n]{0,2}", start in "[ab]{0,2}", min_bytes in 0..9_u64, record_multiple in 1..4_u64,
+        text in "[ab\n]{0,40}", end_marker in "[ab\n]{0,2}", start_marker in "[ab]{0,2}", min_chunk_bytes in 0..9_u64, record_multiple in 1..4_u64,
     ) {
-        let chunks = split(&text, &rules(delimited(&end, &start), min_bytes, record_multiple));
+        let chunks = split(&text, &rules(delimited(&end_marker, &start_marker), min_chunk_bytes, record_multiple));
         prop_assert_eq!(chunks.concat(), text);
         for pair in chunks.windows(2) {
-            prop_assert!(pair[0].ends_with(&end) && pair[0].len() as u64 >= min_bytes.max(1));
+            prop_assert!(pair[0].ends_with(&end_marker) && pair[0].len() as u64 >= min_chunk_bytes.max(1));
         }
     }
 }

@@ -35,17 +35,19 @@ pub(in crate::client) async fn try_send_request(batch_dir: &Path, request: &Batc
 
 /// Returns `true` if a process of Titan 0.2.0 runs the batch.
 ///
-/// A missing mailbox is not sufficient evidence, because a current process also has none just after taking the lock and
-/// just before releasing it. Only a legacy process updates the progress file without having a mailbox, so this function
-/// waits for the next update.
+/// Later releases create a *mailbox* in the batch directory to receive requests. A missing mailbox is not sufficient
+/// evidence, because a current process also has none just after taking the directory lock and just before releasing it.
+/// Only a legacy process updates the progress file without having a mailbox, so this function waits for the next
+/// update.
 async fn is_run_by_legacy_process(batch_dir: &Path) -> bool {
     let progress_mtime = || fs::metadata(batch_dir.join(PROGRESS_FILE)).and_then(|metadata| metadata.modified()).ok();
-    let holder = || if let BatchOwner::Process(holder) = BatchOwner::detect(batch_dir) { Some(holder) } else { None };
+    let lock_holder =
+        || if let BatchOwner::Process(lock_holder) = BatchOwner::detect(batch_dir) { Some(lock_holder) } else { None };
     let initial_mtime = progress_mtime();
-    let initial_holder = holder();
+    let initial_lock_holder = lock_holder();
     loop {
         let mtime = progress_mtime();
-        if mailbox::exists(batch_dir) || initial_holder.is_none() || holder() != initial_holder {
+        if mailbox::exists(batch_dir) || initial_lock_holder.is_none() || lock_holder() != initial_lock_holder {
             return false;
         }
         if mtime.is_some() && mtime != initial_mtime {

@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::replicas::{FollowEvent, InitialBatchState, ReplicaDiagnostics, ReplicaGroup, ReplicaGroupError};
 use super::wait::ResponseWaiter;
 use crate::connection::{CallError, DaemonConnection, DaemonConnector};
-use crate::legacy_names::{BY_BATCH_PREFIX, NAME_PREFIX, REMOVAL_PREFIX};
+use crate::legacy_names::{BATCH_ALIAS_PREFIX, DAEMON_NAME_PREFIX, REMOVAL_PREFIX};
 use crate::protocol::{DaemonReply, NO_BATCH_MESSAGE};
 use crate::record::RecordHeader;
 use crate::transfer::{self, UploadEntry};
@@ -39,16 +39,17 @@ use crate::wire::{self, STALL_TIMEOUT};
 pub(super) use local::try_send_request;
 use protocol::{LegacyCall, LegacyFollowMessage, LegacyReplicaStatus, decode_record};
 
-/// Number of hexadecimal digits in a daemon's name.
-const NAME_DIGITS: usize = 24;
-/// How long to tolerate a missing leader, since an election may be in progress or the daemons may have just restarted.
+/// Number of hexadecimal digits that follow the prefix in a daemon's name.
+const NAME_HEX_DIGITS: usize = 24;
+/// How long to tolerate a missing leader, because an election may be in progress or the daemons may have just
+/// restarted.
 const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(8);
 /// How long to wait for the leader once a follower has responded.
-const GRACE_PERIOD_AFTER_FOLLOWER: Duration = Duration::from_secs(2);
+const GRACE_PERIOD_AFTER_FOLLOWER_REPLY: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// Idle time after which a download switches to another replica.
-const FOLLOW_TIMEOUT: Duration = Duration::from_secs(10);
+const LOG_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct LegacyGroup {
     detach_record: DetachRecord,
@@ -69,10 +70,15 @@ impl LegacyGroup {
         Ok(Self { detach_record: detach_record.clone(), connector })
     }
 
+    /// Returns the name of the daemon on `host`. If another machine started the batch, its secret is unknown, so the
+    /// daemon is addressed by batch ID.
     fn daemon_name_for(&self, host: &Host) -> String {
         match &self.detach_record.adopted_id {
-            Some(id) => format!("{BY_BATCH_PREFIX}{id}"),
-            None => format!("{NAME_PREFIX}{}", &rendezvous_name(self.detach_record.secret, &host.name)[..NAME_DIGITS]),
+            Some(batch_id) => format!("{BATCH_ALIAS_PREFIX}{batch_id}"),
+            None => format!(
+                "{DAEMON_NAME_PREFIX}{}",
+                &rendezvous_name(self.detach_record.secret, &host.name)[..NAME_HEX_DIGITS]
+            ),
         }
     }
 
@@ -80,15 +86,15 @@ impl LegacyGroup {
         self.connector.connect(host, &self.daemon_name_for(host)).await
     }
 
-    /// Calls all hosts concurrently. Returns the hosts on which the call failed, except those known not to have the
-    /// batch.
+    /// Calls all hosts concurrently, with `name_prefix` prepended to each daemon's name. Returns the hosts on which the
+    /// call failed, except those known not to have the batch.
     async fn call_all(&self, name_prefix: &str, make_call: fn() -> LegacyCall) -> Vec<String> {
         let mut calls = JoinSet::new();
         for host in self.detach_record.hosts().cloned() {
             let connector = self.connector.clone();
-            let name = format!("{name_prefix}{}", self.daemon_name_for(&host));
+            let daemon_name = format!("{name_prefix}{}", self.daemon_name_for(&host));
             calls.spawn(async move {
-                let Ok(mut connection) = connector.connect(&host, &name).await else { return Some(host.name) };
+                let Ok(mut connection) = connector.connect(&host, &daemon_name).await else { return Some(host.name) };
                 let reply = connection.call::<()>(&make_call()).await;
                 reply.is_err_and(|error| !error.to_string().contains(NO_BATCH_MESSAGE)).then_some(host.name)
             });
@@ -96,15 +102,15 @@ impl LegacyGroup {
         calls.join_all().await.into_iter().flatten().collect()
     }
 
-    async fn find_replica(&self) -> Result<LegacyReplica, ReplicaGroupError> {
+    async fn find_leader_or_follower(&self) -> Result<LegacyReplica, ReplicaGroupError> {
         // A machine that attached to another machine's batch knows only one replica, which may be a follower.
-        let accepts_follower = self.detach_record.adopted_id.is_some();
+        let is_follower_acceptable = self.detach_record.adopted_id.is_some();
         let mut calls = JoinSet::new();
         for host in self.detach_record.replicas.iter().cloned() {
             let connector = self.connector.clone();
-            let name = self.daemon_name_for(&host);
+            let daemon_name = self.daemon_name_for(&host);
             calls.spawn(async move {
-                (host.name.clone(), wait_for_leader(&connector, host, &name, accepts_follower).await)
+                (host.name.clone(), wait_for_leader(&connector, host, &daemon_name, is_follower_acceptable).await)
             });
         }
         let mut follower = None;
@@ -114,7 +120,7 @@ impl LegacyGroup {
             match response {
                 Ok(Some(leader @ LegacyReplica { progress: Some(_), .. })) => return Ok(leader),
                 Ok(replica) => {
-                    deadline = deadline.min(Instant::now() + GRACE_PERIOD_AFTER_FOLLOWER);
+                    deadline = deadline.min(Instant::now() + GRACE_PERIOD_AFTER_FOLLOWER_REPLY);
                     follower = follower.or(replica);
                     host_errors.insert(host, "up, but without a leader".to_owned());
                 }
@@ -138,11 +144,15 @@ impl LegacyGroup {
         })
     }
 
-    async fn stream_log(&self, from: u64, events: &mpsc::Sender<FollowEvent>) -> Result<(), ReplicaGroupError> {
-        let replica = self.find_replica().await?;
+    async fn stream_log(
+        &self,
+        start_position: u64,
+        events: &mpsc::Sender<FollowEvent>,
+    ) -> Result<(), ReplicaGroupError> {
+        let replica = self.find_leader_or_follower().await?;
         // A connection that streams the log accepts no further calls.
         let mut log_connection = self.connect(&replica.host).await?;
-        wire::send(&mut *log_connection.link.writer, &LegacyCall::Follow { from }).await?;
+        wire::send(&mut *log_connection.link.writer, &LegacyCall::Follow { from: start_position }).await?;
         let forward_log = async {
             while events.send(receive_event(&mut log_connection).await?).await.is_ok() {}
             Ok(())
@@ -155,14 +165,14 @@ impl LegacyGroup {
 }
 
 impl ReplicaGroup for LegacyGroup {
-    /// Fails if there is no leader, because legacy replicas cannot summarize their log. The client then shows the last
-    /// known status.
+    /// Fails if there is no leader, because legacy replicas cannot summarize their own log. The client then shows the
+    /// last known status.
     fn status(&self) -> BoxFuture<'_, Result<BatchProgress, ReplicaGroupError>> {
         Box::pin(async {
-            match self.find_replica().await? {
+            match self.find_leader_or_follower().await? {
                 LegacyReplica { progress: Some(progress), .. } => Ok(progress),
                 LegacyReplica { connection, .. } => {
-                    Ok(FollowerLogSummary::start(connection).await?.catch_up().await?.status())
+                    Ok(FollowerLogSummary::start(connection).await?.catch_up().await?.progress())
                 }
             }
         })
@@ -175,7 +185,7 @@ impl ReplicaGroup for LegacyGroup {
         waiter: &'a ResponseWaiter<'_>,
     ) -> BoxFuture<'a, Result<BatchResponse, ReplicaGroupError>> {
         Box::pin(async move {
-            let mut connection = self.find_replica().await?.connection;
+            let mut connection = self.find_leader_or_follower().await?.connection;
             let reply = match request {
                 BatchRequest::Cancel => {
                     waiter.record_send();
@@ -203,14 +213,19 @@ impl ReplicaGroup for LegacyGroup {
         })
     }
 
-    fn follow(&self, from: u64, events: mpsc::Sender<FollowEvent>) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
+    fn follow(
+        &self,
+        start_position: u64,
+        events: mpsc::Sender<FollowEvent>,
+    ) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
         let restart_daemons = async {
+            // Connecting to a daemon restarts it if it is down.
             self.call_all("", || LegacyCall::Ping).await;
             std::future::pending().await
         };
         Box::pin(async move {
             tokio::select! {
-                result = self.stream_log(from, &events) => result,
+                result = self.stream_log(start_position, &events) => result,
                 never = restart_daemons => never,
             }
         })
@@ -226,7 +241,7 @@ impl ReplicaGroup for LegacyGroup {
 
     fn diagnostics(&self) -> BoxFuture<'_, Vec<ReplicaDiagnostics>> {
         let hosts = self.detach_record.replica_names().into_iter();
-        Box::pin(std::future::ready(hosts.map(|host| (host, Err(ReplicaGroupError::NoDiagnostics))).collect()))
+        Box::pin(std::future::ready(hosts.map(|host| (host, Err(ReplicaGroupError::DiagnosticsUnsupported))).collect()))
     }
 
     fn remove(&self) -> BoxFuture<'_, Vec<String>> {
@@ -234,22 +249,22 @@ impl ReplicaGroup for LegacyGroup {
     }
 }
 
-/// Polls one replica until it becomes the leader or the election grace period expires. If `accepts_follower` is set,
-/// any replica that knows of a leader is returned immediately.
+/// Polls one replica until it becomes the leader or the election grace period expires. A follower that knows of a
+/// leader is returned immediately if `is_follower_acceptable` is set, and otherwise at the deadline.
 ///
 /// Returns `None` if the replica still knows of no leader at the deadline.
 async fn wait_for_leader(
     connector: &DaemonConnector,
     host: Host,
-    name: &str,
-    accepts_follower: bool,
+    daemon_name: &str,
+    is_follower_acceptable: bool,
 ) -> Result<Option<LegacyReplica>, CallError> {
-    let mut connection = connector.connect(&host, name).await?;
+    let mut connection = connector.connect(&host, daemon_name).await?;
     let deadline = Instant::now() + ELECTION_GRACE_PERIOD;
     loop {
         let (progress, has_leader) = query_replica(&mut connection, &host).await?;
         let is_past_deadline = Instant::now() >= deadline;
-        if progress.is_some() || (has_leader && (accepts_follower || is_past_deadline)) {
+        if progress.is_some() || (has_leader && (is_follower_acceptable || is_past_deadline)) {
             return Ok(Some(LegacyReplica { host, connection, progress }));
         }
         if is_past_deadline {
@@ -273,7 +288,8 @@ async fn query_replica(
     Ok((progress.map(|progress| BatchProgress { group, ..progress }), has_leader))
 }
 
-/// Sends the status to `events` periodically, until the replica loses its leadership or the channel is closed.
+/// Sends the batch's progress to `events` periodically, until the channel is closed or a replica that was the leader
+/// loses its leadership.
 async fn forward_status(replica: LegacyReplica, events: &mpsc::Sender<FollowEvent>) -> Result<(), ReplicaGroupError> {
     let LegacyReplica { host, mut connection, mut progress } = replica;
     if progress.is_none() {
@@ -282,14 +298,14 @@ async fn forward_status(replica: LegacyReplica, events: &mpsc::Sender<FollowEven
         while !events.is_closed() {
             summary.catch_up().await?;
             if Instant::now() >= next_report_at {
-                let _ = events.send(FollowEvent::Status(Box::new(summary.status()))).await;
+                let _ = events.send(FollowEvent::Status(Box::new(summary.progress()))).await;
                 next_report_at = Instant::now() + STATUS_INTERVAL;
             }
         }
         return Ok(());
     }
-    while let Some(status) = progress
-        && events.send(FollowEvent::Status(Box::new(status))).await.is_ok()
+    while let Some(current_progress) = progress
+        && events.send(FollowEvent::Status(Box::new(current_progress))).await.is_ok()
     {
         sleep(STATUS_INTERVAL).await;
         (progress, _) = query_replica(&mut connection, &host).await?;
@@ -299,7 +315,7 @@ async fn forward_status(replica: LegacyReplica, events: &mpsc::Sender<FollowEven
 
 async fn receive_event(connection: &mut DaemonConnection) -> Result<FollowEvent, ReplicaGroupError> {
     loop {
-        match wire::receive(&mut *connection.link.reader, FOLLOW_TIMEOUT).await? {
+        match wire::receive(&mut *connection.link.reader, LOG_STREAM_TIMEOUT).await? {
             LegacyFollowMessage::Record(bytes) => {
                 let (header, body) = decode_record(&bytes.into()).map_err(io::Error::other)?;
                 return Ok(FollowEvent::Record(header, body));
@@ -314,7 +330,7 @@ async fn receive_event(connection: &mut DaemonConnection) -> Result<FollowEvent,
     }
 }
 
-/// Computes the progress from a follower's log. This downloads all results, so it is only a last resort.
+/// Computes the progress from a follower's log. Reading the log downloads all results, so this is only a last resort.
 struct FollowerLogSummary {
     connection: DaemonConnection,
     summary: JournalSummary,
@@ -329,6 +345,7 @@ impl FollowerLogSummary {
         Ok(Self { connection, summary })
     }
 
+    /// Reads the log until the follower reports that it has sent all committed records.
     async fn catch_up(&mut self) -> Result<&Self, ReplicaGroupError> {
         loop {
             match receive_event(&mut self.connection).await? {
@@ -341,8 +358,8 @@ impl FollowerLogSummary {
         }
     }
 
-    fn status(&self) -> BatchProgress {
+    fn progress(&self) -> BatchProgress {
         let group = Some(RaftGroupProgress { has_quorum: true, ..RaftGroupProgress::default() });
-        BatchProgress { workers: Vec::new(), group, ..self.summary.status() }
+        BatchProgress { workers: Vec::new(), group, ..self.summary.progress_with_outcome() }
     }
 }

@@ -62,27 +62,27 @@ pub(super) struct LegacyInitialState {
 pub(super) enum LegacyFollowMessage {
     Record(Vec<u8>),
     Notification(Vec<u8>),
-    /// Sent every few seconds while there is a leader.
+    /// All committed records have been sent. Repeated every few seconds while there is a leader.
     UpToDate,
 }
 
-/// The tag in the first byte of a record identifies its kind.
+// The first byte of a record is one of these tags, which identify the kind of record.
 const NEW_LEADER_TAG: u8 = 0;
-const OUTPUT_TAG: u8 = 1;
+const RESULT_CHUNK_TAG: u8 = 1;
 const ENTRIES_TAG: u8 = 2;
 const CANCEL_REQUESTED_TAG: u8 = 3;
-/// Combined length of the epoch, attempt number and offset in an output record.
-const OUTPUT_HEADER_BYTES: usize = 16;
+/// Combined length of the epoch, attempt number and offset that precede a chunk of a task's result.
+const RESULT_CHUNK_HEADER_BYTES: usize = 16;
 
 /// Decodes a legacy record into the current representation: a header and a body.
 pub(super) fn decode_record(bytes: &Bytes) -> io::Result<(RecordHeader, Bytes)> {
     let decode = || match bytes.split_first()? {
         (&(NEW_LEADER_TAG | CANCEL_REQUESTED_TAG), _) => Some((RecordHeader::Empty, Bytes::new())),
-        (&OUTPUT_TAG, rest) => {
-            let (header, body) = rest.split_at_checked(OUTPUT_HEADER_BYTES)?;
-            let (epoch, number, offset) = codec::decode_large(header).ok()?;
-            let attempt = AttemptId { epoch: Epoch(epoch), number };
-            Some((RecordHeader::Output { attempt, offset }, bytes.slice_ref(body)))
+        (&RESULT_CHUNK_TAG, rest) => {
+            let (header, body) = rest.split_at_checked(RESULT_CHUNK_HEADER_BYTES)?;
+            let (epoch, attempt_number, offset) = codec::decode_large(header).ok()?;
+            let attempt = AttemptId { epoch: Epoch(epoch), number: attempt_number };
+            Some((RecordHeader::ResultChunk { attempt, offset }, bytes.slice_ref(body)))
         }
         (&ENTRIES_TAG, rest) => Some((RecordHeader::Entries(codec::decode_compact(rest).ok()?), Bytes::new())),
         _ => None,

@@ -15,10 +15,11 @@ use crate::membership::Membership;
 use crate::protocol::NO_BATCH_MESSAGE;
 
 const UNAUTHORIZED_MESSAGE: &str = "the caller is not authorized to make this request";
-const REPLICA: Caller = Caller::Peer(1);
-const WORKER: Caller = Caller::Peer(3);
+const REPLICA_PEER: Caller = Caller::Peer(1);
+const NON_REPLICA_PEER: Caller = Caller::Peer(3);
 
-/// A network that accepts peer connections from a channel, and cannot connect to any peer.
+/// A network that accepts peer connections from a channel, and cannot connect to any peer. Its agent sends the greeting
+/// "agent".
 struct IsolatedNetwork(Mutex<mpsc::Receiver<(NodeId, BoxedStream)>>);
 
 impl DaemonNetwork for IsolatedNetwork {
@@ -43,6 +44,7 @@ impl DaemonNetwork for IsolatedNetwork {
     }
 }
 
+/// Opens connections to the daemon under test, as a client or as a peer.
 struct TestCallers {
     clients: mpsc::Sender<BoxedStream>,
     peers: mpsc::Sender<(NodeId, BoxedStream)>,
@@ -85,7 +87,7 @@ async fn with_daemon(test: impl AsyncFnOnce(&TestCallers)) {
     }
 }
 
-/// Returns a call that configures the daemon as the second of three nodes, which is not a replica.
+/// Returns a call that configures the daemon as the second of three daemons. Only the first daemon is a replica.
 fn configure_call() -> DaemonCall {
     let [_, second, _] = create_memberships("k3f9");
     DaemonCall::Configure(Box::new(second))
@@ -95,7 +97,7 @@ fn agent_call() -> DaemonCall {
     DaemonCall::Agent(AgentLaunchSpec { socket_name: "agent".to_owned(), env: BTreeMap::new(), workdir: None })
 }
 
-fn replica_calls() -> [DaemonCall; 6] {
+fn calls_allowed_for_replicas() -> [DaemonCall; 6] {
     [
         agent_call(),
         DaemonCall::Upload,
@@ -106,7 +108,7 @@ fn replica_calls() -> [DaemonCall; 6] {
     ]
 }
 
-fn client_calls() -> [DaemonCall; 10] {
+fn client_only_calls() -> [DaemonCall; 10] {
     use DaemonCall::{Diagnostics, Follow, InitialState, Listen, Probe, RemoveAll, Stage, Start, Summarize};
     let listen = Listen { ports: None };
     let follow = Follow { from: 0 };
@@ -117,8 +119,10 @@ fn client_calls() -> [DaemonCall; 10] {
 async fn non_replica_peer_can_only_ping() {
     with_daemon(async |callers| {
         callers.call(Caller::Client, &configure_call()).await.unwrap();
-        callers.assert_refused(WORKER, replica_calls().into_iter().chain(client_calls())).await;
-        assert_eq!(callers.call(WORKER, &DaemonCall::Ping).await, Ok(()));
+        callers
+            .assert_refused(NON_REPLICA_PEER, calls_allowed_for_replicas().into_iter().chain(client_only_calls()))
+            .await;
+        assert_eq!(callers.call(NON_REPLICA_PEER, &DaemonCall::Ping).await, Ok(()));
     })
     .await;
 }
@@ -127,14 +131,14 @@ async fn non_replica_peer_can_only_ping() {
 async fn replica_cannot_make_client_calls() {
     with_daemon(async |callers| {
         callers.call(Caller::Client, &configure_call()).await.unwrap();
-        callers.assert_refused(REPLICA, client_calls()).await;
+        callers.assert_refused(REPLICA_PEER, client_only_calls()).await;
     })
     .await;
 }
 
 #[tokio::test]
 async fn unconfigured_daemon_refuses_peer_calls() {
-    with_daemon(async |callers| callers.assert_refused(REPLICA, replica_calls()).await).await;
+    with_daemon(async |callers| callers.assert_refused(REPLICA_PEER, calls_allowed_for_replicas()).await).await;
 }
 
 #[tokio::test]
@@ -142,15 +146,16 @@ async fn agent_access_requires_replica_caller_and_staged_daemon() {
     with_daemon(async |callers| {
         let read_greeting = async || {
             let mut greeting = String::new();
-            callers.send(REPLICA, &agent_call()).await.read_to_string(&mut greeting).await.unwrap();
+            callers.send(REPLICA_PEER, &agent_call()).await.read_to_string(&mut greeting).await.unwrap();
             greeting
         };
         callers.call(Caller::Client, &configure_call()).await.unwrap();
+        // `Stage` has not persisted the configuration yet, so the daemon neither opens the agent nor starts.
         assert_eq!(read_greeting().await, "");
         assert_eq!(callers.call(Caller::Client, &DaemonCall::Start).await, Err(NO_BATCH_MESSAGE.to_owned()));
         callers.call(Caller::Client, &DaemonCall::Stage).await.unwrap();
         callers.assert_refused(Caller::Client, [agent_call(), DaemonCall::Raft]).await;
-        callers.assert_refused(WORKER, [agent_call()]).await;
+        callers.assert_refused(NON_REPLICA_PEER, [agent_call()]).await;
         assert_eq!(read_greeting().await, "agent");
     })
     .await;
@@ -159,8 +164,8 @@ async fn agent_access_requires_replica_caller_and_staged_daemon() {
 #[tokio::test]
 async fn request_from_disconnected_caller_is_not_handled() {
     let (caller_end, daemon_end) = duplex(1);
-    let mut caller: BoxedStream = Box::new(daemon_end);
-    assert!(super::unless_withdrawn(&mut caller, async {}).await.is_ok());
+    let mut stream: BoxedStream = Box::new(daemon_end);
+    assert!(super::unless_withdrawn(&mut stream, async {}).await.is_ok());
     drop(caller_end);
-    assert!(super::unless_withdrawn(&mut caller, async {}).await.is_err());
+    assert!(super::unless_withdrawn(&mut stream, async {}).await.is_err());
 }

@@ -23,7 +23,7 @@ pub(crate) fn create_memberships<const N: usize>(batch_id: &str) -> [Membership;
 fn memberships_issued_by<const N: usize>(authority: &CertificateAuthority, batch_id: &str) -> [Membership; N] {
     let identities: [DaemonIdentity; N] = std::array::from_fn(|index| authority.issue(index as NodeId + 1).unwrap());
     let nodes = (1..).zip(&identities).map(|(id, identity)| DaemonNode {
-        own_ca_certificate: None,
+        dedicated_ca_certificate: None,
         host: format!("host{id}"),
         daemon_name: format!("daemon{id}"),
         addresses: Vec::new(),
@@ -87,7 +87,8 @@ async fn daemons_of_same_batch_authenticate_each_other() {
 async fn certificate_from_other_authority_is_refused() {
     let [first, _] = create_memberships("k3f9");
     let [other_first, other_second] = create_memberships("k3f9");
-    // The outsider trusts the first server's authority, so that only the server side can refuse the connection.
+    // The outsider trusts the certificate authority of `first`. So `first` refuses the outsider's certificate, and the
+    // outsider refuses the certificate of `other_first`.
     let outsider = endpoint(Membership { ca_certificate: first.ca_certificate.clone(), ..other_second });
     assert_eq!(exchange(&outsider, &endpoint(first)).await, (None, None));
     assert_eq!(exchange(&outsider, &endpoint(other_first)).await, (None, None));
@@ -96,10 +97,14 @@ async fn certificate_from_other_authority_is_refused() {
 #[tokio::test]
 async fn added_daemon_is_accepted_only_if_authority_is_known() {
     let [first] = create_memberships("k3f9");
-    let [_, other] = create_memberships("k3f9");
-    let node = DaemonNode { own_ca_certificate: Some(other.ca_certificate.clone()), ..other.nodes[1].clone() };
+    let [_, other_batch_member] = create_memberships("k3f9");
+    let node = DaemonNode {
+        dedicated_ca_certificate: Some(other_batch_member.ca_certificate.clone()),
+        ..other_batch_member.nodes[1].clone()
+    };
     let updated_membership = Membership { nodes: vec![first.nodes[0].clone(), node], ..first.clone() };
-    let added_daemon = endpoint(Membership { id: 2, private_key: other.private_key, ..updated_membership.clone() });
+    let added_daemon =
+        endpoint(Membership { id: 2, private_key: other_batch_member.private_key, ..updated_membership.clone() });
     assert_eq!(exchange(&added_daemon, &endpoint(updated_membership)).await, (Some(MESSAGE), Some(2)));
     assert_eq!(exchange(&added_daemon, &endpoint(first)).await, (None, None));
 }
@@ -110,8 +115,8 @@ async fn client_without_certificate_is_refused() {
     let config = ClientConfig::builder_with_provider(Arc::clone(second.connector.config().crypto_provider()));
     let config = config.with_protocol_versions(&[&rustls::version::TLS13]).unwrap();
     let config = config.with_root_certificates(root_store(&second.membership)).with_no_client_auth();
-    let anonymous = TlsEndpoint { connector: Arc::new(config).into(), ..second };
-    assert_eq!(exchange(&anonymous, &first).await, (None, None));
+    let anonymous_client = TlsEndpoint { connector: Arc::new(config).into(), ..second };
+    assert_eq!(exchange(&anonymous_client, &first).await, (None, None));
 }
 
 #[tokio::test]
@@ -125,26 +130,29 @@ async fn certificate_outside_membership_is_refused() {
 #[tokio::test]
 async fn daemon_cannot_impersonate_another() {
     let [_, second, third] = create_memberships("k3f9").map(endpoint);
+    // The client expects daemon 1, but daemon 2 answers.
     assert_eq!(exchange(&third, &second).await, (None, None));
 }
 
 #[tokio::test]
 async fn tls_1_2_is_refused_with_alert() {
-    const ALERT: u8 = 21;
+    const TLS_ALERT: u8 = 21;
     // A ClientHello with one cipher suite and no extension.
-    let hello = [&[22, 3, 1, 0, 45, 1, 0, 0, 41, 3, 3][..], &[7; 32], &[0, 0, 2, 0xc0, 0x2f, 1, 0]].concat();
+    let client_hello = [&[22, 3, 1, 0, 45, 1, 0, 0, 41, 3, 3][..], &[7; 32], &[0, 0, 2, 0xc0, 0x2f, 1, 0]].concat();
     let [first] = create_memberships("k3f9").map(endpoint);
-    let response = assert_rejected(&first, &hello).await;
-    assert_eq!((response[0], response.len()), (ALERT, 7));
+    let response = assert_rejected(&first, &client_hello).await;
+    // A TLS alert record is 7 bytes long, and starts with its content type.
+    assert_eq!((response[0], response.len()), (TLS_ALERT, 7));
 }
 
 #[tokio::test]
 async fn recorded_connection_cannot_be_replayed() {
     let [first, second] = create_memberships("k3f9").map(endpoint);
-    let (client_end, tap) = duplex(BUFFER_BYTES);
-    let (mut to_server, from_tap) = duplex(BUFFER_BYTES);
-    let (mut from_client, to_client) = split(tap);
-    let mut recorded = Vec::new();
+    // The client's bytes pass through a tap, which records them and forwards them to the server.
+    let (client_end, tap_end) = duplex(BUFFER_BYTES);
+    let (mut to_server, server_input) = duplex(BUFFER_BYTES);
+    let (mut from_client, to_client) = split(tap_end);
+    let mut recorded_bytes = Vec::new();
     let client_task = async {
         let mut stream = second.connect(client_end, 1).await.unwrap();
         stream.write_all(&MESSAGE).await.unwrap();
@@ -154,13 +162,14 @@ async fn recorded_connection_cannot_be_replayed() {
     let record_task = async {
         let mut buffer = [0; 4_096];
         while let Ok(length @ 1..) = from_client.read(&mut buffer).await {
-            recorded.extend_from_slice(&buffer[..length]);
+            recorded_bytes.extend_from_slice(&buffer[..length]);
             to_server.write_all(&buffer[..length]).await.unwrap();
         }
     };
-    let server_task = async { copy(&mut first.accept(join(from_tap, to_client)).await.unwrap().1, &mut sink()).await };
+    let server_task =
+        async { copy(&mut first.accept(join(server_input, to_client)).await.unwrap().1, &mut sink()).await };
     assert_eq!(tokio::join!(client_task, record_task, server_task).2.unwrap(), MESSAGE.len() as u64);
-    assert_rejected(&first, &recorded).await;
+    assert_rejected(&first, &recorded_bytes).await;
 }
 
 #[test]

@@ -12,38 +12,45 @@ use tokio::io::duplex;
 use super::*;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(60);
-const STARTED: ToManager = ToManager::Started { attempt: AttemptId { epoch: Epoch(1), number: 1 } };
+const MAX_RESULT_BYTES: u64 = 1;
+const MAX_PARTIAL_RESULTS: usize = 1;
+const STARTED_MESSAGE: ToManager = ToManager::Started { attempt: AttemptId { epoch: Epoch(1), number: 1 } };
 const CLOSE_OUTPUT: bool = true;
 const KEEP_OUTPUT_OPEN: bool = false;
 
+/// Creates a connection with one pending command, so that it writes to the agent as soon as it runs.
 fn new_connection(
     directory: &Path,
-    events: mpsc::Sender<HostEvent>,
-    commands: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
-    stop: watch::Receiver<bool>,
+    event_tx: mpsc::Sender<HostEvent>,
+    command_rx: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
+    stop_rx: watch::Receiver<bool>,
 ) -> AgentConnection {
     let spool = Spool::new(directory.to_owned(), directory.join("packs"));
+    let spool_writer = spool.writer(MAX_RESULT_BYTES, MAX_PARTIAL_RESULTS);
     let clock = DriverClock::start(0);
     AgentConnection {
         worker: WorkerId(0),
         worker_session: WorkerSession::new(Session::new(clock.now(), HEARTBEAT_INTERVAL)),
         decoder: FrameDecoder::default(),
-        results: ResultWriter::new(spool.writer(1, 1), BatchJournal::disabled(), Checkpoints::new(directory)),
+        result_writer: ResultWriter::new(spool_writer, BatchJournal::disabled(), Checkpoints::new(directory)),
         host_setup: None,
         offered_files: OfferedFiles::default(),
         system: Arc::new(titan_store::system::RealSystem),
         clock,
-        events,
-        commands,
-        stored_bytes: SortedMap::new(),
+        event_tx,
+        command_rx,
+        stored_result_bytes: SortedMap::new(),
         pending_commands: VecDeque::from([WorkerCommand::Send(ToAgent::Cancel {
             attempt: AttemptId { epoch: Epoch(1), number: 2 },
         })]),
-        traffic: HostTraffic::default(),
+        unreported_traffic: HostTraffic::default(),
         idle_timeout: HEARTBEAT_INTERVAL,
         throttle: ReadThrottle::default(),
-        gate: AckGate { commit_status: BatchJournal::disabled().committed(), is_paused: watch::channel(false).1 },
-        stop,
+        ack_gate: AckGate {
+            commit_status: BatchJournal::disabled().commit_status(),
+            is_paused: watch::channel(false).1,
+        },
+        stop_rx,
     }
 }
 
@@ -56,11 +63,12 @@ async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToMan
     let (_stop_tx, stop) = watch::channel(false);
     let mut connection = new_connection(directory.path(), events, commands, stop);
     let clock = connection.clock;
+    // The other end is dropped immediately, so every write fails.
     let (mut writer, _) = duplex(READ_BUFFER_BYTES);
     let (mut reader, mut agent_output) = duplex(READ_BUFFER_BYTES);
     let agent = async {
         let mut session = Session::new(clock.now(), HEARTBEAT_INTERVAL);
-        session.send(codec::encode(&STARTED).unwrap());
+        session.send(codec::encode(&STARTED_MESSAGE).unwrap());
         agent_output.write_all(&session.poll_transmit(clock.now()).unwrap()).await.unwrap();
         if agent_closes_output {
             agent_output.shutdown().await.unwrap();
@@ -77,13 +85,13 @@ async fn run_after_failed_write(agent_closes_output: bool) -> (String, Vec<ToMan
 #[tokio::test]
 async fn delivers_last_messages_of_dead_agent_after_failed_write() {
     let (reason, messages) = run_after_failed_write(CLOSE_OUTPUT).await;
-    assert_eq!((reason.as_str(), messages), ("connection lost: broken pipe", vec![STARTED]));
+    assert_eq!((reason.as_str(), messages), ("connection lost: broken pipe", vec![STARTED_MESSAGE]));
 }
 
 #[tokio::test]
 async fn failed_write_ends_connection_even_without_eof() {
     let (reason, messages) = run_after_failed_write(KEEP_OUTPUT_OPEN).await;
-    assert_eq!((reason.as_str(), messages), ("connection lost: broken pipe", vec![STARTED]));
+    assert_eq!((reason.as_str(), messages), ("connection lost: broken pipe", vec![STARTED_MESSAGE]));
 }
 
 #[tokio::test]

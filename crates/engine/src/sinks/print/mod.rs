@@ -1,7 +1,8 @@
 //! Prints the output of tasks exactly once.
 //!
-//! Writes never block, and each one is recorded in a cursor. Printing can therefore stop after any byte and resume in
-//! another process.
+//! Writes never block, and after each one the number of printed bytes is stored on disk, in a *cursor*. Printing can
+//! therefore stop after any byte and resume in another process. The output is read from the [`Spool`], the batch's
+//! result store.
 //!
 //! - `source`: converts a stored result into the bytes to print.
 //! - `tagger`: prefixes each line for `--tag`.
@@ -33,7 +34,7 @@ use source::{PrintLayout, PrintSegment, PrintSource, STDERR, STDOUT, STREAMS};
 use tagger::LineTagger;
 
 /// Name of the file that stores the rest of a partly printed line, in case its result is never printed again. The first
-/// byte is the stream index.
+/// byte is the stream index: 0 for stdout, 1 for stderr.
 const PARTIAL_LINE_FILE: &str = "torn-line";
 
 /// The stdout and stderr of the process.
@@ -57,7 +58,7 @@ pub trait Console: Send {
     }
 
     /// Marks the end of a task's output. Not called if lines are printed as they arrive.
-    fn end_result(&mut self) -> io::Result<()> {
+    fn end_task_output(&mut self) -> io::Result<()> {
         Ok(())
     }
 
@@ -68,8 +69,11 @@ pub trait Console: Send {
 /// The outcome of one step of printing.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum PrintStep {
+    /// The step did some work, and more may remain.
     Progressed,
+    /// This channel cannot accept more bytes right now.
     Blocked(CaptureChannel),
+    /// There is nothing to print.
     Idle,
 }
 
@@ -79,12 +83,13 @@ pub(crate) struct OutputPrinter {
     mode: TaskOutputMode,
     spool: Spool,
     cursors: PrintCursors,
-    /// The sources that are being printed, in order.
-    active: VecDeque<PrintSource>,
-    /// With `--line-buffer`, the sources of running attempts that are not in `active`.
-    followed: SortedMap<AttemptId, PrintSource>,
+    /// The sources (each the output of one attempt) that are being printed, in order.
+    print_queue: VecDeque<PrintSource>,
+    /// With `--line-buffer`, the sources of running attempts that are waiting for more output. A source moves to
+    /// `print_queue` while its new lines are printed.
+    followed_attempts: SortedMap<AttemptId, PrintSource>,
     partial_line_path: PathBuf,
-    /// True while the first active source is the content of `partial_line_path`.
+    /// True while the first source in `print_queue` is the content of `partial_line_path`.
     is_completing_partial_line: bool,
 }
 
@@ -103,21 +108,21 @@ impl OutputPrinter {
             console.warn_possible_duplicate();
         }
         let partial_line_path = batch_dir.join(cursors::CURSORS_DIR).join(PARTIAL_LINE_FILE);
-        let mut active = VecDeque::new();
+        let mut print_queue = VecDeque::new();
         if let [stream @ (0 | 1), rest @ ..] = &fs::read(&partial_line_path).unwrap_or_default()[..] {
             let mut source =
-                PrintSource::new(None, PrintLayout::Lines { incomplete: Default::default() }, None, [0; 2]);
+                PrintSource::new(None, PrintLayout::Lines { incomplete_lines: Default::default() }, None, [0; 2]);
             source.push(usize::from(*stream), rest.to_vec());
-            active.push_back(source);
+            print_queue.push_back(source);
         }
-        let is_completing_partial_line = !active.is_empty();
+        let is_completing_partial_line = !print_queue.is_empty();
         Ok(Self {
             console,
             mode,
             spool,
             cursors,
-            active,
-            followed: SortedMap::new(),
+            print_queue,
+            followed_attempts: SortedMap::new(),
             partial_line_path,
             is_completing_partial_line,
         })
@@ -143,72 +148,73 @@ impl OutputPrinter {
     /// Starts printing a finished task. `stdout_override` replaces its stdout or, in JSON mode, all of its output.
     pub(super) fn start_task(&mut self, record: &TaskRecord, stdout_override: Option<Vec<u8>>) -> io::Result<()> {
         let TaskOutcome { task, attempt, state, .. } = record.outcome;
-        if state == TaskLifecycle::Cancelled && self.cursors.is_cancelled(task) {
+        // A new manager cancels the task again, but its cancellation must be printed only once.
+        if state == TaskLifecycle::Cancelled && self.cursors.is_cancellation_printed(task) {
             return Ok(());
         }
-        let mut source = match attempt.and_then(|attempt| self.followed.remove(&attempt)) {
+        let mut source = match attempt.and_then(|attempt| self.followed_attempts.remove(&attempt)) {
             Some(source) => source,
             None => {
-                let id = (state != TaskLifecycle::Cancelled).then_some((task, attempt));
+                let result_id = (state != TaskLifecycle::Cancelled).then_some((task, attempt));
                 let first_stream = if stdout_override.is_some() { STDERR } else { STDOUT };
                 self.new_source(
-                    id,
-                    self.tagger(task, &record.invocation.values),
+                    result_id,
+                    self.create_tagger(task, &record.invocation.values),
                     first_stream,
                     record.finished_at.as_millis() as u64,
                 )?
             }
         };
-        self.followed.retain(|_, other| other.id.is_some_and(|id| id.0 != task));
+        self.followed_attempts.retain(|_, other| other.result_id.is_some_and(|id| id.0 != task));
         stdout_override.into_iter().for_each(|line| source.push(STDOUT, line));
         if !self.mode.is_json() {
             source.update(record.open_result(&self.spool)?)?;
         }
         source.is_complete = true;
-        self.active.push_back(source);
+        self.print_queue.push_back(source);
         Ok(())
     }
 
     /// Records that a task has been printed and reported.
     pub(super) fn finish_task(&mut self, outcome: &TaskOutcome) -> io::Result<()> {
         if outcome.state != TaskLifecycle::Cancelled {
-            self.forget(outcome.task);
+            self.release_cursors(outcome.task);
         } else if self.mode.is_json() && outcome.reason.is_some() {
-            self.cursors.mark_cancelled(outcome.task)?;
+            self.cursors.mark_cancellation_printed(outcome.task)?;
         }
         Ok(())
     }
 
     /// Releases the print cursors of a task.
-    pub(super) fn forget(&mut self, task: TaskId) {
+    pub(super) fn release_cursors(&mut self, task: TaskId) {
         self.cursors.release(task);
     }
 
-    /// Starts following the output of a running attempt. This is idempotent, because a new leader reports the attempt
-    /// again.
+    /// Starts following a running attempt, so that its output is printed as it arrives. This is idempotent, because the
+    /// new leader of a detached batch reports the attempt again.
     pub(super) fn follow(&mut self, attempt: AttemptId, task: TaskId, values: &[Vec<u8>]) -> io::Result<()> {
-        if !self.followed.contains_key(&attempt) {
-            let source = self.new_source(Some((task, Some(attempt))), self.tagger(task, values), STDOUT, 0)?;
-            self.followed.insert(attempt, source);
+        if !self.followed_attempts.contains_key(&attempt) {
+            let source = self.new_source(Some((task, Some(attempt))), self.create_tagger(task, values), STDOUT, 0)?;
+            self.followed_attempts.insert(attempt, source);
         }
         Ok(())
     }
 
     /// Starts printing the lines that running attempts have written so far.
     pub(super) fn start_new_lines(&mut self) -> io::Result<()> {
-        for (attempt, mut source) in std::mem::take(&mut self.followed) {
-            source.update(self.spool.open_partial(attempt)?)?;
-            self.active.push_back(source);
+        for (attempt, mut source) in std::mem::take(&mut self.followed_attempts) {
+            source.update(self.spool.open_attempt_result(attempt)?)?;
+            self.print_queue.push_back(source);
         }
         Ok(())
     }
 
     /// Starts printing the remaining output of a discarded attempt, and deletes the attempt from the spool.
     pub(super) fn start_discarded(&mut self, attempt: AttemptId) -> io::Result<()> {
-        if let Some(mut source) = self.followed.remove(&attempt) {
-            source.update(self.spool.open_partial(attempt)?)?;
+        if let Some(mut source) = self.followed_attempts.remove(&attempt) {
+            source.update(self.spool.open_attempt_result(attempt)?)?;
             source.is_complete = true;
-            self.active.push_back(source);
+            self.print_queue.push_back(source);
         }
         self.spool.discard(attempt);
         Ok(())
@@ -216,26 +222,27 @@ impl OutputPrinter {
 
     /// Returns the number of bytes that followed attempts have written, but that are not printed yet.
     pub(super) fn unprinted_live_bytes(&self) -> u64 {
-        let unread_bytes = |source: &PrintSource| Some(source.unread_bytes(self.spool.partial_bytes(source.id?.1?)));
-        self.active.iter().chain(self.followed.values()).filter_map(unread_bytes).sum()
+        let unread_bytes =
+            |source: &PrintSource| Some(source.unread_bytes(self.spool.attempt_result_bytes(source.result_id?.1?)));
+        self.print_queue.iter().chain(self.followed_attempts.values()).filter_map(unread_bytes).sum()
     }
 
     fn new_source(
         &mut self,
-        id: Option<ResultId>,
+        result_id: Option<ResultId>,
         tagger: Option<LineTagger>,
         first_stream: usize,
         finished_at_ms: u64,
     ) -> io::Result<PrintSource> {
-        let cursor = id.map(|id| self.cursors.reserve(id, finished_at_ms)).transpose()?.unwrap_or_default();
+        let cursor = result_id.map(|id| self.cursors.reserve(id, finished_at_ms)).transpose()?.unwrap_or_default();
         let layout = match self.is_live() {
-            true => PrintLayout::Lines { incomplete: Default::default() },
+            true => PrintLayout::Lines { incomplete_lines: Default::default() },
             false => PrintLayout::Grouped { stream: first_stream, has_stderr: false },
         };
-        Ok(PrintSource::new(id, layout, tagger, cursor.printed_bytes))
+        Ok(PrintSource::new(result_id, layout, tagger, cursor.printed_bytes))
     }
 
-    fn tagger(&self, task: TaskId, values: &[Vec<u8>]) -> Option<LineTagger> {
+    fn create_tagger(&self, task: TaskId, values: &[Vec<u8>]) -> Option<LineTagger> {
         match self.mode.tag() {
             LineTag::None => None,
             LineTag::Values => Some(LineTagger::new(values)),
@@ -248,7 +255,7 @@ impl OutputPrinter {
     /// Performs at most one read or one write. New output may be started only after this has returned
     /// [`PrintStep::Idle`].
     pub(super) fn step(&mut self) -> io::Result<PrintStep> {
-        let Some(source) = self.active.front_mut() else { return Ok(PrintStep::Idle) };
+        let Some(source) = self.print_queue.front_mut() else { return Ok(PrintStep::Idle) };
         let Some(segment @ &PrintSegment { stream, .. }) = source.segments.front() else {
             if !source.advance()? {
                 self.finish_source()?;
@@ -264,34 +271,36 @@ impl OutputPrinter {
         };
         source.segments[0].range.start += written_bytes as u64;
         source.segments.pop_front_if(|segment| segment.range.is_empty());
-        source.id.map_or(Ok(()), |id| self.cursors.advance(id, stream, written_bytes))?;
+        source.result_id.map_or(Ok(()), |id| self.cursors.advance(id, stream, written_bytes))?;
         if source.segments.is_empty() && std::mem::take(&mut self.is_completing_partial_line) {
             fs::remove_file(&self.partial_line_path)?;
         }
         Ok(PrintStep::Progressed)
     }
 
+    /// Removes the first source from the queue. If its attempt may write more, the source is followed again.
     fn finish_source(&mut self) -> io::Result<()> {
-        let source = self.active.pop_front().expect("a source is active");
-        if let (false, Some((_, Some(attempt)))) = (source.is_complete, source.id) {
-            self.followed.insert(attempt, source);
+        let source = self.print_queue.pop_front().expect("the print queue is not empty");
+        if let (false, Some((_, Some(attempt)))) = (source.is_complete, source.result_id) {
+            self.followed_attempts.insert(attempt, source);
         }
-        if self.is_live() { Ok(()) } else { self.console.end_result() }
+        if self.is_live() { Ok(()) } else { self.console.end_task_output() }
     }
 
     /// Stops printing. Returns false if some output was left unfinished.
     pub(super) fn close(mut self) -> bool {
         // If this fails, the cursors stay marked as being written, so the next process warns about duplicate output.
         let _ = self.save_partial_line().and_then(|()| self.cursors.file.set_writing(false));
-        self.active.is_empty()
+        self.print_queue.is_empty()
     }
 
     /// Saves the rest of a partly printed line.
     ///
-    /// The next process must complete that line before it prints any other. It cannot wait for the running attempt's
-    /// output to do so, because the output may arrive late or never.
+    /// The next process must complete that line before it prints any other. It cannot take the rest from the running
+    /// attempt's output, because that output may arrive late or never.
     fn save_partial_line(&mut self) -> io::Result<()> {
-        let Some(source) = self.active.front().filter(|source| self.mode.is_live() || source.id.is_none()) else {
+        let Some(source) = self.print_queue.front().filter(|source| self.mode.is_live() || source.result_id.is_none())
+        else {
             return Ok(());
         };
         let Some(PrintSegment { stream, bytes: Some(bytes), range }) = source.segments.front() else { return Ok(()) };
@@ -301,7 +310,7 @@ impl OutputPrinter {
         }
         let rest = memchr::memchr(b'\n', rest).map_or(rest, |newline| &rest[..=newline]);
         replace_file(&self.partial_line_path, &[&[*stream as u8], rest].concat())?;
-        source.id.map_or(Ok(()), |id| self.cursors.advance(id, *stream, rest.len()))
+        source.result_id.map_or(Ok(()), |id| self.cursors.advance(id, *stream, rest.len()))
     }
 }
 
@@ -311,13 +320,13 @@ fn write_segment(
     file: Option<&File>,
 ) -> io::Result<usize> {
     let channel = STREAMS[*stream];
-    let length = (range.end - range.start) as usize;
+    let length_bytes = (range.end - range.start) as usize;
     if let Some(bytes) = bytes {
         return console.write(channel, &bytes[range.start as usize..]);
     }
     let file = file.expect("a segment without bytes refers to the result's file");
-    console.send_file(channel, file, range.start, length).unwrap_or_else(|| {
-        let mut bytes = vec![0; length];
+    console.send_file(channel, file, range.start, length_bytes).unwrap_or_else(|| {
+        let mut bytes = vec![0; length_bytes];
         file.read_exact_at(&mut bytes, range.start)?;
         console.write(channel, &bytes)
     })

@@ -44,24 +44,28 @@ struct PrinterFixture {
 }
 
 impl PrinterFixture {
-    /// Creates a spool that contains `result` as the output of [`ATTEMPT`].
+    /// Creates a spool (a result store) that contains `result` as the output of [`ATTEMPT`].
     fn new(mode: TaskOutputMode, result: &[u8]) -> Self {
         let batch_dir = tempfile::tempdir().unwrap();
         let spool = batch_spool(batch_dir.path());
         spool.create_dir().unwrap();
-        let max_partials = 1;
-        let mut writer = spool.writer(u64::MAX, max_partials);
+        let max_partial_results = 1;
+        let mut writer = spool.writer(u64::MAX, max_partial_results);
         writer.append(ATTEMPT, result).unwrap();
         writer.finish_unchecked(ATTEMPT).unwrap();
         Self { batch_dir, spool, mode, streams: CapturedStreams::default() }
     }
 
     /// Runs a new printer until it is idle or has printed `max_bytes`.
-    fn print(&self, max_bytes: usize, start: impl FnOnce(&mut OutputPrinter) -> io::Result<()>) -> io::Result<()> {
+    fn print(
+        &self,
+        max_bytes: usize,
+        start_printing: impl FnOnce(&mut OutputPrinter) -> io::Result<()>,
+    ) -> io::Result<()> {
         let console = Box::new(LimitedConsole { streams: Arc::clone(&self.streams), remaining_bytes: max_bytes });
         let mut printer =
             OutputPrinter::open(console, self.mode.clone(), self.batch_dir.path(), self.spool.clone(), &|_| true)?;
-        start(&mut printer)?;
+        start_printing(&mut printer)?;
         while printer.step()? == PrintStep::Progressed {}
         printer.close();
         Ok(())
@@ -93,7 +97,7 @@ fn start_finished_task(printer: &mut OutputPrinter) -> io::Result<()> {
     let invocation = TaskInvocation { values: vec![b"tag".to_vec()], ..TaskInvocation::default() };
     printer.spool.assign(ATTEMPT, TASK)?;
     printer.start_task(
-        &TaskRecord { outcome, host: None, invocation, output_paths: Vec::new(), finished_at: Duration::ZERO },
+        &TaskRecord { outcome, host_name: None, invocation, output_paths: Vec::new(), finished_at: Duration::ZERO },
         None,
     )
 }
@@ -135,6 +139,7 @@ fn completes_partial_line_without_its_attempt() {
     );
     // Stop after the first byte of the second line.
     fixture.print(5, start_running_attempt).unwrap();
+    // Later printers know nothing of the attempt. Together they print the rest of that line exactly once.
     for max_bytes in [0, 1, 99, 99] {
         fixture.print(max_bytes, |_| Ok(())).unwrap();
     }

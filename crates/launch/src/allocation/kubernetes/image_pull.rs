@@ -4,8 +4,8 @@
 use super::super::durable::SchedulerJobState;
 use super::manifest::stuck_state;
 
-/// Substrings of error messages from containerd, CRI-O and Docker. Each contains a space, so that it cannot match an
-/// image name.
+/// Substrings of the errors with which containerd, CRI-O and Docker report a nonexistent image or registry. Each
+/// contains a space, so that it cannot match an image name.
 const NOT_FOUND_PATTERNS: [&str; 7] = [
     "manifest unknown",
     "name unknown",
@@ -15,6 +15,7 @@ const NOT_FOUND_PATTERNS: [&str; 7] = [
     "no matching manifest",
     "no image found",
 ];
+/// Like [`NOT_FOUND_PATTERNS`], but for missing or rejected credentials.
 const ACCESS_DENIED_PATTERNS: [&str; 9] = [
     "401 unauthorized",
     "403 forbidden",
@@ -27,36 +28,39 @@ const ACCESS_DENIED_PATTERNS: [&str; 9] = [
     "no basic auth credentials",
 ];
 
-/// Returns the job state for a container that is waiting with the given `reason` and `message`, or `None` if the reason
-/// is unrelated to its image.
+/// Returns the state of a pod whose container is waiting with the given `reason` and `message`, or `None` if the reason
+/// is unrelated to the container's image.
 pub(super) fn failure_state(image: &str, reason: &str, message: &str) -> Option<SchedulerJobState> {
-    // If the user omits the image after `--kubernetes`, the command is parsed as the image.
+    // If the user omits the image after `--kubernetes`, their command is mistaken for the image. A name without a tag,
+    // registry or digest suggests this mistake.
     let looks_like_command = !image.contains([':', '/', '@']);
-    let hint = |default_hint| match looks_like_command {
+    let choose_hint = |default_hint| match looks_like_command {
         true => "the image comes before the command, as in: --kubernetes python:3.13 COMMAND",
         false => default_hint,
     };
-    let fail = |cause: &str| stuck_state(cause, hint("check the image's name and the template's imagePullSecrets"));
+    let permanent_failure =
+        |cause: &str| stuck_state(cause, choose_hint("check the image's name and the template's imagePullSecrets"));
     let cause = match reason {
-        "InvalidImageName" | "ErrImageNeverPull" => return Some(fail(&format!("{reason}: {message}"))),
+        "InvalidImageName" | "ErrImageNeverPull" => return Some(permanent_failure(&format!("{reason}: {message}"))),
         "ErrImagePull" | "RegistryUnavailable" => Some(format!("{reason}: {message}")),
-        // Only recent kubelets append the cause.
+        // Only recent kubelets append the cause to the message, after the quoted image name.
         "ImagePullBackOff" => message.split_once("\": ").map(|(_, cause)| cause.to_owned()),
         _ => return None,
     };
     Some(match cause {
-        Some(cause) if is_permanent(&cause) => fail(&cause),
+        Some(cause) if is_permanent(&cause) => permanent_failure(&cause),
         cause => SchedulerJobState::Retrying {
             message: format!("the pod cannot pull the image {image}"),
             cause,
-            hint: hint("check the registry, or increase start_timeout in [ssh] to wait longer"),
+            hint: choose_hint("check the registry, or increase start_timeout in [ssh] to wait longer"),
         },
     })
 }
 
 fn is_permanent(cause: &str) -> bool {
     let cause = cause.to_lowercase();
-    // containerd also reports "not found" for a layer that it has lost, which is a temporary error.
+    // "not found" alone is not enough: containerd also reports it for an image layer that it has lost, which is a
+    // temporary error.
     let is_unresolved = cause.contains("failed to resolve") && cause.contains(": not found");
     is_unresolved || NOT_FOUND_PATTERNS.iter().chain(&ACCESS_DENIED_PATTERNS).any(|pattern| cause.contains(pattern))
 }
@@ -77,8 +81,8 @@ mod tests {
             ("failed to resolve reference \"denied/unauthorized:404\": 429 Too Many Requests", false),
             ("failed to extract layer: content digest sha256:1: not found", false),
         ] {
-            let back_off = format!("Back-off pulling image \"lab/a:1\": ErrImagePull: {message}");
-            for (reason, message) in [("ErrImagePull", message), ("ImagePullBackOff", &back_off)] {
+            let back_off_message = format!("Back-off pulling image \"lab/a:1\": ErrImagePull: {message}");
+            for (reason, message) in [("ErrImagePull", message), ("ImagePullBackOff", &back_off_message)] {
                 assert_eq!(
                     matches!(failure_state("lab/a:1", reason, message).unwrap(), SchedulerJobState::Stuck(_)),
                     is_stuck,
@@ -96,10 +100,12 @@ mod tests {
 
     #[test]
     fn image_resembling_command_gets_argument_order_hint() {
-        let hint = |image| match failure_state(image, "ErrImagePull", "pull access denied") {
+        let hint_for = |image| match failure_state(image, "ErrImagePull", "pull access denied") {
             Some(SchedulerJobState::Stuck(error)) => error.hint.unwrap(),
             state => panic!("{state:?}"),
         };
-        assert!(hint("echo").contains("before the command") && hint("lab/tools:1").contains("imagePullSecrets"));
+        assert!(
+            hint_for("echo").contains("before the command") && hint_for("lab/tools:1").contains("imagePullSecrets")
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Allocates hosts on Kubernetes through the user's `kubectl`. Each allocation is a bare pod, identified by its labels.
+//! Allocates hosts on Kubernetes through the user's `kubectl`. Each allocation is one pod, identified by its labels.
+//! No controller manages the pod. Its main process is a [placeholder script](super::placeholder) that keeps it alive.
 //!
 //! - [`manifest`]: builds a pod's manifest and interprets its status.
 //! - [`image_pull`]: classifies failed image pulls.
@@ -22,18 +23,20 @@ use crate::child::program_exists;
 use crate::{LaunchContext, LaunchError, LaunchErrorKind};
 use manifest::{PodMetadata, str_or_empty};
 
-const MANAGED_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "titan");
+/// The name and value of the label that all of Titan's pods have.
+const MANAGED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "titan");
 const BATCH_LABEL: &str = "titan/batch";
 /// Identifies one host of one batch. The value is unique across all users of a namespace.
 const WORKER_LABEL: &str = "titan/worker";
 /// Identifies the user and the machine that created the pod.
 const OWNER_LABEL: &str = "titan/owner";
-const DIRECTORY_ANNOTATION: &str = "titan/batch-directory";
+const BATCH_DIR_ANNOTATION: &str = "titan/batch-directory";
 /// Identifies the allocation in the placeholder script. A constant suffices, because each container runs only one
 /// placeholder.
 const PLACEHOLDER_KEY: &str = "pod";
 const REQUEST_TIMEOUT_ARG: &str = "--request-timeout=60s";
-const RESTRICTED_VIOLATION: &str = "violates PodSecurity \"restricted";
+/// A substring of the error for a pod that violates its namespace's "restricted" Pod Security level.
+const POD_SECURITY_VIOLATION_PATTERN: &str = "violates PodSecurity \"restricted";
 /// Substrings of the errors that indicate an unreachable or overloaded API server.
 const UNAVAILABLE_PATTERNS: [&str; 8] = [
     "connection refused",
@@ -49,6 +52,7 @@ const UNAVAILABLE_PATTERNS: [&str; 8] = [
 pub(super) struct KubernetesScheduler {
     host_name: String,
     pod_config: Pod,
+    /// The user's pod template as JSON, loaded on first use. The value is `None` if no template is configured.
     template: OnceCell<Option<Value>>,
 }
 
@@ -85,7 +89,7 @@ impl KubernetesScheduler {
     /// Returns the pod template, if one is configured. The template is usually YAML, so the first call converts it to
     /// JSON with `kubectl`.
     async fn load_template(&self, launch_context: &LaunchContext) -> Result<&Option<Value>, LaunchError> {
-        let convert = async || {
+        let convert_to_json = async || {
             let Some(path) = &self.pod_config.template else { return Ok(None) };
             let text = std::fs::read_to_string(path).map_err(|error| invalid_template(path, &error.to_string()))?;
             let arguments = ["create", "--dry-run=client", "--validate=false", "--filename=-"];
@@ -94,7 +98,7 @@ impl KubernetesScheduler {
                 result => result.map(Some),
             }
         };
-        self.template.get_or_try_init(convert).await
+        self.template.get_or_try_init(convert_to_json).await
     }
 
     async fn namespace(&self, launch_context: &LaunchContext) -> Result<Option<&str>, LaunchError> {
@@ -130,7 +134,7 @@ impl KubernetesScheduler {
         }
     }
 
-    fn worker_label(&self, launch_context: &LaunchContext) -> String {
+    fn worker_label_value(&self, launch_context: &LaunchContext) -> String {
         short_hash(&format!("{} {}", launch_context.batch_token, self.host_name))
     }
 
@@ -139,6 +143,7 @@ impl KubernetesScheduler {
         let namespace = pod["metadata"]["namespace"].as_str();
         let delete_args = ["delete", "pods", "--wait=false", "--ignore-not-found", REQUEST_TIMEOUT_ARG];
         SchedulerJob {
+            // The ID is passed to a shell unquoted, so drop any unsafe characters.
             id: name.chars().filter(|c| c.is_ascii_alphanumeric() || "-.".contains(*c)).collect(),
             state: manifest::job_state(pod),
             cancel_command: Some(self.kubectl_script(namespace, &delete_args)),
@@ -154,10 +159,10 @@ impl KubernetesScheduler {
         self.kubectl_script(namespace, &["exec", "-i", &container, name, "--", "sh", "-c", script])
     }
 
-    /// Checks whether a new pod already accepts `kubectl exec`. The kubelet reports a container's start up to a second
-    /// late, which is longer than the start itself takes.
+    /// Returns `true` if a new pod already accepts `kubectl exec`, although its status does not show it as running yet.
+    /// The kubelet updates the status up to a second late, which can be longer than the container takes to start.
     async fn is_running_but_unreported(&self, pod: &Value, launch_context: &LaunchContext) -> bool {
-        manifest::is_starting(pod)
+        manifest::is_new_and_scheduled(pod)
             && SubmitHost::Local
                 .run(launch_context, self.exec_script(pod, ":"), "")
                 .await
@@ -171,35 +176,37 @@ impl ExternalScheduler for KubernetesScheduler {
     }
 
     async fn submit(&self, launch_context: &LaunchContext) -> Result<SubmitOutcome, LaunchError> {
-        let batch = dns_label(&launch_context.batch_id);
-        let dir = launch_context.batch_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
+        let batch_id = to_dns_label(&launch_context.batch_id);
+        let batch_dir = launch_context.batch_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
         let metadata = PodMetadata {
-            name_prefix: format!("titan-{batch}-{}-", dns_label(&self.host_name)),
+            name_prefix: format!("titan-{batch_id}-{}-", to_dns_label(&self.host_name)),
             labels: vec![
-                (MANAGED_BY.0, MANAGED_BY.1.to_owned()),
-                (BATCH_LABEL, batch),
-                (WORKER_LABEL, self.worker_label(launch_context)),
-                (OWNER_LABEL, owner_label()),
+                (MANAGED_BY_LABEL.0, MANAGED_BY_LABEL.1.to_owned()),
+                (BATCH_LABEL, batch_id),
+                (WORKER_LABEL, self.worker_label_value(launch_context)),
+                (OWNER_LABEL, owner_label_value()),
             ],
-            annotations: Vec::from_iter(dir.map(|dir| (DIRECTORY_ANNOTATION, dir.to_string_lossy().into_owned()))),
+            annotations: Vec::from_iter(
+                batch_dir.map(|dir| (BATCH_DIR_ANNOTATION, dir.to_string_lossy().into_owned())),
+            ),
         };
         let template = self.load_template(launch_context).await?.clone();
         let script = placeholder_script(PLACEHOLDER_KEY, launch_context.lease);
         let mut manifest = manifest::build(template, &self.pod_config, metadata, &script).map_err(|message| {
             invalid_template(self.pod_config.template.as_deref().unwrap_or(Path::new("")), message)
         })?;
-        // Converting the template preserves unknown fields, so only validation catches misspelled ones.
+        // Misspelled fields in the template survive its conversion to JSON, so enable validation to catch them.
         let validate_arg = if self.pod_config.template.is_some() { "--validate=true" } else { "--validate=false" };
         let namespace = self.namespace(launch_context).await?;
         let arguments = ["create", validate_arg, "--filename=-"];
         let mut result = self.request(launch_context, namespace, &arguments, &manifest.to_string()).await;
-        // Users may not be allowed to read their namespace, so a "restricted" Pod Security level is only discovered
-        // when a pod is rejected. Retry with a compliant security context, unless there is a template: its author
-        // chooses the container's user.
+        // Users may not be allowed to read their namespace, so its "restricted" Pod Security level is only discovered
+        // when a pod is rejected. Retry with a compliant security context. That context changes the container's user,
+        // so do not impose it on a template.
         if self.pod_config.template.is_none()
-            && result.as_ref().is_err_and(|error| error.reason.contains(RESTRICTED_VIOLATION))
+            && result.as_ref().is_err_and(|error| error.reason.contains(POD_SECURITY_VIOLATION_PATTERN))
         {
-            manifest["spec"]["containers"][0]["securityContext"] = manifest::restricted_context();
+            manifest["spec"]["containers"][0]["securityContext"] = manifest::restricted_security_context();
             result = self.request(launch_context, namespace, &arguments, &manifest.to_string()).await;
         }
         match result {
@@ -209,7 +216,7 @@ impl ExternalScheduler for KubernetesScheduler {
     }
 
     async fn list_jobs(&self, launch_context: &LaunchContext) -> Result<Vec<SchedulerJob>, LaunchError> {
-        let pods = self.list_pods(launch_context, WORKER_LABEL, &self.worker_label(launch_context)).await?;
+        let pods = self.list_pods(launch_context, WORKER_LABEL, &self.worker_label_value(launch_context)).await?;
         let mut jobs: Vec<SchedulerJob> = pods.iter().map(|pod| self.job_from_pod(pod)).collect();
         for (job, pod) in jobs.iter_mut().zip(&pods) {
             if matches!(job.state, SchedulerJobState::Pending(_))
@@ -222,24 +229,29 @@ impl ExternalScheduler for KubernetesScheduler {
     }
 }
 
-/// Returns the names of Titan's orphaned pods in a pool's namespace, and deletes them if `delete` is set.
+/// Returns the names of Titan's orphaned pods in the namespace of `host`, and deletes them if `delete` is set.
 ///
 /// A pod is orphaned if its batch is not running, and it has either stopped or belongs to the current user.
-pub async fn clean(host: &Host, launch_context: &LaunchContext, delete: bool) -> Result<Vec<String>, LaunchError> {
-    let Some(kubernetes) = host.pod().map(|pod| KubernetesScheduler::new(host, pod)) else { return Ok(Vec::new()) };
+pub async fn list_or_delete_orphaned_pods(
+    host: &Host,
+    launch_context: &LaunchContext,
+    delete: bool,
+) -> Result<Vec<String>, LaunchError> {
+    let Some(scheduler) = host.pod().map(|pod| KubernetesScheduler::new(host, pod)) else { return Ok(Vec::new()) };
     let is_orphaned = |pod: &&Value| {
         let metadata = &pod["metadata"];
         let has_stopped = matches!(manifest::job_state(pod), SchedulerJobState::Ended(_));
-        let dir = metadata["annotations"][DIRECTORY_ANNOTATION].as_str();
-        let is_in_use = dir.is_some_and(|dir| lock::batch_holder(Path::new(dir)).is_some());
-        !is_in_use && (has_stopped || metadata["labels"][OWNER_LABEL] == owner_label())
+        let batch_dir = metadata["annotations"][BATCH_DIR_ANNOTATION].as_str();
+        let is_batch_running = batch_dir.is_some_and(|dir| lock::batch_holder(Path::new(dir)).is_some());
+        !is_batch_running && (has_stopped || metadata["labels"][OWNER_LABEL] == owner_label_value())
     };
-    let pods = kubernetes.list_pods(launch_context, MANAGED_BY.0, MANAGED_BY.1).await?;
+    let pods = scheduler.list_pods(launch_context, MANAGED_BY_LABEL.0, MANAGED_BY_LABEL.1).await?;
     if pods.is_empty() {
-        kubernetes.check_namespace(launch_context).await?;
+        scheduler.check_namespace(launch_context).await?;
     }
-    let jobs: Vec<SchedulerJob> = pods.iter().filter(is_orphaned).map(|pod| kubernetes.job_from_pod(pod)).collect();
+    let jobs: Vec<SchedulerJob> = pods.iter().filter(is_orphaned).map(|pod| scheduler.job_from_pod(pod)).collect();
     let names: Vec<String> = jobs.iter().map(|job| job.id.clone()).collect();
+    // All of the pods are in one namespace, so they have the same delete command.
     if let Some(delete_command) = jobs.first().and_then(|job| job.cancel_command.as_ref()).filter(|_| delete) {
         let output = SubmitHost::Local.run(launch_context, format!("{delete_command} {}", names.join(" ")), "").await?;
         if !output.is_success {
@@ -253,12 +265,12 @@ fn short_hash(text: &str) -> String {
     sha256_hex(text.as_bytes())[..20].to_owned()
 }
 
-fn owner_label() -> String {
+fn owner_label_value() -> String {
     short_hash(&format!("{} {:?}", rustix::process::getuid().as_raw(), rustix::system::uname().nodename()))
 }
 
 /// Sanitizes `name` for use in Kubernetes object names and label values.
-fn dns_label(name: &str) -> String {
+fn to_dns_label(name: &str) -> String {
     let characters =
         name.chars().take(24).map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' });
     characters.collect::<String>().trim_matches('-').to_owned()
@@ -271,19 +283,22 @@ fn invalid_template(path: &Path, message: &str) -> LaunchError {
 
 /// Converts the stderr of a failed `kubectl` command into an error that quotes its message.
 fn parse_kubectl_error(stderr: &str) -> LaunchError {
+    // kubectl's log lines start with a severity letter and a four-digit date, such as `E1226`.
     let is_log_line = |line: &str| line.get(1..5).is_some_and(|date| date.bytes().all(|byte| byte.is_ascii_digit()));
     let lines = stderr.lines().filter(|line| !line.is_empty() && !is_log_line(line) && !line.starts_with("Warning:"));
     let message = lines.collect::<Vec<_>>().join(" ").replace("error when creating \"STDIN\": ", "");
     let message = Some(message.trim_start_matches("error: "))
         .filter(|message| !message.is_empty())
         .unwrap_or("unexpected output");
-    let security_context_hint =
-        format!("give each container of the template this securityContext: {}", manifest::restricted_context());
+    let security_context_hint = format!(
+        "give each container of the template this securityContext: {}",
+        manifest::restricted_security_context()
+    );
     let (hint, kind) = if UNAVAILABLE_PATTERNS.iter().any(|pattern| message.contains(pattern)) {
         (Some("check that 'kubectl get pods' works"), LaunchErrorKind::Unreachable)
     } else if message.contains("(Unauthorized)") || message.contains("must be logged in") {
         (Some("renew the credentials in your kubeconfig"), LaunchErrorKind::Rejected)
-    } else if message.contains(RESTRICTED_VIOLATION) && message.contains("securityContext") {
+    } else if message.contains(POD_SECURITY_VIOLATION_PATTERN) && message.contains("securityContext") {
         (Some(security_context_hint.as_str()), LaunchErrorKind::Permanent)
     } else if message.contains("(Forbidden)") && message.contains(" cannot ") {
         (
@@ -298,12 +313,12 @@ fn parse_kubectl_error(stderr: &str) -> LaunchError {
 
 /// Returns a message for the user if a pod was rejected because other pods are using up a quota.
 ///
-/// Returns `None` for other errors. This includes a quota that no pod is using, since it is too small to ever admit
-/// this pod.
+/// Returns `None` for other errors. Also returns `None` if no other pod uses the quota: the quota is then too small for
+/// this pod alone, so waiting would not help.
 fn quota_wait_reason(reason: &str) -> Option<String> {
     let quota = &reason[reason.find("exceeded quota")?..];
-    let used = quota.split_once("used: ")?.1.split(", limited").next()?;
-    used.split(',').any(|resource| !resource.ends_with("=0")).then(|| format!("waiting to create a pod ({quota})"))
+    let usage = quota.split_once("used: ")?.1.split(", limited").next()?;
+    usage.split(',').any(|resource| !resource.ends_with("=0")).then(|| format!("waiting to create a pod ({quota})"))
 }
 
 #[cfg(test)]
@@ -312,8 +327,8 @@ mod tests {
 
     #[test]
     fn waits_for_quota_only_if_other_pods_use_it() {
-        let quota_error = |used| {
-            format!("pods \"a\" is forbidden: exceeded quota: q, requested: cpu=4, used: {used}, limited: cpu=4")
+        let quota_error = |usage| {
+            format!("pods \"a\" is forbidden: exceeded quota: q, requested: cpu=4, used: {usage}, limited: cpu=4")
         };
         assert!(
             quota_wait_reason(&quota_error("cpu=10"))

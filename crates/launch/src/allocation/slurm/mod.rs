@@ -39,13 +39,13 @@ const TERMINAL_STATES: [&str; 10] = [
 
 pub(super) struct SlurmScheduler {
     host_name: String,
-    node: SlurmNode,
+    node_config: SlurmNode,
     submit_host: SubmitHost,
 }
 
 impl SlurmScheduler {
     pub(super) fn new(host: &Host, node: &SlurmNode, submit_host: SubmitHost) -> Self {
-        Self { host_name: host.name.clone(), node: node.clone(), submit_host }
+        Self { host_name: host.name.clone(), node_config: node.clone(), submit_host }
     }
 
     /// Returns the name of this host's job, which lets a later manager find it.
@@ -54,32 +54,38 @@ impl SlurmScheduler {
     }
 
     async fn squeue(&self, context: &LaunchContext, arguments: Vec<String>) -> Result<String, LaunchError> {
-        let clusters = self.node.clusters().map(|clusters| format!("--clusters={clusters}"));
-        let output =
-            self.submit_host.run(context, commands::client_script(arguments.into_iter().chain(clusters)), "").await?;
+        let clusters_arg = self.node_config.clusters().map(|clusters| format!("--clusters={clusters}"));
+        let output = self
+            .submit_host
+            .run(context, commands::client_script(arguments.into_iter().chain(clusters_arg)), "")
+            .await?;
         if output.is_success { Ok(output.stdout) } else { Err(parser::parse_error("squeue", &output.stderr)) }
     }
 
-    async fn list_entries(&self, context: &LaunchContext, filter: String) -> Result<Vec<SqueueEntry>, LaunchError> {
-        let arguments = parser::squeue_arguments().into_iter().chain(["--me".to_owned(), filter]).collect();
+    async fn list_squeue_entries(
+        &self,
+        context: &LaunchContext,
+        filter_arg: String,
+    ) -> Result<Vec<SqueueEntry>, LaunchError> {
+        let arguments = parser::squeue_arguments().into_iter().chain(["--me".to_owned(), filter_arg]).collect();
         Ok(parser::parse_squeue(&self.squeue(context, arguments).await?))
     }
 
-    async fn list_host_entries(&self, context: &LaunchContext) -> Result<Vec<SqueueEntry>, LaunchError> {
-        self.list_entries(context, format!("--name={}", self.job_name(context))).await
+    async fn list_host_squeue_entries(&self, context: &LaunchContext) -> Result<Vec<SqueueEntry>, LaunchError> {
+        self.list_squeue_entries(context, format!("--name={}", self.job_name(context))).await
     }
 
     fn allocation_terms(&self, entry: &SqueueEntry) -> AllocationTerms {
         AllocationTerms {
             expires_at: entry.time_left.and_then(|time_left| Instant::now().checked_add(time_left)),
             time_limit_label: self
-                .node
+                .node_config
                 .time
                 .as_ref()
                 .map_or("the time limit of its partition", |(_, label)| label)
                 .to_owned(),
             // Prefer the requested count, because Slurm rounds up to physical cores, which may have two CPUs each.
-            cores: self.node.cores.or(entry.cores),
+            cores: self.node_config.cores.or(entry.cores),
             memory_bytes: entry.memory_bytes,
             resources: entry.resources.clone(),
             is_sole_allocation: true,
@@ -99,13 +105,14 @@ impl SlurmScheduler {
             _ => SchedulerJobState::Pending(entry.pending_reason()),
         };
         let cluster_arg = entry.cluster.as_ref().map(|cluster| format!("--clusters={cluster}"));
-        let scancel = ["scancel".to_owned(), "--quiet".to_owned()].into_iter().chain(cluster_arg.clone());
+        let scancel_args = ["scancel".to_owned(), "--quiet".to_owned()].into_iter().chain(cluster_arg.clone());
         let connector_args =
             ["/bin/sh".to_owned(), "-c".to_owned(), connector_script(&format!("{}-{id}", context.batch_token))];
-        // The step only relays the connection, so it needs no resources of its own.
-        let srun =
+        // This job step only runs the connector script, which relays the connection to a shell in the job. The step
+        // therefore needs no resources of its own.
+        let srun_args =
             ["srun", "-u", "-N1", "-n1", "--overlap", "--mem=0", "--gres=none", "--cpu-bind=none", "--export=ALL"];
-        let srun = srun
+        let srun_args = srun_args
             .map(str::to_owned)
             .into_iter()
             .chain([format!("--jobid={id}")])
@@ -113,13 +120,14 @@ impl SlurmScheduler {
             .chain(connector_args.clone());
         // Fall back to ssh: clusters that forbid `srun` on login nodes usually let users log in to the nodes of their
         // jobs.
-        let ssh = shell_join(["ssh", "-T", "-o", "BatchMode=yes", "--", node, &shell_join(connector_args)]);
+        let ssh_command = shell_join(["ssh", "-T", "-o", "BatchMode=yes", "--", node, &shell_join(connector_args)]);
         SchedulerJob {
             id: id.clone(),
-            cancel_command: (!matches!(state, SchedulerJobState::Ended(_))).then(|| commands::client_script(scancel)),
+            cancel_command: (!matches!(state, SchedulerJobState::Ended(_)))
+                .then(|| commands::client_script(scancel_args)),
             connect_commands: vec![
-                commands::step_in_other_job_script(&srun.collect::<Vec<_>>()),
-                format!("exec {ssh}"),
+                commands::step_in_other_job_script(&srun_args.collect::<Vec<_>>()),
+                format!("exec {ssh_command}"),
             ],
             state,
         }
@@ -132,11 +140,13 @@ impl ExternalScheduler for SlurmScheduler {
     }
 
     async fn submit(&self, context: &LaunchContext) -> Result<SubmitOutcome, LaunchError> {
-        let sbatch = commands::new_job_script(&self.node.batch_command(&self.job_name(context)));
-        let script = placeholder_script(&format!("{}-$SLURM_JOB_ID", context.batch_token), context.lease);
-        let output = self.submit_host.run(context, sbatch, &script).await?;
-        let ids = output.stdout.lines().map(|line| line.trim().split_once(';').unwrap_or((line.trim(), "")));
-        match ids.filter(|_| output.is_success).rfind(|(id, _)| parser::is_job_id(id)) {
+        let sbatch_script = commands::new_job_script(&self.node_config.batch_command(&self.job_name(context)));
+        let job_script = placeholder_script(&format!("{}-$SLURM_JOB_ID", context.batch_token), context.lease);
+        let output = self.submit_host.run(context, sbatch_script, &job_script).await?;
+        // `sbatch --parsable` prints `ID` or `ID;CLUSTER`.
+        let ids_and_clusters =
+            output.stdout.lines().map(|line| line.trim().split_once(';').unwrap_or((line.trim(), "")));
+        match ids_and_clusters.filter(|_| output.is_success).rfind(|(id, _)| parser::is_job_id(id)) {
             Some((id, cluster)) => {
                 let cluster = Some(cluster.to_owned()).filter(|cluster| !cluster.is_empty());
                 Ok(SubmitOutcome::Accepted(
@@ -151,6 +161,11 @@ impl ExternalScheduler for SlurmScheduler {
     }
 
     async fn list_jobs(&self, context: &LaunchContext) -> Result<Vec<SchedulerJob>, LaunchError> {
-        Ok(self.list_host_entries(context).await?.iter().map(|entry| self.job_from_entry(entry, context)).collect())
+        Ok(self
+            .list_host_squeue_entries(context)
+            .await?
+            .iter()
+            .map(|entry| self.job_from_entry(entry, context))
+            .collect())
     }
 }

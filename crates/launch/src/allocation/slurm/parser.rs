@@ -31,8 +31,10 @@ pub(super) struct SqueueEntry {
     /// Set only if `squeue` was called with `--clusters`.
     pub(super) cluster: Option<String>,
     pub(super) state: String,
+    /// Slurm's explanation of the state, such as `Resources` for a pending job.
     pub(super) reason: String,
     pub(super) time_left: Option<Duration>,
+    /// The name of the node that runs the job's script.
     pub(super) node: String,
     /// The number of CPUs per node. The memory and generic resources below are also per node.
     pub(super) cores: Option<u32>,
@@ -74,6 +76,7 @@ impl SqueueEntry {
             |name: &str| tres_value(name).and_then(|count| count.parse::<u32>().ok()).filter(|count| *count > 0);
         let node_count = tres_count("node").unwrap_or(1);
         let mut resources: BTreeMap<String, u32> = tres_per_node.split(',').filter_map(parse_gres).collect();
+        // `allocated_tres` covers the entire job, so its GPU count is a per-node count only if there is one node.
         resources.extend(tres_count("gres/gpu").filter(|_| node_count == 1).map(|gpus| ("gpu".to_owned(), gpus)));
         (is_job_id(id) && !state.is_empty()).then(|| Self {
             id: id.to_owned(),
@@ -108,7 +111,7 @@ pub(super) fn is_job_id(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Parses a generic resource, such as `gres:gpu:a100:2` or `gres/gpu=2`, into its name and count.
+/// Parses a generic resource (GRES), such as `gres:gpu:a100:2` or `gres/gpu=2`, into its name and count.
 fn parse_gres(text: &str) -> Option<(String, u32)> {
     let mut parts = text.strip_prefix("gres")?.get(1..)?.split([':', '=']);
     let name = parts.next().filter(|name| !name.is_empty())?.to_owned();
@@ -128,8 +131,8 @@ pub(super) struct NodeResources {
 pub(super) fn parse_node_resources(details: &str, job_id: &str, node: &str) -> NodeResources {
     const MAX_NODES: usize = 100_000;
     let lists_node = |line: &&str| {
-        let list = line.strip_prefix("Nodes=").and_then(|rest| rest.split(' ').next()).unwrap_or_default();
-        ranges::split(list)
+        let node_list = line.strip_prefix("Nodes=").and_then(|rest| rest.split(' ').next()).unwrap_or_default();
+        ranges::split(node_list)
             .any(|item| ranges::expand(item, MAX_NODES).is_ok_and(|names| names.iter().any(|name| name == node)))
     };
     // The last element of a job array shares its ID with the array, so the output may include other jobs.

@@ -11,9 +11,9 @@ use titan_proto::command::GPU_RESOURCE;
 use tokio::time::timeout;
 
 use super::super::durable::DurableLauncher;
-use super::super::placeholder::GREETING;
+use super::super::placeholder::GREETING_MARKER;
 use super::super::{
-    AllocationTerms, Allocator, PendingCallback, RecoveredAllocation, SchedulerPoller, reserve_briefly,
+    AllocationTerms, Allocator, PendingCallback, RecoveredAllocation, SchedulerPoller, reserve_with_short_timeout,
 };
 use super::parser::{self, NodeResources, SqueueEntry};
 use super::{SlurmScheduler, commands};
@@ -25,18 +25,20 @@ const STEP_EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(in crate::allocation) struct SrunLauncher {
     /// The fallback for clusters that reject `srun` but accept `sbatch`.
-    sbatch: DurableLauncher<SlurmScheduler>,
+    sbatch_launcher: DurableLauncher<SlurmScheduler>,
+    /// Whether this launcher has switched to the fallback.
     uses_sbatch: AtomicBool,
     settings: AgentSettings,
-    /// The shell that runs in the allocation. Taken when an agent is launched.
+    /// The shell that runs in the allocation. `None` once it has been handed out to launch an agent.
     shell: Mutex<Option<HostShell>>,
+    /// The limits and resources of the most recent allocation.
     terms: Mutex<Option<AllocationTerms>>,
 }
 
 impl SrunLauncher {
     pub(in crate::allocation) fn new(host: &Host, slurm: SlurmScheduler) -> Self {
         Self {
-            sbatch: DurableLauncher::new(host, slurm),
+            sbatch_launcher: DurableLauncher::new(host, slurm),
             uses_sbatch: AtomicBool::new(false),
             settings: AgentSettings::from_host(host),
             shell: Mutex::default(),
@@ -45,29 +47,31 @@ impl SrunLauncher {
     }
 
     fn slurm(&self) -> &SlurmScheduler {
-        &self.sbatch.scheduler
+        &self.sbatch_launcher.scheduler
     }
 
-    /// Returns `true` if the host is a node of the job that Titan itself is running in.
-    fn is_step(&self) -> bool {
-        self.slurm().node.node.is_some()
+    /// Returns `true` if the host is a node of the job that Titan itself is running in. The agent then runs as a step
+    /// of that job, rather than in a new job.
+    fn runs_as_step(&self) -> bool {
+        self.slurm().node_config.node.is_some()
     }
 
+    /// Runs `srun` until it has opened a shell on the node, and stores that shell and the allocation's terms.
     async fn allocate(&self, context: &LaunchContext, on_pending: PendingCallback<'_>) -> Result<(), LaunchError> {
         let slurm = self.slurm();
         let mut retry_poller = SchedulerPoller::new(on_pending);
-        let mut arguments = slurm.node.command(&slurm.job_name(context));
+        let mut arguments = slurm.node_config.command(&slurm.job_name(context));
         let node_resources = self.query_node_resources(context).await;
         if !node_resources.gres.is_empty() {
             // Without `--gres`, the step would request the GPUs of the entire job, or only those of a single task.
             arguments.insert(1, format!("--gres={}", node_resources.gres.join(",")));
         }
         let script =
-            if self.is_step() { commands::step_script(&arguments) } else { commands::new_job_script(&arguments) };
+            if self.runs_as_step() { commands::step_script(&arguments) } else { commands::new_job_script(&arguments) };
         loop {
             let mut shell = slurm.submit_host.spawn_shell(context, script.clone()).await?;
             if let Some(greeting) = self.wait_for_greeting(&mut shell, context, on_pending).await {
-                let terms = self.read_terms(&greeting, context).await;
+                let terms = self.query_terms(&greeting, context).await;
                 let memory_bytes = node_resources.memory_bytes.or(terms.memory_bytes);
                 *lock(&self.terms) = Some(AllocationTerms { memory_bytes, ..terms });
                 *lock(&self.shell) = Some(shell);
@@ -88,7 +92,7 @@ impl SrunLauncher {
     /// Returns the resources that Titan's own job has on this host. They are empty if the host is not part of that job.
     async fn query_node_resources(&self, context: &LaunchContext) -> NodeResources {
         let slurm = self.slurm();
-        let (Some(node), Ok(job_id)) = (&slurm.node.node, std::env::var("SLURM_JOB_ID")) else {
+        let (Some(node), Ok(job_id)) = (&slurm.node_config.node, std::env::var("SLURM_JOB_ID")) else {
             return NodeResources::default();
         };
         let output = slurm
@@ -98,8 +102,8 @@ impl SrunLauncher {
         output.map(|output| parser::parse_node_resources(&output.stdout, &job_id, node)).unwrap_or_default()
     }
 
-    /// Waits for the shell's greeting line, and meanwhile polls the queue to report why the job is pending. Returns
-    /// `None` if `srun` exits first.
+    /// Waits for the greeting, the line that the shell prints once it runs on the node. Meanwhile polls the queue to
+    /// report why the job is pending. Returns `None` if `srun` exits first.
     async fn wait_for_greeting(
         &self,
         shell: &mut HostShell,
@@ -110,15 +114,17 @@ impl SrunLauncher {
             let mut poller = SchedulerPoller::new(on_pending);
             loop {
                 poller.sleep().await;
-                let entries = self.slurm().list_host_entries(context).await.unwrap_or_default();
-                let pending = entries.iter().filter(|entry| entry.state == "PENDING");
-                pending.filter_map(SqueueEntry::pending_reason).for_each(|reason| poller.report(reason));
+                let entries = self.slurm().list_host_squeue_entries(context).await.unwrap_or_default();
+                let pending_entries = entries.iter().filter(|entry| entry.state == "PENDING");
+                pending_entries
+                    .filter_map(SqueueEntry::pending_reason)
+                    .for_each(|reason| poller.report_if_changed(reason));
             }
         };
-        let mut lines = MarkedLineReader::new(GREETING);
+        let mut line_reader = MarkedLineReader::new(GREETING_MARKER);
         tokio::select! {
-            greeting = lines.next_line(&mut shell.reader) => greeting.ok(),
-            () = report_pending, if !self.is_step() => None,
+            greeting = line_reader.next_line(&mut shell.reader) => greeting.ok(),
+            () = report_pending, if !self.runs_as_step() => None,
         }
     }
 
@@ -126,12 +132,12 @@ impl SrunLauncher {
     ///
     /// The greeting contains the job ID and the numbers of CPUs and GPUs on this node. Those take precedence, because
     /// they can differ between the nodes of a job.
-    async fn read_terms(&self, greeting: &str, context: &LaunchContext) -> AllocationTerms {
+    async fn query_terms(&self, greeting: &str, context: &LaunchContext) -> AllocationTerms {
         let mut fields = greeting.split_whitespace();
         let id = fields.next().unwrap_or_default();
         let slurm = self.slurm();
         let [cores, gpus] = [(); 2].map(|()| fields.next().and_then(|count| count.parse::<u32>().ok()));
-        let entries = slurm.list_entries(context, format!("--jobs={id}")).await.unwrap_or_default();
+        let entries = slurm.list_squeue_entries(context, format!("--jobs={id}")).await.unwrap_or_default();
         // The last element of a job array shares its ID with the array, so the output may include other jobs.
         let mut entry = entries.into_iter().find(|entry| entry.id == id).unwrap_or_default();
         entry.cores = cores.or(entry.cores);
@@ -149,17 +155,18 @@ impl SrunLauncher {
         on_pending: PendingCallback<'_>,
     ) -> Result<(), LaunchError> {
         let was_queued = stderr.contains(" queued and waiting") || stderr.contains("has been revoked");
-        if self.is_step() || was_queued || error.kind != LaunchErrorKind::Permanent {
+        if self.runs_as_step() || was_queued || error.kind != LaunchErrorKind::Permanent {
             return Err(error);
         }
         self.uses_sbatch.store(true, Ordering::Relaxed);
-        if self.sbatch.submit(context).await.is_err() {
+        if self.sbatch_launcher.submit(context).await.is_err() {
             self.uses_sbatch.store(false, Ordering::Relaxed);
             return Err(error);
         }
-        self.sbatch.reserve(context, on_pending).await
+        self.sbatch_launcher.reserve(context, on_pending).await
     }
 
+    /// Returns the IDs of this host's job steps.
     async fn list_steps(&self, context: &LaunchContext) -> Result<Vec<String>, LaunchError> {
         let arguments = ["squeue", "--all", "--me", "--steps", "--noheader", "--format=%i %j"].map(str::to_owned);
         let listing = self.slurm().squeue(context, arguments.to_vec()).await?;
@@ -169,11 +176,11 @@ impl SrunLauncher {
     }
 
     async fn kill_steps(&self, context: &LaunchContext) -> Result<(), LaunchError> {
-        let steps = self.list_steps(context).await?;
+        let step_ids = self.list_steps(context).await?;
         let poller = SchedulerPoller::new(&|_| {});
-        if !steps.is_empty() {
-            let scancel = ["scancel", "--quiet"].into_iter().chain(steps.iter().map(String::as_str));
-            self.slurm().submit_host.run(context, commands::client_script(scancel), "").await?;
+        if !step_ids.is_empty() {
+            let scancel_args = ["scancel", "--quiet"].into_iter().chain(step_ids.iter().map(String::as_str));
+            self.slurm().submit_host.run(context, commands::client_script(scancel_args), "").await?;
             while !self.list_steps(context).await?.is_empty() {
                 poller.sleep().await;
             }
@@ -183,12 +190,12 @@ impl SrunLauncher {
 
     async fn open_shell(&self, context: &LaunchContext) -> Result<HostShell, LaunchError> {
         if lock(&self.shell).is_none() && !self.uses_sbatch.load(Ordering::Relaxed) {
-            reserve_briefly(self, context).await?;
+            reserve_with_short_timeout(self, context).await?;
         }
         let shell = lock(&self.shell).take();
         match shell {
             Some(shell) => Ok(shell),
-            None => self.sbatch.shell(context).await,
+            None => self.sbatch_launcher.shell(context).await,
         }
     }
 }
@@ -207,7 +214,8 @@ impl Allocator for SrunLauncher {
         on_pending: PendingCallback<'a>,
     ) -> BoxFuture<'a, Result<(), LaunchError>> {
         Box::pin(async move {
-            // The job of a connection that the manager has abandoned may still be running.
+            // If this host had an allocation before, its job may still be running even though the manager has abandoned
+            // the connection. Kill that job first.
             let had_allocation = lock(&self.terms).take().is_some();
             let is_sole_allocation = !had_allocation || self.kill(context).await;
             self.allocate(context, on_pending).await?;
@@ -217,16 +225,17 @@ impl Allocator for SrunLauncher {
     }
 
     fn release<'a>(&'a self, _context: &'a LaunchContext) -> BoxFuture<'a, bool> {
+        // Dropping the shell stops `srun`, which ends the job.
         lock(&self.shell).take();
         Box::pin(async { true })
     }
 
     fn kill<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, bool> {
-        match self.is_step() {
+        match self.runs_as_step() {
             true => {
                 Box::pin(async { matches!(timeout(STEP_EXIT_TIMEOUT, self.kill_steps(context)).await, Ok(Ok(()))) })
             }
-            false => self.sbatch.kill(context),
+            false => self.sbatch_launcher.kill(context),
         }
     }
 
@@ -241,7 +250,7 @@ impl Allocator for SrunLauncher {
 
 impl Launcher for SrunLauncher {
     fn allocator(&self) -> Option<&dyn Allocator> {
-        Some(if self.uses_sbatch.load(Ordering::Relaxed) { &self.sbatch } else { self })
+        Some(if self.uses_sbatch.load(Ordering::Relaxed) { &self.sbatch_launcher } else { self })
     }
 
     fn launch<'a>(

@@ -18,6 +18,7 @@ use crate::task_durations::TaskDurations;
 pub(crate) struct RecoveredSchedule {
     /// The newest attempt that was assigned to a host.
     pub(crate) last_start: Option<(AttemptId, Timestamp)>,
+    /// The start time of each running attempt.
     pub(crate) running_since: SortedMap<AttemptId, Timestamp>,
     pub(crate) retries: SortedMap<TaskId, (SavedRetries, Timestamp)>,
     /// The last failure reason of each task that has not completed, by job and index. Only services need it, but the
@@ -25,6 +26,7 @@ pub(crate) struct RecoveredSchedule {
     pub(crate) last_failures: SortedMap<JobId, SortedMap<u32, String>>,
     pub(crate) is_halted: bool,
     pub(crate) is_interrupted: bool,
+    /// The durations of each job's recently completed tasks.
     pub(crate) durations: SortedMap<JobId, TaskDurations>,
     /// The index of each job's first FAILED task.
     pub(crate) first_failed_index: SortedMap<JobId, u32>,
@@ -36,7 +38,9 @@ pub(crate) struct RecoveredSchedule {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RecoveredHosts {
     pub(crate) faults: SortedMap<HostId, (SavedFaults, Timestamp)>,
+    /// For each task, the hosts that cannot run it, each with the reason.
     pub(crate) excluded_by_task: SortedMap<TaskId, SortedMap<HostId, String>>,
+    /// For each job, the hosts that cannot run it, each with the reason.
     pub(crate) excluded_by_job: SortedMap<JobId, SortedMap<HostId, String>>,
 }
 
@@ -44,11 +48,12 @@ pub(crate) struct RecoveredHosts {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RecoveredService {
     pub(crate) endpoints: SortedMap<u32, ServiceEndpoint>,
+    /// The attempt of each replica that most recently became ready, and when.
     pub(crate) ready_since: SortedMap<u32, (AttemptId, Timestamp)>,
     pub(crate) update: RollingUpdate,
-    /// Set once the service is shutting down permanently. The value is true if it is retired, so that its replicas
-    /// become COMPLETED.
-    pub(crate) was_retired: Option<bool>,
+    /// Set once the service is shutting down permanently. The value is true if the service is retired (no longer
+    /// needed), so that its replicas become COMPLETED.
+    pub(crate) shutdown_decision: Option<bool>,
 }
 
 /// The update state of a service.
@@ -58,37 +63,39 @@ pub(crate) struct RecoveredService {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RollingUpdate {
     /// Attempts up to and including this one run an older version of the service.
-    pub(crate) last_before_change: Option<AttemptId>,
-    /// Attempts up to and including this one were started with an address that is no longer valid.
-    pub(crate) last_before_move: Option<AttemptId>,
+    pub(crate) last_old_version_attempt: Option<AttemptId>,
+    /// Attempts up to and including this one were given the address of another service, and that address has changed.
+    pub(crate) last_stale_address_attempt: Option<AttemptId>,
     /// Replicas that may be running an older version on a disconnected agent. This is derived, not journaled.
     pub(crate) unreachable_replicas: SortedSet<TaskId>,
-    /// True from a change until all replicas are ready with the new version.
+    /// True from the start of an update until all replicas are ready with the new version.
     pub(crate) is_in_progress: bool,
     /// Why the new version last failed, by replica. Any entry stops the update.
     pub(crate) failures: SortedMap<u32, String>,
-    /// Suspended replicas, each with its failure reason. They fail unless the service is updated again.
+    /// Replicas that have exhausted their restarts during the update, each with its failure reason. They fail unless
+    /// the service is updated again.
     pub(crate) suspended: SortedMap<u32, String>,
 }
 
 impl RollingUpdate {
     pub(crate) fn is_old_version(&self, attempt: AttemptId) -> bool {
-        Some(attempt) <= self.last_before_change
+        Some(attempt) <= self.last_old_version_attempt
     }
 
+    /// Returns true if an attempt must be replaced, because it runs an old version or uses a stale address.
     pub(crate) fn is_outdated(&self, attempt: AttemptId) -> bool {
-        Some(attempt) <= self.last_before_change.max(self.last_before_move)
+        Some(attempt) <= self.last_old_version_attempt.max(self.last_stale_address_attempt)
     }
 }
 
 impl RecoveredSchedule {
-    pub(super) fn add(&mut self, record: &ManagerRecord, timestamp: Timestamp) {
+    pub(super) fn apply(&mut self, record: &ManagerRecord, timestamp: Timestamp) {
         if let Some(attempt) = record.finished_attempt() {
             self.running_since.remove(&attempt);
         }
         match record {
-            ManagerRecord::Saved(saved) => self.add_saved(saved.clone(), timestamp),
-            // An adoption repeats this record for an older attempt.
+            ManagerRecord::Saved(saved) => self.apply_saved_state(saved.clone(), timestamp),
+            // This record is repeated when a new manager adopts a running attempt. The guard skips such repeats.
             ManagerRecord::AttemptAssigned { task, attempt, .. }
                 if self.last_start.is_none_or(|(newest_attempt, _)| *attempt > newest_attempt) =>
             {
@@ -100,18 +107,18 @@ impl RecoveredSchedule {
             ManagerRecord::AttemptFailed { task, attempt, reason, .. } => {
                 self.last_failures.entry(task.job).or_default().insert(task.index, reason.clone());
                 let Some(RecoveredService { update, .. }) = self.services.get_mut(&task.job) else { return };
-                if update.last_before_change.is_some_and(|last_old_attempt| *attempt > last_old_attempt) {
+                if update.last_old_version_attempt.is_some_and(|last_old_attempt| *attempt > last_old_attempt) {
                     update.failures.insert(task.index, reason.clone());
                 }
             }
             ManagerRecord::TaskFinished { outcome, summary } => {
-                self.add_outcome(outcome, summary.map_or(0, |summary| summary.compute_us));
+                self.apply_outcome(outcome, summary.map_or(0, |summary| summary.compute_us));
             }
             _ => {}
         }
     }
 
-    fn add_saved(&mut self, saved: SavedState, timestamp: Timestamp) {
+    fn apply_saved_state(&mut self, saved: SavedState, timestamp: Timestamp) {
         match saved {
             SavedState::Running { attempt, elapsed } => drop(self.running_since.insert(attempt, timestamp - elapsed)),
             SavedState::Retries { task, state } => drop(self.retries.insert(task, (*state, timestamp))),
@@ -134,17 +141,19 @@ impl RecoveredSchedule {
                 service.ready_since.insert(task.index, (attempt, timestamp));
             }
             SavedState::ReplicasOutdated { job, last_attempt } => {
-                self.service_mut(job).update.last_before_move = Some(last_attempt);
+                self.service_mut(job).update.last_stale_address_attempt = Some(last_attempt);
             }
             SavedState::ReplicaSuspended { task, reason } => {
                 self.service_mut(task.job).update.suspended.insert(task.index, reason);
             }
             SavedState::UpdateFinished { job } => self.service_mut(job).update.is_in_progress = false,
-            SavedState::ServiceShutDown { job, is_retired } => self.service_mut(job).was_retired = Some(is_retired),
+            SavedState::ServiceShutDown { job, is_retired } => {
+                self.service_mut(job).shutdown_decision = Some(is_retired);
+            }
         }
     }
 
-    fn add_outcome(&mut self, &TaskOutcome { task, state, .. }: &TaskOutcome, compute_us: u64) {
+    fn apply_outcome(&mut self, &TaskOutcome { task, state, .. }: &TaskOutcome, compute_us: u64) {
         // A task that was cancelled by an interruption runs again on resume, so its retry state is retained.
         if state != TaskLifecycle::Cancelled {
             self.retries.remove(&task);
@@ -167,20 +176,21 @@ impl RecoveredSchedule {
 
     /// Starts a rolling update, which marks all existing attempts as outdated.
     pub(super) fn start_update(&mut self, job: JobId) {
-        let last_before_change = self.last_start.map(|(attempt, _)| attempt);
-        let is_in_progress = last_before_change.is_some();
-        self.service_mut(job).update = RollingUpdate { last_before_change, is_in_progress, ..RollingUpdate::default() };
+        let last_old_version_attempt = self.last_start.map(|(attempt, _)| attempt);
+        let is_in_progress = last_old_version_attempt.is_some();
+        self.service_mut(job).update =
+            RollingUpdate { last_old_version_attempt, is_in_progress, ..RollingUpdate::default() };
         self.hosts.excluded_by_job.remove(&job);
         self.hosts.excluded_by_task.retain(|task, _| task.job != job);
     }
 
-    /// Lets services start again, because tasks that had finished may need them.
+    /// Lets services that were shut down start again, because reopened tasks may need them.
     pub(super) fn reopen_services(&mut self) {
-        self.services.values_mut().for_each(|service| service.was_retired = None);
+        self.services.values_mut().for_each(|service| service.shutdown_decision = None);
     }
 
     /// Clears the decisions that ended the batch, because the user is running it again.
-    pub(super) fn restart(&mut self) {
+    pub(super) fn reset_for_rerun(&mut self) {
         self.is_halted = false;
         self.retries.clear();
         self.reopen_services();

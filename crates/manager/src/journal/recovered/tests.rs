@@ -13,18 +13,18 @@ fn record(record: ManagerRecord) -> JournalEntry {
 }
 
 fn first_start() -> JournalEntry {
-    let retries_failed = false;
-    manager_started(1, retries_failed)
+    let should_retry_failed = false;
+    manager_started(1, should_retry_failed)
 }
 
 fn resume() -> JournalEntry {
-    let retries_failed = false;
-    manager_started(2, retries_failed)
+    let should_retry_failed = false;
+    manager_started(2, should_retry_failed)
 }
 
 fn resume_retrying_failed() -> JournalEntry {
-    let retries_failed = true;
-    manager_started(2, retries_failed)
+    let should_retry_failed = true;
+    manager_started(2, should_retry_failed)
 }
 
 fn task_finished(state: TaskLifecycle) -> JournalEntry {
@@ -42,7 +42,7 @@ fn task_finished(state: TaskLifecycle) -> JournalEntry {
 }
 
 fn accepted_result() -> AcceptedResult {
-    let summary = ResultSummary { bytes: 1, crc: 2, compute_us: 3 };
+    let summary = ResultSummary { size_bytes: 1, crc: 2, compute_us: 3 };
     let attempt = AttemptId { epoch: Epoch(1), number: 1 };
     AcceptedResult { task: TASK, attempt, host: HostId(0), process: None, summary }
 }
@@ -70,16 +70,19 @@ fn state_after(entries: &[JournalEntry]) -> RecoveredTaskState {
 
 #[test]
 fn resume_reopens_cancelled_tasks_and_optionally_failed_tasks() {
-    let report = JournalEntry::TaskReported { task: TASK };
-    let completed_task = [task_finished(TaskLifecycle::Completed), report.clone(), resume_retrying_failed()];
-    assert_eq!(state_after(&completed_task), RecoveredTaskState::Reported);
-    let cancelled_task = [task_finished(TaskLifecycle::Cancelled), report.clone(), resume()];
-    assert_eq!(state_after(&cancelled_task), RecoveredTaskState::Unfinished);
-    let failed_task = [task_finished(TaskLifecycle::Failed), report];
-    let is_failed = |state| matches!(state, RecoveredTaskState::Finished(finished) if finished.is_reported);
-    assert!(is_failed(state_after(&failed_task)));
-    assert_eq!(state_after(&[&failed_task[..], &[resume_retrying_failed()]].concat()), RecoveredTaskState::Unfinished);
-    assert!(is_failed(state_after(&[&failed_task[..], &[resume()]].concat())));
+    let task_reported = JournalEntry::TaskReported { task: TASK };
+    let completed_entries = [task_finished(TaskLifecycle::Completed), task_reported.clone(), resume_retrying_failed()];
+    assert_eq!(state_after(&completed_entries), RecoveredTaskState::Reported);
+    let cancelled_entries = [task_finished(TaskLifecycle::Cancelled), task_reported.clone(), resume()];
+    assert_eq!(state_after(&cancelled_entries), RecoveredTaskState::Unfinished);
+    let failed_entries = [task_finished(TaskLifecycle::Failed), task_reported];
+    let is_reported_failure = |state| matches!(state, RecoveredTaskState::Finished(finished) if finished.is_reported);
+    assert!(is_reported_failure(state_after(&failed_entries)));
+    assert_eq!(
+        state_after(&[&failed_entries[..], &[resume_retrying_failed()]].concat()),
+        RecoveredTaskState::Unfinished
+    );
+    assert!(is_reported_failure(state_after(&[&failed_entries[..], &[resume()]].concat())));
 }
 
 #[test]
@@ -92,7 +95,8 @@ fn next_manager_commits_accepted_result() {
 
 #[test]
 fn reused_result_is_partial_until_task_finishes() {
-    let empty_summary = ResultSummary { bytes: 0, crc: 0, compute_us: 0 };
+    // A result that is reused from another batch has no run time.
+    let empty_summary = ResultSummary { size_bytes: 0, crc: 0, compute_us: 0 };
     let reuse = record(ManagerRecord::ResultAccepted(AcceptedResult { summary: empty_summary, ..accepted_result() }));
     assert_eq!(recover(std::slice::from_ref(&reuse)).partially_reused_tasks(), [TASK]);
     assert_eq!(recover(&[reuse, task_finished(TaskLifecycle::Completed)]).partially_reused_tasks(), []);
@@ -117,19 +121,19 @@ fn agents_may_remain_unless_previous_manager_shut_them_down() {
     let attempt = AttemptId { epoch: Epoch(1), number: 1 };
     let assignment = record(ManagerRecord::AttemptAssigned { task: TASK, attempt, host: HostId(0) });
     let exit = |reason| resumable_exit(reason, EXIT_SIGINT);
-    let may_have_agents = |entries: &[JournalEntry]| recover(entries).may_have_agents;
-    assert!(!may_have_agents(&[]), "there is no previous manager");
-    assert!(may_have_agents(&[resume()]), "the previous manager crashed");
-    assert!(may_have_agents(&[exit(FinishReason::NoWorkers), resume()]));
-    assert!(!may_have_agents(&[exit(FinishReason::Cancelled), resume()]));
+    let may_have_running_agents = |entries: &[JournalEntry]| recover(entries).may_have_running_agents;
+    assert!(!may_have_running_agents(&[]), "there is no previous manager");
+    assert!(may_have_running_agents(&[resume()]), "the previous manager crashed");
+    assert!(may_have_running_agents(&[exit(FinishReason::NoWorkers), resume()]));
+    assert!(!may_have_running_agents(&[exit(FinishReason::Cancelled), resume()]));
     assert!(
-        may_have_agents(&[assignment.clone(), exit(FinishReason::Cancelled), resume()]),
+        may_have_running_agents(&[assignment.clone(), exit(FinishReason::Cancelled), resume()]),
         "the attempt's host was unreachable"
     );
     let attempt_dropped = record(ManagerRecord::AttemptDropped { attempt });
-    assert!(!may_have_agents(&[assignment.clone(), attempt_dropped, exit(FinishReason::Cancelled), resume()]));
+    assert!(!may_have_running_agents(&[assignment.clone(), attempt_dropped, exit(FinishReason::Cancelled), resume()]));
     let entries = [assignment, task_finished(TaskLifecycle::Completed), exit(FinishReason::Cancelled), resume()];
-    assert!(!may_have_agents(&entries), "another attempt completed the task");
+    assert!(!may_have_running_agents(&entries), "another attempt completed the task");
 }
 
 #[test]
@@ -143,7 +147,7 @@ fn job_growth_is_idempotent_and_values_persist_until_reported() {
     assert_eq!((state.counts().total, state.fingerprints(JobId(0)).len()), (2, 3));
     assert_eq!((state.take_values(TASK), state.take_values(TaskId { index: 2, ..TASK })), (None, Some(vec![vec![1]])));
     let is_synced = true;
-    state.add(final_exit(), is_synced);
+    state.apply(final_exit(), is_synced);
     assert!(state.exit.is_some_and(|exit| exit.is_final));
     let counts = state.counts();
     assert_eq!((counts.completed, counts.cancelled), (1, 1), "tasks that never started are CANCELLED after the exit");
@@ -162,12 +166,12 @@ fn job_is_reopened_only_after_input_error() {
 
 #[test]
 fn cancel_request_and_latest_service_digest_survive_resume() {
-    let service_files = |byte| JournalEntry::ServiceFiles { job: JobId(0), digest: BlobId([byte; 32]) };
+    let service_files_changed = |byte| JournalEntry::ServiceFilesChanged { job: JobId(0), digest: BlobId([byte; 32]) };
     assert!(!recover(&[]).is_cancel_requested);
     let state = recover(&[
-        service_files(1),
+        service_files_changed(1),
         JournalEntry::CancelRequested,
-        service_files(2),
+        service_files_changed(2),
         resumable_exit(FinishReason::Cancelled, EXIT_SIGINT),
         resume_retrying_failed(),
     ]);

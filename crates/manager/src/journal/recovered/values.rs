@@ -13,29 +13,34 @@ pub(super) struct JobInputs {
     fingerprints: Vec<ValuesFingerprint>,
     /// The values that were read most recently.
     last_values: Option<ParameterValues>,
-    /// Number of tasks that were created from added values.
-    appended_count: u32,
+    /// Number of tasks that were created from values that the user added.
+    added_task_count: u32,
 }
 
 impl RecoveredState {
-    pub(super) fn add_read_values(&mut self, task: TaskId, values: ParameterValues) {
+    pub(super) fn apply_values_read(&mut self, task: TaskId, values: ParameterValues) {
         let inputs = self.job_inputs.entry(task.job).or_default();
-        // Values are journaled in task order. Each task gets only one fingerprint, even if its entry is repeated.
-        inputs.fingerprints.truncate(task.index.saturating_sub(inputs.appended_count) as usize);
+        // Values are journaled in task order. If an entry is repeated, truncating drops the task's earlier fingerprint.
+        inputs.fingerprints.truncate(task.index.saturating_sub(inputs.added_task_count) as usize);
         inputs.fingerprints.push(ValuesFingerprint::new(&values));
         inputs.last_values.get_or_insert_default().clone_from(&values);
         self.values.insert(task, values);
     }
 
-    pub(super) fn add_appended_values(&mut self, request: RequestId, first_task: TaskId, values: Vec<ParameterValues>) {
-        self.controls.mark_appended(request);
-        self.job_inputs.entry(first_task.job).or_default().appended_count += values.len() as u32;
+    pub(super) fn apply_values_appended(
+        &mut self,
+        request: RequestId,
+        first_task: TaskId,
+        values: Vec<ParameterValues>,
+    ) {
+        self.controls.remove_pending_addition(request);
+        self.job_inputs.entry(first_task.job).or_default().added_task_count += values.len() as u32;
         self.values.extend(first_task.and_following().zip(values));
     }
 
     /// Returns the number of a job's tasks whose values are in the journal.
-    pub fn value_count(&self, job: JobId) -> u32 {
-        self.job_inputs.get(&job).map_or(0, |inputs| inputs.fingerprints.len() as u32 + inputs.appended_count)
+    pub fn count_tasks_with_values(&self, job: JobId) -> u32 {
+        self.job_inputs.get(&job).map_or(0, |inputs| inputs.fingerprints.len() as u32 + inputs.added_task_count)
     }
 
     /// Returns the fingerprints of all values that were read from a job's sources, in order.
@@ -48,8 +53,8 @@ impl RecoveredState {
         self.job_inputs.get(&job)?.last_values.as_deref()
     }
 
-    /// Returns the values of the tasks that have not completed.
-    pub fn unfinished_values(&self, job: JobId) -> impl Iterator<Item = &[Vec<u8>]> {
+    /// Returns the values of a job's tasks that have not been reported as COMPLETED.
+    pub fn retained_values(&self, job: JobId) -> impl Iterator<Item = &[Vec<u8>]> {
         self.values.iter().filter(move |(task, _)| task.job == job).map(|(_, values)| &values[..])
     }
 
@@ -59,8 +64,9 @@ impl RecoveredState {
     }
 
     /// Returns the values of a job's FAILED tasks that have been reported, by task index.
-    pub fn failed_values(&self, job: JobId) -> SortedMap<u32, ParameterValues> {
+    pub fn values_of_reported_failures(&self, job: JobId) -> SortedMap<u32, ParameterValues> {
         let job_values = self.values.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
+        // The values of a COMPLETED task are removed when it is reported, so any reported task here is FAILED.
         job_values
             .filter(|(task, _)| self.is_reported(**task))
             .map(|(task, values)| (task.index, values.clone()))

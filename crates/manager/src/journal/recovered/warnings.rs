@@ -1,4 +1,4 @@
-//! Tracks the warnings in a journal, so that a takeover neither loses nor repeats any.
+//! Tracks the warnings in a journal, so that a new manager neither loses nor repeats any.
 
 use titan_collections::SortedSet;
 
@@ -12,6 +12,7 @@ const MAX_WARNINGS: usize = 100;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecordedWarnings {
     texts: SortedSet<(HostId, String)>,
+    /// Whether the warning about processes that a task left running was recorded. It is given only once per batch.
     has_stray_processes: bool,
 }
 

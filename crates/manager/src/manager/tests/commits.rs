@@ -1,19 +1,20 @@
-//! Tests for committing a task's output files, which must happen before the task is COMPLETED.
+//! Tests for committing a task's output files (moving them to their destinations), which must happen before the task is
+//! COMPLETED.
 
 use super::*;
 
 /// Returns a job whose only task commits its outputs, and a job that depends on it.
 fn producer_and_consumer() -> Vec<JobSpec> {
-    let producer = JobSpec { commits_outputs: true, retries: 1, ..test_job(Tasks(1)) };
-    let consumer = JobSpec { dependencies: vec![after_job(JOB_0)], ..test_job(Tasks(1)) };
+    let producer = JobSpec { commits_outputs: true, retries: 1, ..test_job(TaskCount(1)) };
+    let consumer = JobSpec { dependencies: vec![after_job(JOB_0)], ..test_job(TaskCount(1)) };
     vec![producer, consumer]
 }
 
-fn commit_succeeded() -> ManagerEvent {
+fn commit_success_event() -> ManagerEvent {
     ManagerEvent::Committed { task: task(0), error: None }
 }
 
-fn commit_failed(error: &str) -> ManagerEvent {
+fn commit_failure_event(error: &str) -> ManagerEvent {
     ManagerEvent::Committed { task: task(0), error: Some(error.to_owned()) }
 }
 
@@ -35,7 +36,7 @@ fn task_completes_and_unblocks_dependents_only_after_commit() {
     assert_eq!(*record, ManagerRecord::ResultAccepted(result));
     assert_eq!(*message, ToAgent::Acknowledge { attempt: attempt(1) });
     assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Running);
-    harness.handle(commit_succeeded());
+    harness.handle(commit_success_event());
     assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Completed);
     assert_eq!(harness.delivered_outcomes().len(), 1);
     assert_eq!(harness.assignments().len(), 1);
@@ -48,12 +49,12 @@ fn failed_commit_fails_task_keeps_result_and_cancels_dependents() {
         .join(WORKER_1, SlotCount(1))
         .submit_all(producer_and_consumer())
         .complete(WORKER_1, attempt(1))
-        .handle(commit_failed("no room"));
+        .handle(commit_failure_event("no room"));
     let [producer, consumer] = harness.delivered_outcomes()[..] else { panic!("{:?}", harness.effects) };
     assert_eq!((producer.state, producer.reason.as_deref()), (TaskLifecycle::Failed, Some("no room")));
     assert!(producer.has_result);
     assert_eq!(consumer.state, TaskLifecycle::Cancelled);
-    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, cancelled: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, cancelled: 1, ..DONE_DEFAULTS }));
 }
 
 #[test]
@@ -69,8 +70,8 @@ fn pending_commit_delays_finish_despite_host_loss_or_cancel() {
     assert_eq!(harness.completion(), None);
     harness.handle(ManagerEvent::Cancel);
     assert_eq!(harness.completion(), None);
-    harness.handle(commit_succeeded());
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 1, ..CANCELLED }));
+    harness.handle(commit_success_event());
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 1, ..CANCELLED_DEFAULTS }));
 }
 
 #[test]
@@ -82,7 +83,7 @@ fn abandoned_batch_does_not_wait_for_pending_commit() {
         .submit_tasks(1)
         .complete(WORKER_1, attempt(1))
         .handle(ManagerEvent::Abandon);
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..CANCELLED }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..CANCELLED_DEFAULTS }));
 }
 
 #[test]
@@ -91,11 +92,11 @@ fn success_cancels_duplicate_attempt_before_commit() {
     harness
         .join(WORKER_1, SlotCount(1))
         .submit_all(producer_and_consumer())
-        .advance(secs(30))
+        .advance(UNHEALTHY_TIMEOUT)
         .join(WORKER_2, SlotCount(1));
     assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(2), task(0))]);
     harness.complete(WORKER_2, attempt(2));
     assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(1) }), "{:?}", harness.effects);
-    harness.complete(WORKER_1, attempt(1)).handle(commit_succeeded());
+    harness.complete(WORKER_1, attempt(1)).handle(commit_success_event());
     assert_eq!(harness.manager.counts().completed, 1);
 }

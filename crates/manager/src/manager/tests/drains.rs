@@ -1,6 +1,9 @@
-//! Tests for draining hosts.
+//! Tests for draining hosts, which get no new attempts.
+//!
+//! A service replica on a draining host waits for its running *clients*, the tasks that depend on the service. The
+//! replica is then *retired* (stopped gracefully) and restarted on another host.
 
-use super::services::{Port, Replicas, client_job, service};
+use super::services::{Port, ReplicaCount, client_job, service};
 use super::*;
 use crate::event::ServiceSpec;
 
@@ -39,17 +42,17 @@ fn draining_attempt_count_excludes_unresponsive_hosts() {
         .submit_tasks(1)
         .start(WORKER_1, attempt(1))
         .set_draining(&[HOST_1])
-        .advance(secs(30));
+        .advance(UNHEALTHY_TIMEOUT);
     assert_eq!(harness.manager.draining_attempt_count(), 0);
 }
 
 #[test]
-fn drained_replica_moves_without_failing_after_clients_finish() {
+fn replica_leaves_draining_host_once_running_clients_finish() {
     let mut harness = ManagerHarness::new();
-    let db = JobSpec { retries: 0, ..service("db", Replicas(1)) };
+    let db = JobSpec { retries: 0, ..service("db", ReplicaCount(1)) };
     harness
         .join(WORKER_1, SlotCount(1))
-        .submit_all(vec![db, client_job(Tasks(2), JOB_0)])
+        .submit_all(vec![db, client_job(TaskCount(2), JOB_0)])
         .mark_ready(WORKER_1, attempt(1), Port(1))
         .start(WORKER_1, attempt(2))
         .set_draining(&[HOST_1]);
@@ -65,12 +68,12 @@ fn drained_replica_moves_without_failing_after_clients_finish() {
 }
 
 #[test]
-fn stateful_replica_is_reported_and_never_moved() {
-    let stateful = ServiceSpec { min_ready: 1, is_stateful: true, ..ServiceSpec::default() };
+fn stateful_replica_is_detected_and_never_moved() {
+    let stateful_settings = ServiceSpec { min_ready: 1, is_stateful: true, ..ServiceSpec::default() };
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(1))
-        .submit(JobSpec { service: Some(stateful), ..service("db", Replicas(1)) })
+        .submit(JobSpec { service: Some(stateful_settings), ..service("db", ReplicaCount(1)) })
         .join(WORKER_2, SlotCount(1));
     assert_eq!(harness.manager.stateful_service_on(&[HOST_1, HOST_2].into()), Some("db"));
     assert_eq!(harness.manager.stateful_service_on(&[HOST_2].into()), None);

@@ -1,22 +1,27 @@
 //! Tests that a failover to a new manager does not change a batch's behavior, even if healthy hosts reconnect late.
+//!
+//! The new manager *adopts* (takes over) the attempts that reconnecting workers still hold. A halt stops the batch
+//! early: *halt now* stops running tasks, and *halt soon* lets them finish. To *retire* a service is to stop it
+//! gracefully.
 
-use super::services::{Port, Replicas, client_job, service};
+use super::services::{Port, ReplicaCount, client_job, service};
 use super::*;
 use crate::journal::{BootId, RecoveredState};
 
 impl ManagerHarness {
-    /// Replaces the manager with a new leader that has the same configuration, hosts and jobs. No worker has
+    /// Replaces the manager with a new one that has the same configuration, hosts and jobs. No worker has
     /// reconnected yet.
     fn fail_over(&mut self) -> &mut Self {
         let previous_epoch = self.manager.config.epoch;
         let epoch = Epoch(previous_epoch.0 + 1);
-        let retries_failed = false;
-        let mut start_entry = manager_started(epoch.0, retries_failed);
+        let should_retry_failed = false;
+        let mut start_entry = manager_started(epoch.0, should_retry_failed);
         if let JournalEntry::ManagerStarted { boot, .. } = &mut start_entry {
             *boot = BootId::Replicated;
         }
         self.journal.push(start_entry);
         let mut recovered = RecoveredState::from_entries(self.journal.clone());
+        // The state has the epoch of the new start entry, but `Manager::resumed` expects that of the previous manager.
         recovered.epoch = previous_epoch;
         let config = ManagerConfig { epoch, ..self.manager.config.clone() };
         let previous_manager = std::mem::replace(&mut self.manager, Manager::resumed(config, recovered));
@@ -43,7 +48,7 @@ impl ManagerHarness {
 fn start_two_tasks(config: ManagerConfig, rerun: RerunPolicy) -> ManagerHarness {
     let mut harness = ManagerHarness::with_config(config);
     harness
-        .submit(JobSpec { rerun, ..job_without_retries(Tasks(9)) })
+        .submit(JobSpec { rerun, ..job_without_retries(TaskCount(9)) })
         .join(WORKER_1, SlotCount(1))
         .join(WORKER_2, SlotCount(1))
         .start(WORKER_1, attempt(1))
@@ -56,14 +61,17 @@ fn no_task_is_repeated_while_its_host_reconnects() {
     for rerun in [RerunPolicy::Anytime, RerunPolicy::Unresponsive, RerunPolicy::Lost] {
         let mut harness = ManagerHarness::new();
         harness
-            .submit(JobSpec { rerun, ..test_job(Tasks(1)) })
+            .submit(JobSpec { rerun, ..test_job(TaskCount(1)) })
             .join(WORKER_1, SlotCount(1))
             .join(WORKER_2, SlotCount(1))
             .start(WORKER_1, attempt(1));
         harness.fail_over().fail_launch(HOST_1).reconnect_idle(WORKER_2).advance(secs(25));
         assert_eq!(harness.assignments(), []);
         assert_eq!(harness.reconnect(WORKER_1, running_attempt(attempt(1), task(0))).assignments(), []);
-        assert_eq!(harness.complete(WORKER_1, attempt(1)).completion(), Some(BatchCompletion { completed: 1, ..DONE }));
+        assert_eq!(
+            harness.complete(WORKER_1, attempt(1)).completion(),
+            Some(BatchCompletion { completed: 1, ..DONE_DEFAULTS })
+        );
     }
 }
 
@@ -72,63 +80,66 @@ fn missing_host_delays_only_its_own_tasks_until_unhealthy() {
     let mut harness = ManagerHarness::new();
     harness.launch_host(HOST_2).submit_tasks(2).join(WORKER_1, SlotCount(1)).start(WORKER_1, attempt(1));
     assert_eq!(harness.fail_over().reconnect_idle(WORKER_2).assigned_tasks(), [task(1)]);
-    assert_eq!(harness.advance_with_heartbeats(&[WORKER_2], secs(30)).assigned_tasks(), [task(0)]);
+    assert_eq!(harness.advance_with_heartbeats(&[WORKER_2], UNHEALTHY_TIMEOUT).assigned_tasks(), [task(0)]);
 }
 
 #[test]
 fn running_tasks_finish_after_halt_soon() {
     for rerun in [RerunPolicy::Anytime, RerunPolicy::Lost] {
-        let mut harness = start_two_tasks(halt_soon(HaltCondition::Failed(1)), rerun);
+        let mut harness = start_two_tasks(halt_soon_config(HaltCondition::Failed(1)), rerun);
         harness.fail(WORKER_1, attempt(1), "no").fail_over().reconnect_idle(WORKER_1).fail_over();
         harness.reconnect(WORKER_2, running_attempt(attempt(2), task(1)));
         assert!(!harness.has_sent(&ToAgent::Cancel { attempt: attempt(2) }));
         harness.complete(WORKER_2, attempt(2));
         assert_eq!(
             harness.completion(),
-            Some(BatchCompletion { completed: 1, failed: 1, cancelled: 7, ..HALTED_WITH_FAILURE })
+            Some(BatchCompletion { completed: 1, failed: 1, cancelled: 7, ..HALTED_WITH_FAILURE_DEFAULTS })
         );
     }
 }
 
 #[test]
 fn running_tasks_are_stopped_after_halt_now() {
-    let mut harness = start_two_tasks(halt_now(HaltCondition::Failed(1)), RerunPolicy::Lost);
+    let mut harness = start_two_tasks(halt_now_config(HaltCondition::Failed(1)), RerunPolicy::Lost);
     harness.fail(WORKER_1, attempt(1), "no").fail_over();
     harness.reconnect(WORKER_2, running_attempt(attempt(2), task(1)));
     assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(2) }));
     harness.finish(WORKER_2, attempt(2), AttemptOutcome::Cancelled);
-    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, cancelled: 8, ..HALTED_WITH_FAILURE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, cancelled: 8, ..HALTED_WITH_FAILURE_DEFAULTS }));
 }
 
 #[test]
 fn halt_now_does_not_wait_for_unresponsive_host_lease() {
     for should_fail_over in [false, true] {
-        let mut harness = start_two_tasks(halt_now(HaltCondition::Failed(1)), RerunPolicy::Lost);
+        let mut harness = start_two_tasks(halt_now_config(HaltCondition::Failed(1)), RerunPolicy::Lost);
         harness.fail(WORKER_1, attempt(1), "no");
         if should_fail_over {
             harness.fail_over();
         }
         harness.handle(ManagerEvent::StopTimedOut);
-        assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, cancelled: 8, ..HALTED_WITH_FAILURE }));
+        assert_eq!(
+            harness.completion(),
+            Some(BatchCompletion { failed: 1, cancelled: 8, ..HALTED_WITH_FAILURE_DEFAULTS })
+        );
     }
 }
 
 #[test]
 fn no_task_starts_while_unreported_outcomes_could_trigger_halt() {
-    let mut harness = start_two_tasks(halt_soon(HaltCondition::Failed(1)), RerunPolicy::Lost);
+    let mut harness = start_two_tasks(halt_soon_config(HaltCondition::Failed(1)), RerunPolicy::Lost);
     harness.fail_over().reconnect(WORKER_2, finished_attempt(attempt(2), task(1))).complete(WORKER_2, attempt(2));
     assert_eq!(harness.assignments(), []);
     assert_eq!(harness.reconnect(WORKER_1, finished_attempt(attempt(1), task(0))).assignments(), []);
     harness.fail(WORKER_1, attempt(1), "no");
     assert_eq!(
         harness.completion(),
-        Some(BatchCompletion { completed: 1, failed: 1, cancelled: 7, ..HALTED_WITH_FAILURE })
+        Some(BatchCompletion { completed: 1, failed: 1, cancelled: 7, ..HALTED_WITH_FAILURE_DEFAULTS })
     );
 }
 
 #[test]
 fn halt_persists_after_failure_percentage_drops() {
-    let mut harness = start_two_tasks(halt_soon(HaltCondition::FailedPercent(30)), RerunPolicy::Lost);
+    let mut harness = start_two_tasks(halt_soon_config(HaltCondition::FailedPercent(30)), RerunPolicy::Lost);
     harness
         .join(WORKER_3, SlotCount(1))
         .complete(WORKER_1, attempt(1))
@@ -144,19 +155,19 @@ fn halt_persists_after_failure_percentage_drops() {
     harness.complete(WORKER_2, attempt(5));
     assert_eq!(
         harness.completion(),
-        Some(BatchCompletion { completed: 4, failed: 1, cancelled: 4, ..HALTED_WITH_FAILURE })
+        Some(BatchCompletion { completed: 4, failed: 1, cancelled: 4, ..HALTED_WITH_FAILURE_DEFAULTS })
     );
 }
 
 #[test]
-fn retiring_service_commits_its_outputs() {
+fn service_that_was_stopping_commits_its_outputs() {
     for rerun in [RerunPolicy::Unresponsive, RerunPolicy::Lost] {
         for held_attempt in [running_attempt(attempt(1), task(0)), finished_attempt(attempt(1), task(0))] {
             let mut harness = ManagerHarness::new();
-            let db = JobSpec { commits_outputs: true, rerun, ..service("db", Replicas(1)) };
+            let db = JobSpec { commits_outputs: true, rerun, ..service("db", ReplicaCount(1)) };
             harness
                 .join(WORKER_1, SlotCount(1))
-                .submit_all(vec![db, client_job(Tasks(1), JOB_0)])
+                .submit_all(vec![db, client_job(TaskCount(1), JOB_0)])
                 .mark_ready(WORKER_1, attempt(1), Port(1))
                 .complete(WORKER_1, attempt(2));
             harness.fail_over().reconnect(WORKER_1, held_attempt).complete(WORKER_1, attempt(1));
@@ -168,7 +179,11 @@ fn retiring_service_commits_its_outputs() {
 #[test]
 fn adopted_service_is_retired_gracefully_in_cancelled_batch() {
     let mut harness = ManagerHarness::new();
-    harness.join(WORKER_1, SlotCount(1)).submit(service("db", Replicas(1))).mark_ready(WORKER_1, attempt(1), Port(1));
+    harness.join(WORKER_1, SlotCount(1)).submit(service("db", ReplicaCount(1))).mark_ready(
+        WORKER_1,
+        attempt(1),
+        Port(1),
+    );
     assert_eq!(harness.fail_over().handle(ManagerEvent::Cancel).completion(), None);
     assert!(harness.reconnect(WORKER_1, running_attempt(attempt(1), task(0))).has_sent_retire(attempt(1)));
 }
@@ -176,22 +191,22 @@ fn adopted_service_is_retired_gracefully_in_cancelled_batch() {
 #[test]
 fn task_keeps_running_after_its_service_fails() {
     let mut harness = ManagerHarness::new();
-    let db = JobSpec { retries: 0, ..service("db", Replicas(1)) };
+    let db = JobSpec { retries: 0, ..service("db", ReplicaCount(1)) };
     harness
         .join(WORKER_1, SlotCount(1))
-        .submit_all(vec![db, client_job(Tasks(1), JOB_0)])
+        .submit_all(vec![db, client_job(TaskCount(1), JOB_0)])
         .mark_ready(WORKER_1, attempt(1), Port(1))
         .start(WORKER_1, attempt(2))
         .fail(WORKER_1, attempt(1), "no");
     harness.fail_over().reconnect(WORKER_1, running_attempt(attempt(2), task_in(JOB_1, 0)));
     harness.complete(WORKER_1, attempt(2));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 1, ..DONE_DEFAULTS }));
 }
 
 #[test]
 fn replica_restart_count_and_uptime_survive_failover() {
     let mut harness = ManagerHarness::new();
-    let db = JobSpec { retries: 1, ..service("db", Replicas(1)) };
+    let db = JobSpec { retries: 1, ..service("db", ReplicaCount(1)) };
     harness.join(WORKER_1, SlotCount(1)).submit(db).fail(WORKER_1, attempt(1), "no").advance(secs(5)).mark_ready(
         WORKER_1,
         attempt(2),
@@ -215,18 +230,18 @@ fn replica_restart_count_and_uptime_survive_failover() {
 #[test]
 fn last_replica_failure_survives_failover() {
     let mut harness = ManagerHarness::new();
-    let db = JobSpec { retries: 1, ..service("db", Replicas(1)) };
+    let db = JobSpec { retries: 1, ..service("db", ReplicaCount(1)) };
     harness.join(WORKER_1, SlotCount(1)).submit(db).fail(WORKER_1, attempt(1), "no").fail_over();
     assert_eq!(harness.manager.replicas()[0].failure.as_deref(), Some("no"));
 }
 
 #[test]
-fn retry_count_survives_and_delay_survives_unless_interrupted() {
-    for is_interrupted in [false, true] {
+fn failover_keeps_retry_count_and_delay_but_cancel_clears_delay() {
+    for is_cancelled in [false, true] {
         let mut harness = ManagerHarness::new();
-        let job = JobSpec { retries: 1, retry_delay: Some(secs(25)), ..test_job(Tasks(1)) };
+        let job = JobSpec { retries: 1, retry_delay: Some(secs(25)), ..test_job(TaskCount(1)) };
         harness.submit(job).join(WORKER_1, SlotCount(1)).fail(WORKER_1, attempt(1), "no").advance(secs(10));
-        if is_interrupted {
+        if is_cancelled {
             harness.handle(ManagerEvent::Cancel).fail_over().reconnect_idle(WORKER_1);
             assert_eq!(harness.assignments().len(), 1);
         } else {
@@ -234,7 +249,7 @@ fn retry_count_survives_and_delay_survives_unless_interrupted() {
             assert_eq!(harness.advance(secs(5)).assignments().len(), 1);
         }
         harness.fail(WORKER_1, epoch_2_attempt(1), "no");
-        assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE }));
+        assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE_DEFAULTS }));
     }
 }
 
@@ -242,7 +257,7 @@ fn retry_count_survives_and_delay_survives_unless_interrupted() {
 fn lagging_clock_does_not_extend_retry_delay() {
     let mut harness = ManagerHarness::new();
     harness.now = Timestamp::from_millis(1 << 30);
-    let job = JobSpec { retry_delay: Some(secs(10)), ..test_job(Tasks(1)) };
+    let job = JobSpec { retry_delay: Some(secs(10)), ..test_job(TaskCount(1)) };
     harness.submit(job).join(WORKER_1, SlotCount(1)).fail(WORKER_1, attempt(1), "no");
     // The new manager's clock is far behind that of the previous one.
     harness.now = Timestamp::default();
@@ -277,7 +292,7 @@ fn crash_count_survives_failover() {
         .join(WORKER_2, SlotCount(1))
         .start(WORKER_2, attempt(2));
     harness.fail_over().reconnect(WORKER_2, running_attempt(attempt(2), task(0)));
-    assert_eq!(harness.kill(WORKER_2).completion(), Some(BatchCompletion { failed: 1, ..DONE }));
+    assert_eq!(harness.kill(WORKER_2).completion(), Some(BatchCompletion { failed: 1, ..DONE_DEFAULTS }));
 }
 
 #[test]
@@ -288,16 +303,17 @@ fn quarantine_and_exclusion_survive_failover_but_not_resume() {
         harness.finish(WORKER_1, attempt(number), AttemptOutcome::host_degraded("the disk is full"));
     }
     harness.fail_over();
-    assert!(harness.manager.quarantines.contains(HOST_1));
+    assert!(harness.manager.quarantines.is_quarantined(HOST_1));
     assert!(harness.manager.is_excluded(task(0), HOST_1));
     let mut harness = harness.crash_and_resume();
     harness.submit_tasks(3);
-    assert!(!harness.manager.quarantines.contains(HOST_1));
+    assert!(!harness.manager.quarantines.is_quarantined(HOST_1));
     assert!(!harness.manager.is_excluded(task(0), HOST_1));
 }
 
 #[test]
 fn handover_waits_for_draining_host_to_reconnect() {
+    // A handover is a planned move to another manager. It waits until no attempts remain on the draining hosts.
     let mut harness = ManagerHarness::new();
     harness
         .submit_tasks(2)

@@ -5,7 +5,7 @@ use titan_proto::codec;
 use titan_proto::frame::{Frame, FrameKind};
 use titan_proto::session::Session;
 
-use super::services::{Port, Replicas};
+use super::services::{Port, ReplicaCount};
 use super::*;
 use crate::control::{ControlCommand, RequestId};
 use crate::event::ServiceSpec;
@@ -34,7 +34,7 @@ fn arbitrary_message() -> ToManager {
     }
 }
 
-fn arbitrary_drain() -> ManagerEvent {
+fn arbitrary_drain_event() -> ManagerEvent {
     ManagerEvent::Drain { hosts: (1..=HOST_COUNT).filter(|_| draw::one_in(3)).map(HostId).collect() }
 }
 
@@ -73,7 +73,8 @@ fn arbitrary_event(worker_count: &mut u32) -> ManagerEvent {
             let held_attempts = held_attempts.collect();
             let host = HostId(*worker_count);
             let worker = WorkerId(*worker_count);
-            // Two slots and their queue fit all held attempts. A real agent never holds more than its capacity allows.
+            // A real agent never holds more attempts than its capacity allows. `held_attempts` has at most three
+            // entries, which fit into two slots and the worker's queue.
             let capacity = capacity(SlotCount(2 + draw::below(4) as u32));
             ManagerEvent::WorkerJoined { host, worker, capacity, is_host_clean: draw::one_in(2), held_attempts }
         }
@@ -84,7 +85,7 @@ fn arbitrary_event(worker_count: &mut u32) -> ManagerEvent {
             task: TaskId { job: JobId(draw::below(2) as u32), index: draw::below(10) as u32 },
         },
         3..6 => ManagerEvent::Tick,
-        6 => arbitrary_drain(),
+        6 => arbitrary_drain_event(),
         7 => arbitrary_control_event(),
         _ => ManagerEvent::Message { worker, message: arbitrary_message() },
     }
@@ -97,17 +98,18 @@ fn manager_survives_arbitrary_events() {
         for host in 1..=HOST_COUNT {
             harness.launch_host(HostId(host));
         }
-        let mut jobs =
-            [RerunPolicy::Anytime, RerunPolicy::Lost].map(|rerun| JobSpec { rerun, ..test_job(Tasks(10)) }).to_vec();
+        let mut jobs = [RerunPolicy::Anytime, RerunPolicy::Lost]
+            .map(|rerun| JobSpec { rerun, ..test_job(TaskCount(10)) })
+            .to_vec();
         if draw::one_in(2) {
             let request = ResourceRequest { is_slotless: true, ..ResourceRequest::default() };
             jobs.push(JobSpec {
                 service: Some(ServiceSpec { min_ready: 1, ..ServiceSpec::default() }),
                 request,
                 priority: i32::MAX,
-                ..test_job(Tasks(2))
+                ..test_job(TaskCount(2))
             });
-            jobs.push(JobSpec { dependencies: vec![after_job(JOB_2)], ..test_job(Tasks(5)) });
+            jobs.push(JobSpec { dependencies: vec![after_job(JOB_2)], ..test_job(TaskCount(5)) });
         }
         harness.submit_all(jobs);
         let mut worker_count = 0;
@@ -119,16 +121,16 @@ fn manager_survives_arbitrary_events() {
 }
 
 /// Returns an event that is plausible in the manager's current state. Fully arbitrary events would rarely reach the
-/// later stages of an update or replacement.
-fn arbitrary_service_event(harness: &ManagerHarness, web: &JobSpec) -> ManagerEvent {
+/// later steps of a rolling update or of a replica's replacement.
+fn arbitrary_service_event(harness: &ManagerHarness, service_job: &JobSpec) -> ManagerEvent {
     let attempts = harness.manager.workers.attempts();
     let Some((&attempt, assignment)) = attempts.iter().nth(draw::below(attempts.len().max(1))) else {
-        return arbitrary_drain();
+        return arbitrary_drain_event();
     };
     let from_worker = |message| ManagerEvent::Message { worker: assignment.worker, message };
     match draw::below(24) {
-        0 => arbitrary_drain(),
-        1 | 2 => ManagerEvent::UpdateService { job: JOB_0, spec: Box::new(web.clone()) },
+        0 => arbitrary_drain_event(),
+        1 | 2 => ManagerEvent::UpdateService { job: JOB_0, spec: Box::new(service_job.clone()) },
         3 => ManagerEvent::SessionLost { worker: assignment.worker, is_dead: draw::one_in(2) },
         4 if draw::one_in(10) => ManagerEvent::Cancel,
         4..7 => from_worker(ToManager::Finished { attempt, outcome: success(), process: None }),
@@ -145,15 +147,16 @@ fn arbitrary_service_event(harness: &ManagerHarness, web: &JobSpec) -> ManagerEv
 #[test]
 fn services_stay_consistent_through_updates_drains_and_failover() {
     check!(|| with_memory_limit(MEMORY_LIMIT_BYTES, || {
-        let web = services::service("web", Replicas(1 + draw::below(3) as u32));
+        let web = services::service("web", ReplicaCount(1 + draw::below(3) as u32));
         let web = JobSpec { retries: draw::below(3) as u32, ..web };
         let mut jobs = vec![web.clone()];
-        jobs.extend(draw::one_in(2).then(|| services::client_job(Tasks(6), JOB_0)));
+        jobs.extend(draw::one_in(2).then(|| services::client_job(TaskCount(6), JOB_0)));
         let mut harness = ManagerHarness::new();
         let mut held_attempts_by_host: SortedMap<HostId, Vec<HeldAttempt>> = SortedMap::new();
         // Most cases are short, to keep the default run quick.
         let step_count = if draw::one_in(12) { 80 } else { draw::below(15) };
         let mut worker_count = 0;
+        // The second round runs on a new manager, to which the hosts offer the attempts that remain from the first.
         for is_resumed in [false, true] {
             if is_resumed {
                 for (&attempt, assignment) in harness.manager.workers.attempts() {
@@ -183,7 +186,7 @@ fn services_stay_consistent_through_updates_drains_and_failover() {
                     arbitrary_service_event(&harness, &web)
                 };
                 if matches!(event, ManagerEvent::UpdateService { .. }) {
-                    harness.journal.push(JournalEntry::ServiceUpdated { job: JOB_0, service: Vec::new() });
+                    harness.journal.push(JournalEntry::ServiceUpdated { job: JOB_0, definition: Vec::new() });
                 }
                 harness.handle(event);
                 // These queries must not panic in any state.

@@ -1,7 +1,9 @@
-//! Tests for excluding hosts that reject a task because they lack a requirement, or on which a job's setup fails.
+//! Tests for excluding a host, which then gets no further attempts of a task or job. A host is excluded for a task if
+//! it rejects the task because of a missing requirement, and for a job if the job's setup fails on it.
 
 use super::*;
 
+/// Returns the outcome with which a host rejects a task because of a missing program.
 fn missing_ffmpeg(host: HostId) -> AttemptOutcome {
     AttemptOutcome::host_unsuitable(format!("ffmpeg: command not found on render{}", host.0))
 }
@@ -9,7 +11,7 @@ fn missing_ffmpeg(host: HostId) -> AttemptOutcome {
 #[test]
 fn unsuitable_host_is_excluded_without_using_retry() {
     let mut harness = ManagerHarness::new();
-    harness.submit(job_without_retries(Tasks(1))).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1)).finish(
+    harness.submit(job_without_retries(TaskCount(1))).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1)).finish(
         WORKER_1,
         attempt(1),
         missing_ffmpeg(HOST_1),
@@ -20,7 +22,7 @@ fn unsuitable_host_is_excluded_without_using_retry() {
     harness.kill(WORKER_2);
     assert_eq!(harness.assignments(), [], "the task waits because host 2 may reconnect");
     harness.join(WORKER_3, SlotCount(1)).complete(WORKER_3, attempt(3));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, ..DONE_DEFAULTS }));
 }
 
 #[test]
@@ -32,7 +34,7 @@ fn task_rejected_by_every_host_fails_with_all_reasons() {
         .join(WORKER_2, SlotCount(1))
         .finish(WORKER_1, attempt(1), missing_ffmpeg(HOST_1))
         .finish(WORKER_2, attempt(2), missing_ffmpeg(HOST_2));
-    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE_DEFAULTS }));
     let outcome = harness.delivered_outcomes()[0];
     let expected_reason = "ffmpeg: command not found on render1; ffmpeg: command not found on render2";
     assert_eq!(outcome.reason.as_deref(), Some(expected_reason));
@@ -50,7 +52,7 @@ fn rejected_task_waits_for_host_that_is_launching() {
     );
     assert_eq!(harness.completion(), None);
     harness.mark_host_down(HOST_2);
-    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE_DEFAULTS }));
     assert_eq!(harness.delivered_outcomes()[0].reason.as_deref(), Some("ffmpeg: command not found on render1"));
 }
 
@@ -83,7 +85,8 @@ fn host_is_avoided_after_repeated_rejections() {
         harness.finish(WORKER_1, attempt, missing_ffmpeg(HOST_1));
         rejection_count += 1;
     }
-    // The host is avoided after three rejections, when a fourth attempt may already be in its queue.
+    // After three rejections, the job uses the host only as a last resort. A fourth attempt may already be queued on
+    // the host by then.
     assert!((3..=4).contains(&rejection_count), "{rejection_count}");
     assert_eq!(harness.manager.counts().failed, 0);
 }
@@ -112,7 +115,7 @@ fn setup_failure_excludes_host_for_that_job() {
         let outcome = if worker == WORKER_1 && job == JOB_0 { setup_failure(HOST_1) } else { success() };
         harness.finish(worker, attempt, outcome);
     }
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 52, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 52, ..DONE_DEFAULTS }));
 }
 
 #[test]
@@ -124,7 +127,7 @@ fn setup_failure_on_every_host_finishes_with_no_workers() {
         let worker = assignment.worker;
         harness.finish(worker, attempt, setup_failure(HostId(worker.0)));
     }
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..NO_WORKERS_DEFAULTS }));
 }
 
 #[test]

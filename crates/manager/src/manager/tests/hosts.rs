@@ -16,7 +16,8 @@ fn tasks_of_lost_worker_are_requeued() {
 fn unresponsive_worker_task_is_duplicated_and_first_completion_wins() {
     let mut harness = ManagerHarness::new();
     // The open job keeps the batch running, so that the manager still handles the late completion.
-    harness.submit_tasks(1).submit(open_job(Tasks(0))).join(WORKER_1, SlotCount(1)).start(WORKER_1, attempt(1));
+    harness.submit_tasks(1).submit(open_job(TaskCount(0))).join(WORKER_1, SlotCount(1)).start(WORKER_1, attempt(1));
+    // Worker 1 becomes unresponsive after 30 s without contact.
     harness.join(WORKER_2, SlotCount(1)).advance(secs(15)).heartbeat(WORKER_2).advance(secs(15));
     assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(2), task(0))]);
     harness.complete(WORKER_1, attempt(1));
@@ -30,7 +31,7 @@ fn unresponsive_worker_task_is_duplicated_and_first_completion_wins() {
 #[test]
 fn recovered_worker_keeps_its_task() {
     let mut harness = ManagerHarness::new();
-    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).advance(secs(30));
+    harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).advance(UNHEALTHY_TIMEOUT);
     assert_eq!(harness.manager.workers().next().unwrap().health, WorkerHealth::Unhealthy);
     harness.heartbeat(WORKER_1);
     assert_eq!(harness.manager.workers().next().unwrap().health, WorkerHealth::Healthy);
@@ -42,10 +43,11 @@ fn recovered_worker_keeps_its_task() {
 fn manager_suspension_does_not_mark_workers_unhealthy() {
     let mut harness = ManagerHarness::new();
     harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).advance(secs(5));
+    // An hour without ticks simulates that the manager's process was suspended.
     harness.advance_without_ticks(secs(3_600));
     harness.handle(ManagerEvent::Tick);
     assert_eq!(harness.manager.workers().next().unwrap().health, WorkerHealth::Healthy);
-    harness.advance(secs(30));
+    harness.advance(UNHEALTHY_TIMEOUT);
     assert_eq!(harness.manager.workers().next().unwrap().health, WorkerHealth::Unhealthy);
 }
 
@@ -67,7 +69,10 @@ fn crash_limit_counts_only_losses_of_running_attempts() {
     };
     // The default crash limit is 5.
     assert_eq!(completion_after_losses(4, TaskLifecycle::Running), None);
-    assert_eq!(completion_after_losses(5, TaskLifecycle::Running), Some(BatchCompletion { failed: 1, ..DONE }));
+    assert_eq!(
+        completion_after_losses(5, TaskLifecycle::Running),
+        Some(BatchCompletion { failed: 1, ..DONE_DEFAULTS })
+    );
     assert_eq!(completion_after_losses(9, TaskLifecycle::Scheduled), None);
 }
 
@@ -86,7 +91,7 @@ fn crashing_task_does_not_fail_other_task_on_same_worker() {
     harness.start(crashing_worker, attempt(9)).kill(crashing_worker);
     let healthy_worker = WorkerId(6);
     harness.join(healthy_worker, SlotCount(2)).start(healthy_worker, attempt(10)).complete(healthy_worker, attempt(10));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 1, ..DONE_DEFAULTS }));
 }
 
 #[test]
@@ -104,20 +109,20 @@ fn no_task_starts_before_min_workers_join() {
 fn batch_finishes_when_min_workers_cannot_be_reached() {
     let mut harness = ManagerHarness::with_config(ManagerConfig { min_workers: 2, ..test_config() });
     harness.launch_host(HOST_1).launch_host(HOST_2).submit_tasks(2).join(WORKER_1, SlotCount(1)).mark_host_down(HOST_2);
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 2, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 2, ..NO_WORKERS_DEFAULTS }));
 }
 
 #[test]
 fn losing_last_host_cancels_remaining_tasks() {
     let mut harness = ManagerHarness::new();
     harness.submit_tasks(3).join(WORKER_1, SlotCount(1)).complete(WORKER_1, attempt(1)).mark_host_down(HOST_1);
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 2, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 2, ..NO_WORKERS_DEFAULTS }));
 }
 
 #[test]
 fn worker_with_insufficient_memory_is_reported_and_unused() {
     let mut harness = ManagerHarness::new();
-    harness.submit(JobSpec { slot_memory_bytes: 2 << 30, ..test_job(Tasks(1)) });
+    harness.submit(JobSpec { slot_memory_bytes: 2 << 30, ..test_job(TaskCount(1)) });
     harness.launch_host(HOST_2).join(WORKER_1, SlotCount(1));
     let slot_bytes = 1 << 30;
     let required_bytes = 2 << 30;
@@ -132,18 +137,18 @@ fn tasks_too_large_for_every_worker_are_cancelled() {
     let mut harness = ManagerHarness::new();
     harness
         .submit_tasks(1)
-        .submit(JobSpec { slot_memory_bytes: 2 << 30, ..test_job(Tasks(2)) })
+        .submit(JobSpec { slot_memory_bytes: 2 << 30, ..test_job(TaskCount(2)) })
         .join(WORKER_1, SlotCount(1));
     assert_eq!(harness.completion(), None, "the task that fits is still running");
     harness.complete(WORKER_1, attempt(1));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 2, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 2, ..NO_WORKERS_DEFAULTS }));
 }
 
 #[test]
 fn messages_from_wrong_worker_or_about_unknown_attempt_are_ignored() {
     let mut harness = ManagerHarness::new();
     harness.submit_tasks(1).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1)).complete(WORKER_2, attempt(1));
-    assert_eq!(harness.manager.counts().completed, 0, "worker 2 doesn't hold attempt 1");
+    assert_eq!(harness.manager.counts().completed, 0, "attempt 1 is not assigned to worker 2");
     assert!(
         !harness.effects.contains(&ManagerEffect::DiscardResult { attempt: attempt(1) }),
         "the result belongs to worker 1"
@@ -154,13 +159,13 @@ fn messages_from_wrong_worker_or_about_unknown_attempt_are_ignored() {
     assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Scheduled);
 }
 
-fn config_with_host_wait(host_wait_timeout: Duration) -> ManagerConfig {
+fn config_with_host_wait_timeout(host_wait_timeout: Duration) -> ManagerConfig {
     ManagerConfig { host_wait_timeout, ..test_config() }
 }
 
 #[test]
 fn host_outage_is_reported_once_and_times_out() {
-    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(300)));
+    let mut harness = ManagerHarness::with_config(config_with_host_wait_timeout(secs(300)));
     harness.launch_host(HOST_1).submit_tasks(2).join(WORKER_1, SlotCount(1)).kill(WORKER_1).fail_launch(HOST_1);
     let outage_report_count = |harness: &ManagerHarness| {
         let is_outage_report =
@@ -172,12 +177,12 @@ fn host_outage_is_reported_once_and_times_out() {
     assert_eq!(outage_report_count(harness.advance(secs(280))), 1);
     assert_eq!(harness.completion(), None);
     harness.advance(secs(15));
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 2, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 2, ..NO_WORKERS_DEFAULTS }));
 }
 
 #[test]
 fn batch_continues_if_host_connects_before_timeout() {
-    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(300)));
+    let mut harness = ManagerHarness::with_config(config_with_host_wait_timeout(secs(300)));
     harness
         .launch_host(HOST_1)
         .submit_tasks(1)
@@ -187,35 +192,35 @@ fn batch_continues_if_host_connects_before_timeout() {
         .join(WORKER_2, SlotCount(1));
     assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(2), task(0))]);
     harness.advance(secs(25)).complete(WORKER_2, attempt(2));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, ..DONE_DEFAULTS }));
 }
 
 #[test]
 fn host_wait_timeout_cancels_tasks_and_closes_unresponsive_sessions() {
-    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(40)));
+    let mut harness = ManagerHarness::with_config(config_with_host_wait_timeout(secs(40)));
     harness
         .launch_host(HOST_1)
         .submit_tasks(3)
         .join(WORKER_1, SlotCount(2))
         .start(WORKER_1, attempt(1))
         .advance(secs(45));
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..NO_WORKERS_DEFAULTS }));
     assert!(harness.effects.contains(&ManagerEffect::CloseSession { worker: WORKER_1 }));
 }
 
 #[test]
 fn initial_host_wait_lasts_until_launch_fails() {
-    let config = ManagerConfig { waits_for_initial_hosts: true, ..config_with_host_wait(secs(60)) };
+    let config = ManagerConfig { waits_for_initial_hosts: true, ..config_with_host_wait_timeout(secs(60)) };
     let mut harness = ManagerHarness::with_config(config);
     harness.launch_host(HOST_1).submit_tasks(1).advance(secs(90));
     assert_eq!(harness.completion(), None, "the timeout does not interrupt a launch in progress");
     harness.fail_launch(HOST_1).advance(secs(5));
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS_DEFAULTS }));
 }
 
 #[test]
 fn manager_suspension_does_not_count_toward_host_wait_timeout() {
-    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(60)));
+    let mut harness = ManagerHarness::with_config(config_with_host_wait_timeout(secs(60)));
     harness
         .launch_host(HOST_1)
         .submit_tasks(1)
@@ -223,22 +228,23 @@ fn manager_suspension_does_not_count_toward_host_wait_timeout() {
         .kill(WORKER_1)
         .fail_launch(HOST_1)
         .advance(secs(5));
+    // An hour without ticks simulates that the manager's process was suspended.
     harness.advance_without_ticks(secs(3_600));
     harness.fail_launch(HOST_1).handle(ManagerEvent::Tick);
     assert_eq!(harness.completion(), None);
     harness.advance(secs(60));
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS_DEFAULTS }));
 }
 
 #[test]
 fn host_wait_timeout_fails_only_tasks_that_need_missing_host() {
-    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(60)));
+    let mut harness = ManagerHarness::with_config(config_with_host_wait_timeout(secs(60)));
     let request = ResourceRequest { cpus: 4, ..ResourceRequest::default() };
-    let large_job = JobSpec { request, ..test_job(Tasks(1)) };
+    let large_job = JobSpec { request, ..test_job(TaskCount(1)) };
     harness
         .launch_host(HOST_1)
         .launch_host(HOST_2)
-        .submit_all(vec![large_job, test_job(Tasks(1))])
+        .submit_all(vec![large_job, test_job(TaskCount(1))])
         .join(WORKER_1, SlotCount(4))
         .join(WORKER_2, SlotCount(1));
     harness.kill(WORKER_1).fail_launch(HOST_1).advance_with_heartbeats(&[WORKER_2], secs(55));
@@ -247,12 +253,12 @@ fn host_wait_timeout_fails_only_tasks_that_need_missing_host() {
     assert_eq!(harness.manager.counts().failed, 1);
     let small_task_attempt = *harness.manager.workers.attempts().keys().next().unwrap();
     harness.complete(WORKER_2, small_task_attempt);
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 1, ..DONE_DEFAULTS }));
 }
 
 #[test]
 fn worker_joining_after_host_wait_timeout_gets_tasks() {
-    let mut harness = ManagerHarness::with_config(config_with_host_wait(secs(60)));
+    let mut harness = ManagerHarness::with_config(config_with_host_wait_timeout(secs(60)));
     harness
         .launch_host(HOST_1)
         .launch_host(HOST_2)
@@ -267,7 +273,8 @@ fn worker_joining_after_host_wait_timeout_gets_tasks() {
 
 #[test]
 fn waiting_for_min_workers_times_out() {
-    let config = ManagerConfig { waits_for_initial_hosts: true, min_workers: 2, ..config_with_host_wait(secs(60)) };
+    let config =
+        ManagerConfig { waits_for_initial_hosts: true, min_workers: 2, ..config_with_host_wait_timeout(secs(60)) };
     let mut harness = ManagerHarness::with_config(config);
     harness
         .launch_host(HOST_1)
@@ -278,5 +285,5 @@ fn waiting_for_min_workers_times_out() {
         .advance_with_heartbeats(&[WORKER_1], secs(55));
     assert_eq!(harness.completion(), None);
     harness.heartbeat(WORKER_1).advance(secs(5));
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS_DEFAULTS }));
 }

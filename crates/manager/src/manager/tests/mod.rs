@@ -64,16 +64,22 @@ const JOB_2: JobId = JobId(2);
 const JOB_3: JobId = JobId(3);
 
 const TICK_INTERVAL: Duration = secs(5);
+/// The default time without contact after which a worker is UNHEALTHY.
+const UNHEALTHY_TIMEOUT: Duration = secs(30);
 
 /// The result of every successful attempt. The values are arbitrary.
-const RESULT_SUMMARY: ResultSummary = ResultSummary { bytes: 1, crc: 2, compute_us: 3 };
+const RESULT_SUMMARY: ResultSummary = ResultSummary { size_bytes: 1, crc: 2, compute_us: 3 };
 
-// Base values for expected completions, as in `BatchCompletion { completed: 2, ..DONE }`. All task counts are zero.
-const DONE: BatchCompletion = BatchCompletion { reason: FinishReason::Done, completed: 0, failed: 0, cancelled: 0 };
-const CANCELLED: BatchCompletion = BatchCompletion { reason: FinishReason::Cancelled, ..DONE };
-const NO_WORKERS: BatchCompletion = BatchCompletion { reason: FinishReason::NoWorkers, ..DONE };
-const HALTED_WITH_SUCCESS: BatchCompletion = BatchCompletion { reason: FinishReason::Halted(true), ..DONE };
-const HALTED_WITH_FAILURE: BatchCompletion = BatchCompletion { reason: FinishReason::Halted(false), ..DONE };
+// Default field values for an expected `BatchCompletion`, one set per finish reason. All task counts are zero, and
+// tests override them: `BatchCompletion { completed: 2, ..DONE_DEFAULTS }`.
+const DONE_DEFAULTS: BatchCompletion =
+    BatchCompletion { reason: FinishReason::Done, completed: 0, failed: 0, cancelled: 0 };
+const CANCELLED_DEFAULTS: BatchCompletion = BatchCompletion { reason: FinishReason::Cancelled, ..DONE_DEFAULTS };
+const NO_WORKERS_DEFAULTS: BatchCompletion = BatchCompletion { reason: FinishReason::NoWorkers, ..DONE_DEFAULTS };
+const HALTED_WITH_SUCCESS_DEFAULTS: BatchCompletion =
+    BatchCompletion { reason: FinishReason::Halted(true), ..DONE_DEFAULTS };
+const HALTED_WITH_FAILURE_DEFAULTS: BatchCompletion =
+    BatchCompletion { reason: FinishReason::Halted(false), ..DONE_DEFAULTS };
 
 /// The number of slots of a worker.
 #[derive(Debug, Clone, Copy)]
@@ -81,7 +87,7 @@ struct SlotCount(u32);
 
 /// The number of tasks in a job.
 #[derive(Debug, Clone, Copy)]
-struct Tasks(u32);
+struct TaskCount(u32);
 
 /// An attempt that the manager has assigned to a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,8 +116,8 @@ impl ManagerHarness {
     }
 
     fn with_config(config: ManagerConfig) -> Self {
-        let retries_failed = false;
-        let journal = vec![manager_started(config.epoch.0, retries_failed)];
+        let should_retry_failed = false;
+        let journal = vec![manager_started(config.epoch.0, should_retry_failed)];
         Self { manager: Manager::new(config), now: Timestamp::default(), effects: Vec::new(), journal }
     }
 
@@ -134,7 +140,8 @@ impl ManagerHarness {
         self.journal.extend(new_entries);
     }
 
-    /// Passes an event to the manager without journaling or checking invariants, which is too slow for large batches.
+    /// Passes an event to the manager, keeping the previous effects. Skips journaling and the invariant checks, which
+    /// are too slow for large batches.
     fn handle_unchecked(&mut self, event: ManagerEvent) {
         self.manager.handle(self.now, event, &mut self.effects);
     }
@@ -174,7 +181,7 @@ impl ManagerHarness {
 
     /// Submits a [`test_job`] with `task_count` tasks.
     fn submit_tasks(&mut self, task_count: u32) -> &mut Self {
-        self.submit(test_job(Tasks(task_count)))
+        self.submit(test_job(TaskCount(task_count)))
     }
 
     /// Reports that the host's agent is being launched.
@@ -184,7 +191,7 @@ impl ManagerHarness {
 
     /// Reports that launching the host's agent has failed and will be retried.
     fn fail_launch(&mut self, host: HostId) -> &mut Self {
-        self.handle(ManagerEvent::StartFailed { host })
+        self.handle(ManagerEvent::LaunchFailed { host })
     }
 
     /// Reports that the host is permanently down.
@@ -286,7 +293,7 @@ impl ManagerHarness {
         self.effects.iter().any(|effect| matches!(effect, ManagerEffect::Report(report) if report == expected))
     }
 
-    /// Returns the task outcomes that the most recent effects deliver to sinks.
+    /// Returns the task outcomes that the most recent effects deliver to the consumer of the results.
     fn delivered_outcomes(&self) -> Vec<&TaskOutcome> {
         self.effects
             .iter()
@@ -328,12 +335,12 @@ impl WorkerBuilder {
         Self { host, ..self }
     }
 
-    /// Confirms that all earlier attempts on the host have exited, apart from the held attempts.
+    /// Confirms that all earlier attempts on the host have exited, apart from those in [`Self::with_held_attempts`].
     fn with_clean_host(self) -> Self {
         Self { is_host_clean: true, ..self }
     }
 
-    /// Sets the attempts of a previous manager that the worker offers for adoption.
+    /// Sets the attempts of a previous manager that the worker still holds, and that the current manager may take over.
     fn with_held_attempts(self, held_attempts: Vec<HeldAttempt>) -> Self {
         Self { held_attempts, ..self }
     }
@@ -350,38 +357,38 @@ fn test_config() -> ManagerConfig {
 }
 
 /// Returns a configuration that halts on `condition` and stops running tasks.
-fn halt_now(condition: HaltCondition) -> ManagerConfig {
+fn halt_now_config(condition: HaltCondition) -> ManagerConfig {
     ManagerConfig { halt: Some(HaltPolicy { is_immediate: true, condition }), ..test_config() }
 }
 
 /// Returns a configuration that halts on `condition` and lets running tasks finish.
-fn halt_soon(condition: HaltCondition) -> ManagerConfig {
+fn halt_soon_config(condition: HaltCondition) -> ManagerConfig {
     ManagerConfig { halt: Some(HaltPolicy { is_immediate: false, condition }), ..test_config() }
 }
 
 /// Returns a kernel job whose tasks get two retries and whose attempts may overlap.
-fn test_job(Tasks(task_count): Tasks) -> JobSpec {
+fn test_job(TaskCount(task_count): TaskCount) -> JobSpec {
     let work = JobPayload::Kernel { name: "test".into(), params: vec![], timeout_ms: 0 };
     JobSpec { retries: 2, ..JobSpec::new("job", work, task_count) }
 }
 
-fn job_without_retries(tasks: Tasks) -> JobSpec {
-    JobSpec { retries: 0, ..test_job(tasks) }
+fn job_without_retries(task_count: TaskCount) -> JobSpec {
+    JobSpec { retries: 0, ..test_job(task_count) }
 }
 
 /// Returns a job to which more tasks may be added.
-fn open_job(tasks: Tasks) -> JobSpec {
-    JobSpec { is_closed: false, ..test_job(tasks) }
+fn open_job(task_count: TaskCount) -> JobSpec {
+    JobSpec { is_closed: false, ..test_job(task_count) }
 }
 
 /// Returns a job in which the attempts of a task must never overlap.
-fn fenced_job(tasks: Tasks) -> JobSpec {
-    JobSpec { rerun: RerunPolicy::Lost, ..test_job(tasks) }
+fn fenced_job(task_count: TaskCount) -> JobSpec {
+    JobSpec { rerun: RerunPolicy::Lost, ..test_job(task_count) }
 }
 
 /// Returns a [`fenced_job`] without retries.
-fn run_once_job(tasks: Tasks) -> JobSpec {
-    JobSpec { retries: 0, ..fenced_job(tasks) }
+fn fenced_job_without_retries(task_count: TaskCount) -> JobSpec {
+    JobSpec { retries: 0, ..fenced_job(task_count) }
 }
 
 /// Returns a dependency that waits until all tasks of `job` have succeeded.

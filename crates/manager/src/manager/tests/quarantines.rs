@@ -1,4 +1,5 @@
-//! Tests for quarantining hosts after repeated faults.
+//! Tests for quarantines, during which a host gets no tasks. A host is quarantined after repeated *faults*: failures
+//! that are attributed to the host instead of the task.
 
 use super::*;
 
@@ -87,12 +88,13 @@ fn last_available_host_is_never_quarantined() {
 }
 
 #[test]
-fn task_avoids_degraded_host_while_another_is_launching() {
+fn task_avoids_faulty_host_while_another_is_launching() {
     let mut harness = ManagerHarness::new();
     harness.launch_host(HOST_1).launch_host(HOST_2).submit_tasks(1).join(WORKER_1, SlotCount(1)).inject_host_1_fault();
     assert_eq!(harness.assignments(), []);
     harness.join(WORKER_2, SlotCount(1));
-    // No other host remains, so each fault on host 2 uses up one of the task's three attempts.
+    // Host 1 is excluded for the task, so host 2 has no alternative. Each fault on host 2 therefore uses up one of the
+    // task's three attempts.
     for failure_count in 1..=3 {
         let attempt = harness.first_attempt_on(WORKER_2).expect("the task should be retried on host 2");
         harness.finish(WORKER_2, attempt, host_fault());
@@ -101,7 +103,7 @@ fn task_avoids_degraded_host_while_another_is_launching() {
 }
 
 #[test]
-fn rejections_do_not_count_as_host_faults() {
+fn missing_requirements_do_not_count_as_host_faults() {
     let mut harness = ManagerHarness::new();
     harness.submit_tasks(9).join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1));
     for _ in 0..4 {

@@ -1,14 +1,14 @@
 //! Tests for replacing service replicas on unreachable hosts.
 
-use super::services::{Port, Replicas, client_job, endpoints_message, service};
+use super::services::{Port, ReplicaCount, client_job, endpoints_message, service};
 use super::*;
 
 fn service_and_client() -> Vec<JobSpec> {
-    vec![service("web", Replicas(2)), client_job(Tasks(1), JOB_0)]
+    vec![service("web", ReplicaCount(2)), client_job(TaskCount(1), JOB_0)]
 }
 
-/// Returns a harness with ready replicas on workers 1 and 2, a client task on worker 2, and an idle worker 3.
-fn running_service() -> ManagerHarness {
+/// Returns a harness with ready replicas on workers 1 and 2, a dependent task on worker 2, and an idle worker 3.
+fn harness_with_running_service() -> ManagerHarness {
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(1))
@@ -28,8 +28,8 @@ fn first_replica_location(harness: &ManagerHarness) -> (Option<HostId>, Option<P
 
 #[test]
 fn replica_on_unresponsive_host_is_replaced_immediately() {
-    let mut harness = running_service();
-    harness.advance_with_heartbeats(&[WORKER_2, WORKER_3], secs(30));
+    let mut harness = harness_with_running_service();
+    harness.advance_with_heartbeats(&[WORKER_2, WORKER_3], UNHEALTHY_TIMEOUT);
     assert_eq!(harness.assignments(), [assignment(WORKER_3, attempt(4), task(0))]);
     assert!(harness.has_sent(&endpoints_message("web", &[Port(2)])));
     assert_eq!(first_replica_location(&harness), (Some(HOST_3), None));
@@ -44,8 +44,8 @@ fn replica_on_unresponsive_host_is_replaced_immediately() {
 
 #[test]
 fn original_replica_stays_if_host_recovers_first() {
-    let mut harness = running_service();
-    harness.advance_with_heartbeats(&[WORKER_2, WORKER_3], secs(30)).heartbeat(WORKER_1);
+    let mut harness = harness_with_running_service();
+    harness.advance_with_heartbeats(&[WORKER_2, WORKER_3], UNHEALTHY_TIMEOUT).heartbeat(WORKER_1);
     assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(4) }));
     assert!(harness.has_sent(&endpoints_message("web", &[Port(1), Port(2)])));
     assert_eq!(first_replica_location(&harness), (Some(HOST_1), Some(Port(1))));
@@ -53,26 +53,26 @@ fn original_replica_stays_if_host_recovers_first() {
 
 #[test]
 fn replacement_on_unresponsive_host_is_also_replaced() {
-    let mut harness = running_service();
+    let mut harness = harness_with_running_service();
     harness.advance_with_heartbeats(&[WORKER_2, WORKER_3], secs(10)).advance_with_heartbeats(&[WORKER_2], secs(25));
     assert_eq!(harness.assignments(), [assignment(WORKER_2, attempt(5), task(0))]);
 }
 
 #[test]
-fn single_replica_waits_for_lease() {
+fn sole_replica_is_not_replaced_before_lease_expires() {
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(1))
-        .submit(service("db", Replicas(1)))
+        .submit(service("db", ReplicaCount(1)))
         .mark_ready(WORKER_1, attempt(1), Port(1))
         .join(WORKER_2, SlotCount(1));
-    assert_eq!(harness.advance_with_heartbeats(&[WORKER_2], secs(30)).assignments(), []);
+    assert_eq!(harness.advance_with_heartbeats(&[WORKER_2], UNHEALTHY_TIMEOUT).assignments(), []);
     assert_eq!(harness.manager.lease_wait().map(|wait| wait.task_count), Some(1));
 }
 
 #[test]
 fn after_failover_replica_is_replaced_unless_host_reconnects() {
-    let mut harness = running_service().crash_and_relaunch_hosts();
+    let mut harness = harness_with_running_service().crash_and_relaunch_hosts();
     let worker_2 =
         WorkerBuilder::new(WORKER_2, SlotCount(2)).with_held_attempts(vec![running_attempt(attempt(2), task(1))]);
     harness.submit_all(service_and_client()).join_with(worker_2).join(WORKER_3, SlotCount(1));
@@ -92,7 +92,7 @@ fn after_failover_replica_is_replaced_unless_host_reconnects() {
 
 #[test]
 fn replica_restarts_immediately_if_host_reconnects_without_it() {
-    let mut harness = running_service().crash_and_relaunch_hosts();
+    let mut harness = harness_with_running_service().crash_and_relaunch_hosts();
     harness.submit_all(service_and_client()).join(WORKER_1, SlotCount(1));
     assert_eq!(harness.assignments(), [assignment(WORKER_1, epoch_2_attempt(1), task(0))]);
 }

@@ -6,8 +6,8 @@ use super::*;
 use crate::config::LoadLimit;
 use crate::event::LabelConstraint;
 
-fn job_requesting(tasks: Tasks, request: ResourceRequest) -> JobSpec {
-    JobSpec { request, ..test_job(tasks) }
+fn job_requesting(task_count: TaskCount, request: ResourceRequest) -> JobSpec {
+    JobSpec { request, ..test_job(task_count) }
 }
 
 fn cpus(cpus: u32) -> ResourceRequest {
@@ -26,7 +26,7 @@ fn labeled_capacity(slots: SlotCount, labels: &[(&str, &str)]) -> WorkerCapacity
 #[test]
 fn tasks_without_core_request_count_as_one_core() {
     let mut harness = ManagerHarness::new();
-    harness.submit_tasks(1).submit(job_requesting(Tasks(5), cpus(2))).join(WORKER_1, SlotCount(6));
+    harness.submit_tasks(1).submit(job_requesting(TaskCount(5), cpus(2))).join(WORKER_1, SlotCount(6));
     assert_eq!(harness.assignments().len(), 3, "three tasks use 1 + 2 + 2 of the 6 cores, and no task is queued");
     harness.complete(WORKER_1, attempt(1));
     assert_eq!(harness.assignments().len(), 1);
@@ -38,7 +38,7 @@ fn memory_and_custom_resources_limit_concurrency_and_prevent_queuing() {
     let two_gpu_capacity = WorkerCapacity { resources: [("gpu".to_owned(), 2)].into(), ..capacity(SlotCount(4)) };
     for (request, capacity) in [(memory_request, capacity(SlotCount(8))), (gpus(1), two_gpu_capacity)] {
         let mut harness = ManagerHarness::new();
-        harness.submit(job_requesting(Tasks(9), request)).join_with_capacity(WORKER_1, capacity);
+        harness.submit(job_requesting(TaskCount(9), request)).join_with_capacity(WORKER_1, capacity);
         assert_eq!(harness.assignments().len(), 2);
         harness.complete(WORKER_1, attempt(1));
         assert_eq!(harness.assignments().len(), 1);
@@ -50,37 +50,39 @@ fn assigned_attempt_holds_resources_until_it_finishes() {
     let one_gpu_capacity = || WorkerCapacity { resources: [("gpu".to_owned(), 1)].into(), ..capacity(SlotCount(4)) };
     let mut harness = ManagerHarness::new();
     harness
-        .submit(job_requesting(Tasks(2), gpus(1)))
+        .submit(job_requesting(TaskCount(2), gpus(1)))
         .join_with_capacity(WORKER_1, one_gpu_capacity())
         .start(WORKER_1, attempt(1));
     // Worker 1 becomes unresponsive, but its task cannot move because the other task holds worker 2's GPU.
     harness.advance(secs(15)).join_with_capacity(WORKER_2, one_gpu_capacity()).advance(secs(15));
-    assert_eq!(harness.assignments().len(), 1);
+    assert_eq!(harness.assignments().len(), 1, "only the other task is assigned");
     harness.heartbeat(WORKER_1).complete(WORKER_1, attempt(1));
     assert!(!harness.assigned_workers().contains(&WORKER_2));
 }
 
 #[test]
 fn label_constraints_select_matching_worker() {
-    let has_gpu = LabelConstraint { label: "gpu".into(), value: None, negated: false };
-    let has_no_gpu = LabelConstraint { negated: true, ..has_gpu.clone() };
-    let is_linux = LabelConstraint { label: "os".into(), value: Some("linux".into()), negated: false };
+    let gpu_constraint = LabelConstraint { label: "gpu".into(), value: None, negated: false };
+    let no_gpu_constraint = LabelConstraint { negated: true, ..gpu_constraint.clone() };
+    let linux_constraint = LabelConstraint { label: "os".into(), value: Some("linux".into()), negated: false };
     let mut harness = ManagerHarness::new();
     harness
         .join_with_capacity(WORKER_1, labeled_capacity(SlotCount(2), &[("os", "linux")]))
         .join_with_capacity(WORKER_2, labeled_capacity(SlotCount(2), &[("os", "linux"), ("gpu", "")]));
-    let linux_with_gpu = ResourceRequest { constraints: vec![has_gpu, is_linux.clone()], ..ResourceRequest::default() };
-    harness.submit(job_requesting(Tasks(1), linux_with_gpu));
+    let linux_with_gpu =
+        ResourceRequest { constraints: vec![gpu_constraint, linux_constraint.clone()], ..ResourceRequest::default() };
+    harness.submit(job_requesting(TaskCount(1), linux_with_gpu));
     assert_eq!(harness.assigned_workers()[0], WORKER_2);
-    let linux_without_gpu = ResourceRequest { constraints: vec![has_no_gpu, is_linux], ..ResourceRequest::default() };
-    harness.submit(job_requesting(Tasks(1), linux_without_gpu));
+    let linux_without_gpu =
+        ResourceRequest { constraints: vec![no_gpu_constraint, linux_constraint], ..ResourceRequest::default() };
+    harness.submit(job_requesting(TaskCount(1), linux_without_gpu));
     assert_eq!(harness.assigned_workers()[0], WORKER_1);
 }
 
 #[test]
 fn small_tasks_do_not_starve_large_task() {
     let mut harness = ManagerHarness::new();
-    harness.join(WORKER_1, SlotCount(2)).submit_tasks(1).submit(job_requesting(Tasks(1), cpus(2))).submit_tasks(50);
+    harness.join(WORKER_1, SlotCount(2)).submit_tasks(1).submit(job_requesting(TaskCount(1), cpus(2))).submit_tasks(50);
     assert_eq!(harness.assignments(), [], "the free slot is reserved for the large task");
     harness.complete(WORKER_1, attempt(1));
     assert_eq!(harness.assignments()[0], assignment(WORKER_1, attempt(2), task_in(JOB_1, 0)));
@@ -90,18 +92,19 @@ fn small_tasks_do_not_starve_large_task() {
 
 #[test]
 fn reservation_blocks_only_one_worker() {
+    // A task that fits nowhere reserves one worker, which gets no smaller tasks until the reserving task fits.
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(2))
         .join(WORKER_2, SlotCount(2))
         .submit_tasks(4)
-        .submit(job_requesting(Tasks(1), cpus(2)))
+        .submit(job_requesting(TaskCount(1), cpus(2)))
         .submit_tasks(50)
         .complete(WORKER_1, attempt(1));
-    let first_assignment_count = harness.assignments().len();
+    let earlier_assignment_count = harness.assignments().len();
     harness.complete(WORKER_2, attempt(2));
     assert_eq!(
-        first_assignment_count + harness.assignments().len(),
+        earlier_assignment_count + harness.assignments().len(),
         1,
         "only the worker without the reservation gets a new task"
     );
@@ -112,7 +115,7 @@ fn unsatisfiable_request_fails_and_names_largest_host() {
     let mut harness = ManagerHarness::new();
     harness
         .launch_host(HOST_2)
-        .submit(job_requesting(Tasks(2), cpus(16)))
+        .submit(job_requesting(TaskCount(2), cpus(16)))
         .submit_tasks(1)
         .join_with_capacity(WORKER_1, labeled_capacity(SlotCount(4), &[("name", "render1")]));
     assert_eq!(harness.manager.counts().failed, 0, "host 2 is still launching and may have enough cores");
@@ -124,7 +127,7 @@ fn unsatisfiable_request_fails_and_names_largest_host() {
     assert_eq!(outcome.reason.as_deref(), Some(expected_reason));
     assert_eq!(outcome.attempt_count, 0);
     harness.complete(WORKER_1, attempt(1));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 2, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 2, ..DONE_DEFAULTS }));
 }
 
 #[test]

@@ -4,17 +4,17 @@ use titan_proto::command::{CommandJob, TaskWorkdir};
 
 use super::*;
 
-/// Returns a job with one task that has enough retries for every test.
+/// Returns a single-task job with enough retries for every test.
 fn retrying_job(retry_delay: Option<Duration>) -> JobSpec {
-    JobSpec { retries: 9, retry_delay, ..test_job(Tasks(1)) }
+    JobSpec { retries: 9, retry_delay, ..test_job(TaskCount(1)) }
 }
 
 /// The number of times that a test fails a task.
 #[derive(Debug, Clone, Copy)]
-struct Failures(u32);
+struct FailureCount(u32);
 
 /// Fails the job's task repeatedly and returns the reported retry delays. Asserts that each retry waits for its delay.
-fn retry_delays(job: JobSpec, Failures(failure_count): Failures) -> Vec<Duration> {
+fn collect_retry_delays(job: JobSpec, FailureCount(failure_count): FailureCount) -> Vec<Duration> {
     let mut harness = ManagerHarness::new();
     harness.submit(job).join(WORKER_1, SlotCount(1));
     let fail_and_await_retry = |number| {
@@ -41,9 +41,9 @@ fn retry_delays(job: JobSpec, Failures(failure_count): Failures) -> Vec<Duration
 
 #[test]
 fn retry_delay_doubles_up_to_limit() {
-    assert_eq!(retry_delays(retrying_job(Some(secs(50))), Failures(5)), [50, 100, 200, 300, 300].map(secs));
+    assert_eq!(collect_retry_delays(retrying_job(Some(secs(50))), FailureCount(5)), [50, 100, 200, 300, 300].map(secs));
     assert_eq!(
-        retry_delays(retrying_job(Some(secs(1_000))), Failures(2)),
+        collect_retry_delays(retrying_job(Some(secs(1_000))), FailureCount(2)),
         [secs(1_000); 2],
         "the limit never shortens the configured delay"
     );
@@ -65,25 +65,29 @@ fn default_retry_delay_applies_only_to_spawn_failures() {
         captures_output: true,
         service: None,
         required_services: Vec::new(),
-        setup_has_inputs: false,
+        copies_inputs_for_setup: false,
         project: None,
         venv: None,
         gpu_thousandths: 0,
     };
     let command_job = JobSpec { work: JobPayload::Command(command), ..retrying_job(None) };
     // The harness reports failures without a process exit status, which for a command means that it was not spawned.
-    assert_eq!(retry_delays(command_job.clone(), Failures(3)), [1, 2, 4].map(secs));
+    assert_eq!(collect_retry_delays(command_job.clone(), FailureCount(3)), [1, 2, 4].map(secs));
     assert_eq!(
-        retry_delays(JobSpec { retry_delay: Some(Duration::ZERO), ..command_job }, Failures(2)),
+        collect_retry_delays(JobSpec { retry_delay: Some(Duration::ZERO), ..command_job }, FailureCount(2)),
         [Duration::ZERO; 2]
     );
-    assert_eq!(retry_delays(retrying_job(None), Failures(2)), [Duration::ZERO; 2], "a kernel has no process to spawn");
+    assert_eq!(
+        collect_retry_delays(retrying_job(None), FailureCount(2)),
+        [Duration::ZERO; 2],
+        "a kernel has no process to spawn"
+    );
 }
 
 #[test]
 fn retry_delay_frees_slot_and_keeps_batch_open() {
     let mut harness = ManagerHarness::new();
-    harness.submit(JobSpec { retry_delay: Some(secs(1)), ..test_job(Tasks(2)) }).join(WORKER_1, SlotCount(1));
+    harness.submit(JobSpec { retry_delay: Some(secs(1)), ..test_job(TaskCount(2)) }).join(WORKER_1, SlotCount(1));
     harness
         .start(WORKER_1, attempt(1))
         .fail(WORKER_1, attempt(1), "no")
@@ -93,7 +97,7 @@ fn retry_delay_frees_slot_and_keeps_batch_open() {
     assert_eq!(harness.manager.wait_reasons().len(), 1);
     harness.advance_without_ticks(secs(1));
     harness.handle(ManagerEvent::Tick).complete(WORKER_1, attempt(3));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 2, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 2, ..DONE_DEFAULTS }));
 }
 
 #[test]
@@ -101,12 +105,15 @@ fn cancel_and_halt_do_not_wait_for_retry_delay() {
     let mut harness = ManagerHarness::new();
     harness.submit(retrying_job(Some(secs(1)))).join(WORKER_1, SlotCount(1)).fail(WORKER_1, attempt(1), "no");
     harness.handle(ManagerEvent::Cancel);
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..CANCELLED }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..CANCELLED_DEFAULTS }));
 
-    let mut harness = ManagerHarness::with_config(halt_soon(HaltCondition::Completed(1)));
-    harness.submit(JobSpec { retry_delay: Some(secs(1)), ..test_job(Tasks(2)) }).join(WORKER_1, SlotCount(2));
+    let mut harness = ManagerHarness::with_config(halt_soon_config(HaltCondition::Completed(1)));
+    harness.submit(JobSpec { retry_delay: Some(secs(1)), ..test_job(TaskCount(2)) }).join(WORKER_1, SlotCount(2));
     harness.fail(WORKER_1, attempt(1), "no").complete(WORKER_1, attempt(2));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 1, ..HALTED_WITH_SUCCESS }));
+    assert_eq!(
+        harness.completion(),
+        Some(BatchCompletion { completed: 1, cancelled: 1, ..HALTED_WITH_SUCCESS_DEFAULTS })
+    );
 }
 
 #[test]
@@ -117,5 +124,5 @@ fn losing_last_host_cancels_task_awaiting_retry() {
         .join(WORKER_1, SlotCount(1))
         .fail(WORKER_1, attempt(1), "no")
         .mark_host_down(HOST_1);
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 1, ..NO_WORKERS_DEFAULTS }));
 }

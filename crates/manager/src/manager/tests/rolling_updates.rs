@@ -1,13 +1,17 @@
-//! Tests for rolling updates of services that fail or span a failover.
+//! Tests for rolling updates during which a replica fails or the manager is replaced.
+//!
+//! A rolling update *retires* (gracefully stops) a service's replicas one at a time, and restarts each with the new
+//! version. The update stops when a replica of the new version fails.
 
-use super::services::{Port, Replicas, service};
+use super::services::{Port, ReplicaCount, service};
 use super::*;
 
+/// The wait reason after the first replica (task 0) has failed during an update.
 const UPDATE_STOPPED_REASON: &str = "the update of web is stopped because replica 1 failed: exit 1";
 
 /// Returns a service with three replicas and no retries.
 fn web_service() -> JobSpec {
-    JobSpec { retries: 0, ..service("web", Replicas(3)) }
+    JobSpec { retries: 0, ..service("web", ReplicaCount(3)) }
 }
 
 impl ManagerHarness {
@@ -17,7 +21,7 @@ impl ManagerHarness {
 
     /// Journals and starts a rolling update of the first job.
     fn update_service(&mut self, spec: JobSpec) -> &mut Self {
-        self.journal.push(JournalEntry::ServiceUpdated { job: JOB_0, service: Vec::new() });
+        self.journal.push(JournalEntry::ServiceUpdated { job: JOB_0, definition: Vec::new() });
         self.handle(ManagerEvent::UpdateService { job: JOB_0, spec: Box::new(spec) })
     }
 
@@ -110,6 +114,7 @@ fn update_continues_once_failed_replica_stays_ready() {
     let mut harness = start_update(JobSpec { retries: 5, ..web_service() });
     harness.fail(WORKER_1, attempt(4), "exit 1").advance_with_heartbeats(&[WORKER_1, WORKER_2, WORKER_3], secs(5));
     let [retry] = harness.assignments()[..] else { panic!("{:?}", harness.effects) };
+    // The restarted replica must stay ready for 60 s before the update continues.
     harness
         .mark_ready(retry.worker, retry.attempt, Port(1))
         .advance_with_heartbeats(&[WORKER_1, WORKER_2, WORKER_3], secs(55));
@@ -140,10 +145,11 @@ fn setup_failure_on_every_host_only_stops_update() {
 
 #[test]
 fn suspended_replica_fails_when_no_other_replica_remains() {
+    // A replica that has no retries left during an update is suspended: it waits for the next update instead of failing.
     let mut harness = start_update(web_service());
     harness.fail(WORKER_1, attempt(4), "exit 1").fail(WORKER_2, attempt(2), "exit 2");
     harness.fail(WORKER_3, attempt(3), "exit 2");
-    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 3, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 3, ..DONE_DEFAULTS }));
 }
 
 #[test]
@@ -154,12 +160,12 @@ fn stopped_update_can_be_cancelled() {
         .handle(ManagerEvent::Cancel)
         .complete(WORKER_2, attempt(2))
         .complete(WORKER_3, attempt(3));
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..CANCELLED }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..CANCELLED_DEFAULTS }));
 }
 
 #[test]
 fn last_replica_failure_is_final_only_after_update_completes() {
-    let updating_last_replica = || {
+    let advance_update_to_last_replica = || {
         let mut harness = start_update(web_service());
         harness
             .mark_ready(WORKER_1, attempt(4), Port(1))
@@ -170,12 +176,12 @@ fn last_replica_failure_is_final_only_after_update_completes() {
     };
 
     // The replica fails before it is ready, so the next update restarts it.
-    let mut harness = updating_last_replica();
+    let mut harness = advance_update_to_last_replica();
     harness.fail(WORKER_3, attempt(6), "exit 1").update_service(web_service());
     assert_eq!(harness.assignments(), [assignment(WORKER_3, attempt(7), task(2))]);
 
     // The replica fails after it was ready, when the update is already complete.
-    let mut harness = updating_last_replica();
+    let mut harness = advance_update_to_last_replica();
     harness.mark_ready(WORKER_3, attempt(6), Port(1)).fail(WORKER_3, attempt(6), "exit 1");
     assert_eq!(harness.manager.counts().failed, 1);
 }

@@ -1,6 +1,6 @@
 //! Tests for the readiness, restarts, placement and shutdown of services.
 //!
-//! A *client* is a job or task that depends on a service.
+//! A *client* is a job or task that depends on a service. To *retire* a replica is to stop it gracefully.
 
 use titan_proto::service::ServiceEndpoint;
 
@@ -9,14 +9,15 @@ use crate::event::ServiceSpec;
 
 /// The number of replicas of a service.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Replicas(pub(super) u32);
+pub(super) struct ReplicaCount(pub(super) u32);
 
 /// The port on which a replica listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Port(pub(super) u16);
 
-/// Returns a stateless service that is available once one of its replicas is ready.
-pub(super) fn service(name: &str, Replicas(replica_count): Replicas) -> JobSpec {
+/// Returns a stateless service that is available once one of its replicas is ready. If there is only one replica, its
+/// attempts must never overlap.
+pub(super) fn service(name: &str, ReplicaCount(replica_count): ReplicaCount) -> JobSpec {
     JobSpec {
         name: name.to_owned(),
         service: Some(ServiceSpec { min_ready: 1, ..ServiceSpec::default() }),
@@ -24,13 +25,13 @@ pub(super) fn service(name: &str, Replicas(replica_count): Replicas) -> JobSpec 
         rerun: if replica_count == 1 { RerunPolicy::Lost } else { RerunPolicy::Unresponsive },
         retry_delay: Some(secs(1)),
         priority: i32::MAX,
-        ..test_job(Tasks(replica_count))
+        ..test_job(TaskCount(replica_count))
     }
 }
 
 /// Returns a job without retries that depends on `service`.
-pub(super) fn client_job(tasks: Tasks, service: JobId) -> JobSpec {
-    JobSpec { dependencies: vec![after_job(service)], ..job_without_retries(tasks) }
+pub(super) fn client_job(task_count: TaskCount, service: JobId) -> JobSpec {
+    JobSpec { dependencies: vec![after_job(service)], ..job_without_retries(task_count) }
 }
 
 pub(super) fn endpoint(Port(port): Port) -> ServiceEndpoint {
@@ -60,7 +61,9 @@ impl ManagerHarness {
 #[test]
 fn service_starts_before_its_clients_and_stops_after_them() {
     let mut harness = ManagerHarness::new();
-    harness.join(WORKER_1, SlotCount(1)).submit_all(vec![service("db", Replicas(1)), client_job(Tasks(1), JOB_0)]);
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(vec![service("db", ReplicaCount(1)), client_job(TaskCount(1), JOB_0)]);
     assert_eq!(harness.assigned_tasks(), [task(0)], "only the replica starts");
     harness.start(WORKER_1, attempt(1));
     assert_eq!(harness.assigned_tasks(), []);
@@ -70,14 +73,14 @@ fn service_starts_before_its_clients_and_stops_after_them() {
     harness.complete(WORKER_1, attempt(2));
     assert!(harness.has_sent_retire(attempt(1)));
     harness.complete(WORKER_1, attempt(1));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 2, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 2, ..DONE_DEFAULTS }));
 }
 
 #[test]
 fn services_stop_in_reverse_dependency_order() {
     let mut harness = ManagerHarness::new();
-    let web = JobSpec { dependencies: vec![after_job(JOB_0)], ..service("web", Replicas(1)) };
-    let jobs = vec![service("db", Replicas(1)), web, client_job(Tasks(1), JOB_1)];
+    let web = JobSpec { dependencies: vec![after_job(JOB_0)], ..service("web", ReplicaCount(1)) };
+    let jobs = vec![service("db", ReplicaCount(1)), web, client_job(TaskCount(1), JOB_1)];
     harness
         .join(WORKER_1, SlotCount(1))
         .submit_all(jobs)
@@ -95,7 +98,7 @@ fn failed_service_restarts_while_client_tasks_wait() {
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(1))
-        .submit_all(vec![service("db", Replicas(1)), client_job(Tasks(2), JOB_0)])
+        .submit_all(vec![service("db", ReplicaCount(1)), client_job(TaskCount(2), JOB_0)])
         .mark_ready(WORKER_1, attempt(1), Port(1));
     harness.fail(WORKER_1, attempt(1), "exit 1");
     assert!(harness.has_sent(&endpoints_message("db", &[])));
@@ -113,7 +116,7 @@ fn wait_reasons_mention_down_service_only_for_pending_clients() {
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(1))
-        .submit_all(vec![service("db", Replicas(1)), client_job(Tasks(2), JOB_0)])
+        .submit_all(vec![service("db", ReplicaCount(1)), client_job(TaskCount(2), JOB_0)])
         .mark_ready(WORKER_1, attempt(1), Port(1))
         .start(WORKER_1, attempt(2));
     harness.fail(WORKER_1, attempt(1), "exit 1").confirm_recall(WORKER_1, attempt(3));
@@ -126,7 +129,7 @@ fn wait_reasons_mention_down_service_only_for_pending_clients() {
 #[test]
 fn permanent_service_failure_fails_pending_clients_with_reason() {
     let mut harness = ManagerHarness::new();
-    let jobs = vec![JobSpec { retries: 0, ..service("db", Replicas(1)) }, client_job(Tasks(3), JOB_0)];
+    let jobs = vec![JobSpec { retries: 0, ..service("db", ReplicaCount(1)) }, client_job(TaskCount(3), JOB_0)];
     harness.join(WORKER_1, SlotCount(1)).submit_all(jobs).mark_ready(WORKER_1, attempt(1), Port(1)).fail(
         WORKER_1,
         attempt(1),
@@ -142,13 +145,13 @@ fn permanent_service_failure_fails_pending_clients_with_reason() {
     assert_eq!(states_and_reasons(&harness), client_failure);
     // The client task that was not recalled can still complete.
     harness.complete(WORKER_1, attempt(2));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 3, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 3, ..DONE_DEFAULTS }));
 }
 
 #[test]
 fn replica_retries_reset_after_sustained_readiness() {
     let mut harness = ManagerHarness::new();
-    harness.join(WORKER_1, SlotCount(1)).submit(JobSpec { retries: 1, ..service("db", Replicas(1)) });
+    harness.join(WORKER_1, SlotCount(1)).submit(JobSpec { retries: 1, ..service("db", ReplicaCount(1)) });
     for number in 1..6 {
         harness.mark_ready(WORKER_1, attempt(number), Port(1)).advance_with_heartbeats(&[WORKER_1], secs(60)).fail(
             WORKER_1,
@@ -164,11 +167,11 @@ fn replica_retries_reset_after_sustained_readiness() {
 fn replicas_spread_across_workers_and_min_ready_unblocks_clients() {
     let mut harness = ManagerHarness::new();
     let settings = ServiceSpec { min_ready: 2, ..ServiceSpec::default() };
-    let web = JobSpec { service: Some(settings), ..service("web", Replicas(4)) };
+    let web = JobSpec { service: Some(settings), ..service("web", ReplicaCount(4)) };
     harness
         .join(WORKER_1, SlotCount(1))
         .join(WORKER_2, SlotCount(1))
-        .submit_all(vec![web, client_job(Tasks(1), JOB_0)]);
+        .submit_all(vec![web, client_job(TaskCount(1), JOB_0)]);
     let mut workers = harness.assigned_workers();
     workers.sort_unstable();
     assert_eq!(workers, [WORKER_1, WORKER_1, WORKER_2, WORKER_2]);
@@ -181,26 +184,27 @@ fn replicas_spread_across_workers_and_min_ready_unblocks_clients() {
 }
 
 #[test]
-fn lost_replica_waits_for_lease_only_if_single() {
-    for (replicas, delay) in [(Replicas(1), secs(70)), (Replicas(2), Duration::ZERO)] {
+fn lost_replica_waits_for_lease_only_in_single_replica_service() {
+    // The delay of 70 s is the lease plus a margin.
+    for (replica_count, delay) in [(ReplicaCount(1), secs(70)), (ReplicaCount(2), Duration::ZERO)] {
         let mut harness = ManagerHarness::new();
         harness
             .join(WORKER_1, SlotCount(1))
-            .submit(service("db", replicas))
+            .submit(service("db", replica_count))
             .join(WORKER_2, SlotCount(1))
             .disconnect(WORKER_1);
         let has_moved = harness.assigned_workers().contains(&WORKER_2);
-        assert_eq!(has_moved, delay.is_zero(), "{replicas:?}");
+        assert_eq!(has_moved, delay.is_zero(), "{replica_count:?}");
         harness.advance_with_heartbeats(&[WORKER_2], delay);
-        assert!(harness.first_attempt_on(WORKER_2).is_some(), "{replicas:?}");
+        assert!(harness.first_attempt_on(WORKER_2).is_some(), "{replica_count:?}");
     }
 }
 
 #[test]
 fn services_without_clients_run_until_cancelled() {
     let mut harness = ManagerHarness::new();
-    let web = JobSpec { dependencies: vec![after_job(JOB_0)], ..service("web", Replicas(1)) };
-    let jobs = vec![service("db", Replicas(1)), web];
+    let web = JobSpec { dependencies: vec![after_job(JOB_0)], ..service("web", ReplicaCount(1)) };
+    let jobs = vec![service("db", ReplicaCount(1)), web];
     harness
         .join(WORKER_1, SlotCount(1))
         .submit_all(jobs)
@@ -213,7 +217,7 @@ fn services_without_clients_run_until_cancelled() {
     harness.complete(WORKER_1, attempt(2)).complete(WORKER_1, attempt(1));
     assert_eq!(
         harness.completion(),
-        Some(BatchCompletion { cancelled: 2, ..CANCELLED }),
+        Some(BatchCompletion { cancelled: 2, ..CANCELLED_DEFAULTS }),
         "the replicas count as cancelled, so that a resume restarts them"
     );
 }
@@ -223,17 +227,17 @@ fn retired_service_completes_even_if_batch_is_cancelled() {
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(1))
-        .submit_all(vec![service("db", Replicas(1)), client_job(Tasks(1), JOB_0), test_job(Tasks(1))])
+        .submit_all(vec![service("db", ReplicaCount(1)), client_job(TaskCount(1), JOB_0), test_job(TaskCount(1))])
         .mark_ready(WORKER_1, attempt(1), Port(1));
     harness.complete(WORKER_1, attempt(2)).complete(WORKER_1, attempt(3));
     harness.handle(ManagerEvent::Cancel).complete(WORKER_1, attempt(1));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 3, ..CANCELLED }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 3, ..CANCELLED_DEFAULTS }));
 }
 
 #[test]
 fn cancelled_service_commits_its_outputs() {
     let mut harness = ManagerHarness::new();
-    let db = JobSpec { commits_outputs: true, ..service("db", Replicas(1)) };
+    let db = JobSpec { commits_outputs: true, ..service("db", ReplicaCount(1)) };
     harness
         .join(WORKER_1, SlotCount(1))
         .submit(db)
@@ -248,19 +252,19 @@ fn failed_service_is_not_restarted_once_unneeded() {
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(1))
-        .submit_all(vec![service("db", Replicas(1)), client_job(Tasks(1), JOB_0)])
+        .submit_all(vec![service("db", ReplicaCount(1)), client_job(TaskCount(1), JOB_0)])
         .mark_ready(WORKER_1, attempt(1), Port(1));
     harness.fail(WORKER_1, attempt(1), "exit 1").complete(WORKER_1, attempt(2));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 2, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 2, ..DONE_DEFAULTS }));
 }
 
 #[test]
 fn unrelated_jobs_do_not_wait_for_service() {
     let mut harness = ManagerHarness::new();
     harness.join(WORKER_1, SlotCount(2)).submit_all(vec![
-        service("db", Replicas(1)),
-        client_job(Tasks(1), JOB_0),
-        test_job(Tasks(1)),
+        service("db", ReplicaCount(1)),
+        client_job(TaskCount(1), JOB_0),
+        test_job(TaskCount(1)),
     ]);
     assert_eq!(harness.assigned_tasks(), [task(0), task_in(JOB_2, 0)]);
     harness.mark_ready(WORKER_1, attempt(1), Port(1)).fail(WORKER_1, attempt(1), "exit 1");
@@ -270,11 +274,11 @@ fn unrelated_jobs_do_not_wait_for_service() {
 
 #[test]
 fn stateful_service_is_not_restarted_after_losing_data() {
-    let stateful = ServiceSpec { min_ready: 1, is_stateful: true, ..ServiceSpec::default() };
-    let db = JobSpec { service: Some(stateful), retries: 5, ..service("db", Replicas(1)) };
+    let stateful_settings = ServiceSpec { min_ready: 1, is_stateful: true, ..ServiceSpec::default() };
+    let db = JobSpec { service: Some(stateful_settings), retries: 5, ..service("db", ReplicaCount(1)) };
     for has_stored_data in [false, true] {
         let mut harness = ManagerHarness::new();
-        harness.join(WORKER_1, SlotCount(1)).submit_all(vec![db.clone(), client_job(Tasks(2), JOB_0)]);
+        harness.join(WORKER_1, SlotCount(1)).submit_all(vec![db.clone(), client_job(TaskCount(2), JOB_0)]);
         if has_stored_data {
             harness.mark_ready(WORKER_1, attempt(1), Port(1)).complete(WORKER_1, attempt(2));
         }
@@ -296,12 +300,14 @@ fn stateful_service_is_not_restarted_after_losing_data() {
 
 #[test]
 fn service_restarts_when_referenced_endpoint_changes() {
+    // The replica of `api` receives the address of `db` at startup.
     let settings = ServiceSpec { min_ready: 1, referenced_services: vec![JOB_0], ..ServiceSpec::default() };
-    let api = JobSpec { service: Some(settings), dependencies: vec![after_job(JOB_0)], ..service("api", Replicas(1)) };
+    let api =
+        JobSpec { service: Some(settings), dependencies: vec![after_job(JOB_0)], ..service("api", ReplicaCount(1)) };
     let mut harness = ManagerHarness::new();
     harness
         .join(WORKER_1, SlotCount(1))
-        .submit_all(vec![service("db", Replicas(1)), api])
+        .submit_all(vec![service("db", ReplicaCount(1)), api])
         .mark_ready(WORKER_1, attempt(1), Port(1))
         .mark_ready(WORKER_1, attempt(2), Port(2));
 
@@ -330,7 +336,7 @@ fn update_event(service: JobSpec) -> ManagerEvent {
 #[test]
 fn update_replaces_replicas_one_at_a_time() {
     let mut harness = ManagerHarness::new();
-    let web = service("web", Replicas(2));
+    let web = service("web", ReplicaCount(2));
     harness.join(WORKER_1, SlotCount(1)).submit(web.clone()).mark_ready(WORKER_1, attempt(1), Port(1)).mark_ready(
         WORKER_1,
         attempt(2),
@@ -351,7 +357,7 @@ fn update_replaces_replicas_one_at_a_time() {
 #[test]
 fn update_restarts_failed_service_immediately_and_resets_retries() {
     let mut harness = ManagerHarness::new();
-    let db = JobSpec { retry_delay: Some(secs(5)), retries: 1, ..service("db", Replicas(1)) };
+    let db = JobSpec { retry_delay: Some(secs(5)), retries: 1, ..service("db", ReplicaCount(1)) };
     harness.join(WORKER_1, SlotCount(1)).submit(db.clone()).fail(WORKER_1, attempt(1), "exit 1");
     harness.handle(update_event(db));
     assert_eq!(harness.assigned_tasks(), [task(0)]);

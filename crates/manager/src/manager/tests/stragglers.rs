@@ -1,11 +1,11 @@
-//! Tests for speculative attempts, which duplicate the slowest tasks at the end of a batch.
+//! Tests for speculative attempts, which duplicate *stragglers*: unusually slow tasks at the end of a batch.
 
 use super::*;
 
 /// Runs `job` on two single-slot workers until task 1 is a straggler, and then sends a tick.
 ///
-/// Worker 1 completes three tasks in one second each. Attempt 2 of task 1 keeps running on worker 2 for ten more
-/// seconds.
+/// Worker 1 completes three tasks in one second each. Worker 2 runs task 1 as `attempt(2)`, and is still running it ten
+/// seconds later.
 fn run_until_straggler(config: ManagerConfig, job: JobSpec) -> ManagerHarness {
     let mut harness = ManagerHarness::with_config(config);
     // Requesting memory prevents tasks from being queued on a busy worker.
@@ -28,29 +28,30 @@ fn expect_speculative_attempt(harness: &ManagerHarness) -> AttemptId {
 
 #[test]
 fn straggler_gets_speculative_attempt_in_idle_slot() {
-    let mut harness = run_until_straggler(test_config(), test_job(Tasks(4)));
+    let mut harness = run_until_straggler(test_config(), test_job(TaskCount(4)));
     let speculative_attempt = expect_speculative_attempt(&harness);
     harness.handle(ManagerEvent::Tick);
     assert_eq!(harness.assignments(), [], "the task gets no third attempt");
     harness.start(WORKER_1, speculative_attempt).complete(WORKER_1, speculative_attempt);
     assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(2) }), "{:?}", harness.effects);
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 4, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 4, ..DONE_DEFAULTS }));
 }
 
 #[test]
-fn speculation_requires_overlap_idle_slot_and_permitting_config() {
-    assert_eq!(run_until_straggler(test_config(), fenced_job(Tasks(4))).assignments(), []);
+fn speculation_is_skipped_when_forbidden_or_no_slot_is_idle() {
+    // The attempts of a fenced job's tasks must never overlap.
+    assert_eq!(run_until_straggler(test_config(), fenced_job(TaskCount(4))).assignments(), []);
     // The fifth task occupies the slot of worker 1.
-    assert_eq!(run_until_straggler(test_config(), test_job(Tasks(5))).assignments(), []);
-    let no_speculation = ManagerConfig { speculates: false, ..test_config() };
-    assert_eq!(run_until_straggler(no_speculation, test_job(Tasks(4))).assignments(), []);
-    let delayed_starts = ManagerConfig { start_delay: secs(1), ..test_config() };
-    assert_eq!(run_until_straggler(delayed_starts, test_job(Tasks(4))).assignments(), []);
+    assert_eq!(run_until_straggler(test_config(), test_job(TaskCount(5))).assignments(), []);
+    let no_speculation_config = ManagerConfig { speculates: false, ..test_config() };
+    assert_eq!(run_until_straggler(no_speculation_config, test_job(TaskCount(4))).assignments(), []);
+    let start_delay_config = ManagerConfig { start_delay: secs(1), ..test_config() };
+    assert_eq!(run_until_straggler(start_delay_config, test_job(TaskCount(4))).assignments(), []);
 }
 
 #[test]
 fn failed_speculative_attempt_does_not_affect_original() {
-    let mut harness = run_until_straggler(test_config(), job_without_retries(Tasks(4)));
+    let mut harness = run_until_straggler(test_config(), job_without_retries(TaskCount(4)));
     let speculative_attempt = expect_speculative_attempt(&harness);
     harness.start(WORKER_1, speculative_attempt).fail(WORKER_1, speculative_attempt, "exit 1");
     assert!(harness.delivered_outcomes().is_empty());
@@ -58,12 +59,12 @@ fn failed_speculative_attempt_does_not_affect_original() {
     harness.handle(ManagerEvent::Tick);
     assert_eq!(harness.assignments(), [], "worker 1 gets no further attempt of the task");
     harness.complete(WORKER_2, attempt(2));
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 4, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 4, ..DONE_DEFAULTS }));
 }
 
 #[test]
 fn failure_of_original_attempt_counts_despite_speculation() {
-    let mut harness = run_until_straggler(test_config(), job_without_retries(Tasks(4)));
+    let mut harness = run_until_straggler(test_config(), job_without_retries(TaskCount(4)));
     harness.fail(WORKER_2, attempt(2), "exit 1");
     assert_eq!(harness.delivered_outcomes().len(), 1);
 }

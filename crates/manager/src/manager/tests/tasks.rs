@@ -1,4 +1,6 @@
 //! Tests for the lifecycle of a task: placement, queuing, outcomes and retries.
+//!
+//! A worker queues attempts that do not fit into its slots. The manager can *recall* (take back) a queued attempt.
 
 use super::*;
 use crate::state::retries::MAX_INPUT_CHANGES;
@@ -14,7 +16,7 @@ fn task_goes_from_pending_to_completed() {
     assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Running);
     harness.complete(WORKER_1, attempt(1));
     assert_eq!(harness.manager.lifecycle(task(0)), TaskLifecycle::Completed);
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, ..DONE_DEFAULTS }));
 }
 
 #[test]
@@ -89,7 +91,7 @@ fn failed_task_is_retried_elsewhere_until_retries_run_out() {
     harness.fail(WORKER_2, attempt(2), "no");
     assert_eq!(harness.assignments(), [assignment(WORKER_1, attempt(3), task(0))]);
     harness.fail(WORKER_1, attempt(3), "never");
-    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE_DEFAULTS }));
     let outcome = harness.delivered_outcomes()[0];
     assert_eq!(outcome.state, TaskLifecycle::Failed);
     assert_eq!(outcome.attempt, Some(attempt(3)));
@@ -107,7 +109,7 @@ fn job_submitted_after_cancel_is_cancelled() {
         attempt(1),
         AttemptOutcome::Cancelled,
     );
-    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..CANCELLED }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { cancelled: 3, ..CANCELLED_DEFAULTS }));
 }
 
 #[test]
@@ -120,15 +122,15 @@ fn cancel_keeps_completed_results_and_waits_for_attempts() {
         assert_eq!(harness.completion(), None);
         harness.finish(WORKER_1, attempt(number), AttemptOutcome::Cancelled);
     }
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 4, ..CANCELLED }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 4, ..CANCELLED_DEFAULTS }));
 }
 
 #[test]
 fn open_job_grows_until_closed() {
     let mut harness = ManagerHarness::new();
-    harness.submit(open_job(Tasks(1))).join(WORKER_1, SlotCount(1)).complete(WORKER_1, attempt(1));
+    harness.submit(open_job(TaskCount(1))).join(WORKER_1, SlotCount(1)).complete(WORKER_1, attempt(1));
     assert_eq!(harness.completion(), None);
-    harness.handle(ManagerEvent::Grow { job: JOB_0, new_tasks: 1 });
+    harness.handle(ManagerEvent::Grow { job: JOB_0, new_task_count: 1 });
     assert_eq!(harness.assignments(), [assignment(WORKER_1, attempt(2), task(1))]);
     harness.handle(ManagerEvent::Close { job: JOB_0 }).complete(WORKER_1, attempt(2));
     assert_eq!(harness.completion().map(|completion| completion.completed), Some(2));
@@ -150,7 +152,7 @@ fn configured_placement_policy_selects_workers() {
 #[test]
 fn task_state_is_compact_enough_for_million_tasks() {
     let mut harness = ManagerHarness::new();
-    harness.handle_unchecked(ManagerEvent::Submit(vec![test_job(Tasks(1_000_000))]));
+    harness.handle_unchecked(ManagerEvent::Submit(vec![test_job(TaskCount(1_000_000))]));
     assert!(size_of::<Task>() <= 40, "{}", size_of::<Task>());
     assert_eq!(harness.manager.counts().total, 1_000_000);
 }
@@ -168,11 +170,14 @@ fn recalled_message_is_ignored_for_running_attempt() {
 fn recalled_message_is_ignored_for_superseded_running_attempt() {
     let mut harness = ManagerHarness::new();
     harness
-        .submit(open_job(Tasks(1)))
+        .submit(open_job(TaskCount(1)))
         .join(WORKER_1, SlotCount(1))
         .start(WORKER_1, attempt(1))
         .join(WORKER_2, SlotCount(1));
-    harness.advance_with_heartbeats(&[WORKER_2], secs(30)).start(WORKER_2, attempt(2)).complete(WORKER_2, attempt(2));
+    harness
+        .advance_with_heartbeats(&[WORKER_2], UNHEALTHY_TIMEOUT)
+        .start(WORKER_2, attempt(2))
+        .complete(WORKER_2, attempt(2));
     assert!(harness.has_sent(&ToAgent::Cancel { attempt: attempt(1) }), "{:?}", harness.effects);
     harness.confirm_recall(WORKER_1, attempt(1));
     assert_eq!(
@@ -189,7 +194,7 @@ fn permanent_failure_keeps_result_of_last_attempt() {
         AttemptOutcome::Failed { reason: "exit 3".into(), cause: FailureCause::Task, result }
     };
     let mut harness = ManagerHarness::new();
-    harness.submit(JobSpec { retries: 1, ..test_job(Tasks(1)) }).join(WORKER_1, SlotCount(1)).finish(
+    harness.submit(JobSpec { retries: 1, ..test_job(TaskCount(1)) }).join(WORKER_1, SlotCount(1)).finish(
         WORKER_1,
         attempt(1),
         failure_with_result(),
@@ -215,9 +220,9 @@ fn attempt_count_includes_lost_attempts() {
         attempt(2),
         "no",
     );
-    let third_start =
+    let expected_start =
         ToAgent::Start { attempt: attempt(3), task: task(0), attempt_count: 3, payload: TaskPayload::JobKernel };
-    assert!(harness.has_sent(&third_start), "{:?}", harness.effects);
+    assert!(harness.has_sent(&expected_start), "{:?}", harness.effects);
 }
 
 #[test]
@@ -228,15 +233,15 @@ fn attempt_count_excludes_recalled_attempts() {
         .join(WORKER_1, SlotCount(1))
         .join(WORKER_2, SlotCount(1))
         .confirm_recall(WORKER_1, attempt(2));
-    let second_start =
+    let expected_start =
         ToAgent::Start { attempt: attempt(3), task: task(1), attempt_count: 1, payload: TaskPayload::JobKernel };
-    assert!(harness.has_sent(&second_start), "{:?}", harness.effects);
+    assert!(harness.has_sent(&expected_start), "{:?}", harness.effects);
 }
 
 #[test]
 fn higher_priority_tasks_and_their_retries_start_first() {
     let mut harness = ManagerHarness::new();
-    harness.submit_tasks(2).submit(JobSpec { priority: 1, ..test_job(Tasks(2)) }).join(WORKER_1, SlotCount(1));
+    harness.submit_tasks(2).submit(JobSpec { priority: 1, ..test_job(TaskCount(2)) }).join(WORKER_1, SlotCount(1));
     assert_eq!(
         harness.assigned_tasks(),
         [task_in(JOB_1, 0), task_in(JOB_1, 1)],
@@ -258,15 +263,17 @@ fn retries_for_changed_inputs_are_limited() {
         );
         !harness.delivered_outcomes().is_empty()
     });
-    assert_eq!(attempt_count, Some(MAX_INPUT_CHANGES + test_job(Tasks(1)).retries));
+    // The change that reaches the limit counts as the task's first failure. The task's regular retries follow.
+    assert_eq!(attempt_count, Some(MAX_INPUT_CHANGES + test_job(TaskCount(1)).retries));
     let outcome = harness.delivered_outcomes()[0];
     assert_eq!((outcome.state, outcome.reason.as_deref()), (TaskLifecycle::Failed, Some("its input x is gone")));
 }
 
 #[test]
-fn tasks_requeued_from_lost_host_share_one_queue_head() {
+fn tasks_requeued_from_lost_host_form_one_placement_candidate() {
     let mut harness = ManagerHarness::new();
     harness.submit_tasks(100).join(WORKER_1, SlotCount(16)).join(WORKER_2, SlotCount(4)).mark_host_down(HOST_1);
     assert!(harness.manager.queue.len() > 50);
+    // The queue's heads are the candidates for placement. Interchangeable tasks are represented by the first one.
     assert_eq!(harness.manager.queue.heads().count(), 1);
 }

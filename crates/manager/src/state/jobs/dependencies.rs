@@ -1,8 +1,8 @@
 //! Dependencies between jobs.
 //!
-//! A dependency on an entire job is tracked by the dependent job's gate. A per-task dependency is looked up by index
-//! when the upstream task finishes, so tasks need no dependency lists. The cost of finishing a task does not grow with
-//! the number of jobs, or with a job's other dependencies.
+//! A job's dependencies on entire jobs are summarized in its *gate* ([`DependencyGate`]). A per-task dependency is
+//! looked up by index when the upstream task finishes, so tasks need no dependency lists. The cost of finishing a task
+//! does not grow with the number of jobs, or with a job's other dependencies.
 
 use titan_proto::id::{JobId, TaskId};
 
@@ -29,13 +29,13 @@ pub(crate) struct DependentJob {
     pub(crate) allows_failure: bool,
 }
 
-/// A change that may unblock or cancel dependent tasks.
+/// A consequence of a task's finishing that may unblock or cancel dependent tasks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum FinishEvent {
     /// A task has reached a final state.
-    Task(TaskId),
-    /// A job has finished, or has its first FAILED or CANCELLED task.
-    Job(JobId),
+    TaskFinished(TaskId),
+    /// A job has finished, or one of its tasks is FAILED or CANCELLED and may fail the gates of dependent jobs.
+    JobFinishedOrFailed(JobId),
 }
 
 /// The combined state of a task's per-task dependencies.
@@ -51,11 +51,11 @@ pub(crate) enum DependencyStatus {
 
 impl JobTable {
     /// Recomputes a job's gate from all of its dependencies, unless the gate is already open.
-    pub(crate) fn reset_gate(&mut self, job: JobId, services: &ServiceTable) {
+    pub(crate) fn recompute_gate(&mut self, job: JobId, services: &ServiceTable) {
         if self[job].gate == DependencyGate::Open {
             return;
         }
-        self.job_mut(job).satisfied_dependencies = 0;
+        self.job_mut(job).satisfied_prefix_len = 0;
         let mut strict_dependencies = self[job]
             .spec
             .dependencies
@@ -69,22 +69,24 @@ impl JobTable {
 
     /// Opens a job's gate if all of its upstream jobs have finished and all of its services are up.
     pub(crate) fn try_open_gate(&mut self, job: JobId, services: &ServiceTable) {
-        let ManagedJob { spec, satisfied_dependencies: satisfied_count, .. } = &self[job];
+        let ManagedJob { spec, satisfied_prefix_len, .. } = &self[job];
         let is_satisfied = |dependency: &&JobDependency| {
             let upstream = &self[dependency.job];
-            let has_completed = upstream.is_finished() && upstream.first_unsuccessful.is_none();
+            let has_completed = upstream.is_finished() && upstream.failure_cause_index.is_none();
             match upstream.spec.service {
-                Some(_) => has_completed || services.is_up(dependency.job) || services.was_shut_down(dependency.job),
-                // If the upstream job has just failed, its pending finish event will fail the gate.
+                Some(_) => {
+                    has_completed || services.is_up(dependency.job) || services.was_shut_down_previously(dependency.job)
+                }
+                // A failed upstream job is not handled here: its finish event is still queued, and will fail the gate.
                 None => {
                     has_completed || dependency.is_per_task || (upstream.is_finished() && dependency.allows_failure)
                 }
             }
         };
-        let satisfied_count =
-            satisfied_count + spec.dependencies[*satisfied_count..].iter().take_while(is_satisfied).count();
+        let unchecked_dependencies = &spec.dependencies[*satisfied_prefix_len..];
+        let satisfied_count = satisfied_prefix_len + unchecked_dependencies.iter().take_while(is_satisfied).count();
         let job = self.job_mut(job);
-        job.satisfied_dependencies = satisfied_count;
+        job.satisfied_prefix_len = satisfied_count;
         job.gate =
             if satisfied_count == job.spec.dependencies.len() { DependencyGate::Open } else { DependencyGate::Waiting };
     }
@@ -96,8 +98,8 @@ impl JobTable {
     /// Returns the task that makes a job count as failed for its dependents. A service counts as failed only when too
     /// few replicas remain.
     pub(crate) fn failure_cause(&self, job: JobId) -> Option<TaskId> {
-        let ManagedJob { spec, tasks, first_unsuccessful, .. } = &self[job];
-        let index = (*first_unsuccessful)?;
+        let ManagedJob { spec, tasks, failure_cause_index, .. } = &self[job];
+        let index = (*failure_cause_index)?;
         let failed_count = || tasks.iter().filter(|task| task.state == TaskState::Failed).count();
         let has_failed =
             spec.service.as_ref().is_none_or(|service| tasks.len() < failed_count() + service.min_ready as usize);
@@ -105,23 +107,23 @@ impl JobTable {
     }
 
     /// Restores a FAILED task as the cause that dependent tasks cite when they are cancelled.
-    pub(crate) fn restore_first_failure(&mut self, task: TaskId) {
+    pub(crate) fn restore_failure_cause(&mut self, task: TaskId) {
         if self.state(task) == TaskState::Failed {
-            self.job_mut(task.job).first_unsuccessful = Some(task.index);
+            self.job_mut(task.job).failure_cause_index = Some(task.index);
         }
     }
 
-    /// Recomputes a job's first FAILED or CANCELLED task after some tasks were reopened.
-    pub(crate) fn recompute_first_unsuccessful(&mut self, job: JobId) {
+    /// Recomputes a job's failure cause, as its first FAILED or CANCELLED task, after some tasks were reopened.
+    pub(crate) fn recompute_failure_cause(&mut self, job: JobId) {
         let is_unsuccessful = |task: &TaskId| matches!(self.state(*task), TaskState::Failed | TaskState::Cancelled);
-        let first_unsuccessful = self[job].first_unsuccessful.and_then(|_| self.tasks(job).find(is_unsuccessful));
-        self.job_mut(job).first_unsuccessful = first_unsuccessful.map(|task| task.index);
+        let first_unsuccessful_task = self[job].failure_cause_index.and_then(|_| self.tasks(job).find(is_unsuccessful));
+        self.job_mut(job).failure_cause_index = first_unsuccessful_task.map(|task| task.index);
     }
 
-    /// Returns true if tasks that need a service have run, or are running.
-    pub(crate) fn was_used(&self, service: JobId) -> bool {
-        let users = self[service].dependents.iter().map(|dependent| &self[dependent.job]);
-        let mut tasks = users.filter(|job| job.spec.service.is_none()).flat_map(|job| job.tasks.iter());
+    /// Returns true if any task that depends on a service is running or has completed.
+    pub(crate) fn was_service_used(&self, service: JobId) -> bool {
+        let dependent_jobs = self[service].dependents.iter().map(|dependent| &self[dependent.job]);
+        let mut tasks = dependent_jobs.filter(|job| job.spec.service.is_none()).flat_map(|job| job.tasks.iter());
         tasks.any(|task| matches!(task.state, TaskState::Completed | TaskState::Live(_)))
     }
 
@@ -149,8 +151,11 @@ impl JobTable {
                 let upstream_task = TaskId { job: dependency.job, index };
                 match upstream.tasks.get(index) {
                     None if upstream.spec.is_closed => {
-                        let number = u64::from(index / upstream.spec.group_size) + 1;
-                        return DependencyStatus::Unsatisfiable(format!("{} has no task {number}", upstream.spec.name));
+                        let group_number = u64::from(index / upstream.spec.group_size) + 1;
+                        return DependencyStatus::Unsatisfiable(format!(
+                            "{} has no task {group_number}",
+                            upstream.spec.name
+                        ));
                     }
                     None => status = DependencyStatus::Pending,
                     Some(task) if !task.state.is_final() => status = DependencyStatus::Pending,
@@ -162,6 +167,7 @@ impl JobTable {
         status
     }
 
+    /// Describes a FAILED or CANCELLED task for its dependents. Users see tasks numbered by group, starting at 1.
     pub(crate) fn describe_failure(&self, task: TaskId) -> String {
         let state_name = if self[task].state == TaskState::Failed { "FAILED" } else { "CANCELLED" };
         let JobSpec { name, group_size, .. } = &self[task.job].spec;

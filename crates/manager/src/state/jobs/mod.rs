@@ -29,24 +29,26 @@ pub(crate) struct ManagedJob {
     tasks: TaskList,
     /// Number of tasks in a final state.
     pub(crate) finished_count: u32,
-    /// Index of the first task that became FAILED or CANCELLED. For a service, the latest such task.
-    pub(crate) first_unsuccessful: Option<u32>,
+    /// Index of the FAILED or CANCELLED task that dependent tasks cite when they cannot run. This is the first such
+    /// task, or the latest one for a service.
+    pub(crate) failure_cause_index: Option<u32>,
     /// Jobs that depend on this one.
     pub(crate) dependents: Vec<DependentJob>,
+    /// Whether the job's dependencies on entire jobs allow its tasks to start.
     pub(crate) gate: DependencyGate,
-    /// Number of leading dependencies that are known to be satisfied. They are not checked again.
-    pub(crate) satisfied_dependencies: usize,
+    /// Number of leading entries of `spec.dependencies` that are known to be satisfied. They are not checked again.
+    pub(crate) satisfied_prefix_len: usize,
     pub(crate) durations: TaskDurations,
-    /// For each host, the number of tasks that it rejected for a missing requirement since it last completed a task of
-    /// this job.
+    /// For each host, the number of consecutive tasks of this job that it has rejected because it lacks something that
+    /// they require. A completed task resets the count.
     pub(crate) rejections: SortedMap<HostId, u32>,
     /// Hosts on which the job's setup has failed, each with the reported reason.
     pub(crate) excluded_hosts: SortedMap<HostId, String>,
 }
 
 impl ManagedJob {
-    /// Returns the indexes of a group's tasks, whether these tasks exist or not.
-    pub(crate) fn group_range(&self, group_index: u32) -> std::ops::Range<u32> {
+    /// Returns the task indexes of a group (see [`JobSpec::group_size`]), whether these tasks exist or not.
+    pub(crate) fn group_range(&self, group_index: u32) -> Range<u32> {
         let first = group_index.saturating_mul(self.spec.group_size);
         first..first.saturating_add(self.spec.group_size)
     }
@@ -60,7 +62,7 @@ impl ManagedJob {
         self.spec.dependencies.iter().any(|dependency| dependency.job == upstream)
     }
 
-    /// Returns the dependencies in which each task waits only for the upstream task with the same index.
+    /// Returns the dependencies in which each group of tasks waits only for the upstream group with the same index.
     pub(crate) fn per_task_dependencies(&self) -> impl Iterator<Item = &JobDependency> {
         self.spec.dependencies.iter().filter(|dependency| dependency.is_per_task)
     }
@@ -75,12 +77,14 @@ pub(crate) struct JobTable {
     /// The total number of tasks, and the number in each final state.
     counts: TaskCounts,
     /// Number of jobs that may grow.
-    open_count: usize,
-    min_slot_bytes: Option<u64>,
-    /// Number of jobs for each value of [`TaskDurations::queue_depth`].
-    queue_depths: SortedMap<u32, usize>,
+    open_job_count: usize,
+    /// The smallest memory per slot that any job requires.
+    min_slot_memory_bytes: Option<u64>,
+    /// Number of jobs for each value of [`TaskDurations::queue_depth`]. Only the largest key is used, so jobs that
+    /// still have the initial depth of 1 are not counted.
+    job_count_by_queue_depth: SortedMap<u32, usize>,
     /// For each host, the number of jobs whose setup has failed there.
-    failed_setups: SortedMap<HostId, usize>,
+    failed_setup_counts: SortedMap<HostId, usize>,
     /// The result of each task in [`TaskState::Committing`].
     commits: SortedMap<TaskId, AcceptedResult>,
     /// Finished tasks and jobs whose dependents have not been reevaluated yet. Empty between manager events.
@@ -91,8 +95,8 @@ impl JobTable {
     /// Adds an open job without tasks, and restores its excluded hosts and task durations.
     pub(crate) fn add(&mut self, spec: JobSpec, schedule: &mut RecoveredSchedule, services: &ServiceTable) -> JobId {
         let job = JobId(self.jobs.len() as u32);
-        self.open_count += 1;
-        self.min_slot_bytes = Some(self.min_slot_bytes.unwrap_or(u64::MAX).min(spec.slot_memory_bytes));
+        self.open_job_count += 1;
+        self.min_slot_memory_bytes = Some(self.min_slot_memory_bytes.unwrap_or(u64::MAX).min(spec.slot_memory_bytes));
         for &JobDependency { job: upstream, is_per_task, allows_failure } in &spec.dependencies {
             assert!(upstream < job, "a job can only depend on earlier jobs");
             self.job_mut(upstream).dependents.push(DependentJob { job, is_per_task, allows_failure });
@@ -101,10 +105,10 @@ impl JobTable {
             spec: JobSpec { is_closed: false, task_count: 0, ..spec },
             tasks: TaskList::default(),
             finished_count: 0,
-            first_unsuccessful: None,
+            failure_cause_index: None,
             dependents: Vec::new(),
             gate: DependencyGate::Waiting,
-            satisfied_dependencies: 0,
+            satisfied_prefix_len: 0,
             durations: TaskDurations::default(),
             rejections: SortedMap::new(),
             excluded_hosts: SortedMap::new(),
@@ -118,7 +122,7 @@ impl JobTable {
             .unwrap_or_default()
             .samples()
             .for_each(|duration| self.record_duration(job, duration));
-        self.reset_gate(job, services);
+        self.recompute_gate(job, services);
         job
     }
 
@@ -133,17 +137,17 @@ impl JobTable {
     }
 
     pub(crate) fn close(&mut self, job: JobId) {
-        self.open_count -= usize::from(!std::mem::replace(&mut self.job_mut(job).spec.is_closed, true));
+        self.open_job_count -= usize::from(!std::mem::replace(&mut self.job_mut(job).spec.is_closed, true));
     }
 
-    /// Switches a service to a new version, and clears the host failures of the old version.
+    /// Switches a service to a new version, and clears the rejections and excluded hosts of the old version.
     pub(crate) fn update_service(&mut self, job: JobId, spec: JobSpec) {
         let JobSpec { work, service, retries, retry_delay, .. } = spec;
         let job = &mut self.jobs[job.0 as usize];
         job.spec = JobSpec { work, service, retries, retry_delay, ..job.spec.clone() };
         job.rejections.clear();
         for host in std::mem::take(&mut job.excluded_hosts).into_keys() {
-            *self.failed_setups.entry(host).or_default() -= 1;
+            *self.failed_setup_counts.entry(host).or_default() -= 1;
         }
     }
 
@@ -176,15 +180,16 @@ impl JobTable {
         let job = &mut self.jobs[task.job.0 as usize];
         job.finished_count += 1;
         // A service fails only when too few replicas remain, so every failed replica triggers a new check.
-        let is_first_unsuccessful =
-            state != TaskState::Completed && (job.first_unsuccessful.is_none() || job.spec.service.is_some());
-        if is_first_unsuccessful {
-            job.first_unsuccessful = Some(task.index);
+        let is_new_failure_cause =
+            state != TaskState::Completed && (job.failure_cause_index.is_none() || job.spec.service.is_some());
+        if is_new_failure_cause {
+            job.failure_cause_index = Some(task.index);
         }
         if !job.dependents.is_empty() {
-            self.finish_events.push(FinishEvent::Task(task));
-            self.finish_events
-                .extend((is_first_unsuccessful || job.is_finished()).then_some(FinishEvent::Job(task.job)));
+            self.finish_events.push(FinishEvent::TaskFinished(task));
+            self.finish_events.extend(
+                (is_new_failure_cause || job.is_finished()).then_some(FinishEvent::JobFinishedOrFailed(task.job)),
+            );
         }
         previous
     }
@@ -205,10 +210,10 @@ impl JobTable {
         durations.record(duration);
         let new_depth = durations.queue_depth();
         if new_depth != old_depth {
-            *self.queue_depths.entry(new_depth).or_default() += 1;
-            match self.queue_depths.get_mut(&old_depth) {
+            *self.job_count_by_queue_depth.entry(new_depth).or_default() += 1;
+            match self.job_count_by_queue_depth.get_mut(&old_depth) {
                 Some(job_count @ 2..) => *job_count -= 1,
-                _ => drop(self.queue_depths.remove(&old_depth)),
+                _ => drop(self.job_count_by_queue_depth.remove(&old_depth)),
             }
         }
     }
@@ -228,22 +233,23 @@ impl JobTable {
     /// Records that a job's setup failed on a host. Returns true if the host was not already excluded.
     pub(crate) fn exclude_host(&mut self, job: JobId, host: HostId, reason: String) -> bool {
         let is_new = self.job_mut(job).excluded_hosts.insert(host, reason).is_none();
-        *self.failed_setups.entry(host).or_default() += usize::from(is_new);
+        *self.failed_setup_counts.entry(host).or_default() += usize::from(is_new);
         is_new
     }
 
+    /// Returns true if the setup of every job has failed on this host.
     pub(crate) fn fails_all_setups(&self, host: HostId) -> bool {
-        self.failed_setups.get(&host) == Some(&self.jobs.len())
+        self.failed_setup_counts.get(&host) == Some(&self.jobs.len())
     }
 
-    /// Advances the start of [`JobTable::unfinished`].
-    pub(crate) fn skip_finished(&mut self) {
+    /// Advances past the leading jobs that have finished, so that [`JobTable::possibly_unfinished`] skips them.
+    pub(crate) fn advance_finished_prefix(&mut self) {
         self.finished_prefix_len +=
             self.jobs[self.finished_prefix_len..].iter().take_while(|job| job.is_finished()).count();
     }
 
     /// Returns the jobs, skipping the leading ones that are known to be finished.
-    pub(crate) fn unfinished(&self) -> impl Iterator<Item = (JobId, &ManagedJob)> {
+    pub(crate) fn possibly_unfinished(&self) -> impl Iterator<Item = (JobId, &ManagedJob)> {
         (self.finished_prefix_len as u32..).map(JobId).zip(&self.jobs[self.finished_prefix_len..])
     }
 
@@ -275,24 +281,26 @@ impl JobTable {
         self.state(task) == TaskState::Pending
     }
 
+    /// Returns true if two attempts of a task may run at the same time.
     pub(crate) fn allows_overlap(&self, task: TaskId) -> bool {
         self[task.job].spec.rerun != RerunPolicy::Lost
     }
 
+    /// Returns true if a job is a service in which tasks store data.
     pub(crate) fn is_stateful(&self, job: JobId) -> bool {
         self[job].spec.service.as_ref().is_some_and(|service| service.is_stateful)
     }
 
-    /// Returns the task counts. Tasks on workers are not counted as SCHEDULED or RUNNING, but committing tasks count as
-    /// RUNNING.
+    /// Returns the task counts. This table does not track attempts on workers, so `scheduled` is zero, and `running`
+    /// counts only the tasks whose outputs are being committed.
     pub(crate) fn counts(&self) -> TaskCounts {
-        TaskCounts { running: self.commits.len() as u64, is_growing: self.open_count > 0, ..self.counts }
+        TaskCounts { running: self.commits.len() as u64, is_growing: self.open_job_count > 0, ..self.counts }
     }
 
     /// Returns true if all tasks are in a final state, and either all jobs are closed or the batch is stopping.
     pub(crate) fn have_all_finished(&self, is_stopping: bool) -> bool {
         let TaskCounts { total, completed, failed, cancelled, .. } = self.counts;
-        !self.is_empty() && (is_stopping || self.open_count == 0) && completed + failed + cancelled == total
+        !self.is_empty() && (is_stopping || self.open_job_count == 0) && completed + failed + cancelled == total
     }
 
     pub(crate) fn commits(&self) -> &SortedMap<TaskId, AcceptedResult> {
@@ -300,13 +308,13 @@ impl JobTable {
     }
 
     /// Returns the smallest memory per slot that any job requires.
-    pub(crate) fn min_slot_bytes(&self) -> u64 {
-        self.min_slot_bytes.unwrap_or(0)
+    pub(crate) fn min_slot_memory_bytes(&self) -> u64 {
+        self.min_slot_memory_bytes.unwrap_or(0)
     }
 
     /// Returns the largest number of queued attempts per slot that any job allows.
     pub(crate) fn max_queue_depth(&self) -> u32 {
-        self.queue_depths.last_key_value().map_or(1, |(depth, _)| *depth)
+        self.job_count_by_queue_depth.last_key_value().map_or(1, |(depth, _)| *depth)
     }
 
     fn job_mut(&mut self, job: JobId) -> &mut ManagedJob {
@@ -340,10 +348,14 @@ impl JobTable {
         let final_counts = [TaskState::Completed, TaskState::Failed, TaskState::Cancelled].map(count);
         assert_eq!([completed, failed, cancelled], final_counts, "the counters of final states");
         assert!(self.commits.keys().all(|task| self.state(*task) == TaskState::Committing), "tasks being committed");
-        assert_eq!(self.open_count, self.jobs.iter().filter(|job| !job.spec.is_closed).count(), "jobs that may grow");
+        assert_eq!(
+            self.open_job_count,
+            self.jobs.iter().filter(|job| !job.spec.is_closed).count(),
+            "jobs that may grow"
+        );
         let max_queue_depth = self.jobs.iter().map(|job| job.durations.queue_depth()).max().unwrap_or(1);
         assert_eq!(self.max_queue_depth(), max_queue_depth, "the maximum queue depth");
-        for (host, job_count) in &self.failed_setups {
+        for (host, job_count) in &self.failed_setup_counts {
             let failing_count = self.jobs.iter().filter(|job| job.excluded_hosts.contains_key(host)).count();
             assert_eq!(*job_count, failing_count, "jobs whose setup fails on {host:?}");
         }

@@ -8,9 +8,10 @@ use std::ops::{Index, IndexMut};
 
 use titan_proto::id::AttemptId;
 
-const COMPLETED: Task = Task { state: TaskState::Completed, attempt_count: 0, failures: 0, losses: 0 };
-const FAILED: Task = Task { state: TaskState::Failed, ..COMPLETED };
-const CANCELLED: Task = Task { state: TaskState::Cancelled, ..COMPLETED };
+// Stand-ins for compacted tasks, whose counters are not retained.
+const COMPACTED_COMPLETED: Task = Task { state: TaskState::Completed, attempt_count: 0, failures: 0, losses: 0 };
+const COMPACTED_FAILED: Task = Task { state: TaskState::Failed, ..COMPACTED_COMPLETED };
+const COMPACTED_CANCELLED: Task = Task { state: TaskState::Cancelled, ..COMPACTED_COMPLETED };
 
 /// State of a task, with counters of its attempts.
 #[derive(Debug, Clone, Default)]
@@ -91,27 +92,27 @@ impl TaskState {
 pub(crate) struct TaskList {
     /// Final states of the compacted tasks, as pairs of a run's exclusive end index and its state.
     compacted_runs: Vec<(u32, TaskState)>,
-    /// Number of compacted tasks, which is also the index of the first task in `entries`.
+    /// Number of compacted tasks, which is also the index of the first task in `uncompacted`.
     compacted_len: u32,
-    entries: VecDeque<Task>,
+    uncompacted: VecDeque<Task>,
 }
 
 impl TaskList {
     /// Returns the number of tasks, including compacted ones.
     pub(crate) fn len(&self) -> usize {
-        self.compacted_len as usize + self.entries.len()
+        self.compacted_len as usize + self.uncompacted.len()
     }
 
     /// Returns a task, if it exists. For a compacted task, only the state is accurate; the counters are zero.
     pub(crate) fn get(&self, index: u32) -> Option<&Task> {
         match index.checked_sub(self.compacted_len) {
-            Some(offset) => self.entries.get(offset as usize),
+            Some(offset) => self.uncompacted.get(offset as usize),
             None => {
                 let run_index = self.compacted_runs.partition_point(|(run_end, _)| *run_end <= index);
                 Some(match self.compacted_runs[run_index].1 {
-                    TaskState::Failed => &FAILED,
-                    TaskState::Cancelled => &CANCELLED,
-                    _ => &COMPLETED,
+                    TaskState::Failed => &COMPACTED_FAILED,
+                    TaskState::Cancelled => &COMPACTED_CANCELLED,
+                    _ => &COMPACTED_COMPLETED,
                 })
             }
         }
@@ -119,21 +120,21 @@ impl TaskList {
 
     /// Appends `count` new tasks, and compacts the leading tasks that have finished.
     pub(crate) fn grow(&mut self, count: u32) {
-        while let Some(final_state) = self.entries.front().map(|task| task.state).filter(|state| state.is_final()) {
-            self.entries.pop_front();
+        while let Some(final_state) = self.uncompacted.front().map(|task| task.state).filter(|state| state.is_final()) {
+            self.uncompacted.pop_front();
             self.compacted_len += 1;
             match self.compacted_runs.last_mut() {
                 Some((run_end, state)) if *state == final_state => *run_end = self.compacted_len,
                 _ => self.compacted_runs.push((self.compacted_len, final_state)),
             }
         }
-        self.entries.extend(std::iter::repeat_n(Task::default(), count as usize));
+        self.uncompacted.extend(std::iter::repeat_n(Task::default(), count as usize));
     }
 
     /// Makes a task PENDING again, even if it was compacted.
     pub(crate) fn reopen(&mut self, index: u32) {
         while self.compacted_len > index {
-            self.entries.push_front(self[self.compacted_len - 1].clone());
+            self.uncompacted.push_front(self[self.compacted_len - 1].clone());
             self.compacted_len -= 1;
         }
         let last_run_index = self.compacted_runs.partition_point(|(run_end, _)| *run_end < self.compacted_len);
@@ -161,7 +162,7 @@ impl Index<u32> for TaskList {
 impl IndexMut<u32> for TaskList {
     fn index_mut(&mut self, index: u32) -> &mut Task {
         let offset = index.checked_sub(self.compacted_len).expect("a compacted task is never modified");
-        &mut self.entries[offset as usize]
+        &mut self.uncompacted[offset as usize]
     }
 }
 
@@ -178,7 +179,8 @@ mod tests {
             tasks[index as u32].state = state;
         }
         tasks.grow(1);
-        assert_eq!((tasks.len(), tasks.entries.len(), tasks.compacted_runs.len()), (401, 1, 300));
+        // Each cycle of four states forms three runs, because the two COMPLETED tasks share one.
+        assert_eq!((tasks.len(), tasks.uncompacted.len(), tasks.compacted_runs.len()), (401, 1, 300));
         for (index, state) in final_states.into_iter().cycle().take(400).enumerate() {
             assert_eq!(tasks[index as u32].state, state, "task {index}");
         }
@@ -192,6 +194,6 @@ mod tests {
         tasks.grow(3);
         tasks[1].state = TaskState::Completed;
         tasks.grow(1);
-        assert_eq!((tasks.len(), tasks.entries.len()), (4, 4));
+        assert_eq!((tasks.len(), tasks.uncompacted.len()), (4, 4));
     }
 }

@@ -1,4 +1,5 @@
-//! The state of services: which jobs need them, and where their replicas are ready.
+//! The state of services: which jobs need them, and the endpoints (network addresses) at which their replicas are
+//! ready.
 
 mod updates;
 
@@ -20,14 +21,14 @@ const STABILITY_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// The state of all services.
 ///
-/// Invariants: only live attempts are ready or being replaced, and a service never returns to
-/// [`ServicePhase::Running`].
+/// Invariants: only live attempts are ready or being replaced, and a service never returns to [`ServicePhase::Running`]
+/// after it has left that phase.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceTable {
     services: SortedMap<JobId, ManagedService>,
-    has_regular_jobs: bool,
+    has_non_service_jobs: bool,
     /// Number of unfinished jobs that are not services.
-    unfinished_jobs: usize,
+    unfinished_job_count: usize,
     /// Services that are moving off draining hosts, and the services that depend on them.
     moving: SortedSet<JobId>,
 }
@@ -54,7 +55,7 @@ struct ManagedService {
     /// Why a replica has failed permanently.
     permanent_failure: Option<String>,
     /// Attempts that were asked to stop so that new attempts can replace them.
-    replaced_attempts: SortedSet<AttemptId>,
+    attempts_being_replaced: SortedSet<AttemptId>,
     update: RollingUpdate,
     /// The endpoint at which each replica was last ready.
     last_endpoints: SortedMap<u32, ServiceEndpoint>,
@@ -63,10 +64,11 @@ struct ManagedService {
     /// The attempt of each replica that most recently became ready, and when. An adopted attempt may not have reported
     /// its readiness to this manager yet.
     ready_since: SortedMap<u32, (AttemptId, Timestamp)>,
-    /// Whether a previous manager may have published addresses without journaling them, as in batch format 3.
-    may_have_unlogged_endpoints: bool,
-    /// Set if a previous manager shut the service down. The value is true if the service was retired.
-    was_retired: Option<bool>,
+    /// Whether a previous manager may have published endpoints without journaling them, as managers of batch format 3
+    /// did.
+    may_have_unjournaled_endpoints: bool,
+    /// Set if a previous manager shut the service down. The value is true if it chose [`ServicePhase::Retired`].
+    previous_shutdown_decision: Option<bool>,
 }
 
 /// A replica that is ready.
@@ -76,12 +78,12 @@ pub(crate) struct ReadyReplica {
     pub(crate) endpoint: ServiceEndpoint,
 }
 
-/// How the address of a newly ready replica compares with the previously published one.
+/// How the endpoint of a newly ready replica compares with the one that was previously published to its dependents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AddressChange {
     Unchanged,
     Changed,
-    /// A previous manager may have published another address without journaling it.
+    /// A previous manager may have published another endpoint without journaling it.
     Unknown,
 }
 
@@ -97,50 +99,51 @@ impl ServiceTable {
     ) {
         if let Some(service_spec) = &spec.service {
             let unreachable_replicas = recovery.outdated_replicas(job);
-            let RecoveredService { endpoints, mut ready_since, update, was_retired } =
+            let RecoveredService { endpoints, mut ready_since, update, shutdown_decision } =
                 recovery.schedule_mut().services.remove(&job).unwrap_or_default();
             ready_since.values_mut().for_each(|(_, since)| *since = now.min(*since));
             let service = ManagedService {
                 min_ready: service_spec.min_ready as usize,
-                may_have_unlogged_endpoints: epoch > Epoch(1) && endpoints.is_empty(),
+                may_have_unjournaled_endpoints: epoch > Epoch(1) && endpoints.is_empty(),
                 update: RollingUpdate { unreachable_replicas, ..update },
                 last_endpoints: endpoints,
                 last_failures: recovery.schedule_mut().last_failures.remove(&job).unwrap_or_default(),
                 ready_since,
-                was_retired,
+                previous_shutdown_decision: shutdown_decision,
                 ..ManagedService::default()
             };
             self.services.insert(job, service);
         }
-        self.has_regular_jobs |= spec.service.is_none();
-        self.add_user(job, &spec.dependencies);
+        self.has_non_service_jobs |= spec.service.is_none();
+        self.add_unfinished_job(job, &spec.dependencies);
     }
 
-    /// Registers a new or reopened job as a user of the services that it depends on.
-    pub(crate) fn add_user(&mut self, job: JobId, dependencies: &[JobDependency]) {
-        self.update_user_counts(job, dependencies, |count| *count += 1);
+    /// Counts a new or reopened job as unfinished, and as a dependent of the services that it needs.
+    pub(crate) fn add_unfinished_job(&mut self, job: JobId, dependencies: &[JobDependency]) {
+        self.update_job_counts(job, dependencies, |count| *count += 1);
     }
 
-    /// Undoes [`ServiceTable::add_user`] when the job has finished.
-    pub(crate) fn remove_user(&mut self, job: JobId, dependencies: &[JobDependency]) {
-        self.update_user_counts(job, dependencies, |count| *count -= 1);
+    /// Undoes [`ServiceTable::add_unfinished_job`] when the job has finished.
+    pub(crate) fn remove_unfinished_job(&mut self, job: JobId, dependencies: &[JobDependency]) {
+        self.update_job_counts(job, dependencies, |count| *count -= 1);
     }
 
-    fn update_user_counts(&mut self, job: JobId, dependencies: &[JobDependency], update: fn(&mut usize)) {
+    fn update_job_counts(&mut self, job: JobId, dependencies: &[JobDependency], update_count: fn(&mut usize)) {
         if !self.contains(job) {
-            update(&mut self.unfinished_jobs);
+            update_count(&mut self.unfinished_job_count);
         }
         for dependency in dependencies {
             if let Some(service) = self.services.get_mut(&dependency.job) {
-                update(service.dependent_count.get_or_insert(0));
+                update_count(service.dependent_count.get_or_insert(0));
             }
         }
     }
 
-    /// Returns the last running service that is no longer needed.
+    /// Returns a running service that is no longer needed. The latest job comes first, so that a service shuts down
+    /// before the services that it depends on.
     pub(crate) fn next_unneeded(&self, is_stopping: bool) -> Option<JobId> {
         // In a batch that has only services, they run until the batch is stopped.
-        let is_batch_done = self.unfinished_jobs == 0 && (self.has_regular_jobs || is_stopping);
+        let is_batch_done = self.unfinished_job_count == 0 && (self.has_non_service_jobs || is_stopping);
         let is_unneeded = |service: &ManagedService| {
             service.phase == ServicePhase::Running && service.dependent_count.map_or(is_batch_done, |count| count == 0)
         };
@@ -150,15 +153,18 @@ impl ServiceTable {
     /// Shuts a service down and returns whether it is retired. A previous manager's decision overrides `is_retired`.
     pub(crate) fn shut_down(&mut self, job: JobId, is_retired: bool) -> bool {
         let service = self.service_mut(job);
-        service.phase =
-            if service.was_retired.unwrap_or(is_retired) { ServicePhase::Retired } else { ServicePhase::Stopped };
+        service.phase = if service.previous_shutdown_decision.unwrap_or(is_retired) {
+            ServicePhase::Retired
+        } else {
+            ServicePhase::Stopped
+        };
         service.phase == ServicePhase::Retired
     }
 
     /// Returns true if a previous manager shut the service down. All tasks that need it had finished or were cancelled
     /// by then.
-    pub(crate) fn was_shut_down(&self, job: JobId) -> bool {
-        self.services.get(&job).is_some_and(|service| service.was_retired.is_some())
+    pub(crate) fn was_shut_down_previously(&self, job: JobId) -> bool {
+        self.services.get(&job).is_some_and(|service| service.previous_shutdown_decision.is_some())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -195,7 +201,7 @@ impl ServiceTable {
         self.services.get(&task.job)?.ready_replicas.get(&task.index)
     }
 
-    /// Records that a replica is ready. Returns `None` if it was already ready at this address.
+    /// Records that a replica is ready. Returns `None` if it was already ready at this endpoint, or is not a replica.
     pub(crate) fn set_ready(
         &mut self,
         task: TaskId,
@@ -219,7 +225,8 @@ impl ServiceTable {
         }
         Some(match service.last_endpoints.insert(task.index, endpoint.clone()) {
             Some(last_endpoint) if last_endpoint != endpoint => AddressChange::Changed,
-            None if service.may_have_unlogged_endpoints && attempt.epoch == epoch => AddressChange::Unknown,
+            // Only an attempt that this manager started can have replaced an unjournaled endpoint.
+            None if service.may_have_unjournaled_endpoints && attempt.epoch == epoch => AddressChange::Unknown,
             _ => AddressChange::Unchanged,
         })
     }
@@ -227,7 +234,7 @@ impl ServiceTable {
     /// Forgets an attempt that is no longer live. Returns true if it was a ready replica.
     pub(crate) fn remove_attempt(&mut self, task: TaskId, attempt: AttemptId) -> bool {
         let Some(service) = self.services.get_mut(&task.job) else { return false };
-        service.replaced_attempts.remove(&attempt);
+        service.attempts_being_replaced.remove(&attempt);
         let was_ready = service.ready_replicas.get(&task.index).is_some_and(|replica| replica.attempt == attempt);
         was_ready && service.ready_replicas.remove(&task.index).is_some()
     }
@@ -268,7 +275,11 @@ impl ServiceTable {
     /// Returns the attempts of a service that are ready or being replaced.
     pub(crate) fn attempts(&self, job: JobId) -> impl Iterator<Item = AttemptId> {
         let service = &self.services[&job];
-        service.ready_replicas.values().map(|replica| replica.attempt).chain(service.replaced_attempts.iter().copied())
+        service
+            .ready_replicas
+            .values()
+            .map(|replica| replica.attempt)
+            .chain(service.attempts_being_replaced.iter().copied())
     }
 
     fn service_mut(&mut self, job: JobId) -> &mut ManagedService {

@@ -1,4 +1,7 @@
-//! The state of rolling updates and of moves off draining hosts.
+//! The state of rolling updates, and of services that are moving off draining hosts.
+//!
+//! A replica that exhausts its restarts during an update is *suspended*: it waits for the next update instead of
+//! failing. Methods that return a [`SavedState`] expect the caller to journal it.
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
@@ -9,13 +12,13 @@ use crate::journal::recovered::schedule::RollingUpdate;
 use crate::saved_state::SavedState;
 
 impl ServiceTable {
-    /// Returns the latest update of a service that is running.
+    /// Returns a service's latest update, or `None` if the job is not a running service.
     pub(crate) fn current_update(&self, job: JobId) -> Option<&RollingUpdate> {
         self.services.get(&job).filter(|service| service.phase == ServicePhase::Running).map(|service| &service.update)
     }
 
-    /// Starts an update, which marks the attempts up to `last_attempt` as outdated. Returns the replicas that the
-    /// previous update had suspended.
+    /// Starts an update, which marks the attempts up to `last_attempt` as outdated. Returns the failure reasons of the
+    /// replicas that the previous update had suspended, by replica index.
     pub(crate) fn start_update(
         &mut self,
         job: JobId,
@@ -27,7 +30,7 @@ impl ServiceTable {
         service.min_ready = spec.service.as_ref().map_or(0, |service_spec| service_spec.min_ready as usize);
         service.permanent_failure = None;
         let update = RollingUpdate {
-            last_before_change: Some(last_attempt),
+            last_old_version_attempt: Some(last_attempt),
             unreachable_replicas,
             is_in_progress: true,
             ..RollingUpdate::default()
@@ -40,16 +43,17 @@ impl ServiceTable {
         SavedState::UpdateFinished { job }
     }
 
-    /// Marks the attempts up to `last_attempt` as outdated, because an address that they were started with has changed.
+    /// Marks the attempts up to `last_attempt` as outdated, because they were given the address of another service, and
+    /// that address has changed.
     pub(crate) fn mark_outdated(&mut self, job: JobId, last_attempt: AttemptId) -> SavedState {
-        let boundary = &mut self.service_mut(job).update.last_before_move;
-        SavedState::ReplicasOutdated {
-            job,
-            last_attempt: *boundary.insert(boundary.map_or(last_attempt, |previous| previous.max(last_attempt))),
-        }
+        let update = &mut self.service_mut(job).update;
+        let last_attempt =
+            update.last_stale_address_attempt.map_or(last_attempt, |previous| previous.max(last_attempt));
+        update.last_stale_address_attempt = Some(last_attempt);
+        SavedState::ReplicasOutdated { job, last_attempt }
     }
 
-    /// Stops the update if the attempt that failed ran the new version.
+    /// Records a replica's failure if the attempt ran the new version. Any recorded failure stops the update.
     pub(crate) fn record_update_failure(&mut self, task: TaskId, attempt: AttemptId, reason: &str) {
         let update = &mut self.service_mut(task.job).update;
         if !update.is_old_version(attempt) {
@@ -88,12 +92,12 @@ impl ServiceTable {
     }
 
     /// Records that a replica was asked to stop so that it can be replaced. Returns false if this was already recorded.
-    pub(crate) fn mark_replaced(&mut self, job: JobId, attempt: AttemptId) -> bool {
-        self.services.get_mut(&job).is_some_and(|service| service.replaced_attempts.insert(attempt))
+    pub(crate) fn mark_being_replaced(&mut self, job: JobId, attempt: AttemptId) -> bool {
+        self.services.get_mut(&job).is_some_and(|service| service.attempts_being_replaced.insert(attempt))
     }
 
     pub(crate) fn is_being_replaced(&self, job: JobId, attempt: AttemptId) -> bool {
-        self.services.get(&job).is_some_and(|service| service.replaced_attempts.contains(&attempt))
+        self.services.get(&job).is_some_and(|service| service.attempts_being_replaced.contains(&attempt))
     }
 
     pub(crate) fn moving(&self) -> &SortedSet<JobId> {

@@ -49,35 +49,37 @@ impl WorkerTable {
         self.worker_of(attempt).is_some_and(Worker::is_healthy)
     }
 
+    /// Returns the ID of the latest attempt that this manager has assigned.
     pub(crate) fn newest_attempt(&self, epoch: Epoch) -> AttemptId {
-        AttemptId { epoch, number: self.started_count }
+        AttemptId { epoch, number: self.last_attempt_number }
     }
 
     pub(crate) fn pending_recalls(&self) -> u32 {
         self.pending_recalls
     }
 
-    /// Assigns a new attempt to a worker. Also returns true if the job's definition must be sent to the worker first.
-    pub(crate) fn start(
+    /// Assigns a new attempt to a worker. Returns its ID, and a flag that is true if the job's definition must be sent
+    /// to the worker first.
+    pub(crate) fn assign(
         &mut self,
         epoch: Epoch,
         task: TaskId,
         worker: WorkerId,
         request: &ResourceRequest,
     ) -> (AttemptId, bool) {
-        self.started_count += 1;
+        self.last_attempt_number += 1;
         let attempt = self.newest_attempt(epoch);
         self.record_pick(worker);
         self.attempts.insert(
             attempt,
             AssignedAttempt { task, worker, phase: AttemptPhase::Scheduled, started_at: None, has_exited: false },
         );
-        let is_new_job = self.update(worker, |assignee| {
+        let needs_job_definition = self.update(worker, |assignee| {
             assignee.attempts.insert(attempt);
             assignee.usage.add(request);
             assignee.known_jobs.insert(task.job)
         });
-        (attempt, is_new_job.expect("the worker is connected"))
+        (attempt, needs_job_definition.expect("the worker is connected"))
     }
 
     /// Adds an attempt that a previous manager started.
@@ -118,7 +120,7 @@ impl WorkerTable {
         Some(*assignment)
     }
 
-    /// Sends a recall request for each of these attempts that has not started yet.
+    /// Asks the workers to give back those of these attempts that have not started yet.
     pub(crate) fn recall(&mut self, attempts: impl IntoIterator<Item = AttemptId>, effects: &mut Vec<ManagerEffect>) {
         for attempt in attempts {
             let AssignedAttempt { phase, worker, .. } = self.attempts[&attempt];
@@ -129,7 +131,7 @@ impl WorkerTable {
         }
     }
 
-    /// Cancels an attempt and ignores its outcome.
+    /// Asks an attempt's worker to cancel it. The attempt's outcome will be ignored.
     pub(crate) fn cancel(&mut self, attempt: AttemptId, effects: &mut Vec<ManagerEffect>) {
         self.set_phase(attempt, AttemptPhase::Cancelling);
         effects
@@ -139,13 +141,13 @@ impl WorkerTable {
     pub(crate) fn set_phase(&mut self, attempt: AttemptId, phase: AttemptPhase) {
         let assignment = self.attempts.get_mut(&attempt).expect("only held attempts have a phase");
         let previous = std::mem::replace(&mut assignment.phase, phase);
-        let was_recalling = u32::from(previous == AttemptPhase::Recalling);
-        let is_recalling = u32::from(phase == AttemptPhase::Recalling);
-        if was_recalling != is_recalling {
-            self.pending_recalls = self.pending_recalls + is_recalling - was_recalling;
+        let old_recall_count = u32::from(previous == AttemptPhase::Recalling);
+        let new_recall_count = u32::from(phase == AttemptPhase::Recalling);
+        if old_recall_count != new_recall_count {
+            self.pending_recalls = self.pending_recalls + new_recall_count - old_recall_count;
             let worker_id = assignment.worker;
             self.update(worker_id, |worker| {
-                worker.pending_recalls = worker.pending_recalls + is_recalling - was_recalling;
+                worker.pending_recalls = worker.pending_recalls + new_recall_count - old_recall_count;
             });
         }
     }
@@ -153,12 +155,15 @@ impl WorkerTable {
     /// Panics if the workers and the attempts are inconsistent.
     pub(crate) fn check_invariants(&self, epoch: Epoch) {
         self.check_order();
-        for (id, attempt) in &self.attempts {
-            let worker = self.get(attempt.worker).unwrap_or_else(|| panic!("{id} has no worker"));
-            assert!(worker.attempts.contains(id), "{id} is unknown to its worker");
-            assert!(id.epoch != epoch || id.number <= self.started_count, "{id} was never started");
+        for (attempt, assignment) in &self.attempts {
+            let worker = self.get(assignment.worker).unwrap_or_else(|| panic!("{attempt} has no worker"));
+            assert!(worker.attempts.contains(attempt), "{attempt} is unknown to its worker");
+            assert!(
+                attempt.epoch != epoch || attempt.number <= self.last_attempt_number,
+                "{attempt} was never assigned"
+            );
         }
-        let is_being_recalled = |attempt: &&AssignedAttempt| attempt.phase == AttemptPhase::Recalling;
+        let is_being_recalled = |assignment: &&AssignedAttempt| assignment.phase == AttemptPhase::Recalling;
         let total_recalls = self.attempts.values().filter(is_being_recalled).count();
         assert_eq!(self.pending_recalls as usize, total_recalls, "pending recalls");
         let mut seen: SortedSet<AttemptId> = SortedSet::new();

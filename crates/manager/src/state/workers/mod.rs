@@ -27,14 +27,14 @@ pub(crate) struct WorkerTable {
     /// The worker that got the last task. Set only under the round-robin policy.
     last_picked: Option<WorkerId>,
     /// All HEALTHY workers, in placement order.
-    order: SortedSet<(WorkerSortKey, WorkerId)>,
+    placement_order: SortedSet<(WorkerSortKey, WorkerId)>,
     /// Number of workers for each slot count.
     count_by_slots: SortedMap<u32, usize>,
     attempts: SortedMap<AttemptId, AssignedAttempt>,
-    /// Number of recall requests that have not been answered yet.
+    /// Number of recalls (requests to give back a queued attempt) that have not been answered yet.
     pending_recalls: u32,
-    /// Number of attempts that this manager has started.
-    started_count: u32,
+    /// The sequence number of the latest attempt that this manager has assigned, or 0 if there is none.
+    last_attempt_number: u32,
     /// When the workers were last checked for timeouts.
     last_tick: Option<Timestamp>,
 }
@@ -43,14 +43,14 @@ pub(crate) struct WorkerTable {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum WorkerSortKey {
     /// The worker has a free slot, and the policy gives it this rank.
-    Idle(WorkerRank),
+    HasFreeSlot(WorkerRank),
     /// The worker has no free slot. The value is its queue length per slot in fixed point, excluding attempts that are
     /// being recalled.
     Full(u64),
 }
 
 /// The lowest possible key of a worker without a free slot.
-const FIRST_FULL: (WorkerSortKey, WorkerId) = (WorkerSortKey::Full(0), WorkerId(0));
+const MIN_FULL_KEY: (WorkerSortKey, WorkerId) = (WorkerSortKey::Full(0), WorkerId(0));
 
 impl WorkerTable {
     pub(crate) fn new(policy: PlacementPolicy) -> Self {
@@ -81,12 +81,12 @@ impl WorkerTable {
 
     /// Returns the number of HEALTHY workers.
     pub(crate) fn healthy_count(&self) -> usize {
-        self.order.len()
+        self.placement_order.len()
     }
 
     pub(crate) fn insert(&mut self, id: WorkerId, worker: Worker) {
         *self.count_by_slots.entry(worker.capacity.slots).or_default() += 1;
-        self.order.extend(self.sort_key(&worker).map(|key| (key, id)));
+        self.placement_order.extend(self.sort_key(&worker).map(|key| (key, id)));
         let previous = self.workers.insert(id, worker);
         assert!(previous.is_none(), "worker IDs are never reused");
     }
@@ -157,6 +157,7 @@ impl WorkerTable {
         });
     }
 
+    /// Moves the expiry of a worker's time-limited allocation to `now`, unless it has already passed.
     pub(crate) fn expire_allocation(&mut self, id: WorkerId, now: Timestamp) {
         self.update(id, |worker| worker.expires_at = worker.expires_at.map(|expiry| expiry.min(now)));
     }
@@ -174,16 +175,18 @@ impl WorkerTable {
         let new_key = self.sort_key(&self.workers[&id]);
         if old_key != new_key {
             self.remove_from_order(id, old_key);
-            self.order.extend(new_key.map(|key| (key, id)));
+            self.placement_order.extend(new_key.map(|key| (key, id)));
         }
         Some(result)
     }
 
     /// Returns the HEALTHY workers with a free slot, in the policy's order.
-    pub(crate) fn idle(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
+    pub(crate) fn with_free_slot(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
+        // Under round-robin, all ranks are equal: start after the last picked worker and wrap around. Under the other
+        // policies, `start` is the lowest possible key.
         let next_id = self.last_picked.map_or(WorkerId(0), |last_picked| WorkerId(last_picked.0 + 1));
-        let start = (WorkerSortKey::Idle(WorkerRank::MIN), next_id);
-        let entries = self.order.range(start..FIRST_FULL).chain(self.order.range(..start));
+        let start = (WorkerSortKey::HasFreeSlot(WorkerRank::MIN), next_id);
+        let entries = self.placement_order.range(start..MIN_FULL_KEY).chain(self.placement_order.range(..start));
         entries.map(|(_, id)| (*id, &self.workers[id]))
     }
 
@@ -194,9 +197,9 @@ impl WorkerTable {
 
     /// Returns the HEALTHY workers without a free slot, each with its queue length per slot, shortest first.
     fn full_workers(&self) -> impl DoubleEndedIterator<Item = (u64, WorkerId)> {
-        self.order.range(FIRST_FULL..).filter_map(|(key, id)| match key {
+        self.placement_order.range(MIN_FULL_KEY..).filter_map(|(key, id)| match key {
             WorkerSortKey::Full(queue_ratio) => Some((*queue_ratio, *id)),
-            WorkerSortKey::Idle(_) => None,
+            WorkerSortKey::HasFreeSlot(_) => None,
         })
     }
 
@@ -209,6 +212,7 @@ impl WorkerTable {
         max_queued: u32,
         max_queued_per_slot: u32,
     ) -> impl Iterator<Item = (WorkerId, &Worker)> {
+        // A queue's length is its ratio times the worker's slots, so the smallest slot count gives a lower bound.
         let min_slots = u128::from(self.count_by_slots.keys().next().copied().unwrap_or(1));
         let may_have_capacity = move |queue_ratio: u64| {
             queue_ratio >> RATIO_FRACTION_BITS < u64::from(max_queued_per_slot)
@@ -226,7 +230,7 @@ impl WorkerTable {
 
     fn sort_key(&self, worker: &Worker) -> Option<WorkerSortKey> {
         let compute_key = || match worker.free_slots() > 0 {
-            true => WorkerSortKey::Idle(self.policy.rank(worker)),
+            true => WorkerSortKey::HasFreeSlot(self.policy.rank(worker)),
             false => WorkerSortKey::Full(fixed_point_ratio(worker.unrecalled_queue_len(), worker.usable_slots)),
         };
         worker.is_healthy().then(compute_key)
@@ -234,14 +238,14 @@ impl WorkerTable {
 
     fn remove_from_order(&mut self, id: WorkerId, key: Option<WorkerSortKey>) {
         if let Some(key) = key {
-            self.order.remove(&(key, id));
+            self.placement_order.remove(&(key, id));
         }
     }
 
     /// Panics if the order doesn't match the workers.
     fn check_order(&self) {
         let keys = self.workers.iter().filter_map(|(id, worker)| Some((self.sort_key(worker)?, *id)));
-        assert_eq!(self.order, keys.collect(), "the order of workers");
+        assert_eq!(self.placement_order, keys.collect(), "the order of workers");
         assert_eq!(self.count_by_slots.values().sum::<usize>(), self.workers.len(), "workers by slots");
     }
 }
@@ -281,15 +285,15 @@ mod tests {
     }
 
     #[test]
-    fn idle_workers_follow_policy_order() {
-        let order = |workers: &WorkerTable| workers.idle().map(|(id, _)| id.0).collect::<Vec<_>>();
+    fn workers_with_free_slot_follow_policy_order() {
+        let order = |workers: &WorkerTable| workers.with_free_slot().map(|(id, _)| id.0).collect::<Vec<_>>();
         let mut least_loaded = worker_table(PlacementPolicy::LeastLoaded, &[2, 8, 4]);
         assert_eq!(order(&least_loaded), [1, 2, 0], "ties go to the larger worker");
         assign_attempts(&mut least_loaded, 1, 0..4);
         assign_attempts(&mut least_loaded, 2, 10..13);
         assert_eq!(order(&least_loaded), [0, 1, 2]);
         assign_attempts(&mut least_loaded, 0, 20..22);
-        assert_eq!(order(&least_loaded), [1, 2], "a worker without a free slot is not idle");
+        assert_eq!(order(&least_loaded), [1, 2], "a worker without a free slot is omitted");
 
         let mut round_robin = worker_table(PlacementPolicy::RoundRobin, &[4, 4, 4]);
         round_robin.record_pick(WorkerId(0));
@@ -308,6 +312,7 @@ mod tests {
 
     #[test]
     fn shortest_queues_are_sorted_and_exclude_full_queues() {
+        const NO_LIMIT: u32 = 9;
         let mut workers = worker_table(PlacementPolicy::LeastLoaded, &[2, 2, 2, 2]);
         for (worker, attempt_count) in [(0, 5), (1, 3), (2, 2), (3, 1)] {
             assign_attempts(&mut workers, worker, worker * 10..worker * 10 + attempt_count);
@@ -315,10 +320,10 @@ mod tests {
         let shortest = |max_queued, max_queued_per_slot| {
             workers.shortest_queues(max_queued, max_queued_per_slot).map(|(id, _)| id.0).collect::<Vec<_>>()
         };
-        assert_eq!(shortest(9, 9), [2, 1, 0]);
-        assert_eq!(shortest(9, 1), [2, 1], "at most one queued attempt per slot");
-        assert_eq!(shortest(1, 9), [2], "at most one queued attempt");
-        assert_eq!(shortest(0, 9), []);
+        assert_eq!(shortest(NO_LIMIT, NO_LIMIT), [2, 1, 0]);
+        assert_eq!(shortest(NO_LIMIT, 1), [2, 1], "at most one queued attempt per slot");
+        assert_eq!(shortest(1, NO_LIMIT), [2], "at most one queued attempt");
+        assert_eq!(shortest(0, NO_LIMIT), []);
         assert_eq!(workers.longest_queues().map(|worker| worker.host.0).collect::<Vec<_>>(), [0, 1]);
     }
 
@@ -327,7 +332,7 @@ mod tests {
         let mut workers = worker_table(PlacementPolicy::BinPacking, &[2, 2]);
         workers.set_liveness(WorkerId(0), Liveness::Unhealthy);
         workers.check_order();
-        assert_eq!((workers.healthy_count(), workers.idle().count()), (1, 1));
+        assert_eq!((workers.healthy_count(), workers.with_free_slot().count()), (1, 1));
         workers.set_liveness(WorkerId(0), Liveness::Healthy);
         assert!(workers.remove(WorkerId(1)).is_some() && workers.remove(WorkerId(1)).is_none());
         workers.check_order();

@@ -30,8 +30,8 @@ pub(super) fn boot_id() -> io::Result<String> {
     Ok(CStr::from_bytes_until_nul(&uuid).map_err(io::Error::other)?.to_string_lossy().into_owned())
 }
 
-/// Derives the available memory from the percentage that the `memory_pressure` tool reports, which includes reclaimable
-/// memory.
+/// Derives the available memory from the percentage of free and reclaimable memory. The `memory_pressure` tool reports
+/// the same percentage.
 pub(super) fn available_memory_bytes() -> io::Result<u64> {
     let percent = u32::from_ne_bytes(sysctl(c"kern.memorystatus_level")?);
     Ok(super::machine::memory_bytes() / 100 * u64::from(percent))

@@ -1,4 +1,4 @@
-//! Creates the local directories of a result, and sets their modification times and permissions.
+//! Creates the local directories for a task's outputs, and sets their modification times and permissions.
 
 use std::fs::{self, File, Permissions};
 use std::io;
@@ -11,16 +11,17 @@ use titan_proto::files::time_from_unix_nanos;
 use titan_spec::paths::DeclaredOutput;
 use titan_store::disk::sync_parent_dirs;
 
-use super::{EntryDestination, ReceivedEntry, ResultUnpacker, anchor_len_of};
+use super::{EntryDestination, ReceivedEntry, ResultUnpacker, local_prefix_len};
 use crate::commit::modes::{DirectoryMode, PERMISSION_BITS};
 use crate::commit::{OutputDeclaration, follow_symlink};
 
 impl ResultUnpacker<'_> {
     /// Creates the directories that `path` needs, and returns its destination.
     ///
-    /// Within `declared_path`, the prefix that the user wrote, symlinks are followed and an obstruction is an error.
-    /// Below that prefix, symlinks are not followed, because a host may have created them and they could point
-    /// anywhere.
+    /// `declared_path` is the part of `path` that the user declared as an output. Within that part, symlinks are
+    /// followed, and a file of the wrong type is an error. Below it, a file of the wrong type makes the destination
+    /// [`EntryDestination::Blocked`]. So does a symlink in place of a directory, because a host may have created the
+    /// symlink and it could point anywhere.
     pub(super) fn prepare_destination(
         &mut self,
         path: &Path,
@@ -28,11 +29,11 @@ impl ResultUnpacker<'_> {
         content: CommittedContent,
     ) -> io::Result<EntryDestination> {
         let root = &self.committer.project.root;
-        let local_path = resolve_path(root, path);
+        let resolved_path = resolve_path(root, path);
         let declared_path = resolve_path(root, declared_path);
         let blocked_by = |obstacle_path: &Path, obstacle_kind: &str| {
             let reason = match obstacle_path.strip_prefix(root).unwrap_or(obstacle_path) {
-                _ if obstacle_path == local_path => format!("{obstacle_kind} with that name already exists"),
+                _ if obstacle_path == resolved_path => format!("{obstacle_kind} with that name already exists"),
                 parent if obstacle_path.is_symlink() => format!("{} is a symlink", parent.display()),
                 parent => format!("{} is not a directory", parent.display()),
             };
@@ -43,8 +44,8 @@ impl ResultUnpacker<'_> {
             }
         };
         let mut directory = PathBuf::new();
-        for name in if content.is_directory() { &local_path } else { parent_dir(&local_path) } {
-            directory.push(name);
+        for component in if content.is_directory() { &resolved_path } else { parent_dir(&resolved_path) } {
+            directory.push(component);
             let read_metadata =
                 if declared_path.starts_with(&directory) { Path::metadata } else { Path::symlink_metadata };
             let is_directory = || read_metadata(&directory).is_ok_and(|metadata| metadata.is_dir());
@@ -59,32 +60,44 @@ impl ResultUnpacker<'_> {
                 Err(_) => return blocked_by(&directory, "a file or symlink"),
             }
         }
-        match local_path.symlink_metadata() {
-            _ if content.is_directory() => Ok(EntryDestination::Local(local_path)),
-            Ok(metadata) if metadata.is_dir() => blocked_by(&local_path, "a directory"),
-            Ok(metadata) if metadata.is_symlink() && local_path == declared_path && !content.is_symlink() => {
-                // If the symlink was an input, the task replaced it deliberately.
-                let is_replaced = self.input_symlink(path).is_some();
-                Ok(EntryDestination::Local(if is_replaced { local_path } else { follow_symlink(&local_path) }))
+        match resolved_path.symlink_metadata() {
+            _ if content.is_directory() => Ok(EntryDestination::Local(resolved_path)),
+            Ok(metadata) if metadata.is_dir() => blocked_by(&resolved_path, "a directory"),
+            Ok(metadata) if metadata.is_symlink() && resolved_path == declared_path && !content.is_symlink() => {
+                // If the symlink was an input, the task replaced it deliberately. Otherwise, write to its target.
+                let was_input_symlink = self.input_symlink_hash(path).is_some();
+                Ok(EntryDestination::Local(if was_input_symlink {
+                    resolved_path
+                } else {
+                    follow_symlink(&resolved_path)
+                }))
             }
-            _ => Ok(EntryDestination::Local(local_path)),
+            _ => Ok(EntryDestination::Local(resolved_path)),
         }
     }
 
-    /// Adds the restricted parent directories of an output as outputs, except for existing directories outside the
-    /// project.
+    /// Handles the parent directories of `output` whose permissions the task has restricted, for example with
+    /// `chmod 700`.
+    ///
+    /// Each one is treated as an additional output if it is in the project or was newly created. An existing directory
+    /// outside the project keeps its mode, and gets a warning if that differs from the task's.
     pub(super) fn add_restricted_parents(&mut self, output: &DeclaredOutput) -> io::Result<()> {
         for parent in std::mem::take(&mut self.restricted_parents) {
             let path = output.local_path(&parent.path);
             let directory = resolve_path(&self.committer.project.root, &path);
-            let anchor_len = anchor_len_of(&path, &parent);
+            let prefix_len = local_prefix_len(&path, &parent);
+            // Without a prefix, the local path equals the path in the task directory, so it is relative to the project.
             // As in `prepare_destination`, symlinks are followed only within the declared path.
-            let is_in_project =
-                anchor_len == 0 && (output.declared_path().starts_with(&path) || self.is_local_directory(&path));
+            let is_in_project = prefix_len == 0
+                && (output.declared_path().starts_with(&path) || self.is_directory_without_symlinks(&path));
             if is_in_project || self.created_directories.contains(&directory) {
-                self.removals
-                    .extend(self.parent_bases.remove(&parent.path).map(|base| (path.clone(), (anchor_len, base))));
-                self.receive(
+                // If the directory was an input, record its old mode, from which the task's change is computed.
+                self.changed_inputs.extend(
+                    self.parent_input_versions
+                        .remove(&parent.path)
+                        .map(|input_version| (path.clone(), (prefix_len, input_version))),
+                );
+                self.add_received_entry(
                     &parent,
                     path,
                     EntryDestination::Local(directory),
@@ -99,43 +112,51 @@ impl ResultUnpacker<'_> {
     }
 
     /// Returns `true` if `path` is a directory in the project and none of its components is a symlink.
-    pub(super) fn is_local_directory(&self, path: &Path) -> bool {
-        let mut paths = path
+    pub(super) fn is_directory_without_symlinks(&self, path: &Path) -> bool {
+        let mut ancestors = path
             .ancestors()
             .filter(|ancestor| *ancestor != "")
             .map(|ancestor| resolve_path(&self.committer.project.root, ancestor));
-        paths.all(|ancestor| ancestor.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()))
+        ancestors.all(|ancestor| ancestor.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()))
     }
 
-    /// Returns `false` if a directory is implied by its contents and has no attributes that need to be journaled.
+    /// Returns `true` if a directory must be journaled. A directory with contents is implied by their entries, so it
+    /// needs its own entry only to record its attributes.
     pub(super) fn needs_journal_entry(&self, directory: &ReceivedEntry, has_contents: bool) -> bool {
-        let change = self.mode_change(&directory.path);
-        // Without `--sync`, a directory is sent even if the task has not touched it.
-        let is_changed = self.task_files.is_synced || change.is_some() || directory.sent_mode != PERMISSION_BITS;
-        let has_attributes = change.is_some_and(|change| !change.is_unchanged())
-            || (is_changed && self.committer.project.has_dependencies());
-        !has_contents || (has_attributes && !matches!(directory.destination, EntryDestination::Blocked(_)))
+        let mode_change = self.mode_change(&directory.path);
+        // Without `--sync`, a host also sends directories that the task has not touched. Those have the default mode,
+        // `PERMISSION_BITS`.
+        let may_be_touched =
+            self.task_files.is_synced || mode_change.is_some() || directory.sent_mode != PERMISSION_BITS;
+        let has_attributes_to_journal = mode_change.is_some_and(|mode_change| !mode_change.is_unchanged())
+            || (may_be_touched && self.committer.project.has_jobs_with_successors());
+        !has_contents || (has_attributes_to_journal && !matches!(directory.destination, EntryDestination::Blocked(_)))
     }
 
     /// Sets the modification times and permissions of the directories. Must be called after their files are in place.
     pub(in crate::commit) fn finish_directories(&self) -> io::Result<()> {
-        for entry in self.received.iter().rev() {
+        for entry in self.received_entries.iter().rev() {
             let (None, EntryDestination::Local(directory)) = (&entry.temp_path, &entry.destination) else { continue };
             let is_new = self.created_directories.contains(directory);
-            let finish = || {
-                let directory = File::open(directory)?;
+            let apply_attributes = || {
+                let directory_handle = File::open(directory)?;
                 if let Some(mtime_ns) = self.original_mtimes.get(&entry.path) {
-                    return directory.set_modified(time_from_unix_nanos(*mtime_ns));
+                    return directory_handle.set_modified(time_from_unix_nanos(*mtime_ns));
                 }
-                directory.set_modified(time_from_unix_nanos(entry.attributes.mtime_ns))?;
-                let local_mode = directory.metadata()?.mode();
-                let change = self.mode_change(&entry.path).filter(|_| !is_new);
-                let DirectoryMode { mode, .. } = DirectoryMode::new(local_mode, change, entry.sent_mode);
-                // A host may not add permissions to a directory that is merely a parent of the outputs.
-                let is_parent = entry.declaration == OutputDeclaration::Undeclared && !self.outputs.is_empty();
-                directory.set_permissions(Permissions::from_mode(if is_parent { mode & local_mode } else { mode }))
+                directory_handle.set_modified(time_from_unix_nanos(entry.attributes.mtime_ns))?;
+                let local_mode = directory_handle.metadata()?.mode();
+                let mode_change = self.mode_change(&entry.path).filter(|_| !is_new);
+                let DirectoryMode { mode, .. } = DirectoryMode::new(local_mode, mode_change, entry.sent_mode);
+                // A host may not add permissions to a directory that is merely a parent of the declared outputs.
+                let is_undeclared_parent =
+                    entry.declaration == OutputDeclaration::Undeclared && !self.declared_outputs.is_empty();
+                directory_handle.set_permissions(Permissions::from_mode(if is_undeclared_parent {
+                    mode & local_mode
+                } else {
+                    mode
+                }))
             };
-            match finish() {
+            match apply_attributes() {
                 // The directory may belong to another user.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
                 result => result.map_err(|error| error_with_path(&entry.path, &error))?,

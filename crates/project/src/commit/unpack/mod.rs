@@ -1,6 +1,9 @@
 //! Writes the files in a command's result to temporary paths, and describes them as a [`ChangeSet`].
 //!
-//! [`directories`] creates their parent directories.
+//! A result is a stream of entries, each followed by its content. Besides the outputs, it has a *removal* entry for
+//! each input that the task changed or deleted, which describes the input as the task received it.
+//!
+//! [`directories`] creates the parent directories of the outputs.
 
 mod directories;
 
@@ -25,7 +28,7 @@ use titan_store::hash::symlink_content;
 use titan_store::spool::for_each_record;
 
 use super::modes::{DirectoryMode, ModeChange, PERMISSION_BITS, is_executable, output_mode};
-use super::{BaseVersion, ChangeSet, Committer, OutputDeclaration, ProjectContext, StagedFile};
+use super::{ChangeSet, Committer, OutputDeclaration, ProjectContext, StagedFile, TaskInputVersion};
 use crate::files::TaskFiles;
 use crate::files::listing::mtime_ns;
 
@@ -37,25 +40,26 @@ pub(super) struct ResultUnpacker<'a> {
     task: TaskId,
     task_files: &'a TaskFiles,
     /// The outputs that the user declared. Empty if `--sync` downloads all changes.
-    outputs: Vec<(&'a DeclaredOutput, OutputProgress)>,
-    received: Vec<ReceivedEntry>,
+    declared_outputs: Vec<(&'a DeclaredOutput, OutputProgress)>,
+    received_entries: Vec<ReceivedEntry>,
     /// The writer and hasher of the file whose content is being received.
     current_file: Option<(BufWriter<File>, Sha256)>,
-    /// The inputs that the task changed or deleted, each with its anchor length and base version.
-    removals: SortedMap<PathBuf, (u32, BaseVersion)>,
+    /// The inputs that the task changed or deleted, by local path, each with its [`local_prefix_len`] and the version
+    /// that the task received.
+    changed_inputs: SortedMap<PathBuf, (u32, TaskInputVersion)>,
     created_directories: SortedSet<PathBuf>,
     /// The modification times of existing directories that the task did not change. They are restored at the end,
     /// because rewriting unchanged files in a directory updates its time.
     original_mtimes: SortedMap<PathBuf, i64>,
-    /// Undeclared parent directories of the next entry, which were sent because the task restricted their permissions.
+    /// Parent directories of the next entry that are not declared outputs. The host sent them because the task
+    /// restricted their permissions.
     restricted_parents: Vec<FileEntry>,
-    /// The base versions of the restricted parents, by task path.
-    parent_bases: SortedMap<Vec<u8>, BaseVersion>,
+    /// The versions of `restricted_parents` that the task received as input, by task path.
+    parent_input_versions: SortedMap<Vec<u8>, TaskInputVersion>,
     notes: Vec<(Vec<u8>, OutputNoteKind)>,
 }
 
-/// The most significant kind of entry received so far for a declared output. Variants are in ascending order of
-/// significance.
+/// The strongest evidence so far that a task wrote a declared output, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum OutputProgress {
     Nothing,
@@ -68,9 +72,11 @@ enum OutputProgress {
 struct ReceivedEntry {
     /// `None` for a directory or a deletion.
     temp_path: Option<PathBuf>,
+    /// The local path, as it appears in messages and in the journal.
     path: PathBuf,
     destination: EntryDestination,
-    anchor_len: u32,
+    /// See [`local_prefix_len`].
+    prefix_len: u32,
     content: CommittedContent,
     declaration: OutputDeclaration,
     attributes: FileAttributes,
@@ -80,10 +86,12 @@ struct ReceivedEntry {
 
 #[derive(Clone, PartialEq, Eq)]
 enum EntryDestination {
+    /// The entry is written to this resolved path on the local machine.
     Local(PathBuf),
     /// The path is obstructed, for the given reason.
     Blocked(String),
-    /// The entry is in a cache directory, so it is passed to successors but not written to the project.
+    /// The entry is in a cache directory, so it is passed to dependent tasks (successors) but not written to the
+    /// project.
     Cache,
 }
 
@@ -94,51 +102,52 @@ impl<'a> ResultUnpacker<'a> {
             committer,
             task,
             task_files,
-            outputs: declared_outputs.map(|output| (output, OutputProgress::Nothing)).collect(),
-            received: Vec::new(),
+            declared_outputs: declared_outputs.map(|output| (output, OutputProgress::Nothing)).collect(),
+            received_entries: Vec::new(),
             current_file: None,
-            removals: SortedMap::new(),
+            changed_inputs: SortedMap::new(),
             created_directories: SortedSet::new(),
             original_mtimes: SortedMap::new(),
             restricted_parents: Vec::new(),
-            parent_bases: SortedMap::new(),
+            parent_input_versions: SortedMap::new(),
             notes: Vec::new(),
         }
     }
 
-    pub(super) fn read(&mut self, result: &mut impl Read) -> io::Result<ChangeSet> {
+    /// Reads the whole result, and returns its changes.
+    pub(super) fn unpack(&mut self, result: &mut impl Read) -> io::Result<ChangeSet> {
         let mut decoder = FileEntryDecoder::default();
-        for_each_record(result, READ_BUFFER_BYTES, |channel, bytes| {
-            match (channel, &mut self.current_file, self.received.last()) {
-                (CaptureChannel::Content, Some((file, hasher)), Some(last)) => {
-                    hasher.update(bytes);
-                    file.write_all(bytes).map_err(|error| error_with_path(&last.path, &error))?;
+        for_each_record(result, READ_BUFFER_BYTES, |channel, payload| {
+            match (channel, &mut self.current_file, self.received_entries.last()) {
+                (CaptureChannel::Content, Some((file, hasher)), Some(last_entry)) => {
+                    hasher.update(payload);
+                    file.write_all(payload).map_err(|error| error_with_path(&last_entry.path, &error))?;
                 }
                 (CaptureChannel::Entry, ..) => {
                     decoder
-                        .push(bytes)
+                        .push(payload)
                         .map_err(io::Error::other)?
                         .iter()
-                        .try_for_each(|entry| self.add_entry(entry))?;
+                        .try_for_each(|entry| self.process_entry(entry))?;
                 }
                 _ => {}
             }
             Ok(true)
         })?;
-        self.finish_file()?;
+        self.finish_current_file()?;
         self.build_change_set()
     }
 
-    fn add_entry(&mut self, entry: &FileEntry) -> io::Result<()> {
-        self.finish_file()?;
+    fn process_entry(&mut self, entry: &FileEntry) -> io::Result<()> {
+        self.finish_current_file()?;
         let task_path = entry.removed_path().unwrap_or(&entry.path);
         let output = self.task_files.outputs.iter().find(|output| output.pattern.covers(task_path));
         if output.is_none() && entry.kind == FileEntryKind::Directory {
             match entry.removed_path() {
                 Some(task_path) => {
                     _ = self
-                        .parent_bases
-                        .insert(task_path.to_vec(), base_from_removal(entry, CommittedContent::Directory));
+                        .parent_input_versions
+                        .insert(task_path.to_vec(), input_version_from_removal(entry, CommittedContent::Directory));
                 }
                 None => self.restricted_parents.push(entry.clone()),
             }
@@ -152,7 +161,7 @@ impl<'a> ResultUnpacker<'a> {
         let content = match &entry.kind {
             FileEntryKind::Directory if entry.mode & UNCHANGED_DIR_FLAG != 0 => CommittedContent::UnchangedDirectory,
             FileEntryKind::Directory => CommittedContent::Directory,
-            FileEntryKind::Symlink { target } => match (symlink_content(target), self.input_symlink(&path)) {
+            FileEntryKind::Symlink { target } => match (symlink_content(target), self.input_symlink_hash(&path)) {
                 (content, Some(input_blob)) if content.blob() == Some(input_blob) => {
                     CommittedContent::UnchangedSymlink(input_blob)
                 }
@@ -163,60 +172,72 @@ impl<'a> ResultUnpacker<'a> {
             }
             FileEntryKind::File { .. } => CommittedContent::File(blob),
         };
+        // All entries from the first cache annotation onward belong to cache directories.
         if entry.annotated_cache().is_some()
-            || self.received.last().is_some_and(|last| last.destination == EntryDestination::Cache)
+            || self.received_entries.last().is_some_and(|last_entry| last_entry.destination == EntryDestination::Cache)
         {
             let content = if entry.removed_path().is_some() { CommittedContent::Deleted } else { content };
-            return self.receive(entry, path, EntryDestination::Cache, content, OutputDeclaration::Undeclared);
+            return self.add_received_entry(
+                entry,
+                path,
+                EntryDestination::Cache,
+                content,
+                OutputDeclaration::Undeclared,
+            );
         }
         if entry.removed_path().is_some() {
-            self.removals.insert(path.clone(), (anchor_len_of(&path, entry), base_from_removal(entry, content)));
+            self.changed_inputs
+                .insert(path.clone(), (local_prefix_len(&path, entry), input_version_from_removal(entry, content)));
             return Ok(());
         }
         let progress = match content {
             _ if content.is_directory() => OutputProgress::Directory,
-            // A `--sync` task sends only the files that it wrote.
+            // A `--sync` task sends only the files that it wrote, so even an unchanged file counts as written.
             _ if content.is_unchanged() && !self.task_files.is_synced => OutputProgress::UnchangedFile,
             _ => OutputProgress::WrittenFile,
         };
-        for (_, output_progress) in self.outputs.iter_mut().filter(|(output, _)| output.pattern.covers(task_path)) {
+        for (_, output_progress) in
+            self.declared_outputs.iter_mut().filter(|(output, _)| output.pattern.covers(task_path))
+        {
             *output_progress = progress.max(*output_progress);
         }
         titan_config::paths::check_project_exists(&self.committer.project.root)?;
         let declaration = match output.declared_path() {
-            _ if self.outputs.is_empty() => OutputDeclaration::Undeclared,
+            _ if self.declared_outputs.is_empty() => OutputDeclaration::Undeclared,
             declared_path if declared_path == path => OutputDeclaration::ByName,
             _ => OutputDeclaration::ByPattern,
         };
-        // An input directory that is missing locally is neither created nor reported as blocked just because its
-        // modification time changed.
-        let is_input_directory =
-            self.removals.get(&path).is_some_and(|(_, base)| base.content == Some(CommittedContent::Directory));
+        // A host sends an input directory if its modification time has changed. That alone is no reason to create the
+        // directory if it is missing locally, or to report its path as blocked.
+        let is_input_directory = self
+            .changed_inputs
+            .get(&path)
+            .is_some_and(|(_, input_version)| input_version.content == Some(CommittedContent::Directory));
         if is_input_directory
             && (content, declaration) == (CommittedContent::Directory, OutputDeclaration::Undeclared)
             && !self.committer.project.is_on_host()
-            && !self.is_local_directory(&path)
+            && !self.is_directory_without_symlinks(&path)
         {
-            self.removals.remove(&path);
+            self.changed_inputs.remove(&path);
             return Ok(());
         }
         let destination = self
             .prepare_destination(&path, &output.declared_path(), content)
             .map_err(|error| error_with_path(&path, &error))?;
-        if let (CommittedContent::UnchangedDirectory, EntryDestination::Local(local_path)) = (content, &destination)
-            && !self.created_directories.contains(local_path)
+        if let (CommittedContent::UnchangedDirectory, EntryDestination::Local(resolved_path)) = (content, &destination)
+            && !self.created_directories.contains(resolved_path)
         {
             self.original_mtimes.insert(
                 path.clone(),
-                mtime_ns(&local_path.metadata().map_err(|error| error_with_path(&path, &error))?),
+                mtime_ns(&resolved_path.metadata().map_err(|error| error_with_path(&path, &error))?),
             );
         }
         self.add_restricted_parents(output)?;
-        self.receive(entry, path, destination, content, declaration)
+        self.add_received_entry(entry, path, destination, content, declaration)
     }
 
     /// Records an entry, and creates the temporary file that receives its content.
-    fn receive(
+    fn add_received_entry(
         &mut self,
         entry: &FileEntry,
         path: PathBuf,
@@ -231,14 +252,14 @@ impl<'a> ResultUnpacker<'a> {
                 .create_temp_file(entry, &destination, attributes.mode)
                 .map_err(|error| error_with_path(&path, &error))?,
         };
-        let anchor_len = anchor_len_of(&path, entry);
+        let prefix_len = local_prefix_len(&path, entry);
         let sent_mode = entry.mode & PERMISSION_BITS;
-        let received =
-            ReceivedEntry { temp_path, path, destination, anchor_len, content, declaration, attributes, sent_mode };
-        if self.has_uncertain_mode(&received, entry) {
-            self.report_uncertain_mode(&received.path);
+        let received_entry =
+            ReceivedEntry { temp_path, path, destination, prefix_len, content, declaration, attributes, sent_mode };
+        if self.has_uncertain_mode(&received_entry, entry) {
+            self.report_uncertain_mode(&received_entry.path);
         }
-        self.received.push(received);
+        self.received_entries.push(received_entry);
         Ok(())
     }
 
@@ -248,25 +269,29 @@ impl<'a> ResultUnpacker<'a> {
         ReceivedEntry { path, destination, content, attributes, sent_mode, .. }: &ReceivedEntry,
         entry: &FileEntry,
     ) -> bool {
-        let EntryDestination::Local(local_path) = destination else { return false };
+        let EntryDestination::Local(resolved_path) = destination else { return false };
         if *content == CommittedContent::UnchangedDirectory {
             return false;
         }
-        let change = self.mode_change(path);
-        let is_explicit_mode =
-            !DEFAULT_MODES.contains(&entry.mode) && change.is_none_or(|change| change.before != *sent_mode);
-        let overrides_explicit_mode = |mode: u32| is_explicit_mode && mode & PERMISSION_BITS != *sent_mode;
+        let mode_change = self.mode_change(path);
+        let is_explicit_mode = !DEFAULT_MODES.contains(&entry.mode)
+            && mode_change.is_none_or(|mode_change| mode_change.before != *sent_mode);
+        let differs_from_explicit_mode = |mode: u32| is_explicit_mode && mode & PERMISSION_BITS != *sent_mode;
         if *content == CommittedContent::Directory {
-            let Ok(metadata) = local_path.metadata() else { return false };
-            let is_new = self.created_directories.contains(local_path);
-            let directory_mode = DirectoryMode::new(metadata.mode(), change.filter(|_| !is_new), *sent_mode);
-            return overrides_explicit_mode(directory_mode.mode) || !(is_new || directory_mode.is_certain);
+            let Ok(metadata) = resolved_path.metadata() else { return false };
+            let is_new = self.created_directories.contains(resolved_path);
+            let directory_mode = DirectoryMode::new(metadata.mode(), mode_change.filter(|_| !is_new), *sent_mode);
+            return differs_from_explicit_mode(directory_mode.mode) || !(is_new || directory_mode.is_certain);
         }
-        let base_mtime_ns =
-            self.removals.get(path).and_then(|(_, base)| base.size_and_mtime).map(|(_, mtime_ns)| mtime_ns);
-        let is_masked =
-            base_mtime_ns == Some(attributes.mtime_ns) && change.is_some_and(|change| change.is_masked(*sent_mode));
-        !content.is_symlink() && (is_masked || overrides_explicit_mode(attributes.mode))
+        // An unchanged modification time means that the task ran `chmod`, rather than recreating the file.
+        let input_mtime_ns = self
+            .changed_inputs
+            .get(path)
+            .and_then(|(_, input_version)| input_version.size_and_mtime)
+            .map(|(_, mtime_ns)| mtime_ns);
+        let is_hidden_by_umask = input_mtime_ns == Some(attributes.mtime_ns)
+            && mode_change.is_some_and(|mode_change| mode_change.is_hidden_by_umask(*sent_mode));
+        !content.is_symlink() && (is_hidden_by_umask || differs_from_explicit_mode(attributes.mode))
     }
 
     fn report_uncertain_mode(&mut self, path: &Path) {
@@ -284,21 +309,25 @@ impl<'a> ResultUnpacker<'a> {
         declaration: OutputDeclaration,
     ) -> FileAttributes {
         let sent_mode = entry.mode & PERMISSION_BITS;
-        let mode = match (&entry.kind, self.removals.get_mut(path), destination) {
+        let mode = match (&entry.kind, self.changed_inputs.get_mut(path), destination) {
             (FileEntryKind::File { content: ContentSource::InlineUnchanged, .. }, ..) => sent_mode,
             (FileEntryKind::Directory, ..) if entry.mode & UNCHANGED_DIR_FLAG != 0 => sent_mode,
-            (kind, Some((_, base)), _) => {
-                base.mode.take_if(|_| {
-                    (*kind == FileEntryKind::Directory) != (base.content == Some(CommittedContent::Directory))
+            (kind, Some((_, input_version)), _) => {
+                // The old mode is irrelevant if the task replaced a file with a directory, or the reverse.
+                input_version.mode_change.take_if(|_| {
+                    (*kind == FileEntryKind::Directory) != (input_version.content == Some(CommittedContent::Directory))
                 });
-                base.mode = base.mode.map(|change| ModeChange::from_sent_mode(change.before, sent_mode));
-                base.mode.map_or(sent_mode & !*UMASK, |change| change.after)
+                input_version.mode_change = input_version
+                    .mode_change
+                    .map(|mode_change| ModeChange::from_sent_mode(mode_change.before, sent_mode));
+                input_version.mode_change.map_or(sent_mode & !*UMASK, |mode_change| mode_change.after)
             }
-            (FileEntryKind::File { .. }, None, EntryDestination::Local(file)) => {
-                let local_mode = fs::metadata(file).ok().filter(Metadata::is_file).map(|metadata| metadata.mode());
+            (FileEntryKind::File { .. }, None, EntryDestination::Local(resolved_path)) => {
+                let local_mode =
+                    fs::metadata(resolved_path).ok().filter(Metadata::is_file).map(|metadata| metadata.mode());
                 let mode = output_mode(local_mode, sent_mode, declaration);
-                // In a detached batch, successors have already received the file from a manager that could not see the
-                // local mode.
+                // In a detached batch, successors have already received the file with `sent_mode`, because the manager
+                // on the hosts could not see the local file's mode.
                 let ProjectContext { is_download, jobs_with_successors, .. } = &self.committer.project;
                 let successor_mode =
                     if *is_download && jobs_with_successors.contains(&self.task.job) { sent_mode } else { mode };
@@ -317,12 +346,12 @@ impl<'a> ResultUnpacker<'a> {
     }
 
     fn mode_change(&self, path: &Path) -> Option<ModeChange> {
-        self.removals.get(path)?.1.mode
+        self.changed_inputs.get(path)?.1.mode_change
     }
 
     /// Returns the hash of the symlink that the task received as input at `path`, if any.
-    fn input_symlink(&self, path: &Path) -> Option<BlobId> {
-        if let CommittedContent::Symlink(blob) = self.removals.get(path)?.1.content? { Some(blob) } else { None }
+    fn input_symlink_hash(&self, path: &Path) -> Option<BlobId> {
+        if let CommittedContent::Symlink(blob) = self.changed_inputs.get(path)?.1.content? { Some(blob) } else { None }
     }
 
     /// Creates the temporary file or symlink for an entry. Entries without a local destination use the batch directory.
@@ -346,6 +375,7 @@ impl<'a> ResultUnpacker<'a> {
             FileEntryKind::File { .. } => {
                 let create = || OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp_path);
                 let file = temp_files.create(&temp_path, create)?;
+                // On a host, successors need the exact mode, so restore the bits that the umask has cleared.
                 if self.committer.project.is_on_host() && mode & *UMASK != 0 {
                     file.set_permissions(Permissions::from_mode(mode))?;
                 }
@@ -355,27 +385,30 @@ impl<'a> ResultUnpacker<'a> {
         Ok(Some(temp_path))
     }
 
-    fn finish_file(&mut self) -> io::Result<()> {
-        let (Some((mut file, hasher)), Some(last)) = (self.current_file.take(), self.received.last_mut()) else {
+    /// Flushes the file that is being received, if any, and records its hash.
+    fn finish_current_file(&mut self) -> io::Result<()> {
+        let (Some((mut file, hasher)), Some(last_entry)) = (self.current_file.take(), self.received_entries.last_mut())
+        else {
             return Ok(());
         };
-        if let CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) = &mut last.content {
+        if let CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) = &mut last_entry.content {
             *blob = BlobId(hasher.finalize().into());
         }
-        // An agent cannot distinguish a write from `ln` or from a no-op `chmod`, so an identical file is treated as
-        // unchanged. Declared outputs are exempt, because they are more likely to have been written, for example by
-        // `cp -p`.
-        if let (CommittedContent::File(blob), Some((_, base))) = (last.content, self.removals.get(&last.path))
-            && last.declaration == OutputDeclaration::Undeclared
-            && base.content == Some(last.content)
-            && base.mode.is_some_and(ModeChange::is_unchanged)
-            && base.size_and_mtime.is_some_and(|(_, mtime_ns)| mtime_ns == last.attributes.mtime_ns)
+        // An agent cannot distinguish a write from `ln` or from a no-op `chmod`. An undeclared file with the content,
+        // mode and modification time of the input is therefore treated as unchanged. A declared output is not, because
+        // the task is more likely to have written it, for example with `cp -p`.
+        if let (CommittedContent::File(blob), Some((_, input_version))) =
+            (last_entry.content, self.changed_inputs.get(&last_entry.path))
+            && last_entry.declaration == OutputDeclaration::Undeclared
+            && input_version.content == Some(last_entry.content)
+            && input_version.mode_change.is_some_and(ModeChange::is_unchanged)
+            && input_version.size_and_mtime.is_some_and(|(_, mtime_ns)| mtime_ns == last_entry.attributes.mtime_ns)
         {
-            last.content = CommittedContent::UnchangedInput(blob);
+            last_entry.content = CommittedContent::UnchangedInput(blob);
         }
         file.flush()
-            .and_then(|()| file.get_ref().set_modified(time_from_unix_nanos(last.attributes.mtime_ns)))
-            .map_err(|error| error_with_path(&last.path, &error))
+            .and_then(|()| file.get_ref().set_modified(time_from_unix_nanos(last_entry.attributes.mtime_ns)))
+            .map_err(|error| error_with_path(&last_entry.path, &error))
     }
 
     fn build_change_set(&self) -> io::Result<ChangeSet> {
@@ -383,8 +416,8 @@ impl<'a> ResultUnpacker<'a> {
         let mut changes =
             ChangeSet { notes: [self.output_caveats(), self.notes.clone()].concat(), ..ChangeSet::default() };
         let parents: SortedSet<&[u8]> =
-            self.received.iter().map(|entry| path_to_bytes(parent_dir(&entry.path))).collect();
-        let journaled = self.received.iter().filter(|entry| {
+            self.received_entries.iter().map(|entry| path_to_bytes(parent_dir(&entry.path))).collect();
+        let journaled_entries = self.received_entries.iter().filter(|entry| {
             !entry.content.is_directory()
                 || self.needs_journal_entry(entry, parents.contains(path_to_bytes(&entry.path)))
         });
@@ -392,14 +425,14 @@ impl<'a> ResultUnpacker<'a> {
             ref temp_path,
             ref path,
             ref destination,
-            anchor_len,
+            prefix_len,
             content,
             declaration,
             attributes,
             ..
-        } in journaled.clone()
+        } in journaled_entries.clone()
         {
-            if self.committer.project.has_dependencies()
+            if self.committer.project.has_jobs_with_successors()
                 && !content.is_symlink()
                 && content != CommittedContent::Deleted
             {
@@ -411,7 +444,7 @@ impl<'a> ResultUnpacker<'a> {
                         temp_path,
                         path: path.clone(),
                         destination,
-                        anchor_len,
+                        prefix_len,
                         content,
                         declaration,
                     });
@@ -419,91 +452,97 @@ impl<'a> ResultUnpacker<'a> {
                 (None, EntryDestination::Local(_)) => {
                     changes.journal_only_entries.push(CommittedFile {
                         path: path_to_bytes(path).to_vec(),
-                        anchor_len,
+                        prefix_len,
                         content,
                     });
                 }
                 (temp_path, destination) => {
                     if let Some(temp_path) = temp_path.as_ref().filter(|_| has_successors) {
-                        self.committer.backups.store(content, temp_path)?;
+                        self.committer.backups.store_version(content, temp_path)?;
                     }
-                    temp_path.iter().for_each(|temp_path| self.committer.discard(temp_path));
+                    temp_path.iter().for_each(|temp_path| self.committer.discard_temp_file(temp_path));
                     let note = match destination {
-                        EntryDestination::Blocked(reason) => OutputNoteKind::Blocked { anchor_len, content, reason },
+                        EntryDestination::Blocked(reason) => OutputNoteKind::Blocked { prefix_len, content, reason },
                         _ => OutputNoteKind::Cached(content),
                     };
                     changes.notes.push((path_to_bytes(path).to_vec(), note));
                 }
             }
         }
-        let directories = self
-            .received
+        let changed_input_directories = self
+            .received_entries
             .iter()
             .filter(|entry| entry.content == CommittedContent::Directory && self.mode_change(&entry.path).is_some());
-        self.add_removals(
-            &journaled.chain(directories).map(|entry| path_to_bytes(&entry.path)).collect(),
+        self.add_changed_inputs(
+            &journaled_entries.chain(changed_input_directories).map(|entry| path_to_bytes(&entry.path)).collect(),
             &mut changes,
         );
         Ok(changes)
     }
 
-    fn add_removals(&self, written_paths: &SortedSet<&[u8]>, changes: &mut ChangeSet) {
+    /// Adds the versions of the changed inputs to `changes`. Inputs that are not in `written_paths` count as deleted.
+    fn add_changed_inputs(&self, written_paths: &SortedSet<&[u8]>, changes: &mut ChangeSet) {
         let has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
-        let parents: SortedSet<&Path> = self.removals.keys().map(|path| parent_dir(path)).collect();
-        for (path, &(anchor_len, base)) in &self.removals {
-            changes.bases.insert(path.clone(), base);
+        let parents: SortedSet<&Path> = self.changed_inputs.keys().map(|path| parent_dir(path)).collect();
+        for (path, &(prefix_len, input_version)) in &self.changed_inputs {
+            changes.input_versions.insert(path.clone(), input_version);
             if !written_paths.contains(path_to_bytes(path)) {
-                let deleted = CommittedFile {
+                let deletion = CommittedFile {
                     path: path_to_bytes(path).to_vec(),
-                    anchor_len,
+                    prefix_len,
                     content: CommittedContent::Deleted,
                 };
+                // Warn only about the innermost deleted paths, and not also about their directories.
                 let is_leaf = !parents.contains(path.as_path());
                 changes
                     .notes
-                    .extend(is_leaf.then(|| (deleted.path.clone(), OutputNoteKind::Caveat(OutputCaveat::Deleted))));
-                changes.journal_only_entries.extend(has_successors.then_some(deleted));
+                    .extend(is_leaf.then(|| (deletion.path.clone(), OutputNoteKind::Caveat(OutputCaveat::Deleted))));
+                changes.journal_only_entries.extend(has_successors.then_some(deletion));
             }
         }
     }
 
-    /// Returns caveats for the declared outputs where stale files could be mistaken for results.
+    /// Returns a caveat for each declared output at which older files could be mistaken for results: outputs that the
+    /// task did not write, and directories that already existed.
     fn output_caveats(&self) -> Vec<(Vec<u8>, OutputNoteKind)> {
         let to_note = |(output, progress): &(&DeclaredOutput, OutputProgress)| {
             let declared_path = resolve_path(&self.committer.project.root, output.declared_path());
             let caveat = match progress {
                 OutputProgress::Nothing | OutputProgress::UnchangedFile => OutputCaveat::NotWritten,
                 _ if declared_path.is_dir() && !self.created_directories.contains(&declared_path) => {
-                    OutputCaveat::Collection
+                    OutputCaveat::MayMatchOldFiles
                 }
                 _ => return None,
             };
             Some((output.local_pattern(), OutputNoteKind::Caveat(caveat)))
         };
-        self.outputs.iter().filter_map(to_note).collect()
+        self.declared_outputs.iter().filter_map(to_note).collect()
     }
 
     /// Removes the temporary files, and any newly created directories that are empty.
     pub(super) fn roll_back(&self) {
-        self.received.iter().filter_map(|entry| entry.temp_path.as_ref()).for_each(|path| self.committer.discard(path));
+        self.received_entries
+            .iter()
+            .filter_map(|entry| entry.temp_path.as_ref())
+            .for_each(|path| self.committer.discard_temp_file(path));
         self.created_directories.iter().rev().for_each(|directory| drop(fs::remove_dir(directory)));
     }
 }
 
-/// Returns the length of the prefix of an entry's local path that precedes its task path.
-fn anchor_len_of(path: &Path, entry: &FileEntry) -> u32 {
+/// Returns the length of the prefix that the local `path` has in addition to the entry's path in the task directory.
+fn local_prefix_len(path: &Path, entry: &FileEntry) -> u32 {
     (path_to_bytes(path).len() - entry.removed_path().unwrap_or(&entry.path).len()) as u32
 }
 
-/// Returns the base version that a removal entry describes.
-fn base_from_removal(removal: &FileEntry, content: CommittedContent) -> BaseVersion {
-    let mode = (!content.is_symlink()).then_some(ModeChange::unchanged(removal.mode & PERMISSION_BITS));
+/// Returns the input version that a removal entry describes.
+fn input_version_from_removal(removal: &FileEntry, content: CommittedContent) -> TaskInputVersion {
+    let mode_change = (!content.is_symlink()).then_some(ModeChange::unchanged(removal.mode & PERMISSION_BITS));
     match removal.kind {
-        FileEntryKind::File { bytes, .. } => BaseVersion {
+        FileEntryKind::File { size_bytes, .. } => TaskInputVersion {
             content: removal.blob().map(CommittedContent::File),
-            size_and_mtime: Some((bytes, removal.mtime_ns)),
-            mode,
+            size_and_mtime: Some((size_bytes, removal.mtime_ns)),
+            mode_change,
         },
-        _ => BaseVersion { content: Some(content), size_and_mtime: None, mode },
+        _ => TaskInputVersion { content: Some(content), size_and_mtime: None, mode_change },
     }
 }

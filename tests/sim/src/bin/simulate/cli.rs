@@ -18,6 +18,9 @@ usage: simulate FROM TO          run the seeds from FROM up to, but not includin
 /// Real time after which a simulation counts as hung.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(60);
 
+const STOP_AT_FIRST_VIOLATION: usize = 1;
+const NO_VIOLATION_LIMIT: usize = usize::MAX;
+
 pub(crate) fn run() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
     let numbers: Vec<u64> = args.iter().filter_map(|arg| arg.parse().ok()).collect();
@@ -27,8 +30,8 @@ pub(crate) fn run() -> ExitCode {
             run_seed(seed, TraceMode::Print)
         }
         (Some(runner::CHILD_SUBCOMMAND), 2, &[seed]) => run_seed(seed, TraceMode::Off),
-        (Some("first"), 3, &[from, to]) => runner::run(from..to, 1),
-        (_, 2, &[from, to]) => runner::run(from..to, usize::MAX),
+        (Some("first"), 3, &[from, to]) => runner::run(from..to, STOP_AT_FIRST_VIOLATION),
+        (_, 2, &[from, to]) => runner::run(from..to, NO_VIOLATION_LIMIT),
         _ => {
             eprintln!("{USAGE}");
             ExitCode::from(2)
@@ -39,11 +42,11 @@ pub(crate) fn run() -> ExitCode {
 /// Runs one seed and exits. Each seed needs a fresh process, because tokio's RNG depends on a process-wide counter.
 fn run_seed(seed: u64, trace: TraceMode) -> ! {
     entropy::seed(seed);
-    // `rustix` bypasses the interposed `getpid`, so this is the real PID. It is padded to a fixed length, because paths
-    // appear in messages, whose lengths must be reproducible.
-    let name = format!("titan-sim-{:010}", rustix::process::getpid().as_raw_pid());
-    let shm_dir = Path::new("/dev/shm").join(&name);
-    let directory = if fs::create_dir(&shm_dir).is_ok() { shm_dir } else { env::temp_dir().join(name) };
+    // The `entropy` module replaces libc's `getpid`, but `rustix` bypasses libc, so this is the real PID. It is padded
+    // to a fixed length, because paths appear in messages, whose lengths must be reproducible.
+    let dir_name = format!("titan-sim-{:010}", rustix::process::getpid().as_raw_pid());
+    let shm_dir = Path::new("/dev/shm").join(&dir_name);
+    let directory = if fs::create_dir(&shm_dir).is_ok() { shm_dir } else { env::temp_dir().join(dir_name) };
 
     let panic_dir = directory.clone();
     let watchdog_dir = directory.clone();
@@ -55,7 +58,7 @@ fn run_seed(seed: u64, trace: TraceMode) -> ! {
         report_and_exit(&SimulationOutcome::failed(OracleRule::Panic, info.to_string()), &panic_dir)
     }));
     thread::spawn(move || {
-        // Block on a channel, because this binary interposes `nanosleep` and `thread::sleep` returns immediately.
+        // Wait on a channel, because `thread::sleep` returns immediately: the `syscalls` module replaces `nanosleep`.
         let (_sender, receiver) = mpsc::channel::<()>();
         let _ = receiver.recv_timeout(WATCHDOG_TIMEOUT);
         report_and_exit(

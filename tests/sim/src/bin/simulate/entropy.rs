@@ -17,6 +17,7 @@ static RNG: LazyLock<Mutex<SeededRng>> = LazyLock::new(|| Mutex::new(SeededRng::
 
 /// Seeds `getrandom`. Threads that have already initialized their own generators are not affected.
 pub(crate) fn seed(seed: u64) {
+    // Invert the seed, so that this stream differs from those that generate the scenario.
     *RNG.lock().unwrap_or_else(PoisonError::into_inner) = SeededRng::new(!seed);
 }
 

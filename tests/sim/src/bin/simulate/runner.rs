@@ -18,16 +18,17 @@ const MAX_DETAILED_VIOLATIONS: usize = 2;
 const MAX_LISTED_SEEDS: usize = 20;
 
 #[derive(Default)]
-struct SeedSummary {
+struct SeedRangeSummary {
     seed_count: u64,
-    counts: BTreeMap<String, u64>,
-    violations: BTreeMap<OracleRule, Vec<u64>>,
+    event_counts: BTreeMap<String, u64>,
+    violating_seeds: BTreeMap<OracleRule, Vec<u64>>,
 }
 
+/// Runs `seeds`, and stops early after `max_violations` violations. Returns a failure if there was any violation.
 pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
     let started = Instant::now();
     let seeds = Mutex::new(seeds);
-    let mut summary = SeedSummary::default();
+    let mut summary = SeedRangeSummary::default();
     let next_seed = || seeds.lock().ok()?.next();
     thread::scope(|scope| {
         let (sender, outcomes) = mpsc::sync_channel(0);
@@ -44,8 +45,8 @@ pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
             }
         }
     });
-    summary.counts.iter().for_each(|(event, count)| println!("{count:>10}  {event}"));
-    for (rule, seeds) in &mut summary.violations {
+    summary.event_counts.iter().for_each(|(event, count)| println!("{count:>10}  {event}"));
+    for (rule, seeds) in &mut summary.violating_seeds {
         seeds.sort_unstable();
         println!(
             "{:>10}  violations of {rule:?}, seeds {:?}",
@@ -57,6 +58,7 @@ pub(crate) fn run(seeds: Range<u64>, max_violations: usize) -> ExitCode {
     ExitCode::from(u8::from(summary.violation_count() > 0))
 }
 
+/// Runs one seed in a child process. A child that prints no valid outcome counts as having panicked.
 fn run_child(seed: u64) -> SimulationOutcome {
     let program = env::current_exe().expect("the path of this program is known");
     let output =
@@ -69,12 +71,12 @@ fn run_child(seed: u64) -> SimulationOutcome {
     })
 }
 
-impl SeedSummary {
+impl SeedRangeSummary {
     fn add(&mut self, seed: u64, outcome: SimulationOutcome) {
         self.seed_count += 1;
-        outcome.counts.into_iter().for_each(|(event, count)| *self.counts.entry(event).or_default() += count);
+        outcome.counts.into_iter().for_each(|(event, count)| *self.event_counts.entry(event).or_default() += count);
         let Some(RuleViolation { rule, detail }) = outcome.violation else { return };
-        let seeds = self.violations.entry(rule).or_default();
+        let seeds = self.violating_seeds.entry(rule).or_default();
         seeds.push(seed);
         println!("seed {seed} violates {rule:?}: {detail}");
         if seeds.len() <= MAX_DETAILED_VIOLATIONS {
@@ -83,6 +85,6 @@ impl SeedSummary {
     }
 
     fn violation_count(&self) -> usize {
-        self.violations.values().map(Vec::len).sum()
+        self.violating_seeds.values().map(Vec::len).sum()
     }
 }

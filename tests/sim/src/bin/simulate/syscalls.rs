@@ -9,6 +9,8 @@ use libc::{clockid_t, iovec, off64_t, timespec};
 use rustix::time::ClockId;
 use titan_sim::{should_fail_write, wall_clock};
 
+/// Returns the simulated time for `CLOCK_REALTIME` during a simulation, and the real time in all other cases.
+///
 /// # Safety
 /// `time` must be valid for writing.
 #[unsafe(no_mangle)]
@@ -55,6 +57,7 @@ unsafe extern "C" fn sched_getaffinity(pid: libc::pid_t, length: usize, mask: *m
     unsafe {
         mask.write_bytes(0, length);
         if wall_clock().is_none() {
+            // This thread runs no simulation. On success, the raw syscall returns the mask's size, but libc returns 0.
             return libc::syscall(libc::SYS_sched_getaffinity, pid, length, mask).min(0) as c_int;
         }
         mask.write(1);
@@ -62,6 +65,7 @@ unsafe extern "C" fn sched_getaffinity(pid: libc::pid_t, length: usize, mask: *m
     0
 }
 
+/// Calls `write`, or fails with `ENOSPC` if `fd` is on a simulated disk that is full.
 fn write_unless_full(fd: c_int, write: impl FnOnce() -> libc::c_long) -> isize {
     if !should_fail_write(fd) {
         return write() as isize;

@@ -1,6 +1,7 @@
-//! Runs kernel tasks on dedicated threads, one per slot. A panic in a kernel fails the task, but not the agent.
+//! Runs the tasks of kernels (Titan's built-in computations) on dedicated threads, one per slot.
 //!
-//! Rayon is not used here, because with short tasks its idle threads caused half of all context switches.
+//! A panic in a kernel fails the task, but not the agent. Rayon is not used here, because with short tasks its idle
+//! threads caused half of all context switches.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,26 +13,27 @@ use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::AttemptOutcome;
 
+use crate::attempt_events::{AttemptEvent, AttemptListener, UNKNOWN_JOB, timeout_message};
 use crate::core::AttemptCompletion;
-use crate::executor::{AttemptEvent, AttemptListener, UNKNOWN_JOB, timeout_message};
 use crate::slot_pool::SlotPool;
 use crate::suspension::SuspendAwareStopwatch;
 use crate::{faults, panics};
 
-/// While more tasks are queued, completions are reported in batches of this size.
+/// While more tasks are unfinished, only one in this many completions wakes the event loop immediately.
 const COMPLETION_BATCH_SIZE: usize = 128;
 
-/// Maximum number of cached kernels for jobs that have several runs with different parameters.
+/// Maximum number of runs whose loaded kernels are cached. A job can run its kernel several times with different
+/// parameters, and each such *run* consists of many tasks.
 ///
-/// Most tasks belong to the same run as the previous task. Caching its kernel avoids recomputing shared data, such as a
-/// large table.
+/// Most tasks belong to the same run as the previous task. Caching that run's kernel avoids recomputing the data that
+/// its tasks share, such as a large table.
 const MAX_CACHED_RUNS: usize = 2;
 
 /// Stack size of a kernel thread. This matches the standard library's default.
 const STACK_BYTES: usize = 2 << 20;
 
-/// Environment variable that names a file of precomputed kernel data, such as a reference orbit. It is set only for
-/// agents on the machine that planned the batch.
+/// Environment variable with the path of a file that contains the data that a kernel's tasks share, so that the agent
+/// does not have to recompute it. It is set only for agents on the machine where the `titan` command wrote that file.
 pub const PRECOMPUTED_VARIABLE: &str = "TITAN_PRECOMPUTED";
 
 /// An error that prevents a task's kernel from being loaded.
@@ -57,7 +59,7 @@ struct KernelJob {
 /// The state of a kernel attempt, shared between the event loop and the thread that runs the kernel.
 #[derive(Default)]
 struct KernelAttempt {
-    cancel: CancelFlag,
+    cancel_flag: CancelFlag,
     timeout_ms: u64,
     /// Measures the run time. Set when the kernel starts, and only if there is a timeout.
     stopwatch: OnceLock<SuspendAwareStopwatch>,
@@ -71,7 +73,7 @@ pub(crate) struct KernelExecutor {
     unfinished_count: Arc<AtomicUsize>,
     listener: Arc<dyn AttemptListener>,
     jobs: SortedMap<JobId, KernelJob>,
-    /// The kernels of the most recent runs, keyed by job and parameters.
+    /// The kernels of the most recent runs, newest first, as `(job, parameters, kernel)`.
     run_cache: VecDeque<(JobId, Vec<u8>, Arc<dyn Compute>)>,
     attempts: SortedMap<AttemptId, Arc<KernelAttempt>>,
 }
@@ -98,35 +100,33 @@ impl KernelExecutor {
         );
     }
 
-    /// Submits an attempt to the slot pool. `params`, if present, replaces the job's parameters.
-    pub(crate) fn start(&mut self, attempt: AttemptId, job: JobId, index: u32, params: Option<&[u8]>) {
+    /// Submits an attempt to the slot pool. `run_params`, if present, replaces the job's parameters.
+    pub(crate) fn start(&mut self, attempt: AttemptId, job: JobId, task_index: u32, run_params: Option<&[u8]>) {
         let timeout_ms = self.jobs.get(&job).map_or(0, |kernel_job| kernel_job.timeout_ms);
-        let kernel = match params {
-            Some(params) => self.kernel_for_run(job, params),
+        let kernel = match run_params {
+            Some(run_params) => self.kernel_for_run(job, run_params),
             None => {
                 self.jobs.get(&job).map_or(Err(KernelLoadError::UnknownJob), |kernel_job| kernel_job.kernel.clone())
             }
         };
         let state = Arc::new(KernelAttempt { timeout_ms, ..KernelAttempt::default() });
+        // An existing entry is a placeholder from `stop`, which was called before the attempt was submitted.
         if let Some(placeholder) = self.attempts.insert(attempt, Arc::clone(&state))
-            && placeholder.cancel.is_set()
+            && placeholder.cancel_flag.is_set()
         {
-            state.cancel.set();
+            state.cancel_flag.set();
         }
         let unfinished_count = Arc::clone(&self.unfinished_count);
         let listener = Arc::clone(&self.listener);
         unfinished_count.fetch_add(1, Ordering::Relaxed);
         self.slot_pool.submit_without_waking(attempt, move |_| {
             let completion = match kernel {
-                Ok(kernel) => run_kernel(&*kernel, index, &state),
+                Ok(kernel) => run_kernel(&*kernel, task_index, &state),
                 Err(error) => AttemptCompletion::Failed { reason: error.to_string() },
             };
-            let remaining = unfinished_count.fetch_sub(1, Ordering::Relaxed) - 1;
-            listener.on_event(
-                attempt,
-                AttemptEvent::Finished(completion),
-                !remaining.is_multiple_of(COMPLETION_BATCH_SIZE),
-            );
+            let remaining_count = unfinished_count.fetch_sub(1, Ordering::Relaxed) - 1;
+            let can_delay = !remaining_count.is_multiple_of(COMPLETION_BATCH_SIZE);
+            listener.on_event(attempt, AttemptEvent::Finished(completion), can_delay);
         });
     }
 
@@ -147,7 +147,7 @@ impl KernelExecutor {
     ///
     /// If the attempt has not been submitted yet, this inserts a placeholder so that it is cancelled when it starts.
     pub(crate) fn stop(&mut self, attempt: AttemptId) {
-        self.attempts.entry(attempt).or_default().cancel.set();
+        self.attempts.entry(attempt).or_default().cancel_flag.set();
     }
 
     /// Performs periodic maintenance: retries failed thread spawns and cancels attempts that have timed out.
@@ -162,46 +162,48 @@ impl KernelExecutor {
                 .is_some_and(|deadline| Instant::now() >= deadline)
             {
                 state.has_timed_out.store(true, Ordering::Relaxed);
-                state.cancel.set();
+                state.cancel_flag.set();
             }
         }
     }
 
     /// Removes the queued attempts that have waited too long for system resources, and returns their outcomes.
-    pub(crate) fn take_starved(&self, host: &str) -> Vec<(AttemptId, AttemptOutcome)> {
-        let starved = self.slot_pool.take_starved(host);
+    pub(crate) fn take_starved(&self, host_name: &str) -> Vec<(AttemptId, AttemptOutcome)> {
+        let starved = self.slot_pool.take_starved(host_name);
         self.unfinished_count.fetch_sub(starved.len(), Ordering::Relaxed);
         starved
     }
 
+    /// Discards the state of an attempt that has finished.
     pub(crate) fn on_finished(&mut self, attempt: AttemptId) {
         self.attempts.remove(&attempt);
     }
 }
 
 fn load_kernel(name: &str, params: &[u8]) -> Result<Arc<dyn Compute>, KernelLoadError> {
-    let kernel = kernels::find(name).ok_or_else(|| KernelLoadError::UnknownKernel { kernel_name: name.to_owned() })?;
-    let compute = kernel.load(params)?;
-    if let Some(data) = std::env::var_os(PRECOMPUTED_VARIABLE).and_then(|path| std::fs::read(path).ok()) {
-        compute.preload(&data);
+    let definition =
+        kernels::find(name).ok_or_else(|| KernelLoadError::UnknownKernel { kernel_name: name.to_owned() })?;
+    let kernel = definition.load(params)?;
+    if let Some(precomputed_data) = std::env::var_os(PRECOMPUTED_VARIABLE).and_then(|path| std::fs::read(path).ok()) {
+        kernel.preload(&precomputed_data);
     }
-    Ok(compute.into())
+    Ok(kernel.into())
 }
 
 fn run_kernel(kernel: &dyn Compute, task_index: u32, state: &KernelAttempt) -> AttemptCompletion {
     let started = Instant::now();
-    let cancel = &state.cancel;
+    let cancel_flag = &state.cancel_flag;
     if state.timeout_ms > 0 {
         state.stopwatch.get_or_init(SuspendAwareStopwatch::start);
     }
     let result = panics::catch(|| {
-        faults::inject_before_task(task_index, cancel)?;
-        kernel.compute(task_index, cancel)
+        faults::inject_before_task(task_index, cancel_flag)?;
+        kernel.compute(task_index, cancel_flag)
     });
     match result {
-        Ok(Ok(output)) => {
-            let crc = crc32fast::hash(&output);
-            AttemptCompletion::KernelSucceeded { result: output.into(), crc, compute_time: started.elapsed() }
+        Ok(Ok(result_bytes)) => {
+            let crc = crc32fast::hash(&result_bytes);
+            AttemptCompletion::KernelSucceeded { result: result_bytes.into(), crc, compute_time: started.elapsed() }
         }
         Ok(Err(ComputeError::Cancelled)) if state.has_timed_out.load(Ordering::Relaxed) => {
             AttemptCompletion::Failed { reason: timeout_message(state.timeout_ms) }

@@ -18,11 +18,11 @@ pub(crate) enum AttemptEvent {
     Started,
     /// The next chunk of the attempt's output stream.
     Output(Vec<u8>),
-    /// A notice to forward to the manager.
+    /// A message for the user, such as a warning, to forward to the manager.
     Notice(ToManager),
-    /// The next chunk of a checkpoint.
+    /// The next chunk of a checkpoint: saved files from which a later attempt can resume the task.
     CheckpointData(Vec<u8>),
-    /// The end of a checkpoint, with its length and CRC-32, or `None` if it is incomplete.
+    /// The end of a task's checkpoint. Contains the checkpoint's length and CRC-32, or `None` if it is incomplete.
     CheckpointEnd(TaskId, Option<(u64, u32)>),
     /// A service replica is ready at this endpoint.
     ReplicaReady(ServiceEndpoint),
@@ -43,6 +43,7 @@ pub(crate) trait AttemptListener: Send + Sync {
 pub(crate) struct AttemptReporter {
     pub(crate) attempt: AttemptId,
     pub(crate) listener: Arc<dyn AttemptListener>,
+    /// Shows whether other attempts are waiting for slots.
     pub(crate) backlog: SlotBacklog,
 }
 
