@@ -1,3 +1,5 @@
+//! Single-core benchmarks of the Mandelbrot kernel and the PNG encoder. Run them with `cargo bench -p kernels`.
+//!
 //! To compare the kernel with the CPU's peak iteration rate, use `titan bench kernel`.
 
 use std::time::Duration;

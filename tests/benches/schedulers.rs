@@ -64,6 +64,8 @@ fn bench_short_tasks(slurm: &SlurmCluster) {
     );
 }
 
+/// Returns how many seconds later Titan's first task starts than a pod that `kubectl run` creates.
+///
 /// Both the task and the pod print `/proc/uptime`. A pod shares this machine's kernel, so that value is its start time.
 fn measure_extra_start_seconds(kubernetes: &KubernetesCluster) -> f64 {
     let env = TestEnv::new();

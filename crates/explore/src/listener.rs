@@ -94,7 +94,7 @@ impl HttpListener {
                 let _ = thread::Builder::new().name("page".to_owned()).spawn(handler);
             }
         };
-        thread::Builder::new().name("door".to_owned()).spawn(accept_loop).map(drop)
+        thread::Builder::new().name("listener".to_owned()).spawn(accept_loop).map(drop)
     }
 }
 

@@ -149,6 +149,8 @@ impl CommandSink {
         self.unreported.remove(&index)
     }
 
+    /// Removes and returns the tasks that never became ready to report.
+    ///
     /// If `should_defer_to_resume` is true, only cancelled tasks are returned. The others have output, which the
     /// resumed batch prints.
     pub(super) fn take_remaining(

@@ -30,12 +30,6 @@ impl StderrEventLog {
         self.0.len()
     }
 
-    /// Returns a copy of the log without its first `count` events.
-    #[must_use]
-    pub fn without_first(&self, count: usize) -> Self {
-        Self(self.0.iter().skip(count).cloned().collect())
-    }
-
     /// Returns the completed tasks, in order of completion.
     pub fn completed_tasks(&self) -> Vec<u64> {
         self.tasks_in_state("COMPLETED", None)

@@ -324,7 +324,6 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
         true => &[
             "lock",
             "journal",
-            "chronicle",
             "services",
             "specification",
             "temporaries",
@@ -347,7 +346,6 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
         false => &[
             "lock",
             "journal",
-            "chronicle",
             "services",
             "specification",
             "temporaries",
