@@ -126,13 +126,12 @@ async fn run_start_script(
         shell.mark_logged_in();
         let (keyword, rest) = line.split_once(' ').unwrap_or((&line, ""));
         let sent_bytes = completed_upload_bytes + upload.as_ref().map_or(0, HostUpload::sent_bytes);
+        let unexpected_line = || BootstrapError::Launch(LaunchError::unexpected_output(&settings.host_name, &line));
         match keyword {
             // The agent was already cached, or has just been installed.
             "have" | "placed" => return Ok(sent_bytes),
             // The script requests the agent, identified by the host's `uname`, or a library, identified by its index.
             "want" | "library" => {
-                let unexpected_line =
-                    || BootstrapError::Launch(LaunchError::unexpected_output(&settings.host_name, &line));
                 let (encoding, file_id) = match rest.split_once(' ') {
                     Some(("gzip", file_id)) => (UploadEncoding::Gzip, file_id),
                     Some(("plain", file_id)) => (UploadEncoding::Plain, file_id),
@@ -150,11 +149,11 @@ async fn run_start_script(
                 send_next_chunk(upload.insert(payload.start_upload(encoding)), shell).await;
             }
             // The script acknowledges a chunk.
-            "got" if let Some(upload) = &mut upload => send_next_chunk(upload, shell).await,
+            "got" => send_next_chunk(upload.as_mut().ok_or_else(unexpected_line)?, shell).await,
             "target" => return Err(BootstrapError::Launch(LaunchError::missing_agent(rest))),
             "nowhere" => return Err(BootstrapError::Launch(LaunchError::no_usable_cache_dir(rest))),
             "failed" => return Err(BootstrapError::Launch(LaunchError::start_script_failed(rest))),
-            _ => return Err(BootstrapError::Launch(LaunchError::unexpected_output(&settings.host_name, &line))),
+            _ => return Err(unexpected_line()),
         }
     }
 }

@@ -51,8 +51,11 @@ fn record_syntax_error(error: &Error, text: &str, errors: &mut ErrorCollector) {
             .for_each(|SpannedError { span, message, hint, .. }| errors.add(span, message, hint));
         return;
     }
+    if let Some(hint) = foreign_literal_hint(token) {
+        errors.add(span, "invalid value", hint);
+        return;
+    }
     let (message, hint) = match error.message() {
-        _ if let Some(hint) = foreign_literal_hint(token) => ("invalid value".to_owned(), hint),
         "duplicate key" => (format!("duplicate key '{}'", shorten(token)), "already defined earlier".to_owned()),
         parser_message if parser_message.starts_with("string values must be quoted") => {
             explain_unquoted_value(token, text, &span)
