@@ -47,9 +47,14 @@ pub(super) struct ExportRequest {
     seconds: Option<u32>,
 }
 
-/// Runs one export at a time. Holds the PID of the current render process, if any.
+/// Runs one export at a time.
 #[derive(Default)]
-pub(super) struct Exporter(Mutex<Option<Pid>>);
+pub(super) struct Exporter {
+    /// Held from before the export directory is created until it is removed, because all exports use the same path.
+    export_lock: Mutex<()>,
+    /// The PID of the current render process, if any.
+    render_pid: Mutex<Option<Pid>>,
+}
 
 impl ExportRequest {
     /// Parses and validates a request.
@@ -115,11 +120,16 @@ impl Exporter {
             );
             return http::send_response(stream, BAD_REQUEST, message.as_bytes());
         }
+        let Ok(_export_guard) = self.export_lock.try_lock() else {
+            return http::send_response(stream, SERVER_ERROR, b"another file is being rendered; wait for it to finish");
+        };
         let result = ExportDir::create().and_then(|export_dir| {
             let output_path = export_dir.0.join(request.file_name());
-            let child = self.spawn_render(&request.args(extra_args), &output_path)?;
-            let failure = wait_for_render(child, stream);
-            *self.lock() = None;
+            // A file, unlike a pipe, cannot fill up and block the render.
+            let stderr_path = export_dir.0.join("stderr");
+            let child = self.spawn_render(&request.args(extra_args), &output_path, File::create(&stderr_path)?)?;
+            let failure = wait_for_render(child, &stderr_path, stream);
+            *self.lock_render_pid() = None;
             Ok((failure?, export_dir, output_path))
         });
         match result {
@@ -129,39 +139,40 @@ impl Exporter {
         }
     }
 
-    fn spawn_render(&self, args: &[String], output_path: &Path) -> io::Result<Child> {
-        let mut running_pid = self.lock();
-        if running_pid.is_some() {
-            return Err(io::Error::other("another file is being rendered; wait for it to finish"));
-        }
+    fn spawn_render(&self, args: &[String], output_path: &Path, stderr: File) -> io::Result<Child> {
+        let mut running_pid = self.lock_render_pid();
         let mut command = titan_platform::executable::command(None)?;
         titan_launch::share_logins(&mut command);
         command.args(args).arg("--output").arg(output_path).arg("--quiet");
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr).spawn()?;
         *running_pid = Some(Pid::from_child(&child));
         Ok(child)
     }
 
     /// Terminates the render process, if any, and waits for it to exit.
     pub(super) fn stop(&self) {
-        if let Some(pid) = *self.lock() {
+        if let Some(pid) = *self.lock_render_pid() {
             let _ = kill_process(pid, Signal::TERM);
         }
         let deadline = Instant::now() + STOP_TIMEOUT;
-        while self.lock().is_some() && Instant::now() < deadline {
+        while self.lock_render_pid().is_some() && Instant::now() < deadline {
             thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Pid>> {
-        lock(&self.0)
+    fn lock_render_pid(&self) -> MutexGuard<'_, Option<Pid>> {
+        lock(&self.render_pid)
     }
 }
 
 /// Waits for the render process to exit. If it failed, returns the response head and the error message.
 ///
 /// If the client disconnects first, terminates the process and returns an error.
-fn wait_for_render(mut child: Child, stream: &TcpStream) -> io::Result<Option<(ResponseHead, String)>> {
+fn wait_for_render(
+    mut child: Child,
+    stderr_path: &Path,
+    stream: &TcpStream,
+) -> io::Result<Option<(ResponseHead, String)>> {
     let status = loop {
         if let Some(status) = child.try_wait()? {
             break status;
@@ -174,9 +185,7 @@ fn wait_for_render(mut child: Child, stream: &TcpStream) -> io::Result<Option<(R
         thread::sleep(POLL_INTERVAL);
     };
     let mut stderr_text = String::new();
-    if let Some(stderr) = child.stderr.take() {
-        stderr.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text)?;
-    }
+    File::open(stderr_path)?.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text)?;
     let head = if status.code() == Some(exit_code::USAGE.into()) { BAD_REQUEST } else { SERVER_ERROR };
     Ok((!status.success()).then(|| (head, if stderr_text.is_empty() { status.to_string() } else { stderr_text })))
 }
@@ -234,6 +243,7 @@ impl Drop for ExportDir {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
     use std::process::Command;
 
     use serde_json::{Value, json};
@@ -259,6 +269,24 @@ mod tests {
                 && unrelated_dir.exists()
                 && !dir_for(exited_child.id()).exists()
         );
+    }
+
+    #[test]
+    fn concurrent_export_is_refused_and_keeps_running_export() {
+        let exporter = Exporter::default();
+        let _running_export = exporter.export_lock.lock().unwrap();
+        let running_export_dir = ExportDir::create().unwrap();
+        let partial_image = running_export_dir.0.join("mandelbrot.png");
+        fs::write(&partial_image, "partial").unwrap();
+
+        let view: Value = serde_json::from_slice(&request_body(&json!({}))).unwrap();
+        let request = ExportRequest::parse(json!({ "view": view, "size": [32, 18] }).to_string().as_bytes()).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        exporter.export(&[], &request, &mut listener.accept().unwrap().0).unwrap();
+
+        assert!(io::read_to_string(client).unwrap().contains("another file is being rendered"));
+        assert!(partial_image.exists());
     }
 
     #[test]
