@@ -66,8 +66,12 @@ impl ServiceReplica {
             };
             Ok((port.name.clone(), reserve_result.map_err(to_outcome)?))
         };
-        let ports = service.ports.iter().map(assign_port).collect::<Result<_, _>>()?;
-        Ok(Self { endpoint: ServiceEndpoint { address, ports }, log_tail: Vec::new() })
+        // Create the replica first, so that its `Drop` releases the reserved ports if a later port fails.
+        let mut replica = Self { endpoint: ServiceEndpoint { address, ports: Vec::new() }, log_tail: Vec::new() };
+        for port in &service.ports {
+            replica.endpoint.ports.push(assign_port(port)?);
+        }
+        Ok(replica)
     }
 
     /// Appends output to the log tail, discarding all but the last [`LOG_TAIL_BYTES`].
@@ -175,6 +179,18 @@ mod tests {
         assert_ne!(new_replica(1, &[ANY_PORT]).endpoint, endpoint);
         let error = format!("{:?}", try_new_replica(2, &[port]).err());
         assert!(error.contains(&format!("port {port} is already in use on h")), "{error}");
+    }
+
+    #[test]
+    fn failed_replica_releases_its_reserved_ports() {
+        let first = new_replica(4, &[ANY_PORT]);
+        remember_ports(task_id(4), &first.endpoint);
+        let preferred_port = first.endpoint.ports[0].1;
+        drop(first);
+        let other_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let occupied_port = other_listener.local_addr().unwrap().port();
+        assert!(try_new_replica(4, &[ANY_PORT, occupied_port]).is_err());
+        assert!(!lock(&RESERVED_PORTS).contains(&preferred_port));
     }
 
     #[test]
