@@ -25,8 +25,8 @@ struct ReplicaLogPrinter {
     prefix: String,
     /// The local log file that is being read. `None` until it has been opened.
     file: Option<File>,
-    /// Length of the remote log at the previous poll. Only used for detached batches.
-    previous_remote_len: u64,
+    /// The tail of the remote log at the previous poll. Only used for detached batches.
+    previous_remote_tail: Option<ServiceLogTail>,
     /// Output that has been read but not printed. Between polls, this is the last line if it has no newline yet.
     unprinted_output: Vec<u8>,
 }
@@ -43,7 +43,7 @@ impl ServiceLogs {
             task,
             prefix: label,
             file: None,
-            previous_remote_len: 0,
+            previous_remote_tail: None,
             unprinted_output: Vec::new(),
         };
         let mut printers: Vec<ReplicaLogPrinter> = tasks.filter(|(task, _)| has_log(*task)).map(new_printer).collect();
@@ -73,6 +73,23 @@ fn find_remote_tail(progress: &BatchProgress, task: TaskId) -> Option<&ServiceLo
     progress.logs.iter().find(|log| (log.job, log.task) == (task.job.0, task.index))
 }
 
+/// Returns the output that was appended to a remote log between two polls, with a notice if some of it was missed.
+fn new_remote_output(previous: Option<&ServiceLogTail>, current: &ServiceLogTail) -> Vec<u8> {
+    let tail = current.tail.as_bytes();
+    let Some(previous) = previous else { return tail.to_vec() };
+    let Some(appended_bytes) = current.file_bytes.checked_sub(previous.file_bytes) else {
+        // The log was rotated, or a new leader has started a new one. Everything in the current file is new. The part
+        // of the tail before it comes from the rotated file, and may repeat the end of the previous tail.
+        let rotated_len = tail.len().saturating_sub(current.file_bytes as usize);
+        let repeated_len = (0..=rotated_len).rfind(|len| previous.tail.as_bytes().ends_with(&tail[..*len]));
+        return tail[repeated_len.unwrap_or(0)..].to_vec();
+    };
+    match appended_bytes.checked_sub(tail.len() as u64) {
+        Some(omitted_bytes @ 1..) => [format!("\n[{omitted_bytes} bytes omitted]\n").as_bytes(), tail].concat(),
+        _ => tail[tail.len() - appended_bytes as usize..].to_vec(),
+    }
+}
+
 impl ReplicaLogPrinter {
     /// Prints new output from the log files in the local batch directory.
     fn print_from_files(&mut self, batch_dir: &Path, as_json: bool, is_last_poll: bool) -> Result<(), CliError> {
@@ -89,6 +106,8 @@ impl ReplicaLogPrinter {
         let new_file =
             File::open(&current_path).ok().filter(|new_file| self.file.as_ref().and_then(inode) != inode(new_file));
         if new_file.is_some() {
+            // The old file may have grown between the read above and the rotation.
+            self.read_and_print(as_json)?;
             self.file = new_file;
             self.read_and_print(as_json)?;
         }
@@ -96,28 +115,14 @@ impl ReplicaLogPrinter {
     }
 
     /// Prints the part of a remote log's tail that has not been printed yet.
-    ///
-    /// The log may be shorter than at the previous poll, for example if the replica restarted on another host. In that
-    /// case, the entire tail is printed.
     fn print_from_remote_tail(
         &mut self,
         remote_tail: &ServiceLogTail,
         as_json: bool,
         is_last_poll: bool,
     ) -> Result<(), CliError> {
-        let ServiceLogTail { file_bytes, tail, .. } = remote_tail;
-        let appended_len = if self.previous_remote_len > *file_bytes || self.previous_remote_len == 0 {
-            tail.len() as u64
-        } else {
-            file_bytes - self.previous_remote_len
-        };
-        let unprinted_start = tail.len() - (appended_len as usize).min(tail.len());
-        if appended_len > tail.len() as u64 {
-            let omitted_bytes = appended_len - tail.len() as u64;
-            self.unprinted_output.extend_from_slice(format!("\n[{omitted_bytes} bytes omitted]\n").as_bytes());
-        }
-        self.unprinted_output.extend_from_slice(&tail.as_bytes()[unprinted_start..]);
-        self.previous_remote_len = *file_bytes;
+        self.unprinted_output.extend(new_remote_output(self.previous_remote_tail.as_ref(), remote_tail));
+        self.previous_remote_tail = Some(remote_tail.clone());
         self.print_complete_lines(as_json)?;
         self.flush_if_last_poll(as_json, is_last_poll)
     }
@@ -167,5 +172,32 @@ impl ReplicaLogPrinter {
         let prefixed_lines: Vec<u8> =
             lines.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [prefix.as_bytes(), line].concat()).collect();
         print(prefixed_lines).map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn log_tail(file_bytes: u64, tail: &str) -> ServiceLogTail {
+        ServiceLogTail { job: 0, task: 0, file_bytes, tail: tail.to_owned() }
+    }
+
+    #[test]
+    fn remote_output_is_printed_once() {
+        let previous = log_tail(100, "a\nb\nc\n");
+        assert_eq!(new_remote_output(None, &previous), b"a\nb\nc\n");
+        assert_eq!(new_remote_output(Some(&previous), &previous), b"");
+        assert_eq!(new_remote_output(Some(&previous), &log_tail(102, "b\nc\nd\n")), b"d\n");
+        assert_eq!(new_remote_output(Some(&previous), &log_tail(110, "f\ng\nh\n")), b"\n[4 bytes omitted]\nf\ng\nh\n");
+    }
+
+    #[test]
+    fn remote_output_is_not_repeated_after_rotation() {
+        let previous = log_tail(100, "a\nb\nc\n");
+        // The rotated file ends with `d`, and the current file holds `e`.
+        assert_eq!(new_remote_output(Some(&previous), &log_tail(2, "c\nd\ne\n")), b"d\ne\n");
+        // A new log is printed in full, even if it starts like the end of the old one.
+        assert_eq!(new_remote_output(Some(&previous), &log_tail(4, "c\nd\n")), b"c\nd\n");
     }
 }
