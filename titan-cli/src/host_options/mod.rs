@@ -179,7 +179,9 @@ pub(crate) fn join_slurm_options(args: impl Iterator<Item = OsString>) -> impl I
             let next = next.to_string_lossy();
             let name = next.split('=').next().unwrap_or_default();
             let is_short_option = SRUN_SHORT_OPTIONS.iter().any(|option| next.starts_with(option));
+            // In `--slurm --gpus 1`, the value is a separate argument, so the option is Titan's own.
             next.starts_with('-')
+                && next != "--gpus"
                 && (next.trim().contains(char::is_whitespace) || SRUN_LONG_OPTIONS.contains(&name) || is_short_option)
         };
         match arg == "--slurm" {

@@ -293,7 +293,12 @@ fn slurm_flag_joins_only_srun_options() {
     assert_eq!(join(&["map", "--slurm", "-p batch -N 4", "x"]), ["map", "--slurm=-p batch -N 4", "x"]);
     assert_eq!(join(&["map", "--slurm", "--mem=9G", "x"]), ["map", "--slurm=--mem=9G", "x"]);
     assert_eq!(join(&["map", "--slurm", "-c2", "x"]), ["map", "--slurm=-c2", "x"]);
-    for args in [["map", "--slurm", "-s", "a b"], ["map", "--slurm=-N4", "-k", "x"], ["map", "--slurm", "a b", "x"]] {
+    for args in [
+        ["map", "--slurm", "-s", "a b"],
+        ["map", "--slurm=-N4", "-k", "x"],
+        ["map", "--slurm", "a b", "x"],
+        ["map", "--slurm", "--gpus", "1"],
+    ] {
         assert_eq!(join(&args), args);
     }
 }
