@@ -1,10 +1,12 @@
 //! Reads a `[[service]]` table of a batch file. A service is a command that runs for as long as jobs need it. Each
 //! running copy is called a replica.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use titan_config::ValueError;
 use titan_config::suggest::closest_match;
+use titan_config::templates::Template;
 use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
 use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema, integer_value};
@@ -347,6 +349,17 @@ impl JobReader<'_, '_, '_> {
         Some(LivenessSpec { probe: probe?, interval, failure_threshold })
     }
 
+    /// Reports `{replica}` in a probe's command. All replicas share one probe, so the placeholder would be empty.
+    fn reject_replica_placeholder(&mut self, templates: &[Template], span: Range<usize>) {
+        if templates.iter().any(|template| template.value_placeholder_count() > 0) {
+            self.report(
+                span,
+                "a check cannot use {replica}",
+                "add env = { REPLICA = \"{replica}\" } to the service, and use $REPLICA in a 'shell' check",
+            );
+        }
+    }
+
     /// Validates a probe and parses its placeholders. Returns `None` if the table defines no probe, or if an error was
     /// reported.
     fn parse_probe(
@@ -368,10 +381,14 @@ impl JobReader<'_, '_, '_> {
         }
         if let Some(args) = command {
             let args: Option<Vec<_>> = args.iter().map(|arg| self.parse_template(arg.get_ref(), arg.span())).collect();
-            return args.filter(|args| !args.is_empty()).map(|args| ProbeSpec::Command(RunSpec::Command(args)));
+            let args = args.filter(|args| !args.is_empty())?;
+            self.reject_replica_placeholder(&args, span);
+            return Some(ProbeSpec::Command(RunSpec::Command(args)));
         }
         if let Some(script) = shell {
-            return self.parse_script(&script, span).map(|script| ProbeSpec::Command(RunSpec::Shell(script)));
+            let script = self.parse_script(&script, span.clone())?;
+            self.reject_replica_placeholder(std::slice::from_ref(script.template()), span);
+            return Some(ProbeSpec::Command(RunSpec::Shell(script)));
         }
         if http_path.is_none() && port.is_none() {
             return None;

@@ -253,6 +253,23 @@ fn duplicate_outputs_and_unavailable_inputs_are_rejected() {
 }
 
 #[test]
+fn input_may_come_from_glob_output_with_local_directory() {
+    let text = "[[job]]\nname = 'a'\nshell = 'x'\noutputs = ['results/./*.csv']\n\
+                [[job]]\nname = 'b'\nshell = 'y'\nafter = ['a']\ninputs = ['results/1.csv']";
+    assert_eq!(parse_in(project_dir().path(), text).err(), None);
+}
+
+#[test]
+fn service_check_rejects_replica_placeholder() {
+    let service = "[[service]]\nname = 'db'\nshell = 'x'\nenv = { REPLICA = '{replica}' }\n";
+    for check in ["ready = { shell = 'test -e {replica}' }", "liveness = { command = ['test', '-e', 'r{replica}'] }"] {
+        assert_rejected(&format!("{service}{check}"), "a check cannot use {replica}");
+    }
+    let with_variable = format!("{service}ready = {{ shell = 'test -e $REPLICA' }}");
+    assert_eq!(parse_in(project_dir().path(), &with_variable).err(), None);
+}
+
+#[test]
 fn input_overlapping_output_requires_dependency() {
     let producer_job = "[[job]]\nname = 'a'\nshell = 'x {n}'\narray = { n = [1, 2] }\noutputs = ['e/{n}']\n";
     let with_consumer = |keys: &str| format!("{producer_job}[[job]]\nname = 'b'\nshell = 'y'\n{keys}");

@@ -357,8 +357,11 @@ impl OutputIndex {
             };
             if is_glob {
                 // Index the pattern only if its matches are downloaded directly into the base directory.
-                self.glob_outputs
-                    .extend(output.local_dir.as_os_str().is_empty().then_some((output.pattern, job_index)));
+                if output.local_dir.as_os_str().is_empty() {
+                    self.glob_outputs.push((output.pattern, job_index));
+                } else {
+                    self.is_complete = false;
+                }
                 continue;
             }
             let path = output.local_path(&output.pattern.text).into_os_string().into_vec();
@@ -486,6 +489,8 @@ impl OutputIndex {
             {
                 Ok(())
             }
+            // Once the budget is spent, the search for a producer is incomplete.
+            None if self.comparisons_remaining.get() == 0 => Ok(()),
             None => Err((format!("'{printable_path}' does not exist, and no job produces it"), String::new())),
         }
     }
