@@ -39,9 +39,8 @@ impl ProgressDisplay {
             ManagerReport::SlotsReduced { host, usable_slots, slots, reason }
                 if self.reported_events.insert(DedupKey::SlotsReduced(*host)) =>
             {
-                let usable_tasks = pluralize((*usable_slots).into(), "task");
                 Some(format!(
-                    "{}: can run only {usable_tasks} of {slots} tasks at a time: {}",
+                    "{}: can run only {usable_slots} of {slots} tasks at a time: {}",
                     host_name(host),
                     printable(reason)
                 ))

@@ -54,7 +54,7 @@ fn run_smoothing_iterations(
 ) -> EscapeResult {
     let mut total_iterations = count;
     while count < max_iterations
-        && total_iterations < count + MAX_SMOOTHING_ITERATIONS
+        && total_iterations < count.saturating_add(MAX_SMOOTHING_ITERATIONS)
         && magnitude_squared(x, y) <= SMOOTH_BAILOUT_SQUARED
     {
         (x, y) = iterate_once(x, y, re, im);
