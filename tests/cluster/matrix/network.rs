@@ -216,8 +216,11 @@ fn client_network_briefly_down() -> FaultCase {
         affected_hosts: &["alpha", "beta"],
         ..FaultCase::new(|run| {
             // `br0` is the client's interface to all hosts.
-            let set_link_state =
-                |state| assert!(run.cluster.testbed.command("ip").args(["link", "set", "br0", state]).status().is_ok());
+            let set_link_state = |state| {
+                assert!(
+                    run.cluster.testbed.command("ip").args(["link", "set", "br0", state]).status().unwrap().success()
+                );
+            };
             set_link_state("down");
             run.hold_fault_for(Duration::from_secs(6));
             set_link_state("up");

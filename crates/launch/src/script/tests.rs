@@ -336,13 +336,17 @@ fn skips_symlinked_or_world_readable_cache() {
     std::fs::create_dir(&link_target).unwrap();
     symlink(&link_target, home.path().join(".cache/titan")).unwrap();
     let script = start_script("mark", "meet", &[fake_binary(b"x")], &BTreeMap::new(), None, UPLOAD_TIMEOUT);
-    let stdout_for = |home: &Path| String::from_utf8_lossy(&run_script("sh", &script, home).stdout).into_owned();
-    assert!(!stdout_for(home.path()).contains(".cache/titan\n"), "the symlinked cache was used");
+    // The script gets no upload, so it fails with a message that names the directory that it chose.
+    let uses_home_cache = |home: &Path| {
+        String::from_utf8_lossy(&run_script("sh", &script, home).stdout).contains(".cache/titan is incomplete")
+    };
+    assert!(uses_home_cache(tempfile::tempdir().unwrap().path()), "a private cache was not used");
+    assert!(!uses_home_cache(home.path()), "the symlinked cache was used");
     let world_readable_home = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(world_readable_home.path().join(".cache/titan")).unwrap();
     std::fs::set_permissions(world_readable_home.path().join(".cache/titan"), PermissionsExt::from_mode(0o755))
         .unwrap();
-    assert!(!stdout_for(world_readable_home.path()).contains(".cache/titan\n"), "the world-readable cache was used");
+    assert!(!uses_home_cache(world_readable_home.path()), "the world-readable cache was used");
 }
 
 #[test]
