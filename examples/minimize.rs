@@ -22,13 +22,15 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut tasks = Command::shell(command).start(&cluster)?;
     let mut minimum = f64::INFINITY;
     let mut step_size = 1.0;
+    // A vector creates one task, in which the elements replace `{1}`, `{2}` and so on.
     tasks.add(best_point.clone());
     while step_size > MIN_STEP_SIZE {
         let mut has_improved = false;
-        // The loop exits when every task of this round has finished.
+        // Iteration ends when every task of this round has finished.
         for task in tasks.by_ref() {
             let task = task?;
-            let objective = task.text().parse().map_err(|_| format!("expected a number, got {:?}", task.text()))?;
+            let stdout = task.text();
+            let objective = stdout.parse().map_err(|_| format!("expected a number, got {stdout:?}"))?;
             if objective < minimum {
                 minimum = objective;
                 has_improved = true;

@@ -2,20 +2,23 @@
 //!
 //! ```sh
 //! cargo run --example pipeline -- run examples/etl.toml            # on the local machine
-//! cargo run --example pipeline -- detach examples/etl.toml render1 # on hosts; prints an ID and exits
-//! cargo run --example pipeline -- finish ID                        # attaches, resumes or retries
+//! cargo run --example pipeline -- detach examples/etl.toml render1 # runs on the hosts; prints an ID and exits
+//! cargo run --example pipeline -- finish ID                        # downloads results, resumes, or retries
 //! ```
 
 use std::process::ExitCode;
 
 use titan::{Batch, BatchFile, BatchState, Cluster, Error, Run, TaskStatus};
 
+/// The exit code for an error in this program or in Titan, as opposed to failed tasks.
+const EXIT_ERROR: u8 = 2;
+
 fn main() -> ExitCode {
     titan::init();
     let args: Vec<String> = std::env::args().skip(1).collect();
     dispatch(&args).unwrap_or_else(|error| {
         eprintln!("pipeline: {error}");
-        ExitCode::from(2)
+        ExitCode::from(EXIT_ERROR)
     })
 }
 
@@ -51,11 +54,11 @@ fn print_results(mut run: Run) -> Result<ExitCode, Error> {
     eprintln!("batch {id}");
     for task in &mut run {
         let task = task?;
-        let detail = match task.status {
+        let stdout_or_error = match task.status {
             TaskStatus::Completed => task.result.text().into_owned(),
             _ => task.result.reason.unwrap_or_default(),
         };
-        println!("{} {}: {:?} {detail}", task.job, task.index + 1, task.status);
+        println!("{} {}: {:?} {stdout_or_error}", task.job, task.index + 1, task.status);
     }
     let status = run.wait()?;
     println!("{:?}: {} of {} tasks completed", status.state, status.completed, status.total);

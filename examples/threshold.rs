@@ -22,17 +22,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let cluster = if hosts.is_empty() { Cluster::local() } else { Cluster::from_hosts(hosts)? };
     let mut tasks = Command::shell(command).start(&cluster)?;
+    // The answer is always in `low..=high`.
     while low < high {
         let interval_len = high - low;
         let step = interval_len.div_ceil(CANDIDATES_PER_ROUND);
         for number in (low..high).step_by(usize::try_from(step)?) {
             tasks.add(number);
         }
-        // The loop exits when every task of this round has finished.
+        // Iteration ends when every task of this round has finished.
         for task in tasks.by_ref() {
             let task = task?;
             let number: u64 = task.value().parse()?;
-            if task.is_completed {
+            let has_succeeded = task.is_completed;
+            if has_succeeded {
                 high = high.min(number);
             } else {
                 low = low.max(number + 1);

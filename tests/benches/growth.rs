@@ -315,7 +315,7 @@ impl ManagerSimulation {
         self.now = finished_at;
         self.completed_count += 1;
         self.workers[worker_index as usize].running_count -= 1;
-        let summary = ResultSummary { size_bytes: 0, crc: 0, compute_us: 1_000_000 };
+        let summary = ResultSummary { size_bytes: 0, crc: 0, run_time_us: 1_000_000 };
         let message = ToManager::Finished { attempt, outcome: AttemptOutcome::Completed(summary), process: None };
         self.start_queued_attempts(worker_index);
         self.inbox.push_back((worker_index, message));

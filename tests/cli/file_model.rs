@@ -17,7 +17,7 @@
 
 use std::fs;
 
-use titan_prerequisites::{has_programs, require};
+use titan_prerequisites::{require, require_programs};
 use titan_tests::test_env::batches::{self, latest_batch_id};
 use titan_tests::test_env::shell_hosts::{THREE_HOSTS, kill_leader, wait_for_status, write_shell_cluster};
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
@@ -927,7 +927,7 @@ fn files_of_earlier_checkpointed_attempt_are_reported_and_fetchable() {
 
 #[test]
 fn database_checkpoint_includes_transactions_in_wal() {
-    if !has_programs(&[PYTHON]) {
+    if !require_programs(&[PYTHON]) {
         return;
     }
     let env = env_with_host();
@@ -1136,7 +1136,7 @@ fn reuse_treats_outputs_of_other_runs_as_inputs() {
 
 #[test]
 fn open_database_is_uploaded_with_wal_and_not_overwritten() {
-    if !has_programs(&[PYTHON]) {
+    if !require_programs(&[PYTHON]) {
         return;
     }
     let connect_code = "import os, sqlite3, sys; db = sqlite3.connect('a.db', isolation_level=None)";
@@ -1361,8 +1361,8 @@ fn warns_if_successor_receives_local_edit_of_large_output() {
 /// the file's timestamps, so titan can detect it only by comparing contents.
 fn tmpfs_dir_and_mmap_writer() -> Option<(tempfile::TempDir, String)> {
     let tmpfs_dir = tempfile::tempdir_in("/dev/shm");
-    let tmpfs_dir =
-        (has_programs(&[PYTHON]) && require(tmpfs_dir.is_ok(), "a writable /dev/shm")).then(|| tmpfs_dir.unwrap())?;
+    let tmpfs_dir = (require_programs(&[PYTHON]) && require(tmpfs_dir.is_ok(), "a writable /dev/shm"))
+        .then(|| tmpfs_dir.unwrap())?;
     let script_path = tmpfs_dir.path().join("write.py");
     let python_code = "import mmap, sys; f = open(sys.argv[1], 'r+b'); m = mmap.mmap(f.fileno(), 0); print(m[:2].decode()); m[0] = 88";
     fs::write(&script_path, python_code).unwrap();
@@ -1491,7 +1491,7 @@ fn mmap_edit_of_tmpfs_input_reaches_later_tasks() {
 
 #[test]
 fn memory_mapped_input_is_rehashed_for_every_batch() {
-    if !has_programs(&[PYTHON]) {
+    if !require_programs(&[PYTHON]) {
         return;
     }
     let env = env_with_host();

@@ -92,7 +92,7 @@ fn every_titan_example_succeeds() {
 
 #[test]
 fn titan_output_matches_gnu_parallel() {
-    if !titan_prerequisites::has_programs(&["parallel"]) {
+    if !titan_prerequisites::require_programs(&["parallel"]) {
         return;
     }
     for example in parse_examples().into_iter().filter(|example| example.tag != "titan") {

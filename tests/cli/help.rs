@@ -97,10 +97,10 @@ fn options_under_heading(help: &str, heading: &str) -> Vec<String> {
 
 #[test]
 fn host_options_are_identical_across_commands() {
-    let kernel_options = options_under_heading(&titan_stdout("run mandelbrot -h"), "Where to run:");
-    assert_eq!(kernel_options.len(), 5, "{kernel_options:?}");
+    let expected_options = options_under_heading(&titan_stdout("run mandelbrot -h"), "Where to run:");
+    assert_eq!(expected_options.len(), 5, "{expected_options:?}");
     for option in ["--cluster", "--hosts", "--local", "--slurm", "--jobs"] {
-        assert!(kernel_options.iter().any(|text| text.contains(option)), "{option}");
+        assert!(expected_options.iter().any(|text| text.contains(option)), "{option}");
     }
     for args in [
         "run -h",
@@ -114,7 +114,7 @@ fn host_options_are_identical_across_commands() {
         "resume --help",
         "clean -h",
     ] {
-        assert_eq!(options_under_heading(&titan_stdout(args), "Where to run:"), kernel_options, "titan {args}");
+        assert_eq!(options_under_heading(&titan_stdout(args), "Where to run:"), expected_options, "titan {args}");
     }
 }
 
@@ -122,9 +122,9 @@ fn host_options_are_identical_across_commands() {
 fn shared_options_appear_under_same_heading() {
     for heading in ["Scheduling:", "Output:"] {
         let run_options = options_under_heading(&titan_stdout("run --help"), heading);
-        let kernel_options = options_under_heading(&titan_stdout("run mandelbrot --help"), heading);
+        let mandelbrot_options = options_under_heading(&titan_stdout("run mandelbrot --help"), heading);
         for option in run_options {
-            assert!(kernel_options.contains(&option), "{heading} {option} isn't in {kernel_options:?}");
+            assert!(mandelbrot_options.contains(&option), "{heading} {option} isn't in {mandelbrot_options:?}");
         }
     }
     let hosts_options = options_under_heading(&titan_stdout("hosts --help"), "Output:");
@@ -255,7 +255,7 @@ fn version_includes_protocol_and_agent() {
 ///
 /// Returns `None` if the check is skipped because the program is not installed.
 fn run_with_stdin(program: &str, args: &[&str], input: &str) -> Option<(bool, String)> {
-    if !titan_prerequisites::has_programs(&[program]) {
+    if !titan_prerequisites::require_programs(&[program]) {
         return None;
     }
     let mut child = Command::new(program)

@@ -243,7 +243,7 @@ fn encode_completed_attempt_messages(path: &str, kind: FileEntryKind) -> Vec<u8>
         content,
     ]
     .concat();
-    let summary = ResultSummary { size_bytes: records.len() as u64, crc: crc32fast::hash(&records), compute_us: 1 };
+    let summary = ResultSummary { size_bytes: records.len() as u64, crc: crc32fast::hash(&records), run_time_us: 1 };
     let finished =
         ToManager::Finished { attempt: FIRST_ATTEMPT, outcome: AttemptOutcome::Completed(summary), process: None };
     let mut session = Session::new(Timestamp::default(), Duration::from_secs(10));

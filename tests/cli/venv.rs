@@ -4,7 +4,7 @@
 //! The working directory is the Python project, and `../wheels` serves as the package index. Most tests depend on the
 //! package `greet`, whose command prints its name and version.
 
-use titan_prerequisites::{has_programs, require};
+use titan_prerequisites::{require, require_programs};
 use titan_tests::project_fixtures::setuptools_wheel;
 use titan_tests::test_env::shell_hosts::write_shell_cluster;
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
@@ -52,7 +52,7 @@ const MAP_COMMAND: &str = "$titan map --cluster c.toml --sync --venv";
 ///
 /// Returns `None` if the test is skipped because a required program is missing.
 fn env_with_package_index() -> Option<TestEnv> {
-    let env = has_programs(&["uv", "python3", "git"]).then(TestEnv::new)?;
+    let env = require_programs(&["uv", "python3", "git"]).then(TestEnv::new)?;
     write_shell_cluster(&env, &["alpha", "beta"], 1);
     env.write("../build.py", BUILD_WHEEL_SCRIPT);
     env.run_sh("python3 ../build.py greet 1 py3-none-any; python3 ../build.py greet 2 py3-none-any")
@@ -187,7 +187,7 @@ fn setup_py_project_gets_dependencies_and_generated_modules() {
 
 #[test]
 fn extension_module_is_rebuilt_only_when_source_changes() {
-    let Some(env) = env_with_setuptools().filter(|_| has_programs(&["gcc"])) else { return };
+    let Some(env) = env_with_setuptools().filter(|_| require_programs(&["gcc"])) else { return };
     let extension = "ext_modules=[Extension('app.fast', ['fast.c'])]";
     env.write("setup.py", format!("from setuptools import *\nsetup(name='app', packages=['app'], {extension})"));
     env.write(".gitignore", "*.so\n");

@@ -71,7 +71,7 @@ impl KubernetesEnv {
     /// The registry's `box` repository is unavailable until [`TestEnv::unblock_tasks`] creates the file that the
     /// registry checks for.
     fn start_registry(&self) -> Option<TestProcess> {
-        titan_prerequisites::has_programs(&["python3"]).then(|| {
+        titan_prerequisites::require_programs(&["python3"]).then(|| {
             let mut command = self.cluster.command(&self.env, "python3");
             command
                 .args(["-c", include_str!("registry.py")])

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use titan_prerequisites::has_programs;
+use titan_prerequisites::require_programs;
 use titan_tests::project_fixtures::numpy_wheel_dir;
 use titan_tests::slurm_cluster::SlurmCluster;
 use titan_tests::test_env::{ProcessOutput, TestProcess, WAIT_TIMEOUT};
@@ -167,7 +167,7 @@ fn tasks_use_allocated_resources_and_survive_node_loss() {
 
 #[test]
 fn synced_project_runs_in_venv_and_supports_fetch() {
-    let Some(wheel_dir) = numpy_wheel_dir().filter(|_| has_programs(&["uv"])) else { return };
+    let Some(wheel_dir) = numpy_wheel_dir().filter(|_| require_programs(&["uv"])) else { return };
     let Some(slurm) = SlurmCluster::start(2) else { return };
     let env = slurm.env();
     env.write("requirements.txt", "numpy\n");

@@ -474,10 +474,10 @@ impl Agent {
         let (result, outcome_message, has_stream_data) = match completion {
             AttemptCompletion::KernelSucceeded { result, crc, compute_time } => {
                 let size_bytes = result.len() as u64;
-                let compute_us = (compute_time.as_micros() as u64).max(1);
+                let run_time_us = (compute_time.as_micros() as u64).max(1);
                 (
                     result,
-                    finished_message(AttemptOutcome::Completed(ResultSummary { size_bytes, crc, compute_us })),
+                    finished_message(AttemptOutcome::Completed(ResultSummary { size_bytes, crc, run_time_us })),
                     true,
                 )
             }

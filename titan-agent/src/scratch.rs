@@ -1,5 +1,5 @@
-//! The agent's scratch directory, which holds its temporary files and idle task directories, and is removed when the
-//! agent exits.
+//! The agent's scratch directory, which is removed when the agent exits. It holds the agent's temporary files, and the
+//! directories of finished tasks that later tasks can reuse.
 //!
 //! If the agent and its *watcher* (the parent process that cleans up after it) are both killed, for example by Slurm or
 //! a power failure, the same user's next agent removes the directory.
@@ -55,7 +55,7 @@ pub(crate) struct ScratchDirs {
     fallback_dir_path: PathBuf,
     /// A scratch directory in the host cache, and the lock that marks it as in use. Tasks with shared inputs use it if
     /// `primary_dir` is memory-backed.
-    cache_scratch_dir: (PathBuf, OnceLock<File>),
+    cache_scratch_dir_and_lock: (PathBuf, OnceLock<File>),
     /// The unique suffix of the directory names. It starts with the watcher's PID.
     pub(crate) id: String,
     /// A shared lock on `primary_dir`, which shows other agents that the directory is in use.
@@ -72,7 +72,7 @@ impl ScratchDirs {
         let name = format!("{SCRATCH_PREFIX}{id}");
         let fallback_dir_path = Path::new(FALLBACK_PARENT).join(&name);
         Self {
-            cache_scratch_dir: (cache::preferred_dir().join(&name), OnceLock::new()),
+            cache_scratch_dir_and_lock: (cache::preferred_dir().join(&name), OnceLock::new()),
             primary_dir: std::env::temp_dir().join(name),
             fallback_dir_path,
             id: id.to_owned(),
@@ -106,7 +106,7 @@ impl ScratchDirs {
 
     /// Creates the scratch directory in the host cache. Returns `None` unless the cache is on a local disk.
     fn ensure_cache_scratch_dir(&self) -> Option<&Path> {
-        let (path, dir_lock) = &self.cache_scratch_dir;
+        let (path, dir_lock) = &self.cache_scratch_dir_and_lock;
         path.parent()
             .filter(|cache| private_dir::is_private(cache) && storage_medium(cache) == StorageMedium::LocalDisk)?;
         create_locked(path, dir_lock).ok().map(|()| &**path)
@@ -136,7 +136,7 @@ impl ScratchDirs {
     }
 
     fn all_dirs(&self) -> [&Path; 3] {
-        [&self.cache_scratch_dir.0, &self.fallback_dir_path, &self.primary_dir]
+        [&self.cache_scratch_dir_and_lock.0, &self.fallback_dir_path, &self.primary_dir]
     }
 
     /// Returns the path for a new task directory, in an empty private parent next to `scratch_dir`.

@@ -25,7 +25,7 @@ fn start_message(number: u32) -> ToAgent {
         attempt,
         task: TaskId { job: JobId(0), index: number },
         attempt_count: 1,
-        payload: TaskPayload::JobKernel,
+        payload: TaskPayload::Kernel,
     }
 }
 

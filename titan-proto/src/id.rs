@@ -141,6 +141,7 @@ mod tests {
 
     #[test]
     fn batch_id_requires_four_lowercase_alphanumerics() {
+        // Four characters is the minimum length; longer IDs are valid too.
         assert!(BatchId::parse("k3f9").is_some());
         for invalid in ["k3f", "K3F9", "k3f9/", "../x", ""] {
             assert_eq!(BatchId::parse(invalid), None, "{invalid}");

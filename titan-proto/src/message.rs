@@ -27,8 +27,8 @@ pub enum ToAgent {
         task: TaskId,
         /// How many times the task has been attempted, including this attempt and those that were lost with their host.
         attempt_count: u32,
-        /// The task-specific payload. The scheduling logic always sets [`TaskPayload::JobKernel`], and the code that
-        /// sends the message substitutes the real payload.
+        /// The task-specific payload. The manager does not know it, and emits [`TaskPayload::Kernel`] as a placeholder.
+        /// The engine, which performs the manager's I/O, substitutes the real payload before it sends the message.
         payload: TaskPayload,
     },
     /// Withdraws an attempt that has not started yet. Answered by [`ToManager::Recalled`] or
@@ -166,9 +166,9 @@ pub enum JobPayload {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskPayload {
     /// A kernel task that uses the job's parameters. The task index selects the portion to compute.
-    JobKernel,
+    Kernel,
     /// A kernel task in a job that runs the kernel several times, each time with different parameters.
-    KernelRun {
+    KernelWithParams {
         /// Encoded parameters of the kernel run that the task belongs to.
         params: Vec<u8>,
         /// The task's index within that kernel run.
@@ -208,7 +208,7 @@ pub enum ToManager {
         blob: BlobId,
         /// Start of the chunk within the blob.
         offset: u64,
-        /// Length of the chunk, at most [`crate::file_count::MAX_BLOB_CHUNK_BYTES`].
+        /// Length of the chunk, at most [`crate::files::MAX_BLOB_CHUNK_BYTES`].
         length_bytes: u64,
     },
     /// Lists the attempts that the agent holds from a previous manager. Only sent to a manager that takes over from
@@ -299,7 +299,8 @@ pub struct ResultSummary {
     pub size_bytes: u64,
     pub crc: u32,
     /// Run time of the attempt as measured by the agent, or 0 if nothing ran.
-    pub compute_us: u64,
+    #[serde(rename = "compute_us")]
+    pub run_time_us: u64,
 }
 
 /// Maximum length of a failure reason. Longer reasons are truncated.

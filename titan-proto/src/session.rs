@@ -46,8 +46,9 @@ pub struct Session {
     last_acked_send_time: Option<Timestamp>,
     /// Bulk bytes that are queued or sent, but not yet acknowledged.
     unacked_bulk_bytes: u64,
-    /// Number of `unacked_frames` that were sent on the current connection. The rest need retransmission.
-    frames_in_flight: usize,
+    /// Number of frames at the front of `unacked_frames` that were sent on the current connection. This is also the
+    /// index of the next frame to retransmit.
+    in_flight_frame_count: usize,
     pacer: Pacer,
     heartbeat_interval: Duration,
     /// When the last heartbeat was sent. Any new control or bulk frame also counts as a heartbeat.
@@ -91,8 +92,8 @@ pub enum IncomingPayload {
     Control(Bytes),
     /// The next chunk of a stream.
     Bulk { stream: u64, data: Bytes },
-    /// A heartbeat or a standalone acknowledgment, which carries no data.
-    Heartbeat,
+    /// No data: the frame is a heartbeat or a standalone acknowledgment.
+    Empty,
 }
 
 /// A protocol violation that closes the connection. Frames that were exchanged earlier remain valid.
@@ -124,7 +125,7 @@ impl Session {
             unacked_frames: VecDeque::new(),
             last_acked_send_time: None,
             unacked_bulk_bytes: 0,
-            frames_in_flight: 0,
+            in_flight_frame_count: 0,
             pacer: Pacer::new(now),
             heartbeat_interval,
             last_heartbeat_at: now,
@@ -174,7 +175,7 @@ impl Session {
     pub fn on_frame(&mut self, now: Timestamp, frame: Frame) -> Result<IncomingPayload, SessionError> {
         self.on_acknowledged(now, frame.ack_sequence)?;
         if frame.kind == FrameKind::Ack {
-            return Ok(IncomingPayload::Heartbeat);
+            return Ok(IncomingPayload::Empty);
         }
         let expected = self.last_received + 1;
         if frame.sequence != expected {
@@ -188,12 +189,12 @@ impl Session {
 
     fn on_acknowledged(&mut self, now: Timestamp, sequence: u64) -> Result<(), SessionError> {
         let last_acked = self.last_acked();
-        let last_sent = last_acked + self.frames_in_flight as u64;
+        let last_sent = last_acked + self.in_flight_frame_count as u64;
         if sequence > last_sent {
             return Err(SessionError::AckTooHigh { acked: sequence, last_sent });
         }
         let newly_acked_count = sequence.saturating_sub(last_acked) as usize;
-        self.frames_in_flight -= newly_acked_count;
+        self.in_flight_frame_count -= newly_acked_count;
         for (payload, sent_at) in self.unacked_frames.drain(..newly_acked_count) {
             self.last_acked_send_time = Some(sent_at);
             if let OutgoingPayload::Bulk { data, .. } = payload {
@@ -218,12 +219,12 @@ impl Session {
     pub fn resume(&mut self, now: Timestamp, peer_last_received: u64) -> Result<(), SessionError> {
         // The peer may have received any of the unacknowledged frames, so count them all as sent while applying its
         // acknowledgment. Afterward, the remaining ones need retransmission.
-        self.frames_in_flight = self.unacked_frames.len();
+        self.in_flight_frame_count = self.unacked_frames.len();
         if peer_last_received < self.last_acked() {
             return Err(SessionError::AckRegressed { peer_last_received });
         }
         self.on_acknowledged(now, peer_last_received)?;
-        self.frames_in_flight = 0;
+        self.in_flight_frame_count = 0;
         self.pacer = Pacer::new(now);
         self.is_ack_pending = false;
         Ok(())
@@ -247,7 +248,7 @@ impl Session {
         self.transmit_control(now, &mut out);
         self.transmit_bulk(now, &mut out);
         self.transmit_control(now, &mut out);
-        if out.is_empty() && is_heartbeat_due && self.frames_in_flight == self.unacked_frames.len() {
+        if out.is_empty() && is_heartbeat_due && self.in_flight_frame_count == self.unacked_frames.len() {
             self.transmit(OutgoingPayload::Control(Vec::new()), now, &mut out);
         }
         if out.is_empty() && (self.is_ack_pending || is_heartbeat_due) {
@@ -264,22 +265,22 @@ impl Session {
     }
 
     fn retransmit(&mut self, now: Timestamp, out: &mut Vec<u8>) {
-        while self.frames_in_flight < self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
-            let sequence = self.last_acked() + 1 + self.frames_in_flight as u64;
-            let (payload, _) = &self.unacked_frames[self.frames_in_flight];
+        while self.in_flight_frame_count < self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
+            let sequence = self.last_acked() + 1 + self.in_flight_frame_count as u64;
+            let (payload, _) = &self.unacked_frames[self.in_flight_frame_count];
             if let OutgoingPayload::Bulk { data, .. } = payload
                 && !self.pacer.try_send(now, sequence, STREAM_ID_BYTES + data.len())
             {
                 return;
             }
             payload.write_frame(sequence, self.last_received, out);
-            self.frames_in_flight += 1;
+            self.in_flight_frame_count += 1;
         }
     }
 
     /// Sends queued control messages, unless earlier frames still await retransmission.
     fn transmit_control(&mut self, now: Timestamp, out: &mut Vec<u8>) {
-        while self.frames_in_flight == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
+        while self.in_flight_frame_count == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
             let Some(message) = self.control_queue.pop_front() else { return };
             self.transmit(OutgoingPayload::Control(message), now, out);
         }
@@ -287,7 +288,7 @@ impl Session {
 
     /// Sends as much queued bulk data as the pacer allows, unless earlier frames still await retransmission.
     fn transmit_bulk(&mut self, now: Timestamp, out: &mut Vec<u8>) {
-        while self.frames_in_flight == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
+        while self.in_flight_frame_count == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
             let Some(bulk) = self.bulk_queue.front_mut() else { return };
             let length = bulk.data.len().min(MAX_BULK_FRAME_BYTES);
             if length > 0 {
@@ -313,7 +314,7 @@ impl Session {
         // Only frames with a sequence number count as heartbeats. A standalone acknowledgment gets no reply, so it
         // cannot confirm that the peer is alive, which an agent needs to renew its lease.
         self.last_heartbeat_at = now;
-        self.frames_in_flight += 1;
+        self.in_flight_frame_count += 1;
     }
 
     /// Consumes the session and returns the unacknowledged data of each stream, by stream ID.
@@ -358,11 +359,12 @@ impl Session {
 
     /// Returns true if no control message is queued and no frame awaits retransmission.
     pub fn is_control_flushed(&self) -> bool {
-        self.control_queue.is_empty() && self.frames_in_flight == self.unacked_frames.len()
+        self.control_queue.is_empty() && self.in_flight_frame_count == self.unacked_frames.len()
     }
 
-    /// Returns the number of queued control messages plus the number of unacknowledged frames.
-    pub fn queue_len(&self) -> usize {
+    /// Returns the number of queued control messages plus the number of unacknowledged frames. Queued bulk data, which
+    /// has not been split into frames yet, is not counted.
+    pub fn backlog_frame_count(&self) -> usize {
         self.control_queue.len() + self.unacked_frames.len()
     }
 
@@ -393,7 +395,7 @@ impl OutgoingPayload {
 
 fn parse_payload(Frame { kind, mut payload, .. }: Frame) -> Result<IncomingPayload, SessionError> {
     if kind == FrameKind::Control {
-        return Ok(if payload.is_empty() { IncomingPayload::Heartbeat } else { IncomingPayload::Control(payload) });
+        return Ok(if payload.is_empty() { IncomingPayload::Empty } else { IncomingPayload::Control(payload) });
     }
     let payload_len = payload.len();
     match payload.try_get_u64_le() {

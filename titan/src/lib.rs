@@ -1,9 +1,12 @@
 //! A distributed job scheduler that runs commands and kernels on any hosts you can reach over `ssh`.
 //!
-//! Run a [`Command`] once per input value, or run a [`Kernel`], on a [`Cluster`]. Hosts need only `ssh`: Titan uploads
-//! a copy of your program and runs it as the agent. The guarantees are the same as on the command line: a host failure
-//! delays the batch but loses no results, output files are never partial, and no processes or temporary files are left
-//! behind. `titan status`, `titan logs` and `titan resume` also work on batches that a program started.
+//! Run a [`Command`] once per input value, or run a built-in computation (a [`Kernel`]), on a [`Cluster`]. The tasks
+//! that are started together form a *batch*. Hosts need only `ssh`: Titan uploads a copy of your program to each host,
+//! where it acts as the *agent*, the process that runs the tasks.
+//!
+//! The guarantees are the same as on the command line: a host failure delays the batch but loses no results, output
+//! files are never partial, and no processes or temporary files are left behind. `titan status`, `titan logs` and
+//! `titan resume` also work on batches that a program started.
 //!
 //! ```standalone_crate
 //! use titan::{Cluster, Command};
@@ -27,8 +30,9 @@
 //! Results arrive as tasks finish, so a program can use them to choose its next values: call [`Command::start`], then
 //! [`Tasks::add`]. Dropping [`Tasks`] cancels all unfinished tasks.
 //!
-//! A [`BatchFile`] runs jobs that depend on each other. A [`Batch`] can be resumed, detached to its hosts, and attached
-//! to again. See `examples/` for a threshold search, an optimizer and a pipeline.
+//! A [`BatchFile`] runs jobs that depend on each other. A [`Batch`] can be resumed after an interruption, or *detached*
+//! so that it keeps running on its hosts after the program exits. See `examples/` for a threshold search, an optimizer
+//! and a pipeline.
 
 #![forbid(unsafe_code)]
 
@@ -39,9 +43,8 @@ mod program;
 #[doc = include_str!("../../docs/guides/rust.md")]
 struct RustGuideDoctests;
 
-/// Alias of [`TaskResult`].
 #[doc(hidden)]
-pub use program::TaskResult as Done;
+pub use program::Done;
 pub use program::{
     Batch, BatchError, BatchFile, BatchState, BatchStatus, Command, FinishedTask, HostState, Kernel, Part, Parts, Run,
     TaskResult, TaskStatus, Tasks, Value, init,

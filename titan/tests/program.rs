@@ -1,4 +1,7 @@
-//! Tests the public API. This test has its own `main` because hosts run copies of the test binary as agents.
+//! Tests the public API.
+//!
+//! This test has its own `main`, because Titan starts copies of the test binary as its agents (the processes that run
+//! tasks), and those copies must call `titan::init` instead of running the tests.
 
 #![allow(missing_docs, reason = "a test")]
 
@@ -14,6 +17,9 @@ use titan::{
 /// A test function. Its argument is a temporary directory, which is also the current directory.
 type TestFn = fn(&Path);
 
+/// The exit code that a batch records if none of its hosts is usable.
+const EXIT_NO_USABLE_HOSTS: u8 = 3;
+
 fn main() {
     // This check must run before `init`, so it cannot be one of the tests below.
     let error = Command::new("true")
@@ -25,8 +31,8 @@ fn main() {
         ("results_include_output_exit_code_and_host", results_include_output_exit_code_and_host),
         ("failures_retries_and_timeouts_are_reported", failures_retries_and_timeouts_are_reported),
         ("declared_files_are_transferred", declared_files_are_transferred),
-        ("project_options_apply_to_tasks", project_options_apply_to_tasks),
-        ("warnings_report_differences_from_local_run", warnings_report_differences_from_local_run),
+        ("sync_setup_checkpoint_and_gpu_options_apply", sync_setup_checkpoint_and_gpu_options_apply),
+        ("warnings_report_problems_with_task_files", warnings_report_problems_with_task_files),
         ("task_accepts_multiple_values", task_accepts_multiple_values),
         ("tasks_can_be_added_between_results", tasks_can_be_added_between_results),
         ("infinite_iterator_is_consumed_lazily", infinite_iterator_is_consumed_lazily),
@@ -43,7 +49,7 @@ fn main() {
         ("cancelled_batch_does_not_resume", cancelled_batch_does_not_resume),
         ("detached_batch_delivers_results_on_attach", detached_batch_delivers_results_on_attach),
         ("reuse_skips_unchanged_tasks", reuse_skips_unchanged_tasks),
-        ("batch_without_workers_records_exit_code_3", batch_without_workers_records_exit_code_3),
+        ("batch_without_usable_hosts_fails_and_can_be_retried", batch_without_usable_hosts_fails_and_can_be_retried),
         ("batch_errors_have_kind_hint_and_source", batch_errors_have_kind_hint_and_source),
     ];
     let filter = std::env::args().skip(1).find(|arg| !arg.starts_with('-'));
@@ -60,6 +66,7 @@ fn shell(line: &str, dir: &Path) -> Command {
     Command::shell(line).batch_dir(dir.join("batches"))
 }
 
+/// Waits for all tasks, and returns their results keyed by each task's first input value.
 fn results_by_value(tasks: titan::Tasks) -> BTreeMap<String, TaskResult> {
     tasks.map(|result| result.expect("the batch failed")).map(|result| (result.value().into_owned(), result)).collect()
 }
@@ -100,18 +107,20 @@ fn declared_files_are_transferred(dir: &Path) {
     assert_eq!(std::fs::read(&result.files[0]).unwrap(), b"TEXT");
 }
 
-fn project_options_apply_to_tasks(dir: &Path) {
+fn sync_setup_checkpoint_and_gpu_options_apply(dir: &Path) {
     std::fs::write("code", "code").unwrap();
     std::fs::write("large.log", "").unwrap();
-    // The first attempt of each task fails because `state` is missing, and writes that checkpoint. The second attempt
-    // succeeds for task a, and fails for task b.
+    // `exclude` runs the tasks in a copy of the current directory, without `large.log`. After any failed step, the
+    // script writes the checkpoint file `state` and exits with an error. The first attempt of each task fails because
+    // `state` does not exist yet. The second attempt succeeds for task a, and fails for task b.
     let script = "test ! -e large.log && cat code state > {}.out && test {} = a || ! echo $FROM_SETUP > state";
     let command =
         shell(script, dir).exclude("*.log").setup("export FROM_SETUP=$(cat code)").checkpoint("state").retries(1);
     let mut tasks = command.checkpoint_interval(Duration::from_secs(1)).map(&Cluster::local(), ["a", "b"]).unwrap();
     assert_eq!(tasks.by_ref().filter(|task| task.as_ref().unwrap().is_completed).count(), 1);
     assert_eq!(std::fs::read_to_string("a.out").unwrap(), "codecode\n");
-    let attempt_dirs = tasks.fetch("failed").unwrap();
+    let download_dir = "failed";
+    let attempt_dirs = tasks.fetch(download_dir).unwrap();
     let fetched_contents = |name| {
         attempt_dirs
             .iter()
@@ -125,14 +134,14 @@ fn project_options_apply_to_tasks(dir: &Path) {
         "the failed attempt of a completed task is fetched if it has a checkpoint"
     );
 
-    let start_error = |command: Command| command.start(&Cluster::local()).unwrap_err().problem;
-    assert!(start_error(shell("true", dir).sync().venv()).contains("found no uv.lock"));
-    assert!(start_error(shell("true", dir).gpus(1.5)).contains("whole number of GPUs"));
+    let start_error_message = |command: Command| command.start(&Cluster::local()).unwrap_err().problem;
+    assert!(start_error_message(shell("true", dir).sync().venv()).contains("found no uv.lock"));
+    assert!(start_error_message(shell("true", dir).gpus(1.5)).contains("whole number of GPUs"));
     let task = shell("true", dir).gpus(1_000).map(&Cluster::local(), ["a"]).unwrap().next().unwrap().unwrap();
     assert!(task.reason.unwrap().contains("1000 GPUs"));
 }
 
-fn warnings_report_differences_from_local_run(dir: &Path) {
+fn warnings_report_problems_with_task_files(dir: &Path) {
     let run_for_warnings = |command: Command, values: &[&'static str]| {
         let mut tasks = command.start(&Cluster::local()).unwrap();
         assert_eq!(tasks.warnings().unwrap(), [""; 0]);
@@ -155,6 +164,7 @@ fn warnings_report_differences_from_local_run(dir: &Path) {
         let warnings = run_for_warnings(command, &["new"]);
         assert!(warnings.contains(expected), "{warnings}");
     }
+    // `exclude` turns on syncing, which downloads every file that a task writes. Both tasks write `log`.
     let conflict_warning = run_for_warnings(shell("echo {} >log", dir).exclude("batches"), &["one", "two"]);
     assert!(
         conflict_warning.starts_with("log was written by task ") && conflict_warning.contains(" is saved as log."),
@@ -187,6 +197,7 @@ fn infinite_iterator_is_consumed_lazily(dir: &Path) {
 
 fn drop_kills_running_tasks(dir: &Path) {
     let pid_file = dir.join("begun");
+    // The task renames its PID file into place, so that the test never reads a partial file.
     let tasks = shell("echo $$ >{}.part; mv {}.part {}; sleep 600", dir).map(&Cluster::local(), [pid_file.clone()]);
     while !pid_file.exists() {
         thread::sleep(Duration::from_millis(5));
@@ -213,9 +224,11 @@ fn invalid_kernels_and_clusters_are_rejected(dir: &Path) {
     assert!(error.to_string().contains("missing.toml"), "{error}");
 }
 
-/// Code written against the old names must still compile and behave the same.
+/// Code that uses the former public names must still compile and behave the same.
 fn legacy_aliases_match_current_names(dir: &Path) {
+    // `Done` is the former name of `TaskResult`.
     use titan::Done;
+    // `Asked` is the former name of `Usage`, and `Here` is the former name of `Local`.
     use titan::ErrorKind::{Asked, Here, Hosts};
 
     // Neither match has a wildcard arm, which proves that each set of names is exhaustive.
@@ -236,13 +249,16 @@ fn legacy_aliases_match_current_names(dir: &Path) {
     assert_eq!(Cluster::here(), Cluster::local());
     assert_eq!(Cluster::of_hosts(["render1"]).unwrap(), Cluster::from_hosts(["render1"]).unwrap());
 
+    // `may_run_twice` is the former name of `idempotent`. `Command` lacks `PartialEq`, so compare its `Debug` output.
     let command = shell("echo {}", dir);
     let idempotent = command.clone().idempotent();
     assert_eq!(format!("{idempotent:?}"), format!("{:?}", command.clone().may_run_twice()));
     assert_ne!(format!("{idempotent:?}"), format!("{command:?}"));
 
-    let done: Done = idempotent.map(&Cluster::here(), ["a"]).unwrap().next().unwrap().unwrap();
-    let result: TaskResult = Done { wall: None, ..done };
+    let legacy_result: Done = idempotent.map(&Cluster::here(), ["a"]).unwrap().next().unwrap().unwrap();
+    // The former name must also work in a struct literal. The choice of field (`wall`, the wall-clock run time) is
+    // arbitrary.
+    let result: TaskResult = Done { wall: None, ..legacy_result };
     assert_eq!(result.text(), "a");
 }
 
@@ -250,10 +266,12 @@ fn kernel_parts_can_be_added_and_cancelled(dir: &Path) {
     let kernel = Kernel::new("mandelbrot").option("size", "64x36").option("tiles", "1x4").option("iterations", 100);
     let params = kernel.params().unwrap();
     let parts = kernel.batch_dir(dir).start(&Cluster::local()).unwrap();
-    let numbers = [3, 1, 99].map(|part| parts.add(&params, part));
-    let results: BTreeMap<u32, Part> =
+    // Each part is one of the four tiles, selected by its index. `add` returns an ID for the part, which its result
+    // carries as `Part::number`.
+    let part_ids = [3, 1, 99].map(|tile_index| parts.add(&params, tile_index));
+    let results_by_id: BTreeMap<u32, Part> =
         (0..3).map(|_| parts.next().unwrap().unwrap()).map(|part| (part.number, part)).collect();
-    let [lower_tile, upper_tile, out_of_range] = numbers.map(|number| &results[&number]);
+    let [lower_tile, upper_tile, out_of_range] = part_ids.map(|part_id| &results_by_id[&part_id]);
     // An 8-byte header, followed by 64x9 RGB pixels.
     assert_eq!(lower_tile.result.as_ref().unwrap().len(), 8 + 64 * 9 * 3);
     assert!(upper_tile.result != lower_tile.result && upper_tile.host.as_deref() == Some("localhost"));
@@ -264,25 +282,28 @@ fn kernel_parts_can_be_added_and_cancelled(dir: &Path) {
         Kernel::new("mandelbrot").option("iterations", 4_000_000_000_u32).option("center", "-1.7497,0.00001");
     let slow_params =
         slow_kernel.option("width", "1e-9").option("size", "2000x2000").option("tiles", "1x1").params().unwrap();
-    let slots = parts.hosts()[0].slots;
-    let slow_parts: Vec<u32> = (0..slots).map(|_| parts.add(&slow_params, 0)).collect();
-    while parts.hosts()[0].running < slots {
+    let slot_count = parts.hosts()[0].slots;
+    let first_tile_index = 0;
+    let slow_part_ids: Vec<u32> = (0..slot_count).map(|_| parts.add(&slow_params, first_tile_index)).collect();
+    while parts.hosts()[0].running < slot_count {
         thread::sleep(Duration::from_millis(5));
     }
-    slow_parts.into_iter().for_each(|number| parts.cancel(number));
-    let quick_part = parts.add(&params, 0);
-    assert_eq!(parts.next().unwrap().unwrap().number, quick_part);
+    slow_part_ids.into_iter().for_each(|part_id| parts.cancel(part_id));
+    let quick_part_id = parts.add(&params, first_tile_index);
+    assert_eq!(parts.next().unwrap().unwrap().number, quick_part_id);
     parts.end();
     assert_eq!(parts.next(), Ok(None));
     let entries: Vec<_> = std::fs::read_dir(dir).unwrap().flatten().map(|entry| entry.file_name()).collect();
-    assert_eq!(entries, [".lock"], "an ephemeral batch leaves no state behind");
+    assert_eq!(entries, [".lock"], "a batch of parts leaves no state behind");
 }
 
+/// Writes `text` to `jobs.toml`, and returns a builder for that file whose batch is stored in `dir`.
 fn batch_file(text: &str, dir: &Path) -> BatchFile {
     std::fs::write("jobs.toml", text).unwrap();
     BatchFile::new("jobs.toml").batch_dir(dir.join("batches"))
 }
 
+/// Returns the job name, index and status of each task, sorted by job name and index.
 fn sorted_statuses(
     tasks: impl Iterator<Item = Result<FinishedTask, titan::BatchError>>,
 ) -> Vec<(String, u32, TaskStatus)> {
@@ -292,6 +313,7 @@ fn sorted_statuses(
 }
 
 fn batch_file_respects_dependencies_and_retries_failures(dir: &Path) {
+    // The second task of the job `part` fails until the file `fixed` exists.
     let text = format!(
         r#"
         [[job]]
@@ -330,7 +352,8 @@ fn batch_file_respects_dependencies_and_retries_failures(dir: &Path) {
     assert_eq!(batch.status().unwrap().state, BatchState::Completed);
 }
 
-/// Returns a batch file with ten quick tasks, followed by one that blocks until the file `go` exists.
+/// Returns a batch file with ten quick tasks, followed by one that blocks until the file `go` exists. The tasks print
+/// the numbers 1 to 11.
 fn blocking_batch_file(dir: &Path) -> BatchFile {
     let text = format!(
         r#"
@@ -377,10 +400,11 @@ fn cancelled_batch_does_not_resume(dir: &Path) {
 }
 
 fn detached_batch_delivers_results_on_attach(dir: &Path) {
-    // Host daemons exist only for Linux.
+    // Detached batches are supported only on Linux hosts.
     if !cfg!(target_os = "linux") {
         return;
     }
+    // Simulate a remote host with a local shell whose home directory is `dir`.
     let home = dir.display();
     let launcher =
         format!("['env', 'HOME={home}', 'XDG_STATE_HOME={home}/state', 'XDG_CACHE_HOME={home}/cache', 'sh']");
@@ -402,6 +426,7 @@ fn detached_batch_delivers_results_on_attach(dir: &Path) {
     assert_eq!(stdout_texts(detached_later.attach().unwrap()), ["11"]);
     assert_eq!(stdout_texts(detached_at_start.attach().unwrap()), ["a"]);
     assert_eq!(std::fs::read_to_string("out-a").unwrap(), "a\n");
+    // After the results have been downloaded, attaching again only reports the final status.
     for batch in [detached_later, detached_at_start] {
         let status = batch.attach().unwrap().wait().unwrap();
         assert_eq!((status.state, status.is_detached), (BatchState::Completed, false));
@@ -409,6 +434,7 @@ fn detached_batch_delivers_results_on_attach(dir: &Path) {
 }
 
 fn reuse_skips_unchanged_tasks(dir: &Path) {
+    // Each execution of the task appends a newline to the file `ran`.
     let text = format!("[[job]]\nname = 'a'\nshell = 'echo >> {}/ran; echo > out'\noutputs = ['out']", dir.display());
     for _ in 0..2 {
         let status = batch_file(&text, dir).reuse().start(&Cluster::local()).unwrap().wait().unwrap();
@@ -417,14 +443,15 @@ fn reuse_skips_unchanged_tasks(dir: &Path) {
     assert_eq!(std::fs::read_to_string("ran").unwrap(), "\n");
 }
 
-fn batch_without_workers_records_exit_code_3(dir: &Path) {
+fn batch_without_usable_hosts_fails_and_can_be_retried(dir: &Path) {
     std::fs::write("hosts.toml", "[[host]]\nname = 'broken'\ncommand = ['/nonexistent/launcher']").unwrap();
     let cluster = Cluster::read("hosts.toml").unwrap();
     let error = shell("true", dir).map(&cluster, ["a"]).unwrap().find_map(Result::err).unwrap();
     assert!(error.problem.starts_with("no usable workers: broken: "), "{error}");
     // A command's batch is named after the program.
     let batch_name = std::env::current_exe().unwrap().file_name().unwrap().to_str().unwrap().to_owned();
-    assert_eq!(Batch::open_in(dir.join("batches"), &batch_name).unwrap().status().unwrap().exit_code, Some(3));
+    let status = Batch::open_in(dir.join("batches"), &batch_name).unwrap().status().unwrap();
+    assert_eq!(status.exit_code, Some(EXIT_NO_USABLE_HOSTS));
     let error = blocking_batch_file(dir).start(&cluster).unwrap().wait().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Hosts);
     assert_eq!(blocking_batch_file(dir).start(&Cluster::default()).unwrap_err().kind(), ErrorKind::Hosts);
@@ -445,9 +472,11 @@ fn batch_errors_have_kind_hint_and_source(dir: &Path) {
 
     let error = batch_file("[[job]]\nname = 'a'\nshel = 'true'", dir).start(&Cluster::local()).unwrap_err();
     assert!(error.kind() == ErrorKind::Usage && error.to_string().contains("jobs.toml:3:1"), "{error}");
+    // Detaching requires a remote host.
     let error = blocking_batch_file(dir).detach(&Cluster::local()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Usage, "{error}");
 
+    // Interrupt a batch, and then delete the directory in which it was started.
     std::fs::create_dir("project").unwrap();
     std::env::set_current_dir("project").unwrap();
     let mut run = blocking_batch_file(dir).start(&Cluster::local()).unwrap();

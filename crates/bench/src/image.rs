@@ -18,7 +18,8 @@ const IMAGE_SIDE_PIXELS: u32 = 4096;
 
 /// Selects the preset view named `titan`.
 const TITAN_VIEW_ARGS: &[&str] = &["--view", "titan"];
-/// Selects view C of [`benchmark::BENCH_VIEWS`], a deep spiral. In this view, a few slow tiles leave one core idle.
+/// Selects view C of [`benchmark::BENCH_VIEWS`], a deep spiral. A few of its tiles are much slower than the rest, so a
+/// core can run out of work while they finish. The baseline does not allow for that idle time.
 const VIEW_C_ARGS: &[&str] = &[
     "--center",
     "-0.743643887037151,0.131825904205330",

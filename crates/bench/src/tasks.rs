@@ -1,8 +1,8 @@
-//! Benchmarks task throughput.
+//! Benchmarks the throughput of command tasks and of no-op kernel tasks.
 //!
-//! Each task runs `true` with the task's number as its argument. Titan captures the output and writes its journal. The
-//! main baseline is a bare loop that spawns the same program with the same concurrency, and reads its stdout and
-//! stderr. The baselines pass an argument too, because `true` does less work without one.
+//! Each command task runs `true` with the task's number as its argument. Titan captures the output and writes its
+//! journal. The main baseline is a bare loop that spawns the same program with the same concurrency, and reads its
+//! stdout and stderr. The baselines that run `true` pass an argument too, because it does less work without one.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};

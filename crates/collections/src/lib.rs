@@ -1,4 +1,5 @@
-//! An ordered map and set with the same API, iteration order and serialized form as `BTreeMap` and `BTreeSet`.
+//! An ordered map and set with the same iteration order and serialized form as `BTreeMap` and `BTreeSet`, and a similar
+//! but smaller API.
 //!
 //! Titan iterates in key order to keep its decisions deterministic, and uses well over a hundred distinct map types.
 //! Monomorphizing a B-tree for each would account for a fifth of Titan's code size and build time. These collections

@@ -11,7 +11,7 @@ pub fn sort<T: Ord>(items: &mut [T]) {
     sort_by(items, T::cmp);
 }
 
-/// Like [`slice::sort_by_cached_key`].
+/// Like [`slice::sort_by_key`], but calls `key` only once per item.
 pub fn sort_by_key<T, K: Ord>(items: &mut [T], key: impl FnMut(&T) -> K) {
     let keys: Vec<K> = items.iter().map(key).collect();
     let order = sorted_indices(keys.len(), &mut |a, b| keys[a].cmp(&keys[b]));

@@ -22,7 +22,8 @@
 //! | State | Recovered from |
 //! |---|---|
 //! | Tasks, values, outcomes, control commands, added hosts, service versions | Their journal entries |
-//! | Retry counters and delays, start times, a triggered halt; readiness, updates and shutdown of services | The manager's `SavedState` records |
+//! | Retry counters, retry delays, start times of attempts, whether `--halt` has triggered | The manager's `SavedState` records |
+//! | Whether a service is ready, is being updated to a new version, or is shutting down | `SavedState` records |
 //! | Quarantines, hosts that are excluded for a task or job | `SavedState` records. `titan resume` discards these, because the user may have fixed the hosts |
 //! | The `--delay` timer, task durations, queues, dependencies, drains, counts | Derived from the state above |
 //! | Workers, running attempts, allocations, host liveness | Reports from agents, Slurm and Kubernetes. Host timeouts restart |

@@ -90,8 +90,8 @@ impl RunSummary<'_> {
 fn host_json(host: &HostTally) -> Value {
     let (reason, hint) = host.last_error.clone().map_or((None, None), |(reason, hint)| (Some(reason), hint));
     json!({
-        "host": host.name, "state": host.state_name(), "completed": host.completed_count, "faults": host.fault_count, "sent_bytes": host.agent_upload_bytes,
-        "reason": reason, "hint": hint,
+        "host": host.name, "state": host.state_name(), "completed": host.completed_count, "faults": host.fault_count,
+        "sent_bytes": host.agent_binary_upload_bytes, "reason": reason, "hint": hint,
     })
 }
 

@@ -128,9 +128,9 @@ impl Exporter {
             // A file, unlike a pipe, cannot fill up and block the render.
             let stderr_path = export_dir.0.join("stderr");
             let child = self.spawn_render(&request.args(extra_args), &output_path, File::create(&stderr_path)?)?;
-            let failure = wait_for_render(child, &stderr_path, stream);
+            let wait_result = wait_for_render(child, &stderr_path, stream);
             *self.lock_render_pid() = None;
-            Ok((failure?, export_dir, output_path))
+            Ok((wait_result?, export_dir, output_path))
         });
         match result {
             Ok((None, _export_dir, output_path)) => send_file(&output_path, stream),

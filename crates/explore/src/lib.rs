@@ -50,8 +50,8 @@ use tile_service::TileService;
 /// Interval between checks of whether all pages have been closed.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-// Upper bounds for the cluster's `heartbeat`, `unhealthy_after` and `lease` settings. The explorer is interactive, so
-// the tiles of an unresponsive host must be reassigned quickly.
+// Upper bounds for the cluster's scheduler settings. The explorer is interactive, so the tiles of an unresponsive host
+// must be reassigned quickly.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_UNHEALTHY_AFTER: Duration = Duration::from_secs(4);
 const MAX_LEASE: Duration = Duration::from_secs(60);
@@ -107,7 +107,7 @@ impl Explorer {
         }
     }
 
-    /// Stops the running export, if any, and all agents.
+    /// Stops the running export, if any, and the batch that computes the tiles.
     pub fn stop(self) {
         self.app.exporter.stop();
         self.tile_service.stop();
@@ -119,6 +119,7 @@ impl Explorer {
 fn with_short_timeouts(mut cluster: Cluster) -> Cluster {
     let scheduler = &mut cluster.scheduler;
     scheduler.heartbeat = scheduler.heartbeat.min(MAX_HEARTBEAT_INTERVAL);
+    // `tick` is the interval at which missed heartbeats are detected, so it has the same bound.
     scheduler.tick = scheduler.tick.min(MAX_HEARTBEAT_INTERVAL);
     scheduler.unhealthy_after = scheduler.unhealthy_after.min(MAX_UNHEALTHY_AFTER);
     scheduler.lease = scheduler.lease.min(MAX_LEASE);

@@ -27,7 +27,9 @@ pub(super) fn find(view: &ViewRequest, stream: &TcpStream) -> io::Result<Value> 
     let (sender, receiver) = mpsc::channel();
     let minibrot = thread::scope(|scope| {
         let cancel = &cancel;
-        scope.spawn(move || sender.send(Minibrot::find_near(&view.center, &view.sheet.width, view.iterations, cancel)));
+        scope.spawn(move || {
+            sender.send(Minibrot::find_near(&view.center, &view.sheet.view_width_in_plane, view.iterations, cancel))
+        });
         loop {
             match receiver.recv_timeout(POLL_INTERVAL) {
                 Ok(result) => return Ok(result.ok().flatten()),

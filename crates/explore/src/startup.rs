@@ -58,7 +58,7 @@ impl StartupConfig {
                 ("entry", options.entry.clone()),
                 ("size", Some(REFERENCE_IMAGE_SIZE.to_owned())),
             ];
-            let scene = FractalScene::from_request(&plan_request(kernel_options)).map_err(usage_error)?;
+            let scene = FractalScene::from_request(&build_plan_request(kernel_options)).map_err(usage_error)?;
             let rotation_warning =
                 scene.is_rotated().then(|| "--location: the explorer ignores the rotation".to_owned());
             scene.notices.iter().chain(&rotation_warning).for_each(|notice| warn(notice));
@@ -76,7 +76,7 @@ impl StartupConfig {
             let is_ultra_fractal_file =
                 Path::new(name).extension().is_some_and(|extension| extension.eq_ignore_ascii_case("ugr"));
             let gradient = options.gradient.clone().filter(|_| is_ultra_fractal_file);
-            let colorizer = Colorizer::new(&plan_request([
+            let colorizer = Colorizer::new(&build_plan_request([
                 ("palette", Some(resolve_option_value("palette", name)?)),
                 ("gradient", gradient.clone()),
             ]));
@@ -99,8 +99,8 @@ impl StartupConfig {
     }
 }
 
-/// Builds a kernel request from option names and values, omitting the options that are `None`.
-fn plan_request<const N: usize>(options: [(&str, Option<String>); N]) -> PlanRequest {
+/// Builds a [`PlanRequest`] from the names and values of kernel options, omitting the options that are `None`.
+fn build_plan_request<const N: usize>(options: [(&str, Option<String>); N]) -> PlanRequest {
     let options = options.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
     PlanRequest { options, ..PlanRequest::default() }
 }

@@ -13,8 +13,8 @@ use titan_platform::sync::lock;
 
 use super::tile_scheduler::{TileError, TileRequest, TileScheduler};
 
-/// Amount of work to keep in flight for each slot, so that slots do not idle during network round trips. It equals
-/// eight tiles of 128 × 128 pixels at one sample per pixel.
+/// Amount of work to keep in flight for each *slot* (a host's capacity for one task), so that slots do not idle during
+/// network round trips. It equals eight tiles of 128 × 128 pixels at one sample per pixel.
 const IN_FLIGHT_SAMPLES_PER_SLOT: u64 = 8 * 128 * 128;
 /// Maximum time that [`ViewHandle::wait_for`] blocks without a state change, so that its caller can check for a
 /// disconnect.
@@ -115,8 +115,8 @@ impl TileService {
     fn dispatch(&self, state: &mut TileServiceState) {
         state.scheduler.take_unneeded_parts().into_iter().for_each(|part_id| self.parts.cancel(part_id));
         let total_slots: u32 = self.parts.hosts().iter().map(|host| host.slots).sum();
-        let max_cost = u64::from(total_slots.max(1)) * IN_FLIGHT_SAMPLES_PER_SLOT;
-        while let Some(request) = state.scheduler.next_request(max_cost) {
+        let max_in_flight_samples = u64::from(total_slots.max(1)) * IN_FLIGHT_SAMPLES_PER_SLOT;
+        while let Some(request) = state.scheduler.next_request(max_in_flight_samples) {
             let part_id = self.parts.add(&request.kernel_params, request.task_index());
             state.scheduler.record_submitted(part_id, request);
         }

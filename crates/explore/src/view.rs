@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 /// Maximum number of pixels in a view with four samples per pixel, which is about four 4K screens. The limit for other
 /// sample counts is scaled to allow the same total number of samples.
-const MAX_PIXELS: u64 = 1 << 25;
+const MAX_PIXELS_AT_FOUR_SAMPLES: u64 = 1 << 25;
 /// The highest iteration limit that a page may request.
 pub(super) const MAX_ITERATIONS: u32 = 1 << 23;
 
@@ -52,10 +52,12 @@ pub(super) struct ViewRequest {
 pub(super) struct SheetGeometry {
     /// The center of the sheet in the complex plane.
     pub(super) center: String,
-    /// The distance in the complex plane that `columns` pixels cover.
-    pub(super) width: String,
+    /// The distance in the complex plane that `view_width_pixels` pixels cover.
+    #[serde(rename = "width")]
+    pub(super) view_width_in_plane: String,
     /// The width in pixels of the view for which the sheet was created.
-    pub(super) columns: u32,
+    #[serde(rename = "columns")]
+    pub(super) view_width_pixels: u32,
 }
 
 /// The reason why a request is rejected. The page displays the message.
@@ -93,7 +95,9 @@ impl ViewRequest {
         if !is_inside(self.offset.0, self.size.0) || !is_inside(self.offset.1, self.size.1) {
             return Err(InvalidRequest::OutsideSheet);
         }
-        if u64::from(self.size.0) * u64::from(self.size.1) * u64::from(self.samples.max(1)) > MAX_PIXELS * 4 {
+        if u64::from(self.size.0) * u64::from(self.size.1) * u64::from(self.samples.max(1))
+            > MAX_PIXELS_AT_FOUR_SAMPLES * 4
+        {
             return Err(InvalidRequest::TooLarge);
         }
         if !(1..=MAX_ITERATIONS).contains(&self.iterations) {
@@ -108,7 +112,7 @@ impl ViewRequest {
 
     /// Builds the view's sheet with the given iteration limit.
     pub(super) fn to_sheet(&self, iterations: u32) -> Result<MapSheet, OptionError> {
-        MapSheet::new(&self.sheet.center, &self.sheet.width, self.sheet.columns, iterations)
+        MapSheet::new(&self.sheet.center, &self.sheet.view_width_in_plane, self.sheet.view_width_pixels, iterations)
     }
 
     /// Returns the column and row of each visible tile at a level of detail, nearest to the center first.
@@ -133,7 +137,7 @@ impl ViewRequest {
     pub(super) fn kernel_options(&self, iterations: u32, palette_start: u32) -> Vec<(&'static str, String)> {
         let mut options = vec![
             ("center", self.center.clone()),
-            ("width", self.sheet.width.clone()),
+            ("width", self.sheet.view_width_in_plane.clone()),
             ("size", format!("{}x{}", self.size.0, self.size.1)),
             ("iterations", iterations.to_string()),
             ("palette", self.palette.clone()),

@@ -88,7 +88,7 @@ fn build_sheet(view: &ViewRequest, max_iterations: u32) -> MapSheet {
 impl ViewStream<'_> {
     fn run(mut self) -> io::Result<()> {
         let error_message = loop {
-            match self.try_render() {
+            match self.render_unless_limit_changes() {
                 Ok(true) => return self.send(&json!({ "done": true }), &[]),
                 Ok(false) => {}
                 Err(ViewStreamError::Tile(error)) => break error.to_string(),
@@ -98,9 +98,9 @@ impl ViewStream<'_> {
         self.send(&json!({ "problem": error_message }), &[])
     }
 
-    /// Renders the view with the current iteration limit. Returns false if the preview changed the limit, in which case
-    /// the caller must try again.
-    fn try_render(&mut self) -> Result<bool, ViewStreamError> {
+    /// Renders the view with the current iteration limit, and returns `true`. If the preview changes the limit, stops
+    /// early and returns `false`, so that the caller starts over with the new limit.
+    fn render_unless_limit_changes(&mut self) -> Result<bool, ViewStreamError> {
         let is_slow = self.is_deep_zoom || self.max_iterations > SLOW_ITERATIONS_THRESHOLD;
         let finest_level = FULL_RESOLUTION_LEVELS[self.view.samples.isqrt() as usize - 1];
         let levels = [
@@ -117,8 +117,9 @@ impl ViewStream<'_> {
             kernel_params: Arc::clone(&params),
         }));
         let preview = self.wait_for_level(PREVIEW_LEVEL)?;
-        let is_limit_unchanged = self.tune_to_preview(&preview);
-        if !is_limit_unchanged {
+        let previous_limit = self.max_iterations;
+        self.tune_to_preview(&preview);
+        if self.max_iterations != previous_limit {
             return Ok(false);
         }
         self.send_settings()?;
@@ -152,8 +153,8 @@ impl ViewStream<'_> {
         }
     }
 
-    /// Chooses the iteration limit and the palette start from the preview tiles. Returns false if the limit changed.
-    fn tune_to_preview(&mut self, preview: &[ComputedTile]) -> bool {
+    /// Chooses the iteration limit from the preview tiles. If the limit stays the same, also chooses the palette start.
+    fn tune_to_preview(&mut self, preview: &[ComputedTile]) {
         let escaped_counts = preview.iter().flat_map(|tile| tile.iteration_counts.escaped_counts());
         let counts: Vec<u32> = escaped_counts.filter(|&count| count < self.max_iterations).collect();
         let mut new_limit =
@@ -166,13 +167,12 @@ impl ViewStream<'_> {
         }
         if new_limit != self.max_iterations {
             self.max_iterations = new_limit;
-            return false;
+            return;
         }
         if self.is_deep_zoom {
             let min_count = counts.iter().min().copied().unwrap_or_default();
             self.palette_start = Some(self.palette_start.map_or(min_count, |previous| previous.min(min_count)));
         }
-        true
     }
 
     /// Sends the chosen settings, and the `titan run` command that renders the same image.

@@ -26,9 +26,9 @@ pub struct LaunchError {
 pub enum LaunchErrorKind {
     /// Retrying cannot help until the user fixes the cause.
     Permanent,
-    /// The host's name, its key or the login was rejected. This counts as permanent if the host has never connected. If
-    /// the host has connected before, the cause may be a temporary outage of DNS, a VPN or a user directory such as
-    /// LDAP.
+    /// The hostname does not resolve, the host key is not trusted, or the login was refused. This counts as permanent
+    /// if the host has never connected. If the host has connected before, the cause may be a temporary outage of DNS, a
+    /// VPN or a user directory such as LDAP.
     Rejected,
     /// The host is unreachable, but may recover.
     Unreachable,

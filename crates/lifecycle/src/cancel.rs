@@ -68,7 +68,7 @@ impl BatchHandle {
             Some(end_marker) => end_marker,
             None => self.cancel_interrupted(execute)?,
         };
-        Ok(CancelOutcome { has_remote_results: self.remove_from_hosts_if_empty(&end_marker)?, end_marker })
+        Ok(CancelOutcome { has_remote_results: self.retain_results_or_remove_from_hosts(&end_marker)?, end_marker })
     }
 
     /// Describes the files that tasks have left on the hosts, which `titan fetch` can download.
@@ -112,9 +112,9 @@ impl BatchHandle {
         })
     }
 
-    /// Removes a cancelled batch from its hosts if there is nothing to download. Returns `true` if results remain on
-    /// the hosts.
-    fn remove_from_hosts_if_empty(&self, end_marker: &EndMarker) -> Result<bool, Error> {
+    /// Leaves a cancelled batch on its hosts and returns `true` if it has results to download. Otherwise removes the
+    /// batch from its hosts, if it is detached, and returns `false`.
+    fn retain_results_or_remove_from_hosts(&self, end_marker: &EndMarker) -> Result<bool, Error> {
         let Some(detach_record) = DetachRecord::read(&self.stored.path) else { return Ok(false) };
         // The logs of services count as results.
         let has_services = self.partial_specification()?.batch.jobs.iter().any(|job| job.service.is_some());
@@ -128,7 +128,7 @@ impl BatchHandle {
             return Ok(false);
         };
         if let Some(snapshot) = self.current_state()?.snapshot {
-            import_interrupted_output(&snapshot.path, &opened.directory)?;
+            import_wasted_output_and_file_lists(&snapshot.path, &opened.directory)?;
         }
         let &EndMarker { completion, exit_code, state, at_ms } = end_marker;
         opened.directory.record_exit(BatchExit {
@@ -275,11 +275,11 @@ async fn shut_down_agents(
     Ok(cluster.hosts.iter().zip(results).filter(|(_, (_, result))| result.is_err()).map(|(host, _)| host).collect())
 }
 
-/// Copies the output of interrupted attempts, and the lists of files left on the hosts, from the downloaded snapshot of
-/// a detached batch to the batch's local directory.
+/// Copies two things from the downloaded snapshot of a detached batch to the batch's local directory: the output of
+/// *wasted* attempts, which ended without completing their task, and the lists of files left on the hosts.
 ///
 /// `titan logs` and `titan fetch` need both after the batch has been removed from its hosts.
-fn import_interrupted_output(snapshot_dir: &Path, directory: &BatchDir) -> Result<(), Error> {
+fn import_wasted_output_and_file_lists(snapshot_dir: &Path, directory: &BatchDir) -> Result<(), Error> {
     let existing_reports = RetainedFileIndex::read(directory.path())?.reports;
     view::read_journal(snapshot_dir, |entry| match &entry {
         JournalEntry::Timeline { event: TimelineEvent::AttemptWasted { attempt, .. }, .. }

@@ -49,7 +49,7 @@ impl BatchHandle {
         self.with_client(operation, async |client| self.require_committed(client.add_host(host, ports).await?))
     }
 
-    /// Adds tasks to a batch that has a single job.
+    /// Adds rows of parameter values to a batch that has a single job. Each row becomes a new task.
     pub fn add_values(
         &self,
         operation: &'static str,

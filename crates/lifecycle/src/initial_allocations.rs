@@ -53,10 +53,10 @@ pub(super) async fn check_accepted(
     Ok(())
 }
 
-fn workers_by_pool<'l>(
-    progress: &'l BatchProgress,
-    pool_names: &'l PoolNames<'_>,
-) -> SortedMap<&'l str, Vec<&'l WorkerProgress>> {
+fn workers_by_pool<'a>(
+    progress: &'a BatchProgress,
+    pool_names: &'a PoolNames<'_>,
+) -> SortedMap<&'a str, Vec<&'a WorkerProgress>> {
     let mut pools: SortedMap<&str, Vec<&WorkerProgress>> = SortedMap::new();
     for (pool, worker) in
         progress.workers.iter().filter_map(|worker| Some((pool_names.get(worker.host.as_str())?, worker)))

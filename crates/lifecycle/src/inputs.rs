@@ -56,14 +56,14 @@ fn take_snapshot(batch: &Batch, directory: &BatchDir, frontend: &dyn Frontend) -
 }
 
 /// Returns the notices about a job's shared inputs: their size, exclusions, and files that may surprise the user.
-fn describe_shared_files(job: &Job, SharedFiles { files, excluded_paths, git_error }: &SharedFiles) -> Vec<String> {
+fn describe_shared_files(job: &Job, SharedFiles { files, unsent_paths, git_error }: &SharedFiles) -> Vec<String> {
     let mut lines = Vec::new();
     if job.sync.is_some() {
         let (file_count, total_bytes) = listing::count_files_and_bytes(files);
-        let exclusions = if excluded_paths.is_empty() {
+        let exclusions = if unsent_paths.is_empty() {
             String::new()
         } else {
-            format!("; leaving out {}", format_path_list(excluded_paths))
+            format!("; leaving out {}", format_path_list(unsent_paths))
         };
         lines.push(format!(
             "syncing {} ({}){exclusions}",
@@ -126,7 +126,7 @@ pub(crate) fn select_version(
         );
     }
     let Some(snapshot) = InputSnapshot::read(directory.path()) else { return Ok(()) };
-    let changes = match (snapshot.changes(batch, directory.path(), recovered), version) {
+    let changes = match (snapshot.find_changes(batch, directory.path(), recovered), version) {
         (Ok(changes), _) => changes,
         (Err(error), InputVersion::New) => return Err(Error::from(error).into()),
         (Err(error), InputVersion::Old) => {
@@ -134,11 +134,12 @@ pub(crate) fn select_version(
             return Ok(());
         }
     };
-    let InputChanges { modified, added, unrecoverable, .. } = &changes;
-    if modified.is_empty() && added.is_empty() {
+    let InputChanges { modified_paths, added_paths, unrecoverable_paths, .. } = &changes;
+    if modified_paths.is_empty() && added_paths.is_empty() {
         return Ok(());
     }
-    let summary = format!("changed since the batch started: {}", format_path_list(modified.iter().chain(added)));
+    let summary =
+        format!("changed since the batch started: {}", format_path_list(modified_paths.iter().chain(added_paths)));
     if version == InputVersion::New {
         frontend.notice(
             batch,
@@ -151,8 +152,8 @@ pub(crate) fn select_version(
         batch,
         &format!("{summary}; the remaining tasks get the old version (for the new one, use --inputs new)"),
     );
-    if !unrecoverable.is_empty() {
-        let paths = format_path_list(unrecoverable);
+    if !unrecoverable_paths.is_empty() {
+        let paths = format_path_list(unrecoverable_paths);
         frontend.notice(
             batch,
             &format!(
@@ -170,7 +171,7 @@ impl BatchHandle {
         let snapshot = InputSnapshot::read(&stored.path)?;
         let batch = self.partial_specification().ok()?.batch;
         let recovered = view::recover_state(&stored.path).ok()?;
-        let changes = snapshot.changes(&batch, &stored.path, &recovered).ok()?;
-        Some(changes.modified.into_iter().chain(changes.added).collect())
+        let changes = snapshot.find_changes(&batch, &stored.path, &recovered).ok()?;
+        Some(changes.modified_paths.into_iter().chain(changes.added_paths).collect())
     }
 }

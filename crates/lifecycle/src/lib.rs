@@ -1,4 +1,5 @@
-//! Starts, resumes, detaches, attaches to, controls and inspects batches. The command line and the Rust API are its front ends.
+//! Starts, resumes, detaches, attaches to, controls and inspects batches. The command line and the Rust API are its
+//! front ends.
 //!
 //! ```text
 //! NewBatch::create ── open ──┐                         ┌─ execute ─► FinishedRun

@@ -196,7 +196,7 @@ impl RunFinalizer<'_> {
         presenter: &dyn Presenter,
     ) -> Result<FinishedRun, LifecycleError> {
         if let RunMode::Download(detach_record) = self.mode {
-            self.check_download(detach_record, &mut run_report)?;
+            self.finalize_download(detach_record, &mut run_report)?;
         }
         let outcome = BatchOutcome::from_report(&run_report);
         if outcome == BatchOutcome::Detached {
@@ -205,9 +205,10 @@ impl RunFinalizer<'_> {
         let output_report = std::mem::take(&mut run_report.output_report);
         let file_summary =
             FileSummary::after_run(self.directory, self.batch, run_report.has_retained_files, output_report).await;
-        let no_host_was_usable =
+        // Only the first run can establish this, because a host may have been usable in an earlier run.
+        let hosts_never_usable =
             self.is_first_run && presenter.tally().current_hosts().all(|host| host.has_permanent_error);
-        let batch_exit = outcome::exit_record(&run_report, no_host_was_usable);
+        let batch_exit = outcome::exit_record(&run_report, hosts_never_usable);
         if let Some(batch_exit) = batch_exit.filter(|_| !matches!(self.mode, RunMode::Ephemeral)) {
             self.directory.record_exit(batch_exit).map_err(LifecycleError::Write)?;
         }
@@ -245,9 +246,15 @@ impl RunFinalizer<'_> {
         Ok(FinishedRun { outcome, run_report })
     }
 
-    /// Fails if the hosts have lost the batch or a result could not be written. Marks an interrupted download as
-    /// detached, so that the batch stays on its hosts.
-    fn check_download(&self, detach_record: &DetachRecord, run_report: &mut RunReport) -> Result<(), LifecycleError> {
+    /// Handles the outcome of downloading a detached batch.
+    ///
+    /// If the hosts have lost the batch, releases its detach record and fails. Also fails if a result could not be
+    /// written. Marks an interrupted download as detached, so that the batch stays on its hosts.
+    fn finalize_download(
+        &self,
+        detach_record: &DetachRecord,
+        run_report: &mut RunReport,
+    ) -> Result<(), LifecycleError> {
         let batch = Box::new(self.handle.stored.clone());
         if run_report.disposition == BatchDisposition::Lost {
             detach_record.release(self.directory.path(), &[]);

@@ -55,8 +55,8 @@ impl NewBatch {
         let secret = RandomState::new().hash_one(header.started_at_ms);
         let specification = BatchSpecification { header, secret, batch };
         let retention = specification.batch.cluster.state;
-        // A batch with a part receiver computes kernel tasks (parts) on a program's request. It is not persisted,
-        // because the results are useless without that program.
+        // `part_receiver` is set if a program submits kernel tasks one at a time through Titan's Rust API. The batch is
+        // then not persisted, because its results are useless without that program.
         let (mode, directory) = match options.engine_options.part_receiver {
             Some(_) => (RunMode::Ephemeral, store.create_ephemeral(secret, retention)?),
             None => (RunMode::New, store.create(&specification, retention)?),

@@ -30,7 +30,8 @@ pub struct ManagerConfig {
     /// Maximum time to wait for a disconnected host, measured from the last contact.
     pub host_wait_timeout: Duration,
     /// Whether the batch also waits for hosts that are unreachable when it starts.
-    pub waits_for_initial_hosts: bool,
+    #[serde(rename = "waits_for_initial_hosts")]
+    pub waits_for_initially_unreachable_hosts: bool,
     /// Duration of a host's first quarantine. Zero disables quarantines.
     pub quarantine_duration: Duration,
     /// Whether unusually slow tasks (stragglers) at the end of a job get a speculative second attempt. Applies only to
@@ -81,7 +82,7 @@ pub enum HaltCondition {
     Completed(u64),
     /// Number of tasks that are COMPLETED or FAILED.
     #[serde(rename = "Ended")]
-    Finished(u64),
+    CompletedOrFailed(u64),
 }
 
 impl Default for ManagerConfig {
@@ -96,7 +97,7 @@ impl Default for ManagerConfig {
             crash_limit: 5,
             min_workers: 1,
             host_wait_timeout: Duration::from_secs(600),
-            waits_for_initial_hosts: false,
+            waits_for_initially_unreachable_hosts: false,
             quarantine_duration: Duration::from_secs(300),
             speculates: true,
             is_follower: false,

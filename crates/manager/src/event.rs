@@ -54,8 +54,8 @@ impl Allocation {
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ResourceRequest {
-    /// Number of cores. If zero, the task can start without a free core, but still counts as using one when other tasks
-    /// request cores.
+    /// Number of cores, named after the `--cpus` option and counted against [`WorkerCapacity::cores`]. If zero, the
+    /// task can start without a free core, but still counts as using one when other tasks request cores.
     pub cpus: u32,
     /// Memory to reserve, or zero for none.
     pub memory_bytes: u64,
@@ -90,14 +90,15 @@ pub struct LabelConstraint {
 /// Determines when a task may be rerun although an earlier attempt may still be running. Rescheduling, speculation and
 /// recovery all follow this policy.
 ///
-/// The variant names are part of the stored batch format.
+/// Each variant is named after the condition under which a rerun is allowed. The names are part of the stored format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RerunPolicy {
     /// Attempts may overlap if the earlier one is slow or its host is unresponsive.
     Anytime,
     /// Attempts may overlap only if the earlier one's host is unresponsive.
     Unresponsive,
-    /// Attempts never overlap: the earlier one must be known to have stopped, or its lease must have expired.
+    /// The earlier attempt must be lost: it is known to have stopped, or its lease has expired. Attempts therefore
+    /// never overlap.
     Lost,
 }
 
@@ -254,7 +255,8 @@ pub enum ManagerEvent {
     /// A draining host gets no new attempts, and its queued attempts are taken back. Its replicas move to other hosts
     /// once no running task uses them, except for those of stateful services.
     Drain { hosts: SortedSet<HostId> },
-    /// Replaces the set of tasks that wait because of unprinted output.
+    /// Sets which tasks may not start, because too much output of earlier tasks is still waiting to be printed to
+    /// Titan's stdout.
     Backpressure(Backpressure),
     /// [`crate::ManagerEffect::Commit`] has failed for a reason unrelated to the task. The next manager retries the
     /// commit.

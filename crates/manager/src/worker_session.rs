@@ -82,7 +82,7 @@ pub enum FrameContent {
     /// A message to pass to the manager.
     Message(ToManager),
     /// The frame has no message for the manager, but shows that the worker is alive.
-    Heartbeat,
+    NoMessage,
 }
 
 /// The state of an assigned attempt's result.
@@ -154,12 +154,12 @@ impl WorkerSession {
                     | ToManager::Checkpoint { attempt, task, .. }
                         if self.task_if_open(attempt) != Some(task) =>
                     {
-                        Ok(FrameContent::Heartbeat)
+                        Ok(FrameContent::NoMessage)
                     }
                     message @ ToManager::Checkpoint { attempt, task, length_and_crc } => {
                         Ok(match store.finish_checkpoint(attempt, task, length_and_crc) {
                             Ok(true) => FrameContent::Message(message),
-                            Ok(false) => FrameContent::Heartbeat,
+                            Ok(false) => FrameContent::NoMessage,
                             Err(error) => FrameContent::Message(ToManager::Warning {
                                 text: format!("cannot store a checkpoint in the batch directory: {error}"),
                             }),
@@ -174,9 +174,9 @@ impl WorkerSession {
                     Some(_) => {}
                     None => self.on_result_data(AttemptId::from_stream_id(stream_id), &data, store)?,
                 }
-                Ok(FrameContent::Heartbeat)
+                Ok(FrameContent::NoMessage)
             }
-            IncomingPayload::Heartbeat => Ok(FrameContent::Heartbeat),
+            IncomingPayload::Empty => Ok(FrameContent::NoMessage),
         }
     }
 
@@ -294,7 +294,7 @@ mod tests {
     }
 
     fn completed(size_bytes: u64) -> AttemptOutcome {
-        AttemptOutcome::Completed(ResultSummary { size_bytes, crc: 0, compute_us: 0 })
+        AttemptOutcome::Completed(ResultSummary { size_bytes, crc: 0, run_time_us: 0 })
     }
 
     impl SessionHarness {
@@ -302,7 +302,7 @@ mod tests {
             let session = WorkerSession::new(Session::new(Timestamp::default(), Duration::from_secs(1)));
             let mut harness = Self { session, store: LimitedStore::default(), sequence: 0 };
             let task = TaskId { job: JobId(0), index: 0 };
-            let start = ToAgent::Start { attempt: attempt(1), task, attempt_count: 1, payload: TaskPayload::JobKernel };
+            let start = ToAgent::Start { attempt: attempt(1), task, attempt_count: 1, payload: TaskPayload::Kernel };
             harness.session.send(&start, &mut harness.store).unwrap();
             harness
         }

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Rlimit};
 
-use crate::os::spawn::{Reaper, spawn_child};
+use crate::os::spawn::{WaitHandle, spawn_child};
 
 /// The size of the unit in which `ru_maxrss` is reported: bytes on macOS, and KiB on Linux.
 const RUSAGE_RSS_UNIT_BYTES: u64 = if cfg!(target_vendor = "apple") { 1 } else { 1 << 10 };
@@ -152,7 +152,7 @@ pub struct SpawnedProcess {
     pub pipes: [Option<File>; 2],
     /// Whether the process joined the requested cgroup. If so, its descendants are in the cgroup too.
     pub is_in_cgroup: bool,
-    pub(crate) reaper: Reaper,
+    pub(crate) wait_handle: WaitHandle,
 }
 
 /// The exit status and resource usage of a process. The usage includes the children that the process waited for.
@@ -174,7 +174,7 @@ impl SpawnedProcess {
     ///
     /// Fails if the process was already reaped elsewhere.
     pub fn wait(&self) -> io::Result<ExitInfo> {
-        self.reaper.reap(self.pid)
+        self.wait_handle.wait(self.pid)
     }
 }
 

@@ -128,6 +128,7 @@ fn copies_syncs_and_locates_renamed_file() {
 
 #[test]
 fn marks_and_duplicates_inherited_descriptors() {
+    // `close_others_on_exec` marks a descriptor as close-on-exec, and `duplicate` accepts only an open descriptor.
     let file = File::open("/dev/null").unwrap();
     fcntl_setfd(&file, FdFlags::empty()).unwrap();
     descriptors::close_others_on_exec();

@@ -1,8 +1,10 @@
 //! Implements `titan fetch`: downloads the files that tasks wrote but that never reached the project.
 //!
-//! Such files are either *retained* in the cache of a host, or *undelivered*: stored in the batch directory, because a
-//! task's outputs could not all be moved to their paths in the project. Each task gets a directory with the files of
-//! its last attempt, and a subdirectory for each earlier attempt.
+//! Such files are either *retained* in the cache of a host, or *undelivered*: archived in the batch directory, because
+//! some of the task's outputs could not be moved to their paths in the project.
+//!
+//! Each task gets a *download directory* with the files of its last attempt, such as `k3f9-17/` for task 17 of batch
+//! `k3f9`. Each earlier attempt goes into a subdirectory, `k3f9-17/attempt-ID/`.
 
 use std::fs::{self, File};
 use std::io;
@@ -25,8 +27,9 @@ use titan_store::dir::{FETCHED_DIR, UNDELIVERED_DIR};
 use titan_store::retained_files::{RetainedFileIndex, file_label, retention_key};
 use titan_store::{StoredBatch, checkpoints, create_private_dir_all, write_private_file};
 
-/// Subdirectory for a task's undelivered outputs, if an earlier fetch has already created the task's directory. The
-/// name also stands for these outputs in the manifest; see [`FetchRequest::manifest_path`].
+/// The subdirectory that receives a task's undelivered outputs if its download directory already exists.
+///
+/// A [manifest](FetchRequest::manifest_path) lists undelivered outputs under this name too.
 const LAST_ATTEMPT_DIR: &str = "attempt-last";
 
 /// The files to download, and their destination.
@@ -37,11 +40,12 @@ pub struct FetchRequest<'a> {
     pub journal_dir: &'a Path,
     /// The batch's secret, which is hashed to get the key under which hosts retain the batch's files.
     pub batch_secret: u64,
-    /// The batch's jobs. For jobs with a checkpoint, the earlier attempts of completed tasks are downloaded too.
+    /// The batch's jobs. If a job uses checkpoints, all attempts of its tasks are downloaded, even failed ones.
     pub jobs: &'a [Job],
     pub cluster: &'a Cluster,
     /// The tasks to download. `None` selects all tasks, but skips the failed attempts of tasks that later completed.
     pub tasks: Option<SortedSet<TaskId>>,
+    /// The directory in which the download directories are created.
     pub destination: &'a Path,
 }
 
@@ -49,7 +53,7 @@ pub struct FetchRequest<'a> {
 #[derive(Debug, Default)]
 pub struct FetchOutcome {
     pub fetched_attempts: Vec<FetchedAttempt>,
-    /// Directories that already existed and were not modified.
+    /// The download directories that already existed and were not modified.
     pub existing_dirs: Vec<PathBuf>,
     /// Messages that explain why some files are missing.
     pub errors: Vec<String>,
@@ -75,7 +79,7 @@ struct TaskFileSources {
     checkpoint_archive: Option<PathBuf>,
     /// The archive of the task's undelivered outputs in the batch directory.
     undelivered_archive: Option<PathBuf>,
-    /// The attempt that the undelivered outputs belong to.
+    /// The attempt that wrote the outputs in `undelivered_archive`.
     undelivered_attempt: Option<AttemptId>,
 }
 
@@ -100,13 +104,14 @@ impl FetchRequest<'_> {
             ..FetchOutcome::default()
         };
         for (task, mut sources) in std::mem::take(&mut inventory.sources_by_task) {
-            let directory = self.destination.join(file_label(self.batch.id.as_str(), &retained_index.jobs, task));
-            let manifest_path = self.manifest_path(&directory);
+            let download_dir = self.destination.join(file_label(self.batch.id.as_str(), &retained_index.jobs, task));
+            let manifest_path = self.manifest_path(&download_dir);
             let mut manifest = String::new();
-            if directory.symlink_metadata().is_ok() {
-                // If an earlier fetch created the directory, download only the attempts that it lacks.
+            if download_dir.symlink_metadata().is_ok() {
+                // The directory exists, so download only the attempts that its manifest does not list. Leave a
+                // directory without a manifest alone, because its contents are unknown.
                 let Ok(previous_manifest) = fs::read_to_string(&manifest_path) else {
-                    outcome.existing_dirs.push(directory);
+                    outcome.existing_dirs.push(download_dir);
                     continue;
                 };
                 sources
@@ -116,20 +121,20 @@ impl FetchRequest<'_> {
                 sources.checkpoint_archive = None;
                 manifest = previous_manifest;
                 if sources.host_index_by_attempt.is_empty() && sources.undelivered_archive.is_none() {
-                    outcome.existing_dirs.push(directory);
+                    outcome.existing_dirs.push(download_dir);
                     continue;
                 }
             }
             manifest.extend(sources.host_index_by_attempt.keys().map(|attempt| format!("{attempt}\n")));
             manifest.extend(sources.undelivered_archive.as_ref().map(|_| format!("{LAST_ATTEMPT_DIR}\n")));
             sources.undelivered_attempt = retained_index.received_attempts.get(&task).copied();
-            match self.download(task, sources, &mut inventory.connections, &directory).await {
-                Ok(downloads) => {
+            match self.download_task(task, sources, &mut inventory.connections, &download_dir).await {
+                Ok(fetched_attempts) => {
                     let _ = create_private_dir_all(parent_dir(&manifest_path))
                         .and_then(|()| write_private_file(&manifest_path, manifest.as_bytes()));
-                    outcome.fetched_attempts.extend(downloads);
+                    outcome.fetched_attempts.extend(fetched_attempts);
                 }
-                Err(error) => outcome.errors.push(format!("cannot fetch {}", error_with_path(&directory, &error))),
+                Err(error) => outcome.errors.push(format!("cannot fetch {}", error_with_path(&download_dir, &error))),
             }
         }
         outcome.has_skipped_attempts = retained_index
@@ -140,9 +145,11 @@ impl FetchRequest<'_> {
         Ok(outcome)
     }
 
-    /// Returns the path of the *manifest*, a text file that lists the attempts already downloaded into `directory`.
-    fn manifest_path(&self, directory: &Path) -> PathBuf {
-        let absolute_dir = std::path::absolute(directory).unwrap_or_default();
+    /// Returns the path of the *manifest*, a text file that lists the attempts already in `download_dir`.
+    ///
+    /// The manifest is stored in the batch directory, and is named after the hash of `download_dir`'s absolute path.
+    fn manifest_path(&self, download_dir: &Path) -> PathBuf {
+        let absolute_dir = std::path::absolute(download_dir).unwrap_or_default();
         self.batch
             .path
             .join(FETCHED_DIR)
@@ -164,17 +171,20 @@ impl FetchRequest<'_> {
         let hosts = self.cluster.hosts.iter().filter(|host| host.pod().is_none());
         let (slurm_nodes, other_hosts): (Vec<&Host>, Vec<&Host>) =
             hosts.partition(|host| matches!(host.reach, Reach::Slurm(_)));
-        // Slurm nodes share their home directory with a login node or with this machine, so query that host first.
-        let mut storage_hosts: Vec<Host> = slurm_nodes.iter().copied().map(storage_host).collect();
-        storage_hosts.dedup_by(|a, b| a.reach == b.reach);
-        let hosts = other_hosts.into_iter().cloned().chain(storage_hosts);
+        // Slurm nodes share their home directory with their *storage host*, which is a login node or this machine.
+        // Query the storage host first, because it needs no Slurm allocation.
+        let mut slurm_storage_hosts: Vec<Host> = slurm_nodes.iter().copied().map(storage_host).collect();
+        slurm_storage_hosts.dedup_by(|a, b| a.reach == b.reach);
+        let hosts = other_hosts.into_iter().cloned().chain(slurm_storage_hosts);
         self.query_hosts(hosts.collect(), retained_index, launch_context, &mut inventory).await;
         // Allocate a Slurm node only if its files were not found in the shared home directory.
-        let incomplete_hosts: SortedSet<&str> = self.hosts_with_missing_files(retained_index, &inventory).collect();
-        let slurm_nodes = slurm_nodes.into_iter().filter(|node| incomplete_hosts.contains(node.name.as_str())).cloned();
+        let hosts_with_missing_files: SortedSet<&str> =
+            self.hosts_with_missing_files(retained_index, &inventory).collect();
+        let slurm_nodes =
+            slurm_nodes.into_iter().filter(|node| hosts_with_missing_files.contains(node.name.as_str())).cloned();
         self.query_hosts(slurm_nodes.collect(), retained_index, launch_context, &mut inventory).await;
-        let list_local_archives = |directory: &str| {
-            let files = fs::read_dir(self.batch.path.join(directory)).into_iter().flatten().flatten();
+        let list_local_archives = |archive_dir_name: &str| {
+            let files = fs::read_dir(self.batch.path.join(archive_dir_name)).into_iter().flatten().flatten();
             let files = files.filter_map(|file| Some((TaskId::parse(file.file_name().to_str()?)?, file.path())));
             files.filter(|(task, _)| self.tasks.as_ref().is_none_or(|tasks| tasks.contains(task)))
         };
@@ -220,12 +230,12 @@ impl FetchRequest<'_> {
         }
     }
 
-    /// Returns the host of each selected attempt whose files are listed in the journal but were not found.
-    fn hosts_with_missing_files<'l>(
+    /// Returns the host name of each selected attempt whose files the journal lists, but `inventory` lacks.
+    fn hosts_with_missing_files<'a>(
         &self,
-        retained_index: &'l RetainedFileIndex,
+        retained_index: &'a RetainedFileIndex,
         inventory: &FetchInventory,
-    ) -> impl Iterator<Item = &'l str> {
+    ) -> impl Iterator<Item = &'a str> {
         let is_found = |task, attempt| {
             inventory
                 .sources_by_task
@@ -239,12 +249,13 @@ impl FetchRequest<'_> {
         reports.filter(move |(_, report)| !is_found(report.task, report.attempt)).map(|(host, _)| host.as_str())
     }
 
+    /// Returns one error message for each host that is unreachable or has missing files.
     fn describe_missing_files(&self, retained_index: &RetainedFileIndex, inventory: &FetchInventory) -> Vec<String> {
-        let incomplete_hosts: SortedSet<&str> = self
+        let hosts_with_missing_files: SortedSet<&str> = self
             .hosts_with_missing_files(retained_index, inventory)
             .filter(|host| !inventory.unreachable_hosts.contains_key(*host))
             .collect();
-        let messages = incomplete_hosts.into_iter().map(|host| match self.cluster.find_host(host) {
+        let messages = hosts_with_missing_files.into_iter().map(|host| match self.cluster.find_host(host) {
             Some(host_config) if host_config.pod().is_some() => format!("{host}: the files were deleted with the pod"),
             Some(_) => format!("{host}: some kept files have expired or were deleted"),
             None => format!("{host}: the host has kept files, but is not among the selected hosts"),
@@ -252,16 +263,16 @@ impl FetchRequest<'_> {
         inventory.unreachable_hosts.iter().map(|(host, error)| format!("{host}: {error}")).chain(messages).collect()
     }
 
-    /// Downloads the files of a task's newest attempt into `directory`, and those of each other attempt into a
-    /// subdirectory. If `directory` already exists, all attempts go into subdirectories.
+    /// Downloads a task's newest attempt into `download_dir`, and each other attempt into a subdirectory. If
+    /// `download_dir` already exists, all attempts go into subdirectories.
     ///
     /// Undelivered outputs are merged with the retained files of the same attempt.
-    async fn download(
+    async fn download_task(
         &self,
         task: TaskId,
         mut sources: TaskFileSources,
         connections: &mut [(String, HelperClient)],
-        directory: &Path,
+        download_dir: &Path,
     ) -> io::Result<Vec<FetchedAttempt>> {
         let mut fetched_attempts = Vec::new();
         let mut receive_attempt = async |(attempt, host_index): (AttemptId, usize), unpacker: &mut ArchiveUnpacker| {
@@ -276,7 +287,8 @@ impl FetchRequest<'_> {
         let checkpoint_archive =
             sources.checkpoint_archive.as_ref().filter(|_| sources.host_index_by_attempt.is_empty());
         if let Some(archive) = sources.undelivered_archive.as_ref().or(checkpoint_archive) {
-            let target_dir = if directory.exists() { directory.join(LAST_ATTEMPT_DIR) } else { directory.to_owned() };
+            let attempt_dir =
+                if download_dir.exists() { download_dir.join(LAST_ATTEMPT_DIR) } else { download_dir.to_owned() };
             let retained_attempt = sources
                 .undelivered_attempt
                 .and_then(|attempt| Some((attempt, sources.host_index_by_attempt.remove(&attempt)?)));
@@ -286,14 +298,17 @@ impl FetchRequest<'_> {
                 }
                 unpacker.unpack_all(File::open(archive)?)
             };
-            fetched_attempts.push(unpack_atomically(task, target_dir, unpack).await?);
+            fetched_attempts.push(unpack_atomically(task, attempt_dir, unpack).await?);
         }
         for (&attempt, &host_index) in sources.host_index_by_attempt.iter().rev() {
-            let target_dir =
-                if directory.exists() { directory.join(format!("attempt-{attempt}")) } else { directory.to_owned() };
-            if !target_dir.exists() {
+            let attempt_dir = if download_dir.exists() {
+                download_dir.join(format!("attempt-{attempt}"))
+            } else {
+                download_dir.to_owned()
+            };
+            if !attempt_dir.exists() {
                 fetched_attempts.push(
-                    unpack_atomically(task, target_dir, async |unpacker| {
+                    unpack_atomically(task, attempt_dir, async |unpacker| {
                         receive_attempt((attempt, host_index), unpacker).await
                     })
                     .await?,
@@ -304,7 +319,7 @@ impl FetchRequest<'_> {
     }
 }
 
-/// Runs `unpack` on a temporary directory, and renames that directory to `directory` on success.
+/// Runs `unpack` on a temporary directory, which is renamed on success: `k3f9-17.partial` becomes `k3f9-17`.
 async fn unpack_atomically(
     task: TaskId,
     directory: PathBuf,
@@ -330,8 +345,8 @@ async fn list_retained(helper: &mut HelperClient, retention_key: u64) -> Result<
 
 /// Sends `request` and unpacks the archive in the reply.
 ///
-/// The outer error is a failure of the host or the connection, and the inner error a failure to unpack. After the
-/// latter, the rest of the reply is still read, so that the connection stays usable.
+/// The outer error is a failure of the host or the connection, and the inner error is a failure to unpack. Even if
+/// unpacking fails, the rest of the reply is read, so that the connection stays usable.
 async fn receive_archive(
     helper: &mut HelperClient,
     request: &HelperRequest,

@@ -12,23 +12,25 @@
 //! # The file model
 //!
 //! - A file has two paths: its *local path* on this machine, and its *task path*, which is relative to the task's
-//!   working directory (the *task directory*).
+//!   working directory (the *task directory*). They are equal unless the user declares the file with a `/./` marker:
+//!   `/data/./x/y` has the local path `/data/x/y` and the task path `x/y`.
 //! - *Shared inputs* are the files that all tasks of a job receive. A *snapshot* pins them by hash when a batch starts.
 //!   The snapshot is uploaded if the batch is detached.
 //! - A task's result is a *change set*: the files that the task wrote, and a *removal* entry for each input that it
 //!   changed or deleted. A removal describes the input as the task received it, so conflicts with local edits can be
-//!   detected from the result alone. Releases that predate removals never receive one, because their managers reject
-//!   agents of other builds.
+//!   detected from the result alone. The managers of older Titan releases do not understand removals. They never
+//!   receive one, because they reject agents of other builds.
 //! - A single `Committer` applies all change sets, and journals the file *versions* that each task wrote. A task's
 //!   *view* is the snapshot plus the newest versions written by its *predecessors*, the tasks that it depends on.
-//! - A large version is read from the project, and moves to the *version store* in the batch directory only when it is
-//!   replaced, so that a pipeline does not need twice the disk space. The store deduplicates by content, so each
-//!   version's mode and modification time are recorded in the journal.
+//! - The *version store* in the batch directory holds versions that tasks may still need. A large file moves there only
+//!   when it is replaced, so that a pipeline does not need twice the disk space. Until then, it is read from the
+//!   project. The store keeps one file per distinct content, so each version's mode and modification time are recorded
+//!   in the journal instead.
 //! - Cache directories such as `target/` are written only to the version store. A host may have built them for another
 //!   platform, so they must not replace the project's own.
 //! - A file is replaced by an atomic exchange, which is rolled back if the old file has been edited.
-//! - Changes that are not downloaded move to the host's cache. `titan fetch` and `--venv` contact a host without a
-//!   manager, by running the agent in a request-reply mode.
+//! - Changes that are not downloaded are retained in the host's cache, for `titan fetch`.
+//! - `titan fetch` and `--venv` contact a host without a manager, by running the agent in a request-reply mode.
 //! - Hosts cache a Python environment by the hash of its dependency files. Each batch adds a *project layer*: editable
 //!   installs of the project's own packages, which are built locally and redirected to the task directory. Editing the
 //!   project therefore reinstalls no dependency and affects no running batch. The hash by which `--reuse` recognizes a

@@ -6,8 +6,8 @@
 //!
 //! The identity does not cover undeclared inputs or side effects. Two rules compensate for that:
 //!
-//! - A result without files is reused only if no newer batch has run the same task of the same job.
-//! - A task that waits for another job without receiving its files runs again whenever that job does.
+//! - If a task wrote no files, its result is reused only from the newest batch that ran the task.
+//! - If a task waits for another job without receiving its files, it runs again whenever that job does.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -40,13 +40,16 @@ const MAX_BATCHES: usize = 20;
 #[derive(Debug, Clone)]
 pub(crate) struct ReusedFile {
     pub(crate) file: CommittedFile,
+    /// The mode and modification time that the file should have, if they are known.
     pub(crate) attributes: Option<FileAttributes>,
-    /// The file to restore the output from, if a later task of an earlier batch has changed the output's content or
-    /// attributes.
+    /// The path to restore the output from. `None` if the file in the project needs no restoring.
+    ///
+    /// If another task has overwritten the output, this is a saved copy in a batch directory. If only the attributes
+    /// have changed, it is the file in the project itself.
     pub(crate) restore_from: Option<PathBuf>,
 }
 
-/// The result of an earlier batch that replaces the execution of a task.
+/// The result of a task of an earlier batch, which is used instead of running the task again.
 #[derive(Debug, Clone)]
 pub struct ReusedResult {
     pub(crate) files: Vec<ReusedFile>,
@@ -65,9 +68,10 @@ struct ReuseState {
     root: PathBuf,
     /// The results that have not been reused yet, by task identity.
     candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>>,
-    /// The results of reused tasks that have not been committed yet. [`ReuseCache::take_result`] removes them.
+    /// The results of reused tasks that have not been committed yet. [`ReuseCache::take_pending_result`] removes them.
     pending_results: SortedMap<TaskId, ReusedResult>,
-    /// The directory and the outputs of each earlier batch. The last entry is the current batch, without outputs.
+    /// The directory of each earlier batch, and the paths and hashes of the files that the batch wrote. The current
+    /// batch is appended with no outputs, so that its directory is searched for saved copies too.
     outputs_by_batch_dir: Vec<(PathBuf, BatchOutputs)>,
     /// The modes and modification times that earlier tasks gave each path. Any other values were set by the user.
     attributes_by_path: SortedMap<Vec<u8>, Vec<FileAttributes>>,
@@ -82,47 +86,50 @@ impl ReuseCache {
     /// Loads the results that `batches`, ordered newest first, have committed under `root`.
     pub fn from_batches<'b>(batches: impl Iterator<Item = &'b StoredBatch>, root: &Path) -> Self {
         let mut candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>> = SortedMap::new();
-        // The task indices that newer batches have run, by job name.
-        let mut newer_indices_by_job: SortedMap<String, SortedSet<u32>> = SortedMap::new();
-        let mut earlier_batches = Vec::new();
+        // The tasks that newer batches have run, by job name. The loop visits the batches newest first.
+        let mut newer_task_indices_by_job: SortedMap<String, SortedSet<u32>> = SortedMap::new();
+        let mut outputs_by_batch_dir = Vec::new();
         let mut attributes_by_path: SortedMap<Vec<u8>, Vec<FileAttributes>> = SortedMap::new();
         for batch in batches.take(MAX_BATCHES) {
-            let mut results = BatchResults::default();
+            let mut batch_results = BatchResults::default();
             // A read error only means that fewer results are reused.
-            let _ = view::read_journal(&batch.path, |entry| results.apply(entry));
+            let _ = view::read_journal(&batch.path, |entry| batch_results.apply_journal_entry(entry));
             let mut outputs = BatchOutputs::new();
-            let is_written =
+            let is_created_or_changed =
                 |file: &&CommittedFile| !file.content.is_unchanged() && file.content != CommittedContent::Deleted;
-            for file in results.committed_files.values().flatten().filter(is_written) {
+            for file in batch_results.committed_files.values().flatten().filter(is_created_or_changed) {
                 outputs.extend(parent_dirs(&file.path).map(|parent| (parent.to_vec(), None)));
                 outputs.insert((file.path.clone(), file.content.blob()));
             }
-            earlier_batches.push((batch.path.clone(), outputs));
+            outputs_by_batch_dir.push((batch.path.clone(), outputs));
             let mut batch_candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>> = SortedMap::new();
-            for (task, identity, result) in results.reusable_results() {
-                let newer_indices = newer_indices_by_job.get(results.job_name(task.job));
-                if !result.files.is_empty() || newer_indices.is_none_or(|indices| !indices.contains(&task.index)) {
+            for (task, identity, result) in batch_results.reusable_results() {
+                let newer_task_indices = newer_task_indices_by_job.get(batch_results.job_name(task.job));
+                if !result.files.is_empty() || newer_task_indices.is_none_or(|indices| !indices.contains(&task.index)) {
                     batch_candidates.entry(identity).or_default().push(result);
                 }
             }
-            for (job_index, job) in (0..).zip(&results.jobs) {
+            for (job_index, job) in (0..).zip(&batch_results.jobs) {
                 let task_id = |index| TaskId { job: JobId(job_index), index };
-                let tasks = results.identities.range(task_id(0)..=task_id(u32::MAX));
-                newer_indices_by_job.entry(job.name.clone()).or_default().extend(tasks.map(|(task, _)| task.index));
+                let tasks = batch_results.identities.range(task_id(0)..=task_id(u32::MAX));
+                newer_task_indices_by_job
+                    .entry(job.name.clone())
+                    .or_default()
+                    .extend(tasks.map(|(task, _)| task.index));
             }
-            for ((_, path), task_attributes) in results.attributes {
+            for ((_, path), task_attributes) in batch_results.attributes {
                 attributes_by_path.entry(path).or_default().push(task_attributes);
             }
             // The newest batch with a given identity takes precedence.
-            batch_candidates.into_iter().for_each(|(identity, identical_results)| {
-                candidates.entry(identity).or_insert(identical_results);
+            batch_candidates.into_iter().for_each(|(identity, results)| {
+                candidates.entry(identity).or_insert(results);
             });
         }
         Self(Some(Arc::new(Mutex::new(ReuseState {
             root: root.to_owned(),
             candidates,
             pending_results: SortedMap::new(),
-            outputs_by_batch_dir: earlier_batches,
+            outputs_by_batch_dir,
             attributes_by_path,
             reused_count: 0,
             executed_jobs: SortedSet::new(),
@@ -141,15 +148,16 @@ impl ReuseCache {
 
     /// Registers the current batch, which is stored in `batch_dir`.
     ///
-    /// Also finds the earlier batches whose inputs differ from `snapshot` only by their own outputs, and records them
-    /// in `snapshot`, so that their tasks can be reused too.
+    /// An earlier batch's outputs may be among the current batch's inputs, which changes the task identities. If the
+    /// inputs of the two batches differ in nothing else, this method marks the inputs as equivalent in `snapshot`, so
+    /// that the earlier tasks still match.
     pub fn register_current_batch(&self, batch: &Batch, batch_dir: &Path, snapshot: Option<&mut InputSnapshot>) {
         let Some(mut state) = self.0.as_deref().map(lock) else { return };
         if let Some(snapshot) = snapshot {
             state
                 .outputs_by_batch_dir
                 .iter()
-                .for_each(|(earlier_dir, outputs)| snapshot.add_aliases(batch, earlier_dir, outputs));
+                .for_each(|(earlier_dir, outputs)| snapshot.add_identity_aliases(batch, earlier_dir, outputs));
         }
         state.outputs_by_batch_dir.push((batch_dir.to_owned(), BatchOutputs::new()));
     }
@@ -172,7 +180,7 @@ impl ReuseCache {
     }
 
     /// Removes and returns the result of a reused task.
-    pub fn take_result(&self, task: TaskId) -> Option<ReusedResult> {
+    pub fn take_pending_result(&self, task: TaskId) -> Option<ReusedResult> {
         lock(self.0.as_ref()?).pending_results.remove(&task)
     }
 
@@ -189,16 +197,16 @@ impl ReuseState {
             return None;
         }
         let result = self.candidates.get_mut(&identity)?.pop()?;
-        let files = result.files.iter().map(|file| self.check_available(file)).collect::<Option<_>>()?;
+        let files = result.files.iter().map(|file| self.prepare_output(file)).collect::<Option<_>>()?;
         Some(ReusedResult { files, caveats: result.caveats.clone() })
     }
 
-    /// Returns an earlier output, ready to be committed, or `None` if it is neither intact nor restorable.
-    fn check_available(&self, reused_file: &ReusedFile) -> Option<ReusedFile> {
+    /// Prepares an earlier output for being committed again. Returns `None` if it is neither intact nor restorable.
+    fn prepare_output(&self, reused_file: &ReusedFile) -> Option<ReusedFile> {
         let path = self.root.join(path_from_bytes(&reused_file.file.path));
         let is_intact = match reused_file.file.content {
             CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) => {
-                return self.check_file_available(reused_file, blob, path);
+                return self.prepare_regular_file_output(reused_file, blob, path);
             }
             CommittedContent::Symlink(blob) | CommittedContent::UnchangedSymlink(blob) => {
                 content_at(&path).is_ok_and(|current_content| current_content == CommittedContent::Symlink(blob))
@@ -212,27 +220,28 @@ impl ReuseState {
         is_intact.then(|| reused_file.clone())
     }
 
-    /// Like [`Self::check_available`], for a regular file at `path` whose content should have the hash `blob`.
-    fn check_file_available(
+    /// Like [`Self::prepare_output`], for the regular file at `path`. The earlier task wrote the content
+    /// `expected_blob`.
+    fn prepare_regular_file_output(
         &self,
         ReusedFile { file, attributes, .. }: &ReusedFile,
-        blob: BlobId,
+        expected_blob: BlobId,
         path: PathBuf,
     ) -> Option<ReusedFile> {
         let current_blob = hash_file(&path).ok()?;
         let current_attributes = listing::file_attributes(&path.metadata().ok()?);
-        let task_attributes = self.attributes_by_path.get(&file.path).map_or(&[][..], Vec::as_slice);
+        let attributes_set_by_tasks = self.attributes_by_path.get(&file.path).map_or(&[][..], Vec::as_slice);
         let mut attributes = attributes.filter(|_| !path.is_symlink()).unwrap_or(current_attributes);
         // Do not restore permissions that the umask forbids, unless the file already has them.
         attributes.mode &= !*UMASK | current_attributes.mode;
-        // Preserve a `chmod` or `touch` by the user.
-        if task_attributes.iter().all(|earlier_attributes| earlier_attributes.mode != current_attributes.mode) {
+        // Preserve a `chmod` or `touch` by the user. A mode or modification time is the user's if no task has set it.
+        if attributes_set_by_tasks.iter().all(|task_attributes| task_attributes.mode != current_attributes.mode) {
             attributes.mode = current_attributes.mode;
         }
-        if current_blob == blob
-            && task_attributes
+        if current_blob == expected_blob
+            && attributes_set_by_tasks
                 .iter()
-                .all(|earlier_attributes| earlier_attributes.mtime_ns != current_attributes.mtime_ns)
+                .all(|task_attributes| task_attributes.mtime_ns != current_attributes.mtime_ns)
         {
             attributes.mtime_ns = current_attributes.mtime_ns;
         }
@@ -241,12 +250,12 @@ impl ReuseState {
                 .iter()
                 .any(|(_, outputs)| outputs.contains(&(file.path.clone(), Some(current_blob))))
         };
-        let restore_from = if current_blob == blob {
+        let restore_from = if current_blob == expected_blob {
             (attributes != current_attributes).then_some(path)
         } else if was_written_by_earlier_batch() && !path.is_symlink() {
             let mut stored_paths =
-                self.outputs_by_batch_dir.iter().map(|(batch_dir, _)| VersionStore::new(batch_dir).path(blob));
-            Some(stored_paths.find(|stored_path| hash_file(stored_path).is_ok_and(|hash| hash == blob))?)
+                self.outputs_by_batch_dir.iter().map(|(batch_dir, _)| VersionStore::new(batch_dir).path(expected_blob));
+            Some(stored_paths.find(|stored_path| hash_file(stored_path).is_ok_and(|hash| hash == expected_blob))?)
         } else {
             return None;
         };
@@ -264,12 +273,13 @@ struct BatchResults {
     committed_files: SortedMap<TaskId, Vec<CommittedFile>>,
     attributes: SortedMap<(TaskId, Vec<u8>), FileAttributes>,
     caveats: SortedMap<TaskId, Vec<(Vec<u8>, OutputCaveat)>>,
-    /// Tasks with an output that was not committed at its own path.
+    /// The tasks with an output that is not at its own path in the project, for example because a conflict caused it to
+    /// be saved under another name.
     tasks_with_displaced_outputs: SortedSet<TaskId>,
 }
 
 impl BatchResults {
-    fn apply(&mut self, entry: JournalEntry) {
+    fn apply_journal_entry(&mut self, entry: JournalEntry) {
         match entry {
             JournalEntry::ManagerStarted { jobs, .. } => self.jobs = jobs,
             JournalEntry::TaskIdentified { task, identity } => drop(self.identities.insert(task, identity)),
@@ -315,7 +325,7 @@ impl BatchResults {
         }
     }
 
-    fn reused_files(&self, task: TaskId) -> impl Iterator<Item = ReusedFile> {
+    fn output_files(&self, task: TaskId) -> impl Iterator<Item = ReusedFile> {
         self.committed_files.get(&task).into_iter().flatten().map(move |file| {
             let attributes = self.attributes.get(&(task, file.path.clone())).copied();
             ReusedFile { file: file.clone(), attributes, restore_from: None }
@@ -328,8 +338,8 @@ impl BatchResults {
 
     /// Returns the identity and result of each task whose entire group is reusable.
     ///
-    /// A *group* is a run of `group_size` consecutive tasks of a job. Its tasks share one result, which contains the
-    /// files of all of them.
+    /// A *group* consists of `group_size` consecutive tasks of a job, such as the tiles of one image. They share one
+    /// result, which contains the files of all of them.
     fn reusable_results(&self) -> Vec<(TaskId, TaskIdentity, Arc<ReusedResult>)> {
         let group_size = |job: JobId| self.jobs.get(job.0 as usize).map_or(1, |job| job.group_size.max(1));
         let mut results = Vec::new();
@@ -342,7 +352,7 @@ impl BatchResults {
                 self.is_completed_by_task.get(task) == Some(&true) && !self.tasks_with_displaced_outputs.contains(task)
             };
             if tasks.len() as u32 == group_size(job) && tasks.iter().all(is_reusable) {
-                let files = tasks.iter().flat_map(|task| self.reused_files(*task)).collect();
+                let files = tasks.iter().flat_map(|task| self.output_files(*task)).collect();
                 let caveats = tasks.iter().filter_map(|task| self.caveats.get(task)).flatten().cloned().collect();
                 let result = Arc::new(ReusedResult { files, caveats });
                 results.extend(tasks.iter().map(|task| (*task, self.identities[task], Arc::clone(&result))));

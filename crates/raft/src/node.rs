@@ -145,8 +145,9 @@ impl RaftNode {
         let last_index = raft.raft_log.last_index();
         let is_current_term = message.term == raft.term;
         match message.body {
-            // Drop the messages of the next three arms, because raft-rs would panic on them. They occur only if a peer
-            // is faulty or this replica has lost its files.
+            // Drop three kinds of message on which raft-rs would panic: a heartbeat or an append response whose index
+            // is beyond this replica's log, and a vote response while the log is not fully persisted. They occur only
+            // if a peer is faulty or this replica has lost its files.
             MessageBody::Heartbeat { commit_index, .. } if message.term >= raft.term && commit_index > last_index => {
                 return;
             }

@@ -28,7 +28,7 @@ const MAX_STRAGGLERS: usize = 5;
 const MAX_RECORD_LAG_MS: u64 = 20;
 /// Minimum number of completed tasks that a job needs for straggler detection.
 const MIN_TASKS_FOR_STRAGGLERS: usize = 4;
-/// Minimum difference in duration between a straggler and the other tasks.
+/// Minimum difference in duration between the fastest straggler and the slowest other task.
 const MIN_STRAGGLER_GAP_MS: u64 = 2_000;
 
 /// The durations and memory usage of a job's completed tasks.
@@ -90,7 +90,7 @@ pub(super) struct BatchAnalysis {
 
 impl BatchAnalysis {
     pub(super) fn new(history: &BatchHistory, journal_dir: &Path) -> Self {
-        let (host_usage, attempt_lanes) = assign_lanes(history);
+        let (host_usage, attempt_lanes) = compute_host_usage_and_lanes(history);
         Self {
             host_usage,
             attempt_lanes,
@@ -127,18 +127,18 @@ impl BatchAnalysis {
         if wasted_percent >= 1.0 {
             findings.push(format!("{wasted_percent:.0}% of slot time was wasted on lost or stopped attempts"));
         }
-        let job_with_widest_gap = self
+        let job_with_largest_excess = self
             .job_stats
             .iter()
             .filter(|stats| !stats.stragglers.is_empty())
-            .max_by_key(|stats| straggler_gap_ms(stats));
-        if let Some(stats) = job_with_widest_gap {
+            .max_by_key(|stats| max_straggler_excess_ms(stats));
+        if let Some(stats) = job_with_largest_excess {
             let job_suffix =
                 if history.jobs.len() > 1 { format!(" in job {}", history.job_name(stats.job)) } else { String::new() };
             let tasks = pluralize(stats.stragglers.len() as u64, "task");
             findings.push(format!(
                 "{tasks}{job_suffix} took up to {} longer than the rest",
-                human_duration(duration_from_ms(straggler_gap_ms(stats)))
+                human_duration(duration_from_ms(max_straggler_excess_ms(stats)))
             ));
         }
         let failed_count: usize =
@@ -194,10 +194,11 @@ pub(super) fn duration_from_ms(ms: u64) -> std::time::Duration {
     std::time::Duration::from_millis(ms)
 }
 
-/// Assigns each attempt to a lane of its host so that attempts in a lane do not overlap. Services get separate lanes.
-///
 /// Returns the usage of each host and the lane of each attempt.
-fn assign_lanes(history: &BatchHistory) -> (Vec<HostUsage>, Vec<usize>) {
+///
+/// Each attempt is assigned to a lane of its host so that attempts in a lane do not overlap. Services get separate
+/// lanes.
+fn compute_host_usage_and_lanes(history: &BatchHistory) -> (Vec<HostUsage>, Vec<usize>) {
     let mut hosts = vec![HostUsage::default(); history.host_names.len()];
     for (host, slots) in &history.annotations.max_slots {
         hosts.get_mut(host.0 as usize).into_iter().for_each(|host| host.slot_count = *slots as usize);
@@ -290,13 +291,14 @@ fn find_stragglers(attempts: &[&AttemptRecord]) -> Vec<AttemptRecord> {
 }
 
 /// Returns how much longer the slowest straggler took than the slowest other task.
-fn straggler_gap_ms(stats: &JobStats) -> u64 {
+fn max_straggler_excess_ms(stats: &JobStats) -> u64 {
     let other_count = stats.durations_ms.len() - stats.stragglers.len();
     stats.durations_ms[stats.durations_ms.len() - 1]
         - other_count.checked_sub(1).map_or(0, |last| stats.durations_ms[last])
 }
 
-/// Groups the unsuccessful tasks by reason and state. Failed groups come before cancelled ones, then larger groups first.
+/// Groups the unsuccessful tasks by reason and state. Failed groups come before cancelled ones, then larger groups
+/// first.
 fn group_failures(history: &BatchHistory, journal_dir: &Path) -> Vec<TaskFailureGroup> {
     let mut groups: SortedMap<(&str, bool), Vec<&super::history::UnsuccessfulTask>> = SortedMap::new();
     for task in history.unsuccessful_tasks.values() {

@@ -10,6 +10,8 @@ const MAX_PATH_TASKS: usize = 2_000;
 const MAX_CANDIDATES: usize = 1_000;
 /// Consecutive tasks of one job on one host are merged into a step if the gap between them is shorter than this.
 const MERGE_GAP_MS: u64 = 500;
+/// How late the end of an attempt may be recorded.
+const MAX_RECORDING_DELAY_MS: u64 = MERGE_GAP_MS / 10;
 
 /// One or more tasks of the same job that ran consecutively on one host.
 #[derive(Debug, Clone, Copy)]
@@ -37,7 +39,7 @@ pub(super) fn find_critical_path(history: &BatchHistory) -> Vec<CriticalPathStep
     for _ in 0..MAX_PATH_TASKS {
         // End times are recorded with a small delay, so a predecessor may appear to overlap `current` slightly.
         let candidates = &attempts_by_end
-            [..attempts_by_end.partition_point(|attempt| attempt.end_ms <= current.start_ms + MERGE_GAP_MS / 10)];
+            [..attempts_by_end.partition_point(|attempt| attempt.end_ms <= current.start_ms + MAX_RECORDING_DELAY_MS)];
         let is_dependency = |job: JobId| dependency_jobs(history, current.task.job).contains(&job);
         let is_predecessor = |attempt: &&&AttemptRecord| {
             attempt.start_ms < current.start_ms && (is_dependency(attempt.task.job) || attempt.host == current.host)

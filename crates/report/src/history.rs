@@ -95,8 +95,8 @@ pub(super) struct BatchHistory {
     pub(super) service_jobs: SortedSet<JobId>,
     /// When each unfinished attempt was assigned to its host.
     assigned_at_ms: HashMap<AttemptId, u64>,
-    /// Durations that the journal recorded before the failure of their attempt. Each is removed when that failure is
-    /// read.
+    /// Durations of failed attempts whose duration entry precedes their failure entry in the journal. Each is removed
+    /// when the failure entry is read.
     failed_durations_ms: HashMap<AttemptId, u64>,
     /// Indexes into `attempts` of the failed attempts that have no recorded duration.
     attempts_without_duration: HashMap<AttemptId, usize>,
@@ -164,7 +164,8 @@ impl BatchHistory {
             }
             JournalEntry::HostAdded(host) => drop(host.add_to(&mut self.host_names)),
             JournalEntry::Downloaded { entries_position, .. } => self.manager_runs.record_download(entries_position),
-            // An exit that follows downloaded entries ends the download of a detached batch, not a manager run.
+            // A manager's exit counts as activity. The guard excludes an exit entry that only marks the end of a
+            // download, which copies the journal entries of a detached batch from its hosts.
             JournalEntry::ManagerExited { at_ms, .. } if !self.manager_runs.is_downloading() => {
                 self.record_event_time(at_ms);
             }
@@ -250,7 +251,7 @@ impl BatchHistory {
             ManagerRecord::Control { .. } => {}
             ManagerRecord::HostFault { host } => self.host_faults.push(HostFaultRecord { host: host.0, at_ms }),
             ManagerRecord::TaskFinished { outcome, summary } => {
-                self.add_task_outcome(outcome, summary.map(|summary| summary.compute_us), at_ms);
+                self.add_task_outcome(outcome, summary.map(|summary| summary.run_time_us), at_ms);
             }
             ManagerRecord::JobGrown { .. }
             | ManagerRecord::AttemptDropped { .. }
@@ -261,13 +262,13 @@ impl BatchHistory {
         }
     }
 
-    /// Records a finished task. `compute_us` is used as its duration if it ran no process, as with a kernel task.
-    fn add_task_outcome(&mut self, outcome: TaskOutcome, compute_us: Option<u64>, at_ms: u64) {
+    /// Records a finished task. `run_time_us` is used as its duration if it ran no process, as with a kernel task.
+    fn add_task_outcome(&mut self, outcome: TaskOutcome, run_time_us: Option<u64>, at_ms: u64) {
         if let Some(attempt) = outcome.attempt {
             self.orphaned_attempts.remove(&attempt);
             self.assigned_at_ms.remove(&attempt);
         }
-        let wall_us = outcome.process.map(|process| process.wall_us).or(compute_us);
+        let wall_us = outcome.process.map(|process| process.wall_us).or(run_time_us);
         let start_ms = at_ms.saturating_sub(wall_us.unwrap_or(0) / 1_000);
         let max_rss_bytes = outcome.process.map_or(0, |ProcessExit { max_rss_bytes, .. }| max_rss_bytes);
         match (outcome.state, outcome.host) {
@@ -400,7 +401,8 @@ impl BatchHistory {
         ))
     }
 
-    /// Returns how many consecutive tasks of the job share one task number, such as the tiles of one image.
+    /// Returns how many consecutive tasks of the job form a group, such as the tiles of one image. Users see each group
+    /// as a single numbered task.
     fn group_size(&self, job: JobId) -> u32 {
         self.jobs.get(job.0 as usize).map_or(1, |job| job.group_size.max(1))
     }

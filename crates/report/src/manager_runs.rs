@@ -1,7 +1,8 @@
 //! Tracks the periods during which a manager ran the batch (runs), and the pauses between them.
 //!
 //! A pause occurs when the batch is interrupted or handed over to its hosts. A *download* copies the journal entries of
-//! a detached batch from its hosts to the local journal, and does not count as a run.
+//! a detached batch from its hosts to the local journal, and does not count as a run. The *download position* records
+//! how far downloading has progressed. A local manager resets it to 0 before it writes its start entry.
 
 use titan_manager::journal::BootId;
 
@@ -13,18 +14,18 @@ const EVENT_RESOLUTION_MS: u64 = 100;
 /// Times are Unix milliseconds. They are not monotonic, because downloaded entries keep their original timestamps.
 #[derive(Debug, Default)]
 pub(super) struct ManagerRuns {
-    runs: Vec<ManagerRun>,
+    start_entries: Vec<ManagerStartEntry>,
     /// Sampled times of journal events, used to find when each run was last active.
     event_times_ms: Vec<u64>,
     is_downloading: bool,
     /// Whether the download position was just reset, which shows that the next start entry belongs to a local manager
     /// and not to a download.
-    is_next_start_local_manager: bool,
+    was_download_position_reset: bool,
 }
 
-/// A manager start entry in the journal.
+/// A manager start entry in the journal. It marks the start of a run, unless it was written for a download.
 #[derive(Debug)]
-struct ManagerRun {
+struct ManagerStartEntry {
     started_at_ms: u64,
     /// Whether the manager ran on the hosts of a detached batch.
     is_remote: bool,
@@ -39,9 +40,9 @@ impl ManagerRuns {
         let is_remote = *boot == BootId::Replicated;
         // Titan 0.2.0 wrote a manager start entry for each download. That entry always follows a remote run or another
         // download.
-        let follows_remote = self.runs.last().is_some_and(|run| run.is_remote || run.is_download);
-        let may_be_download = !is_remote && follows_remote && !std::mem::take(&mut self.is_next_start_local_manager);
-        self.runs.push(ManagerRun { started_at_ms, is_remote, may_be_download, is_download: false });
+        let follows_remote = self.start_entries.last().is_some_and(|entry| entry.is_remote || entry.is_download);
+        let may_be_download = !is_remote && follows_remote && !std::mem::take(&mut self.was_download_position_reset);
+        self.start_entries.push(ManagerStartEntry { started_at_ms, is_remote, may_be_download, is_download: false });
         // A local start ends any download, whereas a remote start is itself one of the downloaded entries.
         self.is_downloading &= is_remote;
     }
@@ -50,9 +51,9 @@ impl ManagerRuns {
     /// when it starts locally.
     pub(super) fn record_download(&mut self, position: u64) {
         self.is_downloading = position > 0;
-        self.is_next_start_local_manager = position == 0;
-        if let Some(local_run) = self.runs.iter_mut().rev().find(|run| !run.is_remote) {
-            local_run.is_download |= local_run.may_be_download && position > 0;
+        self.was_download_position_reset = position == 0;
+        if let Some(local_entry) = self.start_entries.iter_mut().rev().find(|entry| !entry.is_remote) {
+            local_entry.is_download |= local_entry.may_be_download && position > 0;
         }
     }
 
@@ -71,7 +72,7 @@ impl ManagerRuns {
     /// Returns the start time of each run, in ascending order.
     pub(super) fn start_times_ms(&self) -> Vec<u64> {
         let mut start_times_ms: Vec<u64> =
-            self.runs.iter().filter(|run| !run.is_download).map(|run| run.started_at_ms).collect();
+            self.start_entries.iter().filter(|entry| !entry.is_download).map(|entry| entry.started_at_ms).collect();
         titan_collections::sort(&mut start_times_ms);
         start_times_ms
     }

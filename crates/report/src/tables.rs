@@ -9,7 +9,8 @@ use super::analysis::{HostUsage, JobStats, TaskFailureGroup, duration_from_ms};
 use super::critical_path::CriticalPathStep;
 use super::history::BatchHistory;
 
-/// Number of bins in a duration histogram.
+/// Number of bins over which a histogram spreads the durations. The histogram has one extra bin at the end, which stays
+/// empty.
 const BIN_COUNT: usize = 30;
 const JOB_COLUMNS: &[&str] =
     &["job", "tasks", "median", "p95", "max", "median memory", "max memory", "duration histogram"];

@@ -36,7 +36,7 @@ fn invalid_value(subject: &'static str, text: &str, hint: &'static str) -> Optio
 pub fn parse_halt(text: &str) -> Result<HaltPolicy, OptionParseError> {
     if text == "never" {
         // No batch has this many tasks, so the condition is never met.
-        return Ok(HaltPolicy { is_immediate: false, condition: HaltCondition::Finished(u64::MAX) });
+        return Ok(HaltPolicy { is_immediate: false, condition: HaltCondition::CompletedOrFailed(u64::MAX) });
     }
     let (mode, condition_text) = text.split_once(',').ok_or(OptionParseErrorKind::HaltSyntax)?;
     let is_immediate = match mode {
@@ -55,7 +55,7 @@ pub fn parse_halt(text: &str) -> Result<HaltPolicy, OptionParseError> {
         }
         ("fail", None) => HaltCondition::Failed(parse_count()?),
         ("success", None) => HaltCondition::Completed(parse_count()?),
-        ("done", None) => HaltCondition::Finished(parse_count()?),
+        ("done", None) => HaltCondition::CompletedOrFailed(parse_count()?),
         _ => return Err(invalid_value("halt condition", condition_text, HALT_SYNTAX)),
     };
     Ok(HaltPolicy { is_immediate, condition })
@@ -127,7 +127,7 @@ mod tests {
         );
         assert_eq!(
             parse_halt("soon,done=3"),
-            Ok(HaltPolicy { is_immediate: false, condition: HaltCondition::Finished(3) })
+            Ok(HaltPolicy { is_immediate: false, condition: HaltCondition::CompletedOrFailed(3) })
         );
         for input in ["", "now", "now,", "later,fail=1", "now,fail", "now,fail=0", "now,fail=101%", "now,success=5%"] {
             assert!(parse_halt(input).is_err(), "{input}");

@@ -172,7 +172,7 @@ fn split_at_anchor(text: &[u8]) -> (&[u8], Vec<u8>) {
 }
 
 /// Returns `true` if the path contains the `/./` anchor.
-pub fn has_anchor(text: &[u8]) -> bool {
+pub fn contains_slash_dot_slash(text: &[u8]) -> bool {
     text.windows(ANCHOR.len()).any(|window| window == ANCHOR)
 }
 
@@ -197,7 +197,7 @@ fn validate_task_path(text: &[u8], task_path: &[u8]) -> Result<(), PathError> {
         b"" => PathError::Empty,
         _ if task_path.is_empty() => PathError::EntireDirectory(display_path),
         _ if has_inner_parent_component => PathError::ParentComponent(display_path),
-        _ if has_anchor(text) => PathError::OutsideAnchor(display_path),
+        _ if contains_slash_dot_slash(text) => PathError::OutsideAnchor(display_path),
         _ => {
             let (parent, name) = display_path.rsplit_once('/').unwrap_or((".", &display_path));
             PathError::OutsideCurrentDir { suggestion: format!("{parent}/./{name}"), path: display_path }

@@ -250,14 +250,12 @@ impl BatchDir {
     pub fn reopen_task(&self, recovered: &mut RecoveredState, task: TaskId) {
         recovered.reopen(task);
         self.journal.append([JournalEntry::Reopened { task }], None);
-        if recovered.download_positions.0 > 0 {
-            // Rewind the download position of the results (the entries keep theirs). If the batch is still on its
-            // hosts, the next download then fetches this result again.
-            recovered.download_positions.0 = 0;
-            self.journal.append(
-                [JournalEntry::Downloaded { results_position: 0, entries_position: recovered.download_positions.1 }],
-                None,
-            );
+        let (results_position, entries_position) = recovered.download_positions;
+        if results_position > 0 {
+            // A detached batch's results and journal entries are downloaded up to separate positions. Rewind only the
+            // results, so that the next download fetches this result again if the batch is still on its hosts.
+            recovered.download_positions = (0, entries_position);
+            self.journal.append([JournalEntry::Downloaded { results_position: 0, entries_position }], None);
         }
         self.journal.flush();
     }
@@ -559,7 +557,7 @@ mod tests {
             process: process_exit,
             reason: None,
         };
-        let summary = Some(ResultSummary { size_bytes: 5, crc: 1, compute_us: 1 });
+        let summary = Some(ResultSummary { size_bytes: 5, crc: 1, run_time_us: 1 });
         let finished_entry =
             JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, summary }, at_ms: 0 };
         for entry in [finished_entry, JournalEntry::ValuesRead { task, values: Vec::new() }] {

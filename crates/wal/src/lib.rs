@@ -1,4 +1,4 @@
-//! A write-ahead log of checksummed frames in an append-only file, used by a batch's journal and by the Raft log.
+//! A write-ahead log of checksummed frames in an append-only file, used by the scheduler's journal and by the Raft log.
 //!
 //! One sync (`fsync`) covers many frames. A crash can only lose unsynced frames; any other data loss is reported as a
 //! [`WalReadError`].

@@ -1,7 +1,7 @@
 //! Stores the smooth iteration counts of a tile, so that the tile can be recolored without iterating again.
 //!
 //! A smooth count is a sample's integer iteration count plus a continuous correction that avoids color banding. To
-//! color the samples, the buffer passes them to a [`TilePainter`], which also colors still images.
+//! color the samples, the buffer passes them to a `TilePainter`, which also colors still images.
 //!
 //! The encoding is little-endian and has three sections:
 //!

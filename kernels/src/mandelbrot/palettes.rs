@@ -129,8 +129,8 @@ pub(super) enum Palette {
     /// A video's gradient, indexed by a piecewise-linear function of the count instead of the mapping's transfer
     /// function.
     RampGradient(GradientLut, ColorMapping, PaletteRamp),
-    /// The gradient of a video that an earlier release started. It is indexed by the square root of the count, and has
-    /// no configurable mapping.
+    /// The gradient that earlier releases of Titan used for videos, which is needed to resume their unfinished renders.
+    /// It is indexed by the square root of the count, and has no configurable mapping.
     LegacyVideoGradient(GradientLut),
 }
 
@@ -155,7 +155,8 @@ impl Palette {
 
     /// Creates the palette of a video, in which a point keeps its color at every zoom depth.
     ///
-    /// `ramp` maps counts to gradient positions. It is `None` only for a video that an earlier release started.
+    /// `ramp` maps counts to gradient positions. It is `None` only when resuming a render from an earlier release of
+    /// Titan.
     pub(super) fn for_video(source: &PaletteSource, mapping: ColorMapping, ramp: Option<PaletteRamp>) -> Self {
         match (Self::new(source, mapping), ramp) {
             (Self::Gradient(lut, mapping), Some(ramp)) => Self::RampGradient(lut, mapping, ramp),
@@ -221,6 +222,7 @@ fn colorize_smooth(
     let density = mapping.density;
     let offset = mapping.offset + BASE_OFFSET;
     let mut lut_indices = [0u64; MAX_BATCH_LEN];
+    // `total_iterations` is a sample's count plus the extra iterations that run after its escape for smooth coloring.
     for ((lut_index, &total_iterations), &magnitude_squared) in
         lut_indices.iter_mut().zip(batch.total_iterations).zip(batch.magnitudes_squared)
     {

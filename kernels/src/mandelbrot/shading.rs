@@ -50,7 +50,8 @@ pub(super) fn shade(
                 / (HALF_BRIGHTNESS_SLOPE + (dx * dx + dy * dy).sqrt() * f64::from(samples_per_axis));
             let result_index = u64::from(row - rect.top) * u64::from(rect.width) + u64::from(column - rect.left);
             let color = &unshaded[padded_layout.rgb_offset(sample_index) as usize..][..RGB_BYTES as usize];
-            // Inside the set, the color is already black and stays black.
+            // Inside the set, the smooth count is infinite, so `brightness` can be NaN. That needs no special case: the
+            // color there is black, and NaN casts to 0.
             let shaded = color.iter().map(|&value| (f64::from(value) * brightness + 0.5) as u8);
             result[layout.rgb_offset(result_index) as usize..]
                 .iter_mut()

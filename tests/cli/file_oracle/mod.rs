@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
-use titan_prerequisites::{has_programs, require};
+use titan_prerequisites::{require, require_programs};
 use titan_tests::test_env::TestEnv;
 use titan_tests::test_env::shell_hosts::write_shell_cluster;
 
@@ -44,7 +44,7 @@ fn selected_seeds() -> Range<u64> {
 /// Runs and checks the scenario of each selected seed with this parity. Task directories are created below
 /// `scratch_parent_dir`.
 fn check_seeds(parity: SeedParity, scratch_parent_dir: &Path) {
-    if !has_programs(&["git", scenario::PYTHON]) {
+    if !require_programs(&["git", scenario::PYTHON]) {
         return;
     }
     let mut check_counts = BTreeMap::new();

@@ -81,7 +81,7 @@ impl FileModelChecker<'_> {
                     .predecessors
                     .iter()
                     .flat_map(|task_id| self.written_by_task[*task_id].values())
-                    .chain(self.run.uploaded_files.values());
+                    .chain(self.run.expected_uploads.values());
                 let actual = without_directories(actual);
                 let unknown_file =
                     actual.iter().find(|(_, node)| !known_versions.clone().any(|version| version == *node));
@@ -103,7 +103,7 @@ impl FileModelChecker<'_> {
             return Ok(());
         }
         // Files that were not uploaded stay in the project, unless a task overwrites them.
-        let mut expected = difference(&run.initial_project, &run.uploaded_files);
+        let mut expected = difference(&run.initial_project, &run.expected_uploads);
         let ignored_files = expected.clone();
         expected.extend(run.run_sequentially(self.scenario, &all_task_ids));
         expected.retain(|path, _| !path.starts_with(CACHE_DIR));
@@ -203,7 +203,7 @@ impl FileModelChecker<'_> {
             let is_preserved_in = |tree: &FileTree| {
                 tree.get(path).is_some_and(|final_node| node_contents(final_node).starts_with(node_contents(node)))
             };
-            let was_changed_by_task = run.uploaded_files.contains_key(path)
+            let was_changed_by_task = run.expected_uploads.contains_key(path)
                 && self.written_by_task.iter().any(|files| files.contains_key(path));
             self.check_case(
                 "local file",

@@ -22,7 +22,7 @@ pub(super) struct ScenarioRun<'a> {
     pub(super) initial_project: FileTree,
     pub(super) final_project: FileTree,
     /// The subset of the initial project that tasks should receive.
-    pub(super) uploaded_files: FileTree,
+    pub(super) expected_uploads: FileTree,
     /// The previous versions of the local files that titan replaced.
     pub(super) backups: FileTree,
 }
@@ -81,7 +81,7 @@ impl<'a> ScenarioRun<'a> {
             summary: output.json_lines().pop().unwrap(),
             initial_project,
             final_project: tree::read(&env.path("p")),
-            uploaded_files: tree::read(&env.path("c/sent")),
+            expected_uploads: tree::read(&env.path("c/sent")),
             backups: stderr_text_after("the previous versions are in ")
                 .map(|backup_dir| tree::read(Path::new(backup_dir)))
                 .unwrap_or_default(),

@@ -7,7 +7,7 @@
 //! commands, with kernel tasks (image tiles), or with both.
 
 use std::time::Duration;
-use titan_tests::fault_case::fault_run::AGENT_PATTERN;
+use titan_tests::fault_case::fault_run::AGENT_COMMAND_SUFFIX;
 use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TimeoutProfile};
 use titan_tests::test_cluster::{CLEANUP_TIMEOUT, SHORT_LEASE};
 use titan_tests::testbed::{Signal, wait_until};
@@ -33,7 +33,7 @@ titan_tests::matrix_tests! {
 fn agent_sigkilled() -> FaultCase {
     FaultCase {
         recovery: ExpectedRecovery::NewAttempt,
-        ..FaultCase::new(|run| drop(run.host("beta").kill_matching(AGENT_PATTERN)))
+        ..FaultCase::new(|run| drop(run.host("beta").kill_matching(AGENT_COMMAND_SUFFIX)))
     }
 }
 
@@ -53,7 +53,7 @@ fn agent_frozen_within_lease() -> FaultCase {
     FaultCase::with_unresponsive_host(|run| {
         freeze_agent(run);
         run.titan().wait_for_events("beta is UNHEALTHY", |events| events.host_was_in_state("beta", "unhealthy"));
-        run.host("beta").thaw_matching(AGENT_PATTERN);
+        run.host("beta").thaw_matching(AGENT_COMMAND_SUFFIX);
         run.restart_recovery_timer();
     })
 }
@@ -62,7 +62,7 @@ fn agent_frozen_within_lease_reruns_tiles() -> FaultCase {
     FaultCase::with_rerun_tiles(|run| {
         freeze_agent(run);
         run.wait_for_retries();
-        run.host("beta").thaw_matching(AGENT_PATTERN);
+        run.host("beta").thaw_matching(AGENT_COMMAND_SUFFIX);
         run.wait_until_healthy("beta");
     })
 }
@@ -76,7 +76,7 @@ fn agent_frozen_past_lease() -> FaultCase {
             run.wait_for_retries();
             let has_exited = || !run.host("beta").processes().iter().any(|process| process.pid == agent_pid);
             wait_until(LEASE_EXPIRY_TIMEOUT, "the watcher has killed the agent", has_exited);
-            run.host("beta").thaw_matching(AGENT_PATTERN);
+            run.host("beta").thaw_matching(AGENT_COMMAND_SUFFIX);
         })
     }
 }
@@ -93,7 +93,7 @@ fn cached_agent_removed_then_agent_sigkilled() -> FaultCase {
         recovery: ExpectedRecovery::NewAttempt,
         ..FaultCase::new(|run| {
             remove_cached_agent_executable(run);
-            run.host("beta").kill_matching(AGENT_PATTERN);
+            run.host("beta").kill_matching(AGENT_COMMAND_SUFFIX);
         })
     }
 }
@@ -102,7 +102,8 @@ fn kill_watcher(run: &mut FaultRun) {
     let host = run.host("beta");
     let mut watchers = host.processes();
     watchers.retain(|process| {
-        process.command_line().contains(AGENT_OR_WATCHER_PATTERN) && !process.command_line().ends_with(AGENT_PATTERN)
+        process.command_line().contains(AGENT_OR_WATCHER_PATTERN)
+            && !process.command_line().ends_with(AGENT_COMMAND_SUFFIX)
     });
     assert_eq!(watchers.len(), 1, "expected one watcher: {watchers:?}");
     host.exec(&format!("kill -KILL {}", watchers[0].pid));
@@ -130,7 +131,7 @@ fn kill_ssh_client(run: &mut FaultRun) {
 
 /// Sends SIGSTOP to beta's agent, and returns its PID.
 fn freeze_agent(run: &mut FaultRun) -> u32 {
-    let agents = run.host("beta").freeze_matching(AGENT_PATTERN);
+    let agents = run.host("beta").freeze_matching(AGENT_COMMAND_SUFFIX);
     assert_eq!(agents.len(), 1, "expected one agent: {agents:?}");
     agents[0].pid
 }

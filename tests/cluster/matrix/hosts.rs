@@ -4,13 +4,13 @@
 //! By default, the batch runs on the hosts alpha and beta, and the fault affects beta. `matrix_tests!` runs each case
 //! both with shell commands and with kernel tasks (image tiles).
 //!
-//! [`MARKER_DIR`] is the directory on each host that holds the test's own files, and does not survive a reboot.
+//! [`TEST_FILES_DIR`] is the directory on each host that holds the test's own files, and does not survive a reboot.
 //! `agent_faults` is the `TITAN_TEST_FAULTS` value that makes agents block their kernel tasks midway.
 
 use std::time::Duration;
 
-use titan_tests::fault_case::batch::MARKER_DIR;
-use titan_tests::fault_case::fault_run::create_marker_dir;
+use titan_tests::fault_case::batch::TEST_FILES_DIR;
+use titan_tests::fault_case::fault_run::create_test_files_dir;
 use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TestWorkload, TimeoutProfile, version};
 use titan_tests::test_cluster::{BatchProcess, ClusterFileBuilder, TestCluster};
 use titan_tests::testbed::{HomeKind, HostSpec, TestHost, Testbed};
@@ -49,7 +49,7 @@ fn host_rebooted() -> FaultCase {
         ..FaultCase::new(|run| {
             run.host("beta").power_off();
             run.host("beta").power_on();
-            create_marker_dir(run.host("beta"));
+            create_test_files_dir(run.host("beta"));
         })
     }
 }
@@ -63,7 +63,7 @@ fn all_hosts_powered_off_then_resumed_on_one() -> FaultCase {
             run.cluster.testbed.hosts().iter().for_each(TestHost::power_off);
             run.wait_for_titan_exit(EXIT_NO_WORKERS);
             run.host("alpha").power_on();
-            create_marker_dir(run.host("alpha"));
+            create_test_files_dir(run.host("alpha"));
             run.restart_recovery_timer();
             run.resume();
         })
@@ -95,7 +95,7 @@ fn host_clock_jumps_forward_and_back() -> FaultCase {
         after_batch: FaultRun::assert_beta_stayed_healthy,
         ..FaultCase::new(|run| {
             for offset_secs in [5 * 3_600, -10 * 3_600] {
-                run.host("beta").exec(&format!("echo {offset_secs} > {MARKER_DIR}/clock"));
+                run.host("beta").exec(&format!("echo {offset_secs} > {TEST_FILES_DIR}/clock"));
                 run.hold_fault_for(Duration::from_secs(4));
             }
             // Count the processes that have loaded the fake clock library.
@@ -111,7 +111,7 @@ fn agent_sigkilled_with_shared_home() -> FaultCase {
         create_testbed: testbed_with_shared_home,
         recovery: ExpectedRecovery::NewAttempt,
         ..FaultCase::new(|run| {
-            drop(run.host("beta").kill_matching(titan_tests::fault_case::fault_run::AGENT_PATTERN));
+            drop(run.host("beta").kill_matching(titan_tests::fault_case::fault_run::AGENT_COMMAND_SUFFIX));
         })
     }
 }
@@ -219,11 +219,11 @@ time_t time(time_t *place) {
 /// Returns a cluster file in which all of titan's processes on beta preload [`FAKE_CLOCK_SOURCE`].
 fn cluster_file_with_fake_clock(cluster: &TestCluster, agent_faults: &str) -> ClusterFileBuilder {
     let beta = cluster.testbed.host("beta");
-    create_marker_dir(beta);
+    create_test_files_dir(beta);
     let cc_output =
-        beta.exec(&format!("cc -shared -fPIC -o {MARKER_DIR}/clock.so -x c - <<'END'\n{FAKE_CLOCK_SOURCE}\nEND"));
+        beta.exec(&format!("cc -shared -fPIC -o {TEST_FILES_DIR}/clock.so -x c - <<'END'\n{FAKE_CLOCK_SOURCE}\nEND"));
     assert!(cc_output.status.success(), "{}", String::from_utf8_lossy(&cc_output.stderr));
-    let shell_command = format!("exec env LD_PRELOAD={MARKER_DIR}/clock.so /bin/sh");
+    let shell_command = format!("exec env LD_PRELOAD={TEST_FILES_DIR}/clock.so /bin/sh");
     ClusterFileBuilder::new().host("alpha", agent_faults).command_host(
         "beta",
         &["ssh", "-oBatchMode=yes", "beta", &shell_command],

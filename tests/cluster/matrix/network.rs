@@ -272,7 +272,7 @@ fn suspend_client(run: &mut FaultRun) {
 
 fn heal_partition(run: &mut FaultRun) {
     run.host("beta").heal_partition();
-    run.ensure_recovery_timer_restarted();
+    run.restart_recovery_timer_if_needed();
 }
 
 fn wait_until_beta_unhealthy(run: &mut FaultRun) {
@@ -296,7 +296,7 @@ fn heal_after_titan_reacts(run: &mut FaultRun) {
         TestWorkload::Kernel => run.wait_for_retries(),
     }
     run.host("beta").clear_packet_filters();
-    run.ensure_recovery_timer_restarted();
+    run.restart_recovery_timer_if_needed();
     run.wait_until_healthy("beta");
 }
 

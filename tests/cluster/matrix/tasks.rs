@@ -1,11 +1,11 @@
 //! Faults caused by tasks that run out of memory, leave daemons behind, or print large amounts of output.
 //!
 //! The batch runs on the hosts alpha and beta, and the faults affect beta by default. In a task script, `{}` is the
-//! task's value, counted from 1. [`MARKER_DIR`] (`/run/matrix`) is the directory on each host that holds the test's own
-//! files.
+//! task's value, counted from 1. [`TEST_FILES_DIR`] (`/run/matrix`) is the directory on each host that holds the test's
+//! own files.
 
-use titan_tests::fault_case::batch::MARKER_DIR;
-use titan_tests::fault_case::fault_run::AGENT_PATTERN;
+use titan_tests::fault_case::batch::TEST_FILES_DIR;
+use titan_tests::fault_case::fault_run::AGENT_COMMAND_SUFFIX;
 use titan_tests::fault_case::{ExpectedRecovery, FaultCase, FaultRun, TimeoutProfile};
 use titan_tests::test_env::WAIT_TIMEOUT;
 use titan_tests::testbed::{Signal, poll_until};
@@ -51,7 +51,7 @@ fn tasks_leak_daemons_then_agent_sigkilled() -> FaultCase {
         recovery: ExpectedRecovery::NewAttempt,
         ..FaultCase::new(|run| {
             assert_daemons_running(run);
-            run.host("beta").kill_matching(AGENT_PATTERN);
+            run.host("beta").kill_matching(AGENT_COMMAND_SUFFIX);
         })
     }
 }
@@ -123,7 +123,7 @@ fn host_out_of_memory() -> FaultCase {
         },
         ..FaultCase::new(|run| {
             run.host("beta").limit_memory(100 << 20);
-            run.host("beta").exec(&format!("touch {MARKER_DIR}/small"));
+            run.host("beta").exec(&format!("touch {TEST_FILES_DIR}/small"));
             run.unblock_tasks();
         })
     }
@@ -132,7 +132,8 @@ fn host_out_of_memory() -> FaultCase {
 /// Simulates the OOM killer by sending SIGKILL to exactly one process of each task that is running on beta.
 fn sigkill_affected_tasks(run: &mut FaultRun) {
     // Each task writes its PID to a file that is named after its value, which is its zero-based ID plus one.
-    let pid_files: Vec<String> = run.affected_tasks().iter().map(|task| format!("{MARKER_DIR}/{}", task + 1)).collect();
+    let pid_files: Vec<String> =
+        run.affected_tasks().iter().map(|task| format!("{TEST_FILES_DIR}/{}", task + 1)).collect();
     let output = run.host("beta").exec(&format!("kill -KILL $(cat {})", pid_files.join(" ")));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -142,7 +143,7 @@ fn exceed_memory_limit_then_retry_failed(run: &mut FaultRun) {
     let output = run.wait_for_titan_exit(EXIT_TASKS_FAILED);
     assert!(output.summary["failures"].to_string().contains(" of 48 MiB)"), "{}", output.summary);
     for host in run.cluster.testbed.hosts() {
-        host.exec(&format!("touch {MARKER_DIR}/enough"));
+        host.exec(&format!("touch {TEST_FILES_DIR}/enough"));
     }
     run.restart_recovery_timer();
     run.resume_with_retry_failed();

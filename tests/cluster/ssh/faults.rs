@@ -12,8 +12,8 @@ use titan_tests::testbed::{self, Signal, wait_until};
 
 const TWO_HOSTS: [&str; 2] = ["alpha", "beta"];
 const THREE_HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
-/// Substring of the agent's command line that identifies the agent among a host's processes.
-const AGENT_PATTERN: &str = " watched";
+/// Suffix of the agent's command line that identifies the agent among a host's processes.
+const AGENT_COMMAND_SUFFIX: &str = " watched";
 /// Time limit for a disconnected host to clean up. It includes the lease, because cleanup starts only when the lease
 /// expires.
 const LEASE_CLEANUP_TIMEOUT: Duration = SHORT_LEASE.saturating_add(CLEANUP_TIMEOUT);
@@ -76,7 +76,11 @@ fn killed_agent_is_restarted() {
     let mut process = cluster.spawn_render(&ClusterFileBuilder::with_hosts(&TWO_HOSTS, BLOCK_UNTIL_FINISH));
     process.wait_until_midway(&TWO_HOSTS);
     let completed_before = process.events().tasks_completed_on("beta").len();
-    assert_eq!(cluster.testbed.host("beta").kill_matching(AGENT_PATTERN).len(), 1, "each host should run one agent");
+    assert_eq!(
+        cluster.testbed.host("beta").kill_matching(AGENT_COMMAND_SUFFIX).len(),
+        1,
+        "each host should run one agent"
+    );
     process.wait_for_events("beta is lost", |events| events.host_was_in_state("beta", "restarting"));
     cluster.unblock_tasks(&["beta"]);
     // beta has two slots, so more than two further completions show that it is receiving new tiles.
@@ -117,7 +121,7 @@ fn thawed_agent_causes_no_duplicate_completions() {
     let mut process = cluster.spawn_render(&ClusterFileBuilder::with_hosts(&TWO_HOSTS, faults).short_health_timeout());
     process.wait_for_events("beta runs two tiles", |events| events.tasks_running_on("beta").len() == 2);
     let host = cluster.testbed.host("beta");
-    assert_eq!(host.freeze_matching(AGENT_PATTERN).len(), 1);
+    assert_eq!(host.freeze_matching(AGENT_COMMAND_SUFFIX).len(), 1);
     cluster.unblock_tasks(&TWO_HOSTS);
     process.wait_for_events("beta is UNHEALTHY and alpha has completed one of beta's tiles", |events| {
         let completed_on_beta = events.tasks_completed_on("beta");
@@ -125,7 +129,7 @@ fn thawed_agent_causes_no_duplicate_completions() {
             |task: &u64| !completed_on_beta.contains(task) && events.tasks_completed_on("alpha").contains(task);
         events.host_was_in_state("beta", "unhealthy") && events.tasks_started_on("beta").iter().any(has_moved_to_alpha)
     });
-    host.thaw_matching(AGENT_PATTERN);
+    host.thaw_matching(AGENT_COMMAND_SUFFIX);
     process.wait_for_events("beta is healthy again", |events| events.is_healthy("beta"));
     // Unblock the last tile. `assert_render_succeeded` checks that each tile completed exactly once.
     cluster.testbed.hosts().iter().for_each(|host| std::fs::write(host.etc_ssh_dir().join("last"), "").unwrap());
@@ -142,7 +146,7 @@ fn stale_agent_exits_when_thawed() {
         cluster.spawn_render(&ClusterFileBuilder::with_hosts(&TWO_HOSTS, BLOCK_UNTIL_FINISH).short_lease());
     process.wait_until_midway(&TWO_HOSTS);
     let host = cluster.testbed.host("beta");
-    let frozen_pid = host.freeze_matching(AGENT_PATTERN)[0].pid;
+    let frozen_pid = host.freeze_matching(AGENT_COMMAND_SUFFIX)[0].pid;
     process.wait_for_events("beta is lost", |events| events.host_was_in_state("beta", "restarting"));
     process.wait_for_events("a new agent is running on beta", |events| events.is_healthy("beta"));
     // Thaw the old agent. The leftover check below fails unless that agent exits.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use titan_prerequisites::has_programs;
+use titan_prerequisites::require_programs;
 use titan_tests::project_fixtures::{NVIDIA_SMI, numpy_wheel_dir};
 use titan_tests::test_cluster::{CLEANUP_TIMEOUT, ClusterFileBuilder, TestCluster};
 use titan_tests::test_env::{ProcessOutput, TestProcess, WAIT_TIMEOUT};
@@ -53,7 +53,7 @@ impl SweepProject {
     /// Starts the cluster, creates the project, and runs the sweep directly to record the expected results. Returns
     /// `None` if the test is skipped.
     fn new() -> Option<Self> {
-        let wheel_dir = numpy_wheel_dir().filter(|_| has_programs(&["uv", "git"]))?;
+        let wheel_dir = numpy_wheel_dir().filter(|_| require_programs(&["uv", "git"]))?;
         // A fake `nvidia-smi` on each host's `PATH` makes titan detect GPUs.
         let cluster =
             start_cluster_with(HOSTS.map(|name| HostSpec::new(name).home_file("bin/nvidia-smi", NVIDIA_SMI)))?;

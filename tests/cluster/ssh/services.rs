@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::{NO_FAULTS, run_titan, start_cluster};
-use titan_prerequisites::has_programs;
+use titan_prerequisites::require_programs;
 use titan_tests::test_cluster::{CLEANUP_TIMEOUT, ClusterFileBuilder, SIGKILL_CLEANUP_TIMEOUT, TestCluster};
 use titan_tests::test_env::{TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
@@ -30,7 +30,7 @@ fn prepare_example(cluster: &TestCluster, file_name: &str) -> Vec<String> {
 
 #[test]
 fn tasks_populate_remote_database_and_dump_is_downloaded() {
-    if !has_programs(&["pg_ctlcluster", "psql"]) {
+    if !require_programs(&["pg_ctlcluster", "psql"]) {
         return;
     }
     let Some(cluster) = start_cluster(3) else { return };
@@ -68,7 +68,7 @@ rerun = "anytime"
 
 #[test]
 fn replicated_web_service_survives_host_power_loss() {
-    if !has_programs(&["nginx", "busybox"]) {
+    if !require_programs(&["nginx", "busybox"]) {
         return;
     }
     let Some(cluster) = start_cluster(3) else { return };
@@ -92,7 +92,7 @@ fn replicated_web_service_survives_host_power_loss() {
 
 #[test]
 fn tasks_consume_shared_redis_queue() {
-    if !has_programs(&["redis-server", "redis-cli"]) {
+    if !require_programs(&["redis-server", "redis-cli"]) {
         return;
     }
     let Some(cluster) = start_cluster(3) else { return };
@@ -116,7 +116,7 @@ ready = { http = "/" }
 
 #[test]
 fn detached_service_stays_up_and_can_be_redeployed() {
-    if !has_programs(&["busybox"]) {
+    if !require_programs(&["busybox"]) {
         return;
     }
     let Some(cluster) = start_cluster(3) else { return };

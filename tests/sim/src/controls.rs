@@ -37,7 +37,7 @@ pub(crate) async fn send(
             })?
         }
         ControlRequest::Release => {
-            let Some(drained_hosts) = oracle.record_release_request() else { return Ok("not needed") };
+            let Some(drained_hosts) = oracle.record_release_request_if_needed() else { return Ok("not needed") };
             for machine in drained_hosts {
                 // Ignore errors: a scenario can drain a host that the user has not added to the batch yet.
                 let _ = send_action(ControlAction::Undrain(vec![machine.name()])).await;
@@ -72,6 +72,7 @@ pub(crate) async fn send(
             delivery
         }
         ControlRequest::Down => {
+            // Declare to the manager that a host is down. Only a host that is already powered off qualifies.
             let Some(machine) = scenario.machines().find(|machine| !world.is_up(*machine)) else {
                 return Ok("not needed");
             };

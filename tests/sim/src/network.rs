@@ -1,4 +1,5 @@
-//! In-memory connections that behave like TCP: ordered, delayed, with backpressure, and subject to partitions and resets.
+//! In-memory connections that behave like TCP: ordered, delayed, with backpressure, and subject to partitions and
+//! resets.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -154,14 +154,14 @@ async fn wait_for_service_updates(world: &SimWorld, user: &Arc<SimUser>) {
 
 /// Acts as a user who resumes, unpauses or cancels the batch as needed, until it has finished.
 async fn finish_batch(world: &SimWorld, user: &Arc<SimUser>) {
-    // A `Release` request lifts all pauses and drains. It is repeated, because a killed client's request may still
-    // pause the batch later. The first one is delayed, so that the oracle can check that pauses and drains are
-    // respected.
+    // A `Release` request lifts all pauses and drains, and is needed only if a pause or drain was requested. It is
+    // repeated, because a killed client's request may still pause the batch later. The first one is delayed, so that
+    // the oracle can check that pauses and drains are respected.
     let mut next_release = Instant::now() + RELEASE_INTERVAL;
     while !user.is_finished() || !world.processes(MachineId::LOCAL, ProcessRole::is_user).is_empty() {
         if !user.is_finished() {
             user.ensure_foreground();
-            if Instant::now() >= next_release && world.oracle.record_release_request().is_some() {
+            if Instant::now() >= next_release && world.oracle.record_release_request_if_needed().is_some() {
                 next_release = Instant::now() + RELEASE_INTERVAL;
                 user.start(UserCommand::Control(ControlRequest::Release));
             }

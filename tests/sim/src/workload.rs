@@ -136,7 +136,8 @@ pub(crate) fn build_jobs(scenario: &SimScenario, version: u32) -> Vec<Job> {
         sync: plan.files.syncs_project.then(ProjectSync::default),
         retry_wait: plan.retry_wait,
         retries: Some(plan.retries),
-        // Declaring outputs already lets a task's attempts overlap, so only the other idempotent jobs set a policy.
+        // The attempts of an idempotent job may overlap, which `Anytime` allows. A job that declares outputs has that
+        // policy by default, so it is set explicitly only for jobs without outputs.
         rerun: (plan.kind == JobKind::Idempotent && !plan.files.declares_output).then_some(RerunPolicy::Anytime),
         dependencies: plan
             .dependency

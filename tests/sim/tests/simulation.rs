@@ -65,6 +65,8 @@ fn request_racing_with_batch_completion_is_rejected_or_applied() {
 
 #[test]
 fn download_removes_daemon_of_concurrently_added_host() {
+    // Downloading a finished detached batch also removes its host daemons. The simulation's cleanup check fails if one
+    // remains, such as the daemon of a host that was being added at the same time.
     for (seed, event) in [("8413", "AddHost: ok"), ("7858", "AddHost: failed")] {
         assert!(simulate(&["seed", seed]).contains(event), "seed {seed} no longer covers '{event}'");
     }

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use image::RgbImage;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use titan_prerequisites::{can_unshare, has_programs};
+use titan_prerequisites::{require_programs, require_unshare};
 
 use crate::budget::BudgetPermit;
 
@@ -31,8 +31,8 @@ const BUDGET_UNITS: usize = 6;
 ///
 /// Returns `None` if the test is skipped.
 pub fn acquire_permit() -> Option<BudgetPermit> {
-    let is_available =
-        has_programs(&["chromium", "ip", "nsenter"]) && can_unshare(&["--net", "--map-root-user"], "ip link set lo up");
+    let is_available = require_programs(&["chromium", "ip", "nsenter"])
+        && require_unshare(&["--net", "--map-root-user"], "ip link set lo up");
     is_available.then(|| BudgetPermit::acquire(BUDGET_UNITS))
 }
 

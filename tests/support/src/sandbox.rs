@@ -6,7 +6,7 @@ use std::path::{self, Path, PathBuf};
 use std::process::Command;
 
 use tempfile::TempDir;
-use titan_prerequisites::{can_unshare, has_programs, is_root, require};
+use titan_prerequisites::{require, require_programs, require_root, require_unshare};
 
 use crate::budget::BudgetPermit;
 use crate::test_env::TestEnv;
@@ -39,9 +39,9 @@ impl Sandbox {
     pub(crate) fn start(setup_script: &str, required_program: &str, budget_units: usize) -> Option<Self> {
         let install_dir = env::var_os(CONTAINERS_ENV_VAR).and_then(|dir| path::absolute(dir).ok());
         let install_dir = install_dir.filter(|dir| dir.join(required_program).exists());
-        let can_run = is_root()
-            && has_programs(&["findmnt", "ip", "nsenter"])
-            && can_unshare(&UNSHARE_ARGS, "true")
+        let can_run = require_root()
+            && require_programs(&["findmnt", "ip", "nsenter"])
+            && require_unshare(&UNSHARE_ARGS, "true")
             && require(install_dir.is_some(), &format!("${CONTAINERS_ENV_VAR}/{required_program} (.ci/full install)"));
         let install_dir = install_dir.filter(|_| can_run)?;
         let permit = BudgetPermit::acquire(budget_units);

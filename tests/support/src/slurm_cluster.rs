@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use tempfile::TempDir;
-use titan_prerequisites::{can_unshare, has_programs, is_root};
+use titan_prerequisites::{require_programs, require_root, require_unshare};
 
 use crate::budget::BudgetPermit;
 use crate::failure_report;
@@ -55,7 +55,10 @@ impl SlurmCluster {
     /// Starts a cluster with nodes named n1, n2 and so on. Returns `None` if the test is skipped.
     pub fn start(node_count: usize) -> Option<Self> {
         static NEXT_UID_OFFSET: AtomicU32 = AtomicU32::new(0);
-        if !(is_root() && has_programs(&REQUIRED_PROGRAMS) && can_unshare(&["--net", "--uts", "--mount"], "true")) {
+        if !(require_root()
+            && require_programs(&REQUIRED_PROGRAMS)
+            && require_unshare(&["--net", "--uts", "--mount"], "true"))
+        {
             return None;
         }
         let permit = BudgetPermit::acquire(node_count + 1);
@@ -156,7 +159,7 @@ pub struct SlurmLoginNode<'h>(pub &'h TestHost);
 impl<'h> SlurmLoginNode<'h> {
     /// Returns `true` if the test must be skipped because a prerequisite is missing.
     pub fn should_skip() -> bool {
-        crate::testbed::should_skip() || !has_programs(&REQUIRED_PROGRAMS)
+        crate::testbed::should_skip() || !require_programs(&REQUIRED_PROGRAMS)
     }
 
     /// Starts Slurm on `host`, with nodes named n1, n2 and so on. Slurm stops when the host does.

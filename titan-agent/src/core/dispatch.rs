@@ -141,7 +141,7 @@ impl Agent {
 fn attempt_kind(payload: &TaskPayload, attempt_count: u32) -> AttemptKind {
     match payload {
         TaskPayload::Command(_) => AttemptKind::Command,
-        TaskPayload::JobKernel | TaskPayload::KernelRun { .. } if attempt_count > 1 => AttemptKind::KernelRetry,
-        TaskPayload::JobKernel | TaskPayload::KernelRun { .. } => AttemptKind::Kernel,
+        TaskPayload::Kernel | TaskPayload::KernelWithParams { .. } if attempt_count > 1 => AttemptKind::KernelRetry,
+        TaskPayload::Kernel | TaskPayload::KernelWithParams { .. } => AttemptKind::Kernel,
     }
 }

@@ -59,7 +59,7 @@ impl AgentHarness {
             attempt: attempt(number),
             task: task(number),
             attempt_count: 1,
-            payload: TaskPayload::JobKernel,
+            payload: TaskPayload::Kernel,
         })
     }
 
@@ -105,7 +105,7 @@ fn start_is_announced_before_attempt_runs() {
         attempt: attempt(1),
         task: task(1),
         attempt_count: 1,
-        payload: TaskPayload::JobKernel,
+        payload: TaskPayload::Kernel,
         waits_for_slot: false,
     };
     assert_eq!(AgentHarness::new(1).enqueue(1), [announcement, start]);
@@ -151,7 +151,7 @@ fn fast_kernel_tasks_start_in_bursts() {
         attempt: attempt(2),
         task: task(2),
         attempt_count: 2,
-        payload: TaskPayload::JobKernel,
+        payload: TaskPayload::Kernel,
     });
     let attempt_total = 5 * burst_size;
     (3..=attempt_total).for_each(|number| assert_eq!(started_attempts(&harness.enqueue(number)), []));
@@ -217,7 +217,7 @@ fn harness_with_fast_commands() -> (AgentHarness, Vec<AgentEffect>) {
 
 fn fast_command_completion() -> AttemptCompletion {
     let process = ProcessExit { exit_code: Some(0), signal: None, wall_us: 1_000, cpu_us: 0, max_rss_bytes: 0 };
-    let outcome = AttemptOutcome::Completed(ResultSummary { size_bytes: 0, crc: 0, compute_us: 1_000 });
+    let outcome = AttemptOutcome::Completed(ResultSummary { size_bytes: 0, crc: 0, run_time_us: 1_000 });
     AttemptCompletion::CommandFinished { outcome, process: Some(process), streamed_bytes: 0 }
 }
 
@@ -354,7 +354,7 @@ fn task_of_unknown_job_is_protocol_error() {
         attempt: attempt(1),
         task: unknown_task,
         attempt_count: 1,
-        payload: TaskPayload::JobKernel,
+        payload: TaskPayload::Kernel,
     });
     assert!(matches!(effects[..], [AgentEffect::Exit(AgentExitReason::Protocol { .. })]));
 }

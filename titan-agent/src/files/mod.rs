@@ -1,7 +1,7 @@
 //! Input and output files of command tasks.
 //!
-//! The agent downloads each distinct file content (a blob) from the manager once and caches it. It copies a task's inputs
-//! into the task directory before the task starts, and sends the declared outputs after the task exits.
+//! The agent downloads each distinct file content (a blob) from the manager once and caches it. It copies a task's
+//! inputs into the task directory before the task starts, and sends the declared outputs after the task exits.
 //!
 //! # Layout
 //! - `fetch` downloads missing blobs on a dedicated thread. `messages` defines that thread's commands and events.

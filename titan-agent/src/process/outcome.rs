@@ -55,12 +55,12 @@ pub(super) fn determine_outcome(
 ) -> AttemptCompletion {
     let CommandRunSummary { wall_time, checkpoint_summary, ref exit_info } = *run_summary;
     let (size_bytes, crc) = attempt.sink.length_and_crc();
-    let compute_us = saturating_micros(wall_time);
-    let result_summary = ResultSummary { size_bytes, crc, compute_us };
+    let run_time_us = saturating_micros(wall_time);
+    let result_summary = ResultSummary { size_bytes, crc, run_time_us };
     let process_exit = exit_info.as_ref().map(|exit_info| ProcessExit {
         exit_code: exit_info.status.code(),
         signal: exit_info.status.signal(),
-        wall_us: compute_us,
+        wall_us: run_time_us,
         cpu_us: saturating_micros(exit_info.cpu_time),
         max_rss_bytes: exit_info.max_rss_bytes,
     });

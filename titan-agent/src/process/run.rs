@@ -242,8 +242,8 @@ impl RunningCommand {
         }
         let wall_time = self.started.elapsed();
         let have_all_exited = self.wait_for_leftovers(attempt, stop_pipe, termination.is_none());
-        // An attempt with truncated output must not count as completed, even if the process succeeded.
-        let mut is_output_complete = self.drain_pipes(attempt, stop_pipe);
+        // An attempt whose stdout or stderr is truncated must not count as completed, even if the process succeeded.
+        let are_pipes_drained = self.drain_pipes(attempt, stop_pipe);
         // Terminate leftover processes before reaping the root, because reaping allows its PID and process group ID to
         // be reused.
         if !have_all_exited {
@@ -265,7 +265,7 @@ impl RunningCommand {
             None => exit_info.as_ref().is_some_and(|exit_info| exit_info.status.success()),
             Some(termination) => *termination == TerminationReason::Retired,
         };
-        if is_output_complete
+        if are_pipes_drained
             && has_succeeded
             && let Some(task_dir) = task_dir
         {
@@ -277,10 +277,11 @@ impl RunningCommand {
                 Err(SendOutputsError::Stopped) => termination = Some(TerminationReason::Cancelled),
             }
         }
-        is_output_complete = is_output_complete
-            && (termination == Some(TerminationReason::Cancelled)
-                || attempt.sink.flush_blocking(|| is_stop_requested(stop_pipe)));
-        if !is_output_complete {
+        // An attempt that is already cancelled does not wait for its stdout and stderr to be flushed.
+        let was_capture_interrupted = !are_pipes_drained
+            || (termination != Some(TerminationReason::Cancelled)
+                && !attempt.sink.flush_blocking(|| is_stop_requested(stop_pipe)));
+        if was_capture_interrupted {
             termination = Some(TerminationReason::Cancelled);
         } else if attempt.sink.has_lost_data() && termination != Some(TerminationReason::Cancelled) {
             termination = Some(TerminationReason::OutputLost);
@@ -377,7 +378,8 @@ impl RunningCommand {
         has_exited
     }
 
-    /// Returns the reason to terminate the task now, if any: a stop request, an expired deadline or excess memory usage.
+    /// Returns the reason to terminate the task now, if any: a stop request, an expired deadline or excess memory
+    /// usage.
     fn check_termination(
         &mut self,
         attempt: &CommandAttempt,

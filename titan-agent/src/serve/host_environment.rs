@@ -39,10 +39,10 @@ pub(super) fn from_env() -> HostEnvironment {
     HostEnvironment::from_lines(&std::env::var(HOST_ENVIRONMENT).unwrap_or_default())
 }
 
-/// Returns `(kill_delay, needs_scope)` for an agent that this process starts.
+/// Returns `(logout_kill_delay, needs_scope)` for an agent that this process starts.
 ///
-/// `kill_delay` is how long after the user's last logout the agent is killed, or `None` if it survives. `needs_scope`
-/// is true if the agent must be started in a systemd scope (`systemd-run --scope`) to live that long.
+/// `logout_kill_delay` is how long after the user's last logout the agent is killed, or `None` if it survives.
+/// `needs_scope` is true if the agent must be started in a systemd scope (`systemd-run --scope`) to live that long.
 pub(super) fn logout_policy(can_create_scope: impl FnOnce() -> bool) -> (Option<Duration>, bool) {
     // `pam_systemd` sets this variable at login. Without it, this process is not in a logind session.
     if std::env::var_os("XDG_SESSION_ID").is_none() {

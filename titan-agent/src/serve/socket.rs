@@ -57,7 +57,8 @@ impl AgentSocket {
 
     /// Tries to acquire the liveness lock.
     ///
-    /// Returns `None` if an agent of this name, or one of its tasks, may still be running.
+    /// Returns `None` if an agent of this name or its watcher may still be running. The watcher kills the agent's
+    /// remaining tasks before it releases the lock, so acquiring the lock also shows that those tasks have stopped.
     pub fn try_lock_liveness(&self) -> io::Result<Option<File>> {
         let file = private_dir::open_or_create_file(&self.dir, &self.path("alive"), OpenOptions::new().write(true))?;
         match file.try_lock() {

@@ -63,7 +63,10 @@ pub(super) fn print_hosts(batch: &Batch) {
 /// that would be uploaded.
 pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliError> {
     if job.has_venv {
-        print_stderr(&format!("  Python environment: from {}", PythonDependencies::read(&batch.root)?.main_file()));
+        print_stderr(&format!(
+            "  Python environment: from {}",
+            PythonDependencies::read(&batch.root)?.main_file_name()
+        ));
     }
     match job.has_shared_inputs().then(|| list_shared_inputs(batch, job, None)) {
         Some(Ok(shared_inputs)) => {
@@ -73,7 +76,7 @@ pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliErr
             let synced_files =
                 shared_inputs.files.iter().filter(|file| job.sync.is_some() && file.kind != InputFileKind::Directory);
             synced_files.for_each(|file| print_path("send", &file.task_path));
-            shared_inputs.excluded_paths.iter().for_each(|path| print_path("leave out", path));
+            shared_inputs.unsent_paths.iter().for_each(|path| print_path("leave out", path));
             let (file_count, total_bytes) = listing::count_files_and_bytes(&shared_inputs.files);
             print_stderr(&format!(
                 "  all tasks: {}, {}",

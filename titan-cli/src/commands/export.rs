@@ -44,7 +44,7 @@ struct ExportedTask {
     /// Unix time at which the task finished. Only meaningful if `outcome` is set.
     finished_at_ms: u64,
     /// Run time as measured by the agent. Used if the outcome has no process statistics.
-    compute_us: Option<u64>,
+    run_time_us: Option<u64>,
     values: Vec<Vec<u8>>,
     /// Paths of the output files.
     outputs: Vec<Vec<u8>>,
@@ -89,7 +89,7 @@ impl TaskTable {
             }
             JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, summary }, at_ms } => {
                 let exported_task = self.tasks.entry(outcome.task).or_default();
-                exported_task.compute_us = summary.map(|summary| summary.compute_us);
+                exported_task.run_time_us = summary.map(|summary| summary.run_time_us);
                 exported_task.outcome = Some(outcome);
                 exported_task.finished_at_ms = at_ms;
             }
@@ -163,7 +163,7 @@ impl TaskTable {
         let exported_task = self.tasks.get(&task).unwrap_or(&empty_task);
         let outcome = exported_task.outcome.as_ref();
         let process = outcome.and_then(|outcome| outcome.process);
-        let wall_us = process.map(|process| process.wall_us).or(exported_task.compute_us);
+        let wall_us = process.map(|process| process.wall_us).or(exported_task.run_time_us);
         format_line(
             "task",
             json!({
@@ -210,7 +210,7 @@ impl TaskTable {
             to_field(
                 self.finish_time_ms(exported_task).and_then(|at_ms| timestamp_json(at_ms).as_str().map(str::to_owned)),
             ),
-            to_field(process.map(|process| process.wall_us).or(exported_task.compute_us).map(format_seconds)),
+            to_field(process.map(|process| process.wall_us).or(exported_task.run_time_us).map(format_seconds)),
             to_field(process.map(|process| format_seconds(process.cpu_us))),
             to_field(process.map(|process| process.max_rss_bytes.to_string())),
             outputs.join(&b' '),

@@ -101,13 +101,13 @@ pub(super) fn probe_and_print(
     let usable_count = results.iter().filter(|(_, result)| result.is_ok()).count();
     match as_json {
         true => {
-            let survey_json = survey.map(|ConnectivitySurvey { unreachable_peers, replicas }| {
+            let survey_json = survey.map(|ConnectivitySurvey { unreachable_peers, manager_host_names }| {
                 // `lacks` is the former name of `unreachable`, kept for compatibility.
                 let hosts: Vec<Value> = unreachable_peers
                     .iter()
                     .map(|(host, peers)| json!({"host": host, "unreachable": peers, "lacks": peers}))
                     .collect();
-                json!({"managers": replicas, "hosts": hosts})
+                json!({"managers": manager_host_names, "hosts": hosts})
             });
             let hosts: Vec<Value> = results.iter().map(host_json).collect();
             crate::stdio::print_json("hosts", json!({"hosts": hosts, "detached": survey_json}))?
@@ -117,6 +117,7 @@ pub(super) fn probe_and_print(
     Ok(match usable_count {
         usable_count if usable_count == results.len() => exit::SUCCESS,
         0 => exit::NO_WORKERS,
+        // Only some hosts are usable. This partial failure uses the same exit code as a batch with failed tasks.
         _ => exit::TASKS_FAILED,
     })
 }
@@ -148,9 +149,9 @@ fn probe_each_host(cluster: &Cluster) -> Result<Vec<HostResult<HostProbe>>, CliE
 }
 
 /// Formats the hosts that would manage a detached batch, and the hosts that cannot reach each other.
-fn format_survey(ConnectivitySurvey { unreachable_peers, replicas }: &ConnectivitySurvey) -> String {
+fn format_survey(ConnectivitySurvey { unreachable_peers, manager_host_names }: &ConnectivitySurvey) -> String {
     let join_names = |hosts: &[String]| hosts.iter().map(|host| printable(host)).collect::<Vec<_>>().join(", ");
-    let mut text = format!("\na detached batch would be managed by {}\n", join_names(replicas));
+    let mut text = format!("\na detached batch would be managed by {}\n", join_names(manager_host_names));
     for (host, peers) in unreachable_peers.iter().filter(|(_, peers)| !peers.is_empty()) {
         let _ = writeln!(text, "  {} cannot reach {}", printable(host), join_names(peers));
     }

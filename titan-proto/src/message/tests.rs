@@ -119,7 +119,7 @@ fn to_agent_encoding_is_stable() {
             "01000000030000000000000001000000000000006d0100000000000000090000000000000000",
         ),
         (
-            ToAgent::Start { attempt, task, attempt_count: 5, payload: TaskPayload::JobKernel },
+            ToAgent::Start { attempt, task, attempt_count: 5, payload: TaskPayload::Kernel },
             "02000000010000000200000003000000040000000500000000000000",
         ),
         (
@@ -127,7 +127,7 @@ fn to_agent_encoding_is_stable() {
                 attempt,
                 task,
                 attempt_count: 5,
-                payload: TaskPayload::KernelRun { params: vec![1], index: 2 },
+                payload: TaskPayload::KernelWithParams { params: vec![1], index: 2 },
             },
             "0200000001000000020000000300000004000000050000000100000001000000000000000102000000",
         ),
@@ -173,7 +173,7 @@ fn to_manager_encoding_is_stable() {
     let attempt = attempt();
     let task = TaskId { job: JobId(3), index: 4 };
     let attempts = vec![HeldAttempt { attempt, task, state: HeldAttemptState::Stopping, first_offset: 5 }];
-    let completed = AttemptOutcome::Completed(ResultSummary { size_bytes: 5, crc: 6, compute_us: 7 });
+    let completed = AttemptOutcome::Completed(ResultSummary { size_bytes: 5, crc: 6, run_time_us: 7 });
     let golden = [
         (ToManager::Started { attempt }, "000000000100000002000000"),
         (

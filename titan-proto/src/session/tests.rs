@@ -26,7 +26,7 @@ impl TestPeer {
             match self.session.on_frame(now, frame).unwrap() {
                 IncomingPayload::Control(message) => self.received_messages.push(message.to_vec()),
                 IncomingPayload::Bulk { data, .. } => self.received_bulk.extend(data),
-                IncomingPayload::Heartbeat => {}
+                IncomingPayload::Empty => {}
             }
         }
     }

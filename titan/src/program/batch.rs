@@ -11,10 +11,9 @@ use titan_engine::runtime::block_on;
 use titan_engine::sinks::deferred::NoopReporter;
 use titan_lifecycle::{BatchHandle, OpenBatch, ResumeOptions, ResumeOutcome};
 use titan_project::fetch::FetchRequest;
-use titan_spec::batch::{Batch as BatchSpec, StoredHostRequest};
+use titan_spec::batch::{Batch as BatchDefinition, StoredHostRequest};
 use titan_spec::hosts::HostSelection;
-use titan_store::end_marker::{self, EndMarker};
-use titan_store::specification::BatchSpecification;
+use titan_store::end_marker::{BatchLifecycle, EndMarker};
 
 use super::runner::{BatchRunner, run_outside_runtime};
 use super::warnings::WarningCollector;
@@ -24,7 +23,7 @@ use super::{BatchError, Run, check_cluster};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum BatchState {
-    /// A local process or the hosts are running the batch.
+    /// The batch is running, managed either by a local process or by its hosts.
     Running,
     /// The batch stopped before it finished. [`Batch::resume`] continues it.
     Interrupted,
@@ -52,16 +51,17 @@ pub struct BatchStatus {
     pub failed: u64,
     /// The number of cancelled tasks.
     pub cancelled: u64,
-    /// The exit code that `titan` reports for the latest run, or `None` if that run has not ended.
+    /// The exit code that the `titan` command reports for the batch. `None` if the batch has not stopped since it was
+    /// last started or resumed.
     pub exit_code: Option<u8>,
 }
 
-/// A stored batch, started by a program or from the command line.
+/// A batch that is stored on disk. It may have been started by a program or from the command line.
 #[derive(Clone)]
 pub struct Batch {
     handle: BatchHandle,
     warnings: Arc<WarningCollector>,
-    /// Replaces the batch's hosts when it is resumed.
+    /// If set, the batch is resumed on this cluster instead of its original one.
     cluster: Option<Arc<Cluster>>,
 }
 
@@ -70,16 +70,16 @@ impl Batch {
     ///
     /// # Errors
     /// Fails if there is no such batch.
-    pub fn open(name: &str) -> Result<Self, BatchError> {
-        Self::find(None, name)
+    pub fn open(id_or_name: &str) -> Result<Self, BatchError> {
+        Self::find(None, id_or_name)
     }
 
     /// Like [`Batch::open`], for a batch whose builder set a custom `batch_dir`.
     ///
     /// # Errors
     /// Fails if there is no such directory or batch.
-    pub fn open_in(batch_dir: impl AsRef<Path>, name: &str) -> Result<Self, BatchError> {
-        Self::find(Some(batch_dir.as_ref()), name)
+    pub fn open_in(batch_dir: impl AsRef<Path>, id_or_name: &str) -> Result<Self, BatchError> {
+        Self::find(Some(batch_dir.as_ref()), id_or_name)
     }
 
     /// Returns the batch ID, which the `titan` commands also accept.
@@ -98,11 +98,11 @@ impl Batch {
         let view = run_outside_runtime(|| self.handle.status())?;
         Ok(BatchStatus {
             state: match view.state {
-                end_marker::BatchLifecycle::Running => BatchState::Running,
-                end_marker::BatchLifecycle::Interrupted => BatchState::Interrupted,
-                end_marker::BatchLifecycle::Completed => BatchState::Completed,
-                end_marker::BatchLifecycle::Failed => BatchState::Failed,
-                end_marker::BatchLifecycle::Cancelled => BatchState::Cancelled,
+                BatchLifecycle::Running => BatchState::Running,
+                BatchLifecycle::Interrupted => BatchState::Interrupted,
+                BatchLifecycle::Completed => BatchState::Completed,
+                BatchLifecycle::Failed => BatchState::Failed,
+                BatchLifecycle::Cancelled => BatchState::Cancelled,
             },
             is_detached: !view.manager_hosts.is_empty(),
             total: view.progress.total,
@@ -123,8 +123,8 @@ impl Batch {
     /// Runs the remaining tasks of an interrupted batch, like `titan resume`. For a finished or cancelled batch, the
     /// returned [`Run`] yields only the results that have not been delivered yet.
     ///
-    /// If no host is usable, the run waits for the cluster's `wait_for_hosts` duration. The default is the lease: the
-    /// time for which an agent keeps running without contact with the manager.
+    /// If no host is usable, the run waits up to the cluster's `wait_for_hosts` setting for one. That setting defaults
+    /// to the cluster's `lease`: how long a host keeps running tasks after it has lost contact with this program.
     ///
     /// # Errors
     /// Fails if the batch is running or detached, its working directory is missing, or [`init`](crate::init) has not
@@ -133,7 +133,8 @@ impl Batch {
         self.resume_with(ResumeOptions::default())
     }
 
-    /// Like [`Batch::resume`], but also runs the failed tasks again, with the current version of the shared inputs.
+    /// Like [`Batch::resume`], but also runs the failed tasks again. They get the current version of the input files
+    /// that all tasks share.
     ///
     /// # Errors
     /// Fails like [`Batch::resume`].
@@ -164,6 +165,7 @@ impl Batch {
     pub fn attach(&self) -> Result<Run, BatchError> {
         self.check_cluster()?;
         let open_batch = if self.handle.is_detached() { self.handle.attach().map_err(BatchError)? } else { None };
+        // Only a finished batch has an end marker.
         if open_batch.is_none() && EndMarker::read(&self.handle.stored.path).is_none() {
             let error = Error::usage(format!("cannot attach to batch {}: it is not detached", self.id()));
             return Err(error.with_hint("if it was interrupted, resume it").into());
@@ -176,9 +178,10 @@ impl Batch {
     /// If this program has a [`Run`] of the batch, drop it first or keep consuming its results on another thread.
     ///
     /// # Errors
-    /// Fails if the manager of the batch does not respond, or [`init`](crate::init) has not been called.
+    /// Fails if the process managing the batch does not respond, or [`init`](crate::init) has not been called.
     pub fn cancel(&self) -> Result<(), BatchError> {
         self.check_cluster()?;
+        // An interrupted batch may have to run once more, to collect the outputs of its services.
         let run_to_completion = |open_batch| {
             let (sender, receiver) = mpsc::channel();
             let _batch_thread = self
@@ -201,28 +204,31 @@ impl Batch {
         Self { handle: runner.open_batch.handle.clone(), warnings: Arc::clone(&runner.warnings), cluster: None }
     }
 
+    /// Starts a new batch as a detached batch, which its hosts manage.
     pub(super) fn start_detached(runner: BatchRunner) -> Result<Self, BatchError> {
         let batch = Self::from_runner(&runner);
         runner.detach().map_err(BatchError)?;
         Ok(batch)
     }
 
-    /// Returns the collected warnings, followed by those about the tasks' files. Stale output files are reported only
-    /// if `is_idle` is true, because a running task may still replace them.
+    /// Returns the collected warnings, followed by the warnings about the tasks' files.
+    ///
+    /// `is_idle` means that no task is running or waiting to run. Only then are stale output files (ones that predate
+    /// the batch) reported, because until then a task may still replace them.
     pub(super) fn all_warnings(&self, is_idle: bool) -> Result<Vec<String>, Error> {
         Ok([self.warnings.to_vec(), self.handle.file_warnings(is_idle)?].concat())
     }
 
     /// Downloads the files that tasks have left on the hosts, and returns one local directory per attempt.
     pub(super) fn fetch(&self, destination: &Path) -> Result<Vec<PathBuf>, Error> {
-        let BatchSpecification { secret, batch: spec, .. } = &self.handle.specification()?;
-        let batch = &self.handle.stored;
+        let specification = self.handle.specification()?;
         let request = FetchRequest {
-            batch,
-            journal_dir: &batch.path,
-            batch_secret: *secret,
-            cluster: &spec.cluster,
-            jobs: &spec.jobs,
+            batch: &self.handle.stored,
+            journal_dir: &self.handle.stored.path,
+            batch_secret: specification.secret,
+            cluster: &specification.batch.cluster,
+            jobs: &specification.batch.jobs,
+            // `None` selects all tasks.
             tasks: None,
             destination,
         };
@@ -233,10 +239,10 @@ impl Batch {
         }
     }
 
-    fn find(batch_dir: Option<&Path>, name: &str) -> Result<Self, BatchError> {
+    fn find(batch_dir: Option<&Path>, id_or_name: &str) -> Result<Self, BatchError> {
         let warnings = Arc::new(WarningCollector::default());
         Ok(Self {
-            handle: BatchHandle::find(batch_dir, Some(name), warnings.clone()).map_err(BatchError)?,
+            handle: BatchHandle::find(batch_dir, Some(id_or_name), warnings.clone()).map_err(BatchError)?,
             warnings,
             cluster: None,
         })
@@ -248,7 +254,8 @@ impl Batch {
             cluster: cluster.clone(),
             request: StoredHostRequest::default(),
         });
-        let check_hosts = |batch: &mut BatchSpec| check_cluster(self.cluster.as_deref().unwrap_or(&batch.cluster));
+        let check_hosts =
+            |batch: &mut BatchDefinition| check_cluster(self.cluster.as_deref().unwrap_or(&batch.cluster));
         let runner = match self.handle.resume(ResumeOptions { hosts, ..options }, &check_hosts).map_err(BatchError)? {
             ResumeOutcome::Open(open_batch) => Some(self.create_runner(*open_batch)),
             ResumeOutcome::Finished(_) => None,
@@ -260,6 +267,7 @@ impl Batch {
         BatchRunner { open_batch, warnings: Arc::clone(&self.warnings) }
     }
 
+    /// Checks that agents can run on the batch's original cluster.
     fn check_cluster(&self) -> Result<(), Error> {
         check_cluster(&self.handle.specification()?.batch.cluster)
     }

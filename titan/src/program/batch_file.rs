@@ -32,7 +32,7 @@ impl BatchFile {
         self
     }
 
-    /// Stores the batch's state in this directory, like `titan --batch-dir`.
+    /// Stores the batch's state in a subdirectory of `directory`, like `titan --batch-dir`.
     #[must_use]
     pub fn batch_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.batch_dir = Some(directory.into());
@@ -42,7 +42,8 @@ impl BatchFile {
     /// Starts the jobs on the cluster's hosts.
     ///
     /// # Errors
-    /// Fails if the file is invalid, [`init`](crate::init) has not been called, or the batch directory cannot be created.
+    /// Fails if the file is invalid, [`init`](crate::init) has not been called, or the batch directory cannot be
+    /// created.
     pub fn start(self, cluster: &Cluster) -> Result<Run, BatchError> {
         let runner = self.create_runner(cluster)?;
         Run::new(Batch::from_runner(&runner), Some(runner))
@@ -66,6 +67,7 @@ impl BatchFile {
         let request = BatchFileRequest {
             path: &self.path,
             display_path: &self.path,
+            // Run all jobs of the file, rather than only one.
             only: None,
             context: BatchFileContext::for_cluster(cluster),
         };

@@ -11,7 +11,9 @@ use titan_config::templates::parser::TemplateParser;
 use titan_config::templates::{ShellTemplate, Template};
 use titan_engine::run::EngineOptions;
 use titan_spec::batch::job::EnvVar;
-use titan_spec::batch::{Batch as BatchSpec, FrontEnd, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec};
+use titan_spec::batch::{
+    Batch as BatchDefinition, FrontEnd, GpuAmount, InputSpec, Job, JobBuilder, JobValues, RunSpec,
+};
 use titan_spec::glob::ExcludePattern;
 use titan_spec::paths::DeclaredInput;
 
@@ -25,6 +27,7 @@ const TEMPLATE_PARSER: TemplateParser<'static> = TemplateParser {
     value_count: None,
     headers: &[],
     custom_placeholders: &[],
+    // The extra placeholders that `titan map --plus` enables are not available in the library.
     plus: None,
 };
 
@@ -36,10 +39,11 @@ const TEMPLATE_PARSER: TemplateParser<'static> = TemplateParser {
 #[derive(Debug, Clone)]
 pub struct Command {
     builder: JobBuilder,
-    /// The program and its arguments. Empty for a shell command, whose line is stored in `builder`.
+    /// The program and its arguments. Empty for a shell command, whose command line is stored in `builder`.
     argv: Vec<Template>,
     batch_dir: Option<PathBuf>,
-    /// The first invalid setting. Builder methods cannot fail, so it is reported when the batch starts.
+    /// The error from the first invalid setting. Builder methods cannot fail, so the error is reported when the batch
+    /// starts.
     first_error: Option<Error>,
 }
 
@@ -56,8 +60,10 @@ impl Command {
         .arg(program)
     }
 
-    /// Creates a command that runs `line` with `sh`. Each value is quoted to suit the position of its placeholder.
+    /// Creates a command that runs `line` with `sh`. Titan quotes the values for the shell, taking into account any
+    /// quotes around their placeholders.
     pub fn shell(line: impl AsRef<OsStr>) -> Self {
+        // A shell command has no `argv`, so discard the dummy program name.
         let mut command = Self::new("");
         command.argv.clear();
         match ShellTemplate::new(parse_template(line.as_ref())) {
@@ -109,15 +115,16 @@ impl Command {
         self
     }
 
-    /// Declares a file or directory as an input shared by all tasks, like `titan map --base`. It is uploaded once per
-    /// host.
+    /// Declares a shared input: a file or directory that all tasks need, and that is uploaded only once per host.
+    ///
+    /// The method is named after the equivalent option, `titan map --base`.
     #[must_use]
     pub fn base(mut self, path: impl AsRef<Path>) -> Self {
-        let input = self.ok_or_record_error(DeclaredInput::new_shared(
+        let shared_input = self.ok_or_record_error(DeclaredInput::new_shared(
             path.as_ref().as_os_str().as_bytes(),
             /* is_glob */ false,
         ));
-        self.builder.shared_inputs.get_or_insert_default().extend(input);
+        self.builder.shared_inputs.get_or_insert_default().extend(shared_input);
         self
     }
 
@@ -130,7 +137,8 @@ impl Command {
         self
     }
 
-    /// Excludes the files that match a `.gitignore` pattern from syncing. Implies [`Command::sync`].
+    /// Leaves the files that match a `.gitignore` pattern out of the copy that [`Command::sync`] makes. Implies
+    /// [`Command::sync`].
     #[must_use]
     pub fn exclude(mut self, pattern: impl Into<String>) -> Self {
         let pattern = self.ok_or_record_error(ExcludePattern::new(pattern.into()));
@@ -138,8 +146,8 @@ impl Command {
         self.sync()
     }
 
-    /// Runs tasks in the Python environment of the current directory's `uv.lock`, `pyproject.toml` or
-    /// `requirements.txt`. Requires uv on the local machine.
+    /// Runs tasks in a Python virtual environment, which is built from the current directory's `uv.lock`,
+    /// `pyproject.toml` or `requirements.txt`. Requires uv on the local machine.
     #[must_use]
     pub fn venv(mut self) -> Self {
         self.builder.venv = Some(true);
@@ -153,7 +161,8 @@ impl Command {
         self
     }
 
-    /// Declares a file or directory that is passed from one attempt of a task to the next, even across hosts.
+    /// Declares the file or directory in which a task saves its progress. Titan passes it from one attempt of the task
+    /// to the next, even across hosts.
     #[must_use]
     pub fn checkpoint(mut self, path: impl AsRef<OsStr>) -> Self {
         self.builder.checkpoint = Some(parse_template(path.as_ref()));
@@ -210,15 +219,8 @@ impl Command {
         self
     }
 
-    /// Alias of [`Command::idempotent`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn may_run_twice(self) -> Self {
-        self.idempotent()
-    }
-
-    /// Stores the batch's state in this directory, like `titan --batch-dir`. Pass the same directory to `titan status`,
-    /// `titan logs` and `titan resume`.
+    /// Stores the batch's state in a subdirectory of `directory`, like `titan --batch-dir`. Pass the same `directory`
+    /// to `titan status`, `titan logs` and `titan resume`.
     #[must_use]
     pub fn batch_dir(mut self, directory: impl Into<PathBuf>) -> Self {
         self.batch_dir = Some(directory.into());
@@ -272,8 +274,8 @@ impl Command {
         )
     }
 
-    fn into_batch(self, cluster: &Cluster) -> Result<BatchSpec, Error> {
-        Ok(BatchSpec { jobs: vec![self.into_job()?], ..empty_batch(cluster)? })
+    fn into_batch(self, cluster: &Cluster) -> Result<BatchDefinition, Error> {
+        Ok(BatchDefinition { jobs: vec![self.into_job()?], ..empty_batch(cluster)? })
     }
 
     fn into_job(mut self) -> Result<Job, Error> {
@@ -300,7 +302,7 @@ impl Command {
 }
 
 fn parse_template(text: &OsStr) -> Template {
-    TEMPLATE_PARSER.parse(text.as_bytes()).expect("only a parser with headers or a value count can fail")
+    TEMPLATE_PARSER.parse(text.as_bytes()).expect("this parser's settings accept any template")
 }
 
 #[cfg(test)]
@@ -330,10 +332,14 @@ mod tests {
 
     #[test]
     fn lenient_validation_and_rerun_policy_match_released_versions() {
-        // Released versions accept these questionable options, so the library must not start to reject them.
+        // Released versions accept these questionable options, so the library must not start to reject them: a
+        // checkpoint interval without a checkpoint, absolute paths, the slot number (`{%}`) in a path, and more cores
+        // than a batch file may request.
         let command = Command::new("x").checkpoint_interval(Duration::ZERO).output("/{%}").input("/a").cpus(5_000);
         let job = command.idempotent().into_job().unwrap();
-        // In the library, `idempotent` sets only the rerun policy.
+        // `Command::idempotent` allows a second attempt at any time, even if the first one is merely slow. It does not
+        // set `Job::is_idempotent`, the weaker option of batch files and the command line, which allows a second
+        // attempt only if the first one's host is unresponsive.
         assert_eq!((job.rerun, job.is_idempotent), (Some(RerunPolicy::Anytime), false));
     }
 }

@@ -9,6 +9,7 @@ use titan_manager::{HostId, Manager, ManagerReport, WorkerHealth};
 use titan_platform::sync::lock;
 
 /// The state of a host in a running batch.
+// `computed` and `trouble` keep their names because they are part of the released API.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostState {
     /// The name of the host.
@@ -21,13 +22,14 @@ pub struct HostState {
     pub running: u32,
     /// The number of tasks that the host has completed.
     pub completed: u64,
-    /// The total time that the host spent computing the completed tasks.
+    /// The compute time of the host: the sum of the run times of the tasks that it has completed.
     pub computed: Duration,
-    /// Why the host is unavailable, or why the last connection attempt failed.
+    /// The host's latest error message, which explains why the host is down or why connecting to it failed. It is reset
+    /// to `None` when the host connects.
     pub trouble: Option<String>,
 }
 
-/// The states of all hosts, shared between the batch thread and the program.
+/// The states of all hosts. The thread that runs the batch updates them, and the program reads them through a clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct HostTracker {
     states: Arc<Mutex<SortedMap<HostId, HostState>>>,
@@ -72,12 +74,14 @@ impl HostTracker {
         }
     }
 
-    /// Copies the health and load of each worker to its host. A host without a worker is marked as down.
+    /// Copies the health and load of each connected host from the manager, which calls such a host a worker. All other
+    /// hosts are marked as down.
     pub(super) fn update_from_manager(&self, manager: &Manager) {
         let mut states = lock(&self.states);
         states.values_mut().for_each(|host| (host.is_up, host.running) = (false, 0));
         for worker in manager.workers() {
             if let Some(host) = states.get_mut(&worker.host) {
+                // A quarantined host temporarily receives no tasks, because of repeated failures.
                 host.is_up = worker.health == WorkerHealth::Healthy && !worker.is_quarantined;
                 host.slots = worker.slots;
                 host.running = worker.running_count;

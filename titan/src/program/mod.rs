@@ -1,14 +1,17 @@
-//! The Rust API, implemented as a front end for the `titan_lifecycle` crate.
+//! The Rust API. Like the command line, it is a front end for the `titan_lifecycle` crate, which starts, resumes and
+//! detaches batches.
 //!
 //! # Layout
-//! - This module provides [`init`], which lets the program act as its own agent.
+//! - This module provides [`init`], which lets the program act as the agent: the process that runs tasks on a host.
 //! - `command`, `kernel` and `batch_file` are the batch builders.
 //! - `value` and `task_result` define the input and the result of a task.
-//! - `tasks`, `parts` and `run` deliver the results of a command, a kernel and any stored batch, respectively.
+//! - `tasks` delivers the results of a command, `parts` those of a kernel, and `run` those of any stored batch.
 //! - `hosts` tracks the state of the hosts of a running batch.
 //! - `batch` operates on a stored batch, and `error` defines the errors of those operations.
 //! - `runner` runs a batch on a thread. `warnings` collects the warnings that the command line would print.
+//! - `aliases` keeps former public names working.
 
+mod aliases;
 mod batch;
 mod batch_file;
 mod command;
@@ -27,6 +30,7 @@ use std::path::PathBuf;
 use std::process::{self, ExitCode};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+pub use aliases::Done;
 pub use batch::{Batch, BatchState, BatchStatus};
 pub use batch_file::BatchFile;
 pub use command::Command;
@@ -43,6 +47,7 @@ use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_lifecycle::agent;
 
+/// Whether the program has called [`init`].
 static IS_INITIALIZED: AtomicBool = AtomicBool::new(false);
 
 /// Lets this program act as a Titan agent. Call this function first in `main`.

@@ -1,4 +1,4 @@
-//! Iterates over the results of a batch that this program runs or downloads.
+//! Iterates over the results of a batch that this program runs, or of a detached batch whose results it downloads.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver, SyncSender};
@@ -28,7 +28,7 @@ pub enum TaskStatus {
     Cancelled,
 }
 
-/// A finished task of a command, or a finished replica of a service.
+/// A finished task of a command. Each copy (replica) of a long-running service also counts as a task.
 ///
 /// A task that was skipped because of [`BatchFile::reuse`](crate::BatchFile::reuse) has no output and no exit code.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,11 +40,11 @@ pub struct FinishedTask {
     pub index: u32,
     /// How the task ended.
     pub status: TaskStatus,
-    /// The task's values, output and files.
+    /// The task's input values, exit code, captured output and downloaded files.
     pub result: TaskResult,
 }
 
-/// A running batch, and an iterator that yields the tasks of its commands as they finish.
+/// A running batch, and an iterator that yields its tasks as they finish. The tasks of kernels are not yielded.
 ///
 /// The batch waits until each result has been consumed. Dropping a `Run` interrupts the batch like Ctrl-C, and blocks
 /// until its tasks have stopped; [`Batch::resume`] then delivers the remaining results. A detached batch keeps running
@@ -56,6 +56,7 @@ pub struct Run {
     active: Option<ActiveRun>,
 }
 
+/// The thread that runs the batch, and the channels on which that thread reports.
 #[derive(Debug)]
 struct ActiveRun {
     batch_thread: BatchThread,
@@ -85,7 +86,8 @@ impl Run {
 
     /// Waits for this run to end, discarding the remaining results, and returns the status of the batch.
     ///
-    /// The state is still [`BatchState::Running`](crate::BatchState::Running) if another process detached the batch.
+    /// If another process detaches the batch, this run ends but the batch continues on its hosts. In that case, the
+    /// returned state is [`BatchState::Running`](crate::BatchState::Running).
     ///
     /// # Errors
     /// Fails if the iterator would return an error. Failed tasks are not an error; check [`BatchStatus::state`].
@@ -116,6 +118,7 @@ impl Drop for Run {
     fn drop(&mut self) {
         if let Some(ActiveRun { batch_thread, task_receiver, exit_receiver }) = self.active.take() {
             batch_thread.stop(ShutdownReason::Interrupt);
+            // Close the channel, so that the batch thread does not block on sending a result.
             drop(task_receiver);
             let _ = exit_receiver.recv();
         }
@@ -125,24 +128,26 @@ impl Drop for Run {
 /// Sends finished tasks to a [`Run`].
 struct FinishedTaskReporter {
     task_sender: SyncSender<FinishedTask>,
+    /// The name of each job, indexed by job ID.
     job_names: Vec<String>,
 }
 
 impl ResultReporter for FinishedTaskReporter {
+    /// Reads the task's output from `spool`, the on-disk store of task results, and sends the task to the [`Run`].
     fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let status = match record.outcome.state {
             TaskLifecycle::Completed => TaskStatus::Completed,
             TaskLifecycle::Failed => TaskStatus::Failed,
             _ => TaskStatus::Cancelled,
         };
-        let task = record.outcome.task;
-        let job = self.job_names[task.job.0 as usize].clone();
-        match self.task_sender.send(FinishedTask {
-            job,
-            index: task.index,
+        let task_id = record.outcome.task;
+        let finished_task = FinishedTask {
+            job: self.job_names[task_id.job.0 as usize].clone(),
+            index: task_id.index,
             status,
             result: TaskResult::read(record, spool)?,
-        }) {
+        };
+        match self.task_sender.send(finished_task) {
             // The `Run` was dropped. Returning an error leaves the result undelivered, so the next run delivers it. A
             // cancelled task needs no error, because the resumed batch runs that task again anyway.
             Err(_) if status != TaskStatus::Cancelled => Err(io::ErrorKind::BrokenPipe.into()),

@@ -20,7 +20,7 @@ use titan_lifecycle::{
     output_files,
 };
 use titan_manager::Manager;
-use titan_spec::batch::Batch as BatchSpec;
+use titan_spec::batch::Batch as BatchDefinition;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -28,32 +28,37 @@ use super::hosts::{HostState, HostTracker};
 use super::warnings::WarningCollector;
 use super::{check_cluster, program_name};
 
-/// The output files of the batch as a whole, such as a kernel's image, or the error that stopped the batch.
+/// The result of running a batch: the paths of the files that all its tasks produced together, such as a kernel's
+/// image, or the error that stopped the batch.
 pub(super) type RunResult = Result<Vec<PathBuf>, LifecycleError>;
 
-/// Returns a batch with no jobs, rooted at the current directory.
-pub(super) fn empty_batch(cluster: &Cluster) -> Result<BatchSpec, Error> {
+/// Checks that `cluster` is usable, and returns a batch with no jobs, whose paths are relative to the current
+/// directory.
+pub(super) fn empty_batch(cluster: &Cluster) -> Result<BatchDefinition, Error> {
     check_cluster(cluster)?;
     let working_dir = std::env::current_dir()?;
-    Ok(BatchSpec {
+    Ok(BatchDefinition {
         name: program_name(),
         root: working_dir.clone(),
         working_dir,
         cluster: cluster.clone(),
-        ..BatchSpec::default()
+        ..BatchDefinition::default()
     })
 }
 
-/// An open batch that can be run on a thread or detached.
+/// A batch that this process has opened and locked. It can either be run on a thread or be detached, so that its hosts
+/// manage it.
 pub(super) struct BatchRunner {
     pub(super) open_batch: OpenBatch,
     pub(super) warnings: Arc<WarningCollector>,
 }
 
 impl BatchRunner {
-    /// Creates a batch and snapshots its inputs, so the program may modify them as soon as this returns.
+    /// Creates a batch and snapshots its input files, so the program may modify them as soon as this function returns.
+    ///
+    /// The batch's state is stored in a new subdirectory of `batch_dir`, or of the default location if that is `None`.
     pub(super) fn create(
-        batch: BatchSpec,
+        batch: BatchDefinition,
         batch_dir: Option<&Path>,
         engine_options: EngineOptions,
     ) -> Result<Self, LifecycleError> {
@@ -63,18 +68,19 @@ impl BatchRunner {
         Ok(Self { open_batch: NewBatch::create(batch, options, warnings.clone())?.open()?, warnings })
     }
 
-    /// Runs the batch on a new thread. `on_exit` is called after the batch directory has been unlocked.
+    /// Runs the batch on a new thread. `reporter` receives the result of each task. `on_exit` is called after the batch
+    /// has stopped and has been unlocked.
     pub(super) fn spawn(
         self,
         reporter: Box<dyn ResultReporter>,
         on_exit: impl FnOnce(RunResult) + Send + 'static,
     ) -> Result<BatchThread, Error> {
-        let (shutdown_sender, shutdown) = ShutdownReceiver::channel();
+        let (shutdown_sender, shutdown_receiver) = ShutdownReceiver::channel();
         let host_tracker = HostTracker::default();
         let batch_thread = BatchThread { shutdown_sender, host_tracker: host_tracker.clone() };
         thread::Builder::new()
             .name("batch".to_owned())
-            .spawn(move || on_exit(self.run(reporter, &host_tracker, shutdown)))?;
+            .spawn(move || on_exit(self.run(reporter, &host_tracker, shutdown_receiver)))?;
         Ok(batch_thread)
     }
 
@@ -82,22 +88,22 @@ impl BatchRunner {
         mut self,
         reporter: Box<dyn ResultReporter>,
         host_tracker: &HostTracker,
-        shutdown: ShutdownReceiver,
+        shutdown_receiver: ShutdownReceiver,
     ) -> RunResult {
-        let run = self.open_batch.prepare()?;
-        host_tracker.reset(run.prepared.host_names());
-        let batch_dir = &run.handle.stored.path;
+        let batch_run = self.open_batch.prepare()?;
+        host_tracker.reset(batch_run.prepared.host_names());
         let mut presenter = SilentPresenter {
-            monitor: run.monitor(),
+            monitor: batch_run.monitor(),
             host_tracker,
             warnings: &self.warnings,
-            batch_dir,
+            batch_dir: &batch_run.handle.stored.path,
             reporter: Some(reporter),
         };
-        let FinishedRun { outcome, run_report } = block_on(run.execute(&mut presenter, shutdown))?;
+        let FinishedRun { outcome, run_report } = block_on(batch_run.execute(&mut presenter, shutdown_receiver))?;
         match (outcome, run_report.feed_error) {
             (BatchOutcome::NoWorkers, _) => Err(LifecycleError::NoWorkers(host_tracker.describe_errors())),
-            (_, Some(feed_error)) => Err(Error::usage(feed_error).into()),
+            // The engine could not read the input values from which it creates tasks.
+            (_, Some(input_error)) => Err(Error::usage(input_error).into()),
             (_, None) => run_report.output_files.map_err(LifecycleError::Write),
         }
     }
@@ -105,17 +111,17 @@ impl BatchRunner {
     /// Starts the batch as a detached batch, which its hosts manage.
     pub(super) fn detach(mut self) -> Result<(), LifecycleError> {
         run_outside_runtime(move || {
-            let run = self.open_batch.prepare()?;
+            let batch_run = self.open_batch.prepare()?;
             let host_tracker = &HostTracker::default();
-            let batch_dir = &run.handle.stored.path;
             let presenter = SilentPresenter {
-                monitor: run.monitor(),
+                monitor: batch_run.monitor(),
                 host_tracker,
                 warnings: &self.warnings,
-                batch_dir,
+                batch_dir: &batch_run.handle.stored.path,
                 reporter: None,
             };
-            let result = block_on(run.detach(&ReplicaPlacement::Default, &presenter, ShutdownReceiver::channel().1));
+            let result =
+                block_on(batch_run.detach(&ReplicaPlacement::Default, &presenter, ShutdownReceiver::channel().1));
             // If detaching failed, the caller gets no ID with which to resume the batch, so discard it.
             if !self.open_batch.handle.is_detached() {
                 self.open_batch.directory.discard();
@@ -132,11 +138,13 @@ pub(super) fn run_outside_runtime<T: Send>(f: impl FnOnce() -> T + Send) -> T {
     thread::scope(|scope| scope.spawn(f).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-/// Converts an error for the public functions that return [`Error`] rather than [`BatchError`](crate::BatchError).
-pub(super) fn to_public_error(error: LifecycleError) -> Error {
+/// Converts `error` to an [`Error`] with the kind that released versions report for it.
+///
+/// Used by the public functions that return [`Error`] rather than [`BatchError`](crate::BatchError).
+pub(super) fn to_error_with_legacy_kind(error: LifecycleError) -> Error {
     match error {
         LifecycleError::Write(error) => error.into(),
-        // Keep the error kinds of released versions, because they are part of the public API.
+        // These two kinds differ from those of the standard conversion, but programs may depend on them.
         LifecycleError::NoWorkers(_) => Error::local(error),
         LifecycleError::Interrupted { .. } => Error::usage("the batch was cancelled"),
         error => error.into(),
@@ -161,12 +169,16 @@ impl BatchThread {
     }
 }
 
-/// A presenter that prints nothing.
+/// Receives the progress and messages of a running batch. The command line would print them; this type only records
+/// them, for the program and for `titan status`.
 struct SilentPresenter<'a> {
+    /// Keeps a tally of the tasks and hosts, and periodically writes the status file that `titan status` reads.
     monitor: BatchMonitor,
     host_tracker: &'a HostTracker,
     warnings: &'a WarningCollector,
+    /// The batch's own subdirectory, in which its state is stored.
     batch_dir: &'a Path,
+    /// The receiver of task results. `None` once the run has taken it, or if the batch is being detached.
     reporter: Option<Box<dyn ResultReporter>>,
 }
 
@@ -186,6 +198,7 @@ impl Presenter for SilentPresenter<'_> {
     }
 
     fn take_reporter(&mut self) -> Result<Box<dyn ResultReporter>, Error> {
+        // Record that results go to the program, and will therefore be missing from the batch's saved stdout.
         output_files::mark_direct_delivery(self.batch_dir)?;
         Ok(self.reporter.take().expect("the reporter is taken only once per run"))
     }
@@ -205,6 +218,7 @@ impl BatchObserver for SilentPresenter<'_> {
     }
 
     fn publish_status(&mut self, manager: &Manager) {
+        // Make `on_refresh` write the status file now, instead of waiting for the next periodic write.
         self.monitor.make_status_due();
         self.on_refresh(manager);
     }

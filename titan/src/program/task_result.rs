@@ -19,39 +19,42 @@ pub struct TaskResult {
     pub values: Vec<OsString>,
     /// Whether the task succeeded.
     pub is_completed: bool,
-    /// The exit code, if the process exited normally.
+    /// The exit code of the process, or `None` if it did not exit normally.
     pub exit: Option<i32>,
     /// The signal that killed the process, if any.
     pub signal: Option<i32>,
-    /// The reason for the failure, if the task failed.
+    /// A message that explains why the task failed. `None` if the task did not fail.
     pub reason: Option<String>,
     /// Everything the task wrote to stdout.
     pub stdout: Vec<u8>,
     /// Everything the task wrote to stderr.
     pub stderr: Vec<u8>,
-    /// The downloaded output files, relative to the program's working directory when the batch started.
+    /// The paths of the downloaded output files. They are relative to the directory that was current when the batch
+    /// started.
     pub files: Vec<PathBuf>,
     /// The name of the host that ran the task.
     pub host: Option<String>,
-    /// The wall-clock run time of the process.
+    /// The wall-clock time for which the process ran, or `None` if no process exit was recorded.
     pub wall: Option<Duration>,
 }
 
 impl TaskResult {
+    /// Builds the result of the task that `record` describes. Its stdout and stderr are read from `spool`, the on-disk
+    /// store of task results.
     pub(super) fn read(record: &TaskRecord, spool: &Spool) -> io::Result<Self> {
         let mut stdout = Vec::new();
         let mut stderr = Vec::new();
         record.for_each_output_chunk(spool, |channel, bytes| {
-            let stream = if channel == CaptureChannel::Stdout { &mut stdout } else { &mut stderr };
-            stream.extend_from_slice(bytes);
+            let buffer = if channel == CaptureChannel::Stdout { &mut stdout } else { &mut stderr };
+            buffer.extend_from_slice(bytes);
             Ok(())
         })?;
-        let process = record.outcome.process.unwrap_or_default();
+        let process_exit = record.outcome.process.unwrap_or_default();
         Ok(Self {
             values: record.invocation.values.iter().cloned().map(OsString::from_vec).collect(),
             is_completed: record.outcome.state == TaskLifecycle::Completed,
-            exit: process.exit_code,
-            signal: process.signal,
+            exit: process_exit.exit_code,
+            signal: process_exit.signal,
             reason: record.outcome.reason.clone(),
             stdout,
             stderr,

@@ -9,13 +9,13 @@ use titan_config::values::combine::{ValueRow, ValueRows};
 use titan_engine::run::EngineOptions;
 use titan_engine::sinks::ResultReporter;
 use titan_engine::sinks::record::TaskRecord;
-use titan_spec::batch::Batch as BatchSpec;
+use titan_spec::batch::Batch as BatchDefinition;
 use titan_store::shutdown::ShutdownReason;
 use titan_store::spool::Spool;
 
 use super::Value;
 use super::batch::Batch;
-use super::runner::{BatchRunner, BatchThread, RunResult, to_public_error};
+use super::runner::{BatchRunner, BatchThread, RunResult, to_error_with_legacy_kind};
 use super::task_result::TaskResult;
 
 /// Capacity of the result channel. When it is full, backpressure pauses the batch.
@@ -29,48 +29,50 @@ const MAX_BUFFERED_RESULTS: usize = 64;
 pub struct Tasks {
     batch: Batch,
     batch_thread: BatchThread,
-    /// Sends the values passed to [`Tasks::add`]. `None` once the batch has exited.
+    /// Sends the values passed to [`Tasks::add`] to the batch, one row per task. `None` once the batch has exited.
     value_sender: Option<mpsc::Sender<ValueRow>>,
     events: Receiver<CommandBatchEvent>,
     /// Number of submitted tasks whose results have not been returned yet.
     pending_count: u64,
-    /// Whether the iterator passed to `Command::map` may yield more values.
+    /// Whether the iterator passed to `Command::map`, which provides the *initial values*, may yield more of them.
     has_more_initial_values: bool,
     /// Whether the batch has started to cancel its tasks because it is stopping. If so, the iterator must wait for the
     /// `BatchExited` event, which has the reason.
     is_stopping: bool,
 }
 
-/// An event that the batch sends to [`Tasks`].
+/// An event that the batch thread sends to [`Tasks`].
 enum CommandBatchEvent {
-    /// A task was created from a value of the iterator passed to `Command::map`.
+    /// The batch took one of the initial values, and creates a task for it.
     InitialValueConsumed,
-    /// The iterator passed to `Command::map` has no more values.
+    /// There are no more initial values.
     InitialValuesExhausted,
     TaskFinished(Box<TaskResult>),
     BatchExited(RunResult),
 }
 
 impl Tasks {
+    /// Starts a batch that runs one task for each initial value, and then one for each value passed to [`Tasks::add`].
     pub(super) fn start(
-        batch: BatchSpec,
+        batch: BatchDefinition,
         batch_dir: Option<&Path>,
-        values: Box<dyn Iterator<Item = ValueRow> + Send>,
+        initial_values: Box<dyn Iterator<Item = ValueRow> + Send>,
     ) -> Result<Self, Error> {
         let (event_sender, events) = mpsc::sync_channel(MAX_BUFFERED_RESULTS);
         let (value_sender, added_values) = mpsc::channel();
         let consumed_sender = event_sender.clone();
         let exhausted_sender = event_sender.clone();
         let exit_sender = event_sender.clone();
-        let values = values.inspect(move |_| drop(consumed_sender.send(CommandBatchEvent::InitialValueConsumed)));
+        let initial_values =
+            initial_values.inspect(move |_| drop(consumed_sender.send(CommandBatchEvent::InitialValueConsumed)));
         // An empty iterator that sends an event when it is reached, which happens after the last initial value.
         let exhaustion_notifier =
             std::iter::once_with(move || drop(exhausted_sender.send(CommandBatchEvent::InitialValuesExhausted)))
                 .filter_map(|()| None);
-        let rows: ValueRows = Box::new(values.chain(exhaustion_notifier).chain(added_values).map(Ok));
+        let all_values: ValueRows = Box::new(initial_values.chain(exhaustion_notifier).chain(added_values).map(Ok));
         let reporter = Box::new(TaskResultReporter(event_sender));
-        let options = EngineOptions { dynamic_values: Some(rows), ..EngineOptions::default() };
-        let runner = BatchRunner::create(batch, batch_dir, options).map_err(to_public_error)?;
+        let options = EngineOptions { dynamic_values: Some(all_values), ..EngineOptions::default() };
+        let runner = BatchRunner::create(batch, batch_dir, options).map_err(to_error_with_legacy_kind)?;
         let batch = Batch::from_runner(&runner);
         let batch_thread =
             runner.spawn(reporter, move |result| drop(exit_sender.send(CommandBatchEvent::BatchExited(result))))?;
@@ -96,27 +98,29 @@ impl Tasks {
 
     /// Downloads the files that finished tasks left on their hosts, like `titan fetch`.
     ///
-    /// Returns the new subdirectories of `directory`, one per attempt. The failed attempts of completed tasks are
-    /// skipped unless the command has a checkpoint.
+    /// Returns the new subdirectories of `destination_dir`, one per attempt. If a task eventually succeeded, its failed
+    /// attempts are skipped, unless the command has a checkpoint.
     ///
     /// # Errors
     /// Fails if a host cannot be reached or a file cannot be written. The other files are still downloaded.
-    pub fn fetch(&self, directory: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
-        self.batch.fetch(directory.as_ref())
+    pub fn fetch(&self, destination_dir: impl AsRef<Path>) -> Result<Vec<PathBuf>, Error> {
+        self.batch.fetch(destination_dir.as_ref())
     }
 
     /// Returns the warnings that `titan map` would print for the results so far.
     ///
-    /// They cover conflicts, outputs that were not written, files that were not downloaded, and problems with hosts or
-    /// the Python environment. Tasks are numbered from 1 in submission order. The text is meant for people, and may
-    /// change between versions.
+    /// They cover conflicting writes to a file, outputs that were not written, files that were not downloaded, and
+    /// problems with hosts or the Python environment. Tasks are numbered from 1 in submission order. The text is meant
+    /// for people, and may change between versions.
     ///
-    /// Stale files among the outputs are reported only after the iterator has returned all results.
+    /// Stale files, which match a declared output but predate the batch, are reported only after the iterator has
+    /// returned all results.
     ///
     /// # Errors
     /// Fails if the batch directory cannot be read.
     pub fn warnings(&self) -> Result<Vec<String>, Error> {
-        self.batch.all_warnings(self.pending_count == 0 && !self.has_more_initial_values)
+        let is_idle = self.pending_count == 0 && !self.has_more_initial_values;
+        self.batch.all_warnings(is_idle)
     }
 }
 
@@ -134,7 +138,7 @@ impl Iterator for Tasks {
                 CommandBatchEvent::InitialValuesExhausted => self.has_more_initial_values = false,
                 CommandBatchEvent::TaskFinished(result) => {
                     self.pending_count -= 1;
-                    // Only a task that was cancelled by the stopping batch is unsuccessful without a reason.
+                    // An unsuccessful task that has no failure reason was cancelled because the batch is stopping.
                     self.is_stopping |= !result.is_completed && result.reason.is_none();
                     return Some(Ok(*result));
                 }
@@ -143,7 +147,7 @@ impl Iterator for Tasks {
                     self.has_more_initial_values = false;
                     self.value_sender = None;
                     self.is_stopping = false;
-                    return result.err().map(|error| Err(to_public_error(error)));
+                    return result.err().map(|error| Err(to_error_with_legacy_kind(error)));
                 }
             }
         }
@@ -171,6 +175,7 @@ impl ResultReporter for TaskResultReporter {
         false
     }
 
+    /// Reads the task's output from `spool`, the on-disk store of task results, and sends the result to the program.
     fn on_task_finished(&mut self, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
         let result = TaskResult::read(record, spool)?;
         // Sending fails only if the program has dropped its `Tasks`.

@@ -8,7 +8,7 @@ use titan_platform::sync::lock;
 /// Maximum number of stored warnings. Any further warnings are dropped.
 const MAX_WARNINGS: usize = 1_000;
 
-/// A front end that stores warnings instead of printing them.
+/// Stores the warnings that `titan_lifecycle` reports, so that the program can read them later.
 #[derive(Debug, Default)]
 pub(super) struct WarningCollector(Mutex<Vec<String>>);
 

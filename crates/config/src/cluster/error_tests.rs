@@ -377,9 +377,11 @@ fn following_hint_makes_file_valid() {
         assert!(error.contains(hint), "{invalid_line}: no '{hint}' in:\n{error}");
         super::tests::parse(&host_table(fixed_line));
     }
-    // Older versions of Titan accepted `memory = 32`. It must still parse when a batch that they started is resumed.
-    let parse_lenient = |line| Cluster::parse_accepted(&host_table(line), Path::new("cluster.toml"), Trust::Named);
-    assert_eq!(parse_lenient("memory = 32").unwrap().hosts[0].memory, Some(32));
+    // Older versions of Titan accepted `memory = 32`, so it must still parse when a batch that they started is resumed.
+    // A resume uses `parse_accepted`, which skips the newer checks. `Trust::Named` marks the file as trusted, like one
+    // that the user named explicitly.
+    let parse_on_resume = |line| Cluster::parse_accepted(&host_table(line), Path::new("cluster.toml"), Trust::Named);
+    assert_eq!(parse_on_resume("memory = 32").unwrap().hosts[0].memory, Some(32));
     for (invalid_line, hint, fixed_line) in [
         ("local = yes", "use true", "local = true"),
         ("local = True", "use true", "local = true"),

@@ -14,7 +14,7 @@ pub(super) enum RowParseResult {
     /// A quoted cell continues on the next line.
     Incomplete,
     /// The row has quotes that do not enclose an entire cell.
-    Unbalanced,
+    MisplacedQuotes,
 }
 
 /// An incremental parser for a row that may span multiple lines.
@@ -82,7 +82,7 @@ impl QuotedRowParser {
             self.cell_len += bytes_written;
             let ReadFieldResult::Field { record_end } = result else { continue };
             if !self.finish_cell(&line[..offset - 1]) || (record_end && offset < line.len()) {
-                return RowParseResult::Unbalanced;
+                return RowParseResult::MisplacedQuotes;
             }
             if record_end {
                 return RowParseResult::Complete(std::mem::take(&mut self.cells));
@@ -148,8 +148,8 @@ mod tests {
 
     #[test]
     fn detects_unbalanced_and_unclosed_quotes() {
-        assert_eq!(parse_lines(&[r#""a" or "b",c"#]), RowParseResult::Unbalanced);
-        assert_eq!(parse_lines(&[r#""a"b,c"#]), RowParseResult::Unbalanced);
+        assert_eq!(parse_lines(&[r#""a" or "b",c"#]), RowParseResult::MisplacedQuotes);
+        assert_eq!(parse_lines(&[r#""a"b,c"#]), RowParseResult::MisplacedQuotes);
         assert_eq!(parse_lines(&[r#""a,b"#]), RowParseResult::Incomplete);
         // After a reset, the discarded row does not affect the next one.
         let mut parser = QuotedRowParser::new(b',', TRIM_CELLS);

@@ -154,8 +154,8 @@ impl<R: SkipRead> InputChunks<R> {
 
     /// Moves past the header and returns its length in bytes. Fails if the stream is UTF-16 text.
     fn read_header(&mut self) -> io::Result<u64> {
-        let is_lines_or_csv =
-            self.rules.record_format == RecordFormat::lines() || self.rules.record_format.lookbehind_bytes().is_none();
+        let is_lines_or_csv = self.rules.record_format == RecordFormat::lines()
+            || matches!(self.rules.record_format, RecordFormat::Csv { .. });
         let may_have_bom = is_lines_or_csv && matches!(self.scanner.peek(1)?, [0xfe | 0xff]);
         if may_have_bom && matches!(self.scanner.peek(2)?, [0xff, 0xfe] | [0xfe, 0xff]) {
             return Err(io::Error::other("UTF-16 text cannot be split; convert it with: iconv -f UTF-16 -t UTF-8"));

@@ -89,7 +89,7 @@ impl TableReader {
         for line in continuation_lines.into_iter().rev() {
             self.pushed_back_lines.push_front(line);
         }
-        self.splitter.split_unbalanced(line).map_err(|error| self.line_reader.error_at(line_number, error))
+        self.splitter.split_with_invalid_quotes(line).map_err(|error| self.line_reader.error_at(line_number, error))
     }
 
     /// Reads the next row and resizes it to the width of the header, if there is one.
@@ -150,7 +150,7 @@ impl CellSplitter {
     pub(super) fn split(&mut self, row_text: &[u8]) -> Result<ValueRow, RowError> {
         match self.start_row(row_text) {
             RowParseResult::Complete(cells) => Ok(cells),
-            RowParseResult::Incomplete | RowParseResult::Unbalanced => self.split_unbalanced(row_text),
+            RowParseResult::Incomplete | RowParseResult::MisplacedQuotes => self.split_with_invalid_quotes(row_text),
         }
     }
 
@@ -164,11 +164,12 @@ impl CellSplitter {
     fn continue_row(&mut self, line: &[u8]) -> RowParseResult {
         self.quoted_parser
             .as_mut()
-            .map_or(RowParseResult::Unbalanced, |quoted_parser| quoted_parser.push_line(line.to_vec()))
+            .map_or(RowParseResult::MisplacedQuotes, |quoted_parser| quoted_parser.push_line(line.to_vec()))
     }
 
-    /// Splits a line with unbalanced quotes by treating them as ordinary characters. Fails for [`QuoteMode::Strict`].
-    fn split_unbalanced(&mut self, line: &[u8]) -> Result<ValueRow, RowError> {
+    /// Splits a line with unclosed or misplaced quotes by treating them as ordinary characters. Fails for
+    /// [`QuoteMode::Strict`].
+    fn split_with_invalid_quotes(&mut self, line: &[u8]) -> Result<ValueRow, RowError> {
         self.quoted_parser.iter_mut().for_each(QuotedRowParser::reset);
         match self.column_format.quote_mode {
             QuoteMode::Strict(separator) => {

@@ -55,7 +55,7 @@ pub(super) struct DaemonHandle {
     /// Sends keepalives, so that the daemon does not time out while the handover waits for tasks or for other hosts.
     _keepalive: JoinSet<()>,
     /// Size of the agent binary if it had to be uploaded, and otherwise 0.
-    agent_upload_bytes: u64,
+    agent_binary_upload_bytes: u64,
     listener: ListenerInfo,
     /// How far the host's clock is ahead of the local one.
     clock_skew_ms: i128,
@@ -66,7 +66,7 @@ pub(super) struct DaemonHandle {
 pub struct ConnectivitySurvey {
     /// Each host, paired with the hosts to which it cannot connect.
     pub unreachable_peers: Vec<(String, Vec<String>)>,
-    pub replicas: Vec<String>,
+    pub manager_host_names: Vec<String>,
 }
 
 /// Checks which hosts can connect to each other. Starts temporary daemons for the check, and then removes them.
@@ -83,7 +83,7 @@ pub async fn survey_connectivity(cluster: &Cluster, report: ReportFn<'_>) -> Res
         .map(|(id, peers)| (host_name(id), peers.keys().copied().map(host_name).collect()));
     Ok(ConnectivitySurvey {
         unreachable_peers: unreachable_peers.collect(),
-        replicas: daemons.replicas.iter().copied().map(host_name).collect(),
+        manager_host_names: daemons.replicas.iter().copied().map(host_name).collect(),
     })
 }
 
@@ -208,8 +208,8 @@ impl DaemonSet {
     }
 
     /// Returns the size of the agent upload to each host.
-    pub(super) fn agent_upload_bytes(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.handles.iter().map(|handle| (handle.host.name.as_str(), handle.agent_upload_bytes))
+    pub(super) fn agent_binary_upload_bytes(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.handles.iter().map(|handle| (handle.host.name.as_str(), handle.agent_binary_upload_bytes))
     }
 
     /// Persists the configuration on all daemons. Returns the record that must be written to commit the handover.
@@ -290,11 +290,11 @@ impl DaemonHandle {
             host.advertise().and_then(|advertise| advertise.port).map(|port| Ports { first: port, last: port });
         let listener: ListenerInfo = connection.call(&DaemonCall::Listen { ports: ports.or(advertised_ports) }).await?;
         let clock_skew_ms = i128::from(listener.now_ms) - i128::from(now_ms());
-        let agent_upload_bytes = connection.link.stats.sent_bytes.unwrap_or(0);
+        let agent_binary_upload_bytes = connection.link.stats.sent_bytes.unwrap_or(0);
         let connection = Arc::new(Mutex::new(connection));
         let mut keepalive = JoinSet::new();
         keepalive.spawn(boxed(send_keepalives(Arc::clone(&connection))));
-        Ok(Self { host, connection, _keepalive: keepalive, agent_upload_bytes, listener, clock_skew_ms })
+        Ok(Self { host, connection, _keepalive: keepalive, agent_binary_upload_bytes, listener, clock_skew_ms })
     }
 
     /// Returns the description of this daemon that its peers need in order to connect to it.

@@ -308,7 +308,7 @@ mod tests {
     fn result_accepted(attempt_number: u32) -> JournalEntry {
         let task = TaskId { job: JobId(0), index: attempt_number };
         let content = if attempt_number == 1 { b"one" } else { b"two" };
-        let summary = ResultSummary { size_bytes: 3, crc: crc32fast::hash(content), compute_us: 0 };
+        let summary = ResultSummary { size_bytes: 3, crc: crc32fast::hash(content), run_time_us: 0 };
         let accepted =
             AcceptedResult { task, attempt: attempt(attempt_number), host: HostId(0), process: None, summary };
         JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted), at_ms: 0 }

@@ -167,7 +167,7 @@ impl BatchClient {
         let daemons = &handover.daemons;
         directory.journal().append_and_flush(
             daemons
-                .agent_upload_bytes()
+                .agent_binary_upload_bytes()
                 .chain([(daemons.first_replica_host(), uploaded_bytes)])
                 .filter_map(traffic_entry),
             None,

@@ -185,18 +185,19 @@ impl BatchClient {
     /// Removes a batch from its hosts, and makes it local again. Returns the hosts that may still have a copy.
     pub async fn release_from_hosts(&self, detach_record: &DetachRecord) -> Vec<String> {
         let mut detach_record = detach_record.clone();
-        let mut last_removal_failures = None;
+        // The hosts that the latest removal could not reach, or `None` before the first removal.
+        let mut last_unreachable_hosts = None;
         // Another process may add a host at any time, so repeat the removal until the stored record lists no new hosts.
         let unreachable_hosts = loop {
             let has_added_hosts = |latest: &DetachRecord| {
                 latest.secret == detach_record.secret && latest.workers.len() > detach_record.workers.len()
             };
-            match (DetachRecord::read(&self.batch.path).filter(has_added_hosts), last_removal_failures) {
+            match (DetachRecord::read(&self.batch.path).filter(has_added_hosts), last_unreachable_hosts) {
                 (None, Some(unreachable_hosts)) => break unreachable_hosts,
                 (latest, _) => detach_record = latest.unwrap_or(detach_record),
             }
             // An adopted batch was started by another machine, and only that machine removes the batch from the hosts.
-            last_removal_failures = Some(if detach_record.adopted_id.is_some() {
+            last_unreachable_hosts = Some(if detach_record.adopted_id.is_some() {
                 Vec::new()
             } else {
                 self.remove_from_hosts(&detach_record).await
@@ -209,8 +210,9 @@ impl BatchClient {
     /// Removes the *leftovers*: the copies of the batch that [`BatchClient::release_from_hosts`] or a failed handover
     /// left on the hosts. Returns the hosts that are still unreachable.
     pub async fn remove_leftovers(&self) -> Vec<String> {
-        // Read the leftovers, the lock and the record in this order, so that the daemons of a handover that commits
-        // concurrently are never mistaken for leftovers.
+        // A handover records its daemons as leftovers until it commits. Read the leftovers first, then the handover
+        // lock, then the active detach record. In this order, the daemons of a handover that commits concurrently are
+        // never mistaken for leftovers.
         let batch_dir = &self.batch.path;
         let mut remaining_hosts = Vec::new();
         let leftovers = DetachRecord::read_leftovers(batch_dir);

@@ -137,12 +137,12 @@ impl RaftGroup {
             calls.spawn(async move { (query_replica(&connector, &host, &daemon_name).await, host.name) });
         }
         let mut responses = PollResponses { best_replica: None, host_errors: SortedMap::new() };
-        let mut should_start_workers = false;
+        let mut should_announce_handover = false;
         let mut deadline = LaunchDeadline::after(self.detach_record.ssh.start_timeout * 2);
         while let Ok(Some(Ok((response, host)))) = deadline.run(calls.join_next()).await {
             match response {
-                Ok((connection, status, was_newly_started)) => {
-                    should_start_workers |= was_newly_started;
+                Ok((connection, status, was_unaware_of_handover)) => {
+                    should_announce_handover |= was_unaware_of_handover;
                     // Time spent at password prompts normally extends the deadline. Once the leader has responded, use
                     // a fixed deadline instead.
                     deadline = deadline.min(match is_leader(&status) {
@@ -154,9 +154,10 @@ impl RaftGroup {
                 Err(error) => drop(responses.host_errors.insert(host, error.to_string())),
             }
         }
-        if should_start_workers {
-            // A replica did not know yet that the batch was detached, so the client that detached it was killed before
-            // it notified the daemons. Notify the daemons that are not replicas too.
+        if should_announce_handover {
+            // The client that handed the batch over to the hosts must have been killed before it notified the daemons.
+            // `query_replica` notifies only replicas, so notify the other daemons here. For a daemon that is already
+            // running, `Start` only announces that the handover is committed.
             let _ = timeout(
                 ELECTION_GRACE_PERIOD,
                 self.call_each::<bool>(self.detach_record.workers.iter(), &DaemonCall::Start),
@@ -302,8 +303,9 @@ impl ReplicaGroup for RaftGroup {
             loop {
                 let (DaemonConnection { mut link }, status, host_errors) = self.poll_replicas().await?;
                 let group = group_progress(&status, &host_errors);
-                // A replica has a progress report only if the leader has just responded, so the request will not be
-                // queued at a suspended leader.
+                // A follower fetches the progress report from the leader for each status query, so a report proves that
+                // the leader is responsive. Without this check, the request could wait in the socket of a suspended
+                // leader.
                 if status.leader.is_some() && status.progress_json.is_some() {
                     let mut stream = waiter.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
                     if !files.is_empty() {
@@ -402,17 +404,17 @@ impl PollResponses {
     }
 }
 
-/// Queries the status of one replica, and starts the replica if necessary. The returned flag is `true` if the replica
-/// did not know yet that the batch was detached.
+/// Notifies one replica that the handover of the batch to its hosts is committed, which starts the replica if
+/// necessary. Then queries its status. The returned flag is `true` if the replica had not been notified before.
 async fn query_replica(
     connector: &DaemonConnector,
     host: &Host,
     daemon_name: &str,
 ) -> Result<(DaemonConnection, ReplicaStatus, bool), CallError> {
     let mut connection = connector.connect(host, daemon_name).await?;
-    let was_newly_started = connection.call(&DaemonCall::Start).await?;
+    let was_unaware_of_handover = connection.call(&DaemonCall::Start).await?;
     let status = connection.call(&DaemonCall::Describe).await?;
-    Ok((connection, status, was_newly_started))
+    Ok((connection, status, was_unaware_of_handover))
 }
 
 fn is_leader(status: &ReplicaStatus) -> bool {

@@ -206,7 +206,7 @@ mod tests {
     }
 
     fn result_accepted() -> JournalEntry {
-        let summary = ResultSummary { size_bytes: 0, crc: 0, compute_us: 0 };
+        let summary = ResultSummary { size_bytes: 0, crc: 0, run_time_us: 0 };
         let result = AcceptedResult { task: TASK, attempt: ATTEMPT, host: HostId(0), process: None, summary };
         JournalEntry::Manager { record: ManagerRecord::ResultAccepted(result), at_ms: 0 }
     }

@@ -61,8 +61,8 @@ pub(super) struct LeaderContext {
 
 /// Runs the batch during each term in which this replica is the leader. Waits forever if the daemon is not a replica.
 pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
-    let raft_result = daemon.raft.subscribe().wait_for(Option::is_some).await.map(|raft| raft.clone());
-    let raft = raft_result.ok().flatten().expect("the daemon holds the sender");
+    let wait_result = daemon.raft.subscribe().wait_for(Option::is_some).await.map(|raft| raft.clone());
+    let raft = wait_result.ok().flatten().expect("the daemon holds the sender");
     loop {
         let leadership = raft.wait_for_leadership().await;
         let _ = std::fs::remove_dir_all(daemon.directory.work_dir());

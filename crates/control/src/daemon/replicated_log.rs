@@ -22,8 +22,8 @@ pub(super) struct ReplicatedLog {
     leadership: Leadership,
     commit_status: watch::Receiver<CommitStatus>,
     buffer: Mutex<ProposalBuffer>,
-    /// The version of the storage format with which the batch was started. Other replicas may still run the release of
-    /// Titan that started the batch, so entries that this version does not support are omitted.
+    /// The version of the storage format with which the batch was started. Journal entries that this format does not
+    /// support are omitted, because other replicas may still run the release of Titan that started the batch.
     format_version: u8,
 }
 

@@ -59,8 +59,8 @@ async fn restart_unreachable_daemons(
     let connector = DaemonConnector::new(&daemon.transport, ssh_hosts.clone(), &ssh).map_err(io::Error::other)?;
     let mut restarts = JoinSet::new();
     for id in due_peers {
-        // The long initial `retry_at` stays in effect only for a host that is skipped below. After a login, it is
-        // replaced according to the result.
+        // A host that is skipped below cannot be restarted over ssh, so it gets the same long delay as after a refused
+        // login. For every other host, the result of the restart attempt overwrites `retry_at`.
         backoffs
             .entry(id)
             .or_insert(RestartBackoff { delay: PROBE_INTERVAL, retry_at: Instant::now() + REFUSED_LOGIN_BACKOFF });

@@ -26,8 +26,8 @@ const FLAPPING_SESSION_COUNT: u32 = 3;
 pub(crate) struct RelaunchPolicy {
     /// The agents' lease, which is also how long a flapping host is retried.
     pub lease: Duration,
-    /// Whether to wait for hosts that are unreachable at the start.
-    pub waits_for_initial_hosts: bool,
+    /// Whether to keep retrying hosts that have never been reachable.
+    pub waits_for_initially_unreachable_hosts: bool,
     /// How long transient errors are retried for a host that has never joined.
     pub start_timeout: Duration,
 }
@@ -72,15 +72,15 @@ impl RelaunchBackoff {
     /// decides when the batch has been without hosts for too long.
     ///
     /// A host that has never joined is not retried after a rejection. After other errors, it is retried indefinitely if
-    /// `waits_for_initial_hosts` is set. Otherwise only transient and busy errors are retried, for up to
+    /// `waits_for_initially_unreachable_hosts` is set. Otherwise only transient and busy errors are retried, for up to
     /// `start_timeout`.
     pub(crate) fn next_delay(
         &mut self,
         now: Instant,
         error_kind: LaunchErrorKind,
-        RelaunchPolicy { lease, waits_for_initial_hosts, start_timeout }: RelaunchPolicy,
+        RelaunchPolicy { lease, waits_for_initially_unreachable_hosts, start_timeout }: RelaunchPolicy,
     ) -> Option<Duration> {
-        let waits_for_host = self.has_joined || waits_for_initial_hosts;
+        let waits_for_host = self.has_joined || waits_for_initially_unreachable_hosts;
         let streak = self.streak.get_or_insert(FailureStreak { started_at: now, next_delay: INITIAL_DELAY });
         let streak_duration = now.duration_since(streak.started_at);
         let is_flapping =
@@ -109,7 +109,7 @@ mod tests {
     const LEASE: Duration = Duration::from_secs(60);
     const START_TIMEOUT: Duration = Duration::from_secs(30);
     const DEFAULT_POLICY: RelaunchPolicy =
-        RelaunchPolicy { lease: LEASE, waits_for_initial_hosts: false, start_timeout: START_TIMEOUT };
+        RelaunchPolicy { lease: LEASE, waits_for_initially_unreachable_hosts: false, start_timeout: START_TIMEOUT };
 
     #[test]
     fn new_host_is_retried_only_if_busy_or_policy_waits() {
@@ -119,7 +119,7 @@ mod tests {
             RelaunchBackoff::default().next_delay(
                 now,
                 LaunchErrorKind::Unreachable,
-                RelaunchPolicy { waits_for_initial_hosts: true, ..DEFAULT_POLICY }
+                RelaunchPolicy { waits_for_initially_unreachable_hosts: true, ..DEFAULT_POLICY }
             ),
             Some(INITIAL_DELAY)
         );
@@ -166,7 +166,7 @@ mod tests {
             backoff.next_delay(
                 Instant::now(),
                 LaunchErrorKind::Permanent,
-                RelaunchPolicy { waits_for_initial_hosts: true, ..DEFAULT_POLICY }
+                RelaunchPolicy { waits_for_initially_unreachable_hosts: true, ..DEFAULT_POLICY }
             ),
             None
         );
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn rejection_is_retried_only_if_host_has_joined_before() {
         let now = Instant::now();
-        let waiting_policy = RelaunchPolicy { waits_for_initial_hosts: true, ..DEFAULT_POLICY };
+        let waiting_policy = RelaunchPolicy { waits_for_initially_unreachable_hosts: true, ..DEFAULT_POLICY };
         assert_eq!(
             RelaunchBackoff::default().next_delay(now, LaunchErrorKind::Rejected, waiting_policy),
             None,

@@ -188,7 +188,7 @@ impl<'a> BatchCore<'a> {
     /// Returns the spool file that must be synced before `record` is committed, if any.
     fn result_file_to_sync(&self, record: &ManagerRecord) -> Option<PathBuf> {
         let is_cheap_to_recompute =
-            |summary: &ResultSummary| Duration::from_micros(summary.compute_us) < MIN_COMPUTE_TIME_TO_SYNC;
+            |summary: &ResultSummary| Duration::from_micros(summary.run_time_us) < MIN_COMPUTE_TIME_TO_SYNC;
         match record {
             // An outcome without a process belongs to a kernel task.
             ManagerRecord::TaskFinished { outcome, summary: Some(summary) }

@@ -262,7 +262,7 @@ impl AgentConnection {
         match command {
             // The agent keeps triggering new messages without reading them.
             WorkerCommand::Send(_) | WorkerCommand::Start(_)
-                if self.worker_session.session.queue_len() > MAX_QUEUED_MESSAGES =>
+                if self.worker_session.session.backlog_frame_count() > MAX_QUEUED_MESSAGES =>
             {
                 return Err(protocol_violation(format!(
                     "the agent is not reading messages ({MAX_QUEUED_MESSAGES} queued)"
@@ -315,7 +315,7 @@ impl AgentConnection {
                         FrameContent::Message(other) => {
                             return Err(protocol_violation(format!("unexpected first message {other:?}")));
                         }
-                        FrameContent::Heartbeat => {}
+                        FrameContent::NoMessage => {}
                     }
                 }
                 Some(WireItem::Goodbye) => {
@@ -454,7 +454,7 @@ impl AgentConnection {
                         self.emit_messages(messages).await;
                     }
                 }
-                FrameContent::Heartbeat => {}
+                FrameContent::NoMessage => {}
             }
         }
         Ok(())

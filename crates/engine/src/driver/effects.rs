@@ -87,7 +87,7 @@ impl BatchDriver<'_> {
 
     /// Reports an attempt as completed with an empty result.
     fn complete_without_running(&mut self, worker: WorkerId, attempt: AttemptId) {
-        let empty_result = ResultSummary { size_bytes: 0, crc: crc32fast::hash(b""), compute_us: 0 };
+        let empty_result = ResultSummary { size_bytes: 0, crc: crc32fast::hash(b""), run_time_us: 0 };
         self.inject_outcome(worker, attempt, AttemptOutcome::Completed(empty_result));
     }
 
@@ -105,7 +105,7 @@ impl BatchDriver<'_> {
     fn send_to_worker(&mut self, worker: WorkerId, message: ToAgent) {
         match message {
             // The manager starts every task with this payload. `start_attempt` substitutes the task's real one.
-            ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::JobKernel } => {
+            ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Kernel } => {
                 self.start_attempt(worker, attempt, task, attempt_count);
             }
             ToAgent::Recall { attempt } if self.staging.withdraw(attempt) => {
@@ -159,7 +159,7 @@ impl BatchDriver<'_> {
         let has_single_slot = handle.slots == 1;
         self.core.sinks.on_attempt_started(attempt, task);
         let job_tasks = superseded_job_tasks.as_ref().unwrap_or(&self.job_tasks[task.job.0 as usize]);
-        let identity = job_tasks.identity(task.index);
+        let partial_identity = job_tasks.identity(task.index);
         let files = job_tasks.files(task.index);
         match job_tasks.payload(task.index) {
             TaskPayload::Command(command) => {
@@ -174,13 +174,13 @@ impl BatchDriver<'_> {
                     command,
                     files,
                     has_shared_inputs,
-                    identity,
+                    partial_identity,
                 };
                 if let Some(staged) = self.staging.stage(request) {
                     self.dispatch_staged(staged);
                 }
             }
-            _ if files.is_ok() && self.try_reuse_outputs(task, identity.as_slice()) => {
+            _ if files.is_ok() && self.try_reuse_outputs(task, partial_identity.as_slice()) => {
                 self.complete_without_running(worker, attempt);
             }
             payload => match files {

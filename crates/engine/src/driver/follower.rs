@@ -13,7 +13,7 @@ use titan_manager::journal::{AddedHost, JournalEntry, OutputCaveat, OutputNoteKi
 use titan_manager::{
     AcceptedResult, Backpressure, FinishReason, ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskOutcome,
 };
-use titan_project::files::CommittedVersions;
+use titan_project::files::SharedVersionIndex;
 use titan_proto::id::TaskId;
 use titan_store::shutdown::ShutdownReceiver;
 use tokio::sync::mpsc;
@@ -54,7 +54,7 @@ pub(crate) struct JournalFollower<'a> {
     core: BatchCore<'a>,
     job_tasks: Vec<Arc<dyn JobTasks>>,
     /// The versions of the output files that tasks have committed, with the notes on them.
-    committed_outputs: CommittedVersions,
+    committed_outputs: SharedVersionIndex,
     /// When each task finished on its host. A task is removed once its outcome is delivered.
     task_finished_at_ms: SortedMap<TaskId, u64>,
     /// When the leader wrote the record that is currently being replayed.
@@ -68,7 +68,7 @@ impl<'a> JournalFollower<'a> {
     pub(crate) fn new(
         core: BatchCore<'a>,
         job_tasks: Vec<Arc<dyn JobTasks>>,
-        committed_outputs: CommittedVersions,
+        committed_outputs: SharedVersionIndex,
     ) -> Self {
         Self {
             core,

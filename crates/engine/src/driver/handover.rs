@@ -127,8 +127,8 @@ impl BatchDriver<'_> {
         })
     }
 
-    /// Undoes the steps of a handover: restores the read-ahead limit on values, and stops draining hosts. A request that
-    /// is still waiting for its reply is rejected.
+    /// Undoes the steps of a handover: restores the read-ahead limit on values, and stops draining hosts. A request
+    /// that is still waiting for its reply is rejected.
     fn abandon_handover(&mut self) {
         if let HandoverPhase::ReadingValues { reply, .. } | HandoverPhase::Draining { reply, .. } =
             std::mem::take(&mut self.handover)

@@ -300,8 +300,8 @@ impl<'a> BatchDriver<'a> {
         let mut host_events = Vec::new();
         let mut feed_events = Vec::new();
         let mut workers_dropped_at = None;
-        // Limits the wait for tasks if the manager stops them itself, as for `--halt`. If a signal or a client requested
-        // the stop, `stop_deadline` applies instead.
+        // Limits the wait for tasks if the manager stops them itself, as for `--halt`. If a signal or a client
+        // requested the stop, `stop_deadline` applies instead.
         let mut halt_deadline = None;
         while !self.is_finished() {
             let wakeup = self.core.manager.next_wakeup().map(|wakeup| self.core.clock.to_instant(wakeup));
@@ -338,7 +338,8 @@ impl<'a> BatchDriver<'a> {
                     halt_deadline = None;
                     self.handle_event(ManagerEvent::StopTimedOut);
                 }
-                // The first timeout drops the workers. A second one exits the loop even if the manager has not finished.
+                // The first timeout drops the workers. A second one exits the loop even if the manager has not
+                // finished.
                 () = sleep_until_deadline(stop_deadline) => match workers_dropped_at.replace(Instant::now()) {
                     None => self.drop_workers(),
                     Some(_) => break,
@@ -348,8 +349,8 @@ impl<'a> BatchDriver<'a> {
         LoopExit::Finished
     }
 
-    /// Cancels any unfinished tasks, finishes the sinks and shuts down the agents. If `is_aborted` is set, does not wait
-    /// for the sinks to write the remaining results.
+    /// Cancels any unfinished tasks, finishes the sinks and shuts down the agents. If `is_aborted` is set, does not
+    /// wait for the sinks to write the remaining results.
     async fn finish(
         mut self,
         join_set: JoinSet<()>,

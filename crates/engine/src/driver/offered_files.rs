@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 const MESSAGE_SPLIT_BYTES: usize = 256 << 10;
 /// Upper bound on the encoded size of a file entry, excluding its paths.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
-/// Maximum number of outstanding chunk requests. A well-behaved agent stays well below this limit.
-const MAX_PENDING_REQUESTS: usize = 1_024;
+/// Maximum number of chunk requests that wait to be read. A well-behaved agent stays well below this limit.
+const MAX_QUEUED_REQUESTS: usize = 1_024;
 
 /// The contents of a file chunk, or the error from reading it.
 pub(super) type ChunkResult = Result<Vec<u8>, OfferError>;
@@ -46,9 +46,9 @@ pub(crate) struct OfferedFiles {
     sent_job_sets: SortedSet<FileSetId>,
     /// The listings of the file sets that belong to a single attempt.
     attempt_listings: SortedMap<AttemptId, Arc<InputListing>>,
-    requests: VecDeque<BlobChunkRequest>,
+    queued_requests: VecDeque<BlobChunkRequest>,
     /// The stream ID and the result channel of the read that is in progress.
-    pending_read: Option<(u64, oneshot::Receiver<ChunkResult>)>,
+    active_read: Option<(u64, oneshot::Receiver<ChunkResult>)>,
 }
 
 #[derive(Debug)]
@@ -90,7 +90,7 @@ impl OfferedFiles {
         }
     }
 
-    /// Queues a request for a chunk. Fails if the chunk is too large or too many requests are outstanding.
+    /// Queues a request for a chunk. Fails if the chunk is too large or too many requests are queued.
     pub(crate) fn queue_request(
         &mut self,
         stream_id: u64,
@@ -98,10 +98,10 @@ impl OfferedFiles {
         offset: u64,
         length_bytes: u64,
     ) -> Result<(), OfferError> {
-        if self.requests.len() >= MAX_PENDING_REQUESTS || length_bytes > MAX_BLOB_CHUNK_BYTES {
+        if self.queued_requests.len() >= MAX_QUEUED_REQUESTS || length_bytes > MAX_BLOB_CHUNK_BYTES {
             return Err(OfferError::ExcessiveRequests);
         }
-        self.requests.push_back(BlobChunkRequest { stream_id, blob, offset, length_bytes });
+        self.queued_requests.push_back(BlobChunkRequest { stream_id, blob, offset, length_bytes });
         Ok(())
     }
 
@@ -110,18 +110,18 @@ impl OfferedFiles {
     ///
     /// This method is cancel safe.
     pub(crate) async fn next_chunk(&mut self, system: &dyn System, has_send_capacity: bool) -> (u64, ChunkResult) {
-        if self.pending_read.is_none()
+        if self.active_read.is_none()
             && has_send_capacity
-            && let Some(BlobChunkRequest { stream_id, blob, offset, length_bytes }) = self.requests.pop_front()
+            && let Some(BlobChunkRequest { stream_id, blob, offset, length_bytes }) = self.queued_requests.pop_front()
         {
             let source = self.blobs.get(&blob).map(|(source, _)| source.clone());
             let read = move || Ok(source.ok_or(OfferError::Withdrawn)?.read(blob, offset, length_bytes)?);
-            self.pending_read = Some((stream_id, run_blocking(system, read)));
+            self.active_read = Some((stream_id, run_blocking(system, read)));
         }
-        let Some((stream_id, receiver)) = &mut self.pending_read else { return std::future::pending().await };
+        let Some((stream_id, receiver)) = &mut self.active_read else { return std::future::pending().await };
         let stream_id = *stream_id;
         let chunk = receiver.await.unwrap_or_else(|error| Err(error.into()));
-        self.pending_read = None;
+        self.active_read = None;
         (stream_id, chunk)
     }
 }

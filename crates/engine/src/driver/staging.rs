@@ -20,7 +20,7 @@ use titan_project::files::chunk::{ChunkOptions, SplitCache, TaskChunk};
 use titan_project::files::contents::{InputHasher, InputListing};
 use titan_project::files::implied_dirs::ImpliedDirectories;
 use titan_project::files::view::InputView;
-use titan_project::files::{CommittedVersions, InputError, TaskFiles, listing};
+use titan_project::files::{InputError, SharedVersionIndex, TaskFiles, listing};
 use titan_project::snapshot::InputSnapshot;
 use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, CommandTask, VERSION_STORE_PATH};
 use titan_proto::files::{BlobId, CACHE_REQUEST_PATH, FileEntry, FileEntryKind, FileSetId};
@@ -38,8 +38,8 @@ use crate::tasks::TaskError;
 
 /// Maximum number of passes over an attempt's inputs. A pass can fail if the files are modified concurrently.
 const MAX_READ_PASSES: u32 = 4;
-/// When inputs are read again, in a later pass or a later attempt, only files that stay in place for this long are
-/// listed. The delay is multiplied by the number of retries.
+/// Delay between two scans of the inputs when they are read again, in a later pass or a later attempt. Only files that
+/// exist in both scans are listed. The delay is multiplied by the number of retries.
 const SETTLE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum multiplier of `SETTLE_DELAY`.
 const MAX_SETTLE_FACTOR: u32 = 10;
@@ -69,7 +69,7 @@ struct StagingContext {
     /// Caches the chunk boundaries of input files that are split among tasks.
     split_cache: SplitCache,
     /// The versions of the output files that tasks have committed so far.
-    committed_outputs: CommittedVersions,
+    committed_outputs: SharedVersionIndex,
     journal: BatchJournal,
     /// Limits how many threads read files at once.
     read_permits: Semaphore,
@@ -90,8 +90,8 @@ pub(crate) struct StagingRequest {
     pub command: Box<CommandTask>,
     pub files: Result<TaskFiles, TaskError>,
     pub has_shared_inputs: bool,
-    /// Hash that identifies the task, excluding the contents of its inputs.
-    pub identity: Option<BlobId>,
+    /// Hash of the task without the contents of its inputs. Staging adds those contents to form the task's identity.
+    pub partial_identity: Option<BlobId>,
 }
 
 /// The result of staging an attempt.
@@ -123,7 +123,7 @@ impl TaskStaging {
         project_root: PathBuf,
         directory: &BatchDir,
         snapshot: Result<InputSnapshot, Arc<InputError>>,
-        committed_outputs: CommittedVersions,
+        committed_outputs: SharedVersionIndex,
         always_hash_inputs: bool,
     ) -> Self {
         let (staged_tx, staged_rx) = mpsc::unbounded_channel();
@@ -166,17 +166,16 @@ impl TaskStaging {
             mut command,
             ..
         } = request;
-        let identity = request.identity.map(|identity| {
-            self.context
-                .snapshot
-                .as_ref()
-                .map_or(identity, |snapshot| snapshot.combine_with_environment(task.job, identity))
+        let partial_identity = request.partial_identity.map(|partial_identity| {
+            self.context.snapshot.as_ref().map_or(partial_identity, |snapshot| {
+                snapshot.combine_with_python_environment(task.job, partial_identity)
+            })
         });
         let to_staged =
             move |identities, prepared_start| StagedAttempt { worker, attempt, task, identities, prepared_start };
         let files = match request.files.and_then(|files| self.check_collisions(files)) {
             Ok(files) => files,
-            Err(error) => return Some(to_staged(Vec::from_iter(identity), Err(error))),
+            Err(error) => return Some(to_staged(Vec::from_iter(partial_identity), Err(error))),
         };
         command.outputs = files.outputs.iter().map(|output| output.pattern.clone()).collect();
         let output_check = OutputCheck::new(&files);
@@ -188,7 +187,8 @@ impl TaskStaging {
         let has_task_inputs = !files.inputs.is_empty() || !files.input_jobs.is_empty() || files.chunk.is_some();
         let reads_files = has_task_inputs || has_shared_inputs || checkpoint_archive.is_some();
         if !reads_files && ImpliedDirectories::for_outputs(&files.outputs).is_empty() {
-            let staged = to_staged(Vec::from_iter(identity), Ok(to_prepared_start(command, Vec::new())));
+            // Without input files, the partial identity is the task's complete identity.
+            let staged = to_staged(Vec::from_iter(partial_identity), Ok(to_prepared_start(command, Vec::new())));
             let must_wait = has_single_slot && self.pending.values().any(|pending_worker| *pending_worker == worker);
             if !must_wait {
                 return Some(staged);
@@ -200,20 +200,24 @@ impl TaskStaging {
         self.spawn(attempt, worker, has_single_slot || !reads_files || files.chunk.is_some(), async move {
             let input_view = InputView::for_task(task, &files, &context.committed_outputs.lock());
             // This reserved entry asks the agent to send the task's cache directories back with its outputs.
-            let cache_request = input_view.forwards_caches.then(|| FileEntry::directory(CACHE_REQUEST_PATH.to_vec()));
+            let cache_request =
+                input_view.must_send_back_caches.then(|| FileEntry::directory(CACHE_REQUEST_PATH.to_vec()));
             let prepare = async {
                 let job_file_set =
                     has_shared_inputs.then(|| context.list_shared_inputs(task.job, is_local)).transpose()?;
                 let is_first_attempt = attempt_count == 1 && attempt.epoch == Epoch(1);
-                let chunk_options =
-                    ChunkOptions { is_local, needs_identity: context.hasher.needs_identity(), is_first_attempt };
+                let chunk_options = ChunkOptions {
+                    is_local,
+                    needs_hash_for_reuse: context.hasher.needs_hash_for_reuse(),
+                    is_first_attempt,
+                };
                 let mut task_listing =
                     context.list_task_inputs(task, attempt_count, input_view, files.chunk, chunk_options).await?;
                 let job_listing = job_file_set.as_ref().map(|(_, listing)| &**listing);
-                let identities = identity
-                    .map(|identity| combine_identities(identity, job_listing, &task_listing))
+                let identities = partial_identity
+                    .map(|partial_identity| combine_identities(partial_identity, job_listing, &task_listing))
                     .unwrap_or_default();
-                task_listing.add_implied_directories(job_listing);
+                task_listing.move_implied_directories_to_entries(job_listing);
                 context.add_auxiliary_entries(task, &mut task_listing, is_local, checkpoint_archive).await?;
                 task_listing.entries.extend(cache_request);
                 let task_file_set =
@@ -255,7 +259,7 @@ impl TaskStaging {
     fn check_collisions(&self, files: TaskFiles) -> Result<TaskFiles, TaskError> {
         let mut literal_paths =
             files.outputs.iter().filter(|output| !output.pattern.is_glob).map(DeclaredOutput::declared_path);
-        match literal_paths.find(|path| self.context.committed_outputs.lock().is_contested(path)) {
+        match literal_paths.find(|path| self.context.committed_outputs.lock().has_task_conflict_at(path)) {
             Some(path) => Err(TaskError::ContestedOutput(path)),
             None => Ok(files),
         }
@@ -282,18 +286,18 @@ impl TaskStaging {
     }
 }
 
-/// Hashes a task's identity together with the identities of its inputs.
+/// Computes a task's identities by hashing its `partial_identity` together with the identities of its inputs.
 ///
 /// The first hash uses the identity of the job's shared inputs. One more follows for each alias of that identity, that
 /// is, each identity from an earlier batch that counts as equal.
 fn combine_identities(
-    task_identity: BlobId,
+    partial_identity: BlobId,
     job_listing: Option<&InputListing>,
     task_listing: &InputListing,
 ) -> Vec<BlobId> {
     let combine = |job_identity: Option<BlobId>| {
         let parts =
-            [job_identity, (!task_listing.entries.is_empty()).then_some(task_listing.identity), Some(task_identity)]
+            [job_identity, (!task_listing.entries.is_empty()).then_some(task_listing.identity), Some(partial_identity)]
                 .into_iter()
                 .flatten();
         BlobId(parts.fold(Sha256::new(), |hash, part| hash.chain_update(part.0)).finalize().into())
@@ -320,7 +324,7 @@ impl StagingContext {
         if let Some(chunk) = chunk {
             let chunk_listing = Arc::clone(self).list_chunk(chunk, chunk_options).await?;
             task_listing.extend_identity(&chunk_listing);
-            task_listing.append(chunk_listing);
+            task_listing.extend_entries(chunk_listing);
         }
         Ok(task_listing)
     }
@@ -337,7 +341,7 @@ impl StagingContext {
         if is_local
             && (self.references_project_files || task_listing.entries.iter().any(|entry| entry.blob().is_some()))
         {
-            let kind = FileEntryKind::Symlink { target: path_to_bytes(self.hasher.store.directory()).to_vec() };
+            let kind = FileEntryKind::Symlink { target: path_to_bytes(self.hasher.version_store.directory()).to_vec() };
             task_listing.entries.push(FileEntry { kind, ..FileEntry::directory(VERSION_STORE_PATH.to_vec()) });
         }
         if let Some(archive) = checkpoint_archive {
@@ -345,7 +349,8 @@ impl StagingContext {
             let destination = Some(CHECKPOINT_ARCHIVE_PATH.to_vec());
             let input_view =
                 InputView::from_inputs(vec![DeclaredInput { local_path, is_glob: false, prefix_len: 0, destination }]);
-            task_listing.append(Arc::clone(self).list_inputs(task, input_view, is_local, /* attempt_count */ 1).await?);
+            task_listing
+                .extend_entries(Arc::clone(self).list_inputs(task, input_view, is_local, /* attempt_count */ 1).await?);
         }
         Ok(())
     }
@@ -353,7 +358,7 @@ impl StagingContext {
     fn list_shared_inputs(&self, job: JobId, is_local: bool) -> Result<(FileSetId, Arc<InputListing>), TaskError> {
         let snapshot = self.snapshot.as_ref().map_err(|error| TaskError::Snapshot(Arc::clone(error)))?;
         let job = snapshot.first_job_with_same_inputs(job).unwrap_or(job);
-        let build_listing = || Arc::new(snapshot.listing(job, &self.project_root, &self.batch_dir, is_local));
+        let build_listing = || Arc::new(snapshot.build_listing(job, &self.project_root, &self.batch_dir, is_local));
         Ok((
             FileSetId::Job(job),
             Arc::clone(lock(&self.shared_listings).entry((job, is_local)).or_insert_with(build_listing)),
@@ -368,12 +373,13 @@ impl StagingContext {
         let context = Arc::clone(&self);
         let _permit = context.read_permits.acquire().await;
         let read = run_blocking(&*context.system, move || {
-            chunk.describe(&self.project_root, &self.split_cache, chunk_options)
+            chunk.build_listing(&self.project_root, &self.split_cache, chunk_options)
         });
         Ok(read.await.map_err(|source| TaskError::ReadAborted { subject: "chunk", source })??)
     }
 
-    /// Journals a way in which the file at `path` may differ from that of a local run, unless it is already recorded.
+    /// Journals a caveat, unless it is already recorded. The caveat warns that `path`, an output of an upstream task
+    /// that `task` reads, may differ from what a local run would have produced.
     fn record_caveat(&self, task: TaskId, caveat: OutputCaveat, path: &[u8]) {
         let note = OutputNote { task, path: path.to_vec(), kind: OutputNoteKind::Caveat(caveat) };
         if self.committed_outputs.lock().add_note(&note) {
@@ -392,21 +398,21 @@ impl StagingContext {
         let context = Arc::clone(&self);
         let _permit = context.read_permits.acquire().await;
         let read = move || {
-            let inputs = input_view.local_inputs(&self.project_root);
+            let inputs = input_view.inputs_to_list(&self.project_root);
             let mut pass = 1;
             loop {
                 // A missing file is an error if it was declared explicitly. A discovered file may just have been
-                // renamed since the previous pass, so retries list only the files that stay in place.
+                // renamed since the previous pass, so retries list only the files that exist in two successive scans.
                 // `attempt_count` and `pass` both start at 1, so subtracting 2 gives the number of retries.
                 let local_files = match (attempt_count + pass).saturating_sub(2) {
                     0 => listing::list(&self.project_root, &inputs)?,
-                    retry_count => listing::list_settled(
+                    retry_count => listing::list_without_transient_files(
                         &self.project_root,
                         &inputs,
                         SETTLE_DELAY * retry_count.min(MAX_SETTLE_FACTOR),
                     )?,
                 };
-                match input_view.describe(
+                match input_view.build_listing(
                     local_files,
                     &self.project_root,
                     &self.hasher.for_task(),

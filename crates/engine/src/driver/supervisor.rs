@@ -50,10 +50,11 @@ pub(crate) struct SupervisorContext {
     /// Becomes true when Titan is exiting.
     pub stop_rx: watch::Receiver<bool>,
     pub batch_id: BatchId,
-    /// The generation number of this manager. It starts at 1, and increases whenever a new manager takes over the batch.
+    /// The generation number of this manager. It starts at 1, and increases whenever a new manager takes over the
+    /// batch.
     pub epoch: Epoch,
-    /// Whether to wait for hosts that are unreachable at the start.
-    pub waits_for_initial_hosts: bool,
+    /// Whether to keep retrying hosts that have never been reachable.
+    pub waits_for_initially_unreachable_hosts: bool,
     pub system: Arc<dyn System>,
     pub network_watcher: NetworkWatcher,
     /// A random number that makes the names of the agents' sockets unguessable.
@@ -172,8 +173,8 @@ impl HostSupervisor {
             };
             // Only a permanent host can have a leftover agent, because releasing an allocation also stops its agent.
             may_have_agent |= !has_launch_failed && is_permanent;
-            let SupervisorContext { lease, waits_for_initial_hosts, start_timeout, .. } = *self.context;
-            let policy = RelaunchPolicy { lease, waits_for_initial_hosts, start_timeout };
+            let SupervisorContext { lease, waits_for_initially_unreachable_hosts, start_timeout, .. } = *self.context;
+            let policy = RelaunchPolicy { lease, waits_for_initially_unreachable_hosts, start_timeout };
             let Some(delay) = backoff.next_delay(Instant::now(), error.kind, policy) else {
                 self.emit(HostEvent::HostDown { host: self.id, error }).await;
                 return;

@@ -58,7 +58,7 @@ impl<'a> PreparedBatch<'a> {
             unhealthy_after,
             lease,
             host_wait_timeout: wait_for_hosts.unwrap_or(lease.max(MIN_HOST_WAIT_TIMEOUT)),
-            waits_for_initial_hosts: self.recovered.may_have_running_agents
+            waits_for_initially_unreachable_hosts: self.recovered.may_have_running_agents
                 || wait_for_hosts.is_some_and(|timeout| !timeout.is_zero()),
             quarantine_duration,
             crash_limit,
@@ -108,7 +108,7 @@ impl<'a> PreparedBatch<'a> {
             stop_rx: stop_tx.subscribe(),
             batch_id: self.directory.id().clone(),
             epoch: config.epoch,
-            waits_for_initial_hosts: config.waits_for_initial_hosts,
+            waits_for_initially_unreachable_hosts: config.waits_for_initially_unreachable_hosts,
             system: Arc::clone(self.directory.system()),
             network_watcher: self.directory.system().network_changes(),
             batch_secret: self.directory.secret(),

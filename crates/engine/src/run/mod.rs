@@ -27,7 +27,7 @@ use titan_launch::{DirectTransport, Transport};
 use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry, RecoveredState};
 use titan_manager::{FinishReason, HostId, Manager, ManagerConfig, ManagerEvent, ManagerRecord};
 use titan_project::commit::Committer;
-use titan_project::files::{CommittedVersions, InputError, OutputReport};
+use titan_project::files::{InputError, OutputReport, SharedVersionIndex};
 use titan_project::python;
 use titan_project::reuse::ReuseCache;
 use titan_project::snapshot::InputSnapshot;
@@ -409,7 +409,7 @@ impl<'a> PreparedBatch<'a> {
         mut self,
         observer: &mut dyn BatchObserver,
         sink_thread: SinkThread,
-        committed_versions: CommittedVersions,
+        committed_versions: SharedVersionIndex,
         requests: mpsc::Receiver<RequestEnvelope>,
         shutdown: &mut ShutdownReceiver,
     ) -> Result<RunReport, Error> {
@@ -424,7 +424,7 @@ impl<'a> PreparedBatch<'a> {
             specs.iter().zip(&job_tasks).any(|(spec, tasks)| spec.task_count > 0 && tasks.identity(0).is_some());
         self.snapshot
             .iter_mut()
-            .for_each(|snapshot| snapshot.record_environment_identity(self.batch, self.directory.path()));
+            .for_each(|snapshot| snapshot.record_python_environment_hash(self.batch, self.directory.path()));
         self.options.reuse.register_current_batch(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
         let snapshot = std::mem::replace(&mut self.snapshot, Ok(InputSnapshot::default()));
         let staging = TaskStaging::new(
@@ -521,11 +521,13 @@ fn commit_and_report_outputs(
         (Some(completion), Some(kernel_outputs)) => {
             let task = TaskId { job: JobId(0), index: 0 };
             let prefix_len = 0;
-            report.output_files =
-                kernel_outputs.finish(prefix_len).and_then(|changes| committer.commit(task, changes)).map(|commit| {
-                    // If tasks are missing from the output, the user may retry them. Only then must the journal record that
-                    // this batch wrote the output files, so that the retry replaces them instead of treating them as local
-                    // edits.
+            report.output_files = kernel_outputs
+                .finish(prefix_len)
+                .and_then(|changes| committer.commit_changes(task, changes))
+                .map(|commit| {
+                    // If tasks are missing from the output, the user may retry them. Only then must the journal record
+                    // that this batch wrote the output files, so that the retry replaces them instead of treating them
+                    // as local edits.
                     if completion.failed + completion.cancelled > 0 {
                         committer.publish_and_journal(task, &commit);
                     } else {
@@ -534,7 +536,7 @@ fn commit_and_report_outputs(
                     commit.files.iter().map(|file| path_from_bytes(&file.path).to_owned()).collect()
                 });
         }
-        (Some(_), None) => report.output_files = Ok(committer.versions.lock().committed_paths()),
+        (Some(_), None) => report.output_files = Ok(committer.versions.lock().project_file_paths()),
         (None, _) => {}
     }
     report.output_report = OutputReport::new(

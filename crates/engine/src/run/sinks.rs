@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use titan_project::commit::{Committer, ProjectContext};
-use titan_project::files::CommittedVersions;
+use titan_project::files::SharedVersionIndex;
 use titan_proto::id::JobId;
 use titan_spec::batch::RunSpec;
 use titan_spec::batch::job::{OutputTarget, task_order};
@@ -37,16 +37,16 @@ impl PreparedBatch<'_> {
         let jobs_with_successors = self.batch.jobs_with_consumed_outputs();
         let order = task_order(self.batch.jobs.iter().zip(job_display_info.iter().map(|job| job.group_size)));
         let outputs_become_shared_inputs = started_at_ms.is_some() && self.batch.has_downstream_shared_inputs();
-        let is_download = started_at_ms.is_some() && DetachRecord::read(self.directory.path()).is_some();
+        let is_detached_download = started_at_ms.is_some() && DetachRecord::read(self.directory.path()).is_some();
         let project = ProjectContext {
             root: self.batch.root.clone(),
-            started_ms: started_at_ms,
+            batch_started_ms: started_at_ms,
             job_display_info,
             jobs_with_successors,
             outputs_become_shared_inputs,
-            is_download,
+            is_detached_download,
         };
-        Arc::new(Committer::new(project, CommittedVersions::restore(order, &self.recovered), self.directory))
+        Arc::new(Committer::new(project, SharedVersionIndex::restore(order, &self.recovered), self.directory))
     }
 
     /// Starts the sinks that deliver all results. For a single kernel run, also returns the outputs that its tasks

@@ -227,9 +227,9 @@ impl CommandSink {
     fn commit_stored_result(&self, task: TaskId) -> io::Result<(CommitOutcome, Option<String>)> {
         let mut result = self.spool.open(task)?.unwrap_or(StoredResult::InMemory(io::Cursor::default()));
         let task_files = self.tasks.files(task.index).unwrap_or_default();
-        let commit_outcome = self.committer.commit_result(task, &mut result, &task_files);
+        let commit_outcome = self.committer.commit_command_result(task, &mut result, &task_files);
         let commit_outcome = commit_outcome.inspect_err(|_| drop(self.save_undelivered(task)))?;
-        if commit_outcome.is_complete() {
+        if commit_outcome.is_fully_delivered() {
             let _ = fs::remove_file(self.undelivered_dir.join(task.to_string()));
         } else {
             self.save_undelivered(task)?;
@@ -251,10 +251,10 @@ impl CommandSink {
 
 impl JobSink for CommandSink {
     fn commit(&mut self, task: TaskId) -> io::Result<Option<String>> {
-        let (commit_outcome, collision_message) = match self.reuse.take_result(task) {
+        let (commit_outcome, collision_message) = match self.reuse.take_pending_result(task) {
             Some(reused_result) => {
                 let task_files = self.tasks.files(task.index).unwrap_or_default();
-                (self.committer.commit_reused(task, &reused_result, &task_files)?, None)
+                (self.committer.commit_reused_result(task, &reused_result, &task_files)?, None)
             }
             None => self.commit_stored_result(task)?,
         };
@@ -327,7 +327,7 @@ mod tests {
     use super::*;
     use crate::tasks::TaskInvocation;
     use titan_project::commit::ProjectContext;
-    use titan_project::files::CommittedVersions;
+    use titan_project::files::SharedVersionIndex;
     use titan_store::BatchStore;
 
     /// Records the index of each task that is released.
@@ -372,7 +372,7 @@ mod tests {
             recovered: &RecoveredState::default(),
             keeps_order: true,
             reuse: ReuseCache::default(),
-            committer: Arc::new(Committer::new(ProjectContext::default(), CommittedVersions::default(), &directory)),
+            committer: Arc::new(Committer::new(ProjectContext::default(), SharedVersionIndex::default(), &directory)),
         };
         let tasks = Arc::new(RecordingTasks::default());
         let mut sink = CommandSink::new(&context, 0, tasks.clone()).unwrap();

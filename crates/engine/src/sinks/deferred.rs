@@ -6,7 +6,7 @@ use std::io;
 use kernels::SinkReport;
 use titan_collections::SortedMap;
 use titan_manager::TaskOutcome;
-use titan_project::files::CommittedVersions;
+use titan_project::files::SharedVersionIndex;
 use titan_proto::id::TaskId;
 use titan_store::spool::Spool;
 
@@ -19,7 +19,7 @@ use super::{JobSink, ResultReporter};
 pub(crate) struct DeferredSink {
     /// The sink that writes the job's output files, if later jobs need them as inputs.
     pub(crate) file_sink: Option<Box<dyn JobSink>>,
-    pub(crate) committed_versions: CommittedVersions,
+    pub(crate) committed_versions: SharedVersionIndex,
     pub(crate) spool: Spool,
     pub(crate) retryable_values: RetryableValues,
     /// Number of consecutive tasks that form a group and write one output together. Until all of them have finished,

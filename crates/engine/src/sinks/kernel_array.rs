@@ -183,8 +183,10 @@ impl KernelArraySink {
     /// Commits the output that an earlier batch has already produced for a task's run.
     fn commit_reused(&mut self, task: TaskId, reused_result: &ReusedResult) -> io::Result<()> {
         if self.committed_runs.insert(task.index / self.array.tasks_per_run()) {
-            self.committer
-                .publish_and_journal(task, &self.committer.commit_reused(task, reused_result, &TaskFiles::default())?);
+            self.committer.publish_and_journal(
+                task,
+                &self.committer.commit_reused_result(task, reused_result, &TaskFiles::default())?,
+            );
         }
         Ok(())
     }
@@ -210,7 +212,8 @@ impl KernelArraySink {
         let prefix_len =
             self.array.declared_output(run_index).map_err(io::Error::other)?.local_path(b"").as_os_str().len() as u32;
         let last_task = self.task_ids(run_index).last().expect("a run has at least one task");
-        self.committer.publish_and_journal(last_task, &self.committer.commit(last_task, outputs.finish(prefix_len)?)?);
+        self.committer
+            .publish_and_journal(last_task, &self.committer.commit_changes(last_task, outputs.finish(prefix_len)?)?);
         Ok(())
     }
 }
@@ -222,7 +225,7 @@ impl JobSink for KernelArraySink {
         let run_index = task.index / tasks_per_run;
         let task_in_run = task.index % tasks_per_run;
         let mut run = self.take_or_create_run(run_index);
-        let result = match self.reuse.take_result(task) {
+        let result = match self.reuse.take_pending_result(task) {
             Some(reused_result) => {
                 self.commit_reused(task, &reused_result).and(self.finish_processing_task(run_index, &mut run))
             }

@@ -82,9 +82,9 @@ impl KernelOutputs {
                 .and_then(|()| content_at(&temp_path));
             let content = content.map_err(|error| error_with_path(&display_path, &error))?;
             let declaration = OutputDeclaration::ByName;
-            changes.files.push(StagedFile {
+            changes.staged_files.push(StagedFile {
                 temp_path,
-                path: display_path,
+                local_path: display_path,
                 destination,
                 prefix_len,
                 content,

@@ -10,7 +10,7 @@ use titan_config::Error;
 use titan_config::templates::shell;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
-use titan_project::files::{CommittedVersions, OutputConflict, OutputReport};
+use titan_project::files::{OutputConflict, OutputReport, SharedVersionIndex};
 use titan_proto::id::TaskId;
 use titan_spec::batch::job::task_order;
 use titan_spec::batch::{Batch, BatchKind};
@@ -70,7 +70,7 @@ impl FileSummary {
         let recovered = view::recover_state(directory)?;
         let order = task_order(batch.jobs.iter().zip(recovered.job_display_info.iter().map(|job| job.group_size)));
         let report =
-            OutputReport::new(&CommittedVersions::restore(order, &recovered).lock(), &batch.root, has_batch_stopped);
+            OutputReport::new(&SharedVersionIndex::restore(order, &recovered).lock(), &batch.root, has_batch_stopped);
         Ok(Self::new(directory, batch, RetainedFileIndex::read(directory)?, report))
     }
 
@@ -141,12 +141,12 @@ impl FileSummary {
     fn local_warnings(&self) -> Vec<String> {
         let OutputReport {
             overwritten_paths,
-            contested_caches,
-            deleted,
-            edited,
-            not_written,
-            not_executable,
-            stale,
+            contested_cache_dirs,
+            deleted_paths,
+            edited_paths,
+            unwritten_paths,
+            non_executable_paths,
+            stale_paths,
             ..
         } = &self.report;
         let (backup_dir, replaced_paths) = &self.replaced_files;
@@ -165,23 +165,23 @@ impl FileSummary {
             ),
             (
                 "several tasks changed the same files in these directories",
-                contested_caches,
+                contested_cache_dirs,
                 "\n  later tasks got one version of each file, not necessarily all from the same task",
             ),
-            ("tasks did not write these outputs, which are as they were before", not_written, ""),
+            ("tasks did not write these outputs, which are as they were before", unwritten_paths, ""),
             (
                 "tasks wrote these outputs without the execute permission of the local files",
-                not_executable,
+                non_executable_paths,
                 "\n  hint: run 'chmod +x' in the task, or declare the files as inputs too",
             ),
             (
                 "the permissions of these paths may differ from a local run",
-                &self.report.uncertain_modes,
+                &self.report.uncertain_mode_paths,
                 "\n  hint: check them with 'ls -ld'",
             ),
-            ("the outputs still include files that this batch did not write", stale, ""),
-            ("later tasks got your edits of these outputs", edited, ""),
-            ("files that tasks deleted still exist locally", deleted, ""),
+            ("the outputs still include files that this batch did not write", stale_paths, ""),
+            ("later tasks got your edits of these outputs", edited_paths, ""),
+            ("files that tasks deleted still exist locally", deleted_paths, ""),
         ];
         let warnings = warnings.into_iter().filter(|(_, paths, _)| !paths.is_empty());
         warnings.map(|(message, paths, note)| format!("{message}: {}{note}", format_path_list(paths))).collect()
@@ -209,7 +209,7 @@ impl FileSummary {
                 format!("{subject} {cause}; the {version} is saved as {}", display(saved_as))
             },
         );
-        let unwritten_messages = self.report.blocked.iter().map(|(task, path, reason)| {
+        let unwritten_messages = self.report.blocked_outputs.iter().map(|(task, path, reason)| {
             format!("did not write {} of task {}: {}", display(path), task_label(*task), printable(reason))
         });
         let overflow_text = match self.report.conflicts.iter().any(|conflict| conflict.other_task.is_some()) {

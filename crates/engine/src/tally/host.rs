@@ -14,7 +14,7 @@ pub struct HostTally {
     /// Number of tasks that are running on the host.
     pub running_count: u64,
     /// Bytes uploaded to install the agent.
-    pub agent_upload_bytes: u64,
+    pub agent_binary_upload_bytes: u64,
     /// Total bytes sent to and received from the host.
     pub traffic: HostTraffic,
     /// The most recent reason why the host was unavailable, with an optional hint.

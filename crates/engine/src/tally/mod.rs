@@ -138,7 +138,7 @@ impl BatchTally {
                 host_tally.has_joined = true;
                 host_tally.has_permanent_error = false;
                 host_tally.slots = info.slots;
-                host_tally.agent_upload_bytes += info.launch_stats.sent_bytes.unwrap_or(0);
+                host_tally.agent_binary_upload_bytes += info.launch_stats.sent_bytes.unwrap_or(0);
             }
             Notification::LaunchFailed { host, error } => {
                 self.host_mut(*host).last_error = Some((error.reason.clone(), error.hint.clone()));

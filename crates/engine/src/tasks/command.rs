@@ -295,21 +295,22 @@ pub fn task_files(job: &Job, values: &[Vec<u8>], number: u64, runs_in_scratch: b
     Ok(files)
 }
 
-/// Returns the part of a split file that is a task's stdin. The path of a saved pipe is relative to the batch directory.
+/// Returns the part of a split file that is a task's stdin. The path of a saved pipe is relative to the batch
+/// directory.
 fn stdin_chunk(stdin: &StdinSpec, values: &[Vec<u8>], number: u64) -> Option<TaskChunk> {
     let (path, position) = match stdin {
         StdinSpec::Null | StdinSpec::File(_) | StdinSpec::Saved => return None,
         StdinSpec::PipeChunk => {
-            (saved_pipe::STDIN_FILE.into(), ChunkPosition::InPipedInput(InputChunk::from_values(values)?))
+            (saved_pipe::STDIN_FILE.into(), ChunkPosition::RangeInPipedInput(InputChunk::from_values(values)?))
         }
         StdinSpec::FileChunk { path, version } => {
-            (path.clone(), ChunkPosition::InFile(InputChunk::from_values(values)?, *version))
+            (path.clone(), ChunkPosition::RangeInFile(InputChunk::from_values(values)?, *version))
         }
         StdinSpec::FilePart { file, count, rules } => {
             // The task's last value is the 1-based number of its part.
             let index = std::str::from_utf8(values.last()?).ok()?.parse::<usize>().ok()?.checked_sub(1)?;
             let path = OsString::from_vec(file.expand_text(values, number)).into();
-            (path, ChunkPosition::Part { index, part_count: *count, rules: rules.clone() })
+            (path, ChunkPosition::IndexInFile { index, chunk_count: *count, rules: rules.clone() })
         }
     };
     Some(TaskChunk { path, position })

@@ -72,6 +72,7 @@ pub(crate) enum ValueFeedSource {
 pub(crate) fn restore_tasks(job: JobId, tasks: &CommandTasks, recovered: &mut RecoveredState) -> u32 {
     let task_count = recovered.count_tasks_with_values(job);
     for task in (0..task_count).map(|index| TaskId { job, index }) {
+        // A task no longer needs its values once its outcome has been reported to the user (printed and logged).
         value_table(tasks).add(if recovered.is_reported(task) { None } else { recovered.take_values(task) });
     }
     task_count

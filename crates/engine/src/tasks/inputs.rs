@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use titan_collections::SortedSet;
 use titan_manager::journal::{CommittedContent, RecoveredState};
 use titan_project::files::implied_dirs::ImpliedDirectories;
-use titan_project::files::{CommittedVersions, VersionLocation, listing};
+use titan_project::files::{SharedVersionIndex, VersionLocation, listing};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, InputSpec, Job, JobValues, StdinSpec};
 use titan_spec::order::TaskOrder;
@@ -89,23 +89,23 @@ impl<'a> InputCollector<'a> {
         let referenced_jobs: SortedSet<JobId> =
             batch.jobs.iter().flat_map(|job| &job.inputs).filter_map(referenced_job).collect();
         let outputs_become_shared_inputs = batch.has_downstream_shared_inputs();
-        let committed_versions = CommittedVersions::restore(TaskOrder::default(), recovered);
+        let committed_versions = SharedVersionIndex::restore(TaskOrder::default(), recovered);
         for job in batch.jobs_with_consumed_outputs() {
             let versions = committed_versions.lock();
             let required_versions =
-                versions.for_job(job).filter(|(_, version)| match (version.content, &version.location) {
+                versions.versions_of_job(job).filter(|(_, version)| match (version.content, &version.location) {
                     (
                         CommittedContent::Directory | CommittedContent::UnchangedDirectory | CommittedContent::Deleted,
                         _,
                     )
-                    | (_, VersionLocation::Blocked | VersionLocation::Cached) => false,
+                    | (_, VersionLocation::Blocked | VersionLocation::InCacheDirectory) => false,
                     (CommittedContent::Symlink(_) | CommittedContent::UnchangedSymlink(_), _) => {
                         referenced_jobs.contains(&job)
                     }
                     (_, location) => {
                         outputs_become_shared_inputs
                             || referenced_jobs.contains(&job)
-                            || *location != VersionLocation::AtPath
+                            || *location != VersionLocation::AtOriginalPath
                     }
                 });
             let paths =

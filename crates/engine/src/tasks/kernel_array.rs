@@ -183,7 +183,7 @@ impl JobTasks for KernelArray {
     fn payload(&self, index: u32) -> TaskPayload {
         // A run that cannot be planned never starts, because `files` returns the error.
         let params = self.plan(index / self.tasks_per_run).map(|plan| plan.params()).unwrap_or_default();
-        TaskPayload::KernelRun { params, index: index % self.tasks_per_run }
+        TaskPayload::KernelWithParams { params, index: index % self.tasks_per_run }
     }
 
     fn identity(&self, index: u32) -> Option<BlobId> {

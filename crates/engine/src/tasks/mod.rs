@@ -69,7 +69,7 @@ impl Diagnostic for TaskError {}
 pub trait JobTasks: Send + Sync {
     /// Returns the task-specific payload to send to a worker. For a command, this includes everything but its files.
     fn payload(&self, _index: u32) -> TaskPayload {
-        TaskPayload::JobKernel
+        TaskPayload::Kernel
     }
 
     /// Returns the files of the task. An error fails the task.

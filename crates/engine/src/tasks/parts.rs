@@ -97,7 +97,7 @@ impl SubmittedParts {
 impl JobTasks for SubmittedParts {
     fn payload(&self, index: u32) -> TaskPayload {
         let (params, part_index) = lock(&self.table).pending.get(&index).cloned().unwrap_or_default();
-        TaskPayload::KernelRun { params: params.to_vec(), index: part_index }
+        TaskPayload::KernelWithParams { params: params.to_vec(), index: part_index }
     }
 
     fn release(&self, index: u32) -> TaskInvocation {

@@ -18,7 +18,7 @@ const SLOW_LINK: Duration = Duration::ZERO;
 /// Returns the installed POSIX shells, and reports the missing ones as skipped.
 fn installed_shells() -> impl Iterator<Item = &'static [&'static str]> {
     let shells = [&["sh"][..], &["dash"], &["bash"], &["zsh"], &["busybox", "sh"]];
-    shells.into_iter().filter(|shell| titan_prerequisites::has_programs(&shell[..1]))
+    shells.into_iter().filter(|shell| titan_prerequisites::require_programs(&shell[..1]))
 }
 
 fn fake_binary(bytes: &[u8]) -> HostBinary {
@@ -242,7 +242,7 @@ fn supports_old_and_new_timeout_syntax() {
 
 #[test]
 fn busybox_installs_agent_and_aborts_stalled_upload() {
-    if !titan_prerequisites::has_programs(&["busybox"]) {
+    if !titan_prerequisites::require_programs(&["busybox"]) {
         return;
     }
     let home = tempfile::tempdir().unwrap();

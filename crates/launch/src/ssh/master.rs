@@ -23,9 +23,9 @@ use crate::{ControlDirectory, LaunchContext, LaunchError, LaunchErrorKind, child
 
 /// How long a master outlives its last channel if Titan cannot stop it, as after SIGKILL.
 const IDLE_TIMEOUT_OPTION: &str = "ControlPersist=10s";
-/// The idle timeout of a master that the user has authenticated. It is long because one command may connect to a host
-/// in several phases, and the master must stay open between them.
-const AUTHENTICATED_IDLE_TIMEOUT_OPTION: &str = "ControlPersist=1h";
+/// The idle timeout of a master for which the user logged in at the terminal. It is long because one command may
+/// connect to a host in several phases, and the master must stay open between them.
+const INTERACTIVE_IDLE_TIMEOUT_OPTION: &str = "ControlPersist=1h";
 
 /// An ssh master connection. Dropping it kills the master process.
 pub(super) struct SshMaster {
@@ -70,7 +70,7 @@ impl SshMaster {
         // ssh detaches from the terminal after the login, but the ssh process for a jump host does not.
         titan_platform::signals::ignore_terminal_signals(command.as_std_mut());
         master
-            .configure_command(&mut command, AUTHENTICATED_IDLE_TIMEOUT_OPTION)
+            .configure_command(&mut command, INTERACTIVE_IDLE_TIMEOUT_OPTION)
             .args(destination.interactive_arguments(config, options));
         let destination_args = destination.to_cli_string();
         let rejection_error =

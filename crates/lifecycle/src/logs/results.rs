@@ -167,7 +167,7 @@ fn task_row(record: &TaskRecord) -> Vec<u8> {
     csv_row(&fields)
 }
 
-/// Formats a CSV row as specified by RFC 4180.
+/// Formats a CSV row that ends in LF. Fields are quoted as specified by RFC 4180.
 pub fn csv_row(fields: &[Vec<u8>]) -> Vec<u8> {
     let mut row = fields.iter().map(|field| quote_field(field)).collect::<Vec<_>>().join(&b',');
     row.push(b'\n');

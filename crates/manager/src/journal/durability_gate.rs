@@ -136,7 +136,7 @@ mod tests {
     #[test]
     fn cancel_and_recall_queue_behind_held_start() {
         let start =
-            || send(ToAgent::Start { attempt: ATTEMPT, task: TASK, attempt_count: 1, payload: TaskPayload::JobKernel });
+            || send(ToAgent::Start { attempt: ATTEMPT, task: TASK, attempt_count: 1, payload: TaskPayload::Kernel });
         let cancel = || send(ToAgent::Cancel { attempt: ATTEMPT });
         let recall = || send(ToAgent::Recall { attempt: ATTEMPT });
         assert_eq!(DurabilityGate::new(0).submit(1, start()), Some(start()), "starts are not held by default");
@@ -155,7 +155,7 @@ mod tests {
         let mut gate = DurabilityGate::new(0).holding_starts();
         gate.submit(
             1,
-            send(ToAgent::Start { attempt: ATTEMPT, task: TASK, attempt_count: 1, payload: TaskPayload::JobKernel }),
+            send(ToAgent::Start { attempt: ATTEMPT, task: TASK, attempt_count: 1, payload: TaskPayload::Kernel }),
         );
         assert_eq!(gate.held_starts(TASK.job).collect::<Vec<_>>(), [ATTEMPT]);
         assert_eq!(gate.held_starts(JobId(1)).count(), 0);

@@ -555,7 +555,7 @@ impl RecoveredState {
     /// not journaled yet.
     pub fn partially_reused_tasks(&self) -> Vec<TaskId> {
         // A reused result has neither a process nor a run time, because nothing ran.
-        let is_reused = |result: &AcceptedResult| result.process.is_none() && result.summary.compute_us == 0;
+        let is_reused = |result: &AcceptedResult| result.process.is_none() && result.summary.run_time_us == 0;
         let is_partially_reused = |recovered: &RecoveredTask| matches!(&recovered.state, RecoveredTaskState::Committing(result) if is_reused(result));
         self.tasks.iter().filter(|(_, recovered)| is_partially_reused(recovered)).map(|(task, _)| *task).collect()
     }

@@ -74,7 +74,7 @@ impl Manager {
     /// durations of its completed tasks.
     pub(super) fn has_time_for_tasks(&self, task_count: u32, job: JobId, worker: &Worker) -> bool {
         let time_left_at_join = worker.capacity.allocation.as_ref().and_then(|allocation| allocation.remaining_time);
-        let Some((expires_at, allocation_duration)) = worker.expires_at.zip(time_left_at_join) else { return true };
+        let Some((expires_at, time_left_at_join)) = worker.expires_at.zip(time_left_at_join) else { return true };
         let job = &self.jobs[job];
         let task_timeout_ms = match &job.spec.work {
             JobPayload::Command(command) => command.timeout_ms,
@@ -86,31 +86,32 @@ impl Manager {
             task_timeout_ms => (Duration::from_millis(task_timeout_ms), true),
         };
         let required_time = task_duration.saturating_mul(task_count) + TASK_OVERHEAD;
-        // A fresh worker accepts any single task, unless the task's timeout is at least as long as the allocation. An
-        // estimate from the durations of other tasks is too uncertain to reject the task.
-        let fresh_worker_suffices = task_count == 1 && (!has_timeout || task_duration < allocation_duration);
+        // A fresh worker accepts any single task, unless the task's timeout is at least as long as the time that the
+        // worker had left when it joined. An estimate from the durations of other tasks is too uncertain to reject the
+        // task.
+        let fresh_worker_suffices = task_count == 1 && (!has_timeout || task_duration < time_left_at_join);
         let min_time_left = if fresh_worker_suffices {
-            required_time.min(allocation_duration.mul_f64(FRESH_ALLOCATION_FRACTION))
+            required_time.min(time_left_at_join.mul_f64(FRESH_ALLOCATION_FRACTION))
         } else {
             required_time
         };
         expires_at >= self.now + min_time_left
     }
 
-    /// Returns the duration of a worker's allocation and the label of its time limit, if the allocation has expired or
-    /// is about to.
+    /// If a worker's allocation has expired or is about to, returns the time that was left when the worker joined, and
+    /// the label of the time limit.
     pub(super) fn expired_allocation(&self, worker: &Worker) -> Option<(Duration, String)> {
         let allocation = worker.capacity.allocation.as_ref()?;
         worker.expires_at.filter(|expires_at| self.now + Allocation::EXPIRY_MARGIN >= *expires_at)?;
         Some((allocation.remaining_time?, allocation.time_limit_label.clone()))
     }
 
-    /// Returns true if an attempt has been running for at least half of its worker's allocation. Always returns false
-    /// for a service replica.
-    pub(super) fn ran_for_half_of_allocation(&self, allocation_duration: Duration, attempt: &AssignedAttempt) -> bool {
+    /// Returns true if an attempt has been running for at least half of the time that its worker had left when it
+    /// joined. Always returns false for a service replica.
+    pub(super) fn ran_for_half_of_allocation(&self, time_left_at_join: Duration, attempt: &AssignedAttempt) -> bool {
         let elapsed = attempt.started_at.map_or(Duration::ZERO, |started_at| self.now.since(started_at));
         attempt.phase == AttemptPhase::Running
             && !self.services.contains(attempt.task.job)
-            && elapsed * 2 >= allocation_duration
+            && elapsed * 2 >= time_left_at_join
     }
 }

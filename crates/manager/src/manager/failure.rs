@@ -234,8 +234,8 @@ impl Manager {
     /// Queues a task, or delays it until its retry is due.
     ///
     /// The queue groups interchangeable tasks into classes, and placement examines only the first task of each class. A
-    /// task with retry state is *requeued* outside its class instead, because it may have to avoid hosts that the other
-    /// tasks can use.
+    /// task with retry state is queued individually instead, because it may have to avoid hosts that the other tasks
+    /// can use.
     pub(super) fn enqueue_or_delay(&mut self, task: TaskId) {
         if self.retries.try_delay(task) || self.queue.contains(task) {
             // The task is now delayed, or was already queued while its previous attempt was still live.
@@ -248,7 +248,8 @@ impl Manager {
         }
     }
 
-    /// Removes a task from the queue if it was requeued, and cancels its retry delay.
+    /// Removes a task from the queue if it was queued individually (see [`Self::enqueue_or_delay`]), and cancels its
+    /// retry delay.
     pub(super) fn cancel_requeue(&mut self, task: TaskId) {
         self.queue.remove_requeued(task);
         self.retries.cancel_delay(task);

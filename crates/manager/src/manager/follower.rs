@@ -77,7 +77,7 @@ impl Manager {
             summary,
         } = &record
         {
-            let run_time = Duration::from_micros(summary.map_or(0, |summary| summary.compute_us));
+            let run_time = Duration::from_micros(summary.map_or(0, |summary| summary.run_time_us));
             let attempt_and_host = attempt.zip(*host);
             let report = attempt_and_host.map(|(attempt, host)| ManagerReport::Completed {
                 task,

@@ -12,7 +12,7 @@ use crate::worker::{AssignedAttempt, AttemptPhase, Liveness, Worker};
 
 impl Manager {
     pub(super) fn on_host_starting(&mut self, host: HostId) {
-        if self.config.waits_for_initial_hosts {
+        if self.config.waits_for_initially_unreachable_hosts {
             self.hosts.wait_for(host, self.now);
         }
         self.hosts.set_state(host, HostAvailability::Starting);
@@ -158,9 +158,9 @@ impl Manager {
         for &attempt in &lost_worker.attempts {
             // Set if the attempt may need more time than an allocation offers. Its task fails if this happens
             // repeatedly.
-            let exceeded_allocation = expired_allocation
-                .as_ref()
-                .filter(|(duration, _)| self.ran_for_half_of_allocation(*duration, self.workers.attempt(attempt)));
+            let exceeded_allocation = expired_allocation.as_ref().filter(|(time_left_at_join, _)| {
+                self.ran_for_half_of_allocation(*time_left_at_join, self.workers.attempt(attempt))
+            });
             let AssignedAttempt { task, phase, .. } = *self.workers.attempt(attempt);
             if is_dead {
                 self.record_attempt_dropped(attempt);

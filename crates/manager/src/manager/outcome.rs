@@ -238,7 +238,7 @@ impl Manager {
     pub(super) fn complete_task(&mut self, result: AcceptedResult) {
         let AcceptedResult { task, attempt, host, process, summary } = result;
         self.finish_and_deliver(task, TaskState::Completed, Some(result.into()), None, Some(summary));
-        let run_time = Duration::from_micros(summary.compute_us);
+        let run_time = Duration::from_micros(summary.run_time_us);
         self.effects.push(ManagerEffect::Report(ManagerReport::Completed { task, attempt, host, run_time, process }));
     }
 

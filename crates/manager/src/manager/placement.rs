@@ -228,10 +228,10 @@ impl Manager {
             self.effects.push(ManagerEffect::Send { worker, message: ToAgent::DefineJob { job: task.job, payload } });
         }
         self.effects.push(ManagerEffect::Record(ManagerRecord::AttemptAssigned { task, attempt, host }));
-        // `JobKernel` is a placeholder: the code that sends this message fills in the task's real payload.
+        // `Kernel` is a placeholder: the code that sends this message fills in the task's real payload.
         self.effects.push(ManagerEffect::Send {
             worker,
-            message: ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::JobKernel },
+            message: ToAgent::Start { attempt, task, attempt_count, payload: TaskPayload::Kernel },
         });
     }
 

@@ -66,7 +66,7 @@ impl ShutdownState {
             Some(StopReason::StorageFailed) => FinishReason::Halted(false),
             Some(StopReason::Halted(HaltPolicy { condition, .. })) => FinishReason::Halted(match condition {
                 HaltCondition::Completed(_) => true,
-                HaltCondition::Finished(_) => counts.failed == 0,
+                HaltCondition::CompletedOrFailed(_) => counts.failed == 0,
                 HaltCondition::Failed(_) | HaltCondition::FailedPercent(_) => false,
             }),
         })
@@ -92,7 +92,7 @@ pub(crate) fn is_halt_triggered(condition: HaltCondition, completed: u64, failed
     match condition {
         HaltCondition::Failed(threshold) => failed >= threshold,
         HaltCondition::Completed(threshold) => completed >= threshold,
-        HaltCondition::Finished(threshold) => finished >= threshold,
+        HaltCondition::CompletedOrFailed(threshold) => finished >= threshold,
         HaltCondition::FailedPercent(percent) => {
             finished >= MIN_TASKS_FOR_PERCENTAGE && failed > 0 && failed * 100 >= finished * u64::from(percent)
         }

@@ -36,10 +36,10 @@ static HAS_PIDFD: LazyLock<AtomicBool> = LazyLock::new(|| AtomicBool::new(open_p
 
 /// Reaps a child only when asked. Until then, its pid and process group ID cannot be reused.
 #[derive(Debug)]
-pub(crate) struct Reaper;
+pub(crate) struct WaitHandle;
 
-impl Reaper {
-    pub(crate) fn reap(&self, pid: Pid) -> io::Result<ExitInfo> {
+impl WaitHandle {
+    pub(crate) fn wait(&self, pid: Pid) -> io::Result<ExitInfo> {
         wait_with_usage(pid)
     }
 }
@@ -75,7 +75,13 @@ pub(crate) fn spawn_child(prepared: &PreparedExec<'_>) -> Result<SpawnedProcess,
         let _ = wait_with_usage(pid);
         return Err(error);
     }
-    Ok(SpawnedProcess { pid, exit_fd, pipes: [None, None], is_in_cgroup: context.is_in_cgroup, reaper: Reaper })
+    Ok(SpawnedProcess {
+        pid,
+        exit_fd,
+        pipes: [None, None],
+        is_in_cgroup: context.is_in_cgroup,
+        wait_handle: WaitHandle,
+    })
 }
 
 /// Creates the child. Returns its pid and a descriptor that becomes readable when it exits.

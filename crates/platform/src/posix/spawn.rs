@@ -16,11 +16,11 @@ use crate::spawn::{ExitInfo, PreparedExec, SpawnError, SpawnedProcess, wait_with
 /// Reaping early removes the child from its process group. The group then exists only while other members remain, so a
 /// single syscall can test for leftover processes.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Reaper(Arc<OnceLock<Result<ExitInfo, io::ErrorKind>>>);
+pub(crate) struct WaitHandle(Arc<OnceLock<Result<ExitInfo, io::ErrorKind>>>);
 
-impl Reaper {
+impl WaitHandle {
     /// Blocks until the waiter thread has reaped the child, and returns the stored result.
-    pub(crate) fn reap(&self, _pid: Pid) -> io::Result<ExitInfo> {
+    pub(crate) fn wait(&self, _pid: Pid) -> io::Result<ExitInfo> {
         Ok((*self.0.wait())?)
     }
 }
@@ -31,12 +31,13 @@ pub(crate) fn open_pidfd(_pid: Pid) -> Option<OwnedFd> {
 }
 
 pub(crate) fn spawn_child(prepared: &PreparedExec<'_>) -> Result<SpawnedProcess, SpawnError> {
-    let reaper = Reaper::default();
-    let exit_cell = Arc::clone(&reaper.0);
+    let wait_handle = WaitHandle::default();
+    let exit_cell = Arc::clone(&wait_handle.0);
     let reap = move |pid| _ = exit_cell.set(wait_with_usage(pid).map_err(|error| error.kind()));
     let waiter = ExitWaiter::new(reap).map_err(SpawnError::Setup)?;
     let (pid, error_pipe) = fork(prepared).map_err(SpawnError::Setup)?;
-    let process = SpawnedProcess { pid, exit_fd: waiter.watch(pid), pipes: [None, None], is_in_cgroup: false, reaper };
+    let process =
+        SpawnedProcess { pid, exit_fd: waiter.watch(pid), pipes: [None, None], is_in_cgroup: false, wait_handle };
     match read_error(error_pipe) {
         None => Ok(process),
         Some(error) => {

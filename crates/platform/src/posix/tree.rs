@@ -44,25 +44,25 @@ impl ProcessTree {
 
     /// Returns true if any process is running or waiting for disk I/O.
     pub fn is_busy(&self) -> bool {
-        self.members(Duration::ZERO, |entry| entry.is_busy).is_ok_and(|busy_flags| busy_flags.contains(&true))
+        self.scan_members(Duration::ZERO, |entry| entry.is_busy).is_ok_and(|busy_flags| busy_flags.contains(&true))
     }
 
     /// Returns the names of all live processes except the root.
     pub fn process_names(&self) -> io::Result<BTreeSet<String>> {
-        let names = self.members(Duration::ZERO, |entry| (entry.pid != self.root).then(|| entry.name.clone()))?;
+        let names = self.scan_members(Duration::ZERO, |entry| (entry.pid != self.root).then(|| entry.name.clone()))?;
         Ok(names.into_iter().flatten().collect())
     }
 
     /// Returns the total resident memory of all processes. Shared pages are counted once per process.
     pub fn resident_bytes(&self) -> io::Result<u64> {
-        Ok(self.members(MAX_MEASUREMENT_AGE, |entry| entry.resident_bytes)?.into_iter().sum())
+        Ok(self.scan_members(MAX_MEASUREMENT_AGE, |entry| entry.resident_bytes)?.into_iter().sum())
     }
 
     /// Sends `signal` to each process once. If `ps` fails, the groups that are already known, including the root's,
     /// still receive it.
     pub fn signal(&self, signal: Signal) {
         // Called only to record the groups of new descendants.
-        let _ = self.members(Duration::ZERO, |_| ());
+        let _ = self.scan_members(Duration::ZERO, |_| ());
         lock(&self.groups).iter().for_each(|group| _ = kill_process_group(*group, signal));
     }
 
@@ -70,7 +70,7 @@ impl ProcessTree {
     pub fn has_exited(&self) -> bool {
         // A group that contains only zombies still exists, and init may be slow to reap them, so also check for live
         // members.
-        self.prune_empty_groups() || self.members(Duration::ZERO, |_| ()).is_ok_and(|members| members.is_empty())
+        self.prune_empty_groups() || self.scan_members(Duration::ZERO, |_| ()).is_ok_and(|members| members.is_empty())
     }
 
     /// Forgets the groups that no longer exist, because their IDs can be reused. Returns true if no group remains.
@@ -80,9 +80,9 @@ impl ProcessTree {
         groups.is_empty()
     }
 
-    /// Returns `property` for each process of the task, and records the groups of newly found descendants. The process
-    /// table may be up to `max_age` old.
-    fn members<T>(&self, max_age: Duration, property: impl Fn(&PsEntry) -> T) -> io::Result<Vec<T>> {
+    /// Scans the process table for the task's processes, records the groups of newly found descendants, and returns
+    /// `property` for each process. The table may be up to `max_age` old.
+    fn scan_members<T>(&self, max_age: Duration, property: impl Fn(&PsEntry) -> T) -> io::Result<Vec<T>> {
         let table = ps::table(max_age)?;
         self.prune_empty_groups();
         let mut groups = lock(&self.groups);
@@ -116,8 +116,8 @@ pub fn descendants(pid: Pid) -> io::Result<Vec<Pid>> {
     Ok(with_descendants(&table, |entry| entry.parent == Some(pid)).iter().map(|entry| entry.pid).collect())
 }
 
-/// Returns the current resident memory of a process, or `None` if it has exited. The actual peak is not available
-/// through `ps`.
+/// Approximates the peak resident memory of a process by its current resident memory, because `ps` does not report the
+/// peak. Returns `None` if the process has exited.
 pub fn peak_resident_bytes(pid: Pid) -> io::Result<Option<u64>> {
     Ok(ps::table(Duration::ZERO)?.iter().find(|entry| entry.pid == pid).map(|entry| entry.resident_bytes))
 }

@@ -1,7 +1,10 @@
 //! Saves a local file before an output replaces it, if a task or the user may still need it.
 //!
-//! The user's data goes to [`REPLACED_DIR`], under its own path. File versions that later tasks (*successors*) need go
-//! to the [`VersionStore`], under their hashes.
+//! The user's data goes to [`REPLACED_DIR`] in the batch directory: `out/a.txt` is saved as `replaced/out/a.txt`. File
+//! versions that later tasks (*successors*) need go to the [`VersionStore`], under their hashes.
+//!
+//! The batch's *snapshot* lists the input files as they were when the batch started. It has copies of only some of
+//! them. The others, the *uncopied files*, are read from the project, so they must be saved too.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
@@ -19,15 +22,16 @@ use titan_store::versions::{MIN_COUNTED_FILE_BYTES, VersionStore, link_or_copy};
 
 use super::ProjectContext;
 use crate::files::listing::mtime_ns;
-use crate::snapshot::{InputSnapshot, MAX_STORED_BYTES};
+use crate::snapshot::{InputSnapshot, MAX_SNAPSHOT_DATA_BYTES};
 
 /// A local file that is about to be replaced.
 #[derive(Debug)]
 pub(super) struct ReplacedFile {
-    /// The local path, as it appears in messages.
-    pub(super) path: PathBuf,
+    /// The path as it appears in messages, which may be relative to the project directory.
+    pub(super) local_path: PathBuf,
+    /// The path at which the file is accessed on disk.
     pub(super) resolved_path: PathBuf,
-    /// The file's content, if it is a version that tasks may still receive.
+    /// The file's type and hash, if successors may still need this version of the file.
     pub(super) version: Option<CommittedContent>,
     /// Whether the file may hold user data that the task did not receive as input. Such a file is backed up, because
     /// the task may have meant to append to it.
@@ -39,12 +43,11 @@ pub(super) struct ReplacedFile {
 pub(super) struct OutputBackups {
     pub(super) batch_dir: PathBuf,
     version_store: VersionStore,
-    /// The hashes of the files that the batch's input snapshot references without a copy, by path, size and
-    /// modification time.
+    /// The hash of each uncopied file, by path, size and modification time.
     uncopied_file_hashes: OnceLock<SortedMap<(PathBuf, u64, i64), BlobId>>,
     /// The saved files that have not been synced to disk yet.
     unsynced_paths: Mutex<Vec<PathBuf>>,
-    /// The total size of the copies made by [`Self::store_copy_within_budget`].
+    /// The total size of the copies made by [`Self::copy_into_version_store_within_budget`].
     copied_bytes: Mutex<u64>,
 }
 
@@ -58,27 +61,30 @@ impl OutputBackups {
     pub(super) fn save_before_replacement(
         &self,
         project: &ProjectContext,
-        ReplacedFile { path, resolved_path, version, may_hold_user_data }: &ReplacedFile,
+        ReplacedFile { local_path, resolved_path, version, may_hold_user_data }: &ReplacedFile,
     ) -> io::Result<()> {
         if *may_hold_user_data && !project.is_on_host() {
-            let path = if path.starts_with("..") {
+            // Mirror the path below `replaced/`: `/data/a.txt` becomes `replaced/data/a.txt`. A path such as `../a.txt`
+            // cannot be mirrored, so its absolute form is used.
+            let path_to_mirror = if local_path.starts_with("..") {
                 &fs::canonicalize(parent_dir(resolved_path))?.join(resolved_path.file_name().unwrap_or_default())
             } else {
-                path
+                local_path
             };
-            let relative_components = path.components().filter(|component| matches!(component, Component::Normal(_)));
+            let relative_components =
+                path_to_mirror.components().filter(|component| matches!(component, Component::Normal(_)));
             let backup_path = self.batch_dir.join(REPLACED_DIR).join(relative_components.collect::<PathBuf>());
             link_or_copy(resolved_path, &backup_path)?;
             lock(&self.unsynced_paths).push(backup_path);
         }
         let batch_has_successors = project.has_jobs_with_successors();
         if let Some(version) = version.filter(|_| batch_has_successors) {
-            return self.store_version(version, resolved_path);
+            return self.link_into_version_store(version, resolved_path);
         }
-        // If the snapshot references this file without a copy, replacing it would fail every task whose host has not
-        // cached it. A hard link is cheap, so it is always attempted. A copy could be large, so it is the fallback only
-        // in a batch with successors, where tasks are certain to start later.
-        if let Some(blob) = self.snapshot_hash(&project.root, resolved_path) {
+        // Once an uncopied file is replaced, every task that needs it fails, unless its host has cached it. So always
+        // try to save it by hard link, which is cheap. Fall back to a possibly large copy only if the batch has
+        // successors, because tasks are then certain to start later.
+        if let Some(blob) = self.find_uncopied_file_hash(&project.root, resolved_path) {
             let stored_path = if batch_has_successors {
                 self.version_store.add(blob, resolved_path)
             } else {
@@ -91,42 +97,46 @@ impl OutputBackups {
 
     /// Removes the backups that are hard links to `file`, after its replacement was abandoned. They would otherwise
     /// change along with the file.
-    pub(super) fn remove_hard_links(&self, file: &Path) {
+    pub(super) fn remove_backups_linked_to(&self, file: &Path) {
         let inode = |path: &Path| path.symlink_metadata().ok().map(|metadata| (metadata.dev(), metadata.ino()));
         let Some(file_inode) = inode(file) else { return };
         lock(&self.unsynced_paths)
             .retain(|backup_path| inode(backup_path) != Some(file_inode) || fs::remove_file(backup_path).is_err());
     }
 
-    /// Adds a file or symlink that is about to be replaced or removed to the version store, by hard link if possible.
-    pub(super) fn store_version(&self, content: CommittedContent, file: &Path) -> io::Result<()> {
+    /// Hard-links a file into the version store, or copies it if that is impossible. For a symlink, stores its target.
+    ///
+    /// `file` must be about to be replaced or removed. Otherwise, later edits would change the stored version too.
+    pub(super) fn link_into_version_store(&self, content: CommittedContent, file: &Path) -> io::Result<()> {
         let stored_path = content.blob().map(|blob| self.version_store.add(blob, file)).transpose()?;
         lock(&self.unsynced_paths).extend(stored_path);
         Ok(())
     }
 
-    /// Like [`Self::store_version`], but always copies, because the file stays in the project and may be edited.
-    pub(super) fn store_version_copy(&self, blob: BlobId, file: &Path) -> io::Result<()> {
+    /// Copies a file into the version store. Use this for a file that stays in the project and may be edited.
+    pub(super) fn copy_into_version_store(&self, blob: BlobId, file: &Path) -> io::Result<()> {
         self.version_store.add_copy(blob, file)
     }
 
-    pub(super) fn sync(&self) -> io::Result<()> {
+    pub(super) fn sync_to_disk(&self) -> io::Result<()> {
         let paths = std::mem::take(&mut *lock(&self.unsynced_paths));
         sync_files(paths.iter().filter(|path| !path.is_symlink())).and_then(|()| sync_parent_dirs(&paths))
     }
 
-    /// Copies a new version into the store, so that later local edits do not reach successors. Does nothing if the
-    /// copies would exceed the snapshot's size limit.
-    pub(super) fn store_copy_within_budget(&self, blob: BlobId, file: &Path) {
+    /// Like [`Self::copy_into_version_store`], but ignores errors, and does nothing if the total size of these copies
+    /// would exceed [`MAX_SNAPSHOT_DATA_BYTES`].
+    ///
+    /// The copy keeps later local edits from reaching successors.
+    pub(super) fn copy_into_version_store_within_budget(&self, blob: BlobId, file: &Path) {
         let (mut copied_bytes, Ok(metadata)) = (lock(&self.copied_bytes), file.metadata()) else { return };
         let total_bytes = *copied_bytes + metadata.len().max(MIN_COUNTED_FILE_BYTES);
-        if total_bytes <= MAX_STORED_BYTES && self.version_store.add_copy(blob, file).is_ok() {
+        if total_bytes <= MAX_SNAPSHOT_DATA_BYTES && self.version_store.add_copy(blob, file).is_ok() {
             *copied_bytes = total_bytes;
         }
     }
 
-    /// Returns the hash of `file`, if the snapshot references it without a copy and it is unchanged.
-    fn snapshot_hash(&self, root: &Path, file: &Path) -> Option<BlobId> {
+    /// Returns the hash of `file`, if it is an uncopied file that has not changed since the snapshot was taken.
+    fn find_uncopied_file_hash(&self, root: &Path, file: &Path) -> Option<BlobId> {
         let hashes = self.uncopied_file_hashes.get_or_init(|| {
             let snapshot = InputSnapshot::read(&self.batch_dir).unwrap_or_default();
             snapshot

@@ -1,11 +1,12 @@
 //! Decides what happens to an output whose destination already exists.
 //!
 //! A task may replace a file that predates the batch, the version that it received as input, or a version written by a
-//! predecessor (a task that it depends on). Any other file is a *conflict*: the existing file is left alone, and the
-//! task's version is saved under another name.
+//! *predecessor* (a task that it depends on). Any other file, such as a local edit or the output of an *independent*
+//! task (one that it does not depend on), is a *conflict*. The existing file is then left alone, and the task's version
+//! is saved under another name, such as `train.k3f9-2.log` for `train.log`.
 //!
-//! A *main file* and its [`companions`], such as a database and its journals, are valid only together. If one of them
-//! conflicts, all of them are saved under other names.
+//! A *main file* and its [`companions`], such as the database `a.db` and its journal `a.db-wal`, are valid only
+//! together. If one of them conflicts, all of them are saved under other names.
 
 use std::fs::Metadata;
 use std::iter;
@@ -30,25 +31,27 @@ use crate::files::listing::{FileStamp, mtime_ns};
 use crate::files::{FileAuthor, companions};
 
 /// Maximum length of a file name.
-const MAX_NAME_BYTES: usize = 255;
+const MAX_FILE_NAME_BYTES: usize = 255;
 
 /// What to do with a staged file, which is an output that waits at a temporary path.
 #[derive(Debug)]
 pub(super) enum CommitDecision {
     /// Move the staged file to its destination.
-    Write {
+    MoveToDestination {
         replaced_file: Option<ReplacedFile>,
-        /// Whether the user must be warned that an independent task also wrote the path, although the two versions do
-        /// not conflict.
-        has_multiple_writers: bool,
-        /// Journals of the replaced database, which would corrupt the new one.
+        /// Whether to warn the user that an independent task also wrote this path, even though there is no conflict.
+        needs_multiple_writers_warning: bool,
+        /// The journals of the replaced database. They must be removed, because they would corrupt the new database.
         stale_db_journals: Vec<ReplacedFile>,
     },
-    /// Leave the destination alone: the task did not change the file, and another writer has changed it or has it open.
-    Skip,
+    /// Delete the staged file, and leave the destination alone.
+    ///
+    /// Either the task did not change the file and the destination may be newer, or the destination already has the
+    /// same content and a program is using it.
+    Discard,
     /// Save the staged file under another name, because of a conflict. [`OutputNoteKind::Renamed`] describes the
     /// fields.
-    Rename { saved_as: PathBuf, conflicting_path: PathBuf, other_task: Option<TaskId> },
+    SaveUnderOtherName { saved_as: PathBuf, conflicting_path: PathBuf, other_task: Option<TaskId> },
 }
 
 /// A decision, and the state of the destination that it is based on.
@@ -58,19 +61,19 @@ pub(super) type PlannedDecision = (CommitDecision, FileObservation);
 pub(super) struct ConflictResolver<'a> {
     committer: &'a Committer,
     pub(super) task: TaskId,
-    /// Identifies the batch and the task in the names of renamed files.
-    label: String,
-    files: &'a [StagedFile],
-    staged_contents: SortedMap<&'a [u8], CommittedContent>,
+    /// Identifies the batch and the task, as in `k3f9-2`. It becomes part of the name of a conflicting file.
+    file_name_label: String,
+    staged_files: &'a [StagedFile],
+    staged_content_by_path: SortedMap<&'a [u8], CommittedContent>,
     input_versions: &'a SortedMap<PathBuf, TaskInputVersion>,
-    /// The content of each file committed so far, by device and inode.
+    /// The content of each staged file that has been moved to its destination, by device and inode.
     ///
-    /// Two paths of a task may refer to the same local file. The content is needed because file systems reuse inode
-    /// numbers immediately.
-    written_inodes: SortedMap<(u64, u64), CommittedContent>,
-    /// The first conflict of each main file or its companions: the conflicting path, and the task that wrote it (`None`
-    /// for the user).
-    conflicts: SortedMap<PathBuf, (PathBuf, Option<TaskId>)>,
+    /// This detects two output paths that refer to the same local file. The content is compared as well, because file
+    /// systems reuse inode numbers immediately.
+    moved_content_by_inode: SortedMap<(u64, u64), CommittedContent>,
+    /// For each main file, the first conflict that it or one of its companions had: the conflicting path, and the task
+    /// that wrote that path (`None` for the user).
+    conflicts_by_main_file: SortedMap<PathBuf, (PathBuf, Option<TaskId>)>,
 }
 
 /// The version of a file that a task received as input.
@@ -85,20 +88,21 @@ pub(super) struct TaskInputVersion {
 }
 
 impl TaskInputVersion {
-    /// If `file` is an input that the task sent back unchanged, describes that input from the staged file.
+    /// If `file` is an input that the task sent back unchanged, returns its version. Otherwise, returns `None`.
     fn from_unchanged_input(file: &StagedFile) -> Option<Self> {
         let CommittedContent::UnchangedInput(blob) = file.content else { return None };
         let size_and_mtime = file.temp_path.metadata().ok().map(|metadata| (metadata.len(), mtime_ns(&metadata)));
         Some(Self { content: Some(CommittedContent::File(blob)), size_and_mtime, mode_change: None })
     }
 
-    fn matches_metadata(&self, metadata: &Metadata) -> bool {
+    fn has_same_size_and_mtime(&self, metadata: &Metadata) -> bool {
         self.size_and_mtime == Some((metadata.len(), mtime_ns(metadata)))
     }
 
-    /// Returns `true` if a file has this version's metadata but different content, as after an `mmap` write on tmpfs.
+    /// Returns `true` if a file has a *hidden edit*: its size and modification time match this version, but its content
+    /// does not. This happens after an `mmap` write on tmpfs, for example.
     fn has_hidden_edit(&self, metadata: &Metadata, read_content: impl FnOnce() -> Option<CommittedContent>) -> bool {
-        self.matches_metadata(metadata) && self.content.is_some() && read_content() != self.content
+        self.has_same_size_and_mtime(metadata) && self.content.is_some() && read_content() != self.content
     }
 }
 
@@ -108,12 +112,13 @@ struct ExistingFile {
     /// `None` for a file that cannot be read.
     content: Option<CommittedContent>,
     author: FileAuthor,
-    /// Whether this is the version that the task received. `None` if the task received no version, or did not change
-    /// it.
+    /// Whether this is the version that the task received as input. `None` unless the task changed or deleted an input
+    /// at this path.
     matches_input: Option<bool>,
     /// Whether the file has changed since the batch started.
-    changed_since_start: bool,
-    /// Whether a local program has the file open, and would keep writing to the old inode after a replacement.
+    changed_since_batch_start: bool,
+    /// Whether a local program has the file open, and would keep writing to the old inode after a replacement. Always
+    /// `false` if an independent task wrote the file.
     is_in_use: bool,
 }
 
@@ -121,15 +126,16 @@ impl ExistingFile {
     fn is_replaceable(&self) -> bool {
         match self.author {
             _ if self.is_in_use => false,
-            FileAuthor::ThisTaskOrUnowned => true,
+            FileAuthor::ThisTaskOrNoAuthor => true,
             // A predecessor that was retried may have written the file again after this task received it.
             FileAuthor::Predecessor(_) => self.matches_input != Some(false),
             FileAuthor::Independent(_) => false,
-            FileAuthor::User => self.matches_input == Some(true) || !self.changed_since_start,
+            FileAuthor::User => self.matches_input == Some(true) || !self.changed_since_batch_start,
         }
     }
 
-    /// Returns the task that this file conflicts with, or `None` if the conflict is with the user.
+    /// Returns the task to report as the other party of a conflict. Returns `None` if the conflict is with the user or
+    /// with a local program.
     fn conflicting_task(&self) -> Option<TaskId> {
         match self.author {
             FileAuthor::Predecessor(task) | FileAuthor::Independent(task) if !self.is_in_use => Some(task),
@@ -142,108 +148,115 @@ impl<'a> ConflictResolver<'a> {
     pub(super) fn new(
         committer: &'a Committer,
         task: TaskId,
-        label: String,
-        files: &'a [StagedFile],
+        file_name_label: String,
+        staged_files: &'a [StagedFile],
         input_versions: &'a SortedMap<PathBuf, TaskInputVersion>,
     ) -> Self {
-        let staged_contents = files.iter().map(|file| (path_to_bytes(&file.path), file.content)).collect();
+        let staged_content_by_path =
+            staged_files.iter().map(|file| (path_to_bytes(&file.local_path), file.content)).collect();
         Self {
             committer,
             task,
-            label,
-            files,
-            staged_contents,
+            file_name_label,
+            staged_files,
+            staged_content_by_path,
             input_versions,
-            written_inodes: SortedMap::new(),
-            conflicts: SortedMap::new(),
+            moved_content_by_inode: SortedMap::new(),
+            conflicts_by_main_file: SortedMap::new(),
         }
     }
 
     pub(super) fn mode_change(&self, file: &StagedFile) -> Option<ModeChange> {
-        self.input_versions.get(&file.path)?.mode_change
+        self.input_versions.get(&file.local_path)?.mode_change
     }
 
     /// Returns a decision for each staged file, in order.
-    pub(super) fn plan(&mut self) -> Vec<PlannedDecision> {
-        self.files.iter().map(|file| self.plan_file(file)).collect()
+    pub(super) fn plan_all_files(&mut self) -> Vec<PlannedDecision> {
+        self.staged_files.iter().map(|file| self.plan_file(file)).collect()
     }
 
     fn plan_file(&mut self, file: &StagedFile) -> PlannedDecision {
         let observation = FileObservation::observe(&file.destination);
-        let decision = self.decide(file);
-        self.record_conflict(file, &decision);
+        let decision = self.decide_with_db_companions(file);
+        self.record_if_conflict(file, &decision);
         (decision, observation)
     }
 
-    fn record_conflict(&mut self, file: &StagedFile, decision: &CommitDecision) {
-        if let CommitDecision::Rename { conflicting_path, other_task, .. } = decision {
-            self.conflicts
-                .entry(self.main_file(&file.path).to_owned())
+    fn record_if_conflict(&mut self, file: &StagedFile, decision: &CommitDecision) {
+        if let CommitDecision::SaveUnderOtherName { conflicting_path, other_task, .. } = decision {
+            self.conflicts_by_main_file
+                .entry(self.find_main_file(&file.local_path).to_owned())
                 .or_insert((conflicting_path.clone(), *other_task));
         }
     }
 
-    /// Revises a planned decision if the destination has changed since planning, or if a companion file was renamed.
-    pub(super) fn confirm(&mut self, file: &StagedFile, mut planned_decision: PlannedDecision) -> PlannedDecision {
-        if matches!(planned_decision, (CommitDecision::Write { .. }, observation) if !observation.still_matches(&file.destination))
+    /// Revises a planned decision if the destination has changed since planning, or if the file's main file or one of
+    /// its companions has a conflict.
+    pub(super) fn recheck(&mut self, file: &StagedFile, mut planned_decision: PlannedDecision) -> PlannedDecision {
+        if matches!(planned_decision, (CommitDecision::MoveToDestination { .. }, observation) if !observation.still_matches(&file.destination))
         {
             planned_decision = self.plan_file(file);
         }
-        if let (CommitDecision::Write { .. }, Some((conflicting_path, other_task))) =
-            (&planned_decision.0, self.conflicts.get(self.main_file(&file.path)))
+        if let (CommitDecision::MoveToDestination { .. }, Some((conflicting_path, other_task))) =
+            (&planned_decision.0, self.conflicts_by_main_file.get(self.find_main_file(&file.local_path)))
             && !file.content.is_unchanged()
         {
-            planned_decision.0 = self.rename_decision(file, conflicting_path, *other_task);
+            planned_decision.0 = self.conflict_decision(file, conflicting_path, *other_task);
         }
         planned_decision
     }
 
-    pub(super) fn record_written(&mut self, file: &StagedFile) {
-        self.written_inodes.extend(
+    pub(super) fn record_moved(&mut self, file: &StagedFile) {
+        self.moved_content_by_inode.extend(
             file.destination.symlink_metadata().map(|metadata| ((metadata.dev(), metadata.ino()), file.content)),
         );
     }
 
-    /// Returns the decision for a file whose destination was edited between [`Self::confirm`] and the rename.
-    pub(super) fn decide_after_edit(&mut self, file: &StagedFile) -> CommitDecision {
+    /// Returns the decision for a file whose destination was edited between [`Self::recheck`] and the rename.
+    pub(super) fn decide_after_concurrent_edit(&mut self, file: &StagedFile) -> CommitDecision {
         let decision = if file.content.is_unchanged() {
-            CommitDecision::Skip
+            CommitDecision::Discard
         } else {
-            self.rename_decision(file, &file.path, None)
+            self.conflict_decision(file, &file.local_path, None)
         };
-        self.record_conflict(file, &decision);
+        self.record_if_conflict(file, &decision);
         decision
     }
 
-    /// Returns the decision for a file. For a database, also considers its journals, and for a journal, its database.
-    fn decide(&self, file: &StagedFile) -> CommitDecision {
-        // After a failover, the new manager commits all results again, possibly in another order. It must rename the
-        // same files as the old manager did.
+    /// Returns the decision for a file. For a database such as `a.db`, also checks its journals, such as `a.db-wal`.
+    /// For a journal, also checks its database.
+    fn decide_with_db_companions(&self, file: &StagedFile) -> CommitDecision {
+        // After a failover, the new manager commits all results again, possibly in another order. It must arrive at the
+        // same conflicts as the old manager did.
         if let Some(OutputNoteKind::Renamed { conflicting_path, other_task, .. }) =
-            self.committer.versions.lock().renamed_or_blocked_note(self.task, &file.path)
+            self.committer.versions.lock().renamed_or_blocked_note(self.task, &file.local_path)
         {
-            return self.rename_decision(file, path_from_bytes(conflicting_path), *other_task);
+            return self.conflict_decision(file, path_from_bytes(conflicting_path), *other_task);
         }
-        let mut decision = self.decide_by_path(file);
-        let CommitDecision::Write { stale_db_journals, replaced_file, .. } = &mut decision else { return decision };
+        let mut decision = self.decide_without_companions(file);
+        let CommitDecision::MoveToDestination { stale_db_journals, replaced_file, .. } = &mut decision else {
+            return decision;
+        };
         if !matches!(file.content, CommittedContent::File(_)) {
             return decision;
         }
         let replaces_different_content =
             replaced_file.as_ref().is_some_and(|old_file| old_file.version != Some(file.content));
-        let owning_database = companions::database_path(&file.path);
-        let companion_paths = owning_database
-            .map_or_else(|| companions::journal_paths(&file.path).into(), |database| vec![database.to_owned()]);
-        for path in companion_paths {
-            let staged_content = self.staged_contents.get(path_to_bytes(&path));
+        // If `file` is named like a journal, this is the path of its database.
+        let database_of_journal = companions::database_path(&file.local_path);
+        let companion_paths = database_of_journal
+            .map_or_else(|| companions::journal_paths(&file.local_path).into(), |database| vec![database.to_owned()]);
+        for companion_path in companion_paths {
+            let staged_content = self.staged_content_by_path.get(path_to_bytes(&companion_path));
+            // A companion that the task has changed gets a decision of its own.
             if staged_content.is_some_and(|content| !content.is_unchanged()) {
                 continue;
             }
-            let resolved_path = resolve_path(&self.committer.project.root, &path);
+            let resolved_path = resolve_path(&self.committer.project.root, &companion_path);
             let Some(metadata) = resolved_path.symlink_metadata().ok().filter(Metadata::is_file) else { continue };
             let has_database_signature =
-                companions::is_database(if owning_database.is_some() { &resolved_path } else { &file.temp_path });
-            let existing_file = self.inspect_existing_file(&path, &resolved_path, metadata);
+                companions::is_database(if database_of_journal.is_some() { &resolved_path } else { &file.temp_path });
+            let existing_file = self.inspect_existing_file(&companion_path, &resolved_path, metadata);
             if staged_content.is_some_and(|staged_content| {
                 staged_content.blob() == existing_file.content.and_then(CommittedContent::blob)
                     && !existing_file.is_in_use
@@ -251,19 +264,20 @@ impl<'a> ConflictResolver<'a> {
                 continue;
             }
             if !existing_file.is_replaceable() {
-                // If only the file names suggest a database, a declared output keeps its path despite the conflict.
+                // Without a database signature, the similar names may be a coincidence. A declared output then goes to
+                // its destination despite the companion's conflict.
                 if has_database_signature || file.declaration == OutputDeclaration::Undeclared {
-                    return self.rename_decision(file, &path, existing_file.conflicting_task());
+                    return self.conflict_decision(file, &companion_path, existing_file.conflicting_task());
                 }
-            } else if owning_database.is_none()
+            } else if database_of_journal.is_none()
                 && staged_content.is_none()
                 && replaces_different_content
                 && (has_database_signature || existing_file.matches_input == Some(true))
             {
-                // The task replaces the database and sent no such journal, so this one belongs to the old database.
+                // The task replaces the database but did not send this journal, so it belongs to the old database.
                 let may_hold_user_data = existing_file.author == FileAuthor::User;
                 stale_db_journals.push(ReplacedFile {
-                    path,
+                    local_path: companion_path,
                     resolved_path,
                     version: existing_file.content,
                     may_hold_user_data,
@@ -273,16 +287,16 @@ impl<'a> ConflictResolver<'a> {
         decision
     }
 
-    /// Returns the decision for a file based on its own destination only.
-    fn decide_by_path(&self, file: &StagedFile) -> CommitDecision {
-        let write_decision = |replaced_file, has_multiple_writers| CommitDecision::Write {
+    /// Returns the decision for a file, considering only its own destination.
+    fn decide_without_companions(&self, file: &StagedFile) -> CommitDecision {
+        let move_decision = |replaced_file, needs_multiple_writers_warning| CommitDecision::MoveToDestination {
             replaced_file,
-            has_multiple_writers,
+            needs_multiple_writers_warning,
             stale_db_journals: Vec::new(),
         };
         let describe_replaced_file = |version, may_hold_user_data| {
             Some(ReplacedFile {
-                path: file.path.clone(),
+                local_path: file.local_path.clone(),
                 resolved_path: file.destination.clone(),
                 version,
                 may_hold_user_data,
@@ -290,58 +304,65 @@ impl<'a> ConflictResolver<'a> {
         };
         // If the destination is a directory, the rename will report the error.
         let Some(metadata) = file.destination.symlink_metadata().ok().filter(|metadata| !metadata.is_dir()) else {
-            return write_decision(None, false);
+            return move_decision(None, false);
         };
-        // A program that has the file open counts as another writer only if the file was an input. Otherwise, the
-        // program may merely be waiting for the output, for example in a temporary file that it created.
         let input_version =
-            self.input_versions.get(&file.path).copied().or_else(|| TaskInputVersion::from_unchanged_input(file));
+            self.input_versions.get(&file.local_path).copied().or_else(|| TaskInputVersion::from_unchanged_input(file));
         let was_input = file.content.is_unchanged() || input_version.is_some();
-        let has_other_writer = (was_input && metadata.is_file() && has_writer(&file.destination))
-            || self.changed_since_start(&file.path, &metadata)
-            || self.committer.versions.lock().was_committed(path_to_bytes(&file.path))
-            // Undeclared files skip this check, because `inspect_existing_file` hashes them anyway.
+        // A conflict is possible if a program is writing to the destination, if the destination has changed, or if any
+        // task of this batch has already committed it.
+        //
+        // A writing program counts only if the file was an input. Otherwise, the program may merely be waiting for the
+        // output, for example in a temporary file that it created.
+        let may_conflict = (was_input && metadata.is_file() && has_writer(&file.destination))
+            || self.is_ctime_after_batch_start(&file.local_path, &metadata)
+            || self.committer.versions.lock().has_any_commit_at(path_to_bytes(&file.local_path))
+            // Undeclared files skip the check for hidden edits, because `inspect_existing_file` hashes them anyway.
             || (file.declaration != OutputDeclaration::Undeclared
                 && input_version.is_some_and(|input_version| input_version.has_hidden_edit(&metadata, || content_at(&file.destination).ok())));
-        if has_other_writer && file.content.is_unchanged() {
-            return CommitDecision::Skip;
+        if may_conflict && file.content.is_unchanged() {
+            return CommitDecision::Discard;
         }
-        // Fast path for a declared output that an earlier run left behind: it can usually be replaced without hashing
-        // it.
-        if !has_other_writer && metadata.is_file() && file.declaration != OutputDeclaration::Undeclared {
+        // Fast path: a declared output can usually replace an old file without hashing it. The exception is an old file
+        // whose timestamps may not show an edit. That file is backed up if it differs from the output.
+        if !may_conflict && metadata.is_file() && file.declaration != OutputDeclaration::Undeclared {
             let may_have_hidden_edit = !was_input
                 && metadata.len() > 0
                 && timestamps::can_miss_writes(&file.destination)
                 && content_at(&file.destination).ok() != Some(file.content);
-            return write_decision(describe_replaced_file(None, may_have_hidden_edit), false);
+            return move_decision(describe_replaced_file(None, may_have_hidden_edit), false);
         }
-        let existing_file = self.inspect_existing_file(&file.path, &file.destination, metadata);
-        let is_symlink = existing_file.metadata.is_symlink();
+        let existing_file = self.inspect_existing_file(&file.local_path, &file.destination, metadata);
+        let existing_is_symlink = existing_file.metadata.is_symlink();
         let is_from_independent_task = matches!(existing_file.author, FileAuthor::Independent(_));
         let may_hold_user_data = existing_file.author == FileAuthor::User && existing_file.matches_input != Some(true);
-        let is_same_kind = existing_file.metadata.is_file() || (is_symlink && file.content.is_symlink());
+        // Any output can stand in for a regular file, but only a symlink can stand in for a symlink.
+        let has_compatible_type =
+            existing_file.metadata.is_file() || (existing_is_symlink && file.content.is_symlink());
         let has_same_content = existing_file.content.and_then(CommittedContent::blob) == file.content.blob();
         let committed_version = existing_file.content.filter(|_| existing_file.author != FileAuthor::User);
         if has_same_content && existing_file.is_in_use {
-            CommitDecision::Skip
+            CommitDecision::Discard
         } else if has_same_content {
-            // In a sequential local run, this task might have appended to the file, or have left another mode.
+            // Identical files do not conflict. But if an independent task wrote the existing file, a sequential local
+            // run could give another result: this task might have appended to the file or changed its mode.
             let task_may_have_appended =
-                !is_symlink && existing_file.metadata.len() > 0 && existing_file.matches_input != Some(true);
+                !existing_is_symlink && existing_file.metadata.len() > 0 && existing_file.matches_input != Some(true);
             let has_different_mode = file
                 .temp_path
                 .symlink_metadata()
                 .is_ok_and(|staged_metadata| staged_metadata.mode() != existing_file.metadata.mode());
-            let has_multiple_writers = is_from_independent_task && (task_may_have_appended || has_different_mode);
-            write_decision(
+            let needs_multiple_writers_warning =
+                is_from_independent_task && (task_may_have_appended || has_different_mode);
+            move_decision(
                 committed_version.and_then(|_| describe_replaced_file(committed_version, false)),
-                has_multiple_writers,
+                needs_multiple_writers_warning,
             )
-        } else if is_symlink && is_same_kind && existing_file.conflicting_task().is_some() {
-            // Replacing a symlink such as `latest` loses no data.
-            write_decision(None, is_from_independent_task)
-        } else if existing_file.is_replaceable() && (is_same_kind || !may_hold_user_data) {
-            write_decision(
+        } else if existing_is_symlink && has_compatible_type && existing_file.conflicting_task().is_some() {
+            // A symlink such as `latest` may replace another task's symlink, because that loses no data.
+            move_decision(None, is_from_independent_task)
+        } else if existing_file.is_replaceable() && (has_compatible_type || !may_hold_user_data) {
+            move_decision(
                 describe_replaced_file(
                     committed_version,
                     may_hold_user_data && file.declaration == OutputDeclaration::Undeclared,
@@ -349,49 +370,60 @@ impl<'a> ConflictResolver<'a> {
                 false,
             )
         } else {
-            self.rename_decision(file, &file.path, existing_file.conflicting_task())
+            self.conflict_decision(file, &file.local_path, existing_file.conflicting_task())
         }
     }
 
-    fn inspect_existing_file(&self, path: &Path, resolved_path: &Path, metadata: Metadata) -> ExistingFile {
+    fn inspect_existing_file(&self, local_path: &Path, resolved_path: &Path, metadata: Metadata) -> ExistingFile {
         let content = content_at(resolved_path).ok();
-        let written_content = self.written_inodes.get(&(metadata.dev(), metadata.ino()));
+        let moved_content = self.moved_content_by_inode.get(&(metadata.dev(), metadata.ino()));
         let author = match content {
             // The file is another output of this task. Count it as independent, so that it is not overwritten.
-            Some(content) if written_content.is_some_and(|output_content| output_content.blob() == content.blob()) => {
+            Some(content) if moved_content.is_some_and(|output_content| output_content.blob() == content.blob()) => {
                 FileAuthor::Independent(self.task)
             }
             Some(content) => {
-                self.committer.versions.lock().find_author(self.task, &self.committer.project.root, path, content)
+                self.committer.versions.lock().find_author(self.task, &self.committer.project.root, local_path, content)
             }
             None => FileAuthor::User,
         };
-        let input_version = self.input_versions.get(path);
+        let input_version = self.input_versions.get(local_path);
         let matches_input = input_version.map(|input| {
-            input.content.map_or(input.matches_metadata(&metadata), |input_content| content == Some(input_content))
+            input
+                .content
+                .map_or(input.has_same_size_and_mtime(&metadata), |input_content| content == Some(input_content))
         });
-        let changed_since_start = self.changed_since_start(path, &metadata)
+        let changed_since_batch_start = self.is_ctime_after_batch_start(local_path, &metadata)
             || input_version.is_some_and(|input| input.has_hidden_edit(&metadata, || content));
         let is_in_use =
             !matches!(author, FileAuthor::Independent(_)) && metadata.is_file() && has_writer(resolved_path);
-        ExistingFile { metadata, content, author, matches_input, changed_since_start, is_in_use }
+        ExistingFile { metadata, content, author, matches_input, changed_since_batch_start, is_in_use }
     }
 
-    /// Returns `true` if a file, or the symlink to it at `path`, has changed since the batch started.
-    fn changed_since_start(&self, path: &Path, metadata: &Metadata) -> bool {
+    /// Returns `true` if the status change time (ctime) of a file is at or after the start of the batch.
+    ///
+    /// `metadata` describes the file. If `local_path` is a symlink to the file, the symlink is checked too.
+    fn is_ctime_after_batch_start(&self, local_path: &Path, metadata: &Metadata) -> bool {
         let project = &self.committer.project;
-        let Some(started_ns) = project.started_ms.map(|ms| ms.cast_signed().saturating_mul(1_000_000)) else {
+        let Some(batch_started_ns) = project.batch_started_ms.map(|ms| ms.cast_signed().saturating_mul(1_000_000))
+        else {
             return false;
         };
-        let link_metadata = resolve_path(&project.root, path).symlink_metadata();
-        link_metadata.iter().chain([metadata]).any(|metadata| FileStamp::from_metadata(metadata).ctime_ns >= started_ns)
+        let link_metadata = resolve_path(&project.root, local_path).symlink_metadata();
+        link_metadata
+            .iter()
+            .chain([metadata])
+            .any(|metadata| FileStamp::from_metadata(metadata).ctime_ns >= batch_started_ns)
     }
 
-    /// Returns the main file that `path` is a direct or indirect companion of, or `path` itself if there is none.
-    fn main_file<'p>(&self, path: &'p Path) -> &'p Path {
+    /// Returns the main file of `path`, or `path` itself if it is not a companion.
+    ///
+    /// For example, the main file of `a.db-wal` is `a.db`, and that of `a.bam.bai` is `a.bam` if the task also sent
+    /// `a.bam`. If the main file is itself a companion, the search continues from there.
+    fn find_main_file<'p>(&self, path: &'p Path) -> &'p Path {
         let direct_main_file = |path: &&'p Path| {
-            let main_path =
-                companions::main_file(path).filter(|main| self.staged_contents.contains_key(path_to_bytes(main)));
+            let main_path = companions::main_file(path)
+                .filter(|main| self.staged_content_by_path.contains_key(path_to_bytes(main)));
             main_path.or_else(|| companions::database_path(path))
         };
         iter::successors(Some(path), direct_main_file).last().unwrap_or(path)
@@ -400,19 +432,19 @@ impl<'a> ConflictResolver<'a> {
     /// Returns the decision to save a file under another name.
     ///
     /// The label is inserted before the extension of the main file, so that programs still recognize the file and its
-    /// companions.
-    fn rename_decision(
+    /// companions: `a.db` becomes `a.k3f9-2.db`, and `a.db-wal` becomes `a.k3f9-2.db-wal`.
+    fn conflict_decision(
         &self,
         file: &StagedFile,
         conflicting_path: &Path,
         other_task: Option<TaskId>,
     ) -> CommitDecision {
-        let name = file.path.file_name().unwrap_or_default().as_bytes();
-        let stem = self.main_file(&file.path).file_stem().unwrap_or_default().as_bytes();
-        let (stem, extension) = name.split_at(stem.len().min(name.len()));
-        let suffix = [b".", self.label.as_bytes(), extension].concat();
-        let stem = &stem[..stem.len().min(MAX_NAME_BYTES.saturating_sub(suffix.len()))];
-        let saved_as = file.path.with_file_name(path_from_bytes(&[stem, &suffix].concat()));
-        CommitDecision::Rename { saved_as, conflicting_path: conflicting_path.to_owned(), other_task }
+        let name = file.local_path.file_name().unwrap_or_default().as_bytes();
+        let main_stem = self.find_main_file(&file.local_path).file_stem().unwrap_or_default().as_bytes();
+        let (stem, extension) = name.split_at(main_stem.len().min(name.len()));
+        let suffix = [b".", self.file_name_label.as_bytes(), extension].concat();
+        let truncated_stem = &stem[..stem.len().min(MAX_FILE_NAME_BYTES.saturating_sub(suffix.len()))];
+        let saved_as = file.local_path.with_file_name(path_from_bytes(&[truncated_stem, &suffix].concat()));
+        CommitDecision::SaveUnderOtherName { saved_as, conflicting_path: conflicting_path.to_owned(), other_task }
     }
 }

@@ -3,7 +3,10 @@
 //! Each file is first *staged*: written to a temporary path next to its destination. Once all files are synced to disk,
 //! they are renamed into place. After a crash, the next process repeats the commit from the stored result.
 //!
-//! A task's *successors* are the tasks that depend on it. They may receive its files as inputs.
+//! A task's *successors* are the tasks that depend on it. They may receive its files as inputs, from the project or
+//! from the *version store*, which holds saved file versions in the batch directory.
+//!
+//! A *caveat* is a warning for the user that a path may differ from what running the task locally would have produced.
 //!
 //! - `unpack`: turns a command's result into a [`ChangeSet`].
 //! - `conflicts`: decides what happens to a file whose destination already exists.
@@ -41,7 +44,7 @@ use titan_store::temp_files::TempFileRegistry;
 use titan_store::versions;
 
 use crate::files::contents::content_at;
-use crate::files::{CommittedVersions, TaskFiles, listing};
+use crate::files::{SharedVersionIndex, TaskFiles, listing};
 use crate::reuse::{ReusedFile, ReusedResult};
 use backup::{OutputBackups, ReplacedFile};
 use conflicts::{CommitDecision, ConflictResolver, PlannedDecision, TaskInputVersion};
@@ -55,7 +58,8 @@ const MAX_ENTRY_PATH_BYTES: usize = 256 << 10;
 #[derive(Debug)]
 pub struct Committer {
     pub project: ProjectContext,
-    pub versions: CommittedVersions,
+    /// The index of the file versions that tasks have committed so far.
+    pub versions: SharedVersionIndex,
     batch_id: String,
     backups: OutputBackups,
     temp_files: TempFileRegistry,
@@ -66,26 +70,26 @@ pub struct Committer {
 /// The project that a batch commits its outputs to, and the properties of the batch that affect commits.
 #[derive(Debug, Default)]
 pub struct ProjectContext {
-    /// The directory that local paths are relative to.
+    /// The project directory. Relative output paths are resolved against it.
     pub root: PathBuf,
     /// When the batch started. `None` if the manager runs on a host of a detached batch, where there are no user edits
     /// to detect.
-    pub started_ms: Option<u64>,
+    pub batch_started_ms: Option<u64>,
     pub job_display_info: Vec<JobDisplayInfo>,
     pub jobs_with_successors: SortedSet<JobId>,
-    /// Whether successors may receive the outputs of `jobs_with_successors` as shared inputs. Those outputs are then
-    /// copied to the batch directory, so that local edits do not affect them.
+    /// Whether task outputs may replace files among the *shared inputs* of a later job, which all of that job's tasks
+    /// receive. The outputs are then copied to the version store, so that local edits do not reach those tasks.
     pub outputs_become_shared_inputs: bool,
     /// Whether the outputs are being downloaded from a detached batch. Successors have then already received their
     /// files on the hosts.
-    pub is_download: bool,
+    pub is_detached_download: bool,
 }
 
 impl ProjectContext {
     /// Returns `true` if the manager runs on a host of a detached batch. `root` is then a partial copy of the project,
     /// which only successors read.
     fn is_on_host(&self) -> bool {
-        self.started_ms.is_none()
+        self.batch_started_ms.is_none()
     }
 
     fn has_jobs_with_successors(&self) -> bool {
@@ -96,12 +100,12 @@ impl ProjectContext {
 /// The file changes made by one task.
 #[derive(Debug, Default)]
 pub struct ChangeSet {
-    pub files: Vec<StagedFile>,
-    /// Entries that are journaled but need no rename: empty directories, deletions and reused files.
+    pub staged_files: Vec<StagedFile>,
+    /// Changes that are journaled but have no staged file: directories, deletions, and reused files that are intact.
     journal_only_entries: Vec<CommittedFile>,
     /// For each input that the task changed or deleted, the version that it received.
     input_versions: SortedMap<PathBuf, TaskInputVersion>,
-    /// Additional facts to journal, such as caveats and file attributes, each with its local path.
+    /// Additional facts to journal, such as caveats and file attributes, each with the local path that it is about.
     pub notes: Vec<(Vec<u8>, OutputNoteKind)>,
 }
 
@@ -109,11 +113,15 @@ pub struct ChangeSet {
 #[derive(Debug)]
 pub struct StagedFile {
     pub temp_path: PathBuf,
-    /// The local path, as it appears in messages and in the journal.
-    pub path: PathBuf,
-    /// The resolved path to rename the file to: `path` itself, or the target of a symlink at `path`.
+    /// The file's path on this machine, as it appears in messages and in the journal. It is either absolute or relative
+    /// to the project directory.
+    pub local_path: PathBuf,
+    /// The path to rename the file to: `local_path` resolved against the project directory, or the target of a symlink
+    /// at that path.
     pub destination: PathBuf,
-    /// The length of the prefix of `path` that precedes the file's path in the task directory.
+    /// The number of leading bytes to strip from `local_path` to get the path that the task used.
+    ///
+    /// For example, if the task wrote `x/y` and `local_path` is `/data/x/y`, this is 6, the length of `/data/`.
     pub prefix_len: u32,
     pub content: CommittedContent,
     pub declaration: OutputDeclaration,
@@ -122,11 +130,11 @@ pub struct StagedFile {
 /// How the user declared an output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OutputDeclaration {
-    /// The file's exact path was declared.
+    /// The file's exact path was declared, as in `-o out/a.txt`.
     ByName,
-    /// The file matches a declared pattern, or is inside a declared directory.
+    /// The file matches a declared pattern or is inside a declared directory, as with `-o 'out/*'` or `-o out`.
     ByPattern,
-    /// The file was detected by `--sync`.
+    /// The file was not declared. It is downloaded because `--sync` detected the change.
     Undeclared,
 }
 
@@ -140,7 +148,7 @@ pub struct CommitOutcome {
 impl CommitOutcome {
     /// Returns `true` if every output was committed at its own path: none was saved under another name, or blocked by
     /// an existing file.
-    pub fn is_complete(&self) -> bool {
+    pub fn is_fully_delivered(&self) -> bool {
         !self
             .notes
             .iter()
@@ -149,7 +157,7 @@ impl CommitOutcome {
 }
 
 impl Committer {
-    pub fn new(project: ProjectContext, versions: CommittedVersions, batch_dir: &BatchDir) -> Self {
+    pub fn new(project: ProjectContext, versions: SharedVersionIndex, batch_dir: &BatchDir) -> Self {
         Self {
             project,
             versions,
@@ -162,28 +170,28 @@ impl Committer {
     }
 
     /// Commits the files in a command's result, which must already have been validated by an `OutputCheck`.
-    pub fn commit_result(
+    pub fn commit_command_result(
         &self,
         task: TaskId,
         result: &mut impl Read,
         task_files: &TaskFiles,
     ) -> io::Result<CommitOutcome> {
         let mut unpacker = unpack::ResultUnpacker::new(self, task, task_files);
-        let outcome = unpacker.unpack(result).and_then(|changes| self.commit(task, changes));
+        let outcome = unpacker.unpack(result).and_then(|changes| self.commit_changes(task, changes));
         outcome
             .and_then(|outcome| unpacker.finish_directories().map(|()| outcome))
             .inspect_err(|_| unpacker.roll_back())
     }
 
-    /// Commits the result of an earlier batch, restoring any files that later tasks of that batch replaced.
-    pub fn commit_reused(
+    /// Commits a task's result from an earlier batch. Restores any of its files that another task has overwritten.
+    pub fn commit_reused_result(
         &self,
         task: TaskId,
         reused_result: &ReusedResult,
         task_files: &TaskFiles,
     ) -> io::Result<CommitOutcome> {
-        // Output directories may also hold older files, so each gets a caveat. The earlier task did not record that
-        // caveat for a directory that it created itself.
+        // Warn that each declared output directory may also contain older files. The earlier task's caveats are not
+        // enough, because they omit this warning if that task created the directory.
         let declared_outputs = task_files.outputs.iter().filter(|_| task_files.has_declared_outputs());
         let existing_output_dirs =
             declared_outputs.filter(|output| resolve_path(&self.project.root, output.declared_path()).is_dir());
@@ -193,90 +201,94 @@ impl Committer {
         let notes = caveats.map(|(path, caveat)| (path, OutputNoteKind::Caveat(caveat))).collect();
         let mut changes = ChangeSet { notes, ..ChangeSet::default() };
         for &ReusedFile { ref file, attributes, ref restore_from } in &reused_result.files {
-            let path = path_from_bytes(&file.path).to_owned();
+            let local_path = path_from_bytes(&file.path).to_owned();
             let prefix_len = file.prefix_len;
             let content = file.content;
-            let destination = resolve_path(&self.project.root, &path);
+            let destination = resolve_path(&self.project.root, &local_path);
             let journaled_attributes = attributes.filter(|_| self.project.has_jobs_with_successors());
             changes.notes.extend(
                 journaled_attributes.map(|attributes| (file.path.clone(), OutputNoteKind::Attributes(attributes))),
             );
             let (Some(restore_from), Some(attributes)) = (restore_from, attributes) else {
-                self.store_for_successors(task, content, &destination)?;
+                self.store_version_for_successors(task, content, &destination)?;
                 changes.journal_only_entries.push(file.clone());
                 continue;
             };
             let current_content = content_at(&destination)?;
             let temp_path = self.temp_path_for(&destination);
             self.temp_files.create(&temp_path, || versions::restore(restore_from, &temp_path, attributes))?;
-            // Save the current version, because the later task that wrote it is likely to be reused next.
-            self.backups.store_version(current_content, &destination)?;
+            // Save the file that is about to be overwritten. Another task wrote it, and will need it if that task's
+            // result is reused too, which is likely.
+            self.backups.link_into_version_store(current_content, &destination)?;
             changes.input_versions.insert(
-                path.clone(),
+                local_path.clone(),
                 TaskInputVersion { content: Some(current_content), size_and_mtime: None, mode_change: None },
             );
-            changes.files.push(StagedFile {
+            changes.staged_files.push(StagedFile {
                 temp_path,
-                path,
+                local_path,
                 destination,
                 prefix_len,
                 content,
                 declaration: OutputDeclaration::ByName,
             });
         }
-        self.commit(task, changes)
+        self.commit_changes(task, changes)
     }
 
     /// Renames the staged files into place. An error before the first rename leaves all old files intact.
-    pub fn commit(&self, task: TaskId, changes: ChangeSet) -> io::Result<CommitOutcome> {
-        let ChangeSet { files, journal_only_entries, input_versions, notes } = changes;
+    pub fn commit_changes(&self, task: TaskId, changes: ChangeSet) -> io::Result<CommitOutcome> {
+        let ChangeSet { staged_files, journal_only_entries, input_versions, notes } = changes;
         let mut outcome = CommitOutcome { files: journal_only_entries, notes };
-        let mut install_all = || {
-            sync_files(files.iter().filter(|file| !file.content.is_symlink()).map(|file| &file.temp_path))?;
+        let mut commit_staged_files = || {
+            sync_files(staged_files.iter().filter(|file| !file.content.is_symlink()).map(|file| &file.temp_path))?;
             let label = file_label(&self.batch_id, &self.project.job_display_info, task);
-            let mut resolver = ConflictResolver::new(self, task, label, &files, &input_versions);
-            for (file, planned_decision) in files.iter().zip(resolver.plan()) {
-                let add_path_to_error = |error| error_with_path(&file.path, &error);
-                self.store_for_successors(task, file.content, &file.temp_path).map_err(add_path_to_error)?;
-                let confirmed_decision = resolver.confirm(file, planned_decision);
-                self.install(&mut resolver, file, confirmed_decision, &mut outcome).map_err(add_path_to_error)?;
+            let mut resolver = ConflictResolver::new(self, task, label, &staged_files, &input_versions);
+            for (file, planned_decision) in staged_files.iter().zip(resolver.plan_all_files()) {
+                let add_path_to_error = |error| error_with_path(&file.local_path, &error);
+                self.store_version_for_successors(task, file.content, &file.temp_path).map_err(add_path_to_error)?;
+                let rechecked_decision = resolver.recheck(file, planned_decision);
+                self.apply_decision(&mut resolver, file, rechecked_decision, &mut outcome)
+                    .map_err(add_path_to_error)?;
             }
-            self.backups.sync()?;
-            sync_parent_dirs(files.iter().map(|file| &file.destination))
+            self.backups.sync_to_disk()?;
+            sync_parent_dirs(staged_files.iter().map(|file| &file.destination))
         };
-        install_all().inspect_err(|_| files.iter().for_each(|file| self.discard_temp_file(&file.temp_path)))?;
+        commit_staged_files()
+            .inspect_err(|_| staged_files.iter().for_each(|file| self.discard_temp_file(&file.temp_path)))?;
         Ok(outcome)
     }
 
     /// Carries out the decision for one staged file, and adds the result to `outcome`.
-    fn install(
+    fn apply_decision(
         &self,
         resolver: &mut ConflictResolver<'_>,
         file: &StagedFile,
         (decision, observation): PlannedDecision,
         outcome: &mut CommitOutcome,
     ) -> io::Result<()> {
-        let mut path = path_to_bytes(&file.path).to_vec();
+        let mut committed_path = path_to_bytes(&file.local_path).to_vec();
         match decision {
-            CommitDecision::Skip => {
+            CommitDecision::Discard => {
                 if self.project.jobs_with_successors.contains(&resolver.task.job) {
-                    self.backups.store_version(file.content, &file.temp_path)?;
+                    self.backups.link_into_version_store(file.content, &file.temp_path)?;
                 }
                 fs::remove_file(&file.temp_path)?;
             }
-            CommitDecision::Write { replaced_file, has_multiple_writers, stale_db_journals } => {
+            CommitDecision::MoveToDestination { replaced_file, needs_multiple_writers_warning, stale_db_journals } => {
                 let files_to_back_up = || stale_db_journals.iter().chain(&replaced_file);
                 files_to_back_up()
                     .try_for_each(|old_file| self.backups.save_before_replacement(&self.project, old_file))?;
-                self.preserve_local_mode(resolver, file)?;
+                self.inherit_mode_of_replaced_file(resolver, file)?;
                 if !self.replace_and_remove_db_journals(file, observation, &stale_db_journals)? {
-                    files_to_back_up().for_each(|old_file| self.backups.remove_hard_links(&old_file.resolved_path));
-                    let decision = resolver.decide_after_edit(file);
-                    return self.install(resolver, file, (decision, observation), outcome);
+                    files_to_back_up()
+                        .for_each(|old_file| self.backups.remove_backups_linked_to(&old_file.resolved_path));
+                    let decision = resolver.decide_after_concurrent_edit(file);
+                    return self.apply_decision(resolver, file, (decision, observation), outcome);
                 }
-                resolver.record_written(file);
+                resolver.record_moved(file);
                 for db_journal in stale_db_journals {
-                    let path = path_to_bytes(&db_journal.path).to_vec();
+                    let path = path_to_bytes(&db_journal.local_path).to_vec();
                     outcome.files.push(CommittedFile {
                         path,
                         prefix_len: file.prefix_len,
@@ -284,43 +296,48 @@ impl Committer {
                     });
                 }
                 outcome.notes.extend(
-                    has_multiple_writers.then(|| (path.clone(), OutputNoteKind::Caveat(OutputCaveat::MultipleWriters))),
+                    needs_multiple_writers_warning
+                        .then(|| (committed_path.clone(), OutputNoteKind::Caveat(OutputCaveat::MultipleWriters))),
                 );
             }
-            CommitDecision::Rename { saved_as, conflicting_path, other_task } => {
-                let new_path = resolve_path(&self.project.root, &saved_as);
-                // Fall back to copying, because the target of a symlink may be on another file system.
-                fs::rename(&file.temp_path, &new_path).or_else(|_| {
-                    versions::copy_synced(&file.temp_path, &new_path).and_then(|()| fs::remove_file(&file.temp_path))
+            CommitDecision::SaveUnderOtherName { saved_as, conflicting_path, other_task } => {
+                let resolved_saved_as = resolve_path(&self.project.root, &saved_as);
+                // Fall back to copying. If the output path is a symlink, the file was staged next to the symlink's
+                // target, which may be on another file system.
+                fs::rename(&file.temp_path, &resolved_saved_as).or_else(|_| {
+                    versions::copy_synced(&file.temp_path, &resolved_saved_as)
+                        .and_then(|()| fs::remove_file(&file.temp_path))
                 })?;
                 let [saved_as, conflicting_path] =
                     [saved_as, conflicting_path].map(|path| path_to_bytes(&path).to_vec());
-                let original_path = std::mem::replace(&mut path, saved_as.clone());
+                let original_path = std::mem::replace(&mut committed_path, saved_as.clone());
                 outcome.notes.push((original_path, OutputNoteKind::Renamed { saved_as, conflicting_path, other_task }));
             }
         }
         self.temp_files.unregister(&file.temp_path);
-        outcome.files.push(CommittedFile { path, prefix_len: file.prefix_len, content: file.content });
+        outcome.files.push(CommittedFile { path: committed_path, prefix_len: file.prefix_len, content: file.content });
         Ok(())
     }
 
-    /// Sets a staged file's mode to that of the file it replaces, plus the task's changes, as an in-place edit would.
-    fn preserve_local_mode(&self, resolver: &ConflictResolver<'_>, file: &StagedFile) -> io::Result<()> {
+    /// Gives a staged file the mode of the file that it replaces, plus the task's `chmod`, as an in-place edit would.
+    ///
+    /// Does nothing unless the task received the file as input.
+    fn inherit_mode_of_replaced_file(&self, resolver: &ConflictResolver<'_>, file: &StagedFile) -> io::Result<()> {
         let ((CommittedContent::File(blob), mode_change @ Some(_))
         | (CommittedContent::UnchangedInput(blob), mode_change)) = (file.content, resolver.mode_change(file))
         else {
             return Ok(());
         };
-        let Some(local_metadata) = file.destination.symlink_metadata().ok().filter(Metadata::is_file) else {
+        let Some(replaced_metadata) = file.destination.symlink_metadata().ok().filter(Metadata::is_file) else {
             return Ok(());
         };
-        let local_mode = listing::file_attributes(&local_metadata).mode;
-        let mode_change = mode_change.unwrap_or(ModeChange::unchanged(local_mode));
-        let mode = mode_change.apply(local_mode);
+        let replaced_mode = listing::file_attributes(&replaced_metadata).mode;
+        let mode_change = mode_change.unwrap_or(ModeChange::unchanged(replaced_mode));
+        let mode = mode_change.apply_to(replaced_mode);
         // Successors must receive the mode that the task set. If the project's file gets another mode, they need a
         // separate copy.
         if mode != mode_change.after && self.project.jobs_with_successors.contains(&resolver.task.job) {
-            self.backups.store_version_copy(blob, &file.temp_path)?;
+            self.backups.copy_into_version_store(blob, &file.temp_path)?;
         }
         // Some file systems do not support modes.
         let _ = fs::set_permissions(&file.temp_path, Permissions::from_mode(mode));
@@ -339,25 +356,27 @@ impl Committer {
         let Some((db_journal, remaining_db_journals)) = db_journals.split_first() else {
             return replace_if_unchanged(&file.temp_path, &file.destination, observation);
         };
-        let moved_journal_path = self.temp_path_for(&db_journal.resolved_path);
-        self.temp_files.create(&moved_journal_path, || fs::rename(&db_journal.resolved_path, &moved_journal_path))?;
+        let db_journal_temp_path = self.temp_path_for(&db_journal.resolved_path);
+        self.temp_files
+            .create(&db_journal_temp_path, || fs::rename(&db_journal.resolved_path, &db_journal_temp_path))?;
         let result = self.replace_and_remove_db_journals(file, observation, remaining_db_journals);
         if !matches!(result, Ok(true)) {
-            fs::rename(&moved_journal_path, &db_journal.resolved_path)?;
+            fs::rename(&db_journal_temp_path, &db_journal.resolved_path)?;
         }
-        self.discard_temp_file(&moved_journal_path);
+        self.discard_temp_file(&db_journal_temp_path);
         result
     }
 
-    /// Adds the file or symlink at `path` to the version store, if successors of `task` should read it from there.
-    fn store_for_successors(&self, task: TaskId, content: CommittedContent, path: &Path) -> io::Result<()> {
+    /// Adds the file or symlink at `path` to the version store, if the successors of `task` read it from there rather
+    /// than from the project.
+    fn store_version_for_successors(&self, task: TaskId, content: CommittedContent, path: &Path) -> io::Result<()> {
         match content {
             _ if !self.project.jobs_with_successors.contains(&task.job) => {}
-            _ if content.is_symlink() => self.backups.store_version(content, path)?,
+            _ if content.is_symlink() => self.backups.link_into_version_store(content, path)?,
             CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob)
                 if self.project.outputs_become_shared_inputs =>
             {
-                self.backups.store_copy_within_budget(blob, path);
+                self.backups.copy_into_version_store_within_budget(blob, path);
             }
             _ => {}
         }
@@ -406,6 +425,8 @@ impl Committer {
 }
 
 /// Returns the file that a program would write by opening `path`. Symlinks are followed, even dangling ones.
+///
+/// For example, if `out/log` is a symlink to `run.log`, the result refers to `out/run.log`.
 pub fn follow_symlink(path: &Path) -> PathBuf {
     let Ok(target) = fs::read_link(path).map(|target| parent_dir(path).join(target)) else { return path.to_owned() };
     match fs::canonicalize(path) {

@@ -28,7 +28,7 @@ impl TestProject {
         Self { batch_dir, root, temp_dir }
     }
 
-    /// Commits the task result in `records`, whose declared outputs are `patterns`.
+    /// Commits a task result, which is the concatenation of `records`. `patterns` are the task's declared outputs.
     ///
     /// Uses a fresh `Committer`, as a new process would. Every existing file counts as changed since the batch started.
     fn commit(&self, patterns: &[&str], records: &[Vec<u8>]) -> io::Result<CommitOutcome> {
@@ -36,9 +36,14 @@ impl TestProject {
             .iter()
             .map(|pattern| DeclaredOutput::new(pattern.as_bytes(), pattern.contains('*')).unwrap())
             .collect();
-        let context = ProjectContext { root: self.root.clone(), started_ms: Some(0), ..ProjectContext::default() };
-        let committer = Committer::new(context, CommittedVersions::default(), &self.batch_dir);
-        committer.commit_result(TASK, &mut &records.concat()[..], &TaskFiles { outputs, ..TaskFiles::default() })
+        let context =
+            ProjectContext { root: self.root.clone(), batch_started_ms: Some(0), ..ProjectContext::default() };
+        let committer = Committer::new(context, SharedVersionIndex::default(), &self.batch_dir);
+        committer.commit_command_result(
+            TASK,
+            &mut &records.concat()[..],
+            &TaskFiles { outputs, ..TaskFiles::default() },
+        )
     }
 }
 
@@ -46,6 +51,7 @@ fn encode_record(channel: CaptureChannel, payload: &[u8]) -> Vec<u8> {
     [&encode_header(channel, payload.len() as u32)[..], payload].concat()
 }
 
+/// Returns the result record that announces a file, symlink or directory at `task_path`.
 fn entry_record(task_path: &str, kind: FileEntryKind) -> Vec<u8> {
     encode_record(
         CaptureChannel::Entry,
@@ -53,6 +59,7 @@ fn entry_record(task_path: &str, kind: FileEntryKind) -> Vec<u8> {
     )
 }
 
+/// Returns the two result records of a regular file: its entry and its content.
 fn file_records(task_path: &str, content: &[u8]) -> Vec<u8> {
     let kind = FileEntryKind::File { size_bytes: content.len() as u64, content: ContentSource::Inline };
     [entry_record(task_path, kind), encode_record(CaptureChannel::Content, content)].concat()
@@ -78,7 +85,7 @@ fn commit_never_writes_through_symlink_from_host() {
     project.commit(&["out"], &[symlink_record()]).unwrap();
     for pattern in ["out", "out/*", "**"] {
         let outcome = project.commit(&[pattern], &[file_records("out/l/.bashrc", b"evil")]).unwrap();
-        assert!(outcome.files.is_empty() && !outcome.is_complete(), "{outcome:?}");
+        assert!(outcome.files.is_empty() && !outcome.is_fully_delivered(), "{outcome:?}");
     }
     fs::remove_file(project.root.join("out/l")).unwrap();
     assert!(project.commit(&["out"], &[symlink_record(), file_records("out/l/.bashrc", b"evil")]).is_err());
@@ -101,6 +108,7 @@ fn declared_symlink_is_followed() {
 #[test]
 fn failed_commit_leaves_no_files() {
     let project = TestProject::new();
+    // The commit fails because the output file `b` cannot replace this directory.
     fs::create_dir(project.root.join("b")).unwrap();
     assert!(project.commit(&["a", "b"], &[file_records("a/deep/file", b"one"), file_records("b", b"two")]).is_err());
     assert_eq!(fs::read_dir(&project.root).unwrap().count(), 1);
@@ -108,8 +116,8 @@ fn failed_commit_leaves_no_files() {
 
 #[test]
 fn concurrent_batches_can_create_same_directories() {
-    let first = TestProject::new();
-    let second = TestProject { root: first.root.clone(), ..TestProject::new() };
+    let first_batch = TestProject::new();
+    let second_batch = TestProject { root: first_batch.root.clone(), ..TestProject::new() };
     let barrier = std::sync::Barrier::new(2);
     let commit = |project: &TestProject, name: &str| {
         let records: Vec<_> =
@@ -118,8 +126,8 @@ fn concurrent_batches_can_create_same_directories() {
         assert_eq!(project.commit(&["**"], &records).unwrap().files.len(), 20);
     };
     std::thread::scope(|scope| {
-        scope.spawn(|| commit(&first, "a"));
-        commit(&second, "b");
+        scope.spawn(|| commit(&first_batch, "a"));
+        commit(&second_batch, "b");
     });
 }
 
@@ -131,19 +139,22 @@ fn commit_with_concurrent_edit(edit: impl FnOnce(&Path), records: &[Vec<u8>]) ->
     let project = TestProject::new();
     fs::write(project.root.join("a.db"), "old").unwrap();
     fs::write(project.root.join("a.db-wal"), "old").unwrap();
-    let context =
-        ProjectContext { root: project.root.clone(), started_ms: Some(FAR_FUTURE_MS), ..ProjectContext::default() };
-    let committer = Committer::new(context, CommittedVersions::default(), &project.batch_dir);
+    let context = ProjectContext {
+        root: project.root.clone(),
+        batch_started_ms: Some(FAR_FUTURE_MS),
+        ..ProjectContext::default()
+    };
+    let committer = Committer::new(context, SharedVersionIndex::default(), &project.batch_dir);
     let task_files = TaskFiles { outputs: vec![DeclaredOutput::all_files()], ..TaskFiles::default() };
     let changes =
         unpack::ResultUnpacker::new(&committer, TASK, &task_files).unpack(&mut &records.concat()[..]).unwrap();
     let mut resolver =
-        ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes.files, &changes.input_versions);
+        ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes.staged_files, &changes.input_versions);
     let mut edit = Some(edit);
-    for (file, planned_decision) in changes.files.iter().zip(resolver.plan()) {
-        let confirmed_decision = resolver.confirm(file, planned_decision);
+    for (file, planned_decision) in changes.staged_files.iter().zip(resolver.plan_all_files()) {
+        let rechecked_decision = resolver.recheck(file, planned_decision);
         edit.take().into_iter().for_each(|edit| edit(&file.destination));
-        committer.install(&mut resolver, file, confirmed_decision, &mut CommitOutcome::default()).unwrap();
+        committer.apply_decision(&mut resolver, file, rechecked_decision, &mut CommitOutcome::default()).unwrap();
     }
     let entries = fs::read_dir(&project.root).unwrap().flatten();
     let mut contents: Vec<_> = entries
@@ -169,24 +180,26 @@ fn edit_before_rename_preserves_database_and_journal() {
     assert_eq!(commit_with_concurrent_edit(edit, &[file_records("b", b"new")])[2..], ["b.task:new", "b:mine"]);
 }
 
-/// Commits the output `a` of a task, and calls `after_first_commit` with the destinations of its outputs `a` and `b`.
-/// Returns the task that `b` then conflicts with, or `None` if the conflict is with a local edit.
+/// Starts to commit a task with the outputs `a` and `b`. Once `a` is in place, calls `after_first_commit` with the
+/// destinations of both outputs, which must create a conflict at `b`.
+///
+/// Returns the task that `b` conflicts with, or `None` if the conflict is with a local edit.
 fn conflicting_task_of_second_output(after_first_commit: impl Fn(&Path, &Path)) -> Option<TaskId> {
     let project = TestProject::new();
-    let context = ProjectContext { root: project.root.clone(), started_ms: Some(0), ..ProjectContext::default() };
-    let committer = Committer::new(context, CommittedVersions::default(), &project.batch_dir);
+    let context = ProjectContext { root: project.root.clone(), batch_started_ms: Some(0), ..ProjectContext::default() };
+    let committer = Committer::new(context, SharedVersionIndex::default(), &project.batch_dir);
     let task_files = TaskFiles { outputs: vec![DeclaredOutput::all_files()], ..TaskFiles::default() };
     let records = [file_records("a", b"one"), file_records("b", b"two")].concat();
     let changes = unpack::ResultUnpacker::new(&committer, TASK, &task_files).unpack(&mut &records[..]).unwrap();
-    let [first, second] = &changes.files[..] else { panic!("{changes:?}") };
+    let [output_a, output_b] = &changes.staged_files[..] else { panic!("{changes:?}") };
     let mut resolver =
-        ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes.files, &changes.input_versions);
-    let mut plan = resolver.plan();
-    let confirmed_decision = resolver.confirm(first, plan.remove(0));
-    committer.install(&mut resolver, first, confirmed_decision, &mut CommitOutcome::default()).unwrap();
-    after_first_commit(&first.destination, &second.destination);
-    match resolver.confirm(second, plan.remove(0)).0 {
-        CommitDecision::Rename { other_task, .. } => other_task,
+        ConflictResolver::new(&committer, TASK, "task".to_owned(), &changes.staged_files, &changes.input_versions);
+    let mut plan = resolver.plan_all_files();
+    let rechecked_decision = resolver.recheck(output_a, plan.remove(0));
+    committer.apply_decision(&mut resolver, output_a, rechecked_decision, &mut CommitOutcome::default()).unwrap();
+    after_first_commit(&output_a.destination, &output_b.destination);
+    match resolver.recheck(output_b, plan.remove(0)).0 {
+        CommitDecision::SaveUnderOtherName { other_task, .. } => other_task,
         decision => panic!("{decision:?}"),
     }
 }
@@ -198,6 +211,7 @@ fn hard_linked_outputs_of_one_task_conflict() {
 
 #[test]
 fn file_with_recycled_output_inode_counts_as_local_edit() {
-    let reuse_inode = |a: &Path, b: &Path| fs::rename(a, b).and_then(|()| fs::write(b, "mine")).unwrap();
-    assert_eq!(conflicting_task_of_second_output(reuse_inode), None);
+    // Simulates a user's file `b` that happens to get the former inode number of the output `a`.
+    let recycle_inode = |a: &Path, b: &Path| fs::rename(a, b).and_then(|()| fs::write(b, "mine")).unwrap();
+    assert_eq!(conflicting_task_of_second_output(recycle_inode), None);
 }

@@ -1,6 +1,8 @@
-//! Verifies that a host sends only the outputs that its task declared.
+//! Verifies that a host sends only the outputs that its task declared. Hosts are untrusted, so only declared paths
+//! inside the task directory are accepted.
 //!
-//! Hosts are untrusted: only declared paths inside the task directory are accepted.
+//! The outputs arrive as a stream of records. Each file is sent as a [`FileEntry`], followed by its contents. The
+//! stream also carries the task's stdout and stderr, which are not checked.
 
 use titan_config::units::human_size;
 use titan_proto::capture::{CaptureChannel, InvalidRecord, RecordSplitter};
@@ -12,7 +14,8 @@ use titan_spec::paths::{DeclaredOutput, printable_path};
 
 use super::TaskFiles;
 
-/// Maximum number of output files per task. Each file uses memory on the local machine.
+/// Maximum number of output files per task, because each one uses memory on the local machine. The same limit applies
+/// separately to the inputs that the task changed or deleted.
 const MAX_FILES: usize = 2_000_000;
 
 /// Maximum total length of a task's output paths. Without this limit, long paths could use gigabytes.
@@ -29,20 +32,20 @@ pub enum OutputCheckError {
     )]
     LimitExceeded,
     #[error(transparent)]
-    MalformedStream(#[from] InvalidRecord),
+    MalformedRecord(#[from] InvalidRecord),
     #[error(transparent)]
     MalformedEntry(#[from] InvalidFileEntry),
-    /// A path or symlink target escapes the task directory. The message is from [`FileEntry::validation_error`].
+    /// A path or symlink target escapes the task directory. Holds the message from [`FileEntry::validation_error`].
     #[error("{0}")]
     OutsideTaskDirectory(String),
     #[error("the host sent an incomplete file")]
-    Incomplete,
+    IncompleteFile,
     #[error("the host sent a file that is larger than its declared size")]
-    Oversized,
+    OversizedFile,
     #[error("the host sent {} without its contents", printable_path(.0))]
-    MissingContents(Vec<u8>),
+    FileWithoutContents(Vec<u8>),
     #[error("the host sent {}, which is not among the task's declared outputs", printable_path(.0))]
-    Undeclared(Vec<u8>),
+    UndeclaredPath(Vec<u8>),
     #[error("the host did not send output {}", printable_path(.0))]
     MissingOutput(Vec<u8>),
 }
@@ -54,17 +57,19 @@ pub struct OutputCheck {
     record_splitter: RecordSplitter,
     entry_decoder: FileEntryDecoder,
     /// Number of content bytes still expected for the current file.
-    remaining_bytes: u64,
+    remaining_content_bytes: u64,
     file_count: usize,
+    /// Number of *removal* entries, each of which reports an input that the task changed or deleted.
     removal_count: usize,
     total_path_bytes: usize,
-    /// For each declared output, whether it has been received.
-    seen_outputs: Vec<bool>,
+    /// For each element of `outputs`, whether it has been received or need not be sent.
+    satisfied_outputs: Vec<bool>,
     /// Whether the stream has reached its last section, which holds cache directories such as `target/`. Those are
     /// passed to dependent tasks, but not written to the project.
     is_in_cache_section: bool,
-    /// An undeclared directory that the host sent only to report its mode. It must be a parent of the next entry.
-    pending_parent: Option<Vec<u8>>,
+    /// The path of the previous entry, if that entry was an undeclared directory. A host may send one only to report
+    /// the mode of an output's parent, such as `a` for the output `a/b`, so the next entry must lie inside it.
+    pending_undeclared_dir: Option<Vec<u8>>,
     first_error: Option<OutputCheckError>,
 }
 
@@ -75,14 +80,14 @@ impl OutputCheck {
             outputs: files.outputs.clone(),
             record_splitter: RecordSplitter::default(),
             entry_decoder: FileEntryDecoder::default(),
-            remaining_bytes: 0,
+            remaining_content_bytes: 0,
             file_count: 0,
             removal_count: 0,
             total_path_bytes: 0,
             // A `--sync` task does not send unchanged outputs, so none of its outputs can be missing.
-            seen_outputs: vec![files.is_synced; files.outputs.len()],
+            satisfied_outputs: vec![files.is_synced; files.outputs.len()],
             is_in_cache_section: false,
-            pending_parent: None,
+            pending_undeclared_dir: None,
             first_error: None,
         })
     }
@@ -110,13 +115,13 @@ impl OutputCheck {
         if let Some(error) = self.first_error {
             return Err(error);
         }
-        if self.remaining_bytes > 0 {
-            return Err(OutputCheckError::Incomplete);
+        if self.remaining_content_bytes > 0 {
+            return Err(OutputCheckError::IncompleteFile);
         }
-        if let Some(pending_parent) = self.pending_parent {
-            return Err(OutputCheckError::Undeclared(pending_parent));
+        if let Some(undeclared_dir) = self.pending_undeclared_dir {
+            return Err(OutputCheckError::UndeclaredPath(undeclared_dir));
         }
-        match self.seen_outputs.iter().position(|seen| !seen) {
+        match self.satisfied_outputs.iter().position(|is_satisfied| !is_satisfied) {
             Some(index) => Err(OutputCheckError::MissingOutput(self.outputs[index].pattern.text.clone())),
             None => Ok(()),
         }
@@ -126,8 +131,10 @@ impl OutputCheck {
         match channel {
             CaptureChannel::Stdout | CaptureChannel::Stderr => Ok(()),
             CaptureChannel::Content => {
-                self.remaining_bytes =
-                    self.remaining_bytes.checked_sub(payload.len() as u64).ok_or(OutputCheckError::Oversized)?;
+                self.remaining_content_bytes = self
+                    .remaining_content_bytes
+                    .checked_sub(payload.len() as u64)
+                    .ok_or(OutputCheckError::OversizedFile)?;
                 Ok(())
             }
             CaptureChannel::Entry => self.entry_decoder.push(payload)?.iter().try_for_each(|entry| {
@@ -151,16 +158,16 @@ impl OutputCheck {
     }
 
     fn check_entry(&mut self, entry: &FileEntry) -> Result<(), OutputCheckError> {
-        if self.remaining_bytes > 0 {
-            return Err(OutputCheckError::Incomplete);
+        if self.remaining_content_bytes > 0 {
+            return Err(OutputCheckError::IncompleteFile);
         }
-        if let Some(pending_parent) = self.pending_parent.take()
-            && (entry.is_annotation() || !parent_dirs(&entry.path).any(|ancestor| ancestor == pending_parent))
+        if let Some(undeclared_dir) = self.pending_undeclared_dir.take()
+            && (entry.is_annotation() || !parent_dirs(&entry.path).any(|parent| parent == undeclared_dir))
         {
-            return Err(OutputCheckError::Undeclared(pending_parent));
+            return Err(OutputCheckError::UndeclaredPath(undeclared_dir));
         }
-        // A removal entry only describes an input that the task changed or deleted, so nothing is written locally. It
-        // is allowed even for an undeclared directory, whose original mode it reports.
+        // A removal entry writes nothing locally: it only reports the original state of an input that the task changed
+        // or deleted. Accept it if its path is declared, or if it reports the original mode of a directory.
         let is_declared = |task_path| self.outputs.iter().any(|output| output.pattern.covers(task_path));
         if entry
             .removed_path()
@@ -172,25 +179,26 @@ impl OutputCheck {
             return Err(OutputCheckError::OutsideTaskDirectory(reason));
         }
         self.is_in_cache_section |= entry.annotated_cache().is_some();
-        // The catch-all pattern does not cover `.git`, where a host could install a hook that runs on this machine.
+        // Reject paths in `.git` that match only the catch-all pattern, because a host could install a git hook that
+        // runs on this machine. The cache section is exempt, because it is not written to the project.
         let is_forbidden_git_path = |output: &DeclaredOutput| {
             !self.is_in_cache_section && is_in_git_dir(&entry.path) && output.pattern == OutputPattern::everything()
         };
         if !self.outputs.iter().any(|output| output.pattern.covers(&entry.path) && !is_forbidden_git_path(output)) {
             if entry.kind != FileEntryKind::Directory {
-                return Err(OutputCheckError::Undeclared(entry.path.clone()));
+                return Err(OutputCheckError::UndeclaredPath(entry.path.clone()));
             }
-            self.pending_parent = Some(entry.path.clone());
+            self.pending_undeclared_dir = Some(entry.path.clone());
         }
         match &entry.kind {
             FileEntryKind::File { size_bytes, content: ContentSource::Inline | ContentSource::InlineUnchanged } => {
-                self.remaining_bytes = *size_bytes;
+                self.remaining_content_bytes = *size_bytes;
             }
-            FileEntryKind::File { .. } => return Err(OutputCheckError::MissingContents(entry.path.clone())),
+            FileEntryKind::File { .. } => return Err(OutputCheckError::FileWithoutContents(entry.path.clone())),
             FileEntryKind::Directory | FileEntryKind::Symlink { .. } => {}
         }
-        for (seen, output) in self.seen_outputs.iter_mut().zip(&self.outputs) {
-            *seen |= output.pattern.covers(&entry.path);
+        for (is_satisfied, output) in self.satisfied_outputs.iter_mut().zip(&self.outputs) {
+            *is_satisfied |= output.pattern.covers(&entry.path);
         }
         Ok(())
     }
@@ -219,6 +227,7 @@ mod tests {
         encode_record(CaptureChannel::Entry, &encode_entry(&entry).unwrap())
     }
 
+    /// Checks `stream` against the declared `outputs`, three bytes at a time. The pattern `**` stands for `--sync`.
     fn check_stream(outputs: &[&str], stream: &[Vec<u8>]) -> Result<(), OutputCheckError> {
         let is_synced = outputs == ["**"];
         let outputs =
@@ -279,7 +288,7 @@ mod tests {
         for stream in
             [[directory_record("a/x"), file_record("a/b/c", 0)], [file_record("a/b/c", 0), directory_record("a/x")]]
         {
-            assert_eq!(check_stream(&["a/b/c"], &stream), Err(OutputCheckError::Undeclared(b"a/x".to_vec())));
+            assert_eq!(check_stream(&["a/b/c"], &stream), Err(OutputCheckError::UndeclaredPath(b"a/x".to_vec())));
         }
         assert!(check_stream(&["**"], &[directory_record(".git"), directory_record(".git/hooks")]).is_err());
     }
@@ -290,7 +299,7 @@ mod tests {
         assert_eq!(check_stream(&["**"], &[file_record(".hidden/deep/a", 0), file_record("!b", 0)]), Ok(()));
         assert!(matches!(
             check_stream(&["**"], &[file_record("sub/.git/hooks/pre-commit", 0)]),
-            Err(OutputCheckError::Undeclared(_))
+            Err(OutputCheckError::UndeclaredPath(_))
         ));
     }
 }

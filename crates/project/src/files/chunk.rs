@@ -1,4 +1,5 @@
-//! Describes a task's chunk of a split file to an agent, which writes it to the task's stdin.
+//! Locates a task's chunk of a split file, and builds the file entries from which an agent writes that chunk to the
+//! task's stdin.
 //!
 //! A chunk consists of two byte ranges: the file's header, which every task receives, and the task's own body.
 
@@ -25,7 +26,7 @@ use super::listing::FileStamp;
 /// The chunk of a split file that a task reads from stdin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TaskChunk {
-    /// The split file, relative to the batch's root.
+    /// The split file, relative to the batch's working directory.
     pub path: PathBuf,
     pub position: ChunkPosition,
 }
@@ -33,40 +34,45 @@ pub struct TaskChunk {
 /// The location of a chunk within its file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ChunkPosition {
-    /// A range of the file in which Titan has saved its piped stdin.
-    InPipedInput(InputChunk),
-    /// A range of a file that must not have changed since it was split.
-    InFile(InputChunk, FileVersion),
-    /// Part number `index` of a file that is divided into `part_count` parts. The boundaries are computed on first use,
-    /// because another job may create the file.
-    Part { index: usize, part_count: u64, rules: SplitRules },
+    /// A byte range of the file in which Titan saves the data that is piped to its own stdin.
+    RangeInPipedInput(InputChunk),
+    /// A byte range of a regular file, with the file's size and modification time when it was split. Both must still be
+    /// the same when the chunk is read.
+    RangeInFile(InputChunk, FileVersion),
+    /// Chunk number `index` of a file that is divided into `chunk_count` chunks. The byte ranges are computed on first
+    /// use, because an upstream job may have to create the file first.
+    IndexInFile { index: usize, chunk_count: u64, rules: SplitRules },
 }
 
-/// Options for [`TaskChunk::describe`].
+/// Options for [`TaskChunk::build_listing`].
 #[derive(Debug, Clone, Copy)]
 pub struct ChunkOptions {
     /// Whether the agent runs on this machine, and reads the file directly.
     pub is_local: bool,
-    /// Whether the content must be hashed even for a local agent, because `--reuse` identifies tasks by their inputs.
-    pub needs_identity: bool,
-    /// Whether this is the task's first attempt, in which case its range of the piped input cannot have been discarded.
+    /// Whether to hash the chunk even for a local agent, because `--reuse` recognizes tasks by the hashes of their
+    /// inputs.
+    pub needs_hash_for_reuse: bool,
+    /// Whether this is the task's first attempt. Piped input is never discarded before then, so the check for discarded
+    /// data can be skipped.
     pub is_first_attempt: bool,
 }
 
-/// Caches the chunk boundaries for [`ChunkPosition::Part`], by file.
+/// Caches the chunk boundaries for [`ChunkPosition::IndexInFile`], by file.
 #[derive(Debug, Default)]
 pub struct SplitCache(Mutex<SortedMap<PathBuf, Vec<CachedSplit>>>);
 
+/// The result of splitting one file with one set of rules.
 #[derive(Debug)]
 struct CachedSplit {
     rules: SplitRules,
+    /// The file's size and modification time when it was split.
     version: FileVersion,
     chunks: Arc<[InputChunk]>,
 }
 
 impl TaskChunk {
-    /// Describes the header and the body of the chunk as two file entries. Performs blocking I/O.
-    pub fn describe(
+    /// Builds a listing with two file entries, for the chunk's header and body. Performs blocking I/O.
+    pub fn build_listing(
         &self,
         root: &Path,
         split_cache: &SplitCache,
@@ -77,45 +83,45 @@ impl TaskChunk {
         let file = File::open(&resolved_path).map_err(cannot_read)?;
         let metadata = file.metadata().map_err(cannot_read)?;
         let (chunk, stamp) = match &self.position {
-            ChunkPosition::InPipedInput(chunk) => {
-                // Discarding a range of the saved input leaves a hole in the sparse file.
+            ChunkPosition::RangeInPipedInput(chunk) => {
+                // To free disk space, Titan discards piped input by turning its range into a hole in the sparse file.
                 if chunk.body.end > metadata.len() || (!options.is_first_attempt && overlaps_hole(&file, &chunk.body)) {
-                    return Err(InputError::Discarded(chunk.body.clone()));
+                    return Err(InputError::PipedInputDiscarded(chunk.body.clone()));
                 }
                 (chunk.clone(), None)
             }
-            ChunkPosition::InFile(chunk, version) => {
+            ChunkPosition::RangeInFile(chunk, version) => {
                 version.ensure_unchanged(&self.path, &metadata)?;
                 (chunk.clone(), Some(FileStamp::from_metadata(&metadata)))
             }
-            ChunkPosition::Part { index, part_count, rules } => {
-                let chunks = split_cache.get_or_split(&self.path, &file, &metadata, rules, *part_count)?;
+            ChunkPosition::IndexInFile { index, chunk_count, rules } => {
+                let chunks = split_cache.get_or_split(&self.path, &file, &metadata, rules, *chunk_count)?;
                 (chunks[*index].clone(), Some(FileStamp::from_metadata(&metadata)))
             }
         };
-        // The agent verifies the modification time after reading. A value of 0 disables that check for piped input,
-        // whose file may still be growing.
+        // After reading, a local agent checks that the file still has this modification time. The value 0 disables the
+        // check for piped input, whose file may still be growing.
         let mtime_ns = stamp.map_or(0, |_| metadata.mtime().saturating_mul(1_000_000_000) + metadata.mtime_nsec());
-        let mut listing = InputListingBuilder::default();
+        let mut builder = InputListingBuilder::default();
         for range in [0..chunk.header_bytes, chunk.body] {
             let Range { start: offset, end } = range;
             let size_bytes = end - offset;
-            let needs_hash = options.needs_identity || !options.is_local;
+            let needs_hash = options.needs_hash_for_reuse || !options.is_local;
             let blob = needs_hash.then(|| hash_range(&file, range)).transpose().map_err(cannot_read)?;
             let content = match blob.filter(|_| !options.is_local) {
                 Some(blob) => {
-                    listing.add_source(
+                    builder.add_source(
                         blob,
-                        BlobSource { path: Arc::clone(&resolved_path), offset, size_bytes, stamp, store: None },
+                        BlobSource { path: Arc::clone(&resolved_path), offset, size_bytes, stamp, version_store: None },
                     );
                     ContentSource::Blob(blob)
                 }
                 None => ContentSource::LocalRange { path: resolved_path.as_os_str().as_bytes().to_vec(), offset },
             };
             let kind = FileEntryKind::File { size_bytes, content };
-            listing.add(FileEntry { path: STDIN_CHUNK_PATH.to_vec(), mode: 0, mtime_ns, kind }, blob);
+            builder.add(FileEntry { path: STDIN_CHUNK_PATH.to_vec(), mode: 0, mtime_ns, kind }, blob);
         }
-        Ok(listing.finish())
+        Ok(builder.finish())
     }
 }
 
@@ -129,13 +135,13 @@ impl SplitCache {
         chunk_count: u64,
     ) -> Result<Arc<[InputChunk]>, InputError> {
         // The lock is held while the file is scanned, so that the other tasks wait for this result.
-        let mut splits = lock(&self.0);
-        let file_splits = splits.entry(path.to_owned()).or_default();
-        if let Some(cached) =
-            file_splits.iter().find(|cached| cached.rules == *rules && cached.chunks.len() as u64 == chunk_count)
+        let mut splits_by_path = lock(&self.0);
+        let file_splits = splits_by_path.entry(path.to_owned()).or_default();
+        if let Some(split) =
+            file_splits.iter().find(|split| split.rules == *rules && split.chunks.len() as u64 == chunk_count)
         {
-            cached.version.ensure_unchanged(path, metadata)?;
-            return Ok(Arc::clone(&cached.chunks));
+            split.version.ensure_unchanged(path, metadata)?;
+            return Ok(Arc::clone(&split.chunks));
         }
         let chunks = file.try_clone().and_then(|file| rules.divide(file, metadata.len(), chunk_count));
         let chunks: Arc<[InputChunk]> = chunks.map_err(|error| InputError::unreadable(path, error))?.into();

@@ -1,4 +1,5 @@
-//! Recognizes *companion files* by name: files that are valid only together, such as a database and its journal.
+//! Recognizes *companion files* by name. A companion is valid only together with its *main file*: for example, the
+//! index `a.bam.bai` belongs to `a.bam`, and the database journal `a.db-wal` belongs to `a.db`.
 
 use std::fs::File;
 use std::io::Read;
@@ -7,28 +8,31 @@ use std::path::{Path, PathBuf};
 use titan_proto::files::DATABASE_JOURNAL_SUFFIXES;
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 
-/// Returns the main file that `path` would be a companion of, such as `a.bam` for `a.bam.bai`.
+/// Returns the path of the main file, assuming that `path` is a companion: `a.bam.bai` yields `a.bam`. Returns `None`
+/// if `path` does not end in a suffix that looks like a file extension.
 ///
-/// The result is meaningful only if the same task wrote both files.
+/// Only the name is examined, so the caller must check that the same task wrote both files.
 pub(crate) fn main_file(path: &Path) -> Option<&Path> {
     let path = path_to_bytes(path);
-    let (main_path, suffix) = path.split_at(path.iter().rposition(|byte| !byte.is_ascii_alphanumeric())?);
-    // A suffix that starts with a digit or is a single letter is more likely a task parameter than an extension.
+    let (path_without_suffix, suffix) = path.split_at(path.iter().rposition(|byte| !byte.is_ascii_alphanumeric())?);
+    // A suffix that starts with a digit (`out.10`) or is a single letter (`out-a`) is more likely a task parameter than
+    // an extension.
     let is_file_extension = matches!(suffix, [b'.' | b'-', first_char, _, ..] if first_char.is_ascii_alphabetic());
-    (is_file_extension && !main_path.ends_with(b"/")).then(|| path_from_bytes(main_path))
+    (is_file_extension && !path_without_suffix.ends_with(b"/")).then(|| path_from_bytes(path_without_suffix))
 }
 
-/// Returns the paths that the journals of a database would have, such as `a.db-wal` for `a.db`.
-pub(crate) fn journal_paths(database: &Path) -> [PathBuf; 4] {
+/// Returns every path that a journal of the database could have, such as `a.db-wal` for `a.db`.
+pub(crate) fn journal_paths(database_path: &Path) -> [PathBuf; 4] {
     DATABASE_JOURNAL_SUFFIXES
-        .map(|suffix| path_from_bytes(&[path_to_bytes(database), suffix.as_bytes()].concat()).to_owned())
+        .map(|suffix| path_from_bytes(&[path_to_bytes(database_path), suffix.as_bytes()].concat()).to_owned())
 }
 
-/// Returns the path of the database that `journal` belongs to, or `None` if it is not named like a journal.
-pub(crate) fn database_path(journal: &Path) -> Option<&Path> {
+/// Returns the path of the database that a journal belongs to: `a.db-wal` yields `a.db`. Returns `None` if the path has
+/// no journal suffix.
+pub(crate) fn database_path(journal_path: &Path) -> Option<&Path> {
     DATABASE_JOURNAL_SUFFIXES
         .iter()
-        .find_map(|suffix| path_to_bytes(journal).strip_suffix(suffix.as_bytes()))
+        .find_map(|suffix| path_to_bytes(journal_path).strip_suffix(suffix.as_bytes()))
         .map(path_from_bytes)
 }
 
@@ -40,9 +44,9 @@ pub(crate) fn is_database(path: &Path) -> bool {
         && (header == *b"SQLite format 3\0" || header[8..12] == *b"DUCK")
 }
 
-/// If `path` is a database, returns the suffix and path of each of its existing journals. A copy of the database would
-/// be incomplete without them.
+/// If `path` is a database, returns the suffix and path of each of its existing journals, such as
+/// `("-wal", "a.db-wal")`. A copy of the database would be incomplete without them.
 pub(super) fn existing_journals(path: &Path) -> impl Iterator<Item = (&'static [u8], PathBuf)> {
     let candidates = DATABASE_JOURNAL_SUFFIXES.map(str::as_bytes).into_iter().zip(journal_paths(path));
-    candidates.filter(|(_, journal)| journal.is_file() && is_database(path))
+    candidates.filter(|(_, journal_path)| journal_path.is_file() && is_database(path))
 }

@@ -1,7 +1,8 @@
-//! Hashes input files, and reads ranges of their contents when hosts request them.
+//! Hashes input files, lists them for agents, and reads their contents when hosts request them.
 //!
-//! A *blob* is file content that is addressed by its hash. An *identity* is a hash by which `--reuse` recognizes a task
-//! that an earlier batch has run.
+//! A *blob* is file content that is addressed by its hash. A listing's *identity* is a hash of its paths and contents,
+//! which `--reuse` compares to recognize a task that an earlier batch has run. A *local agent* runs on this machine, so
+//! it reads files in place and normally needs no hashes.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -20,22 +21,25 @@ use titan_store::hash::{hash_file, hash_open_file, hash_reader, symlink_content}
 use titan_store::versions::VersionStore;
 
 use super::InputError;
-use super::implied_dirs::is_provided;
+use super::implied_dirs::is_occupied;
 use super::listing::{FileStamp, InputFile, InputFileKind};
 
-/// A set of input files as described to an agent, with the local sources of their contents.
+/// A set of input files in the form that an agent receives, with the local sources of their contents.
 #[derive(Debug, Default)]
 pub struct InputListing {
     pub entries: Vec<FileEntry>,
-    /// The parent directories of inputs and outputs; see [`super::implied_dirs`]. They are not part of the identity,
-    /// because writing a task's outputs may create them, which must not change the identity in the next batch.
+    /// Directories that are sent only because they contain inputs or outputs; see [`super::implied_dirs`].
+    ///
+    /// They do not affect `identity`. Otherwise, downloading the output `out/a` would create `out` locally, and so
+    /// change the task's identity in the next batch.
     pub implied_directories: Vec<FileEntry>,
+    /// Where to read each blob that the agent may request.
     pub sources: Vec<(BlobId, BlobSource)>,
-    /// A hash of all task paths and contents. For a local agent, the contents are covered only if they had to be
-    /// hashed; see [`InputHasher::needs_identity`].
+    /// A hash of the paths and contents of the entries. For a local agent, it covers only the contents that were
+    /// hashed; see [`InputHasher::needs_hash_for_reuse`].
     pub identity: BlobId,
-    /// Other identities that count as equal to `identity`. They come from earlier batches whose inputs differed only by
-    /// those batches' own outputs.
+    /// Identities from earlier batches that `--reuse` accepts in place of `identity`. The current inputs differ from
+    /// those batches' inputs only by files that those batches wrote.
     pub identity_aliases: Vec<BlobId>,
 }
 
@@ -46,63 +50,73 @@ pub struct BlobSource {
     /// The offset of the blob in the file.
     pub(crate) offset: u64,
     pub(crate) size_bytes: u64,
-    /// The file's metadata when it was hashed. `None` if changes are detected only by the agent, when it verifies the
+    /// The file's metadata when it was hashed. If this is `None`, a change is detected only when the agent verifies the
     /// hash.
     pub(crate) stamp: Option<FileStamp>,
-    /// The store to which the content moves if an output replaces the file.
-    pub(crate) store: Option<VersionStore>,
+    /// The store that holds the blob once a task's output has replaced the file at `path`.
+    pub(crate) version_store: Option<VersionStore>,
 }
 
 /// Hashes input files, and caches each hash for as long as the file is unchanged.
 #[derive(Debug)]
 pub struct InputHasher {
-    pub store: VersionStore,
-    /// The hashes of files whose [`FileStamp`] is certain to change with their content. Shared by all tasks.
-    stable_hashes: Arc<Mutex<SortedMap<FileStamp, BlobId>>>,
-    /// The hashes of files whose content can change without a new [`FileStamp`]. Valid for one task only.
-    volatile_hashes: Mutex<SortedMap<FileStamp, BlobId>>,
-    /// Whether files are hashed even for local agents, because the hashes are part of the task's identity.
-    needs_identity: bool,
+    pub version_store: VersionStore,
+    /// Hashes that all tasks share. Holds the files whose [`FileStamp`] is certain to change when they are written.
+    batch_wide_hashes: Arc<Mutex<SortedMap<FileStamp, BlobId>>>,
+    /// Hashes that only one task uses. Holds the files that could be written without a change to their [`FileStamp`].
+    per_task_hashes: Mutex<SortedMap<FileStamp, BlobId>>,
+    /// Whether files are hashed even for local agents, because `--reuse` needs the hashes for the identity.
+    needs_hash_for_reuse: bool,
 }
 
 impl InputHasher {
-    pub fn new(store: VersionStore, needs_identity: bool) -> Self {
-        Self { store, stable_hashes: Arc::default(), volatile_hashes: Mutex::default(), needs_identity }
+    pub fn new(version_store: VersionStore, needs_hash_for_reuse: bool) -> Self {
+        Self {
+            version_store,
+            batch_wide_hashes: Arc::default(),
+            per_task_hashes: Mutex::default(),
+            needs_hash_for_reuse,
+        }
     }
 
-    /// Returns a hasher for the inputs of one task. It shares the stable hashes with `self`, but not the volatile ones.
+    /// Returns a hasher for the inputs of one task. It shares the batch-wide hashes with `self`, and starts without
+    /// per-task hashes.
     pub fn for_task(&self) -> Self {
-        Self { stable_hashes: Arc::clone(&self.stable_hashes), ..Self::new(self.store.clone(), self.needs_identity) }
+        Self {
+            batch_wide_hashes: Arc::clone(&self.batch_wide_hashes),
+            ..Self::new(self.version_store.clone(), self.needs_hash_for_reuse)
+        }
     }
 
     /// Returns `true` if files are hashed even for local agents.
-    pub fn needs_identity(&self) -> bool {
-        self.needs_identity
+    pub fn needs_hash_for_reuse(&self) -> bool {
+        self.needs_hash_for_reuse
     }
 
-    /// Describes `files` for an agent.
+    /// Builds the listing of `files` for an agent.
     ///
-    /// A local agent reads the files in place. It verifies a file's hash only if `should_verify` returns `true` for the
-    /// file's task path.
-    pub(crate) fn describe(
+    /// A local agent verifies a file's hash only if `needs_verification` returns `true` for the file's path in the task
+    /// directory.
+    pub(crate) fn build_listing(
         &self,
         files: Vec<InputFile>,
-        is_local: bool,
-        should_verify: &dyn Fn(&[u8]) -> bool,
+        is_local_agent: bool,
+        needs_verification: &dyn Fn(&[u8]) -> bool,
     ) -> Result<InputListing, InputError> {
-        let mut listing = InputListingBuilder::default();
+        let mut builder = InputListingBuilder::default();
         for InputFile { task_path, local_path, mode, mtime_ns, kind } in files {
             let (kind, blob) = match kind {
                 InputFileKind::Directory => (FileEntryKind::Directory, None),
                 InputFileKind::Symlink { target } => (FileEntryKind::Symlink { target }, None),
-                InputFileKind::File { stamp } if is_local && should_verify(&task_path) => {
-                    let blob = self.hash(&local_path, stamp)?;
+                InputFileKind::File { stamp } if is_local_agent && needs_verification(&task_path) => {
+                    let blob = self.get_or_compute_hash(&local_path, stamp)?;
                     let content =
                         ContentSource::LocalBlob { blob, path: path_to_bytes(&local_path).to_vec(), offset: 0 };
                     (FileEntryKind::File { size_bytes: stamp.size_bytes, content }, Some(blob))
                 }
-                InputFileKind::File { stamp } if is_local => {
-                    let blob = self.needs_identity.then(|| self.hash(&local_path, stamp)).transpose()?;
+                InputFileKind::File { stamp } if is_local_agent => {
+                    let blob =
+                        self.needs_hash_for_reuse.then(|| self.get_or_compute_hash(&local_path, stamp)).transpose()?;
                     let path_bytes = std::os::unix::ffi::OsStringExt::into_vec(local_path.into_os_string());
                     (
                         FileEntryKind::File {
@@ -113,16 +127,16 @@ impl InputHasher {
                     )
                 }
                 InputFileKind::File { stamp } => {
-                    let blob = self.hash(&local_path, stamp)?;
-                    let store = Some(self.store.clone());
-                    listing.add_source(
+                    let blob = self.get_or_compute_hash(&local_path, stamp)?;
+                    let version_store = Some(self.version_store.clone());
+                    builder.add_source(
                         blob,
                         BlobSource {
                             path: local_path.into(),
                             offset: 0,
                             size_bytes: stamp.size_bytes,
                             stamp: Some(stamp),
-                            store,
+                            version_store,
                         },
                     );
                     (
@@ -131,18 +145,19 @@ impl InputHasher {
                     )
                 }
             };
-            listing.add(FileEntry { path: task_path, mode, mtime_ns, kind }, blob);
+            builder.add(FileEntry { path: task_path, mode, mtime_ns, kind }, blob);
         }
-        Ok(listing.finish())
+        Ok(builder.finish())
     }
 
-    pub(super) fn hash(&self, path: &Path, stamp: FileStamp) -> Result<BlobId, InputError> {
-        if let Some(blob) =
-            [&*self.stable_hashes, &self.volatile_hashes].iter().find_map(|hashes| lock(hashes).get(&stamp).copied())
+    pub(super) fn get_or_compute_hash(&self, path: &Path, stamp: FileStamp) -> Result<BlobId, InputError> {
+        if let Some(blob) = [&*self.batch_wide_hashes, &self.per_task_hashes]
+            .iter()
+            .find_map(|hashes| lock(hashes).get(&stamp).copied())
         {
             return Ok(blob);
         }
-        let hashes = if stamp.detects_writes(path) { &*self.stable_hashes } else { &self.volatile_hashes };
+        let hashes = if stamp.will_change_on_write(path) { &*self.batch_wide_hashes } else { &self.per_task_hashes };
         let blob = hash_if_unchanged(path, stamp)?;
         lock(hashes).insert(stamp, blob);
         Ok(blob)
@@ -150,17 +165,19 @@ impl InputHasher {
 }
 
 impl InputListing {
-    /// Adds the entries of another listing, without changing the identity.
-    pub fn append(&mut self, other: Self) {
+    /// Adds the entries and blob sources of `other`, without changing the identity.
+    pub fn extend_entries(&mut self, other: Self) {
         self.entries.extend(other.entries);
         self.sources.extend(other.sources);
     }
 
-    /// Moves the implied directories into the entries, except those that the job's shared inputs provide explicitly.
-    pub fn add_implied_directories(&mut self, shared_listing: Option<&Self>) {
+    /// Moves the implied directories into `entries`, except for those whose paths are occupied by an actual input in
+    /// `shared_listing`, the listing of the inputs that all tasks of the job share.
+    pub fn move_implied_directories_to_entries(&mut self, shared_listing: Option<&Self>) {
         let is_needed = |FileEntry { path, .. }: &FileEntry| {
+            // The shared entries also contain the shared implied directories, which are not actual inputs.
             shared_listing.is_none_or(|shared_listing| {
-                !is_provided(path, &shared_listing.entries) || is_provided(path, &shared_listing.implied_directories)
+                !is_occupied(path, &shared_listing.entries) || is_occupied(path, &shared_listing.implied_directories)
             })
         };
         self.entries.extend(self.implied_directories.drain(..).filter(is_needed));
@@ -181,6 +198,7 @@ pub(crate) struct InputListingBuilder {
 }
 
 impl InputListingBuilder {
+    /// Adds an entry, and mixes its path, executable bits and content (`blob` or symlink target) into the identity.
     pub(crate) fn add(&mut self, entry: FileEntry, blob: Option<BlobId>) {
         blob.inspect(|blob| self.identity_hasher.update(blob.0));
         if let FileEntryKind::Symlink { target } = &entry.kind {
@@ -192,7 +210,7 @@ impl InputListingBuilder {
         self.listing.entries.push(entry);
     }
 
-    /// Adds an entry that is not part of the identity.
+    /// Adds a directory to both `entries` and `implied_directories`, without changing the identity.
     pub(crate) fn add_implied_directory(&mut self, directory: FileEntry) {
         self.listing.implied_directories.push(directory.clone());
         self.listing.entries.push(directory);
@@ -211,14 +229,14 @@ impl InputListingBuilder {
 pub(crate) fn hash_if_unchanged(path: &Path, stamp: FileStamp) -> Result<BlobId, InputError> {
     let (blob, bytes_read) =
         hash_open_file(&open_if_unchanged(path, Some(stamp))?).map_err(|error| InputError::unreadable(path, error))?;
-    if bytes_read == stamp.size_bytes { Ok(blob) } else { Err(InputError::Changed(path.to_owned())) }
+    if bytes_read == stamp.size_bytes { Ok(blob) } else { Err(InputError::ChangedDuringUpload(path.to_owned())) }
 }
 
 /// Returns the type and hash of the entry at `path`, without following symlinks. Fails for a special file.
 pub fn content_at(path: &Path) -> io::Result<CommittedContent> {
     match path.symlink_metadata()?.file_type() {
-        kind if kind.is_file() => hash_file(path).map(CommittedContent::File),
-        kind if kind.is_dir() => Ok(CommittedContent::Directory),
+        file_type if file_type.is_file() => hash_file(path).map(CommittedContent::File),
+        file_type if file_type.is_dir() => Ok(CommittedContent::Directory),
         _ => Ok(symlink_content(path_to_bytes(&fs::read_link(path)?))),
     }
 }
@@ -238,22 +256,26 @@ fn open_if_unchanged(path: &Path, stamp: Option<FileStamp>) -> Result<File, Inpu
     if stamp.is_none_or(|stamp| FileStamp::from_metadata(&metadata) == stamp) {
         Ok(file)
     } else {
-        Err(InputError::Changed(path.to_owned()))
+        Err(InputError::ChangedDuringUpload(path.to_owned()))
     }
 }
 
 impl BlobSource {
     /// Reads `length` bytes at `offset` within the blob, using blocking I/O. Fails if the file was removed or modified.
     pub fn read(&self, blob: BlobId, offset: u64, length: u64) -> Result<Vec<u8>, InputError> {
-        // Open the original before checking the store. A file's content is added to the store before the file is
-        // replaced, so in this order at least one of the two has it.
+        // Open the original file before checking the version store. The blob is added to the store before the original
+        // is replaced, so in this order at least one of the two has the blob.
         let original_file = open_if_unchanged(&self.path, self.stamp);
-        let file = self.store.as_ref().and_then(|store| File::open(store.path(blob)).ok()).map_or(original_file, Ok)?;
+        let file = self
+            .version_store
+            .as_ref()
+            .and_then(|version_store| File::open(version_store.path(blob)).ok())
+            .map_or(original_file, Ok)?;
         let is_in_bounds = offset.checked_add(length).is_some_and(|end| end <= self.size_bytes);
-        let length = usize::try_from(length).ok().filter(|_| is_in_bounds).ok_or(InputError::PastEnd)?;
+        let length = usize::try_from(length).ok().filter(|_| is_in_bounds).ok_or(InputError::ReadPastEnd)?;
         let mut buffer = vec![0; length];
         file.read_exact_at(&mut buffer, self.offset + offset).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => InputError::Changed(self.path.to_path_buf()),
+            io::ErrorKind::UnexpectedEof => InputError::ChangedDuringUpload(self.path.to_path_buf()),
             _ => InputError::unreadable(&self.path, error),
         })?;
         Ok(buffer)
@@ -272,11 +294,11 @@ mod tests {
         let path = dir.path().join("a");
         std::fs::write(&path, b"one").unwrap();
         let is_glob = false;
-        let needs_identity = false;
-        let is_local = false;
+        let needs_hash_for_reuse = false;
+        let is_local_agent = false;
         let files = listing::list(dir.path(), &[DeclaredInput::new(b"a", is_glob).unwrap()]).unwrap();
-        let hasher = InputHasher::new(VersionStore::new(dir.path()), needs_identity);
-        let listing = hasher.describe(files, is_local, &|_| false).unwrap();
+        let hasher = InputHasher::new(VersionStore::new(dir.path()), needs_hash_for_reuse);
+        let listing = hasher.build_listing(files, is_local_agent, &|_| false).unwrap();
         let (blob, source) = &listing.sources[0];
         assert_eq!(source.read(*blob, 1, 2).unwrap(), b"ne");
         assert!(source.read(*blob, 2, 2).is_err());

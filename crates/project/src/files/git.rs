@@ -27,32 +27,35 @@ pub enum GitError {
 
 /// A repository, worktree or submodule.
 pub(super) struct GitRepository {
-    git_directory: PathBuf,
+    /// The directory with git's own data, such as `project/.git`.
+    git_dir: PathBuf,
 }
 
 impl GitRepository {
     /// Returns the repository whose top-level directory is `directory`, if any.
     pub(super) fn open(directory: &Path) -> Option<Self> {
         let dot_git = Some(directory.join(".git")).filter(|dot_git| dot_git.exists())?;
-        // In a worktree or submodule, `.git` is a file that names the real git directory.
+        // In a worktree or submodule, `.git` is a file that names the real git directory, as in
+        // `gitdir: ../.git/modules/sub`.
         let dot_git_content = fs::read(&dot_git).unwrap_or_default();
-        let linked_dir =
+        let linked_git_dir =
             dot_git_content.strip_prefix(b"gitdir:").map(|path| directory.join(path_from_bytes(path.trim_ascii())));
-        Some(Self { git_directory: linked_dir.unwrap_or(dot_git) })
+        Some(Self { git_dir: linked_git_dir.unwrap_or(dot_git) })
     }
 
-    /// Returns the ignore files outside the working tree, in order of increasing precedence.
-    pub(super) fn exclude_files(&self) -> impl Iterator<Item = PathBuf> {
-        // A worktree shares `info/exclude` with the main repository, whose path is in the file `commondir`.
-        let common_dir = fs::read(self.git_directory.join("commondir")).unwrap_or_default();
-        let repository_excludes =
-            self.git_directory.join(path_from_bytes(common_dir.trim_ascii())).join("info/exclude");
-        gitconfig_excludes_path().into_iter().chain([repository_excludes])
+    /// Returns the ignore files outside the working tree, in order of increasing precedence: the user's global ignore
+    /// file, then `.git/info/exclude`.
+    pub(super) fn external_ignore_files(&self) -> impl Iterator<Item = PathBuf> {
+        // A worktree uses the `info/exclude` of the main repository, whose git directory is named in the file
+        // `commondir`. Other repositories have no such file, so `common_dir` is empty.
+        let common_dir = fs::read(self.git_dir.join("commondir")).unwrap_or_default();
+        let repository_ignore_file = self.git_dir.join(path_from_bytes(common_dir.trim_ascii())).join("info/exclude");
+        gitconfig_excludes_path().into_iter().chain([repository_ignore_file])
     }
 
     /// Returns the tracked paths under `directory`, relative to that directory.
     pub(super) fn tracked_paths(&self, directory: &Path) -> Result<Vec<Vec<u8>>, GitError> {
-        if !self.git_directory.join("index").exists() {
+        if !self.git_dir.join("index").exists() {
             return Ok(Vec::new());
         }
         let mut git = Command::new("git");
@@ -68,8 +71,11 @@ impl GitRepository {
     }
 }
 
-/// Translates a line of a `.gitignore` for the `ignore` crate. Expands POSIX character classes, and escapes braces,
-/// which are literal in git but denote alternatives in that crate.
+/// Translates a line of a `.gitignore` into the syntax of the `ignore` crate.
+///
+/// - POSIX character classes are expanded: `run[[:digit:]]` becomes `run[0-9]`.
+/// - Braces are escaped, because they are literal in git but denote alternatives in the crate: `{a,b}` becomes
+///   `\{a,b\}`.
 pub(super) fn translate_pattern(line: &str) -> String {
     let line = POSIX_CLASSES.iter().fold(line.to_owned(), |line, (class, expansion)| line.replace(class, expansion));
     let mut pattern = String::new();

@@ -1,13 +1,19 @@
 //! Expands declared inputs into files, directories and symlinks.
 //!
-//! Each of them has a *task path*, which is relative to the task's working directory. Its *matched path* is the local
-//! path as the user wrote it, with any wildcards expanded.
+//! Each listed file has three paths. With the declared input `/data/./in/*.csv`, for example:
 //!
-//! A symlink that is declared directly is followed. A symlink inside a declared directory is preserved, provided that
-//! its target is within the uploaded files.
+//! - The *matched path* is the declared path with its wildcards expanded: `/data/in/a.csv`. Error messages show it.
+//! - The *local path* is the absolute path from which the file is read, after following a declared symlink:
+//!   `/mnt/data/in/a.csv` if `/data` links to `/mnt/data`.
+//! - The *task path* is the file's path in the task's working directory. It omits the part before `/./`: `in/a.csv`.
 //!
-//! Other processes may write to the directories during a scan. Titan's own temporary output files are skipped, and the
-//! scan restarts if a discovered file disappears.
+//! A symlink that is declared directly is followed. A symlink inside a declared directory is sent as a symlink. It is
+//! *external* if its target is outside the task directory, which is an error except for the inputs that all tasks of a
+//! job share.
+//!
+//! Other processes may write to the directories during a scan. Titan's own temporary output files are therefore
+//! skipped, and the scan restarts if a file disappears after it was *discovered* (found in a directory or through a
+//! glob).
 
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
@@ -30,11 +36,11 @@ use titan_spec::paths::{DeclaredInput, path_from_bytes, printable_path};
 use super::InputError;
 use super::companions::existing_journals;
 
-/// Timestamp resolution assumed if a file's time has a sub-millisecond part. A file that changed more recently than
-/// this can change again without getting a new timestamp.
-const FINE_RESOLUTION_NS: i64 = 20_000_000;
-/// Timestamp resolution assumed if a file's time is a whole number of milliseconds.
-const COARSE_RESOLUTION_NS: i64 = 2_000_000_000;
+/// The file system's assumed timestamp resolution, if a file's `ctime` has a sub-millisecond part. Two writes that are
+/// closer together than the resolution can get the same timestamp.
+const FINE_CTIME_RESOLUTION_NS: i64 = 20_000_000;
+/// The file system's assumed timestamp resolution, if a file's `ctime` is a whole number of milliseconds.
+const COARSE_CTIME_RESOLUTION_NS: i64 = 2_000_000_000;
 
 /// A local file, directory or symlink to copy into a task directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,7 +71,7 @@ pub struct FileStamp {
     pub(crate) ctime_ns: i64,
 }
 
-/// How to handle a symlink that points outside the listed files.
+/// How to handle a symlink whose target is outside the task directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExternalSymlinkPolicy {
     Reject,
@@ -74,24 +80,30 @@ enum ExternalSymlinkPolicy {
 }
 
 impl InputFile {
-    /// Describes a path without following symlinks. Returns `None` for a special file.
+    /// Creates an input file from `metadata`, reading the target if it is a symlink. Returns `None` for a special file,
+    /// such as a socket.
     pub(super) fn new(task_path: Vec<u8>, local_path: PathBuf, metadata: &Metadata) -> io::Result<Option<Self>> {
         let kind = if metadata.is_dir() {
             InputFileKind::Directory
         } else if metadata.is_symlink() {
             let target = fs::read_link(&local_path)?;
-            // The local directory that corresponds to the task directory, if the two paths end alike.
-            let task_root = local_path
+            // Find the local directory that corresponds to the task directory, by removing the task path from the end
+            // of the local path: `/data/in/link` with the task path `in/link` yields `/data`.
+            let local_root = local_path
                 .ancestors()
                 .nth(parent_dirs(&task_path).count() + 1)
                 .filter(|_| local_path.ends_with(OsStr::from_bytes(&task_path)));
-            let target = match task_root.and_then(|task_root| relative_symlink_target(task_root, &task_path, &target)) {
-                Some(relative_target) => relative_target,
-                None if is_safe_symlink(&task_path, target.as_os_str().as_bytes()) => {
-                    target.into_os_string().into_vec()
-                }
-                None => parent_dir(&local_path).join(target).into_os_string().into_vec(),
-            };
+            // Rewrite a target inside `local_root` relative to the symlink: for `/data/in/link`, the target
+            // `/data/in/a.csv` becomes `a.csv`. Keep any other target that stays inside the task directory, and make
+            // the remaining ones absolute.
+            let target =
+                match local_root.and_then(|local_root| relative_symlink_target(local_root, &task_path, &target)) {
+                    Some(relative_target) => relative_target,
+                    None if is_safe_symlink(&task_path, target.as_os_str().as_bytes()) => {
+                        target.into_os_string().into_vec()
+                    }
+                    None => parent_dir(&local_path).join(target).into_os_string().into_vec(),
+                };
             InputFileKind::Symlink { target }
         } else if metadata.is_file() {
             InputFileKind::File { stamp: FileStamp::from_metadata(metadata) }
@@ -101,7 +113,7 @@ impl InputFile {
         Ok(Some(Self { task_path, local_path, mode: metadata.mode() & 0o7777, mtime_ns: mtime_ns(metadata), kind }))
     }
 
-    /// Returns `true` for a symlink whose target is outside the uploaded files.
+    /// Returns `true` for a symlink whose target is outside the task directory.
     pub fn is_external_symlink(&self) -> bool {
         matches!(&self.kind, InputFileKind::Symlink { target } if !is_safe_symlink(&self.task_path, target))
     }
@@ -113,10 +125,11 @@ impl FileStamp {
         Self { device: metadata.dev(), inode: metadata.ino(), size_bytes: metadata.len(), ctime_ns }
     }
 
-    /// Returns `true` if any future write is certain to change the file's stamp, so that its hash can be cached by
-    /// stamp.
-    pub(crate) fn detects_writes(self, path: &Path) -> bool {
-        let resolution_ns = if self.ctime_ns % 1_000_000 == 0 { COARSE_RESOLUTION_NS } else { FINE_RESOLUTION_NS };
+    /// Returns `true` if any future write to the file at `path` is certain to change its stamp. Only then is the stamp
+    /// a safe cache key for the file's hash.
+    pub(crate) fn will_change_on_write(self, path: &Path) -> bool {
+        let resolution_ns =
+            if self.ctime_ns % 1_000_000 == 0 { COARSE_CTIME_RESOLUTION_NS } else { FINE_CTIME_RESOLUTION_NS };
         #[expect(clippy::disallowed_methods, reason = "file times follow the system clock")]
         let now = SystemTime::now();
         time_from_unix_nanos(self.ctime_ns.saturating_add(resolution_ns)) < now && !timestamps::can_miss_writes(path)
@@ -137,7 +150,7 @@ fn to_nanos(seconds: i64, subsec_nanos: i64) -> i64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(subsec_nanos)
 }
 
-/// Maximum number of scans, if concurrent renames keep removing files during the scan.
+/// Maximum number of scans. A scan is repeated if a discovered file disappears while it runs.
 const MAX_SCAN_ATTEMPTS: u32 = 20;
 const RESCAN_DELAY: Duration = Duration::from_millis(5);
 
@@ -149,22 +162,24 @@ pub fn list(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<InputFile>, Inp
     retry_scan(|| scan_once(root, inputs, ExternalSymlinkPolicy::Reject))
 }
 
-/// Like [`list`], but for the inputs that all tasks of a job share, whose symlinks may point anywhere.
-pub(crate) fn list_shared(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<InputFile>, InputError> {
+/// Like [`list`], but accepts external symlinks. Used for the inputs that all tasks of a job share.
+pub(crate) fn list_allowing_external_symlinks(
+    root: &Path,
+    inputs: &[DeclaredInput],
+) -> Result<Vec<InputFile>, InputError> {
     retry_scan(|| scan_once(root, inputs, ExternalSymlinkPolicy::Preserve))
 }
 
-/// Like [`list`], but for directories that are being written continuously.
+/// Like [`list`], but returns only the files that are present in two scans `scan_interval` apart.
 ///
-/// Returns only the files that are present in two scans `settle_delay` apart. This excludes short-lived files that are
-/// about to be renamed.
-pub fn list_settled(
+/// In a directory that another process keeps writing to, this omits temporary files that are about to be renamed.
+pub fn list_without_transient_files(
     root: &Path,
     inputs: &[DeclaredInput],
-    settle_delay: Duration,
+    scan_interval: Duration,
 ) -> Result<Vec<InputFile>, InputError> {
     let initial_paths: SortedSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|file| file.task_path).collect();
-    thread::sleep(settle_delay);
+    thread::sleep(scan_interval);
     let mut current_files = list(root, inputs)?;
     current_files.retain(|file| initial_paths.contains(&file.task_path));
     Ok(current_files)
@@ -181,18 +196,21 @@ fn retry_scan<T>(mut scan: impl FnMut() -> Result<T, InputError>) -> Result<T, I
     scan()
 }
 
-/// Returns the local paths that `inputs` refer to, including the journals of databases. Directories are not expanded.
+/// Returns the paths that `inputs` match, resolved against `root`. A database also yields its journal files, such as
+/// `a.db-wal` for `a.db`. The contents of directories are not included.
 pub fn resolve_inputs(root: &Path, inputs: &[DeclaredInput]) -> Result<Vec<PathBuf>, InputError> {
     let mut resolved_paths = Vec::new();
     for input in inputs {
         resolved_paths.extend(
-            expand_input(root, input)?.iter().map(|matched_path| resolve_path(root, path_from_bytes(matched_path))),
+            find_matched_paths(root, input)?
+                .iter()
+                .map(|matched_path| resolve_path(root, path_from_bytes(matched_path))),
         );
     }
     Ok(resolved_paths
         .iter()
         .flat_map(|path| existing_journals(path))
-        .map(|(_, journal)| journal)
+        .map(|(_, db_journal)| db_journal)
         .chain(resolved_paths.clone())
         .collect())
 }
@@ -204,16 +222,27 @@ fn scan_once(
 ) -> Result<Vec<InputFile>, InputError> {
     let mut walker = InputWalker { symlink_policy, files: SortedMap::new() };
     for input in inputs {
-        for matched_path in expand_input(root, input)? {
-            let task_path = task_path_of(input, &matched_path);
+        for matched_path in find_matched_paths(root, input)? {
+            let task_path = task_path_for_match(input, &matched_path);
             // A symlink that the user declared directly is followed.
-            let path = fs::canonicalize(resolve_path(root, OsStr::from_bytes(&matched_path)));
-            let path = path.map_err(|error| to_input_error(&matched_path, error, input.is_glob))?;
-            for (suffix, journal) in existing_journals(&path) {
-                // A database journal counts as discovered, because it can disappear at any time.
-                walker.add(&journal, &[&matched_path, suffix].concat(), [&task_path, suffix].concat(), true)?;
+            let canonical_path = fs::canonicalize(resolve_path(root, OsStr::from_bytes(&matched_path)));
+            let canonical_path = canonical_path.map_err(|error| to_input_error(&matched_path, error, input.is_glob))?;
+            for (suffix, db_journal) in existing_journals(&canonical_path) {
+                // A database is sent with its journal files, such as `a.db-wal`. Those can disappear at any time, so
+                // treat them as discovered: a missing one then restarts the scan instead of failing it.
+                walker.add_recursively(
+                    &db_journal,
+                    &[&matched_path, suffix].concat(),
+                    [&task_path, suffix].concat(),
+                    /* was_discovered */ true,
+                )?;
             }
-            walker.add(&path, &matched_path, task_path, input.is_glob)?;
+            walker.add_recursively(
+                &canonical_path,
+                &matched_path,
+                task_path,
+                /* was_discovered */ input.is_glob,
+            )?;
         }
     }
     Ok(walker.files.into_values().collect())
@@ -228,8 +257,13 @@ pub fn count_files_and_bytes(files: &[InputFile]) -> (usize, u64) {
     (sizes.clone().count(), sizes.sum())
 }
 
-/// Returns the task path of `matched_path`, which is one of the local paths that `input` matches.
-pub(super) fn task_path_of(input: &DeclaredInput, matched_path: &[u8]) -> Vec<u8> {
+/// Returns the task path for `matched_path`, one of the paths that `input` matches. If the matched path is
+/// `/data/in/a.csv`, the result is:
+///
+/// - `in/a.csv` if the input was declared as `/data/./in/*.csv`, and has no destination;
+/// - `dest` if the input is a literal path with the destination `dest`;
+/// - `dest/a.csv` if the input is a glob with the destination `dest`.
+pub(super) fn task_path_for_match(input: &DeclaredInput, matched_path: &[u8]) -> Vec<u8> {
     match &input.destination {
         None => matched_path[input.prefix_len.min(matched_path.len())..].to_vec(),
         Some(task_path) if !input.is_glob => task_path.clone(),
@@ -247,21 +281,24 @@ fn to_input_error(matched_path: &[u8], error: io::Error, was_discovered: bool) -
     }
 }
 
-/// Returns the local paths that `input` matches.
-fn expand_input(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>, InputError> {
+/// Returns the matched paths of `input`: the path itself if it is literal, or all matches if it is a glob.
+fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>, InputError> {
     if !input.is_glob {
         return Ok(vec![input.local_path.clone()]);
     }
-    // Each match starts with the same `prefix_len` bytes as the pattern, so `task_path_of` can strip them.
+    // Each match starts with the same `input.prefix_len` bytes as the pattern, such as `/data/`, so
+    // `task_path_for_match` can strip that many bytes from it.
     let matches = expand(root, &input.local_path);
     if matches.is_empty() {
-        return Err(InputError::NoMatch(printable_path(&input.local_path)));
+        return Err(InputError::UnmatchedGlob(printable_path(&input.local_path)));
     }
     Ok(matches)
 }
 
+/// Collects the files of one scan.
 struct InputWalker {
     symlink_policy: ExternalSymlinkPolicy,
+    /// The files found so far, by task path.
     files: SortedMap<Vec<u8>, InputFile>,
 }
 
@@ -270,7 +307,7 @@ impl InputWalker {
     ///
     /// `was_discovered` is set if the path came from a directory listing or a glob, rather than being declared
     /// directly.
-    fn add(
+    fn add_recursively(
         &mut self,
         path: &Path,
         matched_path: &[u8],
@@ -294,10 +331,16 @@ impl InputWalker {
                     if parent.is_empty() { name.as_bytes().to_vec() } else { [parent, b"/", name.as_bytes()].concat() }
                 };
                 if !is_temp_file_name(name.as_bytes()) {
-                    self.add(&path.join(&name), &child_path(matched_path), child_path(&file.task_path), true)?;
+                    self.add_recursively(
+                        &path.join(&name),
+                        &child_path(matched_path),
+                        child_path(&file.task_path),
+                        /* was_discovered */ true,
+                    )?;
                 }
             }
         }
+        // An empty task path stands for the task directory itself, which needs no entry.
         if !file.task_path.is_empty() {
             self.files.insert(file.task_path.clone(), file);
         }
@@ -380,10 +423,14 @@ mod tests {
         let mut attempts = 0;
         let result = retry_scan(|| {
             attempts += 1;
-            if attempts < 4 { Err(missing_error(true)) } else { Ok(attempts) }
+            if attempts < 4 {
+                Err(missing_error(/* was_discovered */ true))
+            } else {
+                Ok(attempts)
+            }
         });
         assert_eq!(result.unwrap(), 4);
-        for (was_discovered, expected) in [(true, MAX_SCAN_ATTEMPTS), (false, 1)] {
+        for (was_discovered, expected_attempts) in [(true, MAX_SCAN_ATTEMPTS), (false, 1)] {
             let mut attempts = 0;
             let result = retry_scan(|| -> Result<(), InputError> {
                 attempts += 1;
@@ -391,7 +438,7 @@ mod tests {
             });
             assert_eq!(
                 (result.unwrap_err().to_string(), attempts),
-                (missing_error(was_discovered).to_string(), expected)
+                (missing_error(was_discovered).to_string(), expected_attempts)
             );
         }
     }

@@ -6,13 +6,13 @@
 //! - [`implied_dirs`]: adds the parent directories of inputs and outputs.
 //! - [`project`]: lists a project directory for `--sync`.
 //! - `git`: finds git's tracked files and ignore files.
-//! - [`chunk`]: describes the part of a file that becomes a task's stdin.
+//! - [`chunk`]: locates the part of a split file that a task reads from stdin.
 //! - [`contents`]: hashes input files, and reads ranges of them for upload.
-//! - `version_index`: indexes the version of each path that each task wrote.
+//! - `version_index`: records which task wrote which version of each file.
 //! - [`view`]: selects the file versions that a task receives from the tasks that it depends on.
 //! - [`check`]: verifies that a host sends only the declared outputs.
-//! - `companions`: recognizes files that are valid only together.
-//! - `report`: summarizes how the project differs from the result of a local run.
+//! - `companions`: recognizes files that are valid only together, such as a database and its write-ahead log.
+//! - `report`: lists the outputs that may differ from those of running the tasks locally.
 //! - `stale`: finds files that match a declared output but predate the batch.
 //! - `error`: errors from listing and reading inputs.
 
@@ -35,7 +35,7 @@ use titan_proto::id::JobId;
 pub use error::InputError;
 pub use report::{OutputConflict, OutputReport};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
-pub use version_index::{CommittedVersions, FileAuthor, VersionLocation};
+pub use version_index::{FileAuthor, SharedVersionIndex, VersionLocation};
 
 /// The declared inputs and outputs of one task, or of all tasks of a job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,8 +44,8 @@ pub struct TaskFiles {
     pub input_jobs: Vec<JobId>,
     /// The task's own inputs.
     pub inputs: Vec<DeclaredInput>,
-    /// The inputs that all tasks of the job share. Empty unless the task depends on other tasks, which may have changed
-    /// them.
+    /// The inputs that all tasks of the job share. They are used only to look up newer versions that upstream tasks
+    /// wrote, so the list is empty if the job has no dependencies.
     pub shared_inputs: Vec<DeclaredInput>,
     /// The task's stdin, if a file is split among the tasks.
     pub chunk: Option<chunk::TaskChunk>,
@@ -57,7 +57,8 @@ pub struct TaskFiles {
 }
 
 impl TaskFiles {
-    /// Returns `false` if all of the task's changes are downloaded, rather than a declared subset.
+    /// Returns `true` unless `outputs` is just the catch-all pattern, which a `--sync` job gets if it declares no
+    /// outputs.
     pub fn has_declared_outputs(&self) -> bool {
         self.outputs != [DeclaredOutput::all_files()]
     }

@@ -1,4 +1,5 @@
-//! Lists the files of a project that `--sync` sends.
+//! Lists the files of a project that `--sync` sends. Each file's *task path* (its path in the task's working directory)
+//! equals its path relative to the project root.
 //!
 //! The first matching rule decides whether a path is sent. In order of precedence, the rules are: `--exclude`,
 //! `.titanignore`, git's index, the built-in detection of cache directories, and git's ignore files.
@@ -20,7 +21,7 @@ use titan_spec::glob::compile_excludes;
 use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};
 
 use super::git::{GitError, GitRepository, translate_pattern};
-use super::listing::{InputFile, InputFileKind, list_shared};
+use super::listing::{InputFile, InputFileKind, list_allowing_external_symlinks};
 use super::{InputError, companions};
 
 /// Name of the ignore files that only Titan reads. They override `.gitignore`.
@@ -31,31 +32,33 @@ pub(super) const MAX_FILES: usize = 1_000_000;
 /// The inputs that all tasks of a job share.
 #[derive(Debug, Default)]
 pub struct SharedFiles {
-    /// Sorted by their path in the task directory.
+    /// The files, directories and symlinks to send, sorted by task path.
     pub files: Vec<InputFile>,
-    /// The project paths that are not sent, without the contents of directories. Directory paths end in `/`.
-    pub excluded_paths: Vec<Vec<u8>>,
-    /// The error from listing git's tracked files, if any. Tracked files that match an ignore pattern are then
-    /// excluded.
+    /// The project paths that are not sent. A skipped directory is listed once, with a trailing slash: `target/` stands
+    /// for everything below it.
+    pub unsent_paths: Vec<Vec<u8>>,
+    /// The error if git failed to list its tracked files. In that case, git's ignore patterns apply to tracked files
+    /// too.
     pub git_error: Option<GitError>,
 }
 
 /// Lists a job's shared inputs: `declared_inputs`, plus the project in `root` if the job uses `--sync`.
 ///
-/// `excludes` holds the job's `--exclude` patterns, and is `None` without `--sync`. `titan_dirs` are Titan's own state
-/// and cache directories, which are never listed as part of the project.
-pub(crate) fn list(
+/// `exclude_patterns` holds the job's `--exclude` patterns, and is `None` without `--sync`. `titan_dirs` are Titan's
+/// own state and cache directories, which are never listed as part of the project.
+pub(crate) fn list_shared_files(
     root: &Path,
-    excludes: Option<&[String]>,
+    exclude_patterns: Option<&[String]>,
     declared_inputs: &[DeclaredInput],
     titan_dirs: &[PathBuf],
 ) -> Result<SharedFiles, InputError> {
-    let ProjectListing { mut files, mut excluded_paths, git_error } = match excludes {
-        Some(excludes) => list_project(root, compile_excludes(root, excludes)?, titan_dirs)?,
+    let ProjectListing { mut files, mut unsent_paths, git_error } = match exclude_patterns {
+        Some(exclude_patterns) => list_project(root, compile_excludes(root, exclude_patterns)?, titan_dirs)?,
         None => ProjectListing::default(),
     };
-    for file in list_shared(root, declared_inputs)? {
-        // A declared input replaces any symlink among its parent directories.
+    for file in list_allowing_external_symlinks(root, declared_inputs)? {
+        // The parents of a declared input must be directories on the host. For the input `alias/b`, for example, drop
+        // the project's symlink `alias`.
         for parent in parent_dirs(&file.task_path) {
             if files.get(parent).is_some_and(|entry: &InputFile| entry.kind != InputFileKind::Directory) {
                 files.remove(parent);
@@ -63,19 +66,24 @@ pub(crate) fn list(
         }
         files.insert(file.task_path.clone(), file);
     }
-    let is_listed = |task_path: &Vec<u8>| match task_path.strip_suffix(b"/") {
-        Some(_) => files.range(task_path.clone()..).next().is_some_and(|(next, _)| next.starts_with(task_path)),
+    // Declared inputs are sent even if they are ignored, so remove them from `unsent_paths`. A directory such as
+    // `data/` counts as sent if any path below it is.
+    let is_sent = |task_path: &Vec<u8>| match task_path.strip_suffix(b"/") {
+        Some(_) => {
+            files.range(task_path.clone()..).next().is_some_and(|(next_path, _)| next_path.starts_with(task_path))
+        }
         None => files.contains_key(task_path),
     };
-    excluded_paths.retain(|task_path| !is_listed(task_path));
-    titan_collections::sort(&mut excluded_paths);
-    Ok(SharedFiles { files: files.into_values().collect(), excluded_paths, git_error })
+    unsent_paths.retain(|task_path| !is_sent(task_path));
+    titan_collections::sort(&mut unsent_paths);
+    Ok(SharedFiles { files: files.into_values().collect(), unsent_paths, git_error })
 }
 
+/// The result of walking the project. Like [`SharedFiles`], but without the declared inputs, and keyed by task path.
 #[derive(Default)]
 struct ProjectListing {
     files: SortedMap<Vec<u8>, InputFile>,
-    excluded_paths: Vec<Vec<u8>>,
+    unsent_paths: Vec<Vec<u8>>,
     git_error: Option<GitError>,
 }
 
@@ -83,21 +91,21 @@ struct ProjectListing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SyncDecision {
     Included,
-    /// Re-included by a negated `.titanignore` pattern. Git's ignore files and the detection of caches do not apply
-    /// below this path.
-    ForceIncluded,
-    /// Ignored by git. Below this path, only tracked files and those that `.titanignore` re-includes are sent.
+    /// Would be ignored, but a negated `.titanignore` pattern such as `!node_modules/` includes it again. Git's ignore
+    /// files and the detection of caches do not apply below this path.
+    Reincluded,
+    /// Ignored by git. Below this path, only tracked or reincluded files are sent.
     GitIgnored,
-    /// A cache, such as `node_modules`. Treated like `GitIgnored`, but without a placeholder.
+    /// A cache, such as `node_modules`. Treated like `GitIgnored`, but gets no placeholder.
     Cache,
     /// Ignored by `.titanignore`, together with all of its contents.
     TitanIgnored,
-    /// Matched by `--exclude`, one of Titan's own files, or a cache that `.titanignore` ignores. Treated like
-    /// `TitanIgnored`, but without a placeholder.
-    Excluded,
+    /// Treated like `TitanIgnored`, but gets no placeholder. Applies to paths that match `--exclude`, to Titan's own
+    /// files, and to caches that `.titanignore` ignores.
+    ExcludedWithoutPlaceholder,
 }
 
-/// The ignore files that apply in a directory, in order of increasing precedence.
+/// The ignore files that apply in a directory. Each list is in order of increasing precedence.
 #[derive(Clone, Default)]
 struct IgnoreRules {
     git_patterns: Vec<Rc<Gitignore>>,
@@ -106,31 +114,42 @@ struct IgnoreRules {
 
 struct ProjectWalker {
     root: PathBuf,
-    excludes: Gitignore,
+    /// The compiled `--exclude` patterns.
+    exclude_matcher: Gitignore,
     titan_dirs: Vec<PathBuf>,
     /// The paths in git's index, relative to `root`.
     tracked_paths: SortedSet<Vec<u8>>,
-    /// The ancestors of tracked or re-included paths, which must be traversed even if they are ignored.
-    required_dirs: SortedSet<Vec<u8>>,
+    /// The parent directories of tracked or reincluded paths. The walk enters them even if git ignores them or they are
+    /// caches.
+    dirs_to_traverse: SortedSet<Vec<u8>>,
     listing: ProjectListing,
 }
 
-fn list_project(root: &Path, excludes: Gitignore, titan_dirs: &[PathBuf]) -> Result<ProjectListing, InputError> {
-    let root = fs::canonicalize(root).map_err(|source| InputError::ProjectRoot { path: root.to_owned(), source })?;
+fn list_project(root: &Path, exclude_matcher: Gitignore, titan_dirs: &[PathBuf]) -> Result<ProjectListing, InputError> {
+    let root =
+        fs::canonicalize(root).map_err(|source| InputError::UnreadableProjectRoot { path: root.to_owned(), source })?;
     let titan_dirs = titan_dirs.iter().flat_map(fs::canonicalize).collect();
-    let (tracked_paths, required_dirs, listing) = Default::default();
-    let mut walker = ProjectWalker { root: root.clone(), excludes, titan_dirs, tracked_paths, required_dirs, listing };
-    // Outside a repository, ignore files above the project do not apply.
-    let repository_depth = root.ancestors().position(|ancestor| GitRepository::open(ancestor).is_some()).unwrap_or(0);
+    let mut walker = ProjectWalker {
+        root: root.clone(),
+        exclude_matcher,
+        titan_dirs,
+        tracked_paths: SortedSet::new(),
+        dirs_to_traverse: SortedSet::new(),
+        listing: ProjectListing::default(),
+    };
+    // If the project is a subdirectory of a repository, such as `repo/a/project`, the ignore files in `repo` and
+    // `repo/a` apply too. Outside a repository, only the project's own ignore files apply.
+    let levels_below_repository_root =
+        root.ancestors().position(|ancestor| GitRepository::open(ancestor).is_some()).unwrap_or(0);
     let mut rules = IgnoreRules::default();
-    for ancestor in root.ancestors().skip(1).take(repository_depth).collect::<Vec<_>>().into_iter().rev() {
-        walker.read_rules(ancestor, &mut rules)?;
+    for ancestor in root.ancestors().skip(1).take(levels_below_repository_root).collect::<Vec<_>>().into_iter().rev() {
+        walker.add_rules_from_directory(ancestor, &mut rules)?;
     }
     let mut pending_dirs = vec![(root, SyncDecision::Included, rules)];
     while let Some((directory, decision, mut rules)) = pending_dirs.pop() {
-        walker.read_rules(&directory, &mut rules)?;
+        walker.add_rules_from_directory(&directory, &mut rules)?;
         let entries = fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        for entry in walker.ignore_not_found(&directory, entries)?.unwrap_or_default() {
+        for entry in walker.none_if_not_found(&directory, entries)?.unwrap_or_default() {
             pending_dirs.extend(
                 walker.visit(&entry, decision, &rules)?.map(|decision| (entry.path(), decision, rules.clone())),
             );
@@ -140,62 +159,71 @@ fn list_project(root: &Path, excludes: Gitignore, titan_dirs: &[PathBuf]) -> Res
 }
 
 impl ProjectWalker {
-    fn relative_path<'p>(&self, path: &'p Path) -> &'p [u8] {
+    fn task_path_of<'p>(&self, path: &'p Path) -> &'p [u8] {
         path_to_bytes(path.strip_prefix(&self.root).unwrap_or(path))
     }
 
-    fn ignore_not_found<T>(&self, path: &Path, result: io::Result<T>) -> Result<Option<T>, InputError> {
+    fn none_if_not_found<T>(&self, path: &Path, result: io::Result<T>) -> Result<Option<T>, InputError> {
         match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(source) => Err(InputError::ProjectFile { path: printable_path(self.relative_path(path)), source }),
+            Err(source) => {
+                Err(InputError::UnreadableProjectFile { path: printable_path(self.task_path_of(path)), source })
+            }
             Ok(value) => Ok(Some(value)),
         }
     }
 
     /// Adds the ignore files of a directory to `rules`. If the directory is the top level of a repository, also reads
     /// git's index.
-    fn read_rules(&mut self, directory: &Path, rules: &mut IgnoreRules) -> Result<(), InputError> {
-        let mut exclude_files = Vec::new();
+    fn add_rules_from_directory(&mut self, directory: &Path, rules: &mut IgnoreRules) -> Result<(), InputError> {
+        let mut external_ignore_files = Vec::new();
         if let Some(repository) = GitRepository::open(directory) {
             rules.git_patterns.clear();
-            exclude_files.extend(repository.exclude_files());
+            external_ignore_files.extend(repository.external_ignore_files());
             self.read_git_index(&repository, directory);
         }
-        for file in exclude_files.into_iter().chain([directory.join(".gitignore")]) {
+        for file in external_ignore_files.into_iter().chain([directory.join(".gitignore")]) {
             rules
                 .git_patterns
-                .extend(compile_patterns(directory, self.read_patterns(&file)?.lines().map(translate_pattern)));
+                .extend(compile_patterns(directory, self.read_ignore_file(&file)?.lines().map(translate_pattern)));
         }
-        let patterns = self.read_patterns(&directory.join(IGNORE_FILE))?;
+        let patterns = self.read_ignore_file(&directory.join(IGNORE_FILE))?;
         rules.titan_patterns.extend(compile_patterns(directory, patterns.lines().map(str::to_owned)));
-        // The walk must descend into the parents of each path that a negated pattern re-includes.
+        // The walk must enter the parents of each reincluded path, such as `target` for the pattern `!target/release/`.
         for pattern in patterns.lines().filter_map(|line| line.trim_end().strip_prefix('!')) {
             for ancestor in parent_dirs(pattern.trim_matches('/').as_bytes()).take_while(|ancestor| !has_glob(ancestor))
             {
-                self.required_dirs.insert(self.relative_path(&directory.join(path_from_bytes(ancestor))).to_vec());
+                self.dirs_to_traverse.insert(self.task_path_of(&directory.join(path_from_bytes(ancestor))).to_vec());
             }
         }
         Ok(())
     }
 
+    /// Adds the repository's tracked files that lie in the project to `tracked_paths`, and their parents to
+    /// `dirs_to_traverse`.
     fn read_git_index(&mut self, repository: &GitRepository, repository_root: &Path) {
-        let prefix = repository_root.strip_prefix(&self.root).unwrap_or(Path::new(""));
-        let listed_paths = repository.tracked_paths(&self.root.join(prefix));
-        for path in listed_paths.map_err(|error| self.listing.git_error = Some(error)).unwrap_or_default() {
-            let task_path = path_to_bytes(&prefix.join(path_from_bytes(&path))).to_vec();
-            self.required_dirs.extend(parent_dirs(&task_path).map(<[u8]>::to_vec));
+        // The path is `sub` for a nested repository in `<root>/sub`. It is empty if the repository contains the whole
+        // project.
+        let repository_task_path = repository_root.strip_prefix(&self.root).unwrap_or(Path::new(""));
+        let tracked_paths = repository.tracked_paths(&self.root.join(repository_task_path));
+        for path in tracked_paths.map_err(|error| self.listing.git_error = Some(error)).unwrap_or_default() {
+            let task_path = path_to_bytes(&repository_task_path.join(path_from_bytes(&path))).to_vec();
+            self.dirs_to_traverse.extend(parent_dirs(&task_path).map(<[u8]>::to_vec));
             self.tracked_paths.insert(task_path);
         }
     }
 
-    fn read_patterns(&self, file: &Path) -> Result<String, InputError> {
-        let text = file.is_file().then(|| fs::read(file).ok()).flatten().unwrap_or_default();
-        if matches!(text[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && file.starts_with(&self.root) {
-            return Err(InputError::Utf16Patterns(printable_path(self.relative_path(file))));
+    /// Returns the text of an ignore file without its byte order mark, or an empty string if it cannot be read. Fails
+    /// if the file is in the project and is encoded in UTF-16.
+    fn read_ignore_file(&self, file: &Path) -> Result<String, InputError> {
+        let bytes = file.is_file().then(|| fs::read(file).ok()).flatten().unwrap_or_default();
+        if matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && file.starts_with(&self.root) {
+            return Err(InputError::Utf16IgnoreFile(printable_path(self.task_path_of(file))));
         }
-        Ok(String::from_utf8_lossy(&text).trim_start_matches('\u{feff}').to_owned())
+        Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
     }
 
+    /// Decides whether `path` is sent, using the precedence in the module documentation.
     fn classify(
         &self,
         path: &Path,
@@ -203,13 +231,13 @@ impl ProjectWalker {
         parent_decision: SyncDecision,
         rules: &IgnoreRules,
     ) -> SyncDecision {
-        let task_path = self.relative_path(path);
+        let task_path = self.task_path_of(path);
         let name = path.file_name().unwrap_or_default().as_bytes();
         let is_titan_file = is_temp_file_name(name) || self.titan_dirs.iter().any(|dir| dir == path);
-        if is_titan_file || self.excludes.matched(path_from_bytes(task_path), is_directory).is_ignore() {
-            return SyncDecision::Excluded;
+        if is_titan_file || self.exclude_matcher.matched(path_from_bytes(task_path), is_directory).is_ignore() {
+            return SyncDecision::ExcludedWithoutPlaceholder;
         }
-        let last_match = |pattern_sets: &[Rc<Gitignore>]| {
+        let highest_precedence_match = |pattern_sets: &[Rc<Gitignore>]| {
             let mut matches = pattern_sets.iter().rev().map(|patterns| patterns.matched(path, is_directory).map(drop));
             matches.find(|result| !result.is_none()).unwrap_or(Match::None)
         };
@@ -218,27 +246,29 @@ impl ProjectWalker {
         // The journal of a database, such as `a.db-wal`, is sent whenever the database is.
         let is_included_database = |database: &Path| {
             companions::is_database(database)
-                && self.classify(database, false, parent_decision, rules) == SyncDecision::Included
+                && self.classify(database, /* is_directory */ false, parent_decision, rules) == SyncDecision::Included
         };
-        match last_match(&rules.titan_patterns) {
-            Match::Ignore(()) if is_cache => SyncDecision::Excluded,
+        match highest_precedence_match(&rules.titan_patterns) {
+            Match::Ignore(()) if is_cache => SyncDecision::ExcludedWithoutPlaceholder,
             Match::Ignore(()) => SyncDecision::TitanIgnored,
-            Match::Whitelist(()) if is_cache || parent_decision != SyncDecision::Included => {
-                SyncDecision::ForceIncluded
-            }
+            Match::Whitelist(()) if is_cache || parent_decision != SyncDecision::Included => SyncDecision::Reincluded,
             Match::Whitelist(()) => SyncDecision::Included,
-            Match::None if parent_decision == SyncDecision::ForceIncluded => SyncDecision::ForceIncluded,
+            Match::None if parent_decision == SyncDecision::Reincluded => SyncDecision::Reincluded,
             Match::None if self.tracked_paths.contains(task_path) => SyncDecision::Included,
             Match::None if companions::database_path(path).is_some_and(is_included_database) => SyncDecision::Included,
             Match::None if is_cache => SyncDecision::Cache,
-            Match::None if parent_decision == SyncDecision::Included && last_match(&rules.git_patterns).is_ignore() => {
+            Match::None
+                if parent_decision == SyncDecision::Included
+                    && highest_precedence_match(&rules.git_patterns).is_ignore() =>
+            {
                 SyncDecision::GitIgnored
             }
             Match::None => parent_decision,
         }
     }
 
-    /// Adds one directory entry to the listing. Returns its decision if it is a directory to descend into.
+    /// Records one directory entry as sent or unsent. If the walk must descend into the entry, returns the entry's
+    /// decision.
     fn visit(
         &mut self,
         entry: &fs::DirEntry,
@@ -247,25 +277,26 @@ impl ProjectWalker {
     ) -> Result<Option<SyncDecision>, InputError> {
         let path = entry.path();
         let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        let task_path = self.relative_path(&path);
+        let task_path = self.task_path_of(&path);
         let decision = self.classify(&path, is_directory, parent_decision, rules);
         let is_included = match decision {
-            SyncDecision::Included | SyncDecision::ForceIncluded => true,
-            SyncDecision::GitIgnored | SyncDecision::Cache => is_directory && self.required_dirs.contains(task_path),
-            SyncDecision::TitanIgnored | SyncDecision::Excluded => false,
+            SyncDecision::Included | SyncDecision::Reincluded => true,
+            SyncDecision::GitIgnored | SyncDecision::Cache => is_directory && self.dirs_to_traverse.contains(task_path),
+            SyncDecision::TitanIgnored | SyncDecision::ExcludedWithoutPlaceholder => false,
         };
         let is_placeholder =
             !is_included && is_directory && matches!(decision, SyncDecision::GitIgnored | SyncDecision::TitanIgnored);
-        let describe_entry =
+        let read_input_file =
             || entry.metadata().and_then(|metadata| InputFile::new(task_path.to_vec(), path.clone(), &metadata));
         let file = if is_included || is_placeholder {
-            self.ignore_not_found(&path, describe_entry())?.flatten()
+            self.none_if_not_found(&path, read_input_file())?.flatten()
         } else {
             None
         };
         if file.is_none() || is_placeholder {
-            self.listing.excluded_paths.push([task_path, if is_directory { b"/" } else { b"" }].concat());
+            self.listing.unsent_paths.push([task_path, if is_directory { b"/" } else { b"" }].concat());
         }
+        // Give the owner full access to a placeholder, so that the task can write to it.
         let placeholder_mode_bits = if is_placeholder { 0o700 } else { 0 };
         self.listing.files.extend(
             file.map(|file| (task_path.to_vec(), InputFile { mode: file.mode | placeholder_mode_bits, ..file })),
@@ -288,26 +319,28 @@ fn compile_patterns(directory: &Path, lines: impl Iterator<Item = String>) -> Op
 mod tests {
     use super::*;
 
-    /// Runs `script` in a new directory and lists it. Returns the included and the excluded paths, space-separated.
-    fn list_after_script(script: &str, excludes: &[&str], declared_inputs: &[&str]) -> (String, String) {
+    /// Runs `script` in a new directory, and lists that directory. Returns the sent and the unsent paths, each as a
+    /// space-separated string.
+    fn list_after_script(script: &str, exclude_patterns: &[&str], declared_inputs: &[&str]) -> (String, String) {
         let root = tempfile::tempdir().unwrap();
         assert!(
             std::process::Command::new("sh").args(["-ec", script]).current_dir(root.path()).status().unwrap().success()
         );
-        let excludes: Vec<String> = excludes.iter().map(ToString::to_string).collect();
+        let exclude_patterns: Vec<String> = exclude_patterns.iter().map(ToString::to_string).collect();
         let declared_inputs: Vec<DeclaredInput> =
             declared_inputs.iter().map(|text| DeclaredInput::new_shared(text.as_bytes(), false).unwrap()).collect();
-        let SharedFiles { files, excluded_paths, .. } =
-            list(root.path(), Some(&excludes), &declared_inputs, &[root.path().join("state")]).unwrap();
-        let describe = |file: &InputFile| match &file.kind {
+        let SharedFiles { files, unsent_paths, .. } =
+            list_shared_files(root.path(), Some(&exclude_patterns), &declared_inputs, &[root.path().join("state")])
+                .unwrap();
+        let format_file = |file: &InputFile| match &file.kind {
             InputFileKind::Symlink { target } => {
                 format!("{}->{}", printable_path(&file.task_path), printable_path(target))
             }
             _ => printable_path(&file.task_path),
         };
         (
-            files.iter().map(describe).collect::<Vec<_>>().join(" "),
-            excluded_paths.iter().map(|path| printable_path(path)).collect::<Vec<_>>().join(" "),
+            files.iter().map(format_file).collect::<Vec<_>>().join(" "),
+            unsent_paths.iter().map(|path| printable_path(path)).collect::<Vec<_>>().join(" "),
         )
     }
 
@@ -319,18 +352,18 @@ mod tests {
                  printf '!keep.bin\\nnotes\\n' > .titanignore; mkfifo pipe
                  touch results/old .env a.bin keep.bin notes pkg/m.py pkg/x.tmp env/pyvenv.cfg state/journal big/data"
             );
-            let (files, excluded_paths) = list_after_script(&script, &["*.tmp", "./big"], &[]);
+            let (files, unsent_paths) = list_after_script(&script, &["*.tmp", "./big"], &[]);
             assert_eq!(files, ".gitignore .titanignore keep.bin pkg pkg/m.py results", "{git_setup}");
             assert!(
-                excluded_paths.ends_with("a.bin big/ env/ notes pipe pkg/__pycache__/ pkg/x.tmp results/ state/"),
-                "{excluded_paths}"
+                unsent_paths.ends_with("a.bin big/ env/ notes pipe pkg/__pycache__/ pkg/x.tmp results/ state/"),
+                "{unsent_paths}"
             );
         }
     }
 
     #[test]
     fn tracked_files_override_gitignore() {
-        if !titan_prerequisites::has_programs(&["git"]) {
+        if !titan_prerequisites::require_programs(&["git"]) {
             return;
         }
         let script = "git init -q; printf '*.csv\\nout/\\n' > .gitignore; echo secret.csv > .titanignore; mkdir out node_modules sub

@@ -16,39 +16,50 @@ const MAX_COMPARISONS: usize = 2_000_000;
 
 pub(super) struct StaleSearch<'a> {
     root: &'a Path,
-    versions: &'a VersionIndex,
-    /// Caches the result of [`unwritten_entries`] for each directory, so that it is read only once.
-    entries_by_dir: SortedMap<Vec<u8>, SortedMap<Vec<u8>, bool>>,
+    version_index: &'a VersionIndex,
+    /// Caches the result of [`list_candidates`] for each directory, so that no directory is read twice.
+    candidates_by_dir: SortedMap<Vec<u8>, SortedMap<Vec<u8>, bool>>,
     comparison_count: usize,
     pub(super) stale_paths: SortedSet<Vec<u8>>,
 }
 
 impl<'a> StaleSearch<'a> {
-    pub(super) fn new(root: &'a Path, versions: &'a VersionIndex) -> Self {
-        Self { root, versions, entries_by_dir: SortedMap::new(), comparison_count: 0, stale_paths: SortedSet::new() }
+    pub(super) fn new(root: &'a Path, version_index: &'a VersionIndex) -> Self {
+        Self {
+            root,
+            version_index,
+            candidates_by_dir: SortedMap::new(),
+            comparison_count: 0,
+            stale_paths: SortedSet::new(),
+        }
     }
 
-    /// Adds the stale files that match a glob pattern, or lie in a directory that matches it, to `stale_paths`.
+    /// Adds the stale files that a glob pattern covers to `stale_paths`. A pattern covers its matches and everything
+    /// inside matching directories: `out/*` covers both `out/a` and `out/dir/b`.
     pub(super) fn scan(&mut self, pattern: &[u8]) {
         let depth = |path: &[u8]| path.split(|byte| *byte == b'/').count();
         let max_depth = if pattern.windows(2).any(|pair| pair == b"**") { usize::MAX } else { depth(pattern) };
         let pattern = OutputPattern { text: pattern.to_vec(), is_glob: true };
+        // Start in `out` both for the glob `out/*.png` and for the literal path `out`.
         let start_dir = match has_glob(&pattern.text) {
             true => pattern.base_dir(),
             false => unescape_glob(&pattern.text),
         };
-        let prefix = pattern.literal_prefix();
+        let literal_prefix = pattern.literal_prefix();
         let mut pending_dirs = vec![start_dir];
         while let Some(directory) = pending_dirs.pop().filter(|_| self.comparison_count < MAX_COMPARISONS) {
-            let read_entries = || unwritten_entries(self.root, &directory, self.versions);
-            let entries =
-                self.entries_by_dir.entry(directory.clone()).or_insert_with(read_entries).range(prefix.to_vec()..);
-            for (path, is_directory) in entries.take_while(|(path, _)| path.starts_with(prefix)) {
+            let read_candidates = || list_candidates(self.root, &directory, self.version_index);
+            let candidates = self
+                .candidates_by_dir
+                .entry(directory.clone())
+                .or_insert_with(read_candidates)
+                .range(literal_prefix.to_vec()..);
+            for (path, is_directory) in candidates.take_while(|(path, _)| path.starts_with(literal_prefix)) {
                 self.comparison_count += 1;
-                let is_covered = pattern.covers(path);
-                if *is_directory && (is_covered || depth(path) < max_depth) {
+                let is_output_path = pattern.covers(path);
+                if *is_directory && (is_output_path || depth(path) < max_depth) {
                     pending_dirs.push(path.clone());
-                } else if is_covered {
+                } else if is_output_path {
                     self.stale_paths.insert(path.clone());
                 }
             }
@@ -56,17 +67,20 @@ impl<'a> StaleSearch<'a> {
     }
 }
 
-/// Returns the entries of `directory` that no task wrote, each with whether it is a directory.
+/// Returns the entries of `directory` that could be stale or contain stale files. The map's key is the entry's path,
+/// and its value is `true` for a directory.
 ///
-/// Skips cache directories, and hidden files such as `.gitkeep`, because neither can be mistaken for results.
-fn unwritten_entries(root: &Path, directory: &[u8], versions: &VersionIndex) -> SortedMap<Vec<u8>, bool> {
+/// Omits the files that tasks of the batch wrote. Also omits cache directories and hidden files such as `.gitkeep`,
+/// because neither can be mistaken for results.
+fn list_candidates(root: &Path, directory: &[u8], version_index: &VersionIndex) -> SortedMap<Vec<u8>, bool> {
     let entries = fs::read_dir(resolve_path(root, path_from_bytes(directory))).into_iter().flatten().flatten();
-    let describe_if_unwritten = |entry: fs::DirEntry| {
+    let to_candidate = |entry: fs::DirEntry| {
         let name = entry.file_name();
         let path = path_to_bytes(&path_from_bytes(directory).join(&name)).to_vec();
-        let is_skipped =
-            name.as_bytes().starts_with(b".") || is_cache_or_git_name(name.as_bytes()) || versions.is_written(&path);
+        let is_skipped = name.as_bytes().starts_with(b".")
+            || is_cache_or_git_name(name.as_bytes())
+            || version_index.has_authored_commit_at(&path);
         (!is_skipped).then(|| (path, entry.file_type().is_ok_and(|kind| kind.is_dir())))
     };
-    entries.filter_map(describe_if_unwritten).collect()
+    entries.filter_map(to_candidate).collect()
 }

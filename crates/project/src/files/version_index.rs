@@ -1,4 +1,8 @@
-//! Indexes the version that each task wrote of each local path. The index can be rebuilt from the journal.
+//! Records which task wrote which version of each local path. The index can be rebuilt from the journal.
+//!
+//! To *commit* an output is to move it into the project and record it in the journal. The *author* of a committed file
+//! is the task that wrote its content. A file has no author if it is an input that its task sent back unchanged, or if
+//! its task has been reset to run again. Any task may replace a file that has no author.
 //!
 //! A task's *predecessors* are the tasks that it depends on, directly or indirectly, and its *successors* are those
 //! that depend on it. All other tasks are *independent* of it.
@@ -28,83 +32,90 @@ pub(super) type PathKey = Arc<[u8]>;
 
 /// A shared handle to the [`VersionIndex`] of a batch.
 #[derive(Debug, Clone, Default)]
-pub struct CommittedVersions(Arc<Mutex<VersionIndex>>);
+pub struct SharedVersionIndex(Arc<Mutex<VersionIndex>>);
 
 /// The file versions that the tasks of a batch have committed, by path and by task.
 #[derive(Debug, Default)]
 pub struct VersionIndex {
     /// The dependencies between tasks.
     pub(super) order: TaskOrder,
-    by_path: SortedMap<(PathKey, TaskId), OutputVersion>,
-    by_task: SortedMap<TaskId, Vec<PathKey>>,
-    attributes: SortedMap<(TaskId, PathKey), FileAttributes>,
-    /// The hash of every content that has been committed at each path, with the task that wrote it. The task is `None`
-    /// for *unowned* content, which any task may replace: an unchanged input, or the output of a task that runs again.
+    /// Each task's version of each path. The key is the original path, even if the file was saved under another name.
+    versions_by_path: SortedMap<(PathKey, TaskId), OutputVersion>,
+    /// The paths of which each task has a version.
+    paths_by_task: SortedMap<TaskId, Vec<PathKey>>,
+    /// The mode and modification time with which each task wrote each path.
+    attributes_by_task: SortedMap<(TaskId, PathKey), FileAttributes>,
+    /// The path, content hash and author of every file or symlink that has been committed, including replaced ones.
     content_history: SortedSet<(PathKey, BlobId, Option<TaskId>)>,
-    /// The notes about outputs that were saved under another name, or could not be written to the project.
+    /// The journal's notes about outputs that were saved under another name, or could not be written to the project.
     pub(super) renamed_or_blocked_notes: SortedMap<(TaskId, PathKey), OutputNoteKind>,
-    /// The warnings about each path, with the last task that caused each one.
+    /// The warnings for the user about each path, with the last task that caused each one.
     pub(super) caveats: SortedMap<(OutputCaveat, PathKey), TaskId>,
     /// Paths at which the outputs of two tasks have conflicted.
-    contested_paths: SortedSet<PathKey>,
-    inodes: InodeIndex,
+    task_conflict_paths: SortedSet<PathKey>,
+    inode_index: InodeIndex,
 }
 
 /// The version of a path that one task wrote.
 #[derive(Debug, Clone)]
 pub struct OutputVersion {
     pub(super) task: TaskId,
-    /// The length of the prefix that the local path has in addition to the path in the task directory.
+    /// Number of leading bytes to strip from the local path to get the path in the task directory. For example, it is 6
+    /// if the task's `x/y` was committed as `/data/x/y`.
     pub(super) prefix_len: u32,
     pub content: CommittedContent,
     pub location: VersionLocation,
     pub(super) attributes: Option<FileAttributes>,
 }
 
-/// Where a version was written.
+/// Where a version is, relative to the project.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VersionLocation {
-    /// In the project, at its own path.
-    AtPath,
-    /// In the project, at this other path, because of a conflict.
-    SavedAs(PathKey),
+    /// In the project, at the path that the task wrote.
+    AtOriginalPath,
+    /// In the project, but under another name because of a conflict: `out/log.k3f9-2.txt` instead of `out/log.txt`, for
+    /// example.
+    AtAlternatePath(PathKey),
     /// Not in the project, because an existing file obstructs its path.
     Blocked,
-    /// Not in the project, because it belongs to a cache directory, which is only passed to successors.
-    Cached,
+    /// Not in the project, because the file belongs to a cache directory such as `target/`. Those directories are only
+    /// passed on to successors.
+    InCacheDirectory,
 }
 
-/// Who wrote a local file, relative to a given task.
+/// Who wrote a local file, from the point of view of a task that is about to replace it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileAuthor {
-    /// The task may replace the file freely: it wrote the file itself, or the file is an unchanged input or the old
-    /// output of a task that runs again.
-    ThisTaskOrUnowned,
+    /// The task itself wrote the file, or the file has no author. Either way, the task may replace it.
+    ThisTaskOrNoAuthor,
     Predecessor(TaskId),
     Independent(TaskId),
+    /// The file's content matches no commit of the batch.
     User,
 }
 
-/// Maps device and inode numbers to committed paths. New paths wait in `unindexed_paths` until the next lookup.
+/// Finds committed files by their device and inode numbers.
 #[derive(Debug, Default)]
 struct InodeIndex {
-    paths: SortedMap<(u64, u64), PathKey>,
+    paths_by_inode: SortedMap<(u64, u64), PathKey>,
+    /// Paths that were committed after the last lookup. Their inodes are read at the next one.
     unindexed_paths: Vec<PathKey>,
 }
 
-impl CommittedVersions {
+impl SharedVersionIndex {
     /// Rebuilds the index from the commits in the journal.
     pub fn restore(order: TaskOrder, recovered: &RecoveredState) -> Self {
-        let mut versions = VersionIndex { order, ..VersionIndex::default() };
+        let mut index = VersionIndex { order, ..VersionIndex::default() };
+        // The tasks that committed these files were later run or committed again, so the files have no author.
         let withdrawn_files = recovered.withdrawn_files.iter();
-        versions
+        index
             .content_history
             .extend(withdrawn_files.filter_map(|file| Some((file.path[..].into(), file.content.blob()?, None))));
         for note in recovered.output_notes.values().flatten() {
-            versions.add_note(note);
+            index.add_note(note);
         }
-        recovered.committed_files().for_each(|(task, files)| versions.add_files(task, files));
-        Self(Arc::new(Mutex::new(versions)))
+        recovered.committed_files().for_each(|(task, files)| index.add_files(task, files));
+        Self(Arc::new(Mutex::new(index)))
     }
 
     pub fn lock(&self) -> MutexGuard<'_, VersionIndex> {
@@ -113,38 +124,50 @@ impl CommittedVersions {
 }
 
 impl OutputVersion {
-    pub(super) fn is_cached(&self) -> bool {
-        self.location == VersionLocation::Cached
+    pub(super) fn is_in_cache_directory(&self) -> bool {
+        self.location == VersionLocation::InCacheDirectory
     }
 
     pub(super) fn is_in_project(&self) -> bool {
-        matches!(self.location, VersionLocation::AtPath | VersionLocation::SavedAs(_))
+        matches!(self.location, VersionLocation::AtOriginalPath | VersionLocation::AtAlternatePath(_))
     }
 
-    /// Returns the local path at which this version of `path` was committed, which differs from `path` after a
-    /// conflict.
-    pub fn committed_path<'a>(&'a self, path: &'a [u8]) -> &'a [u8] {
-        if let VersionLocation::SavedAs(saved_as) = &self.location { saved_as } else { path }
+    /// Returns the local path at which this version was committed: its alternate path if it has one, and otherwise
+    /// `original_path`.
+    pub fn committed_path<'a>(&'a self, original_path: &'a [u8]) -> &'a [u8] {
+        if let VersionLocation::AtAlternatePath(alternate_path) = &self.location {
+            alternate_path
+        } else {
+            original_path
+        }
     }
 }
 
 impl VersionIndex {
-    /// Adds a note about an output, before the output itself is added with `add_files`. Returns `false` if the note is
-    /// redundant, and need not be journaled.
+    /// Adds a note about an output. Must be called before [`Self::add_files`] adds the output itself.
+    ///
+    /// Returns `false` if the note is redundant, and need not be journaled.
     pub fn add_note(&mut self, OutputNote { task, path, kind }: &OutputNote) -> bool {
         let path = PathKey::from(&path[..]);
         match *kind {
             OutputNoteKind::Caveat(caveat) => {
+                // Journal a warning again only if it now comes from another job.
                 return self.caveats.insert((caveat, path), *task).is_none_or(|previous| previous.job != task.job);
             }
             OutputNoteKind::Attributes(attributes) => {
-                return self.attributes.insert((*task, path), attributes) != Some(attributes);
+                return self.attributes_by_task.insert((*task, path), attributes) != Some(attributes);
             }
             OutputNoteKind::Cached(content) => {
-                return self.insert_version(path, *task, 0, content, VersionLocation::Cached);
+                return self.insert_version(
+                    path,
+                    *task,
+                    /* prefix_len */ 0,
+                    content,
+                    VersionLocation::InCacheDirectory,
+                );
             }
             OutputNoteKind::Renamed { other_task, .. } => {
-                self.contested_paths.extend(other_task.map(|_| PathKey::clone(&path)));
+                self.task_conflict_paths.extend(other_task.map(|_| PathKey::clone(&path)));
             }
             OutputNoteKind::Blocked { prefix_len, content, .. } => {
                 self.insert_version(PathKey::clone(&path), *task, prefix_len, content, VersionLocation::Blocked);
@@ -153,12 +176,13 @@ impl VersionIndex {
         self.renamed_or_blocked_notes.insert((*task, path), kind.clone()).is_none()
     }
 
+    /// Adds the outputs that `task` has committed.
     pub(crate) fn add_files(&mut self, task: TaskId, files: &[CommittedFile]) {
         let notes = self
             .renamed_or_blocked_notes
             .range((task, PathKey::default())..)
             .take_while(|((note_task, _), _)| *note_task == task);
-        // Maps the path under which each conflicting file was saved to its original path.
+        // For each output that was saved under another name, map the alternate path to the original path.
         let original_paths: SortedMap<Vec<u8>, PathKey> = notes
             .filter_map(|((_, path), note)| match note {
                 OutputNoteKind::Renamed { saved_as, .. } => Some((saved_as.clone(), PathKey::clone(path))),
@@ -170,11 +194,13 @@ impl VersionIndex {
             if let Some(blob) = content.blob() {
                 let author = Some(task).filter(|_| !content.is_unchanged());
                 self.content_history.insert((PathKey::clone(&committed_path), blob, author));
-                self.inodes.unindexed_paths.push(PathKey::clone(&committed_path));
+                self.inode_index.unindexed_paths.push(PathKey::clone(&committed_path));
             }
             let (path, location) = match original_paths.get(path) {
-                Some(original_path) => (PathKey::clone(original_path), VersionLocation::SavedAs(committed_path)),
-                None => (committed_path, VersionLocation::AtPath),
+                Some(original_path) => {
+                    (PathKey::clone(original_path), VersionLocation::AtAlternatePath(committed_path))
+                }
+                None => (committed_path, VersionLocation::AtOriginalPath),
             };
             self.insert_version(path, task, prefix_len, content, location);
         }
@@ -189,101 +215,111 @@ impl VersionIndex {
         content: CommittedContent,
         location: VersionLocation,
     ) -> bool {
-        let attributes = self.attributes.get(&(task, PathKey::clone(&path))).copied();
+        let attributes = self.attributes_by_task.get(&(task, PathKey::clone(&path))).copied();
         let version = OutputVersion { task, prefix_len, content, location, attributes };
-        let is_new = self.by_path.insert((PathKey::clone(&path), task), version).is_none();
-        self.by_task.entry(task).or_default().extend(is_new.then_some(path));
+        let is_new = self.versions_by_path.insert((PathKey::clone(&path), task), version).is_none();
+        self.paths_by_task.entry(task).or_default().extend(is_new.then_some(path));
         is_new
     }
 
-    /// Removes the versions of a task that is about to run again. Its files become unowned.
+    /// Removes the versions of a task that is about to run again. Its files stay in the project, but no longer have an
+    /// author.
     pub fn withdraw(&mut self, task: TaskId) {
-        for path in self.by_task.remove(&task).unwrap_or_default() {
-            if let Some(version) = self.by_path.remove(&(PathKey::clone(&path), task))
+        for path in self.paths_by_task.remove(&task).unwrap_or_default() {
+            if let Some(version) = self.versions_by_path.remove(&(PathKey::clone(&path), task))
                 && let (Some(blob), committed_path) =
                     (version.content.blob(), PathKey::from(version.committed_path(&path)))
                 && self.content_history.remove(&(PathKey::clone(&committed_path), blob, Some(task)))
             {
                 self.content_history.insert((committed_path, blob, None));
             }
-            self.attributes.remove(&(task, PathKey::clone(&path)));
+            self.attributes_by_task.remove(&(task, PathKey::clone(&path)));
             self.renamed_or_blocked_notes.remove(&(task, path));
         }
     }
 
-    /// Returns the versions that `tasks` have written, in task order.
-    pub(crate) fn for_tasks(&self, tasks: RangeInclusive<TaskId>) -> impl Iterator<Item = (&PathKey, &OutputVersion)> {
-        let paths = self.by_task.range(tasks).flat_map(|(task, paths)| paths.iter().map(|path| (path, *task)));
-        paths.map(|(path, task)| (path, &self.by_path[&(PathKey::clone(path), task)]))
+    /// Returns the versions that `tasks` have committed, each with its path, in task order.
+    pub(crate) fn versions_of_tasks(
+        &self,
+        tasks: RangeInclusive<TaskId>,
+    ) -> impl Iterator<Item = (&PathKey, &OutputVersion)> {
+        let paths = self.paths_by_task.range(tasks).flat_map(|(task, paths)| paths.iter().map(|path| (path, *task)));
+        paths.map(|(path, task)| (path, &self.versions_by_path[&(PathKey::clone(path), task)]))
     }
 
-    pub fn for_job(&self, job: JobId) -> impl Iterator<Item = (&PathKey, &OutputVersion)> {
-        self.for_tasks(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX })
+    pub fn versions_of_job(&self, job: JobId) -> impl Iterator<Item = (&PathKey, &OutputVersion)> {
+        self.versions_of_tasks(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX })
     }
 
-    pub(super) fn for_path(
+    /// Returns the versions of `path` that `tasks` have committed, in task order.
+    pub(super) fn versions_at_path(
         &self,
         path: &PathKey,
         tasks: &RangeInclusive<TaskId>,
     ) -> impl Iterator<Item = (TaskId, &OutputVersion)> + use<'_> {
         let range = (PathKey::clone(path), *tasks.start())..=(PathKey::clone(path), *tasks.end());
-        self.by_path.range(range).map(|((_, task), version)| (*task, version))
+        self.versions_by_path.range(range).map(|((_, task), version)| (*task, version))
     }
 
-    /// Returns the paths that start with `prefix` and have at least one version.
+    /// Returns each path that starts with `prefix` and has at least one version, without duplicates.
     pub(super) fn paths_with_prefix<'a>(&'a self, prefix: &'a [u8]) -> impl Iterator<Item = &'a PathKey> {
-        let next_path = |start: (PathKey, TaskId)| self.by_path.range(start..).next().map(|((path, _), _)| path);
-        iter::successors(next_path((prefix.into(), MIN_TASK_ID)), move |path| {
-            next_path((PathKey::clone(path), MAX_TASK_ID))
+        let first_path_from =
+            |start: (PathKey, TaskId)| self.versions_by_path.range(start..).next().map(|((path, _), _)| path);
+        iter::successors(first_path_from((prefix.into(), MIN_TASK_ID)), move |path| {
+            first_path_from((PathKey::clone(path), MAX_TASK_ID))
         })
         .take_while(|path| path.starts_with(prefix))
     }
 
-    /// Returns the jobs that have versions of a path, in order.
-    fn jobs_at<'a>(&'a self, path: &'a PathKey) -> impl Iterator<Item = JobId> {
-        let next_job = |job: u32| {
-            self.for_path(path, &(TaskId { job: JobId(job), index: 0 }..=MAX_TASK_ID)).next().map(|entry| entry.0.job)
+    /// Returns the jobs whose tasks have committed a version of `path`, in ascending order.
+    fn jobs_with_versions_at<'a>(&'a self, path: &'a PathKey) -> impl Iterator<Item = JobId> {
+        let first_job_from = |min_job_id: u32| {
+            let tasks = TaskId { job: JobId(min_job_id), index: 0 }..=MAX_TASK_ID;
+            self.versions_at_path(path, &tasks).next().map(|(task, _)| task.job)
         };
-        iter::successors(next_job(0), move |job| next_job(job.0 + 1))
+        iter::successors(first_job_from(0), move |job| first_job_from(job.0 + 1))
     }
 
-    /// Returns the predecessors of `task`, as one range for each job that has versions of `path`.
-    pub(super) fn predecessors_at<'a>(
+    /// Returns the predecessors of `task` as one range of task IDs per job. Jobs without a version of `path` are
+    /// skipped.
+    pub(super) fn predecessor_ranges_at<'a>(
         &'a self,
         task: TaskId,
         path: &'a PathKey,
     ) -> impl Iterator<Item = RangeInclusive<TaskId>> {
-        self.jobs_at(path)
+        self.jobs_with_versions_at(path)
             .take_while(move |job| *job < task.job)
             .filter_map(move |job| self.order.related_tasks(task, job))
     }
 
-    /// Returns the author of each content that has been committed at `path`, or `None` for unowned content.
+    /// Returns the author of each file that has been committed at `path`, or `None` for a file without an author.
     fn authors_at(&self, path: &[u8]) -> impl Iterator<Item = Option<TaskId>> {
         let entries = self.content_history.range((path.into(), BlobId::default(), None)..);
         entries.take_while(move |(entry_path, ..)| **entry_path == *path).map(|(.., task)| *task)
     }
 
-    /// Returns `true` if the batch has committed a file at `path`, even an unchanged input.
-    pub(crate) fn was_committed(&self, path: &[u8]) -> bool {
+    /// Returns `true` if any file has been committed at `path`, with or without an author.
+    pub(crate) fn has_any_commit_at(&self, path: &[u8]) -> bool {
         self.authors_at(path).next().is_some()
     }
 
-    /// Returns `true` if a task has written the file at `path`.
-    pub(super) fn is_written(&self, path: &[u8]) -> bool {
+    /// Returns `true` if a file with an author has been committed at `path`.
+    pub(super) fn has_authored_commit_at(&self, path: &[u8]) -> bool {
         self.authors_at(path).any(|task| task.is_some())
     }
 
     /// Returns `true` if a successor of `task` has written `path`.
     pub(super) fn is_written_by_successor(&self, task: TaskId, path: &PathKey) -> bool {
-        let successor_ranges =
-            self.jobs_at(path).filter(|job| *job > task.job).filter_map(|job| self.order.related_tasks(task, job));
+        let successor_ranges = self
+            .jobs_with_versions_at(path)
+            .filter(|job| *job > task.job)
+            .filter_map(|job| self.order.related_tasks(task, job));
         let mut contents =
-            successor_ranges.flat_map(|tasks| self.for_path(path, &tasks)).map(|(_, version)| version.content);
+            successor_ranges.flat_map(|tasks| self.versions_at_path(path, &tasks)).map(|(_, version)| version.content);
         contents.any(|content| content != CommittedContent::Deleted && !content.is_unchanged())
     }
 
-    /// Returns who wrote `content`, the current content of `path`, relative to `task`.
+    /// Returns who wrote the file at `path`, from the point of view of `task`. `content` is the file's current content.
     pub(crate) fn find_author(
         &mut self,
         task: TaskId,
@@ -291,13 +327,16 @@ impl VersionIndex {
         path: &Path,
         content: CommittedContent,
     ) -> FileAuthor {
-        // A task may have committed the same file under another path.
-        let alias = (!self.is_written(path_to_bytes(path))).then(|| self.inodes.find_alias(root, path)).flatten();
+        // If no task wrote this exact path, one may have committed the same file under another path.
+        let alias = (!self.has_authored_commit_at(path_to_bytes(path)))
+            .then(|| self.inode_index.find_alias(root, path))
+            .flatten();
         let path = alias.unwrap_or_else(|| path_to_bytes(path).into());
-        let author_of = |blob: BlobId| {
+        let author_of_blob = |blob: BlobId| {
             let key = |task: Option<TaskId>| (PathKey::clone(&path), blob, task);
-            let first_author = |tasks: RangeInclusive<TaskId>| {
-                self.content_history.range(key(Some(*tasks.start()))..=key(Some(*tasks.end()))).next()?.2
+            let first_author_among = |tasks: RangeInclusive<TaskId>| {
+                let entries = key(Some(*tasks.start()))..=key(Some(*tasks.end()));
+                self.content_history.range(entries).next().and_then(|(.., author)| *author)
             };
             let mut authors = self
                 .content_history
@@ -306,35 +345,41 @@ impl VersionIndex {
             let is_independent = |other: &TaskId| {
                 self.order.related_tasks(task, other.job).is_none_or(|related_tasks| !related_tasks.contains(other))
             };
-            (first_author(task..=task).map(|_| FileAuthor::ThisTaskOrUnowned))
-                // Check independent tasks first: if one only ran `chmod` or `touch`, its version has the same content
-                // as a predecessor's.
+            (first_author_among(task..=task).map(|_| FileAuthor::ThisTaskOrNoAuthor))
+                // Check independent tasks before predecessors. An independent task that only ran `chmod` or `touch` has
+                // committed the same content as the predecessor, and its change must not be overlooked.
                 .or_else(|| authors.find(is_independent).map(FileAuthor::Independent))
-                .or_else(|| self.predecessors_at(task, &path).find_map(first_author).map(FileAuthor::Predecessor))
-                .or_else(|| first_author(MIN_TASK_ID..=MAX_TASK_ID).map(FileAuthor::Independent))
-                .or_else(|| self.content_history.contains(&key(None)).then_some(FileAuthor::ThisTaskOrUnowned))
+                .or_else(|| {
+                    self.predecessor_ranges_at(task, &path).find_map(first_author_among).map(FileAuthor::Predecessor)
+                })
+                // Any other author, such as a successor, is treated as independent.
+                .or_else(|| first_author_among(MIN_TASK_ID..=MAX_TASK_ID).map(FileAuthor::Independent))
+                .or_else(|| self.content_history.contains(&key(None)).then_some(FileAuthor::ThisTaskOrNoAuthor))
         };
-        // Old journals record a symlink without its target, so such a record matches any symlink.
+        // Old journals record a symlink without its target. If the file is a symlink, also look for such a record.
         let contents = [content].into_iter().chain(content.is_symlink().then_some(CommittedContent::LegacySymlink));
-        contents.filter_map(CommittedContent::blob).find_map(author_of).unwrap_or(FileAuthor::User)
+        contents.filter_map(CommittedContent::blob).find_map(author_of_blob).unwrap_or(FileAuthor::User)
     }
 
-    /// Returns the note about `task`'s output at `path`, if an earlier commit of the same result renamed or blocked it.
+    /// Returns the note about `task`'s output at `path`, if an earlier commit of the same result saved that output
+    /// under another name or could not write it.
     pub(crate) fn renamed_or_blocked_note(&self, task: TaskId, path: &Path) -> Option<&OutputNoteKind> {
         self.renamed_or_blocked_notes.get(&(task, path_to_bytes(path).into()))
     }
 
-    /// Returns `true` if two tasks have conflicted at `path`.
-    pub fn is_contested(&self, path: &Path) -> bool {
-        self.contested_paths.contains(path_to_bytes(path))
+    /// Returns `true` if the outputs of two tasks have conflicted at `path`.
+    pub fn has_task_conflict_at(&self, path: &Path) -> bool {
+        self.task_conflict_paths.contains(path_to_bytes(path))
     }
 
-    /// Returns the files and symlinks that tasks have committed to the project, deduplicated and sorted by job and
-    /// path.
-    pub fn committed_paths(&self) -> Vec<PathBuf> {
+    /// Returns the paths of the files and symlinks that tasks have committed to the project, without duplicates. They
+    /// are sorted by job, and then by path.
+    pub fn project_file_paths(&self) -> Vec<PathBuf> {
         let mut seen = SortedSet::new();
-        let project_versions =
-            self.by_path.iter().filter(|(_, version)| version.content.blob().is_some() && version.is_in_project());
+        let project_versions = self
+            .versions_by_path
+            .iter()
+            .filter(|(_, version)| version.content.blob().is_some() && version.is_in_project());
         let paths_by_job: SortedSet<(JobId, &[u8])> =
             project_versions.map(|((path, task), version)| (task.job, version.committed_path(path))).collect();
         paths_by_job
@@ -348,15 +393,16 @@ impl VersionIndex {
 impl InodeIndex {
     /// Returns the committed path that refers to the same file as `path`. Files with several hard links are ignored.
     ///
-    /// The two paths can differ because of a symlinked directory, or by letter case on a case-insensitive file system.
+    /// For example, `link/a` finds `out/a` if `link` is a symlink to `out`. On a case-insensitive file system, `Out/a`
+    /// finds it too.
     fn find_alias(&mut self, root: &Path, path: &Path) -> Option<PathKey> {
         let inode_at = |path: &[u8]| {
             let metadata = resolve_path(root, path_from_bytes(path)).symlink_metadata().ok()?;
             (metadata.nlink() == 1).then(|| (metadata.dev(), metadata.ino()))
         };
         let inode = inode_at(path_to_bytes(path))?;
-        self.paths.extend(self.unindexed_paths.drain(..).filter_map(|path| Some((inode_at(&path)?, path))));
+        self.paths_by_inode.extend(self.unindexed_paths.drain(..).filter_map(|path| Some((inode_at(&path)?, path))));
         // Check the indexed path again, because inode numbers are reused after a file is replaced.
-        self.paths.get(&inode).filter(|alias| inode_at(alias) == Some(inode)).cloned()
+        self.paths_by_inode.get(&inode).filter(|alias| inode_at(alias) == Some(inode)).cloned()
     }
 }

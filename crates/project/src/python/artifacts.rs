@@ -1,8 +1,8 @@
 //! Builds the artifacts that the hosts of one target (Python version and platform) need. Each step runs once, when the
 //! first host needs its result.
 //!
-//! The artifacts are the resolved dependencies, their unpacked wheels, and the *project layer*: the installed files of
-//! the local packages, which are directories on this machine.
+//! The artifacts are the resolved dependencies, their unpacked wheels, and the *project layer*. That layer holds the
+//! installed files of the *local packages*, whose sources are directories on this machine.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ pub(super) struct TargetArtifacts<'a> {
     /// The directory of the project layer. It is inside the batch's input snapshot, so a resumed batch uses the same
     /// layer until the snapshot is replaced.
     layer_dir: PathBuf,
-    /// Set once [`Self::build_layer`] has run.
+    /// The result of [`Self::build_layer`], once it has run.
     has_local_packages: OnceCell<bool>,
     resolution: OnceCell<Resolution>,
     wheels_dir: OnceCell<PathBuf>,
@@ -70,26 +70,35 @@ impl<'a> TargetArtifacts<'a> {
 
     /// Builds the project layer. Returns `false` if there are no local packages to put into it.
     async fn build_layer(&self) -> Result<bool, Error> {
-        let cached_packages =
-            if self.resolution.initialized() { None } else { resolve::cached_local_packages(&self.context).await };
-        let packages = match &cached_packages {
-            Some(packages) => packages,
-            None => &self.resolution().await?.local_packages,
+        // Unless the dependencies are already resolved, try to find the local packages without using the network.
+        let offline_package_dirs = if self.resolution.initialized() {
+            None
+        } else {
+            resolve::find_local_package_dirs_offline(&self.context).await
         };
-        if !packages.is_empty() {
-            external::record_packages(self.batch_dir.path(), &self.context.dependencies.root, packages)?;
-            fs::rename(layer::build(&self.context, packages, self.batch_dir.id().as_str()).await?, &self.layer_dir)?;
+        let package_dirs = match &offline_package_dirs {
+            Some(package_dirs) => package_dirs,
+            None => &self.resolution().await?.local_package_dirs,
+        };
+        if !package_dirs.is_empty() {
+            external::record_packages(self.batch_dir.path(), &self.context.dependencies.project_root, package_dirs)?;
+            fs::rename(
+                layer::build(&self.context, package_dirs, self.batch_dir.id().as_str()).await?,
+                &self.layer_dir,
+            )?;
         }
-        Ok(!packages.is_empty())
+        Ok(!package_dirs.is_empty())
     }
 }
 
-/// Returns a hash that identifies the complete environment of the batch in `batch_dir`. It covers `key`, the hash of
-/// the dependency files, and the project layers that the batch has built.
-pub(crate) fn environment_identity(key: BlobId, batch_dir: &Path) -> BlobId {
+/// Returns a hash that identifies the complete environment of the batch in `batch_dir`: its dependency files, and the
+/// project layers that it has built.
+pub(crate) fn environment_identity(dependency_files_hash: BlobId, batch_dir: &Path) -> BlobId {
     let layer_hashes =
         wheels::sorted_children(&batch_dir.join(SNAPSHOT_DIR)).into_iter().filter_map(|path| layer::read_hash(&path));
-    BlobId(layer_hashes.fold(Sha256::new().chain_update(key.0), Sha256::chain_update).finalize().into())
+    BlobId(
+        layer_hashes.fold(Sha256::new().chain_update(dependency_files_hash.0), Sha256::chain_update).finalize().into(),
+    )
 }
 
 impl Drop for TargetArtifacts<'_> {

@@ -17,29 +17,33 @@ use super::wheels::{locally_compiled_packages, sorted_children};
 const METADATA_ONLY_BUILD_SYSTEM: &str = "[build-system]\nrequires = ['uv_build']\nbuild-backend = 'uv_build'\n\
                              [tool.uv.build-backend]\nmodule-name = []\nmodule-root = ''\n";
 
+/// The settings for building and installing one local package.
 struct PackageBuild<'a> {
     context: &'a BuildContext<'a>,
     source_dir: &'a Path,
     /// The directory to install into, which is laid out like `site-packages`.
     site_dir: &'a Path,
-    scratch_dir: &'a Path,
+    /// A directory for temporary files, which is emptied before each package is built.
+    build_dir: &'a Path,
     /// The `--python` argument that selects the local interpreter: a path or a version requirement.
-    python: String,
+    python_request: String,
 }
 
-/// Installs the package in `source_dir` into `site_dir`. The install is editable if the package is inside the project,
-/// because tasks then receive its source.
+/// Installs the package in `source_dir` into `site_dir`.
+///
+/// A package inside the project is installed in editable mode, because tasks receive its source files with the project.
 pub(super) async fn install(context: &BuildContext<'_>, source_dir: &Path, site_dir: &Path) -> Result<(), Error> {
     let dependencies = context.dependencies;
     let target = &context.target;
-    let scratch_dir = context.scratch_dir.join("build");
-    let _ = fs::remove_dir_all(&scratch_dir);
-    create_private_dir_all(&scratch_dir)?;
-    let find_result = context.uv(&["python", "find", "--no-project", target.major_minor_version()]).run().await;
-    let python = find_result.map_or_else(|_| dependencies.python_request(), |path| path.trim().to_owned());
-    let build = PackageBuild { context, source_dir, site_dir, scratch_dir: &scratch_dir, python };
+    let build_dir = context.scratch_dir.join("build");
+    let _ = fs::remove_dir_all(&build_dir);
+    create_private_dir_all(&build_dir)?;
+    let find_python_result = context.uv(&["python", "find", "--no-project", target.major_minor_version()]).run().await;
+    let python_request =
+        find_python_result.map_or_else(|_| dependencies.python_request(), |path| path.trim().to_owned());
+    let build = PackageBuild { context, source_dir, site_dir, build_dir: &build_dir, python_request };
     let pyproject = read_toml(&source_dir.join(PYPROJECT_TOML))?;
-    let is_in_project = source_dir.starts_with(&dependencies.root);
+    let is_in_project = source_dir.starts_with(&dependencies.project_root);
     // Use a wheel for meson-python, whose editable installs run the compiler on import.
     let result = match is_in_project && get_str(&pyproject, "build-system.build-backend") != Some("mesonpy") {
         true => build.install_editable().await,
@@ -70,12 +74,14 @@ impl PackageBuild<'_> {
 
     /// Installs the package in editable mode.
     ///
-    /// uv reuses its cached build if the package is named in a requirements file, but rebuilds it if it is named on the
-    /// command line. This method first installs the cached build, and then tries to rebuild.
+    /// The package is installed twice. The first install names it in a requirements file, which lets uv reuse a cached
+    /// build. The second names it on the command line, which forces a rebuild. If the rebuild fails, the first install
+    /// remains.
     async fn install_editable(&self) -> Result<(), Error> {
-        let install_command = self.pip_install().python(&self.python);
-        let requirements_file = self.scratch_dir.join("editable.in");
-        let relative_path = self.source_dir.strip_prefix(&self.context.dependencies.directory).map_err(Error::local)?;
+        let install_command = self.pip_install().local_python(&self.python_request);
+        let requirements_file = self.build_dir.join("editable.in");
+        let relative_path =
+            self.source_dir.strip_prefix(&self.context.dependencies.dependency_dir).map_err(Error::local)?;
         write_private_file(&requirements_file, format!("-e ./{}", relative_path.display()).as_bytes())?;
         install_command.clone().arg("-r").arg(requirements_file).run_with_backend_fallback().await?;
         // Rebuild, because any edit can change the version or the set of modules. The exception is a package with
@@ -89,18 +95,23 @@ impl PackageBuild<'_> {
         Ok(())
     }
 
-    /// Builds and installs a wheel. Building through a source distribution is preferred, because it leaves no `build/`
-    /// in the source tree.
+    /// Builds and installs a wheel.
+    ///
+    /// Tries to build the wheel from a source distribution first, because that leaves no `build/` in the source tree.
     async fn install_wheel(&self) -> Result<(), Error> {
-        let build_command =
-            self.context.uv(&["build", "--out-dir"]).arg(self.scratch_dir).arg(self.source_dir).python(&self.python);
+        let build_command = self
+            .context
+            .uv(&["build", "--out-dir"])
+            .arg(self.build_dir)
+            .arg(self.source_dir)
+            .local_python(&self.python_request);
         if build_command.clone().run_with_backend_fallback().await.is_err() {
             build_command.arg("--wheel").run_with_backend_fallback().await?;
         }
-        let wheels = sorted_children(self.scratch_dir)
+        let wheels = sorted_children(self.build_dir)
             .into_iter()
             .filter(|path| path.extension().is_some_and(|extension| extension == "whl"));
-        wheels.fold(self.pip_install().target(&self.context.target), UvCommand::arg).run().await.map(drop)
+        wheels.fold(self.pip_install().target_python(&self.context.target), UvCommand::arg).run().await.map(drop)
     }
 
     /// Installs only the version, scripts and entry points declared in `pyproject.toml`.
@@ -110,9 +121,9 @@ impl PackageBuild<'_> {
         fields.entry("version").or_insert_with(|| "0".into());
         let minimal_pyproject = Table::from_iter([("project".to_owned(), Value::Table(fields))]);
         write_private_file(
-            &self.scratch_dir.join(PYPROJECT_TOML),
+            &self.build_dir.join(PYPROJECT_TOML),
             format!("{minimal_pyproject}{METADATA_ONLY_BUILD_SYSTEM}").as_bytes(),
         )?;
-        self.pip_install().arg("--no-config").arg("--offline").arg(self.scratch_dir).run().await.map(drop)
+        self.pip_install().arg("--no-config").arg("--offline").arg(self.build_dir).run().await.map(drop)
     }
 }

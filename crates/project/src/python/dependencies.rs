@@ -30,62 +30,70 @@ const MAX_HASHED_FILES: usize = 1_000;
 pub struct PythonDependencies {
     /// The cache key of the environment: a hash of the dependency files, and of the files that they refer to.
     pub key: BlobId,
-    /// The key as release 0.3.0 computed it, which batches from that release have stored. It covers fewer files, so an
-    /// environment with this key may have other package versions, and new batches do not use it.
+    /// The key according to the algorithm of Titan 0.3.0. It is needed only to resume batches that were started by that
+    /// release.
+    ///
+    /// New batches do not use it, because it covers fewer files, so environments with different package versions can
+    /// share it.
     legacy_key: BlobId,
     /// The canonical path of the directory that tasks get a copy of.
-    pub(super) root: PathBuf,
-    /// The directory of the dependency files: `root`, or its nearest ancestor with a `pyproject.toml`.
-    pub(super) directory: PathBuf,
+    pub(super) project_root: PathBuf,
+    /// The directory of the dependency files: `project_root`, or its nearest ancestor with a `pyproject.toml`.
+    pub(super) dependency_dir: PathBuf,
     /// The content of `pyproject.toml`.
     pub(super) pyproject: Value,
-    /// The dependency files that uv reads directly.
+    /// The names of the dependency files that uv reads directly: either `uv.lock`, or any of `pyproject.toml` and
+    /// `requirements.txt`.
     pub(super) uv_input_files: Vec<&'static str>,
     /// The lock file of Poetry or Pipenv. `None` if there is none, or if `uv.lock` takes precedence.
     pub(super) foreign_lock: Option<ForeignLock>,
     /// Whether the project itself is installed, and not only its dependencies.
     pub(super) is_installable_package: bool,
-    /// Whether any package may be installed from a directory on this machine. If not, a cached environment is complete,
-    /// and uv need not run.
+    /// Whether any package may be installed from a directory on this machine. If not, a host's cached environment needs
+    /// no additions, and uv need not run.
     pub(super) may_have_local_packages: bool,
     requires_python: Option<VersionSpecifiers>,
-    /// The major and minor number of the preferred Python version. Empty if there is no preference.
+    /// The major and minor number of the preferred Python version, such as `[3, 12]`. Empty if there is no preference.
     pinned_version: Vec<u32>,
-    /// The name of the file or virtual environment that `pinned_version` comes from.
-    pinned_by: &'static str,
-    /// The name and package versions of the project's own virtual environment. `None` if a lock file takes precedence.
-    pub(super) local_venv_versions: Option<(&'static str, SortedMap<String, String>)>,
+    /// Where `pinned_version` comes from: `.python-version`, or a virtual environment such as `.venv`.
+    pinned_version_source: &'static str,
+    /// The name of the project's own virtual environment, such as `.venv`, and the version of each package in it.
+    /// `None` if there is no such environment, or if a lock file takes precedence.
+    pub(super) local_venv_name_and_packages: Option<(&'static str, SortedMap<String, String>)>,
 }
 
 impl PythonDependencies {
-    pub fn read(root: &Path) -> Result<Self, Error> {
-        let root = fs::canonicalize(root).map_err(|error| Error::usage(error_with_path(root, &error)))?;
-        let nearest_project = root.ancestors().find(|ancestor| ancestor.join(PYPROJECT_TOML).is_file());
-        for directory in [root.as_path()].into_iter().chain(nearest_project) {
-            let dependencies = Self::read_directory(&root, directory)?;
+    pub fn read(project_root: &Path) -> Result<Self, Error> {
+        let project_root =
+            fs::canonicalize(project_root).map_err(|error| Error::usage(error_with_path(project_root, &error)))?;
+        let nearest_pyproject_dir = project_root.ancestors().find(|ancestor| ancestor.join(PYPROJECT_TOML).is_file());
+        for dependency_dir in [project_root.as_path()].into_iter().chain(nearest_pyproject_dir) {
+            let dependencies = Self::read_from_dir(&project_root, dependency_dir)?;
             if !dependencies.uv_input_files.is_empty()
                 || dependencies.is_installable_package
-                || directory.join(PIPFILE_LOCK).is_file()
+                || dependency_dir.join(PIPFILE_LOCK).is_file()
             {
                 return Ok(dependencies);
             }
         }
-        let hint = match ForeignLock::read(&root) {
-            Some(lock) => lock.export_hint(),
+        let hint = match ForeignLock::read(&project_root) {
+            Some(lock) => lock.missing_dependency_file_hint(),
             None => format!("list the dependencies in {REQUIREMENTS_TXT}, for example with 'pip freeze'"),
         };
         Err(Error::usage(format!(
             "cannot build a Python environment: found no {UV_LOCK}, {REQUIREMENTS_TXT} or {PYPROJECT_TOML} with a [project] table, \
              and no {SETUP_PY}, in {}; {hint}",
-            root.display()
+            project_root.display()
         )))
     }
 
-    fn read_directory(root: &Path, directory: &Path) -> Result<Self, Error> {
-        let pyproject = read_toml(&directory.join(PYPROJECT_TOML))?;
-        let has_file = |name: &str| directory.join(name).is_file();
-        let workspace = pyproject::find_workspace(directory).filter(|_| has_file(PYPROJECT_TOML)).unwrap_or_default();
-        let candidate_input_files = match has_file(UV_LOCK) && has_file(PYPROJECT_TOML) {
+    fn read_from_dir(project_root: &Path, dependency_dir: &Path) -> Result<Self, Error> {
+        let pyproject = read_toml(&dependency_dir.join(PYPROJECT_TOML))?;
+        let has_file = |name: &str| dependency_dir.join(name).is_file();
+        let workspace =
+            pyproject::find_workspace(dependency_dir).filter(|_| has_file(PYPROJECT_TOML)).unwrap_or_default();
+        // A `uv.lock` in a parent workspace overrides these files; see `has_uv_lock` below.
+        let input_files_in_dir = match has_file(UV_LOCK) && has_file(PYPROJECT_TOML) {
             true => vec![UV_LOCK],
             false => {
                 [(PYPROJECT_TOML, pyproject.get("project").is_some()), (REQUIREMENTS_TXT, has_file(REQUIREMENTS_TXT))]
@@ -94,60 +102,63 @@ impl PythonDependencies {
                     .collect()
             }
         };
-        let sources = get(&pyproject, "tool.uv.sources").and_then(Value::as_table);
-        let source_paths = sources.into_iter().flatten().filter_map(|(_, source)| get_str(source, "path"));
-        // Hash the files in two groups. The first hash alone is the legacy key, so its group must not change.
-        let legacy_paths = candidate_input_files
+        let uv_sources = get(&pyproject, "tool.uv.sources").and_then(Value::as_table);
+        let uv_source_paths = uv_sources.into_iter().flatten().filter_map(|(_, source)| get_str(source, "path"));
+        // Hash the files in two groups. The hash of the first group is the legacy key, so that group must not change.
+        // The current key covers both groups.
+        let legacy_key_paths = input_files_in_dir
             .iter()
             .copied()
             .chain([PYPROJECT_TOML, PYTHON_VERSION_FILE, UV_TOML])
-            .chain(source_paths);
-        let legacy_files = hash_files(directory, legacy_paths.map(PathBuf::from).collect())?;
+            .chain(uv_source_paths);
+        let legacy_key_files = hash_files(dependency_dir, legacy_key_paths.map(PathBuf::from).collect())?;
 
-        let lock_path = directory.join(&workspace.root).join(UV_LOCK);
-        let is_locked = has_file(PYPROJECT_TOML) && lock_path.is_file();
-        let is_installable_package = pyproject::is_package(directory, &pyproject);
-        let mut other_paths = workspace.members;
-        other_paths
+        let uv_lock_path = dependency_dir.join(&workspace.root).join(UV_LOCK);
+        let has_uv_lock = has_file(PYPROJECT_TOML) && uv_lock_path.is_file();
+        let is_installable_package = pyproject::is_installable_package(dependency_dir, &pyproject);
+        let mut additional_paths = workspace.members;
+        additional_paths
             .extend([PYPROJECT_TOML, UV_LOCK, PYTHON_VERSION_FILE, UV_TOML].map(|name| workspace.root.join(name)));
-        other_paths.extend([SETUP_PY, "setup.cfg", POETRY_LOCK, PIPFILE_LOCK].map(PathBuf::from));
-        if is_locked {
-            other_paths.extend(local_package_dirs(&read_toml(&lock_path)?).map(|path| workspace.root.join(path)));
+        additional_paths.extend([SETUP_PY, "setup.cfg", POETRY_LOCK, PIPFILE_LOCK].map(PathBuf::from));
+        if has_uv_lock {
+            additional_paths
+                .extend(local_package_dirs(&read_toml(&uv_lock_path)?).map(|path| workspace.root.join(path)));
         } else if is_installable_package {
-            other_paths.extend(referenced_requirements_files(directory));
+            additional_paths.extend(guess_requirements_paths(dependency_dir));
         }
-        let other_files = hash_files(directory, other_paths)?;
+        let additional_files = hash_files(dependency_dir, additional_paths)?;
 
-        let foreign_lock = if is_locked { None } else { ForeignLock::read(directory) };
+        let foreign_lock = if has_uv_lock { None } else { ForeignLock::read(dependency_dir) };
         let invalid_specifier = |error| {
             Error::usage(
                 format!("{PYPROJECT_TOML}: invalid requires-python: {error}").lines().next().unwrap_or_default(),
             )
         };
-        let directories = [directory, &directory.join(&workspace.root)];
-        let venv = directories.into_iter().find_map(LocalVenv::find);
-        let (pinned_version_text, pinned_by) = (directories.iter())
+        let dependency_and_workspace_dirs = [dependency_dir, &dependency_dir.join(&workspace.root)];
+        let venv = dependency_and_workspace_dirs.into_iter().find_map(LocalVenv::find);
+        let (pinned_version_text, pinned_version_source) = (dependency_and_workspace_dirs.iter())
             .find_map(|directory| {
                 Some((fs::read_to_string(directory.join(PYTHON_VERSION_FILE)).ok()?, PYTHON_VERSION_FILE))
             })
             .or_else(|| venv.as_ref().map(|venv| (venv.python_version.clone(), venv.name)))
             .unwrap_or_default();
-        let local_venv_versions =
-            venv.filter(|_| !is_locked && foreign_lock.is_none()).map(|venv| (venv.name, venv.package_versions()));
-        let mut key_hasher = Sha256::new().chain_update(legacy_files.hash.0).chain_update(other_files.hash.0);
-        for (name, version) in local_venv_versions.iter().flat_map(|(_, versions)| versions) {
+        let local_venv_name_and_packages =
+            venv.filter(|_| !has_uv_lock && foreign_lock.is_none()).map(|venv| (venv.name, venv.package_versions()));
+        let mut key_hasher = Sha256::new().chain_update(legacy_key_files.hash.0).chain_update(additional_files.hash.0);
+        for (name, version) in local_venv_name_and_packages.iter().flat_map(|(_, versions)| versions) {
             key_hasher.update(format!("{name}=={version}\n"));
         }
-        let numbers = pinned_version_text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
+        let pinned_version_numbers =
+            pinned_version_text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
         Ok(Self {
             key: BlobId(key_hasher.finalize().into()),
-            legacy_key: legacy_files.hash,
-            root: root.to_owned(),
-            directory: directory.to_owned(),
-            uv_input_files: if is_locked { vec![UV_LOCK] } else { candidate_input_files },
+            legacy_key: legacy_key_files.hash,
+            project_root: project_root.to_owned(),
+            dependency_dir: dependency_dir.to_owned(),
+            uv_input_files: if has_uv_lock { vec![UV_LOCK] } else { input_files_in_dir },
             may_have_local_packages: is_installable_package
-                || legacy_files.may_refer_to_package_dirs
-                || other_files.may_refer_to_package_dirs
+                || legacy_key_files.may_refer_to_package_dirs
+                || additional_files.may_refer_to_package_dirs
                 || foreign_lock.is_some(),
             foreign_lock,
             is_installable_package,
@@ -155,39 +166,39 @@ impl PythonDependencies {
                 .map(str::parse)
                 .transpose()
                 .map_err(invalid_specifier)?,
-            pinned_version: numbers.take(2).collect(),
-            pinned_by,
-            local_venv_versions,
+            pinned_version: pinned_version_numbers.take(2).collect(),
+            pinned_version_source,
+            local_venv_name_and_packages,
             pyproject,
         })
     }
 
-    /// Returns `true` if the dependency files have not changed since a batch stored `key`.
+    /// Returns `true` if `key`, which a batch has stored, still describes the dependency files.
     pub(crate) fn matches_key(&self, key: BlobId) -> bool {
         key == self.key || key == self.legacy_key
     }
 
     /// Returns the name of the dependency file that messages refer to.
-    pub fn main_file(&self) -> &'static str {
+    pub fn main_file_name(&self) -> &'static str {
         match (self.uv_input_files.last().copied(), &self.foreign_lock) {
             (None | Some(PYPROJECT_TOML), Some(lock)) => lock.file_name,
             (Some(file), _) => file,
-            (None, None) if self.directory.join(SETUP_PY).is_file() => SETUP_PY,
+            (None, None) if self.dependency_dir.join(SETUP_PY).is_file() => SETUP_PY,
             (None, None) => PYPROJECT_TOML,
         }
     }
 
-    /// Like [`Self::main_file`], but names both files if uv reads two.
+    /// Like [`Self::main_file_name`], but names both files if uv reads two.
     pub(super) fn format_file_names(&self) -> String {
-        if self.uv_input_files.len() > 1 { self.uv_input_files.join(" and ") } else { self.main_file().to_owned() }
+        if self.uv_input_files.len() > 1 { self.uv_input_files.join(" and ") } else { self.main_file_name().to_owned() }
     }
 
-    /// Returns a warning if another tool's dependency file cannot be fully honored and has not been exported to
-    /// `requirements.txt`.
+    /// Returns a warning about a dependency file of conda, Poetry or Pipenv that Titan cannot fully use. There is no
+    /// warning if a `requirements.txt` exists, because the user may have exported the dependencies to it.
     pub(super) fn unsupported_file_warning(&self) -> Option<String> {
         if self.uv_input_files.is_empty()
             && self.foreign_lock.is_none()
-            && self.directory.join("environment.yml").exists()
+            && self.dependency_dir.join("environment.yml").exists()
         {
             return Some(format!(
                 "--venv does not read environment.yml; if tasks need its packages, list them in {REQUIREMENTS_TXT}"
@@ -196,8 +207,9 @@ impl PythonDependencies {
         self.foreign_lock.as_ref().filter(|_| !self.uv_input_files.contains(&REQUIREMENTS_TXT))?.warning()
     }
 
-    /// Returns the value of uv's `--python` option that selects a local interpreter. It ignores `.python-version`,
-    /// because that version need not be installed on this machine.
+    /// Returns the value for uv's `--python` option, which selects a local interpreter.
+    ///
+    /// The value ignores `.python-version`, because that version may not be installed on this machine.
     pub(super) fn python_request(&self) -> String {
         self.requires_python.as_ref().map_or_else(|| "any".to_owned(), ToString::to_string)
     }
@@ -235,7 +247,11 @@ impl PythonDependencies {
     pub(super) fn version_warning(&self, python: &Python) -> Option<String> {
         let pinned_version = self.pinned_version.iter().map(u32::to_string).collect::<Vec<_>>().join(".");
         (!python.version.starts_with(&self.pinned_version)).then(|| {
-            format!("using Python {}, although {} has {pinned_version}", super::format_version(python), self.pinned_by)
+            format!(
+                "using Python {}, although {} has {pinned_version}",
+                super::format_version(python),
+                self.pinned_version_source
+            )
         })
     }
 }
@@ -247,16 +263,19 @@ fn local_package_dirs(lock: &Value) -> impl Iterator<Item = &str> {
         .filter_map(|package| get_str(package, "source.editable").or_else(|| get_str(package, "source.directory")))
 }
 
-/// Returns the requirements files that a build backend may read.
-fn referenced_requirements_files(directory: &Path) -> Vec<PathBuf> {
+/// Guesses the paths of the requirements files that a build backend may read. The paths need not exist.
+///
+/// Each `*.txt` or `*.in` name in the package's build configuration yields two guesses. For example, `base.txt` yields
+/// `base.txt` and `requirements/base.txt`.
+fn guess_requirements_paths(directory: &Path) -> Vec<PathBuf> {
     let read = |name| String::from_utf8_lossy(&fs::read(directory.join(name)).unwrap_or_default()).into_owned();
     let configuration = [PYPROJECT_TOML, SETUP_PY, "setup.cfg"].map(read).join("\n");
     let tokens = configuration.split(|c: char| c.is_whitespace() || "'\":,".contains(c)).map(Path::new);
-    let names = tokens.filter(|path| is_requirements_file(path));
+    let names = tokens.filter(|path| has_requirements_extension(path));
     names.flat_map(|name| [name.to_owned(), Path::new("requirements").join(name)]).collect()
 }
 
-fn is_requirements_file(path: &Path) -> bool {
+fn has_requirements_extension(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "txt" || extension == "in")
 }
 
@@ -266,8 +285,10 @@ struct HashedFiles {
     may_refer_to_package_dirs: bool,
 }
 
-/// Hashes `pending_paths`, which are relative to `directory`, and the local files that they refer to: included
-/// requirements, wheels, and the metadata of local packages.
+/// Hashes the files at `pending_paths`, which are relative to `directory`.
+///
+/// Also hashes the local files that they refer to: included requirements files, wheels, and the metadata of local
+/// packages. Missing files are skipped.
 fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<HashedFiles, Error> {
     let mut hashes = SortedMap::new();
     let mut may_refer_to_package_dirs = false;
@@ -278,14 +299,19 @@ fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<Hashe
             pending_paths.extend([PYPROJECT_TOML, SETUP_PY, "setup.cfg"].map(|name| path.join(name)));
         } else if canonical_path.is_file() && !hashes.contains_key(&canonical_path) {
             let content = fs::read(&canonical_path).map_err(|error| Error::usage(error_with_path(&path, &error)))?;
+            // These markers appear in requirements such as `lib @ ../lib` or `lib @ file:///src/lib`.
             may_refer_to_package_dirs |= ["file:", "@ .", "@ /"]
                 .iter()
                 .any(|marker| memchr::memmem::find(&content, marker.as_bytes()).is_some());
-            if is_requirements_file(&path) {
+            if has_requirements_extension(&path) {
                 // Stripping NUL bytes makes the ASCII text of a UTF-16 file readable.
                 let text = String::from_utf8_lossy(&content).replace(['\0', '\u{fffd}', '\u{feff}'], "");
-                pending_paths
-                    .extend(text.lines().filter_map(referenced_path).map(|name| path.with_file_name("").join(name)));
+                // A path is relative to the file that contains it: `-r base.txt` in `reqs/dev.txt` is `reqs/base.txt`.
+                pending_paths.extend(
+                    text.lines()
+                        .filter_map(guess_path_in_requirements_line)
+                        .map(|name| path.with_file_name("").join(name)),
+                );
             }
             hashes.insert(
                 canonical_path,
@@ -299,8 +325,10 @@ fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<Hashe
     Ok(HashedFiles { hash, may_refer_to_package_dirs })
 }
 
-/// Returns the path that a line of a requirements file may refer to.
-fn referenced_path(line: &str) -> Option<&str> {
+/// Returns the path that a line of a requirements file may refer to. The path need not exist.
+///
+/// For example, `-r base.txt` yields `base.txt`, and `./lib[test]` yields `./lib`.
+fn guess_path_in_requirements_line(line: &str) -> Option<&str> {
     let line = line.split('#').next()?.trim();
     let option_value = ["--requirement", "--constraint", "--editable", "-r", "-c", "-e"]
         .iter()

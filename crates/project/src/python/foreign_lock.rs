@@ -16,12 +16,14 @@ pub(super) const PIPFILE_LOCK: &str = "Pipfile.lock";
 #[derive(Debug, Default)]
 pub(super) struct ForeignLock {
     pub(super) file_name: &'static str,
+    /// The packages to install.
     pub(super) requirements: Vec<String>,
+    /// Version pins that apply only to packages that are required elsewhere.
     pub(super) constraints: Vec<String>,
-    /// Requirements that pin git packages to their locked commits. They override the branches that the project names.
+    /// Requirements that pin git packages to their locked commits, overriding any branch that the project specifies.
     pub(super) overrides: Vec<String>,
-    /// The packages that could not be translated.
-    skipped_packages: Vec<String>,
+    /// The locked packages that could not be expressed as a requirement or constraint.
+    untranslated_packages: Vec<String>,
     /// The packages that the `Pipfile` requires, but that the lock file omits or pins to an incompatible version.
     outdated_packages: Vec<String>,
 }
@@ -34,18 +36,18 @@ impl ForeignLock {
         let path = directory.join(file_name);
         let result = if file_name == POETRY_LOCK { lock.read_poetry(&path) } else { lock.read_pipenv(&path) };
         // If the file is unreadable, the warning reads "cannot use FILE for any package (REASON)".
-        lock.skipped_packages.extend(result.err().map(|error| format!("any package ({})", error.problem)));
-        lock.skipped_packages.dedup();
+        lock.untranslated_packages.extend(result.err().map(|error| format!("any package ({})", error.problem)));
+        lock.untranslated_packages.dedup();
         Some(lock)
     }
 
     /// Returns the hint for a project that has this lock file, but no dependency file that uv can read.
-    pub(super) fn export_hint(&self) -> String {
+    pub(super) fn missing_dependency_file_hint(&self) -> String {
         format!("to use {}, {}", self.file_name, self.export_instruction())
     }
 
     /// Returns the hint for requirements that cannot be resolved.
-    pub(super) fn update_hint(&self) -> String {
+    pub(super) fn resolution_failure_hint(&self) -> String {
         let tool = if self.file_name == POETRY_LOCK { "poetry" } else { "pipenv" };
         format!("if {} is outdated, run '{tool} lock'; otherwise {}", self.file_name, self.export_instruction())
     }
@@ -60,15 +62,15 @@ impl ForeignLock {
     /// Returns a warning if the lock file is outdated, or if some of its packages could not be translated.
     pub(super) fn warning(&self) -> Option<String> {
         let file_name = self.file_name;
-        let skipped_names = printable(&self.skipped_packages.join(", "));
+        let untranslated_names = printable(&self.untranslated_packages.join(", "));
         if !self.outdated_packages.is_empty() {
             let outdated_names = printable(&self.outdated_packages.join(", "));
             return Some(format!(
                 "using {file_name}, which does not match the Pipfile for {outdated_names}; run 'pipenv lock'"
             ));
         }
-        (!skipped_names.is_empty())
-            .then(|| format!("cannot use {file_name} for {skipped_names}; {}", self.export_instruction()))
+        (!untranslated_names.is_empty())
+            .then(|| format!("cannot use {file_name} for {untranslated_names}; {}", self.export_instruction()))
     }
 
     /// Reads `poetry.lock`. Its versions become constraints rather than requirements, because it also lists the
@@ -78,19 +80,19 @@ impl ForeignLock {
         let packages = get_array(&lock, "package");
         for package in packages {
             let Some((name, version)) = get_str(package, "name").zip(get_str(package, "version")) else { continue };
-            let is_unique = packages.iter().filter(|other| get_str(other, "name") == Some(name)).count() == 1;
+            let is_listed_once = packages.iter().filter(|other| get_str(other, "name") == Some(name)).count() == 1;
             let pinned_git_requirement = poetry_git_requirement(name, package);
             match (
                 get_str(package, "source.type"),
                 get_str(package, "markers").or_else(|| get_str(package, "markers.main")),
             ) {
                 (Some("directory" | "file" | "url"), _) => {}
-                (None, _) if is_unique => self.constraints.push(format!("{name}=={version}")),
+                (None, _) if is_listed_once => self.constraints.push(format!("{name}=={version}")),
                 (None, Some(markers)) => self.constraints.push(format!("{name}=={version} ; {markers}")),
-                (Some("git"), _) if is_unique && pinned_git_requirement.is_some() => {
+                (Some("git"), _) if is_listed_once && pinned_git_requirement.is_some() => {
                     self.overrides.extend(pinned_git_requirement);
                 }
-                _ => self.skipped_packages.push(name.to_owned()),
+                _ => self.untranslated_packages.push(name.to_owned()),
             }
         }
         Ok(())
@@ -106,7 +108,7 @@ impl ForeignLock {
                 (_, Some(location), _) => format!("{name} @ {location}"),
                 (.., Some(version)) if field("index").is_none_or(|index| index == "pypi") => format!("{name}{version}"),
                 _ => {
-                    self.skipped_packages.push(name.clone());
+                    self.untranslated_packages.push(name.clone());
                     continue;
                 }
             };
@@ -120,6 +122,7 @@ impl ForeignLock {
     }
 }
 
+/// Formats a requirement such as `lib @ git+https://example.com/lib@4f2a9c1#subdirectory=python`.
 fn git_requirement(name: &str, url: &str, commit: &str, subdirectory: Option<&str>) -> String {
     let fragment = subdirectory.map(|path| format!("#subdirectory={path}")).unwrap_or_default();
     format!("{name} @ git+{}@{commit}{fragment}", url.trim_start_matches("git+"))
@@ -144,8 +147,9 @@ fn find_outdated_packages(pipfile: &toml::Value, lock: &serde_json::Value) -> Ve
         let Some((_, locked_package)) =
             packages.find(|(locked_name, _)| normalized_name(locked_name) == normalized_name(name))
         else {
-            // A missing package is outdated, unless it is meant for another platform, in which case Pipenv omits it.
-            // Such a requirement has an environment marker, which shows as an additional key in its table.
+            // A package that is missing from the lock file is outdated, unless it has an environment marker, because
+            // Pipenv omits packages for other platforms. A marker is an additional key in the requirement's table, such
+            // as `sys_platform`.
             return requirement
                 .as_table()
                 .is_none_or(|table| table.keys().all(|key| ["version", "extras"].contains(&&**key)));

@@ -6,11 +6,14 @@ use std::path::{Path, PathBuf};
 
 use titan_proto::files::CACHE_MARKER_FILES;
 
-/// Maximum number of directories without an `__init__.py` on the way to a package, as in `src/namespace/package`.
+/// Maximum number of directories without an `__init__.py` on the path to a package. For example,
+/// `src/namespace/package` has two: `src` and `namespace`.
 const MAX_NON_PACKAGE_DEPTH: u32 = 2;
 const NATIVE_SOURCE_SUFFIXES: [&str; 13] =
     ["c", "cc", "cpp", "cxx", "h", "hpp", "cu", "cuh", "f", "f90", "pyx", "pxd", "rs"];
 
+/// Returns the files under `source_dir` that are named like generated modules, such as `_version.py`, `fast.abi3.so` or
+/// `fast.cpython-312-x86_64-linux-gnu.so`.
 pub(super) fn find_generated_modules(source_dir: &Path) -> Vec<PathBuf> {
     let mut modules = Vec::new();
     let mut pending_dirs = vec![(source_dir.to_owned(), MAX_NON_PACKAGE_DEPTH)];
@@ -38,7 +41,7 @@ pub(super) fn find_generated_modules(source_dir: &Path) -> Vec<PathBuf> {
     modules
 }
 
-/// Returns `true` if the tree has extension modules, and all of them are newer than its native source files.
+/// Returns `true` if `source_dir` has extension modules, and all of them are newer than its native source files.
 pub(super) fn has_up_to_date_extension_modules(source_dir: &Path) -> bool {
     let mtime_if_suffix_matches = |path: &Path, suffixes: &[&str]| {
         suffixes.contains(&path.extension()?.to_str()?).then(|| fs::metadata(path).ok()?.modified().ok())?

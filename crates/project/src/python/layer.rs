@@ -3,11 +3,12 @@
 //!
 //! The layer consists of these files, relative to `site-packages`:
 //!
+//! - `bin/`: the packages' scripts.
 //! - `titan-project.pth` and `_titan_project.py`: activate the layer of a task's batch when Python starts.
 //! - `titan-layers/batch-ID`: the hash of that batch's layer. Concurrent batches may use different layers.
 //! - `titan-layers/latest`: the hash of the most recently added layer.
 //! - `titan-layers/HASH/sites/N`: the installed files of package number `N`.
-//! - `titan-layers/HASH/sources`: the packages' directories in the project, one per line.
+//! - `titan-layers/HASH/sources`: the packages' source directories, relative to the project, one per line.
 //! - `titan-layers/HASH/generated`: modules that builds wrote into the project. Git usually ignores them, so tasks do
 //!   not receive them with the project.
 
@@ -25,78 +26,82 @@ use super::{BuildContext, backend, generated};
 
 const LAYERS_DIR: &str = "titan-layers";
 const LATEST_FILE: &str = "latest";
-/// A Python expression that evaluates to the path of the task's copy of the project.
-const TASK_ROOT_EXPR: &str = "__import__('_titan_project').ROOT";
-/// Installer metadata, which differs between otherwise identical builds.
+/// A Python expression for the *task directory*, which holds a task's copy of the project.
+const TASK_DIR_EXPR: &str = "__import__('_titan_project').ROOT";
+/// Installer metadata whose content is left out of a layer's hash, because it differs between otherwise identical
+/// builds.
 const UNHASHED_FILES: [&str; 3] = ["RECORD", "direct_url.json", "uv_cache.json"];
 
-/// Builds the layer of a batch, and returns its directory.
+/// Builds the layer for the packages in `source_dirs`. Returns the directory whose contents belong in `site-packages`.
 pub(super) async fn build(
     context: &BuildContext<'_>,
-    package_dirs: &[PathBuf],
+    source_dirs: &[PathBuf],
     batch_id: &str,
 ) -> Result<PathBuf, Error> {
-    let project_root = &context.dependencies.root;
-    let output_dir = context.scratch_dir.join("layer");
-    let layers_dir = output_dir.join(LAYERS_DIR);
+    let project_root = &context.dependencies.project_root;
+    let site_packages_dir = context.scratch_dir.join("layer");
+    let all_layers_dir = site_packages_dir.join(LAYERS_DIR);
     let mut source_dir_lines = Vec::new();
-    let layer_dir = layers_dir.join("new");
-    create_private_dir_all(&output_dir.join("bin"))?;
-    for (index, package_dir) in package_dirs.iter().enumerate() {
-        let site_dir = layer_dir.join("sites").join(index.to_string());
-        create_private_dir_all(&site_dir)?;
-        backend::install(context, package_dir, &site_dir).await?;
-        for script in sorted_children(&site_dir.join("bin")) {
-            fs::rename(&script, output_dir.join("bin").join(script.file_name().unwrap_or_default()))?;
+    let new_layer_dir = all_layers_dir.join("new");
+    create_private_dir_all(&site_packages_dir.join("bin"))?;
+    for (index, source_dir) in source_dirs.iter().enumerate() {
+        let install_dir = new_layer_dir.join("sites").join(index.to_string());
+        create_private_dir_all(&install_dir)?;
+        backend::install(context, source_dir, &install_dir).await?;
+        for script in sorted_children(&install_dir.join("bin")) {
+            fs::rename(&script, site_packages_dir.join("bin").join(script.file_name().unwrap_or_default()))?;
         }
-        if let Ok(relative_path) = package_dir.strip_prefix(project_root) {
-            redirect_to_task_dir(&site_dir, &project_root.to_string_lossy())?;
-            for module in generated::find_generated_modules(package_dir) {
+        if let Ok(relative_source_dir) = source_dir.strip_prefix(project_root) {
+            redirect_to_task_dir(&install_dir, &project_root.to_string_lossy())?;
+            for module in generated::find_generated_modules(source_dir) {
                 let copy_path =
-                    layer_dir.join("generated").join(module.strip_prefix(project_root).map_err(Error::local)?);
+                    new_layer_dir.join("generated").join(module.strip_prefix(project_root).map_err(Error::local)?);
                 create_private_dir_all(&copy_path.with_file_name(""))?;
                 fs::copy(module, copy_path)?;
             }
-            source_dir_lines.extend([relative_path.as_os_str().as_bytes(), b"\n"].concat());
+            source_dir_lines.extend([relative_source_dir.as_os_str().as_bytes(), b"\n"].concat());
         }
     }
-    write_private_file(&layer_dir.join("sources"), &source_dir_lines)?;
-    let hash = hash_tree(&layer_dir)?.to_string();
-    fs::rename(layer_dir, layers_dir.join(&hash))?;
-    write_private_file(&layers_dir.join(format!("batch-{batch_id}")), hash.as_bytes())?;
-    write_private_file(&layers_dir.join(LATEST_FILE), hash.as_bytes())?;
-    write_private_file(&output_dir.join("_titan_project.py"), include_bytes!("activate_layer.py"))?;
-    write_private_file(&output_dir.join("titan-project.pth"), b"import _titan_project\n")?;
-    Ok(output_dir)
+    write_private_file(&new_layer_dir.join("sources"), &source_dir_lines)?;
+    let hash = hash_tree(&new_layer_dir)?.to_string();
+    fs::rename(new_layer_dir, all_layers_dir.join(&hash))?;
+    write_private_file(&all_layers_dir.join(format!("batch-{batch_id}")), hash.as_bytes())?;
+    write_private_file(&all_layers_dir.join(LATEST_FILE), hash.as_bytes())?;
+    write_private_file(&site_packages_dir.join("_titan_project.py"), include_bytes!("activate_layer.py"))?;
+    write_private_file(&site_packages_dir.join("titan-project.pth"), b"import _titan_project\n")?;
+    Ok(site_packages_dir)
 }
 
-/// Returns the hash of the layer in `directory`, or `None` if the directory holds no layer.
-pub(super) fn read_hash(directory: &Path) -> Option<Vec<u8>> {
-    fs::read(directory.join(LAYERS_DIR).join(LATEST_FILE)).ok()
+/// Returns the hash of the layer in `site_packages_dir`, or `None` if the directory holds no layer.
+pub(super) fn read_hash(site_packages_dir: &Path) -> Option<Vec<u8>> {
+    fs::read(site_packages_dir.join(LAYERS_DIR).join(LATEST_FILE)).ok()
 }
 
-/// Points an editable install at the task directory, by rewriting the paths that build backends put into `.pth` files
-/// and the import hooks next to them.
-fn redirect_to_task_dir(site_dir: &Path, project_root: &str) -> io::Result<()> {
-    // Rewrites the string literals that equal the project's path, or start with it and a slash.
+/// Points an editable install at the task directory instead of `project_root`.
+///
+/// Build backends write absolute paths into `.pth` files, and into the import hooks next to them. For a project in
+/// `/home/me/app`, with `DIR` standing for [`TASK_DIR_EXPR`]:
+///
+/// - The `.pth` line `/home/me/app/src` becomes `import sys; sys.path.append(DIR + "/src")`.
+/// - The Python literal `'/home/me/app/src'` becomes `DIR + '/src'`.
+fn redirect_to_task_dir(install_dir: &Path, project_root: &str) -> io::Result<()> {
+    // Rewrites the string literals whose value is `project_root` or a path below it.
     let rewrite_literals = |code: &str| {
         let delimiters = ['\'', '"'].into_iter().flat_map(|quote| [(quote, quote), (quote, '/')]);
         delimiters.fold(code.to_owned(), |code, (quote, char_after_root)| {
             code.replace(
                 &format!("{quote}{project_root}{char_after_root}"),
-                &format!("{TASK_ROOT_EXPR} + {quote}{char_after_root}"),
+                &format!("{TASK_DIR_EXPR} + {quote}{char_after_root}"),
             )
         })
     };
-    let rewrite_pth_line = |line: &str| match line
-        .strip_prefix(project_root)
-        .filter(|rest| rest.is_empty() || rest.starts_with('/'))
-    {
-        // A JSON string is also a Python string.
-        Some(rest) => format!("import sys; sys.path.append({TASK_ROOT_EXPR} + {})\n", serde_json::Value::from(rest)),
-        None => rewrite_literals(line) + "\n",
-    };
-    for path in sorted_children(site_dir) {
+    let rewrite_pth_line =
+        |line: &str| match line.strip_prefix(project_root).filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+            // A JSON string is also a Python string.
+            Some(rest) => format!("import sys; sys.path.append({TASK_DIR_EXPR} + {})\n", serde_json::Value::from(rest)),
+            None => rewrite_literals(line) + "\n",
+        };
+    for path in sorted_children(install_dir) {
         match (path.extension().and_then(|extension| extension.to_str()), fs::read_to_string(&path)) {
             (Some("pth"), Ok(text)) => fs::write(&path, text.lines().map(rewrite_pth_line).collect::<String>())?,
             (Some("py"), Ok(text)) => fs::write(&path, rewrite_literals(&text))?,

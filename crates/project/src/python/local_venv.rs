@@ -12,7 +12,7 @@ const VENV_DIR_NAMES: [&str; 2] = [".venv", "venv"];
 
 #[derive(Debug)]
 pub struct LocalVenv {
-    /// The name of the environment's directory.
+    /// The name of the environment's directory: `.venv` or `venv`.
     pub name: &'static str,
     pub(super) python_version: String,
     site_packages: PathBuf,
@@ -34,8 +34,9 @@ impl LocalVenv {
         [name.to_owned(), format!("{name}.py")].iter().any(|file| self.site_packages.join(file).exists())
     }
 
-    /// Returns the version of each package that was installed from a package index. Other packages have a
-    /// `direct_url.json`.
+    /// Returns the version of each package that was installed from a package index.
+    ///
+    /// Skips packages that were installed from a path or URL, which are recognized by their `direct_url.json`.
     pub(super) fn package_versions(&self) -> SortedMap<String, String> {
         let parse_dist_info = |path: PathBuf| {
             let (name, version) = path.file_name()?.to_str()?.strip_suffix(".dist-info")?.rsplit_once('-')?;

@@ -3,8 +3,9 @@
 //! uv resolves the dependencies on this machine. A host that has uv and can reach the package index installs them
 //! itself. Any other host receives the unpacked wheels for its platform.
 //!
-//! Hosts cache an environment by its *key*, a hash of the dependency files. The project's own packages change more
-//! often, so each batch builds them separately and adds them to the environment as the *project layer*.
+//! Hosts cache an environment by its *key*, a hash of the dependency files. *Local packages* are directories on this
+//! machine, such as the project itself. They change more often, so each batch builds them separately and adds them to
+//! the environment as the *project layer*.
 //!
 //! This file sends the requests to the hosts, through a [`HelperClient`]. The submodules do the local work:
 //!
@@ -96,11 +97,13 @@ struct BuildContext<'a> {
 
 impl BuildContext<'_> {
     fn uv(&self, args: &[&str]) -> UvCommand<'_> {
-        UvCommand::new(&self.dependencies.directory, args)
+        UvCommand::new(&self.dependencies.dependency_dir, args)
     }
 }
 
+/// Installs the environment of one batch on its hosts.
 struct EnvironmentInstaller<'a> {
+    /// The key that the batch has stored. `dependencies.key` differs from it if a dependency file was edited later.
     environment_key: BlobId,
     dependencies: &'a PythonDependencies,
     batch_dir: &'a BatchDir,
@@ -130,8 +133,10 @@ pub async fn install(
         report_progress,
         warn,
     };
-    let install_on_machine =
-        async |(host, host_names): (Host, Vec<String>)| match Box::pin(installer.install_on(&host, host_names)).await {
+    let install_or_warn =
+        async |(host, host_names): (Host, Vec<String>)| match Box::pin(installer.install_on_host(&host, host_names))
+            .await
+        {
             Ok(()) => Ok(()),
             Err(InstallError::Unreachable(reason)) => {
                 warn(&format!("{}: cannot install the Python environment: {reason}", host.name));
@@ -143,17 +148,17 @@ pub async fn install(
                 remedy,
             }),
         };
-    try_join_all(machines_to_install_on(batch).into_iter().map(install_on_machine)).await.map(drop)
+    try_join_all(machines_to_install_on(batch).into_iter().map(install_or_warn)).await.map(drop)
 }
 
-/// Returns the machines to install on, each with the names of the hosts that use its cache.
+/// Returns the machines to install on, each with the names of the hosts that will use the installed environment.
 ///
 /// The nodes of a Slurm pool share a home directory, so they count as one machine.
 fn machines_to_install_on(batch: &Batch) -> Vec<(Host, Vec<String>)> {
     let jobs_with_venv = || batch.jobs.iter().filter(|job| job.has_venv);
-    let is_used = |host: &&Host| jobs_with_venv().any(|job| may_run_on(job, host));
+    let may_need_venv = |host: &&Host| jobs_with_venv().any(|job| may_run_on(job, host));
     let mut machines: Vec<(Host, Vec<String>)> = Vec::new();
-    for host in batch.cluster.hosts.iter().filter(is_used) {
+    for host in batch.cluster.hosts.iter().filter(may_need_venv) {
         let machine_name = if let Reach::Slurm(node) = &host.reach { &node.pool } else { &host.name };
         match machines.iter_mut().find(|(machine, _)| machine.name == *machine_name && machine.setup == host.setup) {
             Some((_, host_names)) => host_names.push(host.name.clone()),
@@ -188,7 +193,9 @@ impl<'a> EnvironmentInstaller<'a> {
         Ok(artifacts)
     }
 
-    async fn install_on(&self, host: &Host, host_names: Vec<String>) -> Result<(), InstallError> {
+    /// Installs the environment on `host`. `host_names` lists all hosts that share this installation, such as the nodes
+    /// of a Slurm pool.
+    async fn install_on_host(&self, host: &Host, host_names: Vec<String>) -> Result<(), InstallError> {
         let mut helper = HelperClient::connect(host, &self.launch_context).await?;
         let HelperReply::Pythons(pythons) =
             helper.request(&HelperRequest::FindPythons { setup: host.setup.clone() }, STEP_TIMEOUT).await?
@@ -203,7 +210,7 @@ impl<'a> EnvironmentInstaller<'a> {
         let open_request = HelperRequest::OpenVenv { key: self.environment_key, python: python.clone(), host_names };
         let HelperReply::VenvMissing { has_uv } = helper.request(&open_request, STEP_TIMEOUT).await? else {
             // The host has already cached the environment.
-            return self.update_project_layer(host, &mut helper, &artifacts).await;
+            return self.add_layer_to_cached_environment(host, &mut helper, &artifacts).await;
         };
         if !self.dependencies.matches_key(self.environment_key) {
             let message =
@@ -217,8 +224,8 @@ impl<'a> EnvironmentInstaller<'a> {
             "{}: installing the packages of {file_names} for Python {python_version}",
             host.name
         ));
-        let host_can_install = has_uv && (!resolution.has_local_files || matches!(host.reach, Reach::Local));
-        if !host_can_install || !try_install_on_host(&mut helper, &resolution.pylock).await? {
+        let can_use_host_uv = has_uv && (!resolution.refers_to_local_files || matches!(host.reach, Reach::Local));
+        if !can_use_host_uv || !try_install_with_host_uv(&mut helper, &resolution.pylock).await? {
             send_directory(&mut helper, artifacts.wheels_dir().await?).await?;
         }
         if let Some(layer_dir) = artifacts.layer_dir().await? {
@@ -227,10 +234,11 @@ impl<'a> EnvironmentInstaller<'a> {
         Ok(helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await.map(drop)?)
     }
 
-    /// Adds the project layer, which holds this batch's build of the project's own packages, to a cached environment.
+    /// Adds this batch's project layer to an environment that the host has cached.
     ///
-    /// Does nothing if the dependency files no longer have the environment's key, or if there are no such packages.
-    async fn update_project_layer(
+    /// Does nothing if the dependency files have changed since the batch stored its key, or if there are no local
+    /// packages.
+    async fn add_layer_to_cached_environment(
         &self,
         host: &Host,
         helper: &mut HelperClient,
@@ -252,8 +260,8 @@ impl<'a> EnvironmentInstaller<'a> {
     }
 }
 
-/// Asks the host to download and install the locked packages itself. Returns `false` if it cannot.
-async fn try_install_on_host(helper: &mut HelperClient, pylock: &str) -> Result<bool, HelperError> {
+/// Asks the host to download and install the packages in `pylock` with its own uv. Returns `false` if that fails.
+async fn try_install_with_host_uv(helper: &mut HelperClient, pylock: &str) -> Result<bool, HelperError> {
     match helper.request(&HelperRequest::InstallLocked { lockfile: pylock.to_owned() }, STEP_TIMEOUT).await {
         Err(HelperError::RequestFailed(reason)) => {
             tracing::info!(reason, "a host cannot install the Python packages itself");

@@ -22,6 +22,7 @@ pub(super) fn read_toml(path: &Path) -> Result<Value, Error> {
     }
 }
 
+/// Looks up a nested value by a key such as `tool.uv.sources`.
 pub(super) fn get<'v>(value: &'v Value, dotted_key: &str) -> Option<&'v Value> {
     dotted_key.split('.').try_fold(value, |value, key| value.get(key))
 }
@@ -34,13 +35,13 @@ pub(super) fn get_array<'v>(value: &'v Value, dotted_key: &str) -> &'v [Value] {
     get(value, dotted_key).and_then(Value::as_array).map_or(&[], Vec::as_slice)
 }
 
-/// Normalizes a package name to the form that lock files use.
+/// Normalizes a package name to the form that lock files use: `Typing_Extensions` becomes `typing-extensions`.
 pub(super) fn normalized_name(name: &str) -> String {
     name.to_lowercase().replace(['_', '.'], "-")
 }
 
 /// Returns `true` if the project itself is installed, and not only its dependencies.
-pub(super) fn is_package(directory: &Path, pyproject: &Value) -> bool {
+pub(super) fn is_installable_package(directory: &Path, pyproject: &Value) -> bool {
     let explicit_setting =
         ["tool.uv.package", "tool.poetry.package-mode"].iter().find_map(|key| get(pyproject, key)?.as_bool());
     // A `setup.py` that uses neither setuptools nor distutils may be an unrelated script, such as one that downloads
@@ -63,7 +64,9 @@ pub(super) fn default_groups(pyproject: &Value) -> Vec<&str> {
     }
 }
 
-/// A uv workspace. Its paths are relative to the project.
+/// A uv workspace, with paths relative to the project.
+///
+/// For a project in the workspace's `packages/app`, `root` is `../../`, and `members` includes `../../packages/app`.
 #[derive(Default)]
 pub(super) struct UvWorkspace {
     pub(super) root: PathBuf,
@@ -80,8 +83,8 @@ pub(super) fn find_workspace(directory: &Path) -> Option<UvWorkspace> {
                 .iter()
                 .filter_map(|pattern| Some(pattern.as_str()?.trim_start_matches("./").trim_end_matches('/')))
         };
-        let path = directory.strip_prefix(ancestor).ok()?.to_str()?;
-        let matches_any = |key| patterns(key).any(|pattern| glob_match(pattern, path));
+        let project_path = directory.strip_prefix(ancestor).ok()?.to_str()?;
+        let matches_any = |key| patterns(key).any(|pattern| glob_match(pattern, project_path));
         (depth == 0 || (matches_any("members") && !matches_any("exclude"))).then(|| {
             let root = PathBuf::from("../".repeat(depth));
             let members = patterns("members")
@@ -92,7 +95,8 @@ pub(super) fn find_workspace(directory: &Path) -> Option<UvWorkspace> {
     })
 }
 
-/// Returns the directories that match a glob, relative to `root`.
+/// Returns the directories under `root` that match `pattern`, as relative paths. For example, `packages/*` yields
+/// `packages/app` and `packages/lib`.
 fn expand_dir_glob(root: &Path, pattern: &str) -> Vec<PathBuf> {
     pattern.split('/').fold(vec![PathBuf::new()], |parents, component| {
         let children = parents.iter().flat_map(|parent| {

@@ -20,25 +20,25 @@ const NON_EDITABLE_REQUIREMENT: &str = ".";
 
 /// The resolved dependencies.
 pub(super) struct Resolution {
-    /// A `pylock.toml` without the local packages.
+    /// The content of a `pylock.toml` that lists all packages except those in `local_package_dirs`.
     pub(super) pylock: String,
-    /// Whether the `pylock.toml` refers to files that exist only on this machine.
-    pub(super) has_local_files: bool,
+    /// Whether `pylock` refers to files that exist only on this machine, such as a wheel on disk.
+    pub(super) refers_to_local_files: bool,
     /// The canonical paths of the packages that are directories on this machine.
-    pub(super) local_packages: Vec<PathBuf>,
-    /// The name and version of each non-local package.
-    versions: Vec<(String, String)>,
+    pub(super) local_package_dirs: Vec<PathBuf>,
+    /// The name and version of each package in `pylock`.
+    package_versions: Vec<(String, String)>,
 }
 
 /// Resolves the dependencies, and warns about versions that differ from those in the project's own environment.
 pub(super) async fn resolve(context: &BuildContext<'_>) -> Result<Resolution, Error> {
     let resolution = resolve_with_fallbacks(context).await?;
-    if let Some((venv_name, local_venv_versions)) = &context.dependencies.local_venv_versions {
-        let mismatches = resolution.versions.iter().filter_map(|(name, version)| {
-            local_venv_versions
+    if let Some((venv_name, venv_package_versions)) = &context.dependencies.local_venv_name_and_packages {
+        let mismatches = resolution.package_versions.iter().filter_map(|(name, version)| {
+            venv_package_versions
                 .get(name)
-                .filter(|local_version| *local_version != version)
-                .map(|local_version| format!("{name} {version} instead of {local_version}"))
+                .filter(|venv_version| *venv_version != version)
+                .map(|venv_version| format!("{name} {version} instead of {venv_version}"))
         });
         let mismatches: Vec<String> = mismatches.collect();
         if !mismatches.is_empty() {
@@ -50,7 +50,7 @@ pub(super) async fn resolve(context: &BuildContext<'_>) -> Result<Resolution, Er
 
 async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution, Error> {
     let dependencies = context.dependencies;
-    let command = full_resolve_command(context, EDITABLE_REQUIREMENT)?;
+    let command = resolve_all_command(context, EDITABLE_REQUIREMENT)?;
     if dependencies.uv_input_files == [UV_LOCK] {
         return parse_resolution(context, &command.run().await?);
     }
@@ -68,20 +68,20 @@ async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution
     };
     // Build backends need not implement the `build_editable` hook.
     if error.problem.contains("build_editable")
-        && let Ok(stdout) = full_resolve_command(context, NON_EDITABLE_REQUIREMENT)?.run_with_backend_fallback().await
+        && let Ok(stdout) = resolve_all_command(context, NON_EDITABLE_REQUIREMENT)?.run_with_backend_fallback().await
     {
         return parse_resolution(context, &stdout);
     }
-    // If the project lists its requirements in files that uv reads directly, fall back to only those, so that a stale
+    // Fall back to only the requirements in `pyproject.toml` and `requirements.txt`, if there are any, so that a stale
     // Poetry or Pipenv lock file or a broken `setup.py` is not fatal. Do not fall back after a network error, because
     // hosts would cache the incomplete environment.
-    let hint = dependencies.foreign_lock.as_ref().map(ForeignLock::update_hint);
+    let foreign_lock_hint = dependencies.foreign_lock.as_ref().map(ForeignLock::resolution_failure_hint);
     if !dependencies.uv_input_files.is_empty()
         && !error.problem.contains("Failed to fetch")
-        && let Ok(stdout) = pip_compile_command(context)?.run_with_backend_fallback().await
+        && let Ok(stdout) = resolve_input_files_command(context)?.run_with_backend_fallback().await
     {
         let file_names = dependencies.uv_input_files.join(" and ");
-        let hint = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+        let hint = foreign_lock_hint.map(|hint| format!("; {hint}")).unwrap_or_default();
         (context.warn)(&format!("using only the requirements in {file_names}, because {}{hint}", error.problem));
         return parse_resolution(context, &stdout);
     }
@@ -92,81 +92,90 @@ async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution
                 dependencies.format_file_names()
             )
         });
-    Err(Error { remedy: error.remedy.or(hint).or(combined_files_hint), ..error })
+    Err(Error { remedy: error.remedy.or(foreign_lock_hint).or(combined_files_hint), ..error })
 }
 
-/// Returns the packages that are directories on this machine, without using the network. Returns `None` if uv's cache
-/// is insufficient for that.
-pub(super) async fn cached_local_packages(context: &BuildContext<'_>) -> Option<Vec<PathBuf>> {
-    let stdout = full_resolve_command(context, EDITABLE_REQUIREMENT).ok()?.arg("--offline").run().await.ok()?;
-    Some(parse_resolution(context, &stdout).ok()?.local_packages)
+/// Finds the packages that are directories on this machine, without using the network. Returns `None` if uv cannot
+/// resolve the dependencies from its cache.
+pub(super) async fn find_local_package_dirs_offline(context: &BuildContext<'_>) -> Option<Vec<PathBuf>> {
+    let stdout = resolve_all_command(context, EDITABLE_REQUIREMENT).ok()?.arg("--offline").run().await.ok()?;
+    Some(parse_resolution(context, &stdout).ok()?.local_package_dirs)
 }
 
-/// Returns the command that resolves only the requirements in the files that uv reads directly.
-fn pip_compile_command<'a>(context: &'a BuildContext<'_>) -> Result<UvCommand<'a>, Error> {
-    let mut command = context.uv(&["pip", "compile", "--format", "pylock.toml", "--no-header"]).target(&context.target);
-    if let Some((_, versions)) = &context.dependencies.local_venv_versions {
+/// Returns the command that resolves only the *input files*, which uv reads directly: `pyproject.toml` and
+/// `requirements.txt`.
+fn resolve_input_files_command<'a>(context: &'a BuildContext<'_>) -> Result<UvCommand<'a>, Error> {
+    let mut command =
+        context.uv(&["pip", "compile", "--format", "pylock.toml", "--no-header"]).target_python(&context.target);
+    if let Some((_, versions)) = &context.dependencies.local_venv_name_and_packages {
         // Seed the output file with the locally installed versions, which uv keeps wherever the requirements allow.
         let packages =
             versions.iter().map(|(name, version)| format!("{{ name = '{name}', version = '{version}' }},\n"));
         let pylock =
             format!("lock-version = '1.0'\ncreated-by = 'titan'\npackages = [{}]", packages.collect::<String>());
-        let output_file = relative_paths_dir(context)?.join("pylock.installed.toml");
+        let output_file = relative_path_base_dir(context)?.join("pylock.installed.toml");
         write_private_file(&output_file, pylock.as_bytes())?;
         command = command.arg("--output-file").arg(output_file);
     }
     Ok(context.dependencies.uv_input_files.iter().fold(command, UvCommand::arg))
 }
 
-/// Returns the command that resolves everything: the requirements, and the project's own package, default dependency
-/// groups and lock file.
-fn full_resolve_command<'a>(context: &'a BuildContext<'_>, project_requirement: &str) -> Result<UvCommand<'a>, Error> {
+/// Returns the command that resolves everything: the input files, the project's own package, its default dependency
+/// groups and its lock file.
+///
+/// `project_requirement` is the requirement line for the project's own package.
+fn resolve_all_command<'a>(context: &'a BuildContext<'_>, project_requirement: &str) -> Result<UvCommand<'a>, Error> {
     let dependencies = context.dependencies;
     if dependencies.uv_input_files == [UV_LOCK] {
         let export = context.uv(&["export", "--locked", "--format", "pylock.toml", "--no-header"]);
-        return Ok(export.python(dependencies.python_request()));
+        return Ok(export.local_python(dependencies.python_request()));
     }
     let foreign_lock = dependencies.foreign_lock.as_ref();
-    let mut lines = foreign_lock.map(|foreign_lock| foreign_lock.requirements.clone()).unwrap_or_default();
-    lines.extend(dependencies.is_installable_package.then(|| project_requirement.to_owned()));
-    lines.push("-c constraints.in".to_owned());
-    let [requirements, constraints] = ["requirements.in", "constraints.in"].map(|name| context.scratch_dir.join(name));
-    write_private_file(&requirements, lines.join("\n").as_bytes())?;
+    let mut requirement_lines = foreign_lock.map(|foreign_lock| foreign_lock.requirements.clone()).unwrap_or_default();
+    requirement_lines.extend(dependencies.is_installable_package.then(|| project_requirement.to_owned()));
+    requirement_lines.push("-c constraints.in".to_owned());
+    let [requirements_path, constraints_path] =
+        ["requirements.in", "constraints.in"].map(|name| context.scratch_dir.join(name));
+    write_private_file(&requirements_path, requirement_lines.join("\n").as_bytes())?;
     write_private_file(
-        &constraints,
+        &constraints_path,
         foreign_lock.map(|foreign_lock| foreign_lock.constraints.join("\n")).unwrap_or_default().as_bytes(),
     )?;
-    let mut command = pip_compile_command(context)?.arg(requirements);
+    let mut command = resolve_input_files_command(context)?.arg(requirements_path);
     if let Some(foreign_lock) = foreign_lock.filter(|foreign_lock| !foreign_lock.overrides.is_empty()) {
-        let overrides = context.scratch_dir.join("overrides.in");
-        write_private_file(&overrides, foreign_lock.overrides.join("\n").as_bytes())?;
-        command = command.arg("--overrides").arg(overrides);
+        let overrides_path = context.scratch_dir.join("overrides.in");
+        write_private_file(&overrides_path, foreign_lock.overrides.join("\n").as_bytes())?;
+        command = command.arg("--overrides").arg(overrides_path);
     }
-    Ok(default_groups(&dependencies.pyproject).iter().fold(command, |uv, group| uv.arg(format!("--group={group}"))))
+    Ok(default_groups(&dependencies.pyproject)
+        .iter()
+        .fold(command, |command, group| command.arg(format!("--group={group}"))))
 }
 
-/// Returns the directory that the paths in uv's output are relative to: the directory of the output file if there is
-/// one, or else uv's working directory.
-fn relative_paths_dir(context: &BuildContext<'_>) -> io::Result<PathBuf> {
+/// Returns the directory that the paths in uv's output are relative to.
+///
+/// If [`resolve_input_files_command`] passes `--output-file`, this is the scratch directory, which contains that file.
+/// Otherwise, it is uv's working directory.
+fn relative_path_base_dir(context: &BuildContext<'_>) -> io::Result<PathBuf> {
     let dependencies = context.dependencies;
-    fs::canonicalize(if dependencies.local_venv_versions.is_some() {
+    fs::canonicalize(if dependencies.local_venv_name_and_packages.is_some() {
         &context.scratch_dir
     } else {
-        &dependencies.directory
+        &dependencies.dependency_dir
     })
 }
 
 fn parse_resolution(context: &BuildContext<'_>, stdout: &str) -> Result<Resolution, Error> {
     let dependencies = context.dependencies;
-    let paths_dir = &relative_paths_dir(context)?;
+    let base_dir = &relative_path_base_dir(context)?;
     let mut pylock: Table =
         stdout.parse().map_err(|error| Error::local(format!("cannot parse the output of uv: {error}")))?;
-    let mut local_packages: Vec<_> =
-        dependencies.is_installable_package.then(|| dependencies.directory.clone()).into_iter().collect();
-    let mut has_local_files = false;
+    let mut local_package_dirs: Vec<_> =
+        dependencies.is_installable_package.then(|| dependencies.dependency_dir.clone()).into_iter().collect();
+    let mut refers_to_local_files = false;
     if let Some(packages) = pylock.entry("packages").or_insert(Value::Array(Vec::new())).as_array_mut() {
         for path in packages.iter().filter_map(|package| get_str(package, "directory.path")) {
-            local_packages.push(fs::canonicalize(paths_dir.join(path))?);
+            local_package_dirs.push(fs::canonicalize(base_dir.join(path))?);
         }
         // Drop the local packages. Also drop a package with the project's own name, which appears if a dependency
         // requires a published release of the project.
@@ -176,33 +185,40 @@ fn parse_resolution(context: &BuildContext<'_>, stdout: &str) -> Result<Resoluti
         packages.retain(|package| {
             package.get("directory").is_none() && get_str(package, "name") != project_name.as_deref()
         });
-        packages.iter_mut().for_each(|package| has_local_files |= make_paths_absolute(package, paths_dir));
+        packages.iter_mut().for_each(|package| refers_to_local_files |= make_paths_absolute(package, base_dir));
     }
-    titan_collections::sort(&mut local_packages);
-    local_packages.dedup();
+    titan_collections::sort(&mut local_package_dirs);
+    local_package_dirs.dedup();
     let versions = pylock["packages"].as_array().into_iter().flatten();
     let versions = versions
         .filter_map(|package| Some((get_str(package, "name")?.to_owned(), get_str(package, "version")?.to_owned())));
-    Ok(Resolution { pylock: pylock.to_string(), has_local_files, local_packages, versions: versions.collect() })
+    Ok(Resolution {
+        pylock: pylock.to_string(),
+        refers_to_local_files,
+        local_package_dirs,
+        package_versions: versions.collect(),
+    })
 }
 
-/// Makes each `path` key within `value` absolute. Returns `true` if the value refers to a local file.
-fn make_paths_absolute(value: &mut Value, paths_dir: &Path) -> bool {
+/// Makes each `path` entry within `value` absolute. Returns `true` if `value` refers to a local file.
+///
+/// For example, if `base_dir` is `/home/me/app`, `wheels/a.whl` becomes `/home/me/app/wheels/a.whl`.
+fn make_paths_absolute(value: &mut Value, base_dir: &Path) -> bool {
     let rewrite_entry = |key: &str, value: &mut Value| match (key, value) {
         ("path", Value::String(path)) => {
-            *path = paths_dir.join(&path).to_string_lossy().into_owned();
+            *path = base_dir.join(&path).to_string_lossy().into_owned();
             true
         }
         ("url", Value::String(url)) => url.starts_with("file:"),
-        (_, value) => make_paths_absolute(value, paths_dir),
+        (_, value) => make_paths_absolute(value, base_dir),
     };
     match value {
-        Value::Table(table) => {
-            table.iter_mut().fold(false, |has_local_files, (key, value)| rewrite_entry(key, value) | has_local_files)
-        }
-        Value::Array(values) => {
-            values.iter_mut().fold(false, |has_local_files, value| rewrite_entry("", value) | has_local_files)
-        }
+        Value::Table(table) => table
+            .iter_mut()
+            .fold(false, |refers_to_local_files, (key, value)| rewrite_entry(key, value) | refers_to_local_files),
+        Value::Array(values) => values
+            .iter_mut()
+            .fold(false, |refers_to_local_files, value| rewrite_entry("", value) | refers_to_local_files),
         _ => false,
     }
 }

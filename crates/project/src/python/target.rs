@@ -11,6 +11,7 @@ const MANYLINUX_GLIBC_MINORS: [u32; 12] = [40, 39, 38, 37, 36, 35, 34, 33, 32, 3
 /// The Python version and platform that packages are resolved for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PythonTarget {
+    /// The full Python version, such as `3.12.1`.
     pub(super) version: String,
     /// uv's name for the platform, such as `x86_64-manylinux_2_28`.
     pub(super) platform: String,
@@ -30,7 +31,8 @@ impl PythonTarget {
         self.version.rsplit_once('.').map_or(&self.version, |(major_minor, _)| major_minor)
     }
 
-    /// Returns `false` if the tag of a locally built wheel names another interpreter, system or architecture.
+    /// Returns `false` if the tag of a locally built wheel, such as `cp312-cp312-linux_x86_64`, names another Python
+    /// version, operating system or architecture than this target's.
     pub(super) fn can_load_wheel(&self, tag: &str) -> bool {
         let abis = ["none".to_owned(), "abi3".to_owned(), format!("cp{}", self.major_minor_version().replace('.', ""))];
         let platform_tag = match self.platform.ends_with("darwin") {

@@ -23,13 +23,13 @@ pub(super) struct UvCommand<'a> {
     /// The working directory, where uv finds the project's settings.
     working_dir: &'a Path,
     args: Vec<OsString>,
-    python: Option<OsString>,
-    target: Option<&'a PythonTarget>,
+    local_python: Option<OsString>,
+    target_python: Option<&'a PythonTarget>,
 }
 
 impl<'a> UvCommand<'a> {
     pub(super) fn new(working_dir: &'a Path, args: &[&str]) -> Self {
-        Self { working_dir, args: args.iter().map(OsString::from).collect(), python: None, target: None }
+        Self { working_dir, args: args.iter().map(OsString::from).collect(), local_python: None, target_python: None }
     }
 
     pub(super) fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
@@ -38,17 +38,19 @@ impl<'a> UvCommand<'a> {
     }
 
     /// Selects the local interpreter, by its path or by a version requirement.
-    pub(super) fn python(self, request: impl Into<OsString>) -> Self {
-        Self { python: Some(request.into()), ..self }
+    pub(super) fn local_python(self, request: impl Into<OsString>) -> Self {
+        Self { local_python: Some(request.into()), ..self }
     }
 
     /// Selects the Python version and platform to resolve or install packages for.
-    pub(super) fn target(self, target: &'a PythonTarget) -> Self {
-        Self { target: Some(target), ..self }
+    pub(super) fn target_python(self, target: &'a PythonTarget) -> Self {
+        Self { target_python: Some(target), ..self }
     }
 
-    /// Runs a command that may build packages. If uv cannot download a build backend, retries without build isolation
-    /// on each `python3` on the `PATH`, in case the backend is installed there.
+    /// Runs a command that may build packages.
+    ///
+    /// If uv cannot download a build backend, one of the local interpreters may have it installed. The command is then
+    /// retried without build isolation, with each `python3` on the `PATH`.
     pub(super) async fn run_with_backend_fallback(self) -> Result<String, Error> {
         let result = self.run().await;
         if result
@@ -58,7 +60,7 @@ impl<'a> UvCommand<'a> {
             let search_path = env::var_os("PATH").unwrap_or_default();
             let pythons: Vec<_> = env::split_paths(&search_path).map(|directory| directory.join("python3")).collect();
             for python in pythons.into_iter().filter(|python| python.is_file()) {
-                if let Ok(output) = self.clone().python(python).arg("--no-build-isolation").run().await {
+                if let Ok(output) = self.clone().local_python(python).arg("--no-build-isolation").run().await {
                     return Ok(output);
                 }
             }
@@ -70,10 +72,10 @@ impl<'a> UvCommand<'a> {
     pub(super) async fn run(&self) -> Result<String, Error> {
         let mut uv = Command::new("uv");
         uv.args(&self.args).args(["--color", "never", "--no-progress"]).current_dir(self.working_dir);
-        if let Some(python) = &self.python {
+        if let Some(python) = &self.local_python {
             uv.arg("--python").arg(python);
         }
-        if let Some(PythonTarget { version, platform, macos_version }) = self.target {
+        if let Some(PythonTarget { version, platform, macos_version }) = self.target_python {
             uv.args(["--python-version", version, "--python-platform", platform]);
             uv.envs(macos_version.iter().map(|version| ("MACOSX_DEPLOYMENT_TARGET", version)));
         }
@@ -95,8 +97,8 @@ impl<'a> UvCommand<'a> {
 /// Condenses uv's stderr into a single line. Drops progress messages, and all but the last line of a build's output.
 fn condense_stderr(stderr: &str) -> String {
     let lines: Vec<&str> = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let start = lines.iter().position(|line| line.starts_with("error:") || line.starts_with('×')).unwrap_or(0);
-    let mut parts = lines[start..].splitn(2, |line| ["[stdout]", "[stderr]"].contains(line));
+    let error_start = lines.iter().position(|line| line.starts_with("error:") || line.starts_with('×')).unwrap_or(0);
+    let mut parts = lines[error_start..].splitn(2, |line| ["[stdout]", "[stderr]"].contains(line));
     let message_lines = parts.next().unwrap_or_default();
     let build_output = parts.next().unwrap_or_default();
     let last_build_line = build_output.iter().take_while(|line| !line.starts_with("hint:")).last();

@@ -17,12 +17,12 @@ const MISSING_WHEEL_HINT: &str = "require a version that has a wheel for the hos
 /// Unpacks the wheels of the resolved packages into a scratch directory that is laid out like `site-packages`, and
 /// returns that directory.
 pub(super) async fn unpack(context: &BuildContext<'_>, resolution: &Resolution) -> Result<PathBuf, Error> {
-    let [lock_file, packages_dir] = ["pylock.toml", "packages"].map(|name| context.scratch_dir.join(name));
+    let [pylock_path, packages_dir] = ["pylock.toml", "packages"].map(|name| context.scratch_dir.join(name));
     let target = &context.target;
     create_private_dir_all(&packages_dir)?;
-    write_private_file(&lock_file, resolution.pylock.as_bytes())?;
+    write_private_file(&pylock_path, resolution.pylock.as_bytes())?;
     let install_command =
-        context.uv(&["pip", "install", "--link-mode", "hardlink", "-r"]).arg(lock_file).target(target);
+        context.uv(&["pip", "install", "--link-mode", "hardlink", "-r"]).arg(pylock_path).target_python(target);
     install_command.arg("--target").arg(&packages_dir).run_with_backend_fallback().await.map_err(|error| Error {
         problem: format!("cannot get the wheels for {target}: {}", error.problem),
         // uv reports a failed build as "Failed to build `NAME`".
@@ -35,13 +35,14 @@ pub(super) async fn unpack(context: &BuildContext<'_>, resolution: &Resolution) 
         let message = format!("no wheel for {target}, and not pure Python: {}", compiled_packages.join(", "));
         return Err(Error::usage(message).with_hint(MISSING_WHEEL_HINT));
     }
-    // uv leaves its own lock file in the target directory.
+    // uv leaves behind the `.lock` file with which it guarded the directory against concurrent installs.
     let _ = fs::remove_file(packages_dir.join(".lock"));
     Ok(packages_dir)
 }
 
-/// Returns the installed packages that uv has compiled on this machine and that are not pure Python. Each is returned
-/// as `NAME VERSION`, with its wheel tag.
+/// Returns the installed packages that uv has compiled on this machine and that are not pure Python.
+///
+/// Each item is a package's name and version, and its wheel tag, such as `("numpy 2.0", "cp312-cp312-linux_x86_64")`.
 pub(super) fn locally_compiled_packages(site_packages: &Path) -> impl Iterator<Item = (String, String)> {
     sorted_children(site_packages).into_iter().filter(|dist_info| dist_info.join("uv_build.json").exists()).filter_map(
         |dist_info| {

@@ -1,8 +1,9 @@
-//! Detects that a project differs from an earlier batch's snapshot only by that batch's outputs, so that `--reuse` can
-//! treat the two as identical.
+//! Lets `--reuse` ignore the changes that an earlier batch's own outputs made to a project.
 //!
-//! `--reuse` compares inputs by their *identity*, a hash of their paths and contents. The identity of the earlier
-//! inputs therefore becomes an *alias* of the current one.
+//! `--reuse` compares inputs by their *identity*, a hash of their paths and contents. With `--sync`, outputs become
+//! inputs of the next batch: if a batch writes `results/a.csv`, the project's identity changes although the user edited
+//! nothing. This module detects that case, and records the earlier identity as an *alias* that counts as equal to the
+//! current one.
 
 use std::path::Path;
 
@@ -14,23 +15,30 @@ use titan_store::hash::symlink_content;
 
 use super::{InputSnapshot, MANIFEST_FILE, SharedInputSet, SnapshotEntry, SnapshotEntryKind, read_checksummed};
 
-/// The paths that a batch wrote, with the hash of each version. The hash is `None` for a directory.
+/// The files and directories that a batch wrote, as pairs of path and content hash. The hash is `None` for a directory.
 pub(crate) type BatchOutputs = SortedSet<(Vec<u8>, Option<BlobId>)>;
 
 impl InputSnapshot {
-    /// Adds aliases to the input sets of jobs that use `--sync`. A set gets the identity of each set of the batch in
-    /// `earlier_dir` from which it differs only by `earlier_outputs`.
-    pub(crate) fn add_aliases(&mut self, batch: &Batch, earlier_dir: &Path, earlier_outputs: &BatchOutputs) {
-        let Some(earlier_snapshot) = read_checksummed::<Self>(&earlier_dir.join(MANIFEST_FILE)) else { return };
+    /// Compares the inputs of each `--sync` job with each input set of the batch in `earlier_batch_dir`. If the two
+    /// differ only by `earlier_outputs`, adds the earlier set's identity as an alias.
+    pub(crate) fn add_identity_aliases(
+        &mut self,
+        batch: &Batch,
+        earlier_batch_dir: &Path,
+        earlier_outputs: &BatchOutputs,
+    ) {
+        let Some(earlier_snapshot) = read_checksummed::<Self>(&earlier_batch_dir.join(MANIFEST_FILE)) else { return };
         for set in self.input_sets.iter_mut().filter(|set| batch.jobs[set.jobs[0].0 as usize].sync.is_some()) {
             let equivalent_sets = earlier_snapshot
                 .input_sets
                 .iter()
                 .filter(|earlier_set| set.differs_only_by_outputs(earlier_set, earlier_outputs));
-            let is_local = true;
+            let is_local_agent = true;
             let aliases: Vec<BlobId> = equivalent_sets
                 .map(|earlier_set| {
-                    earlier_snapshot.listing(earlier_set.jobs[0], &batch.root, earlier_dir, is_local).identity
+                    earlier_snapshot
+                        .build_listing(earlier_set.jobs[0], &batch.root, earlier_batch_dir, is_local_agent)
+                        .identity
                 })
                 .collect();
             set.identity_aliases.extend(aliases);
@@ -39,30 +47,36 @@ impl InputSnapshot {
 }
 
 impl SharedInputSet {
-    fn find_file(&self, task_path: &[u8]) -> Option<&SnapshotEntry> {
-        self.files.binary_search_by(|file| file.task_path[..].cmp(task_path)).ok().map(|index| &self.files[index])
+    fn find_entry(&self, task_path: &[u8]) -> Option<&SnapshotEntry> {
+        self.entries.binary_search_by(|entry| entry.task_path[..].cmp(task_path)).ok().map(|index| &self.entries[index])
     }
 
+    /// Returns `true` if every difference between `earlier_set` and `self` is due to `earlier_outputs`.
     fn differs_only_by_outputs(&self, earlier_set: &Self, earlier_outputs: &BatchOutputs) -> bool {
-        let fingerprint = |file: &SnapshotEntry| (entry_content(file), file.mode & 0o111);
-        let is_unchanged =
-            |file: &SnapshotEntry| earlier_set.find_file(&file.task_path).map(fingerprint) == Some(fingerprint(file));
-        let is_earlier_output =
-            |file: &SnapshotEntry| earlier_outputs.contains(&(file.task_path.clone(), entry_content(file).blob()));
-        // A deleted output does not count as a difference, because the task that wrote it runs again anyway.
-        let is_at_output_path = |file: &SnapshotEntry| {
-            earlier_outputs
-                .range((file.task_path.clone(), None)..)
-                .next()
-                .is_some_and(|output| output.0 == file.task_path)
+        let comparison_key = |entry: &SnapshotEntry| (entry_content(entry), entry.mode & 0o111);
+        let is_unchanged = |entry: &SnapshotEntry| {
+            earlier_set.find_entry(&entry.task_path).map(comparison_key) == Some(comparison_key(entry))
         };
-        self.files.iter().all(|file| is_unchanged(file) || is_earlier_output(file))
-            && earlier_set.files.iter().all(|file| self.find_file(&file.task_path).is_some() || is_at_output_path(file))
+        let has_output_path_and_content =
+            |entry: &SnapshotEntry| earlier_outputs.contains(&(entry.task_path.clone(), entry_content(entry).blob()));
+        let has_output_path = |entry: &SnapshotEntry| {
+            earlier_outputs
+                .range((entry.task_path.clone(), None)..)
+                .next()
+                .is_some_and(|(output_path, _)| *output_path == entry.task_path)
+        };
+        // Each current entry must be unchanged, or be exactly what the earlier batch wrote. Each earlier entry must
+        // still exist, unless it is an output: the task that wrote a deleted output runs again anyway.
+        self.entries.iter().all(|entry| is_unchanged(entry) || has_output_path_and_content(entry))
+            && earlier_set
+                .entries
+                .iter()
+                .all(|entry| self.find_entry(&entry.task_path).is_some() || has_output_path(entry))
     }
 }
 
-fn entry_content(file: &SnapshotEntry) -> CommittedContent {
-    match &file.kind {
+fn entry_content(entry: &SnapshotEntry) -> CommittedContent {
+    match &entry.kind {
         SnapshotEntryKind::File { blob, .. } => CommittedContent::File(*blob),
         SnapshotEntryKind::Symlink { target } => symlink_content(target),
         SnapshotEntryKind::Directory | SnapshotEntryKind::ImpliedDirectory => CommittedContent::Directory,

@@ -1,4 +1,7 @@
-//! Finds the inputs that have changed since a batch started.
+//! Finds the inputs that were changed after a batch started.
+//!
+//! This includes the user's edits of a task's outputs, because those are inputs of the task's *successors*: the tasks
+//! that depend on it.
 
 use std::io;
 use std::path::Path;
@@ -24,23 +27,24 @@ use crate::python::{PythonDependencies, changed_packages};
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct InputChanges {
     /// Files that were modified or deleted.
-    pub modified: SortedSet<Vec<u8>>,
-    pub added: SortedSet<Vec<u8>>,
-    /// The subset of `modified` whose old content cannot be recovered on this machine. Hosts may still have it cached.
-    pub unrecoverable: SortedSet<Vec<u8>>,
+    pub modified_paths: SortedSet<Vec<u8>>,
+    pub added_paths: SortedSet<Vec<u8>>,
+    /// The subset of `modified_paths` of which the snapshot has no copy, so that the old content is lost on this
+    /// machine. Hosts may still have it cached.
+    pub unrecoverable_paths: SortedSet<Vec<u8>>,
     /// The outputs that the user has edited, each as the task that wrote it and its path.
-    outdated_versions: Vec<(TaskId, Vec<u8>)>,
+    edited_outputs: Vec<(TaskId, Vec<u8>)>,
 }
 
 impl InputChanges {
-    /// Marks the stored copies of the edited outputs as outdated, so that dependent tasks (successors) receive the
-    /// user's edits instead.
+    /// Marks the stored copies of the edited outputs as outdated, so that successors receive the user's edits instead.
     pub fn accept_edited_outputs(&self, batch_dir: &Path) -> io::Result<()> {
-        let store = VersionStore::new(batch_dir);
-        self.outdated_versions.iter().try_for_each(|(task, path)| store.mark_outdated(*task, path))
+        let version_store = VersionStore::new(batch_dir);
+        self.edited_outputs.iter().try_for_each(|(task, path)| version_store.mark_outdated(*task, path))
     }
 
-    fn add_edited_outputs(&mut self, batch: &Batch, store: &VersionStore, recovered: &RecoveredState) {
+    /// Records the outputs that successors may receive, and that the user has edited after they were committed.
+    fn add_edited_outputs(&mut self, batch: &Batch, version_store: &VersionStore, recovered: &RecoveredState) {
         let mut histories: SortedMap<&[u8], OutputHistory> = SortedMap::new();
         for (task, file) in
             recovered.committed_files().flat_map(|(task, files)| files.iter().map(move |file| (task, file)))
@@ -58,14 +62,14 @@ impl InputChanges {
         for (path, history) in histories {
             let tasks = history.versions.iter().map(|(task, _)| *task);
             let mut tasks_with_successors = tasks
-                .filter(|task| jobs_with_successors.contains(&task.job) && !store.is_outdated(*task, path))
+                .filter(|task| jobs_with_successors.contains(&task.job) && !version_store.is_outdated(*task, path))
                 .peekable();
             if tasks_with_successors.peek().is_some()
-                && (self.modified.contains(path)
-                    || history.has_edit_hidden_from_successors(&batch.root.join(path_from_bytes(path)), store))
+                && (self.modified_paths.contains(path)
+                    || history.has_edit_hidden_from_successors(&batch.root.join(path_from_bytes(path)), version_store))
             {
-                self.modified.insert(path.to_vec());
-                self.outdated_versions.extend(tasks_with_successors.map(|task| (task, path.to_vec())));
+                self.modified_paths.insert(path.to_vec());
+                self.edited_outputs.extend(tasks_with_successors.map(|task| (task, path.to_vec())));
             }
         }
     }
@@ -79,99 +83,110 @@ struct OutputHistory {
 }
 
 impl OutputHistory {
-    /// Returns `true` if the user has edited the local file, and successors would not see the edit because they receive
-    /// a stored version.
-    fn has_edit_hidden_from_successors(&self, path: &Path, store: &VersionStore) -> bool {
+    /// Returns `true` if the user has changed the local file at `path`, but successors would still receive the version
+    /// that a task committed.
+    fn has_edit_hidden_from_successors(&self, path: &Path, version_store: &VersionStore) -> bool {
         let contents = || self.versions.iter().map(|(_, content)| *content);
-        let is_stored = contents().filter_map(CommittedContent::blob).any(|blob| store.path(blob).exists());
+        let has_stored_version =
+            contents().filter_map(CommittedContent::blob).any(|blob| version_store.path(blob).exists());
         let was_directory = contents().any(CommittedContent::is_directory);
-        let is_unknown_content = |blob: Option<BlobId>| contents().all(|content| content.blob() != blob);
+        let is_new_content = |blob: Option<BlobId>| contents().all(|content| content.blob() != blob);
         match path.metadata() {
             _ if path.is_symlink() && contents().any(CommittedContent::is_symlink) => {
-                is_stored && content_at(path).is_ok_and(|content| is_unknown_content(content.blob()))
+                // Still a symlink: check whether its target has changed.
+                has_stored_version && content_at(path).is_ok_and(|content| is_new_content(content.blob()))
             }
-            Ok(metadata) if metadata.is_file() && is_stored => {
-                let is_unknown_mode =
+            Ok(metadata) if metadata.is_file() && has_stored_version => {
+                let is_new_mode =
                     !self.modes.is_empty() && !self.modes.contains(&listing::file_attributes(&metadata).mode);
-                is_unknown_mode || hash_file(path).is_ok_and(|blob| is_unknown_content(Some(blob)))
+                is_new_mode || hash_file(path).is_ok_and(|blob| is_new_content(Some(blob)))
             }
-            Ok(metadata) if metadata.is_dir() => is_stored && !was_directory,
+            // A directory has replaced a file.
+            Ok(metadata) if metadata.is_dir() => has_stored_version && !was_directory,
+            // A file has replaced a directory.
             Ok(_) => contents().all(CommittedContent::is_directory),
-            Err(_) => contents().all(|content| content != CommittedContent::Deleted) && (is_stored || was_directory),
+            // The user, rather than a task, has deleted the path.
+            Err(_) => {
+                contents().all(|content| content != CommittedContent::Deleted) && (has_stored_version || was_directory)
+            }
         }
     }
 }
 
 impl InputSnapshot {
     /// Compares the snapshot with the current files.
-    pub fn changes(
+    pub fn find_changes(
         &self,
         batch: &Batch,
         batch_dir: &Path,
         recovered: &RecoveredState,
     ) -> Result<InputChanges, InputError> {
         let mut changes = InputChanges::default();
-        let output_paths_of_batch = output_paths(recovered);
+        let output_paths = committed_output_paths(recovered);
         for set in &self.input_sets {
             let current_files = list_shared_inputs(batch, &batch.jobs[set.jobs[0].0 as usize], Some(batch_dir))?.files;
             let mut current_files: SortedMap<Vec<u8>, InputFile> =
-                current_files.into_iter().map(|input| (input.task_path.clone(), input)).collect();
+                current_files.into_iter().map(|file| (file.task_path.clone(), file)).collect();
             for snapshot_entry in
-                set.files.iter().filter(|snapshot_entry| snapshot_entry.kind != SnapshotEntryKind::ImpliedDirectory)
+                set.entries.iter().filter(|snapshot_entry| snapshot_entry.kind != SnapshotEntryKind::ImpliedDirectory)
             {
                 if current_files
                     .remove(&snapshot_entry.task_path)
-                    .is_some_and(|input| is_unchanged(snapshot_entry, &input))
+                    .is_some_and(|file| is_unchanged(snapshot_entry, &file))
                 {
                     continue;
                 }
-                if matches!(snapshot_entry.kind, SnapshotEntryKind::File { location: ContentLocation::Original(_), .. })
-                {
-                    changes.unrecoverable.insert(snapshot_entry.task_path.clone());
+                if matches!(
+                    snapshot_entry.kind,
+                    SnapshotEntryKind::File { location: ContentLocation::InOriginalFile(_), .. }
+                ) {
+                    changes.unrecoverable_paths.insert(snapshot_entry.task_path.clone());
                 }
-                changes.modified.extend(
-                    (!output_paths_of_batch.contains(&snapshot_entry.task_path[..]))
-                        .then(|| snapshot_entry.task_path.clone()),
+                changes.modified_paths.extend(
+                    (!output_paths.contains(&snapshot_entry.task_path[..])).then(|| snapshot_entry.task_path.clone()),
                 );
             }
             // Report a new directory only if it is empty. Otherwise, its files are reported.
-            current_files.retain(|_, input| {
-                input.kind != InputFileKind::Directory
-                    || input.local_path.read_dir().is_ok_and(|mut entries| entries.next().is_none())
+            current_files.retain(|_, file| {
+                file.kind != InputFileKind::Directory
+                    || file.local_path.read_dir().is_ok_and(|mut entries| entries.next().is_none())
             });
             changes
-                .added
-                .extend(current_files.into_keys().filter(|task_path| !output_paths_of_batch.contains(&task_path[..])));
+                .added_paths
+                .extend(current_files.into_keys().filter(|task_path| !output_paths.contains(&task_path[..])));
         }
-        changes.unrecoverable.retain(|task_path| changes.modified.contains(task_path));
+        changes.unrecoverable_paths.retain(|task_path| changes.modified_paths.contains(task_path));
         changes.add_edited_outputs(batch, &VersionStore::new(batch_dir), recovered);
-        // Report changed Python dependencies by the name of their main file, unless other changes are already reported.
-        if let (Some(key), Ok(current_dependencies)) = (self.venv_key, PythonDependencies::read(&batch.root))
-            && !current_dependencies.matches_key(key)
-            && changes.modified.is_empty()
+        // If the Python dependencies have changed and no other path is modified, report the main dependency file, such
+        // as `pyproject.toml`.
+        if let (Some(venv_key), Ok(current_dependencies)) = (self.venv_key, PythonDependencies::read(&batch.root))
+            && !current_dependencies.matches_key(venv_key)
+            && changes.modified_paths.is_empty()
         {
-            changes.modified.insert(current_dependencies.main_file().into());
+            changes.modified_paths.insert(current_dependencies.main_file_name().into());
         }
-        changes.modified.extend(changed_packages(batch_dir));
+        changes.modified_paths.extend(changed_packages(batch_dir));
         Ok(changes)
     }
 }
 
-fn is_unchanged(snapshot_entry: &SnapshotEntry, input: &InputFile) -> bool {
-    match (&snapshot_entry.kind, &input.kind) {
+fn is_unchanged(snapshot_entry: &SnapshotEntry, current_file: &InputFile) -> bool {
+    match (&snapshot_entry.kind, &current_file.kind) {
         (SnapshotEntryKind::File { blob, stamp, .. }, InputFileKind::File { stamp: current_stamp }) => {
-            (stamp == current_stamp && !timestamps::can_miss_writes(&input.local_path))
-                || (snapshot_entry.mode == input.mode && hash_file(&input.local_path).is_ok_and(|hash| hash == *blob))
+            (stamp == current_stamp && !timestamps::can_miss_writes(&current_file.local_path))
+                || (snapshot_entry.mode == current_file.mode
+                    && hash_file(&current_file.local_path).is_ok_and(|hash| hash == *blob))
         }
         (SnapshotEntryKind::Symlink { target }, InputFileKind::Symlink { target: current_target }) => {
             target == current_target
         }
-        (SnapshotEntryKind::Directory, InputFileKind::Directory) => snapshot_entry.mode == input.mode,
+        (SnapshotEntryKind::Directory, InputFileKind::Directory) => snapshot_entry.mode == current_file.mode,
         _ => false,
     }
 }
 
-fn output_paths(recovered: &RecoveredState) -> SortedSet<&[u8]> {
+/// Returns the paths at which the batch's tasks have committed outputs. Deletions are not included.
+fn committed_output_paths(recovered: &RecoveredState) -> SortedSet<&[u8]> {
     recovered
         .committed_files()
         .flat_map(|(_, files)| files)
@@ -180,11 +195,12 @@ fn output_paths(recovered: &RecoveredState) -> SortedSet<&[u8]> {
         .collect()
 }
 
-/// Returns the per-task inputs that were modified after the batch started. Such inputs are not in the snapshot.
+/// Returns the per-task inputs that were modified after the batch started. Unlike the inputs that all tasks share, they
+/// are not in the snapshot.
 ///
-/// Only inputs without placeholders are checked.
+/// Only paths without placeholders are checked: `config.toml` is, but `data/{}.csv` is not.
 pub fn modified_task_inputs(batch: &Batch, recovered: &RecoveredState) -> SortedSet<Vec<u8>> {
-    let input_without_placeholders = |input: &InputSpec| match input {
+    let parse_if_without_placeholders = |input: &InputSpec| match input {
         InputSpec::Path(path) if !path.has_placeholders() => {
             DeclaredInput::new(&path.expand_path(&[], 1), path.has_glob()).ok()
         }
@@ -195,17 +211,16 @@ pub fn modified_task_inputs(batch: &Batch, recovered: &RecoveredState) -> Sorted
         .iter()
         .filter(|job| job.service.is_none())
         .flat_map(|job| &job.inputs)
-        .filter_map(input_without_placeholders);
+        .filter_map(parse_if_without_placeholders);
     let files = inputs.flat_map(|input| listing::list(&batch.root, &[input]).unwrap_or_default());
-    let output_paths_of_batch = output_paths(recovered);
+    let output_paths = committed_output_paths(recovered);
+    // The start time is truncated to milliseconds, so round it up.
     let started_ns = recovered.started_at_ms.cast_signed().saturating_add(1).saturating_mul(1_000_000);
     let is_modified =
-        |input: &InputFile| matches!(input.kind, InputFileKind::File { stamp } if stamp.ctime_ns > started_ns);
+        |file: &InputFile| matches!(file.kind, InputFileKind::File { stamp } if stamp.ctime_ns > started_ns);
     // A start time of 0 means that the batch has never started.
     files
-        .filter(|input| {
-            recovered.started_at_ms > 0 && is_modified(input) && !output_paths_of_batch.contains(&input.task_path[..])
-        })
-        .map(|input| input.task_path)
+        .filter(|file| recovered.started_at_ms > 0 && is_modified(file) && !output_paths.contains(&file.task_path[..]))
+        .map(|file| file.task_path)
         .collect()
 }

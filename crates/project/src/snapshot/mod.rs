@@ -1,9 +1,9 @@
 //! The snapshot of a batch: a fixed version of its shared inputs (the files that all tasks of a job receive) and of its
 //! Python dependency files. Tasks receive this version even after a resume.
 //!
-//! Every file is recorded by its hash. Up to [`MAX_STORED_BYTES`] are also copied into the batch directory, source code
-//! first, so that the user can edit those files immediately. Other files are read in place, and a task fails if one of
-//! them has changed in the meantime.
+//! Every file is recorded by its hash. Files totaling up to [`MAX_SNAPSHOT_DATA_BYTES`] are also copied into the batch
+//! directory, source code first, so that the user can edit the originals immediately. Other files are read in place,
+//! and a task fails if one of them has changed in the meantime.
 //!
 //! This file defines the stored snapshot, and builds the listings that agents receive. Its submodules:
 //!
@@ -44,7 +44,7 @@ pub use changes::{InputChanges, modified_task_inputs};
 pub use take::{list_shared_inputs, take};
 
 /// Maximum total size of the files that are copied into the batch directory.
-pub(crate) const MAX_STORED_BYTES: u64 = 32 << 20;
+pub(crate) const MAX_SNAPSHOT_DATA_BYTES: u64 = 32 << 20;
 /// The file that holds the serialized [`InputSnapshot`].
 const MANIFEST_FILE: &str = "manifest";
 /// The file that holds the concatenated contents of the copied files.
@@ -54,26 +54,30 @@ const DATA_FILE: &str = "data";
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct InputSnapshot {
     input_sets: Vec<SharedInputSet>,
-    /// The hash of the dependency files, if a job has a Python environment.
+    /// The cache key of the Python environment, which is a hash of the dependency files. `None` if no job has a Python
+    /// environment.
     pub venv_key: Option<BlobId>,
-    /// For each job with a Python environment, a hash that identifies the installed environment.
+    /// For each job with a Python environment, a hash of the installed environment. Unlike `venv_key`, it also covers
+    /// the project's own packages.
     #[serde(skip)]
-    environment_identities: SortedMap<JobId, BlobId>,
+    python_environment_hashes: SortedMap<JobId, BlobId>,
 }
 
-/// The files of the jobs that declare the same shared inputs.
+/// One set of shared inputs, and the jobs that declare it.
 #[derive(Debug, Serialize, Deserialize)]
 struct SharedInputSet {
     jobs: Vec<JobId>,
-    /// Sorted by their path in the task directory.
-    files: Vec<SnapshotEntry>,
-    /// The hashes of input sets in earlier batches that `--reuse` treats as equal to this one.
+    /// Sorted by task path.
+    entries: Vec<SnapshotEntry>,
+    /// The hashes of input sets from earlier batches that `--reuse` treats as equal to this set. See the `aliases`
+    /// module.
     #[serde(skip)]
     identity_aliases: Vec<BlobId>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 struct SnapshotEntry {
+    /// The path relative to the task's working directory.
     task_path: Vec<u8>,
     mode: u32,
     mtime_ns: i64,
@@ -96,12 +100,13 @@ enum SnapshotEntryKind {
     ImpliedDirectory,
 }
 
+/// Where the content of a snapshot's file is read from.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum ContentLocation {
-    /// In the snapshot's data file, starting at this offset.
-    Stored(u64),
+    /// In [`DATA_FILE`], starting at this offset.
+    InDataFile(u64),
     /// In the original file, at this absolute path.
-    Original(Vec<u8>),
+    InOriginalFile(Vec<u8>),
 }
 
 /// A file that the snapshot references in place, without a copy.
@@ -133,19 +138,21 @@ impl InputSnapshot {
         }
     }
 
-    /// Records the hash of the Python environment for [`Self::combine_with_environment`]. The environment must already
-    /// be installed.
-    pub fn record_environment_identity(&mut self, batch: &Batch, batch_dir: &Path) {
-        let Some(identity) = self.venv_key.map(|key| environment_identity(key, batch_dir)) else { return };
+    /// Records the hash of the Python environment for [`Self::combine_with_python_environment`]. The environment must
+    /// already be installed.
+    pub fn record_python_environment_hash(&mut self, batch: &Batch, batch_dir: &Path) {
+        let Some(environment_hash) = self.venv_key.map(|venv_key| environment_identity(venv_key, batch_dir)) else {
+            return;
+        };
         let jobs = (0..).map(JobId).zip(&batch.jobs).filter(|(_, job)| job.has_venv);
-        self.environment_identities = jobs.map(|(id, _)| (id, identity)).collect();
+        self.python_environment_hashes = jobs.map(|(id, _)| (id, environment_hash)).collect();
     }
 
     /// Mixes the hash of the job's Python environment, if it has one, into `task_identity`, the hash by which `--reuse`
     /// recognizes a task.
-    pub fn combine_with_environment(&self, job: JobId, task_identity: BlobId) -> BlobId {
-        self.environment_identities.get(&job).map_or(task_identity, |environment| {
-            BlobId(Sha256::digest([task_identity.0, environment.0].concat()).into())
+    pub fn combine_with_python_environment(&self, job: JobId, task_identity: BlobId) -> BlobId {
+        self.python_environment_hashes.get(&job).map_or(task_identity, |environment_hash| {
+            BlobId(Sha256::digest([task_identity.0, environment_hash.0].concat()).into())
         })
     }
 
@@ -160,56 +167,57 @@ impl InputSnapshot {
 
     /// Returns the files whose contents are not in the batch directory.
     pub fn uncopied_files(&self) -> impl Iterator<Item = UncopiedFile<'_>> {
-        self.input_sets.iter().flat_map(|set| &set.files).filter_map(|file| match file.kind {
-            SnapshotEntryKind::File { location: ContentLocation::Original(ref path), size_bytes, blob, .. } => {
-                Some(UncopiedFile {
-                    path: Path::new(OsStr::from_bytes(path)),
-                    size_bytes,
-                    mtime_ns: file.mtime_ns,
-                    blob,
-                })
-            }
+        self.input_sets.iter().flat_map(|set| &set.entries).filter_map(|entry| match entry.kind {
+            SnapshotEntryKind::File {
+                location: ContentLocation::InOriginalFile(ref path), size_bytes, blob, ..
+            } => Some(UncopiedFile {
+                path: Path::new(OsStr::from_bytes(path)),
+                size_bytes,
+                mtime_ns: entry.mtime_ns,
+                blob,
+            }),
             _ => None,
         })
     }
 
-    /// Describes a job's shared inputs for an agent. A local agent reads them in place.
-    pub fn listing(&self, job: JobId, root: &Path, batch_dir: &Path, is_local: bool) -> InputListing {
+    /// Builds the listing of a job's shared inputs that an agent receives. An agent on this machine reads the files in
+    /// place.
+    pub fn build_listing(&self, job: JobId, root: &Path, batch_dir: &Path, is_local_agent: bool) -> InputListing {
         let data_path: Arc<Path> = batch_dir.join(SNAPSHOT_DIR).join(DATA_FILE).into();
-        let mut listing = InputListingBuilder::default();
-        let store = VersionStore::new(batch_dir);
+        let mut builder = InputListingBuilder::default();
+        let version_store = VersionStore::new(batch_dir);
         for SnapshotEntry { task_path, mode, mtime_ns, kind } in
-            self.input_set_of(job).into_iter().flat_map(|set| &set.files)
+            self.input_set_of(job).into_iter().flat_map(|set| &set.entries)
         {
-            let entry = |kind| FileEntry { path: task_path.clone(), mode: *mode, mtime_ns: *mtime_ns, kind };
+            let to_file_entry = |kind| FileEntry { path: task_path.clone(), mode: *mode, mtime_ns: *mtime_ns, kind };
             let (kind, blob) = match kind {
                 SnapshotEntryKind::ImpliedDirectory => {
-                    listing.add_implied_directory(entry(FileEntryKind::Directory));
+                    builder.add_implied_directory(to_file_entry(FileEntryKind::Directory));
                     continue;
                 }
                 SnapshotEntryKind::Directory => (FileEntryKind::Directory, None),
                 SnapshotEntryKind::Symlink { target } => (FileEntryKind::Symlink { target: target.clone() }, None),
                 &SnapshotEntryKind::File { size_bytes, blob, ref location, .. } => {
-                    let (path, offset, store) = match location {
-                        ContentLocation::Stored(offset) => (Arc::clone(&data_path), *offset, None),
-                        ContentLocation::Original(path) => {
-                            (resolve_path(root, OsStr::from_bytes(path)).into(), 0, Some(store.clone()))
+                    let (path, offset, version_store) = match location {
+                        ContentLocation::InDataFile(offset) => (Arc::clone(&data_path), *offset, None),
+                        ContentLocation::InOriginalFile(path) => {
+                            (resolve_path(root, OsStr::from_bytes(path)).into(), 0, Some(version_store.clone()))
                         }
                     };
-                    let content = if is_local {
+                    let content = if is_local_agent {
                         ContentSource::LocalBlob { blob, path: path.as_os_str().as_bytes().to_vec(), offset }
                     } else {
-                        listing.add_source(blob, BlobSource { path, offset, size_bytes, stamp: None, store });
+                        builder.add_source(blob, BlobSource { path, offset, size_bytes, stamp: None, version_store });
                         ContentSource::Blob(blob)
                     };
                     (FileEntryKind::File { size_bytes, content }, Some(blob))
                 }
             };
-            listing.add(entry(kind), blob);
+            builder.add(to_file_entry(kind), blob);
         }
         InputListing {
             identity_aliases: self.input_set_of(job).map(|set| set.identity_aliases.clone()).unwrap_or_default(),
-            ..listing.finish()
+            ..builder.finish()
         }
     }
 }
@@ -228,8 +236,8 @@ fn read_checksummed<T: DeserializeOwned>(path: &Path) -> Option<T> {
     codec::decode_large(payload).ok()
 }
 
-/// Returns Titan's own directories, which may lie inside a project: the batch directory, its parent that holds all
-/// batches, and the caches.
+/// Returns Titan's own directories, which may lie inside a project: the batch directory, its parent (which holds all
+/// batches), and the cache directories.
 fn titan_directories(batch_dir: Option<&Path>) -> Vec<PathBuf> {
     let batch_dirs = batch_dir.into_iter().flat_map(|directory| directory.ancestors().take(2));
     batch_dirs.map(Path::to_owned).chain(titan_agent::cache::existing_dirs()).collect()

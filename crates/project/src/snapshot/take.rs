@@ -20,7 +20,7 @@ use titan_store::{create_private_dir_all, create_private_file, disk};
 
 use super::hash_cache::HashCache;
 use super::{
-    ContentLocation, DATA_FILE, InputSnapshot, MANIFEST_FILE, MAX_STORED_BYTES, SharedInputSet, SnapshotEntry,
+    ContentLocation, DATA_FILE, InputSnapshot, MANIFEST_FILE, MAX_SNAPSHOT_DATA_BYTES, SharedInputSet, SnapshotEntry,
     SnapshotEntryKind, titan_directories, write_checksummed,
 };
 use crate::files::InputError;
@@ -30,9 +30,10 @@ use crate::files::listing::{FileStamp, InputFile, InputFileKind};
 use crate::files::project::{self, SharedFiles};
 use crate::python::PythonDependencies;
 
-/// Maximum total size of the non-source files that are copied if the project exceeds [`MAX_STORED_BYTES`]. Users rarely
-/// edit such files, so copying more would only delay the start of each batch.
-const MAX_NON_SOURCE_BYTES: u64 = 2 << 20;
+/// Maximum total size of the non-source files that are copied, if the inputs as a whole exceed
+/// [`MAX_SNAPSHOT_DATA_BYTES`]. Users rarely edit non-source files, so copying more of them would only delay the start
+/// of each batch.
+const MAX_NON_SOURCE_DATA_BYTES: u64 = 2 << 20;
 /// Extensions of the files that users are likely to edit while a batch runs.
 const SOURCE_EXTENSIONS: [&str; 26] = [
     "py", "ipynb", "sh", "bash", "r", "jl", "m", "pl", "rb", "lua", "js", "ts", "c", "h", "cpp", "cu", "f90", "rs",
@@ -41,13 +42,14 @@ const SOURCE_EXTENSIONS: [&str; 26] = [
 
 /// Lists the shared inputs of one job. `batch_dir` is `None` if the batch directory has not been created yet.
 pub fn list_shared_inputs(batch: &Batch, job: &Job, batch_dir: Option<&Path>) -> Result<SharedFiles, InputError> {
-    let excludes = job.sync.as_ref().map(|sync| &sync.exclude[..]);
-    project::list(&batch.root, excludes, &job.shared_inputs, &titan_directories(batch_dir))
+    let exclude_patterns = job.sync.as_ref().map(|sync| &sync.exclude[..]);
+    project::list_shared_files(&batch.root, exclude_patterns, &job.shared_inputs, &titan_directories(batch_dir))
 }
 
 /// Takes a snapshot, replacing any earlier one.
 ///
-/// `on_listed` is called for each set of shared inputs, with the first job that uses it, before the files are read.
+/// `on_listed` is called once for each distinct set of shared inputs, after the set is listed and before its files are
+/// read. It receives the first job that uses the set.
 pub fn take(
     batch: &Batch,
     batch_dir: &Path,
@@ -55,34 +57,35 @@ pub fn take(
 ) -> Result<InputSnapshot, InputError> {
     let has_venv = batch.jobs.iter().any(|job| job.has_venv);
     let venv_key = if has_venv {
-        Some(PythonDependencies::read(&batch.root).map_err(InputError::Dependencies)?.key)
+        Some(PythonDependencies::read(&batch.root).map_err(InputError::UnreadablePythonDependencies)?.key)
     } else {
         None
     };
-    let mut input_sets: Vec<(Vec<JobId>, Vec<InputFile>)> = Vec::new();
+    // Each distinct set of shared inputs, as the jobs that declare it and the files that it consists of.
+    let mut listed_sets: Vec<(Vec<JobId>, Vec<InputFile>)> = Vec::new();
     for (job, job_id) in batch.jobs.iter().zip((0..).map(JobId)).filter(|(job, _)| job.has_shared_inputs()) {
         let has_same_inputs = |other: &Job| (&other.sync, &other.shared_inputs) == (&job.sync, &job.shared_inputs);
-        match input_sets.iter_mut().find(|(jobs, _)| has_same_inputs(&batch.jobs[jobs[0].0 as usize])) {
+        match listed_sets.iter_mut().find(|(jobs, _)| has_same_inputs(&batch.jobs[jobs[0].0 as usize])) {
             Some((jobs, _)) => jobs.push(job_id),
             None => {
                 let shared_files = list_shared_inputs(batch, job, Some(batch_dir))?;
                 on_listed(job, &shared_files);
-                input_sets.push((vec![job_id], shared_files.files));
+                listed_sets.push((vec![job_id], shared_files.files));
             }
         }
     }
     let staging_dir = batch_dir.join(SNAPSHOT_DIR).with_added_extension("new");
     let snapshot_dir = batch_dir.join(SNAPSHOT_DIR);
-    let cannot_store = |source| InputError::Snapshot { path: staging_dir.clone(), source };
+    let cannot_store = |source| InputError::SnapshotWriteFailed { path: staging_dir.clone(), source };
     let write_snapshot = || {
         create_private_dir_all(&staging_dir).map_err(cannot_store)?;
         let copied_files = copy_to_data_file(
-            input_sets.iter().flat_map(|(_, files)| files),
+            listed_sets.iter().flat_map(|(_, files)| files),
             &staging_dir.join(DATA_FILE),
             &cannot_store,
         )?;
         let snapshot = InputSnapshot {
-            input_sets: build_input_sets(input_sets, &copied_files, &batch.root)?,
+            input_sets: build_input_sets(listed_sets, &copied_files, &batch.root)?,
             venv_key,
             ..InputSnapshot::default()
         };
@@ -92,26 +95,27 @@ pub fn take(
     };
     let snapshot = write_snapshot().inspect_err(|_| drop(fs::remove_dir_all(&staging_dir)))?;
     if matches!(batch.kind, batch::BatchKind::File(_)) && batch.jobs.iter().any(|job| job.sync.is_some()) {
-        // `--reuse` needs the manifest after the snapshot directory has been deleted, so keep a copy outside it.
-        // Without the copy, later batches merely reuse fewer tasks.
+        // The snapshot directory is deleted eventually, but `--reuse` in later batches still needs the manifest. Keep a
+        // copy directly in the batch directory. If copying fails, later batches merely reuse fewer tasks.
         let _ = fs::copy(snapshot_dir.join(MANIFEST_FILE), batch_dir.join(MANIFEST_FILE));
     }
     // Flush to disk in the background. After a power failure, the checksums reveal any missing data.
-    let paths = [snapshot_dir.join(DATA_FILE), snapshot_dir.join(MANIFEST_FILE), snapshot_dir];
+    let paths_to_sync = [snapshot_dir.join(DATA_FILE), snapshot_dir.join(MANIFEST_FILE), snapshot_dir];
     let _ = std::thread::Builder::new()
         .name("snapshot".to_owned())
-        .spawn(move || paths.iter().try_for_each(|path| disk::sync(path)));
+        .spawn(move || paths_to_sync.iter().try_for_each(|path| disk::sync(path)));
     Ok(snapshot)
 }
 
-/// The offset in the data file, the length and the hash of each copied file.
+/// Maps the stamp (inode, size and change time) of each copied file to its offset in the data file, its length and its
+/// hash.
 type CopiedFiles = SortedMap<FileStamp, (u64, u64, BlobId)>;
 
-/// Copies as many files as the size limits allow into the data file at `path`. A file that is still growing, such as a
-/// log, is copied up to its current end.
+/// Copies as many files as the size limits allow into the data file. A file that is still growing, such as a log, is
+/// copied up to its current end.
 fn copy_to_data_file<'f>(
     files: impl Iterator<Item = &'f InputFile>,
-    path: &Path,
+    data_path: &Path,
     cannot_store: &dyn Fn(io::Error) -> InputError,
 ) -> Result<CopiedFiles, InputError> {
     let is_source_or_executable = |file: &InputFile| {
@@ -119,23 +123,23 @@ fn copy_to_data_file<'f>(
         file.mode & 0o100 != 0
             || SOURCE_EXTENSIONS.iter().any(|source_extension| extension.eq_ignore_ascii_case(source_extension))
     };
-    let regular_file_with_stamp =
+    let with_stamp_if_regular_file =
         |file: &'f InputFile| if let InputFileKind::File { stamp } = file.kind { Some((file, stamp)) } else { None };
-    let mut files: Vec<(&InputFile, FileStamp)> = files.filter_map(regular_file_with_stamp).collect();
-    // Copy empty files first: they cost nothing, and may be log files that this batch is about to write. Then copy
-    // source files, and then the others, each from smallest to largest.
+    let mut files: Vec<(&InputFile, FileStamp)> = files.filter_map(with_stamp_if_regular_file).collect();
+    // Copy empty files first: they take no space, and may be log files that this batch is about to write to. Then copy
+    // source files and executables, and finally all other files, each group from smallest to largest.
     titan_collections::sort_by_key(&mut files, |(file, stamp)| {
         (stamp.size_bytes > 0, !is_source_or_executable(file), stamp.size_bytes)
     });
-    let mut writer = BufWriter::new(create_private_file(path).map_err(cannot_store)?);
+    let mut writer = BufWriter::new(create_private_file(data_path).map_err(cannot_store)?);
     let mut offset = 0;
     let mut copied_files = CopiedFiles::new();
-    let all_files_fit = files.iter().map(|(_, stamp)| stamp.size_bytes).sum::<u64>() <= MAX_STORED_BYTES;
+    let all_files_fit = files.iter().map(|(_, stamp)| stamp.size_bytes).sum::<u64>() <= MAX_SNAPSHOT_DATA_BYTES;
     let mut non_source_bytes = 0;
     for (file, stamp) in files {
         non_source_bytes += if all_files_fit || is_source_or_executable(file) { 0 } else { stamp.size_bytes };
-        if offset + stamp.size_bytes > MAX_STORED_BYTES
-            || non_source_bytes > MAX_NON_SOURCE_BYTES
+        if offset + stamp.size_bytes > MAX_SNAPSHOT_DATA_BYTES
+            || non_source_bytes > MAX_NON_SOURCE_DATA_BYTES
             || copied_files.contains_key(&stamp)
         {
             continue;
@@ -150,7 +154,7 @@ fn copy_to_data_file<'f>(
 
 /// Builds the manifest's input sets, and hashes the files that have not been copied.
 fn build_input_sets(
-    input_sets: Vec<(Vec<JobId>, Vec<InputFile>)>,
+    listed_sets: Vec<(Vec<JobId>, Vec<InputFile>)>,
     copied_files: &CopiedFiles,
     root: &Path,
 ) -> Result<Vec<SharedInputSet>, InputError> {
@@ -161,7 +165,7 @@ fn build_input_sets(
             InputFileKind::Symlink { target } => SnapshotEntryKind::Symlink { target },
             InputFileKind::File { stamp } => match copied_files.get(&stamp) {
                 Some(&(offset, size_bytes, blob)) => {
-                    SnapshotEntryKind::File { size_bytes, blob, stamp, location: ContentLocation::Stored(offset) }
+                    SnapshotEntryKind::File { size_bytes, blob, stamp, location: ContentLocation::InDataFile(offset) }
                 }
                 None => {
                     let blob =
@@ -170,41 +174,45 @@ fn build_input_sets(
                         size_bytes: stamp.size_bytes,
                         blob,
                         stamp,
-                        location: ContentLocation::Original(local_path.into_os_string().into_vec()),
+                        location: ContentLocation::InOriginalFile(local_path.into_os_string().into_vec()),
                     }
                 }
             },
         };
         Ok(SnapshotEntry { task_path, mode, mtime_ns, kind })
     };
-    let needs_hash = |file: &InputFile| matches!(file.kind, InputFileKind::File { stamp } if !copied_files.contains_key(&stamp) && !hash_cache.contains(stamp));
+    let needs_hash = |file: &InputFile| match file.kind {
+        InputFileKind::File { stamp } => !copied_files.contains_key(&stamp) && !hash_cache.has_loaded_hash(stamp),
+        _ => false,
+    };
     let build_input_set = |(jobs, files): (Vec<JobId>, Vec<InputFile>)| {
-        let implied_entries = implied_directories(&files, root);
+        let implied_entries = implied_directory_entries(&files, root);
         // Use a dedicated pool, so that its threads exit once hashing is done.
         let pool = files.iter().any(needs_hash).then(|| rayon::ThreadPoolBuilder::new().build().ok()).flatten();
-        let files: Result<Vec<SnapshotEntry>, InputError> = match pool {
+        let entries: Result<Vec<SnapshotEntry>, InputError> = match pool {
             Some(pool) => pool.install(|| files.into_par_iter().map(build_entry).collect()),
             None => files.into_iter().map(build_entry).collect(),
         };
-        let mut files = files?;
-        files.extend(implied_entries);
-        files.sort_by(|a, b| a.task_path.cmp(&b.task_path));
-        Ok(SharedInputSet { jobs, files, identity_aliases: Vec::new() })
+        let mut entries = entries?;
+        entries.extend(implied_entries);
+        entries.sort_by(|a, b| a.task_path.cmp(&b.task_path));
+        Ok(SharedInputSet { jobs, entries, identity_aliases: Vec::new() })
     };
     let input_sets =
-        input_sets.into_iter().map(build_input_set).collect::<Result<Vec<SharedInputSet>, InputError>>()?;
+        listed_sets.into_iter().map(build_input_set).collect::<Result<Vec<SharedInputSet>, InputError>>()?;
     hash_cache.save();
     Ok(input_sets)
 }
 
-/// Describes the parent directories of `files` that are not themselves in `files`, which must be sorted by task path.
-fn implied_directories(files: &[InputFile], root: &Path) -> Vec<SnapshotEntry> {
+/// Returns entries for the parent directories that are missing from `files`, such as `data` if `files` holds only
+/// `data/a.csv`. `files` must be sorted by task path.
+fn implied_directory_entries(files: &[InputFile], root: &Path) -> Vec<SnapshotEntry> {
     let mut implied_dirs = ImpliedDirectories::default();
     for file in files {
         implied_dirs.add_parents(&file.task_path, &file.local_path);
     }
     let entries = implied_dirs
-        .describe(root, |task_path| files.binary_search_by(|file| file.task_path[..].cmp(task_path)).is_ok());
+        .into_entries(root, |task_path| files.binary_search_by(|file| file.task_path[..].cmp(task_path)).is_ok());
     let to_entry = |FileEntry { path, mode, mtime_ns, .. }| SnapshotEntry {
         task_path: path,
         mode,

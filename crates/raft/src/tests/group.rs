@@ -119,8 +119,10 @@ impl ReplicaEnvironment for TestReplicaHost {
     }
 }
 
-/// Forwards one direction of a connection. Once the link is blocked, this connection stays stalled even if the network
-/// heals, like a TCP connection after a long outage.
+/// Forwards one direction of a connection.
+///
+/// If a read completes while the link is blocked, forwarding stalls for [`TEST_TIMEOUT`] and then stops. It does not
+/// resume when the network heals, like a TCP connection after a long outage.
 async fn forward(
     network: &WatchCell<TestGroupNetwork>,
     from: ReplicaId,

@@ -153,7 +153,8 @@ pub(super) enum ParamError {
 /// the directories in `anchor`.
 ///
 /// If a file name contains placeholders, each task may read a different file. Each axis of the job's array is then
-/// expanded to a list with one value per task, and the lists are zipped. An extra axis holds each task's file contents.
+/// expanded to a list with one value per task, and the axes are *linked*: task `i` takes value `i` of every axis. An
+/// extra axis holds each task's file contents.
 pub(super) fn inline_param_files(job: &mut Job, anchor: Anchor<'_>) -> Result<(), ParamError> {
     let (RunSpec::KernelPerTask { kernel, options }, JobValues::Array(array)) = (&mut job.run, &mut job.values) else {
         return Ok(());

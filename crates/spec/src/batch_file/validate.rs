@@ -22,7 +22,7 @@ use super::dependency_graph::DependencyGraph;
 use super::{BatchFileContext, JobEntry, MAX_TASKS_WITHOUT_CONFIRMATION, requests};
 use crate::batch::{InputSpec, RunSpec, Workdir};
 use crate::glob;
-use crate::paths::{DeclaredInput, DeclaredOutput, has_anchor};
+use crate::paths::{DeclaredInput, DeclaredOutput, contains_slash_dot_slash};
 
 /// Maximum number of tasks per job whose files are checked. Any further tasks are skipped.
 const MAX_CHECKED_TASKS: u64 = 100_000;
@@ -47,8 +47,8 @@ pub(super) fn validate_and_sort(
     let base_dir = anchor.base_dir;
     entries.iter_mut().for_each(add_implied_dependencies);
     let has_remote_hosts = context.hosts.iter().any(|host| !host.is_local);
-    // Skip the file checks when resuming from a saved batch file: an input may have been deleted after the tasks that
-    // needed it have run.
+    // `legacy_file` is set only when resuming a batch that Titan 0.1.0 started, which requires parsing its saved batch
+    // file again. Skip the file checks then: an input may have been deleted after the tasks that needed it have run.
     let is_new_batch = context.legacy_file.is_none();
     for (job_index, entry) in entries.iter().enumerate() {
         requests::check_satisfiable(entry, &context.hosts, errors);
@@ -549,7 +549,7 @@ impl InputTemplate<'_> {
                 let to = to.expand_text(values, task_number);
                 let printable_path = printable(&String::from_utf8_lossy(&to));
                 // `to` is already a path in the task directory, so the `/./` marker that starts such a path is invalid.
-                if DeclaredInput::new(&to, false).is_err() || has_anchor(&to) {
+                if DeclaredInput::new(&to, false).is_err() || contains_slash_dot_slash(&to) {
                     return Err((
                         format!("'{printable_path}' is not a path inside the task directory"),
                         "use a relative path such as NAME or DIR/NAME".into(),

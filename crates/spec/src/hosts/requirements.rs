@@ -34,7 +34,8 @@ impl StaticHostInfo {
         let target_triple = if is_local { titan_platform::machine::target() } else { String::new() };
         let slots = match host.slots {
             Slots::Exactly(slots) => slots,
-            // The slot count is not known yet. It matters only if it exceeds the core count, so use 0.
+            // The slot count is not known yet. Tasks may request as many cores as the larger of the slot count and the
+            // core count, so with 0 slots the core count alone sets that limit.
             Slots::Cores | Slots::Jobs(_) => 0,
         };
         let capacity = WorkerCapacity {

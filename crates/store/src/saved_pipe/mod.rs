@@ -322,8 +322,8 @@ impl SavedPipe {
         }
     }
 
-    /// Returns `true` if this is a split pipe whose input was not cut short by a previous process. If reading values
-    /// from such a pipe fails, the data itself cannot be split, so supplying more input would not help.
+    /// Returns `true` if the pipe is split into chunks (`--pipe`), and its input was not cut short by a previous
+    /// process.
     pub fn is_split_and_not_truncated(&self) -> bool {
         matches!(self.0.framing, PipeFraming::Chunks { .. })
             && !matches!(self.lock().end_reason, Some(InputEndReason::Truncated))

@@ -189,7 +189,7 @@ impl SpoolWriter {
     pub fn finish_unchecked(&mut self, attempt: AttemptId) -> io::Result<bool> {
         let Some(partial) = self.partial_results.get(&attempt) else { return Ok(false) };
         let summary =
-            ResultSummary { size_bytes: partial.received_bytes, crc: partial.crc.clone().finalize(), compute_us: 0 };
+            ResultSummary { size_bytes: partial.received_bytes, crc: partial.crc.clone().finalize(), run_time_us: 0 };
         self.finish(attempt, summary).map_err(io::Error::from)
     }
 
@@ -276,7 +276,7 @@ mod tests {
     }
 
     fn summary(data: &[u8]) -> ResultSummary {
-        ResultSummary { size_bytes: data.len() as u64, crc: crc32fast::hash(data), compute_us: 0 }
+        ResultSummary { size_bytes: data.len() as u64, crc: crc32fast::hash(data), run_time_us: 0 }
     }
 
     #[test]
@@ -335,6 +335,7 @@ mod tests {
 
     #[test]
     fn other_process_can_read_all_unrecorded_results() {
+        // A result is "unrecorded" if it is in the spool, but the journal has not recorded the exit of its attempt.
         let temp_dir = tempfile::tempdir().unwrap();
         let spool = spool_in(&temp_dir);
         let max_result_bytes = 100_000;

@@ -49,6 +49,7 @@ pub(super) struct BlaTable {
 impl BlaTable {
     /// Builds the table for pixels that are within `max_offset` of the center and run for at most `max_iterations`.
     pub(super) fn new(orbit: &ReferenceOrbit, max_iterations: usize, max_offset: ScaledComplex) -> Self {
+        // The maximum |c| may be too small for one `f64`, so represent it as the product of two factors.
         let max_offset_factors = max_offset.max_norm_factors();
         let last_index = orbit.last_index().min(max_iterations);
         let (chunks, _) = orbit.points[1..last_index].as_chunks::<{ 1 << MIN_LEVEL }>();
@@ -114,9 +115,9 @@ impl BlaStep {
         let max_c_term = l1_norm(self.b) * max_offset_factors[0] * max_offset_factors[1];
         // Bound the two terms that the merged step omits: 2·Q₂·A₂·B₁·c·z and the z⁴ term. Subscript 1 refers to `self`,
         // and subscript 2 to `next`.
-        let next_curvature = l1_norm(next.q) * l1_norm(next.a);
+        let q2_a2_norm = l1_norm(next.q) * l1_norm(next.a);
         let q_norm = l1_norm(self.q);
-        let quartic_bound = next_curvature * (q_norm * q_norm + 2.0 * l1_norm(self.s))
+        let quartic_bound = q2_a2_norm * (q_norm * q_norm + 2.0 * l1_norm(self.s))
             + 3.0 * l1_norm(next.s) * l1_norm(next.a) * l1_norm(next.a) * q_norm;
         let next_radius = next.radius - max_c_term;
         let next_radius = if quartic_bound * next_radius * next_radius * next_radius <= MAX_RELATIVE_ERROR {
@@ -126,7 +127,7 @@ impl BlaStep {
         };
         let radius = (next_radius / l1_norm(self.a)).min(MAX_QUADRATIC_RATIO / (l1_norm(q) * l1_norm(a)));
         let is_usable = [a, b, q, s].into_iter().all(|coefficient| l1_norm(coefficient) < MAX_COEFFICIENT)
-            && 2.0 * next_curvature * max_c_term <= MAX_RELATIVE_ERROR;
+            && 2.0 * q2_a2_norm * max_c_term <= MAX_RELATIVE_ERROR;
         Self { a, b, q, s, radius: if is_usable { radius.min(self.radius).max(0.0) } else { 0.0 } }
     }
 }

@@ -148,7 +148,7 @@ impl SimCommand {
 
     fn into_completion(self, exit: CommandExit) -> AttemptCompletion {
         let wall_us = (self.started_at.elapsed().as_micros() as u64).max(1);
-        let summary = ResultSummary { size_bytes: self.sent_bytes, crc: self.crc.finalize(), compute_us: wall_us };
+        let summary = ResultSummary { size_bytes: self.sent_bytes, crc: self.crc.finalize(), run_time_us: wall_us };
         let (outcome, exit_code) = match exit {
             CommandExit::Success => (AttemptOutcome::Completed(summary), Some(0)),
             CommandExit::Failure => (

@@ -98,7 +98,7 @@ pub(crate) struct SimAgent {
     /// adopts the attempt, that is, asks to receive its output and outcome.
     unadopted_output: BTreeMap<AttemptId, Vec<u8>>,
     /// True if the manager may have marked the host as unhealthy. Cleared when the manager configures the agent or
-    /// assigns it a task.
+    /// assigns it a task, but only if their last contact is recent, because the message may have been delayed.
     may_be_marked_unhealthy: bool,
     exit_cause: Option<AgentExitCause>,
 }
@@ -321,7 +321,7 @@ impl SimAgent {
                         IncomingPayload::Bulk { stream: stream_id, data } => {
                             self.send_to_fetcher(FetchCommand::ChunkData { stream_id, data });
                         }
-                        IncomingPayload::Heartbeat => {}
+                        IncomingPayload::Empty => {}
                     }
                 }
             }

@@ -67,7 +67,7 @@ impl Oracle {
     /// Records a request to lift all pauses and drains, and returns the hosts that may need to be undrained.
     ///
     /// Returns `None` if no pause or drain was ever requested.
-    pub(crate) fn record_release_request(&self) -> Option<Vec<MachineId>> {
+    pub(crate) fn record_release_request_if_needed(&self) -> Option<Vec<MachineId>> {
         let controls = &mut lock(&self.history).controls;
         let drained_hosts: Vec<MachineId> =
             self.scenario.machines().filter(|machine| controls.may_be_drained(*machine)).collect();

@@ -54,8 +54,8 @@ struct OracleHistory {
     deliveries: BTreeMap<TaskId, DeliveryRecord>,
     /// The bytes printed for each task, across all processes.
     printed_output: BTreeMap<TaskId, Vec<u8>>,
-    /// The bytes printed after the most recent delivery.
-    unreported_stdout: Vec<u8>,
+    /// Printed bytes that are not attributed to a task yet. They belong to the next delivery that has output.
+    unattributed_stdout: Vec<u8>,
     /// True if a local disk fault may have lost Titan's record of what it has printed.
     may_reprint: bool,
     print_order: Vec<TaskId>,

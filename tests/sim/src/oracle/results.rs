@@ -128,7 +128,7 @@ impl Oracle {
         self.scenario.halt.is_some_and(|halt| match halt.condition {
             HaltCondition::Failed(minimum) => count_in_state(TaskLifecycle::Failed) >= minimum,
             HaltCondition::Completed(minimum) => count_in_state(TaskLifecycle::Completed) >= minimum,
-            HaltCondition::Finished(minimum) => {
+            HaltCondition::CompletedOrFailed(minimum) => {
                 count_in_state(TaskLifecycle::Completed) + count_in_state(TaskLifecycle::Failed) >= minimum
             }
             HaltCondition::FailedPercent(_) => unreachable!("no scenario halts at a percentage"),

@@ -10,7 +10,7 @@ use crate::outcome::OracleRule;
 impl Oracle {
     pub(crate) fn record_stdout(&self, bytes: &[u8]) {
         info!("printed {} bytes", bytes.len());
-        lock(&self.history).unreported_stdout.extend_from_slice(bytes);
+        lock(&self.history).unattributed_stdout.extend_from_slice(bytes);
     }
 
     /// Checks that the bytes printed after the previous task's report are the `output` of the task that is now
@@ -23,7 +23,7 @@ impl Oracle {
         }
         let mut history = lock(&self.history);
         let task = outcome.task;
-        let actual = std::mem::take(&mut history.unreported_stdout);
+        let actual = std::mem::take(&mut history.unattributed_stdout);
         let is_redelivery = history
             .deliveries
             .get(&task)
@@ -55,10 +55,10 @@ impl Oracle {
     /// Checks that the stdout of a finished batch does not end with a partial result.
     pub(super) fn check_stdout_complete(&self) {
         let history = lock(&self.history);
-        if !history.unreported_stdout.is_empty() {
+        if !history.unattributed_stdout.is_empty() {
             self.fail(
                 OracleRule::Stdout,
-                format!("the last {} bytes are only part of a result", history.unreported_stdout.len()),
+                format!("the last {} bytes are only part of a result", history.unattributed_stdout.len()),
             );
         }
     }

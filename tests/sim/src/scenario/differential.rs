@@ -100,7 +100,9 @@ impl SimScenario {
         }
         let (condition, trigger_failure_count) = match condition {
             HaltCondition::Completed(_) => (HaltCondition::Completed(completed_count as u64 + 1), 0),
-            HaltCondition::Finished(_) => (HaltCondition::Finished(completed_count as u64 + 1), rng.pick(&[0, 1])),
+            HaltCondition::CompletedOrFailed(_) => {
+                (HaltCondition::CompletedOrFailed(completed_count as u64 + 1), rng.pick(&[0, 1]))
+            }
             HaltCondition::Failed(_) | HaltCondition::FailedPercent(_) => (HaltCondition::Failed(1), 1),
         };
         job.tasks[completed_count].barrier = Some(StartBarrier::AttemptsStarted(started_count));

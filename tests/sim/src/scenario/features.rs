@@ -14,7 +14,8 @@ const MAX_TASKS_PER_JOB: usize = 14;
 
 impl SimScenario {
     pub(super) fn add_features(&mut self, rng: &mut SeededRng) {
-        // A batch with a single job sometimes reads chunks of its input, or gets a service to depend on.
+        // If the batch has a single job, sometimes make that job read its input in chunks, or add a service on which
+        // the job depends.
         match &mut self.jobs[..] {
             [job] if job.kind != JobKind::Service && rng.percent_chance(35) => {
                 job.source = rng.pick(&[ValueSource::FileChunks, ValueSource::PipeChunks]);
@@ -40,7 +41,7 @@ impl SimScenario {
             let condition = rng.pick(&[
                 HaltCondition::Failed(1),
                 HaltCondition::Completed(halt_threshold),
-                HaltCondition::Finished(halt_threshold),
+                HaltCondition::CompletedOrFailed(halt_threshold),
             ]);
             self.halt = Some(HaltPolicy { is_immediate: rng.percent_chance(30), condition });
         }

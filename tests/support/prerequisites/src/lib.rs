@@ -37,7 +37,7 @@ pub fn require(is_met: bool, requirement: &str) -> bool {
 
 /// Returns `true` if all `programs` are installed. Otherwise, reports the test as skipped.
 #[must_use]
-pub fn has_programs(programs: &[&str]) -> bool {
+pub fn require_programs(programs: &[&str]) -> bool {
     let missing: Vec<&str> = programs.iter().copied().filter(|program| find_program(program).is_none()).collect();
     let mut packages: Vec<&str> = missing.iter().copied().map(debian_package).collect();
     packages.dedup();
@@ -46,7 +46,7 @@ pub fn has_programs(programs: &[&str]) -> bool {
 
 /// Returns `true` if the test runs as root. Otherwise, reports the test as skipped.
 #[must_use]
-pub fn is_root() -> bool {
+pub fn require_root() -> bool {
     require(fs::metadata("/proc/self").is_ok_and(|metadata| metadata.uid() == 0), "root")
 }
 
@@ -54,8 +54,8 @@ pub fn is_root() -> bool {
 ///
 /// Containers and some distributions do not allow creating namespaces.
 #[must_use]
-pub fn can_unshare(options: &[&str], script: &str) -> bool {
-    if !has_programs(&["unshare"]) {
+pub fn require_unshare(options: &[&str], script: &str) -> bool {
+    if !require_programs(&["unshare"]) {
         return false;
     }
     let mut command = Command::new("unshare");

@@ -1,6 +1,6 @@
 //! The assertions that every fault case runs after its batch has finished.
 
-use super::batch::MARKER_DIR;
+use super::batch::TEST_FILES_DIR;
 use super::{ExpectedRecovery, FaultRun, TestWorkload, TimeoutProfile};
 use crate::test_cluster::{CLEANUP_TIMEOUT, SHORT_LEASE};
 use serde_json::Value;
@@ -67,7 +67,7 @@ impl FaultRun {
     pub fn start_counts(&self) -> BTreeMap<u64, u64> {
         let mut counts = BTreeMap::new();
         for host in self.running_hosts() {
-            let output = host.exec(&format!("cd {MARKER_DIR} && wc -l [0-9]*"));
+            let output = host.exec(&format!("cd {TEST_FILES_DIR} && wc -l [0-9]*"));
             for line in String::from_utf8_lossy(&output.stdout).lines() {
                 if let Some((count, Ok(task))) =
                     line.trim().split_once(' ').map(|(count, file_name)| (count, file_name.parse::<u64>()))
@@ -98,7 +98,7 @@ impl FaultRun {
     fn assert_no_leftovers(&self) {
         (self.case.after_batch)(self);
         for host in self.running_hosts() {
-            host.exec(&format!("rm -rf {MARKER_DIR}"));
+            host.exec(&format!("rm -rf {TEST_FILES_DIR}"));
         }
         let lease_duration =
             if self.case.timeouts == TimeoutProfile::ShortLease { SHORT_LEASE } else { Duration::ZERO };

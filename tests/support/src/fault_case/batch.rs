@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 /// - `go` is the gate file, which unblocks the tasks.
 /// - `end` is a second gate file, which some cases use to block the last tile.
 /// - A marker file, named after a command task's input value, gets one line each time that the task starts.
-pub const MARKER_DIR: &str = "/run/matrix";
+pub const TEST_FILES_DIR: &str = "/run/matrix";
 /// Number of tasks in the command workload.
 pub const COMMAND_TASK_COUNT: usize = 16;
 /// Number of tasks at the start of a batch that do not wait for the gate file.
@@ -45,7 +45,7 @@ pub struct TestBatch {
 impl TestBatch {
     pub(super) fn new(cluster: &TestCluster, case: &FaultCase, workload: TestWorkload) -> Self {
         // Make the agents block each tile from number `UNBLOCKED_TASK_COUNT` on, until the gate file exists.
-        let agent_faults = format!("block:{UNBLOCKED_TASK_COUNT}..:{MARKER_DIR}/go");
+        let agent_faults = format!("block:{UNBLOCKED_TASK_COUNT}..:{TEST_FILES_DIR}/go");
         let cluster_file = case.timeouts.apply((case.create_cluster_file)(cluster, &agent_faults));
         let cluster_file_path = cluster.write_cluster_file(&cluster_file);
         let results_path = cluster.unique_work_path("out");
@@ -85,10 +85,11 @@ impl TestWorkload {
         args.extend(["--cluster".into(), cluster_file_path.into()]);
         args.extend(case.extra_args.iter().map(Into::into));
         if self == Self::Command {
-            let wait_for_gate =
-                format!("test {{}} -le {UNBLOCKED_TASK_COUNT} || until test -e {MARKER_DIR}/go; do sleep 0.1; done");
+            let wait_for_gate = format!(
+                "test {{}} -le {UNBLOCKED_TASK_COUNT} || until test -e {TEST_FILES_DIR}/go; do sleep 0.1; done"
+            );
             let script = format!(
-                "{}; echo $$ >> {MARKER_DIR}/{{}}; {wait_for_gate}; {}; {}",
+                "{}; echo $$ >> {TEST_FILES_DIR}/{{}}; {wait_for_gate}; {}; {}",
                 case.task_prologue, case.after_unblock_script, case.task_script
             );
             args.extend(["-s".into(), script.into(), "-a".into(), write_values_file(cluster).into()]);

@@ -1,7 +1,7 @@
 //! The state of a running fault case, and the operations that a case uses to inject its fault and wait for recovery.
 
 use super::{ExpectedRecovery, FaultCase, TestWorkload};
-use crate::fault_case::batch::{MARKER_DIR, TestBatch, UNBLOCKED_TASK_COUNT};
+use crate::fault_case::batch::{TEST_FILES_DIR, TestBatch, UNBLOCKED_TASK_COUNT};
 use crate::test_cluster::{BatchProcess, BatchProcessOutput, StderrEventLog, TestCluster};
 use crate::test_env::{ProcessOutput, WAIT_TIMEOUT};
 use crate::testbed::{ProcessInfo, Signal, TestHost, wait_until};
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// Number of slots per host in the generated cluster files.
 const SLOTS_PER_HOST: usize = 2;
 /// The suffix that identifies an agent's command line. The agent's parent, the watcher, appends it.
-pub const AGENT_PATTERN: &str = " watched";
+pub const AGENT_COMMAND_SUFFIX: &str = " watched";
 
 /// One execution of a [`FaultCase`]: the cluster and the batch that runs on it.
 pub struct FaultRun {
@@ -41,8 +41,7 @@ pub struct FaultRun {
 pub(super) struct InjectedFault {
     /// The time from which `recovery_time` is measured.
     timer_start: Instant,
-    /// Whether the recovery timer has been restarted since the fault was injected.
-    is_timer_restarted: bool,
+    was_timer_restarted_after_fault: bool,
     /// The tasks that were running on each affected host.
     pub(super) running_tasks: BTreeMap<&'static str, Vec<u64>>,
     /// The agent processes on each affected host.
@@ -55,7 +54,7 @@ impl InjectedFault {
     fn new() -> Self {
         Self {
             timer_start: Instant::now(),
-            is_timer_restarted: false,
+            was_timer_restarted_after_fault: false,
             running_tasks: BTreeMap::new(),
             agents: BTreeMap::new(),
             recovery_time: None,
@@ -80,7 +79,7 @@ impl FaultRun {
             event_history: String::new(),
             titan_process_count: 0,
         };
-        run.running_hosts().iter().for_each(|host| create_marker_dir(host));
+        run.running_hosts().iter().for_each(|host| create_test_files_dir(host));
         run.spawn_titan(&args);
         run
     }
@@ -139,7 +138,7 @@ impl FaultRun {
     }
 
     /// Waits until at least one task has completed, and all slots of the affected hosts are occupied by tasks that are
-    /// blocked on the gate file in [`MARKER_DIR`].
+    /// blocked on the gate file in [`TEST_FILES_DIR`].
     #[track_caller]
     pub fn wait_until_midway(&mut self) {
         let affected_hosts = self.case.affected_hosts;
@@ -176,19 +175,20 @@ impl FaultRun {
         }
         self.fault.agents = affected_hosts.iter().map(|host| (*host, self.agent_processes(host))).collect();
         self.restart_recovery_timer();
-        self.fault.is_timer_restarted = false;
+        // The fault has not been injected yet, so this start of the timer does not count as a restart.
+        self.fault.was_timer_restarted_after_fault = false;
     }
 
     /// Restarts the recovery timer. Call this right after injecting or reverting the fault.
     pub fn restart_recovery_timer(&mut self) {
         self.fault.timer_start = Instant::now();
         self.fault.recovery_time = None;
-        self.fault.is_timer_restarted = true;
+        self.fault.was_timer_restarted_after_fault = true;
     }
 
-    /// Restarts the recovery timer, unless the case has already restarted it or has already recovered.
-    pub fn ensure_recovery_timer_restarted(&mut self) {
-        if !self.fault.is_timer_restarted && self.fault.recovery_time.is_none() {
+    /// Restarts the recovery timer, unless it was already restarted after the fault or the batch has already recovered.
+    pub fn restart_recovery_timer_if_needed(&mut self) {
+        if !self.fault.was_timer_restarted_after_fault && self.fault.recovery_time.is_none() {
             self.restart_recovery_timer();
         }
     }
@@ -203,14 +203,14 @@ impl FaultRun {
     /// Returns the agent processes on a host.
     pub fn agent_processes(&self, host_name: &str) -> Vec<ProcessInfo> {
         let mut processes = self.host(host_name).processes();
-        processes.retain(|process| process.command_line().ends_with(AGENT_PATTERN));
+        processes.retain(|process| process.command_line().ends_with(AGENT_COMMAND_SUFFIX));
         processes
     }
 
-    /// Unblocks all tasks on all running hosts, by creating both gate files in [`MARKER_DIR`].
+    /// Unblocks all tasks on all running hosts, by creating both gate files in [`TEST_FILES_DIR`].
     pub fn unblock_tasks(&self) {
         for host in self.running_hosts() {
-            host.exec(&format!("mkdir -p -m 777 {MARKER_DIR}; touch {MARKER_DIR}/go {MARKER_DIR}/end"));
+            host.exec(&format!("mkdir -p -m 777 {TEST_FILES_DIR}; touch {TEST_FILES_DIR}/go {TEST_FILES_DIR}/end"));
         }
     }
 
@@ -345,12 +345,12 @@ fn blocked_tasks_on(events: &StderrEventLog, host_name: &str) -> Vec<u64> {
     events.tasks_running_on(host_name).into_iter().filter(|task| *task >= UNBLOCKED_TASK_COUNT).collect()
 }
 
-/// Creates [`MARKER_DIR`] on `host`.
-pub fn create_marker_dir(host: &TestHost) {
-    host.exec(&format!("mkdir -p -m 777 {MARKER_DIR}"));
+/// Creates [`TEST_FILES_DIR`] on `host`.
+pub fn create_test_files_dir(host: &TestHost) {
+    host.exec(&format!("mkdir -p -m 777 {TEST_FILES_DIR}"));
 }
 
 /// Unblocks the tasks on `host`, except a tile that waits for the second gate file, `end`.
 pub fn unblock_tasks_on(host: &TestHost) {
-    host.exec(&format!("mkdir -p -m 777 {MARKER_DIR}; touch {MARKER_DIR}/go"));
+    host.exec(&format!("mkdir -p -m 777 {TEST_FILES_DIR}; touch {TEST_FILES_DIR}/go"));
 }

@@ -136,7 +136,7 @@ impl FaultCase {
         let mut run = FaultRun::start(self, workload);
         run.wait_until_midway();
         (self.inject_fault)(&mut run);
-        run.ensure_recovery_timer_restarted();
+        run.restart_recovery_timer_if_needed();
         run.wait_for_recovery();
         println!("recovered after {:.1} s", run.finish_and_verify().as_secs_f64());
     }
@@ -172,6 +172,6 @@ pub fn ssh_cluster_file(cluster: &TestCluster, agent_faults: &str) -> ClusterFil
 fn cluster_file_with_last_tile_blocked(cluster: &TestCluster, agent_faults: &str) -> ClusterFileBuilder {
     ssh_cluster_file(
         cluster,
-        &format!("{agent_faults},block:{}:{}/end", TestWorkload::Kernel.task_count() - 1, batch::MARKER_DIR),
+        &format!("{agent_faults},block:{}:{}/end", TestWorkload::Kernel.task_count() - 1, batch::TEST_FILES_DIR),
     )
 }

@@ -27,7 +27,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
-use titan_prerequisites::{can_unshare, has_programs, is_root};
+use titan_prerequisites::{require_programs, require_root, require_unshare};
 
 use crate::failure_report;
 use crate::program::titan_path;
@@ -199,7 +199,7 @@ impl TestEnv {
     /// skipped.
     #[track_caller]
     pub fn run_sh_with_small_disk(&self, mount_point: &str, size_bytes: u64, script: &str) -> Option<ProcessOutput> {
-        if !(is_root() && has_programs(&["mount"]) && can_unshare(&["-m"], "mount -t tmpfs none /tmp")) {
+        if !(require_root() && require_programs(&["mount"]) && require_unshare(&["-m"], "mount -t tmpfs none /tmp")) {
             return None;
         }
         let mount_script =

@@ -23,7 +23,7 @@ pub struct OtherUserEnv {
 impl OtherUserEnv {
     /// Creates an environment owned by `uid`. Returns `None` if the test is skipped because it does not run as root.
     pub fn create(uid: u32) -> Option<Self> {
-        if !titan_prerequisites::is_root() {
+        if !titan_prerequisites::require_root() {
             return None;
         }
         let env = TestEnv::new();

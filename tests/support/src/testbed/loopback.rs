@@ -60,7 +60,7 @@ impl LoopbackSshd {
     /// Returns `true` if OpenSSH is not installed. In that case, the test is reported as skipped and must return early.
     #[must_use]
     pub fn should_skip() -> bool {
-        !titan_prerequisites::has_programs(&["sshd", "ssh", "ssh-keygen"])
+        !titan_prerequisites::require_programs(&["sshd", "ssh", "ssh-keygen"])
     }
 
     /// Starts an sshd and waits until it accepts connections.

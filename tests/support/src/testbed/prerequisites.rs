@@ -1,6 +1,6 @@
 //! Checks whether this machine can run a testbed.
 
-use titan_prerequisites::{can_unshare, has_programs, is_root};
+use titan_prerequisites::{require_programs, require_root, require_unshare};
 
 const REQUIRED_PROGRAMS: [&str; 9] = ["sshd", "ssh", "ssh-keygen", "ip", "bridge", "tc", "nsenter", "setpriv", "mount"];
 
@@ -12,7 +12,7 @@ const PROBE_SCRIPT: &str =
 /// early.
 #[must_use]
 pub fn should_skip() -> bool {
-    !(is_root()
-        && has_programs(&REQUIRED_PROGRAMS)
-        && can_unshare(&["-m", "-u", "-i", "-n", "-p", "-f", "--kill-child"], PROBE_SCRIPT))
+    !(require_root()
+        && require_programs(&REQUIRED_PROGRAMS)
+        && require_unshare(&["-m", "-u", "-i", "-n", "-p", "-f", "--kill-child"], PROBE_SCRIPT))
 }

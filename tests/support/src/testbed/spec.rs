@@ -28,7 +28,7 @@ impl LoginShell {
         let shells = [Self::Bash, Self::Dash, Self::Zsh, Self::Fish, Self::Tcsh];
         shells
             .into_iter()
-            .filter(|shell| titan_prerequisites::has_programs(&[&format!("{shell:?}").to_lowercase()]))
+            .filter(|shell| titan_prerequisites::require_programs(&[&format!("{shell:?}").to_lowercase()]))
             .collect()
     }
 

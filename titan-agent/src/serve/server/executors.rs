@@ -98,8 +98,10 @@ impl Executors {
             TaskPayload::Command(command) => {
                 self.commands.start(AttemptKey { task, attempt }, attempt_count, *command, inputs, waits_for_slot)?;
             }
-            TaskPayload::JobKernel => self.kernels.start(attempt, task.job, task.index, None),
-            TaskPayload::KernelRun { params, index } => self.kernels.start(attempt, task.job, index, Some(&params)),
+            TaskPayload::Kernel => self.kernels.start(attempt, task.job, task.index, None),
+            TaskPayload::KernelWithParams { params, index } => {
+                self.kernels.start(attempt, task.job, index, Some(&params));
+            }
         }
         Ok(())
     }

@@ -116,7 +116,7 @@ mod tests {
     }
 
     fn kernel_task(number: u32) -> PendingStart {
-        pending_start(number, 1, TaskPayload::JobKernel)
+        pending_start(number, 1, TaskPayload::Kernel)
     }
 
     fn command_task(number: u32) -> PendingStart {

@@ -84,7 +84,7 @@ impl AgentServer {
                         self.send_to_fetcher(FetchCommand::ChunkData { stream_id, data });
                         continue;
                     }
-                    IncomingPayload::Heartbeat => continue,
+                    IncomingPayload::Empty => continue,
                 },
             };
             self.drive_agent(event)?;

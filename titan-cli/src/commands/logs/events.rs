@@ -210,7 +210,7 @@ impl EventDecoder {
                 outcome: TaskOutcome { task, state, host, reason, process, .. },
                 summary,
             } => {
-                let wall_us = process.map(|process| process.wall_us).or(summary.map(|summary| summary.compute_us));
+                let wall_us = process.map(|process| process.wall_us).or(summary.map(|summary| summary.run_time_us));
                 let wall_time = wall_us.filter(|_| *state == TaskLifecycle::Completed).map(Duration::from_micros);
                 let (legacy_kind, mut description) = match state {
                     TaskLifecycle::Completed => ("COMPLETED", "COMPLETED".to_owned()),

@@ -121,7 +121,7 @@ fn join_quoted_quotes_only_unsafe_args() {
 
 /// The shells to test with. A shell that is not installed is omitted, and reported as a skipped prerequisite.
 static SHELLS: std::sync::LazyLock<Vec<&str>> = std::sync::LazyLock::new(|| {
-    ["sh", "dash", "bash"].into_iter().filter(|shell| titan_prerequisites::has_programs(&[shell])).collect()
+    ["sh", "dash", "bash"].into_iter().filter(|shell| titan_prerequisites::require_programs(&[shell])).collect()
 });
 
 /// Runs `script` in a temporary directory. Returns its stdout, and whether an injected command created the file

@@ -48,7 +48,8 @@ impl SlurmScheduler {
         Self { host_name: host.name.clone(), node_config: node.clone(), submit_host }
     }
 
-    /// Returns the name of this host's job, which lets a later manager find it.
+    /// Returns the name of this host's Slurm job. The name depends only on the batch and the host, so another Titan
+    /// process that takes over the batch can find the job.
     fn job_name(&self, context: &LaunchContext) -> String {
         format!("titan-{}-{}", context.batch_id, self.host_name)
     }

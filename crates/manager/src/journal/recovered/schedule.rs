@@ -112,7 +112,7 @@ impl RecoveredSchedule {
                 }
             }
             ManagerRecord::TaskFinished { outcome, summary } => {
-                self.apply_outcome(outcome, summary.map_or(0, |summary| summary.compute_us));
+                self.apply_outcome(outcome, summary.map_or(0, |summary| summary.run_time_us));
             }
             _ => {}
         }
@@ -153,7 +153,7 @@ impl RecoveredSchedule {
         }
     }
 
-    fn apply_outcome(&mut self, &TaskOutcome { task, state, .. }: &TaskOutcome, compute_us: u64) {
+    fn apply_outcome(&mut self, &TaskOutcome { task, state, .. }: &TaskOutcome, run_time_us: u64) {
         // A task that was cancelled by an interruption runs again on resume, so its retry state is retained.
         if state != TaskLifecycle::Cancelled {
             self.retries.remove(&task);
@@ -165,8 +165,8 @@ impl RecoveredSchedule {
         if state == TaskLifecycle::Failed {
             self.first_failed_index.entry(task.job).or_insert_with(|| task.index);
         }
-        if compute_us > 0 {
-            self.durations.entry(task.job).or_default().record(Duration::from_micros(compute_us));
+        if run_time_us > 0 {
+            self.durations.entry(task.job).or_default().record(Duration::from_micros(run_time_us));
         }
         if let Some(service) = self.services.get_mut(&task.job) {
             service.endpoints.remove(&task.index);

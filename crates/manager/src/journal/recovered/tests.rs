@@ -42,7 +42,7 @@ fn task_finished(state: TaskLifecycle) -> JournalEntry {
 }
 
 fn accepted_result() -> AcceptedResult {
-    let summary = ResultSummary { size_bytes: 1, crc: 2, compute_us: 3 };
+    let summary = ResultSummary { size_bytes: 1, crc: 2, run_time_us: 3 };
     let attempt = AttemptId { epoch: Epoch(1), number: 1 };
     AcceptedResult { task: TASK, attempt, host: HostId(0), process: None, summary }
 }
@@ -95,8 +95,9 @@ fn next_manager_commits_accepted_result() {
 
 #[test]
 fn reused_result_is_partial_until_task_finishes() {
-    // A result that is reused from another batch has no run time.
-    let empty_summary = ResultSummary { size_bytes: 0, crc: 0, compute_us: 0 };
+    // A task that reuses the result of another batch is "partially reused" until the journal records that it has
+    // finished. A reused result is recognized by having no run time.
+    let empty_summary = ResultSummary { size_bytes: 0, crc: 0, run_time_us: 0 };
     let reuse = record(ManagerRecord::ResultAccepted(AcceptedResult { summary: empty_summary, ..accepted_result() }));
     assert_eq!(recover(std::slice::from_ref(&reuse)).partially_reused_tasks(), [TASK]);
     assert_eq!(recover(&[reuse, task_finished(TaskLifecycle::Completed)]).partially_reused_tasks(), []);

@@ -233,7 +233,7 @@ fn worker_session_survives_arbitrary_frames() {
                     attempt: arbitrary_attempt(),
                     task: task(0),
                     attempt_count: 1,
-                    payload: TaskPayload::JobKernel,
+                    payload: TaskPayload::Kernel,
                 },
                 _ => arbitrary::value(),
             };

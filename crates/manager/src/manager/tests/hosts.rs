@@ -210,7 +210,8 @@ fn host_wait_timeout_cancels_tasks_and_closes_unresponsive_sessions() {
 
 #[test]
 fn initial_host_wait_lasts_until_launch_fails() {
-    let config = ManagerConfig { waits_for_initial_hosts: true, ..config_with_host_wait_timeout(secs(60)) };
+    let config =
+        ManagerConfig { waits_for_initially_unreachable_hosts: true, ..config_with_host_wait_timeout(secs(60)) };
     let mut harness = ManagerHarness::with_config(config);
     harness.launch_host(HOST_1).submit_tasks(1).advance(secs(90));
     assert_eq!(harness.completion(), None, "the timeout does not interrupt a launch in progress");
@@ -273,8 +274,11 @@ fn worker_joining_after_host_wait_timeout_gets_tasks() {
 
 #[test]
 fn waiting_for_min_workers_times_out() {
-    let config =
-        ManagerConfig { waits_for_initial_hosts: true, min_workers: 2, ..config_with_host_wait_timeout(secs(60)) };
+    let config = ManagerConfig {
+        waits_for_initially_unreachable_hosts: true,
+        min_workers: 2,
+        ..config_with_host_wait_timeout(secs(60))
+    };
     let mut harness = ManagerHarness::with_config(config);
     harness
         .launch_host(HOST_1)

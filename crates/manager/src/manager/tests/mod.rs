@@ -68,7 +68,7 @@ const TICK_INTERVAL: Duration = secs(5);
 const UNHEALTHY_TIMEOUT: Duration = secs(30);
 
 /// The result of every successful attempt. The values are arbitrary.
-const RESULT_SUMMARY: ResultSummary = ResultSummary { size_bytes: 1, crc: 2, compute_us: 3 };
+const RESULT_SUMMARY: ResultSummary = ResultSummary { size_bytes: 1, crc: 2, run_time_us: 3 };
 
 // Default field values for an expected `BatchCompletion`, one set per finish reason. All task counts are zero, and
 // tests override them: `BatchCompletion { completed: 2, ..DONE_DEFAULTS }`.

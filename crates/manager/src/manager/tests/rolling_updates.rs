@@ -145,7 +145,8 @@ fn setup_failure_on_every_host_only_stops_update() {
 
 #[test]
 fn suspended_replica_fails_when_no_other_replica_remains() {
-    // A replica that has no retries left during an update is suspended: it waits for the next update instead of failing.
+    // A replica that has no retries left during an update is suspended: it waits for the next update instead of
+    // failing.
     let mut harness = start_update(web_service());
     harness.fail(WORKER_1, attempt(4), "exit 1").fail(WORKER_2, attempt(2), "exit 2");
     harness.fail(WORKER_3, attempt(3), "exit 2");

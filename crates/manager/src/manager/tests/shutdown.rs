@@ -60,7 +60,7 @@ fn halt_on_finished_count_succeeds_only_without_failures() {
     for (outcome, expected) in
         [(success(), HALTED_WITH_SUCCESS_DEFAULTS), (AttemptOutcome::failed("no"), HALTED_WITH_FAILURE_DEFAULTS)]
     {
-        let mut harness = ManagerHarness::with_config(halt_now_config(HaltCondition::Finished(1)));
+        let mut harness = ManagerHarness::with_config(halt_now_config(HaltCondition::CompletedOrFailed(1)));
         harness.submit(job_without_retries(TaskCount(1))).submit_tasks(3).join(WORKER_1, SlotCount(1)).finish(
             WORKER_1,
             attempt(1),

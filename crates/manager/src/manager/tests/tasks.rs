@@ -221,7 +221,7 @@ fn attempt_count_includes_lost_attempts() {
         "no",
     );
     let expected_start =
-        ToAgent::Start { attempt: attempt(3), task: task(0), attempt_count: 3, payload: TaskPayload::JobKernel };
+        ToAgent::Start { attempt: attempt(3), task: task(0), attempt_count: 3, payload: TaskPayload::Kernel };
     assert!(harness.has_sent(&expected_start), "{:?}", harness.effects);
 }
 
@@ -234,7 +234,7 @@ fn attempt_count_excludes_recalled_attempts() {
         .join(WORKER_2, SlotCount(1))
         .confirm_recall(WORKER_1, attempt(2));
     let expected_start =
-        ToAgent::Start { attempt: attempt(3), task: task(1), attempt_count: 1, payload: TaskPayload::JobKernel };
+        ToAgent::Start { attempt: attempt(3), task: task(1), attempt_count: 1, payload: TaskPayload::Kernel };
     assert!(harness.has_sent(&expected_start), "{:?}", harness.effects);
 }
 

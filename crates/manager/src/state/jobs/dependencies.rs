@@ -29,7 +29,7 @@ pub(crate) struct DependentJob {
     pub(crate) allows_failure: bool,
 }
 
-/// A consequence of a task's finishing that may unblock or cancel dependent tasks.
+/// An event that may unblock or cancel dependent tasks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum FinishEvent {
     /// A task has reached a final state.

@@ -11,31 +11,34 @@ use titan_proto::files::time_from_unix_nanos;
 use titan_spec::paths::DeclaredOutput;
 use titan_store::disk::sync_parent_dirs;
 
-use super::{EntryDestination, ReceivedEntry, ResultUnpacker, local_prefix_len};
+use super::{EntryDestination, ResultUnpacker, UnpackedEntry, local_prefix_len};
 use crate::commit::modes::{DirectoryMode, PERMISSION_BITS};
 use crate::commit::{OutputDeclaration, follow_symlink};
 
 impl ResultUnpacker<'_> {
-    /// Creates the directories that `path` needs, and returns its destination.
+    /// Creates the directories that the output at `local_path` needs, and returns its destination.
     ///
-    /// `declared_path` is the part of `path` that the user declared as an output. Within that part, symlinks are
-    /// followed, and a file of the wrong type is an error. Below it, a file of the wrong type makes the destination
-    /// [`EntryDestination::Blocked`]. So does a symlink in place of a directory, because a host may have created the
-    /// symlink and it could point anywhere.
+    /// `declared_path` is the leading part of `local_path` that the user declared. For example, with `-o out/logs`, the
+    /// output `out/logs/run/a.txt` has the declared path `out/logs`.
+    ///
+    /// - In the declared part (`out` and `logs`), symlinks are followed, and a file of the wrong type is an error.
+    /// - Below it (`run` and `a.txt`), a file of the wrong type makes the destination [`EntryDestination::Blocked`]. So
+    ///   does a symlink in place of a directory, because a host may have created the symlink and it could point
+    ///   anywhere.
     pub(super) fn prepare_destination(
         &mut self,
-        path: &Path,
+        local_path: &Path,
         declared_path: &Path,
         content: CommittedContent,
     ) -> io::Result<EntryDestination> {
         let root = &self.committer.project.root;
-        let resolved_path = resolve_path(root, path);
+        let resolved_path = resolve_path(root, local_path);
         let declared_path = resolve_path(root, declared_path);
         let blocked_by = |obstacle_path: &Path, obstacle_kind: &str| {
             let reason = match obstacle_path.strip_prefix(root).unwrap_or(obstacle_path) {
                 _ if obstacle_path == resolved_path => format!("{obstacle_kind} with that name already exists"),
-                parent if obstacle_path.is_symlink() => format!("{} is a symlink", parent.display()),
-                parent => format!("{} is not a directory", parent.display()),
+                display_path if obstacle_path.is_symlink() => format!("{} is a symlink", display_path.display()),
+                display_path => format!("{} is not a directory", display_path.display()),
             };
             if declared_path.starts_with(obstacle_path) {
                 Err(io::Error::other(reason))
@@ -65,7 +68,7 @@ impl ResultUnpacker<'_> {
             Ok(metadata) if metadata.is_dir() => blocked_by(&resolved_path, "a directory"),
             Ok(metadata) if metadata.is_symlink() && resolved_path == declared_path && !content.is_symlink() => {
                 // If the symlink was an input, the task replaced it deliberately. Otherwise, write to its target.
-                let was_input_symlink = self.input_symlink_hash(path).is_some();
+                let was_input_symlink = self.input_symlink_hash(local_path).is_some();
                 Ok(EntryDestination::Local(if was_input_symlink {
                     resolved_path
                 } else {
@@ -76,78 +79,85 @@ impl ResultUnpacker<'_> {
         }
     }
 
-    /// Handles the parent directories of `output` whose permissions the task has restricted, for example with
-    /// `chmod 700`.
+    /// Handles the parent directories of `output` from which the task has removed permissions, such as `out` after
+    /// `chmod 700 out` with `-o out/a.txt`.
     ///
     /// Each one is treated as an additional output if it is in the project or was newly created. An existing directory
-    /// outside the project keeps its mode, and gets a warning if that differs from the task's.
+    /// outside the project keeps its mode, and the user is warned if the task set a different one.
     pub(super) fn add_restricted_parents(&mut self, output: &DeclaredOutput) -> io::Result<()> {
-        for parent in std::mem::take(&mut self.restricted_parents) {
-            let path = output.local_path(&parent.path);
-            let directory = resolve_path(&self.committer.project.root, &path);
-            let prefix_len = local_prefix_len(&path, &parent);
-            // Without a prefix, the local path equals the path in the task directory, so it is relative to the project.
-            // As in `prepare_destination`, symlinks are followed only within the declared path.
+        for parent_entry in std::mem::take(&mut self.restricted_parents) {
+            let local_path = output.local_path(&parent_entry.path);
+            let resolved_path = resolve_path(&self.committer.project.root, &local_path);
+            let prefix_len = local_prefix_len(&local_path, &parent_entry);
+            // A nonzero `prefix_len` means that the output is redirected to another local directory, such as `/data`
+            // with `-o /data/./out/a.txt`. Only outputs without such a prefix count as being in the project. As in
+            // `prepare_destination`, symlinks are followed only within the declared path.
             let is_in_project = prefix_len == 0
-                && (output.declared_path().starts_with(&path) || self.is_directory_without_symlinks(&path));
-            if is_in_project || self.created_directories.contains(&directory) {
+                && (output.declared_path().starts_with(&local_path) || self.is_directory_without_symlinks(&local_path));
+            if is_in_project || self.created_directories.contains(&resolved_path) {
                 // If the directory was an input, record its old mode, from which the task's change is computed.
                 self.changed_inputs.extend(
-                    self.parent_input_versions
-                        .remove(&parent.path)
-                        .map(|input_version| (path.clone(), (prefix_len, input_version))),
+                    self.restricted_parent_input_versions
+                        .remove(&parent_entry.path)
+                        .map(|input_version| (local_path.clone(), (prefix_len, input_version))),
                 );
-                self.add_received_entry(
-                    &parent,
-                    path,
-                    EntryDestination::Local(directory),
+                self.add_unpacked_entry(
+                    &parent_entry,
+                    local_path,
+                    EntryDestination::Local(resolved_path),
                     CommittedContent::Directory,
                     OutputDeclaration::Undeclared,
                 )?;
-            } else if directory.metadata().is_ok_and(|metadata| metadata.mode() & PERMISSION_BITS != parent.mode) {
-                self.report_uncertain_mode(&path);
+            } else if resolved_path
+                .metadata()
+                .is_ok_and(|metadata| metadata.mode() & PERMISSION_BITS != parent_entry.mode)
+            {
+                self.add_uncertain_mode_caveat(&local_path);
             }
         }
         Ok(())
     }
 
-    /// Returns `true` if `path` is a directory in the project and none of its components is a symlink.
-    pub(super) fn is_directory_without_symlinks(&self, path: &Path) -> bool {
-        let mut ancestors = path
+    /// Returns `true` if `local_path` is an existing directory and none of its components is a symlink.
+    pub(super) fn is_directory_without_symlinks(&self, local_path: &Path) -> bool {
+        let mut ancestors = local_path
             .ancestors()
             .filter(|ancestor| *ancestor != "")
             .map(|ancestor| resolve_path(&self.committer.project.root, ancestor));
         ancestors.all(|ancestor| ancestor.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()))
     }
 
-    /// Returns `true` if a directory must be journaled. A directory with contents is implied by their entries, so it
-    /// needs its own entry only to record its attributes.
-    pub(super) fn needs_journal_entry(&self, directory: &ReceivedEntry, has_contents: bool) -> bool {
-        let mode_change = self.mode_change(&directory.path);
-        // Without `--sync`, a host also sends directories that the task has not touched. Those have the default mode,
-        // `PERMISSION_BITS`.
-        let may_be_touched =
+    /// Returns `true` if a directory needs its own journal entry.
+    ///
+    /// An empty directory always does. A directory with contents needs one only to record its mode and modification
+    /// time, because the entry for `out/a.txt` already implies that `out` exists.
+    pub(super) fn needs_journal_entry(&self, directory: &UnpackedEntry, has_contents: bool) -> bool {
+        let mode_change = self.mode_change(&directory.local_path);
+        // Without `--sync`, a host also sends directories that the task has not modified. It sends those with the
+        // default mode `0o777`, which equals `PERMISSION_BITS`.
+        let may_have_been_modified =
             self.task_files.is_synced || mode_change.is_some() || directory.sent_mode != PERMISSION_BITS;
         let has_attributes_to_journal = mode_change.is_some_and(|mode_change| !mode_change.is_unchanged())
-            || (may_be_touched && self.committer.project.has_jobs_with_successors());
+            || (may_have_been_modified && self.committer.project.has_jobs_with_successors());
         !has_contents || (has_attributes_to_journal && !matches!(directory.destination, EntryDestination::Blocked(_)))
     }
 
     /// Sets the modification times and permissions of the directories. Must be called after their files are in place.
     pub(in crate::commit) fn finish_directories(&self) -> io::Result<()> {
-        for entry in self.received_entries.iter().rev() {
+        for entry in self.unpacked_entries.iter().rev() {
             let (None, EntryDestination::Local(directory)) = (&entry.temp_path, &entry.destination) else { continue };
             let is_new = self.created_directories.contains(directory);
             let apply_attributes = || {
                 let directory_handle = File::open(directory)?;
-                if let Some(mtime_ns) = self.original_mtimes.get(&entry.path) {
+                if let Some(mtime_ns) = self.unchanged_dir_mtimes.get(&entry.local_path) {
                     return directory_handle.set_modified(time_from_unix_nanos(*mtime_ns));
                 }
                 directory_handle.set_modified(time_from_unix_nanos(entry.attributes.mtime_ns))?;
                 let local_mode = directory_handle.metadata()?.mode();
-                let mode_change = self.mode_change(&entry.path).filter(|_| !is_new);
+                let mode_change = self.mode_change(&entry.local_path).filter(|_| !is_new);
                 let DirectoryMode { mode, .. } = DirectoryMode::new(local_mode, mode_change, entry.sent_mode);
-                // A host may not add permissions to a directory that is merely a parent of the declared outputs.
+                // If the directory is merely a parent of a declared output, a task can only remove permissions, not add
+                // them.
                 let is_undeclared_parent =
                     entry.declaration == OutputDeclaration::Undeclared && !self.declared_outputs.is_empty();
                 directory_handle.set_permissions(Permissions::from_mode(if is_undeclared_parent {
@@ -159,7 +169,7 @@ impl ResultUnpacker<'_> {
             match apply_attributes() {
                 // The directory may belong to another user.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
-                result => result.map_err(|error| error_with_path(&entry.path, &error))?,
+                result => result.map_err(|error| error_with_path(&entry.local_path, &error))?,
             }
         }
         sync_parent_dirs(&self.created_directories)

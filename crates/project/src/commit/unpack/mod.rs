@@ -1,7 +1,13 @@
 //! Writes the files in a command's result to temporary paths, and describes them as a [`ChangeSet`].
 //!
-//! A result is a stream of entries, each followed by its content. Besides the outputs, it has a *removal* entry for
-//! each input that the task changed or deleted, which describes the input as the task received it.
+//! A result is a stream of entries that a host has sent, each followed by its content. Besides the outputs, it has a
+//! *removal* entry for each input that the task changed or deleted, which describes the input as the task received it.
+//!
+//! Each entry has a *task path*, relative to the task's working directory, and a *local path* on this machine. With
+//! `-o /data/./x`, the task path `x/y` has the local path `/data/x/y`. Without a `/./` marker, the two are equal.
+//!
+//! A task's *successors* are the tasks that depend on it. A *caveat* is a warning for the user that a path may differ
+//! from what running the task locally would have produced.
 //!
 //! [`directories`] creates the parent directories of the outputs.
 
@@ -39,41 +45,43 @@ pub(super) struct ResultUnpacker<'a> {
     committer: &'a Committer,
     task: TaskId,
     task_files: &'a TaskFiles,
-    /// The outputs that the user declared. Empty if `--sync` downloads all changes.
-    declared_outputs: Vec<(&'a DeclaredOutput, OutputProgress)>,
-    received_entries: Vec<ReceivedEntry>,
-    /// The writer and hasher of the file whose content is being received.
+    /// The outputs that the user declared, each with the strongest evidence so far that the task wrote it. Empty if
+    /// `--sync` downloads all changes.
+    declared_outputs: Vec<(&'a DeclaredOutput, WriteEvidence)>,
+    unpacked_entries: Vec<UnpackedEntry>,
+    /// The writer and hasher of the file whose content is being unpacked.
     current_file: Option<(BufWriter<File>, Sha256)>,
     /// The inputs that the task changed or deleted, by local path, each with its [`local_prefix_len`] and the version
     /// that the task received.
     changed_inputs: SortedMap<PathBuf, (u32, TaskInputVersion)>,
     created_directories: SortedSet<PathBuf>,
-    /// The modification times of existing directories that the task did not change. They are restored at the end,
-    /// because rewriting unchanged files in a directory updates its time.
-    original_mtimes: SortedMap<PathBuf, i64>,
-    /// Parent directories of the next entry that are not declared outputs. The host sent them because the task
-    /// restricted their permissions.
+    /// The original modification time of each existing directory that the task did not change, by local path. The times
+    /// are restored at the end, because moving files into a directory updates its time.
+    unchanged_dir_mtimes: SortedMap<PathBuf, i64>,
+    /// The parent directories of the next entry from which the task removed permissions, such as `out` after
+    /// `chmod 700 out` with `-o out/a.txt`. The host sends them although they are not declared outputs.
     restricted_parents: Vec<FileEntry>,
-    /// The versions of `restricted_parents` that the task received as input, by task path.
-    parent_input_versions: SortedMap<Vec<u8>, TaskInputVersion>,
+    /// For each restricted parent that was an input, the version that the task received, by task path.
+    restricted_parent_input_versions: SortedMap<Vec<u8>, TaskInputVersion>,
+    /// The caveats found so far, each with its local path.
     notes: Vec<(Vec<u8>, OutputNoteKind)>,
 }
 
-/// The strongest evidence so far that a task wrote a declared output, in ascending order.
+/// What the result contains for a declared output, from the weakest to the strongest evidence that the task wrote it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum OutputProgress {
+enum WriteEvidence {
     Nothing,
     Directory,
     UnchangedFile,
     WrittenFile,
 }
 
-/// A file, symlink or directory in the result.
-struct ReceivedEntry {
+/// A file, symlink or directory from the result, with its local path and attributes.
+struct UnpackedEntry {
     /// `None` for a directory or a deletion.
     temp_path: Option<PathBuf>,
     /// The local path, as it appears in messages and in the journal.
-    path: PathBuf,
+    local_path: PathBuf,
     destination: EntryDestination,
     /// See [`local_prefix_len`].
     prefix_len: u32,
@@ -84,15 +92,16 @@ struct ReceivedEntry {
     sent_mode: u32,
 }
 
+/// Where an entry goes.
 #[derive(Clone, PartialEq, Eq)]
 enum EntryDestination {
     /// The entry is written to this resolved path on the local machine.
     Local(PathBuf),
-    /// The path is obstructed, for the given reason.
+    /// An existing file, symlink or directory is in the way. The string describes it for the user.
     Blocked(String),
-    /// The entry is in a cache directory, so it is passed to dependent tasks (successors) but not written to the
+    /// The entry is in a cache directory such as `target/`, so it is passed to successors but not written to the
     /// project.
-    Cache,
+    InCacheDirectory,
 }
 
 impl<'a> ResultUnpacker<'a> {
@@ -102,14 +111,14 @@ impl<'a> ResultUnpacker<'a> {
             committer,
             task,
             task_files,
-            declared_outputs: declared_outputs.map(|output| (output, OutputProgress::Nothing)).collect(),
-            received_entries: Vec::new(),
+            declared_outputs: declared_outputs.map(|output| (output, WriteEvidence::Nothing)).collect(),
+            unpacked_entries: Vec::new(),
             current_file: None,
             changed_inputs: SortedMap::new(),
             created_directories: SortedSet::new(),
-            original_mtimes: SortedMap::new(),
+            unchanged_dir_mtimes: SortedMap::new(),
             restricted_parents: Vec::new(),
-            parent_input_versions: SortedMap::new(),
+            restricted_parent_input_versions: SortedMap::new(),
             notes: Vec::new(),
         }
     }
@@ -118,17 +127,17 @@ impl<'a> ResultUnpacker<'a> {
     pub(super) fn unpack(&mut self, result: &mut impl Read) -> io::Result<ChangeSet> {
         let mut decoder = FileEntryDecoder::default();
         for_each_record(result, READ_BUFFER_BYTES, |channel, payload| {
-            match (channel, &mut self.current_file, self.received_entries.last()) {
+            match (channel, &mut self.current_file, self.unpacked_entries.last()) {
                 (CaptureChannel::Content, Some((file, hasher)), Some(last_entry)) => {
                     hasher.update(payload);
-                    file.write_all(payload).map_err(|error| error_with_path(&last_entry.path, &error))?;
+                    file.write_all(payload).map_err(|error| error_with_path(&last_entry.local_path, &error))?;
                 }
                 (CaptureChannel::Entry, ..) => {
                     decoder
                         .push(payload)
                         .map_err(io::Error::other)?
                         .iter()
-                        .try_for_each(|entry| self.process_entry(entry))?;
+                        .try_for_each(|sent_entry| self.process_sent_entry(sent_entry))?;
                 }
                 _ => {}
             }
@@ -138,143 +147,163 @@ impl<'a> ResultUnpacker<'a> {
         self.build_change_set()
     }
 
-    fn process_entry(&mut self, entry: &FileEntry) -> io::Result<()> {
+    fn process_sent_entry(&mut self, sent_entry: &FileEntry) -> io::Result<()> {
         self.finish_current_file()?;
-        let task_path = entry.removed_path().unwrap_or(&entry.path);
+        let task_path = sent_entry.removed_path().unwrap_or(&sent_entry.path);
         let output = self.task_files.outputs.iter().find(|output| output.pattern.covers(task_path));
-        if output.is_none() && entry.kind == FileEntryKind::Directory {
-            match entry.removed_path() {
+        // A directory that no declared output covers is a restricted parent.
+        if output.is_none() && sent_entry.kind == FileEntryKind::Directory {
+            match sent_entry.removed_path() {
                 Some(task_path) => {
-                    _ = self
-                        .parent_input_versions
-                        .insert(task_path.to_vec(), input_version_from_removal(entry, CommittedContent::Directory));
+                    _ = self.restricted_parent_input_versions.insert(
+                        task_path.to_vec(),
+                        input_version_from_removal(sent_entry, CommittedContent::Directory),
+                    );
                 }
-                None => self.restricted_parents.push(entry.clone()),
+                None => self.restricted_parents.push(sent_entry.clone()),
             }
             return Ok(());
         }
         let output =
             output.ok_or_else(|| io::Error::other("received a file that is not among the declared outputs"))?;
-        let path = output.local_path(task_path);
-        // The hash of an output is filled in once its content is complete.
-        let blob = entry.blob().unwrap_or_default();
-        let content = match &entry.kind {
-            FileEntryKind::Directory if entry.mode & UNCHANGED_DIR_FLAG != 0 => CommittedContent::UnchangedDirectory,
+        let local_path = output.local_path(task_path);
+        // For an output file, this is a placeholder that `finish_current_file` replaces with the real hash.
+        let blob = sent_entry.blob().unwrap_or_default();
+        let content = match &sent_entry.kind {
+            FileEntryKind::Directory if sent_entry.mode & UNCHANGED_DIR_FLAG != 0 => {
+                CommittedContent::UnchangedDirectory
+            }
             FileEntryKind::Directory => CommittedContent::Directory,
-            FileEntryKind::Symlink { target } => match (symlink_content(target), self.input_symlink_hash(&path)) {
-                (content, Some(input_blob)) if content.blob() == Some(input_blob) => {
-                    CommittedContent::UnchangedSymlink(input_blob)
+            FileEntryKind::Symlink { target } => {
+                match (symlink_content(target), self.input_symlink_hash(&local_path)) {
+                    (content, Some(input_blob)) if content.blob() == Some(input_blob) => {
+                        CommittedContent::UnchangedSymlink(input_blob)
+                    }
+                    (content, _) => content,
                 }
-                (content, _) => content,
-            },
+            }
             FileEntryKind::File { content: ContentSource::InlineUnchanged, .. } => {
                 CommittedContent::UnchangedInput(blob)
             }
             FileEntryKind::File { .. } => CommittedContent::File(blob),
         };
-        // All entries from the first cache annotation onward belong to cache directories.
-        if entry.annotated_cache().is_some()
-            || self.received_entries.last().is_some_and(|last_entry| last_entry.destination == EntryDestination::Cache)
+        // The host sends cache directories last, starting with an annotation entry. All later entries belong to caches.
+        if sent_entry.annotated_cache().is_some()
+            || self
+                .unpacked_entries
+                .last()
+                .is_some_and(|last_entry| last_entry.destination == EntryDestination::InCacheDirectory)
         {
-            let content = if entry.removed_path().is_some() { CommittedContent::Deleted } else { content };
-            return self.add_received_entry(
-                entry,
-                path,
-                EntryDestination::Cache,
+            let content = if sent_entry.removed_path().is_some() { CommittedContent::Deleted } else { content };
+            return self.add_unpacked_entry(
+                sent_entry,
+                local_path,
+                EntryDestination::InCacheDirectory,
                 content,
                 OutputDeclaration::Undeclared,
             );
         }
-        if entry.removed_path().is_some() {
-            self.changed_inputs
-                .insert(path.clone(), (local_prefix_len(&path, entry), input_version_from_removal(entry, content)));
+        if sent_entry.removed_path().is_some() {
+            self.changed_inputs.insert(
+                local_path.clone(),
+                (local_prefix_len(&local_path, sent_entry), input_version_from_removal(sent_entry, content)),
+            );
             return Ok(());
         }
-        let progress = match content {
-            _ if content.is_directory() => OutputProgress::Directory,
+        let evidence = match content {
+            _ if content.is_directory() => WriteEvidence::Directory,
             // A `--sync` task sends only the files that it wrote, so even an unchanged file counts as written.
-            _ if content.is_unchanged() && !self.task_files.is_synced => OutputProgress::UnchangedFile,
-            _ => OutputProgress::WrittenFile,
+            _ if content.is_unchanged() && !self.task_files.is_synced => WriteEvidence::UnchangedFile,
+            _ => WriteEvidence::WrittenFile,
         };
-        for (_, output_progress) in
+        for (_, strongest_evidence) in
             self.declared_outputs.iter_mut().filter(|(output, _)| output.pattern.covers(task_path))
         {
-            *output_progress = progress.max(*output_progress);
+            *strongest_evidence = evidence.max(*strongest_evidence);
         }
         titan_config::paths::check_project_exists(&self.committer.project.root)?;
         let declaration = match output.declared_path() {
             _ if self.declared_outputs.is_empty() => OutputDeclaration::Undeclared,
-            declared_path if declared_path == path => OutputDeclaration::ByName,
+            declared_path if declared_path == local_path => OutputDeclaration::ByName,
             _ => OutputDeclaration::ByPattern,
         };
-        // A host sends an input directory if its modification time has changed. That alone is no reason to create the
-        // directory if it is missing locally, or to report its path as blocked.
+        // A host sends an input directory even if only its modification time has changed. If the directory no longer
+        // exists locally, skip it, rather than recreating it or reporting its path as blocked.
         let is_input_directory = self
             .changed_inputs
-            .get(&path)
+            .get(&local_path)
             .is_some_and(|(_, input_version)| input_version.content == Some(CommittedContent::Directory));
         if is_input_directory
             && (content, declaration) == (CommittedContent::Directory, OutputDeclaration::Undeclared)
             && !self.committer.project.is_on_host()
-            && !self.is_directory_without_symlinks(&path)
+            && !self.is_directory_without_symlinks(&local_path)
         {
-            self.changed_inputs.remove(&path);
+            self.changed_inputs.remove(&local_path);
             return Ok(());
         }
         let destination = self
-            .prepare_destination(&path, &output.declared_path(), content)
-            .map_err(|error| error_with_path(&path, &error))?;
+            .prepare_destination(&local_path, &output.declared_path(), content)
+            .map_err(|error| error_with_path(&local_path, &error))?;
         if let (CommittedContent::UnchangedDirectory, EntryDestination::Local(resolved_path)) = (content, &destination)
             && !self.created_directories.contains(resolved_path)
         {
-            self.original_mtimes.insert(
-                path.clone(),
-                mtime_ns(&resolved_path.metadata().map_err(|error| error_with_path(&path, &error))?),
+            self.unchanged_dir_mtimes.insert(
+                local_path.clone(),
+                mtime_ns(&resolved_path.metadata().map_err(|error| error_with_path(&local_path, &error))?),
             );
         }
         self.add_restricted_parents(output)?;
-        self.add_received_entry(entry, path, destination, content, declaration)
+        self.add_unpacked_entry(sent_entry, local_path, destination, content, declaration)
     }
 
     /// Records an entry, and creates the temporary file that receives its content.
-    fn add_received_entry(
+    fn add_unpacked_entry(
         &mut self,
-        entry: &FileEntry,
-        path: PathBuf,
+        sent_entry: &FileEntry,
+        local_path: PathBuf,
         destination: EntryDestination,
         content: CommittedContent,
         declaration: OutputDeclaration,
     ) -> io::Result<()> {
-        let attributes = self.resolve_attributes(entry, &path, &destination, declaration);
+        let attributes = self.compute_attributes(sent_entry, &local_path, &destination, declaration);
         let temp_path = match content {
             CommittedContent::Deleted => None,
             _ => self
-                .create_temp_file(entry, &destination, attributes.mode)
-                .map_err(|error| error_with_path(&path, &error))?,
+                .create_temp_file(sent_entry, &destination, attributes.mode)
+                .map_err(|error| error_with_path(&local_path, &error))?,
         };
-        let prefix_len = local_prefix_len(&path, entry);
-        let sent_mode = entry.mode & PERMISSION_BITS;
-        let received_entry =
-            ReceivedEntry { temp_path, path, destination, prefix_len, content, declaration, attributes, sent_mode };
-        if self.has_uncertain_mode(&received_entry, entry) {
-            self.report_uncertain_mode(&received_entry.path);
+        let prefix_len = local_prefix_len(&local_path, sent_entry);
+        let sent_mode = sent_entry.mode & PERMISSION_BITS;
+        let unpacked_entry = UnpackedEntry {
+            temp_path,
+            local_path,
+            destination,
+            prefix_len,
+            content,
+            declaration,
+            attributes,
+            sent_mode,
+        };
+        if self.has_uncertain_mode(&unpacked_entry, sent_entry) {
+            self.add_uncertain_mode_caveat(&unpacked_entry.local_path);
         }
-        self.received_entries.push(received_entry);
+        self.unpacked_entries.push(unpacked_entry);
         Ok(())
     }
 
     /// Returns `true` if the task set the mode of a path, and a local run could have produced a different mode.
     fn has_uncertain_mode(
         &self,
-        ReceivedEntry { path, destination, content, attributes, sent_mode, .. }: &ReceivedEntry,
-        entry: &FileEntry,
+        UnpackedEntry { local_path, destination, content, attributes, sent_mode, .. }: &UnpackedEntry,
+        sent_entry: &FileEntry,
     ) -> bool {
         let EntryDestination::Local(resolved_path) = destination else { return false };
         if *content == CommittedContent::UnchangedDirectory {
             return false;
         }
-        let mode_change = self.mode_change(path);
-        let is_explicit_mode = !DEFAULT_MODES.contains(&entry.mode)
+        let mode_change = self.mode_change(local_path);
+        // A mode is explicit if the task chose it: it is neither a default mode nor the mode of the input.
+        let is_explicit_mode = !DEFAULT_MODES.contains(&sent_entry.mode)
             && mode_change.is_none_or(|mode_change| mode_change.before != *sent_mode);
         let differs_from_explicit_mode = |mode: u32| is_explicit_mode && mode & PERMISSION_BITS != *sent_mode;
         if *content == CommittedContent::Directory {
@@ -286,7 +315,7 @@ impl<'a> ResultUnpacker<'a> {
         // An unchanged modification time means that the task ran `chmod`, rather than recreating the file.
         let input_mtime_ns = self
             .changed_inputs
-            .get(path)
+            .get(local_path)
             .and_then(|(_, input_version)| input_version.size_and_mtime)
             .map(|(_, mtime_ns)| mtime_ns);
         let is_hidden_by_umask = input_mtime_ns == Some(attributes.mtime_ns)
@@ -294,24 +323,27 @@ impl<'a> ResultUnpacker<'a> {
         !content.is_symlink() && (is_hidden_by_umask || differs_from_explicit_mode(attributes.mode))
     }
 
-    fn report_uncertain_mode(&mut self, path: &Path) {
+    fn add_uncertain_mode_caveat(&mut self, local_path: &Path) {
         if !self.committer.project.is_on_host() {
-            self.notes.push((path_to_bytes(path).to_vec(), OutputNoteKind::Caveat(OutputCaveat::UncertainMode)));
+            self.notes.push((path_to_bytes(local_path).to_vec(), OutputNoteKind::Caveat(OutputCaveat::UncertainMode)));
         }
     }
 
-    /// Returns the attributes that an entry would have after a local run, and records any mode change by the task.
-    fn resolve_attributes(
+    /// Returns the attributes that an entry would have after a local run.
+    ///
+    /// Also records the task's mode change in `changed_inputs`, and adds a caveat if a declared output replaces an
+    /// executable file but is not executable itself.
+    fn compute_attributes(
         &mut self,
-        entry: &FileEntry,
-        path: &Path,
+        sent_entry: &FileEntry,
+        local_path: &Path,
         destination: &EntryDestination,
         declaration: OutputDeclaration,
     ) -> FileAttributes {
-        let sent_mode = entry.mode & PERMISSION_BITS;
-        let mode = match (&entry.kind, self.changed_inputs.get_mut(path), destination) {
+        let sent_mode = sent_entry.mode & PERMISSION_BITS;
+        let mode = match (&sent_entry.kind, self.changed_inputs.get_mut(local_path), destination) {
             (FileEntryKind::File { content: ContentSource::InlineUnchanged, .. }, ..) => sent_mode,
-            (FileEntryKind::Directory, ..) if entry.mode & UNCHANGED_DIR_FLAG != 0 => sent_mode,
+            (FileEntryKind::Directory, ..) if sent_entry.mode & UNCHANGED_DIR_FLAG != 0 => sent_mode,
             (kind, Some((_, input_version)), _) => {
                 // The old mode is irrelevant if the task replaced a file with a directory, or the reverse.
                 input_version.mode_change.take_if(|_| {
@@ -323,51 +355,62 @@ impl<'a> ResultUnpacker<'a> {
                 input_version.mode_change.map_or(sent_mode & !*UMASK, |mode_change| mode_change.after)
             }
             (FileEntryKind::File { .. }, None, EntryDestination::Local(resolved_path)) => {
-                let local_mode =
+                let replaced_mode =
                     fs::metadata(resolved_path).ok().filter(Metadata::is_file).map(|metadata| metadata.mode());
-                let mode = output_mode(local_mode, sent_mode, declaration);
-                // In a detached batch, successors have already received the file with `sent_mode`, because the manager
-                // on the hosts could not see the local file's mode.
-                let ProjectContext { is_download, jobs_with_successors, .. } = &self.committer.project;
-                let successor_mode =
-                    if *is_download && jobs_with_successors.contains(&self.task.job) { sent_mode } else { mode };
+                let mode = output_mode(replaced_mode, sent_mode, declaration);
+                // If the outputs come from a detached batch, successors have already received the file with
+                // `sent_mode`, because the manager on the hosts could not see the mode of the replaced file.
+                let ProjectContext { is_detached_download, jobs_with_successors, .. } = &self.committer.project;
+                let successor_mode = if *is_detached_download && jobs_with_successors.contains(&self.task.job) {
+                    sent_mode
+                } else {
+                    mode
+                };
                 if declaration != OutputDeclaration::Undeclared
-                    && local_mode.is_some_and(is_executable)
+                    && replaced_mode.is_some_and(is_executable)
                     && !is_executable(successor_mode)
                 {
-                    self.notes
-                        .push((path_to_bytes(path).to_vec(), OutputNoteKind::Caveat(OutputCaveat::NotExecutable)));
+                    self.notes.push((
+                        path_to_bytes(local_path).to_vec(),
+                        OutputNoteKind::Caveat(OutputCaveat::NotExecutable),
+                    ));
                 }
                 mode
             }
             _ => sent_mode & !*UMASK,
         };
-        FileAttributes { mode, mtime_ns: entry.mtime_ns }
+        FileAttributes { mode, mtime_ns: sent_entry.mtime_ns }
     }
 
-    fn mode_change(&self, path: &Path) -> Option<ModeChange> {
-        self.changed_inputs.get(path)?.1.mode_change
+    fn mode_change(&self, local_path: &Path) -> Option<ModeChange> {
+        self.changed_inputs.get(local_path)?.1.mode_change
     }
 
-    /// Returns the hash of the symlink that the task received as input at `path`, if any.
-    fn input_symlink_hash(&self, path: &Path) -> Option<BlobId> {
-        if let CommittedContent::Symlink(blob) = self.changed_inputs.get(path)?.1.content? { Some(blob) } else { None }
+    /// Returns the hash of the symlink that the task received as input at `local_path`, if any.
+    fn input_symlink_hash(&self, local_path: &Path) -> Option<BlobId> {
+        if let CommittedContent::Symlink(blob) = self.changed_inputs.get(local_path)?.1.content? {
+            Some(blob)
+        } else {
+            None
+        }
     }
 
-    /// Creates the temporary file or symlink for an entry. Entries without a local destination use the batch directory.
+    /// Creates the temporary file or symlink for an entry, and returns its path. Returns `None` for a directory.
+    ///
+    /// The file is created next to its local destination, or in the batch directory if it has none.
     fn create_temp_file(
         &mut self,
-        entry: &FileEntry,
+        sent_entry: &FileEntry,
         destination: &EntryDestination,
         mode: u32,
     ) -> io::Result<Option<PathBuf>> {
-        let destination = match destination {
-            EntryDestination::Local(path) => path.clone(),
+        let temp_path_base = match destination {
+            EntryDestination::Local(resolved_path) => resolved_path.clone(),
             _ => self.committer.backups.batch_dir.join("output"),
         };
-        let temp_path = self.committer.temp_path_for(&destination);
+        let temp_path = self.committer.temp_path_for(&temp_path_base);
         let temp_files = &self.committer.temp_files;
-        match &entry.kind {
+        match &sent_entry.kind {
             FileEntryKind::Directory => return Ok(None),
             FileEntryKind::Symlink { target } => {
                 temp_files.create(&temp_path, || symlink(path_from_bytes(target), &temp_path))?;
@@ -375,7 +418,8 @@ impl<'a> ResultUnpacker<'a> {
             FileEntryKind::File { .. } => {
                 let create = || OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp_path);
                 let file = temp_files.create(&temp_path, create)?;
-                // On a host, successors need the exact mode, so restore the bits that the umask has cleared.
+                // If the manager runs on a host, successors get the file's mode from this copy. Restore the bits that
+                // the umask has cleared.
                 if self.committer.project.is_on_host() && mode & *UMASK != 0 {
                     file.set_permissions(Permissions::from_mode(mode))?;
                 }
@@ -385,20 +429,20 @@ impl<'a> ResultUnpacker<'a> {
         Ok(Some(temp_path))
     }
 
-    /// Flushes the file that is being received, if any, and records its hash.
+    /// Flushes the file that is being unpacked, if any, and records its hash.
     fn finish_current_file(&mut self) -> io::Result<()> {
-        let (Some((mut file, hasher)), Some(last_entry)) = (self.current_file.take(), self.received_entries.last_mut())
+        let (Some((mut file, hasher)), Some(last_entry)) = (self.current_file.take(), self.unpacked_entries.last_mut())
         else {
             return Ok(());
         };
         if let CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) = &mut last_entry.content {
             *blob = BlobId(hasher.finalize().into());
         }
-        // An agent cannot distinguish a write from `ln` or from a no-op `chmod`. An undeclared file with the content,
-        // mode and modification time of the input is therefore treated as unchanged. A declared output is not, because
-        // the task is more likely to have written it, for example with `cp -p`.
+        // The host reports a file as written even if the task only hard-linked it or ran a no-op `chmod`. So an
+        // undeclared file counts as unchanged if it has the content, mode and modification time of the input. A
+        // declared output still counts as written, because the task more likely did write it, for example with `cp -p`.
         if let (CommittedContent::File(blob), Some((_, input_version))) =
-            (last_entry.content, self.changed_inputs.get(&last_entry.path))
+            (last_entry.content, self.changed_inputs.get(&last_entry.local_path))
             && last_entry.declaration == OutputDeclaration::Undeclared
             && input_version.content == Some(last_entry.content)
             && input_version.mode_change.is_some_and(ModeChange::is_unchanged)
@@ -408,22 +452,22 @@ impl<'a> ResultUnpacker<'a> {
         }
         file.flush()
             .and_then(|()| file.get_ref().set_modified(time_from_unix_nanos(last_entry.attributes.mtime_ns)))
-            .map_err(|error| error_with_path(&last_entry.path, &error))
+            .map_err(|error| error_with_path(&last_entry.local_path, &error))
     }
 
     fn build_change_set(&self) -> io::Result<ChangeSet> {
-        let has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
+        let task_has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
         let mut changes =
-            ChangeSet { notes: [self.output_caveats(), self.notes.clone()].concat(), ..ChangeSet::default() };
-        let parents: SortedSet<&[u8]> =
-            self.received_entries.iter().map(|entry| path_to_bytes(parent_dir(&entry.path))).collect();
-        let journaled_entries = self.received_entries.iter().filter(|entry| {
+            ChangeSet { notes: [self.declared_output_caveats(), self.notes.clone()].concat(), ..ChangeSet::default() };
+        let nonempty_dirs: SortedSet<&[u8]> =
+            self.unpacked_entries.iter().map(|entry| path_to_bytes(parent_dir(&entry.local_path))).collect();
+        let journaled_entries = self.unpacked_entries.iter().filter(|entry| {
             !entry.content.is_directory()
-                || self.needs_journal_entry(entry, parents.contains(path_to_bytes(&entry.path)))
+                || self.needs_journal_entry(entry, nonempty_dirs.contains(path_to_bytes(&entry.local_path)))
         });
-        for &ReceivedEntry {
+        for &UnpackedEntry {
             ref temp_path,
-            ref path,
+            ref local_path,
             ref destination,
             prefix_len,
             content,
@@ -436,13 +480,13 @@ impl<'a> ResultUnpacker<'a> {
                 && !content.is_symlink()
                 && content != CommittedContent::Deleted
             {
-                changes.notes.push((path_to_bytes(path).to_vec(), OutputNoteKind::Attributes(attributes)));
+                changes.notes.push((path_to_bytes(local_path).to_vec(), OutputNoteKind::Attributes(attributes)));
             }
             match (temp_path.clone(), destination.clone()) {
                 (Some(temp_path), EntryDestination::Local(destination)) => {
-                    changes.files.push(StagedFile {
+                    changes.staged_files.push(StagedFile {
                         temp_path,
-                        path: path.clone(),
+                        local_path: local_path.clone(),
                         destination,
                         prefix_len,
                         content,
@@ -451,65 +495,66 @@ impl<'a> ResultUnpacker<'a> {
                 }
                 (None, EntryDestination::Local(_)) => {
                     changes.journal_only_entries.push(CommittedFile {
-                        path: path_to_bytes(path).to_vec(),
+                        path: path_to_bytes(local_path).to_vec(),
                         prefix_len,
                         content,
                     });
                 }
+                // Blocked entries and cache entries never reach the project. They are stored only for successors.
                 (temp_path, destination) => {
-                    if let Some(temp_path) = temp_path.as_ref().filter(|_| has_successors) {
-                        self.committer.backups.store_version(content, temp_path)?;
+                    if let Some(temp_path) = temp_path.as_ref().filter(|_| task_has_successors) {
+                        self.committer.backups.link_into_version_store(content, temp_path)?;
                     }
                     temp_path.iter().for_each(|temp_path| self.committer.discard_temp_file(temp_path));
                     let note = match destination {
                         EntryDestination::Blocked(reason) => OutputNoteKind::Blocked { prefix_len, content, reason },
                         _ => OutputNoteKind::Cached(content),
                     };
-                    changes.notes.push((path_to_bytes(path).to_vec(), note));
+                    changes.notes.push((path_to_bytes(local_path).to_vec(), note));
                 }
             }
         }
-        let changed_input_directories = self
-            .received_entries
-            .iter()
-            .filter(|entry| entry.content == CommittedContent::Directory && self.mode_change(&entry.path).is_some());
+        let changed_input_directories = self.unpacked_entries.iter().filter(|entry| {
+            entry.content == CommittedContent::Directory && self.mode_change(&entry.local_path).is_some()
+        });
         self.add_changed_inputs(
-            &journaled_entries.chain(changed_input_directories).map(|entry| path_to_bytes(&entry.path)).collect(),
+            &journaled_entries.chain(changed_input_directories).map(|entry| path_to_bytes(&entry.local_path)).collect(),
             &mut changes,
         );
         Ok(changes)
     }
 
-    /// Adds the versions of the changed inputs to `changes`. Inputs that are not in `written_paths` count as deleted.
-    fn add_changed_inputs(&self, written_paths: &SortedSet<&[u8]>, changes: &mut ChangeSet) {
-        let has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
-        let parents: SortedSet<&Path> = self.changed_inputs.keys().map(|path| parent_dir(path)).collect();
-        for (path, &(prefix_len, input_version)) in &self.changed_inputs {
-            changes.input_versions.insert(path.clone(), input_version);
-            if !written_paths.contains(path_to_bytes(path)) {
+    /// Adds the versions of the changed inputs to `changes`. An input that is not in `output_paths` counts as deleted.
+    fn add_changed_inputs(&self, output_paths: &SortedSet<&[u8]>, changes: &mut ChangeSet) {
+        let task_has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
+        let dirs_with_changed_inputs: SortedSet<&Path> =
+            self.changed_inputs.keys().map(|local_path| parent_dir(local_path)).collect();
+        for (local_path, &(prefix_len, input_version)) in &self.changed_inputs {
+            changes.input_versions.insert(local_path.clone(), input_version);
+            if !output_paths.contains(path_to_bytes(local_path)) {
                 let deletion = CommittedFile {
-                    path: path_to_bytes(path).to_vec(),
+                    path: path_to_bytes(local_path).to_vec(),
                     prefix_len,
                     content: CommittedContent::Deleted,
                 };
-                // Warn only about the innermost deleted paths, and not also about their directories.
-                let is_leaf = !parents.contains(path.as_path());
+                // Warn only about the innermost deleted paths: about `tmp/a.txt`, but not also about `tmp`.
+                let is_leaf = !dirs_with_changed_inputs.contains(local_path.as_path());
                 changes
                     .notes
                     .extend(is_leaf.then(|| (deletion.path.clone(), OutputNoteKind::Caveat(OutputCaveat::Deleted))));
-                changes.journal_only_entries.extend(has_successors.then_some(deletion));
+                changes.journal_only_entries.extend(task_has_successors.then_some(deletion));
             }
         }
     }
 
-    /// Returns a caveat for each declared output at which older files could be mistaken for results: outputs that the
-    /// task did not write, and directories that already existed.
-    fn output_caveats(&self) -> Vec<(Vec<u8>, OutputNoteKind)> {
-        let to_note = |(output, progress): &(&DeclaredOutput, OutputProgress)| {
-            let declared_path = resolve_path(&self.committer.project.root, output.declared_path());
-            let caveat = match progress {
-                OutputProgress::Nothing | OutputProgress::UnchangedFile => OutputCaveat::NotWritten,
-                _ if declared_path.is_dir() && !self.created_directories.contains(&declared_path) => {
+    /// Returns a caveat for each declared output whose older files the user could mistake for results. That applies if
+    /// the task did not write the output, or if the output is a directory that already existed.
+    fn declared_output_caveats(&self) -> Vec<(Vec<u8>, OutputNoteKind)> {
+        let to_note = |(output, evidence): &(&DeclaredOutput, WriteEvidence)| {
+            let resolved_path = resolve_path(&self.committer.project.root, output.declared_path());
+            let caveat = match evidence {
+                WriteEvidence::Nothing | WriteEvidence::UnchangedFile => OutputCaveat::NotWritten,
+                _ if resolved_path.is_dir() && !self.created_directories.contains(&resolved_path) => {
                     OutputCaveat::MayMatchOldFiles
                 }
                 _ => return None,
@@ -521,17 +566,19 @@ impl<'a> ResultUnpacker<'a> {
 
     /// Removes the temporary files, and any newly created directories that are empty.
     pub(super) fn roll_back(&self) {
-        self.received_entries
+        self.unpacked_entries
             .iter()
             .filter_map(|entry| entry.temp_path.as_ref())
-            .for_each(|path| self.committer.discard_temp_file(path));
+            .for_each(|temp_path| self.committer.discard_temp_file(temp_path));
         self.created_directories.iter().rev().for_each(|directory| drop(fs::remove_dir(directory)));
     }
 }
 
-/// Returns the length of the prefix that the local `path` has in addition to the entry's path in the task directory.
-fn local_prefix_len(path: &Path, entry: &FileEntry) -> u32 {
-    (path_to_bytes(path).len() - entry.removed_path().unwrap_or(&entry.path).len()) as u32
+/// Returns the number of leading bytes to strip from `local_path` to get the entry's task path.
+///
+/// For example, for the local path `/data/x/y` and the task path `x/y`, this is 6, the length of `/data/`.
+fn local_prefix_len(local_path: &Path, sent_entry: &FileEntry) -> u32 {
+    (path_to_bytes(local_path).len() - sent_entry.removed_path().unwrap_or(&sent_entry.path).len()) as u32
 }
 
 /// Returns the input version that a removal entry describes.
