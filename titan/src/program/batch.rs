@@ -254,12 +254,13 @@ impl Batch {
             cluster: cluster.clone(),
             request: StoredHostRequest::default(),
         });
-        let check_hosts =
+        let validate_cluster =
             |batch: &mut BatchDefinition| check_cluster(self.cluster.as_deref().unwrap_or(&batch.cluster));
-        let runner = match self.handle.resume(ResumeOptions { hosts, ..options }, &check_hosts).map_err(BatchError)? {
-            ResumeOutcome::Open(open_batch) => Some(self.create_runner(*open_batch)),
-            ResumeOutcome::Finished(_) => None,
-        };
+        let runner =
+            match self.handle.resume(ResumeOptions { hosts, ..options }, &validate_cluster).map_err(BatchError)? {
+                ResumeOutcome::Open(open_batch) => Some(self.create_runner(*open_batch)),
+                ResumeOutcome::Finished(_) => None,
+            };
         Run::new(self.clone(), runner)
     }
 

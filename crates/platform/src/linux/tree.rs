@@ -1,7 +1,7 @@
 //! Finds and signals the processes of a task, using `/proc`.
 //!
 //! A task consists of its process group, its descendants, and its orphans. An orphan is re-parented to the agent, which
-//! is a subreaper. The agent matches an orphan to its task by the inherited [`TaskTag`] or by marker variables in its
+//! is a subreaper. The agent matches an orphan to its task by the inherited `TaskTag` or by marker variables in its
 //! environment.
 
 use std::collections::{BTreeSet, HashSet};

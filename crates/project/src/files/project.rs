@@ -279,16 +279,16 @@ impl ProjectWalker {
         let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
         let task_path = self.task_path_of(&path);
         let decision = self.classify(&path, is_directory, parent_decision, rules);
-        let is_included = match decision {
+        let is_visited = match decision {
             SyncDecision::Included | SyncDecision::Reincluded => true,
             SyncDecision::GitIgnored | SyncDecision::Cache => is_directory && self.dirs_to_traverse.contains(task_path),
             SyncDecision::TitanIgnored | SyncDecision::ExcludedWithoutPlaceholder => false,
         };
         let is_placeholder =
-            !is_included && is_directory && matches!(decision, SyncDecision::GitIgnored | SyncDecision::TitanIgnored);
+            !is_visited && is_directory && matches!(decision, SyncDecision::GitIgnored | SyncDecision::TitanIgnored);
         let read_input_file =
             || entry.metadata().and_then(|metadata| InputFile::new(task_path.to_vec(), path.clone(), &metadata));
-        let file = if is_included || is_placeholder {
+        let file = if is_visited || is_placeholder {
             self.none_if_not_found(&path, read_input_file())?.flatten()
         } else {
             None
@@ -304,7 +304,7 @@ impl ProjectWalker {
         if self.listing.files.len() > MAX_FILES {
             return Err(InputError::TooManyFiles(self.root.clone()));
         }
-        Ok((is_included && is_directory).then_some(decision))
+        Ok((is_visited && is_directory).then_some(decision))
     }
 }
 

@@ -189,8 +189,8 @@ fn parse_resolution(context: &BuildContext<'_>, stdout: &str) -> Result<Resoluti
     }
     titan_collections::sort(&mut local_package_dirs);
     local_package_dirs.dedup();
-    let versions = pylock["packages"].as_array().into_iter().flatten();
-    let versions = versions
+    let packages = pylock["packages"].as_array().into_iter().flatten();
+    let versions = packages
         .filter_map(|package| Some((get_str(package, "name")?.to_owned(), get_str(package, "version")?.to_owned())));
     Ok(Resolution {
         pylock: pylock.to_string(),

@@ -112,7 +112,7 @@ impl ResultUnpacker<'_> {
                 .metadata()
                 .is_ok_and(|metadata| metadata.mode() & PERMISSION_BITS != parent_entry.mode)
             {
-                self.add_uncertain_mode_caveat(&local_path);
+                self.add_mode_caveat(&local_path);
             }
         }
         Ok(())

@@ -285,7 +285,7 @@ impl<'a> ResultUnpacker<'a> {
             sent_mode,
         };
         if self.has_uncertain_mode(&unpacked_entry, sent_entry) {
-            self.add_uncertain_mode_caveat(&unpacked_entry.local_path);
+            self.add_mode_caveat(&unpacked_entry.local_path);
         }
         self.unpacked_entries.push(unpacked_entry);
         Ok(())
@@ -323,7 +323,7 @@ impl<'a> ResultUnpacker<'a> {
         !content.is_symlink() && (is_hidden_by_umask || differs_from_explicit_mode(attributes.mode))
     }
 
-    fn add_uncertain_mode_caveat(&mut self, local_path: &Path) {
+    fn add_mode_caveat(&mut self, local_path: &Path) {
         if !self.committer.project.is_on_host() {
             self.notes.push((path_to_bytes(local_path).to_vec(), OutputNoteKind::Caveat(OutputCaveat::UncertainMode)));
         }
