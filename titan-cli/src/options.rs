@@ -10,7 +10,7 @@ use clap::{ArgAction, Args};
 use titan_config::cluster::{parse_policy, parse_speculate};
 use titan_config::units::parse_duration;
 use titan_control::client::ReplicaPlacement;
-use titan_manager::policy::PlacementPolicy;
+use titan_manager::policy::PolicyKind;
 use titan_spec::batch::output::Verbosity;
 use titan_spec::batch::{Batch, BatchKind, BatchSettings, OutputSettings, ProgressMode};
 use titan_spec::hosts::{HostSelection, HostSelectionEnv};
@@ -156,7 +156,7 @@ pub(crate) struct StorageOptions {
 pub(crate) struct ScheduleOptions {
     /// Scheduling policy: least-loaded, round-robin or bin-packing [default: least-loaded]
     #[arg(long, value_name = "POLICY", value_parser = parse_policy, global = true)]
-    pub(crate) policy: Option<PlacementPolicy>,
+    pub(crate) policy: Option<PolicyKind>,
     /// Heartbeat interval [default: 10s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) heartbeat: Option<Duration>,

@@ -26,7 +26,7 @@ pub(crate) fn fixed_point_ratio(numerator: u32, denominator: u32) -> u64 {
 ///
 /// If no slot is free, all policies prefer the worker with the shortest queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum PlacementPolicy {
+pub enum PolicyKind {
     /// Each worker in turn.
     RoundRobin,
     /// The worker with the smallest fraction of its slots in use. Ties go to the worker with more slots.
@@ -37,7 +37,7 @@ pub enum PlacementPolicy {
     BinPacking,
 }
 
-impl PlacementPolicy {
+impl PolicyKind {
     /// All policies.
     pub const ALL: [Self; 3] = [Self::LeastLoaded, Self::RoundRobin, Self::BinPacking];
 

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::{create_private_dir_all, create_private_file, lock, replace_file};
-use crate::request::{BatchRequest, BatchResponse, RequestRejection, RequestSender};
+use crate::request::{BatchRequest, BatchResponse, Refusal, RequestSender};
 use crate::system::boxed;
 
 const MAILBOX_DIR: &str = "requests";
@@ -112,9 +112,7 @@ async fn handle_request(path: PathBuf, request_sender: RequestSender) -> PathBuf
             () = async { while !is_withdrawn(&path) { sleep(CLIENT_POLL_INTERVAL).await } } => None,
             response = request_sender.call(request) => response,
         },
-        Ok(Err(_)) => {
-            Some(Err(RequestRejection::new("the batch is run by a version of Titan that lacks this request")))
-        }
+        Ok(Err(_)) => Some(Err(Refusal::new("the batch is run by a version of Titan that lacks this request"))),
         Err(_) => None,
     };
     // A client that gets no response resends its request.
@@ -224,7 +222,7 @@ mod tests {
     #[tokio::test]
     async fn client_receives_response_and_leaves_no_files() {
         let (batch_dir, _lock) = running_batch();
-        for response in [Some(Ok(())), Some(Err(RequestRejection::new("no").with_hint("later"))), None] {
+        for response in [Some(Ok(())), Some(Err(Refusal::new("no").with_hint("later"))), None] {
             assert_eq!(call_driver(batch_dir.path(), response.clone()).await, response);
             assert_eq!(fs::read_dir(batch_dir.path().join(MAILBOX_DIR)).unwrap().count(), 0);
         }

@@ -77,13 +77,13 @@ pub enum ControlAction {
 
 /// The reason why the manager rejected a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RequestRejection {
+pub struct Refusal {
     #[serde(rename = "problem")]
     pub message: String,
     pub hint: Option<String>,
 }
 
-pub type BatchResponse = Result<(), RequestRejection>;
+pub type BatchResponse = Result<(), Refusal>;
 
 /// A request and the channel for its response. The channel closes without a response if the manager stops first.
 #[derive(Debug)]
@@ -103,7 +103,7 @@ impl From<ControlAction> for BatchRequest {
     }
 }
 
-impl RequestRejection {
+impl Refusal {
     pub fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), hint: None }
     }
@@ -114,13 +114,13 @@ impl RequestRejection {
     }
 }
 
-impl From<RequestRejection> for Error {
-    fn from(RequestRejection { message, hint }: RequestRejection) -> Self {
+impl From<Refusal> for Error {
+    fn from(Refusal { message, hint }: Refusal) -> Self {
         Self { remedy: hint, ..Self::usage(message) }
     }
 }
 
-impl From<Error> for RequestRejection {
+impl From<Error> for Refusal {
     fn from(Error { problem: message, remedy: hint, .. }: Error) -> Self {
         Self { message, hint }
     }

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 use titan_config::cluster::Reach;
 use titan_config::cluster::slots::{Jobs, Slots};
-use titan_manager::policy::PlacementPolicy;
+use titan_manager::policy::PolicyKind;
 use titan_spec::hosts::{DEFAULT_HOST_SUMMARY, HostSelection, HostSelectionEnv};
 
 use super::{HostOptions, join_slurm_options, parse_local};
@@ -198,7 +198,7 @@ fn hosts_flag_accepts_cluster_file_names_and_ssh_destinations() {
     let reach = Reach::Ssh { destination: "render2".into(), user: Some("ann".into()), port: Some(2222) };
     assert_eq!(selection.cluster.hosts[0].reach, reach);
     assert_eq!(selection.cluster.hosts[0].agent, Some(machine.temp_dir.path().join("config/titan/arm")));
-    assert_eq!(selection.cluster.scheduler.policy, PlacementPolicy::RoundRobin);
+    assert_eq!(selection.cluster.scheduler.policy, PolicyKind::RoundRobin);
     insta::assert_snapshot!(TestMachine::new().describe(&["--hosts=a,b"]), @"
     hosts: --hosts (2 hosts)
     a Cores

@@ -85,7 +85,7 @@ impl Command {
 
     /// Adds multiple arguments.
     #[must_use]
-    pub fn args<S: AsRef<OsStr>>(self, args: impl IntoIterator<Item = S>) -> Self {
+    pub fn args<W: AsRef<OsStr>>(self, args: impl IntoIterator<Item = W>) -> Self {
         args.into_iter().fold(self, Self::arg)
     }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use titan_manager::policy::PlacementPolicy as Policy;
+use titan_manager::policy::PolicyKind;
 
 use crate::ValueError;
 use crate::suggest::closest_match;
@@ -44,7 +44,7 @@ const MAX_COUNT: u32 = 1_000_000;
 #[serde(default)]
 pub struct Scheduler {
     /// Scheduling policy that selects the worker for a task.
-    pub policy: Policy,
+    pub policy: PolicyKind,
     /// Interval at which the manager checks for timeouts and missed heartbeats.
     pub tick: Duration,
     /// Heartbeat interval.
@@ -81,7 +81,7 @@ pub struct Scheduler {
 impl Default for Scheduler {
     fn default() -> Self {
         Self {
-            policy: Policy::default(),
+            policy: PolicyKind::default(),
             tick: Duration::from_secs(5),
             heartbeat: Duration::from_secs(10),
             unhealthy_after: Duration::from_secs(30),
@@ -178,17 +178,17 @@ impl SchedulerError {
 }
 
 /// Parses the name of a scheduling policy. The error describes why the value is invalid.
-pub fn parse_policy(text: &str) -> Result<Policy, String> {
+pub fn parse_policy(text: &str) -> Result<PolicyKind, String> {
     parse_policy_name(text).map_err(|error| error.to_string())
 }
 
-fn parse_policy_name(text: &str) -> Result<Policy, ValueError> {
-    let names = Policy::ALL.map(Policy::name);
+fn parse_policy_name(text: &str) -> Result<PolicyKind, ValueError> {
+    let names = PolicyKind::ALL.map(PolicyKind::name);
     let hint = || match closest_match(text, names) {
         Some(similar_name) => format!("did you mean '{similar_name}'?"),
         None => format!("expected one of {}", names.join(", ")),
     };
-    Policy::from_name(text).ok_or_else(|| ValueError::new("unknown policy", hint()))
+    PolicyKind::from_name(text).ok_or_else(|| ValueError::new("unknown policy", hint()))
 }
 
 /// Reads the `[scheduler]` table. Missing and invalid keys fall back to their defaults.
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn policy_names_round_trip() {
-        for policy in Policy::ALL {
+        for policy in PolicyKind::ALL {
             assert_eq!(parse_policy(policy.name()), Ok(policy));
         }
         insta::assert_snapshot!(parse_policy("roundrobin").unwrap_err(), @"unknown policy: did you mean 'round-robin'?");

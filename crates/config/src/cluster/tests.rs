@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Cluster, Control, Reach, Trust};
 use crate::cluster::slots::Slots;
-use titan_manager::policy::PlacementPolicy as Policy;
+use titan_manager::policy::PolicyKind;
 
 pub(super) fn parse(text: &str) -> Cluster {
     Cluster::parse(text, Path::new("cluster.toml"), Trust::Named).unwrap_or_else(|error| panic!("{error}"))
@@ -59,7 +59,7 @@ fn parses_scheduler_and_ssh_tables() {
         "[scheduler]\npolicy = 'round-robin'\nlease = 0\nheartbeat = '500ms'\nretries = 0\n\
          [ssh]\ncontrol = 'user'\nconnect_timeout = 3\nport = 2222\njump_hosts = ['gate', 'ann@inner:22']\n",
     );
-    assert_eq!(cluster.scheduler.policy, Policy::RoundRobin);
+    assert_eq!(cluster.scheduler.policy, PolicyKind::RoundRobin);
     assert_eq!(cluster.scheduler.lease, Duration::ZERO);
     assert_eq!(cluster.scheduler.heartbeat, Duration::from_millis(500));
     assert_eq!(cluster.scheduler.retries, Some(0));

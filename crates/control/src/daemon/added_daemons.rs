@@ -7,7 +7,7 @@ use std::io;
 
 use titan_manager::journal::AddedHost;
 use titan_proto::codec;
-use titan_store::request::{BatchResponse, RequestRejection};
+use titan_store::request::{BatchResponse, Refusal};
 
 use super::Daemon;
 use crate::membership::{AddedDaemon, Membership};
@@ -37,9 +37,7 @@ pub(super) async fn add_daemon(
     let is_already_added = old_membership.node(id).is_some_and(|existing| existing.certificate == node.certificate);
     if !is_already_added {
         if usize::from(id) != old_membership.nodes.len() + 1 || old_membership.id_for_host(&node.host).is_some() {
-            return Ok(Some(Err(
-                RequestRejection::new("another host was added meanwhile").with_hint("run the command again")
-            )));
+            return Ok(Some(Err(Refusal::new("another host was added meanwhile").with_hint("run the command again"))));
         }
         daemon
             .configure(Membership { nodes: [&old_membership.nodes[..], &[node]].concat(), ..old_membership.clone() })?;

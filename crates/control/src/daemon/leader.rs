@@ -28,7 +28,7 @@ use titan_proto::id::TaskId;
 use titan_raft::{Leadership, Raft};
 use titan_store::journal::BatchJournal;
 use titan_store::progress::BatchProgress;
-use titan_store::request::{BatchRequest, ControlAction, RequestEnvelope, RequestRejection, RequestSender};
+use titan_store::request::{BatchRequest, ControlAction, Refusal, RequestEnvelope, RequestSender};
 use titan_store::system::boxed;
 use titan_store::view::JournalSummary;
 use titan_store::{now_ms, service_logs};
@@ -101,7 +101,7 @@ pub(super) async fn handle_request(daemon: &Daemon, request: BatchRequest) -> io
     let uploaded_dir = daemon.directory.base_dir().join(MIRRORED_FILES_DIR);
     match request {
         BatchRequest::Cancel if is_finished => return Ok(RequestOutcome::Responded(Ok(()))),
-        _ if is_finished => return Ok(RequestOutcome::Responded(Err(RequestRejection::new("the batch has finished")))),
+        _ if is_finished => return Ok(RequestOutcome::Responded(Err(Refusal::new("the batch has finished")))),
         BatchRequest::UpdateServices(_) | BatchRequest::Control { action: ControlAction::AddValues(_), .. }
             if uploaded_dir.exists() =>
         {

@@ -7,7 +7,7 @@ use titan_config::values::combine::ValueRow;
 use titan_manager::journal::{AddedHost, JournalEntry};
 use titan_manager::{HostId, ManagerEvent, RequestId, TaskCounts};
 use titan_store::journal::RecoveryScope;
-use titan_store::request::{BatchResponse, MAX_REQUEST_BYTES, RequestRejection, encoded_row_bytes};
+use titan_store::request::{BatchResponse, MAX_REQUEST_BYTES, Refusal, encoded_row_bytes};
 use titan_store::{lock, now_ms};
 
 use super::BatchDriver;
@@ -40,21 +40,19 @@ impl BatchDriver<'_> {
     /// next manager needs.
     fn check_no_handover(&self) -> BatchResponse {
         match lock::handover_holder(self.directory.path()) {
-            Some(_) => {
-                Err(RequestRejection::new("the batch is being detached").with_hint("try again when it is detached"))
-            }
+            Some(_) => Err(Refusal::new("the batch is being detached").with_hint("try again when it is detached")),
             None => Ok(()),
         }
     }
 
     /// Checks that the values can be added to the batch as new tasks, and returns them.
-    pub(super) fn validate_added_values(&self, values: Vec<ValueRow>) -> Result<Vec<ValueRow>, RequestRejection> {
+    pub(super) fn validate_added_values(&self, values: Vec<ValueRow>) -> Result<Vec<ValueRow>, Refusal> {
         self.check_no_handover()?;
         if !matches!(&self.job_tasks[..], [job] if job.accepts_values()) {
-            return Err(RequestRejection::new("it is not a map over values"));
+            return Err(Refusal::new("it is not a map over values"));
         }
         if values.iter().map(encoded_row_bytes).sum::<usize>() > MAX_REQUEST_BYTES {
-            return Err(RequestRejection::new("the values exceed the size of a request"));
+            return Err(Refusal::new("the values exceed the size of a request"));
         }
         let manager = &self.core.manager;
         let TaskCounts { total, completed, failed, cancelled, .. } = manager.counts();
@@ -62,7 +60,7 @@ impl BatchDriver<'_> {
         if total - completed - failed - cancelled + added_count > MAX_UNFINISHED_TASKS
             || total + added_count > feed::MAX_TASKS.into()
         {
-            let rejection = RequestRejection::new(format!("more than {MAX_UNFINISHED_TASKS} tasks would be waiting"));
+            let rejection = Refusal::new(format!("more than {MAX_UNFINISHED_TASKS} tasks would be waiting"));
             return Err(rejection.with_hint("add them when more tasks have finished, or start another batch"));
         }
         Ok(values)
@@ -72,22 +70,19 @@ impl BatchDriver<'_> {
     ///
     /// `daemon_info` is the encoded description of the host's daemon. It is empty unless the batch is detached.
     pub(super) fn add_host(&mut self, request: RequestId, host: &Host, daemon_info: Vec<u8>) -> BatchResponse {
-        let create_supervisor = self
-            .host_additions
-            .supervisor_factory
-            .as_ref()
-            .ok_or_else(|| RequestRejection::new("the batch is stopping"))?;
+        let create_supervisor =
+            self.host_additions.supervisor_factory.as_ref().ok_or_else(|| Refusal::new("the batch is stopping"))?;
         self.check_no_handover()?;
         let is_detached = matches!(self.core.journal.recovery_scope(), RecoveryScope::AnyReplica { .. });
         // A request includes a daemon only if the client saw the batch as detached. A mismatch means that the request
         // is stale.
         if is_detached == daemon_info.is_empty() {
-            return Err(RequestRejection::new("the batch has moved meanwhile").with_hint("run the command again"));
+            return Err(Refusal::new("the batch has moved meanwhile").with_hint("run the command again"));
         }
-        let settings = serde_json::to_vec(host).map_err(|error| RequestRejection::new(error.to_string()))?;
+        let settings = serde_json::to_vec(host).map_err(|error| Refusal::new(error.to_string()))?;
         let added_host = AddedHost { request, name: host.name.clone(), settings, daemon: daemon_info, at_ms: now_ms() };
         if titan_proto::codec::encode(&[JournalEntry::HostAdded(added_host.clone())]).is_err() {
-            return Err(RequestRejection::new("the host's settings exceed 1 MiB"));
+            return Err(Refusal::new("the host's settings exceed 1 MiB"));
         }
         // Determine the ID on a copy of the list, because the request may still be rejected.
         let host_id = added_host.add_to(&mut self.core.host_names.clone());
@@ -97,7 +92,7 @@ impl BatchDriver<'_> {
             .iter()
             .any(|supervisor| supervisor.host == host_id && !supervisor.abort_handle.is_finished());
         if has_running_supervisor || self.pending_supervisors.iter().any(|supervisor| supervisor.id == host_id) {
-            let rejection = RequestRejection::new(format!("{} is already a host of the batch", printable(&host.name)));
+            let rejection = Refusal::new(format!("{} is already a host of the batch", printable(&host.name)));
             return Err(rejection.with_hint("if it is drained or down, use 'titan host undrain'"));
         }
         let supervisor = create_supervisor(host_id, host)?;

@@ -8,7 +8,7 @@ use titan_manager::journal::{JobDisplayInfo, TimelineEvent};
 use titan_manager::{ControlCommand, HostId, ManagerEvent, RequestId, TaskLifecycle, WorkerHealth};
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{JobPayload, MAX_SLOTS};
-use titan_store::request::{BatchResponse, ControlAction, RequestRejection};
+use titan_store::request::{BatchResponse, ControlAction, Refusal};
 use titan_store::view::{find_task, task_label};
 
 use super::BatchDriver;
@@ -22,7 +22,7 @@ impl BatchDriver<'_> {
             return Ok(());
         }
         if self.core.manager.is_stopping() || self.core.manager.has_finished() || self.is_finished() {
-            return Err(RequestRejection::new("the batch is stopping"));
+            return Err(Refusal::new("the batch is stopping"));
         }
         let command = match action {
             ControlAction::CancelTasks(tasks) => ControlCommand::Cancel(self.cancellable_tasks(&tasks)?),
@@ -34,7 +34,7 @@ impl BatchDriver<'_> {
             ControlAction::Down(hosts) => ControlCommand::DeclareDead(self.unresponsive_hosts(&hosts)?),
             ControlAction::Slots { hosts, slots } => {
                 if !(1..=MAX_SLOTS).contains(&slots) {
-                    return Err(RequestRejection::new(format!("a host must have 1 to {MAX_SLOTS} slots")));
+                    return Err(Refusal::new(format!("a host must have 1 to {MAX_SLOTS} slots")));
                 }
                 let hosts = self.find_hosts(&hosts)?;
                 self.record_timeline_events(
@@ -54,34 +54,33 @@ impl BatchDriver<'_> {
     }
 
     /// Resolves task names, and returns the tasks that have not finished.
-    fn cancellable_tasks(&self, names: &[String]) -> Result<Vec<TaskId>, RequestRejection> {
+    fn cancellable_tasks(&self, names: &[String]) -> Result<Vec<TaskId>, Refusal> {
         let manager = &self.core.manager;
         if self.settings.has_single_output {
-            let rejection = RequestRejection::new("its tasks compute one output together, which needs all of them");
+            let rejection = Refusal::new("its tasks compute one output together, which needs all of them");
             return Err(rejection.with_hint("to cancel the whole batch, name no task"));
         }
         let tasks = self.find_tasks(names)?;
         // Indexed by job ID, with `None` for each job that is not a service.
         let service_names: Vec<_> = manager.jobs().map(|job| job.service.as_ref().map(|_| &job.name)).collect();
         if let Some(service_name) = tasks.iter().find_map(|task| service_names[task.job.0 as usize]) {
-            let rejection = RequestRejection::new(format!("'{}' is a service", printable(service_name)));
+            let rejection = Refusal::new(format!("'{}' is a service", printable(service_name)));
             return Err(rejection.with_hint("a service stops when no task needs it, or when the batch is cancelled"));
         }
         self.select_eligible_tasks(&tasks, |task| manager.can_cancel(task), "has already finished")
     }
 
     /// Resolves task names, and returns the tasks that have failed. Returns all failed tasks if `names` is empty.
-    fn retryable_tasks(&self, names: &[String]) -> Result<Vec<TaskId>, RequestRejection> {
+    fn retryable_tasks(&self, names: &[String]) -> Result<Vec<TaskId>, Refusal> {
         let manager = &self.core.manager;
         // A running batch cannot reopen a kernel's output or restart a service that has stopped.
         if manager.jobs().any(|job| job.service.is_some() || !matches!(job.work, JobPayload::Command(_))) {
-            let rejection =
-                RequestRejection::new("the batch has kernels or services, so tasks cannot be retried while it runs");
+            let rejection = Refusal::new("the batch has kernels or services, so tasks cannot be retried while it runs");
             return Err(rejection.with_hint("when it has finished, run 'titan resume --retry-failed'"));
         }
         let tasks = if names.is_empty() { manager.failed_tasks().collect() } else { self.find_tasks(names)? };
         if tasks.is_empty() {
-            return Err(RequestRejection::new("no task has failed"));
+            return Err(Refusal::new("no task has failed"));
         }
         let result = self.select_eligible_tasks(
             &tasks,
@@ -104,16 +103,16 @@ impl BatchDriver<'_> {
         tasks: &[TaskId],
         is_eligible: impl Fn(TaskId) -> bool,
         ineligible_reason: &str,
-    ) -> Result<Vec<TaskId>, RequestRejection> {
+    ) -> Result<Vec<TaskId>, Refusal> {
         let eligible_tasks: Vec<TaskId> = tasks.iter().copied().filter(|task| is_eligible(*task)).collect();
         match (eligible_tasks.len(), tasks.first()) {
-            (0, None) => Err(RequestRejection::new("no task is named")),
-            (0, Some(&task)) => Err(RequestRejection::new(format!(
+            (0, None) => Err(Refusal::new("no task is named")),
+            (0, Some(&task)) => Err(Refusal::new(format!(
                 "task {} {ineligible_reason}",
                 printable(&task_label(&self.job_display_infos(), task))
             ))),
             (count, _) if count > MAX_CONTROL_TASKS => {
-                let rejection = RequestRejection::new(format!("one request cannot change {count} tasks"));
+                let rejection = Refusal::new(format!("one request cannot change {count} tasks"));
                 Err(rejection.with_hint(format!("name at most {MAX_CONTROL_TASKS} tasks at a time")))
             }
             _ => Ok(eligible_tasks),
@@ -130,7 +129,7 @@ impl BatchDriver<'_> {
 
     /// Resolves names to task IDs, sorted and without duplicates. A name selects either an entire job, or one group of
     /// consecutive tasks that the user sees as a single task.
-    fn find_tasks(&self, names: &[String]) -> Result<Vec<TaskId>, RequestRejection> {
+    fn find_tasks(&self, names: &[String]) -> Result<Vec<TaskId>, Refusal> {
         let jobs = self.job_display_infos();
         let task_counts: Vec<u32> = self.core.manager.jobs().map(|job| job.task_count).collect();
         let task_count = |job: JobId| task_counts[job.0 as usize];
@@ -147,7 +146,7 @@ impl BatchDriver<'_> {
         Ok(tasks.into_iter().collect())
     }
 
-    fn find_hosts(&self, names: &[String]) -> Result<Vec<HostId>, RequestRejection> {
+    fn find_hosts(&self, names: &[String]) -> Result<Vec<HostId>, Refusal> {
         let host_names = || self.core.host_names.iter().map(String::as_str);
         let find_host = |name: &String| {
             host_names().position(|candidate| candidate == name).map(|id| HostId(id as u32)).ok_or_else(|| {
@@ -159,18 +158,17 @@ impl BatchDriver<'_> {
                         host_names().take(MAX_LISTED_HOSTS).collect::<Vec<_>>().join(", ")
                     ),
                 };
-                RequestRejection::new(format!("the batch has no host '{}'", printable(name)))
-                    .with_hint(printable(&hint))
+                Refusal::new(format!("the batch has no host '{}'", printable(name))).with_hint(printable(&hint))
             })
         };
         Ok(names.iter().map(find_host).collect::<Result<SortedSet<_>, _>>()?.into_iter().collect())
     }
 
     /// Resolves the names of hosts to drain. Fails if any of them runs a stateful service.
-    fn drainable_hosts(&self, names: &[String]) -> Result<Vec<HostId>, RequestRejection> {
+    fn drainable_hosts(&self, names: &[String]) -> Result<Vec<HostId>, Refusal> {
         let hosts = self.find_hosts(names)?;
         match self.core.manager.stateful_service_on(&hosts.iter().copied().collect()) {
-            Some(service_name) => Err(RequestRejection::new(format!(
+            Some(service_name) => Err(Refusal::new(format!(
                 "the stateful service '{}' runs there, and would lose its data if it moved",
                 printable(service_name)
             ))),
@@ -180,7 +178,7 @@ impl BatchDriver<'_> {
 
     /// Resolves the names of hosts to declare dead. Rejects a connected host, because its tasks are still running and
     /// would run twice.
-    fn unresponsive_hosts(&self, names: &[String]) -> Result<Vec<HostId>, RequestRejection> {
+    fn unresponsive_hosts(&self, names: &[String]) -> Result<Vec<HostId>, Refusal> {
         let hosts = self.find_hosts(names)?;
         let is_connected = |host| self.workers.values().any(|handle| handle.host == host && !handle.is_disconnected);
         let mut healthy_workers = self.core.manager.workers().filter(|worker| worker.health == WorkerHealth::Healthy);
@@ -189,7 +187,7 @@ impl BatchDriver<'_> {
                 let name = printable(&self.core.host_names[worker.host.0 as usize]);
                 let hint =
                     "use 'titan host drain', or try again when 'titan status' shows it as unhealthy or disconnected";
-                Err(RequestRejection::new(format!("{name} is still connected")).with_hint(hint))
+                Err(Refusal::new(format!("{name} is still connected")).with_hint(hint))
             }
             None => Ok(hosts),
         }

@@ -11,7 +11,7 @@ use titan_collections::SortedSet;
 use titan_manager::{HostId, ManagerEvent};
 use titan_store::detached::DetachRecord;
 use titan_store::lock;
-use titan_store::request::{BatchRequest, BatchResponse, RequestEnvelope, RequestRejection};
+use titan_store::request::{BatchRequest, BatchResponse, Refusal, RequestEnvelope};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
@@ -62,7 +62,7 @@ impl BatchDriver<'_> {
         if let Some(service) = self.core.manager.stateful_service_on(&drained_hosts) {
             let message =
                 format!("service '{service}' is stateful and runs on a host that a detached batch cannot use");
-            return drop(reply.send(Err(RequestRejection::new(message))));
+            return drop(reply.send(Err(Refusal::new(message))));
         }
         tracing::info!(drained = ?drained_hosts, "draining hosts for a handover");
         self.handle_event(ManagerEvent::Drain { hosts: drained_hosts });
@@ -104,15 +104,15 @@ impl BatchDriver<'_> {
     }
 
     /// Returns the reason why the handover must be rejected, if any.
-    fn rejection_reason(&mut self) -> Option<RequestRejection> {
+    fn rejection_reason(&mut self) -> Option<Refusal> {
         if lock::handover_holder(self.directory.path()).is_none() {
-            return Some(RequestRejection::new("no process is detaching the batch"));
+            return Some(Refusal::new("no process is detaching the batch"));
         }
         if self.stop_requested_at.is_some() {
-            return Some(RequestRejection::new("the batch is stopping"));
+            return Some(Refusal::new("the batch is stopping"));
         }
         if let Some(reason) = &self.core.report.feed_error {
-            return Some(RequestRejection::new(format!("not all values can be read: {reason}")));
+            return Some(Refusal::new(format!("not all values can be read: {reason}")));
         }
         let HandoverPhase::ReadingValues { started_at, last_growth, .. } = &mut self.handover else { return None };
         let counts = self.core.manager.counts();
@@ -122,8 +122,7 @@ impl BatchDriver<'_> {
         }
         let has_pipe_timed_out = self.directory.saved_pipe().is_some() && started_at.elapsed() > PIPE_TIMEOUT;
         (counts.is_growing && (has_pipe_timed_out || last_growth.1.elapsed() > VALUES_IDLE_TIMEOUT)).then(|| {
-            RequestRejection::new("it is still waiting for more input values")
-                .with_hint("detach it once its input has ended")
+            Refusal::new("it is still waiting for more input values").with_hint("detach it once its input has ended")
         })
     }
 
@@ -133,7 +132,7 @@ impl BatchDriver<'_> {
         if let HandoverPhase::ReadingValues { reply, .. } | HandoverPhase::Draining { reply, .. } =
             std::mem::take(&mut self.handover)
         {
-            let _ = reply.send(Err(RequestRejection::new("another handover has started")));
+            let _ = reply.send(Err(Refusal::new("another handover has started")));
         }
         self.job_tasks.iter().for_each(|job| job.set_read_ahead_unbounded(false));
         self.handle_event(ManagerEvent::Drain { hosts: SortedSet::new() });

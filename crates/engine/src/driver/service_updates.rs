@@ -14,7 +14,7 @@ use titan_spec::batch::update::ServiceUpdate;
 use titan_spec::batch::{Batch, Job, JobValues};
 use titan_spec::paths::DeclaredInput;
 use titan_store::dir::BatchDir;
-use titan_store::request::{BatchResponse, RequestRejection};
+use titan_store::request::{BatchResponse, Refusal};
 
 use super::BatchDriver;
 use crate::tasks::JobTasks;
@@ -86,7 +86,7 @@ impl BatchDriver<'_> {
     /// Applies all updates, or none of them if any is invalid.
     pub(super) fn update_services(&mut self, requested_updates: Vec<ServiceUpdate>) -> BatchResponse {
         if self.stop_requested_at.is_some() {
-            return Err(RequestRejection::new("the batch is stopping"));
+            return Err(Refusal::new("the batch is stopping"));
         }
         let batch = self.services.batch;
         let mut updates = Vec::new();
@@ -97,16 +97,13 @@ impl BatchDriver<'_> {
                 .get(&job)
                 .filter(|current_version| current_version.definition.name == definition.name);
             let current_version = current_version
-                .ok_or_else(|| RequestRejection::new(format!("the batch has no service '{}'", definition.name)))?;
+                .ok_or_else(|| Refusal::new(format!("the batch has no service '{}'", definition.name)))?;
             let prepared_job = PreparedJob::new(batch, &definition, self.directory.path())
-                .map_err(|error| RequestRejection::new(error.problem))?;
+                .map_err(|error| Refusal::new(error.problem))?;
             let encoded_definition =
-                serde_json::to_vec(&definition).map_err(|error| RequestRejection::new(error.to_string()))?;
+                serde_json::to_vec(&definition).map_err(|error| Refusal::new(error.to_string()))?;
             if titan_proto::codec::encode(&encoded_definition).is_err() {
-                return Err(RequestRejection::new(format!(
-                    "the definition of service '{}' exceeds 1 MiB",
-                    definition.name
-                )));
+                return Err(Refusal::new(format!("the definition of service '{}' exceeds 1 MiB", definition.name)));
             }
             let job_tasks = prepared_job.tasks.to_job_tasks();
             let version =

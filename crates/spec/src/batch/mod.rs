@@ -30,7 +30,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
 use titan_config::cluster::{Cluster, Scheduler};
-use titan_manager::policy::PlacementPolicy;
+use titan_manager::policy::PolicyKind;
 use titan_manager::{HaltPolicy, LoadLimit};
 use titan_proto::files::BlobId;
 
@@ -122,7 +122,7 @@ pub struct BatchSettings {
     /// Grace period between SIGTERM and SIGKILL when a task is stopped.
     pub kill_after: Duration,
     /// How the host for a task is selected.
-    pub policy: Option<PlacementPolicy>,
+    pub policy: Option<PolicyKind>,
     /// Interval between heartbeats.
     pub heartbeat: Option<Duration>,
     /// Time without a heartbeat after which a host receives no more tasks.

@@ -21,7 +21,7 @@ use titan_manager::journal;
 use titan_proto::codec;
 use titan_store::detached::DetachRecord;
 use titan_store::progress::{BatchProgress, RaftGroupProgress};
-use titan_store::request::{BatchRequest, BatchResponse, RequestRejection};
+use titan_store::request::{BatchRequest, BatchResponse, Refusal};
 use titan_store::system::BoxFuture;
 use titan_store::view::JournalSummary;
 use tokio::sync::mpsc;
@@ -200,13 +200,12 @@ impl ReplicaGroup for LegacyGroup {
                     wire::receive::<DaemonReply<()>>(&mut *link.reader, STALL_TIMEOUT).await?.map_err(CallError::Remote)
                 }
                 BatchRequest::Control { .. } => {
-                    let rejection =
-                        RequestRejection::new("it was detached by Titan 0.2.0, which cannot change a running batch");
+                    let rejection = Refusal::new("it was detached by Titan 0.2.0, which cannot change a running batch");
                     return Ok(Err(rejection.with_hint("wait until the batch has finished, or cancel all of it")));
                 }
                 BatchRequest::Ping => Ok(()),
                 BatchRequest::ReadAllValues | BatchRequest::Pause { .. } => {
-                    return Ok(Err(RequestRejection::new("the batch is already detached")));
+                    return Ok(Err(Refusal::new("the batch is already detached")));
                 }
             };
             Ok(Ok(reply?))
