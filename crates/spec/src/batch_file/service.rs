@@ -349,15 +349,13 @@ impl JobReader<'_, '_, '_> {
         Some(LivenessSpec { probe: probe?, interval, failure_threshold })
     }
 
-    /// Reports `{replica}` in a probe's command. All replicas share one probe, so the placeholder would be empty.
-    fn reject_replica_placeholder(&mut self, templates: &[Template], span: Range<usize>) {
-        if templates.iter().any(|template| template.value_placeholder_count() > 0) {
-            self.report(
-                span,
-                "a check cannot use {replica}",
-                "add env = { REPLICA = \"{replica}\" } to the service, and use $REPLICA in a 'shell' check",
-            );
-        }
+    /// Reports that a probe uses `{replica}`. All replicas share one probe, so the placeholder has no value there.
+    fn report_replica_in_probe(&mut self, span: Range<usize>) {
+        self.report(
+            span,
+            "a check cannot use {replica}",
+            "add env = { REPLICA = \"{replica}\" } to the service, and use $REPLICA in a 'shell' check",
+        );
     }
 
     /// Validates a probe and parses its placeholders. Returns `None` if the table defines no probe, or if an error was
@@ -379,15 +377,25 @@ impl JobReader<'_, '_, '_> {
             );
             return None;
         }
+        // The replica number is a service's only value.
+        let uses_replica = |template: &Template| template.value_placeholder_count() > 0;
+        if http_path.as_ref().is_some_and(|path| path.contains("{replica}")) {
+            self.report_replica_in_probe(span);
+            return None;
+        }
         if let Some(args) = command {
             let args: Option<Vec<_>> = args.iter().map(|arg| self.parse_template(arg.get_ref(), arg.span())).collect();
             let args = args.filter(|args| !args.is_empty())?;
-            self.reject_replica_placeholder(&args, span);
+            if args.iter().any(uses_replica) {
+                self.report_replica_in_probe(span);
+            }
             return Some(ProbeSpec::Command(RunSpec::Command(args)));
         }
         if let Some(script) = shell {
             let script = self.parse_script(&script, span.clone())?;
-            self.reject_replica_placeholder(std::slice::from_ref(script.template()), span);
+            if uses_replica(script.template()) {
+                self.report_replica_in_probe(span);
+            }
             return Some(ProbeSpec::Command(RunSpec::Shell(script)));
         }
         if http_path.is_none() && port.is_none() {

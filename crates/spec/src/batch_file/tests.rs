@@ -262,7 +262,11 @@ fn input_may_come_from_glob_output_with_local_directory() {
 #[test]
 fn service_check_rejects_replica_placeholder() {
     let service = "[[service]]\nname = 'db'\nshell = 'x'\nenv = { REPLICA = '{replica}' }\n";
-    for check in ["ready = { shell = 'test -e {replica}' }", "liveness = { command = ['test', '-e', 'r{replica}'] }"] {
+    for check in [
+        "ready = { http = '/{replica}' }",
+        "ready = { shell = 'test -e {replica}' }",
+        "liveness = { command = ['test', '-e', 'r{replica}'] }",
+    ] {
         assert_rejected(&format!("{service}{check}"), "a check cannot use {replica}");
     }
     let with_variable = format!("{service}ready = {{ shell = 'test -e $REPLICA' }}");
