@@ -145,8 +145,8 @@ fn dependents_of_failed_task_are_cancelled_and_reported() {
         "1 task FAILED on localhost: exit 3 (task a 2)",
         "stderr: broken",
         "reproduce with: titan batch --only a:2 b.toml",
-        "1 task CANCELLED: task 2 of a FAILED (task b 2)",
-        "1 task CANCELLED: task 2 of b CANCELLED (task c)",
+        "1 task CANCELLED: task a:2 FAILED (task b:2)",
+        "1 task CANCELLED: task b:2 CANCELLED (task c)",
     ] {
         assert!(output.stderr.contains(message), "no '{message}' in: {}", output.stderr);
     }

@@ -1,7 +1,7 @@
 //! Helpers for printing results and messages, and for reading values from stdin.
 
 use std::fs::File;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, BufWriter, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -18,6 +18,17 @@ static MESSAGE_PIPE: OnceLock<File> = OnceLock::new();
 /// silent error.
 pub(crate) fn print(text: impl AsRef<[u8]>) -> Result<u8, CliError> {
     write_stdout(text.as_ref()).map(|()| exit::SUCCESS).map_err(|error| stdout_error(&error))
+}
+
+/// Like [`print`], for long output that `write` produces piece by piece.
+pub(crate) fn print_buffered(write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> Result<u8, CliError> {
+    let mut stdout = BufWriter::with_capacity(64 << 10, io::stdout().lock());
+    write(&mut stdout).and_then(|()| stdout.flush()).map(|()| exit::SUCCESS).map_err(|error| stdout_error(&error))
+}
+
+/// Returns the width of the terminal on stdout, or `None` if stdout is not a terminal of known width.
+pub(crate) fn stdout_columns() -> Option<usize> {
+    rustix::termios::tcgetwinsize(io::stdout()).ok().map(|size| usize::from(size.ws_col)).filter(|columns| *columns > 0)
 }
 
 pub(crate) fn write_stdout(bytes: &[u8]) -> io::Result<()> {

@@ -17,9 +17,15 @@ impl BatchId {
     }
 
     /// Derives a four-character ID from a random number, avoiding easily confused characters such as `0` and `o`.
+    ///
+    /// The ID starts with a letter, so that no prefix of it can be mistaken for the number of a task.
     pub fn from_random(random: u64) -> Self {
-        const ALPHABET: &[u8; 32] = b"abcdefghjkmnpqrstuvwxyz23456789z";
-        let char_at = |position: u32| char::from(ALPHABET[(random >> (position * 5)) as usize % ALPHABET.len()]);
+        const ALPHABET: &[u8; 31] = b"abcdefghjkmnpqrstuvwxyz23456789";
+        const LETTER_COUNT: usize = 23;
+        let char_at = |position: u32| {
+            let choice_count = if position == 0 { LETTER_COUNT } else { ALPHABET.len() };
+            char::from(ALPHABET[usize::from((random >> (position * 16)) as u16) % choice_count])
+        };
         Self((0..4).map(char_at).collect())
     }
 
@@ -146,6 +152,12 @@ mod tests {
         for invalid in ["k3f", "K3F9", "k3f9/", "../x", ""] {
             assert_eq!(BatchId::parse(invalid), None, "{invalid}");
         }
-        assert!(BatchId::parse(BatchId::from_random(u64::MAX).as_str()).is_some());
+    }
+
+    #[test]
+    fn random_batch_id_is_valid_and_starts_with_letter() {
+        for id in (0..100).chain([u64::MAX]).map(BatchId::from_random) {
+            assert!(BatchId::parse(id.as_str()).is_some() && id.as_str().as_bytes()[0].is_ascii_lowercase(), "{id}");
+        }
     }
 }

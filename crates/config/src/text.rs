@@ -66,7 +66,20 @@ pub fn is_confusable_space(c: char) -> bool {
 
 /// Estimates the width of printable text in terminal columns, based on the Unicode block of each character.
 pub fn display_width(text: &str) -> usize {
-    text.chars().map(char_width).sum()
+    if text.is_ascii() { text.len() } else { text.chars().map(char_width).sum() }
+}
+
+/// Shortens printable text to `max_width` terminal columns, including the ellipsis that marks the cut.
+pub fn truncate_to_width(text: &str, max_width: usize) -> String {
+    if display_width(text) <= max_width {
+        return text.to_owned();
+    }
+    let mut width = 0;
+    let fits = |c: &char| {
+        width += char_width(*c);
+        width < max_width
+    };
+    text.chars().take_while(fits).chain(['…']).collect()
 }
 
 /// Returns `true` for invisible characters that affect layout, such as bidi marks, joiners and line separators.
@@ -113,5 +126,6 @@ mod tests {
     fn wide_characters_take_two_columns() {
         assert_eq!(display_width("a大é"), 4);
         assert_eq!(display_width("e\u{301}"), 1);
+        assert_eq!([5, 4, 3].map(|max_width| truncate_to_width("a大大", max_width)), ["a大大", "a大…", "a…"]);
     }
 }

@@ -8,6 +8,8 @@ use image::codecs::jpeg::JpegEncoder;
 use image::{ImageBuffer, ImageError, Rgb};
 use image_webp::{EncodingError, WebPEncoder};
 use kernels::KernelPlan;
+use kernels::raster::Size;
+use kernels::raster::png::{PngWriter, band_rows};
 use tiff::TiffError;
 use tiff::encoder::TiffEncoder;
 use tiff::encoder::colortype::RGB8;
@@ -177,6 +179,17 @@ pub fn check_output(plan: &dyn KernelPlan, output_name: &str, path: &Path) -> Re
             }
         }
     }
+}
+
+/// Encodes a small image in memory. `rgb` has its pixels in row-major order, three bytes each.
+pub fn encode_png(rgb: &[u8], size: Size) -> Vec<u8> {
+    let mut png = Vec::new();
+    // The PNG writer takes the image in horizontal bands of rows, with 3 bytes per pixel.
+    let bands: Vec<&[u8]> = rgb.chunks(size.width as usize * 3 * band_rows(size) as usize).collect();
+    let result =
+        PngWriter::new(&mut png, size).and_then(|mut writer| writer.write_bands(&bands).and_then(|()| writer.finish()));
+    result.expect("writing to a Vec cannot fail");
+    png
 }
 
 #[cfg(test)]

@@ -1,5 +1,9 @@
 //! Formats JSON Lines output. Every object is tagged with the schema version and its type.
 
+use std::io::{self, Write};
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde::Serialize;
 use serde_json::{Map, Value};
 
 /// Version of the schema in `docs/reference/json.md`. Within a version, keys may be added but never removed or changed.
@@ -14,6 +18,27 @@ pub fn format_line(object_type: &str, body: Value) -> String {
         object.extend(body);
     }
     Value::Object(object).to_string()
+}
+
+/// Like [`format_line`], but writes the line without building it in memory first.
+pub fn write_line(output: &mut dyn Write, object_type: &str, body: &impl Serialize) -> io::Result<()> {
+    #[derive(Serialize)]
+    struct TaggedObject<'a, T> {
+        titan: u32,
+        r#type: &'a str,
+        #[serde(flatten)]
+        body: &'a T,
+    }
+    let mut line = serde_json::to_vec(&TaggedObject { titan: SCHEMA_VERSION, r#type: object_type, body })?;
+    line.push(b'\n');
+    output.write_all(&line)
+}
+
+/// Formats a Unix time as an RFC 3339 timestamp. Returns `None` if the time is out of range.
+pub fn format_timestamp(unix_ms: u64) -> Option<String> {
+    UNIX_EPOCH
+        .checked_add(Duration::from_millis(unix_ms))
+        .map(|time| humantime::format_rfc3339_millis(time).to_string())
 }
 
 #[cfg(test)]

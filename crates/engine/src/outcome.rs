@@ -57,6 +57,8 @@ impl BatchOutcome {
                     // The cancelled count can be zero even though work remained, because unread input values never
                     // became tasks.
                     Self::Completed if report.is_cancelled() && report.has_open_jobs => Self::Cancelled,
+                    // The batch was cancelled while it was halting, or after its last task had failed.
+                    Self::TasksFailed if report.is_cancelled() => Self::Cancelled,
                     outcome => outcome,
                 }
             }

@@ -6,12 +6,14 @@ use std::time::Instant;
 use kernels::SinkReport;
 use serde_json::{Map, Value, json};
 use titan_manager::BatchCompletion;
+use titan_store::history::failures::FailureGroup;
+use titan_store::naming::TaskNaming;
 use titan_store::shutdown::ShutdownReason;
 
 use crate::json;
 use crate::outcome::BatchOutcome;
 use crate::tally::files::FileSummary;
-use crate::tally::{BatchTally, FailureGroup, HostTally};
+use crate::tally::{BatchTally, HostTally};
 
 pub struct RunSummary<'a> {
     pub batch_id: &'a str,
@@ -21,6 +23,7 @@ pub struct RunSummary<'a> {
     pub completion: Option<BatchCompletion>,
     /// The statistics that were collected during the run.
     pub tally: &'a BatchTally,
+    pub naming: &'a TaskNaming,
     pub ended_at: Instant,
     /// `None` on the leader of a detached batch, which delivers no results.
     pub delivery: Option<DeliverySummary<'a>>,
@@ -51,7 +54,7 @@ impl RunSummary<'_> {
         let state = match self.outcome {
             BatchOutcome::Completed => "COMPLETED",
             BatchOutcome::Interrupted(ShutdownReason::Bug) => "FAILED",
-            BatchOutcome::Interrupted(_) | BatchOutcome::BrokenPipe => "CANCELLED",
+            BatchOutcome::Cancelled | BatchOutcome::Interrupted(_) | BatchOutcome::BrokenPipe => "CANCELLED",
             _ => "FAILED",
         };
         let mut summary = json!({
@@ -63,7 +66,7 @@ impl RunSummary<'_> {
             "retries": tally.retry_count,
             "seconds": self.elapsed_seconds(),
             "hosts": tally.current_hosts().map(host_json).collect::<Vec<_>>(),
-            "failures": tally.failure_groups.iter().map(failure_json).collect::<Vec<_>>(),
+            "failures": tally.failure_groups.as_slice().iter().map(|group| failure_json(group, self.naming)).collect::<Vec<_>>(),
         });
         if let Some(DeliverySummary { reused_tasks, kernel_report, output_paths, files }) = self.delivery {
             let phases = tally.wall_time_breakdown(self.ended_at);
@@ -95,8 +98,9 @@ fn host_json(host: &HostTally) -> Value {
     })
 }
 
-fn failure_json(failure: &FailureGroup) -> Value {
+fn failure_json(failure: &FailureGroup, naming: &TaskNaming) -> Value {
     let task_indices: Vec<u32> = failure.tasks.iter().map(|task| task.index).collect();
     let job_ids: Vec<u32> = failure.tasks.iter().map(|task| task.job.0).collect();
-    json!({ "reason": failure.reason, "state": failure.state_name(), "jobs": job_ids, "tasks": task_indices })
+    let ids: Vec<String> = failure.tasks.iter().map(|task| naming.id(*task).to_string()).collect();
+    json!({ "reason": failure.reason, "state": failure.state.as_str(), "ids": ids, "jobs": job_ids, "tasks": task_indices })
 }

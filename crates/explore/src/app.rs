@@ -1,30 +1,21 @@
-//! Authorizes and routes HTTP requests.
-//!
-//! A request is accepted only if its path starts with the session secret, its `Host` header names the loopback
-//! interface, and it is not cross-origin.
+//! Routes the explorer's HTTP requests.
 
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::net::TcpStream;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use kernels::mandelbrot::views::{PresetView, VIEWS};
 use serde_json::json;
-use sha2::{Digest, Sha256};
-use titan_platform::sync::lock;
+use titan_web::Routes;
+use titan_web::http::{self, HttpRequest, ResponseHead};
 
 use super::export::{ExportRequest, Exporter};
-use super::http::{self, HttpRequest, ResponseHead};
 use super::minibrot;
 use super::startup::{PaletteChoice, StartupConfig};
 use super::status_feed::HostStatusFeed;
 use super::tile_service::TileService;
 use super::view::{InvalidRequest, ViewRequest};
 use super::view_stream::stream_view;
-
-const TOKEN_BYTES: usize = 16;
-/// The accepted values of the `Host` header, without the port. Any other name may indicate a DNS rebinding attack.
-const ALLOWED_HOSTS: [&str; 3] = ["127.0.0.1", "localhost", "[::1]"];
 
 /// The path, content type and content of each static file.
 const STATIC_FILES: [(&str, &str, &str); 8] = [
@@ -41,11 +32,6 @@ const STATIC_FILES: [(&str, &str, &str); 8] = [
 /// The state that all request handlers share.
 pub(super) struct ExplorerApp {
     tile_service: Arc<TileService>,
-    /// The session secret: a random token that must be the first segment of a request's path.
-    secret: String,
-    /// A token for a URL that redirects to the page, or `None` once it has been used. The browser is launched with this
-    /// token instead of the secret, because other users can read the browser's command line.
-    one_time_token: Mutex<Option<String>>,
     /// The `titan run` arguments that select the explorer's hosts.
     host_args: Vec<String>,
     startup: StartupConfig,
@@ -53,58 +39,10 @@ pub(super) struct ExplorerApp {
     pub(super) exporter: Exporter,
 }
 
-impl ExplorerApp {
-    pub(super) fn new(
-        tile_service: Arc<TileService>,
-        host_args: Vec<String>,
-        startup: StartupConfig,
-    ) -> io::Result<Self> {
-        let secret = random_token()?;
-        let one_time_token = Mutex::new(Some(random_token()?));
-        Ok(Self {
-            tile_service,
-            secret,
-            one_time_token,
-            host_args,
-            startup,
-            status_feed: HostStatusFeed::default(),
-            exporter: Exporter::default(),
-        })
-    }
-
-    /// Returns the URL path of the page, which contains the secret.
-    pub(super) fn root_path(&self) -> String {
-        format!("/{}/", self.secret)
-    }
-
-    /// Returns a URL path that redirects to the page and is valid for one request.
-    pub(super) fn one_time_path(&self) -> String {
-        let token = lock(&self.one_time_token);
-        format!("/once/{}", token.as_deref().unwrap_or_default())
-    }
-
-    /// Handles a request. If the request is rejected, returns the error response for the caller to send.
-    pub(super) fn handle_request(&self, request: &HttpRequest, stream: &mut TcpStream) -> Result<(), ResponseHead> {
-        let HttpRequest { method, path, host, origin, .. } = request;
-        if !ALLOWED_HOSTS.contains(&host.rsplit_once(':').map_or(host.as_str(), |(name, _)| name)) {
-            return Err(ResponseHead::error("421 Misdirected Request"));
-        }
-        let (first_segment, route) = path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
-        if first_segment == "once" && method == "GET" && self.redeem_token(route) {
-            self.redirect_to_page(stream);
-            return Ok(());
-        }
-        // Compare hashes, so that the timing of the comparison does not leak the secret.
-        if Sha256::digest(first_segment) != Sha256::digest(&self.secret) {
-            return Err(ResponseHead::error("403 Forbidden"));
-        }
-        let is_same_origin = origin.as_ref().is_some_and(|origin| *origin == format!("http://{host}"));
-        // Browsers omit the `Origin` header from same-origin GET requests, so only those may lack it.
-        if !is_same_origin && (method != "GET" || origin.is_some()) {
-            return Err(ResponseHead::error("403 Forbidden"));
-        }
+impl Routes for ExplorerApp {
+    fn handle(&self, route: &str, request: &HttpRequest, stream: &mut TcpStream) -> Result<(), ResponseHead> {
         // Ignore write errors, which mean that the client has disconnected.
-        let _ = match (method.as_str(), route) {
+        let _ = match (request.method.as_str(), route) {
             ("GET", "hosts") => self.status_feed.serve(&self.tile_service, stream),
             ("GET", "places") => http::send_response(stream, JSON_OK, presets_json().as_bytes()),
             ("GET", "startup") => {
@@ -124,6 +62,12 @@ impl ExplorerApp {
             _ => return Err(ResponseHead::error("405 Method Not Allowed")),
         };
         Ok(())
+    }
+}
+
+impl ExplorerApp {
+    pub(super) fn new(tile_service: Arc<TileService>, host_args: Vec<String>, startup: StartupConfig) -> Self {
+        Self { tile_service, host_args, startup, status_feed: HostStatusFeed::default(), exporter: Exporter::default() }
     }
 
     /// Handles a POST request. Fails if the request is invalid. Otherwise, returns the result of sending the response.
@@ -145,20 +89,6 @@ impl ExplorerApp {
                 .and_then(|location| http::send_response(stream, JSON_OK, location.to_string().as_bytes())),
         })
     }
-
-    /// Returns true if `candidate` is the one-time token, and invalidates the token in that case.
-    fn redeem_token(&self, candidate: &str) -> bool {
-        let mut token = lock(&self.one_time_token);
-        token.take_if(|expected| Sha256::digest(expected) == Sha256::digest(candidate)).is_some()
-    }
-
-    fn redirect_to_page(&self, stream: &mut TcpStream) {
-        let head = format!(
-            "HTTP/1.1 303 See Other\r\nLocation: {}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n",
-            self.root_path()
-        );
-        let _ = http::write(stream, head.as_bytes());
-    }
 }
 
 const JSON_OK: ResponseHead = ResponseHead { status: "200 OK", content_type: "application/json" };
@@ -171,11 +101,4 @@ fn presets_json() -> String {
         json!({ "name": name, "center": center, "width": width, "iterations": max_iterations })
     };
     serde_json::Value::Array(VIEWS.iter().map(to_json).collect()).to_string()
-}
-
-/// Generates a cryptographically random token in hexadecimal.
-fn random_token() -> io::Result<String> {
-    let mut bytes = [0; TOKEN_BYTES];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
 }

@@ -17,8 +17,8 @@ use titan_engine::exit_code;
 use titan_engine::sinks::video::ENCODER_PROGRAM;
 use titan_launch::child::program_exists;
 use titan_platform::sync::lock;
+use titan_web::http::{self, ResponseHead};
 
-use super::http::{self, ResponseHead};
 use super::view::{InvalidRequest, ViewRequest};
 
 /// Interval between checks of whether the render process has exited.

@@ -6,14 +6,13 @@
 //! A *page* is a browser tab that shows the explorer. A *view* is the region that a page currently displays.
 //!
 //! # Layout
-//! - [`listener`] accepts connections on the loopback interface. [`http`] reads requests and writes responses.
-//! - [`app`] authorizes and routes requests.
+//! - [`app`] routes the requests that `titan-web` has authorized.
 //! - [`view`] validates a requested view, and [`view_stream`] streams its tiles, coarsest first.
 //! - [`tile_scheduler`] caches tiles and decides which to compute next. [`tile_service`] submits them to the hosts.
 //! - [`status_feed`] streams the status of the hosts, and counts the open pages.
 //! - [`export`] renders images and videos with `titan run`.
 //! - [`minibrot`] finds the nearest minibrot, which is a small copy of the Mandelbrot set.
-//! - [`startup`] loads the initial location and the palettes. [`browser`] opens the page.
+//! - [`startup`] loads the initial location and the palettes.
 //! - `page/` holds the static HTML, CSS and JavaScript.
 
 #![forbid(unsafe_code)]
@@ -24,10 +23,7 @@
 )]
 
 mod app;
-mod browser;
 mod export;
-mod http;
-mod listener;
 mod minibrot;
 mod startup;
 mod status_feed;
@@ -41,9 +37,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use titan::{Cluster, Error};
+use titan_web::WebServer;
 
 use app::ExplorerApp;
-use listener::HttpListener;
 pub use startup::{StartupConfig, StartupOptions};
 use tile_service::TileService;
 
@@ -61,8 +57,7 @@ pub struct Explorer {
     tile_service: Arc<TileService>,
     app: Arc<ExplorerApp>,
     result_thread: JoinHandle<()>,
-    port: u16,
-    url: String,
+    pub server: WebServer,
 }
 
 impl Explorer {
@@ -72,26 +67,9 @@ impl Explorer {
         let tile_service = Arc::new(TileService::start(&with_short_timeouts(cluster))?);
         let server_error = |error| Error::local(format!("cannot start the web server: {error}"));
         let result_thread = tile_service.spawn_result_thread()?;
-        let listener = HttpListener::bind().map_err(server_error)?;
-        let app = Arc::new(ExplorerApp::new(Arc::clone(&tile_service), host_args, startup).map_err(server_error)?);
-        let url = listener.page_url(&app);
-        let port = listener.port();
-        listener.serve(Arc::clone(&app)).map_err(server_error)?;
-        Ok(Self { tile_service, app, result_thread, port, url })
-    }
-
-    pub fn url(&self) -> &str {
-        &self.url
-    }
-
-    /// Returns the command that forwards the server's port, if this process runs in an ssh session.
-    pub fn port_forwarding_command(&self) -> Option<String> {
-        std::env::var("SSH_CONNECTION").ok().map(|connection| browser::port_forwarding_command(self.port, &connection))
-    }
-
-    /// Opens the page in a browser if a desktop session is available.
-    pub fn open_browser(&self) {
-        browser::open(self.port, &self.app);
+        let app = Arc::new(ExplorerApp::new(Arc::clone(&tile_service), host_args, startup));
+        let server = WebServer::start(Arc::clone(&app) as _).map_err(server_error)?;
+        Ok(Self { tile_service, app, result_thread, server })
     }
 
     /// Waits until no page has been open for `timeout`. Fails if tiles can no longer be computed.

@@ -10,8 +10,8 @@ use std::time::Duration;
 use kernels::CancelFlag;
 use kernels::mandelbrot::Minibrot;
 use serde_json::{Value, json};
+use titan_web::http;
 
-use super::http;
 use super::view::{MAX_ITERATIONS, ViewRequest};
 
 /// Interval between checks that the browser is still connected.

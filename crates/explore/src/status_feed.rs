@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use titan::HostState;
 use titan_platform::sync::lock;
+use titan_web::http::{self, ResponseHead};
 
-use super::http::{self, ResponseHead};
 use super::tile_service::TileService;
 
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use kernels::mandelbrot::iteration_buffer::Colorizer;
 use kernels::mandelbrot::sheet::{COARSE_LEVEL, DetailLevel, FULL_RESOLUTION_LEVELS, MapSheet, PREVIEW_LEVEL};
 use serde_json::{Value, json};
+use titan_web::http::{self, ResponseHead};
 
-use super::http::{self, ResponseHead};
 use super::tile_scheduler::{ComputedTile, TileError, TileKey, TileRequest};
 use super::tile_service::{TileService, ViewHandle};
 use super::view::{MAX_ITERATIONS, ViewRequest};

@@ -16,7 +16,7 @@ use titan_engine::tasks::inputs::RequiredInputs;
 use titan_launch::each_host::on_each_host;
 use titan_launch::{LaunchContext, LaunchError, launcher_for};
 use titan_manager::journal::{JournalEntry, TimelineEvent};
-use titan_manager::{BatchCompletion, FinishReason};
+use titan_manager::{BatchCompletion, FinishReason, ManagerRecord};
 use titan_proto::id::Epoch;
 use titan_spec::batch::output::{LineTag, OutputOrder, OutputSettings, TaskOutputMode, Verbosity};
 use titan_store::detached::DetachRecord;
@@ -128,7 +128,7 @@ impl BatchHandle {
             return Ok(false);
         };
         if let Some(snapshot) = self.current_state()?.snapshot {
-            import_wasted_output_and_file_lists(&snapshot.path, &opened.directory)?;
+            import_from_snapshot(&snapshot.path, &opened.directory)?;
         }
         let &EndMarker { completion, exit_code, state, at_ms } = end_marker;
         opened.directory.record_exit(BatchExit {
@@ -275,13 +275,25 @@ async fn shut_down_agents(
     Ok(cluster.hosts.iter().zip(results).filter(|(_, (_, result))| result.is_err()).map(|(host, _)| host).collect())
 }
 
-/// Copies two things from the downloaded snapshot of a detached batch to the batch's local directory: the output of
-/// *wasted* attempts, which ended without completing their task, and the lists of files left on the hosts.
+/// Copies three things from the downloaded snapshot of a detached batch to the batch's local directory: its tasks, the
+/// output of *wasted* attempts, which ended without completing their task, and the lists of files left on the hosts.
 ///
-/// `titan logs` and `titan fetch` need both after the batch has been removed from its hosts.
-fn import_wasted_output_and_file_lists(snapshot_dir: &Path, directory: &BatchDir) -> Result<(), Error> {
+/// `titan tasks`, `titan logs` and `titan fetch` need them after the batch has been removed from its hosts.
+fn import_from_snapshot(snapshot_dir: &Path, directory: &BatchDir) -> Result<(), Error> {
     let existing_reports = RetainedFileIndex::read(directory.path())?.reports;
+    let recovered = view::recover_state(directory.path())?;
+    let adds_tasks = |record: &ManagerRecord| match record {
+        ManagerRecord::JobGrown { job, task_count } => *task_count > recovered.task_count(*job),
+        ManagerRecord::JobClosed { job } => !recovered.is_closed(*job),
+        ManagerRecord::ValuesAppended { first_task, .. } => first_task.index >= recovered.task_count(first_task.job),
+        _ => false,
+    };
     view::read_journal(snapshot_dir, |entry| match &entry {
+        JournalEntry::Manager { record, .. } if adds_tasks(record) => drop(directory.journal().append([entry], None)),
+        // The first leader's entry names the jobs, if no manager has run locally.
+        JournalEntry::ManagerStarted { .. } if recovered.job_display_info.is_empty() => {
+            directory.journal().append([entry], None);
+        }
         JournalEntry::Timeline { event: TimelineEvent::AttemptWasted { attempt, .. }, .. }
             if retained_output::move_discarded(snapshot_dir, directory.path(), *attempt) =>
         {

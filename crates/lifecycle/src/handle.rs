@@ -10,11 +10,10 @@ use titan_config::text::{pluralize, printable};
 use titan_control::client::{BatchClient, DetachedBatchSnapshot, UserHooks};
 use titan_engine::runtime::block_on;
 use titan_engine::tally::files::FileSummary;
-use titan_proto::id::TaskId;
-use titan_spec::batch::{Batch, BatchKind};
+use titan_spec::batch::Batch;
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
-use titan_store::progress::BatchProgress;
+use titan_store::history::HistoryReader;
 use titan_store::shutdown::ShutdownReason;
 use titan_store::specification::BatchSpecification;
 use titan_store::view::BatchView;
@@ -99,23 +98,9 @@ impl BatchHandle {
     pub fn file_warnings(&self, is_idle: bool) -> Result<Vec<String>, Error> {
         let batch = self.specification()?.batch;
         let summary = FileSummary::read(&self.stored.path, &batch, is_idle)?;
-        let task_label = |task: TaskId| match batch.kind {
-            BatchKind::File(_) => format!("{} {}", batch.jobs[task.job.0 as usize].name, u64::from(task.index) + 1),
-            BatchKind::Command | BatchKind::Kernel => (u64::from(task.index) + 1).to_string(),
-        };
-        Ok([summary.conflict_messages(&batch.kind, &task_label), summary.warnings(&self.stored.command("fetch"))]
-            .concat())
-    }
-
-    /// Renders the HTML report.
-    pub fn html_report(&self) -> Result<String, Error> {
-        let batch_spec = self.specification().ok().map(|specification| specification.batch);
-        let local_state = self.current_state()?;
-        let mut view = BatchView::load(&self.stored)?;
-        if let Some(progress) = local_state.snapshot.as_ref().and_then(|snapshot| BatchProgress::read(&snapshot.path)) {
-            view.progress = progress;
-        }
-        titan_report::render_html(&self.stored, batch_spec, &local_state.batch.path, &view)
+        let history = HistoryReader::read_stopped(&self.stored.path, Some(batch.clone()))?;
+        let conflict_messages = summary.conflict_messages(&batch.kind, &history.naming);
+        Ok([conflict_messages, summary.warnings(&self.stored.command("fetch"))].concat())
     }
 
     pub fn status(&self) -> Result<BatchView, Error> {
@@ -125,7 +110,8 @@ impl BatchHandle {
     /// Returns a local directory with the batch's journal and the stored output of its tasks, downloading them if the
     /// batch is detached.
     pub fn current_state(&self) -> Result<LocalBatchState, Error> {
-        let snapshot = if self.is_detached() { block_on(self.client().snapshot())? } else { None };
+        let take_snapshot = async { Ok::<_, Error>(self.client().snapshot().await?.map(|updater| updater.snapshot)) };
+        let snapshot = if self.is_detached() { block_on(take_snapshot)? } else { None };
         let path = snapshot.as_ref().map_or(&self.stored.path, |snapshot| &snapshot.path).clone();
         Ok(LocalBatchState { batch: StoredBatch { path, ..self.stored.clone() }, snapshot })
     }

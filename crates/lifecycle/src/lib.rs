@@ -16,6 +16,7 @@
 //! - [`run`] runs an open batch and records its outcome. [`monitor`] publishes its status.
 //! - [`logs`] writes `--results` and `--joblog`. [`output_files`] names the files that capture background output.
 //! - [`handle`] finds and inspects a stored batch. [`control`], [`cancel`] and [`detach`] modify it.
+//! - [`reader`] reads a batch's tasks and output, wherever it runs. [`export`] writes the tasks as CSV or JSON.
 //! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file.
 //! - [`kernel`] validates a kernel run.
 //! - [`initial_allocations`] checks that Slurm accepts the first allocation requests of a detached batch.
@@ -35,6 +36,7 @@ mod cancel;
 mod control;
 mod detach;
 mod error;
+pub mod export;
 mod frontend;
 mod handle;
 mod initial_allocations;
@@ -43,6 +45,7 @@ pub mod kernel;
 pub mod logs;
 mod monitor;
 pub mod output_files;
+mod reader;
 mod related_batches;
 mod resume;
 mod run;
@@ -54,6 +57,7 @@ pub use frontend::{Frontend, MessageLevel, Presenter};
 pub use handle::{BatchHandle, LocalBatchState};
 pub use inputs::InputVersion;
 pub use monitor::BatchMonitor;
+pub use reader::BatchReader;
 pub use resume::{ResumeOptions, ResumeOutcome, default_batch_to_resume};
 pub use run::{BatchRun, FinishedRun, OpenBatch, RunMode};
 pub use start::{NewBatch, StartOptions};

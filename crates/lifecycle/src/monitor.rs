@@ -33,7 +33,7 @@ impl BatchMonitor {
         });
         Self {
             tally: BatchTally::from_recovered(batch, prepared.host_names(), prepared.recovered()),
-            task_names: TaskNames::new(batch, prepared.jobs()),
+            task_names: TaskNames::new(prepared),
             status_dir: is_persistent.then(|| prepared.directory().path().to_owned()),
             metrics_file,
             next_status_at: Instant::now() + STATUS_INTERVAL,
@@ -52,7 +52,7 @@ impl BatchMonitor {
         self.tally.apply_controls(manager.controls());
         let status_dir = self.status_dir.as_ref().filter(|_| Instant::now() >= self.next_status_at)?;
         self.next_status_at = Instant::now() + STATUS_INTERVAL;
-        let status = batch_progress(&self.tally, manager, |task| self.task_names.label(task));
+        let status = batch_progress(&self.tally, manager, &self.task_names.naming);
         // If this fails, other processes read the previous status.
         let _ = status.write(status_dir);
         self.metrics_file.iter_mut().for_each(|metrics| metrics.tick(&status));

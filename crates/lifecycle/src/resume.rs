@@ -116,22 +116,14 @@ impl BatchHandle {
     }
 }
 
-/// Returns the newest unfinished batch that is neither running nor detached.
-///
-/// With `retry_failed`, a failed batch takes precedence if it is the newest of all batches that are neither running nor
-/// detached.
+/// Returns the newest batch that is neither running nor detached, and is unfinished. With `retry_failed`, it may also
+/// have finished with tasks to retry.
 pub fn default_batch_to_resume(store: &BatchStore, retry_failed: bool) -> Option<StoredBatch> {
     let is_idle = |batch: &StoredBatch| matches!(BatchOwner::detect(&batch.path), BatchOwner::Unowned);
-    let has_failed = |batch: &StoredBatch| {
-        let end_marker = EndMarker::read(&batch.path);
-        end_marker.is_some_and(|end_marker| {
-            end_marker.state == BatchLifecycle::Failed
-                && end_marker.completion.failed + end_marker.completion.cancelled > 0
-        })
+    let has_tasks_to_retry = |EndMarker { state, completion, .. }: EndMarker| {
+        retry_failed && state == BatchLifecycle::Failed && completion.failed + completion.cancelled > 0
     };
-    let mut idle_batches = store.list().into_iter().filter(is_idle).peekable();
-    let failed_batch = idle_batches.next_if(|newest| retry_failed && has_failed(newest));
-    failed_batch.or_else(|| idle_batches.find(|batch| EndMarker::read(&batch.path).is_none()))
+    store.list().into_iter().filter(is_idle).find(|batch| EndMarker::read(&batch.path).is_none_or(has_tasks_to_retry))
 }
 
 /// Reopens the saved copy of the pipe from which the batch read its values. Does nothing if the batch had no such pipe,

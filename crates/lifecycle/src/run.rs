@@ -16,6 +16,7 @@ use titan_project::reuse::ReuseCache;
 use titan_spec::batch::Batch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, OpenedBatch};
+use titan_store::naming::TaskNaming;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 
 use crate::error::{LifecycleError, LifecycleStep};
@@ -132,6 +133,7 @@ impl BatchRun<'_> {
             batch: prepared.batch(),
             directory: prepared.directory(),
             is_first_run: prepared.is_new(),
+            naming: Arc::clone(prepared.naming()),
             reuse_cache,
         };
         let had_retained_files = prepared.recovered().has_retained_files;
@@ -186,6 +188,7 @@ struct RunFinalizer<'a> {
     directory: &'a BatchDir,
     /// Whether no manager has run the batch before.
     is_first_run: bool,
+    naming: Arc<TaskNaming>,
     reuse_cache: ReuseCache,
 }
 
@@ -219,6 +222,7 @@ impl RunFinalizer<'_> {
             outcome,
             completion: run_report.completion,
             tally: presenter.tally(),
+            naming: &self.naming,
             ended_at: Instant::now(),
             delivery: Some(DeliverySummary {
                 reused_tasks: self.reuse_cache.reused_count(),

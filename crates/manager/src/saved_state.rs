@@ -43,6 +43,9 @@ pub enum SavedState {
     /// A service is shutting down for a reason other than an interruption of the batch. If `is_retired` is set, the
     /// service is no longer needed, and its replicas become COMPLETED.
     ServiceShutDown { job: JobId, is_retired: bool },
+    /// A CANCELLED task is PENDING again, because the user has retried a task that it depends on. Only readers of the
+    /// journal need this: the next manager decides again which tasks to cancel.
+    DependentReopened { task: TaskId },
 }
 
 /// The attempt counters and retry state of a task.

@@ -19,6 +19,29 @@ pub enum TaskLifecycle {
     Cancelled,
 }
 
+impl TaskLifecycle {
+    /// All states, in the order in which a task passes through them.
+    pub const ALL: [Self; 6] =
+        [Self::Pending, Self::Scheduled, Self::Running, Self::Completed, Self::Failed, Self::Cancelled];
+
+    /// Parses a state's name, ignoring case.
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|state| state.as_str().eq_ignore_ascii_case(name))
+    }
+
+    /// Returns the state's name as shown in text and JSON output.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Pending => "PENDING",
+            Self::Scheduled => "SCHEDULED",
+            Self::Running => "RUNNING",
+            Self::Completed => "COMPLETED",
+            Self::Failed => "FAILED",
+            Self::Cancelled => "CANCELLED",
+        }
+    }
+}
+
 /// The current number of tasks, in total and by state. PENDING tasks are included only in the total.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]

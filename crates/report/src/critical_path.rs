@@ -1,8 +1,7 @@
 //! Finds the critical path: the chain of tasks that determined the duration of the batch.
 
 use titan_proto::id::JobId;
-
-use super::history::{AttemptRecord, AttemptStatus, BatchHistory};
+use titan_store::history::{AttemptRecord, AttemptStatus, BatchHistory};
 
 /// Maximum number of tasks to trace back.
 const MAX_PATH_TASKS: usize = 2_000;
@@ -13,10 +12,10 @@ const MERGE_GAP_MS: u64 = 500;
 /// How late the end of an attempt may be recorded.
 const MAX_RECORDING_DELAY_MS: u64 = MERGE_GAP_MS / 10;
 
-/// One or more tasks of the same job that ran consecutively on one host.
+/// One attempt, or several that completed tasks of the same job consecutively on one host.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct CriticalPathStep {
-    pub(super) last_attempt: AttemptRecord,
+pub(super) struct CriticalPathStep<'a> {
+    pub(super) last_attempt: &'a AttemptRecord,
     pub(super) task_count: u64,
     /// Time from the start of the first task to the end of the last.
     pub(super) duration_ms: u64,
@@ -26,32 +25,38 @@ pub(super) struct CriticalPathStep {
 
 /// Traces the critical path backward from the last task to finish, and returns its steps in chronological order.
 ///
-/// A task's predecessor is the last task to finish before it among its dependencies and the tasks on its host.
-pub(super) fn find_critical_path(history: &BatchHistory) -> Vec<CriticalPathStep> {
+/// An attempt's predecessor is the last attempt to end before it among those of its task, its dependencies and its host.
+pub(super) fn find_critical_path<'a>(
+    history: &BatchHistory,
+    attempts: &[&'a AttemptRecord],
+) -> Vec<CriticalPathStep<'a>> {
     // No task waits for a service or a superseded attempt to finish.
     let is_relevant =
-        |attempt: &&AttemptRecord| attempt.status != AttemptStatus::Superseded && !history.is_service(attempt);
-    let mut attempts_by_end: Vec<&AttemptRecord> = history.attempts.iter().filter(is_relevant).collect();
+        |attempt: &&AttemptRecord| attempt.status != AttemptStatus::Superseded && !history.is_service(attempt.task.job);
+    let mut attempts_by_end: Vec<&AttemptRecord> = attempts.iter().copied().filter(is_relevant).collect();
     attempts_by_end.sort_unstable_by_key(|attempt| attempt.end_ms);
     let Some(last_attempt) = attempts_by_end.last() else { return Vec::new() };
-    let mut steps: Vec<CriticalPathStep> = Vec::new();
-    let mut current = **last_attempt;
+    let mut steps: Vec<CriticalPathStep<'a>> = Vec::new();
+    let mut current = *last_attempt;
+    let first_event_ms = history.first_event_ms();
     for _ in 0..MAX_PATH_TASKS {
         // End times are recorded with a small delay, so a predecessor may appear to overlap `current` slightly.
         let candidates = &attempts_by_end
             [..attempts_by_end.partition_point(|attempt| attempt.end_ms <= current.start_ms + MAX_RECORDING_DELAY_MS)];
-        let is_dependency = |job: JobId| dependency_jobs(history, current.task.job).contains(&job);
+        let dependencies = history.job(current.task.job).map_or(&[][..], |job| &job.dependencies);
+        let is_dependency = |job: JobId| dependencies.iter().any(|dependency| dependency.job == job);
         let is_predecessor = |attempt: &&&AttemptRecord| {
-            attempt.start_ms < current.start_ms && (is_dependency(attempt.task.job) || attempt.host == current.host)
+            attempt.start_ms < current.start_ms
+                && (attempt.task == current.task || attempt.host == current.host || is_dependency(attempt.task.job))
         };
-        let predecessor =
-            candidates.iter().rev().take(MAX_CANDIDATES).find(is_predecessor).map(|predecessor| **predecessor);
-        let ready_at_ms = predecessor.map_or(history.first_event_ms(), |predecessor| predecessor.end_ms);
+        let predecessor = candidates.iter().rev().take(MAX_CANDIDATES).find(is_predecessor).copied();
+        let ready_at_ms = predecessor.map_or(first_event_ms, |predecessor| predecessor.end_ms);
         let idle_ms = current.start_ms.saturating_sub(ready_at_ms);
         // Steps are collected in reverse, so the last one follows `current`. Extend that step backward if possible.
         match steps.last_mut() {
             Some(step)
                 if (step.last_attempt.task.job, step.last_attempt.host) == (current.task.job, current.host)
+                    && [step.last_attempt.status, current.status] == [AttemptStatus::Completed; 2]
                     && step.idle_ms < MERGE_GAP_MS =>
             {
                 step.task_count += 1;
@@ -72,11 +77,4 @@ pub(super) fn find_critical_path(history: &BatchHistory) -> Vec<CriticalPathStep
     }
     steps.reverse();
     steps
-}
-
-fn dependency_jobs(history: &BatchHistory, job: JobId) -> Vec<JobId> {
-    let jobs = history.batch.as_ref().map(|batch| &batch.jobs[..]).unwrap_or_default();
-    jobs.get(job.0 as usize)
-        .map(|job| job.dependencies.iter().map(|dependency| dependency.job).collect())
-        .unwrap_or_default()
 }

@@ -1,15 +1,14 @@
 //! The HTML report of a batch, and its Prometheus metrics.
 //!
-//! The report is a single self-contained file that makes no network requests. [`render_html`] builds it from the
-//! journal of a running or finished batch. [`check_output_paths`] and [`write_final_reports`] implement `--report` and
-//! `--metrics`.
+//! A report file is self-contained and makes no network requests. [`ReportSource`] renders it from the history of a
+//! running or finished batch, and also the fragments with which the live page updates itself. [`check_output_paths`]
+//! and [`write_final_reports`] implement `--report` and `--metrics`.
 //!
 //! # Layout
-//! - [`history`] reads the attempts from the journal. [`annotations`] adds host outages and the reasons why tasks were
-//!   waiting, and [`manager_runs`] tracks when a manager was running.
-//! - [`analysis`] derives utilization, unusually slow tasks and groups of failures.
+//! - [`analysis`] derives utilization and unusually slow tasks.
 //! - [`critical_path`] finds the chain of tasks that determined the duration of the batch.
-//! - [`page`] and [`tables`] are the HTML templates. [`timeline_data`] builds the JSON that `page.js` draws.
+//! - [`page`], [`tables`], [`task_table`] and [`live_status`] are the HTML templates. [`timeline_data`] builds the JSON
+//!   that `page.js` draws, and [`commands`] the commands that the page shows.
 //! - [`metrics`] writes the metrics file, both during and after a run.
 
 #![forbid(unsafe_code)]
@@ -20,48 +19,102 @@
 )]
 
 mod analysis;
-mod annotations;
+mod commands;
 mod critical_path;
-mod history;
-mod manager_runs;
+mod live_status;
 pub mod metrics;
 mod page;
 mod tables;
+mod task_table;
 mod timeline_data;
 
 use std::path::Path;
 use std::time::Duration;
 
+use maud::html;
 use titan_config::Error;
 use titan_config::paths::parent_dir;
 use titan_engine::sinks::outputs::{self, is_stream, write_atomically};
+use titan_proto::capture::CaptureChannel;
 use titan_spec::batch::job::OutputTarget;
 use titan_spec::batch::{Batch, OutputSettings};
 use titan_store::dir::BatchDir;
+use titan_store::history::query::TaskQuery;
+use titan_store::history::{AttemptRecord, BatchHistory, HistoryReader};
 use titan_store::specification::reject_legacy;
+use titan_store::spool::for_each_output_record;
 use titan_store::view::BatchView;
 use titan_store::{BatchStore, StoredBatch, now_ms};
 
 use analysis::BatchAnalysis;
-use history::BatchHistory;
 use metrics::MetricsFile;
+pub use page::{Fragment, PageKind, STYLESHEET, TIMELINE_SCRIPT};
 
 /// Maximum time to wait for a stalled reader when the final report is written to a pipe.
 const PIPE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Renders the report of a batch whose journal is in `journal_dir`.
-///
-/// If `batch_spec` is `None`, the report omits the commands for rerunning failed tasks.
-pub fn render_html(
-    batch: &StoredBatch,
-    batch_spec: Option<Batch>,
-    journal_dir: &Path,
-    view: &BatchView,
-) -> Result<String, Error> {
-    let is_legacy = batch.specification(&reject_legacy).is_err();
-    let history = BatchHistory::read(journal_dir, batch_spec, view)?;
-    let analysis = BatchAnalysis::new(&history, journal_dir);
-    Ok(page::render(batch, view, &history, &analysis, is_legacy).into_string())
+/// The batch that a report describes.
+pub struct ReportSource<'a> {
+    pub stored: &'a StoredBatch,
+    pub view: &'a BatchView,
+    pub history: &'a BatchHistory,
+    /// The directories that may hold the output of tasks.
+    pub result_dirs: Vec<&'a Path>,
+}
+
+impl ReportSource<'_> {
+    pub fn render_page(&self, kind: PageKind) -> String {
+        page::render(self, kind).into_string()
+    }
+
+    /// Renders the batch's state and progress. `refresh_error` is why they are out of date, if they are.
+    pub fn status_fragments(&self, refresh_error: Option<&Error>) -> [Fragment; 3] {
+        let [status, progress] = page::status_fragments(self);
+        [
+            status,
+            progress,
+            ("problem", html! { @if let Some(error) = refresh_error { "This page is out of date: " (error.problem) } }),
+        ]
+    }
+
+    /// Renders what is derived from all attempts. Also returns the data of the timeline.
+    pub fn analysis_fragments(&self) -> ([Fragment; 3], serde_json::Value) {
+        let analysis = BatchAnalysis::new(self.history);
+        (page::analysis_fragments(self, &analysis), timeline_data::build_timeline_data(self.history, &analysis))
+    }
+
+    /// Renders the page of the task table that has the matching task at `offset`.
+    pub fn task_list_fragment(&self, query: &TaskQuery, offset: usize) -> Fragment {
+        ("task-list", task_table::live_list(self.history, query, offset))
+    }
+
+    /// Renders the details of the task with this id.
+    pub fn task_fragment(&self, id: &str) -> Fragment {
+        let details = match self.history.select(id) {
+            Ok(tasks) => task_table::task_details(self, &self.history.task(tasks[0])),
+            Err(error) => html! { p { (error.problem) } },
+        };
+        ("task-details", details)
+    }
+
+    /// Returns up to `max_bytes` from the end of an attempt's stdout and of its stderr.
+    fn read_output_tails(&self, attempt: &AttemptRecord, max_bytes: usize) -> [Vec<u8>; 2] {
+        let mut tails = [Vec::new(), Vec::new()];
+        let trim = |tail: &mut Vec<u8>| drop(tail.drain(..tail.len().saturating_sub(max_bytes)));
+        if let Some(output) = self.history.open_output(attempt, &self.result_dirs) {
+            // After a read error, show what has been read.
+            let _ = for_each_output_record(output, |channel, bytes| {
+                let tail = &mut tails[usize::from(channel == CaptureChannel::Stderr)];
+                tail.extend_from_slice(bytes);
+                if tail.len() > 2 * max_bytes {
+                    trim(tail);
+                }
+                Ok(true)
+            });
+        }
+        tails.iter_mut().for_each(trim);
+        tails
+    }
 }
 
 /// Checks before the batch starts that the report and the metrics file can be written.
@@ -92,7 +145,12 @@ pub fn write_final_reports(batch: &Batch, directory: &BatchDir, exit_code: u8) -
         return Ok(());
     }
     let stored = BatchStore::new(parent_dir(directory.path())).resolve(directory.id().as_str())?;
-    let view = BatchView::load_after_exit(&stored)?;
+    // A specification that Titan 0.1.0 stored cannot be read here. Fall back to `batch`, which the front end converted
+    // when it opened the batch.
+    let batch_spec =
+        stored.specification(&reject_legacy).map_or_else(|_| batch.clone(), |specification| specification.batch);
+    let history = HistoryReader::read_stopped(&stored.path, Some(batch_spec))?;
+    let view = BatchView::from_history(&stored, None, &history);
     // Defer a metrics error, so that the report is still written.
     let metrics_result = metrics_path.as_ref().map_or(Ok(()), |path| {
         let exit = metrics::RunExit { exit_code, at_ms: now_ms() };
@@ -100,11 +158,8 @@ pub fn write_final_reports(batch: &Batch, directory: &BatchDir, exit_code: u8) -
         result.map_err(|error| Error::local(format!("cannot write {error}")))
     });
     if let Some(path) = report_path {
-        // A specification that Titan 0.1.0 stored cannot be read here. Fall back to `batch`, which the front end
-        // converted when it opened the batch.
-        let batch_spec =
-            stored.specification(&reject_legacy).map_or_else(|_| batch.clone(), |specification| specification.batch);
-        let html = render_html(&stored, Some(batch_spec), &stored.path, &view)?;
+        let source = ReportSource { stored: &stored, view: &view, history: &history, result_dirs: vec![&stored.path] };
+        let html = source.render_page(PageKind::File);
         write_html(&stored, &html, &batch.working_dir.join(path), PIPE_WRITE_TIMEOUT)?;
     }
     metrics_result

@@ -20,8 +20,8 @@ pub struct MetricsFile {
     batch_id: String,
     batch_name: String,
     started_at_ms: u64,
-    /// The progress made by earlier runs of the batch.
-    previous_progress: BatchProgress,
+    /// The hosts' totals in earlier runs of the batch. A run's own progress includes all of them but the traffic.
+    previous_workers: Vec<WorkerProgress>,
     next_write_at: Option<Instant>,
 }
 
@@ -40,7 +40,7 @@ impl MetricsFile {
             batch_id: batch.id.to_string(),
             batch_name: header.name,
             started_at_ms: header.started_at_ms,
-            previous_progress: BatchProgress::default(),
+            previous_workers: Vec::new(),
             next_write_at: None,
         }
     }
@@ -48,8 +48,8 @@ impl MetricsFile {
     /// Loads the progress of earlier runs, so that counters do not reset when the batch is resumed.
     pub fn with_previous_progress(self, batch: &StoredBatch) -> Self {
         // A new batch has no journal yet.
-        let previous_progress = BatchView::load_after_exit(batch).map(|view| view.progress).unwrap_or_default();
-        Self { previous_progress, ..self }
+        let previous_workers = BatchView::load_after_exit(batch).map(|view| view.progress.workers).unwrap_or_default();
+        Self { previous_workers, ..self }
     }
 
     /// Writes the metrics if a write is due.
@@ -75,7 +75,7 @@ impl MetricsFile {
             escape_label_value(&self.batch_name)
         );
         let mut encoder = PrometheusEncoder { batch_labels, text: String::new() };
-        encoder.add_task_metrics(progress, self.previous_progress.retries);
+        encoder.add_task_metrics(progress);
         if exit.is_none() {
             encoder.add_host_gauges(&progress.workers);
         }
@@ -101,14 +101,11 @@ impl MetricsFile {
         encoder.text
     }
 
-    /// Returns `workers` with the totals of earlier runs added to their counters.
+    /// Returns `workers` with the traffic of earlier runs added.
     fn workers_with_previous_totals(&self, workers: &[WorkerProgress]) -> Vec<WorkerProgress> {
         let mut workers = workers.to_vec();
         for worker in &mut workers {
-            if let Some(previous) = self.previous_progress.workers.iter().find(|previous| previous.host == worker.host)
-            {
-                worker.completed += previous.completed;
-                worker.faults += previous.faults;
+            if let Some(previous) = self.previous_workers.iter().find(|previous| previous.host == worker.host) {
                 worker.traffic += previous.traffic;
             }
         }
@@ -154,7 +151,7 @@ impl PrometheusEncoder {
         self.add_family(name, metric_type, help, workers.iter().map(sample));
     }
 
-    fn add_task_metrics(&mut self, progress: &BatchProgress, previous_retries: u64) {
+    fn add_task_metrics(&mut self, progress: &BatchProgress) {
         let BatchProgress { total, scheduled, running, completed, failed, cancelled, .. } = *progress;
         let pending = total.saturating_sub(scheduled + running + completed + failed + cancelled);
         let counts_by_state = [
@@ -167,7 +164,7 @@ impl PrometheusEncoder {
         ];
         let state_samples = counts_by_state.map(|(state, count)| (format!("state=\"{state}\""), count as f64));
         self.add_family("titan_tasks", "gauge", "Number of tasks in the batch, by state.", state_samples);
-        let retry_samples = [(String::new(), (previous_retries + progress.retries) as f64)];
+        let retry_samples = [(String::new(), progress.retries as f64)];
         self.add_family("titan_task_retries_total", "counter", "Total number of task retries.", retry_samples);
     }
 
@@ -210,7 +207,7 @@ mod tests {
 
     use super::*;
 
-    fn metrics_file(previous_progress: BatchProgress) -> MetricsFile {
+    fn metrics_file(previous_workers: Vec<WorkerProgress>) -> MetricsFile {
         let batch_id = "k3f9".to_owned();
         let batch_name = "night\nly".to_owned();
         MetricsFile {
@@ -218,7 +215,7 @@ mod tests {
             batch_id,
             batch_name,
             started_at_ms: 1_500,
-            previous_progress,
+            previous_workers,
             next_write_at: None,
         }
     }
@@ -244,7 +241,7 @@ mod tests {
             workers: vec![sample_worker()],
             ..BatchProgress::default()
         };
-        let text = metrics_file(BatchProgress::default()).render(&progress, None);
+        let text = metrics_file(Vec::new()).render(&progress, None);
         for line in [
             "titan_tasks{batch=\"k3f9\",name=\"night\\nly\",state=\"completed\"} 2",
             "titan_host_up{batch=\"k3f9\",name=\"night\\nly\",host=\"a\\\"b\\\\c\"} 1",
@@ -257,10 +254,10 @@ mod tests {
     }
 
     #[test]
-    fn counters_include_totals_of_previous_runs() {
+    fn counters_include_previous_runs_once() {
         let progress = BatchProgress { retries: 1, workers: vec![sample_worker()], ..BatchProgress::default() };
-        let text = metrics_file(progress.clone()).render(&progress, None);
-        for (name, value) in [("task_retries", 2), ("host_tasks_completed", 4), ("host_sent_bytes", 14)] {
+        let text = metrics_file(vec![sample_worker()]).render(&progress, None);
+        for (name, value) in [("task_retries", 1), ("host_tasks_completed", 2), ("host_sent_bytes", 14)] {
             let is_sample_line = |line: &&str| line.starts_with(&format!("titan_{name}_total{{"));
             let line = text.lines().find(is_sample_line).unwrap();
             assert!(line.ends_with(&format!("}} {value}")), "{line}");

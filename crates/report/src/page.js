@@ -1,6 +1,6 @@
 'use strict';
 (() => {
-  const data = JSON.parse(document.getElementById('data').textContent);
+  let data = JSON.parse(document.getElementById('data').textContent);
   const byId = id => document.getElementById(id);
   const [lanes, use, told] = ['lanes', 'use', 'told'].map(byId);
   // Colours that people tell apart who don't see all of them (Okabe and Ito).
@@ -16,10 +16,10 @@
     ['stopped (another attempt finished first)', 'var(--paper)'],
   ];
   // Sizes in pixels: names of hosts, space at the right, a lane, the lanes of a host that are summed.
-  const left = 110, right = 8, row = data.hosts.reduce((sum, host) => sum + host[1], 0) > 40 ? 9 : 14, summed = 30;
+  const left = 110, right = 8, summed = 30;
   const steps = [1, 2, 5, 10, 20, 50, 100, 200, 500]
     .concat([1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14400, 21600, 43200, 86400].map(seconds => seconds * 1000));
-  const isSummed = data.sums.length > 0;
+  let row, isSummed, present;
   // The part of the time that is shown, the tasks in it, and the place of the chosen one among them.
   let from = 0, to = data.span, shown = [], current = -1;
 
@@ -51,12 +51,12 @@
     (byId('job').value === '' || +byId('job').value === job) &&
     (byId('outcome').value === '' || +byId('outcome').value === outcome);
 
-  const present = outcomes.map((_, number) => number)
-    .filter(number => data.bars.some(bar => bar[3] === number) || data.sums.some(sum => sum[3] === number));
-
-  const addOption = (select, value, words) => byId(select).append(Object.assign(document.createElement('option'), { value, textContent: words }));
-  data.jobs.forEach((job, number) => addOption('job', number, job));
-  present.forEach(number => addOption('outcome', number, outcomes[number][0]));
+  const setOptions = (id, options) => {
+    const select = byId(id), known = [...select.options].map(option => option.value);
+    for (const [value, textContent] of options.filter(([value]) => !known.includes(String(value)))) {
+      select.append(Object.assign(document.createElement('option'), { value, textContent }));
+    }
+  };
 
   const addPatterns = svg => {
     const patterns = make('defs', {}, svg);
@@ -134,6 +134,7 @@
     }, svg);
     const position = shown.push({ node, bar }) - 1;
     node.addEventListener('mouseenter', () => tell(position));
+    node.addEventListener('click', () => announce(position));
   };
 
   const drawSums = (svg, top) => {
@@ -184,11 +185,14 @@
     current = number;
     const { node, bar: [host, , job, outcome, start, length, label] } = shown[number];
     node.classList.add('at');
-    const name = data.jobs.length > 1 ? label : 'task ' + label;
+    const name = 'task ' + label;
     const wait = data.waits.filter(wait => wait[0] <= start + 1500).pop();
     const why = wait && wait[1].length ? '; waiting at the time: ' + wait[1].join('; ') : '';
     told.textContent = `${name} on ${data.hosts[host][0]}: ${outcomes[outcome][0]}, duration ${span(length)}, started at ${span(start)}${why}`;
   };
+
+  // The live page listens for this event, and shows the task's details.
+  const announce = number => shown[number] && document.dispatchEvent(new CustomEvent('task', { detail: shown[number].bar[6] }));
 
   const draw = () => { drawUse(); drawLanes(); };
   const zoom = factor => {
@@ -201,6 +205,7 @@
   const keys = {
     ArrowRight: () => tell(Math.min(shown.length - 1, current + 1)),
     ArrowLeft: () => tell(Math.max(0, current - 1)),
+    Enter: () => announce(current),
     '+': () => zoom(0.5),
     '-': () => zoom(2),
   };
@@ -214,7 +219,21 @@
   });
   addEventListener('resize', draw);
   addEventListener('beforeprint', draw);
-  if (isSummed) told.textContent = 'Too many tasks to show individually. Bar height shows the number of running tasks. Press + or − to zoom.';
-  addLegend();
-  draw();
+  const load = newData => {
+    // Unless the user has zoomed in, the timeline grows with the batch.
+    if (from === 0 && to === data.span) to = newData.span;
+    data = newData;
+    row = data.hosts.reduce((sum, host) => sum + host[1], 0) > 40 ? 9 : 14;
+    isSummed = data.sums.length > 0;
+    present = outcomes.map((_, number) => number)
+      .filter(number => data.bars.some(bar => bar[3] === number) || data.sums.some(sum => sum[3] === number));
+    setOptions('job', data.jobs.map((job, number) => [number, job]));
+    setOptions('outcome', present.map(number => [number, outcomes[number][0]]));
+    if (isSummed) told.textContent = 'Too many tasks to show individually. Bar height shows the number of running tasks. Press + or − to zoom.';
+    byId('legend').replaceChildren();
+    addLegend();
+    draw();
+  };
+  document.addEventListener('timeline', event => load(event.detail));
+  load(data);
 })();

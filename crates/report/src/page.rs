@@ -1,81 +1,125 @@
-//! The HTML template of the report. Text and tables are rendered in Rust; the embedded `page.js` only draws the
-//! timeline.
+//! The HTML template of the report. Text and tables are rendered in Rust; `page.js` only draws the timeline.
+//!
+//! A page consists of *fragments*, each in an element with its own id, so that the live page can replace them.
 
 use maud::{Markup, PreEscaped, html};
 use titan_config::text::printable;
 use titan_config::units::human_duration;
-use titan_store::StoredBatch;
 use titan_store::end_marker::BatchLifecycle;
-use titan_store::view::BatchView;
+use titan_store::specification::reject_legacy;
 
+use super::ReportSource;
 use super::analysis::{BatchAnalysis, duration_from_ms};
-use super::history::BatchHistory;
+use super::live_status::progress_section;
 use super::tables::{critical_path_section, failures_section, hosts_section, jobs_section};
+use super::task_table::tasks_section;
 use super::timeline_data::build_timeline_data;
 
-const STYLESHEET: &str = include_str!("page.css");
+pub const STYLESHEET: &str = include_str!("page.css");
+pub const TIMELINE_SCRIPT: &str = include_str!("page.js");
+const TASK_FILTER_SCRIPT: &str = include_str!("task_filter.js");
 const TIMELINE_HTML: &str = include_str!("timeline.html");
-const SCRIPT: &str = include_str!("page.js");
 /// Makes the browser block all network requests.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'";
 const LEGACY_NOTE: &str = "This batch was started by Titan 0.1.0, which did not record wait reasons, host outages, \
     lost attempts or uploaded bytes.";
 
-/// Renders the report. `is_legacy` is true if Titan 0.1.0 started the batch.
-pub(super) fn render(
-    batch: &StoredBatch,
-    view: &BatchView,
-    history: &BatchHistory,
-    analysis: &BatchAnalysis,
-    is_legacy: bool,
-) -> Markup {
-    let batch_header = batch.header.clone().unwrap_or_default();
-    let title = format!("{} {}", printable(&batch_header.name), batch.id);
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PageKind {
+    /// A self-contained file.
+    File,
+    /// A page that loads `page.css`, `page.js` and `live.js` from its server, and keeps itself current.
+    Live,
+}
+
+/// The id of an element of the page, and its content.
+pub type Fragment = (&'static str, Markup);
+
+pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
+    let batch_header = source.stored.header.clone().unwrap_or_default();
+    let title = format!("{} {}", printable(&batch_header.name), source.stored.id);
+    let analysis = BatchAnalysis::new(source.history);
+    let [(_, finding), (_, failures), (_, statistics)] = analysis_fragments(source, &analysis);
     // HTML escaping does not work inside a script element, so use a JSON escape for `<`. This keeps `</script>` and
     // `<!--` out of the data.
-    let timeline_json = build_timeline_data(history, analysis).to_string().replace('<', "\\u003c");
+    let timeline_json = build_timeline_data(source.history, &analysis).to_string().replace('<', "\\u003c");
+    let is_live = kind == PageKind::Live;
     html! {
         (PreEscaped("<!doctype html>\n"))
         html lang="en" { "\n"
             head { "\n"
                 meta charset="utf-8"; "\n"
-                meta http-equiv="Content-Security-Policy" content=(CONTENT_SECURITY_POLICY); "\n"
+                @if !is_live { meta http-equiv="Content-Security-Policy" content=(CONTENT_SECURITY_POLICY); "\n" }
                 meta name="viewport" content="width=device-width, initial-scale=1"; "\n"
                 title { (title) } "\n"
-                style { (PreEscaped(STYLESHEET)) } "\n"
+                @if is_live {
+                    link rel="stylesheet" href="page.css"; link rel="icon" href="data:,";
+                } @else {
+                    style { (PreEscaped(STYLESHEET)) }
+                } "\n"
             } "\n"
             body { "\n"
                 header {
-                    h1 { (title) } "\n"
-                    p.command { code { (batch_header.command_line) } } "\n"
-                    p.finding { (analysis.summary(history)) } "\n"
-                    p { (status_line(view, history)) }
+                    div {
+                        h1 { (title) } "\n"
+                        p.command { code { (batch_header.command_line) } } "\n"
+                        p.finding id="finding" { (finding) } "\n"
+                        p id="status" { (status_line(source)) }
+                        @if is_live { p id="problem" role="alert" {} div id="progress" { (progress_section(source)) } }
+                    }
+                    @if is_live { img id="image" alt="The image that the batch renders" hidden; }
                 } "\n"
                 main { "\n"
                     (PreEscaped(TIMELINE_HTML))
-                    @if !analysis.failure_groups.is_empty() { (failures_section(&analysis.failure_groups)) "\n" }
-                    @if analysis.critical_path.len() > 1 && history.jobs.len() > 1 { (critical_path_section(history, &analysis.critical_path)) "\n" }
-                    @if !analysis.job_stats.is_empty() { (jobs_section(history, &analysis.job_stats)) "\n" }
-                    (hosts_section(history, &analysis.host_usage)) "\n"
-                    @if is_legacy { p.note { (LEGACY_NOTE) } "\n" }
+                    div id="failures" { (failures) } "\n"
+                    (tasks_section(source.history, kind)) "\n"
+                    div id="statistics" { (statistics) } "\n"
+                    @if source.stored.specification(&reject_legacy).is_err() { p.note { (LEGACY_NOTE) } "\n" }
                 } "\n"
                 script type="application/json" id="data" { (PreEscaped(timeline_json)) } "\n"
-                script { (PreEscaped(SCRIPT)) } "\n"
+                @if is_live {
+                    dialog id="task" { button id="close" type="button" { "Close" } div id="task-details" {} } "\n"
+                    script src="page.js" {} script src="live.js" {}
+                } @else {
+                    script { (PreEscaped(TIMELINE_SCRIPT)) } script { (PreEscaped(TASK_FILTER_SCRIPT)) }
+                } "\n"
             } "\n"
         } "\n"
     }
 }
 
-fn status_line(view: &BatchView, history: &BatchHistory) -> String {
+/// Renders the fragments that take the same time for any number of tasks.
+pub(super) fn status_fragments(source: &ReportSource<'_>) -> [Fragment; 2] {
+    [("status", html! { (status_line(source)) }), ("progress", progress_section(source))]
+}
+
+pub(super) fn analysis_fragments(source: &ReportSource<'_>, analysis: &BatchAnalysis<'_>) -> [Fragment; 3] {
+    let history = source.history;
+    let statistics = html! {
+        @if analysis.critical_path.len() > 1 { (critical_path_section(history, &analysis.critical_path)) "\n" }
+        @if !analysis.job_stats.is_empty() { (jobs_section(history, &analysis.job_stats)) "\n" }
+        (hosts_section(history, &analysis.host_usage))
+    };
+    [
+        ("finding", html! { (analysis.summary(history)) }),
+        (
+            "failures",
+            html! { @if !analysis.failure_groups.is_empty() { (failures_section(source, &analysis.failure_groups)) } },
+        ),
+        ("statistics", statistics),
+    ]
+}
+
+fn status_line(ReportSource { view, history, .. }: &ReportSource<'_>) -> String {
     let progress = &view.progress;
     let total = if progress.is_growing { "?".to_owned() } else { progress.total.to_string() };
-    let elapsed = human_duration(duration_from_ms(history.last_event_ms.saturating_sub(history.first_event_ms())));
+    let elapsed = human_duration(duration_from_ms(history.elapsed_ms()));
     let started_at = format_time(history.first_event_ms());
     let state_text = match view.state {
         BatchLifecycle::Running => format!("RUNNING, as of {}", format_time(titan_store::now_ms())),
         state => state.as_str().to_owned(),
     };
-    let runs_suffix = match history.manager_starts_ms.len() {
+    let runs_suffix = match history.manager_starts_ms().len() {
         0 | 1 => String::new(),
         run_count => format!(" across {run_count} runs"),
     };

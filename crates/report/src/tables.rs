@@ -1,17 +1,29 @@
 //! Renders the sections below the timeline: failures, the critical path, task durations and hosts.
 
 use maud::{Markup, PreEscaped, Render, html};
-use titan_config::text::{pluralize, printable};
+use titan_config::text::{pluralize, printable, shorten};
 use titan_config::units::{human_duration, human_size};
+use titan_manager::HostId;
 use titan_proto::id::TaskId;
+use titan_store::history::failures::FailureGroup;
+use titan_store::history::{AttemptStatus, BatchHistory};
 
-use super::analysis::{HostUsage, JobStats, TaskFailureGroup, duration_from_ms};
+use super::ReportSource;
+use super::analysis::{HostUsage, JobStats, duration_from_ms};
+use super::commands::rerun_command;
 use super::critical_path::CriticalPathStep;
-use super::history::BatchHistory;
 
-/// Number of bins over which a histogram spreads the durations. The histogram has one extra bin at the end, which stays
-/// empty.
-const BIN_COUNT: usize = 30;
+const MAX_FAILURE_GROUPS: usize = 50;
+/// Maximum number of tasks that are listed in a failure group.
+const MAX_TASKS_PER_GROUP: usize = 20;
+/// Number of a group's first tasks that are searched for one that has printed to stderr.
+const MAX_STDERR_CANDIDATES: usize = 3;
+/// Maximum number of lines shown from a failed task's stderr.
+const MAX_STDERR_LINES: usize = 8;
+/// Number of bytes at the end of stderr from which the shown lines are taken.
+const MAX_STDERR_BYTES: usize = 4_000;
+/// Number of bins over which a histogram spreads the durations.
+const BIN_COUNT: usize = 31;
 const JOB_COLUMNS: &[&str] =
     &["job", "tasks", "median", "p95", "max", "median memory", "max memory", "duration histogram"];
 const HOST_COLUMNS: &[&str] = &[
@@ -26,31 +38,47 @@ const HOST_COLUMNS: &[&str] = &[
     "downloaded",
 ];
 
-pub(super) fn failures_section(groups: &[TaskFailureGroup]) -> Markup {
+pub(super) fn failures_section(source: &ReportSource<'_>, groups: &[FailureGroup]) -> Markup {
     html! { section {
         h2 { "Failures" } "\n"
-        @for group in groups {
-            article {
-                h3 {
-                    (pluralize(group.task_count as u64, "task")) " " (group.state)
-                    @if !group.host_names.is_empty() { " on " (group.host_names.join(", ")) }
-                    ": " (printable(&group.reason))
-                } "\n"
-                p {
-                    @if group.task_count == 1 { "Task " } @else { "Tasks " }
-                    (group.task_labels.join(", ")) @if group.task_count > group.task_labels.len() { ", …" }
-                } "\n"
-                @if !group.stderr_tail.is_empty() { pre { (printable_lines(&group.stderr_tail)) } "\n" }
-                @if let Some(command) = &group.rerun_command {
-                    @let subject = if group.task_count == 1 { "this task" } else { "one of these tasks" };
-                    p { "To rerun " (subject) ": " code { (printable_lines(command)) } } "\n"
-                }
-            } "\n"
+        @for group in groups.iter().take(MAX_FAILURE_GROUPS) { (failure_group(source, group)) "\n" }
+    } }
+}
+
+fn failure_group(source: &ReportSource<'_>, group: &FailureGroup) -> Markup {
+    let history = source.history;
+    let tasks: Vec<_> = group.first_tasks(MAX_TASKS_PER_GROUP).into_iter().map(|task| history.task(task)).collect();
+    let host_names: Vec<&str> = group.hosts.iter().map(|host| history.host_name(*host)).collect();
+    let stderr_tail = tasks.iter().take(MAX_STDERR_CANDIDATES).find_map(|task| {
+        let [_, stderr] = source.read_output_tails(task.attempt?, MAX_STDERR_BYTES);
+        let text = String::from_utf8_lossy(&stderr);
+        let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+        (!lines.is_empty()).then(|| lines[lines.len().saturating_sub(MAX_STDERR_LINES)..].join("\n"))
+    });
+    let is_single = group.tasks.len() == 1;
+    html! { article {
+        h3 {
+            (pluralize(group.tasks.len() as u64, "task")) " " (group.state.as_str())
+            @if !host_names.is_empty() { " on " (host_names.join(", ")) }
+            ": " (printable(&group.reason)) @if group.has_varying_reasons { ", and similar errors" }
+        } "\n"
+        p {
+            @if is_single { "Task " } @else { "Tasks " }
+            @for (index, task) in tasks.iter().enumerate() {
+                @if index > 0 { ", " }
+                (task.id())
+                @if !task.values().is_empty() { " (" code { (shorten(&task.values_text())) } ")" }
+            }
+            @if group.tasks.len() > tasks.len() { ", …" }
+        } "\n"
+        @if let Some(tail) = stderr_tail { pre { (printable_lines(&tail)) } "\n" }
+        @if let Some(command) = rerun_command(history, &tasks[0]).filter(|_| !group.is_cancelled()) {
+            p { "To rerun " @if is_single { "this task" } @else { "one of these tasks" } ": " code { (printable_lines(&command)) } } "\n"
         }
     } }
 }
 
-pub(super) fn critical_path_section(history: &BatchHistory, steps: &[CriticalPathStep]) -> Markup {
+pub(super) fn critical_path_section(history: &BatchHistory, steps: &[CriticalPathStep<'_>]) -> Markup {
     html! { section {
         h2 { "Critical path" } "\n"
         p { "Each step started after the previous step finished." } "\n"
@@ -58,7 +86,8 @@ pub(super) fn critical_path_section(history: &BatchHistory, steps: &[CriticalPat
             @for step in steps {
                 li {
                     @if step.task_count == 1 { (task_name(history, step.last_attempt.task)) }
-                    @else { (step.task_count) " consecutive tasks in job " (history.job_name(step.last_attempt.task.job)) }
+                    @else { (step.task_count) " consecutive tasks in job " (history.naming.job_name(step.last_attempt.task.job)) }
+                    @if step.last_attempt.status != AttemptStatus::Completed { ", an attempt that " (attempt_phrase(step.last_attempt.status)) }
                     ": " (format_duration(step.duration_ms)) " on " (history.host_name(step.last_attempt.host))
                     @if step.idle_ms > 1_000 { ", after waiting " (format_duration(step.idle_ms)) }
                 } "\n"
@@ -67,8 +96,17 @@ pub(super) fn critical_path_section(history: &BatchHistory, steps: &[CriticalPat
     } }
 }
 
-pub(super) fn jobs_section(history: &BatchHistory, job_stats: &[JobStats]) -> Markup {
-    let job_row = |JobStats { job, durations_ms, memory_bytes, .. }: &JobStats| {
+fn attempt_phrase(status: AttemptStatus) -> &'static str {
+    match status {
+        AttemptStatus::Running => "is running",
+        AttemptStatus::Failed | AttemptStatus::Retried => "failed",
+        AttemptStatus::Lost => "was lost",
+        _ => "was stopped",
+    }
+}
+
+pub(super) fn jobs_section(history: &BatchHistory, job_stats: &[JobStats<'_>]) -> Markup {
+    let job_row = |JobStats { job, durations_ms, memory_bytes, .. }: &JobStats<'_>| {
         let [median, p95, max] =
             [0.5, 0.95, 1.0].map(|q| quantile(durations_ms, q).map_or(String::new(), format_duration));
         let [median_memory, max_memory] =
@@ -76,7 +114,7 @@ pub(super) fn jobs_section(history: &BatchHistory, job_stats: &[JobStats]) -> Ma
         row(
             JOB_COLUMNS,
             &[
-                &history.job_name(*job),
+                &history.naming.job_name(*job),
                 &durations_ms.len(),
                 &median,
                 &p95,
@@ -108,7 +146,7 @@ fn quantile(values: &[u64], q: f64) -> Option<u64> {
 fn histogram(durations_ms: &[u64]) -> Markup {
     let (Some(&min_ms), Some(&max_ms)) = (durations_ms.first(), durations_ms.last()) else { return Markup::default() };
     let bin_width_ms = (max_ms - min_ms) / BIN_COUNT as u64 + 1;
-    let mut bins = [0_usize; BIN_COUNT + 1];
+    let mut bins = [0_usize; BIN_COUNT];
     durations_ms.iter().for_each(|duration_ms| bins[((duration_ms - min_ms) / bin_width_ms) as usize] += 1);
     let max_count = bins.iter().copied().max().unwrap_or(1);
     let label = format!("Histogram of task durations from {} to {}", format_duration(min_ms), format_duration(max_ms));
@@ -133,7 +171,7 @@ pub(super) fn hosts_section(history: &BatchHistory, hosts: &[HostUsage]) -> Mark
         row(
             HOST_COLUMNS,
             &[
-                &history.host_name(host_id),
+                &history.host_name(HostId(host_id)),
                 slot_count,
                 &used_percent,
                 &wasted_percent,
@@ -151,26 +189,25 @@ pub(super) fn hosts_section(history: &BatchHistory, hosts: &[HostUsage]) -> Mark
     } }
 }
 
-fn table(columns: &[&str], rows: &Markup) -> Markup {
+pub(super) fn table(columns: &[&str], rows: &Markup) -> Markup {
     html! { table { thead { tr { @for column in columns { th { (column) } } } } "\n" tbody { "\n" (rows) } } "\n" }
 }
 
 /// Renders a table row. Each cell repeats the name of its column, because narrow screens hide the header row.
-fn row(columns: &[&str], cells: &[&dyn Render]) -> Markup {
+pub(super) fn row(columns: &[&str], cells: &[&dyn Render]) -> Markup {
     html! { tr { @for (column, cell) in columns.iter().zip(cells) { td data-head=(column) { (cell) } } } "\n" }
 }
 
-/// Returns the task's name for use in a sentence. In a batch with a single job, the label is only a number.
+/// Returns the task's name for use in a sentence. In a batch with a single job, an id may be only a number.
 fn task_name(history: &BatchHistory, task: TaskId) -> String {
-    let label = history.task_label(task);
-    if history.jobs.len() > 1 { label } else { format!("task {label}") }
+    format!("{}{}", if history.jobs.len() > 1 { "" } else { "task " }, history.naming.id(task))
 }
 
-fn format_duration(duration_ms: u64) -> String {
+pub(super) fn format_duration(duration_ms: u64) -> String {
     human_duration(duration_from_ms(duration_ms))
 }
 
 /// Makes control characters visible, except for line breaks.
-fn printable_lines(text: &str) -> String {
+pub(super) fn printable_lines(text: &str) -> String {
     text.lines().map(printable).collect::<Vec<_>>().join("\n")
 }

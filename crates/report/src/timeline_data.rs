@@ -5,9 +5,10 @@
 
 use serde_json::{Value, json};
 use titan_collections::SortedMap;
+use titan_manager::HostId;
+use titan_store::history::{AttemptRecord, AttemptStatus, BatchHistory};
 
 use super::analysis::BatchAnalysis;
-use super::history::{AttemptRecord, AttemptStatus, BatchHistory};
 
 /// Maximum number of items of each kind that are drawn individually. With more attempts, all attempts are aggregated.
 /// Excess markers, such as host faults, are omitted.
@@ -16,31 +17,30 @@ const MAX_DRAWN_ITEMS: usize = 5_000;
 const BUCKET_COUNT: usize = 500;
 
 /// Returns the timeline data. The keys must match those that `page.js` reads.
-pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalysis) -> Value {
+pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalysis<'_>) -> Value {
     let origin_ms = history.first_event_ms();
     let annotations = &history.annotations;
     let offset_ms = |at_ms: u64| at_ms.saturating_sub(origin_ms);
     let total_ms = offset_ms(history.last_event_ms).max(1);
-    let is_aggregated = history.attempts.len() > MAX_DRAWN_ITEMS;
-    let bar_to_json = |(attempt, lane): (&AttemptRecord, &usize)| {
-        let AttemptRecord { host, task, start_ms, .. } = *attempt;
+    let is_aggregated = analysis.attempts.len() > MAX_DRAWN_ITEMS;
+    let bar_to_json = |(attempt, lane): (&&AttemptRecord, &usize)| {
+        let AttemptRecord { host, task, start_ms, .. } = **attempt;
         let start_offset_ms = offset_ms(start_ms);
-        let label = history.task_label(task);
-        json!([host, lane, task.job.0, status_index(attempt.status), start_offset_ms, attempt.duration_ms(), label])
+        let id = history.naming.id(task).to_string();
+        json!([host, lane, task.job.0, status_index(attempt.status), start_offset_ms, attempt.duration_ms(), id])
     };
-    let bars = history.attempts.iter().zip(&analysis.attempt_lanes).filter(|_| !is_aggregated).map(bar_to_json);
-    let (mut busy_slots, breakdown) = aggregate_busy_slots(history, total_ms, is_aggregated);
+    let bars = analysis.attempts.iter().zip(&analysis.attempt_lanes).filter(|_| !is_aggregated).map(bar_to_json);
+    let (mut busy_slots, breakdown) = aggregate_busy_slots(history, analysis, total_ms, is_aggregated);
     // Timestamps are rounded to milliseconds, so short tasks can appear to overlap. Clamp to the number of slots.
     let total_slots = analysis.total_slots() as f64;
     busy_slots.iter_mut().for_each(|count| *count = count.min(total_slots));
     let hosts = analysis.host_usage.iter().zip(0..);
     let hosts = hosts.map(|(host, index)| {
-        json!([history.host_name(index), host.task_lane_count + host.service_lane_count, host.slot_count])
+        json!([history.host_name(HostId(index)), host.task_lane_count + host.service_lane_count, host.slot_count])
     });
-    let faults = history.host_faults.iter().map(|fault| json!([fault.host, offset_ms(fault.at_ms)]));
+    let faults = history.host_faults.iter().map(|(host, at_ms)| json!([host, offset_ms(*at_ms)]));
     let outages = annotations
-        .outages
-        .iter()
+        .outages_until(history.last_event_ms)
         .map(|outage| json!([outage.host, outage.description, offset_ms(outage.start_ms), offset_ms(outage.end_ms)]));
     json!({
         // The duration of the timeline.
@@ -52,7 +52,7 @@ pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalys
         "running": busy_slots,
         "faults": faults.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
         // The start time of each manager run.
-        "began": history.manager_starts_ms.iter().map(|at_ms| offset_ms(*at_ms)).collect::<Vec<_>>(),
+        "began": history.manager_starts_ms().iter().map(|at_ms| offset_ms(*at_ms)).collect::<Vec<_>>(),
         "waits": annotations.wait_reasons.iter().take(MAX_DRAWN_ITEMS).map(|(at_ms, reasons)| json!([offset_ms(*at_ms), reasons])).collect::<Vec<_>>(),
         // Host outages.
         "out": outages.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
@@ -67,9 +67,9 @@ fn status_index(status: AttemptStatus) -> u8 {
         AttemptStatus::Completed => 0,
         AttemptStatus::Failed => 1,
         AttemptStatus::Retried => 2,
-        AttemptStatus::Running => 3,
+        AttemptStatus::Scheduled | AttemptStatus::Running => 3,
         AttemptStatus::Lost => 4,
-        AttemptStatus::Stopped => 5,
+        AttemptStatus::Withdrawn | AttemptStatus::Stopped => 5,
         AttemptStatus::Superseded => 6,
     }
 }
@@ -77,12 +77,17 @@ fn status_index(status: AttemptStatus) -> u8 {
 /// Returns the average number of busy slots in each time bucket.
 ///
 /// If `with_breakdown` is true, the second list splits those averages by host, job and status. Otherwise it is empty.
-fn aggregate_busy_slots(history: &BatchHistory, total_ms: u64, with_breakdown: bool) -> (Vec<f64>, Vec<Value>) {
+fn aggregate_busy_slots(
+    history: &BatchHistory,
+    analysis: &BatchAnalysis<'_>,
+    total_ms: u64,
+    with_breakdown: bool,
+) -> (Vec<f64>, Vec<Value>) {
     let origin_ms = history.first_event_ms();
     let bucket_ms = total_ms as f64 / BUCKET_COUNT as f64;
     let mut busy_slots = vec![0.0; BUCKET_COUNT];
     let mut breakdown: SortedMap<(u32, usize, u32, u8), f64> = SortedMap::new();
-    for attempt in history.attempts.iter().filter(|attempt| !history.is_service(attempt)) {
+    for attempt in analysis.attempts.iter().filter(|attempt| !history.is_service(attempt.task.job)) {
         let [start_ms, end_ms] = [attempt.start_ms, attempt.end_ms].map(|at_ms| at_ms.saturating_sub(origin_ms) as f64);
         let buckets = (start_ms / bucket_ms) as usize..=((end_ms / bucket_ms) as usize).min(BUCKET_COUNT - 1);
         for bucket in buckets {
@@ -91,7 +96,7 @@ fn aggregate_busy_slots(history: &BatchHistory, total_ms: u64, with_breakdown: b
             let occupancy = (end_ms.min(bucket_end_ms) - start_ms.max(bucket_start_ms)).max(0.0) / bucket_ms;
             busy_slots[bucket] += occupancy;
             if with_breakdown {
-                let key = (attempt.host, bucket, attempt.task.job.0, status_index(attempt.status));
+                let key = (attempt.host.0, bucket, attempt.task.job.0, status_index(attempt.status));
                 *breakdown.entry(key).or_default() += occupancy;
             }
         }

@@ -9,9 +9,10 @@ use titan_manager::BatchCompletion;
 pub(super) const END_MARKER_FILE: &str = "ended";
 
 /// The lifecycle state of a batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BatchLifecycle {
     /// A manager is running the batch.
+    #[default]
     Running,
     /// No manager is running the batch, but it can be resumed.
     Interrupted,

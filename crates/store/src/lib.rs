@@ -13,6 +13,7 @@
 //! - [`request`]: requests to a batch's owner; [`mailbox`]: their delivery to a local owner.
 //! - [`shutdown`]: reasons to stop a batch early.
 //! - [`progress`]: a running batch's progress; [`end_marker`]: a finished batch's outcome; [`view`]: reads either.
+//! - [`history`]: the tasks and attempts of a batch, as users see them; [`naming`]: the ids of tasks.
 //! - [`traffic`]: bytes exchanged with each host.
 //! - [`disk`]: syncs files that must survive a power failure; [`incremental_sync`]: files with incremental writeback.
 //! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
@@ -65,10 +66,12 @@ pub mod end_marker;
 #[cfg(test)]
 mod fuzz;
 pub mod hash;
+pub mod history;
 pub mod incremental_sync;
 pub mod journal;
 pub mod lock;
 pub mod mailbox;
+pub mod naming;
 pub mod owner;
 pub mod progress;
 pub(crate) mod prune;

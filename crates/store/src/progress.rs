@@ -2,19 +2,24 @@
 //! scheduling decision depends on it.
 
 use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use titan_config::units::human_duration;
 use titan_manager::HostId;
 use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::end_marker::EndMarker;
+use super::history::failures::{FailureGroup, FailureGroups};
 
 const PROGRESS_FILE: &str = "live.json";
 /// A larger progress file is ignored.
 const MAX_FILE_BYTES: u64 = 16 << 20;
+const MAX_LISTED_FAILURE_GROUPS: usize = 100;
+/// Maximum number of tasks that are listed for each failure group.
+const MAX_LISTED_FAILED_TASKS: usize = 10;
 
 /// A snapshot of a batch's progress.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -131,7 +136,10 @@ pub struct TaskProgress {
     pub job: u32,
     /// The task's index within the job.
     pub task: u32,
-    /// The task's display name.
+    /// The id by which users know the task.
+    #[serde(default)]
+    pub id: String,
+    /// The task's name in the form of Titan 0.3.0.
     pub label: String,
     /// The attempt's ID, as text.
     pub attempt: String,
@@ -150,9 +158,37 @@ pub struct FailureSummary {
     /// The labels of the first few tasks in the group.
     #[serde(rename = "tasks")]
     pub task_labels: Vec<String>,
+    /// The same tasks. Empty if a leader of Titan 0.3.0 or earlier has reported the group.
+    #[serde(default)]
+    pub task_ids: Vec<TaskId>,
+}
+
+impl FailureSummary {
+    /// Summarizes the first groups.
+    pub fn list(groups: &FailureGroups, task_label: &dyn Fn(TaskId) -> String) -> Vec<Self> {
+        let summarize = |group: &FailureGroup| {
+            let task_ids = group.first_tasks(MAX_LISTED_FAILED_TASKS);
+            Self {
+                reason: group.reason.clone(),
+                state: group.state.as_str().to_owned(),
+                count: group.tasks.len() as u64,
+                task_labels: task_ids.iter().map(|task| task_label(*task)).collect(),
+                task_ids,
+            }
+        };
+        groups.as_slice().iter().take(MAX_LISTED_FAILURE_GROUPS).map(summarize).collect()
+    }
 }
 
 impl BatchProgress {
+    /// Describes the estimate of the remaining time, if there is one.
+    pub fn describe_time_left(&self) -> Option<String> {
+        // The clamp keeps the estimates between one second and about 30 years.
+        let [min, max] =
+            self.eta_seconds?.map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
+        Some(if min == max { format!("about {min} left") } else { format!("{min} to {max} left") })
+    }
+
     /// Atomically replaces the progress file in the batch directory.
     pub fn write(&self, batch_dir: &Path) -> io::Result<()> {
         let temp_path = batch_dir.join(format!("{PROGRESS_FILE}.new"));

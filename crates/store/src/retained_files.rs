@@ -11,6 +11,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
 use titan_spec::batch::Job;
 
+use super::naming::legacy_group_label;
 use super::view;
 
 /// Returns the key under which hosts retain a batch's files. The key is a hash, so it does not reveal `batch_secret`.
@@ -21,14 +22,7 @@ pub fn retention_key(batch_secret: u64) -> u64 {
 
 /// Returns a task's label for use in file names: `BATCH-NUMBER`, or `BATCH-JOB-NUMBER` if the batch has several jobs.
 pub fn file_label(batch_id: &str, jobs: &[JobDisplayInfo], task: TaskId) -> String {
-    let label = view::task_label(jobs, task);
-    // A label that ends like "(2 of 4)" belongs to a group of kernel tasks. The group shares one output, so drop that
-    // suffix.
-    let group_label = label
-        .strip_suffix(')')
-        .and_then(|label| label.rsplit_once(" ("))
-        .map_or(&*label, |(group_label, _)| group_label);
-    format!("{batch_id}-{}", group_label.replace([' ', '/'], "-"))
+    format!("{batch_id}-{}", legacy_group_label(jobs, task).replace([' ', '/'], "-"))
 }
 
 /// The retained files that hosts have reported. A host that lost its connection may have unreported ones.

@@ -15,7 +15,7 @@ mod writer;
 pub use frame::{HEADER_BYTES, WalFormat, WalFrame, WalReadError};
 pub use group_commit::GroupCommit;
 pub use memory::MemoryStorage;
-pub use reader::{WalExtent, scan};
+pub use reader::{WalExtent, scan, scan_from};
 pub use storage::{WalStorage, open_file};
 pub use writer::WalWriter;
 

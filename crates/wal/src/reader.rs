@@ -24,15 +24,32 @@ pub fn scan<E: From<WalReadError>>(
     format: &WalFormat,
     file_len: u64,
     read_at: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
+    visit: impl FnMut(WalFrame<'_>) -> Result<(), E>,
+) -> Result<WalExtent, E> {
+    scan_from(format, 0, file_len, read_at, visit)
+}
+
+/// Like [`scan`], but skips the first `start_offset` bytes, which an earlier scan has found to be intact.
+///
+/// # Errors
+/// Fails like [`scan`].
+pub fn scan_from<E: From<WalReadError>>(
+    format: &WalFormat,
+    start_offset: u64,
+    file_len: u64,
+    read_at: impl FnMut(u64, &mut [u8]) -> Result<(), E>,
     mut visit: impl FnMut(WalFrame<'_>) -> Result<(), E>,
 ) -> Result<WalExtent, E> {
+    if file_len < start_offset {
+        return Err(WalReadError::CorruptFrame { offset: file_len }.into());
+    }
     if file_len < HEADER_BYTES as u64 {
         // The header is incomplete, so the file was never synced and counts as empty.
         return Ok(WalExtent::default());
     }
     let mut window = ReadWindow { read_at, file_len, start_offset: 0, buffer: Vec::new() };
     format.check_header(window.read(0, HEADER_BYTES)?)?;
-    let mut extent = WalExtent { intact_bytes: HEADER_BYTES as u64, synced_bytes: 0 };
+    let mut extent = WalExtent { intact_bytes: start_offset.max(HEADER_BYTES as u64), synced_bytes: 0 };
     while let Some(frame) = window.read_frame(format, extent.intact_bytes)? {
         extent = WalExtent { intact_bytes: frame.end_offset, synced_bytes: frame.synced_bytes };
         visit(frame)?;

@@ -4,13 +4,13 @@ use std::collections::HashSet;
 use std::io;
 
 use titan_config::cluster::Host;
-use titan_config::templates::shell;
 use titan_config::text::{pluralize, printable};
 use titan_engine::driver::RunReport;
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::summary::RunSummary;
 use titan_engine::tally::HostTally;
 use titan_spec::batch::BatchKind;
+use titan_store::history::HistoryReader;
 use titan_store::saved_pipe::{IncompleteInputNotice, SavedPipe};
 
 use super::{TerminalPresenter, missing_file_hint};
@@ -43,9 +43,7 @@ impl FinalReport<'_> {
             ));
         }
         if let Some(delivery) = &self.summary.delivery {
-            for conflict in
-                delivery.files.conflict_messages(&batch.kind, &|task| progress.monitor.task_names.label(task))
-            {
+            for conflict in delivery.files.conflict_messages(&batch.kind, self.summary.naming) {
                 progress.print_always(&format!("titan: {conflict}"));
             }
             for warning in delivery.files.warnings(&self.presenter.format_command("fetch")) {
@@ -56,13 +54,17 @@ impl FinalReport<'_> {
     }
 
     fn show_outcome(&self) {
-        let TerminalPresenter { batch, progress, mode, .. } = self.presenter;
+        let TerminalPresenter { batch, directory, progress, mode, .. } = self.presenter;
         let has_no_tasks = self
             .summary
             .completion
             .is_some_and(|completion| completion.completed + completion.failed + completion.cancelled == 0);
-        let summary_text =
-            || SummaryFormatter { summary: self.summary, progress, batch_kind: &batch.kind, mode }.format();
+        let summary_text = || {
+            let has_failures = !self.summary.tally.failure_groups.as_slice().is_empty();
+            let read_history = || HistoryReader::read_stopped(directory.path(), Some((*batch).clone())).ok();
+            let history = has_failures.then(read_history).flatten();
+            SummaryFormatter { summary: self.summary, progress, batch_kind: &batch.kind, mode, history }.format()
+        };
         match self.summary.outcome {
             BatchOutcome::Completed if has_no_tasks => progress.print_info("titan: nothing to do"),
             // A successful `titan map` prints only the output of its tasks.
@@ -197,8 +199,12 @@ impl FinalReport<'_> {
     fn format_next_steps(&self) -> String {
         let TerminalPresenter { batch, progress, .. } = self.presenter;
         let tally = self.summary.tally;
-        let first_failed_task =
-            tally.failure_groups.iter().find(|group| !group.is_cancelled).and_then(|group| group.tasks.iter().min());
+        let first_failed_task = tally
+            .failure_groups
+            .as_slice()
+            .iter()
+            .find(|group| !group.is_cancelled())
+            .and_then(|group| group.tasks.iter().min());
         let Some(task) = first_failed_task
             .filter(|_| matches!(self.summary.outcome, BatchOutcome::TasksFailed | BatchOutcome::Cancelled))
         else {
@@ -206,15 +212,17 @@ impl FinalReport<'_> {
         };
         let retry_hint =
             format!("\n  retry failed tasks with: {}", self.presenter.format_command("resume --retry-failed"));
-        let missing_file_suggestion = tally.failure_groups.iter().find_map(|group| {
+        let missing_file_suggestion = tally.failure_groups.as_slice().iter().find_map(|group| {
             let job = batch.jobs.get(group.tasks.first()?.job.0 as usize)?;
             missing_file_hint::suggest(batch, job, &progress.failure_examples.get(&group.reason)?)
         });
         let hint = missing_file_suggestion.map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
-        let Some(task_arg) = progress.monitor.task_names.logs_argument(*task) else { return hint + &retry_hint };
-        let task_arg = shell::join_quoted(&[task_arg.into_bytes()]);
-        let task_arg = printable(&String::from_utf8_lossy(&task_arg));
-        format!("{hint}\n  show a task's output with: {} {task_arg}{retry_hint}", self.presenter.format_command("logs"))
+        // The tasks of a kernel print nothing.
+        if batch.kind == BatchKind::Kernel {
+            return hint + &retry_hint;
+        }
+        let logs_command = self.presenter.format_command("logs");
+        format!("{hint}\n  show a task's output with: {logs_command} {}{retry_hint}", self.summary.naming.id(*task))
     }
 
     /// If the values saved from a pipe may be incomplete, stops saving more and returns a notice on how to continue.

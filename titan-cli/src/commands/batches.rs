@@ -6,11 +6,12 @@ use clap::Args;
 use serde_json::json;
 use titan_config::text::{printable, truncate_chars};
 use titan_config::units::human_duration;
+use titan_engine::json::format_timestamp;
 use titan_store::view::BatchOverview;
 use titan_store::{BatchStore, StoredBatch, now_ms};
 
 use super::hosts::align_columns;
-use super::status::{refresh_detached_statuses, timestamp_json};
+use super::status::refresh_detached_statuses;
 use crate::exit::CliError;
 use crate::options::StorageOptions;
 
@@ -57,9 +58,9 @@ fn batch_json(batch: &StoredBatch, overview: Option<&BatchOverview>) -> serde_js
         "name": header.name,
         "command": header.command_line,
         "state": overview.map(|overview| overview.state.as_str()),
-        "started": timestamp_json(header.started_at_ms),
+        "started": format_timestamp(header.started_at_ms),
         // Former name of `started`, kept for compatibility.
-        "began": timestamp_json(header.started_at_ms),
+        "began": format_timestamp(header.started_at_ms),
         "exit_code": overview.and_then(|overview| overview.exit_code),
         "tasks": overview.map(|overview| json!({
             "total": overview.total, "growing": overview.is_growing, "completed": overview.completed, "failed": overview.failed,

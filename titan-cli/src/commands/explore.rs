@@ -6,6 +6,7 @@ use clap::Args;
 use titan_config::units::parse_duration;
 use titan_explore::{Explorer, StartupConfig, StartupOptions};
 use titan_spec::hosts::{DEFAULT_HOST_SUMMARY, HostSelection};
+use titan_web::WebServer;
 
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
@@ -48,14 +49,7 @@ pub(super) fn run(args: ExploreArgs) -> Result<u8, CliError> {
     let HostSelection { summary, cluster, .. } = host_options.select()?;
     print_stderr(&format!("titan: {}", summary.as_deref().unwrap_or(DEFAULT_HOST_SUMMARY)));
     let explorer = Explorer::start(cluster, host_options.to_args(), startup_config)?;
-    print(format!("{}\n", explorer.url()))?;
-    match explorer.port_forwarding_command() {
-        Some(command) => print_stderr(&format!(
-            "titan: to open the page, forward the port from the machine that runs your browser: {command}"
-        )),
-        None if no_open => {}
-        None => explorer.open_browser(),
-    }
+    announce_page(&explorer.server, !no_open)?;
     print_stderr("titan: press Ctrl-C or close the page to exit");
     let exit_result = titan_engine::runtime::block_on(async {
         let mut signals = SignalListener::install()?;
@@ -68,6 +62,19 @@ pub(super) fn run(args: ExploreArgs) -> Result<u8, CliError> {
     });
     explorer.stop();
     exit_result
+}
+
+/// Prints the URL of a server's page, and opens the page or explains how to reach it.
+pub(super) fn announce_page(server: &WebServer, should_open_browser: bool) -> Result<(), CliError> {
+    print(format!("{}\n", server.url()))?;
+    match server.port_forwarding_command() {
+        Some(command) => print_stderr(&format!(
+            "titan: to open the page, forward the port from the machine that runs your browser: {command}"
+        )),
+        None if should_open_browser => server.open_browser(),
+        None => {}
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -8,12 +8,11 @@ use titan_config::cluster::Cluster;
 use titan_config::text::{pluralize, printable};
 use titan_config::units::human_size;
 use titan_project::fetch::{FetchOutcome, FetchRequest, FetchedAttempt};
-use titan_proto::id::TaskId;
 use titan_spec::batch::Batch;
 use titan_spec::hosts::{HostSelection, Reselection};
-use titan_store::view;
+use titan_store::history::HistoryReader;
+use titan_store::naming::TaskNaming;
 
-use super::logs::find_task;
 use super::{frontend, legacy_format};
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
@@ -25,10 +24,10 @@ use crate::stdio::{print, print_stderr};
 #[derive(Debug, Args)]
 #[command(after_help = FETCH_EXAMPLES)]
 pub(crate) struct FetchArgs {
-    /// Batch ID, ID prefix or name
+    /// Batch ID, ID prefix or name [default: the most recent batch]
     #[arg(value_name = "BATCH")]
-    batch: String,
-    /// Task number, JOB:NUMBER, or a job's name for all of its tasks [default: all tasks]
+    batch: Option<String>,
+    /// Task ID, such as 17 or JOB:17, or a job's name for all of its tasks [default: all tasks]
     #[arg(value_name = "TASK")]
     task: Option<String>,
     #[command(flatten)]
@@ -52,7 +51,7 @@ Hosts keep files for 14 days, up to 10 GiB each.
 Exit codes: 0 if everything was downloaded, 1 if a host or a file is unavailable.";
 
 pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
-    let handle = frontend::find_batch(&args.storage, Some(&args.batch))?;
+    let (handle, selector) = frontend::find_batch_and_task(&args.storage, args.batch.as_deref(), args.task.as_deref())?;
     let stored = &handle.stored;
     let specification = stored.current_specification(&legacy_format::convert)?;
     let cluster = match args.hosts.to_request().specifies_hosts() {
@@ -62,21 +61,14 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
     // For a detached batch, this downloads the journal to a temporary directory.
     let local_copy = handle.current_state()?;
     let local_batch = &local_copy.batch;
-    let selected_tasks = args.task.as_deref().map(|selector| {
-        let recovered_state = view::recover_state(&local_batch.path)?;
-        let task = find_task(&recovered_state, selector)?;
-        let selects_whole_job = recovered_state.job_display_info.iter().any(|job| job.name == selector);
-        let indices =
-            if selects_whole_job { 0..recovered_state.task_count(task.job) } else { task.index..task.index + 1 };
-        Ok::<_, CliError>(indices.map(|index| TaskId { index, ..task }).collect())
-    });
+    let history = HistoryReader::read_stopped(&local_batch.path, Some(specification.batch.clone()))?;
     let request = FetchRequest {
         batch: stored,
         journal_dir: &local_batch.path,
         batch_secret: specification.secret,
         jobs: &specification.batch.jobs,
         cluster: &cluster,
-        tasks: selected_tasks.transpose()?,
+        tasks: selector.map(|selector| history.select(selector)).transpose()?.map(FromIterator::from_iter),
         // An empty path is the current directory.
         destination: Path::new(""),
     };
@@ -87,7 +79,11 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
             reason = signals.next() => Err(CliError::silent(exit::for_shutdown(reason))),
         }
     })?;
-    if args.json { print_outcome_json(&outcome) } else { print_outcome_text(&outcome, local_batch.id.as_str()) }?;
+    if args.json {
+        print_outcome_json(&outcome, &history.naming)
+    } else {
+        print_outcome_text(&outcome, local_batch.id.as_str())
+    }?;
     Ok(if outcome.errors.is_empty() { exit::SUCCESS } else { exit::TASKS_FAILED })
 }
 
@@ -135,8 +131,14 @@ fn print_outcome_text(
 
 fn print_outcome_json(
     FetchOutcome { fetched_attempts, existing_dirs, errors, .. }: &FetchOutcome,
+    naming: &TaskNaming,
 ) -> Result<u8, CliError> {
-    let attempt_to_json = |FetchedAttempt { task, directory, file_count, total_bytes }: &FetchedAttempt| json!({ "job": task.job.0, "task": task.index, "directory": directory.to_string_lossy(), "files": file_count, "bytes": total_bytes });
+    let attempt_to_json = |FetchedAttempt { task, directory, file_count, total_bytes }: &FetchedAttempt| {
+        json!({
+            "id": naming.id(*task).to_string(), "job": task.job.0, "task": task.index,
+            "directory": directory.to_string_lossy(), "files": file_count, "bytes": total_bytes,
+        })
+    };
     let existing_paths: Vec<_> = existing_dirs.iter().map(|path| path.to_string_lossy()).collect();
     crate::stdio::print_json(
         "fetch",

@@ -8,6 +8,7 @@ use titan_config::Error;
 use titan_lifecycle::{BatchHandle, Frontend, StartOptions};
 use titan_spec::batch::{Batch, BatchFileInfo};
 use titan_store::StoredBatch;
+use titan_store::naming::TaskNaming;
 use titan_store::shutdown::ShutdownReceiver;
 use titan_store::specification::{BatchSpecification, LegacySpecification};
 
@@ -71,6 +72,26 @@ pub(crate) fn batch_handle(batch: StoredBatch) -> BatchHandle {
 /// Finds a batch by ID, ID prefix or name. Returns the most recent batch if `selector` is `None`.
 pub(crate) fn find_batch(storage: &StorageOptions, selector: Option<&str>) -> Result<BatchHandle, CliError> {
     Ok(BatchHandle::find(storage.batch_dir.as_deref(), selector, terminal())?)
+}
+
+/// Interprets the arguments `[BATCH] [TASK]`. A single argument that names no batch is a task of the most recent one.
+pub(crate) fn find_batch_and_task<'a>(
+    storage: &StorageOptions,
+    first: Option<&'a str>,
+    second: Option<&'a str>,
+) -> Result<(BatchHandle, Option<&'a str>), CliError> {
+    let batch_error = match find_batch(storage, first) {
+        Ok(handle) => return Ok((handle, second)),
+        Err(error) => error,
+    };
+    let (Some(selector), None, Ok(latest)) = (first, second, find_batch(storage, None)) else {
+        return Err(batch_error);
+    };
+    // Any other word is more likely a mistyped batch.
+    let is_task = selector.contains(':')
+        || selector.bytes().all(|byte| byte.is_ascii_digit())
+        || latest.specification().is_ok_and(|specification| TaskNaming::is_job_or_host(&specification.batch, selector));
+    if is_task { Ok((latest, first)) } else { Err(batch_error) }
 }
 
 /// Returns the default options for starting a batch from the current command line.

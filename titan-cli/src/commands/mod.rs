@@ -41,6 +41,7 @@ mod retry;
 pub(crate) mod run;
 mod short_help;
 mod status;
+mod tasks;
 
 use clap::{Parser, Subcommand};
 use titan_control::client::ReplicaPlacement;
@@ -72,6 +73,7 @@ pub(crate) enum CliCommand {
     Attach(attach::AttachArgs),
     Batches(batches::BatchesArgs),
     Status(status::StatusArgs),
+    Tasks(tasks::TasksArgs),
     Logs(logs::LogsArgs),
     Fetch(fetch::FetchArgs),
     Cancel(cancel::CancelArgs),
@@ -173,6 +175,7 @@ impl Cli {
             Some(CliCommand::Attach(args)) => attach::run(&args),
             Some(CliCommand::Batches(args)) => batches::run(&args),
             Some(CliCommand::Status(args)) => status::run(&args),
+            Some(CliCommand::Tasks(args)) => tasks::run(&args),
             Some(CliCommand::Logs(args)) => logs::run(&args),
             Some(CliCommand::Fetch(args)) => fetch::run(&args),
             Some(CliCommand::Cancel(args)) => cancel::run(&args),

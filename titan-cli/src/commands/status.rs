@@ -2,18 +2,21 @@
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::Args;
-use rustix::termios::tcgetwinsize;
 use serde_json::{Value, json};
 use titan_config::text::{display_width, pluralize, printable};
 use titan_config::units::human_duration;
 use titan_control::client::BatchClient;
-use titan_engine::json::format_line;
+use titan_engine::json::{format_line, format_timestamp};
 use titan_engine::tally::display_state_name;
+use titan_lifecycle::BatchHandle;
+use titan_lifecycle::logs::task_json::bytes_to_json;
+use titan_manager::TaskLifecycle;
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::BatchLifecycle;
+use titan_store::history::{BatchHistory, HistoryReader, TaskView};
 use titan_store::progress::{FailureSummary, ServiceReplicaProgress, TaskProgress, WorkerProgress};
 use titan_store::view::BatchView;
 use titan_store::{StoredBatch, now_ms};
@@ -22,8 +25,9 @@ use tokio::task::JoinSet;
 use super::frontend;
 use crate::exit::{self, CliError};
 use crate::options::StorageOptions;
+use crate::progress::summary::describe_values;
 use crate::signals::SignalListener;
-use crate::stdio::{print, print_stderr};
+use crate::stdio::{print, print_stderr, stdout_columns};
 
 /// Show the progress of a batch, its tasks per host, and why tasks are waiting or failed
 #[derive(Debug, Args)]
@@ -65,12 +69,11 @@ const REMOTE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(super) fn run(args: &StatusArgs) -> Result<u8, CliError> {
     let handle = frontend::find_batch(&args.storage, args.batch.as_deref())?;
-    let batch = &handle.stored;
     if args.follow {
-        return titan_engine::runtime::block_on(follow(args, batch));
+        return titan_engine::runtime::block_on(follow(args, &handle));
     }
     let view = handle.status()?;
-    print(format_status(args, batch, &view))?;
+    print(format_status(args, &handle, &view, &mut None)?)?;
     Ok(exit_code(args, &view))
 }
 
@@ -109,25 +112,80 @@ fn exit_code(args: &StatusArgs, view: &BatchView) -> u8 {
     }
 }
 
-fn format_status(args: &StatusArgs, batch: &StoredBatch, view: &BatchView) -> String {
-    if args.json { format!("{}\n", format_json(batch, view)) } else { format_text(batch, view) }
+/// Formats the status. `journal` provides the ids and values of failed tasks, and is read only once there are any.
+fn format_status(
+    args: &StatusArgs,
+    handle: &BatchHandle,
+    view: &BatchView,
+    journal: &mut Option<HistoryReader>,
+) -> Result<String, CliError> {
+    let mut failures = Vec::new();
+    if !view.progress.failures.is_empty() {
+        let journal = journal.get_or_insert_with(|| handle.local_history());
+        journal.catch_up()?;
+        failures.extend(view.progress.failures.iter().map(|summary| ListedFailure::new(summary, &journal.history)));
+    }
+    let batch = &handle.stored;
+    Ok(if args.json { format_json(batch, view, &failures) + "\n" } else { format_text(batch, view, &failures) })
+}
+
+/// A group of tasks that did not complete, with the first few of them.
+struct ListedFailure<'a> {
+    summary: &'a FailureSummary,
+    tasks: Vec<TaskView<'a>>,
+}
+
+impl<'a> ListedFailure<'a> {
+    fn new(summary: &'a FailureSummary, history: &'a BatchHistory) -> Self {
+        Self { summary, tasks: summary.task_ids.iter().map(|task| history.task(*task)).collect() }
+    }
+
+    /// Returns the ids of the tasks, or their labels if an older leader has reported only those.
+    fn ids(&self) -> Vec<String> {
+        if self.tasks.is_empty() {
+            self.summary.task_labels.clone()
+        } else {
+            self.tasks.iter().map(|task| task.id().to_string()).collect()
+        }
+    }
+
+    fn write_text(&self, text: &mut String) {
+        let FailureSummary { reason, state, count, .. } = self.summary;
+        let ids = self.ids();
+        let ellipsis = if (ids.len() as u64) < *count { ", …" } else { "" };
+        let noun = if *count == 1 { "task" } else { "tasks" };
+        let _ = writeln!(
+            text,
+            "  {count} {noun} {state}: {} ({noun} {}{ellipsis})",
+            printable(reason),
+            printable(&ids.join(", "))
+        );
+        if state == TaskLifecycle::Failed.as_str() {
+            text.extend(self.tasks.iter().filter_map(describe_values).map(|line| line + "\n"));
+        }
+    }
+
+    fn to_json(&self) -> Value {
+        let FailureSummary { reason, state, count, task_labels, .. } = self.summary;
+        let values_json = |task: &TaskView<'_>| task.values().iter().map(|value| bytes_to_json(value)).collect();
+        let values: Vec<Value> = self.tasks.iter().map(values_json).collect();
+        json!({ "reason": reason, "state": state, "count": count, "ids": self.ids(), "values": values, "tasks": task_labels })
+    }
 }
 
 /// Prints the status whenever it changes, until the batch stops running or a signal arrives.
-async fn follow(args: &StatusArgs, batch: &StoredBatch) -> Result<u8, CliError> {
+async fn follow(args: &StatusArgs, handle: &BatchHandle) -> Result<u8, CliError> {
+    let batch = &handle.stored;
+    let mut journal = None;
     let mut signals = SignalListener::install()?;
     let should_redraw = io::stdout().is_terminal() && !args.json;
     let mut previous_output = String::new();
     loop {
         // Only the client from the batch handle prints notices, so use it for the first request only. Later notices
         // would shift the lines that are redrawn.
-        let client = if previous_output.is_empty() {
-            frontend::batch_handle(batch.clone()).client()
-        } else {
-            BatchClient::new(batch)
-        };
+        let client = if previous_output.is_empty() { handle.client() } else { BatchClient::new(batch) };
         let view = client.status().await?;
-        let output = format_status(args, batch, &view);
+        let output = format_status(args, handle, &view, &mut journal)?;
         if output != previous_output {
             let erase_previous = if should_redraw && !previous_output.is_empty() {
                 // Move the cursor up to the start of the previous output, and clear the screen from there.
@@ -150,7 +208,7 @@ async fn follow(args: &StatusArgs, batch: &StoredBatch) -> Result<u8, CliError> 
 
 /// Returns the number of terminal rows that `text` occupies after line wrapping.
 fn count_terminal_rows(text: &str) -> usize {
-    let width = tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_col));
+    let width = stdout_columns().unwrap_or(0);
     text.lines().map(|line| if width == 0 { 1 } else { display_width(line).div_ceil(width).max(1) }).sum()
 }
 
@@ -170,7 +228,7 @@ pub(super) fn report_still_running(batch: &StoredBatch) {
     print_stderr(&format!("titan: batch {} is still running; cancel it with: {}", batch.id, batch.command("cancel")));
 }
 
-fn format_text(batch: &StoredBatch, view: &BatchView) -> String {
+fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<'_>]) -> String {
     let progress = &view.progress;
     let header = batch.header.clone().unwrap_or_default();
     let mut text = format!("{}  {}  {}\n", batch.id, printable(&header.name), view.state.as_str());
@@ -183,7 +241,10 @@ fn format_text(batch: &StoredBatch, view: &BatchView) -> String {
         (progress.scheduled, "scheduled"),
         (pending, "pending"),
         (progress.failed, "failed"),
-        (progress.cancelled, if view.state == BatchLifecycle::Interrupted { "remaining" } else { "cancelled" }),
+        (
+            progress.cancelled,
+            if view.state == BatchLifecycle::Interrupted { "cancelled until resumed" } else { "cancelled" },
+        ),
         (progress.retries, "retried"),
     ] {
         if count > 0 {
@@ -193,12 +254,8 @@ fn format_text(batch: &StoredBatch, view: &BatchView) -> String {
     let age = Duration::from_millis(now_ms().saturating_sub(header.started_at_ms));
     let owner_suffix = view.holder.as_ref().map(|lock_holder| format!(", run by {lock_holder}")).unwrap_or_default();
     let _ = writeln!(text, "; started {} ago{owner_suffix}", human_duration(age));
-    if let Some([min_seconds, max_seconds]) = progress.eta_seconds.filter(|_| view.state == BatchLifecycle::Running) {
-        // The clamp keeps the estimates between one second and about 30 years.
-        let [min, max] = [min_seconds, max_seconds]
-            .map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
-        let _ =
-            writeln!(text, "  {} left", if min == max { format!("about {min}") } else { format!("{min} to {max}") });
+    if let Some(time_left) = progress.describe_time_left().filter(|_| view.state == BatchLifecycle::Running) {
+        let _ = writeln!(text, "  {time_left}");
     }
     write_workers(&mut text, view);
     write_service_replicas(&mut text, &progress.services);
@@ -223,13 +280,9 @@ fn format_text(batch: &StoredBatch, view: &BatchView) -> String {
     for reason in &progress.wait_reasons {
         let _ = writeln!(text, "  {}", printable(reason));
     }
-    for FailureSummary { reason, state, count, task_labels } in &progress.failures {
-        let ellipsis = if (task_labels.len() as u64) < *count { ", …" } else { "" };
-        let noun = if *count == 1 { "task" } else { "tasks" };
-        let tasks = printable(&task_labels.join(", "));
-        let _ = writeln!(text, "  {count} {noun} {state}: {} ({noun} {tasks}{ellipsis})", printable(reason));
-    }
+    failures.iter().for_each(|failure| failure.write_text(&mut text));
     if progress.failed > 0 {
+        let _ = writeln!(text, "  list the failed tasks with: {}", batch.command("tasks --state failed"));
         let _ = writeln!(text, "  show a task's output with: {} TASK", batch.command("logs"));
     }
     if let Some(command) = suggested_resume_command(batch, view) {
@@ -254,17 +307,18 @@ fn write_workers(text: &mut String, view: &BatchView) {
         }
         let running_tasks =
             // The clamp prevents `Duration::from_secs_f64` from panicking on a negative or huge value.
-            running.iter().take(MAX_LISTED_TASKS).map(|TaskProgress { label, elapsed_seconds, .. }| {
+            running.iter().take(MAX_LISTED_TASKS).map(|TaskProgress { id, elapsed_seconds, .. }| {
                 format!(
                     "{} ({})",
-                    printable(label),
+                    printable(id),
                     human_duration(Duration::from_secs_f64(elapsed_seconds.clamp(0.0, 1e9)))
                 )
             });
         let running_tasks: Vec<String> = running_tasks.collect();
         if !running_tasks.is_empty() {
+            let noun = if running.len() == 1 { "task" } else { "tasks" };
             let ellipsis = if running.len() > MAX_LISTED_TASKS { ", …" } else { "" };
-            let _ = write!(text, "; running {}{ellipsis}", running_tasks.join(", "));
+            let _ = write!(text, "; running {noun} {}{ellipsis}", running_tasks.join(", "));
         }
         let _ =
             writeln!(text, "{}", reason.as_ref().map(|reason| format!(": {}", printable(reason))).unwrap_or_default());
@@ -312,12 +366,6 @@ fn suggested_resume_command(batch: &StoredBatch, view: &BatchView) -> Option<Str
     }
 }
 
-/// Formats a Unix timestamp as an RFC 3339 JSON string, or as `null` if it is out of range.
-pub(super) fn timestamp_json(unix_ms: u64) -> Value {
-    let time = UNIX_EPOCH.checked_add(Duration::from_millis(unix_ms));
-    json!(time.map(|time| humantime::format_rfc3339_millis(time).to_string()))
-}
-
 /// Serializes a service replica. Serde writes its address under the legacy key `at`, so the `address` key is added
 /// here.
 fn service_replica_json(replica: &ServiceReplicaProgress) -> Value {
@@ -329,7 +377,7 @@ fn service_replica_json(replica: &ServiceReplicaProgress) -> Value {
 /// Formats the status as JSON.
 ///
 /// The keys `began`, `on` and `continue_with` are former names of the keys that precede them, kept for compatibility.
-fn format_json(batch: &StoredBatch, view: &BatchView) -> String {
+fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<'_>]) -> String {
     let progress = &view.progress;
     let header = batch.header.clone().unwrap_or_default();
     format_line(
@@ -339,9 +387,9 @@ fn format_json(batch: &StoredBatch, view: &BatchView) -> String {
             "name": header.name,
             "command": header.command_line,
             "state": view.state.as_str(),
-            "started": timestamp_json(header.started_at_ms),
-            "began": timestamp_json(header.started_at_ms),
-            "ended": view.last_exit.map(|last_exit| timestamp_json(last_exit.at_ms)),
+            "started": format_timestamp(header.started_at_ms),
+            "began": format_timestamp(header.started_at_ms),
+            "ended": view.last_exit.map(|last_exit| format_timestamp(last_exit.at_ms)),
             "exit_code": view.last_exit.map(|last_exit| last_exit.exit_code),
             "pid": view.holder.as_ref().map(|lock_holder| lock_holder.pid),
             "managers": view.manager_hosts,
@@ -359,7 +407,7 @@ fn format_json(batch: &StoredBatch, view: &BatchView) -> String {
             "workers": progress.workers,
             "services": progress.services.iter().map(service_replica_json).collect::<Vec<_>>(),
             "waits": progress.wait_reasons,
-            "failures": progress.failures,
+            "failures": failures.iter().map(ListedFailure::to_json).collect::<Vec<_>>(),
             "resume_command": suggested_resume_command(batch, view),
             "continue_with": suggested_resume_command(batch, view),
             "directory": batch.path.display().to_string(),

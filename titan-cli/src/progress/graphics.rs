@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kernels::raster::Size;
-use kernels::raster::png::{PngWriter, band_rows};
 use titan_collections::SortedMap;
+use titan_engine::image_format::encode_png;
 
 /// Maximum payload of one kitty escape sequence.
 const KITTY_CHUNK_BYTES: usize = 4_096;
@@ -53,16 +53,6 @@ impl GraphicsProtocol {
             Self::Sixel => encode_sixel(rgb, size.width as usize),
         }
     }
-}
-
-fn encode_png(rgb: &[u8], size: Size) -> Vec<u8> {
-    let mut png = Vec::new();
-    // The PNG writer takes the image in horizontal bands of rows, with 3 bytes per pixel.
-    let bands: Vec<&[u8]> = rgb.chunks(size.width as usize * 3 * band_rows(size) as usize).collect();
-    let result =
-        PngWriter::new(&mut png, size).and_then(|mut writer| writer.write_bands(&bands).and_then(|()| writer.finish()));
-    result.expect("writing to a Vec cannot fail");
-    png
 }
 
 fn encode_kitty(png: &[u8], columns: usize) -> String {

@@ -93,7 +93,7 @@ impl ProgressDisplay {
             ManagerReport::AttemptFailed { task, host, reason, attempt_number, max_attempts, retry_after, .. } => {
                 self.failure_count += 1;
                 self.last_failed_task = Some(*task);
-                let label = self.monitor.task_names.label(*task);
+                let id = self.monitor.task_names.id(*task);
                 let host = host_name(host);
                 let command_suffix = self.command_suffix(*task);
                 let retry_suffix = if retry_after.is_zero() {
@@ -109,67 +109,63 @@ impl ProgressDisplay {
                 };
                 (self.failure_count <= MAX_REPORTED_FAILURES).then(|| {
                     format!(
-                        "task {label} on {host}: {} (attempt {attempt_number}{limit_suffix}{retry_suffix}){command_suffix}",
+                        "task {id} on {host}: {} (attempt {attempt_number}{limit_suffix}{retry_suffix}){command_suffix}",
                         truncate_chars(&printable(reason), MAX_REASON_CHARS)
                     )
                 })
             }
             ManagerReport::ReplicaReady { task, host, endpoint, .. } => {
-                let label = self.monitor.task_names.label(*task);
+                let id = self.monitor.task_names.id(*task);
                 let host = host_name(host);
-                Some(format!("{} is ready on {host}: {endpoint}", printable(&label)))
+                Some(format!("{} is ready on {host}: {endpoint}", printable(&id)))
             }
             ManagerReport::HostExcluded { task, host, reason } => {
                 // With a single host, the task fails, and that failure is reported instead.
                 let should_report =
                     self.reported_events.insert(DedupKey::HostExcluded(*host)) && self.monitor.tally.hosts.len() > 1;
-                let label = self.monitor.task_names.label(*task);
+                let id = self.monitor.task_names.id(*task);
                 should_report.then(|| {
-                    format!(
-                        "task {label} cannot run on {}: {}; trying another host",
-                        host_name(host),
-                        printable(reason)
-                    )
+                    format!("task {id} cannot run on {}: {}; trying another host", host_name(host), printable(reason))
                 })
             }
             ManagerReport::SetupFailed { task, host, reason } => {
                 let should_report = self.reported_events.insert(DedupKey::SetupFailed(task.job, *host))
                     && self.monitor.tally.hosts.len() > 1;
                 let host = host_name(host);
-                let label = self.monitor.task_names.label(*task);
+                let id = self.monitor.task_names.id(*task);
                 should_report.then(|| {
-                    format!("{host}: cannot run task {label} or other tasks of the same job: {}", printable(reason))
+                    format!("{host}: cannot run task {id} or other tasks of the same job: {}", printable(reason))
                 })
             }
             ManagerReport::Requeued { task, host, is_preempted } if *is_preempted || self.verbosity > 0 => {
                 let cause = if *is_preempted { "the allocation is about to expire" } else { "its GPU was taken" };
                 Some(format!(
                     "task {} on {}: requeued, because {cause}",
-                    self.monitor.task_names.label(*task),
+                    self.monitor.task_names.id(*task),
                     host_name(host)
                 ))
             }
             ManagerReport::Adopted { task, host, .. } if self.verbosity > 0 => Some(format!(
                 "task {} is still running on {}{}",
-                self.monitor.task_names.label(*task),
+                self.monitor.task_names.id(*task),
                 host_name(host),
                 self.command_suffix(*task)
             )),
             ManagerReport::Started { task, host, .. } if self.verbosity > 0 => Some(format!(
                 "task {} started on {}{}",
-                self.monitor.task_names.label(*task),
+                self.monitor.task_names.id(*task),
                 host_name(host),
                 self.command_suffix(*task)
             )),
             ManagerReport::Completed { task, host, run_time, .. } if self.verbosity > 0 => Some(format!(
                 "task {} on {}: done in {}",
-                self.monitor.task_names.label(*task),
+                self.monitor.task_names.id(*task),
                 host_name(host),
                 human_duration(*run_time)
             )),
             ManagerReport::SpeculationStarted { task, host, elapsed } if self.verbosity > 0 => Some(format!(
                 "task {} has been running for {}; starting a speculative attempt on {}",
-                self.monitor.task_names.label(*task),
+                self.monitor.task_names.id(*task),
                 human_duration(*elapsed),
                 host_name(host)
             )),

@@ -242,7 +242,7 @@ impl ProgressDisplay {
                 ))
             }
             Notification::CheckpointSaved { task } if self.verbosity > 0 => {
-                Some(format!("task {}: checkpoint saved", self.monitor.task_names.label(*task)))
+                Some(format!("task {}: checkpoint saved", self.monitor.task_names.id(*task)))
             }
             Notification::HostAdded { host, .. } if self.reported_events.insert(DedupKey::HostAdded(*host)) => {
                 Some(format!("{}: added", host_name(host)))
@@ -255,7 +255,7 @@ impl ProgressDisplay {
                     "task {} on {} left background processes running, which were killed: {} (make the task wait for them, \
                  or start them outside Titan; you can also start them in --setup to keep them until the batch \
                  finishes)",
-                    self.monitor.task_names.label(*task),
+                    self.monitor.task_names.id(*task),
                     host_name(host),
                     truncate_chars(&printable(names), MAX_COMMAND_CHARS)
                 ))
@@ -295,10 +295,10 @@ impl ProgressDisplay {
             return None;
         }
         self.failure_count += 1;
-        let label = self.monitor.task_names.label(outcome.task);
+        let id = self.monitor.task_names.id(outcome.task);
         let command_suffix = self.command_suffix(outcome.task);
         (self.failure_count <= MAX_REPORTED_FAILURES)
-            .then(|| format!("task {label}: {}{command_suffix}", printable(reason)))
+            .then(|| format!("task {id}: {}{command_suffix}", printable(reason)))
     }
 }
 

@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::units::human_duration;
 use titan_engine::summary::RunSummary;
-use titan_engine::tally::FailureGroup;
 use titan_lifecycle::{BatchMonitor, RunMode};
 use titan_manager::BatchCompletion;
 use titan_spec::batch::BatchKind;
+use titan_store::history::failures::FailureGroup;
+use titan_store::history::{BatchHistory, TaskView};
 
 use super::ProgressDisplay;
 use super::failure_examples::FailureExample;
@@ -19,7 +20,7 @@ const MAX_LISTED_TASKS: usize = 10;
 /// Maximum length of the command that reproduces a failure.
 const MAX_COMMAND_CHARS: usize = 2_000;
 
-/// Maximum length of the excerpt from a task's stderr.
+/// Maximum length of the excerpt from a task's stderr, and of its values.
 const MAX_EXCERPT_CHARS: usize = 200;
 
 /// Maximum number of output files that are listed in the headline.
@@ -31,6 +32,8 @@ pub(crate) struct SummaryFormatter<'a> {
     pub(crate) progress: &'a ProgressDisplay,
     pub(crate) batch_kind: &'a BatchKind,
     pub(crate) mode: &'a RunMode,
+    /// Provides the values of failed tasks. `None` if no task has failed, or the journal cannot be read.
+    pub(crate) history: Option<BatchHistory>,
 }
 
 impl SummaryFormatter<'_> {
@@ -110,10 +113,8 @@ impl SummaryFormatter<'_> {
     fn failure_lines(&self) -> Vec<String> {
         let ProgressDisplay { monitor: BatchMonitor { tally, task_names, .. }, failure_examples, .. } = self.progress;
         let format_group = |group: &FailureGroup| {
-            let mut sorted_tasks = group.tasks.clone();
-            sorted_tasks.sort_unstable();
-            let task_labels: Vec<String> =
-                sorted_tasks.iter().take(MAX_LISTED_TASKS).map(|task| task_names.label(*task)).collect();
+            let listed_tasks = group.first_tasks(MAX_LISTED_TASKS);
+            let task_ids: Vec<String> = listed_tasks.iter().map(|task| task_names.id(*task)).collect();
             let ellipsis = if group.tasks.len() > MAX_LISTED_TASKS { ", …" } else { "" };
             let noun = if group.tasks.len() == 1 { "task" } else { "tasks" };
             let host_names: Vec<String> = group.hosts.iter().map(|host| printable(tally.host_name(*host))).collect();
@@ -122,25 +123,35 @@ impl SummaryFormatter<'_> {
             let mut lines = vec![format!(
                 "  {} {noun} {}{hosts_suffix}: {} ({noun} {}{ellipsis})",
                 group.tasks.len(),
-                group.state_name(),
+                group.state.as_str(),
                 printable(&group.reason) + if group.has_varying_reasons { ", and similar errors" } else { "" },
-                task_labels.join(", ")
+                task_ids.join(", ")
             )];
-            let example = failure_examples.get(&group.reason).filter(|_| !group.is_cancelled);
+            if let Some(history) = self.history.as_ref().filter(|_| !group.is_cancelled()) {
+                lines.extend(listed_tasks.iter().filter_map(|task| describe_values(&history.task(*task))));
+            }
+            let example = failure_examples.get(&group.reason).filter(|_| !group.is_cancelled());
             if let Some(FailureExample { stderr, command, .. }) = example {
                 let last_line = stderr.lines().rfind(|line| !line.trim().is_empty());
                 lines.extend(last_line.map(|line| {
                     format!("    last line of stderr: {}", truncate_chars(&printable(line), MAX_EXCERPT_CHARS))
                 }));
-                let rerun_command = sorted_tasks.first().and_then(|task| task_names.rerun_command(*task));
-                let rerun_command =
-                    rerun_command.unwrap_or_else(|| truncate_chars(&printable(&command), MAX_COMMAND_CHARS));
+                let rerun_command = match self.batch_kind {
+                    BatchKind::File(file) => task_names.naming.rerun_command(listed_tasks[0], &file.display_path),
+                    _ => truncate_chars(&printable(&command), MAX_COMMAND_CHARS),
+                };
                 lines.push(format!("    reproduce with: {rerun_command}"));
             }
             lines.join("\n")
         };
-        tally.failure_groups.iter().map(format_group).collect()
+        tally.failure_groups.as_slice().iter().map(format_group).collect()
     }
+}
+
+/// Returns the line that shows the values of a task in a list of failures, or `None` if the task has no values.
+pub(crate) fn describe_values(task: &TaskView<'_>) -> Option<String> {
+    let values = task.values_text();
+    (!values.is_empty()).then(|| format!("    task {}: {}", task.id(), truncate_chars(&values, MAX_EXCERPT_CHARS)))
 }
 
 fn format_outputs(outputs: &[PathBuf]) -> String {

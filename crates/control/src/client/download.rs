@@ -227,6 +227,11 @@ impl ResultAssembler {
         Ok(())
     }
 
+    /// Writes the partial results to the spool, where other code can read them.
+    pub(super) fn flush(&mut self) {
+        self.writer.flush();
+    }
+
     fn discard(&mut self, attempt: AttemptId) {
         self.unfinished_result_positions.remove(&attempt);
         self.writer.abandon(attempt);

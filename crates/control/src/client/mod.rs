@@ -46,7 +46,7 @@ use raft_group::RaftGroup;
 pub use replicas::{InitialBatchState, ReplicaDiagnostics};
 use replicas::{ReplicaGroup, ReplicaGroupError};
 pub use requests::RequestDelivery;
-pub use snapshot::DetachedBatchSnapshot;
+pub use snapshot::{DetachedBatchSnapshot, SnapshotUpdater};
 pub use wait::UserHooks;
 
 /// Lower bound on the timeout of a status query. It allows for uploading a new binary to the hosts after an upgrade.

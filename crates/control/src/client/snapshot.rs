@@ -1,26 +1,27 @@
 //! Creates a temporary local copy of a detached batch, for commands that read its log and output without changing the
 //! batch directory.
 
-use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
-use titan_manager::{ManagerRecord, TaskOutcome};
-use titan_proto::id::AttemptId;
+use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
+use titan_proto::id::{AttemptId, TaskId};
 use titan_store::detached::DetachRecord;
-use titan_store::journal;
-use titan_store::journal::BatchJournal;
-use titan_store::spool::batch_spool;
+use titan_store::end_marker::EndMarker;
+use titan_store::journal::{self, BatchJournal};
+use titan_store::spool::{Spool, batch_spool};
 use titan_store::system::{RealSystem, System};
+use titan_store::view::BatchView;
 use tokio::sync::mpsc;
 
 use super::BatchClient;
 use super::download::{MAX_QUEUED_EVENTS, ResultAssembler};
-use super::replicas::FollowEvent;
-use crate::record::referenced_result;
+use super::replicas::{FollowEvent, ReplicaGroup, ReplicaGroupError};
+use crate::record::{RecordHeader, referenced_result};
 
 /// A temporary batch directory with the contents that a download would produce. It is removed on drop.
 #[derive(Debug)]
@@ -34,60 +35,84 @@ impl Drop for DetachedBatchSnapshot {
     }
 }
 
+/// A snapshot that can be brought up to date. It holds connections, so it must stay in one Tokio runtime.
+pub struct SnapshotUpdater {
+    pub snapshot: DetachedBatchSnapshot,
+    /// The status of the batch, as of the start of the last update.
+    pub view: BatchView,
+    client: BatchClient,
+    detach_record: DetachRecord,
+    replicas: Arc<dyn ReplicaGroup>,
+    /// `None` if the local journal is complete.
+    log_copy: Option<LogCopy>,
+}
+
+/// Copies the records of the replicated log that the local journal is missing into a snapshot.
+struct LogCopy {
+    spool: Spool,
+    journal: BatchJournal,
+    overlap: JournalOverlap,
+    assembler: ResultAssembler,
+    /// The position of the first record whose entries a download has not applied.
+    first_unapplied_position: u64,
+    /// The last attempt of each failed task, whose result a retry would replace.
+    failed_attempts: SortedMap<TaskId, AttemptId>,
+}
+
 impl BatchClient {
     /// Takes a snapshot of a detached batch. Returns `None` if the batch is not detached, in which case its own
     /// directory is up to date.
-    pub async fn snapshot(&self) -> Result<Option<DetachedBatchSnapshot>, Error> {
+    pub async fn snapshot(&self) -> Result<Option<SnapshotUpdater>, Error> {
         let Some(detach_record) = DetachRecord::read(&self.batch.path) else { return Ok(None) };
-        match self.take_snapshot(&detach_record).await {
-            // A concurrent download has finished and removed the batch from its hosts.
-            Err(_) if titan_store::end_marker::EndMarker::read(&self.batch.path).is_some() => Ok(None),
+        self.unless_downloaded(self.take_snapshot(detach_record).await)
+    }
+
+    /// Returns `None` instead of an error if a concurrent download has finished and removed the batch from its hosts.
+    fn unless_downloaded<T>(&self, result: Result<T, Error>) -> Result<Option<T>, Error> {
+        match result {
+            Err(_) if EndMarker::read(&self.batch.path).is_some() => Ok(None),
             result => result.map(Some),
         }
     }
 
-    async fn take_snapshot(&self, detach_record: &DetachRecord) -> Result<DetachedBatchSnapshot, Error> {
-        let query_error =
-            |error: &dyn std::fmt::Display| Error::hosts(format!("cannot query the batch's manager replicas: {error}"));
-        let replicas = self.replica_group(detach_record)?;
+    async fn take_snapshot(&self, detach_record: DetachRecord) -> Result<SnapshotUpdater, Error> {
+        let replicas = self.replica_group(&detach_record)?;
         let progress = self.with_slow_response_notice(replicas.status()).await.map_err(|error| query_error(&error))?;
         let snapshot = DetachedBatchSnapshot { path: self.batch.path.join(format!("snapshot-{}", std::process::id())) };
-        let spool = batch_spool(&snapshot.path);
-        let mut recovered = RecoveredState::default();
-        spool.create_dir()?;
-        spool.enable_output_retention();
-        fs::copy(self.batch.path.join(journal::JOURNAL_FILE), snapshot.path.join(journal::JOURNAL_FILE))?;
-        let system: Arc<dyn System> = Arc::new(RealSystem);
-        let mut overlap = JournalOverlap::default();
-        let journal = BatchJournal::open(&system, &snapshot.path, |entry, is_synced| {
-            overlap.observe(&entry);
-            recovered.apply(entry, is_synced);
-        })
-        .map_err(Error::local)?;
-        progress.write(&snapshot.path)?;
-        if recovered.exit.is_some_and(|exit| exit.is_final) {
-            return Ok(snapshot);
+        let log_copy = LogCopy::start(&self.batch.path, &snapshot.path)?;
+        let view = BatchView::from_remote(&detach_record, progress);
+        let mut updater = SnapshotUpdater { snapshot, view, client: self.clone(), detach_record, replicas, log_copy };
+        updater.copy_new_records().await?;
+        Ok(updater)
+    }
+}
+
+impl SnapshotUpdater {
+    /// Downloads what is new. Returns `false` if the batch is no longer on these hosts, which ends the snapshot.
+    pub async fn update(&mut self) -> Result<bool, Error> {
+        let current_record = DetachRecord::read(&self.client.batch.path);
+        if current_record.is_none_or(|record| record.secret != self.detach_record.secret) {
+            return Ok(false);
         }
-        // `download_positions` is the download cursor. Its first element is the log position from which to read, and
-        // its second is the position of the first record whose entries have not been applied.
-        recovered.download_positions.0 = overlap.start_position();
-        let mut assembler = ResultAssembler::new(&spool, &recovered);
-        let first_unapplied_position = recovered.download_positions.1;
+        let result = async {
+            let progress = self.replicas.status().await.map_err(|error| query_error(&error))?;
+            self.view = BatchView::from_remote(&self.detach_record, progress);
+            self.copy_new_records().await
+        };
+        let result = result.await;
+        Ok(self.client.unless_downloaded(result)?.is_some())
+    }
+
+    async fn copy_new_records(&mut self) -> Result<(), Error> {
+        self.view.progress.write(&self.snapshot.path)?;
+        let Some(log_copy) = &mut self.log_copy else { return Ok(()) };
         loop {
             let (sender, mut events) = mpsc::channel(MAX_QUEUED_EVENTS);
-            let follow_log = replicas.follow(assembler.next_position, sender);
+            let follow_log = self.replicas.follow(log_copy.assembler.next_position, sender);
             let store_records = async {
                 while let Some(event) = events.recv().await {
                     match event {
-                        FollowEvent::Record(header, body) => {
-                            let Some((entries, _)) = assembler.add_record(header, &body)? else { continue };
-                            let is_after_cursor = assembler.next_position > first_unapplied_position;
-                            // Skip results before the cursor: this machine already has them, and they may have been
-                            // downloaded again only in part.
-                            let mut results = entries.iter().filter_map(referenced_result).filter(|_| is_after_cursor);
-                            results.try_for_each(|(task, attempt)| spool.assign(attempt, task))?;
-                            journal.append(overlap.retain_missing(entries, is_after_cursor), None);
-                        }
+                        FollowEvent::Record(header, body) => log_copy.add_record(header, &body)?,
                         FollowEvent::UpToDate => return Ok(true),
                         FollowEvent::Notification(_) | FollowEvent::Status(_) => {}
                     }
@@ -95,14 +120,72 @@ impl BatchClient {
                 Ok::<_, Error>(false)
             };
             tokio::select! {
-                is_up_to_date = store_records => if is_up_to_date? {
-                    journal.sync()?;
-                    return Ok(snapshot);
-                },
+                is_up_to_date = store_records => if is_up_to_date? { break },
                 Err(error) = follow_log => return Err(query_error(&error)),
             }
         }
+        log_copy.assembler.flush();
+        Ok(log_copy.journal.sync()?)
     }
+}
+
+impl LogCopy {
+    /// Copies the local journal into the snapshot. Returns `None` if that journal is complete.
+    fn start(batch_dir: &Path, snapshot_dir: &Path) -> Result<Option<Self>, Error> {
+        let spool = batch_spool(snapshot_dir);
+        spool.create_dir()?;
+        spool.enable_output_retention();
+        fs::copy(batch_dir.join(journal::JOURNAL_FILE), snapshot_dir.join(journal::JOURNAL_FILE))?;
+        let system: Arc<dyn System> = Arc::new(RealSystem);
+        let mut recovered = RecoveredState::default();
+        let mut overlap = JournalOverlap::default();
+        let journal = BatchJournal::open(&system, snapshot_dir, |entry, is_synced| {
+            overlap.observe(&entry);
+            recovered.apply(entry, is_synced);
+        })
+        .map_err(Error::local)?;
+        if recovered.exit.is_some_and(|exit| exit.is_final) {
+            return Ok(None);
+        }
+        // `download_positions` is the download cursor. Its first element is the log position from which to read, and
+        // its second is the position of the first record whose entries have not been applied.
+        recovered.download_positions.0 = overlap.start_position();
+        let assembler = ResultAssembler::new(&spool, &recovered);
+        let first_unapplied_position = recovered.download_positions.1;
+        Ok(Some(Self {
+            spool,
+            journal,
+            overlap,
+            assembler,
+            first_unapplied_position,
+            failed_attempts: SortedMap::new(),
+        }))
+    }
+
+    fn add_record(&mut self, header: RecordHeader, body: &[u8]) -> io::Result<()> {
+        let Some((entries, _)) = self.assembler.add_record(header, body)? else { return Ok(()) };
+        let is_after_cursor = self.assembler.next_position > self.first_unapplied_position;
+        // Skip results before the cursor: this machine already has them, and they may have been downloaded again only
+        // in part.
+        for entry in entries.iter().filter(|_| is_after_cursor) {
+            let Some((task, attempt)) = referenced_result(entry) else { continue };
+            if let Some(earlier_attempt) = self.failed_attempts.remove(&task).filter(|earlier| *earlier != attempt) {
+                self.spool.remove_superseded(task, Some(earlier_attempt));
+            }
+            self.spool.assign(attempt, task)?;
+            if let JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. } = entry
+                && outcome.state == TaskLifecycle::Failed
+            {
+                self.failed_attempts.insert(task, attempt);
+            }
+        }
+        self.journal.append(self.overlap.retain_missing(entries, is_after_cursor), None);
+        Ok(())
+    }
+}
+
+fn query_error(error: &ReplicaGroupError) -> Error {
+    Error::hosts(format!("cannot query the batch's manager replicas: {error}"))
 }
 
 /// Tracks how the local journal overlaps the replicated log, so that a snapshot neither repeats nor omits entries.
@@ -189,8 +272,8 @@ fn final_attempt(entry: &JournalEntry) -> Option<AttemptId> {
 
 #[cfg(test)]
 mod tests {
-    use titan_manager::{AcceptedResult, HostId, TaskLifecycle};
-    use titan_proto::id::{Epoch, JobId, TaskId};
+    use titan_manager::{AcceptedResult, HostId};
+    use titan_proto::id::{Epoch, JobId};
     use titan_proto::message::ResultSummary;
 
     use super::*;

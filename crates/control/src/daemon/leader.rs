@@ -17,7 +17,6 @@ use titan_engine::driver::notification::Notification;
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::summary::RunSummary;
-use titan_engine::tally::names::TaskNames;
 use titan_engine::tally::progress::batch_progress;
 use titan_engine::tally::{BatchTally, HostStatus};
 use titan_manager::journal::JournalEntry;
@@ -26,11 +25,12 @@ use titan_platform::sync::lock;
 use titan_proto::codec;
 use titan_proto::id::TaskId;
 use titan_raft::{Leadership, Raft};
+use titan_store::history::BatchHistory;
 use titan_store::journal::BatchJournal;
+use titan_store::naming::TaskNaming;
 use titan_store::progress::BatchProgress;
 use titan_store::request::{BatchRequest, ControlAction, Refusal, RequestEnvelope, RequestSender};
 use titan_store::system::boxed;
-use titan_store::view::JournalSummary;
 use titan_store::{now_ms, service_logs};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
@@ -140,7 +140,7 @@ async fn run_as_leader(
         let command_and_guard =
             recovered.batch.output.on_finish.take().map(|command| (command, daemon.active_downloads.subscribe()));
         let batch_name = recovered.batch.name.clone();
-        let (completion, tally) = run_manager(daemon, leadership, recovered, requests).await?;
+        let (completion, tally, naming) = run_manager(daemon, leadership, recovered, requests).await?;
         let outcome = BatchOutcome::from_completion(completion);
         if let Some((command, download_guard)) = command_and_guard {
             let summary = RunSummary {
@@ -149,6 +149,7 @@ async fn run_as_leader(
                 outcome,
                 completion: Some(completion),
                 tally: &tally,
+                naming: &naming,
                 ended_at: std::time::Instant::now(),
                 delivery: None,
             };
@@ -163,10 +164,10 @@ async fn run_as_leader(
         // An earlier leader has finished the batch, so there is no manager to receive requests.
         drop(requests);
     }
-    let mut journal_summary = JournalSummary::default();
-    recovery::replay(&daemon.directory.base_dir(), raft, |entry| journal_summary.add(entry))?;
-    let mut progress = journal_summary.progress_with_outcome();
-    drop(journal_summary);
+    let mut history = BatchHistory::default();
+    recovery::replay(&daemon.directory.base_dir(), raft, |entry| history.apply(entry))?;
+    let mut progress = history.progress();
+    drop(history);
     if let Some(context) = &mut *lock(&daemon.leader_context) {
         progress.workers.iter_mut().for_each(|worker| worker.reason = context.down_reasons.remove(&worker.host));
         context.progress = Some(progress.clone());
@@ -192,7 +193,7 @@ async fn run_manager(
     leadership: &Leadership,
     RecoveredBatch { batch, directory, state }: RecoveredBatch,
     requests: mpsc::Receiver<RequestEnvelope>,
-) -> io::Result<(BatchCompletion, BatchTally)> {
+) -> io::Result<(BatchCompletion, BatchTally, Arc<TaskNaming>)> {
     let transport = Arc::new(DaemonTransport::new(daemon, leadership.clone(), &batch.cluster));
     let TaskCounts { total, completed, failed, .. } = state.counts();
     // A usage error would recur on every replica, so finish the batch instead of resigning. The user can then download
@@ -202,7 +203,11 @@ async fn run_manager(
             tracing::error!(%error, "the batch cannot run on its hosts");
             let cancelled = total.saturating_sub(completed + failed);
             let tally = BatchTally::new(batch.cluster.names().map(str::to_owned));
-            Ok((BatchCompletion { reason: FinishReason::NoWorkers, completed, failed, cancelled }, tally))
+            Ok((
+                BatchCompletion { reason: FinishReason::NoWorkers, completed, failed, cancelled },
+                tally,
+                Arc::default(),
+            ))
         }
         _ => Err(io::Error::other(error)),
     };
@@ -215,14 +220,14 @@ async fn run_manager(
     // Backdate the start time, so that the elapsed time includes the terms of earlier leaders.
     let elapsed = Duration::from_millis(now_ms().saturating_sub(prepared.recovered().resumed_at_ms));
     tally.started_at = tally.started_at.checked_sub(elapsed).unwrap_or(tally.started_at);
-    let task_names = TaskNames::new(&batch, prepared.jobs());
+    let naming = Arc::clone(prepared.naming());
     let checkpoints = &CheckpointReplicator::new(daemon)?;
     let mut publisher = StatusPublisher {
         daemon,
         work_dir: directory.path(),
         checkpoints,
         tally,
-        task_names,
+        naming,
         next_report_at: Instant::now(),
     };
     let result = tokio::select! {
@@ -236,7 +241,7 @@ async fn run_manager(
     };
     match (report.write_error, report.completion) {
         (Some(error), _) => Err(error),
-        (None, Some(completion)) => Ok((completion, publisher.tally)),
+        (None, Some(completion)) => Ok((completion, publisher.tally, publisher.naming)),
         (None, None) => Err(io::Error::other("the manager stopped without a result")),
     }
 }
@@ -248,7 +253,7 @@ struct StatusPublisher<'a> {
     checkpoints: &'a CheckpointReplicator<'a>,
     /// Statistics about the batch, collected from the notifications.
     tally: BatchTally,
-    task_names: TaskNames,
+    naming: Arc<TaskNaming>,
     next_report_at: Instant,
 }
 
@@ -306,7 +311,7 @@ impl BatchObserver for StatusPublisher<'_> {
             let service_replicas: Vec<TaskId> = manager.replicas().iter().map(|replica| replica.task).collect();
             let progress = BatchProgress {
                 logs: service_logs::read_tails(self.work_dir, &service_replicas),
-                ..batch_progress(&self.tally, manager, |task| self.task_names.label(task))
+                ..batch_progress(&self.tally, manager, &self.naming)
             };
             if let Some(context) = &mut *lock(&self.daemon.leader_context) {
                 context.progress = Some(progress);

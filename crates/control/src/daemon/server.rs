@@ -8,8 +8,8 @@ use std::{fs, io};
 use serde::Serialize;
 use titan_platform::sync::lock;
 use titan_raft::BoxedStream;
+use titan_store::history::BatchHistory;
 use titan_store::request::{BatchRequest, ControlAction};
-use titan_store::view::JournalSummary;
 use titan_store::{create_private_dir_all, disk, journal, specification};
 use tokio::io::AsyncReadExt;
 use tokio::time::sleep;
@@ -168,9 +168,9 @@ async fn summarize(daemon: &Daemon) -> io::Result<Vec<u8>> {
     let base_dir = daemon.directory.base_dir();
     let raft = daemon.raft()?;
     let compute_summary = move || {
-        let mut summary = JournalSummary::default();
-        recovery::replay(&base_dir, &raft, |entry| summary.add(entry))?;
-        Ok(serde_json::to_vec(&summary.progress_with_outcome())?)
+        let mut history = BatchHistory::default();
+        recovery::replay(&base_dir, &raft, |entry| history.apply(entry))?;
+        Ok(serde_json::to_vec(&history.progress())?)
     };
     daemon.run_blocking(compute_summary).await
 }

@@ -4,12 +4,11 @@ use titan_collections::SortedSet;
 use titan_config::suggest::closest_match;
 use titan_config::text::printable;
 use titan_manager::control::MAX_CONTROL_TASKS;
-use titan_manager::journal::{JobDisplayInfo, TimelineEvent};
+use titan_manager::journal::TimelineEvent;
 use titan_manager::{ControlCommand, HostId, ManagerEvent, RequestId, TaskLifecycle, WorkerHealth};
 use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::{JobPayload, MAX_SLOTS};
 use titan_store::request::{BatchResponse, ControlAction, Refusal};
-use titan_store::view::{find_task, task_label};
 
 use super::BatchDriver;
 
@@ -107,10 +106,9 @@ impl BatchDriver<'_> {
         let eligible_tasks: Vec<TaskId> = tasks.iter().copied().filter(|task| is_eligible(*task)).collect();
         match (eligible_tasks.len(), tasks.first()) {
             (0, None) => Err(Refusal::new("no task is named")),
-            (0, Some(&task)) => Err(Refusal::new(format!(
-                "task {} {ineligible_reason}",
-                printable(&task_label(&self.job_display_infos(), task))
-            ))),
+            (0, Some(&task)) => {
+                Err(Refusal::new(format!("task {} {ineligible_reason}", self.settings.naming.id(task))))
+            }
             (count, _) if count > MAX_CONTROL_TASKS => {
                 let rejection = Refusal::new(format!("one request cannot change {count} tasks"));
                 Err(rejection.with_hint(format!("name at most {MAX_CONTROL_TASKS} tasks at a time")))
@@ -119,29 +117,13 @@ impl BatchDriver<'_> {
         }
     }
 
-    fn job_display_infos(&self) -> Vec<JobDisplayInfo> {
-        self.core
-            .manager
-            .jobs()
-            .map(|job| JobDisplayInfo { name: job.name.clone(), group_size: job.group_size })
-            .collect()
-    }
-
-    /// Resolves names to task IDs, sorted and without duplicates. A name selects either an entire job, or one group of
-    /// consecutive tasks that the user sees as a single task.
-    fn find_tasks(&self, names: &[String]) -> Result<Vec<TaskId>, Refusal> {
-        let jobs = self.job_display_infos();
+    /// Resolves selectors to task IDs, sorted and without duplicates.
+    fn find_tasks(&self, selectors: &[String]) -> Result<Vec<TaskId>, Refusal> {
         let task_counts: Vec<u32> = self.core.manager.jobs().map(|job| job.task_count).collect();
-        let task_count = |job: JobId| task_counts[job.0 as usize];
+        let task_count = |job: JobId| task_counts.get(job.0 as usize).copied().unwrap_or(0);
         let mut tasks = SortedSet::new();
-        for name in names {
-            let TaskId { job, index } = find_task(&jobs, task_count, name)?;
-            let JobDisplayInfo { name: job_name, group_size } = &jobs[job.0 as usize];
-            // A numeric name is a task number, even if a job has the same name.
-            let is_entire_job = name == job_name && name.parse::<u32>().is_err();
-            let end_index =
-                if is_entire_job { task_count(job) } else { index.saturating_add(*group_size).min(task_count(job)) };
-            tasks.extend((index..end_index).map(|index| TaskId { job, index }));
+        for selector in selectors {
+            tasks.extend(self.settings.naming.select(selector, &task_count)?);
         }
         Ok(tasks.into_iter().collect())
     }

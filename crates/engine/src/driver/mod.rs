@@ -52,6 +52,7 @@ use titan_manager::journal::recovered::RecordedWarnings;
 use titan_manager::{HostId, JobSpec, Manager, ManagerEvent, WorkerId};
 use titan_project::reuse::ReuseCache;
 use titan_store::dir::BatchDir;
+use titan_store::naming::TaskNaming;
 use titan_store::request::RequestEnvelope;
 use titan_store::service_logs::ServiceLogWriter;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
@@ -110,6 +111,7 @@ pub(crate) struct DriverSettings {
     pub keeps_order: bool,
     /// The results of earlier batches that can stand in for running a task.
     pub reuse_cache: ReuseCache,
+    pub naming: Arc<TaskNaming>,
 }
 
 /// The per-job state that a driver starts with.

@@ -36,6 +36,7 @@ use titan_proto::message::JobPayload;
 use titan_spec::batch::{Batch, JobValues, RunSpec, ValueLists};
 use titan_spec::paths::path_from_bytes;
 use titan_store::dir::BatchDir;
+use titan_store::naming::TaskNaming;
 use titan_store::request::{RequestEnvelope, RequestSender};
 use titan_store::saved_pipe::SavedPipe;
 use titan_store::shutdown::ShutdownReceiver;
@@ -106,6 +107,7 @@ pub struct PreparedBatch<'a> {
     /// Names of all hosts that the batch has ever had. A host's ID is its index, even after a resume with other hosts.
     host_names: Arc<[String]>,
     jobs: Vec<PreparedJob>,
+    naming: Arc<TaskNaming>,
     /// The value source of each job whose tasks are created while the batch runs.
     value_sources: Vec<(JobId, ValueFeedSource)>,
     /// Number of tasks that `value_sources` produce, if it is known in advance.
@@ -200,6 +202,7 @@ impl<'a> PreparedBatch<'a> {
             scheduler,
             recovered,
             host_names: host_names.into(),
+            naming: Arc::new(TaskNaming::new(&job_display_info(&jobs), Some(batch))),
             jobs,
             value_sources: Vec::new(),
             total_tasks: Some(0),
@@ -223,6 +226,10 @@ impl<'a> PreparedBatch<'a> {
 
     pub fn jobs(&self) -> &[PreparedJob] {
         &self.jobs
+    }
+
+    pub fn naming(&self) -> &Arc<TaskNaming> {
+        &self.naming
     }
 
     /// Returns the state that earlier managers have recorded in the journal.
@@ -343,13 +350,6 @@ impl<'a> PreparedBatch<'a> {
         Ok(journal.commit().await?)
     }
 
-    fn job_display_info(&self) -> Vec<JobDisplayInfo> {
-        self.jobs
-            .iter()
-            .map(|job| JobDisplayInfo { name: job.spec.name.clone(), group_size: job.spec.group_size })
-            .collect()
-    }
-
     /// Recreates the tasks whose values are in the journal, and updates the task count of their jobs.
     fn restore_tasks(&mut self) {
         for (job, _) in &self.value_sources {
@@ -384,7 +384,7 @@ impl<'a> PreparedBatch<'a> {
             epoch: Epoch(previous_epoch.0 + 1),
             boot: self.directory.boot_id(),
             host_names: self.host_names.to_vec(),
-            jobs: self.job_display_info(),
+            jobs: job_display_info(&self.jobs),
             plan_hash,
             should_retry_failed: self.options.should_retry_failed,
             at_ms: now_ms(),
@@ -457,6 +457,7 @@ impl<'a> PreparedBatch<'a> {
             has_checkpoints: self.batch.has_checkpoints(),
             keeps_order: self.batch.output.mode.keeps_order(),
             reuse_cache: self.options.reuse,
+            naming: self.naming,
         };
         drop(self.jobs);
         let jobs = DriverJobs { job_tasks, staging, services: service_versions };
@@ -506,6 +507,10 @@ impl<'a> PreparedBatch<'a> {
             None => Ok((ValueFeedSource::FromStart(opened_lists.values), opened_lists.task_count)),
         }
     }
+}
+
+fn job_display_info(jobs: &[PreparedJob]) -> Vec<JobDisplayInfo> {
+    jobs.iter().map(|job| JobDisplayInfo { name: job.spec.name.clone(), group_size: job.spec.group_size }).collect()
 }
 
 /// Commits a kernel's outputs if the batch ran to completion, and adds the outputs of all tasks to the report.

@@ -3,10 +3,10 @@
 //! A change of manager alone reopens nothing. Tasks are reopened after an interruption, if their result was lost, or by
 //! `--retry-failed`.
 
-use titan_collections::SortedSet;
+use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_manager::{ManagerRecord, SavedState, TaskLifecycle};
-use titan_proto::id::{JobId, TaskId};
+use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_spec::batch::{Batch, Job};
 use titan_store::dir::BatchDir;
 use titan_store::{cursors, now_ms};
@@ -59,6 +59,9 @@ pub(super) fn reopen_tasks_and_services(
 /// Reopens the tasks that were cancelled, are being retried, or have lost their results.
 pub(super) fn reopen_tasks(directory: &BatchDir, recovered: &mut RecoveredState, should_retry_failed: bool) {
     let spool = directory.spool();
+    let is_unsuccessful =
+        |(task, _): &(TaskId, AttemptId)| recovered.final_state(*task) != Some(TaskLifecycle::Completed);
+    let earlier_attempts: SortedMap<TaskId, AttemptId> = recovered.result_attempts().filter(is_unsuccessful).collect();
     let reopened_tasks = recovered.prepare_resume(should_retry_failed);
     // A reopened task's old result is removed from the spool (the on-disk store of results), unless it belongs to a
     // failure whose output was partly printed. The rest of that output must be printed first, or the next task's output
@@ -70,7 +73,7 @@ pub(super) fn reopen_tasks(directory: &BatchDir, recovered: &mut RecoveredState,
     reopened_tasks
         .into_iter()
         .filter(|task| !recovered.superseded_failures.contains_key(task))
-        .for_each(|task| spool.remove(task));
+        .for_each(|task| spool.remove_superseded(task, earlier_attempts.get(&task).copied()));
     directory.reopen_tasks_without_results(recovered);
 }
 

@@ -11,7 +11,7 @@ use titan_spec::batch::RunSpec;
 use titan_spec::batch::job::{OutputTarget, task_order};
 use titan_store::detached::DetachRecord;
 
-use super::PreparedBatch;
+use super::{PreparedBatch, job_display_info};
 use crate::sinks::command::{CommandSink, SinkContext};
 use crate::sinks::deferred::DeferredSink;
 use crate::sinks::kernel::KernelSink;
@@ -33,7 +33,7 @@ impl PreparedBatch<'_> {
     /// `started_at_ms` is when the batch started. It is `None` on the leader of a detached batch, whose copy of the
     /// project has no user edits to protect.
     pub(super) fn create_committer(&self, started_at_ms: Option<u64>) -> Arc<Committer> {
-        let job_display_info = self.job_display_info();
+        let job_display_info = job_display_info(&self.jobs);
         let jobs_with_successors = self.batch.jobs_with_consumed_outputs();
         let order = task_order(self.batch.jobs.iter().zip(job_display_info.iter().map(|job| job.group_size)));
         let outputs_become_shared_inputs = started_at_ms.is_some() && self.batch.has_downstream_shared_inputs();
@@ -140,6 +140,7 @@ impl PreparedBatch<'_> {
     fn sink_context(&self, committer: &Arc<Committer>) -> SinkContext<'_> {
         SinkContext {
             host_names: &self.host_names,
+            naming: &self.naming,
             directory: self.directory,
             recovered: &self.recovered,
             keeps_order: self.batch.output.mode.keeps_order(),
@@ -157,7 +158,7 @@ impl PreparedBatch<'_> {
         let spool = self.directory.spool();
         Ok(match &self.jobs[job.0 as usize].tasks {
             PreparedTasks::Command(tasks) => {
-                Box::new(CommandSink::new(context, job.0 as usize, Arc::clone(tasks) as _)?)
+                Box::new(CommandSink::new(context, job.0 as usize, Arc::clone(tasks) as _))
             }
             PreparedTasks::KernelArray(array) => Box::new(KernelArraySink::new(Arc::clone(array), job, context)),
             PreparedTasks::Parts(parts) => {

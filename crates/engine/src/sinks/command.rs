@@ -19,8 +19,9 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_spec::paths::path_from_bytes;
 use titan_store::dir::{BatchDir, UNDELIVERED_DIR};
 use titan_store::journal::BatchJournal;
+use titan_store::naming::TaskNaming;
 use titan_store::saved_pipe::SavedPipe;
-use titan_store::spool::retained_output::RetainedOutput;
+use titan_store::spool::retained_output::OutputClass;
 use titan_store::spool::{Spool, StoredResult};
 use titan_store::versions::link_or_copy;
 use titan_store::{create_private_dir_all, disk, write_private_file};
@@ -33,6 +34,7 @@ use crate::tasks::JobTasks;
 /// The state that all sinks of a batch are created from.
 pub(crate) struct SinkContext<'a> {
     pub(crate) host_names: &'a Arc<[String]>,
+    pub(crate) naming: &'a Arc<TaskNaming>,
     pub(crate) directory: &'a BatchDir,
     /// State that earlier titan processes have recorded in the journal.
     pub(crate) recovered: &'a RecoveredState,
@@ -46,6 +48,7 @@ pub(crate) struct SinkContext<'a> {
 /// Commits the output files of a command job, and orders its finished tasks for reporting.
 pub(crate) struct CommandSink {
     host_names: Arc<[String]>,
+    naming: Arc<TaskNaming>,
     tasks: Arc<dyn JobTasks>,
     spool: Spool,
     committer: Arc<Committer>,
@@ -66,8 +69,6 @@ pub(crate) struct CommandSink {
     journal: BatchJournal,
     /// Reported tasks whose results are removed once the report is durable in the journal.
     pending_removals: VecDeque<PendingRemoval>,
-    /// Keeps the stdout and stderr of reported tasks for `titan logs`.
-    retained_output: RetainedOutput,
     retryable_values: RetryableValues,
     reuse: ReuseCache,
     /// The saved copy of titan's piped stdin, if there is one. Tasks read their chunks from it.
@@ -87,26 +88,26 @@ struct PendingRemoval {
     journal_position: u64,
     task: TaskId,
     attempt: Option<AttemptId>,
-    has_files: bool,
+    class: OutputClass,
 }
 
 impl CommandSink {
-    pub(crate) fn new(context: &SinkContext<'_>, job_index: usize, tasks: Arc<dyn JobTasks>) -> io::Result<Self> {
+    pub(crate) fn new(context: &SinkContext<'_>, job_index: usize, tasks: Arc<dyn JobTasks>) -> Self {
         let job = JobId(job_index as u32);
         let committed_files = context.recovered.committed_files_of_job(job);
         let previously_reported = context.recovered.reported_indexes(job);
         let spool = context.directory.spool();
-        let mut retained_output = RetainedOutput::new(context.directory.path(), spool.clone())?;
+        spool.enable_output_retention();
         // An earlier titan process reported these tasks, but exited before it could remove their results.
         let leftover_results =
             if previously_reported.is_empty() { Vec::new() } else { spool.tasks_with_large_results() };
         for task in
             leftover_results.into_iter().filter(|task| task.job == job && previously_reported.contains(&task.index))
         {
-            let has_files = true;
-            retained_output.remove_and_retain(task, None, has_files);
+            spool.remove_and_retain(task, None, OutputClass::Completed);
         }
-        Ok(Self {
+        Self {
+            naming: Arc::clone(context.naming),
             undelivered_dir: context.directory.path().join(UNDELIVERED_DIR),
             host_names: Arc::clone(context.host_names),
             retryable_values: RetryableValues::new(Arc::clone(&tasks), job, context.recovered),
@@ -121,10 +122,9 @@ impl CommandSink {
             previously_reported,
             journal: context.directory.journal().clone(),
             pending_removals: VecDeque::new(),
-            retained_output,
             reuse: context.reuse.clone(),
             saved_pipe: context.directory.saved_pipe().cloned(),
-        })
+        }
     }
 
     /// Removes and returns the next task that is ready to be reported.
@@ -173,7 +173,8 @@ impl CommandSink {
         if outcome.reason.is_some() {
             self.retryable_values.insert(index, self.tasks.values(index));
         }
-        TaskRecord { outcome, host_name, invocation: self.tasks.release(index), output_paths, finished_at }
+        let id = self.naming.id(outcome.task).to_string();
+        TaskRecord { id, outcome, host_name, invocation: self.tasks.release(index), output_paths, finished_at }
     }
 
     /// Records in the journal that a task was reported. Cancelled tasks are skipped, because each manager decides again
@@ -189,12 +190,8 @@ impl CommandSink {
             // with the journal's write error.
             self.journal.sync()?;
         }
-        self.pending_removals.push_back(PendingRemoval {
-            journal_position,
-            task,
-            attempt,
-            has_files: !record.output_paths.is_empty(),
-        });
+        let class = if state == TaskLifecycle::Completed { OutputClass::Completed } else { OutputClass::Unsuccessful };
+        self.pending_removals.push_back(PendingRemoval { journal_position, task, attempt, class });
         self.remove_reported_results();
         Ok(())
     }
@@ -203,9 +200,8 @@ impl CommandSink {
     fn remove_reported_results(&mut self) {
         let durable_position = self.journal.committed_position();
         let is_durable = |removal: &mut PendingRemoval| removal.journal_position <= durable_position;
-        while let Some(PendingRemoval { task, attempt, has_files, .. }) = self.pending_removals.pop_front_if(is_durable)
-        {
-            self.retained_output.remove_and_retain(task, attempt, has_files);
+        while let Some(PendingRemoval { task, attempt, class, .. }) = self.pending_removals.pop_front_if(is_durable) {
+            self.spool.remove_and_retain(task, attempt, class);
         }
     }
 
@@ -240,10 +236,8 @@ impl CommandSink {
                 let OutputNoteKind::Renamed { conflicting_path, other_task: Some(other), .. } = note else {
                     return None;
                 };
-                let job_suffix = if other.job == task.job { "" } else { " of another job" };
                 let path = printable(&String::from_utf8_lossy(conflicting_path));
-                let task_number = u64::from(other.index) + 1;
-                Some(format!("output {path} was already written by task {task_number}{job_suffix}"))
+                Some(format!("output {path} was already written by task {}", self.naming.id(*other)))
             });
         Ok((commit_outcome, collision_message))
     }
@@ -287,13 +281,15 @@ impl JobSink for CommandSink {
     }
 
     fn reopen(&mut self, task: TaskId) {
-        self.unreported.remove(&task.index);
-        self.interrupted.remove(&task.index);
+        let unreported = self.unreported.remove(&task.index).or(self.interrupted.remove(&task.index));
+        let pending_removal = self.pending_removals.iter().find(|removal| removal.task == task);
+        let attempt =
+            unreported.and_then(|task| task.outcome.attempt).or(pending_removal.and_then(|removal| removal.attempt));
+        self.spool.remove_superseded(task, attempt);
         self.previously_reported.remove(&task.index);
         self.committed_paths.remove(&task.index);
         self.committer.versions.lock().withdraw(task);
         self.pending_removals.retain(|removal| removal.task != task);
-        self.spool.remove(task);
         self.retryable_values.reopen(task.index);
     }
 
@@ -368,6 +364,7 @@ mod tests {
         let directory = BatchStore::new(temp_dir.path()).create(&Default::default(), Default::default()).unwrap();
         let context = SinkContext {
             host_names: &Arc::from([]),
+            naming: &Arc::default(),
             directory: &directory,
             recovered: &RecoveredState::default(),
             keeps_order: true,
@@ -375,7 +372,7 @@ mod tests {
             committer: Arc::new(Committer::new(ProjectContext::default(), SharedVersionIndex::default(), &directory)),
         };
         let tasks = Arc::new(RecordingTasks::default());
-        let mut sink = CommandSink::new(&context, 0, tasks.clone()).unwrap();
+        let mut sink = CommandSink::new(&context, 0, tasks.clone());
         for (index, expected_released) in [(1, &[][..]), (2, &[]), (0, &[0, 1, 2]), (3, &[0, 1, 2, 3])] {
             sink.on_task_finished(completed_outcome(index), 0, &mut SilentReporter).unwrap();
             while let Some(task) = sink.pop_ready() {

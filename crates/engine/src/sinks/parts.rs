@@ -27,6 +27,7 @@ impl JobSink for PartsSink {
         reporter: &mut dyn ResultReporter,
     ) -> io::Result<()> {
         let record = TaskRecord {
+            id: (u64::from(outcome.task.index) + 1).to_string(),
             host_name: outcome.host.map(|host| self.host_names[host.0 as usize].clone()),
             invocation: self.tasks.release(outcome.task.index),
             output_paths: Vec::new(),

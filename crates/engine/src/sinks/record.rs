@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use titan_manager::{TaskLifecycle, TaskOutcome};
+use titan_manager::TaskOutcome;
 use titan_proto::capture::CaptureChannel;
 use titan_store::spool::{Spool, StoredResult, for_each_output_record};
 
@@ -13,6 +13,8 @@ use crate::tasks::TaskInvocation;
 /// Everything that is known about a finished task.
 #[derive(Debug, Clone)]
 pub struct TaskRecord {
+    /// The id by which users know the task.
+    pub id: String,
     pub outcome: TaskOutcome,
     /// Name of the host that ran the task.
     pub host_name: Option<String>,
@@ -24,7 +26,7 @@ pub struct TaskRecord {
 }
 
 impl TaskRecord {
-    /// Returns the task's 1-based number, as shown to the user.
+    /// Returns the task's 1-based number within its job.
     pub fn number(&self) -> u64 {
         u64::from(self.outcome.task.index) + 1
     }
@@ -37,15 +39,6 @@ impl TaskRecord {
     /// Returns when the process started according to the local clock, by subtracting its wall time from `finished_at`.
     pub fn started_at(&self) -> Option<Duration> {
         self.wall_time().map(|wall_time| self.finished_at.saturating_sub(wall_time))
-    }
-
-    /// Returns the name of the task's final state in uppercase.
-    pub fn state_name(&self) -> &'static str {
-        match self.outcome.state {
-            TaskLifecycle::Completed => "COMPLETED",
-            TaskLifecycle::Failed => "FAILED",
-            _ => "CANCELLED",
-        }
     }
 
     /// Opens the task's result in `spool`, the batch's result store. Returns `None` if the task has no result.

@@ -11,11 +11,11 @@ use titan_config::templates::shell;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
 use titan_project::files::{OutputConflict, OutputReport, SharedVersionIndex};
-use titan_proto::id::TaskId;
 use titan_spec::batch::job::task_order;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::{BatchDir, REPLACED_DIR, UNDELIVERED_DIR};
+use titan_store::naming::TaskNaming;
 use titan_store::retained_files::{RetainedFileIndex, RetainedFileTotals};
 use titan_store::view;
 
@@ -188,13 +188,13 @@ impl FileSummary {
     }
 
     /// Describes the outputs that were saved under another name, or could not be written.
-    pub fn conflict_messages(&self, kind: &BatchKind, task_label: &dyn Fn(TaskId) -> String) -> Vec<String> {
+    pub fn conflict_messages(&self, kind: &BatchKind, naming: &TaskNaming) -> Vec<String> {
         let display = |path: &[u8]| printable(&String::from_utf8_lossy(path));
         let conflict_messages = self.report.conflicts.iter().map(
             |OutputConflict { task, path, saved_as, conflicting_path, other_task }| {
                 let cause = other_task.map_or_else(
                     || "was edited locally".to_owned(),
-                    |other| format!("was written by task {}", task_label(other)),
+                    |other| format!("was written by task {}", naming.id(other)),
                 );
                 let subject = if path == conflicting_path {
                     display(path)
@@ -204,13 +204,13 @@ impl FileSummary {
                 let version = if *kind == BatchKind::Kernel {
                     "new version".to_owned()
                 } else {
-                    format!("version of task {}", task_label(*task))
+                    format!("version of task {}", naming.id(*task))
                 };
                 format!("{subject} {cause}; the {version} is saved as {}", display(saved_as))
             },
         );
         let unwritten_messages = self.report.blocked_outputs.iter().map(|(task, path, reason)| {
-            format!("did not write {} of task {}: {}", display(path), task_label(*task), printable(reason))
+            format!("did not write {} of task {}: {}", display(path), naming.id(*task), printable(reason))
         });
         let overflow_text = match self.report.conflicts.iter().any(|conflict| conflict.other_task.is_some()) {
             true => {

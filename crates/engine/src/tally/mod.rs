@@ -2,7 +2,7 @@
 //!
 //! - `host`: the state and counters of one host.
 //! - [`progress`]: the snapshot of a running batch that other processes read.
-//! - [`names`]: the names of tasks, as shown to the user.
+//! - [`names`]: the ids and commands of tasks, for messages.
 //! - [`files`]: messages about conflicting outputs and retained files.
 //! - `outdated`: finds the jobs that ran before a dependency was retried.
 
@@ -12,41 +12,18 @@ pub mod names;
 mod outdated;
 pub mod progress;
 
-use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use titan_collections::{SortedMap, SortedSet};
+use titan_collections::SortedMap;
 use titan_launch::LaunchErrorKind;
 use titan_manager::journal::RecoveredState;
-use titan_manager::{ControlState, HostId, ManagerReport, TaskLifecycle, TaskOutcome};
+use titan_manager::{ControlState, HostId, ManagerReport, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::Batch;
+use titan_store::history::failures::FailureGroups;
 
 use crate::driver::notification::Notification;
 pub use host::{HostStatus, HostTally, display_state_name};
-
-/// Maximum number of failure groups that are tracked.
-const MAX_FAILURE_GROUPS: usize = 1_000;
-
-/// Tasks whose failure reasons differ only in the names that they mention.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FailureGroup {
-    /// True if the tasks are CANCELLED because a dependency did not complete, and false if they are FAILED.
-    pub is_cancelled: bool,
-    /// Why the first task in the group did not complete.
-    pub reason: String,
-    /// True if the reason of another task differs from `reason`.
-    pub has_varying_reasons: bool,
-    pub tasks: Vec<TaskId>,
-    /// The hosts on which the tasks' last attempts ran.
-    pub hosts: SortedSet<HostId>,
-}
-
-impl FailureGroup {
-    pub fn state_name(&self) -> &'static str {
-        if self.is_cancelled { "CANCELLED" } else { "FAILED" }
-    }
-}
 
 /// Statistics about a running batch, collected from its notifications.
 #[derive(Debug)]
@@ -64,9 +41,7 @@ pub struct BatchTally {
     pub retry_count: u64,
     /// Number of tasks that have completed.
     pub completed_count: u64,
-    pub failure_groups: Vec<FailureGroup>,
-    /// Maps `is_cancelled` and the normalized reason to an index into `failure_groups`.
-    group_indexes: HashMap<(bool, String), usize>,
+    pub failure_groups: FailureGroups,
     /// True if the batch was asked to stop.
     pub is_stopping: bool,
     /// The ID and start time of each running attempt.
@@ -86,8 +61,7 @@ impl BatchTally {
             turnaround_time: Duration::ZERO,
             retry_count: 0,
             completed_count: 0,
-            failure_groups: Vec::new(),
-            group_indexes: HashMap::new(),
+            failure_groups: FailureGroups::default(),
             is_stopping: false,
             running_attempts: SortedMap::new(),
         }
@@ -242,7 +216,7 @@ impl BatchTally {
                 self.remove_running_attempts(*task, Some(*host));
                 self.host_mut(*host).last_error = Some((reason.clone(), None));
             }
-            ManagerReport::Reopened { tasks } => self.remove_failures(tasks),
+            ManagerReport::Reopened { tasks } => self.retry_count += self.failure_groups.remove(tasks),
             ManagerReport::NoHostsUp { .. }
             | ManagerReport::Control(_)
             | ManagerReport::ReplicaReady { .. }
@@ -292,39 +266,10 @@ impl BatchTally {
 
     /// Counts a task that is FAILED or CANCELLED.
     pub(crate) fn add_failure(&mut self, outcome: &TaskOutcome) {
-        let is_cancelled = outcome.state == TaskLifecycle::Cancelled;
         // A task without a reason was cancelled with the whole batch, and is not reported individually.
-        let Some(reason) = &outcome.reason else { return };
-        let key = (is_cancelled, normalize_reason(reason));
-        if let Some(index) = self.group_indexes.get(&key) {
-            let group = &mut self.failure_groups[*index];
-            group.has_varying_reasons |= group.reason != *reason;
-            group.tasks.push(outcome.task);
-            group.hosts.extend(outcome.host);
-        } else if self.failure_groups.len() < MAX_FAILURE_GROUPS {
-            let hosts = outcome.host.into_iter().collect();
-            let reason = reason.clone();
-            let has_varying_reasons = false;
-            let tasks = vec![outcome.task];
-            self.group_indexes.insert(key, self.failure_groups.len());
-            self.failure_groups.push(FailureGroup { is_cancelled, reason, has_varying_reasons, tasks, hosts });
+        if let Some(reason) = &outcome.reason {
+            self.failure_groups.add(outcome.task, outcome.state, reason, outcome.host);
         }
-    }
-
-    /// Removes tasks that run again from their failure groups. Each FAILED task counts as a retry.
-    fn remove_failures(&mut self, tasks: &SortedSet<TaskId>) {
-        for group in &mut self.failure_groups {
-            let previous_len = group.tasks.len();
-            group.tasks.retain(|task| !tasks.contains(task));
-            self.retry_count += if group.is_cancelled { 0 } else { (previous_len - group.tasks.len()) as u64 };
-        }
-        self.failure_groups.retain(|group| !group.tasks.is_empty());
-        self.group_indexes = self
-            .failure_groups
-            .iter()
-            .map(|group| (group.is_cancelled, normalize_reason(&group.reason)))
-            .zip(0..)
-            .collect();
     }
 
     /// Applies the user's changes to hosts, including those made under earlier managers.
@@ -375,27 +320,6 @@ impl BatchTally {
     }
 }
 
-/// Removes the names from a failure reason, so that similar failures have the same text.
-///
-/// A name is quoted text, the word after "output", or the number after a leading "task".
-fn normalize_reason(reason: &str) -> String {
-    let mut words: Vec<&str> = Vec::new();
-    let mut is_in_quotes = false;
-    for word in reason.split(' ') {
-        let trimmed = word.trim_end_matches([':', ',', ';', '.']);
-        let opens_quote = !is_in_quotes && word.starts_with('\'');
-        if is_in_quotes || opens_quote {
-            is_in_quotes = !trimmed.ends_with('\'') || (opens_quote && trimmed.len() == 1);
-            words.extend(opens_quote.then_some("''"));
-        } else if words.last() == Some(&"output") || words == ["task"] {
-            words.push("''");
-        } else {
-            words.push(word);
-        }
-    }
-    words.join(" ")
-}
-
 /// The phases of a batch. They add up to its wall time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WallTimeBreakdown {
@@ -425,22 +349,5 @@ mod tests {
         tally.turnaround_time = 40 * one_second;
         let WallTimeBreakdown { compute, transfer, .. } = tally.wall_time_breakdown(start + 10 * one_second);
         assert_eq!((compute, transfer), (9 * one_second, one_second));
-    }
-
-    #[test]
-    fn normalized_reasons_ignore_only_names() {
-        for (reason, other_reason) in [
-            ("its input 'a b' isn't there", "its input 'c' isn't there"),
-            ("it made no output o/7", "it made no output o/8"),
-            ("cannot write its output a: No space left", "cannot write its output b: No space left"),
-            ("task 1 of a FAILED", "task 22 of a FAILED"),
-        ] {
-            assert_eq!(normalize_reason(reason), normalize_reason(other_reason));
-        }
-        for (reason, other_reason) in
-            [("exit 3", "exit 4"), ("can't open 'a' here", "can't open 'a' there"), ("task 1 of a", "task 1 of b")]
-        {
-            assert_ne!(normalize_reason(reason), normalize_reason(other_reason));
-        }
     }
 }

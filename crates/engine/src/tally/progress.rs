@@ -6,17 +6,14 @@ use titan_collections::SortedMap;
 use titan_config::text::pluralize;
 use titan_config::units::human_duration;
 use titan_manager::{ControlState, HostId, LeaseWait, Manager, ReplicaView, TaskLifecycle};
-use titan_proto::id::TaskId;
+use titan_store::naming::TaskNaming;
 use titan_store::progress::{BatchProgress, FailureSummary, ServiceReplicaProgress, TaskProgress, WorkerProgress};
 
 use super::{BatchTally, HostStatus};
 
 const MAX_LISTED_RUNNING_TASKS: usize = 1_000;
-/// Maximum number of tasks that are listed for each failure group.
-const MAX_LISTED_FAILED_TASKS: usize = 10;
 /// Maximum number of idle hosts that are listed for each reason.
 const MAX_LISTED_HOSTS: usize = 5;
-const MAX_LISTED_FAILURE_GROUPS: usize = 100;
 
 /// Returns lower and upper bounds on the remaining time. The fewer tasks have completed, the wider the range.
 fn eta_range_seconds(estimate: Duration, completed_task_count: u64) -> [f64; 2] {
@@ -25,14 +22,9 @@ fn eta_range_seconds(estimate: Duration, completed_task_count: u64) -> [f64; 2] 
 }
 
 /// Returns the state of every service replica.
-fn replica_progress(
-    tally: &BatchTally,
-    manager: &Manager,
-    task_label: impl Fn(TaskId) -> String,
-) -> Vec<ServiceReplicaProgress> {
+fn replica_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming) -> Vec<ServiceReplicaProgress> {
     let to_progress = |view: ReplicaView| ServiceReplicaProgress {
-        // A replica's label is the name of its service, optionally followed by a space and a number.
-        service: task_label(view.task).split(' ').next().unwrap_or_default().to_owned(),
+        service: naming.job_name(view.task.job).to_owned(),
         replica: view.task.index + 1,
         state: match (&view.endpoint, view.state) {
             (Some(_), _) => "ready".to_owned(),
@@ -97,13 +89,16 @@ pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<String>
 }
 
 /// Returns a snapshot of the batch's current progress.
-pub fn batch_progress(tally: &BatchTally, manager: &Manager, task_label: impl Fn(TaskId) -> String) -> BatchProgress {
+pub fn batch_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming) -> BatchProgress {
+    // The released JSON of a running batch separates a job's name from the number with a space.
+    let task_label = |task| naming.id(task).to_string().replace(':', " ");
     let counts = manager.counts();
     let mut running_by_host: SortedMap<HostId, Vec<TaskProgress>> = SortedMap::new();
     for (&(task, host), (attempt, started_at)) in tally.running_attempts.iter().take(MAX_LISTED_RUNNING_TASKS) {
         running_by_host.entry(host).or_default().push(TaskProgress {
             job: task.job.0,
             task: task.index,
+            id: naming.id(task).to_string(),
             label: task_label(task),
             attempt: attempt.to_string(),
             elapsed_seconds: started_at.elapsed().as_secs_f64(),
@@ -121,13 +116,6 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, task_label: impl Fn
     });
     let workers = workers.collect();
     let waiting_task_count = counts.total - counts.completed - counts.failed - counts.cancelled - counts.running;
-    let task_label = &task_label;
-    let failures = tally.failure_groups.iter().take(MAX_LISTED_FAILURE_GROUPS).map(|group| FailureSummary {
-        reason: group.reason.clone(),
-        state: group.state_name().to_owned(),
-        count: group.tasks.len() as u64,
-        task_labels: group.tasks.iter().take(MAX_LISTED_FAILED_TASKS).map(|task| task_label(*task)).collect(),
-    });
     let lease_wait = manager.lease_wait().map(|wait| describe_lease_wait(tally, &wait));
     let gpu_wait = describe_gpu_wait(tally, manager);
     let blocked_reason = lease_wait
@@ -148,7 +136,7 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, task_label: impl Fn
             .filter(|_| !counts.is_growing && blocked_reason.is_none() && !manager.controls().is_paused)
             .map(|estimate| eta_range_seconds(estimate, tally.completed_count)),
         workers,
-        services: replica_progress(tally, manager, task_label),
+        services: replica_progress(tally, manager, naming),
         logs: Vec::new(),
         wait_reasons: lease_wait
             .into_iter()
@@ -158,7 +146,7 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, task_label: impl Fn
             .collect(),
         blocked_reason,
         group: None,
-        failures: failures.collect(),
+        failures: FailureSummary::list(&tally.failure_groups, &task_label),
         end_marker: None,
     }
 }

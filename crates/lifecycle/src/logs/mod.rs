@@ -1,5 +1,6 @@
 //! Writes the `--results` directory and the `--joblog` file, independently of the front end.
 
+pub mod csv;
 pub mod joblog;
 pub mod results;
 pub mod task_json;
@@ -42,13 +43,15 @@ impl TaskLogs {
         let batch = prepared.batch();
         let results_dir = batch.output.results_dir.as_ref().map(|path| {
             let path = batch.working_dir.join(path);
-            match mode {
-                LogMode::Replace => ResultsDir::create(&path, prepared.total_tasks()),
-                _ => {
-                    // A batch with `--results` has a single job.
-                    ResultsDir::resume(&path, prepared.total_tasks(), &prepared.recovered().reported_indexes(JobId(0)))
-                }
+            // The batch has either one job, or a job with one task for each host.
+            let job_count = batch.jobs.len() as u32;
+            let task_count = prepared.total_tasks().map(|task_count| task_count.max(job_count.into()));
+            if mode == LogMode::Replace {
+                return ResultsDir::create(&path, task_count);
             }
+            let reported_numbers =
+                |job| prepared.recovered().reported_indexes(JobId(job)).into_iter().map(move |index| job + index + 1);
+            ResultsDir::resume(&path, task_count, &(0..job_count).flat_map(reported_numbers).collect())
         });
         let joblog = batch.output.joblog_path.as_ref().map(|path| {
             let path = batch.working_dir.join(path);

@@ -14,11 +14,14 @@ use titan_proto::capture::CaptureChannel;
 use titan_store::disk::{sync_files, sync_parent_dirs};
 use titan_store::spool::Spool;
 
+use super::csv::{self, CsvRow, FormulaHandling};
 use super::task_json::json_object;
 
 const TABLE_FILE: &str = "results.csv";
 const TEMP_TABLE_FILE: &str = ".results.csv.new";
-const HEADER: &str = "seq,state,host,exit,signal,started,seconds,attempts,command,values\n";
+/// The columns before those of the values.
+const LEADING_COLUMNS: [&str; 9] =
+    ["seq", "state", "host", "exit", "signal", "started", "seconds", "attempts", "command"];
 /// Number of digits to which the task directory names are zero-padded if the task count is unknown.
 const DEFAULT_DIGITS: usize = 7;
 
@@ -26,6 +29,7 @@ const DEFAULT_DIGITS: usize = 7;
 pub struct ResultsDir {
     path: PathBuf,
     table: File,
+    column_count: usize,
     dir_name_digits: usize,
 }
 
@@ -62,42 +66,47 @@ impl ResultsDir {
                 format!("--results: another titan process is writing to {}", path.display()),
             ));
         }
-        Self::initialize(path, HEADER.as_bytes(), task_count, table)
+        Self::initialize(path, &[], task_count, table)
     }
 
-    /// Opens the directory of a resumed batch, keeping only the rows of the tasks in `reported_indexes`.
-    pub fn resume(path: &Path, task_count: Option<u64>, reported_indexes: &SortedSet<u32>) -> io::Result<Self> {
+    /// Opens the directory of a resumed batch, keeping only the rows of the tasks with these numbers.
+    pub fn resume(path: &Path, task_count: Option<u64>, reported_numbers: &SortedSet<u32>) -> io::Result<Self> {
         fs::create_dir_all(path).map_err(|error| error_with_path(path, &error))?;
         let old_table = fs::read(path.join(TABLE_FILE)).unwrap_or_default();
-        let mut rows: SortedMap<u32, &[u8]> = SortedMap::new();
-        for row in split_rows(&old_table) {
-            let sequence =
-                row.split(|byte| *byte == b',').next().and_then(|sequence| std::str::from_utf8(sequence).ok());
-            let index =
-                sequence.and_then(|sequence| sequence.parse::<u32>().ok()).and_then(|sequence| sequence.checked_sub(1));
-            rows.extend(index.filter(|index| reported_indexes.contains(index)).map(|index| (index, row)));
+        let mut rows: SortedMap<u32, CsvRow<'_>> = SortedMap::new();
+        for row in csv::split_rows(&old_table) {
+            let first_cell = row.text.split(|byte| *byte == b',').next().unwrap_or_default();
+            let number = String::from_utf8_lossy(first_cell).parse().ok();
+            rows.extend(number.filter(|number| reported_numbers.contains(number)).map(|number| (number, row)));
         }
-        let rows: Vec<&[u8]> = std::iter::once(HEADER.as_bytes()).chain(rows.into_values()).collect();
-        Self::initialize(path, &rows.concat(), task_count, open_temp_table(path)?)
+        Self::initialize(path, &rows.into_values().collect::<Vec<_>>(), task_count, open_temp_table(path)?)
     }
 
-    /// Writes `contents` to the temporary table, and renames that file to its final name.
-    fn initialize(path: &Path, contents: &[u8], task_count: Option<u64>, mut temp_table: File) -> io::Result<Self> {
-        let table_path = path.join(TABLE_FILE);
-        let mut install_table = || {
-            temp_table.set_len(0)?;
-            temp_table.write_all(contents)?;
-            titan_platform::fs::sync(&temp_table)?;
-            fs::rename(path.join(TEMP_TABLE_FILE), &table_path)
-        };
-        install_table().map_err(|error| error_with_path(&table_path, &error))?;
+    fn initialize(path: &Path, rows: &[CsvRow<'_>], task_count: Option<u64>, mut table: File) -> io::Result<Self> {
+        let column_count = rows.iter().map(|row| row.cell_count).fold(LEADING_COLUMNS.len() + 1, usize::max);
+        install_table(path, &mut table, rows, column_count)?;
         let dir_name_digits = task_count.map_or(DEFAULT_DIGITS, |task_count| task_count.to_string().len());
-        Ok(Self { path: path.to_owned(), table: temp_table, dir_name_digits })
+        Ok(Self { path: path.to_owned(), table, column_count, dir_name_digits })
+    }
+
+    /// Appends a row. If it has more values than any earlier one, first rewrites the table with more columns.
+    fn append_row(&mut self, mut cells: Vec<Vec<u8>>) -> io::Result<()> {
+        if cells.len() > self.column_count {
+            let old_table = fs::read(self.path.join(TABLE_FILE))?;
+            self.table = open_temp_table(&self.path)?;
+            self.column_count = cells.len();
+            let rows = csv::split_rows(&old_table);
+            install_table(&self.path, &mut self.table, rows.get(1..).unwrap_or_default(), self.column_count)?;
+        }
+        cells.resize(self.column_count, Vec::new());
+        let mut row = Vec::new();
+        csv::write_row(&mut row, cells.iter().map(Vec::as_slice), FormulaHandling::Neutralize);
+        self.table.write_all(&row)
     }
 
     /// Writes the output and the table row of an executed task, and syncs them to disk.
     pub fn write_task(&mut self, batch_id: &str, record: &TaskRecord, spool: &Spool) -> io::Result<()> {
-        let task_dir = self.path.join(format!("{:0digits$}", record.number(), digits = self.dir_name_digits));
+        let task_dir = self.path.join(format!("{:0>digits$}", record.id, digits = self.dir_name_digits));
         if let Err(error) = fs::remove_dir_all(&task_dir)
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -116,7 +125,7 @@ impl ResultsDir {
         let json_path = task_dir.join("task.json");
         fs::write(&json_path, json + "\n").map_err(|error| error_with_path(&json_path, &error))?;
         let table_path = self.path.join(TABLE_FILE);
-        self.table.write_all(&task_row(record)).map_err(|error| error_with_path(&table_path, &error))?;
+        self.append_row(task_cells(record)).map_err(|error| error_with_path(&table_path, &error))?;
         let written_paths = [task_dir.join("stdout"), task_dir.join("stderr"), json_path, table_path];
         sync_files(&written_paths).and_then(|()| sync_parent_dirs(&[written_paths[0].clone(), task_dir]))
     }
@@ -129,32 +138,32 @@ fn open_temp_table(dir: &Path) -> io::Result<File> {
     result.map_err(|error| error_with_path(&path, &error))
 }
 
-/// Returns the complete rows of a table, without its header.
-fn split_rows(table: &[u8]) -> Vec<&[u8]> {
-    let mut rows = Vec::new();
-    let mut row_start = 0;
-    let mut in_quotes = false;
-    for (offset, byte) in table.iter().enumerate() {
-        match byte {
-            b'"' => in_quotes = !in_quotes,
-            b'\n' if !in_quotes => {
-                rows.push(&table[row_start..=offset]);
-                row_start = offset + 1;
-            }
-            _ => {}
-        }
+/// Writes the header and `rows` to the temporary table, and renames that file to its final name.
+fn install_table(dir: &Path, temp_table: &mut File, rows: &[CsvRow<'_>], column_count: usize) -> io::Result<()> {
+    let value_columns: Vec<String> = csv::value_column_names(column_count - LEADING_COLUMNS.len()).collect();
+    let mut contents = format!("{},{}\n", LEADING_COLUMNS.join(","), value_columns.join(",")).into_bytes();
+    for CsvRow { text, cell_count } in rows {
+        contents.extend(*text);
+        contents.extend(std::iter::repeat_n(b',', column_count.saturating_sub(*cell_count)).chain([b'\n']));
     }
-    rows.split_off(rows.len().min(1))
+    let table_path = dir.join(TABLE_FILE);
+    let mut install = || {
+        temp_table.set_len(0)?;
+        temp_table.write_all(&contents)?;
+        titan_platform::fs::sync(temp_table)?;
+        fs::rename(dir.join(TEMP_TABLE_FILE), &table_path)
+    };
+    install().map_err(|error| error_with_path(&table_path, &error))
 }
 
-fn task_row(record: &TaskRecord) -> Vec<u8> {
+fn task_cells(record: &TaskRecord) -> Vec<Vec<u8>> {
     let format_number = |number: Option<i32>| number.map(|number| number.to_string()).unwrap_or_default();
     let process = record.outcome.process.unwrap_or_default();
     let started = record.started_at().map(|time| format!("{:.3}", time.as_secs_f64())).unwrap_or_default();
     let seconds = record.wall_time().map(|wall_time| format!("{:.6}", wall_time.as_secs_f64())).unwrap_or_default();
-    let mut fields: Vec<Vec<u8>> = vec![
-        record.number().to_string().into(),
-        record.state_name().into(),
+    let mut cells: Vec<Vec<u8>> = vec![
+        record.id.clone().into(),
+        record.outcome.state.as_str().into(),
         record.host_name.clone().unwrap_or_default().into(),
         format_number(process.exit_code).into(),
         format_number(process.signal).into(),
@@ -163,49 +172,36 @@ fn task_row(record: &TaskRecord) -> Vec<u8> {
         record.outcome.attempt_count.to_string().into(),
         record.invocation.command.clone(),
     ];
-    fields.extend(record.invocation.values.iter().cloned());
-    csv_row(&fields)
-}
-
-/// Formats a CSV row that ends in LF. Fields are quoted as specified by RFC 4180.
-pub fn csv_row(fields: &[Vec<u8>]) -> Vec<u8> {
-    let mut row = fields.iter().map(|field| quote_field(field)).collect::<Vec<_>>().join(&b',');
-    row.push(b'\n');
-    row
-}
-
-fn quote_field(field: &[u8]) -> Vec<u8> {
-    if !field.iter().any(|byte| b",\"\r\n".contains(byte)) {
-        return field.to_vec();
-    }
-    let mut quoted = vec![b'"'];
-    for &byte in field {
-        if byte == b'"' {
-            quoted.push(b'"');
-        }
-        quoted.push(byte);
-    }
-    quoted.push(b'"');
-    quoted
+    cells.extend(record.invocation.values.iter().cloned());
+    cells
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const HEADER: &str = "seq,state,host,exit,signal,started,seconds,attempts,command,values";
+
     #[test]
     fn resume_keeps_only_complete_rows_of_reported_tasks() {
         let dir = tempfile::tempdir().unwrap();
         let table_path = dir.path().join(TABLE_FILE);
-        fs::write(&table_path, format!("{HEADER}2,COMPLETED,\"a\nb\"\n1,FAILED,x\n7,COMPLETED,y\n3,COMPL")).unwrap();
-        ResultsDir::resume(dir.path(), Some(9), &SortedSet::from([0, 1, 2])).unwrap();
-        let expected = format!("{HEADER}1,FAILED,x\n2,COMPLETED,\"a\nb\"\n");
+        let old_rows = "2,COMPLETED,,,,,,,,\"a\nb\",c\n1,FAILED,,,,,,,,x\n7,COMPLETED,,,,,,,,y\n3,COMPL";
+        fs::write(&table_path, format!("{HEADER}\n{old_rows}")).unwrap();
+        ResultsDir::resume(dir.path(), Some(9), &SortedSet::from([1, 2, 3])).unwrap();
+        let expected = format!("{HEADER},values_2\n1,FAILED,,,,,,,,x,\n2,COMPLETED,,,,,,,,\"a\nb\",c\n");
         assert_eq!(fs::read_to_string(&table_path).unwrap(), expected);
     }
 
     #[test]
-    fn fields_with_commas_quotes_or_newlines_are_quoted() {
-        assert_eq!(quote_field(b"plain"), b"plain");
-        assert_eq!(quote_field(b"a,\"b\"\nc"), b"\"a,\"\"b\"\"\nc\"");
+    fn table_stays_rectangular_as_rows_get_more_values() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut results = ResultsDir::create(dir.path(), None).unwrap();
+        for value_count in [1, 3, 0] {
+            results.append_row(vec![b"x".to_vec(); LEADING_COLUMNS.len() + value_count]).unwrap();
+        }
+        let leading = "x,".repeat(LEADING_COLUMNS.len());
+        let expected = format!("{HEADER},values_2,values_3\n{leading}x,,\n{leading}x,x,x\n{leading},,\n");
+        assert_eq!(fs::read_to_string(dir.path().join(TABLE_FILE)).unwrap(), expected);
     }
 }

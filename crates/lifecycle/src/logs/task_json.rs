@@ -11,6 +11,7 @@ use titan_engine::json::format_line;
 use titan_engine::sinks::record::TaskRecord;
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_proto::capture::CaptureChannel;
+use titan_store::history::STOPPED_REASON;
 use titan_store::spool::Spool;
 
 /// Maximum number of bytes of stdout, and of stderr, in a task's JSON object.
@@ -44,18 +45,19 @@ pub fn json_object(record: &TaskRecord, batch_id: &str) -> Value {
     let to_seconds = |microseconds: u64| microseconds as f64 / 1e6;
     json!({
         "batch": batch_id,
+        "id": record.id,
         "job": task.job.0,
         "task": task.index,
         "seq": record.number(),
         "values": record.invocation.values.iter().map(|value| bytes_to_json(value)).collect::<Vec<_>>(),
         "command": bytes_to_json(&record.invocation.command),
-        "state": record.state_name(),
+        "state": record.outcome.state.as_str(),
         "attempt": attempt.map(|attempt| attempt.to_string()),
         "attempts": attempt_count,
         "host": record.host_name,
         "exit": process.and_then(|process| process.exit_code),
         "signal": process.and_then(|process| process.signal),
-        "reason": reason.as_deref().or((record.outcome.state == TaskLifecycle::Cancelled).then_some("the batch was stopped")),
+        "reason": reason.as_deref().or((record.outcome.state == TaskLifecycle::Cancelled).then_some(STOPPED_REASON)),
         "started": record.started_at().map(format_time),
         "ended": process.map(|_| format_time(record.finished_at)),
         "seconds": process.map(|process| to_seconds(process.wall_us)),

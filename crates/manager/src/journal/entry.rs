@@ -56,7 +56,7 @@ pub enum JournalEntry {
     /// results, and one for journal entries.
     Downloaded { results_position: u64, entries_position: u64 },
     /// Continues the job list of the preceding [`JournalEntry::ManagerStarted`] if it did not fit into one frame.
-    /// Readers never see this entry, because it is merged into the preceding one.
+    /// [`super::read`] merges it into the preceding entry.
     MoreJobs(Vec<JobDisplayInfo>),
     /// A service was updated. `definition` is serialized, and opaque to the manager.
     ServiceUpdated { job: JobId, definition: Vec<u8> },

@@ -17,7 +17,7 @@ use std::io;
 use std::sync::Arc;
 
 use titan_proto::codec::{self, CodecError};
-use titan_wal::{WalFormat, WalWriter};
+use titan_wal::{WalFormat, WalFrame, WalWriter};
 
 pub use durability_gate::DurabilityGate;
 pub use entry::{
@@ -179,6 +179,29 @@ pub fn read(bytes: &[u8], on_entry: impl FnMut(JournalEntry, bool)) -> Result<u6
     replay(bytes.len() as u64, read_at, on_entry)
 }
 
+/// Reads the entries from `start_offset` on, in a single pass, and returns the offset at which to continue later.
+/// Unlike [`read`], this passes on [`JournalEntry::MoreJobs`], because the preceding entry may have been read earlier.
+///
+/// # Errors
+/// An I/O error occurs, or the file is corrupt.
+pub fn read_from(
+    start_offset: u64,
+    file_bytes: u64,
+    read_at: &dyn Fn(u64, &mut [u8]) -> io::Result<()>,
+    on_entry: &mut dyn FnMut(JournalEntry),
+) -> Result<u64, JournalError> {
+    let read_at = |offset, buffer: &mut [u8]| read_at(offset, buffer).map_err(JournalError::Disk);
+    let extent = titan_wal::scan_from(&FORMAT, start_offset, file_bytes, read_at, |frame| {
+        decode_frame(frame)?.into_iter().for_each(&mut *on_entry);
+        Ok(())
+    })?;
+    Ok(extent.intact_bytes)
+}
+
+fn decode_frame(frame: WalFrame<'_>) -> Result<Vec<JournalEntry>, JournalCorruption> {
+    codec::decode_compact(frame.payload).map_err(|_| JournalCorruption::InvalidEntry { offset: frame.offset })
+}
+
 fn replay<E: From<JournalCorruption> + From<titan_wal::WalReadError>>(
     file_bytes: u64,
     read_at: impl Fn(u64, &mut [u8]) -> Result<(), E>,
@@ -190,9 +213,7 @@ fn replay<E: From<JournalCorruption> + From<titan_wal::WalReadError>>(
     let mut pending: Option<(JournalEntry, bool)> = None;
     titan_wal::scan(&FORMAT, extent.intact_bytes, &read_at, |frame| {
         let offset = frame.offset;
-        let entries: Vec<JournalEntry> =
-            codec::decode_compact(frame.payload).map_err(|_| JournalCorruption::InvalidEntry { offset })?;
-        for entry in entries {
+        for entry in decode_frame(frame)? {
             let next = match &mut pending {
                 Some((previous, _)) => previous.try_merge(entry),
                 None => Some(entry),

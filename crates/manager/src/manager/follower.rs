@@ -44,6 +44,8 @@ impl Manager {
                 self.jobs[*task].failures = state.failures;
                 return self.effects.push(ManagerEffect::Record(record));
             }
+            // The follower has reopened the task itself, when it replayed the retry.
+            ManagerRecord::Saved(SavedState::DependentReopened { .. }) => return,
             _ => return self.effects.push(ManagerEffect::Record(record)),
         };
         if !self.is_known_and_pending(task) {

@@ -8,6 +8,7 @@ use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
 use crate::effect::{ManagerEffect, ManagerReport};
+use crate::saved_state::SavedState;
 use crate::state::jobs::{DependencyGate, DependencyStatus, TaskState};
 
 impl Manager {
@@ -52,22 +53,28 @@ impl Manager {
     }
 
     /// Reevaluates the dependencies of a job's tasks after tasks of earlier jobs were reopened. Reopens the tasks that
-    /// were CANCELLED only because of those dependencies, and adds them to `reopened_tasks`.
+    /// were CANCELLED because of those, and adds them to `reopened_tasks`.
+    ///
+    /// A reopened task that has another unsuccessful dependency is cancelled again, with that one as its reason.
     fn reopen_dependent_tasks(&mut self, job: JobId, reopened_tasks: &mut SortedSet<TaskId>) {
-        self.jobs.recompute_gate(job, &self.services);
-        if matches!(self.jobs[job].gate, DependencyGate::Failed(_)) {
-            return;
+        let gate_cause = if let DependencyGate::Failed(cause) = self.jobs[job].gate { Some(cause) } else { None };
+        let is_gate_cause_reopened = gate_cause.is_some_and(|cause| reopened_tasks.contains(&cause));
+        if gate_cause.is_none() || is_gate_cause_reopened {
+            self.jobs.recompute_gate(job, &self.services);
         }
         for task in self.jobs.tasks(job) {
-            match (self.jobs.state(task), self.jobs.per_task_status(task)) {
-                (TaskState::Cancelled, DependencyStatus::Pending | DependencyStatus::Satisfied)
-                    if !self.controls.cancelled_tasks.contains(&task) =>
-                {
+            let is_affected = is_gate_cause_reopened
+                || self.jobs.per_task_upstream(task).any(|upstream| reopened_tasks.contains(&upstream));
+            match self.jobs.state(task) {
+                TaskState::Cancelled if is_affected && !self.controls.cancelled_tasks.contains(&task) => {
+                    self.save_state(SavedState::DependentReopened { task });
                     self.reopen_task(task);
                     reopened_tasks.insert(task);
                 }
                 // The task was allowed to run despite the upstream failure, but must now wait for the retry's outcome.
-                (TaskState::Pending, DependencyStatus::Pending) => self.queue.remove(task),
+                TaskState::Pending if self.jobs.per_task_status(task) == DependencyStatus::Pending => {
+                    self.queue.remove(task);
+                }
                 _ => {}
             }
         }

@@ -8,7 +8,7 @@ use titan_proto::service::{self, ServicePort};
 use super::job::{RunSpec, expand_command};
 
 /// The service-specific settings of a job.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ServiceSettings {
     /// Ports that each replica listens on.
     pub ports: Vec<ServicePort>,

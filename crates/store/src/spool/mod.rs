@@ -12,10 +12,9 @@ pub mod writer;
 
 use std::cell::RefCell;
 use std::fs::{self, File};
-use std::io::{self, Cursor, Read};
+use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use titan_collections::SortedMap;
@@ -27,6 +26,7 @@ use titan_proto::message::ResultSummary;
 
 use crate::create_private_dir_all;
 use packs::{MAX_SMALL_RESULT_BYTES, PackStore};
+use retained_output::RetainedOutput;
 use writer::SpoolWriter;
 
 /// Subdirectory of the batch directory for the results that have their own files.
@@ -49,8 +49,7 @@ const UNASSIGNED_SUFFIX: &str = ".part";
 pub struct Spool {
     pub(crate) dir: PathBuf,
     packs: Arc<Mutex<PackStore>>,
-    /// The directory for retained output, and the number of bytes in it that belong to discarded attempts.
-    retained: Arc<(PathBuf, AtomicU64)>,
+    retained: Arc<RetainedOutput>,
 }
 
 /// An open result, positioned at its start.
@@ -86,6 +85,15 @@ impl Read for StoredResult {
     }
 }
 
+impl Seek for StoredResult {
+    fn seek(&mut self, position: SeekFrom) -> io::Result<u64> {
+        match self {
+            Self::InMemory(result) => result.seek(position),
+            Self::OnDisk(file) => file.seek(position),
+        }
+    }
+}
+
 /// Returns a spool for the results in a batch directory.
 pub fn batch_spool(batch_dir: &Path) -> Spool {
     Spool::new(batch_dir.join(SPOOL_DIR), batch_dir.join(RETAINED_DIR))
@@ -97,7 +105,7 @@ impl Spool {
     pub fn new(dir: PathBuf, packs_dir: PathBuf) -> Self {
         Self {
             dir,
-            retained: Arc::new((packs_dir.clone(), AtomicU64::new(0))),
+            retained: Arc::new(RetainedOutput::new(packs_dir.clone())),
             packs: Arc::new(Mutex::new(PackStore::new(packs_dir))),
         }
     }
@@ -107,17 +115,9 @@ impl Spool {
         self.packs().retains_output = true;
     }
 
-    /// Retains the stdout and stderr of a result that is about to be discarded. This is best effort, so errors are
-    /// ignored.
-    fn retain_discarded(&self, attempt: AttemptId, result: StoredResult) {
-        if self.packs().retains_output {
-            let _ = retained_output::retain_discarded(&self.retained.0, attempt, result, &self.retained.1);
-        }
-    }
-
     /// Indexes the packs that a previous process wrote. `result_attempts` maps each task to the attempt that produced
     /// its result.
-    pub(super) fn load(&self, result_attempts: impl Iterator<Item = (TaskId, AttemptId)>) -> io::Result<()> {
+    pub fn load(&self, result_attempts: impl Iterator<Item = (TaskId, AttemptId)>) -> io::Result<()> {
         let mut packs = self.packs();
         packs.load()?;
         for (task, attempt) in result_attempts {

@@ -8,22 +8,27 @@ use serde_json::{Value, json};
 use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::units::human_duration;
-use titan_engine::json::format_line;
-use titan_manager::journal::{BootId, JobDisplayInfo, JournalEntry};
-use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
+use titan_engine::json::{format_line, format_timestamp};
+use titan_lifecycle::BatchReader;
+use titan_manager::journal::{BootId, JournalEntry};
+use titan_manager::{HostId, ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
+use titan_store::history::BatchHistory;
+use titan_store::naming::legacy_label;
 use titan_store::view;
-use titan_store::view::task_label;
 
-use super::{LogSource, LogsArgs};
-use crate::commands::status::timestamp_json;
+use super::{LogsArgs, wait_and_refresh};
 use crate::exit::{self, CliError};
 use crate::progress::describe_control;
 use crate::signals::SignalListener;
+use crate::stdio::print_buffered;
 
 /// Prints the batch's events. With `--follow`, keeps printing until the batch finishes.
-pub(super) async fn print_events(args: &LogsArgs, mut source: LogSource) -> Result<u8, CliError> {
-    let mut signals = SignalListener::install()?;
+pub(super) async fn print_events(
+    args: &LogsArgs,
+    reader: &mut BatchReader,
+    signals: &mut SignalListener,
+) -> Result<u8, CliError> {
     // Each poll rereads the entire journal, so skip the events that were already printed. Identify them by content
     // rather than by position, because `titan attach` replaces a detached batch's journal with a local one that has
     // different entries.
@@ -31,66 +36,47 @@ pub(super) async fn print_events(args: &LogsArgs, mut source: LogSource) -> Resu
     let mut printed_keys = HashSet::<u64>::new();
     let mut was_running = true;
     loop {
-        let is_running = source.is_running();
-        let batch = source.readable_batch();
-        let mut decoder = EventDecoder::default();
-        let mut lines = String::new();
-        let mut new_keys = Vec::new();
-        let mut has_batch_finished = false;
-        view::read_journal(&batch.path, |entry| {
-            let event = decoder.decode(&entry);
-            decoder.apply(&entry);
-            if let Some(event) = event {
-                has_batch_finished = matches!(entry, JournalEntry::ManagerExited { is_final: true, .. });
-                let key = match &entry {
-                    // For a task with output files, the finish time may differ between the remote and the local
-                    // journal, so leave that time out of the key.
-                    JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. }
-                        if outcome.has_result =>
-                    {
-                        hasher.hash_one((event.legacy_kind, outcome.task, outcome.attempt))
-                    }
-                    _ => hasher.hash_one((
-                        event.at_ms,
-                        event.legacy_kind,
-                        &event.task_label,
-                        &event.host,
-                        &event.description,
-                    )),
-                };
-                if !printed_keys.contains(&key) {
-                    new_keys.push(key);
-                    lines.push_str(&if args.json { format_line("event", event.to_json()) } else { event.to_text() });
-                    lines.push('\n');
-                }
+        let history = reader.history();
+        let mut decoder = EventDecoder { history, boot_id: None, assignments: SortedMap::new() };
+        let mut run_count = 0;
+        let mut new_events = Vec::new();
+        view::read_journal(reader.journal_dir(), |entry| {
+            run_count += u32::from(matches!(entry, JournalEntry::ManagerStarted { .. }));
+            if let Some(event) = decoder.decode(&entry) {
+                let key = event.identity(&entry, &hasher);
+                new_events.extend((!printed_keys.contains(&key)).then_some((run_count, key, event)));
             }
+            decoder.apply(&entry);
         })?;
-        printed_keys.extend(new_keys);
-        crate::stdio::print(lines)?;
+        // A download journals the end of a task only once its files are in place. Clocks differ between manager runs.
+        titan_collections::sort_by_key(&mut new_events, |(run, _, event)| (*run, event.at_ms));
+        printed_keys.extend(new_events.iter().map(|(_, key, _)| key));
+        print_buffered(&mut |output| {
+            new_events.iter().try_for_each(|(.., event)| match args.json {
+                true => writeln!(output, "{}", format_line("event", event.to_json(history))),
+                false => writeln!(output, "{}", event.to_text(history)),
+            })
+        })?;
         // The status and the journal of a detached batch are fetched separately, so either one may show that the batch
         // has finished one poll before the other.
+        let is_running = reader.is_running();
         let expects_more =
-            if source.snapshot.is_some() { !has_batch_finished && (is_running || was_running) } else { is_running };
+            if reader.is_detached() { history.outcome().is_none() && (is_running || was_running) } else { is_running };
         was_running = is_running;
-        if !args.follow || !expects_more {
-            return Ok(exit::SUCCESS);
-        }
-        if !source.wait_and_refresh(&mut signals).await? {
+        if !args.follow || !expects_more || !wait_and_refresh(reader, signals).await? {
             return Ok(exit::SUCCESS);
         }
     }
 }
 
-/// Converts journal entries to events, using the job names, host names and assignments from earlier entries.
-#[derive(Default)]
-pub(super) struct EventDecoder {
-    jobs: Vec<JobDisplayInfo>,
-    host_names: Vec<String>,
+/// Converts journal entries to events.
+struct EventDecoder<'a> {
+    history: &'a BatchHistory,
     /// Boot ID of the most recent manager, or `None` before the first one. [`BootId::Replicated`] means that the
     /// manager ran on the hosts of a detached batch.
     boot_id: Option<BootId>,
-    /// The task and host index of each assigned attempt.
-    assignments: SortedMap<AttemptId, (TaskId, u32)>,
+    /// The task and host of each assigned attempt.
+    assignments: SortedMap<AttemptId, (TaskId, HostId)>,
 }
 
 /// One line of the event log.
@@ -98,34 +84,25 @@ pub(super) struct EventDecoder {
 struct BatchEvent {
     at_ms: u64,
     task: Option<TaskId>,
-    task_label: Option<String>,
     /// The value of the JSON key `event`. [`Self::to_json`] maps it to the current name.
     legacy_kind: &'static str,
-    host: Option<String>,
+    host: Option<HostId>,
     reason: Option<String>,
     /// Run time of a completed task.
     wall_seconds: Option<f64>,
     description: String,
 }
 
-impl EventDecoder {
+impl EventDecoder<'_> {
     /// Updates the decoder's state with `entry`.
-    pub(super) fn apply(&mut self, entry: &JournalEntry) {
-        if let JournalEntry::ManagerStarted { host_names, jobs, boot, .. } = entry {
-            self.host_names = host_names.clone();
-            self.jobs = jobs.clone();
-            self.boot_id = Some(boot.clone());
+    fn apply(&mut self, entry: &JournalEntry) {
+        match entry {
+            JournalEntry::ManagerStarted { boot, .. } => self.boot_id = Some(boot.clone()),
+            JournalEntry::Manager { record: ManagerRecord::AttemptAssigned { task, attempt, host }, .. } => {
+                self.assignments.insert(*attempt, (*task, *host));
+            }
+            _ => {}
         }
-        if let JournalEntry::HostAdded(host) = entry {
-            host.add_to(&mut self.host_names);
-        }
-        if let JournalEntry::Manager { record: ManagerRecord::AttemptAssigned { task, attempt, host }, .. } = entry {
-            self.assignments.insert(*attempt, (*task, host.0));
-        }
-    }
-
-    pub(super) fn host_name(&self, index: u32) -> Option<String> {
-        self.host_names.get(index as usize).cloned()
     }
 
     /// Returns the event for `entry`, or `None` if the entry is not shown. Call this before [`Self::apply`].
@@ -176,13 +153,12 @@ impl EventDecoder {
 
     fn decode_record(&self, record: &ManagerRecord, at_ms: u64) -> Option<BatchEvent> {
         let new_task_event =
-            |task: TaskId, legacy_kind, host_index: Option<u32>, reason: Option<&String>, description: String| {
+            |task: TaskId, legacy_kind, host: Option<HostId>, reason: Option<&String>, description: String| {
                 BatchEvent {
                     at_ms,
                     task: Some(task),
-                    task_label: Some(task_label(&self.jobs, task)),
                     legacy_kind,
-                    host: host_index.and_then(|host| self.host_name(host)),
+                    host,
                     reason: reason.cloned(),
                     wall_seconds: None,
                     description,
@@ -192,19 +168,19 @@ impl EventDecoder {
             ManagerRecord::AttemptAssigned { task, attempt, host } => {
                 let description =
                     if self.assignments.contains_key(attempt) { "ADOPTED by the new manager" } else { "ASSIGNED" };
-                Some(new_task_event(*task, "GIVEN", Some(host.0), None, description.to_owned()))
+                Some(new_task_event(*task, "GIVEN", Some(*host), None, description.to_owned()))
             }
             ManagerRecord::AttemptDropped { attempt } => {
-                let (task, host_index) = *self.assignments.get(attempt)?;
+                let (task, host) = *self.assignments.get(attempt)?;
                 let description =
                     "REVERTED to pending: the attempt was interrupted or never started; the task runs again \
                             when the batch continues or is resumed"
                         .to_owned();
-                Some(new_task_event(task, "TAKEN_BACK", Some(host_index), None, description))
+                Some(new_task_event(task, "TAKEN_BACK", Some(host), None, description))
             }
             ManagerRecord::AttemptFailed { task, host, reason, .. } => {
                 let description = format!("attempt failed: {}", printable(reason));
-                Some(new_task_event(*task, "ATTEMPT_FAILED", Some(host.0), Some(reason), description))
+                Some(new_task_event(*task, "ATTEMPT_FAILED", Some(*host), Some(reason), description))
             }
             ManagerRecord::TaskFinished {
                 outcome: TaskOutcome { task, state, host, reason, process, .. },
@@ -212,22 +188,18 @@ impl EventDecoder {
             } => {
                 let wall_us = process.map(|process| process.wall_us).or(summary.map(|summary| summary.run_time_us));
                 let wall_time = wall_us.filter(|_| *state == TaskLifecycle::Completed).map(Duration::from_micros);
-                let (legacy_kind, mut description) = match state {
-                    TaskLifecycle::Completed => ("COMPLETED", "COMPLETED".to_owned()),
-                    TaskLifecycle::Failed => ("FAILED", "FAILED".to_owned()),
-                    _ => ("CANCELLED", "CANCELLED".to_owned()),
-                };
+                let mut description = state.as_str().to_owned();
                 if let Some(reason) = reason {
                     description.push_str(&format!(": {}", printable(reason)));
                 }
                 if let Some(wall_time) = wall_time {
                     description.push_str(&format!(" in {}", human_duration(wall_time)));
                 }
-                let event = new_task_event(*task, legacy_kind, host.map(|host| host.0), reason.as_ref(), description);
+                let event = new_task_event(*task, state.as_str(), *host, reason.as_ref(), description);
                 Some(BatchEvent { wall_seconds: wall_time.map(|wall_time| wall_time.as_secs_f64()), ..event })
             }
             ManagerRecord::Control { control, .. } => {
-                let description = describe_control(control, |host| self.host_name(host.0).unwrap_or_default());
+                let description = describe_control(control, |host| self.history.host_name(host).to_owned());
                 Some(BatchEvent {
                     at_ms,
                     legacy_kind: "CONTROL",
@@ -247,16 +219,35 @@ impl EventDecoder {
 }
 
 impl BatchEvent {
-    fn to_text(&self) -> String {
-        let timestamp = timestamp_json(self.at_ms);
-        let timestamp = timestamp.as_str().unwrap_or("?");
-        let task_prefix =
-            self.task_label.as_ref().map(|label| format!("task {}  ", printable(label))).unwrap_or_default();
-        let host_suffix = self.host.as_ref().map(|host| format!("  (host {})", printable(host))).unwrap_or_default();
-        format!("{timestamp}  {task_prefix}{}{host_suffix}", self.description)
+    /// Returns a hash that is the same in the remote and the local journal of a detached batch.
+    fn identity(&self, entry: &JournalEntry, hasher: &RandomState) -> u64 {
+        match entry {
+            // For a task with output files, the finish time may differ between the journals.
+            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. } if outcome.has_result => {
+                hasher.hash_one((self.legacy_kind, outcome.task, outcome.attempt))
+            }
+            _ => hasher.hash_one((
+                self.at_ms,
+                self.legacy_kind,
+                self.task,
+                self.host.map(|host| host.0),
+                &self.description,
+            )),
+        }
     }
 
-    fn to_json(&self) -> Value {
+    fn to_text(&self, history: &BatchHistory) -> String {
+        let timestamp = format_timestamp(self.at_ms).unwrap_or_else(|| "?".to_owned());
+        let task_prefix = self.task.map(|task| format!("task {}  ", history.naming.id(task))).unwrap_or_default();
+        let host_suffix =
+            self.host.map(|host| format!("  (host {})", printable(history.host_name(host)))).unwrap_or_default();
+        let failed_task = self.task.filter(|_| self.legacy_kind == TaskLifecycle::Failed.as_str());
+        let values = failed_task.map(|task| history.task(task).values_text()).filter(|values| !values.is_empty());
+        let values_suffix = values.map(|values| format!("  (values {values})")).unwrap_or_default();
+        format!("{timestamp}  {task_prefix}{}{host_suffix}{values_suffix}", self.description)
+    }
+
+    fn to_json(&self, history: &BatchHistory) -> Value {
         // The `event` key keeps its legacy values for compatibility, and the `kind` key has the current names.
         let kind = match self.legacy_kind {
             "BEGAN" => "STARTED",
@@ -266,13 +257,14 @@ impl BatchEvent {
             other => other,
         };
         json!({
-            "at": timestamp_json(self.at_ms),
+            "at": format_timestamp(self.at_ms),
             "kind": kind,
             "event": self.legacy_kind,
             "job": self.task.map(|task| task.job.0),
             "task": self.task.map(|task| task.index),
-            "label": self.task_label,
-            "host": self.host,
+            "id": self.task.map(|task| history.naming.id(task).to_string()),
+            "label": self.task.map(|task| legacy_label(&history.jobs, task)),
+            "host": self.host.map(|host| history.host_name(host)),
             "reason": self.reason,
             "seconds": self.wall_seconds,
         })

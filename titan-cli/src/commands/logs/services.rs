@@ -21,8 +21,9 @@ pub(super) struct ServiceLogs(Vec<ReplicaLogPrinter>);
 /// Incrementally prints the log of one service replica.
 struct ReplicaLogPrinter {
     task: TaskId,
-    /// Label that precedes each line to distinguish replicas. Empty if there is only one replica.
-    prefix: String,
+    id: String,
+    /// Whether each line starts with `id`, to distinguish replicas.
+    has_prefix: bool,
     /// The local log file that is being read. `None` until it has been opened.
     file: Option<File>,
     /// The tail of the remote log at the previous poll. Only used for detached batches.
@@ -32,23 +33,24 @@ struct ReplicaLogPrinter {
 }
 
 impl ServiceLogs {
-    /// Finds the service logs of `tasks`, which are pairs of ID and label. Returns `None` if no task has a log.
+    /// Finds the service logs of `tasks`, each with the id that users know. Returns `None` if no task has a log.
     pub(super) fn find(batch_dir: &Path, tasks: impl Iterator<Item = (TaskId, String)>) -> Option<Self> {
         let progress = BatchProgress::read(batch_dir);
         let has_log = |task: TaskId| {
             log_paths(batch_dir, task).iter().any(|path| path.exists())
                 || progress.iter().any(|progress| find_remote_tail(progress, task).is_some())
         };
-        let new_printer = |(task, label): (TaskId, String)| ReplicaLogPrinter {
+        let new_printer = |(task, id): (TaskId, String)| ReplicaLogPrinter {
             task,
-            prefix: label,
+            id,
+            has_prefix: true,
             file: None,
             previous_remote_tail: None,
             unprinted_output: Vec::new(),
         };
         let mut printers: Vec<ReplicaLogPrinter> = tasks.filter(|(task, _)| has_log(*task)).map(new_printer).collect();
         if let [only_printer] = &mut printers[..] {
-            only_printer.prefix.clear();
+            only_printer.has_prefix = false;
         }
         (!printers.is_empty()).then_some(Self(printers))
     }
@@ -162,13 +164,13 @@ impl ReplicaLogPrinter {
     fn print_lines(&self, lines: &[u8], as_json: bool) -> Result<(), CliError> {
         if as_json && !lines.is_empty() {
             let text = titan_lifecycle::logs::task_json::bytes_to_json(lines);
-            let object = json!({ "job": self.task.job.0, "task": self.task.index, "stream": "log", "text": text });
+            let object = json!({ "id": self.id, "job": self.task.job.0, "task": self.task.index, "stream": "log", "text": text });
             return crate::stdio::print_json("output", object).map(drop);
         }
-        if self.prefix.is_empty() {
+        if !self.has_prefix {
             return print(lines).map(drop);
         }
-        let prefix = format!("{} | ", printable(&self.prefix));
+        let prefix = format!("{} | ", printable(&self.id));
         let prefixed_lines: Vec<u8> =
             lines.split_inclusive(|byte| *byte == b'\n').flat_map(|line| [prefix.as_bytes(), line].concat()).collect();
         print(prefixed_lines).map(drop)

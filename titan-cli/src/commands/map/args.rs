@@ -218,7 +218,7 @@ pub(crate) struct ProcessOptions {
     #[arg(long, visible_alias = "wd", value_name = "DIR")]
     pub(crate) workdir: Option<OsString>,
     /// Run once on every host, without values; prefix output with the host name
-    #[arg(long, conflicts_with_all = ["results", "joblog"])]
+    #[arg(long, conflicts_with = "joblog")]
     pub(crate) each_host: bool,
     /// Set an environment variable for tasks; NAME alone copies the local value
     #[arg(long, value_name = "NAME[=VALUE]")]

@@ -20,10 +20,10 @@ use titan_launch::{LaunchError, Transport};
 use titan_manager::journal;
 use titan_proto::codec;
 use titan_store::detached::DetachRecord;
+use titan_store::history::BatchHistory;
 use titan_store::progress::{BatchProgress, RaftGroupProgress};
 use titan_store::request::{BatchRequest, BatchResponse, Refusal};
 use titan_store::system::BoxFuture;
-use titan_store::view::JournalSummary;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -332,16 +332,16 @@ async fn receive_event(connection: &mut DaemonConnection) -> Result<FollowEvent,
 /// Computes the progress from a follower's log. Reading the log downloads all results, so this is only a last resort.
 struct FollowerLogSummary {
     connection: DaemonConnection,
-    summary: JournalSummary,
+    history: BatchHistory,
 }
 
 impl FollowerLogSummary {
     async fn start(mut connection: DaemonConnection) -> Result<Self, ReplicaGroupError> {
         let state: protocol::LegacyInitialState = connection.call(&LegacyCall::InitialState).await?;
-        let mut summary = JournalSummary::default();
-        journal::read(&state.journal, |entry, _| summary.add(entry)).map_err(io::Error::other)?;
+        let mut history = BatchHistory::default();
+        journal::read(&state.journal, |entry, _| history.apply(entry)).map_err(io::Error::other)?;
         wire::send(&mut *connection.link.writer, &LegacyCall::Follow { from: 0 }).await?;
-        Ok(Self { connection, summary })
+        Ok(Self { connection, history })
     }
 
     /// Reads the log until the follower reports that it has sent all committed records.
@@ -349,7 +349,7 @@ impl FollowerLogSummary {
         loop {
             match receive_event(&mut self.connection).await? {
                 FollowEvent::Record(RecordHeader::Entries(entries), _) => {
-                    entries.into_iter().for_each(|entry| self.summary.add(entry));
+                    entries.into_iter().for_each(|entry| self.history.apply(entry));
                 }
                 FollowEvent::UpToDate => return Ok(self),
                 _ => {}
@@ -359,6 +359,6 @@ impl FollowerLogSummary {
 
     fn progress(&self) -> BatchProgress {
         let group = Some(RaftGroupProgress { has_quorum: true, ..RaftGroupProgress::default() });
-        BatchProgress { workers: Vec::new(), group, ..self.summary.progress_with_outcome() }
+        BatchProgress { workers: Vec::new(), group, ..self.history.progress() }
     }
 }

@@ -97,7 +97,14 @@ fn start_finished_task(printer: &mut OutputPrinter) -> io::Result<()> {
     let invocation = TaskInvocation { values: vec![b"tag".to_vec()], ..TaskInvocation::default() };
     printer.spool.assign(ATTEMPT, TASK)?;
     printer.start_task(
-        &TaskRecord { outcome, host_name: None, invocation, output_paths: Vec::new(), finished_at: Duration::ZERO },
+        &TaskRecord {
+            id: String::new(),
+            outcome,
+            host_name: None,
+            invocation,
+            output_paths: Vec::new(),
+            finished_at: Duration::ZERO,
+        },
         None,
     )
 }

@@ -150,6 +150,7 @@ impl RecoveredSchedule {
             SavedState::ServiceShutDown { job, is_retired } => {
                 self.service_mut(job).shutdown_decision = Some(is_retired);
             }
+            SavedState::DependentReopened { .. } => {}
         }
     }
 

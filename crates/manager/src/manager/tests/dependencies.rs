@@ -47,9 +47,9 @@ fn failure_cancels_dependents_transitively() {
     // Every job is named "job", and messages number tasks from 1.
     let expected_reasons = [
         (JOB_0, Some("no")),
-        (JOB_1, Some("task 2 of job FAILED")),
-        (JOB_2, Some("task 2 of job CANCELLED")),
-        (JobId(4), Some("task 2 of job CANCELLED")),
+        (JOB_1, Some("task job:2 FAILED")),
+        (JOB_2, Some("task job:2 CANCELLED")),
+        (JobId(4), Some("task job:2 CANCELLED")),
     ];
     assert_eq!(reasons, expected_reasons);
     // Complete the two remaining tasks of each of jobs 0, 1 and 2.

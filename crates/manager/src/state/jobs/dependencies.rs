@@ -141,6 +141,13 @@ impl JobTable {
         self[task.job].gate == DependencyGate::Open && self.per_task_status(task) == DependencyStatus::Satisfied
     }
 
+    /// Returns the tasks that a task waits for through its per-task dependencies, whether these tasks exist or not.
+    pub(crate) fn per_task_upstream(&self, task: TaskId) -> impl Iterator<Item = TaskId> {
+        let group = task.index / self[task.job].spec.group_size;
+        let upstream_jobs = self[task.job].per_task_dependencies().map(|dependency| dependency.job);
+        upstream_jobs.flat_map(move |job| self[job].group_range(group).map(move |index| TaskId { job, index }))
+    }
+
     /// Evaluates the per-task dependencies of a task.
     pub(crate) fn per_task_status(&self, task: TaskId) -> DependencyStatus {
         let mut status = DependencyStatus::Satisfied;
@@ -170,7 +177,10 @@ impl JobTable {
     /// Describes a FAILED or CANCELLED task for its dependents. Users see tasks numbered by group, starting at 1.
     pub(crate) fn describe_failure(&self, task: TaskId) -> String {
         let state_name = if self[task].state == TaskState::Failed { "FAILED" } else { "CANCELLED" };
-        let JobSpec { name, group_size, .. } = &self[task.job].spec;
-        format!("task {} of {name} {state_name}", u64::from(task.index / group_size) + 1)
+        let JobSpec { name, group_size, task_count, .. } = &self[task.job].spec;
+        match task_count > group_size {
+            true => format!("task {name}:{} {state_name}", u64::from(task.index / group_size) + 1),
+            false => format!("task {name} {state_name}"),
+        }
     }
 }

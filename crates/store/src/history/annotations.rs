@@ -9,26 +9,26 @@ use titan_manager::journal::TimelineEvent;
 
 /// The annotations of a batch's timeline. Times are Unix milliseconds.
 #[derive(Debug, Default)]
-pub(super) struct TimelineAnnotations {
+pub struct TimelineAnnotations {
     /// The reasons why tasks were waiting. Each list applies from its timestamp until the next one.
-    pub(super) wait_reasons: Vec<(u64, Vec<String>)>,
-    pub(super) outages: Vec<HostOutage>,
+    pub wait_reasons: Vec<(u64, Vec<String>)>,
+    outages: Vec<HostOutage>,
     /// The host and start time of each speculative attempt, which duplicates a task that is slow on another host.
-    pub(super) speculative_attempts: Vec<(HostId, u64)>,
+    pub speculative_attempts: Vec<(HostId, u64)>,
     /// The highest slot count that each host joined with.
-    pub(super) max_slots: SortedMap<HostId, u32>,
+    pub max_slots: SortedMap<HostId, u32>,
     /// The description and start time of each outage that has not ended yet.
     open_outages: SortedMap<HostId, (&'static str, u64)>,
 }
 
 /// A period during which a host was disconnected, or quarantined (excluded from scheduling because of its failures).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct HostOutage {
-    pub(super) host: HostId,
+pub struct HostOutage {
+    pub host: HostId,
     /// A phrase that follows the host's name in the report, such as "was disconnected".
-    pub(super) description: &'static str,
-    pub(super) start_ms: u64,
-    pub(super) end_ms: u64,
+    pub description: &'static str,
+    pub start_ms: u64,
+    pub end_ms: u64,
 }
 
 impl TimelineAnnotations {
@@ -68,13 +68,19 @@ impl TimelineAnnotations {
         if self.wait_reasons.last().is_some_and(|(_, reasons)| !reasons.is_empty()) {
             self.wait_reasons.push((at_ms, Vec::new()));
         }
-        let open_outages = std::mem::take(&mut self.open_outages);
-        self.outages.extend(open_outages.into_iter().map(|(host, (description, start_ms))| HostOutage {
+        self.outages = self.outages_until(at_ms).collect();
+        self.open_outages.clear();
+    }
+
+    /// Returns all outages. Those that have not ended last until `at_ms`.
+    pub fn outages_until(&self, at_ms: u64) -> impl Iterator<Item = HostOutage> {
+        let open_outages = self.open_outages.iter().map(move |(&host, &(description, start_ms))| HostOutage {
             host,
             description,
             start_ms,
             end_ms: at_ms.max(start_ms),
-        }));
+        });
+        self.outages.iter().copied().chain(open_outages)
     }
 }
 

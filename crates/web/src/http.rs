@@ -5,10 +5,10 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// Maximum size of the request line and headers. Requests from the explorer's web page need less than 2 KiB.
+/// Maximum size of the request line and headers. Requests from Titan's pages need less than 2 KiB.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 const MAX_HEADERS: usize = 64;
-/// Maximum size of a request body. The largest request holds two points in the complex plane, each with up to 10,000
+/// Maximum size of a request body. The explorer's largest request holds two points in the complex plane, each with up to 10,000
 /// digits per coordinate.
 const MAX_BODY_BYTES: usize = 64 << 10;
 /// Time limit for receiving a complete request.
@@ -18,28 +18,28 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The parts of an HTTP request that the server uses.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct HttpRequest {
-    pub(super) method: String,
-    pub(super) path: String,
+pub struct HttpRequest {
+    pub method: String,
+    pub path: String,
     /// The `Host` header, or an empty string if there is none.
-    pub(super) host: String,
+    pub host: String,
     /// The `Origin` header, if present.
-    pub(super) origin: Option<String>,
-    pub(super) body: Vec<u8>,
+    pub origin: Option<String>,
+    pub body: Vec<u8>,
 }
 
 /// The status and content type of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct ResponseHead {
-    pub(super) status: &'static str,
-    pub(super) content_type: &'static str,
+pub struct ResponseHead {
+    pub status: &'static str,
+    pub content_type: &'static str,
 }
 
 impl ResponseHead {
     /// The head of a successful streaming response.
-    pub(super) const STREAM: Self = Self { status: "200 OK", content_type: "application/octet-stream" };
+    pub const STREAM: Self = Self { status: "200 OK", content_type: "application/octet-stream" };
 
-    pub(super) const fn error(status: &'static str) -> Self {
+    pub const fn error(status: &'static str) -> Self {
         Self { status, content_type: "text/plain; charset=utf-8" }
     }
 }
@@ -108,16 +108,26 @@ fn parse_request(bytes: &[u8]) -> Result<Option<HttpRequest>, ResponseHead> {
     Ok(body.map(|body| HttpRequest { body: body.to_vec(), ..request }))
 }
 
+/// Returns the decoded value of a parameter in a URL's query, which is the text after the question mark.
+pub fn query_parameter(query: &str, name: &str) -> Option<String> {
+    let encoded = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?.replace('+', " ");
+    let mut pieces = encoded.split('%');
+    let mut bytes = pieces.next()?.as_bytes().to_vec();
+    for piece in pieces {
+        let (digits, rest) = piece.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        bytes.extend(rest.as_bytes());
+    }
+    String::from_utf8(bytes).ok()
+}
+
 /// Writes the head of a streaming response, whose body ends when the connection closes.
-pub(super) fn start_response(
-    stream: &mut TcpStream,
-    ResponseHead { status, content_type }: ResponseHead,
-) -> io::Result<()> {
+pub fn start_response(stream: &mut TcpStream, ResponseHead { status, content_type }: ResponseHead) -> io::Result<()> {
     write(stream, format!("HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\n{COMMON_HEADERS}\r\n").as_bytes())
 }
 
 /// Writes a complete response.
-pub(super) fn send_response(
+pub fn send_response(
     stream: &mut TcpStream,
     ResponseHead { status, content_type }: ResponseHead,
     body: &[u8],
@@ -130,13 +140,13 @@ pub(super) fn send_response(
 }
 
 /// Writes all of `bytes`. Fails if the client stops reading for [`WRITE_TIMEOUT`].
-pub(super) fn write(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
+pub fn write(stream: &mut TcpStream, bytes: &[u8]) -> io::Result<()> {
     stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
     stream.write_all(bytes)
 }
 
 /// Returns an error if the client has disconnected.
-pub(super) fn check_connected(stream: &TcpStream) -> io::Result<()> {
+pub fn check_connected(stream: &TcpStream) -> io::Result<()> {
     stream.set_nonblocking(true)?;
     let peek_result = stream.peek(&mut [0]);
     stream.set_nonblocking(false)?;
@@ -158,6 +168,13 @@ mod tests {
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = parse_request(&bytes);
         }
+    }
+
+    #[test]
+    fn query_parameters_are_percent_decoded() {
+        let query = "idle=1&id=sim%3A3&text=gr%C3%B6+%2B%26&short=%4&invalid=%ff";
+        let values = ["id", "text", "short", "invalid", "absent"].map(|name| query_parameter(query, name));
+        assert_eq!(values, [Some("sim:3".to_owned()), Some("grö +&".to_owned()), None, None, None]);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use titan_platform::sync::lock;
 
-use super::app::ExplorerApp;
+use super::access::AccessGate;
 use super::http::{self, ResponseHead};
 
 /// Maximum number of connections that have not sent a request yet. A browser opens only a few, and uses them
@@ -69,13 +69,8 @@ impl HttpListener {
         self.port
     }
 
-    /// Returns the URL of the explorer's web page.
-    pub(super) fn page_url(&self, app: &ExplorerApp) -> String {
-        format!("http://127.0.0.1:{}{}", self.port, app.root_path())
-    }
-
     /// Spawns the accept loop, which runs until the process exits and handles each connection on its own thread.
-    pub(super) fn serve(self, app: Arc<ExplorerApp>) -> io::Result<()> {
+    pub(super) fn serve(self, gate: Arc<AccessGate>) -> io::Result<()> {
         let pending = Arc::new(PendingConnections::default());
         let active_requests = Arc::new(AtomicUsize::new(0));
         let accept_loop = move || {
@@ -86,10 +81,10 @@ impl HttpListener {
                 };
                 let stream = Arc::new(stream);
                 pending.add(&stream);
-                let app = Arc::clone(&app);
+                let gate = Arc::clone(&gate);
                 let pending = Arc::clone(&pending);
                 let active_requests = Arc::clone(&active_requests);
-                let handler = move || handle_connection(&stream, &pending, &active_requests, &app);
+                let handler = move || handle_connection(&stream, &pending, &active_requests, &gate);
                 // If the thread cannot be spawned, the connection is closed and the browser retries.
                 let _ = thread::Builder::new().name("page".to_owned()).spawn(handler);
             }
@@ -103,14 +98,14 @@ fn handle_connection(
     stream: &Arc<TcpStream>,
     pending: &PendingConnections,
     active_requests: &AtomicUsize,
-    app: &ExplorerApp,
+    gate: &AccessGate,
 ) {
     let request = stream.try_clone().map(|mut reader| http::read_request(&mut reader));
     pending.remove(stream);
     let (Ok(request), Ok(mut writer)) = (request, stream.try_clone()) else { return };
     let has_capacity = active_requests.fetch_add(1, Ordering::Relaxed) < MAX_CONCURRENT_REQUESTS;
     let error_response = match request {
-        Ok(request) if has_capacity => app.handle_request(&request, &mut writer).err(),
+        Ok(request) if has_capacity => gate.handle_request(&request, &mut writer).err(),
         Ok(_) => Some(ResponseHead::error("503 Service Unavailable")),
         Err(error_response) => Some(error_response),
     };

@@ -6,12 +6,10 @@ use std::{env, thread};
 use titan_launch::child::{detached_command, program_exists};
 use titan_platform::{URL_OPENER, has_desktop};
 
-use super::app::ExplorerApp;
-
-pub(super) fn open(port: u16, app: &ExplorerApp) {
+pub(super) fn open(url: &str) {
     if has_desktop() && program_exists(URL_OPENER) {
         let mut command = detached_command(URL_OPENER);
-        command.arg(format!("http://127.0.0.1:{port}{}", app.one_time_path()));
+        command.arg(url);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         if let Ok(mut child) = command.spawn() {
             // Reap the child, so that it does not become a zombie.

@@ -1,0 +1,112 @@
+//! Writes a batch's tasks as CSV or JSON Lines, for `titan export` and `titan tasks --json`.
+
+use std::io::{self, Write};
+
+use serde::Serialize;
+use serde_json::Value;
+use titan_engine::json::{format_timestamp, write_line};
+use titan_store::history::{BatchHistory, TaskView};
+use titan_store::naming::legacy_label;
+
+use crate::logs::csv::{self, FormulaHandling};
+use crate::logs::task_json::bytes_to_json;
+
+/// The columns before those of the values. The `id` column is the last one, so that released columns keep their places.
+const LEADING_COLUMNS: &str =
+    "job,task,label,state,attempts,attempt,host,exit,signal,reason,ended,seconds,cpu_seconds,max_rss,outputs";
+
+/// The object `export.task` of `docs/reference/json.md`.
+#[derive(Serialize)]
+struct ExportedTask<'a> {
+    id: String,
+    job: u32,
+    task: u32,
+    label: String,
+    state: &'static str,
+    attempts: u32,
+    attempt: Option<String>,
+    host: Option<&'a str>,
+    exit: Option<i32>,
+    signal: Option<i32>,
+    reason: Option<&'a str>,
+    ended: Option<String>,
+    seconds: Option<f64>,
+    cpu_seconds: Option<f64>,
+    max_rss: Option<u64>,
+    outputs: Vec<Value>,
+    values: Vec<Value>,
+}
+
+impl<'a> ExportedTask<'a> {
+    /// Describes a task, except for its outputs and values.
+    fn new(history: &BatchHistory, task: &TaskView<'a>) -> Self {
+        let process = task.process();
+        let to_seconds = |micros: u64| micros as f64 / 1e6;
+        Self {
+            id: task.id().to_string(),
+            job: task.task.job.0,
+            task: task.task.index,
+            label: legacy_label(&history.jobs, task.task),
+            state: task.state.as_str(),
+            attempts: task.attempt_count(),
+            attempt: task.attempt.and_then(|attempt| attempt.id).map(|id| id.to_string()),
+            host: task.host_name(),
+            exit: process.and_then(|process| process.exit_code),
+            signal: process.and_then(|process| process.signal),
+            reason: task.reason(),
+            ended: task.finished_at_ms().and_then(format_timestamp),
+            seconds: task.run_time_us().map(to_seconds),
+            cpu_seconds: process.map(|process| to_seconds(process.cpu_us)),
+            max_rss: process.map(|process| process.max_rss_bytes),
+            outputs: Vec::new(),
+            values: Vec::new(),
+        }
+    }
+}
+
+/// Writes one line of JSON for a task.
+pub fn write_json(history: &BatchHistory, task: &TaskView<'_>, output: &mut dyn Write) -> io::Result<()> {
+    let object = ExportedTask {
+        outputs: task.outputs().iter().map(|path| bytes_to_json(path)).collect(),
+        values: task.values().iter().map(|value| bytes_to_json(value)).collect(),
+        ..ExportedTask::new(history, task)
+    };
+    write_line(output, "task", &object)
+}
+
+/// Writes a table of all tasks, in which every row has as many cells as the header.
+pub fn write_csv(history: &BatchHistory, formulas: FormulaHandling, output: &mut dyn Write) -> io::Result<()> {
+    let value_count = history.tasks().map(|task| task.values().len()).max().unwrap_or(0).max(1);
+    writeln!(output, "{LEADING_COLUMNS},{},id", csv::value_column_names(value_count).collect::<Vec<_>>().join(","))?;
+    let mut row = Vec::new();
+    for task in history.tasks() {
+        let exported = ExportedTask::new(history, &task);
+        let format_integer = |integer: Option<i32>| integer.map(|integer| integer.to_string());
+        let format_seconds = |seconds: Option<f64>| seconds.map(|seconds| format!("{seconds:.6}"));
+        let leading_cells = [
+            Some(task.job_name().to_owned()),
+            Some(exported.task.to_string()),
+            Some(exported.label),
+            Some(exported.state.to_owned()),
+            Some(exported.attempts.to_string()),
+            exported.attempt,
+            exported.host.map(str::to_owned),
+            format_integer(exported.exit),
+            format_integer(exported.signal),
+            exported.reason.map(str::to_owned),
+            exported.ended,
+            format_seconds(exported.seconds),
+            format_seconds(exported.cpu_seconds),
+            exported.max_rss.map(|bytes| bytes.to_string()),
+        ];
+        let outputs = task.outputs().join(&b' ');
+        let mut values = task.values();
+        values.resize(value_count, Default::default());
+        let cells = leading_cells.iter().map(|cell| cell.as_deref().unwrap_or_default().as_bytes());
+        let cells = cells.chain([&outputs[..]]).chain(values.iter().map(AsRef::as_ref)).chain([exported.id.as_bytes()]);
+        row.clear();
+        csv::write_row(&mut row, cells, formulas);
+        output.write_all(&row)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,42 @@
+//! Renders the progress of a batch and the state of its hosts, at the top of the live page.
+
+use maud::{Markup, html};
+use titan_config::text::printable;
+use titan_engine::tally::display_state_name;
+use titan_manager::HostId;
+use titan_store::end_marker::BatchLifecycle;
+use titan_store::progress::WorkerProgress;
+
+use super::ReportSource;
+use super::tables::{row, table};
+
+const HOST_COLUMNS: &[&str] = &["host", "state", "load", "completed"];
+
+pub(super) fn progress_section(source: &ReportSource<'_>) -> Markup {
+    let progress = &source.view.progress;
+    let is_running = source.view.state == BatchLifecycle::Running;
+    let finished_count = progress.completed + progress.failed + progress.cancelled;
+    html! {
+        p.controls {
+            // A bar without a value shows that the total is not known yet.
+            progress max=(progress.total.max(1)) value=[(!progress.is_growing || !is_running).then_some(finished_count)] {}
+            @if let Some(time_left) = progress.describe_time_left().filter(|_| is_running) { span { (time_left) } }
+        }
+        @for reason in &progress.wait_reasons { p.note { (printable(reason)) } }
+        @if is_running { (table(HOST_COLUMNS, &html! { @for worker in &progress.workers { (host_row(source, worker)) } })) }
+    }
+}
+
+fn host_row(source: &ReportSource<'_>, worker: &WorkerProgress) -> Markup {
+    let history = source.history;
+    let host_id = history.host_names.iter().position(|name| *name == worker.host).map(|index| HostId(index as u32));
+    let slots = host_id.and_then(|host| history.annotations.max_slots.get(&host));
+    let state = html! {
+        (display_state_name(&worker.state)) @if let Some(reason) = &worker.reason { ": " (printable(reason)) }
+    };
+    let running_count = worker.running.len();
+    let load = html! {
+        @if let Some(slots) = slots { meter max=(slots) value=(running_count) {} " " (running_count) " of " (slots) " slots" }
+    };
+    row(HOST_COLUMNS, &[&printable(&worker.host), &state, &load, &worker.completed])
+}

@@ -1,0 +1,273 @@
+//! The read model of a batch: its tasks and their attempts, rebuilt from the journal.
+//!
+//! Everything that describes a batch to the user reads a [`BatchHistory`], so that ids, states and values agree. It is
+//! the same model whether the batch is running, interrupted, detached or finished. A manager instead recovers a
+//! [`RecoveredState`](titan_manager::journal::RecoveredState), which forgets finished tasks.
+//!
+//! - [`task`]: what is known about one task. [`task_table`] stores it.
+//! - [`attempts`]: where and when each attempt ran, and how it ended.
+//! - [`failures`]: groups of tasks that did not complete for the same reason.
+//! - [`query`] and [`columns`]: select tasks for a table, and format its cells.
+//! - [`summary`]: the task counts and host totals.
+//! - [`annotations`] and [`manager_runs`]: host outages, wait reasons, and the periods in which a manager ran.
+//! - [`reader`]: keeps a history current while its journal grows.
+//!
+//! Times are Unix milliseconds.
+
+pub mod annotations;
+mod attempts;
+pub mod columns;
+pub mod failures;
+mod manager_runs;
+pub mod query;
+mod reader;
+mod summary;
+mod task;
+mod task_table;
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+
+use titan_config::Error;
+use titan_manager::journal::recovered::ManagerExit;
+use titan_manager::journal::{JobDisplayInfo, JournalEntry, TimelineEvent};
+use titan_manager::{ControlCommand, HostId, ManagerRecord, SavedState};
+use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_spec::batch::{Batch, Job};
+
+use crate::naming::TaskNaming;
+use crate::progress::BatchProgress;
+use crate::spool::{StoredResult, retained_output};
+use crate::traffic::TrafficTotals;
+use annotations::TimelineAnnotations;
+use attempts::AttemptLog;
+pub use attempts::{AttemptRecord, AttemptStatus};
+use manager_runs::ManagerRuns;
+pub use reader::HistoryReader;
+pub use task::{STOPPED_REASON, TaskView};
+use task_table::TaskTable;
+
+/// Everything that has happened in a batch.
+#[derive(Debug, Default)]
+pub struct BatchHistory {
+    /// The batch's specification, if it is available. Without it, tasks of arrays have no values.
+    pub batch: Option<Batch>,
+    pub naming: TaskNaming,
+    /// Indexed by job ID.
+    pub jobs: Vec<JobDisplayInfo>,
+    /// Indexed by host ID.
+    pub host_names: Vec<String>,
+    /// How the latest manager exited. `None` if it is running or was killed.
+    pub exit: Option<ManagerExit>,
+    /// The failures that were attributed to a host instead of a task, each with its time.
+    pub host_faults: Vec<(HostId, u64)>,
+    pub traffic: TrafficTotals,
+    pub annotations: TimelineAnnotations,
+    /// The last time at which the batch is known to have been running.
+    pub last_event_ms: u64,
+    tasks: TaskTable,
+    attempts: AttemptLog,
+    manager_runs: ManagerRuns,
+    is_paused: bool,
+}
+
+impl BatchHistory {
+    pub fn new(batch: Option<Batch>) -> Self {
+        Self { batch, ..Self::default() }
+    }
+
+    /// Applies the next entry of the journal.
+    pub fn apply(&mut self, entry: JournalEntry) {
+        self.traffic.add(&entry);
+        match entry {
+            JournalEntry::ManagerStarted { host_names, jobs, boot, should_retry_failed, at_ms, .. } => {
+                // The new manager assigns again each attempt that it adopts.
+                self.end_manager_run();
+                self.manager_runs.record_start(&boot, at_ms);
+                self.last_event_ms = self.last_event_ms.max(at_ms);
+                self.host_names = host_names;
+                self.exit = None;
+                self.set_jobs(jobs);
+                if should_retry_failed {
+                    self.tasks.unsuccessful().into_iter().for_each(|task| self.reopen(task));
+                }
+            }
+            JournalEntry::MoreJobs(jobs) => self.set_jobs([&self.jobs[..], &jobs].concat()),
+            JournalEntry::ManagerExited { completion, exit_code, is_final, at_ms } => {
+                // The exit entry of a download was written after the batch had stopped running.
+                if !self.manager_runs.is_downloading() {
+                    self.record_activity(at_ms);
+                }
+                self.end_manager_run();
+                self.exit = Some(ManagerExit { completion, exit_code, is_final, at_ms });
+            }
+            JournalEntry::Manager { record, at_ms } => self.apply_record(record, at_ms),
+            JournalEntry::Timeline { event, at_ms } => self.apply_timeline_event(event, at_ms),
+            JournalEntry::ValuesRead { task, values } => self.tasks.set_values(task, &values),
+            JournalEntry::FilesCommitted { task, files } => self.tasks.add_outputs(task, files),
+            JournalEntry::Reopened { task } => self.reopen(task),
+            JournalEntry::HostAdded(host) => drop(host.add_to(&mut self.host_names)),
+            JournalEntry::Downloaded { entries_position, .. } => self.manager_runs.record_download(entries_position),
+            JournalEntry::TaskIdentified { .. }
+            | JournalEntry::TaskReported { .. }
+            | JournalEntry::ServiceUpdated { .. }
+            | JournalEntry::ServiceFilesChanged { .. }
+            | JournalEntry::CancelRequested
+            | JournalEntry::Output(_) => {}
+        }
+    }
+
+    fn apply_record(&mut self, record: ManagerRecord, at_ms: u64) {
+        match record {
+            // A download writes these records too, so their times do not show that a manager was running.
+            ManagerRecord::JobGrown { job, task_count } => return self.tasks.grow(job, task_count),
+            ManagerRecord::JobClosed { job } => return self.tasks.close(job),
+            ManagerRecord::ValuesAppended { first_task, values, .. } => {
+                let tasks = first_task.and_following();
+                return tasks.zip(&values).for_each(|(task, values)| self.tasks.set_values(task, values));
+            }
+            ManagerRecord::AttemptAssigned { task, attempt, host } => {
+                self.tasks.clear_cancellation(task);
+                self.attempts.assign(task, attempt, host, at_ms);
+            }
+            ManagerRecord::Saved(SavedState::Running { attempt, elapsed }) => {
+                self.attempts.start(attempt, at_ms.saturating_sub(elapsed.as_millis() as u64));
+            }
+            ManagerRecord::Saved(SavedState::DependentReopened { task }) => self.reopen(task),
+            ManagerRecord::Saved(_) => return,
+            ManagerRecord::AttemptDropped { attempt } => self.attempts.abandon(attempt, at_ms),
+            ManagerRecord::AttemptFailed { task, attempt, host, reason, is_task_fault } => {
+                let reason = self.tasks.intern_reason(&reason);
+                self.attempts.fail(task, attempt, host, at_ms).set_failure(reason, is_task_fault);
+            }
+            ManagerRecord::ResultAccepted(result) => {
+                self.tasks.clear_outputs(result.task);
+                self.attempts.accept(&result, at_ms);
+            }
+            ManagerRecord::TaskFinished { outcome, summary } => {
+                let final_attempt = self.attempts.finish_task(&outcome, summary, at_ms);
+                self.tasks.finish(&outcome, final_attempt, at_ms);
+            }
+            ManagerRecord::HostFault { host } => self.host_faults.push((host, at_ms)),
+            ManagerRecord::Control { control: ControlCommand::Retry(tasks), .. } => {
+                for task in tasks {
+                    if self.tasks.has_failed(task) {
+                        self.reopen(task);
+                    }
+                }
+            }
+            ManagerRecord::Control { control: ControlCommand::Pause, .. } => self.is_paused = true,
+            ManagerRecord::Control { control: ControlCommand::Unpause, .. } => self.is_paused = false,
+            ManagerRecord::Control { .. } => {}
+        }
+        self.record_activity(at_ms);
+    }
+
+    fn apply_timeline_event(&mut self, event: TimelineEvent, at_ms: u64) {
+        match event {
+            TimelineEvent::AttemptWasted { task, attempt, host, ran_ms, reason } => {
+                self.attempts.waste(task, attempt, host, at_ms.saturating_sub(ran_ms)..at_ms, reason);
+            }
+            TimelineEvent::AttemptOrphaned { task, attempt, host, ran_ms } => {
+                self.attempts.orphan(task, attempt, host, at_ms.saturating_sub(ran_ms)..at_ms);
+            }
+            event => return self.annotations.add(event, at_ms),
+        }
+        self.record_activity(at_ms);
+    }
+
+    /// Adds what the journal of a running batch does not have yet: that time has passed, and that the attempts in
+    /// `progress` have started.
+    pub fn observe_running(&mut self, progress: &BatchProgress, now_ms: u64) {
+        self.last_event_ms = self.last_event_ms.max(now_ms);
+        for running in progress.workers.iter().flat_map(|worker| &worker.running) {
+            if let Some(attempt) = AttemptId::parse(&running.attempt) {
+                self.attempts
+                    .start_if_scheduled(attempt, now_ms.saturating_sub((running.elapsed_seconds * 1e3) as u64));
+            }
+        }
+        self.attempts.extend_running(self.last_event_ms);
+    }
+
+    /// Ends whatever lasts only while a manager runs. The journal of a killed manager does not record this.
+    pub fn end_manager_run(&mut self) {
+        self.attempts.abandon_all(self.last_event_ms);
+        self.annotations.close(self.last_event_ms);
+    }
+
+    fn record_activity(&mut self, at_ms: u64) {
+        self.manager_runs.record_event(at_ms);
+        self.last_event_ms = self.last_event_ms.max(at_ms);
+    }
+
+    fn set_jobs(&mut self, jobs: Vec<JobDisplayInfo>) {
+        self.naming = TaskNaming::new(&jobs, self.batch.as_ref());
+        self.jobs = jobs;
+    }
+
+    fn reopen(&mut self, task: TaskId) {
+        self.tasks.reopen(task);
+        self.attempts.reopen(task);
+    }
+
+    pub fn task(&self, task: TaskId) -> TaskView<'_> {
+        TaskView::new(self, task)
+    }
+
+    /// Returns all tasks, in order.
+    pub fn tasks(&self) -> impl Iterator<Item = TaskView<'_>> {
+        self.tasks.ids().map(|task| self.task(task))
+    }
+
+    /// Returns the tasks that the user's `selector` names. See [`TaskNaming::select`].
+    pub fn select(&self, selector: &str) -> Result<Vec<TaskId>, Error> {
+        self.naming.select(selector, &|job| self.tasks.count(job))
+    }
+
+    /// Returns the attempts that have started, in the order of their start.
+    pub fn started_attempts(&self) -> Vec<&AttemptRecord> {
+        let mut attempts: Vec<&AttemptRecord> = self.attempts.iter().filter(|attempt| attempt.has_started()).collect();
+        attempts.sort_unstable_by_key(|attempt| (attempt.start_ms, attempt.end_ms));
+        attempts
+    }
+
+    /// Opens the stdout and stderr of an attempt, from the first of the batch directories that has them.
+    pub fn open_output(&self, attempt: &AttemptRecord, batch_dirs: &[&Path]) -> Option<StoredResult> {
+        let latest_result = self.attempts.of_task(attempt.task).find(|attempt| attempt.has_result);
+        let owner = latest_result.filter(|latest| latest.id == attempt.id).map(|_| attempt.task);
+        batch_dirs.iter().find_map(|batch_dir| retained_output::open(batch_dir, attempt.id, owner))
+    }
+
+    pub fn host_name(&self, host: HostId) -> &str {
+        self.host_names.get(host.0 as usize).map_or("?", String::as_str)
+    }
+
+    /// Returns the definition of a job, if the specification is available.
+    pub fn job(&self, job: JobId) -> Option<&Job> {
+        self.batch.as_ref()?.jobs.get(job.0 as usize)
+    }
+
+    pub fn is_service(&self, job: JobId) -> bool {
+        self.job(job).is_some_and(|job| job.service.is_some())
+    }
+
+    /// Returns the start time of each manager run, in ascending order.
+    pub fn manager_starts_ms(&self) -> Vec<u64> {
+        self.manager_runs.start_times_ms()
+    }
+
+    pub fn first_event_ms(&self) -> u64 {
+        self.manager_starts_ms().first().copied().unwrap_or(self.last_event_ms)
+    }
+
+    /// Returns the time from the start of the batch to its last event.
+    pub fn elapsed_ms(&self) -> u64 {
+        self.last_event_ms.saturating_sub(self.first_event_ms())
+    }
+
+    /// Returns the total time during which a manager was running.
+    pub fn active_ms(&self) -> u64 {
+        self.elapsed_ms().saturating_sub(self.manager_runs.paused_ms())
+    }
+}

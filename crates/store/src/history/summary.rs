@@ -1,0 +1,97 @@
+//! Summarizes a history in the same form in which a running manager publishes its progress.
+
+use titan_manager::journal::HostTraffic;
+use titan_manager::journal::recovered::ManagerExit;
+use titan_manager::{FinishReason, HostId, TaskCounts, TaskLifecycle};
+
+use super::{AttemptStatus, BatchHistory};
+use crate::end_marker::{BatchLifecycle, EndMarker};
+use crate::naming::legacy_label;
+use crate::progress::{BatchProgress, FailureSummary, WorkerProgress};
+
+impl BatchHistory {
+    /// Counts the tasks in each state.
+    pub fn counts(&self) -> TaskCounts {
+        let mut counts = TaskCounts { is_growing: self.tasks.is_growing(), ..TaskCounts::default() };
+        for task in self.tasks() {
+            counts.total += 1;
+            match task.state {
+                TaskLifecycle::Pending => {}
+                TaskLifecycle::Scheduled => counts.scheduled += 1,
+                TaskLifecycle::Running => counts.running += 1,
+                TaskLifecycle::Completed => counts.completed += 1,
+                TaskLifecycle::Failed => counts.failed += 1,
+                TaskLifecycle::Cancelled => counts.cancelled += 1,
+            }
+        }
+        // Titan 0.3.0 downloaded no tasks of a detached batch that was cancelled before it had results.
+        if let Some(ManagerExit { completion, is_final: true, .. }) = self.exit.filter(|_| counts.total == 0) {
+            counts.total = completion.cancelled;
+            counts.cancelled = completion.cancelled;
+        }
+        counts
+    }
+
+    /// Returns the outcome if the batch has finished permanently.
+    pub fn outcome(&self) -> Option<EndMarker> {
+        let ManagerExit { completion, exit_code, at_ms, .. } = self.exit.filter(|exit| exit.is_final)?;
+        let state = match (exit_code, completion.reason) {
+            (0, _) => BatchLifecycle::Completed,
+            (_, FinishReason::Cancelled) => BatchLifecycle::Cancelled,
+            _ => BatchLifecycle::Failed,
+        };
+        Some(EndMarker { state, completion, exit_code, at_ms })
+    }
+
+    /// Returns the progress of a batch whose manager cannot be asked.
+    pub fn progress(&self) -> BatchProgress {
+        let TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing } = self.counts();
+        let mut workers: Vec<WorkerProgress> =
+            (0..self.host_names.len() as u32).map(|id| self.idle_worker(id)).collect();
+        let mut retries = 0;
+        for attempt in self.attempts.iter() {
+            match (attempt.status, workers.get_mut(attempt.host.0 as usize)) {
+                (AttemptStatus::Completed, Some(worker)) => worker.completed += 1,
+                (AttemptStatus::Retried, _) => retries += u64::from(attempt.is_task_fault),
+                (AttemptStatus::Lost, _) => retries += 1,
+                _ => {}
+            }
+        }
+        for (host, _) in &self.host_faults {
+            workers.get_mut(host.0 as usize).into_iter().for_each(|worker| worker.faults += 1);
+        }
+        let is_paused = self.is_paused && self.outcome().is_none();
+        let pause_notice = is_paused.then(|| "the batch is paused, and stays paused when it is resumed".to_owned());
+        BatchProgress {
+            total,
+            is_growing,
+            scheduled,
+            running,
+            completed,
+            failed,
+            cancelled,
+            retries,
+            elapsed_seconds: self.elapsed_ms() as f64 / 1e3,
+            workers,
+            wait_reasons: pause_notice.into_iter().collect(),
+            failures: FailureSummary::list(&self.failure_groups(), &|task| legacy_label(&self.jobs, task)),
+            end_marker: self.outcome(),
+            ..BatchProgress::default()
+        }
+    }
+
+    fn idle_worker(&self, host_id: u32) -> WorkerProgress {
+        WorkerProgress {
+            host: self.host_name(HostId(host_id)).to_owned(),
+            state: "ended".to_owned(),
+            completed: 0,
+            faults: 0,
+            traffic: HostTraffic {
+                sent_bytes: self.traffic.sent_bytes(host_id).unwrap_or(0),
+                received_bytes: self.traffic.received_bytes(host_id),
+            },
+            reason: None,
+            running: Vec::new(),
+        }
+    }
+}

@@ -1,0 +1,141 @@
+//! What is known about one task. This is the only place that decides the state of a stored task.
+
+use std::borrow::Cow;
+
+use titan_config::text::push_printable;
+use titan_manager::TaskLifecycle;
+use titan_proto::command::ProcessExit;
+use titan_proto::id::TaskId;
+use titan_spec::batch::JobValues;
+
+use super::BatchHistory;
+use super::attempts::{AttemptRecord, AttemptStatus};
+use super::task_table::FinishedTask;
+use crate::naming::DisplayId;
+
+/// The reason of a task that was cancelled only because its batch stopped.
+pub const STOPPED_REASON: &str = "the batch was stopped";
+
+/// A task of a [`BatchHistory`].
+#[derive(Clone, Copy)]
+pub struct TaskView<'a> {
+    pub task: TaskId,
+    pub state: TaskLifecycle,
+    /// The attempt that `state` refers to: the live one, the accepted one, or else the last failed one.
+    pub attempt: Option<&'a AttemptRecord>,
+    outcome: Option<&'a FinishedTask>,
+    history: &'a BatchHistory,
+}
+
+impl<'a> TaskView<'a> {
+    pub(super) fn new(history: &'a BatchHistory, task: TaskId) -> Self {
+        // A task that was stopped together with its batch runs again under the next manager.
+        let is_current = |outcome: &&FinishedTask| {
+            outcome.state != TaskLifecycle::Cancelled || outcome.reason.is_some() || history.exit.is_some()
+        };
+        let outcome = history.tasks.outcome(task).filter(is_current);
+        let find_attempt = |status| history.attempts.of_task(task).find(|attempt| attempt.status == status);
+        let (state, attempt) = match outcome {
+            Some(outcome) => (outcome.state, outcome.attempt.map(|index| history.attempts.get(index))),
+            // The manager's exit stands for the outcomes of the tasks that never started.
+            None if history.exit.is_some() => (TaskLifecycle::Cancelled, None),
+            None => match (find_attempt(AttemptStatus::Running), find_attempt(AttemptStatus::Scheduled)) {
+                (Some(attempt), _) => (TaskLifecycle::Running, Some(attempt)),
+                (None, Some(attempt)) => (TaskLifecycle::Scheduled, Some(attempt)),
+                (None, None) => (TaskLifecycle::Pending, None),
+            },
+        };
+        Self { task, state, attempt, outcome, history }
+    }
+
+    pub fn id(&self) -> DisplayId<'a> {
+        self.history.naming.id(self.task)
+    }
+
+    pub fn job_name(&self) -> &'a str {
+        self.history.naming.job_name(self.task.job)
+    }
+
+    pub fn host_name(&self) -> Option<&'a str> {
+        self.attempt.map(|attempt| self.history.host_name(attempt.host))
+    }
+
+    pub fn has_finished(&self) -> bool {
+        matches!(self.state, TaskLifecycle::Completed | TaskLifecycle::Failed | TaskLifecycle::Cancelled)
+    }
+
+    /// Returns the number of attempts that have started, including lost ones.
+    pub fn attempt_count(&self) -> u32 {
+        let count_started = || self.history.attempts.of_task(self.task).filter(|attempt| attempt.has_started()).count();
+        self.outcome.map_or_else(|| count_started() as u32, |outcome| outcome.attempt_count)
+    }
+
+    /// Returns all attempts that were assigned to a host, oldest first.
+    pub fn attempts(&self) -> Vec<&'a AttemptRecord> {
+        let mut attempts: Vec<&AttemptRecord> = self.history.attempts.of_task(self.task).collect();
+        attempts.reverse();
+        attempts
+    }
+
+    /// Returns why the task is FAILED or CANCELLED.
+    pub fn reason(&self) -> Option<&'a str> {
+        self.own_reason().or((self.state == TaskLifecycle::Cancelled).then_some(STOPPED_REASON))
+    }
+
+    /// Like [`Self::reason`], but returns `None` for a task that was only stopped together with its batch.
+    pub fn own_reason(&self) -> Option<&'a str> {
+        self.outcome?.reason.as_deref()
+    }
+
+    /// Returns when the outcome was recorded.
+    pub fn finished_at_ms(&self) -> Option<u64> {
+        self.outcome.map(|outcome| outcome.at_ms).or(self.history.exit.map(|exit| exit.at_ms))
+    }
+
+    pub fn process(&self) -> Option<ProcessExit> {
+        self.attempt?.process
+    }
+
+    /// Returns how long the attempt ran, or has been running.
+    pub fn run_time_us(&self) -> Option<u64> {
+        let attempt = self.attempt?;
+        attempt.run_time_us.or((self.state == TaskLifecycle::Running).then(|| attempt.duration_ms() * 1_000))
+    }
+
+    /// Returns the values that the task was created from. The value of a task of `--each-host` is its host.
+    pub fn values(&self) -> Vec<Cow<'a, [u8]>> {
+        match self.history.job(self.task.job).map(|job| &job.values) {
+            Some(JobValues::Array(array)) => {
+                let group_size = self.history.jobs.get(self.task.job.0 as usize).map_or(1, |job| job.group_size.max(1));
+                array.values(self.task.index / group_size).into_iter().map(Cow::Owned).collect()
+            }
+            Some(JobValues::OnHost(host)) => vec![host.as_bytes().into()],
+            _ => self.history.tasks.values(self.task).map(Cow::Borrowed).collect(),
+        }
+    }
+
+    /// Appends the values to `text`, separated by spaces and with control characters escaped.
+    pub fn write_values(&self, text: &mut String) {
+        for (position, value) in self.values().iter().enumerate() {
+            if position > 0 {
+                text.push(' ');
+            }
+            for chunk in value.utf8_chunks() {
+                chunk.valid().chars().for_each(|c| push_printable(text, c));
+                text.extend(chunk.invalid().escape_ascii().map(char::from));
+            }
+        }
+    }
+
+    /// Returns the text of [`Self::write_values`].
+    pub fn values_text(&self) -> String {
+        let mut text = String::new();
+        self.write_values(&mut text);
+        text
+    }
+
+    /// Returns the local paths of the output files.
+    pub fn outputs(&self) -> &'a [Vec<u8>] {
+        self.history.tasks.outputs(self.task)
+    }
+}
