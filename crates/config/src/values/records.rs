@@ -19,6 +19,8 @@ const MIN_READ_BYTES: usize = 64;
 /// Maximum number of leading bytes that are scanned to detect the CSV separator. The detection runs again when
 /// splitting resumes in the middle of a stream, so a saved stream must retain these bytes.
 pub const SEPARATOR_DETECTION_BYTES: usize = 64 << 10;
+/// Prefix of an optional first line, such as `sep=;`, that declares the separator for spreadsheet applications.
+pub(super) const SEPARATOR_DIRECTIVE_PREFIX: &[u8] = b"sep=";
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// How records are delimited.
@@ -108,6 +110,23 @@ impl<R: SkipRead> RecordScanner<R> {
         Ok(&self.unscanned()[..len.min(self.unscanned().len())])
     }
 
+    /// Returns `true` if the next line is a directive such as `sep=;`.
+    pub(super) fn is_at_separator_directive(&mut self) -> io::Result<bool> {
+        let bom = if self.starts_with(UTF8_BOM)? { UTF8_BOM } else { &[] };
+        let prefix = [bom, SEPARATOR_DIRECTIVE_PREFIX].concat();
+        Ok(self.starts_with(&prefix)? && matches!(self.peek(prefix.len() + 2)?[prefix.len()..], [_, b'\r' | b'\n']))
+    }
+
+    /// Compares byte by byte, so that it waits for more input only while the input matches.
+    fn starts_with(&mut self, prefix: &[u8]) -> io::Result<bool> {
+        for len in 1..=prefix.len() {
+            if self.peek(len)? != &prefix[..len] {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Returns whichever of `,`, `;`, tab and `|` occurs most often outside quotes in the next row. A comma wins a tie.
     pub(super) fn detect_separator(&mut self) -> io::Result<u8> {
         // The comma is last because `max_by_key` returns the last of several equal elements.
@@ -192,8 +211,7 @@ impl<R: SkipRead> RecordScanner<R> {
 
     fn advance_past_csv_row(&mut self, separator: u8) -> io::Result<bool> {
         let row_offset = self.offset();
-        // Skip a byte-order mark. Checking its first byte separately avoids waiting for more input unnecessarily.
-        if row_offset == 0 && self.peek(1)? == &UTF8_BOM[..1] && self.peek(UTF8_BOM.len())? == UTF8_BOM {
+        if row_offset == 0 && self.starts_with(UTF8_BOM)? {
             self.scan_index += UTF8_BOM.len();
         }
         let mut is_field_start = true;

@@ -33,7 +33,7 @@ pub struct SplitRules {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HeaderRule {
-    /// This many lines, or CSV rows.
+    /// This many lines, or CSV rows. A one-line header also includes a preceding directive such as `sep=;`.
     Lines(u64),
     /// The text that this regular expression matches.
     Matching(String),
@@ -174,7 +174,9 @@ impl<R: SkipRead> InputChunks<R> {
                     }
                     record_format => record_format.clone(),
                 };
-                for _ in 0..*line_count {
+                // A larger count comes from a user who has counted the directive already.
+                let has_directive = *line_count == 1 && self.scanner.is_at_separator_directive()?;
+                for _ in 0..line_count + u64::from(has_directive) {
                     if !self.scanner.advance_to_boundary(&line_format, self.scanner.offset() + 1)? {
                         break;
                     }

@@ -8,9 +8,7 @@ use super::error::{MAX_VALUE_BYTES, RowError, SEMICOLON_HINT, ValuesError};
 use super::header::TableHeader;
 use super::lines::{LineReader, ValueDelimiter};
 use super::quoted::{QuotedRowParser, RowParseResult};
-
-/// Prefix of an optional first line, such as `sep=;`, that declares the separator for spreadsheet applications.
-const SEPARATOR_DIRECTIVE_PREFIX: &[u8] = b"sep=";
+use super::records::SEPARATOR_DIRECTIVE_PREFIX;
 
 /// A one-based line number and the text of that line.
 type NumberedLine = (u64, Vec<u8>);

@@ -116,6 +116,21 @@ fn header_is_repeated_in_each_chunk() {
 }
 
 #[test]
+fn separator_directive_is_not_taken_for_column_names() {
+    let with_header = |line_count| SplitRules {
+        header: HeaderRule::Lines(line_count),
+        ..one_record_per_chunk(RecordFormat::csv(None))
+    };
+    for (header, line_count) in
+        [("sep=;\na;b\n", 1), ("\u{feff}sep=;\r\na;b\r\n", 1), ("sep=;\na;b\n", 2), ("sep=a;b\n", 1)]
+    {
+        let expected = [format!("{header}1;\"x\ny\"\n"), format!("{header}2;z\n")];
+        assert_eq!(split(&format!("{header}1;\"x\ny\"\n2;z\n"), &with_header(line_count)), expected);
+    }
+    assert_eq!(split("sep=", &with_header(1)), ["sep="]);
+}
+
+#[test]
 fn csv_row_ends_only_outside_quoted_fields() {
     let rows = ["\u{feff}\"a\nb\",c\r\n", "12\" pipe,x\n", "1, \"say \"\"\n\"\"\"\r", "\"\",\"\n\"\n", "\n", "last"];
     assert_eq!(split(&rows.concat(), &one_record_per_chunk(RecordFormat::csv(None))), rows);
