@@ -51,14 +51,14 @@ fn hosts_command_lists_gpus() {
     fs::write(env.home().join("gpu-processes"), "GPU-bbbb, 1, /usr/bin/blender\n").unwrap();
     let table =
         env.run_sh(&format!("{WITH_FAKE_GPUS} $titan hosts --cluster c.toml")).assert_exit_code(0).stdout_text();
-    assert!(table.contains("GPUS") && table.contains("2 x NVIDIA RTX A5000 (24.0 GiB), 1 in use"), "{table}");
+    assert!(table.contains("GPUs: 2 x NVIDIA RTX A5000 (24.0 GiB), 1 in use"), "{table}");
     let report = env
         .run_sh(&format!("{WITH_FAKE_GPUS} $titan hosts --cluster c.toml --json"))
         .assert_exit_code(0)
         .single_json_object();
     assert_eq!(report["hosts"][0]["gpus"][1]["in_use"], true);
-    // Without the fake `nvidia-smi`, the host has no GPUs, so the table omits the column.
-    assert!(!env.run_titan("hosts --cluster c.toml").assert_exit_code(0).stdout_text().contains("GPUS"));
+    // Without the fake `nvidia-smi`, the host has no GPUs, so the line is omitted.
+    assert!(!env.run_titan("hosts --cluster c.toml").assert_exit_code(0).stdout_text().contains("GPUs"));
 }
 
 #[test]

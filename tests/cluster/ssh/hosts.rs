@@ -27,7 +27,7 @@ fn hosts_prints_table_without_uploading_agent() {
     let run_hosts = || run_titan(&cluster, &["hosts", "-S", "alpha,beta"]).assert_exit_code(0);
     let output = run_hosts();
     let table = output.stdout_text();
-    let lines: Vec<&str> = table.lines().collect();
+    let lines: Vec<&str> = table.lines().take_while(|line| !line.is_empty()).collect();
     assert_eq!(lines.len(), 3, "{table}");
     assert!(lines[0].starts_with("HOST ") && lines[0].ends_with(" AGENT"), "{table}");
     for (line, host) in lines[1..].iter().zip(["alpha", "beta"]) {
@@ -80,7 +80,8 @@ fn hosts_reports_same_status_in_json_and_table() {
 fn init_writes_cluster_file_used_by_later_commands() {
     let Some(cluster) = start_cluster(2) else { return };
     let table = run_titan(&cluster, &["init", "alpha", "beta"]).assert_exit_code(0).stdout_text();
-    assert_eq!(table.lines().count(), 3, "`titan init` should probe both hosts: {table}");
+    let row_count = table.lines().take_while(|line| !line.is_empty()).count();
+    assert_eq!(row_count, 3, "`titan init` should probe both hosts: {table}");
     let cluster_path = cluster.testbed.client().work_dir().join("cluster.toml");
     let original_contents = fs::read_to_string(&cluster_path).unwrap();
     cluster.assert_hosts_untouched();

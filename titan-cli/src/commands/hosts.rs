@@ -49,6 +49,11 @@ Exit codes: 0 if all hosts are usable, 1 if only some are, 3 if none is.";
 /// Number of round trips to measure per host. The shortest is reported.
 const ROUND_TRIP_SAMPLES: usize = 3;
 
+/// Number of terminal columns that the output must fit.
+const MAX_WIDTH: usize = 80;
+/// Width that the other columns of the table leave for a host's name.
+const MAX_NAME_WIDTH: usize = 20;
+
 /// The result of successfully probing a host.
 #[derive(Debug, Clone)]
 struct HostProbe {
@@ -64,6 +69,11 @@ impl HostProbe {
     fn is_agent_cached(&self) -> Option<bool> {
         // The `cached` fact is either the cache directory or `no`.
         (!self.is_local).then(|| self.facts.get("cached").is_some_and(|dir| dir != "no"))
+    }
+
+    /// Returns a fact as printable text, which is empty if the fact is unknown.
+    fn fact(&self, key: &str) -> String {
+        self.facts.get(key).map(|value| printable(value)).unwrap_or_default()
     }
 
     fn gpus(&self) -> Vec<GpuDevice> {
@@ -151,9 +161,10 @@ fn probe_each_host(cluster: &Cluster) -> Result<Vec<HostResult<HostProbe>>, CliE
 /// Formats the hosts that would manage a detached batch, and the hosts that cannot reach each other.
 fn format_survey(ConnectivitySurvey { unreachable_peers, manager_host_names }: &ConnectivitySurvey) -> String {
     let join_names = |hosts: &[String]| hosts.iter().map(|host| printable(host)).collect::<Vec<_>>().join(", ");
-    let mut text = format!("\na detached batch would be managed by {}\n", join_names(manager_host_names));
+    let mut text =
+        format!("\n{}", wrap(&format!("a detached batch would be managed by {}", join_names(manager_host_names))));
     for (host, peers) in unreachable_peers.iter().filter(|(_, peers)| !peers.is_empty()) {
-        let _ = writeln!(text, "  {} cannot reach {}", printable(host), join_names(peers));
+        text += &wrap(&format!("  {} cannot reach {}", printable(host), join_names(peers)));
     }
     text
 }
@@ -246,15 +257,18 @@ async fn measure_round_trip(shell: &mut HostShell) -> Result<Duration, LaunchErr
 }
 
 fn format_table(results: &[HostResult<HostProbe>]) -> String {
-    let header = ["HOST", "LOGIN", "ROUND TRIP", "SYSTEM", "TARGET", "CORES", "MEMORY", "LOAD", "AGENT"];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(results.iter().filter_map(|(name, result)| Some(table_row(name, result.as_ref().ok()?))));
-    let gpu_cells: Vec<String> =
-        results.iter().filter_map(|(_, result)| Some(describe_gpus(&result.as_ref().ok()?.gpus()))).collect();
-    if gpu_cells.iter().any(|cell| !cell.is_empty()) {
-        rows.iter_mut().zip(["GPUS".to_owned()].into_iter().chain(gpu_cells)).for_each(|(row, cell)| row.push(cell));
+    let probes: Vec<(String, &HostProbe)> =
+        results.iter().filter_map(|(name, result)| Some((printable(name), result.as_ref().ok()?))).collect();
+    let mut text = String::new();
+    if !probes.is_empty() {
+        text += &format_measurements(&probes);
+        text.push('\n');
+        text += &format_property("System", &probes, describe_system);
+        text += &format_property("GPUs", &probes, |probe| describe_gpus(&probe.gpus()));
+        if probes.len() < results.len() {
+            text.push('\n');
+        }
     }
-    let mut text = if rows.len() > 1 { align_columns(&rows) } else { String::new() };
     for (name, result) in results {
         if let Err(error) = result {
             let hint = error.hint.as_ref().map(|hint| format!("\n    {hint}")).unwrap_or_default();
@@ -264,8 +278,58 @@ fn format_table(results: &[HostResult<HostProbe>]) -> String {
     text
 }
 
+/// Formats a table with one row per host. A name that is too long for its column gets a line of its own.
+fn format_measurements(probes: &[(String, &HostProbe)]) -> String {
+    let is_long = |name: &str| display_width(name) > MAX_NAME_WIDTH;
+    let header = ["HOST", "LOGIN", "ROUND TRIP", "CORES", "MEMORY", "LOAD", "AGENT"];
+    let mut rows = vec![header.map(str::to_owned).to_vec()];
+    rows.extend(probes.iter().map(|(name, probe)| table_row(if is_long(name) { "" } else { name }, probe)));
+    let names = std::iter::once("").chain(probes.iter().map(|(name, _)| name.as_str()));
+    let mut text = String::new();
+    for (name, line) in names.zip(align_columns(&rows).lines()) {
+        let _ = if is_long(name) { writeln!(text, "{name}\n{line}") } else { writeln!(text, "{line}") };
+    }
+    text
+}
+
+/// Formats a property that is too long for a column. Each distinct value appears once, followed by its hosts unless all
+/// hosts have it. Empty values are omitted.
+fn format_property(label: &str, probes: &[(String, &HostProbe)], describe: fn(&HostProbe) -> String) -> String {
+    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
+    for (name, probe) in probes {
+        let description = describe(probe);
+        match groups.iter_mut().find(|(other, _)| *other == description) {
+            Some((_, names)) => names.push(name),
+            None => groups.push((description, vec![name])),
+        }
+    }
+    let mut text = String::new();
+    for (description, names) in groups.iter().filter(|(description, _)| !description.is_empty()) {
+        let hosts = if groups.len() > 1 { format!(" on {}", names.join(", ")) } else { String::new() };
+        text += &wrap(&format!("{label}: {description}{hosts}"));
+    }
+    text
+}
+
+/// Wraps a line at spaces to fit [`MAX_WIDTH`], and indents the continuation lines.
+fn wrap(line: &str) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in line.split(' ') {
+        match lines.last_mut() {
+            Some(last) if display_width(last) + 1 + display_width(word) <= MAX_WIDTH => last.extend([" ", word]),
+            Some(_) => lines.push(format!("  {word}")),
+            None => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n") + "\n"
+}
+
+fn describe_system(probe: &HostProbe) -> String {
+    let parts = [probe.fact("system"), target_name(&probe.fact("uname"))];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+}
+
 fn table_row(name: &str, probe: &HostProbe) -> Vec<String> {
-    let fact = |key: &str| probe.facts.get(key).map(|value| printable(value)).unwrap_or_default();
     let memory = kib_fact_as_bytes(&probe.facts, "memory_kib").map(human_size).unwrap_or_default();
     let agent_status = match probe.is_agent_cached() {
         None => "built in",
@@ -273,14 +337,12 @@ fn table_row(name: &str, probe: &HostProbe) -> Vec<String> {
         Some(false) => "not cached",
     };
     vec![
-        printable(name),
+        name.to_owned(),
         human_duration(probe.login_time),
         human_duration(probe.round_trip_time),
-        fact("system"),
-        target_name(&fact("uname")),
-        fact("cores"),
+        probe.fact("cores"),
         memory,
-        fact("load"),
+        probe.fact("load"),
         agent_status.to_owned(),
     ]
 }
@@ -357,4 +419,48 @@ fn host_json((name, result): &HostResult<HostProbe>) -> Value {
         "gpus": probe.gpus().iter().map(gpu_json).collect::<Vec<_>>(),
         "agent_cached": probe.is_agent_cached(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn probed(name: &str, system: &str) -> HostResult<HostProbe> {
+        let facts = [
+            ("system", system),
+            ("uname", "Linux x86_64"),
+            ("cores", "128"),
+            ("memory_kib", "1000000000"),
+            ("load", "127.25"),
+        ];
+        let probe = HostProbe {
+            login_time: Duration::from_millis(1250),
+            round_trip_time: Duration::from_millis(120),
+            facts: facts.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+            is_local: false,
+        };
+        (name.to_owned(), Ok(probe))
+    }
+
+    #[test]
+    fn table_fits_80_columns_without_truncation() {
+        let debian = "Debian GNU/Linux 12 (bookworm)";
+        let table = format_table(&[
+            probed("render1.lab.test.org", debian),
+            probed("ann@ec2-203-0-113-25.compute-1.example.com", debian),
+            probed("render3", "Red Hat Enterprise Linux 9.4 (Plow)"),
+        ]);
+        assert!(table.lines().all(|line| line.len() <= 80), "{table}");
+        insta::assert_snapshot!(table, @"
+        HOST                  LOGIN  ROUND TRIP  CORES  MEMORY     LOAD    AGENT
+        render1.lab.test.org  1.3 s  120 ms      128    953.7 GiB  127.25  not cached
+        ann@ec2-203-0-113-25.compute-1.example.com
+                              1.3 s  120 ms      128    953.7 GiB  127.25  not cached
+        render3               1.3 s  120 ms      128    953.7 GiB  127.25  not cached
+
+        System: Debian GNU/Linux 12 (bookworm), x86_64-linux on render1.lab.test.org,
+          ann@ec2-203-0-113-25.compute-1.example.com
+        System: Red Hat Enterprise Linux 9.4 (Plow), x86_64-linux on render3
+        ");
+    }
 }
