@@ -66,7 +66,7 @@ const CASES: [&str; 78] = [
     "map echo :::: - :::: -",
     "map -j0 echo ::: 1",
     "map -jx echo ::: 1",
-    "map --local x echo ::: 1",
+    "map --local=x echo ::: 1",
     "map --retries -1 echo ::: 1",
     "map --timeout soon echo ::: 1",
     "map --timeout -5 echo ::: 1",

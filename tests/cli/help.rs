@@ -57,7 +57,7 @@ fn user_facing_texts() -> Vec<(String, String)> {
     let init_output = env.run_titan("init").assert_exit_code(0);
     texts.push(("titan init".to_owned(), init_output.stderr));
     texts.push(("cluster.toml".to_owned(), env.read_text("cluster.toml")));
-    for args in ["run", "run ls", "run mandelbrot -j0", "run mandelbrot --size 0x0", "run mandelbrot --local x", "x"] {
+    for args in ["run", "run ls", "run mandelbrot -j0", "run mandelbrot --size 0x0", "run mandelbrot --local=x", "x"] {
         texts.push((format!("titan {args}"), env.run_titan(args).assert_exit_code(2).stderr));
     }
     texts
@@ -148,9 +148,9 @@ fn no_arguments_prints_short_overview() {
 /// Returns the commands that `titan --help` lists.
 fn listed_commands() -> BTreeSet<String> {
     let help = titan_stdout("--help");
-    let lines = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
-    // Skip the continuation lines of wrapped descriptions, which are indented further than the command names.
-    let lines = lines.filter(|line| !line.starts_with("   "));
+    let lines = help.lines().take_while(|line| *line != "Options:");
+    // Skip the headings, and the continuation lines of wrapped descriptions, which are indented further than the names.
+    let lines = lines.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     lines.filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect()
 }
 

@@ -177,10 +177,7 @@ fn rejects_invalid_slot_and_agent_counts() {
     assert_rejected("-j 999999", &["--jobs"]);
     assert_rejected("--local=0", &["--local", "1 to"]);
     assert_rejected("--local=99999", &["--local", "1 to"]);
-    let env = TestEnv::new();
-    // Here, `--local` takes the kernel's name as its value.
-    let output = env.run_titan("run --local mandelbrot");
-    assert_usage_error(&env, &output, &["--local=N", "titan run KERNEL --local"]);
+    assert_rejected("--local=many", &["--local", "a number of agents"]);
 }
 
 #[test]

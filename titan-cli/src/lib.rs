@@ -18,7 +18,6 @@ mod stdio;
 use std::panic;
 use std::process::ExitCode;
 
-use clap::Parser;
 use titan_lifecycle::agent;
 
 use commands::Cli;
@@ -36,7 +35,7 @@ pub fn main() -> ExitCode {
     }
     let result = panic::catch_unwind(|| match commands::is_version_requested() {
         true => commands::print_version(),
-        false => Cli::try_parse_from(host_options::join_slurm_options(background::user_args()))
+        false => commands::parser::parse(background::user_args())
             .map_err(|error| commands::print_clap_error(&error))
             .and_then(Cli::run),
     });

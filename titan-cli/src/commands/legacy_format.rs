@@ -7,7 +7,6 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use clap::Parser;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use titan::Error;
@@ -29,7 +28,7 @@ use titan_store::specification::{BatchHeader, BatchSpecification, LegacySpecific
 use crate::commands::batch::BatchArgs;
 use crate::commands::map::args::MapArgs;
 use crate::commands::map::{self, job, lists, sources};
-use crate::commands::{Cli, CliCommand, batch};
+use crate::commands::{CliCommand, batch, parser};
 use crate::exit::{self, CliError};
 use crate::options::CommonOptions;
 
@@ -106,7 +105,7 @@ impl LegacyBatchRecord {
     /// Parses the stored command line.
     fn parse_command(&self) -> Result<CliCommand, CliError> {
         let args = self.args.iter().cloned().map(OsString::from_vec);
-        let parse_result = Cli::try_parse_from(std::iter::once(OsString::from("titan")).chain(args));
+        let parse_result = parser::parse(std::iter::once(OsString::from("titan")).chain(args));
         let cli = parse_result.map_err(|error| CliError::new(exit::CANNOT_WRITE, error.to_string().trim_end()))?;
         cli.command.ok_or_else(unsupported_command)
     }

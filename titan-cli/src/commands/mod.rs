@@ -7,6 +7,7 @@
 //! - [`dry_run`]: the `--dry-run` output shared by commands that start a batch.
 //! - [`frontend`]: connects the batch lifecycle to the terminal.
 //! - [`legacy_format`]: loads batches created by Titan 0.1.0.
+//! - [`parser`]: parses a command line, suggests corrections and groups the commands in `--help`.
 //! - [`short_help`]: selects the options that `-h` shows.
 //! - `reference` (tests only): generates `docs/reference/cli.md`.
 
@@ -32,6 +33,7 @@ mod legacy_format;
 mod logs;
 mod man;
 pub(crate) mod map;
+pub(crate) mod parser;
 mod pause;
 #[cfg(test)]
 mod reference;
@@ -52,9 +54,12 @@ use crate::options::{CommonOptions, ManagerPlacement, ReportingOptions};
 use crate::stdio::{self, print};
 use crate::{background, srun_ranks};
 
+/// Width at which the help is wrapped on a wide terminal.
+const MAX_HELP_WIDTH: usize = 100;
+
 /// A distributed job scheduler for machines you can reach over SSH
 #[derive(Debug, Parser)]
-#[command(name = "titan", version, max_term_width = 100, mut_subcommands = short_help::shorten)]
+#[command(name = "titan", version, max_term_width = MAX_HELP_WIDTH, mut_subcommands = short_help::shorten)]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Option<CliCommand>,

@@ -3,7 +3,6 @@
 #[cfg(test)]
 mod tests;
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -42,7 +41,7 @@ pub(crate) struct HostOptions {
     )]
     pub(crate) sshloginfile: Vec<PathBuf>,
     /// Run on the local machine. One agent uses all cores; if you specify N, then N agents share the cores
-    #[arg(long, value_name = "N", num_args = 0..=1, value_parser = parse_local, global = true)]
+    #[arg(long, value_name = "N", num_args = 0..=1, value_parser = parse_local, require_equals = true, global = true)]
     #[expect(clippy::option_option, reason = "the flag is optional, and so is its value")]
     pub(crate) local: Option<Option<u32>>,
     /// Run on Slurm nodes, with srun options such as '-p batch -c 8 -t 1h -N 4' [default: the current allocation]
@@ -103,10 +102,7 @@ impl HostOptions {
 
 #[derive(Debug, thiserror::Error)]
 enum HostOptionError {
-    #[error(
-        "expected a number of agents: use --local=N; to omit the number, write 'titan run KERNEL --local' or 'titan map \
-         --local -- COMMAND'"
-    )]
+    #[error("expected a number of agents")]
     AgentsNotANumber,
     #[error("expected 1 to {MAX_LOCAL_AGENTS} agents")]
     AgentsOutOfRange,
@@ -117,8 +113,13 @@ enum HostOptionError {
     UnquotedSlurm(#[source] SrunError),
 }
 
+/// Returns `true` if an argument that follows `--local` is its value.
+pub(crate) fn is_agent_count(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
 fn parse_local(text: &str) -> Result<u32, HostOptionError> {
-    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
+    if !is_agent_count(text) {
         return Err(HostOptionError::AgentsNotANumber);
     }
     text.parse().ok().filter(|count| (1..=MAX_LOCAL_AGENTS).contains(count)).ok_or(HostOptionError::AgentsOutOfRange)
@@ -168,29 +169,12 @@ const SRUN_LONG_OPTIONS: [&str; 15] = [
 /// Like [`SRUN_LONG_OPTIONS`], but for short options.
 const SRUN_SHORT_OPTIONS: [&str; 6] = ["-A", "-G", "-c", "-p", "-t", "-w"];
 
-/// Rewrites `--slurm OPTIONS` as `--slurm=OPTIONS` if the next argument looks like srun options.
-///
-/// Any other argument after `--slurm` is left alone, because the flag's value is optional.
-pub(crate) fn join_slurm_options(args: impl Iterator<Item = OsString>) -> impl Iterator<Item = OsString> {
-    let mut args = args.peekable();
-    std::iter::from_fn(move || {
-        let arg = args.next()?;
-        let is_srun_options = |next: &OsString| {
-            let next = next.to_string_lossy();
-            let name = next.split('=').next().unwrap_or_default();
-            let is_short_option = SRUN_SHORT_OPTIONS.iter().any(|option| next.starts_with(option));
-            // In `--slurm --gpus 1`, the value is a separate argument, so the option is Titan's own.
-            next.starts_with('-')
-                && next != "--gpus"
-                && (next.trim().contains(char::is_whitespace) || SRUN_LONG_OPTIONS.contains(&name) || is_short_option)
-        };
-        match arg == "--slurm" {
-            true => args.next_if(is_srun_options).map_or(Some(arg), |options| {
-                let mut joined = OsString::from("--slurm=");
-                joined.push(options);
-                Some(joined)
-            }),
-            false => Some(arg),
-        }
-    })
+/// Returns `true` if an argument that follows `--slurm` is its value.
+pub(crate) fn is_srun_options(text: &str) -> bool {
+    let name = text.split('=').next().unwrap_or_default();
+    let is_short_option = SRUN_SHORT_OPTIONS.iter().any(|option| text.starts_with(option));
+    // In `--slurm --gpus 1`, the value is a separate argument, so the option is Titan's own.
+    text.starts_with('-')
+        && text != "--gpus"
+        && (text.trim().contains(char::is_whitespace) || SRUN_LONG_OPTIONS.contains(&name) || is_short_option)
 }

@@ -1,6 +1,5 @@
 //! Tests host selection for combinations of arguments and environment, using real files in a temporary directory.
 
-use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;
 
@@ -12,7 +11,7 @@ use titan_config::cluster::slots::{Jobs, Slots};
 use titan_manager::policy::PolicyKind;
 use titan_spec::hosts::{DEFAULT_HOST_SUMMARY, HostSelection, HostSelectionEnv};
 
-use super::{HostOptions, join_slurm_options, parse_local};
+use super::{HostOptions, parse_local};
 use crate::exit::CliError;
 
 /// A cluster file with keys (`agent` and `command`) that are allowed only in a trusted file.
@@ -251,7 +250,7 @@ fn invalid_selections_fail_with_hints() {
 #[test]
 fn local_flag_rejects_invalid_agent_counts() {
     assert_eq!(parse_local("4").unwrap(), 4);
-    insta::assert_snapshot!(parse_local("mandelbrot").expect_err("not a number"), @"expected a number of agents: use --local=N; to omit the number, write 'titan run KERNEL --local' or 'titan map --local -- COMMAND'");
+    insta::assert_snapshot!(parse_local("mandelbrot").expect_err("not a number"), @"expected a number of agents");
     for text in ["0", "1025", "99999999999"] {
         assert_eq!(parse_local(text).unwrap_err().to_string(), "expected 1 to 1024 agents");
     }
@@ -282,23 +281,5 @@ proptest! {
             names.dedup();
             prop_assert_eq!(names.len(), selection.cluster.hosts.len());
         }
-    }
-}
-
-#[test]
-fn slurm_flag_joins_only_srun_options() {
-    let join = |args: &[&str]| {
-        join_slurm_options(args.iter().map(OsString::from)).map(|arg| arg.into_string().unwrap()).collect::<Vec<_>>()
-    };
-    assert_eq!(join(&["map", "--slurm", "-p batch -N 4", "x"]), ["map", "--slurm=-p batch -N 4", "x"]);
-    assert_eq!(join(&["map", "--slurm", "--mem=9G", "x"]), ["map", "--slurm=--mem=9G", "x"]);
-    assert_eq!(join(&["map", "--slurm", "-c2", "x"]), ["map", "--slurm=-c2", "x"]);
-    for args in [
-        ["map", "--slurm", "-s", "a b"],
-        ["map", "--slurm=-N4", "-k", "x"],
-        ["map", "--slurm", "a b", "x"],
-        ["map", "--slurm", "--gpus", "1"],
-    ] {
-        assert_eq!(join(&args), args);
     }
 }
