@@ -249,7 +249,7 @@ fn processes_of_failed_setup_are_killed_while_batch_continues() {
 
 #[test]
 fn task_stdin_is_empty_by_default() {
-    assert_prints("echo x | $titan map cat - ::: /dev/null", "");
+    assert_prints("echo x | $titan map -q cat - ::: /dev/null", "");
     assert_prints("echo x > f; $titan map --stdin f -n0 cat ::: a", "x\n");
 }
 

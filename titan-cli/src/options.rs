@@ -41,6 +41,7 @@ impl CommonOptions {
         if !self.reporting.quiet {
             crate::host_options::warn_of_duplicates(&selection);
         }
+        self.reporting.warn(self.reporting.dash_path_warnings());
         self.new_batch_with_hosts(selection, name, kind, env.current_dir)
     }
 
@@ -214,6 +215,23 @@ pub(crate) struct ReportingOptions {
     /// Log the start and end of each task; use -vv to also log agent sessions
     #[arg(short, long, action = ArgAction::Count, global = true)]
     pub(crate) verbose: u8,
+}
+
+impl ReportingOptions {
+    /// Prints each warning, unless `--quiet` is set.
+    pub(crate) fn warn(&self, warnings: impl IntoIterator<Item = String>) {
+        for warning in warnings.into_iter().filter(|_| !self.quiet) {
+            crate::stdio::print_stderr(&format!("titan: warning: {warning}"));
+        }
+    }
+
+    /// Returns a warning for each path that is `-`, which means stdout in other options.
+    fn dash_path_warnings(&self) -> impl Iterator<Item = String> {
+        [("--report", &self.report), ("--metrics", &self.metrics)]
+            .into_iter()
+            .filter(|(_, path)| path.as_ref().is_some_and(|path| path == "-"))
+            .map(|(option, _)| format!("{option} -: this writes a file named '-', not to stdout"))
+    }
 }
 
 /// The name, mode and help text of each `--progress` value.

@@ -159,6 +159,9 @@ pub(crate) struct ValueOptions {
     /// Run the tasks in random order
     #[arg(long)]
     pub(crate) shuf: bool,
+    /// Allow values after ::: that are also options of Titan, such as --help
+    #[arg(long = "no-option-check")]
+    pub(crate) skip_option_check: bool,
 }
 
 impl ValueOptions {
@@ -294,7 +297,9 @@ pub(crate) struct PrintingOptions {
     /// Do not print the output of tasks
     #[arg(long)]
     pub(crate) no_output: bool,
-    /// Save each task's output and a summary table in a new directory
+    /// Save each task's output and a summary table in a new directory. Each task gets a directory named after its
+    /// number, zero-padded to the width of the task count, or to 7 digits if that is unknown, as with a pipe or
+    /// a single file of values
     #[arg(long, value_name = "DIR")]
     pub(crate) results: Option<PathBuf>,
     /// Save each task's stdout in a file in $TMPDIR, and print the file's path instead

@@ -10,7 +10,6 @@ use titan_config::text::printable;
 
 use super::args::MapArgs;
 use crate::exit::{self, CliError};
-use crate::stdio::print_stderr;
 
 /// Options that are accepted but have no effect. Titan always shows progress on a terminal, removes uploaded files and
 /// groups output, and it has no citation notice.
@@ -124,13 +123,11 @@ pub(super) fn check(args: &MapArgs) -> Result<(), CliError> {
     }
 }
 
-/// Warns of arguments that GNU parallel would interpret, but that Titan passes to the program unchanged.
-pub(super) fn warn_of_shell_syntax(command: &[OsString], args: &MapArgs) {
+/// Returns a warning if GNU parallel would interpret an argument that Titan passes to the program unchanged.
+pub(super) fn shell_syntax_warning(command: &[OsString]) -> Option<String> {
     let command_args: Vec<&[u8]> = command.iter().map(|arg| arg.as_bytes()).collect();
-    if let Some((arg, hint)) = find_uninterpreted_syntax(&command_args).filter(|_| !args.common.reporting.quiet) {
-        let arg = printable(&String::from_utf8_lossy(arg));
-        print_stderr(&format!("titan: warning: '{arg}' is passed to the program unchanged; {hint}"));
-    }
+    let (arg, hint) = find_uninterpreted_syntax(&command_args)?;
+    Some(format!("'{}' is passed to the program unchanged; {hint}", printable(&String::from_utf8_lossy(arg))))
 }
 
 /// Returns the first argument that looks like Perl or shell syntax, and a hint.

@@ -6,6 +6,7 @@
 //! - [`split`] divides a stream into chunks, for `--pipe` and `--pipepart`.
 //! - [`job`] builds the job from the command and its options.
 //! - [`checks`], [`undeclared_inputs`] and [`collisions`] reject mistakes before any task starts.
+//! - [`misplaced_options`], [`literal_syntax`] and [`unused_stdin`] report input that does not have its usual effect.
 //! - [`joblog_resume`] and [`unlogged_results`] skip finished tasks, for `--resume`.
 //! - [`gnu`] handles the GNU parallel options that Titan ignores or rejects.
 //! - [`dry_run`] prints the commands without running them.
@@ -18,10 +19,13 @@ mod gnu;
 pub(crate) mod job;
 mod joblog_resume;
 pub(crate) mod lists;
+mod literal_syntax;
+mod misplaced_options;
 pub(crate) mod sources;
 mod split;
 mod undeclared_inputs;
 mod unlogged_results;
+mod unused_stdin;
 
 use std::io::{self, IsTerminal};
 use std::os::unix::ffi::OsStrExt;
@@ -52,17 +56,22 @@ use unlogged_results::UnloggedResults;
 
 /// Runs `titan map`, and returns the exit code.
 pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
-    let mut batch = apply_options(args, args.common.new_batch("map", BatchKind::Command)?);
-    checks::check_options(args)?;
+    let reporting = &args.common.reporting;
     let value_options = &args.values;
     job::check_nonempty_options(value_options)?;
     let separator = value_options.arg_sep.clone().unwrap_or_else(|| ":::".into());
     let (command, inline_sources) =
         sources::split_command(&args.command_and_sources, &separator, value_options.arg_file_sep.as_deref());
+    if !value_options.skip_option_check {
+        reporting.warn(misplaced_options::check(&inline_sources)?);
+    }
+    let mut batch = apply_options(args, args.common.new_batch("map", BatchKind::Command)?);
+    checks::check_options(args)?;
     job::check_command(&command, !inline_sources.is_empty(), args, &batch)?;
-    gnu::warn_of_shell_syntax(&command, args);
+    reporting.warn(gnu::shell_syntax_warning(&command));
     let sources = collect_sources(args, inline_sources)?;
     let chunk_stdin = args.split.chunk_stdin(&sources)?;
+    reporting.warn(unused_stdin::find_warning(args, &command, &sources));
     let slot_count = batch.cluster.hosts.iter().map(|host| host.guessed_slots() as usize).sum();
     let (mut lists, saved_pipe) = lists::build(args, sources, slot_count)?;
     if let Some(saved_pipe) = saved_pipe.as_ref().filter(|_| args.printing.dry_run) {
@@ -83,6 +92,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
             .plus
             .then(|| PlusOptions { task_count: task_inputs.task_count.filter(|_| !value_options.is_packed()) }),
     };
+    reporting.warn(literal_syntax::find_warnings(args, &parser));
     if let Some(text) = &args.printing.tagstring {
         batch.output.mode = task_output_mode(args, Some(job::parse_tagstring(text, &parser)?));
     }
