@@ -175,7 +175,7 @@ fn batch_dir_option_overrides_storage_location() {
     process.wait_for_stderr("task 1 on localhost: done");
     process.send_signal(Signal::INT);
     let output = process.wait().assert_exit_code(130);
-    assert!(output.last_stderr_line().contains("titan resume --batch-dir mine "), "{}", output.last_stderr_line());
+    output.assert_stderr_contains(&format!("titan resume --batch-dir {} ", env.path("mine").display()));
     assert!(!env.batches_dir().exists());
     env.write("go", "");
     env.run_sh("$titan resume --batch-dir mine").assert_exit_code(0);

@@ -868,7 +868,7 @@ fn missing_output_dir_produces_working_hint() {
         let write_command = format!("echo new > {dir}/f");
         run_map(&env, options, &write_command, "1")
             .assert_exit_code(1)
-            .assert_stderr_contains(&format!("run 'mkdir -p {dir}' first"));
+            .assert_stderr_contains(&format!("first run: mkdir -p {dir};"));
         // Other missing paths must not trigger the hint.
         run_map(&env, options, "cat d/other/f || cat d/sub/../f || cat e/f", "1")
             .assert_exit_code(1)
@@ -1076,7 +1076,7 @@ fn jobs_outdated_by_predecessor_retry_are_reported() {
         output
             .assert_exit_code(0)
             .assert_stderr_contains("may be outdated: merge, report\n")
-            .assert_stderr_contains("'titan batch --only merge b.toml'");
+            .assert_stderr_contains("titan batch --cluster c.toml --only merge b.toml;");
         env.run_titan("batch --only merge b.toml").assert_exit_code(0).assert_stderr_excludes("outdated");
         assert_eq!(env.read_text("all"), "1\n2\n");
     }

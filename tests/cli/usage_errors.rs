@@ -99,7 +99,7 @@ fn unknown_kernel_error_lists_available_kernels() {
         assert_usage_error(&env, &output, &[message, "mandelbrot"]);
         assert!(suggestion.is_none_or(|suggestion| output.stderr.contains(suggestion)), "{}", output.stderr);
         assert!(!output.stderr.contains("\n\n\n"), "consecutive blank lines: {}", output.stderr);
-        let hint = if name == "ls" { "to run a command, use: titan map -- ls\n" } else { "titan run --help" };
+        let hint = if name == "ls" { "to run a command, use: titan map -- ls ::: VALUE" } else { "titan run --help" };
         assert!(output.stderr.contains(hint), "missing hint: {}", output.stderr);
         assert!(!output.stderr.contains("Usage: titan [COMMAND]"), "usage of the wrong command: {}", output.stderr);
     }

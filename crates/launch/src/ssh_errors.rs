@@ -201,7 +201,7 @@ pub(super) fn may_be_proxy_failure(log: &str) -> bool {
 
 /// Determines why an ssh login failed.
 ///
-/// - `destination` is the destination as the user would pass it to `ssh`.
+/// - `destination` holds the arguments with which the user would reach the host with `ssh`.
 /// - `log` contains ssh's own messages.
 /// - `stderr` contains all other output: the host's banner and the messages of a jump host or proxy command.
 pub(super) fn diagnose(destination: &str, log: &str, stderr: &str) -> LaunchError {

@@ -14,7 +14,7 @@ use titan_engine::tasks::inputs::{self, RequiredInputs};
 use titan_spec::batch::update::diff_services;
 use titan_spec::batch::{Batch, Job};
 use titan_store::BatchStore;
-use titan_store::end_marker::EndMarker;
+use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::request::{BatchRequest, ControlAction, MAX_REQUEST_BYTES, encoded_row_bytes};
 use tokio::time::timeout;
 
@@ -34,7 +34,7 @@ impl BatchHandle {
         let is_retry = matches!(action, ControlAction::Retry(_));
         self.with_client(operation, async |client| {
             match client.request(&action.into(), &RequiredInputs::default()).await? {
-                RequestDelivery::NoManager if is_retry => {
+                RequestDelivery::NoManager if is_retry && self.can_resume_failed_tasks() => {
                     let reason = if self.has_finished() { "it has finished" } else { "it is not running" };
                     Err(Error::usage(reason)
                         .with_hint(format!("run: {}", self.stored.resume_command(" --retry-failed"))))
@@ -141,6 +141,11 @@ impl BatchHandle {
 
     fn has_finished(&self) -> bool {
         EndMarker::read(&self.stored.path).is_some()
+    }
+
+    /// Returns `false` if the batch has completed or was cancelled, so that resuming it would run nothing.
+    fn can_resume_failed_tasks(&self) -> bool {
+        EndMarker::read(&self.stored.path).is_none_or(|end_marker| end_marker.state == BatchLifecycle::Failed)
     }
 
     /// Returns an error with a hint if no manager was running to commit the request.

@@ -18,8 +18,10 @@ pub struct BatchMonitor {
     /// Running totals of the tasks and hosts.
     pub tally: BatchTally,
     pub task_names: TaskNames,
-    /// The directory of the status file. `None` for an ephemeral batch, which other processes cannot find.
-    status_dir: Option<PathBuf>,
+    /// The directory in which the batch is stored.
+    pub batch_dir: PathBuf,
+    /// `false` for an ephemeral batch, which other processes cannot find, so that it needs no status file.
+    is_persistent: bool,
     metrics_file: Option<MetricsFile>,
     next_status_at: Instant,
 }
@@ -34,7 +36,8 @@ impl BatchMonitor {
         Self {
             tally: BatchTally::from_recovered(batch, prepared.host_names(), prepared.recovered()),
             task_names: TaskNames::new(prepared),
-            status_dir: is_persistent.then(|| prepared.directory().path().to_owned()),
+            batch_dir: prepared.directory().path().to_owned(),
+            is_persistent,
             metrics_file,
             next_status_at: Instant::now() + STATUS_INTERVAL,
         }
@@ -50,11 +53,13 @@ impl BatchMonitor {
     /// Returns the reason why the batch is blocked, if it is. Always returns `None` if no write was due.
     pub fn tick(&mut self, manager: &Manager) -> Option<String> {
         self.tally.apply_controls(manager.controls());
-        let status_dir = self.status_dir.as_ref().filter(|_| Instant::now() >= self.next_status_at)?;
+        if !self.is_persistent || Instant::now() < self.next_status_at {
+            return None;
+        }
         self.next_status_at = Instant::now() + STATUS_INTERVAL;
-        let status = batch_progress(&self.tally, manager, &self.task_names.naming);
+        let status = batch_progress(&self.tally, manager, &self.task_names.naming).with_completed_commands(&self.batch_dir);
         // If this fails, other processes read the previous status.
-        let _ = status.write(status_dir);
+        let _ = status.write(&self.batch_dir);
         self.metrics_file.iter_mut().for_each(|metrics| metrics.tick(&status));
         status.blocked_reason
     }

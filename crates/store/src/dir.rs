@@ -18,6 +18,7 @@ use titan_proto::id::{BatchId, TaskId};
 use titan_spec::batch::{Job, ValueLists};
 
 use super::end_marker::{BatchLifecycle, EndMarker};
+use super::hints::batch_command;
 use super::journal::{BatchJournal, JOURNAL_FAILED_MARKER, RecoveryScope};
 use super::lock::{ExclusiveLock, lock_batch};
 use super::progress::BatchProgress;
@@ -162,7 +163,8 @@ impl BatchDir {
             Ok(lock) => lock,
             Err(holder) => {
                 let message = format!("batch {id} is already being run by {holder}");
-                let hint = format!("monitor it with: titan status {id}; cancel it with: titan cancel {id}");
+                let [status, cancel] = ["status", "cancel"].map(|subcommand| batch_command(path, subcommand));
+                let hint = format!("monitor it with: {status}; cancel it with: {cancel}");
                 return Err(Error::usage(message).with_hint(hint));
             }
         };

@@ -14,6 +14,7 @@
 //! - [`shutdown`]: reasons to stop a batch early.
 //! - [`progress`]: a running batch's progress; [`end_marker`]: a finished batch's outcome; [`view`]: reads either.
 //! - [`history`]: the tasks and attempts of a batch, as users see them; [`naming`]: the ids of tasks.
+//! - [`hints`]: the command lines that messages suggest.
 //! - [`traffic`]: bytes exchanged with each host.
 //! - [`disk`]: syncs files that must survive a power failure; [`incremental_sync`]: files with incremental writeback.
 //! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
@@ -66,6 +67,7 @@ pub mod end_marker;
 #[cfg(test)]
 mod fuzz;
 pub mod hash;
+pub mod hints;
 pub mod history;
 pub mod incremental_sync;
 pub mod journal;
@@ -91,7 +93,6 @@ pub mod view;
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -101,7 +102,6 @@ use titan_config::Error;
 use titan_config::cluster::StateOptions;
 use titan_config::paths::error_with_path;
 use titan_config::suggest::closest_match;
-use titan_config::templates::shell;
 use titan_config::text::printable;
 use titan_proto::id::BatchId;
 use titan_spec::batch::BatchFileInfo;
@@ -242,6 +242,11 @@ impl BatchStore {
         BatchDir::open(&self.system, &batch.id, &batch.path, convert)
     }
 
+    /// Returns the command line that runs `subcommand` on this store, including `--batch-dir` if needed.
+    pub fn command(&self, subcommand: &str) -> String {
+        hints::store_command(&self.dir, subcommand)
+    }
+
     /// Returns all batches, newest first.
     pub fn list(&self) -> Vec<StoredBatch> {
         let mut batches: Vec<StoredBatch> =
@@ -283,10 +288,9 @@ impl BatchStore {
                     let name = batch.header.as_ref().map(|header| header.name.as_str());
                     [Some(batch.id.as_str()), name].into_iter().flatten()
                 });
-                let hint = match closest_match(query, names) {
-                    Some(suggestion) => format!("did you mean '{suggestion}'? to list all batches, run: titan batches"),
-                    None => "to list all batches, run: titan batches".to_owned(),
-                };
+                let suggestion = closest_match(query, names).map(|name| format!("did you mean '{name}'? "));
+                let hint =
+                    format!("{}to list all batches, run: {}", suggestion.unwrap_or_default(), self.command("batches"));
                 Err(Error::usage(format!("batch '{}' not found", printable(query))).with_hint(hint))
             }
         }
@@ -344,16 +348,7 @@ impl StoredBatch {
 
     /// Returns the command line that runs `subcommand` on this batch, including `--batch-dir` if needed.
     pub fn command(&self, subcommand: &str) -> String {
-        let dir = self.path.parent().unwrap_or(&self.path);
-        let is_default = BatchStore::locate(None).is_ok_and(|store| store.dir == dir);
-        let batch_dir_option = match is_default {
-            true => String::new(),
-            false => {
-                let dir = shell::join_quoted(&[dir.as_os_str().as_bytes().to_vec()]);
-                format!(" --batch-dir {}", String::from_utf8_lossy(&dir))
-            }
-        };
-        format!("titan {subcommand}{batch_dir_option} {}", self.id)
+        hints::batch_command(&self.path, subcommand)
     }
 
     /// Describes the batch file (the input of `titan batch`) that the batch was created from, if any. `convert`

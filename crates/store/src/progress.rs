@@ -12,6 +12,7 @@ use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::end_marker::EndMarker;
+use super::hints::complete_commands;
 use super::history::failures::{FailureGroup, FailureGroups};
 
 const PROGRESS_FILE: &str = "live.json";
@@ -187,6 +188,15 @@ impl BatchProgress {
         let [min, max] =
             self.eta_seconds?.map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
         Some(if min == max { format!("about {min} left") } else { format!("{min} to {max} left") })
+    }
+
+    /// Completes the commands that the manager suggests, for the user whose copy of the batch is in `batch_dir`.
+    #[must_use]
+    pub fn with_completed_commands(mut self, batch_dir: &Path) -> Self {
+        for reason in self.wait_reasons.iter_mut().chain(&mut self.blocked_reason) {
+            *reason = complete_commands(batch_dir, reason);
+        }
+        self
     }
 
     /// Atomically replaces the progress file in the batch directory.

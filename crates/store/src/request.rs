@@ -5,14 +5,19 @@
 //! transport needs to change.
 
 use std::hash::{BuildHasher, RandomState};
+use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
 use titan_config::cluster::Host;
+use titan_config::templates::shell::quote_for_message;
+use titan_config::text::printable;
 use titan_config::values::combine::ValueRow;
 use titan_manager::RequestId;
 use titan_spec::batch::update::ServiceUpdate;
 use tokio::sync::{mpsc, oneshot};
+
+use crate::hints::complete_commands;
 
 /// Capacity of the driver's request queue.
 const MAX_QUEUED_REQUESTS: usize = 16;
@@ -112,11 +117,17 @@ impl Refusal {
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
     }
-}
 
-impl From<Refusal> for Error {
-    fn from(Refusal { message, hint }: Refusal) -> Self {
-        Self { remedy: hint, ..Self::usage(message) }
+    /// Rejects a request to add a host that the batch already has.
+    pub fn duplicate_host(name: &str) -> Self {
+        let host_arg = quote_for_message(name.as_bytes());
+        Self::new(format!("{} is already a host of the batch", printable(name)))
+            .with_hint(format!("if it is drained or down, run: titan host undrain BATCH {host_arg}"))
+    }
+
+    /// Converts the refusal to an error for the user whose copy of the batch is in `batch_dir`.
+    pub fn into_error(self, batch_dir: &Path) -> Error {
+        Error { remedy: self.hint.map(|hint| complete_commands(batch_dir, &hint)), ..Error::usage(self.message) }
     }
 }
 

@@ -81,7 +81,8 @@ pub type LegacyConverter<'c> = &'c dyn Fn(&LegacySpecification<'_>) -> Result<Ba
 /// A [`LegacyConverter`] that always fails, for callers that cannot convert legacy batches.
 pub fn reject_legacy(legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
     let message = format!("the batch was started by an older version of Titan ({})", legacy.header.version);
-    Err(Error::local(message).with_hint("resume it from the command line: titan resume"))
+    let hint = format!("resume it from the command line: {}", crate::hints::batch_command(legacy.batch_dir, "resume"));
+    Err(Error::local(message).with_hint(hint))
 }
 
 impl BatchSpecification {

@@ -12,6 +12,7 @@ use titan_proto::message::AttemptOutcome;
 
 use super::attempt::CommandAttempt;
 use super::environment::TaskEnvironment;
+use super::interpreter::shell_quote;
 use super::path_search::ProgramLookupError;
 use super::shell;
 
@@ -163,8 +164,11 @@ fn lookup_error_to_outcome(
             format!("{name}: command not found on {host_name} (PATH={})", search_path.display())
         }
         ProgramLookupError::NotExecutable(file) => {
+            let quoted_file = shell_quote(&file.to_string_lossy());
             let file = file.display();
-            format!("cannot start {name} on {host_name}: {file} is not executable: permission denied (chmod +x {file})")
+            format!(
+                "cannot start {name} on {host_name}: {file} is not executable: permission denied (chmod +x {quoted_file})"
+            )
         }
     })
 }

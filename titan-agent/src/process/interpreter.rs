@@ -82,7 +82,7 @@ fn diagnose_missing_file(file_kind: &str, file: &Path, hint: &str) -> Option<Exe
 }
 
 /// Quotes a file name, if necessary, so that it can be pasted into a shell.
-fn shell_quote(name: &str) -> String {
+pub(super) fn shell_quote(name: &str) -> String {
     let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_./-+,:@%".contains(&byte));
     if is_plain { name.to_owned() } else { format!("'{}'", name.replace('\'', "'\\''")) }
 }

@@ -11,7 +11,7 @@ use titan_platform::spawn::{ProgramSpec, SpawnError, SpawnedProcess};
 use titan_proto::message::AttemptOutcome;
 
 use super::attempt::CommandAttempt;
-use super::interpreter::{ExecDiagnosis, ProgramInterpreter, may_be_script};
+use super::interpreter::{ExecDiagnosis, ProgramInterpreter, may_be_script, shell_quote};
 use super::path_search::is_executable;
 use super::shell;
 use crate::capacity;
@@ -101,7 +101,7 @@ fn classify_exec_error(
             AttemptOutcome::failed("the argument list is too long for the operating system")
         }
         io::ErrorKind::PermissionDenied if !is_executable(&file) => {
-            AttemptOutcome::failed(format!("{os_reason} (chmod +x {name})"))
+            AttemptOutcome::failed(format!("{os_reason} (chmod +x {})", shell_quote(name)))
         }
         io::ErrorKind::PermissionDenied => AttemptOutcome::failed(os_reason),
         _ if is_format_error && may_be_script(&file) => {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use titan_collections::SortedSet;
-use titan_config::templates::shell;
+use titan_config::templates::shell::quote_path_for_message;
 use titan_config::text::printable;
 use titan_engine::tasks::command;
 use titan_engine::tasks::spec::workdir;
@@ -101,9 +101,9 @@ fn path_hint(batch: &Batch, job: &Job, example: &FailureExample) -> Option<Strin
         output_parent_dirs.find(|path| batch.root.join(path).is_dir() && !task_dir_paths.contains(path.as_bytes()))?;
     Some(format!(
         "the directory '{}' exists on this machine, but not in the task directory: if the task writes to it, \
-         run 'mkdir -p {}' first, and start a new batch",
+         make the task first run: mkdir -p {}; then start a new batch",
         printable(directory),
-        shell_quote(directory)
+        quote_path_for_message(Path::new(directory))
     ))
 }
 
@@ -124,12 +124,8 @@ fn with_parent_dirs<'p>(paths: impl Iterator<Item = &'p [u8]>) -> SortedSet<&'p 
     paths.flat_map(|path| parent_dirs(path).chain([path])).collect()
 }
 
-fn shell_quote(path: &str) -> String {
-    printable(&String::from_utf8_lossy(&shell::join_quoted(&[path.into()])))
-}
-
 fn not_uploaded_hint(batch: &Batch, job: &Job, path: &str) -> String {
-    let quoted_path = shell_quote(path);
+    let quoted_path = quote_path_for_message(Path::new(path));
     let advice = match (&batch.kind, &job.sync) {
         (BatchKind::File(_), None) => "add it to 'inputs', or set sync = true to send the whole directory".to_owned(),
         (BatchKind::File(_), Some(_)) => "add it to 'shared_inputs'".to_owned(),

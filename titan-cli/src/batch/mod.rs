@@ -11,7 +11,6 @@ mod missing_file_hint;
 use std::io;
 
 use titan_config::Error;
-use titan_config::templates::shell;
 use titan_config::text::printable;
 use titan_engine::driver::{BatchObserver, RunReport};
 use titan_engine::outcome::BatchOutcome;
@@ -26,7 +25,6 @@ use titan_manager::TaskCounts;
 use titan_manager::journal::RecoveredState;
 use titan_proto::id::BatchId;
 use titan_spec::batch::{Batch, BatchKind};
-use titan_spec::paths::path_to_bytes;
 use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::BatchDir;
@@ -42,17 +40,17 @@ use final_report::FinalReport;
 ///
 /// Depending on the options and on the batch's state, this may instead detach the batch to its hosts, or download the
 /// results of a batch that is already detached.
-pub(crate) fn run(mut open_batch: OpenBatch, storage: &StorageOptions) -> Result<u8, LifecycleError> {
+pub(crate) fn run(mut open_batch: OpenBatch, _storage: &StorageOptions) -> Result<u8, LifecycleError> {
     let path = open_batch.directory.path().to_owned();
     background::save_exit_code(&path, None);
-    block_on(run_with_presenter(&mut open_batch, storage))
+    block_on(run_with_presenter(&mut open_batch))
         .inspect_err(|error| background::save_exit_code(&path, Some(error.exit_code())))
 }
 
-async fn run_with_presenter(open_batch: &mut OpenBatch, storage: &StorageOptions) -> Result<u8, LifecycleError> {
+async fn run_with_presenter(open_batch: &mut OpenBatch) -> Result<u8, LifecycleError> {
     let shutdown = SignalListener::install()?.into_shutdown_receiver();
     let run = open_batch.prepare()?;
-    let mut presenter = TerminalPresenter::new(&run, storage);
+    let mut presenter = TerminalPresenter::new(&run);
     let TerminalPresenter { batch, mode, stored_batch, .. } = presenter;
     let result = match background::handover_placement() {
         Some(placement) => run.detach(placement, &presenter, shutdown).await.map(|detach_record| {
@@ -91,7 +89,6 @@ struct TerminalPresenter<'a> {
     batch: &'a Batch,
     directory: &'a BatchDir,
     stored_batch: &'a StoredBatch,
-    storage: &'a StorageOptions,
     mode: &'a RunMode,
     progress: ProgressDisplay,
     /// Whether this run retries the tasks that failed in an earlier run.
@@ -103,7 +100,7 @@ struct TerminalPresenter<'a> {
 }
 
 impl<'a> TerminalPresenter<'a> {
-    fn new(run: &BatchRun<'a>, storage: &'a StorageOptions) -> Self {
+    fn new(run: &BatchRun<'a>) -> Self {
         let BatchRun { handle, mode, prepared, retry_failed, .. } = run;
         let batch = prepared.batch();
         let directory = prepared.directory();
@@ -123,7 +120,6 @@ impl<'a> TerminalPresenter<'a> {
             batch,
             directory,
             stored_batch: &handle.stored,
-            storage,
             mode,
             progress,
             retry_failed: *retry_failed,
@@ -134,12 +130,9 @@ impl<'a> TerminalPresenter<'a> {
         }
     }
 
-    /// Formats a `titan` command line for this batch, including `--batch-dir` as the user passed it.
+    /// Formats a `titan` command line for this batch.
     fn format_command(&self, subcommand: &str) -> String {
-        let quoted_dir =
-            self.storage.batch_dir.as_ref().map(|path| shell::join_quoted(&[path_to_bytes(path).to_vec()]));
-        let batch_dir_option = quoted_dir.map(|path| format!(" --batch-dir {}", String::from_utf8_lossy(&path)));
-        format!("titan {subcommand}{} {}", batch_dir_option.unwrap_or_default(), self.stored_batch.id)
+        self.stored_batch.command(subcommand)
     }
 }
 

@@ -12,7 +12,7 @@ use titan_config::values::header::TableHeader;
 use titan_spec::batch::{Batch, Job, JobValues, ListSource, ListSourceKind, ValueLists};
 use titan_store::request::{MAX_REQUEST_BYTES, encoded_row_bytes};
 use titan_store::saved_pipe::SavedPipe;
-use titan_store::values;
+use titan_store::{StoredBatch, values};
 
 use super::control::TargetBatchArgs;
 use super::map::{lists, sources};
@@ -57,7 +57,7 @@ pub(super) fn run(args: &AddArgs) -> Result<u8, CliError> {
         ..error
     };
     let existing_lists = value_lists_of_map(&batch).map_err(add_error_context)?;
-    let sources = parse_sources(args, existing_lists).map_err(add_error_context)?;
+    let sources = parse_sources(args, &handle.stored, existing_lists).map_err(add_error_context)?;
     let (lists, pipe) = lists::open_pipes(ValueLists { sources, ..existing_lists.clone() }, MAX_ADDED_BYTES as u64)?;
     let rows = read_rows(&lists, pipe.as_ref()).map_err(add_error_context)?;
     if rows.is_empty() {
@@ -79,7 +79,7 @@ fn value_lists_of_map(batch: &Batch) -> Result<&ValueLists, Error> {
 }
 
 /// Returns the value sources given on the command line. Fails if the map has a different number of sources.
-fn parse_sources(args: &AddArgs, existing_lists: &ValueLists) -> Result<Vec<ListSource>, Error> {
+fn parse_sources(args: &AddArgs, batch: &StoredBatch, existing_lists: &ValueLists) -> Result<Vec<ListSource>, Error> {
     let unlinked_source = |kind| ListSource { kind, is_linked: false };
     let (positional_values, sources_after_separators) = sources::split_command(&args.values, OsStr::new(":::"), None);
     let mut new_sources: Vec<ListSource> =
@@ -100,7 +100,8 @@ fn parse_sources(args: &AddArgs, existing_lists: &ValueLists) -> Result<Vec<List
     if new_sources.len() != expected_count {
         let expected_phrase = pluralize(expected_count as u64, "input source");
         let actual_count = new_sources.len();
-        let hint = format!("pass the values of each source: titan add BATCH{}", " ::: VALUE…".repeat(expected_count));
+        let hint =
+            format!("pass the values of each source: {}{}", batch.command("add"), " ::: VALUE…".repeat(expected_count));
         return Err(Error::usage(format!("the map has {expected_phrase}, not {actual_count}")).with_hint(hint));
     }
     // Linked sources are zipped instead of combined in every way. Keep the links that the map's sources have.

@@ -90,7 +90,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
         // Default to the detached batch that was started or resumed most recently.
         None => {
             store.list().into_iter().filter(background::is_detached).max_by_key(last_locked_at).ok_or_else(|| {
-                let hint = "start one with 'titan map --detach', or list all batches with 'titan batches'";
+                let hint = format!("start one with --detach, or list all batches with: {}", store.command("batches"));
                 CliError::with_hint(exit::USAGE, "no detached batch found", hint)
             })?
         }
@@ -102,7 +102,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
     if !background::is_detached(&batch) {
         let message = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
         let hint = format!(
-            "follow its progress with '{}', or show task output with '{} TASK'",
+            "follow its progress with: {}; show a task's output with: {} TASK",
             batch.command("status -f"),
             batch.command("logs")
         );
@@ -111,9 +111,10 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
     // This marker file exists if some output was printed directly to a terminal instead of being saved.
     if batch.path.join(DIRECT_DELIVERY_MARKER).exists() {
         stdio::print_stderr(&format!(
-            "titan: part of batch {0} ran without --detach, so the output of that part is not shown; view that output \
-             with: titan logs {0} TASK",
-            batch.id
+            "titan: part of batch {} ran without --detach, so the output of that part is not shown; view that output \
+             with: {} TASK",
+            batch.id,
+            batch.command("logs")
         ));
     }
     if titan_launch::prompt::is_enabled() && io::stderr().is_terminal() && DetachRecord::read(&batch.path).is_some() {

@@ -49,8 +49,9 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, CliError> {
         } else {
             "uncomment the hosts that you want to use"
         };
+        let check_command = check_command();
         crate::stdio::print_stderr(&format!(
-            "titan: {hint}, then run 'titan hosts'; until {CLUSTER_FILE} lists a host, pass --local (or remove the file) to \
+            "titan: {hint}, then run: {check_command}; until {CLUSTER_FILE} lists a host, pass --local (or remove the file) to \
              run a batch in this directory"
         ));
         return Ok(exit::SUCCESS);
@@ -62,6 +63,14 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, CliError> {
         ));
     }
     Ok(exit_code)
+}
+
+/// Returns the command line that checks the hosts in [`CLUSTER_FILE`], over which `TITAN_CLUSTER` takes precedence.
+fn check_command() -> String {
+    match std::env::var_os("TITAN_CLUSTER").is_some_and(|path| !path.is_empty()) {
+        true => format!("titan hosts --cluster {CLUSTER_FILE}"),
+        false => "titan hosts".to_owned(),
+    }
 }
 
 /// Expands comma-separated lists and ranges such as `node[01-16]`, and checks that each host is a valid destination.
@@ -101,15 +110,17 @@ fn render_cluster_file(hosts: &[String], line_prefix: &str) -> String {
 }
 
 fn create_cluster_file(text: &str) -> Result<(), CliError> {
-    let mut file = OpenOptions::new().write(true).create_new(true).open(CLUSTER_FILE).map_err(|error| match error.kind() {
-        std::io::ErrorKind::AlreadyExists => {
-            let hint = format!(
-                "run 'titan hosts' to check its hosts, edit the file, or rename the file: mv {CLUSTER_FILE} {CLUSTER_FILE}.old"
-            );
-            CliError::with_hint(exit::USAGE, format!("./{CLUSTER_FILE} already exists"), hint)
-        }
-        _ => CliError::new(exit::CANNOT_WRITE, format!("cannot write ./{CLUSTER_FILE}: {error}")),
-    })?;
+    let mut file =
+        OpenOptions::new().write(true).create_new(true).open(CLUSTER_FILE).map_err(|error| match error.kind() {
+            std::io::ErrorKind::AlreadyExists => {
+                let hint = format!(
+                    "check its hosts with: {}; edit the file, or rename the file: mv {CLUSTER_FILE} {CLUSTER_FILE}.old",
+                    check_command()
+                );
+                CliError::with_hint(exit::USAGE, format!("./{CLUSTER_FILE} already exists"), hint)
+            }
+            _ => CliError::new(exit::CANNOT_WRITE, format!("cannot write ./{CLUSTER_FILE}: {error}")),
+        })?;
     file.write_all(text.as_bytes())
         .map_err(|error| CliError::new(exit::CANNOT_WRITE, format!("cannot write ./{CLUSTER_FILE}: {error}")))
 }

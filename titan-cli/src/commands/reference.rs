@@ -1,4 +1,5 @@
-//! Generates `docs/reference/cli.md` from the clap definitions, and checks that the committed page is current.
+//! Generates `docs/reference/cli.md` from the clap definitions, and checks that the committed page is current and
+//! that its examples are valid.
 //!
 //! To update the page: `INSTA_UPDATE=always cargo test -p titan-cli --lib commands::reference`.
 
@@ -6,7 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use clap::builder::PossibleValue;
-use clap::{Arg, Command, CommandFactory};
+use clap::{Arg, Command, CommandFactory, Parser};
 
 use super::Cli;
 
@@ -253,4 +254,49 @@ fn page_lists_shared_options_once_and_omits_hidden_ones() {
 #[test]
 fn only_pipes_are_escaped_inside_code_spans() {
     assert_eq!(escape(r"a|b <c> *.log \n `<N|M> *`"), r"a\|b \<c> \*.log \\n `<N\|M> *`");
+}
+
+/// Splits the shell command at the start of `text` into its arguments. The command ends at an operator, a comment or
+/// the two spaces that precede a description.
+fn example_args(text: &str) -> Vec<String> {
+    let mut args = vec![String::new()];
+    let mut is_quoted = false;
+    for c in text.chars() {
+        let arg = args.last_mut().unwrap();
+        match c {
+            '\'' => is_quoted = !is_quoted,
+            _ if is_quoted => arg.push(c),
+            ' ' if !arg.is_empty() => args.push(String::new()),
+            ' ' | '|' | '>' | ')' | '#' => break,
+            _ => arg.push(c),
+        }
+    }
+    args.retain(|arg| !arg.is_empty());
+    args
+}
+
+#[test]
+fn examples_in_help_are_valid_command_lines() {
+    let mut commands = vec![Cli::command()];
+    let mut example_count = 0;
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands().cloned());
+        let texts = command.get_after_help().into_iter().chain(command.get_after_long_help());
+        let text: String = texts.map(|text| format!("{text}\n")).collect();
+        // Join continued lines. Examples are indented, unlike the text that mentions a command.
+        let text = text.split("\\\n").map(str::trim_start).collect::<String>();
+        for line in text.lines().filter(|line| line.starts_with(' ')) {
+            let starts_command = |offset: usize| {
+                let before = line[..offset].trim_end();
+                before.is_empty() || before.ends_with(['|', '('])
+            };
+            for (offset, _) in line.match_indices("titan ").filter(|(offset, _)| starts_command(*offset)) {
+                let error = Cli::try_parse_from(example_args(&line[offset..])).err();
+                // Clap also reports `--help` as an error, which it prints on stdout.
+                assert!(error.as_ref().is_none_or(|error| !error.use_stderr()), "{line}\n{}", error.unwrap());
+                example_count += 1;
+            }
+        }
+    }
+    assert!(example_count > 80, "found only {example_count} examples");
 }

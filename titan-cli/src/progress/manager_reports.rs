@@ -3,8 +3,10 @@
 use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::units::human_duration;
 use titan_manager::{ControlCommand, HostId, ManagerReport};
+use titan_store::hints::{batch_command, complete_commands};
 
 use super::{DedupKey, MAX_DISPLAYED_ATTEMPT_LIMIT, MAX_REASON_CHARS, MAX_REPORTED_FAILURES, ProgressDisplay};
+use crate::background;
 
 /// Describes a control command that the user has issued, such as a pause or a drain.
 pub(crate) fn describe_control(command: &ControlCommand, host_name: impl Fn(HostId) -> String) -> String {
@@ -32,6 +34,7 @@ impl ProgressDisplay {
 
     fn format_host_report(&mut self, report: &ManagerReport) -> Option<String> {
         let host_name = |host: &HostId| printable(self.monitor.tally.host_name(*host));
+        let batch_dir = &self.monitor.batch_dir;
         match report {
             ManagerReport::Control(control) => {
                 Some(describe_control(control, |host| self.monitor.tally.host_name(host).to_owned()))
@@ -55,18 +58,27 @@ impl ProgressDisplay {
             ManagerReport::Quarantined { host, consecutive_faults, reason, duration } => Some(format!(
                 "{}: {consecutive_faults} consecutive host failures (last: {}); quarantined for {}",
                 host_name(host),
-                truncate_chars(&printable(reason), MAX_REASON_CHARS),
+                complete_commands(batch_dir, &truncate_chars(&printable(reason), MAX_REASON_CHARS)),
                 human_duration(*duration)
             )),
             ManagerReport::QuarantineLifted { host, is_early } => {
                 let suffix = if *is_early { " early: no other host can run the pending tasks" } else { "" };
                 Some(format!("{}: quarantine lifted{suffix}", host_name(host)))
             }
-            ManagerReport::NoHostsUp { timeout } => Some(format!(
-                "no host is available; waiting up to {} (--wait-for-hosts); you can also stop now \
-                 and run 'titan resume' later",
-                human_duration(*timeout)
-            )),
+            ManagerReport::NoHostsUp { timeout } => {
+                // The user sees a background process through `titan attach`, where Ctrl-C does not stop the batch.
+                let hint = match background::is_background_process() {
+                    true => String::new(),
+                    false => format!(
+                        "; you can also stop now, and resume later with: {}",
+                        batch_command(batch_dir, "resume")
+                    ),
+                };
+                Some(format!(
+                    "no host is available; waiting up to {} (--wait-for-hosts){hint}",
+                    human_duration(*timeout)
+                ))
+            }
             ManagerReport::Unhealthy { host, since_last_contact, requeued_count: 0 } => {
                 Some(format!("{}: no heartbeat for {}", host_name(host), human_duration(*since_last_contact)))
             }

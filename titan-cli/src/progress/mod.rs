@@ -35,6 +35,7 @@ use titan_lifecycle::BatchMonitor;
 use titan_manager::{HostId, Manager, ManagerReport, TaskCounts, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
+use titan_store::hints::complete_commands;
 use titan_store::shutdown::ShutdownReason;
 
 use crate::background;
@@ -345,7 +346,7 @@ impl BatchObserver for ProgressDisplay {
 
     fn on_refresh(&mut self, manager: &Manager) {
         let blocked_reason = self.monitor.tick(manager);
-        let tally = &self.monitor.tally;
+        let BatchMonitor { tally, batch_dir, .. } = &self.monitor;
         self.renderer.tick(|| {
             let counts = manager.counts();
             let wait_reasons: Vec<String> = describe_gpu_wait(tally, manager)
@@ -353,8 +354,8 @@ impl BatchObserver for ProgressDisplay {
                 .chain(manager.wait_reasons())
                 .chain(describe_idle_hosts(tally, manager))
                 .collect();
-            let wait_reasons =
-                wait_reasons.iter().take(MAX_WAIT_REASONS).map(|reason| format!("; {}", printable(reason)));
+            let format_reason = |reason: &String| format!("; {}", complete_commands(batch_dir, &printable(reason)));
+            let wait_reasons = wait_reasons.iter().take(MAX_WAIT_REASONS).map(format_reason);
             let status_line = format_status_line(tally, &counts) + &wait_reasons.collect::<String>();
             ProgressSnapshot { status_line, counts, hosts: tally.hosts.clone() }
         });

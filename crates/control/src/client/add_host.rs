@@ -6,7 +6,7 @@ use titan_config::text::printable;
 use titan_engine::tasks::inputs::RequiredInputs;
 use titan_proto::codec;
 use titan_store::detached::{DaemonProtocol, DetachRecord};
-use titan_store::request::ControlAction;
+use titan_store::request::{ControlAction, Refusal};
 
 use super::daemons::DaemonHandle;
 use super::raft_group::RaftGroup;
@@ -50,8 +50,7 @@ impl BatchClient {
             async { group.membership().await.map_err(|error| replica_group_error(detach_record, &error)) };
         let mut membership = ResponseWaiter::new(self).run(fetch_membership).await?;
         if membership.id_for_host(&host.name).is_some() {
-            let error = Error::usage(format!("{host_name} is already a host of the batch"));
-            return Err(error.with_hint("if it is drained or down, use 'titan host undrain'"));
+            return Err(Refusal::duplicate_host(&host.name).into_error(&self.batch.path));
         }
         let host_error = |error: CallError| Error::hosts(format!("{host_name}: {}", Error::from(error)));
         let connector = DaemonConnector::new(&self.transport, vec![host.clone()], &detach_record.ssh)?;

@@ -120,8 +120,7 @@ impl DaemonSet {
             }
         }
         if handles.is_empty() {
-            let error = Error::hosts("no usable workers: no host can run the detached batch");
-            return Err(error.with_hint("for details, run 'titan hosts' with the same host options"));
+            return Err(Error::hosts("no usable workers: no host can run the detached batch"));
         }
         let connectivity = ConnectivityMatrix {
             hosts: handles.iter().map(|handle| handle.host.name.clone()).collect(),

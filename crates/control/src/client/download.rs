@@ -151,6 +151,7 @@ impl BatchClient {
                 FollowEvent::Notification(notification) => Some(DownloadEvent::Notification(notification)),
                 FollowEvent::UpToDate => Some(DownloadEvent::Notification(Notification::DownloadCaughtUp)),
                 FollowEvent::Status(progress) => {
+                    let progress = progress.with_completed_commands(&self.batch.path);
                     DetachRecord::cache_progress(&self.batch.path, &progress);
                     progress.blocked_reason.map(|reason| DownloadEvent::Notification(Notification::Blocked { reason }))
                 }

@@ -26,6 +26,7 @@ use titan_spec::batch::JobValues;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, OpenedBatch, SNAPSHOT_DIR};
 use titan_store::end_marker::EndMarker;
+use titan_store::hints::{batch_command, check_hosts_command};
 use titan_store::progress::BatchProgress;
 use titan_store::request::BatchRequest;
 use titan_store::saved_pipe::STDIN_FILE;
@@ -206,7 +207,7 @@ impl BatchClient {
             return Ok(());
         }
         let message = format!("cannot detach batch {}: its tasks on this machine may still be running", self.batch.id);
-        let hint = format!("run '{}' first, then detach the batch", self.batch.command("resume --detach"));
+        let hint = format!("first run: {}; then detach the batch", self.batch.command("resume --detach"));
         Err(Error::usage(message).with_hint(hint))
     }
 
@@ -217,7 +218,12 @@ impl BatchClient {
         placement: &ReplicaPlacement,
         report: ReportFn<'_>,
     ) -> Result<PreparedHandover, Error> {
-        let daemons = DaemonSet::start(&self.transport, &specification.batch.cluster, report).await?;
+        let add_hint = |error: Error| match check_hosts_command(&specification.batch) {
+            Some(command) if error.remedy.is_none() => error.with_hint(format!("for details, run: {command}")),
+            _ => error,
+        };
+        let daemons =
+            DaemonSet::start(&self.transport, &specification.batch.cluster, report).await.map_err(add_hint)?;
         // Record the daemons as *leftovers* (daemons that need cleanup) before uploading anything, so that their files
         // can still be removed if this client is killed or a host reboots.
         daemons.detach_record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.host_names());
@@ -245,7 +251,9 @@ impl BatchClient {
         let response = self.request_handover_step(request).await;
         match response.map_err(|error| Error { problem: format_error(&error.problem), ..error })? {
             Some(Ok(())) => Ok(()),
-            Some(Err(rejection)) => Err(Error { problem: format_error(&rejection.message), ..rejection.into() }),
+            Some(Err(rejection)) => {
+                Err(Error { problem: format_error(&rejection.message), ..rejection.into_error(&self.batch.path) })
+            }
             None => {
                 self.ensure_unfinished()?;
                 Err(Error::usage(format_error("the process that ran it has exited")).with_hint("run the command again"))
@@ -303,7 +311,7 @@ impl PreparedHandover {
         // The handover can no longer be undone, so only report a failure here. The daemons tolerate it like any later
         // host failure.
         if let Err(error) = self.daemons.activate().await {
-            report(&format!("{}; check the batch with 'titan status'", error.problem));
+            report(&format!("{}; check the batch with: {}", error.problem, batch_command(&self.batch_dir, "status")));
         }
         Ok(detach_record)
     }

@@ -106,6 +106,7 @@ impl BatchClient {
             LaunchDeadline::after(MIN_STATUS_TIMEOUT.max(detach_record.ssh.start_timeout)).run(replicas.status()).await;
         match status.unwrap_or(Err(ReplicaGroupError::NoResponse)) {
             Ok(progress) => {
+                let progress = progress.with_completed_commands(&self.batch.path);
                 DetachRecord::cache_progress(&self.batch.path, &progress);
                 Ok(BatchView::from_remote(&detach_record, progress))
             }

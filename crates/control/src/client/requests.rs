@@ -35,7 +35,8 @@ impl BatchClient {
     pub async fn request(&self, request: &BatchRequest, inputs: &RequiredInputs) -> Result<RequestDelivery, Error> {
         let waiter = ResponseWaiter::new(self);
         match waiter.run(self.send_to_owner(request, inputs, &waiter)).await? {
-            Some(response) => Ok(response.map(|()| RequestDelivery::Committed)?),
+            Some(Ok(())) => Ok(RequestDelivery::Committed),
+            Some(Err(refusal)) => Err(refusal.into_error(&self.batch.path)),
             None => Ok(RequestDelivery::NoManager),
         }
     }

@@ -2,7 +2,6 @@
 
 use titan_config::Error;
 use titan_config::cluster::Host;
-use titan_config::text::printable;
 use titan_config::values::combine::ValueRow;
 use titan_manager::journal::{AddedHost, JournalEntry};
 use titan_manager::{HostId, ManagerEvent, RequestId, TaskCounts};
@@ -92,8 +91,7 @@ impl BatchDriver<'_> {
             .iter()
             .any(|supervisor| supervisor.host == host_id && !supervisor.abort_handle.is_finished());
         if has_running_supervisor || self.pending_supervisors.iter().any(|supervisor| supervisor.id == host_id) {
-            let rejection = Refusal::new(format!("{} is already a host of the batch", printable(&host.name)));
-            return Err(rejection.with_hint("if it is drained or down, use 'titan host undrain'"));
+            return Err(Refusal::duplicate_host(&host.name));
         }
         let supervisor = create_supervisor(host_id, host)?;
         tracing::info!(host = host.name, "adding a host");

@@ -2,6 +2,7 @@
 
 use titan_collections::SortedSet;
 use titan_config::suggest::closest_match;
+use titan_config::templates::shell::quote_for_message;
 use titan_config::text::printable;
 use titan_manager::control::MAX_CONTROL_TASKS;
 use titan_manager::journal::TimelineEvent;
@@ -75,7 +76,7 @@ impl BatchDriver<'_> {
         // A running batch cannot reopen a kernel's output or restart a service that has stopped.
         if manager.jobs().any(|job| job.service.is_some() || !matches!(job.work, JobPayload::Command(_))) {
             let rejection = Refusal::new("the batch has kernels or services, so tasks cannot be retried while it runs");
-            return Err(rejection.with_hint("when it has finished, run 'titan resume --retry-failed'"));
+            return Err(rejection.with_hint("when it has finished, run: titan resume --retry-failed BATCH"));
         }
         let tasks = if names.is_empty() { manager.failed_tasks().collect() } else { self.find_tasks(names)? };
         if tasks.is_empty() {
@@ -88,7 +89,7 @@ impl BatchDriver<'_> {
         );
         result.map_err(|rejection| match manager.lifecycle(tasks[0]) {
             TaskLifecycle::Cancelled if rejection.hint.is_none() => rejection
-                .with_hint("to run cancelled tasks, use 'titan resume --retry-failed' when the batch has finished"),
+                .with_hint("cancelled tasks can run when the batch has finished: titan resume --retry-failed BATCH"),
             _ => rejection,
         })
     }
@@ -166,10 +167,12 @@ impl BatchDriver<'_> {
         let mut healthy_workers = self.core.manager.workers().filter(|worker| worker.health == WorkerHealth::Healthy);
         match healthy_workers.find(|worker| hosts.contains(&worker.host) && is_connected(worker.host)) {
             Some(worker) => {
-                let name = printable(&self.core.host_names[worker.host.0 as usize]);
-                let hint =
-                    "use 'titan host drain', or try again when 'titan status' shows it as unhealthy or disconnected";
-                Err(Refusal::new(format!("{name} is still connected")).with_hint(hint))
+                let name = &self.core.host_names[worker.host.0 as usize];
+                let hint = format!(
+                    "try again when it is unhealthy or disconnected, or drain it with: titan host drain BATCH {}",
+                    quote_for_message(name.as_bytes())
+                );
+                Err(Refusal::new(format!("{} is still connected", printable(name))).with_hint(hint))
             }
             None => Ok(hosts),
         }

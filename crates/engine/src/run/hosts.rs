@@ -225,8 +225,9 @@ fn check_can_add_host(batch: &Batch, payloads: &[JobPayload], host: &Host) -> Re
     } else {
         return Ok(());
     };
-    Err(Error::usage(message)
-        .with_hint("interrupt the batch, and run 'titan resume' with the hosts that it should use"))
+    let hint = "unless the batch is detached to its hosts, interrupt it, then resume it with all the hosts that it should \
+                use (--hosts, --cluster): titan resume BATCH HOST_OPTIONS";
+    Err(Error::usage(message).with_hint(hint))
 }
 
 /// Returns `dir`, or `None` if it is the current directory.

@@ -13,6 +13,7 @@ use rustix::fs::{Access, OFlags};
 use rustix::io::Errno;
 use titan_collections::SortedMap;
 use titan_config::paths::{error_with_path, parent_dir, resolve_path, sibling_temp_path};
+use titan_config::templates::shell::quote_path_for_message;
 use titan_manager::journal::{OutputCaveat, OutputNoteKind};
 use titan_platform::sync::lock;
 use titan_project::commit::{ChangeSet, OutputDeclaration, StagedFile, follow_symlink};
@@ -279,7 +280,7 @@ pub enum TargetError {
     IsDirectory(PathBuf),
     #[error("{0} is not a directory")]
     NotDirectory(PathBuf),
-    #[error("directory {0} does not exist; create it with: mkdir -p {0}")]
+    #[error("directory {0} does not exist; create it with: mkdir -p {quoted}", quoted = quote_path_for_message(.0))]
     MissingDirectory(PathBuf),
     #[error("directory {path} is not writable: {source}")]
     NotWritable { path: PathBuf, source: Errno },

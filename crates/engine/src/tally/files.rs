@@ -7,17 +7,16 @@ use serde_json::{Value, json};
 use titan_agent::files::archive;
 use titan_collections::SortedSet;
 use titan_config::Error;
-use titan_config::templates::shell;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
 use titan_project::files::{OutputConflict, OutputReport, SharedVersionIndex};
 use titan_spec::batch::job::task_order;
 use titan_spec::batch::{Batch, BatchKind};
-use titan_spec::paths::{path_from_bytes, path_to_bytes};
+use titan_spec::paths::path_from_bytes;
 use titan_store::dir::{BatchDir, REPLACED_DIR, UNDELIVERED_DIR};
 use titan_store::naming::TaskNaming;
 use titan_store::retained_files::{RetainedFileIndex, RetainedFileTotals};
-use titan_store::view;
+use titan_store::{hints, view};
 
 use super::outdated::outdated_jobs;
 
@@ -234,16 +233,15 @@ impl FileSummary {
 
 /// Returns a warning about the jobs that ran before one of their dependencies was retried, if there are any.
 fn outdated_warning(directory: &Path, batch: &Batch) -> Option<String> {
-    let BatchKind::File(file) = &batch.kind else { return None };
+    let BatchKind::File(_) = &batch.kind else { return None };
     let jobs = outdated_jobs(directory, batch).ok()?;
     let job_names: Vec<Vec<u8>> = jobs.iter().map(|job| batch.jobs[job.0 as usize].name.clone().into_bytes()).collect();
-    let args = shell::join_quoted(&[job_names.first()?.clone(), path_to_bytes(&file.display_path).to_vec()]);
-    let other_jobs_note = if job_names.len() > 1 { ", and then likewise for the other jobs" } else { "" };
+    let command = hints::rerun_command(directory, batch, &batch.jobs[jobs.first()?.0 as usize].name)?;
+    let other_jobs_note = if job_names.len() > 1 { "; then do the same for the other jobs" } else { "" };
     Some(format!(
         "these jobs ran before a task that they wait for was retried, so their results may be outdated: {}\n  \
-         hint: run 'titan batch --only {}'{other_jobs_note}",
-        format_path_list(&job_names),
-        printable(&String::from_utf8_lossy(&args))
+         hint: rerun with: {command}{other_jobs_note}",
+        format_path_list(&job_names)
     ))
 }
 

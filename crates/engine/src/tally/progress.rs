@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use titan_collections::SortedMap;
+use titan_config::templates::shell::quote_for_message;
 use titan_config::text::pluralize;
 use titan_config::units::human_duration;
 use titan_manager::{ControlState, HostId, LeaseWait, Manager, ReplicaView, TaskLifecycle};
@@ -45,10 +46,12 @@ fn replica_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming) 
 /// wait. The lease is the time for which an agent keeps running without contact with the manager.
 fn describe_lease_wait(tally: &BatchTally, LeaseWait { hosts, task_count, remaining_time }: &LeaseWait) -> String {
     let host_names: Vec<&str> = hosts.iter().map(|host| tally.host_name(*host)).collect();
+    // Only the user knows which of several hosts are dead.
+    let dead_host = if let [name] = host_names[..] { quote_for_message(name.as_bytes()) } else { "HOST".to_owned() };
     format!(
         "{} may still be running on {}: waiting until the host responds or its lease expires in {} (to rerun such tasks \
-         at once, start the batch with --idempotent; to wait less, lower --lease; if the host is dead, run \
-         'titan host down')",
+         at once, start the batch with --idempotent; to wait less, lower --lease); if the host is dead, run: \
+         titan host down BATCH {dead_host}",
         pluralize(*task_count, "task"),
         host_names.join(", "),
         human_duration(Duration::from_secs(remaining_time.as_secs().max(1)))
@@ -75,20 +78,26 @@ pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<String>
     let quarantined_hosts = manager.workers().filter(|worker| worker.is_quarantined).map(|worker| worker.host);
     let ControlState { drained_hosts, dead_hosts, .. } = manager.controls();
     let hosts_by_reason = [
-        (drained_hosts.difference(dead_hosts).copied().collect(), "drained (undo with 'titan host undrain')"),
-        (dead_hosts.iter().copied().collect(), "declared dead (undo with 'titan host undrain')"),
-        (manager.throttled_hosts(), "overloaded or low on memory (--load, --memfree)"),
-        (quarantined_hosts.collect(), "quarantined (--quarantine)"),
+        (drained_hosts.difference(dead_hosts).copied().collect(), "drained", true),
+        (dead_hosts.iter().copied().collect(), "declared dead", true),
+        (manager.throttled_hosts(), "overloaded or low on memory (--load, --memfree)", false),
+        (quarantined_hosts.collect(), "quarantined (--quarantine)", false),
     ];
-    let describe_hosts = |(hosts, reason): &(Vec<HostId>, &str)| {
+    let describe_hosts = |(hosts, reason, can_undrain): &(Vec<HostId>, &str, bool)| {
         let names: Vec<&str> = hosts.iter().take(MAX_LISTED_HOSTS).map(|host| tally.host_name(*host)).collect();
         let ellipsis = if hosts.len() > names.len() { ", …" } else { "" };
-        (!hosts.is_empty()).then(|| format!("no tasks start on {}{ellipsis}: {reason}", names.join(", ")))
+        let host_args: Vec<String> = names.iter().map(|name| quote_for_message(name.as_bytes())).collect();
+        let hint = match can_undrain {
+            true => format!("; undo with: titan host undrain BATCH {}", host_args.join(" ")),
+            false => String::new(),
+        };
+        (!hosts.is_empty()).then(|| format!("no tasks start on {}{ellipsis}: {reason}{hint}", names.join(", ")))
     };
     hosts_by_reason.iter().filter_map(describe_hosts).collect()
 }
 
-/// Returns a snapshot of the batch's current progress.
+/// Returns a snapshot of the batch's current progress. The commands that it suggests have a placeholder for the batch:
+/// see [`BatchProgress::with_completed_commands`].
 pub fn batch_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming) -> BatchProgress {
     // The released JSON of a running batch separates a job's name from the number with a space.
     let task_label = |task| naming.id(task).to_string().replace(':', " ");

@@ -65,8 +65,11 @@ impl SshLogin {
                 return error;
             }
         }
-        self.record_if_refused(ssh_errors::diagnose(&self.destination.to_cli_string(), &log, stderr), &self.config)
-            .await
+        self.record_if_refused(
+            ssh_errors::diagnose(&self.destination.hint_arguments(&self.options), &log, stderr),
+            &self.config,
+        )
+        .await
     }
 
     /// If `error` is a refused login, refines its hint and records it in the login history. `config` must belong to the
@@ -105,7 +108,7 @@ impl SshLogin {
             let options = SshOptions { jump_hosts: preceding_jump_hosts, ..options.clone() };
             let config = jump_host.user_config(&options).await.ok()?;
             if let Some((log, stderr)) = self.probe_login("ControlMaster=no", jump_host, &config, &options).await {
-                let error = ssh_errors::diagnose(&jump_host.to_cli_string(), &log, &stderr);
+                let error = ssh_errors::diagnose(&jump_host.hint_arguments(&options), &log, &stderr);
                 let reason = format!("jump host {}: {}", **jump_host, error.reason);
                 return Some(self.record_if_refused(LaunchError { reason, ..error }, &config).await);
             }
@@ -120,7 +123,7 @@ impl SshLogin {
             self.probe_login("ControlPath=none", &self.destination, &self.config, &self.options).await?;
         Some(
             self.record_if_refused(
-                ssh_errors::diagnose(&self.destination.to_cli_string(), &log, &stderr),
+                ssh_errors::diagnose(&self.destination.hint_arguments(&self.options), &log, &stderr),
                 &self.config,
             )
             .await,

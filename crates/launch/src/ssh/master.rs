@@ -72,7 +72,7 @@ impl SshMaster {
         master
             .configure_command(&mut command, INTERACTIVE_IDLE_TIMEOUT_OPTION)
             .args(destination.interactive_arguments(config, options));
-        let destination_args = destination.to_cli_string();
+        let destination_args = destination.hint_arguments(options);
         let rejection_error =
             |reason: String, hint: String| Err(LaunchError::new(reason, Some(hint), LaunchErrorKind::Rejected));
         let Ok(login_result) =

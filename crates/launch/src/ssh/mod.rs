@@ -28,7 +28,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Instant;
 
-use titan_config::cluster::{Control, Host};
+use titan_config::cluster::{Control, Host, SshOptions};
 
 use crate::bootstrap::{self, AgentSettings};
 use crate::prompt::TerminalLock;
@@ -69,7 +69,7 @@ impl SshLauncher {
             return plain::open_shell(destination, config, context).await;
         }
         if let Some(master) = history.authenticated_master().await {
-            return self.open_channel(master, &config, Instant::now()).await;
+            return self.open_channel(master, &config, options, Instant::now()).await;
         }
         // If an earlier command had to fall back to the user's ControlMaster, and that master is still open, use it
         // without repeating the refused login.
@@ -89,7 +89,7 @@ impl SshLauncher {
                 match result {
                     Ok(master) => {
                         history.record_success();
-                        return self.open_channel(Arc::new(master), &config, started_at).await;
+                        return self.open_channel(Arc::new(master), &config, options, started_at).await;
                     }
                     // A refused login has been recorded in the history. Any other error is final.
                     Err(error) => history.recent_refusal().await.ok_or(error)?,
@@ -101,7 +101,7 @@ impl SshLauncher {
             return plain::open_shell_via_control_master(destination, config, context).await;
         }
         let master = self.log_in_interactively(&history, refusal, &config, context).await?;
-        self.open_channel(master, &config, Instant::now()).await
+        self.open_channel(master, &config, options, Instant::now()).await
     }
 
     /// Prompts the user to log in at the terminal after a non-interactive login was refused.
@@ -148,13 +148,14 @@ impl SshLauncher {
         &self,
         master: Arc<SshMaster>,
         config: &SshUserConfig,
+        options: &SshOptions,
         started_at: Instant,
     ) -> Result<HostShell, LaunchError> {
         let session = Arc::new(openssh::Session::resume_mux(master.socket().into(), None));
         let mut command = session.arc_raw_command(SHELL_COMMAND);
         command.stdin(openssh::Stdio::piped()).stdout(openssh::Stdio::piped()).stderr(openssh::Stdio::piped());
         let to_launch_error = |error: openssh::Error| {
-            ssh_errors::diagnose(&self.destination.to_cli_string(), &format_error_chain(&error), "")
+            ssh_errors::diagnose(&self.destination.hint_arguments(options), &format_error_chain(&error), "")
         };
         let mut remote_shell = command.spawn().await.map_err(to_launch_error)?;
         let streams = remote_shell.stdin().take().zip(remote_shell.stdout().take()).zip(remote_shell.stderr().take());

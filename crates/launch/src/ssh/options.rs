@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use titan_config::cluster::{Host, Reach, SshOptions, destination};
+use titan_config::templates::shell::{quote_for_message, quote_path_for_message};
 
 use super::master;
 use crate::locale::{is_locale_var, unicode_env_vars};
@@ -65,6 +66,20 @@ impl SshDestination {
         let user = self.user.as_ref().map(|user| format!("{user}@")).unwrap_or_default();
         let port = self.port.map(|port| format!("-p {port} ")).unwrap_or_default();
         format!("{port}{user}{}", self.host)
+    }
+
+    /// Formats the arguments with which a suggested `ssh` or `ssh-copy-id` command reaches this destination in the same
+    /// way as Titan.
+    pub(crate) fn hint_arguments(&self, options: &SshOptions) -> String {
+        let quote = |word: &str| quote_for_message(word.as_bytes());
+        let config_file = options.config_file.as_ref().map(|file| format!("-F {} ", quote_path_for_message(file)));
+        let keyfile = options.keyfile.as_ref().map(|file| format!("-i {} ", quote_path_for_message(file)));
+        // `ssh-copy-id` has no `-J`.
+        let jump_hosts =
+            (!options.jump_hosts.is_empty()).then(|| format!("-o ProxyJump={} ", quote(&options.jump_hosts.join(","))));
+        let port = self.port.or(options.port).map(|port| format!("-p {port} "));
+        let user = self.user.as_ref().or(options.user.as_ref()).map(|user| format!("{}@", quote(user)));
+        [config_file, keyfile, jump_hosts, port, user, Some(quote(&self.host))].into_iter().flatten().collect()
     }
 
     /// Returns the arguments for a non-interactive login. The destination comes last.
@@ -144,7 +159,11 @@ impl SshDestination {
         command.args(["-G", "-N"]).args(self.common_arguments(options)).stdin(Stdio::null()).kill_on_drop(true);
         let output = command.output().await.map_err(|error| LaunchError::spawn_failed(SSH, &error))?;
         if !output.status.success() {
-            return Err(ssh_errors::diagnose(&self.to_cli_string(), &String::from_utf8_lossy(&output.stderr), ""));
+            return Err(ssh_errors::diagnose(
+                &self.hint_arguments(options),
+                &String::from_utf8_lossy(&output.stderr),
+                "",
+            ));
         }
         Ok(SshUserConfig::parse(&String::from_utf8_lossy(&output.stdout)))
     }
@@ -311,6 +330,21 @@ mod tests {
         assert_eq!(forwarded_names("sendenv LANG\nsendenv LC_*\n"), "");
         assert_eq!(forwarded_names("sendenv GIT_*\nsendenv ED?TOR\n"), "EDITOR GIT_ GIT_AUTHOR");
         assert_eq!(forwarded_names("sendenv *\nsendenv BASH_*\n"), "");
+    }
+
+    #[test]
+    fn hint_arguments_include_ssh_settings_of_cluster_file() {
+        let destination = SshDestination(destination::Destination::parse("gamma").unwrap());
+        assert_eq!(destination.hint_arguments(&SshOptions::default()), "gamma");
+        let options = SshOptions {
+            user: Some("ann".to_owned()),
+            port: Some(2222),
+            keyfile: Some("my key".into()),
+            config_file: Some("config".into()),
+            jump_hosts: vec!["a".to_owned(), "b".to_owned()],
+            ..SshOptions::default()
+        };
+        assert_eq!(destination.hint_arguments(&options), "-F config -i 'my key' -o ProxyJump=a,b -p 2222 ann@gamma");
     }
 
     #[test]

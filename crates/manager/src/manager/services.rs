@@ -22,7 +22,7 @@ pub(super) const OUTPUTS_LOST_REASON: &str =
     "the service was killed or lost its host before its outputs were downloaded";
 /// Failure reason for a replica of a stateful service that exited after tasks had used it.
 pub(super) const DATA_LOST_REASON: &str =
-    "the service lost the data that tasks had stored in it; rerun those tasks with 'titan resume --retry-failed'";
+    "the service lost the data that tasks had stored in it; resuming with --retry-failed reruns those tasks";
 
 impl Manager {
     /// Returns true if all services that a job depends on are up, and none of them is moving off a draining host.

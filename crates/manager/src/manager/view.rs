@@ -263,7 +263,7 @@ impl Manager {
     /// Returns why no queued task can start on any healthy worker, even if slots are free.
     pub fn blocked_reason(&self) -> Option<String> {
         if self.controls.is_paused && !self.is_stopping() {
-            return Some("the batch is paused (continue it with 'titan unpause')".to_owned());
+            return Some("the batch is paused; continue it with: titan unpause BATCH".to_owned());
         }
         let healthy_workers = || self.workers.values().filter(|worker| worker.is_healthy());
         let usable_workers = || healthy_workers().filter(|worker| !self.is_draining(worker.host));

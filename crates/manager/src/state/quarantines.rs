@@ -113,7 +113,7 @@ impl QuarantineTracker {
             let quarantined_until = remaining_quarantine.map(|remaining| saved_at.min(now) + remaining);
             self.faults.insert(host, HostFaults { consecutive_faults, quarantine_count, quarantined_until });
             if let Some(quarantined_until) = quarantined_until {
-                let reason = "see 'titan logs'".to_owned();
+                let reason = "under an earlier manager; see: titan logs BATCH".to_owned();
                 effects.push(ManagerEffect::Report(ManagerReport::Quarantined {
                     host,
                     consecutive_faults,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use titan_config::as_text;
 use titan_config::cluster::slots::Jobs;
+use titan_config::templates::shell::{quote_for_message, quote_path_for_message};
 
 /// The host selection options that a batch was started with.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,6 +35,30 @@ pub struct StoredHostRequest {
     /// The value of `--kubernetes`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<String>,
+}
+
+impl StoredHostRequest {
+    /// Formats the options for a suggested command that runs in the batch's working directory. Each option starts with
+    /// a space.
+    pub fn format_options(&self) -> String {
+        let quote = |value: &str| quote_for_message(value.as_bytes());
+        // `TITAN_CLUSTER` may have been set for one command only.
+        let is_named = matches!(self.origin, Some(ClusterFileOrigin::Argument | ClusterFileOrigin::Environment));
+        let named_file = self.cluster_file.as_ref().filter(|_| is_named);
+        let cluster = named_file.map(|path| format!(" --cluster {}", quote_path_for_message(path)));
+        let hosts = self.host_lists.iter().map(|list| format!(" --hosts {}", quote(list)));
+        let local = self.local_agent_count.map(|count| match count {
+            0 => " --local".to_owned(),
+            count => format!(" --local={count}"),
+        });
+        let slurm = self.slurm.as_deref().map(|options| match options {
+            "" => " --slurm".to_owned(),
+            options => format!(" --slurm={}", quote(options)),
+        });
+        let kubernetes = self.kubernetes.as_ref().map(|settings| format!(" --kubernetes {}", quote(settings)));
+        let jobs = self.jobs.map(|jobs| format!(" --jobs={jobs}"));
+        cluster.into_iter().chain(hosts).chain(local).chain(slurm).chain(kubernetes).chain(jobs).collect()
+    }
 }
 
 /// How a cluster file was found.

@@ -3,6 +3,7 @@
 //! - [`batches`]: helpers to kill, interrupt and resume batches.
 //! - [`contract`]: validates JSON output against `docs/reference/json.md`.
 //! - [`fake_agent`]: hosts that run a script instead of an agent.
+//! - [`hints`]: finds and runs the commands that messages suggest.
 //! - [`images`]: reads rendered images and computes the expected ones.
 //! - [`other_user`]: an environment owned by another user.
 //! - [`process`]: spawns processes and checks their output.
@@ -12,6 +13,7 @@
 pub mod batches;
 pub mod contract;
 pub mod fake_agent;
+pub mod hints;
 pub mod images;
 pub mod other_user;
 pub mod process;

@@ -7,6 +7,7 @@ use clap::error::ErrorKind;
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Subcommand};
 use kernels::{KERNELS, Kernel, OptionSpec, OutputKind};
 use titan_config::suggest::closest_match;
+use titan_config::templates::shell::quote_for_message;
 use titan_config::text::shorten;
 use titan_config::toml_file::anchor::Anchor;
 use titan_spec::batch::job::{KernelRun, OutputTarget};
@@ -120,7 +121,8 @@ impl KernelChoice {
         let truncated_name = shorten(name);
         if titan_launch::child::program_exists(name) {
             let message = format!(
-                "titan run only runs built-in kernels ({kernel_list}); to run a command, use: titan map -- {truncated_name}"
+                "titan run only runs built-in kernels ({kernel_list}); to run a command, use: titan map -- {} ::: VALUE…",
+                quote_for_message(name.as_bytes())
             );
             return Err(CliError::new(exit::USAGE, message));
         }

@@ -118,8 +118,9 @@ fn describe_status(status: &Value) -> Option<String> {
     (!parts.is_empty()).then(|| parts.join(": "))
 }
 
-/// Interprets the status of a pod. Its first container is the worker, which runs the tasks.
-pub(super) fn job_state(pod: &Value) -> SchedulerJobState {
+/// Interprets the status of a pod. Its first container is the worker, which runs the tasks. `kubectl` is the
+/// start of the commands that hints suggest.
+pub(super) fn job_state(pod: &Value, kubectl: &str) -> SchedulerJobState {
     let name = str_or_empty(&pod["metadata"]["name"]);
     let status = &pod["status"];
     let container = &pod["spec"]["containers"][0];
@@ -163,7 +164,7 @@ pub(super) fn job_state(pod: &Value) -> SchedulerJobState {
     let is_slow = age(&pod["metadata"]["creationTimestamp"]) > SLOW_START_THRESHOLD;
     let slow_start_reason = describe_status(&worker_state["waiting"])
         .filter(|_| is_slow)
-        .map(|reason| format!("{reason}; see 'kubectl describe pod {name}'"));
+        .map(|reason| format!("{reason}; see: {kubectl} describe pod {name}"));
     SchedulerJobState::Pending(
         unscheduled_reason.or(slow_start_reason).map(|reason| format!("the pod is pending ({reason})")),
     )
@@ -283,7 +284,10 @@ mod tests {
             let status =
                 json!({ "conditions": [eviction], "containerStatuses": [{ "name": "w", "state": worker_state }] });
             let metadata = json!({ "name": "p", "deletionTimestamp": "2026-01-01T00:00:00Z" });
-            job_state(&json!({ "metadata": metadata, "spec": { "containers": [{ "name": "w" }] }, "status": status }))
+            job_state(
+                &json!({ "metadata": metadata, "spec": { "containers": [{ "name": "w" }] }, "status": status }),
+                "kubectl",
+            )
         };
         assert!(matches!(state_of_deleted_pod(json!({ "running": {} })), SchedulerJobState::Stopping(_)));
         let ended = state_of_deleted_pod(json!({ "terminated": { "reason": "Error" } }));

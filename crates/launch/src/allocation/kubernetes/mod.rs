@@ -12,6 +12,7 @@ use std::path::Path;
 use serde_json::Value;
 use titan_config::cluster::Host;
 use titan_config::cluster::kubernetes::Pod;
+use titan_config::templates::shell::quote_for_message;
 use titan_store::hash::sha256_hex;
 use titan_store::lock;
 use tokio::sync::OnceCell;
@@ -61,12 +62,17 @@ impl KubernetesScheduler {
         Self { host_name: host.name.clone(), pod_config, template: OnceCell::new() }
     }
 
+    /// Returns `kubectl` with the options that select the context and the namespace, quoted for a shell.
+    fn kubectl(&self, namespace: Option<&str>) -> String {
+        let option = |name: &str, value: Option<&str>| {
+            value.map(|value| format!(" --{name}={}", quote_for_message(value.as_bytes()))).unwrap_or_default()
+        };
+        format!("kubectl{}{}", option("context", self.pod_config.context.as_deref()), option("namespace", namespace))
+    }
+
     /// Returns a script that runs `kubectl`. Arguments may be appended to it.
     fn kubectl_script(&self, namespace: Option<&str>, arguments: &[&str]) -> String {
-        let context = self.pod_config.context.iter().map(|context| format!("--context={context}"));
-        let namespace = namespace.map(|namespace| format!("--namespace={namespace}"));
-        let arguments = context.chain(namespace).chain(arguments.iter().map(|argument| (*argument).to_owned()));
-        format!("exec kubectl {}", shell_join(arguments))
+        format!("exec {} {}", self.kubectl(namespace), shell_join(arguments))
     }
 
     /// Runs `kubectl` and parses its JSON output.
@@ -83,7 +89,7 @@ impl KubernetesScheduler {
         let script = self.kubectl_script(namespace, &[arguments, &[REQUEST_TIMEOUT_ARG, "--output=json"]].concat());
         let output = SubmitHost::Local.run(launch_context, script, input).await?;
         let object = serde_json::from_str(&output.stdout).ok().filter(|_| output.is_success);
-        object.ok_or_else(|| parse_kubectl_error(&output.stderr))
+        object.ok_or_else(|| parse_kubectl_error(&output.stderr, &self.kubectl(namespace)))
     }
 
     /// Returns the pod template, if one is configured. The template is usually YAML, so the first call converts it to
@@ -145,7 +151,7 @@ impl KubernetesScheduler {
         SchedulerJob {
             // The ID is passed to a shell unquoted, so drop any unsafe characters.
             id: name.chars().filter(|c| c.is_ascii_alphanumeric() || "-.".contains(*c)).collect(),
-            state: manifest::job_state(pod),
+            state: manifest::job_state(pod, &self.kubectl(namespace)),
             cancel_command: Some(self.kubectl_script(namespace, &delete_args)),
             connect_commands: vec![self.exec_script(pod, &connector_script(PLACEHOLDER_KEY))],
         }
@@ -240,7 +246,7 @@ pub async fn list_or_delete_orphaned_pods(
     let Some(scheduler) = host.pod().map(|pod| KubernetesScheduler::new(host, pod)) else { return Ok(Vec::new()) };
     let is_orphaned = |pod: &&Value| {
         let metadata = &pod["metadata"];
-        let has_stopped = matches!(manifest::job_state(pod), SchedulerJobState::Ended(_));
+        let has_stopped = matches!(scheduler.job_from_pod(pod).state, SchedulerJobState::Ended(_));
         let batch_dir = metadata["annotations"][BATCH_DIR_ANNOTATION].as_str();
         let is_batch_running = batch_dir.is_some_and(|dir| lock::batch_holder(Path::new(dir)).is_some());
         !is_batch_running && (has_stopped || metadata["labels"][OWNER_LABEL] == owner_label_value())
@@ -255,7 +261,10 @@ pub async fn list_or_delete_orphaned_pods(
     if let Some(delete_command) = jobs.first().and_then(|job| job.cancel_command.as_ref()).filter(|_| delete) {
         let output = SubmitHost::Local.run(launch_context, format!("{delete_command} {}", names.join(" ")), "").await?;
         if !output.is_success {
-            return Err(parse_kubectl_error(&output.stderr));
+            return Err(parse_kubectl_error(
+                &output.stderr,
+                &scheduler.kubectl(scheduler.namespace(launch_context).await?),
+            ));
         }
     }
     Ok(names)
@@ -281,8 +290,9 @@ fn invalid_template(path: &Path, message: &str) -> LaunchError {
     LaunchError::new(reason, None, LaunchErrorKind::Permanent)
 }
 
-/// Converts the stderr of a failed `kubectl` command into an error that quotes its message.
-fn parse_kubectl_error(stderr: &str) -> LaunchError {
+/// Converts the stderr of a failed `kubectl` command into an error that quotes its message. `kubectl` is the start of
+/// the commands that hints suggest.
+fn parse_kubectl_error(stderr: &str, kubectl: &str) -> LaunchError {
     // kubectl's log lines start with a severity letter and a four-digit date, such as `E1226`.
     let is_log_line = |line: &str| line.get(1..5).is_some_and(|date| date.bytes().all(|byte| byte.is_ascii_digit()));
     let lines = stderr.lines().filter(|line| !line.is_empty() && !is_log_line(line) && !line.starts_with("Warning:"));
@@ -294,8 +304,9 @@ fn parse_kubectl_error(stderr: &str) -> LaunchError {
         "give each container of the template this securityContext: {}",
         manifest::restricted_security_context()
     );
+    let connection_hint = format!("check the connection with: {kubectl} get pods");
     let (hint, kind) = if UNAVAILABLE_PATTERNS.iter().any(|pattern| message.contains(pattern)) {
-        (Some("check that 'kubectl get pods' works"), LaunchErrorKind::Unreachable)
+        (Some(connection_hint.as_str()), LaunchErrorKind::Unreachable)
     } else if message.contains("(Unauthorized)") || message.contains("must be logged in") {
         (Some("renew the credentials in your kubeconfig"), LaunchErrorKind::Rejected)
     } else if message.contains(POD_SECURITY_VIOLATION_PATTERN) && message.contains("securityContext") {
@@ -342,7 +353,9 @@ mod tests {
     fn unreachable_api_server_is_retryable() {
         let error = parse_kubectl_error(
             "E1226 10:00:00.1 7 memcache.go:265] noise\nThe connection to the server a:1 was refused\n",
+            "kubectl --context=lab",
         );
+        assert!(error.hint.unwrap().ends_with(": kubectl --context=lab get pods"));
         assert_eq!(error.reason, "kubectl: The connection to the server a:1 was refused");
         assert_eq!(error.kind, LaunchErrorKind::Unreachable);
     }

@@ -1,0 +1,123 @@
+//! Builds the `titan` command lines that messages suggest, so that they work as printed.
+//!
+//! A message puts such a command after a colon, and ends it with a semicolon or with the line. The command is not
+//! enclosed in quotes, because its arguments may be quoted.
+//!
+//! The manager may run on a host, where the user's `--batch-dir` is unknown. It therefore writes the word `BATCH` in
+//! place of the batch, as in `titan host undrain BATCH render2`, and the user's process fills in the batch with
+//! [`complete_commands`].
+
+use std::path::Path;
+
+use titan_config::paths::parent_dir;
+use titan_config::templates::shell::{quote_for_message, quote_path_for_message};
+use titan_spec::batch::{Batch, BatchKind};
+
+use crate::BatchStore;
+
+/// Stands for the batch in the commands that the manager suggests.
+const BATCH_PLACEHOLDER: &str = "BATCH";
+
+/// Returns the command line that runs `subcommand` on the store in `store_dir`.
+pub fn store_command(store_dir: &Path, subcommand: &str) -> String {
+    match BatchStore::locate(None).is_ok_and(|default_store| default_store.dir == store_dir) {
+        true => format!("titan {subcommand}"),
+        false => format!("titan {subcommand} --batch-dir {}", quote_path_for_message(store_dir)),
+    }
+}
+
+/// Returns the command line that runs `subcommand` on the batch that is stored in `batch_dir`.
+pub fn batch_command(batch_dir: &Path, subcommand: &str) -> String {
+    let id = batch_dir.file_name().unwrap_or_default().display();
+    format!("{} {id}", store_command(parent_dir(batch_dir), subcommand))
+}
+
+/// Replaces each `titan SUBCOMMAND BATCH` in a message from the manager with the command line for the batch that is
+/// stored in `batch_dir`.
+pub fn complete_commands(batch_dir: &Path, message: &str) -> String {
+    let is_subcommand = |text: &str| text.bytes().all(|byte| byte.is_ascii_lowercase() || b" -".contains(&byte));
+    let mut completed = String::new();
+    let mut rest = message;
+    while let Some((before, after)) = rest.split_once(BATCH_PLACEHOLDER) {
+        let command = before.strip_suffix(' ').and_then(|before| before.rsplit_once(": titan "));
+        completed += &match command.filter(|(_, subcommand)| is_subcommand(subcommand)) {
+            Some((text, subcommand)) => format!("{text}: {}", batch_command(batch_dir, subcommand)),
+            None => format!("{before}{BATCH_PLACEHOLDER}"),
+        };
+        rest = after;
+    }
+    completed + rest
+}
+
+/// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store.
+/// `job_or_task` is `JOB` or `JOB:N`. Returns `None` unless the batch comes from a batch file.
+pub fn rerun_command(batch_dir: &Path, batch: &Batch, job_or_task: &str) -> Option<String> {
+    let BatchKind::File(file) = &batch.kind else { return None };
+    let command = format!(
+        "{}{} --only {} {}",
+        store_command(parent_dir(batch_dir), "batch"),
+        batch.host_request.as_ref().map(|request| request.format_options()).unwrap_or_default(),
+        quote_for_message(job_or_task.as_bytes()),
+        quote_path_for_message(&file.display_path)
+    );
+    Some(in_working_dir(batch, &command))
+}
+
+/// Returns the command line that checks the hosts of a batch. Returns `None` if a program supplied the hosts.
+pub fn check_hosts_command(batch: &Batch) -> Option<String> {
+    Some(in_working_dir(batch, &format!("titan hosts{}", batch.host_request.as_ref()?.format_options())))
+}
+
+/// Makes `command` run in the directory in which the batch was started, on which its relative paths and the default
+/// cluster file depend.
+fn in_working_dir(batch: &Batch, command: &str) -> String {
+    match std::env::current_dir().is_ok_and(|current_dir| current_dir == batch.working_dir) {
+        true => command.to_owned(),
+        false => format!("cd {} && {command}", quote_path_for_message(&batch.working_dir)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use titan_proto::files::BlobId;
+    use titan_spec::batch::{BatchFileInfo, ClusterFileOrigin, StoredHostRequest};
+
+    use super::*;
+
+    const BATCH_DIR: &str = "/my batches/k3f9";
+
+    #[test]
+    fn placeholders_are_completed_only_in_commands() {
+        let message =
+            "BATCH is drained; undo with: titan host undrain BATCH BATCH; or run: titan resume --detach BATCH";
+        assert_eq!(
+            complete_commands(Path::new(BATCH_DIR), message),
+            "BATCH is drained; undo with: titan host undrain --batch-dir '/my batches' k3f9 BATCH; \
+             or run: titan resume --detach --batch-dir '/my batches' k3f9"
+        );
+    }
+
+    #[test]
+    fn rerun_command_keeps_directory_hosts_and_store() {
+        let file = BatchFileInfo { path: "/p/a b".into(), display_path: "a b".into(), content_hash: BlobId([0; 32]) };
+        let request = StoredHostRequest {
+            cluster_file: Some("c.toml".into()),
+            origin: Some(ClusterFileOrigin::Argument),
+            host_lists: vec!["node[1-2]".to_owned()],
+            local_agent_count: Some(0),
+            slurm: Some("-p batch".to_owned()),
+            ..StoredHostRequest::default()
+        };
+        let batch = Batch {
+            kind: BatchKind::File(file),
+            working_dir: "/p".into(),
+            host_request: Some(request),
+            ..Batch::default()
+        };
+        assert_eq!(
+            rerun_command(Path::new(BATCH_DIR), &batch, "sim:3").unwrap(),
+            "cd /p && titan batch --batch-dir '/my batches' --cluster c.toml --hosts 'node[1-2]' --local \
+             --slurm='-p batch' --only sim:3 'a b'"
+        );
+    }
+}

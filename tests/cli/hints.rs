@@ -1,0 +1,342 @@
+//! Runs the commands that titan's messages suggest, exactly as printed, and checks that they do what they promise.
+//!
+//! The batches are in a store other than the default one, and the names of that store and of a host need quotes.
+
+use std::process::Stdio;
+
+use serde_json::Value;
+use titan_tests::budget::BudgetPermit;
+use titan_tests::test_env::batches::{exec_command, task_start_counts};
+use titan_tests::test_env::hints::{find_hint, hinted_commands};
+use titan_tests::test_env::process::send_signal;
+use titan_tests::test_env::shell_hosts::{
+    blocking_task_script, unblock_matching_tasks, wait_for_started_tasks, write_shell_cluster,
+};
+use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::{Signal, wait_until};
+
+/// The option that selects the store, with a relative path.
+const STORE: &str = r#"--batch-dir "ann's batches""#;
+const HOSTS: [&str; 2] = ["alpha", "big one"];
+
+/// Runs `titan SUBCOMMAND` on the test's store. `args` is shell syntax.
+#[track_caller]
+fn run(env: &TestEnv, subcommand: &str, args: &str) -> ProcessOutput {
+    spawn(env, subcommand, args).wait()
+}
+
+fn spawn(env: &TestEnv, subcommand: &str, args: &str) -> TestProcess {
+    TestProcess::spawn(&mut exec_command(env, &format!("$titan {subcommand} {STORE} {args}")))
+}
+
+/// Runs a suggested command in a directory other than the one in which the batch was started.
+#[track_caller]
+fn run_elsewhere(env: &TestEnv, command_line: &str) -> ProcessOutput {
+    TestProcess::spawn(env.hint_command(command_line).current_dir(env.home())).wait()
+}
+
+fn status(env: &TestEnv) -> Value {
+    run(env, "status", "--json").json_lines().pop().unwrap_or_default()
+}
+
+fn batch_id(env: &TestEnv) -> String {
+    status(env)["batch"].as_str().unwrap().to_owned()
+}
+
+/// Waits until `titan status` suggests a command that contains `part`, and returns that command.
+#[track_caller]
+fn wait_for_status_hint(env: &TestEnv, part: &str) -> String {
+    let mut text = String::new();
+    wait_until(WAIT_TIMEOUT, &format!("the status suggests '{part}'"), || {
+        text = run(env, "status", "").stdout_text();
+        text.contains(part)
+    });
+    find_hint(&text, part)
+}
+
+#[track_caller]
+fn wait_for_host_state(env: &TestEnv, host: &str, state: &str) {
+    wait_until(WAIT_TIMEOUT, &format!("{host} is {state}"), || {
+        let status = status(env);
+        status["workers"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .any(|worker| worker["host"] == host && worker["state"] == state)
+    });
+}
+
+/// Starts a map of four blocked tasks, and waits until `running_count` of them run.
+fn spawn_blocked_map(env: &TestEnv, options: &str, running_count: usize) -> TestProcess {
+    let script = blocking_task_script(env, /* unblocked_count */ 0);
+    let map = spawn(env, "map", &format!("-k {options} -s '{script}' ::: 1 2 3 4"));
+    wait_for_started_tasks(env, running_count);
+    map
+}
+
+/// Runs `scenario` on a map whose tasks block on both [`HOSTS`], once with a local manager and once with the manager on
+/// a host. Then checks that the map can complete.
+fn with_local_and_remote_manager(scenario: impl Fn(&TestEnv)) {
+    let _permit = BudgetPermit::acquire(HOSTS.len());
+    for is_detached in [false, true] {
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &HOSTS, /* slots */ 1);
+        let options = if is_detached { "--cluster c.toml --detach" } else { "--cluster c.toml" };
+        let mut map = spawn_blocked_map(&env, options, /* running_count */ 2);
+        if is_detached {
+            map.wait().assert_exit_code(0);
+            map = spawn(&env, "attach", "");
+        }
+        scenario(&env);
+        env.unblock_tasks();
+        assert_eq!(map.wait().assert_exit_code(0).stdout_text(), "1\n2\n3\n4\n");
+    }
+}
+
+/// Runs a map whose second task fails until the file `fixed` exists.
+fn run_failing_map(env: &TestEnv) -> ProcessOutput {
+    run(env, "map", "-s 'echo task {}; test {} = 1 || test -e fixed' ::: 1 2").assert_exit_code(1)
+}
+
+/// Checks that `command_line` reruns the failed task of [`run_failing_map`], and no other.
+#[track_caller]
+fn assert_retries_failed_task(env: &TestEnv, command_line: &str) {
+    env.write("fixed", "");
+    assert_eq!(run_elsewhere(env, command_line).assert_exit_code(0).stdout_text(), "task 2\n");
+    assert_eq!(status(env)["state"], "COMPLETED");
+}
+
+#[test]
+fn failed_map_suggests_showing_and_retrying_the_task() {
+    let env = TestEnv::new();
+    let output = run_failing_map(&env);
+    assert!(run_elsewhere(&env, &output.hint("titan logs")).assert_exit_code(0).stdout_text().contains("task 2"));
+    assert_retries_failed_task(&env, &output.hint("titan resume"));
+}
+
+#[test]
+fn status_of_failed_map_suggests_showing_and_retrying_the_task() {
+    let env = TestEnv::new();
+    run_failing_map(&env);
+    let output = run(&env, "status", "");
+    let logs_command = output.hint("titan logs").replace("TASK", "2");
+    assert!(run_elsewhere(&env, &logs_command).assert_exit_code(0).stdout_text().contains("task 2"));
+    assert_retries_failed_task(&env, &output.hint("titan resume"));
+}
+
+#[test]
+fn requests_to_finished_batch_suggest_status_and_resume() {
+    let env = TestEnv::new();
+    run_failing_map(&env);
+    let status_command = run(&env, "pause", "map").assert_exit_code(2).hint("titan status");
+    assert!(run_elsewhere(&env, &status_command).assert_exit_code(0).stdout_text().contains("FAILED"));
+    assert_retries_failed_task(&env, &run(&env, "retry", "map").assert_exit_code(2).hint("titan resume"));
+    // Resuming a completed batch would run nothing.
+    run(&env, "retry", "map").assert_exit_code(2).assert_stderr_excludes("titan resume");
+}
+
+#[test]
+fn failed_batch_file_suggests_reproducing_the_task() {
+    let env = TestEnv::new();
+    env.write("my jobs.toml", "[[job]]\nname = 'sim'\narray = { n = [1, 2] }\nshell = 'echo task {n}; test {n} = 1'\n");
+    let output = run(&env, "batch", "'my jobs.toml'").assert_exit_code(1);
+    for (part, exit_code) in [("titan logs", 0), ("titan batch", 1)] {
+        let stdout = env.run_hint(&output.hint(part)).assert_exit_code(exit_code).stdout_text();
+        assert!(stdout.contains("task 2") && !stdout.contains("task 1"), "{part}: {stdout}");
+    }
+}
+
+#[test]
+fn outdated_job_is_rerun_on_same_hosts_from_any_directory() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+    let work_dir = env.path("").display().to_string();
+    env.write(
+        "my jobs.toml",
+        format!(
+            "[[job]]\nname = 'make'\nshell = 'test -e {work_dir}/fixed'\n[[job]]\nname = 'merge'\n\
+             after = [{{ job = 'make', when = 'finished' }}]\nshell = 'echo $HOST_NAME >>{work_dir}/merged'\n"
+        ),
+    );
+    let resume_command = run(&env, "batch", "--cluster c.toml 'my jobs.toml'").assert_exit_code(1).hint("titan resume");
+    env.write("fixed", "");
+    let rerun_command = run_elsewhere(&env, &resume_command).assert_exit_code(0).hint("titan batch");
+    run_elsewhere(&env, &rerun_command).assert_exit_code(0);
+    assert_eq!(env.read_text("merged"), "alpha\nalpha\n");
+    assert!(!env.batches_dir().exists());
+}
+
+#[test]
+fn interrupted_batch_suggests_resuming_it() {
+    let env = TestEnv::new();
+    let mut map = spawn_blocked_map(&env, "-j1", /* running_count */ 1);
+    map.send_signal(Signal::INT);
+    let resume_command = map.wait().hint("titan resume");
+    assert_eq!(run(&env, "status", "").hint("titan resume"), resume_command);
+    assert_eq!(run(&env, "pause", "map").assert_exit_code(2).hint("titan resume"), resume_command);
+    env.unblock_tasks();
+    assert_eq!(run_elsewhere(&env, &resume_command).assert_exit_code(0).stdout_text(), "1\n2\n3\n4\n");
+}
+
+#[test]
+fn interrupted_pipe_suggests_passing_the_remaining_values() {
+    let env = TestEnv::new();
+    env.write("list", "1\n2\n3\n");
+    // The pipe stays open after the first two values.
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    std::io::Write::write_all(&mut writer, b"1\n2\n").unwrap();
+    let script = format!("$titan map {STORE} -k echo");
+    let mut map = TestProcess::spawn(exec_command(&env, &script).stdin(Stdio::from(reader)));
+    wait_until(WAIT_TIMEOUT, "both values are printed", || map.stdout() == b"1\n2\n");
+    map.send_signal(Signal::INT);
+    let resume_command = map.wait().hint("LIST").replace("LIST", "list");
+    assert_eq!(env.run_hint(&resume_command).assert_exit_code(0).stdout_text(), "3\n");
+}
+
+#[test]
+fn running_batch_suggests_following_extending_and_cancelling_it() {
+    let env = TestEnv::new();
+    let map = spawn_blocked_map(&env, "-j1", /* running_count */ 1);
+    let id = batch_id(&env);
+    let add_command = run(&env, "add", "map ::: 5 ::: 6").assert_exit_code(2).hint("titan add");
+    run_elsewhere(&env, &add_command.replace("VALUE…", "5")).assert_exit_code(0);
+    let attach_error = run(&env, "attach", &id).assert_exit_code(2);
+    let follower = TestProcess::spawn(&mut env.hint_command(&attach_error.hint("titan status")));
+    let resume_error = run(&env, "resume", &id).assert_exit_code(2);
+    assert!(run_elsewhere(&env, &resume_error.hint("titan status")).stdout_text().contains("RUNNING"));
+    run_elsewhere(&env, &resume_error.hint("titan cancel")).assert_exit_code(0);
+    map.wait().assert_exit_code(1);
+    assert!(follower.wait().stdout_text().contains("CANCELLED"));
+    assert_eq!(status(&env)["tasks"]["total"], 5);
+    // A cancelled batch cannot be resumed.
+    run(&env, "retry", "map").assert_exit_code(2).assert_stderr_excludes("titan resume");
+}
+
+#[test]
+fn detached_batch_suggests_status_cancel_and_attach() {
+    for options in ["--detach -j1", "--detach --cluster c.toml"] {
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+        unblock_matching_tasks(&env, "1");
+        let output = spawn_blocked_map(&env, options, /* running_count */ 2).wait().assert_exit_code(0);
+        let status_command = output.hint("titan status");
+        wait_until(WAIT_TIMEOUT, "the status shows the first task", || {
+            run_elsewhere(&env, &status_command).assert_exit_code(0).stdout_text().contains("1 of 4")
+        });
+        run_elsewhere(&env, &output.hint("titan cancel")).assert_exit_code(0);
+        assert_eq!(status(&env)["state"], "CANCELLED");
+        assert_eq!(run_elsewhere(&env, &output.hint("titan attach")).assert_exit_code(1).stdout_text(), "1\n");
+    }
+}
+
+#[test]
+fn attach_suggests_showing_output_from_before_detaching() {
+    let env = TestEnv::new();
+    run_failing_map(&env);
+    env.write("fixed", "");
+    run(&env, "resume", "--detach --retry-failed map").assert_exit_code(0);
+    let logs_command = run(&env, "attach", "").hint("titan logs").replace("TASK", "1");
+    assert!(run_elsewhere(&env, &logs_command).assert_exit_code(0).stdout_text().contains("task 1"));
+}
+
+#[test]
+fn failed_detach_suggests_checking_the_same_hosts() {
+    let env = TestEnv::new();
+    env.write("my hosts.toml", "[[host]]\nname = 'broken'\ncommand = ['false']\n");
+    let output = run(&env, "map", "--detach --cluster 'my hosts.toml' echo ::: 1").assert_exit_code(3);
+    assert!(env.run_hint(&output.hint("titan hosts")).assert_exit_code(3).stdout_text().contains("broken"));
+}
+
+#[test]
+fn paused_batch_suggests_continuing_it() {
+    with_local_and_remote_manager(|env| {
+        let unpause_command = run(env, "pause", "map").assert_exit_code(0).hint("titan unpause");
+        assert_eq!(wait_for_status_hint(env, "titan unpause"), unpause_command);
+        run_elsewhere(env, &unpause_command).assert_exit_code(0);
+    });
+}
+
+#[test]
+fn hints_about_a_host_drain_and_undrain_it() {
+    with_local_and_remote_manager(|env| {
+        let drain_command = run(env, "host down", "map 'big one'").assert_exit_code(2).hint("titan host drain");
+        run_elsewhere(env, &drain_command).assert_exit_code(0);
+        wait_for_host_state(env, "big one", "draining");
+        let undrain_command = wait_for_status_hint(env, "titan host undrain");
+        assert_eq!(run(env, "host add", "map 'big one'").assert_exit_code(2).hint("titan host"), undrain_command);
+        run_elsewhere(env, &undrain_command).assert_exit_code(0);
+        wait_for_host_state(env, "big one", "healthy");
+    });
+}
+
+#[test]
+fn wait_for_lease_suggests_declaring_the_host_dead() {
+    let _permit = BudgetPermit::acquire(HOSTS.len());
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &HOSTS, /* slots */ 1);
+    let work_dir = env.path("").display().to_string();
+    // The first attempt records its agent and blocks.
+    let script = format!(
+        "echo {{}} >>{work_dir}/begun; if mkdir {work_dir}/first; then echo $PPID >{work_dir}/agent; {}; fi",
+        env.blocking_script()
+    );
+    let mut map = spawn(&env, "map", &format!("--cluster c.toml --unhealthy-after 3s --lease 10m -s '{script}' ::: 1"));
+    let agent_pid = || std::fs::read_to_string(env.path("agent")).ok()?.trim().parse().ok();
+    wait_until(WAIT_TIMEOUT, "the task is running", || agent_pid().is_some() && status(&env)["tasks"]["running"] == 1);
+    send_signal(agent_pid().unwrap(), Signal::STOP);
+    let down_command = wait_for_status_hint(&env, "titan host down");
+    map.wait_for_stderr(&down_command);
+    run_elsewhere(&env, &down_command).assert_exit_code(0);
+    wait_until(WAIT_TIMEOUT, "the task has run again", || task_start_counts(&env)["1"] == 2);
+}
+
+#[test]
+fn unknown_batch_suggests_listing_the_same_store() {
+    let env = TestEnv::new();
+    run_failing_map(&env);
+    let id = batch_id(&env);
+    for (subcommand, args) in [("status", "unknown"), ("attach", "")] {
+        let list_command = run(&env, subcommand, args).assert_exit_code(2).hint("titan batches");
+        assert!(run_elsewhere(&env, &list_command).assert_exit_code(0).stdout_text().contains(&id));
+    }
+}
+
+#[test]
+fn files_left_on_hosts_suggest_fetching_them() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+    let output = run(&env, "map", "--cluster c.toml -s 'echo {} >model' ::: a").assert_exit_code(0);
+    run_elsewhere(&env, &output.hint("titan fetch")).assert_exit_code(0);
+    let model_path = env.home().join(format!("{}-1/model", batch_id(&env)));
+    assert_eq!(std::fs::read_to_string(model_path).unwrap(), "a\n");
+}
+
+#[test]
+fn missing_output_directory_suggests_creating_it() {
+    let env = TestEnv::new();
+    let render = || run(&env, "run mandelbrot", "--size 8x8 -o 'my images/a.png'");
+    env.run_hint(&render().assert_exit_code(2).hint("mkdir")).assert_exit_code(0);
+    render().assert_exit_code(0);
+}
+
+#[test]
+fn running_a_program_as_a_kernel_suggests_a_map() {
+    let env = TestEnv::new();
+    let map_command = env.run_titan("run echo").assert_exit_code(2).hint("titan map").replace("VALUE…", "a");
+    assert_eq!(env.run_hint(&map_command).assert_exit_code(0).stdout_text(), "a\n");
+}
+
+#[test]
+fn init_suggests_checking_its_file_despite_titan_cluster() {
+    let env = TestEnv::new();
+    env.write("cluster.toml", "[[host]]\nname = 'mine'\nlocal = true\n");
+    let with_variable = |command_line: &str| env.run_hint(&format!("export TITAN_CLUSTER=other.toml; {command_line}"));
+    let check_command = with_variable("titan init").assert_exit_code(2).hint("titan hosts");
+    assert!(with_variable(&check_command).assert_exit_code(0).stdout_text().contains("mine"));
+}
+
+#[test]
+fn hinted_commands_end_at_unquoted_punctuation() {
+    let text = "titan: a (run: titan a 'it'\\''s; (b)'); or:  cd d && titan c; b\nlast: titan d\n";
+    assert_eq!(hinted_commands(text), [r"titan a 'it'\''s; (b)'", "cd d && titan c", "titan d"]);
+}
