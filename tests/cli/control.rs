@@ -287,7 +287,7 @@ fn invalid_requests_are_rejected_with_hint_and_change_nothing() {
     let stdout = map.finish_with_exit_code(0).stdout_text();
     assert_each_ran_once(&map.env, 4, &stdout);
     map.env.run_titan("pause map").assert_exit_code(2).assert_stderr_contains("it has finished");
-    map.env.run_titan("retry map").assert_exit_code(2).assert_stderr_contains("titan resume --retry-failed");
+    map.env.run_titan("retry map").assert_exit_code(2).assert_stderr_contains("it has finished");
 }
 
 #[test]

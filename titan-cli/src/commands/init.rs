@@ -51,8 +51,8 @@ pub(super) fn run(args: &InitArgs) -> Result<u8, CliError> {
         };
         let check_command = check_command();
         crate::stdio::print_stderr(&format!(
-            "titan: {hint}, then run: {check_command}; until {CLUSTER_FILE} lists a host, pass --local (or remove the file) to \
-             run a batch in this directory"
+            "titan: {hint}, then run: {check_command}; until {CLUSTER_FILE} lists a host, pass --local (or remove \
+             the file) to run a batch in this directory"
         ));
         return Ok(exit::SUCCESS);
     }

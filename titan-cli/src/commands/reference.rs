@@ -291,9 +291,11 @@ fn examples_in_help_are_valid_command_lines() {
                 before.is_empty() || before.ends_with(['|', '('])
             };
             for (offset, _) in line.match_indices("titan ").filter(|(offset, _)| starts_command(*offset)) {
-                let error = Cli::try_parse_from(example_args(&line[offset..])).err();
-                // Clap also reports `--help` as an error, which it prints on stdout.
-                assert!(error.as_ref().is_none_or(|error| !error.use_stderr()), "{line}\n{}", error.unwrap());
+                // Clap also reports `--help` as an error, which it prints on stdout. Some options read a file during
+                // parsing, and the files in the examples do not exist.
+                let is_mistake = |error: &clap::Error| error.use_stderr() && !error.to_string().contains("cannot read");
+                let error = Cli::try_parse_from(example_args(&line[offset..])).err().filter(is_mistake);
+                assert_eq!(error.map(|error| error.to_string()), None, "{line}");
                 example_count += 1;
             }
         }
