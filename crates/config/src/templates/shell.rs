@@ -7,13 +7,13 @@
 //! that shells interpret differently, or that would require a full parser, is called ambiguous. A script may contain
 //! ambiguous syntax, but any placeholder after it is rejected.
 
+mod messages;
+
 use std::ops::Range;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use crate::text::printable;
+pub use messages::{quote_for_message, quote_path_for_message};
 
 /// The syntactic context of a placeholder in a shell script, which determines how its value is quoted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -448,25 +448,6 @@ fn is_safe_unquoted(word: &[u8]) -> bool {
 /// Quotes and joins arguments into a command line that can be pasted into a shell.
 pub fn join_quoted(args: &[Vec<u8>]) -> Vec<u8> {
     args.iter().map(|arg| quote_word(arg)).collect::<Vec<_>>().join(&b' ')
-}
-
-/// Quotes an argument of a command that a message suggests. The result is safe to print: a word with control characters
-/// or invalid UTF-8 becomes a `$(printf %b …)` command substitution, which loses only trailing newlines.
-pub fn quote_for_message(word: &[u8]) -> String {
-    if str::from_utf8(word).is_ok_and(|text| printable(text) == text) {
-        return String::from_utf8_lossy(&quote_word(word)).into_owned();
-    }
-    let escape = |byte: &u8| match byte {
-        b' '..=b'~' if !b"\\'".contains(byte) => char::from(*byte).to_string(),
-        _ => format!("\\0{byte:03o}"),
-    };
-    format!("\"$(printf %b '{}')\"", word.iter().map(escape).collect::<String>())
-}
-
-/// Like [`quote_for_message`], but also keeps the path from being parsed as an option.
-pub fn quote_path_for_message(path: &Path) -> String {
-    let bytes = path.as_os_str().as_bytes();
-    quote_for_message(&[if bytes.starts_with(b"-") { &b"./"[..] } else { b"" }, bytes].concat())
 }
 
 /// Quotes a word if necessary. To keep the result on one line, a word with newlines becomes a `$(printf %b …)` command

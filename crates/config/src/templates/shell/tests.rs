@@ -286,14 +286,3 @@ proptest! {
         }
     }
 }
-
-#[test]
-fn words_quoted_for_messages_are_printable_and_round_trip() {
-    for word in [&b"plain"[..], b"it's $a b", "é".as_bytes(), b"a\tb\n'\\1", b"\xff7 \x1b[2J", b""] {
-        let quoted = quote_for_message(word);
-        assert_eq!(printable(&quoted), quoted);
-        let output = std::process::Command::new("sh").args(["-c", &format!("printf %s {quoted}")]).output().unwrap();
-        assert_eq!(output.stdout, word, "{quoted}");
-    }
-    assert_eq!(quote_path_for_message(Path::new("-a")), "./-a");
-}
