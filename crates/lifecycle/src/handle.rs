@@ -148,8 +148,9 @@ impl BatchHandle {
         let unreachable_hosts = BatchClient::new(&self.stored).release_from_hosts(detach_record).await;
         if !unreachable_hosts.is_empty() {
             self.frontend.warn(&format!(
-                "cannot reach {}, which may still have a copy of the batch; run 'titan clean' later to remove the copy",
-                printable(&unreachable_hosts.join(", "))
+                "cannot reach {}, which may still have a copy of the batch; remove the copy later with: {}",
+                printable(&unreachable_hosts.join(", ")),
+                self.store().command("clean")
             ));
         }
     }

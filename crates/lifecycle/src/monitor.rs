@@ -57,7 +57,8 @@ impl BatchMonitor {
             return None;
         }
         self.next_status_at = Instant::now() + STATUS_INTERVAL;
-        let status = batch_progress(&self.tally, manager, &self.task_names.naming).with_completed_commands(&self.batch_dir);
+        let status =
+            batch_progress(&self.tally, manager, &self.task_names.naming).with_completed_commands(&self.batch_dir);
         // If this fails, other processes read the previous status.
         let _ = status.write(&self.batch_dir);
         self.metrics_file.iter_mut().for_each(|metrics| metrics.tick(&status));

@@ -2,8 +2,9 @@
 
 use titan_config::templates::shell;
 use titan_engine::tasks::command::command_line;
-use titan_spec::batch::{BatchKind, JobValues};
+use titan_spec::batch::JobValues;
 use titan_spec::paths::path_to_bytes;
+use titan_store::hints::standalone_rerun_command;
 use titan_store::history::{BatchHistory, TaskView};
 
 /// Returns the command that a task runs, quoted for `sh`. Returns `None` for a task of a kernel.
@@ -20,8 +21,8 @@ pub(super) fn task_command(history: &BatchHistory, task: &TaskView<'_>) -> Optio
 /// Returns a shell command that reruns only this task, from any directory.
 pub(super) fn rerun_command(history: &BatchHistory, task: &TaskView<'_>) -> Option<String> {
     let batch = history.batch.as_ref()?;
-    if let BatchKind::File(file) = &batch.kind {
-        return Some(history.naming.rerun_command(task.task, &file.path));
+    if let Some(command) = standalone_rerun_command(batch, &history.naming.group_id(task.task).to_string()) {
+        return Some(command);
     }
     // Redact the values of environment variables, which may be passwords.
     let variables = history.job(task.task.job)?.env.iter();

@@ -52,15 +52,24 @@ pub fn complete_commands(batch_dir: &Path, message: &str) -> String {
 /// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store.
 /// `job_or_task` is `JOB` or `JOB:N`. Returns `None` unless the batch comes from a batch file.
 pub fn rerun_command(batch_dir: &Path, batch: &Batch, job_or_task: &str) -> Option<String> {
+    let command = store_command(parent_dir(batch_dir), "batch") + &rerun_arguments(batch, job_or_task)?;
+    Some(in_working_dir(batch, &command))
+}
+
+/// Like [`rerun_command`], for a reader whose current directory and store are unknown.
+pub fn standalone_rerun_command(batch: &Batch, job_or_task: &str) -> Option<String> {
+    let arguments = rerun_arguments(batch, job_or_task)?;
+    Some(format!("cd {} && titan batch{arguments}", quote_path_for_message(&batch.working_dir)))
+}
+
+fn rerun_arguments(batch: &Batch, job_or_task: &str) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
-    let command = format!(
-        "{}{} --only {} {}",
-        store_command(parent_dir(batch_dir), "batch"),
+    Some(format!(
+        "{} --only {} {}",
         batch.host_request.as_ref().map(|request| request.format_options()).unwrap_or_default(),
         quote_for_message(job_or_task.as_bytes()),
         quote_path_for_message(&file.display_path)
-    );
-    Some(in_working_dir(batch, &command))
+    ))
 }
 
 /// Returns the command line that checks the hosts of a batch. Returns `None` if a program supplied the hosts.

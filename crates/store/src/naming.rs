@@ -10,16 +10,13 @@
 
 use std::fmt;
 use std::ops::Range;
-use std::path::Path;
 
 use titan_config::Error;
 use titan_config::suggest::closest_match;
-use titan_config::templates::shell;
 use titan_config::text::{pluralize, printable, shorten};
 use titan_manager::journal::JobDisplayInfo;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, BatchKind, Job, JobValues};
-use titan_spec::paths::path_to_bytes;
 
 /// Maximum number of job names in a hint.
 const MAX_LISTED_JOBS: usize = 20;
@@ -90,7 +87,7 @@ impl TaskNaming {
     }
 
     /// Returns the id of the array element that a task belongs to, as `titan batch --only` takes it.
-    fn group_id(&self, task: TaskId) -> DisplayId<'_> {
+    pub fn group_id(&self, task: TaskId) -> DisplayId<'_> {
         let job = self.jobs.get(task.job.0 as usize);
         let position = job.map_or(task.index, |job| job.skipped_count + task.index / job.group_size);
         let (job_name, position) = match (self.scheme, job) {
@@ -139,12 +136,6 @@ impl TaskNaming {
 
     pub fn job_name(&self, job: JobId) -> &str {
         self.jobs.get(job.0 as usize).map_or("?", |job| job.name.as_str())
-    }
-
-    /// Returns the command that runs only this task of the batch file at `path`.
-    pub fn rerun_command(&self, task: TaskId, path: &Path) -> String {
-        let path = shell::join_quoted(&[path_to_bytes(path).to_vec()]);
-        format!("titan batch --only {} {}", self.group_id(task), String::from_utf8_lossy(&path))
     }
 
     /// Returns the index of the job with this name.

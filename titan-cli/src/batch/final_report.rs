@@ -63,7 +63,7 @@ impl FinalReport<'_> {
             let has_failures = !self.summary.tally.failure_groups.as_slice().is_empty();
             let read_history = || HistoryReader::read_stopped(directory.path(), Some((*batch).clone())).ok();
             let history = has_failures.then(read_history).flatten();
-            SummaryFormatter { summary: self.summary, progress, batch_kind: &batch.kind, mode, history }.format()
+            SummaryFormatter { summary: self.summary, progress, batch, mode, history }.format()
         };
         match self.summary.outcome {
             BatchOutcome::Completed if has_no_tasks => progress.print_info("titan: nothing to do"),
@@ -183,7 +183,7 @@ impl FinalReport<'_> {
         }
         if tally.current_hosts().any(HostTally::has_lost_contact) {
             lines.push(
-                "  tasks on lost hosts keep running until the lease expires; 'titan resume' reconnects to those hosts"
+                "  tasks on lost hosts keep running until the lease expires; resuming reconnects to those hosts"
                     .to_owned(),
             );
         }
@@ -210,8 +210,10 @@ impl FinalReport<'_> {
         else {
             return String::new();
         };
-        let retry_hint =
-            format!("\n  retry failed tasks with: {}", self.presenter.format_command("resume --retry-failed"));
+        let retry_hint = match self.run_report.is_cancelled() {
+            true => String::new(),
+            false => format!("\n  retry failed tasks with: {}", self.presenter.format_command("resume --retry-failed")),
+        };
         let missing_file_suggestion = tally.failure_groups.as_slice().iter().find_map(|group| {
             let job = batch.jobs.get(group.tasks.first()?.job.0 as usize)?;
             missing_file_hint::suggest(batch, job, &progress.failure_examples.get(&group.reason)?)

@@ -29,7 +29,6 @@ use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::BatchDir;
 
-use crate::options::StorageOptions;
 use crate::output::reporter::TaskReporter;
 use crate::progress::ProgressDisplay;
 use crate::signals::SignalListener;
@@ -40,7 +39,7 @@ use final_report::FinalReport;
 ///
 /// Depending on the options and on the batch's state, this may instead detach the batch to its hosts, or download the
 /// results of a batch that is already detached.
-pub(crate) fn run(mut open_batch: OpenBatch, _storage: &StorageOptions) -> Result<u8, LifecycleError> {
+pub(crate) fn run(mut open_batch: OpenBatch) -> Result<u8, LifecycleError> {
     let path = open_batch.directory.path().to_owned();
     background::save_exit_code(&path, None);
     block_on(run_with_presenter(&mut open_batch))

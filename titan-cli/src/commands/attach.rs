@@ -97,7 +97,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
     };
     // A `titan attach` in the background is the download process of another viewer.
     if background::is_background_process() {
-        return download(&frontend::batch_handle(batch), &args.storage);
+        return download(&frontend::batch_handle(batch));
     }
     if !background::is_detached(&batch) {
         let message = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
@@ -136,11 +136,11 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
 }
 
 /// Downloads the results of a detached batch. Runs in a child process of the viewer, and stops when the viewer exits.
-fn download(handle: &BatchHandle, storage: &StorageOptions) -> Result<u8, CliError> {
+fn download(handle: &BatchHandle) -> Result<u8, CliError> {
     background::monitor_viewer().map_err(|error| stdio::stdout_error(&error))?;
     let Some(open_batch) = handle.attach()? else { return Ok(exit::SUCCESS) };
     let original_stderr = io::stderr().as_fd().try_clone_to_owned().map_err(|error| stdio::stdout_error(&error))?;
-    let result = crate::batch::run(open_batch, storage);
+    let result = crate::batch::run(open_batch);
     if result.is_err() && handle.is_detached() {
         // Report the error on the original stderr instead of saving it with the batch's output. Later viewers must not
         // replay the error, and the disk may be full.

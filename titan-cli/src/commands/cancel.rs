@@ -43,7 +43,7 @@ pub(super) fn run(CancelArgs { target, tasks }: &CancelArgs) -> Result<u8, CliEr
             // With `--json`, stdout must contain only JSON.
             open_batch.batch.output.mode.mute();
         }
-        crate::batch::run(open_batch, &target.storage).map(drop)
+        crate::batch::run(open_batch).map(drop)
     };
     let CancelOutcome { end_marker, has_remote_results } = handle.cancel(&run_batch)?;
     if target.json {

@@ -79,7 +79,10 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
     let handle = frontend::batch_handle(match &args.batch {
         Some(selector) => store.resolve(selector)?,
         None => match default_batch_to_resume(&store, args.retry_failed) {
-            Some(batch) => batch,
+            Some(batch) => {
+                announce_older_batch(&store, &batch, args);
+                batch
+            }
             None => return report_nothing_to_resume(&store),
         },
     });
@@ -95,7 +98,15 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
     };
     match handle.resume(options, &|resumed_batch| apply_overrides(resumed_batch, &handle.stored, args))? {
         ResumeOutcome::Finished(end_marker) => Ok(report_outcome(&handle, &end_marker)),
-        ResumeOutcome::Open(open_batch) => Ok(crate::batch::run(*open_batch, &args.storage)?),
+        ResumeOutcome::Open(open_batch) => Ok(crate::batch::run(*open_batch)?),
+    }
+}
+
+/// Names the default batch if a newer one exists, because the user may have meant that one.
+fn announce_older_batch(store: &BatchStore, batch: &StoredBatch, args: &ResumeArgs) {
+    if !args.reporting.quiet && store.list().first().is_some_and(|newest| newest.id != batch.id) {
+        let command_line = printable(batch.header.as_ref().map_or("", |header| &header.command_line));
+        print_stderr(&format!("titan: batch {} is the most recent one with tasks to run: {command_line}", batch.id));
     }
 }
 
@@ -149,7 +160,7 @@ fn report_nothing_to_resume(store: &BatchStore) -> Result<u8, CliError> {
         return Err(CliError::with_hint(
             exit::USAGE,
             message,
-            format!("follow its progress: titan status -f {}", batch.id),
+            format!("follow its progress: {}", batch.command("status -f")),
         ));
     }
     let Some(newest_batch) = batches.into_iter().next() else {

@@ -7,7 +7,8 @@ use titan_config::units::human_duration;
 use titan_engine::summary::RunSummary;
 use titan_lifecycle::{BatchMonitor, RunMode};
 use titan_manager::BatchCompletion;
-use titan_spec::batch::BatchKind;
+use titan_spec::batch::{Batch, BatchKind};
+use titan_store::hints;
 use titan_store::history::failures::FailureGroup;
 use titan_store::history::{BatchHistory, TaskView};
 
@@ -30,7 +31,7 @@ const MAX_LISTED_OUTPUTS: usize = 3;
 pub(crate) struct SummaryFormatter<'a> {
     pub(crate) summary: &'a RunSummary<'a>,
     pub(crate) progress: &'a ProgressDisplay,
-    pub(crate) batch_kind: &'a BatchKind,
+    pub(crate) batch: &'a Batch,
     pub(crate) mode: &'a RunMode,
     /// Provides the values of failed tasks. `None` if no task has failed, or the journal cannot be read.
     pub(crate) history: Option<BatchHistory>,
@@ -57,7 +58,7 @@ impl SummaryFormatter<'_> {
             lines.push(line);
         }
         lines.extend(self.failure_lines());
-        if *self.batch_kind == BatchKind::Command || matches!(self.mode, RunMode::Download(_)) {
+        if self.batch.kind == BatchKind::Command || matches!(self.mode, RunMode::Download(_)) {
             return lines.join("\n");
         }
         let breakdown = self.summary.tally.wall_time_breakdown(self.summary.ended_at);
@@ -111,7 +112,8 @@ impl SummaryFormatter<'_> {
     }
 
     fn failure_lines(&self) -> Vec<String> {
-        let ProgressDisplay { monitor: BatchMonitor { tally, task_names, .. }, failure_examples, .. } = self.progress;
+        let ProgressDisplay { monitor: BatchMonitor { tally, task_names, batch_dir, .. }, failure_examples, .. } =
+            self.progress;
         let format_group = |group: &FailureGroup| {
             let listed_tasks = group.first_tasks(MAX_LISTED_TASKS);
             let task_ids: Vec<String> = listed_tasks.iter().map(|task| task_names.id(*task)).collect();
@@ -136,10 +138,9 @@ impl SummaryFormatter<'_> {
                 lines.extend(last_line.map(|line| {
                     format!("    last line of stderr: {}", truncate_chars(&printable(line), MAX_EXCERPT_CHARS))
                 }));
-                let rerun_command = match self.batch_kind {
-                    BatchKind::File(file) => task_names.naming.rerun_command(listed_tasks[0], &file.display_path),
-                    _ => truncate_chars(&printable(&command), MAX_COMMAND_CHARS),
-                };
+                let element = task_names.naming.group_id(listed_tasks[0]).to_string();
+                let rerun_command = hints::rerun_command(batch_dir, self.batch, &element)
+                    .unwrap_or_else(|| truncate_chars(&printable(&command), MAX_COMMAND_CHARS));
                 lines.push(format!("    reproduce with: {rerun_command}"));
             }
             lines.join("\n")

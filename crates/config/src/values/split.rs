@@ -33,8 +33,10 @@ pub struct SplitRules {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HeaderRule {
-    /// This many lines, or CSV rows. A one-line header also includes a preceding directive such as `sep=;`.
+    /// This many lines, or CSV rows.
     Lines(u64),
+    /// One line or CSV row, and the directive that may precede it, such as `sep=;`.
+    ColumnNames,
     /// The text that this regular expression matches.
     Matching(String),
 }
@@ -62,11 +64,16 @@ enum SplitState {
 }
 
 impl HeaderRule {
+    /// Returns the rule for a user's count of header lines. Only a count above 1 is taken to include a directive.
+    pub fn from_line_count(line_count: u64) -> Self {
+        if line_count == 1 { Self::ColumnNames } else { Self::Lines(line_count) }
+    }
+
     /// Parses `:` (one line), a number of lines, or a regular expression.
     pub fn parse(text: &str) -> io::Result<Self> {
         match text.parse() {
-            _ if text == ":" => Ok(Self::Lines(1)),
-            Ok(line_count) => Ok(Self::Lines(line_count)),
+            _ if text == ":" => Ok(Self::ColumnNames),
+            Ok(line_count) => Ok(Self::from_line_count(line_count)),
             Err(_) => compile_anchored(text).map(|_| Self::Matching(text.to_owned())),
         }
     }
@@ -152,6 +159,26 @@ impl<R: SkipRead> InputChunks<R> {
         Ok(())
     }
 
+    /// Moves past this many lines of the header, or to the end of the stream.
+    fn skip_lines(&mut self, line_count: u64) -> io::Result<()> {
+        let line_format = match &self.rules.record_format {
+            // Header lines normally end in a newline, whatever the record format. The exception is a format with only
+            // an end marker that contains no newline, such as CR. That marker then ends the header lines too.
+            RecordFormat::Delimited { end_marker, start_marker }
+                if !start_marker.is_empty() || end_marker.is_empty() || end_marker.contains(&b'\n') =>
+            {
+                RecordFormat::lines()
+            }
+            record_format => record_format.clone(),
+        };
+        for _ in 0..line_count {
+            if !self.scanner.advance_to_boundary(&line_format, self.scanner.offset() + 1)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Moves past the header and returns its length in bytes. Fails if the stream is UTF-16 text.
     fn read_header(&mut self) -> io::Result<u64> {
         let is_lines_or_csv = self.rules.record_format == RecordFormat::lines()
@@ -162,25 +189,10 @@ impl<R: SkipRead> InputChunks<R> {
         }
         self.detect_separator()?;
         match &self.rules.header {
-            HeaderRule::Lines(line_count) => {
-                let line_format = match &self.rules.record_format {
-                    // Header lines normally end in a newline, whatever the record format. The exception is a format
-                    // with only an end marker that contains no newline, such as CR. That marker then ends the header
-                    // lines too.
-                    RecordFormat::Delimited { end_marker, start_marker }
-                        if !start_marker.is_empty() || end_marker.is_empty() || end_marker.contains(&b'\n') =>
-                    {
-                        RecordFormat::lines()
-                    }
-                    record_format => record_format.clone(),
-                };
-                // A larger count comes from a user who has counted the directive already.
-                let has_directive = *line_count == 1 && self.scanner.is_at_separator_directive()?;
-                for _ in 0..line_count + u64::from(has_directive) {
-                    if !self.scanner.advance_to_boundary(&line_format, self.scanner.offset() + 1)? {
-                        break;
-                    }
-                }
+            HeaderRule::Lines(line_count) => self.skip_lines(*line_count)?,
+            HeaderRule::ColumnNames => {
+                let has_directive = self.scanner.is_at_separator_directive()?;
+                self.skip_lines(1 + u64::from(has_directive))?;
             }
             HeaderRule::Matching(pattern) => {
                 let prefix = self.scanner.peek(MAX_MATCHED_HEADER_BYTES)?;

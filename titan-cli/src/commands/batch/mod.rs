@@ -97,7 +97,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
         ));
     }
     let options = StartOptions { suggest_reuse: !args.fresh, ..frontend::start_options(&args.common.storage) };
-    Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?, &args.common.storage)?)
+    Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?)?)
 }
 
 /// If a batch from the same batch file is already running, updates its services and returns the exit code.

@@ -9,6 +9,7 @@ use std::path::Path;
 use rustix::fs::FileType;
 use titan_config::Error;
 use titan_config::templates::parser::{PlaceholderError, TemplateParser};
+use titan_config::templates::shell::quote_for_message;
 use titan_config::templates::{PathPart, Placeholder, ShellTemplate, Template, ValueSelector};
 use titan_config::text::printable;
 use titan_manager::ResourceRequest;
@@ -251,11 +252,10 @@ fn check_not_shell_line(arg: &OsStr, batch: &Batch) -> Result<(), CliError> {
     if !looks_like_shell || (batch.cluster.is_local() && is_executable(&batch.working_dir.join(arg))) {
         return Ok(());
     }
-    let arg = printable(&arg.to_string_lossy());
     Err(CliError::with_hint(
         exit::USAGE,
-        format!("'{arg}' is a shell command line, which requires -s"),
-        format!("titan map -s '{arg}' …"),
+        format!("'{}' is a shell command line, which requires -s", printable(&arg.to_string_lossy())),
+        format!("titan map -s {} …", quote_for_message(arg.as_bytes())),
     ))
 }
 

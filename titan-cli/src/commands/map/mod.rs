@@ -133,7 +133,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     joblog_resume::skip_finished_tasks(&logged_tasks, unlogged_results.as_ref(), batch, directory, recovered)?;
     // Release the lock on the previous batch's directory before the new batch runs.
     drop(unlogged_results);
-    Ok(crate::batch::run(new_batch.open()?, &args.common.storage)?)
+    Ok(crate::batch::run(new_batch.open()?)?)
 }
 
 /// Applies the batch settings that only `titan map` has options for.

@@ -105,7 +105,7 @@ impl SplitOptions {
         }
         let header = match context.header {
             // By default, CSV input has one header row, and other input has none.
-            None => HeaderRule::Lines(context.is_csv.into()),
+            None => HeaderRule::from_line_count(context.is_csv.into()),
             Some(text) => HeaderRule::parse(text).map_err(|error| {
                 let message = format!("invalid --header '{}': {error}", printable(text));
                 usage_error(message, "use ':' for one line, a number of lines, or a regular expression")

@@ -9,7 +9,7 @@ use crate::commands::MAX_HELP_WIDTH;
 /// Each heading and its commands, in the order of the help.
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Run a batch", &["map", "batch", "run", "resume"]),
-    ("Inspect batches and results", &["batches", "status", "logs", "export", "report", "fetch"]),
+    ("Inspect batches and results", &["batches", "status", "tasks", "logs", "export", "report", "fetch"]),
     ("Control a running batch", &["cancel", "retry", "add", "pause", "unpause", "host", "detach", "attach"]),
     ("Set up and maintain hosts", &["init", "hosts", "clean"]),
     ("Tools", &["explore", "bench"]),

@@ -84,7 +84,7 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, CliError> {
     kernel::disk_space::check(&*plan, open_batch.directory.path(), &kernel_run, &open_batch.batch.working_dir)?;
     let _precomputed_file_guard =
         PrecomputedFile::share(plan, open_batch.directory.path(), &mut open_batch.batch.cluster);
-    Ok(crate::batch::run(open_batch, &args.common.storage)?)
+    Ok(crate::batch::run(open_batch)?)
 }
 
 /// Plans the kernel run, which divides the work into tasks. Prints a notice if planning is slow.

@@ -118,7 +118,7 @@ fn header_is_repeated_in_each_chunk() {
 #[test]
 fn separator_directive_is_not_taken_for_column_names() {
     let with_header = |line_count| SplitRules {
-        header: HeaderRule::Lines(line_count),
+        header: HeaderRule::from_line_count(line_count),
         ..one_record_per_chunk(RecordFormat::csv(None))
     };
     for (header, line_count) in
@@ -128,6 +128,10 @@ fn separator_directive_is_not_taken_for_column_names() {
         assert_eq!(split(&format!("{header}1;\"x\ny\"\n2;z\n"), &with_header(line_count)), expected);
     }
     assert_eq!(split("sep=", &with_header(1)), ["sep="]);
+
+    // A batch that a released version stored must keep its chunk boundaries when it is resumed.
+    let stored_rules = SplitRules { header: HeaderRule::Lines(1), ..with_header(1) };
+    assert_eq!(split("sep=;\na;b\n1;2\n", &stored_rules), ["sep=;\na;b\n", "sep=;\n1;2\n"]);
 }
 
 #[test]
