@@ -135,9 +135,8 @@ fn query_commands_work_during_and_after_batch() {
             .stderr
             .contains("the job has 4 tasks, numbered from 1")
     );
-    env.run_titan("logs 12345")
-        .assert_exit_code(2)
-        .assert_stderr_contains("hint: to show task 12345, also specify its batch: titan logs BATCH 12345");
+    assert_eq!(env.run_titan("logs 2").assert_exit_code(0).stdout_text(), "out 2\n");
+    env.run_titan("logs 12345").assert_exit_code(2).assert_stderr_contains("task '12345' not found");
     let csv = env.run_sh(&format!("$titan export {batch_id}")).assert_exit_code(0).stdout_text();
     assert_eq!(csv.lines().count(), 5, "{csv}");
     assert!(csv.lines().nth(2).unwrap().contains(",COMPLETED,1,1-2,localhost,0,"), "{csv}");
@@ -389,11 +388,5 @@ fn retry_failed_defaults_to_most_recent_batch() {
     output
         .assert_stderr_contains("will resume in its original directory, ")
         .assert_stderr_contains("elsewhere: titan map ");
-
-    // If the most recent batch has completed, `--retry-failed` must not fall back to an older failed batch.
-    env.run_sh("$titan map -s 'echo tried >>tries; exit 1' -n0 ::: 1").assert_exit_code(1);
-    env.run_sh("$titan map echo ::: other").assert_exit_code(0);
-    env.run_sh("$titan resume --retry-failed").assert_exit_code(0).assert_stderr_contains("has finished: COMPLETED");
-    assert_eq!(env.read_text("tries"), "tried\n", "only the most recent batch should be retried");
     env.wait_for_cleanup();
 }

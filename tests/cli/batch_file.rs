@@ -142,7 +142,7 @@ fn dependents_of_failed_task_are_cancelled_and_reported() {
     // Job `d` runs despite the failure, because `when = "ended"` only requires that its dependency has finished.
     assert_eq!(lines, ["b 1", "b 3", "d"]);
     for message in [
-        "1 task FAILED on localhost: exit 3 (task a 2)",
+        "1 task FAILED on localhost: exit 3 (task a:2)",
         "stderr: broken",
         "reproduce with: titan batch --only a:2 b.toml",
         "1 task CANCELLED: task a:2 FAILED (task b:2)",

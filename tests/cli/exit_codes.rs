@@ -29,7 +29,7 @@ fn failed_tile_exits_1_and_is_marked_in_image() {
     std::fs::remove_dir_all(env.path("tiles")).unwrap();
 
     let output = env.run_titan_with_faults("panic:3", &format!("{args} --retries 0")).assert_exit_code(1);
-    output.assert_stderr_contains("titan: task 3 on localhost: ");
+    output.assert_stderr_contains("titan: task 4 on localhost: ");
     output.assert_stderr_contains("told to panic at task 3 (attempt 1 of 1)");
     output.assert_stderr_contains("1 task FAILED on localhost: ");
     let partial_image = read_png(&env.path("out.png"));
@@ -63,11 +63,11 @@ fn failed_tile_exits_1_and_is_marked_in_image() {
 fn failed_tile_is_retried_twice_by_default() {
     let env = TestEnv::new();
     let output = env.run_titan_with_faults("panic:5", &format!("{SMALL_RENDER} -v")).assert_exit_code(1);
-    output.assert_stderr_count(3, "task 5 started on");
+    output.assert_stderr_count(3, "task 6 started on");
     output.assert_stderr_contains("(attempt 3 of 3)");
     env.run_titan_with_faults("panic:5", &format!("{SMALL_RENDER} -v --retries 1"))
         .assert_exit_code(1)
-        .assert_stderr_count(2, "task 5 started on");
+        .assert_stderr_count(2, "task 6 started on");
 }
 
 #[test]

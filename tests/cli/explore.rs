@@ -4,11 +4,10 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 
 use image::RgbImage;
 use serde_json::{Value, json};
-use titan_tests::browser::{self, Browser, Viewport};
+use titan_tests::browser::{self, Browser, LoopbackNamespace, Viewport};
 use titan_tests::explore_page::{self, IS_RENDERED_SCRIPT, spawn_explorer};
 use titan_tests::program::titan_path;
 use titan_tests::test_env::{ProcessOutput, TestEnv, WAIT_TIMEOUT};
@@ -16,40 +15,6 @@ use titan_tests::testbed::{Signal, wait_until};
 
 /// Size of the browser's viewport.
 const VIEWPORT: Viewport = Viewport { width: 640, height: 400 };
-
-/// A network namespace with only a loopback interface. The child process keeps the namespace alive.
-struct LoopbackNamespace(Child);
-
-impl LoopbackNamespace {
-    fn new(env: &TestEnv) -> Self {
-        let mut command = env.command("unshare");
-        command.args(["--net", "--map-root-user", "sh", "-c", "ip link set lo up && echo up && exec cat"]);
-        let mut namespace_holder =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("failed to run unshare");
-        // Wait until the shell prints `up`, which means that the namespace is ready.
-        namespace_holder
-            .stdout
-            .as_mut()
-            .unwrap()
-            .read_exact(&mut [0; 3])
-            .expect("failed to create a network namespace");
-        Self(namespace_holder)
-    }
-
-    /// Returns a command that runs `program` in the namespace.
-    fn command(&self, env: &TestEnv, program: &Path) -> Command {
-        let mut command = env.command("nsenter");
-        command.args(["--user", "--net", "--preserve-credentials", "--target", &self.0.id().to_string()]).arg(program);
-        command
-    }
-}
-
-impl Drop for LoopbackNamespace {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// Runs the `titan` command that the page displays for the current view, and asserts that its image matches the canvas.
 /// Returns a screenshot of the canvas.

@@ -105,7 +105,7 @@ fn per_task_dependency_passes_files_of_matching_predecessor() {
     );
     env.run_titan("batch b.toml --cluster c.toml")
         .assert_exit_code(0)
-        .assert_stderr_contains("model was written by task train 1");
+        .assert_stderr_contains("model was written by task train:1");
     assert_eq!(env.read_text("score1") + &env.read_text("score2"), "1\n2\n");
 }
 

@@ -82,9 +82,9 @@ fn summary_of_interrupted_batch_matches_schema() {
 #[test]
 fn time_before_interruption_is_not_counted_as_encoding() {
     let env = TestEnv::new();
-    // Task 0 takes at least 400 ms, and task 1 blocks until the interruption.
+    // Task 1 takes at least 400 ms, and task 2 blocks until the interruption.
     let mut process = env.spawn_titan_with_faults("block:1..,slow:400", &format!("{SMALL_RENDER} -v -j 1"));
-    process.wait_for_stderr("task 1 started");
+    process.wait_for_stderr("task 2 started");
     process.send_signal(Signal::INT);
     let summary = parse_validated(&process.wait().assert_exit_code(130));
     let non_encoding_seconds = summary["seconds"].as_f64().unwrap() - summary["phases"]["encoding"].as_f64().unwrap();
@@ -314,7 +314,10 @@ fn output_of_batch_management_commands_matches_schema() {
     process.send_signal(Signal::INT);
     process.wait().assert_exit_code(130);
     let status = &run_and_validate("status --json")[0];
-    assert_eq!(status["failures"], json!([{"reason": "exit 3", "state": "FAILED", "count": 1, "tasks": ["2"]}]));
+    assert_eq!(
+        status["failures"],
+        json!([{"reason": "exit 3", "state": "FAILED", "count": 1, "ids": ["2"], "values": [["2"]], "tasks": ["2"]}])
+    );
     assert!(status["resume_command"].as_str().unwrap().starts_with("titan resume "), "{status}");
     let events = run_and_validate("logs --json map");
     let distinct_values = |key: &str| events.iter().map(|event| event[key].as_str().unwrap()).collect::<BTreeSet<_>>();

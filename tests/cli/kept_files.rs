@@ -37,7 +37,7 @@ fn undeclared_files_are_reported_and_fetched_per_task() {
     let fetch_report = env.run_titan("fetch map 2 --json").assert_exit_code(0).single_json_object();
     assert_eq!(
         fetch_report["tasks"],
-        json!([{"job": 0, "task": 1, "directory": format!("{batch_id}-2"), "files": 1, "bytes": 2}])
+        json!([{"id": "2", "job": 0, "task": 1, "directory": format!("{batch_id}-2"), "files": 1, "bytes": 2}])
     );
     // Fetching all tasks must not overwrite a local edit in the directory that was already fetched.
     env.write(&format!("{batch_id}-2/results/model"), "edited");

@@ -24,6 +24,8 @@ mod zoom;
 // These tests require Linux: they use /proc, namespaces or Linux-specific tools, or simulate remote hosts with local
 // shells.
 #[cfg(target_os = "linux")]
+mod agreement;
+#[cfg(target_os = "linux")]
 mod bad_input;
 #[cfg(target_os = "linux")]
 mod batch_commands;
@@ -72,6 +74,8 @@ mod json;
 #[cfg(target_os = "linux")]
 mod kept_files;
 #[cfg(target_os = "linux")]
+mod live_page;
+#[cfg(target_os = "linux")]
 mod manager_changes;
 #[cfg(target_os = "linux")]
 mod map_options;
@@ -107,6 +111,8 @@ mod split;
 mod sync;
 #[cfg(target_os = "linux")]
 mod task_programs;
+#[cfg(target_os = "linux")]
+mod tasks;
 #[cfg(target_os = "linux")]
 mod thread_failures;
 #[cfg(target_os = "linux")]

@@ -161,10 +161,10 @@ fn dash_as_output_path_writes_to_stdout() {
 fn existing_image_is_replaced_only_after_render_completes() {
     let env = TestEnv::new();
     env.write("out.png", "old");
-    // The image has two tiles. Task 0 completes, and task 1 blocks.
+    // The image has two tiles. Task 1 completes, and task 2 blocks.
     let mut process =
         env.spawn_titan_with_faults(&env.blocking_fault("1"), "run mandelbrot -v -o out.png --size 9x9 --tiles 1x2");
-    process.wait_for_stderr("task 0 on localhost: done");
+    process.wait_for_stderr("task 1 on localhost: done");
     assert_eq!(env.read("out.png"), b"old");
     env.unblock_tasks();
     process.wait().assert_exit_code(0);

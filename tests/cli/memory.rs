@@ -55,7 +55,7 @@ fn memory_is_bounded_when_first_tile_finishes_last() {
     let completion_lines: Vec<&str> = output.stderr.lines().filter(|line| line.contains(": done in ")).collect();
     // Confirm that the intended scenario occurred: there were many tiles, and the first one finished last.
     assert!(completion_lines.len() >= 64, "{}", output.stderr);
-    assert!(completion_lines[completion_lines.len() - 1].contains("task 0 on "), "{}", output.stderr);
+    assert!(completion_lines[completion_lines.len() - 1].contains("task 1 on "), "{}", output.stderr);
     let file = BufReader::new(fs::File::open(env.path("big.png")).unwrap());
     let decoder = image::codecs::png::PngDecoder::new(file).unwrap();
     assert_eq!(decoder.dimensions(), (IMAGE_SIZE_PIXELS, IMAGE_SIZE_PIXELS));

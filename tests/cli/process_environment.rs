@@ -55,7 +55,7 @@ fn ignored_sighup_stays_ignored() {
     command.args(["-c", r#"trap '' HUP; exec "$0" "$@""#]).arg(titan_path()).args(RENDER_ARGS.split(' '));
     command.env(titan_agent::faults::VARIABLE, env.blocking_fault("0.."));
     let mut titan = TestProcess::spawn(&mut command);
-    titan.wait_for_stderr("task 0 started");
+    titan.wait_for_stderr("task 1 started");
     titan.send_signal(Signal::HUP);
     env.unblock_tasks();
     titan.wait().assert_exit_code(0);

@@ -49,7 +49,7 @@ fn quiet_prints_only_failures() {
     let output = env.run_titan_with_faults("panic:1", &format!("{SMALL_RENDER} -q --retries 0")).assert_exit_code(1);
     assert_eq!(
         output.stderr,
-        "titan: task 1 on localhost: the kernel panicked: told to panic at task 1 (attempt 1 of 1)\n"
+        "titan: task 2 on localhost: the kernel panicked: told to panic at task 1 (attempt 1 of 1)\n"
     );
 }
 
@@ -57,7 +57,7 @@ fn quiet_prints_only_failures() {
 fn verbose_reports_each_task_start_and_completion() {
     let env = TestEnv::new();
     let output = env.run_titan(&format!("{SMALL_RENDER} -v")).assert_exit_code(0);
-    for task in 0..4 {
+    for task in 1..=4 {
         for message in
             [format!("titan: task {task} started on localhost"), format!("titan: task {task} on localhost: done")]
         {
@@ -274,7 +274,7 @@ fn progress_bars_do_not_overwrite_messages() {
     wait_for_success(child, &terminal);
     wait_until(WAIT_TIMEOUT, "the summary appears", || terminal.screen_text().contains(LAST_SUMMARY_LINE_MARKER));
     let screen = terminal.screen_text();
-    for task in 0..4 {
+    for task in 1..=4 {
         assert_eq!(screen.matches(&format!("task {task} on localhost: done")).count(), 1, "{screen}");
     }
     assert!(!screen.contains("running"), "{screen}");

@@ -122,7 +122,7 @@ fn timeline_includes_lost_and_stopped_attempts() {
     // file, and count it as stopped.
     let titan = spawn_titan(&env, "$titan resume");
     wait_until(WAIT_TIMEOUT, "the status shows task 2 as running", || {
-        env.run_titan("status").stdout_text().contains("; running 2 (")
+        env.run_titan("status").stdout_text().contains("; running task 2 (")
     });
     kill_titan(titan);
     assert_eq!(count_attempts_by_outcome(&env), [(completed, 1), (lost, 1), (stopped, 2)].into());

@@ -206,22 +206,22 @@ fn resume_adopts_running_tiles() {
     const RENDER_ARGS: &str = "run mandelbrot --size 64x64 --tiles 4x4 --iterations 200";
     let env = TestEnv::new();
     env.run_titan(&format!("{RENDER_ARGS} -o whole.png")).assert_exit_code(0);
-    // Tiles 0 to 6 complete, and the injected fault blocks tiles 7 and 8 in the two slots.
+    // Tiles 1 to 7 complete, and the injected fault blocks tiles 8 and 9 in the two slots.
     let mut titan =
         env.spawn_titan_with_faults(&env.blocking_fault("7.."), &format!("{RENDER_ARGS} -v -o out.png -j 2"));
-    titan.wait_for_stderr("task 7 started");
     titan.wait_for_stderr("task 8 started");
-    wait_until(WAIT_TIMEOUT, "tiles 0 to 6 have completed", || count_tasks_in_state(&env, "COMPLETED") == 7);
+    titan.wait_for_stderr("task 9 started");
+    wait_until(WAIT_TIMEOUT, "tiles 1 to 7 have completed", || count_tasks_in_state(&env, "COMPLETED") == 7);
     kill_titan(titan);
     let mut resumed_titan = TestProcess::spawn(&mut env.titan_command("resume -v"));
     resumed_titan.wait_for_stderr_count(2, "is still running on");
     env.unblock_tasks();
     let output = resumed_titan.wait().assert_exit_code(0);
-    for task in [7, 8] {
+    for task in [8, 9] {
         output.assert_stderr_contains(&format!("task {task} is still running on localhost"));
         output.assert_stderr_excludes(&format!("task {task} started"));
     }
-    // Only tiles 9 to 15 start after the resume.
+    // Only tiles 10 to 16 start after the resume.
     output.assert_stderr_count(7, " started on ");
     assert!(env.read("out.png") == env.read("whole.png"));
     env.wait_for_cleanup();
@@ -237,8 +237,8 @@ fn resume_recomputes_tile_with_truncated_spool_file() {
     assert!(fs::metadata(&tile_path).unwrap().len() > 0);
     fs::write(&tile_path, "").unwrap();
     let output = env.run_titan("resume -v").assert_exit_code(0);
-    output.assert_stderr_contains("task 0 started on localhost");
-    output.assert_stderr_excludes("task 1 started on localhost");
+    output.assert_stderr_contains("task 1 started on localhost");
+    output.assert_stderr_excludes("task 2 started on localhost");
     assert!(env.read("out.png") == env.read("whole.png"));
     env.wait_for_cleanup();
 }
@@ -266,9 +266,9 @@ fn kill_partial_render(env: &TestEnv, size: &str) -> PathBuf {
     env.run_titan(&format!("{render_args} -o whole.png")).assert_exit_code(0);
     let mut titan =
         env.spawn_titan_with_faults(&env.blocking_fault("7.."), &format!("{render_args} -v -o out.png -j 2"));
-    titan.wait_for_stderr("task 7 started");
     titan.wait_for_stderr("task 8 started");
-    wait_until(WAIT_TIMEOUT, "tiles 0 to 6 have completed", || count_tasks_in_state(env, "COMPLETED") >= 7);
+    titan.wait_for_stderr("task 9 started");
+    wait_until(WAIT_TIMEOUT, "tiles 1 to 7 have completed", || count_tasks_in_state(env, "COMPLETED") >= 7);
     kill_titan(titan);
     latest_batch_dir(env)
 }

@@ -149,7 +149,7 @@ after = ["db"]
 "#;
     let env = env_with_batch_file(batch_file);
     let mut titan = batches::spawn_titan(&env, "$titan batch b.toml");
-    for replica in ["db 1", "db 2", "front"] {
+    for replica in ["db:1", "db:2", "front"] {
         titan.wait_for_stderr(&format!("{replica} is ready"));
     }
     titan.send_signal(Signal::INT);
@@ -281,11 +281,11 @@ ready = { shell = "true" }
     let env = env_with_batch_file(batch_file);
     env.write("conf", "1\n");
     let batch_id = env.run_titan("batch --detach b.toml").assert_exit_code(0).stdout_text();
-    // In the template, `R` stands for the replica number.
+    // In the template, `R` stands for the replica's ID.
     let wait_for_replica_logs = |template: &str| {
         wait_until(WAIT_TIMEOUT, "both replicas are replaced", || {
             let logs = env.run_titan(&format!("logs {} web", batch_id.trim())).assert_exit_code(0).stdout_text();
-            (1..=2).all(|replica| logs.contains(&template.replace('R', &replica.to_string())))
+            (1..=2).all(|replica| logs.contains(&template.replace('R', &format!("web:{replica}"))))
         });
     };
     wait_for_replica_logs("R | one\nR | 1\n");

@@ -175,8 +175,8 @@ fn replica_on_unresponsive_host_is_replaced_before_lease_expires() {
     let service_script = format!("{}; exec sleep 1000", record_agent_script(&env));
     env.write("web.toml", format!("[[service]]\nname = 'web'\nreplicas = 2\nshell = '{service_script}'\n"));
     let mut titan = spawn_titan(&env, &format!("$titan batch {LONG_LEASE_OPTIONS} web.toml"));
-    titan.wait_for_stderr("web 1 is ready");
-    titan.wait_for_stderr("web 2 is ready");
+    titan.wait_for_stderr("web:1 is ready");
+    titan.wait_for_stderr("web:2 is ready");
     let (agent_pid, host) = suspend_agent(&env);
 
     wait_for_status(&env, "two replicas are ready on other hosts", |status| {

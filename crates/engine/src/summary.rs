@@ -6,7 +6,7 @@ use std::time::Instant;
 use kernels::SinkReport;
 use serde_json::{Map, Value, json};
 use titan_manager::BatchCompletion;
-use titan_store::history::failures::FailureGroup;
+use titan_store::failures::FailureGroup;
 use titan_store::naming::TaskNaming;
 use titan_store::shutdown::ShutdownReason;
 

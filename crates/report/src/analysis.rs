@@ -8,7 +8,7 @@ use titan_config::text::pluralize;
 use titan_config::units::human_duration;
 use titan_manager::HostId;
 use titan_proto::id::JobId;
-use titan_store::history::failures::FailureGroup;
+use titan_store::failures::FailureGroup;
 use titan_store::history::{AttemptRecord, AttemptStatus, BatchHistory};
 
 use super::critical_path::{CriticalPathStep, find_critical_path};

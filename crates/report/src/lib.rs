@@ -48,10 +48,18 @@ use titan_store::{BatchStore, StoredBatch, now_ms};
 
 use analysis::BatchAnalysis;
 use metrics::MetricsFile;
-pub use page::{Fragment, PageKind, STYLESHEET, TIMELINE_SCRIPT};
+pub use page::{Fragment, STYLESHEET, TIMELINE_SCRIPT};
 
 /// Maximum time to wait for a stalled reader when the final report is written to a pipe.
 const PIPE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PageKind {
+    /// A self-contained file.
+    File,
+    /// A page that loads `page.css`, `page.js` and `live.js` from its server, and keeps itself current.
+    Live,
+}
 
 /// The batch that a report describes.
 pub struct ReportSource<'a> {

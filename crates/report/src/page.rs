@@ -8,12 +8,12 @@ use titan_config::units::human_duration;
 use titan_store::end_marker::BatchLifecycle;
 use titan_store::specification::reject_legacy;
 
-use super::ReportSource;
 use super::analysis::{BatchAnalysis, duration_from_ms};
 use super::live_status::progress_section;
 use super::tables::{critical_path_section, failures_section, hosts_section, jobs_section};
 use super::task_table::tasks_section;
 use super::timeline_data::build_timeline_data;
+use super::{PageKind, ReportSource};
 
 pub const STYLESHEET: &str = include_str!("page.css");
 pub const TIMELINE_SCRIPT: &str = include_str!("page.js");
@@ -23,14 +23,6 @@ const TIMELINE_HTML: &str = include_str!("timeline.html");
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'";
 const LEGACY_NOTE: &str = "This batch was started by Titan 0.1.0, which did not record wait reasons, host outages, \
     lost attempts or uploaded bytes.";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PageKind {
-    /// A self-contained file.
-    File,
-    /// A page that loads `page.css`, `page.js` and `live.js` from its server, and keeps itself current.
-    Live,
-}
 
 /// The id of an element of the page, and its content.
 pub type Fragment = (&'static str, Markup);

@@ -5,7 +5,7 @@ use titan_config::text::{pluralize, printable, shorten};
 use titan_config::units::{human_duration, human_size};
 use titan_manager::HostId;
 use titan_proto::id::TaskId;
-use titan_store::history::failures::FailureGroup;
+use titan_store::failures::FailureGroup;
 use titan_store::history::{AttemptStatus, BatchHistory};
 
 use super::ReportSource;

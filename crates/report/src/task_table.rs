@@ -8,10 +8,9 @@ use titan_store::history::columns::TaskColumn;
 use titan_store::history::query::{TaskOrder, TaskQuery};
 use titan_store::history::{AttemptRecord, BatchHistory, TaskView};
 
-use super::ReportSource;
 use super::commands::task_command;
-use super::page::PageKind;
 use super::tables::{format_duration, printable_lines};
+use super::{PageKind, ReportSource};
 
 /// Maximum number of rows in a report file.
 const MAX_STATIC_ROWS: usize = 1_000;

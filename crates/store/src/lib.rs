@@ -14,6 +14,7 @@
 //! - [`shutdown`]: reasons to stop a batch early.
 //! - [`progress`]: a running batch's progress; [`end_marker`]: a finished batch's outcome; [`view`]: reads either.
 //! - [`history`]: the tasks and attempts of a batch, as users see them; [`naming`]: the ids of tasks.
+//! - [`failures`]: groups of tasks that did not complete for the same reason.
 //! - [`hints`]: the command lines that messages suggest.
 //! - [`traffic`]: bytes exchanged with each host.
 //! - [`disk`]: syncs files that must survive a power failure; [`incremental_sync`]: files with incremental writeback.
@@ -64,6 +65,7 @@ pub mod detached;
 pub mod dir;
 pub mod disk;
 pub mod end_marker;
+pub mod failures;
 #[cfg(test)]
 mod fuzz;
 pub mod hash;

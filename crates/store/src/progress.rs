@@ -12,8 +12,8 @@ use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::end_marker::EndMarker;
+use super::failures::{FailureGroup, FailureGroups};
 use super::hints::complete_commands;
-use super::history::failures::{FailureGroup, FailureGroups};
 
 const PROGRESS_FILE: &str = "live.json";
 /// A larger progress file is ignored.

@@ -76,7 +76,7 @@ fn replicated_web_service_survives_host_power_loss() {
     // Shorten the timeouts, so that titan detects the loss of a host quickly.
     args.extend(["--heartbeat", "500ms", "--unhealthy-after", "2s", "--lease", "10s"].map(str::to_owned));
     let mut process = TestProcess::spawn(&mut cluster.titan_command(&args));
-    for replica in ["web 1", "web 2", "web 3"] {
+    for replica in ["web:1", "web:2", "web:3"] {
         process.wait_for_stderr(&format!("{replica} is ready on "));
     }
     wait_until(WAIT_TIMEOUT, "some pages have been fetched", || !process.stdout().is_empty());
@@ -143,7 +143,7 @@ fn detached_service_stays_up_and_can_be_redeployed() {
     let hosts: BTreeSet<String> = ready_replicas().iter().map(|replica| replica["host"].to_string()).collect();
     assert_eq!(hosts.len(), 3, "each replica should run on a different host");
     let read_logs = || run_titan(&cluster, &["logs", batch_id.trim(), "web"]).assert_exit_code(0).stdout_text();
-    let expected_logs = "1 | serves\n2 | serves\n3 | serves\n";
+    let expected_logs = "web:1 | serves\nweb:2 | serves\nweb:3 | serves\n";
     wait_until(WAIT_TIMEOUT, "the client can read the logs of all replicas", || read_logs() == expected_logs);
     // Repeating the command with a changed input redeploys the service.
     cluster.write("pages/index.html", "another\n");

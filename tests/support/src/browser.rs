@@ -2,7 +2,8 @@
 //!
 //! The test communicates with Chromium through the DevTools protocol over a pipe. Each message is NUL-terminated JSON.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
+use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
@@ -16,6 +17,7 @@ use tempfile::TempDir;
 use titan_prerequisites::{require_programs, require_unshare};
 
 use crate::budget::BudgetPermit;
+use crate::test_env::TestEnv;
 
 /// Shell script that starts Chromium with the DevTools pipe on file descriptors 3 and 4, connected to the script's
 /// stdin and stdout. `$0` is the profile directory.
@@ -34,6 +36,42 @@ pub fn acquire_permit() -> Option<BudgetPermit> {
     let is_available = require_programs(&["chromium", "ip", "nsenter"])
         && require_unshare(&["--net", "--map-root-user"], "ip link set lo up");
     is_available.then(|| BudgetPermit::acquire(BUDGET_UNITS))
+}
+
+/// A network namespace with only a loopback interface. The child process keeps the namespace alive.
+#[derive(Debug)]
+pub struct LoopbackNamespace(Child);
+
+impl LoopbackNamespace {
+    /// Creates the namespace, and waits until its interface is up.
+    pub fn new(env: &TestEnv) -> Self {
+        let mut command = env.command("unshare");
+        command.args(["--net", "--map-root-user", "sh", "-c", "ip link set lo up && echo up && exec cat"]);
+        let mut namespace_holder =
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("failed to run unshare");
+        // Wait until the shell prints `up`, which means that the namespace is ready.
+        namespace_holder
+            .stdout
+            .as_mut()
+            .unwrap()
+            .read_exact(&mut [0; 3])
+            .expect("failed to create a network namespace");
+        Self(namespace_holder)
+    }
+
+    /// Returns a command that runs `program` in the namespace.
+    pub fn command(&self, env: &TestEnv, program: &Path) -> Command {
+        let mut command = env.command("nsenter");
+        command.args(["--user", "--net", "--preserve-credentials", "--target", &self.0.id().to_string()]).arg(program);
+        command
+    }
+}
+
+impl Drop for LoopbackNamespace {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }
 
 /// The size of the browser's viewport.

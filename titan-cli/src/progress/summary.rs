@@ -8,8 +8,8 @@ use titan_engine::summary::RunSummary;
 use titan_lifecycle::{BatchMonitor, RunMode};
 use titan_manager::BatchCompletion;
 use titan_spec::batch::{Batch, BatchKind};
+use titan_store::failures::FailureGroup;
 use titan_store::hints;
-use titan_store::history::failures::FailureGroup;
 use titan_store::history::{BatchHistory, TaskView};
 
 use super::ProgressDisplay;

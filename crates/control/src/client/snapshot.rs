@@ -37,7 +37,6 @@ impl Drop for DetachedBatchSnapshot {
 
 /// A snapshot that can be brought up to date. It holds connections, so it must stay in one Tokio runtime.
 pub struct SnapshotUpdater {
-    pub snapshot: DetachedBatchSnapshot,
     /// The status of the batch, as of the start of the last update.
     pub view: BatchView,
     client: BatchClient,
@@ -45,6 +44,8 @@ pub struct SnapshotUpdater {
     replicas: Arc<dyn ReplicaGroup>,
     /// `None` if the local journal is complete.
     log_copy: Option<LogCopy>,
+    /// Declared last, because dropping `log_copy` still writes to the directory.
+    pub snapshot: DetachedBatchSnapshot,
 }
 
 /// Copies the records of the replicated log that the local journal is missing into a snapshot.
@@ -81,7 +82,7 @@ impl BatchClient {
         let snapshot = DetachedBatchSnapshot { path: self.batch.path.join(format!("snapshot-{}", std::process::id())) };
         let log_copy = LogCopy::start(&self.batch.path, &snapshot.path)?;
         let view = BatchView::from_remote(&detach_record, progress);
-        let mut updater = SnapshotUpdater { snapshot, view, client: self.clone(), detach_record, replicas, log_copy };
+        let mut updater = SnapshotUpdater { view, client: self.clone(), detach_record, replicas, log_copy, snapshot };
         updater.copy_new_records().await?;
         Ok(updater)
     }

@@ -20,7 +20,7 @@ use titan_manager::journal::RecoveredState;
 use titan_manager::{ControlState, HostId, ManagerReport, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::Batch;
-use titan_store::history::failures::FailureGroups;
+use titan_store::failures::FailureGroups;
 
 use crate::driver::notification::Notification;
 pub use host::{HostStatus, HostTally, display_state_name};

@@ -6,9 +6,8 @@
 //!
 //! - [`task`]: what is known about one task. [`task_table`] stores it.
 //! - [`attempts`]: where and when each attempt ran, and how it ended.
-//! - [`failures`]: groups of tasks that did not complete for the same reason.
 //! - [`query`] and [`columns`]: select tasks for a table, and format its cells.
-//! - [`summary`]: the task counts and host totals.
+//! - [`summary`]: the task counts, failures and host totals.
 //! - [`annotations`] and [`manager_runs`]: host outages, wait reasons, and the periods in which a manager ran.
 //! - [`reader`]: keeps a history current while its journal grows.
 //!
@@ -17,7 +16,6 @@
 pub mod annotations;
 mod attempts;
 pub mod columns;
-pub mod failures;
 mod manager_runs;
 pub mod query;
 mod reader;
@@ -234,6 +232,10 @@ impl BatchHistory {
 
     /// Opens the stdout and stderr of an attempt, from the first of the batch directories that has them.
     pub fn open_output(&self, attempt: &AttemptRecord, batch_dirs: &[&Path]) -> Option<StoredResult> {
+        // The result of a kernel's task is binary data.
+        if self.job(attempt.task.job).is_some_and(|job| !job.is_command()) {
+            return None;
+        }
         let latest_result = self.attempts.of_task(attempt.task).find(|attempt| attempt.has_result);
         let owner = latest_result.filter(|latest| latest.id == attempt.id).map(|_| attempt.task);
         batch_dirs.iter().find_map(|batch_dir| retained_output::open(batch_dir, attempt.id, owner))

@@ -6,6 +6,7 @@ use titan_manager::{FinishReason, HostId, TaskCounts, TaskLifecycle};
 
 use super::{AttemptStatus, BatchHistory};
 use crate::end_marker::{BatchLifecycle, EndMarker};
+use crate::failures::FailureGroups;
 use crate::naming::legacy_label;
 use crate::progress::{BatchProgress, FailureSummary, WorkerProgress};
 
@@ -30,6 +31,17 @@ impl BatchHistory {
             counts.cancelled = completion.cancelled;
         }
         counts
+    }
+
+    /// Groups the tasks that are FAILED, or CANCELLED for a reason of their own.
+    pub fn failure_groups(&self) -> FailureGroups {
+        let mut groups = FailureGroups::default();
+        for task in self.tasks() {
+            if let Some(reason) = task.own_reason() {
+                groups.add(task.task, task.state, reason, task.attempt.map(|attempt| attempt.host));
+            }
+        }
+        groups
     }
 
     /// Returns the outcome if the batch has finished permanently.

@@ -14,7 +14,7 @@ use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 /// Size of the terminal as `(columns, rows)`.
-const TERMINAL_SIZE: (u16, u16) = (100, 30);
+pub const TERMINAL_SIZE: (u16, u16) = (100, 30);
 
 /// Both ends of a pseudoterminal. The test uses the master, and programs under test use the slave.
 #[derive(Debug)]

@@ -46,7 +46,9 @@ pub(super) async fn print_task_output(
     let has_output = has_earlier_output || printers.values().any(|printer| printer.output.is_some());
     let has_result = view.attempt.is_some_and(|attempt| attempt.has_result);
     if !has_output && (has_result || !print_earlier_attempts(reader, task, 1, args.json)?) {
+        let is_kernel = reader.history().job(task.job).is_some_and(|job| !job.is_command());
         let explanation = match view.state {
+            _ if is_kernel => "has no output, because the tasks of a kernel print nothing",
             TaskLifecycle::Completed | TaskLifecycle::Failed if has_result => {
                 "has no stored output: either the task printed nothing, or the batch's output exceeded the log size \
                  limit (use --results DIR to save all output)"

@@ -267,8 +267,11 @@ fn dependents_stay_cancelled_while_another_failure_remains() {
     harness
         .fail(WORKER_1, attempt(1), "exit 1")
         .fail(WORKER_1, attempt(2), "exit 1")
-        .apply(ControlCommand::Retry(vec![task(0)]));
+        .apply(ControlCommand::Retry(vec![task(0)]))
+        .confirm_reopen(task_in(JOB_1, 0));
     assert_eq!(harness.manager.lifecycle(task_in(JOB_1, 0)), TaskLifecycle::Cancelled);
+    let last_outcome = harness.delivered_outcomes().into_iter().rfind(|outcome| outcome.task.job == JOB_1).unwrap();
+    assert_eq!(last_outcome.reason.as_deref(), Some("task job:2 FAILED"), "the reason is the failure that remains");
     harness.apply(ControlCommand::Retry(vec![task(1)]));
     assert_eq!(harness.manager.lifecycle(task_in(JOB_1, 0)), TaskLifecycle::Pending);
 }

@@ -6,8 +6,6 @@ use titan_collections::SortedSet;
 use titan_manager::{HostId, TaskLifecycle};
 use titan_proto::id::TaskId;
 
-use super::BatchHistory;
-
 /// Maximum number of groups. Tasks that would need another group are omitted.
 const MAX_GROUPS: usize = 1_000;
 
@@ -81,19 +79,6 @@ impl FailureGroups {
         let keys = self.groups.iter().map(|group| (group.is_cancelled(), normalize_reason(&group.reason)));
         self.indexes = keys.zip(0..).collect();
         failed_count
-    }
-}
-
-impl BatchHistory {
-    /// Groups the tasks that are FAILED, or CANCELLED for a reason of their own.
-    pub fn failure_groups(&self) -> FailureGroups {
-        let mut groups = FailureGroups::default();
-        for task in self.tasks() {
-            if let Some(reason) = task.own_reason() {
-                groups.add(task.task, task.state, reason, task.attempt.map(|attempt| attempt.host));
-            }
-        }
-        groups
     }
 }
 

@@ -1,0 +1,169 @@
+//! Tests for `titan report --serve`, and for the task table of a report file. Most drive a real browser in an isolated
+//! network namespace.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use serde_json::json;
+use titan_tests::browser::{self, Browser, LoopbackNamespace, Viewport};
+use titan_tests::explore_page::spawn_explorer;
+use titan_tests::program::titan_path;
+use titan_tests::test_env::batches::spawn_titan;
+use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
+use titan_tests::test_env::{TestEnv, TestProcess};
+use titan_tests::testbed::Signal;
+
+const VIEWPORT: Viewport = Viewport { width: 1100, height: 1400 };
+
+/// Evaluates to the ids in the visible rows of the task table.
+const LISTED_IDS: &str = "[...document.querySelectorAll('#task-list tbody tr:not([hidden])')].map(row => row.cells[0].textContent).join(' ')";
+
+/// A browser that shows the live page of the latest batch.
+struct LivePage {
+    browser: Browser,
+    server: TestProcess,
+    _namespace: LoopbackNamespace,
+}
+
+impl LivePage {
+    fn open(env: &TestEnv) -> Self {
+        let namespace = LoopbackNamespace::new(env);
+        let (server, url) =
+            spawn_explorer(namespace.command(env, titan_path()).args(["report", "--serve", "--no-open"]));
+        let mut browser = Browser::launch(namespace.command(env, Path::new("/bin/sh")), VIEWPORT);
+        browser.navigate(&url);
+        Self { browser, server, _namespace: namespace }
+    }
+
+    #[track_caller]
+    fn wait_for_text(&mut self, element_id: &str, text: &str) {
+        self.browser
+            .wait_for_condition(&format!("document.getElementById('{element_id}')?.textContent.includes({text:?})"));
+    }
+}
+
+/// Enters a value into a control of the task table, and waits until the table lists `expected_ids`.
+#[track_caller]
+fn filter_tasks(browser: &mut Browser, control_id: &str, value: &str, expected_ids: &str) {
+    browser.evaluate(&format!(
+        "Object.assign(document.getElementById('{control_id}'), {{ value: {value:?} }}).dispatchEvent(new Event('input'))"
+    ));
+    browser.wait_for_condition(&format!("{LISTED_IDS} === {expected_ids:?}"));
+}
+
+#[test]
+fn page_follows_local_and_detached_batch() {
+    let Some(_permit) = browser::acquire_permit() else { return };
+    for options in ["", "--detach"] {
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &["alpha"], /* slots */ 2);
+        let block = env.blocking_script();
+        let script = env.write("task.sh", format!("echo \"got $1\"; case $1 in \\<*) exit 3;; block) {block};; esac"));
+        let values = "ok '<img src=x>' block $(seq 4 150)";
+        let map =
+            spawn_titan(&env, &format!("$titan map --cluster c.toml {options} sh {} ::: {values}", script.display()));
+        wait_for_status(&env, "the batch runs", |status| status["tasks"]["failed"] == 1);
+
+        let mut page = LivePage::open(&env);
+        page.wait_for_text("status", "148 of 150 tasks COMPLETED, 1 FAILED");
+        page.wait_for_text("progress", "1 of 2 slots");
+        page.wait_for_text("task-list", "1 to 100 of 150 tasks");
+        page.browser.evaluate("document.querySelector('[data-offset=\"100\"]').click()");
+        page.wait_for_text("task-list", "101 to 150 of 150 tasks");
+        filter_tasks(&mut page.browser, "task-text", "<IMG", "2");
+        page.browser.evaluate("document.querySelector('#task-list tbody button').click()");
+        page.wait_for_text("task-details", "task.sh '<img src=x>'");
+        page.wait_for_text("task-details", "got <img src=x>");
+        assert_eq!(page.browser.evaluate("document.querySelectorAll('img:not(#image)').length"), 0);
+        page.browser.click("#close");
+
+        filter_tasks(&mut page.browser, "task-text", "block", "3");
+        page.wait_for_text("task-list", "RUNNING");
+        env.unblock_tasks();
+        page.wait_for_text("status", "FAILED: 149 of 150 tasks COMPLETED");
+        page.wait_for_text("task-list", "COMPLETED");
+        map.wait();
+        if !options.is_empty() {
+            // The page outlives the batch's copy on the hosts.
+            env.run_titan("attach").assert_exit_code(1);
+        }
+        filter_tasks(&mut page.browser, "task-text", "ok", "1");
+        page.browser.evaluate("document.querySelector('#task-list tbody button').click()");
+        page.wait_for_text("task-details", "got ok");
+        assert_eq!(page.browser.console_errors(), [""; 0]);
+
+        page.server.send_signal(Signal::INT);
+        page.wait_for_text("problem", "This page is out of date");
+    }
+}
+
+#[test]
+fn image_of_render_fills_in() {
+    let Some(_permit) = browser::acquire_permit() else { return };
+    let env = TestEnv::new();
+    let render =
+        env.spawn_titan_with_faults(&env.blocking_fault("1"), "run mandelbrot -v --size 64x48 --tiles 1x2 -o a.png");
+    wait_for_status(&env, "the first tile is complete", |status| status["tasks"]["completed"] == 1);
+    let mut page = LivePage::open(&env);
+    let mut read_image = |url_suffix: &str| {
+        page.browser.wait_for_condition(&format!(
+            "(image => image?.src.endsWith('{url_suffix}') && image.complete && !image.hidden)(document.images[0])"
+        ));
+        page.browser.evaluate(
+            "document.getElementById('copy')?.remove();
+             document.body.appendChild(Object.assign(document.createElement('canvas'), { id: 'copy', width: 64, height: 48 }))
+               .getContext('2d').drawImage(document.images[0], 0, 0)",
+        );
+        page.browser.read_canvas("#copy")
+    };
+    let partial_image = read_image("?1");
+    env.unblock_tasks();
+    render.wait().assert_exit_code(0);
+    let output = image::open(env.path("a.png")).unwrap().into_rgb8();
+    assert!(read_image("?finished") == output);
+    for (x, y, pixel) in partial_image.enumerate_pixels() {
+        assert_eq!(pixel.0, if y < 24 { output.get_pixel(x, y).0 } else { [128; 3] }, "pixel {x}, {y}");
+    }
+}
+
+#[test]
+fn report_file_has_searchable_task_table() {
+    let Some(_permit) = browser::acquire_permit() else { return };
+    let env = TestEnv::new();
+    env.run_titan("map --report report.html test {} != pear ::: apple pear plum").assert_exit_code(1);
+    let namespace = LoopbackNamespace::new(&env);
+    let mut browser = Browser::launch(namespace.command(&env, Path::new("/bin/sh")), VIEWPORT);
+    browser.navigate(&format!("file://{}", env.path("report.html").display()));
+    browser.wait_for_condition("document.readyState === 'complete' && location.protocol === 'file:'");
+    assert_eq!(browser.evaluate(LISTED_IDS), json!("2 1 3"), "failed tasks come first");
+    filter_tasks(&mut browser, "task-state", "COMPLETED", "1 3");
+    filter_tasks(&mut browser, "task-text", "PLUM", "3");
+    assert_eq!(browser.console_errors(), [""; 0]);
+}
+
+#[test]
+fn server_requires_token_and_only_reads() {
+    let env = TestEnv::new();
+    env.run_titan("map echo ::: secret").assert_exit_code(0);
+    let (_server, url) = spawn_explorer(&mut env.titan_command("report --serve --no-open"));
+    let (address, token) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
+    let request = |request_line: &str, host: &str| {
+        let mut stream = TcpStream::connect(address).unwrap();
+        write!(stream, "{request_line} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
+            .unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        response
+    };
+    assert!(request(&format!("GET /{token}task?id=1"), address).contains("secret"));
+    for (request_line, host) in [
+        ("GET /task?id=1".to_owned(), address),
+        (format!("GET /{token}task?id=1"), "example.invalid"),
+        (format!("POST /{token}task?id=1"), address),
+        (format!("GET /{token}../journal"), address),
+    ] {
+        let response = request(&request_line, host);
+        assert!(response.starts_with("HTTP/1.1 4") && !response.contains("secret"), "{request_line}: {response}");
+    }
+}

@@ -1,0 +1,162 @@
+//! Tests for finding out what failed: `titan tasks`, the output that `titan logs` shows, and the CSV tables.
+
+use titan_tests::test_env::batches::{latest_batch_id, spawn_titan, task_start_counts};
+use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
+use titan_tests::test_env::terminal::{PseudoTerminal, TERMINAL_SIZE};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
+
+/// Returns the ids that `titan tasks` lists, separated by spaces.
+#[track_caller]
+fn listed_ids(env: &TestEnv, options: &str) -> String {
+    let table = env.run_titan(&format!("tasks {options}")).assert_exit_code(0).stdout_text();
+    table.lines().skip(1).map(|row| row.split(' ').next().unwrap()).collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the cells of a table's columns whose names start with `values`. Fails unless the table is rectangular.
+fn value_cells(table: &[u8]) -> Vec<Vec<String>> {
+    let mut reader = csv::Reader::from_reader(table);
+    let header = reader.headers().unwrap().clone();
+    let to_values = |row: csv::StringRecord| {
+        header.iter().zip(&row).filter(|(name, _)| name.starts_with("values")).map(|(_, cell)| cell.into()).collect()
+    };
+    reader.records().map(|row| to_values(row.unwrap())).collect()
+}
+
+#[test]
+fn one_failed_input_among_many_is_found_and_rerun_in_two_commands() {
+    let env = TestEnv::new();
+    env.write("inputs", (1..=10_000).map(|number| format!("in{number}\n")).collect::<String>());
+    env.run_sh("$titan map -q test {} != in7321 -o -e fixed :::: inputs").assert_exit_code(1);
+
+    let table = env.run_titan("tasks --state failed").assert_exit_code(0).stdout_text();
+    let [_, row] = table.lines().collect::<Vec<_>>()[..] else { panic!("{table}") };
+    assert!(row.starts_with("7321  FAILED") && row.ends_with("in7321  exit 1"), "{row}");
+
+    env.write("fixed", "");
+    env.run_titan("resume --retry-failed").assert_exit_code(0);
+    assert_eq!(listed_ids(&env, "--state failed,cancelled,pending"), "");
+}
+
+#[test]
+fn tasks_are_filtered_and_sorted() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["beta", "alpha"], /* slots */ 1);
+    let jobs = [("a", "beta", "true", 0), ("b", "alpha", "false", 2), ("c", "beta", "test {x} = 1", 1)];
+    let tables = jobs.map(|(name, host, script, retries)| {
+        format!(
+            "[[job]]\nname = '{name}'\nwhere = 'name={host}'\nshell = ': {{x}}; {script}'\nretries = {retries}\n\
+             array = {{ x = [1, 2] }}\n"
+        )
+    });
+    env.write("b.toml", tables.concat());
+    env.run_titan("batch b.toml --cluster c.toml").assert_exit_code(1);
+
+    for (options, expected_ids) in [
+        ("", "a:1 a:2 b:1 b:2 c:1 c:2"),
+        ("--state FAILED", "b:1 b:2 c:2"),
+        ("--host alpha", "b:1 b:2"),
+        ("--job a,c --state completed", "a:1 a:2 c:1"),
+        ("--sort state", "b:1 b:2 c:2 a:1 a:2 c:1"),
+        ("--sort host", "b:1 b:2 a:1 a:2 c:1 c:2"),
+        ("--sort attempts --host beta", "c:2 a:1 a:2 c:1"),
+    ] {
+        assert_eq!(listed_ids(&env, options), expected_ids, "{options}");
+    }
+    for (order, key) in [("duration", "seconds"), ("memory", "max_rss")] {
+        let tasks = env.run_titan(&format!("tasks --json --sort {order}")).json_lines();
+        assert!(tasks.len() == 6 && tasks.is_sorted_by_key(|task| -task[key].as_f64().unwrap()), "{tasks:?}");
+    }
+    env.run_titan("tasks --host alpah").assert_exit_code(2).assert_stderr_contains("did you mean 'alpha'?");
+    env.run_titan("tasks --job d").assert_exit_code(2).assert_stderr_contains("job 'd' not found");
+}
+
+#[test]
+fn table_fits_terminal_and_escapes_values() {
+    let env = TestEnv::new();
+    let long_value = "v".repeat(300);
+    env.run_sh(&format!("$titan map false ::: {long_value} \"$(printf 'a\\033[2J\\nb')\"")).assert_exit_code(1);
+    assert!(env.run_titan("tasks").stdout_text().contains(&long_value), "a pipe gets whole values");
+
+    let terminal = PseudoTerminal::open();
+    TestProcess::spawn_with_stdout(&mut env.titan_command("tasks"), terminal.slave_stdio()).wait().assert_exit_code(0);
+    wait_until(WAIT_TIMEOUT, "the table is shown", || terminal.raw_output().matches("exit 1").count() == 2);
+    let table = terminal.raw_output();
+    assert!(table.lines().count() == 3 && !table.contains('\x1b'), "{table}");
+    assert!(table.lines().all(|line| line.chars().count() <= TERMINAL_SIZE.0.into()), "{table}");
+}
+
+#[test]
+fn logs_show_whole_output_or_mark_gap() {
+    let env = TestEnv::new();
+    let script = "echo start; head -c {} /dev/zero | tr '\\0' x; echo; echo end; echo cause >&2; exit 1";
+    env.write("task.sh", script.replace("{}", "$1"));
+    env.run_sh("$titan map -q sh task.sh ::: 3000000 20000000 >/dev/null").assert_exit_code(1);
+
+    let whole = env.run_titan("logs 1").assert_exit_code(0);
+    assert!(whole.stdout_text() == format!("start\n{}\nend\n", "x".repeat(3_000_000)));
+    let shortened = env.run_titan("logs 2").assert_exit_code(0);
+    shortened.assert_stderr_contains("cause");
+    let text = shortened.stdout_text();
+    let ["start", head, marker, tail, "end"] = text.lines().collect::<Vec<_>>()[..] else { panic!("no single gap") };
+    assert_eq!(marker, format!("[titan: {} bytes omitted]", 20_000_000 - head.len() - tail.len()));
+}
+
+#[test]
+fn retries_keep_output_of_earlier_attempts() {
+    let env = TestEnv::new();
+    let block = env.blocking_script();
+    env.write("task.sh", format!("test $1 = block && {{ {block}; exit; }}; echo $1 >>begun; wc -l <begun; exit 1"));
+    let map = spawn_titan(&env, "$titan map -j2 sh task.sh ::: fail block");
+    let wait_for_failure = |start_count| {
+        wait_for_status(&env, "the task has failed", |status| {
+            task_start_counts(&env).get("fail") == Some(&start_count) && status["tasks"]["failed"] == 1
+        })
+    };
+    wait_for_failure(1);
+    env.run_titan(&format!("retry {} 1", latest_batch_id(&env))).assert_exit_code(0);
+    wait_for_failure(2);
+    env.unblock_tasks();
+    map.wait().assert_exit_code(1);
+    env.run_titan("resume --retry-failed").assert_exit_code(1);
+
+    assert_eq!(env.run_titan("logs 1").stdout_text(), "3\n");
+    assert_eq!(env.run_titan("logs 1 --all-attempts").stdout_text(), "1\n2\n3\n");
+}
+
+#[test]
+fn retry_failed_picks_latest_batch_with_something_to_retry() {
+    let env = TestEnv::new();
+    env.run_titan("map test -e ::: fixed").assert_exit_code(1);
+    let failed_batch = latest_batch_id(&env);
+    env.run_titan("map touch ::: fixed").assert_exit_code(0);
+    env.run_titan("resume --retry-failed").assert_exit_code(0).assert_stderr_contains("map test -e ::: fixed");
+    assert_eq!(listed_ids(&env, &format!("{failed_batch} --state completed")), "1");
+}
+
+#[test]
+fn csv_is_rectangular_and_neutralizes_only_formulas() {
+    let env = TestEnv::new();
+    env.run_sh("$titan map --results out true ::: =1+1 -2.5 ::: --lr=0.1").assert_exit_code(0);
+    let neutralized = [["'=1+1", "--lr=0.1"], ["-2.5", "--lr=0.1"]];
+    assert_eq!(value_cells(&env.run_titan("export").stdout), neutralized);
+    let mut results = value_cells(&env.read("out/results.csv"));
+    results.sort();
+    assert_eq!(results, neutralized);
+    assert_eq!(value_cells(&env.run_titan("export --raw").stdout)[0], ["=1+1", "--lr=0.1"]);
+    assert_eq!(env.run_titan("export --json").json_lines()[0]["values"][0], "=1+1");
+
+    // The last task has fewer values than the others.
+    env.run_titan("map -n2 --results groups true ::: a b c").assert_exit_code(0);
+    assert_eq!(value_cells(&env.run_titan("export").stdout), [["a", "b"], ["c", ""]]);
+    assert_eq!(value_cells(&env.read("groups/results.csv")).len(), 2);
+}
+
+#[test]
+fn task_of_each_host_is_selected_by_host_and_has_results() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha", "beta"], /* slots */ 1);
+    env.run_titan("map --cluster c.toml --each-host --results out printenv HOST_NAME").assert_exit_code(0);
+    assert_eq!(env.run_titan("logs beta").assert_exit_code(0).stdout_text(), "beta\n");
+    assert_eq!([env.read_text("out/1/stdout"), env.read_text("out/2/stdout")], ["alpha\n", "beta\n"]);
+}
