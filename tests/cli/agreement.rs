@@ -309,7 +309,8 @@ fn check_stopped_phases(example: &'static Example) {
     kill_titan(first_run);
     trial.check(Killed);
 
-    let mut second_run = trial.spawn("resume");
+    let mut second_run = trial.spawn("resume -v");
+    second_run.wait_for_stderr("is still running on");
     trial.wait_and_check(Running);
     second_run.send_signal(Signal::INT);
     second_run.wait().assert_exit_code(130);

@@ -67,7 +67,7 @@ fn page_follows_local_and_detached_batch() {
 
         let mut page = LivePage::open(&env);
         page.wait_for_text("status", "148 of 150 tasks COMPLETED, 1 FAILED");
-        page.wait_for_text("progress", "1 of 2 slots");
+        page.wait_for_text("progress", "1 running, 2 slots");
         page.wait_for_text("task-list", "1 to 100 of 150 tasks");
         page.browser.evaluate("document.querySelector('[data-offset=\"100\"]').click()");
         page.wait_for_text("task-list", "101 to 150 of 150 tasks");

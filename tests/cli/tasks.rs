@@ -35,7 +35,8 @@ fn one_failed_input_among_many_is_found_and_rerun_in_two_commands() {
 
     env.write("fixed", "");
     env.run_titan("resume --retry-failed").assert_exit_code(0);
-    assert_eq!(listed_ids(&env, "--state failed,cancelled,pending"), "");
+    let all_ids: Vec<String> = (1..=10_000).map(|number| number.to_string()).collect();
+    assert!(listed_ids(&env, "--state completed") == all_ids.join(" "));
 }
 
 #[test]

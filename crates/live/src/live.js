@@ -38,7 +38,11 @@
     const scrollers = () => [...byId(id).querySelectorAll('.scroll, pre')];
     const positions = scrollers().map(element => [element.scrollLeft, element.scrollTop]);
     byId(id).innerHTML = html;
-    scrollers().forEach((element, index) => element.scrollTo(...(positions[index] ?? [0, element.matches('.stdout, .stderr') ? element.scrollHeight : 0])));
+    scrollers().forEach((element, index) => {
+      // New output is shown from its end.
+      const initialTop = element.matches('.stdout, .stderr') ? element.scrollHeight : 0;
+      element.scrollTo(...(positions[index] ?? [0, initialTop]));
+    });
   };
 
   /** @param {Update} update */
@@ -96,12 +100,15 @@
   }
 
   const isRunning = () => state === 'RUNNING';
-  const taskQuery = () =>
-    new URLSearchParams({ text: byId('task-text').value, state: byId('task-state').value, order: byId('task-order').value, offset });
+  const taskQuery = () => {
+    const [text, taskState, order] = ['task-text', 'task-state', 'task-order'].map(id => byId(id).value);
+    return new URLSearchParams({ text, state: taskState, order, offset });
+  };
+  const detailsUrl = () => (byId('task').open ? `task?${new URLSearchParams({ id: selectedTask })}` : null);
   const analysis = new Poller(() => 'analysis', isRunning);
   const image = new Poller(() => 'preview', isRunning);
   const tasks = new Poller(() => `tasks?${taskQuery()}`, isRunning);
-  const details = new Poller(() => (byId('task').open ? `task?${new URLSearchParams({ id: selectedTask })}` : null), isRunning);
+  const details = new Poller(detailsUrl, isRunning);
 
   /** @param {string} id */
   const openTask = id => {

@@ -1,7 +1,7 @@
 //! Renders the progress of a batch and the state of its hosts, at the top of the live page.
 
 use maud::{Markup, html};
-use titan_config::text::printable;
+use titan_config::text::{pluralize, printable};
 use titan_engine::tally::display_state_name;
 use titan_manager::HostId;
 use titan_store::end_marker::BatchLifecycle;
@@ -18,12 +18,14 @@ pub(super) fn progress_section(source: &ReportSource<'_>) -> Markup {
     let finished_count = progress.completed + progress.failed + progress.cancelled;
     html! {
         p.controls {
-            // A bar without a value shows that the total is not known yet.
-            progress max=(progress.total.max(1)) value=[(!progress.is_growing || !is_running).then_some(finished_count)] {}
+            // A bar for an unknown total would be animated, which costs the browser a tenth of a core.
+            @if !progress.is_growing { progress max=(progress.total.max(1)) value=(finished_count) {} }
             @if let Some(time_left) = progress.describe_time_left().filter(|_| is_running) { span { (time_left) } }
         }
         @for reason in &progress.wait_reasons { p.note { (printable(reason)) } }
-        @if is_running { (table(HOST_COLUMNS, &html! { @for worker in &progress.workers { (host_row(source, worker)) } })) }
+        @if is_running {
+            (table(HOST_COLUMNS, &html! { @for worker in &progress.workers { (host_row(source, worker)) } }))
+        }
     }
 }
 
@@ -36,7 +38,10 @@ fn host_row(source: &ReportSource<'_>, worker: &WorkerProgress) -> Markup {
     };
     let running_count = worker.running.len();
     let load = html! {
-        @if let Some(slots) = slots { meter max=(slots) value=(running_count) {} " " (running_count) " of " (slots) " slots" }
+        @if let Some(slots) = slots {
+            meter max=(slots) value=(running_count) {}
+            " " (running_count) " running, " (pluralize(u64::from(*slots), "slot"))
+        }
     };
     row(HOST_COLUMNS, &[&printable(&worker.host), &state, &load, &worker.completed])
 }

@@ -10,7 +10,7 @@
     ['COMPLETED', 'job'],
     ['FAILED', 'var(--ink)'],
     ['failed and retried', 'url(#failed)'],
-    ['RUNNING', 'job'],
+    ['RUNNING', 'color-mix(in srgb, var(--use) 25%, var(--paper))'],
     ['lost in a host failure', 'url(#lost)'],
     ['stopped', 'var(--paper)'],
     ['stopped (another attempt finished first)', 'var(--paper)'],

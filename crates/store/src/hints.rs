@@ -11,7 +11,7 @@ use std::path::Path;
 
 use titan_config::paths::parent_dir;
 use titan_config::templates::shell::{quote_for_message, quote_path_for_message};
-use titan_spec::batch::{Batch, BatchKind};
+use titan_spec::batch::{Batch, BatchKind, StoredHostRequest};
 
 use crate::BatchStore;
 
@@ -66,7 +66,7 @@ fn rerun_arguments(batch: &Batch, job_or_task: &str) -> Option<String> {
     let BatchKind::File(file) = &batch.kind else { return None };
     Some(format!(
         "{} --only {} {}",
-        batch.host_request.as_ref().map(|request| request.format_options()).unwrap_or_default(),
+        batch.host_request.as_ref().map(StoredHostRequest::format_options).unwrap_or_default(),
         quote_for_message(job_or_task.as_bytes()),
         quote_path_for_message(&file.display_path)
     ))
@@ -89,7 +89,7 @@ fn in_working_dir(batch: &Batch, command: &str) -> String {
 #[cfg(test)]
 mod tests {
     use titan_proto::files::BlobId;
-    use titan_spec::batch::{BatchFileInfo, ClusterFileOrigin, StoredHostRequest};
+    use titan_spec::batch::{BatchFileInfo, ClusterFileOrigin};
 
     use super::*;
 

@@ -112,7 +112,8 @@ pub fn exact_duration(duration: Duration) -> String {
 
 /// Formats a rounded duration for display: `340 ms`, `12.3 s`, `4 min 5 s`, `3 h 20 min`, `2 d 4 h`.
 pub fn human_duration(duration: Duration) -> String {
-    let ms = duration.as_millis();
+    // Dividing 128-bit numbers is slow, and tables have millions of durations.
+    let ms = duration.as_millis().min(u128::from(u64::MAX / 2)) as u64;
     let tenths_of_second = (ms + 50) / 100;
     let seconds = (ms + 500) / 1_000;
     if ms < 1_000 {

@@ -48,7 +48,7 @@ impl HistoryReader {
             let file = File::open(&path)?;
             let read_at = |offset, buffer: &mut [u8]| -> io::Result<()> { file.read_exact_at(buffer, offset) };
             journal::read_from(self.read_bytes, file.metadata()?.len(), &read_at, &mut |entry| {
-                self.history.apply(entry)
+                self.history.apply(entry);
             })
         };
         let to_error = |error| Error::local(format!("cannot read the batch state: {}: {error}", path.display()));

@@ -104,7 +104,7 @@ impl Spool {
             self.retained.charge(class, result.stored_bytes()?);
             return create_private_dir_all(dir).and_then(|()| fs::rename(path, retained_path));
         }
-        let output = extract_output(&mut result, layout.gaps(limit_bytes))?;
+        let output = extract_output(&mut result, &layout.gaps(limit_bytes))?;
         match attempt {
             _ if output.is_empty() => Ok(()),
             Some(attempt) if output.len() <= MAX_SMALL_RESULT_BYTES => {
@@ -133,8 +133,8 @@ impl Spool {
         let Some(limit_bytes) = self.retained.stream_limit_bytes(class).filter(|_| self.packs().retains_output) else {
             return;
         };
-        let output =
-            OutputLayout::measure(&mut result).and_then(|layout| extract_output(&mut result, layout.gaps(limit_bytes)));
+        let output = OutputLayout::measure(&mut result)
+            .and_then(|layout| extract_output(&mut result, &layout.gaps(limit_bytes)));
         if let Some(output) = output.ok().filter(|output| !output.is_empty()) {
             let _ = self.retained.write(&attempt_path(&self.retained.dir, attempt), &output, class);
         }
@@ -194,7 +194,7 @@ fn walk_output(result: &mut StoredResult, visit: RecordVisitor<'_>) -> io::Resul
 }
 
 /// Returns the stdout and stderr records of a result, with a marker in place of each stream's gap.
-fn extract_output(result: &mut StoredResult, gaps: [Range<u64>; 2]) -> io::Result<Vec<u8>> {
+fn extract_output(result: &mut StoredResult, gaps: &[Range<u64>; 2]) -> io::Result<Vec<u8>> {
     let mut output = Vec::new();
     let mut positions = [0; 2];
     walk_output(result, &mut |channel, length, reader| {
@@ -313,7 +313,7 @@ mod tests {
             });
             let mut result = in_memory(bytes);
             let gaps = OutputLayout::measure(&mut result).unwrap().gaps(2 * half_bytes as u64);
-            prop_assert_eq!(decode(in_memory(extract_output(&mut result, gaps).unwrap())), expected);
+            prop_assert_eq!(decode(in_memory(extract_output(&mut result, &gaps).unwrap())), expected);
         }
     }
 

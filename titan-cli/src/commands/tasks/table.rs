@@ -1,11 +1,9 @@
 //! Formats tasks as a text table, one row at a time.
 
-use std::io::{self, Write};
-
 use titan_config::text::{display_width, truncate_to_width};
 use titan_proto::id::TaskId;
-use titan_store::history::BatchHistory;
 use titan_store::history::columns::TaskColumn;
+use titan_store::history::{BatchHistory, TaskView};
 
 /// Maximum number of rows that determine the widths of the columns. A wider cell in another row shifts the rest of it.
 const MAX_MEASURED_ROWS: usize = 10_000;
@@ -14,22 +12,6 @@ const MAX_PADDED_WIDTH: usize = 60;
 /// A terminal is too narrow for a column if that leaves the values or the reason less than this.
 const MIN_TEXT_WIDTH: usize = 12;
 const SEPARATOR: &str = "  ";
-
-/// Writes the table. With `terminal_width`, cells are shortened and columns are omitted so that each row fits.
-pub(super) fn write(
-    history: &BatchHistory,
-    tasks: &[TaskId],
-    terminal_width: Option<usize>,
-    output: &mut dyn Write,
-) -> io::Result<()> {
-    let mut layout = TableLayout { columns: measure(history, tasks), terminal_width, line: String::new() };
-    layout.fit_terminal();
-    layout.write_row(&|column, text| text.push_str(&column.title().to_uppercase()), output)?;
-    tasks
-        .iter()
-        .map(|task| history.task(*task))
-        .try_for_each(|task| layout.write_row(&|column, text| column.write(&task, text), output))
-}
 
 /// Returns the width of each column.
 fn measure(history: &BatchHistory, tasks: &[TaskId]) -> Vec<(TaskColumn, usize)> {
@@ -42,15 +24,30 @@ fn measure(history: &BatchHistory, tasks: &[TaskId]) -> Vec<(TaskColumn, usize)>
     TaskColumn::ALL.into_iter().map(|column| (column, width(column))).collect()
 }
 
-struct TableLayout {
+pub(super) struct TableLayout {
     /// The columns with their widths.
     columns: Vec<(TaskColumn, usize)>,
     terminal_width: Option<usize>,
-    /// A buffer that is reused for each row.
-    line: String,
 }
 
 impl TableLayout {
+    /// With `terminal_width`, cells are shortened and columns are omitted so that each row fits.
+    pub(super) fn new(history: &BatchHistory, tasks: &[TaskId], terminal_width: Option<usize>) -> Self {
+        let mut layout = Self { columns: measure(history, tasks), terminal_width };
+        layout.fit_terminal();
+        layout
+    }
+
+    pub(super) fn header(&self) -> String {
+        let mut text = String::new();
+        self.push_cells(&|column, text| text.push_str(&column.title().to_uppercase()), &mut text);
+        text
+    }
+
+    pub(super) fn push_row(&self, task: &TaskView<'_>, text: &mut String) {
+        self.push_cells(&|column, text| column.write(task, text), text);
+    }
+
     fn fit_terminal(&mut self) {
         let Some(terminal_width) = self.terminal_width else { return };
         let is_text = |column: TaskColumn| matches!(column, TaskColumn::Values | TaskColumn::Reason);
@@ -71,33 +68,37 @@ impl TableLayout {
             .for_each(|(_, width)| *width = limit.min(*width));
     }
 
-    fn write_row(&mut self, write_cell: &dyn Fn(TaskColumn, &mut String), output: &mut dyn Write) -> io::Result<()> {
-        let line = &mut self.line;
-        line.clear();
+    fn push_cells(&self, write_cell: &dyn Fn(TaskColumn, &mut String), text: &mut String) {
+        let row_start = text.len();
         for &(column, width) in &self.columns {
-            let start = line.len();
-            write_cell(column, line);
+            let cell_start = text.len();
+            write_cell(column, text);
             // A placeholder keeps the columns apart for programs such as awk.
-            if line.len() == start && column != TaskColumn::Reason {
-                line.push('-');
+            if text.len() == cell_start && column != TaskColumn::Reason {
+                text.push('-');
             }
-            let mut cell_width = display_width(&line[start..]);
-            if self.terminal_width.is_some() && column == TaskColumn::Values && cell_width > width {
-                let shortened = truncate_to_width(&line[start..], width);
-                cell_width = display_width(&shortened);
-                line.replace_range(start.., &shortened);
+            if self.terminal_width.is_some() && column == TaskColumn::Values {
+                shorten_end(text, cell_start, width);
             }
-            let padding = &PADDING[..width.min(MAX_PADDED_WIDTH).saturating_sub(cell_width)];
-            line.insert_str(if column.is_numeric() { start } else { line.len() }, padding);
-            line.push_str(SEPARATOR);
+            let padding = &PADDING[..width.min(MAX_PADDED_WIDTH).saturating_sub(display_width(&text[cell_start..]))];
+            match column.is_numeric() {
+                true => text.insert_str(cell_start, padding),
+                false => text.push_str(padding),
+            }
+            text.push_str(SEPARATOR);
         }
-        line.truncate(line.trim_end_matches(' ').len());
+        text.truncate(text.trim_ascii_end().len());
         if let Some(terminal_width) = self.terminal_width {
-            *line = truncate_to_width(line, terminal_width);
+            shorten_end(text, row_start, terminal_width);
         }
-        line.push('\n');
-        output.write_all(line.as_bytes())
+        text.push('\n');
     }
+}
+
+/// Shortens the part of `text` from `start` on to at most `width`.
+fn shorten_end(text: &mut String, start: usize, width: usize) {
+    let shortened = truncate_to_width(&text[start..], width);
+    text.replace_range(start.., &shortened);
 }
 
 const PADDING: &str = match std::str::from_utf8(&[b' '; MAX_PADDED_WIDTH]) {
