@@ -68,6 +68,7 @@ fn tasks_are_filtered_and_sorted() {
         let tasks = env.run_titan(&format!("tasks --json --sort {order}")).json_lines();
         assert!(tasks.len() == 6 && tasks.is_sorted_by_key(|task| -task[key].as_f64().unwrap()), "{tasks:?}");
     }
+    env.run_titan("logs c").assert_exit_code(0).assert_stderr_contains("showing task c:2, the first failed one of 2");
     env.run_titan("tasks --host alpah").assert_exit_code(2).assert_stderr_contains("did you mean 'alpha'?");
     env.run_titan("tasks --job d").assert_exit_code(2).assert_stderr_contains("job 'd' not found");
 }
@@ -122,7 +123,8 @@ fn retries_keep_output_of_earlier_attempts() {
     env.run_titan("resume --retry-failed").assert_exit_code(1);
 
     assert_eq!(env.run_titan("logs 1").stdout_text(), "3\n");
-    assert_eq!(env.run_titan("logs 1 --all-attempts").stdout_text(), "1\n2\n3\n");
+    let all_attempts = env.run_titan("logs 1 --all-attempts");
+    assert_eq!(all_attempts.assert_stderr_count(3, "output of attempt").stdout_text(), "1\n2\n3\n");
 }
 
 #[test]

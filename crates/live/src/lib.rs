@@ -36,10 +36,11 @@ use request::{PageRequest, PendingRequest, RequestForwarder, Response};
 
 /// A page waits this many times as long as its request took.
 const WAIT_FACTOR: u32 = 200;
-/// Limits on the wait between two requests for the status.
-const STATUS_WAIT: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(5);
+/// Limits on the wait between two requests for the status. The lower limits bound the time that the browser spends
+/// drawing, which exceeds that of the server for a small batch.
+const STATUS_WAIT: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(5);
 /// Limits on the wait between two requests for anything else.
-const DETAIL_WAIT: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(60);
+const DETAIL_WAIT: RangeInclusive<Duration> = Duration::from_secs(6)..=Duration::from_secs(60);
 /// Minimum interval between two reads of the batch, however many pages are open.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_QUEUED_REQUESTS: usize = 32;

@@ -124,7 +124,12 @@ impl TaskNaming {
             None => {
                 let first_number = u64::from(naming.skipped_count) + 1;
                 let tasks = pluralize(u64::from(count / naming.group_size), "task");
-                Err(not_found(selector).with_hint(format!("the job has {tasks}, numbered from {first_number}")))
+                let parts = if naming.group_size > 1 {
+                    format!(", with {} parts each", naming.group_size)
+                } else {
+                    String::new()
+                };
+                Err(not_found(selector).with_hint(format!("the job has {tasks}, numbered from {first_number}{parts}")))
             }
         }
     }
@@ -176,8 +181,11 @@ impl TaskNaming {
     }
 
     fn list_jobs(&self) -> String {
-        let names: Vec<&str> = self.jobs.iter().take(MAX_LISTED_JOBS).map(|job| job.name.as_str()).collect();
-        printable(&names.join(", ")) + if self.jobs.len() > names.len() { ", …" } else { "" }
+        let mut names: Vec<&str> = self.jobs.iter().map(|job| job.name.as_str()).collect();
+        // The jobs of `--each-host` share their name.
+        names.dedup();
+        let ellipsis = if names.len() > MAX_LISTED_JOBS { ", …" } else { "" };
+        printable(&names[..names.len().min(MAX_LISTED_JOBS)].join(", ")) + ellipsis
     }
 }
 

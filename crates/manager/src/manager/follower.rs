@@ -59,6 +59,7 @@ impl Manager {
             ..
         } = record
         {
+            self.jobs[task].attempt_count = attempt_count;
             return self.cancel_task(task, reason);
         }
         // The attempt whose result must be stored, and whether that result is empty.

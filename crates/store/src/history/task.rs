@@ -21,7 +21,7 @@ pub const STOPPED_REASON: &str = "the batch was stopped";
 pub struct TaskView<'a> {
     pub task: TaskId,
     pub state: TaskLifecycle,
-    /// The attempt that `state` refers to: the live one, the accepted one, or else the last failed one.
+    /// The attempt that `state` refers to: the live one, the accepted one, or else the last one that started.
     pub attempt: Option<&'a AttemptRecord>,
     outcome: Option<&'a FinishedTask>,
     history: &'a BatchHistory,
@@ -45,6 +45,9 @@ impl<'a> TaskView<'a> {
                 (None, None) => (TaskLifecycle::Pending, None),
             },
         };
+        // An outcome does not name the attempt that a cancellation has stopped.
+        let stopped_attempt = || history.attempts.of_task(task).find(|attempt| attempt.has_started());
+        let attempt = if state == TaskLifecycle::Cancelled { stopped_attempt() } else { attempt };
         Self { task, state, attempt, outcome, history }
     }
 
@@ -99,7 +102,8 @@ impl<'a> TaskView<'a> {
     /// Returns how long the attempt ran, or has been running.
     pub fn run_time_us(&self) -> Option<u64> {
         let attempt = self.attempt?;
-        attempt.run_time_us.or((self.state == TaskLifecycle::Running).then(|| attempt.duration_ms() * 1_000))
+        let is_unmeasured = matches!(attempt.status, AttemptStatus::Running | AttemptStatus::Stopped);
+        attempt.run_time_us.or(is_unmeasured.then(|| attempt.duration_ms() * 1_000))
     }
 
     /// Returns the values that the task was created from. The value of a task of `--each-host` is its host.

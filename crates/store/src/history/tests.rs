@@ -97,9 +97,10 @@ fn unfinished_tasks_follow_their_manager() {
     history.end_manager_run();
     assert_eq!(states(&history), "PENDING PENDING PENDING");
     assert_eq!(history.tasks().map(|task| task.attempt_count()).collect::<Vec<_>>(), [1, 0, 0]);
-    history.apply(finished(0, TaskLifecycle::Cancelled, Some(1), None));
+    history.apply(finished(0, TaskLifecycle::Cancelled, None, None));
     history.apply(manager_exited(9_000));
     assert_eq!(states(&history), "CANCELLED CANCELLED CANCELLED");
+    assert_eq!(history.tasks().map(|task| task.host_name()).collect::<Vec<_>>(), [Some("a"), None, None]);
     assert_eq!(history.task(task(2)).reason(), Some(STOPPED_REASON));
     history.apply(manager_started(false, 10_000));
     assert_eq!(states(&history), "PENDING PENDING PENDING");

@@ -17,6 +17,7 @@ use std::io;
 use clap::Args;
 use titan_engine::runtime::block_on;
 use titan_lifecycle::{BatchHandle, BatchReader};
+use titan_manager::TaskLifecycle;
 
 use self::services::ServiceLogs;
 use super::frontend;
@@ -86,14 +87,13 @@ async fn print_logs(args: &LogsArgs, handle: &BatchHandle, selector: Option<&str
     let tasks = history.select(selector)?;
     let tasks_with_ids = tasks.iter().map(|task| (*task, history.naming.id(*task).to_string()));
     let Some(mut logs) = ServiceLogs::find(reader.journal_dir(), tasks_with_ids) else {
-        if let [first_task, _, ..] = tasks[..] {
-            print_stderr(&format!(
-                "titan: showing task {}, the first of {}",
-                history.naming.id(first_task),
-                tasks.len()
-            ));
+        let failed_task = tasks.iter().find(|task| history.task(**task).state == TaskLifecycle::Failed);
+        let task = *failed_task.unwrap_or(&tasks[0]);
+        if tasks.len() > 1 {
+            let choice = if failed_task.is_some() { "first failed one" } else { "first" };
+            print_stderr(&format!("titan: showing task {}, the {choice} of {}", history.naming.id(task), tasks.len()));
         }
-        return output::print_task_output(args, &mut reader, tasks[0], &mut signals).await;
+        return output::print_task_output(args, &mut reader, task, &mut signals).await;
     };
     loop {
         let is_last_poll = !args.follow || !reader.is_running();

@@ -32,6 +32,9 @@ pub(super) async fn print_task_output(
         for attempt in view.attempts() {
             // An attempt that has been replaced since the last poll may have more output.
             if is_current(&view, attempt) || printers.contains_key(&attempt.id) {
+                if !printers.contains_key(&attempt.id) && (has_earlier_output || !printers.is_empty()) {
+                    print_heading(reader, attempt, "the latest one");
+                }
                 printers.entry(attempt.id).or_default().print_new_output(reader, attempt, args.json)?;
             }
         }
@@ -78,12 +81,16 @@ fn print_earlier_attempts(
     let attempts: Vec<_> =
         newest_first.filter(|attempt| reader.open_output(attempt).is_some()).take(max_attempts).collect();
     for attempt in attempts.iter().rev() {
-        let id = attempt.id.map(|id| format!(" {id}")).unwrap_or_default();
-        let host_name = printable(reader.history().host_name(attempt.host));
-        print_stderr(&format!("titan: output of attempt{id} on {host_name}, which did not complete:"));
+        print_heading(reader, attempt, "which has not completed");
         AttemptPrinter::default().print_new_output(reader, attempt, as_json)?;
     }
     Ok(!attempts.is_empty())
+}
+
+fn print_heading(reader: &BatchReader, attempt: &AttemptRecord, remark: &str) {
+    let id = attempt.id.map(|id| format!(" {id}")).unwrap_or_default();
+    let host_name = printable(reader.history().host_name(attempt.host));
+    print_stderr(&format!("titan: output of attempt{id} on {host_name}, {remark}:"));
 }
 
 /// Incrementally prints the output of one attempt.

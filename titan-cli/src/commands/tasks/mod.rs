@@ -86,7 +86,7 @@ pub(super) fn run(args: &TasksArgs) -> Result<u8, CliError> {
             });
         }
         if tasks.is_empty() {
-            print_stderr(&format!("titan: batch {} has no such tasks", reader.stored.id));
+            print_stderr(&format!("titan: 0 tasks of batch {} match", reader.stored.id));
             return Ok(exit::SUCCESS);
         }
         let layout = TableLayout::new(history, &tasks, stdout_columns());

@@ -208,6 +208,18 @@ fn added_values_wait_until_job_closes_and_survive_crash() {
 }
 
 #[test]
+fn follower_keeps_attempt_count_of_cancelled_task() {
+    let mut leader = ManagerHarness::new();
+    leader.join(WORKER_1, SlotCount(1)).submit(fenced_job_without_retries(TaskCount(2))).start(WORKER_1, attempt(1));
+    let outcome = leader.apply(ControlCommand::Cancel(vec![task(0)])).delivered_outcomes()[0].clone();
+    assert_eq!(outcome.attempt_count, 1);
+    let mut follower = ManagerHarness::with_config(ManagerConfig { is_follower: true, ..test_config() });
+    follower.submit(fenced_job_without_retries(TaskCount(2)));
+    follower.handle(ManagerEvent::Replicated(ManagerRecord::TaskFinished { outcome, summary: None }));
+    assert_eq!(follower.delivered_outcomes()[0].attempt_count, 1);
+}
+
+#[test]
 fn follower_appends_values_once_even_after_last_task_finishes() {
     let mut leader = ManagerHarness::new();
     leader
