@@ -45,7 +45,7 @@ struct Example {
 /// The id, state and space-separated values of a task.
 type TaskRow = [String; 3];
 
-/// Prints its arguments. Then fails or blocks if the first one says so.
+/// Prints its arguments. Then fails or blocks if the first one starts with `bad` or is `block`.
 const TASK_SCRIPT: &str = "echo \"$@\"; case $1 in bad*) exit 3;; block) BLOCK;; esac";
 
 const PIPELINE: &str = r#"

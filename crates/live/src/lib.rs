@@ -1,8 +1,8 @@
 //! The web server of `titan report --serve`: the report of a batch, kept current while the batch runs.
 //!
 //! The server only reads, and only when a page asks. One task owns the [`BatchReader`] and answers the requests in
-//! turn. Each response says how long the page must wait before asking again, in proportion to what the response cost,
-//! so that watching takes a fixed small share of the CPU for any number of tasks.
+//! turn. Each response has the time that the page must wait before its next request. That time is proportional to the
+//! cost of the response, so that watching takes a fixed small share of the CPU for any number of tasks.
 //!
 //! # Layout
 //! - [`request`] parses requests on the web server's threads, and passes them to the owning task.

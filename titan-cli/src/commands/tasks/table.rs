@@ -56,9 +56,9 @@ impl TableLayout {
             let widths = columns.iter().map(|&(column, width)| if is_text(column) { width.min(limit) } else { width });
             widths.sum::<usize>() + SEPARATOR.len() * (columns.len() - 1)
         };
-        for least_important in [TaskColumn::Memory, TaskColumn::Attempts, TaskColumn::Duration, TaskColumn::Host] {
+        for optional_column in [TaskColumn::Memory, TaskColumn::Attempts, TaskColumn::Duration, TaskColumn::Host] {
             if row_width(&self.columns, MIN_TEXT_WIDTH) > terminal_width {
-                self.columns.retain(|(column, _)| *column != least_important);
+                self.columns.retain(|(column, _)| *column != optional_column);
             }
         }
         let limit = (1..terminal_width).rfind(|limit| row_width(&self.columns, *limit) <= terminal_width).unwrap_or(1);
