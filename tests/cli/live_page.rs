@@ -9,10 +9,10 @@ use serde_json::json;
 use titan_tests::browser::{self, Browser, LoopbackNamespace, Viewport};
 use titan_tests::explore_page::spawn_explorer;
 use titan_tests::program::titan_path;
-use titan_tests::test_env::batches::spawn_titan;
+use titan_tests::test_env::batches::{count_tasks_in_state, spawn_titan};
 use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
-use titan_tests::test_env::{TestEnv, TestProcess};
-use titan_tests::testbed::Signal;
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::{Signal, wait_until};
 
 const VIEWPORT: Viewport = Viewport { width: 1100, height: 1400 };
 
@@ -33,6 +33,8 @@ impl LivePage {
             spawn_explorer(namespace.command(env, titan_path()).args(["report", "--serve", "--no-open"]));
         let mut browser = Browser::launch(namespace.command(env, Path::new("/bin/sh")), VIEWPORT);
         browser.navigate(&url);
+        // The server renders the content, so it is visible before the scripts have attached their listeners.
+        browser.wait_for_condition("document.readyState === 'complete' && location.protocol === 'http:'");
         Self { browser, server, _namespace: namespace }
     }
 
@@ -104,7 +106,7 @@ fn image_of_render_fills_in() {
     let env = TestEnv::new();
     let render =
         env.spawn_titan_with_faults(&env.blocking_fault("1"), "run mandelbrot -v --size 64x48 --tiles 1x2 -o a.png");
-    wait_for_status(&env, "the first tile is complete", |status| status["tasks"]["completed"] == 1);
+    wait_until(WAIT_TIMEOUT, "the first tile is journaled", || count_tasks_in_state(&env, "COMPLETED") == 1);
     let mut page = LivePage::open(&env);
     let mut read_image = |url_suffix: &str| {
         page.browser.wait_for_condition(&format!(

@@ -20,7 +20,7 @@ pub(crate) fn print(text: impl AsRef<[u8]>) -> Result<u8, CliError> {
     write_stdout(text.as_ref()).map(|()| exit::SUCCESS).map_err(|error| stdout_error(&error))
 }
 
-/// Like [`print`], for long output that `write` produces piece by piece.
+/// Like [`print()`], for long output that `write` produces piece by piece.
 pub(crate) fn print_buffered(write: &mut dyn FnMut(&mut dyn Write) -> io::Result<()>) -> Result<u8, CliError> {
     let mut stdout = BufWriter::with_capacity(64 << 10, io::stdout().lock());
     write(&mut stdout).and_then(|()| stdout.flush()).map(|()| exit::SUCCESS).map_err(|error| stdout_error(&error))
