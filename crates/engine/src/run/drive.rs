@@ -1,0 +1,220 @@
+//! Runs a prepared batch: in this process, on the leader of a detached batch, or as a download of its results.
+
+use std::time::Duration;
+
+use titan_config::Error;
+use titan_manager::{FinishReason, HostId, Manager, ManagerConfig, ManagerEvent};
+use titan_project::commit::Committer;
+use titan_project::files::{OutputReport, SharedVersionIndex};
+use titan_project::snapshot::InputSnapshot;
+use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::RunSpec;
+use titan_spec::paths::path_from_bytes;
+use titan_store::mailbox;
+use titan_store::request::{RequestEnvelope, RequestSender};
+use titan_store::shutdown::ShutdownReceiver;
+use tokio::sync::mpsc;
+
+use super::{BatchFuture, PreparedBatch};
+use crate::driver::batch_core::BatchCore;
+use crate::driver::follower::{DownloadEvent, JournalFollower};
+use crate::driver::service_updates::ServiceVersions;
+use crate::driver::staging::TaskStaging;
+use crate::driver::{
+    BatchDriver, BatchObserver, DriverInputs, DriverJobs, DriverSettings, HOST_EVENT_CAPACITY, RunReport,
+};
+use crate::sinks::deferred::NoopReporter;
+use crate::sinks::outputs::KernelOutputs;
+use crate::sinks::{ResultReporter, SinkThread};
+
+/// Extra time to wait for the outcomes of stopped tasks after they were sent SIGKILL.
+const STOP_MARGIN: Duration = Duration::from_secs(1);
+/// Replaces [`STOP_MARGIN`] if stopped tasks need time to send their checkpoints.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(120);
+
+impl<'a> PreparedBatch<'a> {
+    /// Runs the batch in this process and delivers its results. Other processes send control requests through the
+    /// mailbox in the batch directory.
+    pub fn run<'f>(
+        self,
+        observer: &'f mut dyn BatchObserver,
+        reporter: Box<dyn ResultReporter>,
+        shutdown: &'f mut ShutdownReceiver,
+    ) -> BatchFuture<'f>
+    where
+        'a: 'f,
+    {
+        Box::pin(async move {
+            let directory = self.directory;
+            let committer = self.local_committer();
+            let (sink_thread, kernel_outputs) = self.start_delivering_sinks(&committer, reporter)?;
+            let (request_sender, requests) = RequestSender::channel();
+            let batch_future = self.drive(observer, sink_thread, committer.versions.clone(), requests, shutdown);
+            let report = mailbox::serve_during(directory.path(), request_sender, batch_future).await?;
+            Ok(commit_and_report_outputs(report, kernel_outputs, &committer))
+        })
+    }
+
+    /// Runs a detached batch on the leader of its manager replicas. Results stay in the replicated log.
+    pub fn run_as_leader<'f>(
+        self,
+        observer: &'f mut dyn BatchObserver,
+        requests: mpsc::Receiver<RequestEnvelope>,
+    ) -> BatchFuture<'f>
+    where
+        'a: 'f,
+    {
+        Box::pin(async move {
+            let committer = self.create_committer(None);
+            let sink_thread = SinkThread::start(
+                self.create_deferred_sinks(&committer)?,
+                Box::new(NoopReporter),
+                None,
+                self.directory,
+            )?;
+            self.drive(observer, sink_thread, committer.versions.clone(), requests, &mut ShutdownReceiver::channel().1)
+                .await
+        })
+    }
+
+    /// Delivers the results of a detached batch as they are downloaded.
+    pub fn download<'f>(
+        mut self,
+        observer: &'f mut dyn BatchObserver,
+        reporter: Box<dyn ResultReporter>,
+        downloads: mpsc::Receiver<DownloadEvent>,
+        shutdown: &'f mut ShutdownReceiver,
+    ) -> BatchFuture<'f>
+    where
+        'a: 'f,
+    {
+        Box::pin(async move {
+            let committer = self.local_committer();
+            let (mut sink_thread, kernel_outputs) = self.start_delivering_sinks(&committer, reporter)?;
+            self.restore_tasks();
+            self.recovered
+                .unfinished_attempts()
+                .for_each(|(attempt, task)| sink_thread.on_attempt_started(attempt, task));
+            let config = ManagerConfig { is_follower: true, ..self.manager_config() };
+            let job_tasks = self.jobs.iter().map(|job| job.tasks.to_job_tasks()).collect();
+            let manager = Manager::resumed(config, self.recovered);
+            let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink_thread, observer);
+            let mut initial_events: Vec<ManagerEvent> =
+                (0..self.host_names.len() as u32).map(|id| ManagerEvent::HostStarting { host: HostId(id) }).collect();
+            initial_events.push(ManagerEvent::Submit(self.jobs.into_iter().map(|job| job.spec).collect()));
+            initial_events.extend(self.value_sources.iter().map(|(job, _)| ManagerEvent::Close { job: *job }));
+            let follower = JournalFollower::new(batch_core, job_tasks, committer.versions.clone());
+            let report = follower.run(initial_events, downloads, shutdown).await;
+            Ok(commit_and_report_outputs(report, kernel_outputs, &committer))
+        })
+    }
+
+    /// Starts a new epoch, builds the manager and its driver, and runs the batch until it finishes or is stopped.
+    async fn drive(
+        mut self,
+        observer: &mut dyn BatchObserver,
+        sink_thread: SinkThread,
+        committed_versions: SharedVersionIndex,
+        requests: mpsc::Receiver<RequestEnvelope>,
+        shutdown: &mut ShutdownReceiver,
+    ) -> Result<RunReport, Error> {
+        self.restore_tasks();
+        self.start_epoch().await?;
+        let live_backlog = sink_thread.live_backlog();
+        let feed_events = self.start_feeds()?;
+        let (specs, job_tasks): (Vec<_>, Vec<_>) =
+            self.jobs.iter().map(|job| (job.spec.clone(), job.tasks.to_job_tasks())).unzip();
+        let service_versions = ServiceVersions::restore(self.batch, self.directory, &self.recovered, &job_tasks);
+        let has_task_identities =
+            specs.iter().zip(&job_tasks).any(|(spec, tasks)| spec.task_count > 0 && tasks.identity(0).is_some());
+        self.snapshot
+            .iter_mut()
+            .for_each(|snapshot| snapshot.record_python_environment_hash(self.batch, self.directory.path()));
+        self.options.reuse.register_current_batch(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
+        let snapshot = std::mem::replace(&mut self.snapshot, Ok(InputSnapshot::default()));
+        let staging = TaskStaging::new(
+            self.batch.root.clone(),
+            self.directory,
+            snapshot,
+            committed_versions,
+            has_task_identities,
+        );
+        let checkpoints = staging.checkpoints().clone();
+        let config = self.manager_config();
+        let is_cancelled = self.recovered.is_cancel_requested;
+        let added_host_requests = self.recovered.added_hosts.iter().map(|host| host.request).collect();
+        let warnings = std::mem::take(&mut self.recovered.warnings);
+        let manager = Manager::resumed(config.clone(), std::mem::take(&mut self.recovered));
+        let batch_core = BatchCore::new(manager, &self.host_names, self.directory, sink_thread, observer);
+        let (host_event_sender, host_events) = mpsc::channel(HOST_EVENT_CAPACITY);
+        let hosts = self.create_host_supervisors(
+            batch_core.clock(),
+            live_backlog,
+            &config,
+            checkpoints,
+            host_event_sender,
+            added_host_requests,
+        )?;
+        let settings = DriverSettings {
+            tick_interval: self.scheduler.tick,
+            stop_timeout: self.stop_timeout(),
+            has_single_output: self.batch.jobs.iter().any(|job| matches!(job.run, RunSpec::Kernel(_))),
+            has_checkpoints: self.batch.has_checkpoints(),
+            keeps_order: self.batch.output.mode.keeps_order(),
+            reuse_cache: self.options.reuse,
+            naming: self.naming,
+        };
+        drop(self.jobs);
+        let jobs = DriverJobs { job_tasks, staging, services: service_versions };
+        let driver_inputs = DriverInputs { host_events, feed_events, requests };
+        Ok(BatchDriver::new(batch_core, self.directory, settings, jobs, hosts, driver_inputs, warnings)
+            .run(specs, is_cancelled, shutdown)
+            .await)
+    }
+
+    /// Returns the maximum time that stopping the batch takes. Services stop one after another, after all other tasks.
+    fn stop_timeout(&self) -> Duration {
+        let services = self.batch.jobs.iter().filter_map(|job| job.service.as_ref());
+        let margin = if self.batch.has_checkpoints() { CHECKPOINT_TIMEOUT } else { STOP_MARGIN };
+        self.batch.settings.kill_after + margin + services.map(|service| service.stop_timeout).sum::<Duration>()
+    }
+}
+
+/// Commits a kernel's outputs if the batch ran to completion, and adds the outputs of all tasks to the report.
+fn commit_and_report_outputs(
+    mut report: RunReport,
+    kernel_outputs: Option<KernelOutputs>,
+    committer: &Committer,
+) -> RunReport {
+    let completion = report.completion.filter(|completion| {
+        completion.reason == FinishReason::Done && report.sink_reports.is_some() && report.shutdown_reason.is_none()
+    });
+    match (completion, kernel_outputs) {
+        (Some(completion), Some(kernel_outputs)) => {
+            let task = TaskId { job: JobId(0), index: 0 };
+            let prefix_len = 0;
+            report.output_files = kernel_outputs
+                .finish(prefix_len)
+                .and_then(|changes| committer.commit_changes(task, changes))
+                .map(|commit| {
+                    // If tasks are missing from the output, the user may retry them. Only then must the journal record
+                    // that this batch wrote the output files, so that the retry replaces them instead of treating them
+                    // as local edits.
+                    if completion.failed + completion.cancelled > 0 {
+                        committer.publish_and_journal(task, &commit);
+                    } else {
+                        committer.publish(task, &commit);
+                    }
+                    commit.files.iter().map(|file| path_from_bytes(&file.path).to_owned()).collect()
+                });
+        }
+        (Some(_), None) => report.output_files = Ok(committer.versions.lock().project_file_paths()),
+        (None, _) => {}
+    }
+    report.output_report = OutputReport::new(
+        &committer.versions.lock(),
+        &committer.project.root,
+        completion.is_some() && report.output_files.is_ok(),
+    );
+    report
+}

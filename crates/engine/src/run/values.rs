@@ -1,0 +1,99 @@
+//! Connects the jobs of a batch to their values: those that the journal has, and those that are still to be read.
+
+use std::sync::Arc;
+
+use titan_config::Error;
+use titan_config::values::split::InputChunk;
+use titan_manager::ManagerRecord;
+use titan_manager::journal::JournalEntry;
+use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::ValueLists;
+use titan_store::saved_pipe::SavedPipe;
+use titan_store::{now_ms, values};
+use tokio::sync::mpsc;
+
+use super::{PreparedBatch, jobs};
+use crate::tasks::feed::{self, FeedEvent, ValueFeedSource};
+use crate::tasks::spec::{PreparedJob, PreparedTasks};
+
+/// Maximum number of events that the value feeds (the threads that read task values) can queue for the driver.
+const FEED_CHANNEL_CAPACITY: usize = 256;
+
+impl PreparedBatch<'_> {
+    /// Reads all remaining values into the journal, so that a manager on another machine can run the batch.
+    pub async fn journal_remaining_values(mut self) -> Result<(), Error> {
+        self.start_epoch().await?;
+        let journal = self.directory.journal();
+        for (job, source) in self.value_sources {
+            let mut task_count = self.recovered.count_tasks_with_values(job);
+            for values in source.skip_journaled(self.recovered.fingerprints(job))? {
+                let values = values?;
+                feed::check_task(task_count, &values)?;
+                journal.append([JournalEntry::ValuesRead { task: TaskId { job, index: task_count }, values }], None);
+                task_count += 1;
+            }
+            let records = [ManagerRecord::JobGrown { job, task_count }, ManagerRecord::JobClosed { job }];
+            journal.append(records.map(|record| JournalEntry::Manager { record, at_ms: now_ms() }), None);
+        }
+        Ok(journal.commit().await?)
+    }
+
+    /// Recreates the tasks whose values are in the journal, and updates the task count of their jobs.
+    pub(super) fn restore_tasks(&mut self) {
+        for (job, _) in &self.value_sources {
+            if let PreparedJob { spec, tasks: PreparedTasks::Command(tasks) } = &mut self.jobs[job.0 as usize] {
+                spec.task_count = feed::restore_tasks(*job, tasks, &mut self.recovered);
+            }
+        }
+    }
+
+    /// Starts the threads that read values, and returns the channel on which they report new tasks.
+    pub(super) fn start_feeds(&mut self) -> Result<mpsc::Receiver<FeedEvent>, Error> {
+        let (sender, feed_events) = mpsc::channel(FEED_CHANNEL_CAPACITY);
+        for (job, source) in std::mem::take(&mut self.value_sources) {
+            if let PreparedTasks::Command(tasks) = &self.jobs[job.0 as usize].tasks {
+                let fingerprints = self.recovered.fingerprints(job).to_vec();
+                feed::spawn(job, Arc::clone(tasks), source, fingerprints, self.directory, sender.clone())?;
+            }
+        }
+        Ok(self.options.part_receiver.take().map_or(feed_events, |receiver| receiver.events))
+    }
+
+    /// Opens the value lists of a job, unless all values are in the journal. Also returns the number of tasks, if it is
+    /// known.
+    pub(super) fn open_value_source(
+        &self,
+        lists: &ValueLists,
+        job: JobId,
+    ) -> Result<(ValueFeedSource, Option<u64>), Error> {
+        let is_closed = self.recovered.is_closed(job) && !SavedPipe::is_incomplete(self.directory.path());
+        jobs::check_split_file(self.batch, job)?;
+        if is_closed && lists.is_streamed() {
+            return Ok((ValueFeedSource::Closed, None));
+        }
+        if lists.split_rules.is_some() {
+            let last_chunk = self.recovered.last_values(job).and_then(InputChunk::from_values);
+            let saved_pipe = self.directory.saved_pipe();
+            let unfinished_chunks = self.recovered.retained_values(job).filter_map(InputChunk::from_values);
+            if let Some(saved_pipe) = saved_pipe {
+                saved_pipe.restore_chunks(last_chunk.as_ref(), unfinished_chunks);
+            }
+            return Ok((
+                ValueFeedSource::Continued(values::read_chunks(
+                    lists,
+                    &self.batch.working_dir,
+                    saved_pipe,
+                    last_chunk,
+                )?),
+                None,
+            ));
+        }
+        let opened_lists =
+            values::open(lists, &self.batch.working_dir, self.directory.saved_pipe(), &self.options.on_warning)?;
+        match opened_lists.early_error {
+            Some(error) => Err(error.into()),
+            None if is_closed => Ok((ValueFeedSource::Closed, opened_lists.task_count)),
+            None => Ok((ValueFeedSource::FromStart(opened_lists.values), opened_lists.task_count)),
+        }
+    }
+}
