@@ -4,9 +4,9 @@
 //!
 //! Targets: `titan tasks` lists a million tasks in about a second, and watching slows a batch by less than 2%.
 
-use std::fs;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use titan_tests::browser::{Browser, LoopbackNamespace, Viewport};
 use titan_tests::explore_page::spawn_explorer;
@@ -15,7 +15,19 @@ use titan_tests::test_env::shell_hosts::wait_for_status;
 use titan_tests::test_env::{TestEnv, TestProcess};
 
 const ROUND_COUNT: usize = 5;
-const WATCHED_TASK_COUNT: u32 = 25_000;
+/// More tasks than complete while the batch is measured.
+const WATCHED_TASK_COUNT: u32 = 2_000_000;
+/// The speed of a machine drifts by more than 2%, so one batch alternates between watched and unwatched intervals.
+const INTERVAL: Duration = Duration::from_secs(4);
+const INTERVAL_PAIR_COUNT: usize = 30;
+/// Defines `setVisible`. A hidden page gets no animation frames, and then makes no requests.
+const VISIBILITY_SCRIPT: &str = "{
+    const requestFrame = requestAnimationFrame.bind(window), callbacks = [];
+    window.setVisible = isVisible => {
+        window.requestAnimationFrame = isVisible ? requestFrame : callback => callbacks.push(callback);
+        if (isVisible) callbacks.splice(0).forEach(requestFrame);
+    };
+}";
 const VIEWPORT: Viewport = Viewport { width: 1280, height: 800 };
 /// The unit of the CPU times in `/proc/PID/stat`.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -27,9 +39,9 @@ fn main() {
     let serve = || spawn_explorer(namespace.command(&env, titan_path()).args(["report", "--serve", "--no-open"]));
 
     env.run_titan("run noop -q --tasks 1000000").assert_exit_code(0);
-    for args in ["status", "tasks --state failed", "tasks", "tasks --sort duration", "tasks --json"] {
+    for args in ["status", "tasks --state failed", "tasks", "tasks --sort duration", "tasks --json", "export"] {
         let run = || measure_seconds(|| drop(env.run_sh(&format!("$titan {args} >/dev/null")).assert_exit_code(0)));
-        println!("titan {args}: {}", summarize((0..ROUND_COUNT).map(|_| run()).collect(), "s"));
+        println!("titan {args}: {}", format_median((0..ROUND_COUNT).map(|_| run()).collect()));
     }
     let (server, url) = serve();
     let load_seconds = measure_seconds(|| {
@@ -46,28 +58,38 @@ fn main() {
     drop(server);
 
     env.write("values", (0..WATCHED_TASK_COUNT).map(|value| format!("{value}\n")).collect::<String>());
-    let mut cpu_percentages = Vec::new();
-    let mut run_batch = |is_watched: bool| {
-        browser.navigate("about:blank");
-        let started_at = Instant::now();
-        let batch = TestProcess::spawn(&mut env.titan_command("map -q true :::: values"));
-        wait_for_status(&env, "the batch runs", |status| status["state"] == "RUNNING");
-        let watcher = is_watched.then(|| {
-            let (server, url) = serve();
-            browser.navigate(&url);
-            browser.wait_for_condition("document.querySelector('#task-list tbody tr') !== null");
-            (namespace_cpu_seconds(server.pid()), Instant::now(), server)
-        });
-        batch.wait().assert_exit_code(0);
-        if let Some((cpu_seconds_at_load, loaded_at, server)) = watcher {
-            let cpu_seconds = namespace_cpu_seconds(server.pid()) - cpu_seconds_at_load;
-            cpu_percentages.push(100.0 * cpu_seconds / loaded_at.elapsed().as_secs_f64());
-        }
-        started_at.elapsed().as_secs_f64()
+    // Each task prints one byte.
+    let batch = TestProcess::spawn(&mut env.titan_command("map -q printf %.1s :::: values"));
+    wait_for_status(&env, "the batch runs", |status| status["state"] == "RUNNING");
+    let (server, url) = serve();
+    browser.navigate(&url);
+    browser.wait_for_condition("document.querySelector('#task-list tbody tr') !== null");
+    browser.evaluate(VISIBILITY_SCRIPT);
+    // Returns the tasks per second, and the share of one core that the server and the browser took.
+    let mut measure_interval = |is_watched: bool| {
+        let read_counters = || [batch.stdout().len() as f64, namespace_cpu_seconds(server.pid())];
+        let (before, started_at) = (read_counters(), Instant::now());
+        browser.evaluate(&format!("setVisible({is_watched})"));
+        thread::sleep(INTERVAL);
+        let after = read_counters();
+        [0, 1].map(|index| (after[index] - before[index]) / started_at.elapsed().as_secs_f64())
     };
-    let ratios = (0..ROUND_COUNT).map(|_| run_batch(true) / run_batch(false)).collect();
-    println!("duration of a watched batch: {}", summarize(ratios, "times that of an unwatched one"));
-    println!("server and browser, once the page has loaded: {}", summarize(cpu_percentages, "percent of one core"));
+    let (mut slowdowns, mut cpu_percentages) = (Vec::new(), Vec::new());
+    for _ in 0..INTERVAL_PAIR_COUNT {
+        let [[watched_rate, cpu_share], [unwatched_rate, _]] = [true, false].map(&mut measure_interval);
+        slowdowns.push(100.0 * (unwatched_rate / watched_rate - 1.0));
+        cpu_percentages.push(100.0 * cpu_share);
+    }
+    println!("watching slows a batch by {} percent", format_mean(&slowdowns));
+    println!("the server and the browser take {} percent of one core", format_mean(&cpu_percentages));
+}
+
+/// Formats the mean and its standard error.
+fn format_mean(samples: &[f64]) -> String {
+    let count = samples.len() as f64;
+    let mean = samples.iter().sum::<f64>() / count;
+    let variance = samples.iter().map(|sample| (sample - mean).powi(2)).sum::<f64>() / (count - 1.0);
+    format!("{mean:.1} ± {:.1}", (variance / count).sqrt())
 }
 
 fn measure_seconds(work: impl FnOnce()) -> f64 {
@@ -76,11 +98,11 @@ fn measure_seconds(work: impl FnOnce()) -> f64 {
     started_at.elapsed().as_secs_f64()
 }
 
-/// Formats the median and the range.
-fn summarize(mut samples: Vec<f64>, unit: &str) -> String {
+/// Formats the median and the range of times in seconds.
+fn format_median(mut samples: Vec<f64>) -> String {
     samples.sort_by(f64::total_cmp);
     let [lowest, median, highest] = [0, samples.len() / 2, samples.len() - 1].map(|rank| samples[rank]);
-    format!("{median:.3} {unit} ({lowest:.3}–{highest:.3})")
+    format!("{median:.3} s ({lowest:.3}–{highest:.3})")
 }
 
 /// Returns the CPU time of the live processes that share a network namespace with `pid`.

@@ -163,3 +163,27 @@ fn task_of_each_host_is_selected_by_host_and_has_results() {
     assert_eq!(env.run_titan("logs beta").assert_exit_code(0).stdout_text(), "beta\n");
     assert_eq!([env.read_text("out/1/stdout"), env.read_text("out/2/stdout")], ["alpha\n", "beta\n"]);
 }
+
+#[test]
+fn long_lists_have_every_task_in_order() {
+    const TASK_COUNT: usize = 20_000;
+    let env = TestEnv::new();
+    env.run_titan(&format!("run noop -q --tasks {TASK_COUNT}")).assert_exit_code(0);
+    for script in [
+        "$titan tasks | awk 'NR > 1 { print $1 }'",
+        "$titan tasks --json | cut -d'\"' -f10",
+        "$titan export | awk -F, 'NR > 1 { print $NF }'",
+    ] {
+        let ids = env.run_sh(script).assert_exit_code(0).stdout_text();
+        assert!(ids.lines().eq((1..=TASK_COUNT).map(|id| id.to_string())), "{script}");
+    }
+}
+
+#[test]
+fn logs_reports_that_task_printed_nothing() {
+    let env = TestEnv::new();
+    env.run_titan("map test 1 = ::: 1 2").assert_exit_code(1);
+    for task in ["1", "2"] {
+        env.run_titan(&format!("logs {task}")).assert_exit_code(0).assert_stderr_contains("printed nothing");
+    }
+}

@@ -10,10 +10,16 @@ const MAX_LISTED_PATHS: usize = 6;
 /// Escapes control characters, including newlines, and invisible formatting characters.
 pub fn printable(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
-    for c in text.chars() {
-        push_printable(&mut out, c);
-    }
+    push_printable_str(&mut out, text);
     out
+}
+
+/// Appends the text of [`printable`] to `out`.
+pub fn push_printable_str(out: &mut String, text: &str) {
+    match text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+        true => out.push_str(text),
+        false => text.chars().for_each(|c| push_printable(out, c)),
+    }
 }
 
 /// Formats a count with its noun: `1 task`, `2 tasks`.
@@ -65,6 +71,7 @@ pub fn is_confusable_space(c: char) -> bool {
 }
 
 /// Estimates the width of printable text in terminal columns, based on the Unicode block of each character.
+#[inline]
 pub fn display_width(text: &str) -> usize {
     if text.is_ascii() { text.len() } else { text.chars().map(char_width).sum() }
 }

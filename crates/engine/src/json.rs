@@ -1,10 +1,11 @@
 //! Formats JSON Lines output. Every object is tagged with the schema version and its type.
 
-use std::io::{self, Write};
 use std::time::{Duration, UNIX_EPOCH};
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 /// Version of the schema in `docs/reference/json.md`. Within a version, keys may be added but never removed or changed.
 const SCHEMA_VERSION: u32 = 1;
@@ -20,8 +21,11 @@ pub fn format_line(object_type: &str, body: Value) -> String {
     Value::Object(object).to_string()
 }
 
-/// Like [`format_line`], but writes the line without building it in memory first.
-pub fn write_line(output: &mut dyn Write, object_type: &str, body: &impl Serialize) -> io::Result<()> {
+/// Like [`format_line`], but appends the line to `lines` without building a [`Value`] first.
+///
+/// # Panics
+/// `body` does not serialize as an object.
+pub fn push_line(lines: &mut Vec<u8>, object_type: &str, body: &impl Serialize) {
     #[derive(Serialize)]
     struct TaggedObject<'a, T> {
         titan: u32,
@@ -29,9 +33,14 @@ pub fn write_line(output: &mut dyn Write, object_type: &str, body: &impl Seriali
         #[serde(flatten)]
         body: &'a T,
     }
-    let mut line = serde_json::to_vec(&TaggedObject { titan: SCHEMA_VERSION, r#type: object_type, body })?;
-    line.push(b'\n');
-    output.write_all(&line)
+    let object = TaggedObject { titan: SCHEMA_VERSION, r#type: object_type, body };
+    serde_json::to_writer(&mut *lines, &object).expect("the body is an object");
+    lines.push(b'\n');
+}
+
+/// Converts bytes to a JSON string if they are UTF-8, and to a `{"base64": …}` object otherwise.
+pub fn bytes_to_json(bytes: &[u8]) -> Value {
+    std::str::from_utf8(bytes).map_or_else(|_| json!({ "base64": STANDARD.encode(bytes) }), Value::from)
 }
 
 /// Formats a Unix time as an RFC 3339 timestamp. Returns `None` if the time is out of range.

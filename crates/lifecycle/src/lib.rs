@@ -16,7 +16,7 @@
 //! - [`run`] runs an open batch and records its outcome. [`monitor`] publishes its status.
 //! - [`logs`] writes `--results` and `--joblog`. [`output_files`] names the files that capture background output.
 //! - [`handle`] finds and inspects a stored batch. [`control`], [`cancel`] and [`detach`] modify it.
-//! - [`reader`] reads a batch's tasks and output, wherever it runs. [`export`] writes the tasks as CSV or JSON.
+//! - [`reader`] reads a batch's tasks and output, wherever it runs.
 //! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file.
 //! - [`kernel`] validates a kernel run.
 //! - [`initial_allocations`] checks that Slurm accepts the first allocation requests of a detached batch.
@@ -36,7 +36,6 @@ mod cancel;
 mod control;
 mod detach;
 mod error;
-pub mod export;
 mod frontend;
 mod handle;
 mod initial_allocations;

@@ -111,8 +111,8 @@ fn status_line(ReportSource { view, history, .. }: &ReportSource<'_>) -> String 
         BatchLifecycle::Running => format!("RUNNING, as of {}", format_time(titan_store::now_ms())),
         state => state.as_str().to_owned(),
     };
-    let runs_suffix = match history.manager_starts_ms().len() {
-        0 | 1 => String::new(),
+    let runs_suffix = match history.run_count() {
+        1 => String::new(),
         run_count => format!(" across {run_count} runs"),
     };
     let cancelled_suffix =

@@ -2,9 +2,9 @@
 
 use maud::{Markup, html};
 use titan_config::text::{pluralize, printable, truncate_chars};
+use titan_listing::columns::TaskColumn;
 use titan_manager::TaskLifecycle;
 use titan_proto::id::TaskId;
-use titan_store::history::columns::TaskColumn;
 use titan_store::history::query::{TaskOrder, TaskQuery};
 use titan_store::history::{AttemptRecord, BatchHistory, TaskView};
 

@@ -2,8 +2,10 @@
 
 use clap::Args;
 use titan_engine::runtime::block_on;
-use titan_lifecycle::export;
-use titan_lifecycle::logs::csv::FormulaHandling;
+use titan_listing::csv::FormulaHandling;
+use titan_listing::export::{CsvTable, JsonLines};
+use titan_listing::{RowFormat, write_rows};
+use titan_store::history::query::TaskQuery;
 
 use super::frontend;
 use crate::exit::CliError;
@@ -36,9 +38,8 @@ pub(super) fn run(args: &ExportArgs) -> Result<u8, CliError> {
     block_on(async {
         let reader = handle.read().await?;
         let history = reader.history();
-        print_buffered(&mut |output| match args.json {
-            true => history.tasks().try_for_each(|task| export::write_json(history, &task, output)),
-            false => export::write_csv(history, formulas, output),
-        })
+        let format: &dyn RowFormat = if args.json { &JsonLines(history) } else { &CsvTable::new(history, formulas) };
+        let tasks = TaskQuery::default().run(history);
+        print_buffered(&mut |output| write_rows(history, &tasks, format, output))
     })
 }

@@ -1,6 +1,5 @@
 //! Writes the `--results` directory and the `--joblog` file, independently of the front end.
 
-pub mod csv;
 pub mod joblog;
 pub mod results;
 pub mod task_json;

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::error_with_path;
 use titan_engine::sinks::record::TaskRecord;
+use titan_listing::csv::{self, CsvRow, FormulaHandling};
 use titan_proto::capture::CaptureChannel;
 use titan_store::disk::{sync_files, sync_parent_dirs};
 use titan_store::spool::Spool;
 
-use super::csv::{self, CsvRow, FormulaHandling};
 use super::task_json::json_object;
 
 const TABLE_FILE: &str = "results.csv";

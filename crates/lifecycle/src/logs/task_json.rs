@@ -4,10 +4,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, UNIX_EPOCH};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use titan_engine::json::format_line;
+use titan_engine::json::{bytes_to_json, format_line};
 use titan_engine::sinks::record::TaskRecord;
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_proto::capture::CaptureChannel;
@@ -31,8 +29,8 @@ pub fn json_line(record: &TaskRecord, batch_id: &str, spool: &Spool) -> io::Resu
     })?;
     let mut object = json_object(record, batch_id);
     if record.outcome.has_result {
-        object["stdout"] = bytes_to_json(&stdout);
-        object["stderr"] = bytes_to_json(&stderr);
+        object["stdout"] = stream_to_json(&stdout);
+        object["stderr"] = stream_to_json(&stderr);
     }
     object["truncated"] = json!(is_truncated);
     Ok(format_line("task", object))
@@ -70,15 +68,13 @@ pub fn json_object(record: &TaskRecord, batch_id: &str) -> Value {
     })
 }
 
-/// Converts bytes to a JSON string if they are UTF-8, and to a `{"base64": …}` object otherwise.
-pub fn bytes_to_json(bytes: &[u8]) -> Value {
+fn stream_to_json(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
-        Ok(text) => json!(text),
         // The output was cut at `MAX_STREAM_BYTES` in the middle of a multi-byte character. Drop the partial character
         // rather than fall back to base64.
         Err(error) if error.error_len().is_none() && bytes.len() == MAX_STREAM_BYTES => {
             bytes_to_json(&bytes[..error.valid_up_to()])
         }
-        Err(_) => json!({ "base64": STANDARD.encode(bytes) }),
+        _ => bytes_to_json(bytes),
     }
 }

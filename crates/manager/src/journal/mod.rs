@@ -179,7 +179,7 @@ pub fn read(bytes: &[u8], on_entry: impl FnMut(JournalEntry, bool)) -> Result<u6
     replay(bytes.len() as u64, read_at, on_entry)
 }
 
-/// Reads the entries from `start_offset` on, in a single pass, and returns the offset at which to continue later.
+/// Reads the entries from `start_offset` on, one frame at a time, and returns the offset at which to continue later.
 /// Unlike [`read`], this passes on [`JournalEntry::MoreJobs`], because the preceding entry may have been read earlier.
 ///
 /// # Errors
@@ -188,11 +188,11 @@ pub fn read_from(
     start_offset: u64,
     file_bytes: u64,
     read_at: &dyn Fn(u64, &mut [u8]) -> io::Result<()>,
-    on_entry: &mut dyn FnMut(JournalEntry),
+    on_frame: &mut dyn FnMut(Vec<JournalEntry>),
 ) -> Result<u64, JournalError> {
     let read_at = |offset, buffer: &mut [u8]| read_at(offset, buffer).map_err(JournalError::Disk);
     let extent = titan_wal::scan_from(&FORMAT, start_offset, file_bytes, read_at, |frame| {
-        decode_frame(frame)?.into_iter().for_each(&mut *on_entry);
+        on_frame(decode_frame(frame)?);
         Ok(())
     })?;
     Ok(extent.intact_bytes)

@@ -6,7 +6,7 @@
 //!
 //! - [`task`]: what is known about one task. [`task_table`] stores it.
 //! - [`attempts`]: where and when each attempt ran, and how it ended.
-//! - [`query`] and [`columns`]: select tasks for a table, and format its cells.
+//! - [`query`]: selects and orders tasks.
 //! - [`summary`]: the task counts, failures and host totals.
 //! - [`annotations`] and [`manager_runs`]: host outages, wait reasons, and the periods in which a manager ran.
 //! - [`reader`]: keeps a history current while its journal grows.
@@ -15,7 +15,6 @@
 
 pub mod annotations;
 mod attempts;
-pub mod columns;
 mod manager_runs;
 pub mod query;
 mod reader;
@@ -257,6 +256,12 @@ impl BatchHistory {
     /// Returns the start time of each manager run, in ascending order.
     pub fn manager_starts_ms(&self) -> Vec<u64> {
         self.manager_runs.start_times_ms()
+    }
+
+    /// Returns the number of manager runs, starting with the one that assigned the first attempt.
+    pub fn run_count(&self) -> usize {
+        let first_start_ms = self.attempts.iter().next().map_or(u64::MAX, |attempt| attempt.start_ms);
+        1 + self.manager_starts_ms().iter().skip(1).filter(|start_ms| **start_ms > first_start_ms).count()
     }
 
     pub fn first_event_ms(&self) -> u64 {

@@ -1,17 +1,27 @@
 //! Builds a history from a journal file, and keeps it current by reading only what was appended.
 
 use std::fs::File;
-use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::{io, mem, thread};
 
 use titan_config::Error;
-use titan_manager::journal::{self, JournalError};
+use titan_manager::journal::{self, JournalEntry, JournalError};
 use titan_spec::batch::Batch;
 
 use super::BatchHistory;
 use crate::journal::JOURNAL_FILE;
 use crate::progress::BatchProgress;
+
+/// A shorter part of a journal is not worth a second thread.
+pub(super) const MIN_PIPELINED_BYTES: u64 = 1 << 20;
+/// Minimum number of entries that pass between the threads at a time. A frame may have only one.
+const ENTRIES_PER_GROUP: usize = 1 << 10;
+const MAX_QUEUED_GROUPS: usize = 8;
+
+/// Receives the entries of one frame of a journal.
+type FrameHandler<'a> = &'a mut dyn FnMut(Vec<JournalEntry>);
 
 /// Follows a journal that another process may be writing.
 #[derive(Debug)]
@@ -46,10 +56,14 @@ impl HistoryReader {
         let path = self.batch_dir.join(JOURNAL_FILE);
         let mut read_new_entries = || -> Result<u64, JournalError> {
             let file = File::open(&path)?;
+            let (start_offset, file_bytes) = (self.read_bytes, file.metadata()?.len());
             let read_at = |offset, buffer: &mut [u8]| -> io::Result<()> { file.read_exact_at(buffer, offset) };
-            journal::read_from(self.read_bytes, file.metadata()?.len(), &read_at, &mut |entry| {
-                self.history.apply(entry);
-            })
+            let decode = |on_frame: FrameHandler<'_>| journal::read_from(start_offset, file_bytes, &read_at, on_frame);
+            let mut apply = |frame: Vec<JournalEntry>| frame.into_iter().for_each(|entry| self.history.apply(entry));
+            match file_bytes.saturating_sub(start_offset) < MIN_PIPELINED_BYTES {
+                true => decode(&mut apply),
+                false => decode_on_second_thread(&decode, &mut apply),
+            }
         };
         let to_error = |error| Error::local(format!("cannot read the batch state: {}: {error}", path.display()));
         self.read_bytes = read_new_entries().map_err(to_error)?;
@@ -62,4 +76,31 @@ impl HistoryReader {
         orphaned_attempts.into_iter().for_each(|entry| self.history.apply(entry));
         self.history.end_manager_run();
     }
+}
+
+/// Has the effect of `decode(apply)`. Decoding and applying take about equally long, so this nearly halves the time.
+fn decode_on_second_thread(
+    decode: &(dyn Fn(FrameHandler<'_>) -> Result<u64, JournalError> + Sync),
+    apply: FrameHandler<'_>,
+) -> Result<u64, JournalError> {
+    let (sender, groups) = mpsc::sync_channel(MAX_QUEUED_GROUPS);
+    // Sending fails only if `apply` has panicked.
+    let decode_groups = move || {
+        let (mut frames, mut entry_count) = (Vec::new(), 0);
+        let result = decode(&mut |frame| {
+            entry_count += frame.len();
+            frames.push(frame);
+            if entry_count >= ENTRIES_PER_GROUP {
+                entry_count = 0;
+                let _ = sender.send(mem::take(&mut frames));
+            }
+        });
+        let _ = sender.send(frames);
+        result
+    };
+    thread::scope(|scope| {
+        let Ok(decoder) = thread::Builder::new().spawn_scoped(scope, decode_groups) else { return decode(apply) };
+        groups.into_iter().flatten().for_each(apply);
+        decoder.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use titan_config::text::push_printable;
+use titan_config::text::push_printable_str;
 use titan_manager::TaskLifecycle;
 use titan_proto::command::ProcessExit;
 use titan_proto::id::TaskId;
@@ -125,7 +125,7 @@ impl<'a> TaskView<'a> {
                 text.push(' ');
             }
             for chunk in value.utf8_chunks() {
-                chunk.valid().chars().for_each(|c| push_printable(text, c));
+                push_printable_str(text, chunk.valid());
                 text.extend(chunk.invalid().escape_ascii().map(char::from));
             }
         }

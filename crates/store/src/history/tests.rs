@@ -181,3 +181,33 @@ fn reader_applies_each_entry_once_however_journal_grows() {
     assert_eq!(states(&reader.history), "SCHEDULED PENDING PENDING");
     assert_eq!(reader.history.host_faults.len(), 2);
 }
+
+#[test]
+fn long_journal_is_applied_whole_and_in_order() {
+    const TASK_COUNT: u32 = 50_000;
+    let dir = tempfile::tempdir().unwrap();
+    let system: Arc<dyn System> = Arc::new(RealSystem);
+    let journal = BatchJournal::open(&system, dir.path(), |_, _| {}).unwrap();
+    let job_grown = record(ManagerRecord::JobGrown { job: JobId(0), task_count: TASK_COUNT }, 1_000);
+    journal.append([manager_started(false, 1_000), job_grown], None);
+    for index in 0..TASK_COUNT {
+        let failed = finished(index, TaskLifecycle::Failed, Some(index), Some("exit 1"));
+        journal.append([assigned(index, index, 2_000), failed], None);
+    }
+    journal.append([JournalEntry::Reopened { task: task(7) }], None);
+    journal.sync().unwrap();
+    assert!(fs::metadata(dir.path().join(JOURNAL_FILE)).unwrap().len() > reader::MIN_PIPELINED_BYTES);
+
+    let history = HistoryReader::read_stopped(dir.path(), None).unwrap();
+    let attempt_numbers = history.attempts.iter().map(|attempt| attempt.id.unwrap().number);
+    assert!(attempt_numbers.eq(0..TASK_COUNT));
+    assert_eq!(history.counts().failed, u64::from(TASK_COUNT - 1));
+}
+
+#[test]
+fn handover_before_first_attempt_is_not_counted_as_run() {
+    let mut history = history_of([manager_started(false, 2_000), assigned(0, 1, 2_000)]);
+    assert_eq!(history.run_count(), 1);
+    history.apply(manager_started(false, 5_000));
+    assert_eq!(history.run_count(), 2);
+}

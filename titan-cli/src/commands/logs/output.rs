@@ -5,8 +5,8 @@ use std::io::{self, Read, Write};
 use serde_json::json;
 use titan_collections::SortedMap;
 use titan_config::text::printable;
+use titan_engine::json::bytes_to_json;
 use titan_lifecycle::BatchReader;
-use titan_lifecycle::logs::task_json::bytes_to_json;
 use titan_manager::TaskLifecycle;
 use titan_proto::capture::{CaptureChannel, RecordSplitter};
 use titan_proto::id::{AttemptId, TaskId};
@@ -53,8 +53,7 @@ pub(super) async fn print_task_output(
         let explanation = match view.state {
             _ if is_kernel => "has no output, because the tasks of a kernel print nothing",
             TaskLifecycle::Completed | TaskLifecycle::Failed if has_result => {
-                "has no stored output: either the task printed nothing, or the batch's output exceeded the log size \
-                 limit (use --results DIR to save all output)"
+                "printed nothing, unless the batch had already reached its log size limit"
             }
             _ if view.has_finished() => "has no output",
             _ => "has no output yet",

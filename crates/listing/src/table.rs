@@ -2,8 +2,10 @@
 
 use titan_config::text::{display_width, truncate_to_width};
 use titan_proto::id::TaskId;
-use titan_store::history::columns::TaskColumn;
 use titan_store::history::{BatchHistory, TaskView};
+
+use crate::RowFormat;
+use crate::columns::TaskColumn;
 
 /// Maximum number of rows that determine the widths of the columns. A wider cell in another row shifts the rest of it.
 const MAX_MEASURED_ROWS: usize = 10_000;
@@ -24,28 +26,18 @@ fn measure(history: &BatchHistory, tasks: &[TaskId]) -> Vec<(TaskColumn, usize)>
     TaskColumn::ALL.into_iter().map(|column| (column, width(column))).collect()
 }
 
-pub(super) struct TableLayout {
+pub struct TextTable {
     /// The columns with their widths.
     columns: Vec<(TaskColumn, usize)>,
     terminal_width: Option<usize>,
 }
 
-impl TableLayout {
+impl TextTable {
     /// With `terminal_width`, cells are shortened and columns are omitted so that each row fits.
-    pub(super) fn new(history: &BatchHistory, tasks: &[TaskId], terminal_width: Option<usize>) -> Self {
-        let mut layout = Self { columns: measure(history, tasks), terminal_width };
-        layout.fit_terminal();
-        layout
-    }
-
-    pub(super) fn header(&self) -> String {
-        let mut text = String::new();
-        self.push_cells(&|column, text| text.push_str(&column.title().to_uppercase()), &mut text);
-        text
-    }
-
-    pub(super) fn push_row(&self, task: &TaskView<'_>, text: &mut String) {
-        self.push_cells(&|column, text| column.write(task, text), text);
+    pub fn new(history: &BatchHistory, tasks: &[TaskId], terminal_width: Option<usize>) -> Self {
+        let mut table = Self { columns: measure(history, tasks), terminal_width };
+        table.fit_terminal();
+        table
     }
 
     fn fit_terminal(&mut self) {
@@ -92,6 +84,20 @@ impl TableLayout {
             shorten_end(text, row_start, terminal_width);
         }
         text.push('\n');
+    }
+}
+
+impl RowFormat for TextTable {
+    fn header(&self) -> Vec<u8> {
+        let mut text = String::new();
+        self.push_cells(&|column, text| text.push_str(&column.title().to_uppercase()), &mut text);
+        text.into_bytes()
+    }
+
+    fn rows(&self, tasks: &mut dyn Iterator<Item = TaskView<'_>>) -> Vec<u8> {
+        let mut text = String::new();
+        tasks.for_each(|task| self.push_cells(&|column, text| column.write(&task, text), &mut text));
+        text.into_bytes()
     }
 }
 

@@ -3,10 +3,9 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use titan_config::text::push_printable;
+use titan_config::text::push_printable_str;
 use titan_config::units::{human_duration, human_size};
-
-use super::TaskView;
+use titan_store::history::TaskView;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TaskColumn {
@@ -43,18 +42,16 @@ impl TaskColumn {
 
     /// Appends a task's cell to `text`, with control characters escaped. The cell is empty if nothing is known.
     pub fn write(self, task: &TaskView<'_>, text: &mut String) {
-        let mut push_escaped =
-            |cell: Option<&str>| cell.unwrap_or_default().chars().for_each(|c| push_printable(text, c));
         match self {
             Self::Id => _ = write!(text, "{}", task.id()),
             Self::State => text.push_str(task.state.as_str()),
-            Self::Host => push_escaped(task.host_name()),
+            Self::Host => push_printable_str(text, task.host_name().unwrap_or_default()),
             Self::Attempts => _ = write!(text, "{}", task.attempt_count()),
             Self::Duration => text.extend(task.run_time_us().map(Duration::from_micros).map(human_duration)),
             Self::Memory => text
                 .extend(task.process().map(|process| process.max_rss_bytes).filter(|bytes| *bytes > 0).map(human_size)),
             Self::Values => task.write_values(text),
-            Self::Reason => push_escaped(task.reason()),
+            Self::Reason => push_printable_str(text, task.reason().unwrap_or_default()),
         }
     }
 

@@ -1,15 +1,13 @@
-//! Writes a batch's tasks as CSV or JSON Lines, for `titan export` and `titan tasks --json`.
-
-use std::io::{self, Write};
+//! Formats tasks as CSV or JSON Lines, for `titan export` and `titan tasks --json`.
 
 use serde::Serialize;
 use serde_json::Value;
-use titan_engine::json::{format_timestamp, write_line};
+use titan_engine::json::{bytes_to_json, format_timestamp, push_line};
 use titan_store::history::{BatchHistory, TaskView};
 use titan_store::naming::legacy_label;
 
-use crate::logs::csv::{self, FormulaHandling};
-use crate::logs::task_json::bytes_to_json;
+use crate::RowFormat;
+use crate::csv::{self, FormulaHandling};
 
 /// The columns before those of the values. The `id` column is the last one, so that released columns keep their places.
 const LEADING_COLUMNS: &str =
@@ -64,23 +62,43 @@ impl<'a> ExportedTask<'a> {
     }
 }
 
-/// Writes one line of JSON for a task.
-pub fn write_json(history: &BatchHistory, task: &TaskView<'_>, output: &mut dyn Write) -> io::Result<()> {
-    let object = ExportedTask {
-        outputs: task.outputs().iter().map(|path| bytes_to_json(path)).collect(),
-        values: task.values().iter().map(|value| bytes_to_json(value)).collect(),
-        ..ExportedTask::new(history, task)
-    };
-    write_line(output, "task", &object)
+/// One line of JSON for each task.
+pub struct JsonLines<'a>(pub &'a BatchHistory);
+
+impl RowFormat for JsonLines<'_> {
+    fn header(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn rows(&self, tasks: &mut dyn Iterator<Item = TaskView<'_>>) -> Vec<u8> {
+        let mut lines = Vec::new();
+        for task in tasks {
+            let object = ExportedTask {
+                outputs: task.outputs().iter().map(|path| bytes_to_json(path)).collect(),
+                values: task.values().iter().map(|value| bytes_to_json(value)).collect(),
+                ..ExportedTask::new(self.0, &task)
+            };
+            push_line(&mut lines, "task", &object);
+        }
+        lines
+    }
 }
 
-/// Writes a table of all tasks, in which every row has as many cells as the header.
-pub fn write_csv(history: &BatchHistory, formulas: FormulaHandling, output: &mut dyn Write) -> io::Result<()> {
-    let value_count = history.tasks().map(|task| task.values().len()).max().unwrap_or(0).max(1);
-    writeln!(output, "{LEADING_COLUMNS},{},id", csv::value_column_names(value_count).collect::<Vec<_>>().join(","))?;
-    let mut row = Vec::new();
-    for task in history.tasks() {
-        let exported = ExportedTask::new(history, &task);
+/// A table in which every row has as many cells as the header.
+pub struct CsvTable<'a> {
+    history: &'a BatchHistory,
+    formulas: FormulaHandling,
+    value_count: usize,
+}
+
+impl<'a> CsvTable<'a> {
+    pub fn new(history: &'a BatchHistory, formulas: FormulaHandling) -> Self {
+        let value_count = history.tasks().map(|task| task.values().len()).max().unwrap_or(0).max(1);
+        Self { history, formulas, value_count }
+    }
+
+    fn push_row(&self, task: &TaskView<'_>, table: &mut Vec<u8>) {
+        let exported = ExportedTask::new(self.history, task);
         let format_integer = |integer: Option<i32>| integer.map(|integer| integer.to_string());
         let format_seconds = |seconds: Option<f64>| seconds.map(|seconds| format!("{seconds:.6}"));
         let leading_cells = [
@@ -101,12 +119,22 @@ pub fn write_csv(history: &BatchHistory, formulas: FormulaHandling, output: &mut
         ];
         let outputs = task.outputs().join(&b' ');
         let mut values = task.values();
-        values.resize(value_count, Default::default());
+        values.resize(self.value_count, Default::default());
         let cells = leading_cells.iter().map(|cell| cell.as_deref().unwrap_or_default().as_bytes());
         let cells = cells.chain([&outputs[..]]).chain(values.iter().map(AsRef::as_ref)).chain([exported.id.as_bytes()]);
-        row.clear();
-        csv::write_row(&mut row, cells, formulas);
-        output.write_all(&row)?;
+        csv::write_row(table, cells, self.formulas);
     }
-    Ok(())
+}
+
+impl RowFormat for CsvTable<'_> {
+    fn header(&self) -> Vec<u8> {
+        let value_columns: Vec<String> = csv::value_column_names(self.value_count).collect();
+        format!("{LEADING_COLUMNS},{},id\n", value_columns.join(",")).into_bytes()
+    }
+
+    fn rows(&self, tasks: &mut dyn Iterator<Item = TaskView<'_>>) -> Vec<u8> {
+        let mut table = Vec::new();
+        tasks.for_each(|task| self.push_row(&task, &mut table));
+        table
+    }
 }

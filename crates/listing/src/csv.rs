@@ -56,14 +56,14 @@ fn is_option(cell: &[u8]) -> bool {
 }
 
 /// A complete row of a table.
-pub(super) struct CsvRow<'a> {
+pub struct CsvRow<'a> {
     /// The row's text, without its line ending.
-    pub(super) text: &'a [u8],
-    pub(super) cell_count: usize,
+    pub text: &'a [u8],
+    pub cell_count: usize,
 }
 
 /// Splits a table into its complete rows.
-pub(super) fn split_rows(table: &[u8]) -> Vec<CsvRow<'_>> {
+pub fn split_rows(table: &[u8]) -> Vec<CsvRow<'_>> {
     let mut rows = Vec::new();
     let mut row_start = 0;
     let mut cell_count = 1;

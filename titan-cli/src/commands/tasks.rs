@@ -1,31 +1,21 @@
-//! `titan tasks`: lists the tasks of a batch. [`table`] formats them.
-
-mod table;
-
-use std::io;
+//! `titan tasks`: lists the tasks of a batch.
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use rayon::ThreadPoolBuilder;
-use rayon::prelude::*;
 use titan_config::suggest::closest_match;
 use titan_config::text::{printable, shorten};
 use titan_engine::runtime::block_on;
-use titan_lifecycle::export;
+use titan_listing::export::JsonLines;
+use titan_listing::table::TextTable;
+use titan_listing::{RowFormat, write_rows};
 use titan_manager::TaskLifecycle;
-use titan_proto::id::TaskId;
 use titan_store::history::BatchHistory;
 use titan_store::history::query::{TaskOrder, TaskQuery};
 
-use self::table::TableLayout;
 use super::frontend;
 use crate::exit::{self, CliError};
 use crate::options::StorageOptions;
-use crate::stdio::{print, print_buffered, print_stderr, stdout_columns};
-
-/// Number of rows that one thread formats at a time.
-const ROWS_PER_CHUNK: usize = 1 << 10;
-const MAX_BUFFERED_ROWS: usize = 32 * ROWS_PER_CHUNK;
+use crate::stdio::{print_buffered, print_stderr, stdout_columns};
 
 /// List the tasks of a batch with their states, hosts, durations, values and failure reasons
 #[derive(Debug, Args)]
@@ -78,39 +68,13 @@ pub(super) fn run(args: &TasksArgs) -> Result<u8, CliError> {
         let reader = handle.read().await?;
         let history = reader.history();
         let tasks = build_query(args, history)?.run(history);
-        if args.json {
-            return print_rows(&tasks, &|tasks| {
-                let mut lines = Vec::new();
-                tasks.iter().try_for_each(|task| export::write_json(history, &history.task(*task), &mut lines))?;
-                Ok(lines)
-            });
-        }
-        if tasks.is_empty() {
+        if tasks.is_empty() && !args.json {
             print_stderr(&format!("titan: 0 tasks of batch {} match", reader.stored.id));
             return Ok(exit::SUCCESS);
         }
-        let layout = TableLayout::new(history, &tasks, stdout_columns());
-        print(layout.header())?;
-        print_rows(&tasks, &|tasks| {
-            let mut rows = String::new();
-            tasks.iter().for_each(|task| layout.push_row(&history.task(*task), &mut rows));
-            Ok(rows.into_bytes())
-        })
-    })
-}
-
-/// Formats the rows of some tasks.
-type RowFormatter<'a> = &'a (dyn Fn(&[TaskId]) -> io::Result<Vec<u8>> + Sync);
-
-/// Prints the rows of `tasks` in order. Formatting costs more than reading the batch, so a long list uses all cores.
-fn print_rows(tasks: &[TaskId], format_rows: RowFormatter<'_>) -> Result<u8, CliError> {
-    let pool = (tasks.len() > ROWS_PER_CHUNK).then(|| ThreadPoolBuilder::new().build().ok()).flatten();
-    let format_chunks = |tasks: &[TaskId]| match &pool {
-        Some(pool) => pool.install(|| tasks.par_chunks(ROWS_PER_CHUNK).map(format_rows).collect()),
-        None => vec![format_rows(tasks)],
-    };
-    print_buffered(&mut |output| {
-        tasks.chunks(MAX_BUFFERED_ROWS).flat_map(format_chunks).try_for_each(|rows| output.write_all(&rows?))
+        let format: &dyn RowFormat =
+            if args.json { &JsonLines(history) } else { &TextTable::new(history, &tasks, stdout_columns()) };
+        print_buffered(&mut |output| write_rows(history, &tasks, format, output))
     })
 }
 
