@@ -136,6 +136,26 @@ fn requests_to_finished_batch_suggest_status_and_resume() {
 }
 
 #[test]
+fn other_ways_to_retry_suggest_resume() {
+    for (subcommand, args) in [("retry", "2"), ("map", "--retry-failed")] {
+        let env = TestEnv::new();
+        run_failing_map(&env);
+        assert_retries_failed_task(&env, &run(&env, subcommand, args).assert_exit_code(2).hint("titan resume"));
+    }
+}
+
+#[test]
+fn task_without_batch_suggests_the_complete_command() {
+    let env = TestEnv::new();
+    let map = spawn_blocked_map(&env, "-j1", /* running_count */ 1);
+    let cancel_command = run(&env, "cancel", "3 4").assert_exit_code(2).hint("titan cancel");
+    assert_eq!(status(&env)["tasks"]["cancelled"], 0);
+    run_elsewhere(&env, &cancel_command).assert_exit_code(0);
+    env.unblock_tasks();
+    assert_eq!(map.wait().assert_exit_code(1).stdout_text(), "1\n2\n");
+}
+
+#[test]
 fn failed_batch_file_suggests_reproducing_the_task() {
     let env = TestEnv::new();
     env.write("my jobs.toml", "[[job]]\nname = 'sim'\narray = { n = [1, 2] }\nshell = 'echo task {n}; test {n} = 1'\n");
@@ -174,6 +194,10 @@ fn interrupted_batch_suggests_resuming_it() {
     let resume_command = map.wait().hint("titan resume");
     assert_eq!(run(&env, "status", "").hint("titan resume"), resume_command);
     assert_eq!(run(&env, "pause", "map").assert_exit_code(2).hint("titan resume"), resume_command);
+    // A task in place of the batch must not cancel the whole batch.
+    assert_eq!(run(&env, "cancel", "2").assert_exit_code(2).hint("titan resume"), resume_command);
+    let packed_resume = run(&env, "map", "--resume --joblog log -X echo ::: 1").assert_exit_code(2);
+    assert_eq!(format!("{} {}", packed_resume.hint("titan resume"), batch_id(&env)), resume_command);
     env.unblock_tasks();
     assert_eq!(run_elsewhere(&env, &resume_command).assert_exit_code(0).stdout_text(), "1\n2\n3\n4\n");
 }
@@ -227,6 +251,19 @@ fn detached_batch_suggests_status_cancel_and_attach() {
         assert_eq!(status(&env)["state"], "CANCELLED");
         assert_eq!(run_elsewhere(&env, &output.hint("titan attach")).assert_exit_code(1).stdout_text(), "1\n");
     }
+}
+
+#[test]
+fn resume_with_managers_suggests_detaching() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+    let mut map = spawn_blocked_map(&env, "--cluster c.toml", /* running_count */ 1);
+    map.send_signal(Signal::INT);
+    map.wait();
+    let detach_command = run(&env, "resume", "--detach --managers 1 map").assert_exit_code(0).hint("titan detach");
+    run_elsewhere(&env, &detach_command).assert_exit_code(0);
+    env.unblock_tasks();
+    assert_eq!(run(&env, "attach", "").assert_exit_code(0).stdout_text(), "1\n2\n3\n4\n");
 }
 
 #[test]

@@ -71,6 +71,8 @@ fn run_with_pipe(env: &TestEnv, args: &str, input: &str) -> ProcessOutput {
 fn piped_input_is_reported_only_if_it_is_ignored() {
     let env = TestEnv::new();
     run_with_pipe(&env, "map echo ::: a", "1\n").assert_stderr_contains(IGNORED_STDIN);
+    run_with_pipe(&env, "map --detach echo ::: a", "1\n").assert_stderr_contains(IGNORED_STDIN);
+    env.run_titan("attach").assert_exit_code(0);
     run_with_pipe(&env, "map echo ::: a", "").assert_stderr_excludes("warning");
     for args in ["map echo ::: a :::: -", "map echo ::: a :::: /dev/stdin", "map echo", "map --pipe cat"] {
         run_with_pipe(&env, args, "1\n").assert_stderr_excludes("warning");
@@ -94,5 +96,6 @@ fn paths_that_are_taken_literally_are_reported() {
         .assert_stderr_contains("warning: --results out-{}: placeholders are not replaced")
         .assert_stderr_contains("warning: --joblog +log: the + is part of the file name")
         .assert_stderr_contains("warning: --report -: this writes a file named '-'");
+    env.run_titan("resume --metrics -").assert_stderr_contains("warning: --metrics -: this writes a file named '-'");
     assert!(["out-{}", "+log", "-"].iter().all(|name| env.path(name).exists()));
 }

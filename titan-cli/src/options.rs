@@ -14,6 +14,7 @@ use titan_manager::policy::PolicyKind;
 use titan_spec::batch::output::Verbosity;
 use titan_spec::batch::{Batch, BatchKind, BatchSettings, OutputSettings, ProgressMode};
 use titan_spec::hosts::{HostSelection, HostSelectionEnv};
+use titan_store::BatchStore;
 
 use crate::exit::{self, CliError};
 use crate::host_options::HostOptions;
@@ -151,6 +152,14 @@ pub(crate) struct StorageOptions {
     pub(crate) batch_dir: Option<PathBuf>,
 }
 
+impl StorageOptions {
+    /// Returns the command line that runs `subcommand` on the same store, for a hint.
+    pub(crate) fn command(&self, subcommand: &str) -> String {
+        BatchStore::locate(self.batch_dir.as_deref())
+            .map_or_else(|_| format!("titan {subcommand}"), |store| store.command(subcommand))
+    }
+}
+
 /// Options that control how tasks are assigned to workers. They override the settings in the cluster file.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Scheduling")]
@@ -226,7 +235,7 @@ impl ReportingOptions {
     }
 
     /// Returns a warning for each path that is `-`, which means stdout in other options.
-    fn dash_path_warnings(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn dash_path_warnings(&self) -> impl Iterator<Item = String> {
         [("--report", &self.report), ("--metrics", &self.metrics)]
             .into_iter()
             .filter(|(_, path)| path.as_ref().is_some_and(|path| path == "-"))

@@ -49,6 +49,11 @@ pub fn complete_commands(batch_dir: &Path, message: &str) -> String {
     completed + rest
 }
 
+/// Removes the suggested commands from a message about the past.
+pub fn remove_commands(message: &str) -> String {
+    message.split("; ").filter(|clause| !clause.contains(": titan ")).collect::<Vec<_>>().join("; ")
+}
+
 /// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store.
 /// `job_or_task` is `JOB` or `JOB:N`. Returns `None` unless the batch comes from a batch file.
 pub fn rerun_command(batch_dir: &Path, batch: &Batch, job_or_task: &str) -> Option<String> {
@@ -104,6 +109,11 @@ mod tests {
             "BATCH is drained; undo with: titan host undrain --batch-dir '/my batches' k3f9 BATCH; \
              or run: titan resume --detach --batch-dir '/my batches' k3f9"
         );
+    }
+
+    #[test]
+    fn removing_commands_keeps_other_clauses() {
+        assert_eq!(remove_commands("a is paused; continue with: titan unpause BATCH; b waits"), "a is paused; b waits");
     }
 
     #[test]

@@ -28,9 +28,9 @@ Examples:
   titan cancel k3f9 17 23   Cancel two of its tasks";
 
 pub(super) fn run(CancelArgs { target, tasks }: &CancelArgs) -> Result<u8, CliError> {
-    let handle = target.find_batch()?;
+    let (handle, tasks) = target.find_batch_and_tasks("cancel", tasks)?;
     if !tasks.is_empty() {
-        handle.send("cancel tasks of", ControlAction::CancelTasks(tasks.clone()))?;
+        handle.send("cancel tasks of", ControlAction::CancelTasks(tasks))?;
         return target.print_confirmation(
             &handle,
             "cancel",

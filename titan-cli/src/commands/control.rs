@@ -2,6 +2,8 @@
 
 use clap::Args;
 use serde_json::json;
+use titan_config::templates::shell::quote_for_message;
+use titan_config::text::shorten;
 use titan_lifecycle::BatchHandle;
 
 use super::frontend;
@@ -25,6 +27,24 @@ pub(crate) struct TargetBatchArgs {
 impl TargetBatchArgs {
     pub(super) fn find_batch(&self) -> Result<BatchHandle, CliError> {
         frontend::find_batch(&self.storage, Some(&self.batch))
+    }
+
+    /// Returns the batch and the tasks of `titan SUBCOMMAND BATCH [TASK]…`. If the user omitted the batch, the hint
+    /// completes the command with the most recent one.
+    pub(super) fn find_batch_and_tasks(
+        &self,
+        subcommand: &str,
+        tasks: &[String],
+    ) -> Result<(BatchHandle, Vec<String>), CliError> {
+        let (handle, first_task) = frontend::find_batch_and_task(&self.storage, Some(&self.batch), None)?;
+        let tasks: Vec<String> = first_task.map(str::to_owned).into_iter().chain(tasks.iter().cloned()).collect();
+        // The completed command would fail for a batch that is not running. Its error has the better hint.
+        if first_task.is_none() || !handle.stored.is_running() {
+            return Ok((handle, tasks));
+        }
+        let task_args: Vec<String> = tasks.iter().map(|task| quote_for_message(task.as_bytes())).collect();
+        let hint = format!("name the batch first: {} {}", handle.stored.command(subcommand), task_args.join(" "));
+        Err(CliError::with_hint(exit::USAGE, format!("batch '{}' not found", shorten(&self.batch)), hint))
     }
 
     /// Reports that a change was recorded in the batch's journal. Prints `action_name` with `--json`, and `message`

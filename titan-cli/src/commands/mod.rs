@@ -46,6 +46,7 @@ mod status;
 mod tasks;
 
 use clap::{Parser, Subcommand};
+use titan_config::templates::shell::quote_for_message;
 use titan_control::client::ReplicaPlacement;
 
 use crate::exit::{self, CliError};
@@ -161,9 +162,11 @@ impl Cli {
         if let (Some(_), Some(CliCommand::Resume(args))) = (&detach_options, &self.command)
             && matches!(&args.detach.managers, Some(ManagerPlacement::Hosts(placement)) if *placement != ReplicaPlacement::Hosts(vec!["local".to_owned()]))
         {
-            stdio::print_stderr(
-                "titan: ignoring --managers: a resumed batch runs locally; move it to its hosts with 'titan detach'",
-            );
+            stdio::print_stderr(&format!(
+                "titan: ignoring --managers: a resumed batch runs locally; move it to its hosts with: {} {}",
+                args.storage.command("detach"),
+                args.batch.as_deref().map_or("BATCH".to_owned(), |batch| quote_for_message(batch.as_bytes())),
+            ));
         }
         // Unless the batch will be handed over to its hosts, rerun this command in a local background process.
         if let Some((reporting, common)) = detach_options

@@ -27,7 +27,7 @@ use crate::stdio::print_stderr;
 pub(crate) struct ResumeArgs {
     /// Batch ID, ID prefix or name [default: the most recent batch that can be resumed or retried]
     #[arg(value_name = "BATCH")]
-    batch: Option<String>,
+    pub(super) batch: Option<String>,
     /// Also retry failed tasks
     #[arg(long)]
     retry_failed: bool,
@@ -47,7 +47,7 @@ pub(crate) struct ResumeArgs {
     #[command(flatten)]
     pub(super) detach: DetachOptions,
     #[command(flatten)]
-    storage: StorageOptions,
+    pub(super) storage: StorageOptions,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -75,6 +75,7 @@ titan resume runs nothing, prints any remaining output and exits with the batch'
 Exit codes are the same as for the command that started the batch.";
 
 pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
+    args.reporting.warn(args.reporting.dash_path_warnings());
     let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
     let handle = frontend::batch_handle(match &args.batch {
         Some(selector) => store.resolve(selector)?,

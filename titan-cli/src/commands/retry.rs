@@ -28,11 +28,11 @@ Tasks that were cancelled because of these failures run too.
 If the batch is not running, use 'titan resume --retry-failed'.";
 
 pub(super) fn run(args: &RetryArgs) -> Result<u8, CliError> {
-    let handle = args.target.find_batch()?;
+    let (handle, tasks) = args.target.find_batch_and_tasks("retry", &args.tasks)?;
     // Check for changed input files first. The retry may finish the batch, which deletes the saved copy of the inputs
     // that the check compares against.
     let changed_inputs = handle.changed_inputs().unwrap_or_default();
-    handle.send("retry tasks of", ControlAction::Retry(args.tasks.clone()))?;
+    handle.send("retry tasks of", ControlAction::Retry(tasks))?;
     let code = args.target.print_confirmation(&handle, "retry", "retrying failed tasks")?;
     if !changed_inputs.is_empty() {
         stdio::print_stderr(&format!(

@@ -7,6 +7,8 @@ use titan_collections::SortedMap;
 use titan_manager::HostId;
 use titan_manager::journal::TimelineEvent;
 
+use crate::hints::remove_commands;
+
 /// The annotations of a batch's timeline. Times are Unix milliseconds.
 #[derive(Debug, Default)]
 pub struct TimelineAnnotations {
@@ -34,7 +36,9 @@ pub struct HostOutage {
 impl TimelineAnnotations {
     pub(super) fn add(&mut self, event: TimelineEvent, at_ms: u64) {
         match event {
-            TimelineEvent::WaitReasons(reasons) => self.wait_reasons.push((at_ms, reasons)),
+            TimelineEvent::WaitReasons(reasons) => {
+                self.wait_reasons.push((at_ms, reasons.iter().map(|reason| remove_commands(reason)).collect()));
+            }
             TimelineEvent::HostUnreachable(host) => drop(self.open_outages.insert(host, ("was disconnected", at_ms))),
             TimelineEvent::HostQuarantined(host) => {
                 self.open_outages.insert(host, ("was quarantined", at_ms));

@@ -26,7 +26,8 @@ pub(super) fn check_options(args: &MapArgs) -> Result<(), CliError> {
     if is_resuming && (args.values.is_packed() || args.split.is_active()) {
         let message = "--resume cannot be used with -X, -m, --xargs, --pipe or --pipepart: a task's number does not \
              identify its input";
-        return Err(CliError::with_hint(exit::USAGE, message, "continue the earlier batch with 'titan resume'"));
+        let hint = format!("continue the earlier batch with: {}", args.common.storage.command("resume"));
+        return Err(CliError::with_hint(exit::USAGE, message, hint));
     }
     if args.values.max_chars.is_some() && !args.values.is_packed() {
         return Err(CliError::with_hint(exit::USAGE, "--max-chars requires -X, -m or --xargs", "add --xargs"));

@@ -59,8 +59,7 @@ fn unsupported_options() -> [(Arg, &'static str); 13] {
         (value_option("--rpl"), PERL_HINT),
         (
             flag("--retry-failed"),
-            "run 'titan resume --retry-failed', or repeat the original command and values: titan map --resume-failed \
-             --joblog FILE COMMAND …",
+            "run: titan resume --retry-failed; or repeat the original command with --resume-failed and --joblog",
         ),
         (
             flag("--semaphore").alias("sem"),
@@ -109,6 +108,7 @@ impl FromArgMatches for GnuOptions {
 /// Rejects unsupported options and Perl expressions, with a hint on what to use instead.
 pub(super) fn check(args: &MapArgs) -> Result<(), CliError> {
     if let Some((option, hint)) = &args.gnu.unsupported {
+        let hint = hint.replace("titan resume", &args.common.storage.command("resume"));
         return Err(CliError::with_hint(exit::USAGE, format!("{option} is not supported"), hint));
     }
     let has_marker = |arg: &OsString, marker: &[u8]| arg.as_bytes().windows(2).any(|pair| pair == marker);

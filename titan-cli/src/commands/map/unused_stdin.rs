@@ -14,6 +14,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use titan_spec::batch::{ListSource, ListSourceKind};
 
 use super::args::MapArgs;
+use crate::background::is_background_process;
 
 /// Maximum wait for the first output of the previous command in a pipeline, which starts at the same time as Titan.
 const PRODUCER_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
@@ -61,10 +62,17 @@ fn is_same_file(path: &Path, file: &Metadata) -> Option<bool> {
     fs::metadata(path).ok().map(|other| (other.dev(), other.ino()) == (file.dev(), file.ino()))
 }
 
-/// Returns `false` if the parent process has another stdin. Without `/proc`, that cannot be known.
+/// Returns `false` if the process that started Titan has another stdin. Without `/proc`, that cannot be known.
 fn may_be_inherited(stdin: &Metadata) -> bool {
-    let parent_stdin = format!("/proc/{}/fd/0", std::os::unix::process::parent_id());
-    is_same_file(Path::new(&parent_stdin), stdin).unwrap_or(true)
+    let parent_pid = std::os::unix::process::parent_id();
+    // The parent of a background process is the `titan` that the user started.
+    let caller_pid = if is_background_process() { read_parent_pid(parent_pid) } else { Some(parent_pid) };
+    caller_pid.and_then(|pid| is_same_file(Path::new(&format!("/proc/{pid}/fd/0")), stdin)).unwrap_or(true)
+}
+
+fn read_parent_pid(pid: u32) -> Option<u32> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
 }
 
 fn has_pending_bytes(pipe: &File) -> bool {
