@@ -127,7 +127,14 @@ impl Refusal {
 
     /// Converts the refusal to an error for the user whose copy of the batch is in `batch_dir`.
     pub fn into_error(self, batch_dir: &Path) -> Error {
-        Error { remedy: self.hint.map(|hint| complete_commands(batch_dir, &hint)), ..Error::usage(self.message) }
+        Self { hint: self.hint.map(|hint| complete_commands(batch_dir, &hint)), ..self }.into()
+    }
+}
+
+// The released API documents this conversion. It does not complete the hint, so use `Refusal::into_error` instead.
+impl From<Refusal> for Error {
+    fn from(Refusal { message, hint }: Refusal) -> Self {
+        Self { remedy: hint, ..Self::usage(message) }
     }
 }
 
