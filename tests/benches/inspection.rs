@@ -20,12 +20,14 @@ const WATCHED_TASK_COUNT: u32 = 2_000_000;
 /// The speed of a machine drifts by more than 2%, so one batch alternates between watched and unwatched intervals.
 const INTERVAL: Duration = Duration::from_secs(4);
 const INTERVAL_PAIR_COUNT: usize = 30;
-/// Defines `setVisible`. A hidden page gets no animation frames, and then makes no requests.
-const VISIBILITY_SCRIPT: &str = "{
-    const requestFrame = requestAnimationFrame.bind(window), callbacks = [];
-    window.setVisible = isVisible => {
-        window.requestAnimationFrame = isVisible ? requestFrame : callback => callbacks.push(callback);
-        if (isVisible) callbacks.splice(0).forEach(requestFrame);
+/// Defines `pause`, which postpones all timers of the page, so that it makes no requests for that long.
+const PAUSE_SCRIPT: &str = "{
+    const setRealTimeout = setTimeout.bind(window);
+    let pausedMs = 0;
+    window.pause = ms => { pausedMs += ms; };
+    window.setTimeout = (callback, ms) => {
+        const pausedBeforeMs = pausedMs;
+        return setRealTimeout(() => pausedMs > pausedBeforeMs ? setTimeout(callback, pausedMs - pausedBeforeMs) : callback(), ms);
     };
 }";
 const VIEWPORT: Viewport = Viewport { width: 1280, height: 800 };
@@ -64,12 +66,12 @@ fn main() {
     let (server, url) = serve();
     browser.navigate(&url);
     browser.wait_for_condition("document.querySelector('#task-list tbody tr') !== null");
-    browser.evaluate(VISIBILITY_SCRIPT);
+    browser.evaluate(PAUSE_SCRIPT);
     // Returns the tasks per second, and the share of one core that the server and the browser took.
     let mut measure_interval = |is_watched: bool| {
         let read_counters = || [batch.stdout().len() as f64, namespace_cpu_seconds(server.pid())];
         let (before, started_at) = (read_counters(), Instant::now());
-        browser.evaluate(&format!("setVisible({is_watched})"));
+        browser.evaluate(&format!("pause({})", if is_watched { 0 } else { INTERVAL.as_millis() }));
         thread::sleep(INTERVAL);
         let after = read_counters();
         [0, 1].map(|index| (after[index] - before[index]) / started_at.elapsed().as_secs_f64())
@@ -77,7 +79,7 @@ fn main() {
     let (mut slowdowns, mut cpu_percentages) = (Vec::new(), Vec::new());
     for _ in 0..INTERVAL_PAIR_COUNT {
         let [[watched_rate, cpu_share], [unwatched_rate, _]] = [true, false].map(&mut measure_interval);
-        slowdowns.push(100.0 * (unwatched_rate / watched_rate - 1.0));
+        slowdowns.push(100.0 * f64::ln(unwatched_rate / watched_rate));
         cpu_percentages.push(100.0 * cpu_share);
     }
     println!("watching slows a batch by {} percent", format_mean(&slowdowns));

@@ -38,7 +38,7 @@ use request::{PageRequest, PendingRequest, RequestForwarder, Response};
 const WAIT_FACTOR: u32 = 200;
 /// Limits on the wait between two requests for the status. The lower limits bound the time that the browser spends
 /// drawing, which exceeds that of the server for a small batch.
-const STATUS_WAIT: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(5);
+const STATUS_WAIT: RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_secs(5);
 /// Limits on the wait between two requests for anything else.
 const DETAIL_WAIT: RangeInclusive<Duration> = Duration::from_secs(6)..=Duration::from_secs(60);
 /// Minimum interval between two reads of the batch, however many pages are open.
@@ -98,8 +98,11 @@ impl LiveReport {
                 update
             }
             PageRequest::Preview => {
-                let version = self.preview.as_mut().and_then(|preview| preview.update(&self.reader));
-                json!({ "fragments": {}, "image": version.map(|version| format!("image?{version}")) })
+                let mut update = to_update([]);
+                if let Some(preview) = &mut self.preview {
+                    update["image"] = preview.update(&self.reader).map(|version| format!("image?{version}")).into();
+                }
+                update
             }
             PageRequest::Tasks { query, offset } => to_update([source.task_list_fragment(&query, offset)]),
             PageRequest::Task { id } => to_update([source.task_fragment(&id)]),

@@ -8,7 +8,7 @@
  * @property {number} wait_ms
  * @property {string} [state] The state of the batch.
  * @property {object} [timeline] The data that page.js draws.
- * @property {?string} [image] The URL of the image that the batch renders.
+ * @property {?string} [image] The URL of the image, or null before its first tile. Only a render has one.
  */
 
 (() => {
@@ -24,6 +24,7 @@
   /** The HTML that each element was last given. @type {Map<string, string>} */
   const shownHtml = new Map();
   let state = '';
+  let hasImage = false;
   let offset = 0;
   let selectedTask = '';
 
@@ -49,7 +50,10 @@
   const show = update => {
     for (const [id, html] of Object.entries(update.fragments)) showFragment(id, html);
     if (update.timeline) document.dispatchEvent(new CustomEvent('timeline', { detail: update.timeline }));
-    if (update.image !== undefined) byId('image').hidden = !update.image;
+    if (update.image !== undefined) {
+      hasImage = true;
+      byId('image').hidden = !update.image;
+    }
     if (update.image && byId('image').getAttribute('src') !== update.image) byId('image').src = update.image;
     if (update.state && update.state !== state) {
       state = update.state;
@@ -93,6 +97,8 @@
       }
       const startedMs = performance.now();
       show(update);
+      // Lay the page out now, so that the time includes it.
+      document.body.getBoundingClientRect();
       const waitMs = Math.max(update.wait_ms, Math.min(MAX_WAIT_MS, (performance.now() - startedMs) * WAIT_FACTOR));
       // Showing the first status starts the other pollers, which says nothing about the cost of the next one.
       if (generation === this.generation && this.shouldRepeat()) this.restart(update.state ? update.wait_ms : waitMs);
@@ -106,7 +112,7 @@
   };
   const detailsUrl = () => (byId('task').open ? `task?${new URLSearchParams({ id: selectedTask })}` : null);
   const analysis = new Poller(() => 'analysis', isRunning);
-  const image = new Poller(() => 'preview', isRunning);
+  const image = new Poller(() => 'preview', () => isRunning() && hasImage);
   const tasks = new Poller(() => `tasks?${taskQuery()}`, isRunning);
   const details = new Poller(detailsUrl, isRunning);
 
