@@ -1,6 +1,6 @@
 //! Tests for finding out what failed: `titan tasks`, the output that `titan logs` shows, and the CSV tables.
 
-use titan_tests::test_env::batches::{latest_batch_id, spawn_titan, task_start_counts};
+use titan_tests::test_env::batches::{exec_command, latest_batch_id, spawn_titan, task_start_counts};
 use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
 use titan_tests::test_env::terminal::{PseudoTerminal, TERMINAL_SIZE};
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
@@ -185,5 +185,22 @@ fn logs_reports_that_task_printed_nothing() {
     env.run_titan("map test 1 = ::: 1 2").assert_exit_code(1);
     for task in ["1", "2"] {
         env.run_titan(&format!("logs {task}")).assert_exit_code(0).assert_stderr_contains("printed nothing");
+    }
+}
+
+#[test]
+fn total_is_known_before_all_values_are_read() {
+    for sources in [":::: many", "::: a :::: many"] {
+        let env = TestEnv::new();
+        env.write("many", (1..=25_000).map(|value| format!("{value}\n")).collect::<String>());
+        let script = format!("test {{#}} -le 5 || {{ {}; }}", env.blocking_script());
+        let _map = TestProcess::spawn(&mut exec_command(&env, &format!("$titan map -j1 -s '{script}' {sources}")));
+        let mut text = String::new();
+        wait_until(WAIT_TIMEOUT, "the status has the total", || {
+            text = env.run_titan("status").stdout_text();
+            text.contains("5 of 25000 done, 1 running")
+        });
+        assert!(text.contains(" left"), "no ETA in: {text}");
+        assert_eq!(env.run_titan("status --json").single_json_object()["tasks"]["growing"], true);
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn progress_section(source: &ReportSource<'_>) -> Markup {
     html! {
         p.controls {
             // A bar for an unknown total would be animated, which costs the browser a tenth of a core.
-            @if !progress.is_growing { progress max=(progress.total.max(1)) value=(finished_count) {} }
+            @if let Some(total) = progress.final_total() { progress max=(total.max(1)) value=(finished_count) {} }
             @if let Some(time_left) = progress.describe_time_left().filter(|_| is_running) { span { (time_left) } }
         }
         @for reason in &progress.wait_reasons { p.note { (printable(reason)) } }

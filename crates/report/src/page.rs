@@ -104,7 +104,7 @@ pub(super) fn analysis_fragments(source: &ReportSource<'_>, analysis: &BatchAnal
 
 fn status_line(ReportSource { view, history, .. }: &ReportSource<'_>) -> String {
     let progress = &view.progress;
-    let total = if progress.is_growing { "?".to_owned() } else { progress.total.to_string() };
+    let total = progress.describe_total();
     let elapsed = human_duration(duration_from_ms(history.elapsed_ms()));
     let started_at = format_time(history.first_event_ms());
     let state_text = match view.state {

@@ -29,6 +29,9 @@ pub struct BatchProgress {
     pub total: u64,
     /// Whether more tasks may still be added, so that `total` is not final.
     pub is_growing: bool,
+    /// The value that `total` will reach, if the batch is growing and its values have been counted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_total: Option<u64>,
     /// Number of tasks in the SCHEDULED state. The next four fields likewise count the tasks in the states that they
     /// name.
     pub scheduled: u64,
@@ -188,6 +191,16 @@ impl BatchProgress {
         let [min, max] =
             self.eta_seconds?.map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
         Some(if min == max { format!("about {min} left") } else { format!("{min} to {max} left") })
+    }
+
+    /// Returns the number of tasks that the batch will have in the end, if it is known.
+    pub fn final_total(&self) -> Option<u64> {
+        if self.is_growing { self.expected_total } else { Some(self.total) }
+    }
+
+    /// Formats [`Self::final_total`], or `?` if it is unknown.
+    pub fn describe_total(&self) -> String {
+        self.final_total().map_or("?".to_owned(), |total| total.to_string())
     }
 
     /// Completes the commands that the manager suggests, for the user whose copy of the batch is in `batch_dir`.

@@ -233,9 +233,10 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
     let header = batch.header.clone().unwrap_or_default();
     let mut text = format!("{}  {}  {}\n", batch.id, printable(&header.name), view.state.as_str());
     let _ = writeln!(text, "  {}", printable(&header.command_line));
-    let total = if progress.is_growing { "?".to_owned() } else { progress.total.to_string() };
+    let total = progress.describe_total();
     let _ = write!(text, "  {} of {total} done", progress.completed);
-    let pending = pending_count(view);
+    let unread_count = progress.expected_total.map_or(0, |total| total.saturating_sub(progress.total));
+    let pending = pending_count(view) + unread_count;
     for (count, label) in [
         (progress.running, "running"),
         (progress.scheduled, "scheduled"),

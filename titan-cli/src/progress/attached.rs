@@ -52,7 +52,8 @@ impl AttachedProgress {
 }
 
 fn to_snapshot(progress: &BatchProgress) -> ProgressSnapshot {
-    let &BatchProgress { total, scheduled, running, completed, failed, cancelled, is_growing, .. } = progress;
+    let &BatchProgress { scheduled, running, completed, failed, cancelled, .. } = progress;
+    let (total, is_growing) = (progress.final_total().unwrap_or(progress.total), progress.final_total().is_none());
     let counts = TaskCounts { total, scheduled, running, completed, failed, cancelled, is_growing };
     let mut status_line = format!("{}/{}", completed + failed + cancelled, format_total(&counts));
     if failed > 0 {

@@ -78,6 +78,7 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
         | Notification::HostAdded { .. }
         | Notification::Stopping(_)
         | Notification::Cancelling
+        | Notification::TasksCounted { .. }
         | Notification::ManagersUnreachable { .. }
         | Notification::DownloadCaughtUp
         | Notification::Blocked { .. }

@@ -348,7 +348,7 @@ impl BatchObserver for ProgressDisplay {
         let blocked_reason = self.monitor.tick(manager);
         let BatchMonitor { tally, batch_dir, .. } = &self.monitor;
         self.renderer.tick(|| {
-            let counts = manager.counts();
+            let counts = tally.expected_counts(manager.counts());
             let wait_reasons: Vec<String> = describe_gpu_wait(tally, manager)
                 .into_iter()
                 .chain(manager.wait_reasons())

@@ -57,6 +57,8 @@ pub enum Notification {
     CheckpointSaved { task: TaskId },
     /// The user has added a host.
     HostAdded { host: HostId, name: String },
+    /// The values will produce this many tasks. Never sent by a host daemon, which has all values from the start.
+    TasksCounted { task_count: u64 },
 }
 
 impl Notification {

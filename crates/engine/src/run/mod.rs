@@ -72,9 +72,13 @@ impl Default for EngineOptions {
             reuse: ReuseCache::default(),
             dynamic_values: None,
             part_receiver: None,
-            on_warning: Arc::new(|_: &str| ()),
+            on_warning: ignore_warnings(),
         }
     }
+}
+
+fn ignore_warnings() -> WarningHandler {
+    Arc::new(|_: &str| ())
 }
 
 /// A batch that has been restored from its journal and is ready to run.

@@ -7,12 +7,12 @@ use titan_config::values::split::InputChunk;
 use titan_manager::ManagerRecord;
 use titan_manager::journal::JournalEntry;
 use titan_proto::id::{JobId, TaskId};
-use titan_spec::batch::ValueLists;
+use titan_spec::batch::{JobValues, ValueLists};
 use titan_store::saved_pipe::SavedPipe;
 use titan_store::{now_ms, values};
 use tokio::sync::mpsc;
 
-use super::{PreparedBatch, jobs};
+use super::{PreparedBatch, ignore_warnings, jobs};
 use crate::tasks::feed::{self, FeedEvent, ValueFeedSource};
 use crate::tasks::spec::{PreparedJob, PreparedTasks};
 
@@ -51,12 +51,28 @@ impl PreparedBatch<'_> {
     pub(super) fn start_feeds(&mut self) -> Result<mpsc::Receiver<FeedEvent>, Error> {
         let (sender, feed_events) = mpsc::channel(FEED_CHANNEL_CAPACITY);
         for (job, source) in std::mem::take(&mut self.value_sources) {
+            if matches!(source, ValueFeedSource::FromStart(_)) {
+                self.start_counting(job, &sender);
+            }
             if let PreparedTasks::Command(tasks) = &self.jobs[job.0 as usize].tasks {
                 let fingerprints = self.recovered.fingerprints(job).to_vec();
                 feed::spawn(job, Arc::clone(tasks), source, fingerprints, self.directory, sender.clone())?;
             }
         }
         Ok(self.options.part_receiver.take().map_or(feed_events, |receiver| receiver.events))
+    }
+
+    /// Reports how many tasks a job will have, because its feed reads only a limited number of values ahead. The count
+    /// is only displayed, so errors are ignored.
+    fn start_counting(&self, job: JobId, events: &mpsc::Sender<FeedEvent>) {
+        if let Some(task_count) = self.total_tasks {
+            let _ = events.try_send(FeedEvent::Counted { task_count });
+        } else if let JobValues::Lists(lists) = &self.batch.jobs[job.0 as usize].values
+            && lists.is_one_regular_file()
+            && let Ok(inputs) = values::open(lists, &self.batch.working_dir, None, &ignore_warnings())
+        {
+            let _ = feed::spawn_counter(inputs.values, self.directory, events.clone());
+        }
     }
 
     /// Opens the value lists of a job, unless all values are in the journal. Also returns the number of tasks, if it is

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use titan_collections::SortedMap;
 use titan_launch::LaunchErrorKind;
 use titan_manager::journal::RecoveredState;
-use titan_manager::{ControlState, HostId, ManagerReport, TaskOutcome};
+use titan_manager::{ControlState, HostId, ManagerReport, TaskCounts, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::Batch;
 use titan_store::failures::FailureGroups;
@@ -41,6 +41,8 @@ pub struct BatchTally {
     pub retry_count: u64,
     /// Number of tasks that have completed.
     pub completed_count: u64,
+    /// Number of tasks that the values will produce, if they have been counted.
+    expected_task_count: Option<u64>,
     pub failure_groups: FailureGroups,
     /// True if the batch was asked to stop.
     pub is_stopping: bool,
@@ -61,6 +63,7 @@ impl BatchTally {
             turnaround_time: Duration::ZERO,
             retry_count: 0,
             completed_count: 0,
+            expected_task_count: None,
             failure_groups: FailureGroups::default(),
             is_stopping: false,
             running_attempts: SortedMap::new(),
@@ -91,6 +94,14 @@ impl BatchTally {
     /// Returns the hosts that still belong to the batch.
     pub fn current_hosts(&self) -> impl Iterator<Item = &HostTally> {
         self.hosts.iter().filter(|host| host.state != HostStatus::Removed)
+    }
+
+    /// Returns the manager's counts with the final total, if that is known before all values are read.
+    pub fn expected_counts(&self, counts: TaskCounts) -> TaskCounts {
+        match self.expected_task_count.filter(|task_count| counts.is_growing && *task_count >= counts.total) {
+            Some(total) => TaskCounts { total, is_growing: false, ..counts },
+            None => counts,
+        }
     }
 
     pub fn host_name(&self, host: HostId) -> &str {
@@ -160,6 +171,7 @@ impl BatchTally {
                 self.last_task_finished_at = Some(Instant::now());
             }
             Notification::Stopping(_) | Notification::Cancelling => self.is_stopping = true,
+            Notification::TasksCounted { task_count } => self.expected_task_count = Some(*task_count),
             Notification::BytesTransferred { host, traffic } => self.host_mut(*host).traffic += *traffic,
             Notification::ManagersUnreachable { .. }
             | Notification::DownloadCaughtUp

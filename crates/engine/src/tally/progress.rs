@@ -124,7 +124,8 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming
         running: running_by_host.remove(&HostId(host_index)).unwrap_or_default(),
     });
     let workers = workers.collect();
-    let waiting_task_count = counts.total - counts.completed - counts.failed - counts.cancelled - counts.running;
+    let expected = tally.expected_counts(counts);
+    let waiting_task_count = expected.total - counts.completed - counts.failed - counts.cancelled - counts.running;
     let lease_wait = manager.lease_wait().map(|wait| describe_lease_wait(tally, &wait));
     let gpu_wait = describe_gpu_wait(tally, manager);
     let blocked_reason = lease_wait
@@ -133,6 +134,7 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming
     BatchProgress {
         total: counts.total,
         is_growing: counts.is_growing,
+        expected_total: (counts.is_growing && !expected.is_growing).then_some(expected.total),
         scheduled: counts.scheduled,
         running: counts.running,
         completed: counts.completed,
@@ -142,7 +144,7 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming
         elapsed_seconds: (Instant::now() - tally.started_at).as_secs_f64(),
         eta_seconds: tally
             .estimate_remaining_time(waiting_task_count)
-            .filter(|_| !counts.is_growing && blocked_reason.is_none() && !manager.controls().is_paused)
+            .filter(|_| !expected.is_growing && blocked_reason.is_none() && !manager.controls().is_paused)
             .map(|estimate| eta_range_seconds(estimate, tally.completed_count)),
         workers,
         services: replica_progress(tally, manager, naming),

@@ -30,6 +30,8 @@ const MAX_DISPLAYED_CHARS: usize = 80;
 pub(crate) enum FeedEvent {
     /// Tasks were added to a job.
     TasksAdded { job: JobId, count: u32 },
+    /// The values will produce this many tasks, most of which may not have been added yet.
+    Counted { task_count: u64 },
     /// The program that submitted a task no longer needs it.
     TaskCancelled { task: TaskId },
     /// No more tasks will be added to a job.
@@ -102,6 +104,21 @@ pub(crate) fn spawn(
         let _ = events.send(final_event).await;
     };
     directory.system().spawn_thread("values", Box::pin(future))
+}
+
+/// Spawns a thread that counts `rows`. It reports nothing if a row is invalid.
+pub(crate) fn spawn_counter(
+    rows: ValueRows,
+    directory: &BatchDir,
+    events: mpsc::Sender<FeedEvent>,
+) -> std::io::Result<()> {
+    let future = async move {
+        let mut rows = rows.take_while(|_| !events.is_closed());
+        if let Ok(task_count) = rows.try_fold(0, |count, row| row.map(|_| count + 1)) {
+            let _ = events.send(FeedEvent::Counted { task_count }).await;
+        }
+    };
+    directory.system().spawn_thread("count", Box::pin(future))
 }
 
 impl ValueFeedSource {

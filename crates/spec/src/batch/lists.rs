@@ -97,6 +97,12 @@ impl ValueLists {
         self.shuffle_seed.is_none() && self.sources.len() == 1 && self.sources.iter().any(is_file_or_pipe)
     }
 
+    /// Returns `true` if the only source is a file that two readers can read independently. On macOS, those of
+    /// `/dev/stdin` share their offset.
+    pub fn is_one_regular_file(&self) -> bool {
+        matches!(&self.sources[..], [ListSource { kind: ListSourceKind::File(path), .. }] if !path.starts_with("/dev/stdin"))
+    }
+
     /// Merges consecutive tasks so that each gets as many values as fit, if packing is enabled.
     pub fn apply_packing(&self, task_inputs: TaskInputs) -> TaskInputs {
         let Some(packing) = &self.packing else { return task_inputs };
