@@ -148,8 +148,15 @@ fn other_ways_to_retry_suggest_resume() {
 fn task_without_batch_suggests_the_complete_command() {
     let env = TestEnv::new();
     let map = spawn_blocked_map(&env, "-j1", /* running_count */ 1);
+    let id = batch_id(&env);
+    // The running batch is meant, although it is not the most recent one.
+    run(&env, "map", "true ::: 1").assert_exit_code(0);
     let cancel_command = run(&env, "cancel", "3 4").assert_exit_code(2).hint("titan cancel");
-    assert_eq!(status(&env)["tasks"]["cancelled"], 0);
+    assert_eq!(run(&env, "cancel", &format!("3 4 {id}")).assert_exit_code(2).hint("titan cancel"), cancel_command);
+    run(&env, "cancel", "5").assert_exit_code(2).assert_stderr_contains("task '5' not found");
+    assert_eq!(run(&env, "status", &format!("--json {id}")).single_json_object()["tasks"]["cancelled"], 0);
+    let retry_command = run(&env, "resume", "--retry-failed").assert_exit_code(2).hint("titan retry");
+    assert!(retry_command.ends_with(&id), "{retry_command}");
     run_elsewhere(&env, &cancel_command).assert_exit_code(0);
     env.unblock_tasks();
     assert_eq!(map.wait().assert_exit_code(1).stdout_text(), "1\n2\n");

@@ -4,7 +4,7 @@ use titan_tests::test_env::batches::{exec_command, latest_batch_id, spawn_titan,
 use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
 use titan_tests::test_env::terminal::{PseudoTerminal, TERMINAL_SIZE};
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
-use titan_tests::testbed::wait_until;
+use titan_tests::testbed::{Signal, wait_until};
 
 /// Returns the ids that `titan tasks` lists, separated by spaces.
 #[track_caller]
@@ -194,13 +194,46 @@ fn total_is_known_before_all_values_are_read() {
         let env = TestEnv::new();
         env.write("many", (1..=25_000).map(|value| format!("{value}\n")).collect::<String>());
         let script = format!("test {{#}} -le 5 || {{ {}; }}", env.blocking_script());
-        let _map = TestProcess::spawn(&mut exec_command(&env, &format!("$titan map -j1 -s '{script}' {sources}")));
+        let mut map = TestProcess::spawn(&mut exec_command(&env, &format!("$titan map -j1 -s '{script}' {sources}")));
         let mut text = String::new();
         wait_until(WAIT_TIMEOUT, "the status has the total", || {
             text = env.run_titan("status").stdout_text();
             text.contains("5 of 25000 done, 1 running")
         });
         assert!(text.contains(" left"), "no ETA in: {text}");
-        assert_eq!(env.run_titan("status --json").single_json_object()["tasks"]["growing"], true);
+        let assert_totals = || {
+            assert!(env.run_titan("status").stdout_text().contains("5 of 25000 done"));
+            assert!(env.run_titan("batches").stdout_text().contains(" 5/25000 "));
+            assert!(env.run_titan("report -o -").stdout_text().contains("5 of 25000 tasks COMPLETED"));
+            for command in ["status --json", "batches --json"] {
+                assert_eq!(env.run_titan(command).single_json_object()["tasks"]["final_total"], 25_000);
+            }
+            env.run_titan("logs 24000").assert_exit_code(2).assert_stderr_contains("have not been read yet");
+        };
+        assert_totals();
+        map.send_signal(Signal::INT);
+        map.wait();
+        assert_totals();
+        env.run_titan("cancel map").assert_exit_code(0).assert_stderr_contains("5 of 25000 tasks COMPLETED");
+        assert_totals();
     }
+}
+
+#[test]
+fn status_separates_tasks_that_resume_runs_from_other_cancelled_ones() {
+    let env = TestEnv::new();
+    env.write(
+        "b.toml",
+        format!(
+            "[[job]]\nname = 'sim'\nshell = 'false'\n[[job]]\nname = 'plot'\nafter = ['sim']\nshell = 'true'\n\
+             [[job]]\nname = 'long'\nshell = '''{}'''\n",
+            env.blocking_script()
+        ),
+    );
+    let mut batch = TestProcess::spawn(&mut env.titan_command("batch -j2 b.toml"));
+    wait_for_status(&env, "the dependent task is cancelled", |status| status["tasks"]["cancelled"] == 1);
+    batch.send_signal(Signal::INT);
+    batch.wait();
+    let text = env.run_titan("status").stdout_text();
+    assert!(text.contains("1 failed, 1 cancelled, 1 cancelled until resumed"), "{text}");
 }

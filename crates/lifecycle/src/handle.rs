@@ -121,7 +121,7 @@ impl BatchHandle {
         let batch = &self.stored;
         let titan_manager::BatchCompletion { completed, failed, cancelled, .. } = end_marker.completion;
         let name = batch.header.as_ref().map_or("", |header| header.name.as_str());
-        let total = pluralize(completed + failed + cancelled, "task");
+        let total = pluralize(end_marker.final_total(&batch.path), "task");
         let mut description =
             format!("batch {} ({}) has finished: {}", batch.id, printable(name), end_marker.state.as_str());
         let _ = write!(description, ", {completed} of {total} COMPLETED");

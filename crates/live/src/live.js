@@ -13,7 +13,7 @@
 
 (() => {
   /** The page waits this many times as long as an update took to show, so that it leaves the CPU to the batch. */
-  const WAIT_FACTOR = 200;
+  const WAIT_FACTOR = 400;
   const MAX_WAIT_MS = 20000;
   const RETRY_WAIT_MS = 3000;
   /** Delay between a keystroke and the search. */

@@ -19,6 +19,7 @@
 //! - [`traffic`]: bytes exchanged with each host.
 //! - [`disk`]: syncs files that must survive a power failure; [`incremental_sync`]: files with incremental writeback.
 //! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
+//! - [`task_count`]: the number of tasks, before all values are read.
 //! - [`versions`]: earlier versions of project files that tasks may still need; [`hash`]: content hashes.
 //! - [`system`]: threads, log files and clocks, behind a trait so that the simulator can replace them.
 //! - `prune`: removes old batches.
@@ -87,6 +88,7 @@ pub mod shutdown;
 pub mod specification;
 pub mod spool;
 pub mod system;
+pub mod task_count;
 pub mod temp_files;
 pub mod traffic;
 pub mod values;

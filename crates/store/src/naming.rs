@@ -101,13 +101,21 @@ impl TaskNaming {
     /// Returns the tasks that `selector` names, in order. There is at least one.
     ///
     /// A selector is an id, a [`legacy_label`], a job's name for all of its tasks, or the host of a task of
-    /// `--each-host`.
-    pub fn select(&self, selector: &str, task_count: &dyn Fn(JobId) -> u32) -> Result<Vec<TaskId>, Error> {
+    /// `--each-host`. `is_growing` is whether the batch has unread values.
+    pub fn select(
+        &self,
+        selector: &str,
+        task_count: &dyn Fn(JobId) -> u32,
+        is_growing: bool,
+    ) -> Result<Vec<TaskId>, Error> {
         let (job_name, element) = self.split_selector(selector);
         if self.scheme == IdScheme::HostNumber {
             return self.select_hosts(selector, job_name, element);
         }
         let job_index = match job_name {
+            Some(name) if self.scheme == IdScheme::TaskNumber => self.find_job(name).map_err(|_| {
+                not_found(selector).with_hint("give the number of each task, as 'titan tasks' lists it")
+            })?,
             Some(name) => self.find_job(name)?,
             None if self.jobs.len() == 1 => 0,
             None => {
@@ -129,7 +137,9 @@ impl TaskNaming {
                 } else {
                     String::new()
                 };
-                Err(not_found(selector).with_hint(format!("the job has {tasks}, numbered from {first_number}{parts}")))
+                let unread = if is_growing { "; the values of later tasks have not been read yet" } else { "" };
+                let hint = format!("the job has {tasks}, numbered from {first_number}{parts}{unread}");
+                Err(not_found(selector).with_hint(hint))
             }
         }
     }
@@ -306,7 +316,7 @@ mod tests {
 
         /// Returns the ids of the selected tasks, or the error message.
         fn select(&self, selector: &str) -> String {
-            let result = self.naming().select(selector, &|job| self.task_counts[job.0 as usize]);
+            let result = self.naming().select(selector, &|job| self.task_counts[job.0 as usize], false);
             result.map_or_else(|error| error.problem, |tasks| self.join_ids(tasks.into_iter()))
         }
 

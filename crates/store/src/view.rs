@@ -17,6 +17,7 @@ use super::journal::JOURNAL_FILE;
 use super::lock::LockHolder;
 use super::owner::BatchOwner;
 use super::progress::BatchProgress;
+use super::task_count;
 
 /// The state and progress of a batch.
 #[derive(Debug, Clone, Default)]
@@ -40,6 +41,8 @@ pub struct BatchOverview {
     pub total: u64,
     /// Whether more tasks may still be added, so that `total` is not final.
     pub is_growing: bool,
+    /// See [`BatchProgress::final_total`].
+    pub final_total: Option<u64>,
     pub exit_code: Option<u8>,
 }
 
@@ -109,6 +112,7 @@ impl BatchView {
     /// Builds the view of a local batch. `holder` is the process that runs it, if any.
     pub fn from_history(batch: &StoredBatch, holder: Option<LockHolder>, history: &BatchHistory) -> Self {
         let mut progress = history.progress();
+        progress.expected_total = progress.is_growing.then(|| task_count::read(&batch.path, progress.total)).flatten();
         let outcome = progress.end_marker.take();
         let state = match (&holder, EndMarker::read(&batch.path).or(outcome)) {
             (Some(_), _) => BatchLifecycle::Running,
@@ -139,17 +143,21 @@ impl BatchOverview {
     /// Returns `None` if the batch cannot be read.
     pub fn load(batch: &StoredBatch) -> Option<Self> {
         let owner = BatchOwner::detect(&batch.path);
-        if let (BatchOwner::Unowned, Some(EndMarker { state, completion, exit_code, .. })) =
-            (&owner, EndMarker::read(&batch.path))
-        {
-            let total = completion.completed + completion.failed + completion.cancelled;
-            let completed = completion.completed;
-            let failed = completion.failed;
-            return Some(Self { state, completed, failed, total, is_growing: false, exit_code: Some(exit_code) });
+        if let (BatchOwner::Unowned, Some(end_marker)) = (&owner, EndMarker::read(&batch.path)) {
+            return Some(Self {
+                state: end_marker.state,
+                completed: end_marker.completion.completed,
+                failed: end_marker.completion.failed,
+                total: end_marker.created_count(),
+                is_growing: false,
+                final_total: Some(end_marker.final_total(&batch.path)),
+                exit_code: Some(end_marker.exit_code),
+            });
         }
         let BatchView { state, last_exit, progress, .. } = BatchView::load(batch).ok()?;
         let BatchProgress { completed, failed, total, is_growing, .. } = progress;
-        Some(Self { state, completed, failed, total, is_growing, exit_code: last_exit.map(|exit| exit.exit_code) })
+        let exit_code = last_exit.map(|exit| exit.exit_code);
+        Some(Self { state, completed, failed, total, is_growing, final_total: progress.final_total(), exit_code })
     }
 }
 

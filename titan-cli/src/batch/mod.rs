@@ -23,7 +23,6 @@ use titan_engine::tasks::spec::PreparedTasks;
 use titan_lifecycle::{BatchRun, LifecycleError, MessageLevel, OpenBatch, Presenter, RunMode};
 use titan_manager::TaskCounts;
 use titan_manager::journal::RecoveredState;
-use titan_proto::id::BatchId;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
@@ -112,7 +111,7 @@ impl<'a> TerminalPresenter<'a> {
             progress.print_info(&format!("titan: {host_summary}"));
         }
         if !prepared.is_new() && !is_download {
-            progress.print_info(&format_resume_message(directory.id(), prepared.recovered()));
+            progress.print_info(&format_resume_message(directory, prepared.recovered()));
         }
         let prints_output = batch.kind != BatchKind::Kernel && !batch.output.mode.is_muted();
         Self {
@@ -197,10 +196,11 @@ fn host_summary_line(batch: &Batch) -> Option<String> {
     }
 }
 
-fn format_resume_message(id: &BatchId, recovered: &RecoveredState) -> String {
+fn format_resume_message(directory: &BatchDir, recovered: &RecoveredState) -> String {
     let TaskCounts { total, completed, is_growing, .. } = recovered.counts();
-    let total = if is_growing { "?".to_owned() } else { total.to_string() };
-    format!("titan: resuming batch {id}: {completed} of {total} done")
+    let total = if is_growing { titan_store::task_count::read(directory.path(), total) } else { Some(total) };
+    let total = total.map_or("?".to_owned(), |total| total.to_string());
+    format!("titan: resuming batch {}: {completed} of {total} done", directory.id())
 }
 
 /// Returns the kernel's advice on making tasks smaller, for use if no host has enough memory.

@@ -63,7 +63,8 @@ fn batch_json(batch: &StoredBatch, overview: Option<&BatchOverview>) -> serde_js
         "began": format_timestamp(header.started_at_ms),
         "exit_code": overview.and_then(|overview| overview.exit_code),
         "tasks": overview.map(|overview| json!({
-            "total": overview.total, "growing": overview.is_growing, "completed": overview.completed, "failed": overview.failed,
+            "total": overview.total, "growing": overview.is_growing, "final_total": overview.final_total,
+            "completed": overview.completed, "failed": overview.failed,
         })),
         "directory": batch.path.display().to_string(),
     })
@@ -71,8 +72,8 @@ fn batch_json(batch: &StoredBatch, overview: Option<&BatchOverview>) -> serde_js
 
 fn format_table(batches: &[(StoredBatch, Option<BatchOverview>)]) -> String {
     let format_done_cell = |overview: &Option<BatchOverview>| match overview {
-        Some(BatchOverview { completed, is_growing: true, .. }) => format!("{completed}/?"),
-        Some(BatchOverview { completed, total, .. }) => format!("{completed}/{total}"),
+        Some(BatchOverview { completed, final_total: None, .. }) => format!("{completed}/?"),
+        Some(BatchOverview { completed, final_total: Some(total), .. }) => format!("{completed}/{total}"),
         None => "?".to_owned(),
     };
     let done_width =

@@ -5,6 +5,7 @@ use serde_json::json;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::shorten;
 use titan_lifecycle::BatchHandle;
+use titan_store::{BatchStore, StoredBatch};
 
 use super::frontend;
 use crate::exit::{self, CliError};
@@ -29,19 +30,29 @@ impl TargetBatchArgs {
         frontend::find_batch(&self.storage, Some(&self.batch))
     }
 
-    /// Returns the batch and the tasks of `titan SUBCOMMAND BATCH [TASK]…`. If the user omitted the batch, the hint
-    /// completes the command with the most recent one.
+    /// Returns the batch and the tasks of `titan SUBCOMMAND BATCH [TASK]…`. If the user omitted the batch or put it last,
+    /// the hint has the correct command.
     pub(super) fn find_batch_and_tasks(
         &self,
         subcommand: &str,
         tasks: &[String],
     ) -> Result<(BatchHandle, Vec<String>), CliError> {
-        let (handle, first_task) = frontend::find_batch_and_task(&self.storage, Some(&self.batch), None)?;
-        let tasks: Vec<String> = first_task.map(str::to_owned).into_iter().chain(tasks.iter().cloned()).collect();
-        // The completed command would fail for a batch that is not running. Its error has the better hint.
-        if first_task.is_none() || !handle.stored.is_running() {
+        let (latest, first_task) = frontend::find_batch_and_task(&self.storage, Some(&self.batch), None)?;
+        if first_task.is_none() {
+            return Ok((latest, tasks.to_vec()));
+        }
+        let store = BatchStore::locate(self.storage.batch_dir.as_deref())?;
+        let mut tasks = [std::slice::from_ref(&self.batch), tasks].concat();
+        let named_batch = tasks.last().and_then(|last| store.resolve(last).ok()).inspect(|_| drop(tasks.pop()));
+        let running_batch = || store.list().into_iter().find(StoredBatch::is_running);
+        let handle = named_batch.or_else(running_batch).map_or(latest, frontend::batch_handle);
+        // The correct command would fail for a batch that is not running. Its error has the better hint.
+        if !handle.stored.is_running() {
             return Ok((handle, tasks));
         }
+        let mut reader = handle.local_history();
+        reader.catch_up()?;
+        tasks.iter().try_for_each(|task| reader.history.select(task).map(drop))?;
         let task_args: Vec<String> = tasks.iter().map(|task| quote_for_message(task.as_bytes())).collect();
         let hint = format!("name the batch first: {} {}", handle.stored.command(subcommand), task_args.join(" "));
         Err(CliError::with_hint(exit::USAGE, format!("batch '{}' not found", shorten(&self.batch)), hint))

@@ -11,7 +11,7 @@ use titan_config::units::parse_duration;
 use titan_lifecycle::{BatchHandle, InputVersion, ResumeOptions, ResumeOutcome, default_batch_to_resume};
 use titan_spec::batch::output::Verbosity;
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
-use titan_store::end_marker::EndMarker;
+use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::owner::BatchOwner;
 use titan_store::{BatchStore, StoredBatch};
 
@@ -84,7 +84,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
                 announce_older_batch(&store, &batch, args);
                 batch
             }
-            None => return report_nothing_to_resume(&store),
+            None => return report_nothing_to_resume(&store, args.retry_failed),
         },
     });
     let options = ResumeOptions {
@@ -152,17 +152,17 @@ fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -
 /// Explains why there is no batch to resume by default, and returns the exit code.
 ///
 /// Fails if a batch is already running. Otherwise, reports the outcome of the newest batch, if there is one.
-fn report_nothing_to_resume(store: &BatchStore) -> Result<u8, CliError> {
+fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Result<u8, CliError> {
     let batches = store.list();
     if let Some((owner_process, batch)) =
         batches.iter().find_map(|batch| Some((BatchOwner::detect(&batch.path).process()?.clone(), batch)))
     {
         let message = format!("no batch to resume: batch {} is already being run by {owner_process}", batch.id);
-        return Err(CliError::with_hint(
-            exit::USAGE,
-            message,
-            format!("follow its progress: {}", batch.command("status -f")),
-        ));
+        let hint = match should_retry_failed {
+            true => format!("retry its failed tasks while it runs: {}", batch.command("retry")),
+            false => format!("follow its progress: {}", batch.command("status -f")),
+        };
+        return Err(CliError::with_hint(exit::USAGE, message, hint));
     }
     let Some(newest_batch) = batches.into_iter().next() else {
         print_stderr("titan: no batch to resume");
@@ -175,6 +175,9 @@ fn report_nothing_to_resume(store: &BatchStore) -> Result<u8, CliError> {
 /// Prints the outcome of a finished batch, and returns its exit code.
 fn report_outcome(handle: &BatchHandle, end_marker: &EndMarker) -> u8 {
     print_stderr(&format!("titan: {}", handle.describe_outcome(end_marker)));
+    if end_marker.state == BatchLifecycle::Cancelled {
+        print_stderr("  a cancelled batch cannot be resumed; start a new one");
+    }
     end_marker.exit_code
 }
 

@@ -236,16 +236,23 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
     let total = progress.describe_total();
     let _ = write!(text, "  {} of {total} done", progress.completed);
     let unread_count = progress.expected_total.map_or(0, |total| total.saturating_sub(progress.total));
-    let pending = pending_count(view) + unread_count;
+    let pending = pending_count(view);
+    // These tasks were cancelled for a reason of their own, which resuming does not remove.
+    let cancelled_groups = progress.failures.iter().filter(|group| group.state == TaskLifecycle::Cancelled.as_str());
+    let stopped_count = match view.state {
+        BatchLifecycle::Interrupted => {
+            progress.cancelled.saturating_sub(cancelled_groups.map(|group| group.count).sum())
+        }
+        _ => 0,
+    };
     for (count, label) in [
         (progress.running, "running"),
         (progress.scheduled, "scheduled"),
         (pending, "pending"),
         (progress.failed, "failed"),
-        (
-            progress.cancelled,
-            if view.state == BatchLifecycle::Interrupted { "cancelled until resumed" } else { "cancelled" },
-        ),
+        (progress.cancelled - stopped_count, "cancelled"),
+        (stopped_count, "cancelled until resumed"),
+        (unread_count, "not read"),
         (progress.retries, "retried"),
     ] {
         if count > 0 {
@@ -400,7 +407,8 @@ fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             "manager_host": view.holder.as_ref().map(|lock_holder| &lock_holder.host),
             "on": view.holder.as_ref().map(|lock_holder| &lock_holder.host),
             "tasks": {
-                "total": progress.total, "growing": progress.is_growing, "pending": pending_count(view), "scheduled": progress.scheduled,
+                "total": progress.total, "growing": progress.is_growing, "final_total": progress.final_total(),
+                "pending": pending_count(view), "scheduled": progress.scheduled,
                 "running": progress.running, "completed": progress.completed, "failed": progress.failed, "cancelled": progress.cancelled,
             },
             "retries": progress.retries,

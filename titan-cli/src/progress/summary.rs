@@ -6,7 +6,7 @@ use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::units::human_duration;
 use titan_engine::summary::RunSummary;
 use titan_lifecycle::{BatchMonitor, RunMode};
-use titan_manager::BatchCompletion;
+use titan_manager::{BatchCompletion, FinishReason, TaskCounts};
 use titan_spec::batch::{Batch, BatchKind};
 use titan_store::failures::FailureGroup;
 use titan_store::hints;
@@ -81,17 +81,18 @@ impl SummaryFormatter<'_> {
             outputs => format_outputs(outputs),
         };
         let task_count_text = match self.summary.completion {
-            Some(BatchCompletion { completed, failed, cancelled, .. }) if failed + cancelled > 0 => {
-                format!("{completed} of {}", pluralize(completed + failed + cancelled, "task"))
+            Some(BatchCompletion { completed, failed, cancelled, reason }) if failed + cancelled > 0 => {
+                let (total, is_growing) = (completed + failed + cancelled, reason != FinishReason::Done);
+                let counts =
+                    self.summary.tally.expected_counts(TaskCounts { total, is_growing, ..TaskCounts::default() });
+                format!("{completed} of {}", pluralize(counts.total, "task"))
             }
             Some(completion) => pluralize(completion.completed, "task"),
             None => pluralize(self.summary.tally.completed_count, "task"),
         };
         let time_prefix = if matches!(self.mode, RunMode::Download(_)) { ", downloaded in" } else { " in" };
         let mut line = format!("{subject}: {task_count_text}{time_prefix} {elapsed_secs:.2} s");
-        if let Some(BatchCompletion { reason: titan_manager::FinishReason::Halted(_), cancelled, .. }) =
-            self.summary.completion
-        {
+        if let Some(BatchCompletion { reason: FinishReason::Halted(_), cancelled, .. }) = self.summary.completion {
             line.push_str(&format!(", halted with {cancelled} cancelled"));
         }
         if let Some(reused_tasks) =

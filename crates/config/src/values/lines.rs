@@ -190,8 +190,9 @@ impl LineReader {
     fn diagnose_nul(&self, value: &[u8], is_terminated: bool) -> ValuesError {
         let nul_count = value.iter().filter(|byte| **byte == 0).count();
         // Report UTF-16 only if about half of the bytes are NUL and a delimiter ended the value. The second condition
-        // rules out NUL-delimited one-letter values, which have the same byte pattern but no line ending.
-        if !is_terminated || value.len() < 2 || nul_count * 2 + 1 < value.len() {
+        // rules out NUL-delimited one-letter values, which have the same byte pattern but no line ending. A UTF-16 file
+        // would already have failed in its first line.
+        if self.line_number > 1 || !is_terminated || value.len() < 2 || nul_count * 2 + 1 < value.len() {
             return self.error_at(self.line_number, RowError::Nul);
         }
         ValuesError::Utf16 {
@@ -270,6 +271,9 @@ mod tests {
         assert!(first_error(&encode_utf16("ab\r\n", u16::to_le_bytes)).contains("UTF-16LE"));
         assert!(first_error(&encode_utf16("ab\n", u16::to_be_bytes)).contains("UTF-16BE"));
         assert!(first_error(b"one\0two\0").contains("use -0") && first_error(b"a\0b\0").contains("use -0"));
+        let mut lines = reader(b"1\na\0b\n", ValueDelimiter::Newline);
+        lines.next_value().unwrap();
+        assert!(lines.next_value().unwrap_err().to_string().contains("line 2"));
         assert!(first_error(b"a\rb\rc\r").contains("-d '\\r'"));
         assert!(first_error("a\r".repeat(MAX_VALUE_BYTES).as_bytes()).contains("-d '\\r'"));
         // In a newline-delimited list, a CR is part of the value.

@@ -124,7 +124,7 @@ impl BatchDriver<'_> {
         let task_count = |job: JobId| task_counts.get(job.0 as usize).copied().unwrap_or(0);
         let mut tasks = SortedSet::new();
         for selector in selectors {
-            tasks.extend(self.settings.naming.select(selector, &task_count)?);
+            tasks.extend(self.settings.naming.select(selector, &task_count, self.core.manager.counts().is_growing)?);
         }
         Ok(tasks.into_iter().collect())
     }

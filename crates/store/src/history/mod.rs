@@ -219,7 +219,7 @@ impl BatchHistory {
 
     /// Returns the tasks that the user's `selector` names. See [`TaskNaming::select`].
     pub fn select(&self, selector: &str) -> Result<Vec<TaskId>, Error> {
-        self.naming.select(selector, &|job| self.tasks.count(job))
+        self.naming.select(selector, &|job| self.tasks.count(job), self.tasks.is_growing())
     }
 
     /// Returns the attempts that have started, in the order of their start.

@@ -80,7 +80,7 @@ fn print_earlier_attempts(
     let attempts: Vec<_> =
         newest_first.filter(|attempt| reader.open_output(attempt).is_some()).take(max_attempts).collect();
     for attempt in attempts.iter().rev() {
-        print_heading(reader, attempt, "which has not completed");
+        print_heading(reader, attempt, attempt.status.describe());
         AttemptPrinter::default().print_new_output(reader, attempt, as_json)?;
     }
     Ok(!attempts.is_empty())
