@@ -278,6 +278,7 @@ fn invalid_requests_are_rejected_with_hint_and_change_nothing() {
         ("add map ::: 5 ::: 6", "the map has 1 input source, not 2", " ::: VALUE"),
         ("add map -a nowhere", "cannot read values from nowhere", "':::' before literal values"),
         ("retry map x:1", "job 'x' not found", "use one of these jobs"),
+        ("retry map 1-3", "task '1-3' not found", "the number of each task"),
         ("host drain map alpha omega9", "the batch has no host", "its hosts are: alpha, beta, gamma"),
         ("host slots map gama 2", "the batch has no host 'gama'", "did you mean 'gamma'?"),
         ("host down map alpha", "alpha is still connected", "titan host drain"),

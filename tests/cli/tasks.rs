@@ -205,9 +205,9 @@ fn total_is_known_before_all_values_are_read() {
             assert!(env.run_titan("status").stdout_text().contains("5 of 25000 done"));
             assert!(env.run_titan("batches").stdout_text().contains(" 5/25000 "));
             assert!(env.run_titan("report -o -").stdout_text().contains("5 of 25000 tasks COMPLETED"));
-            for command in ["status --json", "batches --json"] {
-                assert_eq!(env.run_titan(command).single_json_object()["tasks"]["final_total"], 25_000);
-            }
+            let [status, list] =
+                ["status --json", "batches --json"].map(|args| env.run_titan(args).single_json_object());
+            assert_eq!([&status["tasks"]["final_total"], &list["batches"][0]["tasks"]["final_total"]], [25_000; 2]);
             env.run_titan("logs 24000").assert_exit_code(2).assert_stderr_contains("have not been read yet");
         };
         assert_totals();

@@ -113,9 +113,11 @@ impl TaskNaming {
             return self.select_hosts(selector, job_name, element);
         }
         let job_index = match job_name {
-            Some(name) if self.scheme == IdScheme::TaskNumber => self.find_job(name).map_err(|_| {
-                not_found(selector).with_hint("give the number of each task, as 'titan tasks' lists it")
-            })?,
+            Some(name) if self.scheme == IdScheme::TaskNumber && element.is_none() => {
+                self.find_job(name).map_err(|_| {
+                    not_found(selector).with_hint("give the number of each task, as 'titan tasks' lists it")
+                })?
+            }
             Some(name) => self.find_job(name)?,
             None if self.jobs.len() == 1 => 0,
             None => {
