@@ -30,8 +30,8 @@ impl TargetBatchArgs {
         frontend::find_batch(&self.storage, Some(&self.batch))
     }
 
-    /// Returns the batch and the tasks of `titan SUBCOMMAND BATCH [TASK]…`. If the user omitted the batch or put it last,
-    /// the hint has the correct command.
+    /// Returns the batch and the tasks of `titan SUBCOMMAND BATCH [TASK]…`. If the user omitted the batch or put it
+    /// last, the hint has the correct command.
     pub(super) fn find_batch_and_tasks(
         &self,
         subcommand: &str,
