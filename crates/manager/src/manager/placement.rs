@@ -261,7 +261,10 @@ impl Manager {
         self.workers.longest_queues().find_map(|worker| {
             worker.attempts.iter().rev().copied().find(|id| {
                 let attempt = self.workers.attempt(*id);
-                attempt.phase == AttemptPhase::Scheduled && self.find_worker(attempt.task, 0, reserved_worker).is_some()
+                // A replica waits for no slot, and its placement could return it to the same worker forever.
+                attempt.phase == AttemptPhase::Scheduled
+                    && !self.services.contains(attempt.task.job)
+                    && self.find_worker(attempt.task, 0, reserved_worker).is_some()
             })
         })
     }

@@ -112,6 +112,20 @@ fn failed_service_restarts_while_client_tasks_wait() {
 }
 
 #[test]
+fn free_slot_recalls_queued_task_instead_of_starting_replica() {
+    let mut harness = ManagerHarness::new();
+    harness
+        .join(WORKER_1, SlotCount(1))
+        .submit_all(vec![service("db", ReplicaCount(1)), job_without_retries(TaskCount(2))])
+        .start(WORKER_1, attempt(2))
+        .fail(WORKER_1, attempt(1), "exit 1")
+        .advance(secs(5));
+    harness.join(WORKER_2, SlotCount(1));
+    assert!(!harness.has_sent(&ToAgent::Recall { attempt: attempt(4) }), "the restarted replica is the newest attempt");
+    assert!(harness.has_sent(&ToAgent::Recall { attempt: attempt(3) }));
+}
+
+#[test]
 fn wait_reasons_mention_down_service_only_for_pending_clients() {
     let mut harness = ManagerHarness::new();
     harness
