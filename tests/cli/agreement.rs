@@ -361,3 +361,38 @@ fn commands_agree_on_each_host() {
 fn commands_agree_on_render() {
     check_all_phases(&RENDER);
 }
+
+/// Blocks `fdatasync` while the file that `SYNC_BLOCKER` names exists.
+const BLOCKED_SYNC_SOURCE: &str = r#"
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int fdatasync(int fd) {
+    const char *path = getenv("SYNC_BLOCKER");
+    while (path && access(path, F_OK) == 0) usleep(1000);
+    return syscall(SYS_fdatasync, fd);
+}
+"#;
+
+/// The counts come from the manager. The hosts' tasks and the failures come from notifications, which wait for a sync.
+#[test]
+fn status_agrees_with_itself_while_journal_sync_is_blocked() {
+    let trial = Trial::new(&MAP);
+    let env = &trial.env;
+    let blocker = env.path("block-sync");
+    let script = "until test -e block-sync; do sleep 0.02; done; sh task.sh {1} {2}";
+    let mut command = exec_command(env, &format!("$titan map -j3 -s '{script}' ::: ok 'bad <b>' block ::: a,b"));
+    command.env("LD_PRELOAD", env.build_preload_library(BLOCKED_SYNC_SOURCE)).env("SYNC_BLOCKER", &blocker);
+    let run = TestProcess::spawn(&mut command);
+    // A host is healthy only in a status that the manager has published.
+    wait_for_status(env, "all tasks are running", |status| {
+        status["tasks"]["running"] == 3 && status["workers"][0]["state"] == "healthy"
+    });
+    env.write("block-sync", "");
+    let status = wait_for_status(env, "two tasks have finished", |status| status["tasks"]["running"] == 1);
+    trial.check_status(Running);
+    assert_eq!(status["workers"][0]["completed"], 1, "{status}");
+    std::fs::remove_file(blocker).unwrap();
+    env.unblock_tasks();
+    run.wait().assert_exit_code(1);
+}

@@ -214,19 +214,14 @@ fn downloaded_outputs_respect_local_umask() {
 /// - `fsync` fails on directories, as on VirtualBox shared folders.
 /// - An exclusive `flock` fails on files that are opened read-only, as on NFS.
 fn build_file_system_shim(env: &TestEnv) -> PathBuf {
-    let source = env.write(
-        "odd.c",
+    env.build_preload_library(
         "#define _GNU_SOURCE\n#include <errno.h>\n#include <fcntl.h>\n#include <sys/file.h>\n#include <sys/stat.h>\n\
          #include <sys/syscall.h>\n#include <unistd.h>\n\
          int fsync(int fd) { struct stat s; if (!fstat(fd, &s) && S_ISDIR(s.st_mode)) { errno = EINVAL; return -1; }\n\
            return syscall(SYS_fsync, fd); }\n\
          int flock(int fd, int how) { if ((how & LOCK_EX) && (fcntl(fd, F_GETFL) & O_ACCMODE) == O_RDONLY)\n\
            { errno = EBADF; return -1; } return syscall(SYS_flock, fd, how); }\n",
-    );
-    let library = env.path("odd.so");
-    let mut compiler = env.command("cc");
-    TestProcess::spawn(compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source])).wait().assert_exit_code(0);
-    library
+    )
 }
 
 #[test]

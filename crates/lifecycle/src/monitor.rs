@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use titan_engine::driver::ManagerView;
 use titan_engine::run::PreparedBatch;
 use titan_engine::tally::BatchTally;
 use titan_engine::tally::names::TaskNames;
 use titan_engine::tally::progress::batch_progress;
-use titan_manager::Manager;
 use titan_report::metrics::MetricsFile;
 
 /// Interval between writes of the status file.
@@ -51,14 +51,14 @@ impl BatchMonitor {
     /// Writes the status file if it is due.
     ///
     /// Returns the reason why the batch is blocked, if it is. Always returns `None` if no write was due.
-    pub fn tick(&mut self, manager: &Manager) -> Option<String> {
-        self.tally.apply_controls(manager.controls());
+    pub fn tick(&mut self, view: ManagerView<'_>) -> Option<String> {
+        self.tally.apply_controls(view.manager.controls());
         if !self.is_persistent || Instant::now() < self.next_status_at {
             return None;
         }
         self.next_status_at = Instant::now() + STATUS_INTERVAL;
         let status =
-            batch_progress(&self.tally, manager, &self.task_names.naming).with_completed_commands(&self.batch_dir);
+            batch_progress(&self.tally, view, &self.task_names.naming).with_completed_commands(&self.batch_dir);
         // If this fails, other processes read the previous status.
         let _ = status.write(&self.batch_dir);
         self.metrics_file.iter_mut().for_each(|metrics| metrics.tick(&status));

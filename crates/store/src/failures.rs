@@ -40,7 +40,7 @@ impl FailureGroup {
 }
 
 /// The failure groups of a batch, in the order of their first tasks.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct FailureGroups {
     groups: Vec<FailureGroup>,
     /// Maps `is_cancelled` and the normalized reason to an index into `groups`.

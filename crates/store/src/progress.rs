@@ -14,10 +14,13 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use super::end_marker::EndMarker;
 use super::failures::{FailureGroup, FailureGroups};
 use super::hints::complete_commands;
+use super::naming::TaskNaming;
 
 const PROGRESS_FILE: &str = "live.json";
 /// A larger progress file is ignored.
 const MAX_FILE_BYTES: u64 = 16 << 20;
+/// Maximum number of running attempts that are listed for all hosts together.
+pub const MAX_LISTED_RUNNING_TASKS: usize = 1_000;
 const MAX_LISTED_FAILURE_GROUPS: usize = 100;
 /// Maximum number of tasks that are listed for each failure group.
 const MAX_LISTED_FAILED_TASKS: usize = 10;
@@ -150,6 +153,24 @@ pub struct TaskProgress {
     /// How long the task has been running.
     #[serde(rename = "seconds")]
     pub elapsed_seconds: f64,
+}
+
+impl TaskProgress {
+    pub fn new(naming: &TaskNaming, task: TaskId, attempt: AttemptId, elapsed: Duration) -> Self {
+        Self {
+            job: task.job.0,
+            task: task.index,
+            id: naming.id(task).to_string(),
+            label: running_batch_label(naming, task),
+            attempt: attempt.to_string(),
+            elapsed_seconds: elapsed.as_secs_f64(),
+        }
+    }
+}
+
+/// Returns a task's name in the released JSON of a running batch, which has a space between the job and the number.
+pub fn running_batch_label(naming: &TaskNaming, task: TaskId) -> String {
+    naming.id(task).to_string().replace(':', " ")
 }
 
 /// A group of tasks that failed for the same reason.

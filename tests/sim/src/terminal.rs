@@ -4,13 +4,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_engine::driver::BatchObserver;
 use titan_engine::driver::notification::Notification;
+use titan_engine::driver::{BatchObserver, ManagerView};
 use titan_engine::sinks::ResultReporter;
 use titan_engine::sinks::backlog::BacklogLimits;
 use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
-use titan_manager::{Manager, ManagerReport};
+use titan_manager::ManagerReport;
 use titan_proto::capture::CaptureChannel;
 use titan_random::SeededRng;
 use titan_store::spool::Spool;
@@ -59,8 +59,8 @@ impl BatchObserver for SimTerminal {
         false
     }
 
-    fn on_refresh(&mut self, manager: &Manager) {
-        manager.check_invariants();
+    fn on_refresh(&mut self, view: ManagerView<'_>) {
+        view.manager.check_invariants();
     }
 }
 

@@ -27,12 +27,12 @@ use std::time::Instant;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::text::{printable, truncate_chars};
 use titan_config::units::{human_duration, human_size};
-use titan_engine::driver::BatchObserver;
 use titan_engine::driver::notification::Notification;
+use titan_engine::driver::{BatchObserver, ManagerView};
 use titan_engine::tally::progress::{describe_gpu_wait, describe_idle_hosts};
 use titan_engine::tally::{BatchTally, HostStatus};
 use titan_lifecycle::BatchMonitor;
-use titan_manager::{HostId, Manager, ManagerReport, TaskCounts, TaskLifecycle, TaskOutcome};
+use titan_manager::{HostId, ManagerReport, TaskCounts, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
 use titan_store::hints::complete_commands;
@@ -339,15 +339,16 @@ impl BatchObserver for ProgressDisplay {
         self.verbosity > 1
     }
 
-    fn publish_status(&mut self, manager: &Manager) {
+    fn publish_status(&mut self, view: ManagerView<'_>) {
         self.monitor.make_status_due();
-        self.on_refresh(manager);
+        self.on_refresh(view);
     }
 
-    fn on_refresh(&mut self, manager: &Manager) {
-        let blocked_reason = self.monitor.tick(manager);
+    fn on_refresh(&mut self, view: ManagerView<'_>) {
+        let blocked_reason = self.monitor.tick(view);
         let BatchMonitor { tally, batch_dir, .. } = &self.monitor;
         self.renderer.tick(|| {
+            let manager = view.manager;
             let counts = tally.expected_counts(manager.counts());
             let wait_reasons: Vec<String> = describe_gpu_wait(tally, manager)
                 .into_iter()

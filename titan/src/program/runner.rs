@@ -8,8 +8,8 @@ use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_control::client::ReplicaPlacement;
-use titan_engine::driver::BatchObserver;
 use titan_engine::driver::notification::Notification;
+use titan_engine::driver::{BatchObserver, ManagerView};
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::run::EngineOptions;
 use titan_engine::runtime::block_on;
@@ -19,7 +19,6 @@ use titan_lifecycle::{
     BatchMonitor, FinishedRun, Frontend, LifecycleError, MessageLevel, NewBatch, OpenBatch, Presenter, StartOptions,
     output_files,
 };
-use titan_manager::Manager;
 use titan_spec::batch::Batch as BatchDefinition;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use tokio::sync::mpsc::UnboundedSender;
@@ -217,14 +216,14 @@ impl BatchObserver for SilentPresenter<'_> {
         false
     }
 
-    fn publish_status(&mut self, manager: &Manager) {
+    fn publish_status(&mut self, view: ManagerView<'_>) {
         // Make `on_refresh` write the status file now, instead of waiting for the next periodic write.
         self.monitor.make_status_due();
-        self.on_refresh(manager);
+        self.on_refresh(view);
     }
 
-    fn on_refresh(&mut self, manager: &Manager) {
-        self.monitor.tick(manager);
-        self.host_tracker.update_from_manager(manager);
+    fn on_refresh(&mut self, view: ManagerView<'_>) {
+        self.monitor.tick(view);
+        self.host_tracker.update_from_manager(view.manager);
     }
 }

@@ -12,15 +12,15 @@ use std::time::Duration;
 use titan_collections::SortedMap;
 use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_config::{Error, ErrorKind};
-use titan_engine::driver::BatchObserver;
 use titan_engine::driver::notification::Notification;
+use titan_engine::driver::{BatchObserver, ManagerView};
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::summary::RunSummary;
 use titan_engine::tally::progress::batch_progress;
 use titan_engine::tally::{BatchTally, HostStatus};
 use titan_manager::journal::JournalEntry;
-use titan_manager::{BatchCompletion, FinishReason, HostId, Manager, ManagerReport, TaskCounts};
+use titan_manager::{BatchCompletion, FinishReason, HostId, ManagerReport, TaskCounts};
 use titan_platform::sync::lock;
 use titan_proto::codec;
 use titan_proto::id::TaskId;
@@ -299,19 +299,19 @@ impl BatchObserver for StatusPublisher<'_> {
         false
     }
 
-    fn publish_status(&mut self, manager: &Manager) {
+    fn publish_status(&mut self, view: ManagerView<'_>) {
         self.next_report_at = Instant::now();
-        self.on_refresh(manager);
+        self.on_refresh(view);
     }
 
-    fn on_refresh(&mut self, manager: &Manager) {
+    fn on_refresh(&mut self, view: ManagerView<'_>) {
         if Instant::now() >= self.next_report_at {
             self.next_report_at = Instant::now() + REPORT_INTERVAL;
-            self.tally.apply_controls(manager.controls());
-            let service_replicas: Vec<TaskId> = manager.replicas().iter().map(|replica| replica.task).collect();
+            self.tally.apply_controls(view.manager.controls());
+            let service_replicas: Vec<TaskId> = view.manager.replicas().iter().map(|replica| replica.task).collect();
             let progress = BatchProgress {
                 logs: service_logs::read_tails(self.work_dir, &service_replicas),
-                ..batch_progress(&self.tally, manager, &self.naming)
+                ..batch_progress(&self.tally, view, &self.naming)
             };
             if let Some(context) = &mut *lock(&self.daemon.leader_context) {
                 context.progress = Some(progress);

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use titan_manager::journal::{AddedHost, DurabilityGate, JournalEntry};
-use titan_manager::{FinishReason, HostId, Manager, ManagerEffect, ManagerEvent, ManagerRecord, TaskLifecycle};
+use titan_manager::{FinishReason, HostId, Manager, ManagerEffect, ManagerEvent, ManagerRecord};
 use titan_proto::id::TaskId;
 use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
@@ -24,7 +24,7 @@ use tokio::time::interval;
 
 use super::clock::DriverClock;
 use super::notification::Notification;
-use super::{BatchDisposition, BatchObserver, REFRESH_INTERVAL, RunReport};
+use super::{BatchDisposition, BatchObserver, ManagerView, REFRESH_INTERVAL, RunReport};
 use crate::sinks::{FinishOptions, SinkCommand, SinkEvent, SinkThread, is_disk_unwritable};
 
 /// A kernel result is not synced to disk if computing it took less than this, because recomputing it after a power
@@ -174,8 +174,7 @@ impl<'a> BatchCore<'a> {
                 self.appended_position = self.journal.append([entry], result_file);
             }
             ManagerEffect::Deliver(outcome) => {
-                let notification = (outcome.state != TaskLifecycle::Completed)
-                    .then(|| Notification::TaskNotCompleted(outcome.clone()));
+                let notification = Notification::from_outcome(&outcome);
                 self.sinks.enqueue(SinkCommand::TaskFinished(outcome, at_ms.unwrap_or_else(now_ms)));
                 return notification;
             }
@@ -272,8 +271,12 @@ impl<'a> BatchCore<'a> {
 
     /// Updates the progress display, and prints new output of running tasks.
     pub(super) fn refresh(&mut self) {
-        self.observer.on_refresh(&self.manager);
+        self.observer.on_refresh(ManagerView { manager: &self.manager, durability_gate: &self.durability_gate });
         self.sinks.poll_live_output();
+    }
+
+    pub(super) fn publish_status(&mut self) {
+        self.observer.publish_status(ManagerView { manager: &self.manager, durability_gate: &self.durability_gate });
     }
 
     /// Returns true if no effect is waiting for the journal, and the manager is not waiting for the sinks to commit a
@@ -323,7 +326,9 @@ impl<'a> BatchCore<'a> {
                         return false;
                     }
                 },
-                _ = refreshes.tick() => self.observer.on_refresh(&self.manager),
+                _ = refreshes.tick() => {
+                    self.observer.on_refresh(ManagerView { manager: &self.manager, durability_gate: &self.durability_gate });
+                }
                 reason = shutdown.next() => return self.report.shutdown_reason.replace(reason).is_some() && reason != ShutdownReason::Hangup,
             }
         }

@@ -12,7 +12,8 @@
 //!   [`messages`]: its messages to and from the event loop.
 //! - [`connection`], [`ack_gate`], [`offered_files`], [`result_writer`], [`throttle`]: the connection to an agent.
 //! - [`allocations`]: Slurm nodes and Kubernetes pods. [`staging`]: prepares a task's input files.
-//! - [`notification`], [`reporting`], [`timeline`], [`run_report`]: information for observers, reports and the caller.
+//! - [`observer`], [`notification`], [`reporting`], [`timeline`], [`run_report`]: information for front ends and
+//!   reports.
 
 pub(crate) mod ack_gate;
 pub(crate) mod additions;
@@ -30,6 +31,7 @@ mod handover;
 pub mod handshake;
 pub(crate) mod messages;
 pub mod notification;
+mod observer;
 mod offered_files;
 mod reporting;
 mod requests;
@@ -49,7 +51,7 @@ use std::time::Duration;
 use titan_collections::{SortedMap, SortedSet};
 use titan_launch::{Allocator, Launcher};
 use titan_manager::journal::recovered::RecordedWarnings;
-use titan_manager::{HostId, JobSpec, Manager, ManagerEvent, WorkerId};
+use titan_manager::{HostId, JobSpec, ManagerEvent, WorkerId};
 use titan_project::reuse::ReuseCache;
 use titan_store::dir::BatchDir;
 use titan_store::naming::TaskNaming;
@@ -69,6 +71,7 @@ use batch_core::BatchCore;
 use handover::HandoverPhase;
 use messages::{HostEvent, WorkerCommand};
 use notification::Notification;
+pub use observer::{BatchObserver, ManagerView};
 use requests::UncommittedRequest;
 pub use run_report::{BatchDisposition, RunReport};
 use service_updates::ServiceVersions;
@@ -82,21 +85,6 @@ pub(crate) const HOST_EVENT_CAPACITY: usize = 1_024;
 const MAX_EVENTS_PER_RECV: usize = 256;
 /// Interval between calls to [`BatchObserver::on_refresh`].
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Receives the notifications and status updates of a running batch.
-pub trait BatchObserver {
-    fn on_notification(&mut self, notification: &Notification);
-
-    /// Returns true if the observer wants a notification for every protocol message.
-    fn traces_messages(&self) -> bool;
-
-    /// Called ten times per second to display the manager's current state.
-    fn on_refresh(&mut self, manager: &Manager);
-
-    /// Updates the status that other processes read. Called before a request is acknowledged, so that the client never
-    /// reads a stale status afterward.
-    fn publish_status(&mut self, _manager: &Manager) {}
-}
 
 pub(crate) struct DriverSettings {
     /// Interval between the manager's periodic ticks.

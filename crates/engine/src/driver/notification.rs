@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 use titan_launch::LaunchError;
 use titan_manager::journal::{HostTraffic, TimelineEvent};
-use titan_manager::{HostId, ManagerReport, TaskOutcome};
+use titan_manager::{HostId, ManagerEffect, ManagerReport, TaskLifecycle, TaskOutcome};
 use titan_proto::id::TaskId;
 use titan_store::shutdown::ShutdownReason;
 
@@ -62,6 +62,19 @@ pub enum Notification {
 }
 
 impl Notification {
+    /// Returns the notification that performing `effect` produces, if any.
+    pub(super) fn from_effect(effect: &ManagerEffect) -> Option<Self> {
+        match effect {
+            ManagerEffect::Deliver(outcome) => Self::from_outcome(outcome),
+            ManagerEffect::Report(report) => Some(Self::Manager(report.clone())),
+            _ => None,
+        }
+    }
+
+    pub(super) fn from_outcome(outcome: &TaskOutcome) -> Option<Self> {
+        (outcome.state != TaskLifecycle::Completed).then(|| Self::TaskNotCompleted(outcome.clone()))
+    }
+
     /// Converts a journaled warning to a notification. Returns `None` if the event is not a warning.
     pub(super) fn from_warning(event: &TimelineEvent) -> Option<Self> {
         match event {

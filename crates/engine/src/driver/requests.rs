@@ -62,7 +62,7 @@ impl BatchDriver<'_> {
     pub(super) fn acknowledge_committed(&mut self) {
         let committed_position = self.core.journal.committed_position();
         if self.uncommitted_requests.front().is_some_and(|request| request.journal_position <= committed_position) {
-            self.core.observer.publish_status(&self.core.manager);
+            self.core.publish_status();
         }
         while let Some(request) =
             self.uncommitted_requests.pop_front_if(|request| request.journal_position <= committed_position)

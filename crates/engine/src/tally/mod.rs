@@ -12,6 +12,7 @@ pub mod names;
 mod outdated;
 pub mod progress;
 
+use std::borrow::Cow;
 use std::time::{Duration, Instant};
 
 use titan_collections::SortedMap;
@@ -22,11 +23,12 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::Batch;
 use titan_store::failures::FailureGroups;
 
+use crate::driver::ManagerView;
 use crate::driver::notification::Notification;
 pub use host::{HostStatus, HostTally, display_state_name};
 
 /// Statistics about a running batch, collected from its notifications.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct BatchTally {
     pub started_at: Instant,
     pub hosts: Vec<HostTally>,
@@ -89,6 +91,13 @@ impl BatchTally {
             host.failed_attempt_count = counts.failed_attempts;
             host.fault_count = counts.faults;
         }
+    }
+
+    /// Returns the tally as of the manager's current state, so that the two agree however long a commit takes.
+    fn caught_up_with(&self, view: ManagerView<'_>) -> Cow<'_, Self> {
+        let mut tally = Cow::Borrowed(self);
+        view.held_notifications().for_each(|notification| tally.to_mut().on_notification(&notification));
+        tally
     }
 
     /// Returns the hosts that still belong to the batch.

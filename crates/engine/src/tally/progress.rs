@@ -8,11 +8,14 @@ use titan_config::text::pluralize;
 use titan_config::units::human_duration;
 use titan_manager::{ControlState, HostId, LeaseWait, Manager, ReplicaView, TaskLifecycle};
 use titan_store::naming::TaskNaming;
-use titan_store::progress::{BatchProgress, FailureSummary, ServiceReplicaProgress, TaskProgress, WorkerProgress};
+use titan_store::progress::{
+    BatchProgress, FailureSummary, MAX_LISTED_RUNNING_TASKS, ServiceReplicaProgress, TaskProgress, WorkerProgress,
+    running_batch_label,
+};
 
 use super::{BatchTally, HostStatus};
+use crate::driver::ManagerView;
 
-const MAX_LISTED_RUNNING_TASKS: usize = 1_000;
 /// Maximum number of idle hosts that are listed for each reason.
 const MAX_LISTED_HOSTS: usize = 5;
 
@@ -98,20 +101,13 @@ pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<String>
 
 /// Returns a snapshot of the batch's current progress. The commands that it suggests have a placeholder for the batch:
 /// see [`BatchProgress::with_completed_commands`].
-pub fn batch_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming) -> BatchProgress {
-    // The released JSON of a running batch separates a job's name from the number with a space.
-    let task_label = |task| naming.id(task).to_string().replace(':', " ");
+pub fn batch_progress(tally: &BatchTally, view: ManagerView<'_>, naming: &TaskNaming) -> BatchProgress {
+    let tally = &*tally.caught_up_with(view);
+    let manager = view.manager;
     let counts = manager.counts();
     let mut running_by_host: SortedMap<HostId, Vec<TaskProgress>> = SortedMap::new();
     for (&(task, host), (attempt, started_at)) in tally.running_attempts.iter().take(MAX_LISTED_RUNNING_TASKS) {
-        running_by_host.entry(host).or_default().push(TaskProgress {
-            job: task.job.0,
-            task: task.index,
-            id: naming.id(task).to_string(),
-            label: task_label(task),
-            attempt: attempt.to_string(),
-            elapsed_seconds: started_at.elapsed().as_secs_f64(),
-        });
+        running_by_host.entry(host).or_default().push(TaskProgress::new(naming, task, *attempt, started_at.elapsed()));
     }
     let hosts = tally.hosts.iter().zip(0..).filter(|(host, _)| host.state != HostStatus::Removed);
     let workers = hosts.map(|(host, host_index)| WorkerProgress {
@@ -157,7 +153,7 @@ pub fn batch_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming
             .collect(),
         blocked_reason,
         group: None,
-        failures: FailureSummary::list(&tally.failure_groups, &task_label),
+        failures: FailureSummary::list(&tally.failure_groups, &|task| running_batch_label(naming, task)),
         end_marker: None,
     }
 }

@@ -65,9 +65,14 @@ impl DurabilityGate {
         Some(effect)
     }
 
+    /// Returns the queued effects, oldest first.
+    pub fn held_effects(&self) -> impl Iterator<Item = &ManagerEffect> {
+        self.queue.iter().map(|(_, effect)| effect)
+    }
+
     /// Returns the attempts of a job whose start messages are queued.
     pub fn held_starts(&self, job: JobId) -> impl Iterator<Item = AttemptId> {
-        self.queue.iter().filter_map(move |(_, effect)| match effect {
+        self.held_effects().filter_map(move |effect| match effect {
             ManagerEffect::Send { message: ToAgent::Start { attempt, task, .. }, .. } if task.job == job => {
                 Some(*attempt)
             }

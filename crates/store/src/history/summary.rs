@@ -1,5 +1,7 @@
 //! Summarizes a history in the same form in which a running manager publishes its progress.
 
+use std::time::Duration;
+
 use titan_manager::journal::HostTraffic;
 use titan_manager::journal::recovered::ManagerExit;
 use titan_manager::{FinishReason, HostId, TaskCounts, TaskLifecycle};
@@ -8,7 +10,7 @@ use super::{AttemptStatus, BatchHistory};
 use crate::end_marker::{BatchLifecycle, EndMarker};
 use crate::failures::FailureGroups;
 use crate::naming::legacy_label;
-use crate::progress::{BatchProgress, FailureSummary, WorkerProgress};
+use crate::progress::{BatchProgress, FailureSummary, MAX_LISTED_RUNNING_TASKS, TaskProgress, WorkerProgress};
 
 impl BatchHistory {
     /// Counts the tasks in each state.
@@ -67,6 +69,13 @@ impl BatchHistory {
                 (AttemptStatus::Retried, _) => retries += u64::from(attempt.is_task_fault),
                 (AttemptStatus::Lost, _) => retries += 1,
                 _ => {}
+            }
+        }
+        let running_attempts = self.attempts.iter().filter(|attempt| attempt.status == AttemptStatus::Running);
+        for attempt in running_attempts.take(MAX_LISTED_RUNNING_TASKS) {
+            if let (Some(id), Some(worker)) = (attempt.id, workers.get_mut(attempt.host.0 as usize)) {
+                let elapsed = Duration::from_millis(self.last_event_ms.saturating_sub(attempt.start_ms));
+                worker.running.push(TaskProgress::new(&self.naming, attempt.task, id, elapsed));
             }
         }
         for (host, _) in &self.host_faults {

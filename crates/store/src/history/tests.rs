@@ -108,6 +108,18 @@ fn unfinished_tasks_follow_their_manager() {
 }
 
 #[test]
+fn progress_lists_running_tasks_that_it_counts() {
+    let count_and_ids = |history: &BatchHistory| {
+        let progress = history.progress();
+        (progress.running, progress.workers[0].running.iter().map(|task| task.id.clone()).collect::<Vec<_>>())
+    };
+    let mut history = history_of([assigned(0, 1, 1_000), assigned(1, 2, 1_000), running(2, 2_000)]);
+    assert_eq!(count_and_ids(&history), (1, vec!["2".to_owned()]));
+    history.end_manager_run();
+    assert_eq!(count_and_ids(&history), (0, vec![]));
+}
+
+#[test]
 fn adopted_attempt_is_counted_once() {
     let history =
         history_of([assigned(0, 1, 1_000), running(1, 2_000), manager_started(false, 5_000), assigned(0, 1, 5_000)]);

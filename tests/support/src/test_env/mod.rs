@@ -175,6 +175,17 @@ impl TestEnv {
         process
     }
 
+    /// Compiles C source code into a library for `LD_PRELOAD`, and returns its path.
+    #[track_caller]
+    pub fn build_preload_library(&self, source: &str) -> PathBuf {
+        let source_path = self.write("preload.c", source);
+        let library = self.path("preload.so");
+        let mut compiler = self.command("cc");
+        compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source_path]);
+        TestProcess::spawn(&mut compiler).wait().assert_exit_code(0);
+        library
+    }
+
     /// Returns the path of the gate file, which blocked tasks wait for. [`unblock_tasks`](Self::unblock_tasks) creates
     /// it.
     pub fn gate_path(&self) -> PathBuf {
