@@ -162,3 +162,28 @@ fn add_rejects_pipepart_map() {
     env.run_titan("add map 2").assert_exit_code(2).assert_stderr_contains("it is not a map over values");
     assert_eq!(unblock_and_read_stdout(&env, process), "1\n");
 }
+
+#[test]
+fn total_includes_values_that_wait_behind_unread_file() {
+    let env = TestEnv::new();
+    env.write("many", (1..=25_000).map(|value| format!("{value}\n")).collect::<String>());
+    let final_total = || env.run_titan("status --json").single_json_object()["tasks"]["final_total"].clone();
+    let process = spawn_blocked_map(&env, "", "true", ":::: many");
+    wait_for_status(&env, "the values are counted", |status| status["tasks"]["final_total"] == 25_000);
+    env.run_titan("add map a b c").assert_exit_code(0);
+    assert_eq!(final_total(), 25_003);
+    kill_titan(process);
+    assert_eq!(final_total(), 25_003);
+
+    let resumed = TestProcess::spawn(&mut env.titan_command("resume"));
+    wait_for_status(&env, "the values are counted again", |status| {
+        status["tasks"]["running"] == 1
+            && status["tasks"]["final_total"] == 25_003
+            && !status["workers"][0]["running"][0].is_null()
+    });
+    env.run_titan("add map d").assert_exit_code(0);
+    assert_eq!(final_total(), 25_004);
+    env.run_titan("cancel map").assert_exit_code(0);
+    resumed.wait();
+    assert_eq!(final_total(), 25_004);
+}

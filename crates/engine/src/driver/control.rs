@@ -49,7 +49,11 @@ impl BatchDriver<'_> {
             ControlCommand::AddValues(values) => tracing::info!(tasks = values.len(), "the user has added values"),
             _ => tracing::info!(control = ?command, "the user has changed the batch"),
         }
+        let changes_total = matches!(command, ControlCommand::AddValues(_)) && self.core.manager.counts().is_growing;
         self.handle_event(ManagerEvent::Control { request, control: command });
+        if changes_total {
+            self.publish_task_count();
+        }
         Ok(())
     }
 

@@ -242,8 +242,8 @@ impl BatchDriver<'_> {
                     self.handle_event(ManagerEvent::Grow { job, new_task_count });
                 }
                 FeedEvent::Counted { task_count } => {
-                    titan_store::task_count::write(self.directory.path(), task_count);
-                    self.notify(&Notification::TasksCounted { task_count });
+                    self.counted_task_count = Some(task_count);
+                    self.publish_task_count();
                 }
                 FeedEvent::TaskCancelled { task } => self.handle_event(ManagerEvent::CancelTask { task }),
                 FeedEvent::Closed { job } => self.handle_event(ManagerEvent::Close { job }),

@@ -187,6 +187,8 @@ pub(crate) struct BatchDriver<'a> {
     recorded_warnings: RecordedWarnings,
     /// Number of results whose delivery is deferred until the batch is resumed.
     deferred_result_count: u32,
+    /// Number of tasks that the value lists produce, once they have been counted.
+    counted_task_count: Option<u64>,
     /// When a signal or a client first requested that the batch stop.
     stop_requested_at: Option<Instant>,
 }
@@ -223,6 +225,7 @@ impl<'a> BatchDriver<'a> {
             consecutive_store_failures: 0,
             recorded_warnings,
             deferred_result_count: 0,
+            counted_task_count: None,
             stop_requested_at: None,
         }
     }

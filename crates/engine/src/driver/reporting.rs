@@ -29,6 +29,16 @@ impl BatchDriver<'_> {
         self.core.observer.on_notification(notification);
     }
 
+    /// Announces the batch's final number of tasks, if it is known. Values from `titan add` become tasks only after
+    /// all values in the lists, so those that are still waiting count too.
+    pub(super) fn publish_task_count(&mut self) {
+        if let Some(counted_task_count) = self.counted_task_count {
+            let task_count = counted_task_count + self.core.manager.controls().pending_values().count() as u64;
+            titan_store::task_count::write(self.directory.path(), task_count);
+            self.notify(&Notification::TasksCounted { task_count });
+        }
+    }
+
     /// If a sample is due, journals why tasks are waiting and how much traffic the hosts have had.
     pub(super) fn update_timeline(&mut self) {
         if self.timeline.advance_sample_timer_if_due(Instant::now()) {
