@@ -384,3 +384,13 @@ fn hinted_commands_end_at_unquoted_punctuation() {
     let text = "titan: a (run: titan a 'it'\\''s; (b)'); or:  cd d && titan c; b\nlast: titan d\n";
     assert_eq!(hinted_commands(text), [r"titan a 'it'\''s; (b)'", "cd d && titan c", "titan d"]);
 }
+
+#[test]
+fn reproduction_command_defines_host_variable() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &HOSTS[1..], /* slots */ 1);
+    let output = run(&env, "map", "--cluster c.toml --each-host -s 'echo \"on $TITAN_HOST\"; exit 3'");
+    let stderr = output.assert_exit_code(1).stderr;
+    let command_line = stderr.lines().find_map(|line| line.split_once("reproduce with: ")).unwrap().1;
+    assert_eq!(env.run_hint(command_line).assert_exit_code(3).stdout_text(), "on big one\n");
+}

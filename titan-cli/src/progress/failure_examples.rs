@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use titan_collections::SortedMap;
+use titan_config::templates::shell::quote_for_message;
 use titan_engine::sinks::record::TaskRecord;
 use titan_manager::TaskLifecycle;
 use titan_platform::sync::lock;
@@ -25,6 +26,17 @@ pub(crate) struct FailureExample {
     pub(crate) values: Vec<Vec<u8>>,
     /// The task's command, quoted for pasting into a shell.
     pub(crate) command: String,
+    host_name: Option<String>,
+}
+
+impl FailureExample {
+    /// Returns the task's command, preceded by a definition of `TITAN_HOST` if the command uses that variable.
+    pub(crate) fn reproduction_command(&self) -> String {
+        match self.host_name.as_ref().filter(|_| self.command.contains("TITAN_HOST")) {
+            Some(name) => format!("export TITAN_HOST={}; {}", quote_for_message(name.as_bytes()), self.command),
+            None => self.command.clone(),
+        }
+    }
 }
 
 /// Failure examples, keyed by failure reason. Clones share the same map.
@@ -56,7 +68,8 @@ impl FailureExamples {
         let task_index = record.outcome.task.index;
         let values = record.invocation.values.clone();
         let command = String::from_utf8_lossy(&record.invocation.command).into_owned();
-        examples.insert(reason.clone(), FailureExample { stderr, task_index, values, command });
+        let host_name = record.host_name.clone();
+        examples.insert(reason.clone(), FailureExample { stderr, task_index, values, command, host_name });
         Ok(())
     }
 

@@ -13,7 +13,6 @@ use titan_store::hints;
 use titan_store::history::{BatchHistory, TaskView};
 
 use super::ProgressDisplay;
-use super::failure_examples::FailureExample;
 
 /// Maximum number of tasks that are listed for one group of similar failures.
 const MAX_LISTED_TASKS: usize = 10;
@@ -134,14 +133,14 @@ impl SummaryFormatter<'_> {
                 lines.extend(listed_tasks.iter().filter_map(|task| describe_values(&history.task(*task))));
             }
             let example = failure_examples.get(&group.reason).filter(|_| !group.is_cancelled());
-            if let Some(FailureExample { stderr, command, .. }) = example {
-                let last_line = stderr.lines().rfind(|line| !line.trim().is_empty());
+            if let Some(example) = example {
+                let last_line = example.stderr.lines().rfind(|line| !line.trim().is_empty());
                 lines.extend(last_line.map(|line| {
                     format!("    last line of stderr: {}", truncate_chars(&printable(line), MAX_EXCERPT_CHARS))
                 }));
                 let element = task_names.naming.group_id(listed_tasks[0]).to_string();
                 let rerun_command = hints::rerun_command(batch_dir, self.batch, &element)
-                    .unwrap_or_else(|| truncate_chars(&printable(&command), MAX_COMMAND_CHARS));
+                    .unwrap_or_else(|| truncate_chars(&printable(&example.reproduction_command()), MAX_COMMAND_CHARS));
                 lines.push(format!("    reproduce with: {rerun_command}"));
             }
             lines.join("\n")
