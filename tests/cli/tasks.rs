@@ -237,3 +237,17 @@ fn status_separates_tasks_that_resume_runs_from_other_cancelled_ones() {
     let text = env.run_titan("status").stdout_text();
     assert!(text.contains("1 failed, 1 cancelled, 1 cancelled until resumed"), "{text}");
 }
+
+#[test]
+fn status_names_invalid_input_that_stopped_batch() {
+    let env = TestEnv::new();
+    env.write("values", "a\nb\0c\n");
+    env.run_titan("map echo :::: values").assert_exit_code(2).assert_stderr_contains("line 2");
+    let status = env.run_titan("status").stdout_text();
+    assert!(status.contains("INTERRUPTED") && status.contains("cannot create more tasks"), "{status}");
+    assert!(status.contains("line 2"), "{status}");
+
+    env.write("values", "a\nb\n");
+    env.run_titan("resume").assert_exit_code(0);
+    assert_eq!(env.run_titan("status --json").single_json_object()["waits"], serde_json::json!([]));
+}

@@ -247,6 +247,8 @@ pub enum TimelineEvent {
     Warning { host: HostId, text: String },
     /// A task left processes of these programs running. Only the first such task of a batch is logged.
     StrayProcesses { host: HostId, task: TaskId, program_names: String },
+    /// The remaining values of a job cannot be read. The batch stops once its existing tasks have finished.
+    FeedFailed { reason: String },
 }
 
 /// Why an attempt did not complete its task.
@@ -291,7 +293,9 @@ impl JournalEntry {
     pub fn is_supported_by_format(&self, format: u8) -> bool {
         let requires_format_4 = match self {
             Self::Manager { record, .. } => matches!(record, ManagerRecord::Saved(_)),
-            Self::Timeline { event, .. } => matches!(event, TimelineEvent::StrayProcesses { .. }),
+            Self::Timeline { event, .. } => {
+                matches!(event, TimelineEvent::StrayProcesses { .. } | TimelineEvent::FeedFailed { .. })
+            }
             Self::FilesCommitted { files, .. } => files.iter().any(|file| {
                 matches!(
                     file.content,

@@ -60,6 +60,7 @@ impl TimelineAnnotations {
             TimelineEvent::BytesTransferred { .. }
             | TimelineEvent::AttemptWasted { .. }
             | TimelineEvent::AttemptOrphaned { .. }
+            | TimelineEvent::FeedFailed { .. }
             | TimelineEvent::FilesRetained { .. }
             | TimelineEvent::StrayProcesses { .. }
             | TimelineEvent::Warning { .. } => {}

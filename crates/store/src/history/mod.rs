@@ -67,6 +67,8 @@ pub struct BatchHistory {
     attempts: AttemptLog,
     manager_runs: ManagerRuns,
     is_paused: bool,
+    /// Why the latest manager could not read all values.
+    feed_error: Option<String>,
 }
 
 impl BatchHistory {
@@ -85,6 +87,7 @@ impl BatchHistory {
                 self.last_event_ms = self.last_event_ms.max(at_ms);
                 self.host_names = host_names;
                 self.exit = None;
+                self.feed_error = None;
                 self.set_jobs(jobs);
                 if should_retry_failed {
                     self.tasks.unsuccessful().into_iter().for_each(|task| self.reopen(task));
@@ -169,6 +172,7 @@ impl BatchHistory {
             TimelineEvent::AttemptOrphaned { task, attempt, host, ran_ms } => {
                 self.attempts.orphan(task, attempt, host, at_ms.saturating_sub(ran_ms)..at_ms);
             }
+            TimelineEvent::FeedFailed { reason } => self.feed_error = Some(reason),
             event => return self.annotations.add(event, at_ms),
         }
         self.record_activity(at_ms);

@@ -83,6 +83,7 @@ impl BatchHistory {
         }
         let is_paused = self.is_paused && self.outcome().is_none();
         let pause_notice = is_paused.then(|| "the batch is paused, and stays paused when it is resumed".to_owned());
+        let feed_notice = self.feed_error.as_ref().map(|reason| format!("cannot create more tasks: {reason}"));
         BatchProgress {
             total,
             is_growing,
@@ -94,7 +95,7 @@ impl BatchHistory {
             retries,
             elapsed_seconds: self.elapsed_ms() as f64 / 1e3,
             workers,
-            wait_reasons: pause_notice.into_iter().collect(),
+            wait_reasons: pause_notice.into_iter().chain(feed_notice).collect(),
             failures: FailureSummary::list(&self.failure_groups(), &|task| legacy_label(&self.jobs, task)),
             end_marker: self.outcome(),
             ..BatchProgress::default()
