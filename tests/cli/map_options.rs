@@ -204,8 +204,10 @@ fn full_disk_stops_new_tasks_from_starting() {
         .assert_stderr_excludes("--retry-failed");
     let started_count = String::from_utf8(env.read("ran")).unwrap().lines().count();
     assert!((3..20).contains(&started_count), "{started_count} of 40 ran");
-    // Second, the output files go to the small disk, which has space for only two of them.
-    let script = "rm ran; ran=$PWD/ran; cd small; \
+    // Second, the output files go to the small disk, which has space for only two of them. Tasks keep starting
+    // while a result waits for its journal entry to be synced, so the state directory is in memory again.
+    let script = "mkdir state; mount -t tmpfs -o mode=700 none state; export XDG_STATE_HOME=$PWD/state; \
+                rm ran; ran=$PWD/ran; cd small; \
                 $titan map -j1 -o {}.out -s \"echo {} >>$ran; head -c 1000000 /dev/zero >{}.out\" ::: $(seq 40)";
     let Some(output) = env.run_sh_with_small_disk("small", 2 << 20, script) else { return };
     output

@@ -63,6 +63,9 @@ fn kill_with_buffered_output(env: &TestEnv) -> PathBuf {
     );
     let completed_count = || env.run_sh("$titan export map").stdout_text().matches("COMPLETED").count();
     wait_until(WAIT_TIMEOUT, "all tasks except the first have completed", || completed_count() == 39);
+    // A request returns once the journal is synced, and the next entry records that it is. Without that record, a
+    // resume would treat a corrupt result as an interrupted write, and run its task again.
+    env.run_sh("$titan pause map && $titan unpause map").assert_exit_code(0);
     titan.send_signal(Signal::KILL);
     assert_eq!(titan.wait().assert_exit_code(137).stdout_text(), "");
     env.write("go", "");
