@@ -271,12 +271,12 @@ impl<'a> BatchCore<'a> {
 
     /// Updates the progress display, and prints new output of running tasks.
     pub(super) fn refresh(&mut self) {
-        self.observer.on_refresh(ManagerView { manager: &self.manager, durability_gate: &self.durability_gate });
+        self.observer.on_refresh(ManagerView::new(&self.manager, &self.durability_gate));
         self.sinks.poll_live_output();
     }
 
     pub(super) fn publish_status(&mut self) {
-        self.observer.publish_status(ManagerView { manager: &self.manager, durability_gate: &self.durability_gate });
+        self.observer.publish_status(ManagerView::new(&self.manager, &self.durability_gate));
     }
 
     /// Returns true if no effect is waiting for the journal, and the manager is not waiting for the sinks to commit a
@@ -326,9 +326,7 @@ impl<'a> BatchCore<'a> {
                         return false;
                     }
                 },
-                _ = refreshes.tick() => {
-                    self.observer.on_refresh(ManagerView { manager: &self.manager, durability_gate: &self.durability_gate });
-                }
+                _ = refreshes.tick() => self.observer.on_refresh(ManagerView::new(&self.manager, &self.durability_gate)),
                 reason = shutdown.next() => return self.report.shutdown_reason.replace(reason).is_some() && reason != ShutdownReason::Hangup,
             }
         }

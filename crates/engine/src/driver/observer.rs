@@ -25,10 +25,14 @@ pub trait BatchObserver {
 #[derive(Clone, Copy)]
 pub struct ManagerView<'a> {
     pub manager: &'a Manager,
-    pub(super) durability_gate: &'a DurabilityGate,
+    durability_gate: &'a DurabilityGate,
 }
 
-impl ManagerView<'_> {
+impl<'a> ManagerView<'a> {
+    pub(super) fn new(manager: &'a Manager, durability_gate: &'a DurabilityGate) -> Self {
+        Self { manager, durability_gate }
+    }
+
     /// Returns the notifications by which the observer is behind the manager, oldest first.
     pub(crate) fn held_notifications(self) -> impl Iterator<Item = Notification> {
         self.durability_gate.held_effects().filter_map(Notification::from_effect)
