@@ -271,8 +271,12 @@ impl<'a> BatchCore<'a> {
 
     /// Updates the progress display, and prints new output of running tasks.
     pub(super) fn refresh(&mut self) {
-        self.observer.on_refresh(ManagerView::new(&self.manager, &self.durability_gate));
+        self.refresh_observer();
         self.sinks.poll_live_output();
+    }
+
+    fn refresh_observer(&mut self) {
+        self.observer.on_refresh(ManagerView::new(&self.manager, &self.durability_gate));
     }
 
     pub(super) fn publish_status(&mut self) {
@@ -326,7 +330,7 @@ impl<'a> BatchCore<'a> {
                         return false;
                     }
                 },
-                _ = refreshes.tick() => self.observer.on_refresh(ManagerView::new(&self.manager, &self.durability_gate)),
+                _ = refreshes.tick() => self.refresh_observer(),
                 reason = shutdown.next() => return self.report.shutdown_reason.replace(reason).is_some() && reason != ShutdownReason::Hangup,
             }
         }
