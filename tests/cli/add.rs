@@ -179,7 +179,7 @@ fn total_includes_values_that_wait_behind_unread_file() {
     wait_for_status(&env, "the values are counted again", |status| {
         status["tasks"]["running"] == 1
             && status["tasks"]["final_total"] == 25_003
-            && !status["workers"][0]["running"][0].is_null()
+            && status["workers"][0]["state"] == "healthy"
     });
     env.run_titan("add map d").assert_exit_code(0);
     assert_eq!(final_total(), 25_004);

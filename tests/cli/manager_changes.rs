@@ -168,8 +168,12 @@ fn failed_service_stays_failed() {
 
 #[test]
 fn status_preserves_retry_delay_retry_count_and_elapsed_time() {
+    // Only a manager reports healthy hosts and why tasks wait. Until it does, the status comes from the journal.
     let running_task_seconds = |status: &Value| {
-        status["workers"].as_array().into_iter().flatten().find_map(|worker| worker["running"][0]["seconds"].as_f64())
+        let workers = status["workers"].as_array().into_iter().flatten();
+        workers
+            .filter(|worker| worker["state"] == "healthy")
+            .find_map(|worker| worker["running"][0]["seconds"].as_f64())
     };
     for_each_manager_change(|env, change| {
         // Task 1 fails at once and waits an hour for its retry. Task 2 keeps running across the manager change.

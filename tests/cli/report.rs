@@ -121,8 +121,9 @@ fn timeline_includes_lost_and_stopped_attempts() {
     // A killed titan does not log its running attempts. The report must find the third attempt in the batch's status
     // file, and count it as stopped.
     let titan = spawn_titan(&env, "$titan resume");
-    wait_until(WAIT_TIMEOUT, "the status shows task 2 as running", || {
-        env.run_titan("status").stdout_text().contains("; running task 2 (")
+    wait_until(WAIT_TIMEOUT, "the status file has task 2 as running", || {
+        let status = env.run_titan("status").stdout_text();
+        status.contains(" healthy ") && status.contains("; running task 2 (")
     });
     kill_titan(titan);
     assert_eq!(count_attempts_by_outcome(&env), [(completed, 1), (lost, 1), (stopped, 2)].into());
