@@ -74,6 +74,37 @@ fn tasks_are_filtered_and_sorted() {
 }
 
 #[test]
+fn job_name_is_not_taken_for_prefix_of_batch_id() {
+    let env = TestEnv::new();
+    env.run_titan("map echo ::: earlier").assert_exit_code(0);
+    let earlier_id = latest_batch_id(&env);
+    let job = &earlier_id[..2];
+    env.write("jobs.toml", format!("[[job]]\nname = '{job}'\nshell = 'echo later'\n"));
+    env.run_titan("batch jobs.toml").assert_exit_code(0);
+
+    assert_eq!(env.run_titan(&format!("logs {job}")).assert_exit_code(0).stdout_text(), "later\n");
+    assert_eq!(env.run_titan(&format!("logs {earlier_id} 1")).assert_exit_code(0).stdout_text(), "earlier\n");
+}
+
+#[test]
+fn cancelling_job_without_batch_does_not_cancel_batch_with_that_prefix() {
+    let env = TestEnv::new();
+    // Whatever the batch's ID is, its first letter is the name of a job.
+    let job_table = |name| format!("[[job]]\nname = '{name}'\nshell = '''{}'''\n", env.blocking_script());
+    env.write("jobs.toml", ('a'..='z').map(job_table).collect::<String>());
+    let batch = spawn_titan(&env, "$titan batch --local 1 jobs.toml");
+    wait_for_status(&env, "a task runs", |status| status["tasks"]["running"].as_u64() > Some(0));
+    let id = latest_batch_id(&env);
+    let job = &id[..1];
+
+    env.run_titan(&format!("cancel {job}"))
+        .assert_exit_code(2)
+        .assert_stderr_contains(&format!("name the batch first: titan cancel {id} {job}"));
+    env.unblock_tasks();
+    batch.wait().assert_exit_code(0);
+}
+
+#[test]
 fn table_fits_terminal_and_escapes_values() {
     let env = TestEnv::new();
     let long_value = "v".repeat(300);

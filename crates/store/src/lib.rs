@@ -275,8 +275,7 @@ impl BatchStore {
         }
         let prefix_matches: Vec<&StoredBatch> =
             batches.iter().filter(|batch| batch.id.as_str().starts_with(query)).collect();
-        let has_name = |batch: &&StoredBatch| batch.header.as_ref().is_some_and(|header| header.name == query);
-        let name_matches = || batches.iter().filter(has_name);
+        let name_matches = || batches.iter().filter(|batch| batch.has_id_or_name(query));
         // Prefer a running batch to a newer one that has finished.
         let best_name_match = || name_matches().find(|batch| batch.is_running()).or_else(|| name_matches().next());
         match (&prefix_matches[..], best_name_match()) {
@@ -305,6 +304,11 @@ impl StoredBatch {
     fn read(id: BatchId, path: PathBuf) -> Option<Self> {
         let (created_at, header) = BatchHeader::read(&path)?;
         Some(Self { id, path, created_at, header })
+    }
+
+    /// Returns `true` if `text` is the batch's whole ID or its name.
+    pub fn has_id_or_name(&self, text: &str) -> bool {
+        self.id.as_str() == text || self.header.as_ref().is_some_and(|header| header.name == text)
     }
 
     /// Returns `true` if the batch is running, either locally or detached.

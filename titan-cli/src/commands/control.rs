@@ -37,13 +37,19 @@ impl TargetBatchArgs {
         subcommand: &str,
         tasks: &[String],
     ) -> Result<(BatchHandle, Vec<String>), CliError> {
+        if !tasks.is_empty()
+            && let Ok(handle) = self.find_batch()
+        {
+            return Ok((handle, tasks.to_vec()));
+        }
         let (latest, first_task) = frontend::find_batch_and_task(&self.storage, Some(&self.batch), None)?;
         if first_task.is_none() {
             return Ok((latest, tasks.to_vec()));
         }
         let store = BatchStore::locate(self.storage.batch_dir.as_deref())?;
         let mut tasks = [std::slice::from_ref(&self.batch), tasks].concat();
-        let named_batch = tasks.last().and_then(|last| store.resolve(last).ok()).inspect(|_| drop(tasks.pop()));
+        let find_named = |name: &String| store.resolve(name).ok().filter(|batch| batch.has_id_or_name(name));
+        let named_batch = tasks.last().and_then(find_named).inspect(|_| drop(tasks.pop()));
         let running_batch = || store.list().into_iter().find(StoredBatch::is_running);
         let handle = named_batch.or_else(running_batch).map_or(latest, frontend::batch_handle);
         // The correct command would fail for a batch that is not running. Its error has the better hint.

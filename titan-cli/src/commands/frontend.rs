@@ -74,24 +74,29 @@ pub(crate) fn find_batch(storage: &StorageOptions, selector: Option<&str>) -> Re
     Ok(BatchHandle::find(storage.batch_dir.as_deref(), selector, terminal())?)
 }
 
-/// Interprets the arguments `[BATCH] [TASK]`. A single argument that names no batch is a task of the most recent one.
+/// Interprets the arguments `[BATCH] [TASK]`.
+///
+/// A single argument is a batch's ID or name, or else a task of the most recent batch, or else a prefix of a batch's
+/// ID. Prefixes come last because IDs are random: whether one starts with a job's name is a matter of chance.
 pub(crate) fn find_batch_and_task<'a>(
     storage: &StorageOptions,
     first: Option<&'a str>,
     second: Option<&'a str>,
 ) -> Result<(BatchHandle, Option<&'a str>), CliError> {
-    let batch_error = match find_batch(storage, first) {
-        Ok(handle) => return Ok((handle, second)),
-        Err(error) => error,
-    };
-    let (Some(selector), None, Ok(latest)) = (first, second, find_batch(storage, None)) else {
-        return Err(batch_error);
-    };
-    // Any other word is more likely a mistyped batch.
-    let is_task = selector.contains(':')
-        || selector.bytes().all(|byte| byte.is_ascii_digit())
-        || latest.specification().is_ok_and(|specification| TaskNaming::is_job_or_host(&specification.batch, selector));
-    if is_task { Ok((latest, first)) } else { Err(batch_error) }
+    let batch = find_batch(storage, first);
+    if let (Some(selector), None) = (first, second)
+        && !batch.as_ref().is_ok_and(|handle| handle.stored.has_id_or_name(selector))
+        && let Ok(latest) = find_batch(storage, None)
+    {
+        // Any other word is more likely a mistyped batch.
+        let is_task = selector.contains(':')
+            || batch.is_err() && selector.bytes().all(|byte| byte.is_ascii_digit())
+            || latest.specification().is_ok_and(|stored| TaskNaming::is_job_or_host(&stored.batch, selector));
+        if is_task {
+            return Ok((latest, first));
+        }
+    }
+    Ok((batch?, second))
 }
 
 /// Returns the default options for starting a batch from the current command line.
