@@ -6,6 +6,7 @@ use std::{io, thread};
 
 use crate::mandelbrot::escape::{self, Painter, PixelBatch, Simd};
 use crate::mandelbrot::grid::{ComplexPoint, SampleGrid};
+use crate::mandelbrot::rules::IterationRules;
 use crate::mandelbrot::tile::RGB_BYTES;
 use crate::mandelbrot::tiling::Tiling;
 use crate::raster::png::{self, PngWriter};
@@ -109,8 +110,15 @@ pub fn view_iteration_rate(view: &BenchView, simd: Simd, duration: Duration) -> 
     let start = Instant::now();
     loop {
         for rect in (0..tiling.tile_count()).map(|tile| tiling.rect(tile)) {
-            escape::compute(simd, &grid, rect, view.max_iterations, &mut accumulator, &CancelFlag::default())
-                .expect("the cancel flag is never set");
+            escape::compute(
+                simd,
+                &grid,
+                rect,
+                IterationRules::new(view.max_iterations),
+                &mut accumulator,
+                &CancelFlag::default(),
+            )
+            .expect("the cancel flag is never set");
         }
         if start.elapsed() >= duration {
             return accumulator.sum as f64 / start.elapsed().as_secs_f64();

@@ -133,7 +133,7 @@ pub trait KernelPlan: Send {
     fn output_bytes(&self) -> Vec<(&'static str, u64)>;
 
     /// Frame rate, if the output is a video.
-    fn frames_per_second(&self) -> Option<u32> {
+    fn frame_rate(&self) -> Option<crate::FrameRate> {
         None
     }
 

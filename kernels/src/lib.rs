@@ -7,7 +7,8 @@
 //! # Layers
 //! A module depends only on earlier layers, and no kernel depends on another.
 //!
-//! 1. [`kernel`] defines the kernel traits and their types. `simd` selects the instruction set.
+//! 1. [`kernel`] defines the kernel traits and their types. `simd` selects the instruction set, and [`FrameRate`]
+//!    is the rate of a video.
 //! 2. Shared building blocks:
 //!    - [`raster`]: PNG and `.npy` writers.
 //!    - [`SharedOnceCell`]: a value computed once and shared by all tasks on a host.
@@ -26,6 +27,7 @@
 
 pub mod benchmark;
 mod decode;
+mod frame_rate;
 pub mod kernel;
 pub mod mandelbrot;
 pub mod noop;
@@ -37,6 +39,7 @@ mod simd;
 pub mod weather;
 
 pub use decode::ParamsError;
+pub use frame_rate::FrameRate;
 pub use shared_cell::SharedOnceCell;
 
 pub use kernel::{

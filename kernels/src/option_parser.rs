@@ -65,6 +65,12 @@ pub(crate) fn parse_number<T: std::str::FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
 }
 
+/// Parses a count, which may be written with an exponent, as in `1e6` or `2.5e4`.
+pub(crate) fn parse_count(text: &str) -> Option<u32> {
+    let number: f64 = parse_number(text)?;
+    (f64::from(number as u32) == number).then_some(number as u32)
+}
+
 /// Parses `WIDTHxHEIGHT`.
 pub(crate) fn parse_dimensions(text: &str) -> Option<Size> {
     let (width, height) = text.split_once(['x', 'X'])?;

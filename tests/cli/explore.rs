@@ -82,6 +82,34 @@ fn view_follows_user_input_and_matches_cli_render() {
     titan.wait().assert_exit_code(0).assert_stderr_contains("the page was closed");
 }
 
+#[test]
+fn color_sliders_recolor_view_starting_from_colors_of_location() {
+    let Some(_permit) = browser::acquire_permit() else { return };
+    let env = TestEnv::new();
+    env.run_titan("run mandelbrot --view titan --size 16x16 --color-density 3 -q -o start.png").assert_exit_code(0);
+    let namespace = LoopbackNamespace::new(&env);
+    let args = ["explore", "--no-open", "--location", "start.png"];
+    let (mut titan, url) = spawn_explorer(namespace.command(&env, titan_path()).args(args));
+    let mut browser = Browser::launch(namespace.command(&env, Path::new("/bin/sh")), VIEWPORT);
+    browser.navigate(&url);
+    let initial_view = assert_view_matches_cli_render(&env, &mut browser);
+
+    browser.evaluate("density.value = 1; density.dispatchEvent(new Event('input'))");
+    browser.evaluate("offset.value = 0.25; offset.dispatchEvent(new Event('input'))");
+    browser.wait_for_condition("location.hash.includes('density=2&offset=0.25')");
+    assert_ne!(assert_view_matches_cli_render(&env, &mut browser), initial_view);
+    let (_, command) = explore_page::capture_view(&mut browser);
+    assert!(command.contains("--color-density 6 --color-offset 0.25"), "{command}");
+
+    // The palette `titan` has no gradient, so its command must not have these options.
+    browser.evaluate("document.querySelector('[name=palette][value=titan]').click()");
+    assert_eq!(browser.evaluate("colors.disabled"), true);
+    assert_view_matches_cli_render(&env, &mut browser);
+    assert_eq!(browser.console_errors(), [""; 0]);
+    titan.send_signal(Signal::TERM);
+    titan.wait().assert_exit_code(143);
+}
+
 /// Defers the page's short timers until `releaseTimers()` is called. Also counts the fully read `view` responses in
 /// `viewsRead`.
 const DEFER_TIMERS_SCRIPT: &str = "{

@@ -47,7 +47,13 @@ fn unsupported_format_is_rejected_before_rendering() {
     for (options, message) in [
         ("--size 70000x70000 -o a.jpg", "JPEG allows at most 65500 pixels per side"),
         ("-o a.gif", "PNG, JPEG, WebP or TIFF"),
-        ("--counts a.tiff", "--counts a.tiff: this output is not an image"),
+        ("-o a.npy", "use --counts"),
+        ("-o a.KFR", "use --save-location"),
+        ("-o a.mp4", "titan run zoom"),
+        ("-o a.pdf", "use a.png"),
+        ("--counts a.tiff", "--counts a.tiff: this output is written as .npy"),
+        ("--counts a.csv", "use a.npy"),
+        ("--save-location a.png", "use a.kfr"),
     ] {
         env.run_titan(&format!("run mandelbrot {options}")).assert_exit_code(2).assert_stderr_contains(message);
     }

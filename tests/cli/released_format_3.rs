@@ -100,10 +100,12 @@ fn map_resumes() {
 }
 
 #[test]
-fn render_resumes() {
-    let fixture = Format3Fixture::open("render");
-    fixture.resume_expecting_starts(2);
-    assert!(fixture.env.read("out.png") == fixture.env.read("expected"));
+fn renders_resume_with_view_and_arithmetic_of_their_release() {
+    for name in ["render", "render-wide", "render-tip", "render-deep-tip"] {
+        let fixture = Format3Fixture::open(name);
+        fixture.resume_expecting_starts(2);
+        assert!(fixture.env.read("out.png") == fixture.env.read("expected"), "{name}");
+    }
 }
 
 #[test]

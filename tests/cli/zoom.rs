@@ -100,6 +100,13 @@ fn raw_video_is_bt_601_and_encoded_video_is_bt_709() {
 }
 
 #[test]
+fn broadcast_frame_rate_is_exact() {
+    let env = TestEnv::new();
+    env.run_titan(&format!("{} -o a.y4m", VIDEO_ARGS.replace("--fps 6", "--fps 29.97"))).assert_exit_code(0);
+    assert!(env.read("a.y4m").starts_with(b"YUV4MPEG2 W48 H32 F30000:1001 "));
+}
+
+#[test]
 fn resumed_video_is_identical() {
     let env = TestEnv::new();
     env.run_titan(&format!("{VIDEO_ARGS} -o whole.y4m")).assert_exit_code(0);
@@ -121,7 +128,7 @@ fn rejects_invalid_video_options_with_hint() {
         ("--to 50", "--from 3 --to 1e-20"),
         ("--from x", "to start with the whole set"),
         ("--seconds 0", "specify the duration in seconds, such as 60"),
-        ("--fps 0", "expected an integer from 1 to 240"),
+        ("--fps 0", "expected a rate from 1 to 240"),
         ("--to 1e-6000", "below the minimum of 1e-5000"),
         ("-o film.avi", ".mp4, .m4v, .mkv, .webm, .mov or .y4m"),
     ] {

@@ -7,9 +7,9 @@ use std::path::Path;
 use image::codecs::jpeg::JpegEncoder;
 use image::{ImageBuffer, ImageError, Rgb};
 use image_webp::{EncodingError, WebPEncoder};
-use kernels::KernelPlan;
 use kernels::raster::Size;
 use kernels::raster::png::{PngWriter, band_rows};
+use kernels::{KernelPlan, OutputSpec};
 use tiff::TiffError;
 use tiff::encoder::TiffEncoder;
 use tiff::encoder::colortype::RGB8;
@@ -19,8 +19,20 @@ use titan_config::units::human_size;
 /// JPEG quality from 1 to 100. Fine fractal detail shows artifacts at the usual 75.
 const JPEG_QUALITY: u8 = 95;
 
-/// Extensions of image formats that Titan cannot write.
-const UNSUPPORTED_EXTENSIONS: [&str; 7] = ["avif", "bmp", "exr", "gif", "heic", "jxl", "svg"];
+/// File types that readers recognize by their extensions, and that no output is converted to. Each has a hint for a
+/// user who chose the type for an output of another type. Any other extension, such as `.tmp`, implies no format.
+const OTHER_FILE_TYPES: [(&[&str], Option<&str>); 4] = [
+    (&["npy"], Some("to write the iteration counts, use --counts")),
+    (&["kfr"], Some("to write the location, use --save-location")),
+    (&["avi", "m4v", "mkv", "mov", "mp4", "mpg", "webm", "y4m"], Some("to render a video, use: titan run zoom")),
+    (
+        &[
+            "avif", "bmp", "csv", "eps", "exr", "fits", "gif", "gz", "h5", "hdr", "heic", "heif", "html", "ico", "jp2",
+            "json", "jxl", "kfb", "npz", "par", "pdf", "pgm", "pnm", "ppm", "psd", "qoi", "svg", "tga", "toml", "zip",
+        ],
+        None,
+    ),
+];
 
 /// An image format to which a PNG can be converted.
 #[derive(Debug)]
@@ -158,23 +170,30 @@ fn encode_tiff(RgbPixels { width, height, rgb }: &RgbPixels, file: &mut BufWrite
 /// # Errors
 ///
 /// Fails if the format is unsupported, or if the image is too large for the format or for this machine's memory.
-pub fn check_output(plan: &dyn KernelPlan, output_name: &str, path: &Path) -> Result<(), Error> {
+pub fn check_output(plan: &dyn KernelPlan, output: &OutputSpec, path: &Path) -> Result<(), Error> {
+    let output_name = output.name;
+    // An output that is not an image names its extension in its usage, as in `FILE.npy`.
+    let own_extension = output.value_name.split_once('.').map_or("png", |(_, extension)| extension);
+    if has_extension(path, &[own_extension]) {
+        return Ok(());
+    }
     let usage_error = |reason: &str, hint: &str| {
         Err(Error::usage(format!("--{output_name} {}: {reason}", path.display())).with_hint(hint))
     };
-    let png_hint = format!("use {}", path.with_extension("png").display());
+    let rename_hint = format!("use {}", path.with_extension(own_extension).display());
+    let other_type = OTHER_FILE_TYPES.iter().find(|(extensions, _)| has_extension(path, extensions));
     match (ImageFormat::from_path(path), plan.image_size(output_name)) {
-        (None, Some(_)) if has_extension(path, &UNSUPPORTED_EXTENSIONS) => {
-            usage_error("images can be written as PNG, JPEG, WebP or TIFF", &png_hint)
-        }
-        (None, _) => Ok(()),
-        (Some(_), None) => usage_error("this output is not an image", "use another file extension"),
+        (None, Some(_)) => other_type.map_or(Ok(()), |(_, hint)| {
+            usage_error("images can be written as PNG, JPEG, WebP or TIFF", hint.unwrap_or(&rename_hint))
+        }),
+        (None, None) if other_type.is_none() && !has_extension(path, &["png"]) => Ok(()),
+        (_, None) => usage_error(&format!("this output is written as .{own_extension}"), &rename_hint),
         (Some(_), Some(_)) if path.exists() && !path.is_file() && !path.is_dir() => {
-            usage_error("only PNG can be written to a pipe or device", &png_hint)
+            usage_error("only PNG can be written to a pipe or device", &rename_hint)
         }
         (Some(format), Some((width, height))) => {
             match format.size_error(width, height, titan_platform::machine::memory_bytes()) {
-                Some(reason) => usage_error(&reason, &format!("{png_hint}, or a smaller --size")),
+                Some(reason) => usage_error(&reason, &format!("{rename_hint}, or a smaller --size")),
                 None => Ok(()),
             }
         }

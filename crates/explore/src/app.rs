@@ -75,16 +75,16 @@ impl ExplorerApp {
         let extra_args_for = |palette: &PaletteChoice| [&palette.extra_args[..], &self.host_args].concat();
         if let "save" | "command" = route {
             let request = ExportRequest::parse(body)?;
-            let extra_args = extra_args_for(self.startup.palette(&request.view.palette)?);
+            let extra_args = extra_args_for(&self.startup.palette(&request.view)?);
             return Ok(match route {
                 "save" => self.exporter.export(&extra_args, &request, stream),
                 _ => http::send_response(stream, TEXT_OK, request.shell_command(&extra_args).as_bytes()),
             });
         }
         let view = ViewRequest::parse(body)?;
-        let palette = self.startup.palette(&view.palette)?;
+        let palette = self.startup.palette(&view)?;
         Ok(match route {
-            "view" => stream_view(&self.tile_service, &view, &palette.colorizer, &extra_args_for(palette), stream),
+            "view" => stream_view(&self.tile_service, &view, &palette.colorizer, &extra_args_for(&palette), stream),
             _ => minibrot::find(&view, stream)
                 .and_then(|location| http::send_response(stream, JSON_OK, location.to_string().as_bytes())),
         })

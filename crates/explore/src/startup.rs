@@ -12,7 +12,7 @@ use titan_config::Error;
 use titan_config::toml_file::anchor::Anchor;
 use titan_spec::file_option;
 
-use super::view::{InvalidRequest, MAX_ITERATIONS};
+use super::view::{InvalidRequest, MAX_ITERATIONS, ViewRequest};
 
 /// Number of colors in the preview of a palette.
 const SWATCH_COLORS: usize = 32;
@@ -63,7 +63,7 @@ impl StartupConfig {
                 scene.is_rotated().then(|| "--location: the explorer ignores the rotation".to_owned());
             scene.notices.iter().chain(&rotation_warning).for_each(|notice| warn(notice));
             // A location file that defines its own colors also serves as a palette.
-            user_palettes.extend(scene.has_custom_palette().then(|| path.clone()));
+            user_palettes.extend(scene.has_custom_colors().then(|| path.clone()));
             let iterations = scene.params.max_iterations.min(MAX_ITERATIONS);
             location = json!({ "center": scene.center, "width": scene.width, "iterations": iterations });
         }
@@ -94,8 +94,13 @@ impl StartupConfig {
         })
     }
 
-    pub(super) fn palette(&self, name: &str) -> Result<&PaletteChoice, InvalidRequest> {
-        self.palettes.get(name).ok_or_else(|| InvalidRequest::UnknownPalette { name: name.to_owned() })
+    /// Returns the view's palette, with the view's color density and offset applied.
+    pub(super) fn palette(&self, view: &ViewRequest) -> Result<PaletteChoice, InvalidRequest> {
+        let name = &view.palette;
+        let palette = self.palettes.get(name).ok_or_else(|| InvalidRequest::UnknownPalette { name: name.clone() })?;
+        let (colorizer, options) = palette.colorizer.adjusted(view.colors.density, view.colors.offset);
+        let color_args = options.into_iter().flat_map(|(name, value)| [format!("--{name}"), value.to_string()]);
+        Ok(PaletteChoice { colorizer, extra_args: palette.extra_args.iter().cloned().chain(color_args).collect() })
     }
 }
 

@@ -14,7 +14,7 @@ const MAX_PIXELS_AT_FOUR_SAMPLES: u64 = 1 << 25;
 pub(super) const MAX_ITERATIONS: u32 = 1 << 23;
 
 /// A request to render a rectangle of a sheet.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ViewRequest {
     /// Identifies the browser tab. A new view supersedes the earlier views of the same tab.
@@ -42,8 +42,26 @@ pub(super) struct ViewRequest {
     #[serde(rename = "from_count")]
     pub(super) palette_start: Option<u32>,
     pub(super) palette: String,
+    #[serde(default)]
+    pub(super) colors: ColorAdjustment,
     /// Samples per pixel: 1, 4, 9 or 16.
     pub(super) samples: u32,
+}
+
+/// Changes to the palette's own color density and offset.
+#[derive(Debug, Clone, Copy, PartialEq, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ColorAdjustment {
+    /// The factor for the density.
+    pub(super) density: f64,
+    /// The shift, as a fraction of the gradient.
+    pub(super) offset: f64,
+}
+
+impl Default for ColorAdjustment {
+    fn default() -> Self {
+        Self { density: 1.0, offset: 0.0 }
+    }
 }
 
 /// The location and scale of a sheet.
@@ -73,6 +91,8 @@ pub(super) enum InvalidRequest {
     IterationsOutOfRange,
     #[error("samples per pixel must be 1, 4, 9 or 16")]
     UnsupportedSamples,
+    #[error("the color density must be positive, and the color offset must be from 0 to 1")]
+    ColorsOutOfRange,
     #[error("unknown palette '{name}'")]
     UnknownPalette { name: String },
     #[error(transparent)]
@@ -105,6 +125,9 @@ impl ViewRequest {
         }
         if !matches!(self.samples, 1 | 4 | 9 | 16) {
             return Err(InvalidRequest::UnsupportedSamples);
+        }
+        if self.colors.density <= 0.0 || !(0.0..=1.0).contains(&self.colors.offset) {
+            return Err(InvalidRequest::ColorsOutOfRange);
         }
         self.to_sheet(self.iterations)?;
         Ok(())
@@ -195,6 +218,8 @@ pub(super) mod tests {
             json!({ "iterations": 4294967295_u32 }),
             json!({ "samples": 2 }),
             json!({ "samples": 1000 }),
+            json!({ "colors": { "density": 0, "offset": 0 } }),
+            json!({ "colors": { "density": 1, "offset": 1e300 } }),
             json!({ "more": 1 }),
         ] {
             assert!(ViewRequest::parse(&request_body(&overrides)).is_err(), "{overrides}");

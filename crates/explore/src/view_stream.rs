@@ -155,7 +155,7 @@ impl ViewStream<'_> {
 
     /// Chooses the iteration limit from the preview tiles. If the limit stays the same, also chooses the palette start.
     fn tune_to_preview(&mut self, preview: &[ComputedTile]) {
-        let escaped_counts = preview.iter().flat_map(|tile| tile.iteration_counts.escaped_counts());
+        let escaped_counts = preview.iter().flat_map(|tile| tile.iteration_counts.effective_counts());
         let counts: Vec<u32> = escaped_counts.filter(|&count| count < self.max_iterations).collect();
         let mut new_limit =
             if self.is_auto_limit { choose_iteration_limit(&counts, self.max_iterations) } else { self.max_iterations };

@@ -15,7 +15,7 @@ use std::time::SystemTime;
 
 use kernels::Kernel;
 use kernels::mandelbrot::zoom::Zoom;
-use kernels::mandelbrot::{FORMAT_2, Mandelbrot};
+use kernels::mandelbrot::{FORMAT_2, FORMAT_3, Mandelbrot};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
@@ -130,7 +130,7 @@ impl BatchSpecification {
         let (body_version, header, body) = parse_sections(&bytes).ok_or_else(corrupt_error)?;
         if body_version < BODY_VERSION {
             let mut specification = convert(&LegacySpecification { body_version, header, body, batch_dir })?;
-            migrate_from_format_2(&mut specification.batch);
+            keep_rendering_behavior(&mut specification.batch, &[FORMAT_2, FORMAT_3]);
             return Ok(specification);
         }
         Self::decode(header, body).ok_or_else(corrupt_error)
@@ -139,9 +139,9 @@ impl BatchSpecification {
     fn decode(header: BatchHeader, body: &[u8]) -> Option<Self> {
         let SpecificationBody { format, secret, mut batch } = serde_json::from_slice(body).ok()?;
         match format {
-            None => migrate_from_format_2(&mut batch),
-            // Format 3 needs no migration, because format 4 only adds kinds of journal entries.
-            Some(3 | BATCH_FORMAT) => {}
+            None => keep_rendering_behavior(&mut batch, &[FORMAT_2, FORMAT_3]),
+            Some(3) => keep_rendering_behavior(&mut batch, &[FORMAT_3]),
+            Some(BATCH_FORMAT) => {}
             Some(_) => return None,
         }
         Some(Self { header, secret, batch })
@@ -159,17 +159,17 @@ pub fn parse_format(bytes: &[u8]) -> Option<u8> {
     Some(serde_json::from_slice::<SpecificationBody<IgnoredAny>>(parse_sections(bytes)?.2).ok()?.format.unwrap_or(2))
 }
 
-/// Makes a format 2 batch keep its original rendering behavior, by setting the `FORMAT_2` option of its rendering
-/// kernels. Format 3 changed their arithmetic, defaults and colors, and the frame encoding of videos.
-fn migrate_from_format_2(batch: &mut Batch) {
+/// Makes a batch of an earlier release render as that release did, by setting `format_options` for its rendering
+/// kernels. Formats 3 and 4 each changed their arithmetic, defaults and colors.
+fn keep_rendering_behavior(batch: &mut Batch, format_options: &[&str]) {
     let is_render_kernel = |kernel: &str| [Mandelbrot.name(), Zoom.name()].contains(&kernel);
     for job in &mut batch.jobs {
         match &mut job.run {
             RunSpec::Kernel(run) if is_render_kernel(&run.kernel) => {
-                run.options.insert(FORMAT_2.to_owned(), String::new());
+                run.options.extend(format_options.iter().map(|&name| (name.to_owned(), String::new())));
             }
             RunSpec::KernelPerTask { kernel, options } if is_render_kernel(kernel) => {
-                options.push((FORMAT_2.to_owned(), Template::default()));
+                options.extend(format_options.iter().map(|&name| (name.to_owned(), Template::default())));
             }
             _ => {}
         }

@@ -65,6 +65,19 @@ impl ColorOptions {
         Ok(Self { palette, density, offset })
     }
 
+    /// Multiplies the density by `factor` and adds `shift` to the offset, if the palette has a gradient. Returns the
+    /// names and new values of the options that changed.
+    pub(super) fn adjust(&mut self, factor: f64, shift: f64) -> Vec<(&'static str, f64)> {
+        let mut changed_values = Vec::new();
+        if !self.palette.source.is_modulo() {
+            self.density = (self.density * factor).clamp(1.0 / MAX_DENSITY, MAX_DENSITY);
+            self.offset += shift;
+            changed_values.extend((factor != 1.0).then_some(("color-density", self.density)));
+            changed_values.extend((shift != 0.0).then_some(("color-offset", self.offset)));
+        }
+        changed_values
+    }
+
     /// Returns the names and values of the options that reproduce these colors.
     pub(super) fn to_option_values(&self) -> [(&'static str, String); 3] {
         [

@@ -6,9 +6,10 @@
 //! The encoding is little-endian and has three sections:
 //!
 //! 1. The minimum count (u32).
-//! 2. Each sample's offset: `count - minimum + 1`, or 0 if the sample is inside the set. Every offset has
-//!    the same size, which is 1, 2 or 4 bytes depending on the largest offset.
-//! 3. Each sample's residual (u16): its smooth count minus its integer count, in fixed point.
+//! 2. Each sample's offset: `count - minimum + 1`, or 0 if the sample is inside the set.
+//! 3. Each sample's residual: its smooth count minus its integer count, in fixed point.
+//!
+//! The last two sections each start with the size of their values, which is 1, 2 or 4 bytes depending on the largest.
 //!
 //! A tile that is entirely inside the set has an empty encoding.
 
@@ -17,9 +18,10 @@ use std::sync::Arc;
 use super::coloring::ColorOptions;
 use super::escape::{Painter, PixelBatch, SMOOTH_BAILOUT_SQUARED};
 use super::grid::{ComplexPoint, Rect};
-use super::palettes::{ColorMapping, MAX_BATCH_LEN, Palette, PaletteSource, smooth_count};
+use super::palettes::{ColorMapping, MAX_BATCH_LEN, Palette, smooth_count};
 use super::params::ImageParams;
 use super::render::TileRenderer;
+use super::rules::{Arithmetic, USUAL_SMOOTHING_ITERATIONS};
 use super::supersampling;
 use super::tile::{HEADER_BYTES, RGB_BYTES, TilePainter};
 use super::tiling::Tiling;
@@ -45,7 +47,7 @@ pub struct IterationBuffer {
     max_iterations: u32,
     counts: Vec<u32>,
     /// Each smooth count minus its integer count, multiplied by [`RESIDUAL_SCALE`].
-    residuals: Vec<u16>,
+    residuals: Vec<u32>,
 }
 
 impl IterationBuffer {
@@ -70,9 +72,13 @@ impl IterationBuffer {
         self.max_iterations
     }
 
-    /// Returns the iteration counts of the samples that escaped.
-    pub fn escaped_counts(&self) -> impl Iterator<Item = u32> {
-        self.counts.iter().copied().filter(|&count| count < self.max_iterations)
+    /// Returns the counts of the samples that escaped, plus any iterations beyond the usual that their smooth counts
+    /// needed. These values follow the colors even next to c = -2, where the counts alone do not.
+    pub fn effective_counts(&self) -> impl Iterator<Item = u32> {
+        let escaped = self.counts.iter().zip(&self.residuals).filter(|(count, _)| **count < self.max_iterations);
+        escaped.map(|(count, residual)| {
+            count.saturating_add((residual / RESIDUAL_SCALE as u32).saturating_sub(USUAL_SMOOTHING_ITERATIONS))
+        })
     }
 
     /// Returns true if the buffer can be displayed with the limit `max_iterations` without being recomputed.
@@ -84,25 +90,19 @@ impl IterationBuffer {
 
     /// Returns the size of the samples in memory.
     pub fn memory_bytes(&self) -> usize {
-        self.counts.len() * (size_of::<u32>() + size_of::<u16>())
+        self.counts.len() * 2 * size_of::<u32>()
     }
 
     /// Encodes the buffer as a task result.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let min_count = self.escaped_counts().min();
-        let max_count = self.escaped_counts().max();
-        let Some((min_count, max_count)) = min_count.zip(max_count) else { return Vec::new() };
+        let Some(&min_count) = self.counts.iter().filter(|count| **count < self.max_iterations).min() else {
+            return Vec::new();
+        };
         // Offset 0 is reserved for samples inside the set.
         let to_offset = |&count: &u32| if count < self.max_iterations { count - min_count + 1 } else { 0 };
-        let offsets = self.counts.iter().map(to_offset);
-        let mut bytes = Vec::with_capacity(size_of::<u32>() + self.memory_bytes());
-        bytes.extend(min_count.to_le_bytes());
-        match max_count - min_count + 1 {
-            0..=0xff => bytes.extend(offsets.map(|offset| offset as u8)),
-            0x100..=0xffff => bytes.extend(offsets.flat_map(|offset| (offset as u16).to_le_bytes())),
-            _ => bytes.extend(offsets.flat_map(u32::to_le_bytes)),
-        }
-        bytes.extend(self.residuals.iter().flat_map(|residual| residual.to_le_bytes()));
+        let mut bytes = min_count.to_le_bytes().to_vec();
+        append_section(&self.counts.iter().map(to_offset).collect::<Vec<u32>>(), &mut bytes);
+        append_section(&self.residuals, &mut bytes);
         bytes
     }
 
@@ -112,31 +112,14 @@ impl IterationBuffer {
         if bytes.is_empty() {
             return Some(buffer);
         }
-        let (min_count, payload) = bytes.split_first_chunk()?;
+        let (min_count, sections) = bytes.split_first_chunk()?;
         let min_count = u32::from_le_bytes(*min_count);
-        let sample_count = buffer.counts.len();
-        let (offsets, residuals) = payload.split_at(payload.len().checked_sub(sample_count * size_of::<u16>())?);
-        buffer
-            .residuals
-            .iter_mut()
-            .zip(residuals.as_chunks().0)
-            .for_each(|(residual, chunk)| *residual = u16::from_le_bytes(*chunk));
-        let counts = buffer.counts.iter_mut();
-        let store_count = |(count, offset): (&mut u32, u32)| {
-            let decoded = offset.checked_sub(1).map_or(max_iterations, |delta| min_count.saturating_add(delta));
+        let sections = read_section(sections, &mut buffer.counts)?;
+        for count in &mut buffer.counts {
+            let decoded = count.checked_sub(1).map_or(max_iterations, |delta| min_count.saturating_add(delta));
             *count = decoded.min(max_iterations);
-        };
-        // The size of an offset is not stored, but follows from the size of the section.
-        match offsets.len() / sample_count {
-            _ if offsets.len() % sample_count > 0 => return None,
-            1 => counts.zip(offsets.iter().map(|offset| u32::from(*offset))).for_each(store_count),
-            2 => counts
-                .zip(offsets.as_chunks().0.iter().map(|chunk| u16::from_le_bytes(*chunk).into()))
-                .for_each(store_count),
-            4 => counts.zip(offsets.as_chunks().0.iter().map(|chunk| u32::from_le_bytes(*chunk))).for_each(store_count),
-            _ => return None,
         }
-        Some(buffer)
+        read_section(sections, &mut buffer.residuals)?.is_empty().then_some(buffer)
     }
 
     /// Passes the samples in `rect` to `painter` as if they had just been computed.
@@ -178,6 +161,29 @@ impl IterationBuffer {
     }
 }
 
+/// Appends the smallest size in bytes that fits all `values`, and then the values in that size.
+fn append_section(values: &[u32], bytes: &mut Vec<u8>) {
+    match values.iter().max().copied().unwrap_or_default() {
+        0..=0xff => bytes.extend([1].into_iter().chain(values.iter().map(|value| *value as u8))),
+        0x100..=0xffff => bytes.extend([2].into_iter().chain(values.iter().flat_map(|v| (*v as u16).to_le_bytes()))),
+        _ => bytes.extend([4].into_iter().chain(values.iter().flat_map(|value| value.to_le_bytes()))),
+    }
+}
+
+/// Fills `values` from the output of [`append_section`], and returns the remaining bytes.
+fn read_section<'b>(bytes: &'b [u8], values: &mut [u32]) -> Option<&'b [u8]> {
+    let (&value_size, bytes) = bytes.split_first()?;
+    let (section, rest) = bytes.split_at_checked(values.len() * usize::from(value_size))?;
+    let values = values.iter_mut();
+    match value_size {
+        1 => values.zip(section).for_each(|(value, byte)| *value = u32::from(*byte)),
+        2 => values.zip(section.as_chunks().0).for_each(|(value, bytes)| *value = u16::from_le_bytes(*bytes).into()),
+        4 => values.zip(section.as_chunks().0).for_each(|(value, bytes)| *value = u32::from_le_bytes(*bytes)),
+        _ => return None,
+    }
+    Some(rest)
+}
+
 impl Painter for IterationBuffer {
     const NEEDS_MAGNITUDE: bool = true;
 
@@ -189,7 +195,7 @@ impl Painter for IterationBuffer {
             if count < self.max_iterations {
                 let residual = smooth_count(total_iterations, magnitude_squared) - f64::from(count);
                 self.counts[index as usize] = count;
-                self.residuals[index as usize] = (residual * RESIDUAL_SCALE + 0.5) as u16;
+                self.residuals[index as usize] = (residual * RESIDUAL_SCALE + 0.5) as u32;
             }
         }
     }
@@ -203,7 +209,7 @@ impl Painter for IterationBuffer {
 /// Colors an [`IterationBuffer`] like a still image with the same color options.
 #[derive(Debug, Clone)]
 pub struct Colorizer {
-    palette_source: PaletteSource,
+    options: ColorOptions,
     palette: Arc<Palette>,
     /// Samples with at least this count are colored as inside the set.
     max_iterations: u32,
@@ -217,9 +223,21 @@ impl Colorizer {
     /// # Errors
     /// Returns an error if an option is invalid.
     pub fn new(request: &PlanRequest) -> Result<Self, OptionError> {
-        let options = ColorOptions::from_request(request)?;
+        Ok(Self::from_options(ColorOptions::from_request(request)?))
+    }
+
+    fn from_options(options: ColorOptions) -> Self {
         let palette = Arc::new(Palette::new(&options.palette.source, options.image_mapping()));
-        Ok(Self { palette_source: options.palette.source, palette, max_iterations: u32::MAX, palette_start: 0 })
+        Self { options, palette, max_iterations: u32::MAX, palette_start: 0 }
+    }
+
+    /// Returns a colorizer whose color density is multiplied by `factor` and whose color offset is increased by
+    /// `shift`, and the options of `titan run mandelbrot` that have the same effect. A palette without a gradient
+    /// remains unchanged.
+    pub fn adjusted(&self, factor: f64, shift: f64) -> (Self, Vec<(&'static str, f64)>) {
+        let mut options = self.options.clone();
+        let changed_values = options.adjust(factor, shift);
+        (if changed_values.is_empty() { self.clone() } else { Self::from_options(options) }, changed_values)
     }
 
     /// Returns a copy whose palette starts at the count `palette_start`. Samples that reach `max_iterations` are black.
@@ -230,7 +248,7 @@ impl Colorizer {
 
     /// Returns true if the palette darkens samples near the set. Videos do not support such palettes.
     pub fn is_shaded(&self) -> bool {
-        self.palette_source.is_shaded()
+        self.options.palette.source.is_shaded()
     }
 
     /// Returns `color_count` evenly spaced colors of the gradient, or no colors if the palette has no gradient.
@@ -256,13 +274,14 @@ impl Colorizer {
             width: 1.0,
             tiling: Tiling::single_tile(Size::square(side_pixels)),
             max_iterations: self.max_iterations,
-            palette: self.palette_source.clone(),
+            palette: self.options.palette.source.clone(),
             has_counts: false,
             deep_location: None,
             samples_per_axis,
             palette_start: Some(self.palette_start),
             rotation_degrees: 0.0,
             mapping: ColorMapping::DEFAULT,
+            arithmetic: Arithmetic::Current,
         };
         let renderer = TileRenderer::with_palette(params, Arc::clone(&self.palette), None);
         let paint = |rect, painter: &mut TilePainter<'_>| {
@@ -290,7 +309,10 @@ mod tests {
     proptest! {
         #[test]
         fn encoding_round_trips_and_decode_never_panics(
-            samples in proptest::collection::vec((prop_oneof![0..9u32, 0..=MAX_ITERATIONS], any::<u16>()), 16),
+            samples in proptest::collection::vec(
+                (prop_oneof![0..9u32, 0..=MAX_ITERATIONS], prop_oneof![0..0x10000u32, any::<u32>()]),
+                16,
+            ),
             bytes in proptest::collection::vec(any::<u8>(), 0..120),
         ) {
             let decode = |bytes: &[u8]| IterationBuffer::decode(bytes, SIDE_SAMPLES, MAX_ITERATIONS);
@@ -306,6 +328,15 @@ mod tests {
                 prop_assert!(buffer.counts.iter().all(|count| *count <= MAX_ITERATIONS));
             }
         }
+    }
+
+    #[test]
+    fn residuals_keep_long_smoothing_near_tip() {
+        let mut buffer = IterationBuffer::new(1, MAX_ITERATIONS);
+        let magnitudes_squared = &[SMOOTH_BAILOUT_SQUARED];
+        buffer.paint_batch(PixelBatch { indices: &[0], counts: &[1], total_iterations: &[700.0], magnitudes_squared });
+        let decoded = IterationBuffer::decode(&buffer.encode(), 1, MAX_ITERATIONS).unwrap();
+        assert_eq!((decoded.counts[0], decoded.effective_counts().next()), (1, Some(693)));
     }
 
     #[test]

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use super::deep::{DeepLocation, PerturbationReference, ReferenceOrbit};
+use super::escape::scalar::EscapeResult;
 use super::escape::{self, Cancelled, Painter, PixelBatch, Simd};
 use super::grid::{Rect, SampleGrid};
 use super::params::ImageParams;
+use super::rules::IterationRules;
 use super::shortcuts::never_escapes;
 use crate::CancelFlag;
 use crate::raster::Size;
@@ -38,7 +40,8 @@ fn probe_positions(size: Size) -> impl Iterator<Item = (u32, u32)> {
     })
 }
 
-/// Returns the iteration counts of the probes of a deep zoom. Probes that do not escape have the count `limit`.
+/// Returns the [effective counts](EscapeResult::effective_count) of the probes of a deep zoom. Probes that do not
+/// escape have the count `limit`.
 pub(super) fn probe_deep_counts(
     reference: &PerturbationReference,
     location: &DeepLocation,
@@ -48,7 +51,11 @@ pub(super) fn probe_deep_counts(
 ) -> Result<Vec<u32>, Cancelled> {
     let offsets = probe_positions(params.sample_grid_size())
         .map(|(column, row)| location.pixel_offset(column, row, params.sample_grid_size(), params.rotation()));
-    Ok(reference.iterate_pixels(Simd::selected(), offsets, limit, cancel)?.iter().map(|escape| escape.count).collect())
+    Ok(reference
+        .iterate_pixels(Simd::selected(), offsets, limit, cancel)?
+        .iter()
+        .map(EscapeResult::effective_count)
+        .collect())
 }
 
 /// Searches for an iteration limit by iterating an image's probes with increasing limits.
@@ -114,12 +121,12 @@ impl<'p> LimitSearch<'p> {
         let size = self.params.sample_grid_size();
         let probe_count = PROBE_GRID.width * PROBE_GRID.height;
         if let Some(location) = &params.deep_location {
-            let orbit_length = params.orbit_length(limit);
-            let orbit = location.compute_orbit(self.orbit.take(), orbit_length, cancel)?;
+            let rules = params.orbit_rules(limit);
+            let orbit = location.compute_orbit(self.orbit.take(), rules, cancel)?;
             let reference = PerturbationReference::from_orbit(
                 Arc::clone(self.orbit.insert(orbit)),
                 location.max_offset(size),
-                orbit_length,
+                rules.max_iterations,
             );
             return Ok((probe_deep_counts(&reference, location, params, limit, cancel)?, probe_count));
         }
@@ -129,7 +136,8 @@ impl<'p> LimitSearch<'p> {
         let rect = Rect { left: 0, top: 0, width: columns, height: probe_count / columns };
         let grid = SampleGrid::new(params.center, params.width, rect.size()).rotated(params.rotation());
         let mut collector = CountCollector(Vec::new());
-        escape::compute(Simd::selected(), &grid, rect, limit, &mut collector, cancel)?;
+        let rules = IterationRules { max_iterations: limit, ..params.rules() };
+        escape::compute(Simd::selected(), &grid, rect, rules, &mut collector, cancel)?;
         Ok((collector.0, columns * rect.height))
     }
 

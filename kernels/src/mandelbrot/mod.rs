@@ -9,7 +9,7 @@
 //!   tasks.
 //! - Iteration: `grid` maps samples to the complex plane. `escape` iterates them in f64, skipping the interior points
 //!   that `shortcuts` detects. `deep` handles deep zooms by perturbation, which iterates each sample's offset from one
-//!   high-precision reference orbit.
+//!   high-precision reference orbit. Both follow the `rules`.
 //! - Color: `palettes` converts iteration counts to colors with a `gradient`, which may come from a `palette_file`.
 //! - Rendering: `render` produces a tile's result in the layout that `tile` defines. It applies `shading` and
 //!   `supersampling`, and `bands` compresses the pixels.
@@ -36,6 +36,7 @@ mod plan;
 mod preview;
 mod ramp;
 mod render;
+pub mod rules;
 pub mod scene;
 mod shading;
 pub mod sheet;
@@ -51,7 +52,7 @@ pub mod zoom;
 use crate::simd::Simd;
 use crate::{Compute, ComputeError, Kernel, KernelPlan, OptionError, OptionSpec, OutputSpec, PlanRequest};
 pub use deep::Minibrot;
-pub use options::FORMAT_2;
+pub use options::{FORMAT_2, FORMAT_3};
 pub use palettes::BUILTIN_NAMES as PALETTE_NAMES;
 use params::ImageParams;
 use plan::ImagePlan;

@@ -10,6 +10,9 @@ use crate::{OptionSpec, OutputKind, OutputSpec};
 /// upgrade match.
 pub const FORMAT_2: &str = "format-2";
 
+/// Like [`FORMAT_2`], for a batch in format 3 or older.
+pub const FORMAT_3: &str = "format-3";
+
 /// Name of the option for the output image.
 pub(super) const IMAGE_OUTPUT: &str = "output";
 
@@ -107,9 +110,9 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         name: "iterations",
         value_name: "N",
         default: None,
-        help: "Maximum number of iterations per point, or `auto` to let Titan choose. Points that reach the limit \
-            count as inside the set. The default comes from the --location file or the --view preset (1000 for \
-            `full`). For a custom location, Titan raises the default if it is too low",
+        help: "Maximum number of iterations per point, such as 5000 or 1e6, or `auto` to let Titan choose. Points that \
+            reach the limit count as inside the set. The default comes from the --location file or the --view preset \
+            (1000 for `full`). For a custom location, Titan raises the default if it is too low",
         choices: &[],
     },
     OptionSpec {

@@ -4,6 +4,7 @@ use super::deep::{BYTES_PER_ORBIT_ITERATION, DeepLocation};
 use super::gradient::{ColorStop, MAX_STOPS};
 use super::grid::{ComplexPoint, Rect, Rotation, SampleGrid};
 use super::palettes::{self, ColorMapping, PaletteSource, TransferFunction};
+use super::rules::{Arithmetic, IterationRules};
 use super::supersampling::MAX_SAMPLES_PER_AXIS;
 use super::tile::TileLayout;
 use super::tiling::{MAX_TILES, Tiling};
@@ -40,6 +41,7 @@ const MAX_SHALLOW_ORBIT_LENGTH: u32 = 1 << 20;
 const HAS_COUNTS: u8 = 1;
 const IS_BAND_ALIGNED: u8 = 2;
 const HAS_PALETTE_START: u8 = 4;
+const HAS_CURRENT_ARITHMETIC: u8 = 8;
 
 /// Size of an encoded color stop: an f64 position and three channels.
 const STOP_BYTES: usize = 11;
@@ -60,7 +62,7 @@ const MAX_SIDE_PIXELS: u32 = 1 << 20;
 const MAX_PIXELS: u64 = 1 << 34;
 
 /// Maximum magnitude of the center's coordinates and of the width. The set lies far inside this range.
-const MAX_COORDINATE: f64 = 1e6;
+pub(super) const MAX_COORDINATE: f64 = 1e6;
 
 /// Maximum size of a tile's result.
 const MAX_TILE_BYTES: u64 = u32::MAX as u64;
@@ -91,6 +93,7 @@ pub struct ImageParams {
     pub(super) rotation_degrees: f64,
     /// How iteration counts map to positions in the palette's gradient.
     pub(super) mapping: ColorMapping,
+    pub(super) arithmetic: Arithmetic,
 }
 
 impl ImageParams {
@@ -109,16 +112,21 @@ impl ImageParams {
         self.exceeds_f64_precision() || self.width / f64::from(self.sample_grid_size().width) < MIN_F64_SPACING
     }
 
-    /// Returns the length of the reference orbit for the iteration limit `limit`.
-    pub(super) fn orbit_length(&self, limit: u32) -> u32 {
-        if self.exceeds_f64_precision() { limit } else { limit.min(MAX_SHALLOW_ORBIT_LENGTH) }
+    pub(super) fn rules(&self) -> IterationRules {
+        IterationRules { max_iterations: self.max_iterations, arithmetic: self.arithmetic }
+    }
+
+    /// Returns the rules for the reference orbit, given the iteration limit of the samples.
+    pub(super) fn orbit_rules(&self, limit: u32) -> IterationRules {
+        let max_iterations = if self.exceeds_f64_precision() { limit } else { limit.min(MAX_SHALLOW_ORBIT_LENGTH) };
+        IterationRules { max_iterations, ..self.rules() }
     }
 
     /// Returns the maximum memory for the reference orbit and the table that is derived from it to skip iterations.
     pub(super) fn orbit_bytes(&self) -> u64 {
         self.deep_location
             .as_ref()
-            .map_or(0, |_| BYTES_PER_ORBIT_ITERATION * u64::from(self.orbit_length(self.max_iterations)))
+            .map_or(0, |_| BYTES_PER_ORBIT_ITERATION * u64::from(self.orbit_rules(self.max_iterations).max_iterations))
     }
 
     /// Returns the width and height of the image in samples.
@@ -272,8 +280,11 @@ impl ImageParams {
             bytes.extend(number.to_le_bytes());
         }
         let flag_if = |is_set, flag| if is_set { flag } else { 0 };
-        let flags = flag_if(self.has_counts, HAS_COUNTS) | flag_if(self.tiling.is_band_aligned, IS_BAND_ALIGNED);
-        bytes.extend([palette_index as u8, flags | flag_if(self.palette_start.is_some(), HAS_PALETTE_START)]);
+        let flags = flag_if(self.has_counts, HAS_COUNTS)
+            | flag_if(self.tiling.is_band_aligned, IS_BAND_ALIGNED)
+            | flag_if(self.palette_start.is_some(), HAS_PALETTE_START)
+            | flag_if(self.arithmetic == Arithmetic::Current, HAS_CURRENT_ARITHMETIC);
+        bytes.extend([palette_index as u8, flags]);
         if let Some(stops) = stops {
             bytes.extend((stops.len() as u32).to_le_bytes());
             bytes.extend(stops.iter().flat_map(|(position, color)| position.to_le_bytes().into_iter().chain(*color)));
@@ -306,8 +317,8 @@ impl ImageParams {
             }
             false => PaletteSource::Builtin(decode_index(header[48], palettes::BUILTIN_NAMES.len(), "palette")?),
         };
-        // Only three flag bits are defined, so a valid flags byte is less than 8.
-        let flags = decode_index(header[49], 8, "flag")? as u8;
+        // Only four flag bits are defined, so a valid flags byte is less than 16.
+        let flags = decode_index(header[49], 16, "flag")? as u8;
         let mut palette_start = None;
         let (samples_per_axis, deep_location) = match (magic, tail.split_first_chunk()) {
             (BASIC_MAGIC, None) if tail.is_empty() && flags & HAS_PALETTE_START == 0 => (1, None),
@@ -347,6 +358,7 @@ impl ImageParams {
             palette_start,
             rotation_degrees,
             mapping,
+            arithmetic: if flags & HAS_CURRENT_ARITHMETIC > 0 { Arithmetic::Current } else { Arithmetic::Format3 },
         };
         params.validate()?;
         Ok(params)
@@ -407,6 +419,7 @@ pub(super) mod tests {
             palette_start: None,
             rotation_degrees: 0.0,
             mapping: ColorMapping::DEFAULT,
+            arithmetic: Arithmetic::Current,
         }
     }
 

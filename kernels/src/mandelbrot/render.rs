@@ -117,13 +117,13 @@ impl TileRenderer {
         location: &DeepLocation,
         cancel: &CancelFlag,
     ) -> Result<Arc<PerturbationReference>, ComputeError> {
-        let orbit_length = self.params.orbit_length(self.params.max_iterations);
-        let compute_orbit = || location.compute_orbit(self.preloaded_orbit.take(), orbit_length, cancel);
+        let rules = self.params.orbit_rules(self.params.max_iterations);
+        let compute_orbit = || location.compute_orbit(self.preloaded_orbit.take(), rules, cancel);
         let build_reference = || {
             Ok(PerturbationReference::from_orbit(
                 compute_orbit()?,
                 location.max_offset(self.params.sample_grid_size()),
-                orbit_length,
+                rules.max_iterations,
             ))
         };
         self.reference.get_or_try_init(cancel, build_reference)
@@ -139,7 +139,7 @@ impl TileRenderer {
         let params = &self.params;
         let max_iterations = self.params.max_iterations;
         match &params.deep_location {
-            None => escape::compute(self.simd, &params.sample_grid(), rect, max_iterations, painter, cancel)?,
+            None => escape::compute(self.simd, &params.sample_grid(), rect, params.rules(), painter, cancel)?,
             Some(location) => {
                 let region =
                     RenderRegion { size: params.sample_grid_size(), rotation: params.rotation(), rect, max_iterations };

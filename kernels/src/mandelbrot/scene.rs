@@ -10,20 +10,37 @@ use super::grid::ComplexPoint;
 use super::iteration_limit::LimitSearch;
 use super::location::LocationFile;
 use super::location::metadata::{self, ViewCoordinates};
-use super::options::{COUNTS_OUTPUT, FORMAT_2, TILES_DIR_OUTPUT};
-use super::palettes::{PaletteSource, TransferFunction};
+use super::options::{COUNTS_OUTPUT, FORMAT_2, FORMAT_3, TILES_DIR_OUTPUT};
+use super::palettes::{ColorMapping, PaletteSource, TransferFunction};
 use super::params::ImageParams;
+use super::rules::Arithmetic;
 use super::supersampling::MAX_SAMPLES_PER_AXIS;
 use super::tiling::Tiling;
 use super::{palette_file, tile, views};
 use crate::option_parser::{
-    invalid_value_error, option_error, parse_choice, parse_dimensions, parse_number, parse_option,
+    invalid_value_error, option_error, parse_choice, parse_count, parse_dimensions, parse_number, parse_option,
 };
 use crate::raster::Size;
 use crate::{OptionError, PlanRequest};
 
 /// Minimum width of an image in the complex plane.
 const MIN_WIDTH: &str = "1e-5000";
+
+/// What a scene is resolved for, which determines its defaults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SceneKind {
+    StillImage,
+    LastFrame,
+}
+
+impl SceneKind {
+    fn default_view(self) -> &'static str {
+        match self {
+            Self::StillImage => views::FULL,
+            Self::LastFrame => "flake",
+        }
+    }
+}
 
 /// An image with all options resolved.
 #[derive(Debug, Clone)]
@@ -50,11 +67,10 @@ impl FractalScene {
     /// # Errors
     /// Returns an error if an option or a file is invalid.
     pub fn from_request(cli_request: &PlanRequest) -> Result<Self, OptionError> {
-        Self::with_default_view(cli_request, views::NAMES[0])
+        Self::new(cli_request, SceneKind::StillImage)
     }
 
-    /// Like [`Self::from_request`], but uses the preset `default_view` if `--view` is not set.
-    pub(super) fn with_default_view(cli_request: &PlanRequest, default_view: &str) -> Result<Self, OptionError> {
+    pub(super) fn new(cli_request: &PlanRequest, kind: SceneKind) -> Result<Self, OptionError> {
         let mut location_file = LocationFile::from_request(cli_request, parse_size(cli_request)?)?;
         // A location file specifies the view's height, so the view's width depends on the image's aspect ratio. A file
         // saved by Titan also specifies the image size. Unless `--size` overrides that size, parse the file again with
@@ -75,11 +91,11 @@ impl FractalScene {
             );
         }
         let mut merged_request = cli_request.clone();
-        merged_request.options.entry("view".to_owned()).or_insert_with(|| default_view.to_owned());
+        merged_request.options.entry("view".to_owned()).or_insert_with(|| kind.default_view().to_owned());
         for (name, value) in options {
             merged_request.options.entry(name.to_owned()).or_insert(value);
         }
-        Self::resolve(&merged_request, cli_request, notices).map_err(|error| {
+        Self::resolve(&merged_request, cli_request, kind, notices).map_err(|error| {
             let OptionError { option, reason, hint } = &error;
             let is_from_file = merged_request.options.contains_key(option) && !cli_request.options.contains_key(option);
             let reason = format!("invalid {option} in the file: {reason}");
@@ -91,19 +107,28 @@ impl FractalScene {
     fn resolve(
         request: &PlanRequest,
         cli_request: &PlanRequest,
+        kind: SceneKind,
         mut notices: Vec<String>,
     ) -> Result<Self, OptionError> {
         let view = &views::VIEWS[parse_choice(request, "view", views::NAMES)?];
         let option_or = |name: &str, preset| request.options.get(name).map_or(preset, |value: &String| value.trim());
-        let coordinates =
+        let sets_center_or_width =
+            |request: &PlanRequest| ["center", "width"].iter().any(|name| request.options.contains_key(*name));
+        let has_custom_center_or_width = sets_center_or_width(request);
+        let mut coordinates =
             ViewCoordinates { center: option_or("center", view.center), width: option_or("width", view.width) };
         let color_options = ColorOptions::from_request(request)?;
         let mut params = build_params(request, coordinates, &color_options, view.max_iterations)?;
+        let must_show_whole_set = (kind, view.name) == (SceneKind::StillImage, views::FULL)
+            && !has_custom_center_or_width
+            && !request.options.contains_key(FORMAT_3);
+        let fitted_width = views::width_to_fit_set(&params).to_string();
+        if must_show_whole_set && views::full_view_crops_set(&params) {
+            coordinates.width = &fitted_width;
+            params = build_params(request, coordinates, &color_options, view.max_iterations)?;
+        }
         let is_format_2 = request.options.contains_key(FORMAT_2);
-        let sets_center_or_width =
-            |request: &PlanRequest| ["center", "width"].iter().any(|name| request.options.contains_key(*name));
         let requested_limit = parse_iteration_limit(request, cli_request)?;
-        let has_custom_center_or_width = sets_center_or_width(request);
         // The iteration limit from a file or preset suits only the original center and width, so it may be raised if
         // either is overridden. An explicit `--iterations` is never raised.
         let may_raise_limit = match requested_limit {
@@ -136,9 +161,9 @@ impl FractalScene {
         Ok(Self { center, width, params, color_options, location_text, notices, orbit })
     }
 
-    /// Returns true if the palette is not the default.
-    pub fn has_custom_palette(&self) -> bool {
-        self.params.palette != PaletteSource::Builtin(0)
+    /// Returns true if the palette, its density or its offset is not the default.
+    pub fn has_custom_colors(&self) -> bool {
+        self.params.palette != PaletteSource::Builtin(0) || self.params.mapping != ColorMapping::DEFAULT
     }
 
     /// Returns true if the image is rotated.
@@ -159,13 +184,15 @@ fn parse_iteration_limit(
     cli_request: &PlanRequest,
 ) -> Result<Option<IterationLimit>, OptionError> {
     let parse_limit = |text: &str| {
-        if text == "auto" { Some(IterationLimit::Auto) } else { parse_number(text).map(IterationLimit::Fixed) }
+        if text == "auto" { Some(IterationLimit::Auto) } else { parse_count(text).map(IterationLimit::Fixed) }
     };
     match request.options.get("iterations").filter(|_| !cli_request.options.contains_key("iterations")) {
-        None => parse_option(cli_request, "iterations", parse_limit, "expected an integer, such as 1000, or auto"),
+        None => {
+            parse_option(cli_request, "iterations", parse_limit, "expected an integer, such as 1000 or 1e6, or auto")
+        }
         Some(text) => {
-            let limit = parse_number(text).filter(|limit| (1..u32::MAX).contains(limit));
-            let reason = || format!("the file's iteration limit {text} is not between 1 and {}", u32::MAX - 1);
+            let limit = parse_count(text).filter(|limit| (1..u32::MAX).contains(limit));
+            let reason = || format!("the file's iteration limit {text} is not an integer from 1 to {}", u32::MAX - 1);
             let hint = "override the limit with --iterations N or --iterations auto";
             limit
                 .map(|limit| Some(IterationLimit::Fixed(limit)))
@@ -205,11 +232,12 @@ fn build_params(
             "expected a square number up to 256: 1, 4, 9, 16, …",
         )?
         .unwrap_or(1),
-        palette_start: parse_option(request, "from-count", parse_number, "expected an integer, such as 1000")?
+        palette_start: parse_option(request, "from-count", parse_count, "expected an integer, such as 1000")?
             .or(default_palette_start),
         rotation_degrees: parse_option(request, "rotate", parse_angle, "expected an angle in degrees, such as 30")?
             .unwrap_or(0.0),
         mapping,
+        arithmetic: if request.options.contains_key(FORMAT_3) { Arithmetic::Format3 } else { Arithmetic::Current },
     };
     params.tiling = choose_tiling(request, &params)?;
     // A batch from an earlier release switches to arbitrary precision only when f64 cannot distinguish the samples.
@@ -289,6 +317,8 @@ fn parse_point(text: &str) -> Option<ComplexPoint> {
 mod tests {
     use super::super::options::{IMAGE_OUTPUT, OPTIONS};
     use super::*;
+    use crate::CancelFlag;
+    use crate::mandelbrot::escape::scalar;
 
     /// Number of presets at the start of `views::NAMES` that are not deep zooms.
     const SHALLOW_PRESET_COUNT: usize = 7;
@@ -316,6 +346,33 @@ mod tests {
         assert_eq!((params.center, params.width, params.max_iterations), (ComplexPoint::new(-0.5, 0.0), 3.0, 1000));
         assert_eq!((params.tiling.size, params.tiling.tile_grid), (Size::square(4096), Size::new(1, 64)));
         assert_eq!((params.palette, params.has_counts), (PaletteSource::Builtin(0), false));
+    }
+
+    #[test]
+    fn default_view_shows_entire_set_at_any_aspect_ratio_and_rotation() {
+        for size in ["160x90", "160x119", "160x120", "160x160", "90x160", "1000x50"] {
+            for rotate in ["0", "40", "90"] {
+                let params = resolve_params(&[("size", size), ("rotate", rotate)]);
+                let grid = params.sample_grid();
+                let Size { width: columns, height: rows } = params.tiling.size;
+                let top_and_bottom = (0..columns).flat_map(|x| [(x, 0), (x, rows - 1)]);
+                let left_and_right = (0..rows).flat_map(|y| [(0, y), (columns - 1, y)]);
+                for (re, im) in top_and_bottom.chain(left_and_right).map(|(x, y)| grid.point(x, y)) {
+                    let result = scalar::iterate_point(re, im, params.rules(), &CancelFlag::default()).unwrap();
+                    assert!(result.count < 30, "{size}, rotated by {rotate}: {re},{im}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn default_view_is_widened_only_if_it_would_crop_set() {
+        let width = |options: &[(&str, &str)]| resolve_params(options).width;
+        let wide = ("size", "160x90");
+        assert_eq!(width(&[wide]), 4.5);
+        assert_eq!(width(&[("size", "160x120")]), 3.0);
+        assert_eq!(width(&[wide, ("center", "0,0")]), 3.0);
+        assert_eq!(width(&[wide, (FORMAT_3, "")]), 3.0);
     }
 
     #[test]
@@ -464,7 +521,11 @@ mod tests {
         assert_eq!(resolve_limit("Iterations: 77", &[]), Ok(77));
         assert_eq!(resolve_limit("Iterations: 77", &[("iterations", "78")]), Ok(78));
         assert_eq!(resolve_limit("", &[]), Ok(1000));
-        let expected_error = "--location: the file's iteration limit 99999999999 is not between 1 and 4294967294";
+        assert_eq!(resolve_limit("Iterations: 1e6", &[]), Ok(1_000_000));
+        assert_eq!(resolve_limit("", &[("iterations", "2.5E4")]), Ok(25_000));
+        assert!(["2.5", "1e10", "nan"].iter().all(|limit| resolve_limit("", &[("iterations", limit)]).is_err()));
+        let expected_error =
+            "--location: the file's iteration limit 99999999999 is not an integer from 1 to 4294967294";
         assert_eq!(resolve_limit("Iterations: 99999999999", &[]), Err(expected_error.to_owned()));
         assert_eq!(resolve_limit("Iterations: 99999999999", &[("iterations", "78")]), Ok(78));
     }

@@ -167,14 +167,14 @@ impl Compute for SheetRenderer {
         match &self.params.deep_location {
             None => {
                 let grid = SampleGrid::new(self.params.center, self.params.width, sheet_size_samples);
-                escape::compute(self.simd, &grid, rect, max_iterations, &mut buffer, cancel)?;
+                escape::compute(self.simd, &grid, rect, self.params.rules(), &mut buffer, cancel)?;
             }
             Some(location) => {
                 let build_reference = || {
                     Ok(PerturbationReference::compute(
                         location,
                         self.params.sample_grid_size(),
-                        self.params.orbit_length(max_iterations),
+                        self.params.orbit_rules(max_iterations),
                         cancel,
                     )?)
                 };

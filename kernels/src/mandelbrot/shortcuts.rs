@@ -40,12 +40,13 @@ mod tests {
     use super::*;
     use crate::CancelFlag;
     use crate::mandelbrot::escape::scalar;
+    use crate::mandelbrot::rules::IterationRules;
     use proptest::prelude::*;
 
     const MAX_ITERATIONS: u32 = 20_000;
 
     fn iteration_count(re: f64, im: f64) -> u32 {
-        scalar::iterate_point(re, im, MAX_ITERATIONS, &CancelFlag::default()).unwrap().count
+        scalar::iterate_point(re, im, IterationRules::new(MAX_ITERATIONS), &CancelFlag::default()).unwrap().count
     }
 
     /// Returns the point on the cardioid's boundary at angle `t`, scaled about the origin by `scale`.

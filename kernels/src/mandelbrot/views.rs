@@ -3,6 +3,13 @@
 //! The five deep zooms come from the rust-fractal-core project. `starfish` is also a benchmark of the renderer Kalles
 //! Fraktaler, and `flake` is credited to the fractal artist Dinkydau.
 
+use super::grid::Rotation;
+use super::params::{ImageParams, MAX_COORDINATE};
+use crate::raster::Size;
+
+/// Name of the preset that shows the whole set.
+pub(super) const FULL: &str = "full";
+
 /// A named region of the complex plane.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PresetView {
@@ -66,6 +73,31 @@ pub static VIEWS: &[PresetView] = &[
 /// Returns the preset with this name.
 pub fn find(name: &str) -> Option<&'static PresetView> {
     VIEWS.iter().find(|view| view.name == name)
+}
+
+/// Returns true if an image of the preset [`FULL`] is too low for the set.
+pub(super) fn full_view_crops_set(params: &ImageParams) -> bool {
+    /// The extent of the set along the imaginary axis, rounded up.
+    const SET_HEIGHT: f64 = 2.25;
+    let Size { width: columns, height: rows } = params.tiling.size;
+    // The preset's width is the diameter of a circle around the set, so a square image is enough at any angle.
+    let min_height = if params.rotation_degrees % 180.0 == 0.0 { SET_HEIGHT } else { params.width };
+    params.width * f64::from(rows) < min_height * f64::from(columns)
+}
+
+/// Returns the width in the complex plane at which an image shows the entire set, with a margin.
+pub(super) fn width_to_fit_set(params: &ImageParams) -> f64 {
+    /// The upper half of a polygon that encloses the set.
+    const HULL: [(f64, f64); 4] = [(-2.1, 0.05), (-0.3, 1.25), (0.2, 1.15), (0.6, 0.5)];
+    let Size { width: columns, height: rows } = params.tiling.size;
+    let inverse_rotation = Rotation::from_degrees(-params.rotation_degrees);
+    let width_to_fit_point = |(re, im): (f64, f64)| {
+        // The point's offset from the center, along the image's axes.
+        let (x, y) = inverse_rotation.to_plane(re - params.center.re, im - params.center.im);
+        2.0 * x.abs().max(y.abs() * f64::from(columns) / f64::from(rows))
+    };
+    let corners = HULL.into_iter().flat_map(|(re, im)| [(re, im), (re, -im)]);
+    ((corners.map(width_to_fit_point).fold(0.0, f64::max) * 10.0).ceil() / 10.0).min(MAX_COORDINATE)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
-use kernels::OutputSpec;
+use kernels::{OutputKind, OutputSpec};
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host};
 use titan_engine::image_format;
@@ -58,7 +58,9 @@ impl Kernel {
         self.run.slots = cluster.hosts.iter().map(Host::guessed_slots).fold(0, u32::saturating_add);
         if let Some(OutputTarget::File(path)) = self.run.outputs.get(output.name) {
             let plan = plan_kernel_run(&self.run)?;
-            image_format::check_output(&*plan, output.name, path)?;
+            if output.kind == OutputKind::File {
+                image_format::check_output(&*plan, output, path)?;
+            }
             // Keep the option values that planning computed, such as an automatic iteration limit, so that the batch
             // does not have to compute them again.
             self.run.options.extend(plan.resolved_options().into_iter().map(|(name, value)| (name.to_owned(), value)));

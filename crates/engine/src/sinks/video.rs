@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
+use kernels::FrameRate;
 use titan_config::templates::shell::join_quoted;
 use titan_platform::sync::lock;
 use titan_spec::batch::job::RAW_VIDEO_EXTENSION;
@@ -55,7 +56,7 @@ pub fn container_format(path: &Path) -> Result<&'static str, UnknownVideoFormat>
 /// Returns a shell command that encodes the images in `frames_dir` (`00001.png` and so on) as a video.
 ///
 /// `frame_count` limits the input, because the directory may contain further frames of another video.
-pub fn manual_encode_command(frames_dir: &Path, fps: u32, frame_count: Option<u32>, video_path: &Path) -> String {
+pub fn manual_encode_command(frames_dir: &Path, fps: FrameRate, frame_count: Option<u32>, video_path: &Path) -> String {
     // In an input pattern, `%` starts a placeholder for the frame number, so escape it.
     let escaped_dir =
         frames_dir.as_os_str().as_bytes().split(|byte| *byte == b'%').collect::<Vec<_>>().join(&b"%%"[..]);
@@ -216,8 +217,9 @@ mod tests {
 
     #[test]
     fn manual_encode_command_escapes_paths() {
-        let command_for =
-            |frames_dir: &str| manual_encode_command(Path::new(frames_dir), 6, Some(12), Path::new("film.mp4"));
+        let command_for = |frames_dir: &str| {
+            manual_encode_command(Path::new(frames_dir), FrameRate::whole(6), Some(12), Path::new("film.mp4"))
+        };
         assert!(command_for("film").starts_with("ffmpeg -framerate 6 -i film/%05d.png -frames:v 12 -vf "));
         assert!(command_for("film").ends_with(":range=tv' film.mp4"));
         assert!(command_for("it's 5%").contains(r"-i 'it'\''s 5%%/%05d.png' "), "{}", command_for("it's 5%"));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 
-use kernels::mandelbrot::FORMAT_2;
+use kernels::mandelbrot::FORMAT_3;
 use kernels::{Kernel, KernelPlan, OutputKind, OutputSpec, PlanRequest};
 use titan_config::Error;
 use titan_config::templates::Template;
@@ -154,12 +154,11 @@ impl KernelArray {
         if let OutputTarget::Video(_) = OutputTarget::for_kind(self.output_spec().kind, path.clone()) {
             options.insert(PlanRequest::PIPE_TO_ENCODER_OPTION.to_owned(), String::new());
         }
-        let is_from_older_release = options.contains_key(FORMAT_2);
+        let is_from_older_release = options.contains_key(FORMAT_3);
         let plan = self.kernel.plan(&PlanRequest { options, outputs, slots: 1 }).map_err(invalid_options_error)?;
-        // Older releases accepted any file name, and their batches must stay resumable. Such a batch has the `FORMAT_2`
-        // option.
+        // Older releases accepted more file names, and their batches must stay resumable.
         if !is_from_older_release && self.output_spec().kind == OutputKind::File {
-            image_format::check_output(&*plan, self.output_spec().name, &path)?;
+            image_format::check_output(&*plan, self.output_spec(), &path)?;
         }
         if run_index > 0 && plan.task_count() != self.tasks_per_run {
             let message =

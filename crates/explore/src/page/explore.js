@@ -31,7 +31,7 @@ const camera = new Camera(...['-0.5', '0', '3'].map(Decimal.parse));
 const layers = new Layers(map);
 const page = Math.floor(Math.random() * 2 ** 50);
 /** What the person has chosen, and what titan has found to suit that. */
-const look = { palette: startup.palette ?? 'ultra', samples: 1, iterations: 1000, isAuto: true };
+const look = { palette: startup.palette ?? 'ultra', density: 1, offset: 0, samples: 1, iterations: 1000, isAuto: true };
 
 let request = null;
 /** Number of views that titan was asked for. It ignores one that arrives after a later one. */
@@ -86,6 +86,7 @@ function view(layer) {
     is_auto: look.isAuto,
     from_count: layer.fromCount,
     palette: look.palette,
+    colors: { density: look.density, offset: look.offset },
     samples: look.samples,
   };
 }
@@ -159,6 +160,8 @@ function moved(record = 'pushState') {
 function remember(record) {
   const { re, im, width } = camera;
   const parts = { re, im, width: width.toShort(), palette: encodeURIComponent(look.palette), iterations: look.iterations };
+  if (look.density !== 1) parts.density = look.density;
+  if (look.offset !== 0) parts.offset = look.offset;
   if (!look.isAuto) parts.limit = 'fixed';
   const fragment = `#${Object.entries(parts).map((part) => part.join('=')).join('&')}`;
   if (fragment !== location.hash) history[location.hash ? record : 'replaceState'](null, '', fragment);
@@ -169,6 +172,8 @@ function recall() {
   const parts = Object.fromEntries(new URLSearchParams(location.hash.slice(1)));
   const [re, im, width] = ['re', 'im', 'width'].map((name) => Decimal.parse(parts[name] ?? ''));
   if (palettes.has(parts.palette)) look.palette = parts.palette;
+  look.density = parts.density > 0 && parts.density < Infinity ? Number(parts.density) : 1;
+  look.offset = parts.offset >= 0 && parts.offset <= 1 ? Number(parts.offset) : 0;
   if (parts.iterations > 0) look.iterations = Number(parts.iterations);
   look.isAuto = parts.limit !== 'fixed';
   if (re && im && width?.digits > 0n) camera.go(re, im, width);
@@ -320,9 +325,9 @@ addEventListener('keydown', (event) => {
     tell('');
     map.focus({ preventScroll: true });
   }
-  // Text fields need all keys, and radio buttons need the arrow keys.
-  if (event.target.matches('input:not([type=radio], [type=checkbox])')) return;
-  if (event.target.matches('[type=radio]') && event.key.startsWith('Arrow')) return;
+  // Text fields need all keys, and radio buttons and sliders need the arrow keys.
+  if (event.target.matches('input:not([type=radio], [type=range], [type=checkbox])')) return;
+  if (event.target.matches('[type=radio], [type=range]') && event.key.startsWith('Arrow')) return;
   if (event.key === 'm') zoomToMinibrot();
   if (event.key === 'c') copy(command);
   if (event.key === 's') save();
@@ -362,7 +367,7 @@ panels.forEach((button) => button.addEventListener('click', () => toggle(button.
 /** Changes how the map looks. */
 function choose(name, value) {
   look[name] = value;
-  if (name === 'palette') layers.all.splice(0, layers.all.length - 1);
+  if (['palette', 'density', 'offset'].includes(name)) layers.all.splice(0, layers.all.length - 1);
   showLook();
   moved();
 }
@@ -370,6 +375,12 @@ function choose(name, value) {
 function showLook() {
   document.querySelectorAll('[name=palette]').forEach((input) => (input.checked = input.value === look.palette));
   document.querySelector(`[name=samples][value="${look.samples}"]`).checked = true;
+  // The density slider is logarithmic.
+  byId('density').value = Math.log2(look.density);
+  byId('density-value').value = `× ${look.density}`;
+  byId('offset').value = look.offset;
+  byId('offset-value').value = look.offset.toFixed(2);
+  byId('colors').disabled = palettes.get(look.palette).colors.length === 0;
   byId('auto').checked = look.isAuto;
   byId('iterations').value = look.iterations;
   byId('iterations').disabled = look.isAuto;
@@ -385,6 +396,8 @@ for (const { name, colors } of palettes.values()) {
   byId('palettes').append(label);
 }
 byId('palettes').addEventListener('change', (event) => choose('palette', event.target.value));
+byId('density').addEventListener('input', (event) => choose('density', Number((2 ** event.target.value).toPrecision(3))));
+byId('offset').addEventListener('input', (event) => choose('offset', Number(event.target.value)));
 byId('samples').addEventListener('change', (event) => choose('samples', Number(event.target.value)));
 byId('auto').addEventListener('change', (event) => choose('isAuto', event.target.checked));
 byId('iterations').addEventListener('change', (event) => {

@@ -89,9 +89,22 @@ impl FixedPoint {
 
     /// Returns a copy whose fraction is truncated or zero-extended to `limb_count` limbs in total.
     pub(super) fn resized(&self, limb_count: usize) -> Self {
-        let mut resized = Self { is_negative: self.is_negative, ..Self::zero(limb_count) };
-        resized.limbs.iter_mut().rev().zip(self.limbs.iter().rev()).for_each(|(dst, src)| *dst = *src);
+        let mut resized = self.clone();
+        resized.resize(limb_count.max(2));
         resized
+    }
+
+    /// Truncates or zero-extends the fraction in place, to `limb_count` limbs in total.
+    pub(super) fn resize(&mut self, limb_count: usize) {
+        let excess_limbs = self.limbs.len().saturating_sub(limb_count);
+        self.limbs.splice(..excess_limbs, std::iter::repeat_n(0, limb_count.saturating_sub(self.limbs.len())));
+    }
+
+    /// Returns the absolute value minus `integer`.
+    pub(super) fn abs_minus(&self, integer: u64) -> Self {
+        let mut difference = Self::from_decimal_digits(true, integer, std::iter::empty(), self.limbs.len());
+        difference.add_or_subtract(self, self.is_negative);
+        difference
     }
 
     /// Formats the number, rounded to at most `decimal_places` digits after the point.
@@ -115,28 +128,30 @@ impl FixedPoint {
         if self.is_negative && text != "0" { format!("-{text}") } else { text.to_owned() }
     }
 
-    /// Subtracts `other` from `self` if `subtract` is true, and otherwise adds it.
+    /// Subtracts `other` from `self` if `subtract` is true, and otherwise adds it. `other` must have at least the
+    /// precision of `self`, and is truncated to it.
     pub(super) fn add_or_subtract(&mut self, other: &Self, subtract: bool) {
+        let other_limbs = &other.limbs[other.limbs.len() - self.limbs.len()..];
         let other_is_negative = other.is_negative != subtract;
         if self.is_negative == other_is_negative {
             let mut carry = false;
-            for (limb, &addend) in self.limbs.iter_mut().zip(&other.limbs) {
+            for (limb, &addend) in self.limbs.iter_mut().zip(other_limbs) {
                 (*limb, carry) = limb.carrying_add(addend, carry);
             }
             return;
         }
-        let has_smaller_magnitude = self.limbs.iter().rev().lt(other.limbs.iter().rev());
+        let has_smaller_magnitude = self.limbs.iter().rev().lt(other_limbs.iter().rev());
         let mut borrow = false;
-        for (limb, &other_limb) in self.limbs.iter_mut().zip(&other.limbs) {
+        for (limb, &other_limb) in self.limbs.iter_mut().zip(other_limbs) {
             let (minuend, subtrahend) = if has_smaller_magnitude { (other_limb, *limb) } else { (*limb, other_limb) };
             (*limb, borrow) = minuend.borrowing_sub(subtrahend, borrow);
         }
         self.is_negative = if has_smaller_magnitude { other_is_negative } else { self.is_negative };
     }
 
-    /// Returns true if the numbers differ by less than 2^16 units in the last place.
+    /// Returns true if the numbers differ by less than 2^16 units in the last place of the less precise one.
     pub(super) fn approx_eq(&self, other: &Self) -> bool {
-        let mut difference = self.clone();
+        let mut difference = self.resized(self.limbs.len().min(other.limbs.len()));
         difference.add_or_subtract(other, true);
         difference
             .limbs

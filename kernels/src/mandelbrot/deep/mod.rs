@@ -10,11 +10,13 @@
 //! - [`orbit`] computes the reference orbit.
 //! - [`bla`] builds the bivariate linear approximation (BLA) table, which skips iterations while a delta is small.
 //! - [`pixel`] iterates pixels, using the vectorized loop in `simd_loop`.
+//! - [`escape_count`] checks each pixel's count and computes the values for smooth coloring.
 //! - [`minibrot`] locates minibrots, the small copies of the Mandelbrot set.
 //! - [`decimal`], [`fixed_point`] and [`scaled_complex`] provide the number types.
 
 mod bla;
 mod decimal;
+mod escape_count;
 mod fixed_point;
 #[macro_use]
 mod simd_loop;
@@ -30,6 +32,7 @@ use std::sync::Arc;
 
 use super::escape::{Cancelled, Painter, PixelBatch};
 use super::grid::{Rect, Rotation};
+use super::rules::IterationRules;
 use crate::CancelFlag;
 use crate::raster::Size;
 use crate::simd::Simd;
@@ -100,17 +103,16 @@ impl DeepLocation {
         self.pixel_spacing.mul_parts((f64::from(size.width) + f64::from(size.height)) / 2.0, 0.0)
     }
 
-    /// Computes the reference orbit up to `max_iterations`. Extends `cached_orbit` instead of starting over if it was
-    /// computed for this location.
+    /// Computes the reference orbit up to the iteration limit. Extends `cached_orbit` instead of starting over if it
+    /// was computed for this location.
     pub(super) fn compute_orbit(
         &self,
         cached_orbit: Option<Arc<ReferenceOrbit>>,
-        max_iterations: u32,
+        IterationRules { max_iterations, arithmetic }: IterationRules,
         cancel: &CancelFlag,
     ) -> Result<Arc<ReferenceOrbit>, Cancelled> {
-        let cached_orbit = cached_orbit.filter(|orbit| orbit.matches(&self.center, self.pixel_spacing.exponent()));
-        let mut orbit =
-            cached_orbit.unwrap_or_else(|| Arc::new(ReferenceOrbit::new(&self.center, self.pixel_spacing.exponent())));
+        let new_orbit = ReferenceOrbit::new(&self.center, self.pixel_spacing.exponent(), arithmetic);
+        let mut orbit = cached_orbit.filter(|orbit| orbit.extends(&new_orbit)).unwrap_or_else(|| Arc::new(new_orbit));
         Arc::make_mut(&mut orbit).extend(max_iterations, cancel)?;
         Ok(orbit)
     }
@@ -160,13 +162,13 @@ impl PerturbationReference {
     pub(super) fn compute(
         location: &DeepLocation,
         size: Size,
-        max_iterations: u32,
+        rules: IterationRules,
         cancel: &CancelFlag,
     ) -> Result<Self, Cancelled> {
         Ok(Self::from_orbit(
-            location.compute_orbit(None, max_iterations, cancel)?,
+            location.compute_orbit(None, rules, cancel)?,
             location.max_offset(size),
-            max_iterations,
+            rules.max_iterations,
         ))
     }
 

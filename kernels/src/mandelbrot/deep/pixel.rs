@@ -10,7 +10,7 @@ use super::orbit::TINY_THRESHOLD;
 use super::scaled_complex::ScaledComplex;
 use crate::CancelFlag;
 use crate::mandelbrot::escape::scalar::EscapeResult;
-use crate::mandelbrot::escape::{self, Cancelled, MAX_SMOOTHING_ITERATIONS, SMOOTH_BAILOUT_SQUARED};
+use crate::mandelbrot::escape::{self, Cancelled};
 use crate::simd::Simd;
 
 /// Maximum number of lanes in a group, over all instruction sets.
@@ -24,17 +24,17 @@ pub(in crate::mandelbrot) const CANCEL_CHECK_ITERATIONS: usize = 1 << 18;
 pub(in crate::mandelbrot) const TINY_THRESHOLD_SQUARED: f64 = TINY_THRESHOLD * TINY_THRESHOLD;
 
 /// The iteration state of an unfinished pixel.
-struct DeepPixel {
+pub(super) struct DeepPixel {
     /// Index of the pixel in the caller's list of offsets, and in the results.
     result_index: usize,
     /// Delta from the reference orbit.
-    z: ScaledComplex,
+    pub(super) z: ScaledComplex,
     /// Offset from the image's center.
-    c: ScaledComplex,
+    pub(super) c: ScaledComplex,
     /// Index of the reference point that `z` is relative to.
-    orbit_index: usize,
+    pub(super) orbit_index: usize,
     /// Number of iterations so far.
-    count: u64,
+    pub(super) count: u64,
     /// The values of `z` and `orbit_index` when `cycle_check_count` was last a power of two, for Brent's cycle
     /// detection.
     checkpoint: (ScaledComplex, usize),
@@ -61,6 +61,18 @@ pub(in crate::mandelbrot) struct DeepPixelGroup {
 }
 
 impl DeepPixel {
+    /// Returns the state after the first iteration, which always maps 0 to c.
+    pub(super) fn new(result_index: usize, c: ScaledComplex) -> Self {
+        Self { result_index, z: c, c, orbit_index: 1, count: 1, checkpoint: (c, 0), cycle_check_count: 0 }
+    }
+
+    /// Sets the delta to `z`, its value after `iterations` more iterations.
+    pub(super) fn advance(&mut self, z: ScaledComplex, iterations: usize) {
+        self.z = z;
+        self.orbit_index += iterations;
+        self.count += iterations as u64;
+    }
+
     /// Returns true if the pixel's state equals its checkpoint, which means that it is in a cycle. Updates the
     /// checkpoint when it is due.
     fn detect_cycle(&mut self) -> bool {
@@ -96,26 +108,15 @@ impl PerturbationReference {
         max_iterations: u32,
         cancel: &CancelFlag,
     ) -> Result<Vec<EscapeResult>, Cancelled> {
-        // The first iteration always maps 0 to c, so pixels start after it.
-        let new_pixel = |(result_index, c)| DeepPixel {
-            result_index,
-            z: c,
-            c,
-            orbit_index: 1,
-            count: 1,
-            checkpoint: (c, 0),
-            cycle_check_count: 0,
-        };
-        let mut pixels: Vec<DeepPixel> = offsets.into_iter().enumerate().map(new_pixel).collect();
-        let mut results =
-            vec![
-                EscapeResult { count: max_iterations, total_iterations: max_iterations, magnitude_squared: 0.0 };
-                pixels.len()
-            ];
-        let mut is_finished = vec![false; pixels.len()];
+        let mut pixels: Vec<DeepPixel> = (0..).zip(offsets).map(|(index, c)| DeepPixel::new(index, c)).collect();
+        let mut results: Vec<Option<EscapeResult>> = vec![None; pixels.len()];
         while !pixels.is_empty() {
             pixels.retain_mut(|pixel| {
-                !is_finished[pixel.result_index] && self.iterate_while_tiny(pixel, max_iterations, cancel)
+                let result = &mut results[pixel.result_index];
+                if result.is_none() && !self.iterate_while_tiny(pixel, max_iterations, cancel) {
+                    *result = Some(self.finish_bounded(pixel, max_iterations, cancel));
+                }
+                result.is_none()
             });
             for chunk in pixels.chunks_mut(escape::deep_group_lane_count(simd)) {
                 let mut group = DeepPixelGroup::from_pixels(chunk);
@@ -124,14 +125,15 @@ impl PerturbationReference {
                     pixel.z = ScaledComplex::new(group.x[lane], group.y[lane], 0);
                     pixel.orbit_index = group.orbit_index[lane] as usize;
                     pixel.count = (group.count_offset[lane] + group.orbit_index[lane]) as u64;
-                    is_finished[pixel.result_index] = (group.escaped_lanes | group.interior_lanes) >> lane & 1 == 1;
                     if group.escaped_lanes >> lane & 1 == 1 {
-                        results[pixel.result_index] = self.finish_escaped(pixel);
+                        results[pixel.result_index] = Some(self.finish_escaped(pixel, max_iterations, cancel));
+                    } else if group.interior_lanes >> lane & 1 == 1 {
+                        results[pixel.result_index] = Some(self.finish_bounded(pixel, max_iterations, cancel));
                     }
                 }
             }
         }
-        if cancel.is_set() { Err(Cancelled) } else { Ok(results) }
+        if cancel.is_set() { Err(Cancelled) } else { Ok(results.into_iter().flatten().collect()) }
     }
 
     /// Iterates a pixel for as long as its delta is too small for `f64`.
@@ -139,54 +141,53 @@ impl PerturbationReference {
     /// Returns true if the pixel should continue in the SIMD loop, and false if it is inside the set or `cancel` is
     /// set.
     fn iterate_while_tiny(&self, pixel: &mut DeepPixel, max_iterations: u32, cancel: &CancelFlag) -> bool {
-        let (last_index, cycle_start) = self.last_index_and_cycle_start();
         // Check for a cycle on entry too. A pixel may alternate between this loop and the SIMD loop, in which case
         // neither loop sees a complete cycle.
         if pixel.z.max_norm() < TINY_THRESHOLD && pixel.detect_cycle() {
             return false;
         }
         loop {
-            let delta_norm = pixel.z.max_norm();
-            if delta_norm >= TINY_THRESHOLD {
+            if pixel.z.max_norm() >= TINY_THRESHOLD {
                 return true;
             }
             if pixel.count >= u64::from(max_iterations) || cancel.is_set() {
                 return false;
             }
-            if let Some(new_state) = self.state_after_rebase_or_wrap(pixel, (last_index, cycle_start)) {
+            if let Some(new_state) = self.state_after_rebase_or_wrap(pixel) {
                 (pixel.z, pixel.orbit_index) = new_state;
                 if pixel.detect_cycle() {
                     return false;
                 }
                 continue;
             }
-            let z = pixel.z;
-            let c = pixel.c;
-            let longest_step =
-                self.bla_steps_at(pixel.orbit_index).take_while(|(step, _)| delta_norm < step.radius).last();
-            let (z, step_len) = match longest_step {
-                Some((step, step_len)) => (step.apply(z, c), step_len),
-                None => (self.orbit.scaled_point(pixel.orbit_index).mul_pow2(1).add(z).mul(z).add(c), 1),
-            };
-            pixel.z = z;
-            pixel.orbit_index += step_len;
-            pixel.count += step_len as u64;
+            let (z, step_len) = self.step(pixel, usize::MAX);
+            pixel.advance(z, step_len);
         }
     }
 
-    /// Returns the new delta and orbit index of a pixel with a tiny delta, or `None` if it can continue from its
-    /// current index.
+    /// Takes the longest valid BLA step of at most `max_len` iterations, or else a single iteration. Returns the
+    /// pixel's new delta and the number of iterations.
+    #[inline(always)]
+    pub(super) fn step(&self, pixel: &DeepPixel, max_len: usize) -> (ScaledComplex, usize) {
+        let DeepPixel { z, c, orbit_index, .. } = *pixel;
+        let delta_norm = z.max_norm();
+        let is_valid = |(step, step_len): &(&BlaStep, usize)| delta_norm < step.radius && *step_len <= max_len;
+        match self.bla_steps_at(orbit_index).take_while(is_valid).last() {
+            Some((step, step_len)) => (step.apply(z, c), step_len),
+            None => (self.orbit.scaled_point(orbit_index).mul_pow2(1).add(z).mul(z).add(c), 1),
+        }
+    }
+
+    /// Returns the new delta and orbit index of a pixel, or `None` if it can continue from its current index.
     ///
     /// A pixel that is closer to 0 than to the reference point is *rebased*: its full value of z becomes the delta at
     /// index 0. A pixel at the end of the orbit *wraps* to the start of the orbit's cycle, or is rebased if there is no
     /// cycle.
-    fn state_after_rebase_or_wrap(
-        &self,
-        pixel: &DeepPixel,
-        (last_index, cycle_start): (usize, Option<usize>),
-    ) -> Option<(ScaledComplex, usize)> {
+    #[inline(always)]
+    pub(super) fn state_after_rebase_or_wrap(&self, pixel: &DeepPixel) -> Option<(ScaledComplex, usize)> {
+        let (last_index, cycle_start) = self.last_index_and_cycle_start();
         let [re, im] = self.orbit.points[pixel.orbit_index];
-        if pixel.orbit_index != last_index && re.abs().max(im.abs()) > 4.0 * TINY_THRESHOLD {
+        if pixel.orbit_index != last_index && re.abs().max(im.abs()) > 4.0 * pixel.z.max_norm().max(TINY_THRESHOLD) {
             return None;
         }
         let full_z = self.orbit.scaled_point(pixel.orbit_index).add(pixel.z);
@@ -216,26 +217,5 @@ impl PerturbationReference {
     #[inline(always)]
     pub(in crate::mandelbrot) fn bla_steps_at(&self, index: usize) -> impl Iterator<Item = (&BlaStep, usize)> {
         self.bla_table.steps_at(index)
-    }
-
-    /// Runs the extra iterations that smooth coloring needs on an escaped pixel, and returns its result.
-    fn finish_escaped(&self, pixel: &DeepPixel) -> EscapeResult {
-        // The orbit's point at index 1 is the image's center.
-        let [[x, y], center] = [pixel.orbit_index, 1].map(|index| self.orbit.points[index]);
-        let z = pixel.z.to_f64_parts();
-        let c = pixel.c.to_f64_parts();
-        let count = pixel.count as u32;
-        let mut x = x + z.0;
-        let mut y = y + z.1;
-        let re = center[0] + c.0;
-        let im = center[1] + c.1;
-        let mut total_iterations = count;
-        while total_iterations < count.saturating_add(MAX_SMOOTHING_ITERATIONS)
-            && x * x + y * y <= SMOOTH_BAILOUT_SQUARED
-        {
-            (x, y) = (x * x - y * y + re, 2.0 * x * y + im);
-            total_iterations += 1;
-        }
-        EscapeResult { count, total_iterations, magnitude_squared: x * x + y * y }
     }
 }

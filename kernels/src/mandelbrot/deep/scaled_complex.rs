@@ -116,6 +116,11 @@ impl ScaledComplex {
         Self::new(self.re / norm_squared, -self.im / norm_squared, -self.exponent)
     }
 
+    /// Returns the square of the absolute value.
+    pub(super) fn norm_squared(self) -> Self {
+        Self::new(self.re * self.re + self.im * self.im, 0.0, 0).mul_pow2(2 * self.exponent)
+    }
+
     /// Returns the absolute value.
     pub(in crate::mandelbrot) fn abs(self) -> Self {
         Self::new((self.re * self.re + self.im * self.im).sqrt(), 0.0, self.exponent)

@@ -6,17 +6,18 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rayon::prelude::*;
 
-use super::orbit::PreciseOrbit;
 use super::*;
 use crate::mandelbrot::escape::scalar::{self, EscapeResult};
 use crate::mandelbrot::grid::{ComplexPoint, SampleGrid};
+use crate::mandelbrot::palettes::smooth_count;
 use crate::mandelbrot::views;
 
 const SIZE: Size = Size::new(1280, 720);
+const SMOOTH_COUNT_TOLERANCE: f64 = 0.01;
 
 /// The `subtract` argument of [`FixedPoint::add_or_subtract`] that selects addition.
 const ADD: bool = false;
-/// Values for the `is_negative` argument of [`FixedPoint::from_decimal_digits`].
+/// The sign of a number, or of a term in a sum.
 const POSITIVE: bool = false;
 const NEGATIVE: bool = true;
 
@@ -42,34 +43,59 @@ fn scattered_offsets(location: &DeepLocation, pixel_count: u32) -> Vec<ScaledCom
 
 fn iterate_pixels(location: &DeepLocation, offsets: &[ScaledComplex], max_iterations: u32) -> Vec<EscapeResult> {
     let cancel = CancelFlag::default();
-    PerturbationReference::compute(location, SIZE, max_iterations, &cancel)
+    PerturbationReference::compute(location, SIZE, IterationRules::new(max_iterations), &cancel)
         .unwrap()
         .iterate_pixels(Simd::selected(), offsets.to_vec(), max_iterations, &cancel)
         .unwrap()
 }
 
-/// Returns the iteration count of the point at `offset`, computed in full precision.
-fn exact_count(location: &DeepLocation, offset: ScaledComplex, max_iterations: u32) -> u32 {
-    let mut point = location.center.clone();
-    for (component, offset) in point.iter_mut().zip(offset.split_re_im()) {
+/// Returns the iteration count and the smooth count of the point at `offset`, computed entirely in fixed point.
+/// A point that does not escape has the smooth count 0.
+fn exact_counts(location: &DeepLocation, offset: ScaledComplex, max_iterations: u32) -> (u32, f64) {
+    let mut c = location.center.clone();
+    for (component, offset) in c.iter_mut().zip(offset.split_re_im()) {
         component.add_or_subtract(&FixedPoint::from_scaled_complex(offset, component.limb_count()), ADD);
     }
-    let mut orbit = PreciseOrbit::new(&point);
-    let escapes_next = |_: &u32| {
-        orbit.advance();
-        orbit.has_escaped()
+    let square = |number: &FixedPoint| {
+        let mut square = number.zero_like();
+        square.set_square(number);
+        square
     };
-    (1..max_iterations).find(escapes_next).unwrap_or(max_iterations)
+    let sum = |mut sum: FixedPoint, terms: &[(bool, &FixedPoint)]| {
+        terms.iter().for_each(|(sign, term)| sum.add_or_subtract(term, *sign));
+        sum
+    };
+    let [mut x, mut y] = c.clone();
+    let mut count = None;
+    for iteration in 1.. {
+        let (xx, yy) = (square(&x), square(&y));
+        let norm = sum(xx.clone(), &[(POSITIVE, &yy)]);
+        match count {
+            None if iteration == max_iterations => break,
+            None if norm.abs_minus(4).to_scaled_complex().is_positive() => count = Some(iteration),
+            _ => {}
+        }
+        if let Some(count) = count.filter(|_| norm.abs_minus(1 << 16).to_scaled_complex().is_positive()) {
+            return (count, smooth_count(f64::from(iteration), norm.to_scaled_complex().max_norm()));
+        }
+        y = sum(square(&sum(x, &[(POSITIVE, &y)])), &[(NEGATIVE, &norm), (POSITIVE, &c[1])]);
+        x = sum(xx, &[(NEGATIVE, &yy), (POSITIVE, &c[0])]);
+    }
+    (max_iterations, 0.0)
 }
 
-/// Returns how many of `pixel_count` scattered pixels differ from their exact iteration count.
+/// Returns how many of `pixel_count` scattered pixels differ from their exact iteration count or smooth count.
 fn count_mismatches(location: &DeepLocation, max_iterations: u32, pixel_count: u32) -> usize {
     let offsets = scattered_offsets(location, pixel_count);
     let results = iterate_pixels(location, &offsets, max_iterations);
     offsets
         .par_iter()
         .zip(results)
-        .filter(|(offset, result)| exact_count(location, **offset, max_iterations) != result.count)
+        .filter(|(offset, result)| {
+            let (count, exact_smooth_count) = exact_counts(location, **offset, max_iterations);
+            let error = smooth_count(f64::from(result.total_iterations), result.magnitude_squared) - exact_smooth_count;
+            count != result.count || count < max_iterations && error.abs() > SMOOTH_COUNT_TOLERANCE
+        })
         .count()
 }
 
@@ -94,6 +120,45 @@ fn counts_match_full_precision_orbits() {
     assert_eq!(count_mismatches(&make_location(center, "1.00002e-15"), 20_000, 304), 0);
     // In this view, rounding errors change the iteration count of about one pixel in 300.
     assert!(count_preset_mismatches("starfish", 304) <= 1);
+}
+
+#[test]
+fn counts_around_tip_are_exact() {
+    for digits in [10, 14, 17, 30, 200, 700] {
+        let (zeros, nines) = ("0".repeat(digits), "9".repeat(digits));
+        let centers =
+            ["-2,0".to_owned(), format!("-2.{zeros}3,0"), format!("-1.{nines}7,0"), format!("-2,2e-{}", digits + 1)];
+        for center in centers {
+            // Under the lower limit, pixels with the count 1 reach the limit before f64 would notice their escape.
+            for max_iterations in [digits as u32, 5000] {
+                let location = make_location(&center, &format!("1e-{digits}"));
+                assert_eq!(count_mismatches(&location, max_iterations, 40), 0, "{center}, limit {max_iterations}");
+            }
+        }
+    }
+}
+
+#[test]
+fn counts_on_way_to_minibrots_near_tip_are_exact() {
+    for digits in [12, 20, 60, 170] {
+        let center = format!("-1.{}3,0", "9".repeat(digits));
+        let search_width = format!("1e-{}", digits + 6);
+        let minibrot = Minibrot::find_near(&center, &search_width, 100_000, &CancelFlag::default()).unwrap().unwrap();
+        for exponent in [digits + 2, digits * 5 / 4, digits * 3 / 2, digits * 2] {
+            let location = make_location(&minibrot.center, &format!("1e-{exponent}"));
+            assert_eq!(count_mismatches(&location, 20 * minibrot.period, 100), 0, "{digits} digits, 1e-{exponent}");
+        }
+    }
+}
+
+#[test]
+fn orbit_continues_along_repelling_cycle() {
+    for center in ["0,1", "-2,0"] {
+        let location = make_location(center, "1e-600");
+        let orbit = location.compute_orbit(None, IterationRules::new(20_000), &CancelFlag::default()).unwrap();
+        assert!(orbit.cycle_start.is_none() && (900..2000).contains(&orbit.last_index()), "{}", orbit.last_index());
+        assert_eq!(count_mismatches(&location, 20_000, 40), 0, "{center}");
+    }
 }
 
 #[test]
@@ -152,7 +217,10 @@ fn perturbation_matches_f64_at_shallow_zoom() {
         let mismatches = scattered_pixels(2000).zip(iterate_pixels(&location, &offsets, max_iterations)).filter(
             |((column, row), result)| {
                 let (re, im) = grid.point(*column, *row);
-                result.count != scalar::iterate_point(re, im, max_iterations, &CancelFlag::default()).unwrap().count
+                result.count
+                    != scalar::iterate_point(re, im, IterationRules::new(max_iterations), &CancelFlag::default())
+                        .unwrap()
+                        .count
             },
         );
         // The counts of points very close to the set are sensitive to rounding.
@@ -176,7 +244,10 @@ fn location_round_trips_and_rejects_truncation() {
 fn cancellation_stops_orbit_computation() {
     let cancel = CancelFlag::default();
     cancel.set();
-    assert!(PerturbationReference::compute(&make_location("-1.5,0", "1e-400"), SIZE, 1 << 20, &cancel).is_err());
+    assert!(
+        PerturbationReference::compute(&make_location("-1.5,0", "1e-400"), SIZE, IterationRules::new(1 << 20), &cancel)
+            .is_err()
+    );
 }
 
 #[test]
@@ -189,7 +260,8 @@ fn results_are_independent_of_grouping_and_instruction_set() {
     ) {
         let offsets = scattered_offsets(&location, 100);
         let cancel = CancelFlag::default();
-        let reference = PerturbationReference::compute(&location, SIZE, max_iterations, &cancel).unwrap();
+        let reference =
+            PerturbationReference::compute(&location, SIZE, IterationRules::new(max_iterations), &cancel).unwrap();
         let iterate_single_pixel = |offset: &ScaledComplex| {
             reference.iterate_pixels(Simd::Portable, [*offset], max_iterations, &cancel).unwrap()[0]
         };
@@ -212,7 +284,10 @@ fn minibrot_interior_is_detected_at_any_depth() {
         let Minibrot { center, width, period } = minibrot_near_i(digits, 10, 1);
         let at_nucleus = make_location(&center, &width);
         assert_eq!(
-            at_nucleus.compute_orbit(None, max_iterations, &CancelFlag::default()).unwrap().last_index(),
+            at_nucleus
+                .compute_orbit(None, IterationRules::new(max_iterations), &CancelFlag::default())
+                .unwrap()
+                .last_index(),
             period as usize
         );
         // A center that is inside the minibrot, but far from its nucleus.

@@ -44,7 +44,7 @@ macro_rules! define_early_escape_filter {
             for offset in (start..end).step_by(GROUP_LANES) {
                 filter_group(state, offset, (end - offset).min(GROUP_LANES));
                 if state.early_filter.queue.len >= GROUP_LANES {
-                    finish_group(&mut state.early_filter.queue, state.max_iterations, state.painter);
+                    finish_group(&mut state.early_filter.queue, state.painter);
                 }
             }
             state.early_filter.chunks_to_skip =

@@ -9,7 +9,7 @@
 
 macro_rules! define_exact_count {
     ($(#[$features:meta])*) => {
-        use super::{MAX_SMOOTHING_ITERATIONS, PixelBatch, SMOOTH_BAILOUT_SQUARED, round_to_u64};
+        use super::{PixelBatch, SMOOTH_BAILOUT_SQUARED, round_to_u64};
 
         /// Capacity of an `EscapeQueue`, in pixels. A full group can be pushed while almost a full group is waiting.
         /// One more vector of padding allows a full-vector store at the tail.
@@ -18,6 +18,7 @@ macro_rules! define_exact_count {
         /// Escaped pixels whose exact counts have not been determined yet.
         struct EscapeQueue {
             len: usize,
+            rules: IterationRules,
             /// Length of the blocks in which the pixels escaped.
             block_len: u32,
             /// z, as `[x, y]`, at the start of the block in which the pixel escaped.
@@ -41,10 +42,11 @@ macro_rules! define_exact_count {
             iterations: GroupVectors,
         }
 
-        fn empty_queue(block_len: u32) -> EscapeQueue {
+        fn empty_queue(block_len: u32, rules: IterationRules) -> EscapeQueue {
             let zero = [0.0; QUEUE_CAPACITY];
             EscapeQueue {
                 len: 0,
+                rules,
                 block_len,
                 start_z: [zero; 2],
                 mid_z: [zero; 2],
@@ -58,10 +60,10 @@ macro_rules! define_exact_count {
         /// Removes up to one group of pixels from the front of the queue, finds their exact counts and paints them.
         #[inline(never)]
         $(#[$features])*
-        fn finish_group<P: Painter>(queue: &mut EscapeQueue, max_iterations: f64, painter: &mut P) {
+        fn finish_group<P: Painter>(queue: &mut EscapeQueue, painter: &mut P) {
             let len = queue.len.min(GROUP_LANES);
             let mut group = advance_to_before_escape(queue);
-            let max_iterations = splat(max_iterations);
+            let max_iterations = splat(f64::from(queue.rules.max_iterations));
             // Count the iteration in which each pixel escapes, without exceeding the iteration limit.
             for iterations in &mut group.iterations {
                 *iterations = min(add(*iterations, splat(1.0)), max_iterations);
@@ -71,7 +73,7 @@ macro_rules! define_exact_count {
             let mut magnitudes_squared = LaneArray([0.0; GROUP_LANES]);
             store_group(&group.iterations, &mut float_counts);
             if P::NEEDS_MAGNITUDE {
-                store_group(&run_smoothing_iterations(&mut group, max_iterations), &mut magnitudes_squared);
+                store_group(&run_smoothing_iterations(&mut group, queue.rules), &mut magnitudes_squared);
                 store_group(&group.iterations, &mut total_iterations);
             }
             let mut indices = [0; GROUP_LANES];
@@ -103,9 +105,9 @@ macro_rules! define_exact_count {
 
         /// Finishes and paints all pixels in the queue.
         $(#[$features])*
-        fn drain_queue<P: Painter>(queue: &mut EscapeQueue, max_iterations: f64, painter: &mut P) {
+        fn drain_queue<P: Painter>(queue: &mut EscapeQueue, painter: &mut P) {
             while queue.len > 0 {
-                finish_group(queue, max_iterations, painter);
+                finish_group(queue, painter);
             }
         }
 
@@ -194,7 +196,8 @@ macro_rules! define_exact_count {
         /// the final |z|².
         #[inline]
         $(#[$features])*
-        fn run_smoothing_iterations(group: &mut BisectionGroup<'_>, max_iterations: Vector) -> GroupVectors {
+        fn run_smoothing_iterations(group: &mut BisectionGroup<'_>, rules: IterationRules) -> GroupVectors {
+            let max_iterations = splat(f64::from(rules.max_iterations));
             (group.x, group.y) = z_after(group, 1);
             let counts = group.iterations;
             let mut magnitudes_squared = group.x;
@@ -205,7 +208,7 @@ macro_rules! define_exact_count {
                 let is_at_limit = cmp_le(max_iterations, counts[i]);
                 magnitudes_squared[i] = select(is_at_limit, splat(f64::INFINITY), magnitudes_squared[i]);
             }
-            for _ in 0..MAX_SMOOTHING_ITERATIONS {
+            for _ in 0..rules.max_smoothing_iterations() {
                 if !any_le(&magnitudes_squared, splat(SMOOTH_BAILOUT_SQUARED)) {
                     break;
                 }

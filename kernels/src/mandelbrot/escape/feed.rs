@@ -11,6 +11,7 @@ use super::interior::MIN_ITERATION_LIMIT;
 use super::{Cancelled, Painter, PixelBatch, scalar};
 use crate::CancelFlag;
 use crate::mandelbrot::grid::{Rect, SampleGrid};
+use crate::mandelbrot::rules::IterationRules;
 use crate::mandelbrot::shortcuts::{is_near_bailout_circle, never_escapes};
 
 /// Number of pixels in a chunk, which is a part of a row that is classified and buffered at once. A chunk fits in the
@@ -41,7 +42,7 @@ pub(super) struct PendingPixel {
 pub(super) struct PixelFeed<'a> {
     grid: &'a SampleGrid,
     rect: Rect,
-    max_iterations: u32,
+    rules: IterationRules,
     /// Position of the next pixel to load into the buffer.
     row: u32,
     column: u32,
@@ -62,13 +63,13 @@ pub(super) struct PixelFeed<'a> {
 }
 
 impl<'a> PixelFeed<'a> {
-    pub(super) fn new(grid: &'a SampleGrid, rect: Rect, max_iterations: u32) -> Self {
+    pub(super) fn new(grid: &'a SampleGrid, rect: Rect, rules: IterationRules) -> Self {
         let zeros = [0.0; CHUNK_LEN + MAX_GROUP_LANES];
-        let column_periods = vec![0; if max_iterations < MIN_ITERATION_LIMIT { 0 } else { rect.width as usize }];
+        let column_periods = vec![0; if rules.max_iterations < MIN_ITERATION_LIMIT { 0 } else { rect.width as usize }];
         Self {
             grid,
             rect,
-            max_iterations,
+            rules,
             row: 0,
             column: 0,
             start: 0,
@@ -166,7 +167,7 @@ impl<'a> PixelFeed<'a> {
                 if classification & INTERIOR != 0 {
                     painter.paint_interior(index.to_bits());
                 } else if classification != NORMAL {
-                    paint_near_bailout((re, im), index.to_bits(), self.max_iterations, painter, cancel)?;
+                    paint_near_bailout((re, im), index.to_bits(), self.rules, painter, cancel)?;
                 } else if period > 0 {
                     self.column_periods[self.column as usize + i] = period;
                     self.interior_candidates.push((PendingPixel { re, im, index }, period));
@@ -213,11 +214,11 @@ impl<'a> PixelFeed<'a> {
 fn paint_near_bailout<P: Painter>(
     (re, im): (f64, f64),
     index: u64,
-    max_iterations: u32,
+    rules: IterationRules,
     painter: &mut P,
     cancel: &CancelFlag,
 ) -> Result<(), Cancelled> {
-    let result = scalar::iterate_point(re, im, max_iterations, cancel)?;
+    let result = scalar::iterate_point(re, im, rules, cancel)?;
     painter.paint_batch(PixelBatch {
         indices: &[index],
         counts: &[result.count],

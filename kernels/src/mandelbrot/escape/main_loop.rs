@@ -50,6 +50,7 @@ macro_rules! define_main_loop {
         };
         use super::{BAILOUT_SQUARED, Cancelled, Painter};
         use crate::CancelFlag;
+        use crate::mandelbrot::rules::IterationRules;
 
         /// Number of lanes in a group.
         const GROUP_LANES: usize = GROUP_VECTORS * LANES;
@@ -115,18 +116,19 @@ macro_rules! define_main_loop {
         $(#[$features])*
         pub(super) fn run_main_loop<P: Painter>(
             feed: PixelFeed<'_>,
-            max_iterations: u32,
+            rules: IterationRules,
             painter: &mut P,
             cancel: &CancelFlag,
         ) -> Result<(), Cancelled> {
+            let max_iterations = rules.max_iterations;
             let mut state = LoopState {
                 groups: [idle_group(), idle_group()],
                 now: 0.0,
                 escape_count: 0,
                 // The initial refill below subtracts the lanes for which there is no pixel.
                 busy_lane_count: 2 * GROUP_LANES,
-                queue: empty_queue(block_len_for(0.0)),
-                early_filter: EarlyEscapeFilter { queue: empty_queue(EARLY_BLOCK_LEN), chunks_to_skip: 0 },
+                queue: empty_queue(block_len_for(0.0), rules),
+                early_filter: EarlyEscapeFilter { queue: empty_queue(EARLY_BLOCK_LEN, rules), chunks_to_skip: 0 },
                 interior: new_interior_detector(max_iterations),
                 max_iterations: f64::from(max_iterations),
                 feed,
@@ -149,8 +151,8 @@ macro_rules! define_main_loop {
                 }
                 adapt_block_len(&mut state);
             }
-            drain_queue(&mut state.queue, state.max_iterations, state.painter);
-            drain_queue(&mut state.early_filter.queue, state.max_iterations, state.painter);
+            drain_queue(&mut state.queue, state.painter);
+            drain_queue(&mut state.early_filter.queue, state.painter);
             Ok(())
         }
 
@@ -176,7 +178,7 @@ macro_rules! define_main_loop {
             let mean_iterations = total_iterations / std::mem::take(&mut state.escape_count) as f64;
             let block_len = block_len_for(mean_iterations.min(4.0 * state.max_iterations));
             if block_len != state.queue.block_len {
-                drain_queue(&mut state.queue, state.max_iterations, state.painter);
+                drain_queue(&mut state.queue, state.painter);
                 state.queue.block_len = block_len;
             }
         }
@@ -283,7 +285,7 @@ macro_rules! define_main_loop {
                 refill_lanes(state, (group_index, offset), lanes, now)?;
             }
             if state.queue.len >= GROUP_LANES {
-                finish_group(&mut state.queue, state.max_iterations, state.painter);
+                finish_group(&mut state.queue, state.painter);
             }
             if now >= state.groups[group_index].deadline {
                 let lanes_at_limit = lanes_started_by(&state.groups[group_index], now - state.max_iterations);

@@ -4,9 +4,9 @@
 //!
 //! For the point c = (re, im), z = (x, y) starts at 0, and one iteration is
 //! `(x, y) <- (fma(x, x, fma(-y, y, re)), fma(x + x, y, im))`. A point's iteration count is the number of iterations
-//! until `fma(x, x, y * y) > 4`, capped at the iteration limit. For smooth coloring, an escaped point then runs up to 8
-//! extra iterations, until |z|² > 2^16. These do not add to its count. The `scalar` module implements this definition
-//! directly.
+//! until `fma(x, x, y * y) > 4`, capped at the iteration limit. For smooth coloring, an escaped point then runs extra
+//! iterations until |z|² > 2^16. These do not add to its count. The test after the first iteration is accurate even
+//! where it would round to 4. The `scalar` module implements this definition directly.
 //!
 //! # SIMD implementation
 //!
@@ -46,6 +46,7 @@ pub use crate::simd::Simd;
 
 use super::deep::{DeepPixelGroup, PerturbationReference};
 use super::grid::{Rect, SampleGrid};
+use super::rules::IterationRules;
 use crate::CancelFlag;
 use feed::PixelFeed;
 
@@ -66,9 +67,6 @@ pub(super) const BAILOUT_SQUARED: f64 = 4.0;
 
 /// The extra iterations for smooth coloring stop once |z|² exceeds this value.
 pub(super) const SMOOTH_BAILOUT_SQUARED: f64 = 65536.0;
-
-/// Maximum number of extra iterations for smooth coloring after a point has escaped.
-pub(super) const MAX_SMOOTHING_ITERATIONS: u32 = 8;
 
 /// The results of a batch of finished pixels. All slices have the same length.
 #[derive(Debug, Clone, Copy)]
@@ -132,12 +130,12 @@ pub fn compute<P: Painter>(
     simd: Simd,
     grid: &SampleGrid,
     rect: Rect,
-    max_iterations: u32,
+    rules: IterationRules,
     painter: &mut P,
     cancel: &CancelFlag,
 ) -> Result<(), Cancelled> {
-    let feed = PixelFeed::new(grid, rect, max_iterations);
-    dispatch!(simd, run_main_loop(feed, max_iterations, painter, cancel))
+    let feed = PixelFeed::new(grid, rect, rules);
+    dispatch!(simd, run_main_loop(feed, rules, painter, cancel))
 }
 
 /// Returns the number of pixels that the perturbation loop of `simd` iterates together.

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::mandelbrot::grid::ComplexPoint;
+use crate::mandelbrot::palettes::smooth_count;
 use crate::raster::Size;
 
 /// A pixel's iteration count and, if it escaped, its smoothing result: the total iterations and the bit pattern of the
@@ -46,7 +47,7 @@ impl Painter for RecordingPainter {
 
 fn render_simd(simd: Simd, grid: &SampleGrid, rect: Rect, max_iterations: u32) -> RecordingPainter {
     let mut painter = RecordingPainter { outcomes: vec![None; rect.area() as usize], max_iterations };
-    compute(simd, grid, rect, max_iterations, &mut painter, &CancelFlag::default()).unwrap();
+    compute(simd, grid, rect, IterationRules::new(max_iterations), &mut painter, &CancelFlag::default()).unwrap();
     painter
 }
 
@@ -55,7 +56,8 @@ fn render_scalar(grid: &SampleGrid, rect: Rect, max_iterations: u32) -> Recordin
     for row in rect.top..rect.top + rect.height {
         for column in rect.left..rect.left + rect.width {
             let (re, im) = grid.point(column, row);
-            let result = scalar::iterate_point(re, im, max_iterations, &CancelFlag::default()).unwrap();
+            let result =
+                scalar::iterate_point(re, im, IterationRules::new(max_iterations), &CancelFlag::default()).unwrap();
             let smoothing_result =
                 (result.count < max_iterations).then(|| (result.total_iterations, result.magnitude_squared.to_bits()));
             outcomes.push(Some((result.count, smoothing_result)));
@@ -177,7 +179,7 @@ fn interior_with_mixed_periods_finishes_long_before_limit() {
             });
             let rect = Rect { left: 0, top: side / 2, width: side, height: side / 2 };
             assert_eq!(
-                compute(simd, &grid, rect, max_iterations, &mut painter, cancel),
+                compute(simd, &grid, rect, IterationRules::new(max_iterations), &mut painter, cancel),
                 Ok(()),
                 "{simd:?}: timed out after 60 s"
             );
@@ -208,6 +210,23 @@ fn points_near_bailout_circle_match_scalar() {
 }
 
 #[test]
+fn smooth_counts_are_continuous_across_tip() {
+    for width in [1e-2, 1e-4, 1e-6, 1e-8] {
+        let grid = SampleGrid::new(ComplexPoint::new(-2.0, 0.0), width, Size::new(65, 37));
+        let top_row = Rect { left: 0, top: 0, width: 65, height: 1 };
+        let to_smooth_count = |outcome: &Option<PixelOutcome>| {
+            let (total_iterations, magnitude_bits) = outcome.unwrap().1.unwrap();
+            smooth_count(f64::from(total_iterations), f64::from_bits(magnitude_bits))
+        };
+        for simd in Simd::available() {
+            let counts: Vec<f64> =
+                render_simd(simd, &grid, top_row, 1000).outcomes.iter().map(to_smooth_count).collect();
+            assert!(counts.windows(2).all(|pair| (pair[0] - pair[1]).abs() < 0.05), "{simd:?}, {width}: {counts:?}");
+        }
+    }
+}
+
+#[test]
 fn distant_points_match_scalar() {
     assert_matches_scalar(ComplexPoint::new(1e6, -1e6), 1e6, square(9), 50);
 }
@@ -219,6 +238,9 @@ fn cancellation_stops_every_instruction_set() {
     cancel.set();
     for simd in Simd::available() {
         let mut painter = RecordingPainter { outcomes: vec![None; 64 * 64], max_iterations: 9 };
-        assert_eq!(compute(simd, &grid, square(64), 1_000_000, &mut painter, &cancel), Err(Cancelled));
+        assert_eq!(
+            compute(simd, &grid, square(64), IterationRules::new(1_000_000), &mut painter, &cancel),
+            Err(Cancelled)
+        );
     }
 }

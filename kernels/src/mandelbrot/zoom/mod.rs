@@ -27,13 +27,14 @@ mod sink;
 mod video;
 
 use super::deep::Decimal;
-use super::grid::Rotation;
 use super::options::{FORMAT_2, IMAGE_OUTPUT};
-use super::params::ImageParams;
-use super::scene::FractalScene;
+use super::scene::{FractalScene, SceneKind};
+use super::views::width_to_fit_set;
 use crate::option_parser::{invalid_value_error, option_error, parse_choice, parse_number, parse_option};
 use crate::raster::Size;
-use crate::{CancelFlag, Compute, ComputeError, Kernel, KernelPlan, OptionError, OptionSpec, OutputSpec, PlanRequest};
+use crate::{
+    CancelFlag, Compute, ComputeError, FrameRate, Kernel, KernelPlan, OptionError, OptionSpec, OutputSpec, PlanRequest,
+};
 use keyframe::YuvMatrix;
 use options::{FRAMES_OUTPUT, OPTIONS, OUTPUTS, RAMP_OPTION, VIDEO_OUTPUT};
 use plan::VideoPlan;
@@ -120,7 +121,7 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
         _ => error,
     };
     let FractalScene { center, width: final_width, mut params, color_options, notices, mut orbit, .. } =
-        FractalScene::with_default_view(&last_frame_request, "flake").map_err(rename_width_option)?;
+        FractalScene::new(&last_frame_request, SceneKind::LastFrame).map_err(rename_width_option)?;
     params.mapping = color_options.video_mapping();
     if params.palette.is_shaded() {
         let names = super::palettes::VIDEO_PALETTE_NAMES.join(", ");
@@ -139,7 +140,7 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
     }
     // This internal option marks a resumed batch from an earlier release, whose defaults and frame format still apply.
     let is_format_2 = request.options.contains_key(FORMAT_2);
-    let default_width = if is_format_2 { 3.0 } else { width_to_fit_set(&params) }.to_string();
+    let default_width = if is_format_2 { 3.0 } else { width_to_fit_set(&params).min(MAX_INITIAL_WIDTH) }.to_string();
     let initial_width =
         request.options.get("from").map_or(default_width.as_str(), |initial_width| initial_width.trim());
     let is_in_range = |width: f64| (1e-300..=MAX_INITIAL_WIDTH).contains(&width);
@@ -161,19 +162,13 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
         )
     })?;
     let seconds: f64 = parse_option(request, "seconds", parse_number, "expected a number, such as 60")?.unwrap_or(30.0);
-    let fps = parse_option(
-        request,
-        "fps",
-        |text| parse_number(text).filter(|fps| (1..=240).contains(fps)),
-        "expected an integer from 1 to 240",
-    )?;
-    let max_fps = if is_preview {
-        (PREVIEW_ITERATION_BUDGET / params.max_iterations).clamp(1, MAX_PREVIEW_FPS)
-    } else {
-        u32::MAX
-    };
-    let fps = fps.unwrap_or(30).min(max_fps);
-    let frame_count = seconds * f64::from(fps);
+    let frame_rate_hint = "expected a rate from 1 to 240, such as 60, 29.97 or 30000/1001";
+    let mut fps = parse_option(request, "fps", FrameRate::parse, frame_rate_hint)?.unwrap_or(FrameRate::whole(30));
+    let max_preview_fps = (PREVIEW_ITERATION_BUDGET / params.max_iterations).clamp(1, MAX_PREVIEW_FPS);
+    if is_preview && fps.per_second() > f64::from(max_preview_fps) {
+        fps = FrameRate::whole(max_preview_fps);
+    }
+    let frame_count = fps.frames_in(seconds);
     if !(1.0..=MAX_FRAMES).contains(&frame_count) {
         let reason = format!(
             "a duration of {seconds} s gives {frame_count} frames, but a video must have from 1 to {MAX_FRAMES} frames"
@@ -198,7 +193,7 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
                 .map_err(|error| option_error("to", error.to_string(), "use a width of at least 1e-5000"))?;
             let extended_orbit = final_location.compute_orbit(
                 orbit.take(),
-                params.orbit_length(params.max_iterations),
+                params.orbit_rules(params.max_iterations),
                 &CancelFlag::default(),
             );
             let orbit = orbit.insert(extended_orbit.expect("the cancel flag is never set"));
@@ -210,21 +205,6 @@ fn plan_video(request: &PlanRequest) -> Result<VideoPlan, OptionError> {
         has_frame_files: request.outputs.contains(FRAMES_OUTPUT),
     };
     Ok(VideoPlan { video: VideoParams::new(params, schedule, format, fps, target, outputs), notices, orbit })
-}
-
-/// Returns the width in the complex plane at which a frame fits the entire set, with a margin.
-fn width_to_fit_set(params: &ImageParams) -> f64 {
-    /// The upper half of a polygon that encloses the set.
-    const HULL: [(f64, f64); 4] = [(-2.1, 0.05), (-0.3, 1.25), (0.2, 1.15), (0.6, 0.5)];
-    let Size { width: columns, height: rows } = params.tiling.size;
-    let inverse_rotation = Rotation::from_degrees(-params.rotation_degrees);
-    let width_to_fit_point = |(re, im): (f64, f64)| {
-        // The point's offset from the center, along the image's axes.
-        let (x, y) = inverse_rotation.to_plane(re - params.center.re, im - params.center.im);
-        2.0 * x.abs().max(y.abs() * f64::from(columns) / f64::from(rows))
-    };
-    let corners = HULL.into_iter().flat_map(|(re, im)| [(re, im), (re, -im)]);
-    ((corners.map(width_to_fit_point).fold(0.0, f64::max) * 10.0).ceil() / 10.0).min(MAX_INITIAL_WIDTH)
 }
 
 #[cfg(test)]

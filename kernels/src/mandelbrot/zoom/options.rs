@@ -57,7 +57,13 @@ pub(super) static OPTIONS: &[OptionSpec] = &[
         help: "Video duration in seconds",
         choices: &[],
     },
-    OptionSpec { name: "fps", value_name: "N", default: Some("30"), help: "Frames per second", choices: &[] },
+    OptionSpec {
+        name: "fps",
+        value_name: "N",
+        default: Some("30"),
+        help: "Frames per second, such as 60, 29.97 or 30000/1001",
+        choices: &[],
+    },
     OptionSpec {
         name: "speed",
         value_name: "smooth|constant",

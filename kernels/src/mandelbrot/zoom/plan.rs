@@ -8,7 +8,7 @@ use super::sink::VideoSink;
 use super::video::VideoParams;
 use crate::mandelbrot::deep::ReferenceOrbit;
 use crate::mandelbrot::tile::RGB_BYTES;
-use crate::{KernelPlan, OutputFactory, ResultSink};
+use crate::{FrameRate, KernelPlan, OutputFactory, ResultSink};
 
 /// Memory per pixel of a keyframe, the image from which a task's frames are cropped: the rendered sRGB bytes plus three
 /// 16-bit linear channels.
@@ -75,7 +75,7 @@ impl KernelPlan for VideoPlan {
             .collect()
     }
 
-    fn frames_per_second(&self) -> Option<u32> {
+    fn frame_rate(&self) -> Option<FrameRate> {
         Some(self.video.fps)
     }
 

@@ -26,9 +26,10 @@ impl VideoSink {
         let mut video_stream = None;
         if video.outputs.has_video {
             let Size { width, height } = video.frame_size();
-            let fps = video.fps;
+            let (frames, seconds) = video.fps.numerator_and_denominator();
             let video_stream = video_stream.insert(output_factory.create(VIDEO_OUTPUT, None)?);
-            writeln!(video_stream, "YUV4MPEG2 W{width} H{height} F{fps}:1 Ip A1:1 C420jpeg XCOLORRANGE=LIMITED")?;
+            let header = format!("YUV4MPEG2 W{width} H{height} F{frames}:{seconds}");
+            writeln!(video_stream, "{header} Ip A1:1 C420jpeg XCOLORRANGE=LIMITED")?;
         }
         let task_states = vec![TaskResultState::Pending; video.task_count() as usize];
         let black_frame = video.frame_to_yuv(&vec![[0; 3]; video.pixels_per_frame() as usize]);

@@ -17,7 +17,7 @@ use crate::mandelbrot::ramp::PaletteRamp;
 use crate::mandelbrot::tile::RGB_BYTES;
 use crate::mandelbrot::tiling::Tiling;
 use crate::raster::{Size, in_memory_png};
-use crate::{CancelFlag, ComputeError, ResultReader};
+use crate::{CancelFlag, ComputeError, FrameRate, ResultReader};
 
 /// The magic prefix of the encoded parameters, for each [`FrameFormat`].
 const MAGIC_V2: &str = "ZOM2";
@@ -80,7 +80,7 @@ pub(super) struct VideoParams {
     pub(super) last_frame: ImageParams,
     pub(super) schedule: ZoomSchedule,
     format: FrameFormat,
-    pub(super) fps: u32,
+    pub(super) fps: FrameRate,
     target: ZoomTarget,
     pub(super) outputs: VideoOutputs,
     /// The frame range of each task.
@@ -92,7 +92,7 @@ impl VideoParams {
         last_frame: ImageParams,
         schedule: ZoomSchedule,
         format: FrameFormat,
-        fps: u32,
+        fps: FrameRate,
         target: ZoomTarget,
         outputs: VideoOutputs,
     ) -> Self {
@@ -249,11 +249,7 @@ impl VideoParams {
         cancel: &CancelFlag,
     ) -> Result<Arc<ReferenceOrbit>, ComputeError> {
         let location = self.target.final_location(self.frame_size(), self.schedule.octaves)?;
-        Ok(location.compute_orbit(
-            cached_orbit,
-            self.last_frame.orbit_length(self.last_frame.max_iterations),
-            cancel,
-        )?)
+        Ok(location.compute_orbit(cached_orbit, self.last_frame.orbit_rules(self.last_frame.max_iterations), cancel)?)
     }
 
     pub(super) fn palette(&self) -> Palette {
@@ -313,7 +309,7 @@ impl VideoParams {
             let outputs =
                 VideoOutputs { has_video: has_video.parse().ok()?, has_frame_files: has_frame_files.parse().ok()? };
             let target = ZoomTarget { initial_width: initial_width.to_owned(), center: center.to_owned() };
-            let fps = fps.parse().ok()?;
+            let fps = FrameRate::parse(fps)?;
             Some(
                 ImageParams::decode(&bytes[line_end + 1..])
                     .map(|last_frame| Self::new(last_frame, schedule, format, fps, target, outputs)),
@@ -338,7 +334,7 @@ pub(super) mod tests {
     #[test]
     fn params_round_trip() {
         for outputs in [&[VIDEO_OUTPUT][..], &[FRAMES_OUTPUT], &[VIDEO_OUTPUT, FRAMES_OUTPUT]] {
-            let video = video_params(&[("size", "32x18"), ("seconds", "2"), ("fps", "9"), ("to", "1e-40")], outputs);
+            let video = video_params(&[("size", "32x18"), ("seconds", "2"), ("fps", "9.5"), ("to", "1e-40")], outputs);
             assert_eq!(VideoParams::decode(&video.encode()), Ok(video.clone()));
         }
     }
@@ -385,8 +381,13 @@ pub(super) mod tests {
                 .flat_map(|x| [(x, 0), (x, rows - 1)])
                 .chain((0..rows).flat_map(|y| [(0, y), (columns - 1, y)]));
             for (re, im) in edges.map(|(x, y)| grid.point(x, y)) {
-                let result =
-                    crate::mandelbrot::escape::scalar::iterate_point(re, im, 25, &CancelFlag::default()).unwrap();
+                let result = crate::mandelbrot::escape::scalar::iterate_point(
+                    re,
+                    im,
+                    video.last_frame.rules(),
+                    &CancelFlag::default(),
+                )
+                .unwrap();
                 assert!(result.count < 12, "{view}: {re},{im}");
             }
         }
@@ -396,7 +397,10 @@ pub(super) mod tests {
     fn preview_lowers_frame_rate_for_expensive_views() {
         let preview = |view| video_params(&[("preview", ""), ("view", view)], &[VIDEO_OUTPUT]);
         let [flake, dragon] = ["flake", "dragon"].map(preview);
-        assert_eq!((flake.frame_size(), flake.fps, dragon.fps), (Size::new(160, 90), 10, 1));
+        assert_eq!(
+            (flake.frame_size(), flake.fps, dragon.fps),
+            (Size::new(160, 90), FrameRate::whole(10), FrameRate::whole(1))
+        );
         assert_eq!(dragon.schedule.frame_count, 30);
     }
 

@@ -35,8 +35,7 @@ pub(super) fn check_stdout_target(run: &KernelRun, has_json_flag: bool) -> Resul
 ///
 /// If no encoder is installed locally, replaces each video output with a directory of frames.
 pub(super) fn prepare_video_outputs(run: &mut KernelRun) -> Result<(), CliError> {
-    let output_specs = kernels::find(&run.kernel).map_or(&[][..], |kernel| kernel.outputs());
-    for OutputSpec { name, kind, .. } in output_specs {
+    for OutputSpec { name, kind, .. } in output_specs(run) {
         let (OutputKind::Video { fallback_output }, Some(OutputTarget::Video(path))) = (kind, run.outputs.get(*name))
         else {
             continue;
@@ -63,7 +62,12 @@ pub(super) fn prepare_video_outputs(run: &mut KernelRun) -> Result<(), CliError>
              {0} ({INSTALL_COMMAND} {0}) and run: {2}",
             video::ENCODER_PROGRAM,
             frames_dir.display(),
-            video::manual_encode_command(frames_dir, plan.frames_per_second().unwrap_or(25), plan.frame_count(), &path),
+            video::manual_encode_command(
+                frames_dir,
+                plan.frame_rate().unwrap_or(kernels::FrameRate::whole(25)),
+                plan.frame_count(),
+                &path
+            ),
         ));
     }
     Ok(())
@@ -88,10 +92,14 @@ pub(super) fn reject_dash_as_directory(run: &KernelRun) -> Result<(), CliError> 
 
 /// Checks that each output file can be written in the format implied by its extension.
 pub(super) fn check_image_formats(plan: &dyn KernelPlan, run: &KernelRun) -> Result<(), CliError> {
-    for (name, target) in &run.outputs {
-        if let OutputTarget::File(path) = target {
-            image_format::check_output(plan, name, path)?;
+    for output in output_specs(run) {
+        if let (OutputKind::File, Some(OutputTarget::File(path))) = (output.kind, run.outputs.get(output.name)) {
+            image_format::check_output(plan, output, path)?;
         }
     }
     Ok(())
+}
+
+fn output_specs(run: &KernelRun) -> &'static [OutputSpec] {
+    kernels::find(&run.kernel).map_or(&[], |kernel| kernel.outputs())
 }
