@@ -1,9 +1,9 @@
 //! Benchmarks the Mandelbrot kernel on one core. The baseline is the CPU's floating-point peak: the same iteration with
 //! no escape test.
 //!
-//! The benchmark renders the regions in [`BENCH_VIEWS`], which are labeled A to E. In views A and D, the bottleneck is
-//! loading a new pixel into a SIMD lane after the previous one escapes, at about 70 cycles per pixel. Views B and E can
-//! exceed the peak, because points inside the set are counted at the iteration limit without being fully iterated.
+//! The benchmark renders the regions in [`BENCH_VIEWS`], which are labeled A to E. Pixels in views A and D escape after
+//! few iterations, so loading them and finding their exact counts takes much of the time. Views B and E can exceed the
+//! peak, because points inside the set are counted at the iteration limit without being fully iterated.
 
 use std::io;
 use std::time::Duration;

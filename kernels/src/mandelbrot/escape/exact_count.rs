@@ -16,11 +16,10 @@ macro_rules! define_exact_count {
         const QUEUE_CAPACITY: usize = 2 * GROUP_LANES + LANES;
 
         /// Escaped pixels whose exact counts have not been determined yet.
+        ///
+        /// The arrays come first so that they are aligned: the search reads `re` and `im` in every iteration.
+        #[repr(C, align(64))]
         struct EscapeQueue {
-            len: usize,
-            rules: IterationRules,
-            /// Length of the blocks in which the pixels escaped.
-            block_len: u32,
             /// z, as `[x, y]`, at the start of the block in which the pixel escaped.
             start_z: [[f64; QUEUE_CAPACITY]; 2],
             /// z at the midpoint of that block.
@@ -30,6 +29,10 @@ macro_rules! define_exact_count {
             iterations_before_block: [f64; QUEUE_CAPACITY],
             /// Pixel indices, bit-cast to `f64`.
             index: [f64; QUEUE_CAPACITY],
+            len: usize,
+            rules: IterationRules,
+            /// Length of the blocks in which the pixels escaped.
+            block_len: u32,
         }
 
         /// The state of a group of pixels during the search for their exact counts.

@@ -1,6 +1,6 @@
-//! Supplies a rectangle's pixels to free SIMD lanes in row-major order.
+//! Supplies a rectangle's pixels to the SIMD loops in row-major order.
 //!
-//! Three kinds of pixels bypass the lanes of the main loop:
+//! Three kinds of pixels bypass those loops:
 //!
 //! - Pixels in the main cardioid or the period-2 bulb are painted without iterating.
 //! - Pixels near the bailout circle |c| = 2 are computed with the scalar loop.
@@ -18,9 +18,11 @@ use crate::mandelbrot::shortcuts::{is_near_bailout_circle, never_escapes};
 /// L1 cache.
 const CHUNK_LEN: usize = 256;
 
-/// Maximum number of lanes that the main loop loads together. The buffers have this much padding, so that such a load
-/// can start at any offset.
+/// Maximum number of lanes that the main loop loads together.
 pub(super) const MAX_GROUP_LANES: usize = 56;
+
+/// Capacity of the buffer: the rest of the previous chunk, a new chunk, and padding for loading a partial group.
+const BUFFER_LEN: usize = CHUNK_LEN + 2 * MAX_GROUP_LANES;
 
 /// Classification of a pixel that goes to the main loop: no flag is set.
 const NORMAL: u64 = 0;
@@ -38,7 +40,7 @@ pub(super) struct PendingPixel {
     pub(super) index: f64,
 }
 
-/// A cursor over a rectangle's pixels, with a buffer of pixels that are ready for the main loop.
+/// A cursor over a rectangle's pixels, with a buffer of pixels that have to be iterated.
 pub(super) struct PixelFeed<'a> {
     grid: &'a SampleGrid,
     rect: Rect,
@@ -46,12 +48,12 @@ pub(super) struct PixelFeed<'a> {
     /// Position of the next pixel to load into the buffer.
     row: u32,
     column: u32,
-    /// The ready pixels are at `start..end` in `re`, `im` and `index`.
+    /// The buffered pixels are at `start..end` in `re`, `im` and `index`.
     pub(super) start: usize,
-    pub(super) end: usize,
-    pub(super) re: [f64; CHUNK_LEN + MAX_GROUP_LANES],
-    pub(super) im: [f64; CHUNK_LEN + MAX_GROUP_LANES],
-    pub(super) index: [f64; CHUNK_LEN + MAX_GROUP_LANES],
+    end: usize,
+    pub(super) re: [f64; BUFFER_LEN],
+    pub(super) im: [f64; BUFFER_LEN],
+    pub(super) index: [f64; BUFFER_LEN],
     /// The period of the most recent known or suspected interior pixel in each column. The period is 0 if there is no
     /// such pixel, or if interior detection rejected it. Empty if the iteration limit is too low for interior
     /// detection.
@@ -64,7 +66,7 @@ pub(super) struct PixelFeed<'a> {
 
 impl<'a> PixelFeed<'a> {
     pub(super) fn new(grid: &'a SampleGrid, rect: Rect, rules: IterationRules) -> Self {
-        let zeros = [0.0; CHUNK_LEN + MAX_GROUP_LANES];
+        let zeros = [0.0; BUFFER_LEN];
         let column_periods = vec![0; if rules.max_iterations < MIN_ITERATION_LIMIT { 0 } else { rect.width as usize }];
         Self {
             grid,
@@ -94,48 +96,33 @@ impl<'a> PixelFeed<'a> {
         self.requeued_pixels.push(pixel);
     }
 
-    /// Returns the number of buffered pixels that are ready for the main loop. If it is 0, [`PixelFeed::refill`] may
-    /// load more.
     #[inline(always)]
-    pub(super) fn ready_count(&self) -> usize {
+    pub(super) fn take_requeued(&mut self) -> Option<PendingPixel> {
+        self.requeued_pixels.pop()
+    }
+
+    #[inline(always)]
+    pub(super) fn buffered_count(&self) -> usize {
         self.end - self.start
     }
 
-    /// Removes and returns the next buffered pixel.
+    /// Returns true until every pixel has been classified.
     #[inline(always)]
-    pub(super) fn next_pixel(&mut self) -> Option<PendingPixel> {
-        if self.ready_count() == 0 {
-            return None;
-        }
-        let offset = self.start;
-        self.start += 1;
-        Some(PendingPixel { re: self.re[offset], im: self.im[offset], index: self.index[offset] })
+    pub(super) fn has_chunks(&self) -> bool {
+        self.row < self.rect.height
     }
 
-    /// Refills the buffer with one requeued pixel, or else with the next chunk. Returns false if no pixels remain.
+    /// Classifies the next chunk of the current row, and appends the pixels that have to be iterated to the buffer,
+    /// which must hold less than a group.
     #[inline(always)]
-    pub(super) fn refill<P: Painter>(&mut self, painter: &mut P, cancel: &CancelFlag) -> Result<bool, Cancelled> {
-        if let Some(pixel) = self.requeued_pixels.pop() {
-            self.re[0] = pixel.re;
-            self.index[0] = pixel.index;
-            self.im[0] = pixel.im;
-            self.start = 0;
-            self.end = 1;
-            return Ok(true);
-        }
+    pub(super) fn load_chunk<P: Painter>(&mut self, painter: &mut P, cancel: &CancelFlag) -> Result<(), Cancelled> {
         if cancel.is_set() {
             return Err(Cancelled);
         }
-        let has_more = self.row < self.rect.height;
-        if has_more {
-            self.load_chunk(painter, cancel)?;
+        for buffer in [&mut self.re, &mut self.im, &mut self.index] {
+            buffer.copy_within(self.start..self.end, 0);
         }
-        Ok(has_more)
-    }
-
-    /// Classifies the next chunk of the current row, and buffers the pixels that need the main loop.
-    #[inline(always)]
-    fn load_chunk<P: Painter>(&mut self, painter: &mut P, cancel: &CancelFlag) -> Result<(), Cancelled> {
+        let first = self.buffered_count();
         let len = (self.rect.width - self.column).min(CHUNK_LEN as u32) as usize;
         let first_column = self.rect.left + self.column;
         let first_index = u64::from(self.row) * u64::from(self.rect.width) + u64::from(self.column);
@@ -144,26 +131,25 @@ impl<'a> PixelFeed<'a> {
         let periods = self.neighbor_periods(len);
         let mut classifications = [NORMAL; CHUNK_LEN];
         let mut combined_flags = NORMAL;
-        for (i, ((re, im), classification)) in
-            self.re.iter_mut().zip(&mut self.im).zip(&mut classifications).enumerate().take(len)
-        {
+        let points = self.re[first..first + len].iter_mut().zip(&mut self.im[first..first + len]);
+        for (i, ((re, im), classification)) in points.zip(&mut classifications).enumerate() {
             (*re, *im) = grid.point(first_column + i as u32, row);
             *classification = (u64::from(never_escapes(*re, *im)) * INTERIOR)
                 | (u64::from(is_near_bailout_circle(*re, *im)) * NEAR_BAILOUT);
             combined_flags |= *classification;
         }
-        for (index, i) in self.index.iter_mut().zip(first_index..) {
+        for (index, i) in self.index[first..first + len].iter_mut().zip(first_index..) {
             *index = f64::from_bits(i);
         }
         self.start = 0;
-        self.end = len;
+        self.end = first + len;
         if combined_flags != NORMAL || periods.is_some() {
             let periods = periods.unwrap_or([0; CHUNK_LEN]);
-            self.end = 0;
+            self.end = first;
             for (i, (&classification, &period)) in classifications.iter().zip(&periods).enumerate().take(len) {
-                let re = self.re[i];
-                let im = self.im[i];
-                let index = self.index[i];
+                let re = self.re[first + i];
+                let im = self.im[first + i];
+                let index = self.index[first + i];
                 if classification & INTERIOR != 0 {
                     painter.paint_interior(index.to_bits());
                 } else if classification != NORMAL {

@@ -136,26 +136,16 @@ macro_rules! define_interior_detection {
             }
         }
 
-        /// Refills the pixel feed until a pixel is ready for the main loop or no pixels remain. Runs interior detection
-        /// and the early-escape filter on the new pixels.
-        #[inline(never)]
+        /// Moves the feed's new candidates to the first stage, which runs whenever its group is full.
         $(#[$features])*
-        fn refill_feed<P: Painter>(state: &mut LoopState<'_, '_, P>) -> Result<(), Cancelled> {
-            while state.feed.ready_count() == 0 {
-                let has_more = state.feed.refill(state.painter, state.cancel)?;
-                let mut candidates = std::mem::take(&mut state.feed.interior_candidates);
-                for (pixel, period) in candidates.drain(..) {
-                    if state.interior.stages[0].push((0.0, 0.0), pixel, f64::from(period)) {
-                        run_stage(state, 0);
-                    }
-                }
-                state.feed.interior_candidates = candidates;
-                filter_early_escapes(state);
-                if !has_more && !flush_stages(state) {
-                    break;
+        fn start_candidates<P: Painter>(state: &mut LoopState<'_, '_, P>) {
+            let mut candidates = std::mem::take(&mut state.feed.interior_candidates);
+            for (pixel, period) in candidates.drain(..) {
+                if state.interior.stages[0].push((0.0, 0.0), pixel, f64::from(period)) {
+                    run_stage(state, 0);
                 }
             }
-            Ok(())
+            state.feed.interior_candidates = candidates;
         }
 
         /// Runs every stage that has candidates, even if its group is not full. Returns true if any stage ran.

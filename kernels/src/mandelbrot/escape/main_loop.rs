@@ -4,6 +4,8 @@
 //! |z| stays above 2 once a point has escaped, unless |c| is very close to 2 (see `shortcuts::is_near_bailout_circle`).
 //! The rarer escapes are, the longer the blocks (see [`block_len_for`]).
 //!
+//! The loop's pixels are the *stragglers* that the `lockstep` phase leaves over.
+//!
 //! The vectors that are iterated together form a *group*, and two groups alternate. While one group runs a block, the
 //! finished lanes of the other group are *retired*: their pixels are removed and replaced with new ones. The branch
 //! mispredictions of retiring thus overlap with arithmetic. Lanes are retired a vector at a time: the escaped pixels
@@ -83,7 +85,8 @@ macro_rules! define_main_loop {
             escaped_lanes: u64,
             /// Pixel indices, bit-cast to `f64`.
             index: LaneArray,
-            /// The time at which each pixel entered its lane. Infinite for idle lanes.
+            /// The time at which each pixel would have started if it had run all of its iterations in this lane.
+            /// Infinite for idle lanes.
             start_time: LaneArray,
             /// The earliest time at which any lane can reach the iteration limit.
             deadline: f64,
@@ -104,7 +107,8 @@ macro_rules! define_main_loop {
             busy_lane_count: usize,
             /// Escaped pixels that await their exact iteration counts. Its `block_len` is the current block length.
             queue: EscapeQueue,
-            early_filter: EarlyEscapeFilter,
+            lockstep: LockstepPhase,
+            stragglers: Stragglers,
             interior: InteriorDetector,
             max_iterations: f64,
             feed: PixelFeed<'f>,
@@ -128,7 +132,8 @@ macro_rules! define_main_loop {
                 // The initial refill below subtracts the lanes for which there is no pixel.
                 busy_lane_count: 2 * GROUP_LANES,
                 queue: empty_queue(block_len_for(0.0), rules),
-                early_filter: EarlyEscapeFilter { queue: empty_queue(EARLY_BLOCK_LEN, rules), chunks_to_skip: 0 },
+                lockstep: new_lockstep_phase(rules),
+                stragglers: Stragglers::new(),
                 interior: new_interior_detector(max_iterations),
                 max_iterations: f64::from(max_iterations),
                 feed,
@@ -137,9 +142,8 @@ macro_rules! define_main_loop {
             };
             for group_index in 0..2 {
                 for offset in (0..GROUP_LANES).step_by(LANES) {
-                    refill_lanes_scalar(&mut state, (group_index, offset), ALL_LANES, 0.0)?;
+                    refill_lanes(&mut state, (group_index, offset), ALL_LANES, 0.0)?;
                 }
-                update_deadline(&mut state, group_index);
             }
             while state.busy_lane_count > 0 {
                 run_round(&mut state)?;
@@ -152,7 +156,7 @@ macro_rules! define_main_loop {
                 adapt_block_len(&mut state);
             }
             drain_queue(&mut state.queue, state.painter);
-            drain_queue(&mut state.early_filter.queue, state.painter);
+            drain_queue(&mut state.lockstep.queue, state.painter);
             Ok(())
         }
 
@@ -281,7 +285,7 @@ macro_rules! define_main_loop {
             let mut escaped_lanes = std::mem::take(&mut state.groups[group_index].escaped_lanes);
             state.escape_count += escaped_lanes.count_ones() as usize;
             while let Some((offset, lanes)) = pop_vector_lanes(&mut escaped_lanes) {
-                enqueue_escaped(state, (group_index, offset), lanes, now);
+                enqueue_escaped(&mut state.queue, &state.groups[group_index], offset, lanes, now);
                 refill_lanes(state, (group_index, offset), lanes, now)?;
             }
             if state.queue.len >= GROUP_LANES {
@@ -313,15 +317,8 @@ macro_rules! define_main_loop {
         /// Queues the pixels in the selected lanes of one vector, which escaped in the block that ended at `now`.
         #[inline]
         $(#[$features])*
-        fn enqueue_escaped<P: Painter>(
-            state: &mut LoopState<'_, '_, P>,
-            (group_index, offset): (usize, usize),
-            lanes: u64,
-            now: f64,
-        ) {
-            let block_start_time = now - f64::from(state.queue.block_len);
-            let group = &state.groups[group_index];
-            let queue = &mut state.queue;
+        fn enqueue_escaped(queue: &mut EscapeQueue, group: &LaneGroup, offset: usize, lanes: u64, now: f64) {
+            let block_start_time = now - f64::from(queue.block_len);
             let tail = queue.len;
             let start_z = &group.z[group.current_buffer ^ 1];
             for axis in 0..2 {
@@ -353,15 +350,19 @@ macro_rules! define_main_loop {
                     state.painter.paint_interior(pixel.index.to_bits());
                     queue_period_search(state, z, pixel);
                 }
-                refill_lanes_scalar(state, (group_index, offset), lanes, now)?;
+                refill_lanes(state, (group_index, offset), lanes, now)?;
             }
             Ok(())
         }
 
         /// Converts a bitmask for the vector at `offset` to lane indices within the group.
         #[inline]
-        fn lane_indices(offset: usize, lanes: u64) -> impl Iterator<Item = usize> {
-            (0..LANES).filter(move |lane| lanes >> lane & 1 == 1).map(move |lane| offset + lane)
+        fn lane_indices(offset: usize, mut lanes: u64) -> impl Iterator<Item = usize> {
+            (0..lanes.count_ones()).map(move |_| {
+                let lane = lanes.trailing_zeros() as usize;
+                lanes &= lanes - 1;
+                offset + lane
+            })
         }
 
         /// Returns a bitmask of the lanes whose pixels started at or before `time`.
@@ -391,7 +392,7 @@ macro_rules! define_main_loop {
                 start_times.iter().fold(f64::INFINITY, |a, &b| if a < b { a } else { b }) + state.max_iterations;
         }
 
-        /// Loads new pixels into the selected lanes of one vector, with the start time `now`.
+        /// Loads stragglers into the selected lanes of one vector, at the time `now`.
         ///
         /// Uses full-vector loads and stores, because scalar stores would stall the vector loads of the next block.
         #[inline]
@@ -403,20 +404,48 @@ macro_rules! define_main_loop {
             now: f64,
         ) -> Result<(), Cancelled> {
             let pixel_count = lanes.count_ones() as usize;
-            if state.feed.ready_count() < pixel_count {
-                return refill_lanes_scalar(state, (group_index, offset), lanes, now);
+            if state.stragglers.len < pixel_count {
+                gather_stragglers(state, pixel_count)?;
             }
             let group = &mut state.groups[group_index];
-            let feed = &mut state.feed;
+            let stragglers = &mut state.stragglers;
+            stragglers.len -= pixel_count;
+            let top = stragglers.len;
             let mask = from_bitmask(lanes);
-            let [x, y] = &mut group.z[group.current_buffer];
-            blend_into(x, offset, mask, splat(0.0));
-            blend_into(y, offset, mask, splat(0.0));
-            blend_into(&mut group.re, offset, mask, expand(lanes, load(&feed.re, feed.start)));
-            blend_into(&mut group.im, offset, mask, expand(lanes, load(&feed.im, feed.start)));
-            blend_into(&mut group.index, offset, mask, expand(lanes, load(&feed.index, feed.start)));
-            blend_into(&mut group.start_time, offset, mask, splat(now));
-            feed.start += pixel_count;
+            for (dst, src) in group.z[group.current_buffer].iter_mut().zip(&stragglers.z) {
+                blend_into(dst, offset, mask, expand(lanes, load(src, top)));
+            }
+            blend_into(&mut group.re, offset, mask, expand(lanes, load(&stragglers.re, top)));
+            blend_into(&mut group.im, offset, mask, expand(lanes, load(&stragglers.im, top)));
+            blend_into(&mut group.index, offset, mask, expand(lanes, load(&stragglers.index, top)));
+            let start_time = subtract(splat(now), expand(lanes, load(&stragglers.age, top)));
+            blend_into(&mut group.start_time, offset, mask, start_time);
+            blend_into(&mut group.checkpoint_time, offset, mask, start_time);
+            let earliest_deadline = now + state.max_iterations - f64::from(state.lockstep.max_iterations);
+            if earliest_deadline < group.deadline {
+                group.deadline = earliest_deadline;
+            }
+            Ok(())
+        }
+
+        /// Runs the earlier phases on further pixels until there are `count` stragglers. Once no pixels remain, makes
+        /// up the difference with idle lanes.
+        #[inline(never)]
+        $(#[$features])*
+        fn gather_stragglers<P: Painter>(state: &mut LoopState<'_, '_, P>, count: usize) -> Result<(), Cancelled> {
+            while state.stragglers.len < count {
+                if let Some(pixel) = state.feed.take_requeued() {
+                    state.stragglers.push_new(pixel);
+                } else if state.feed.buffered_count() < GROUP_LANES && state.feed.has_chunks() {
+                    state.feed.load_chunk(state.painter, state.cancel)?;
+                    start_candidates(state);
+                } else if state.feed.buffered_count() > 0 {
+                    run_lockstep_group(state);
+                } else if !flush_stages(state) {
+                    state.stragglers.push_idle();
+                    state.busy_lane_count -= 1;
+                }
+            }
             Ok(())
         }
 
@@ -425,33 +454,6 @@ macro_rules! define_main_loop {
         $(#[$features])*
         fn blend_into(dst: &mut LaneArray, offset: usize, mask: Mask, values: Vector) {
             store(bitwise_select(mask, values, load(&dst.0, offset)), &mut dst.0, offset);
-        }
-
-        /// Like `refill_lanes`, but fills one lane at a time and refills the feed as needed. Lanes become idle once the
-        /// feed is exhausted.
-        #[inline(never)]
-        $(#[$features])*
-        fn refill_lanes_scalar<P: Painter>(
-            state: &mut LoopState<'_, '_, P>,
-            (group_index, offset): (usize, usize),
-            lanes: u64,
-            now: f64,
-        ) -> Result<(), Cancelled> {
-            for lane in lane_indices(offset, lanes) {
-                refill_feed(state)?;
-                let pixel = state.feed.next_pixel();
-                let PendingPixel { re, im, index } = pixel.unwrap_or_default();
-                let group = &mut state.groups[group_index];
-                for component in &mut group.z[group.current_buffer] {
-                    component.0[lane] = 0.0;
-                }
-                group.re.0[lane] = re;
-                group.im.0[lane] = im;
-                group.index.0[lane] = index;
-                group.start_time.0[lane] = if pixel.is_some() { now } else { f64::INFINITY };
-                state.busy_lane_count -= usize::from(pixel.is_none());
-            }
-            Ok(())
         }
 
         /// Retires the lanes whose orbit has returned to its checkpoint and therefore never escapes.

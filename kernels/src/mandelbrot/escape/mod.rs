@@ -12,10 +12,10 @@
 //!
 //! The SIMD algorithm is written once, as macros:
 //!
-//! - `main_loop` runs *blocks* of iterations with one escape check per block, and refills the lanes that finish.
+//! - `lockstep` starts neighboring pixels together, and runs *blocks* of iterations with one escape check per block.
+//! - `main_loop` continues the pixels that outlast their neighbors, and refills the lanes that finish.
 //! - `exact_count` finds the iteration within a block at which a pixel escaped.
 //! - `interior` proves that a pixel never escapes, long before it reaches the limit.
-//! - `early_escape` filters out pixels that escape within the first few iterations.
 //!
 //! `portable`, `avx2`, `avx512` and `neon` each expand the macros and define the vector operations that the macros
 //! call. `feed` supplies the pixels. To force an instruction set, set the environment variable `TITAN_SIMD` to its
@@ -28,7 +28,7 @@ mod exact_count;
 #[macro_use]
 mod interior;
 #[macro_use]
-mod early_escape;
+mod lockstep;
 #[cfg(target_arch = "x86_64")]
 mod avx2;
 #[cfg(target_arch = "x86_64")]

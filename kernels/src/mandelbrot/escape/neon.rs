@@ -11,7 +11,7 @@ use std::arch::aarch64::{
 define_main_loop!(#[target_feature(enable = "neon")]);
 define_exact_count!(#[target_feature(enable = "neon")]);
 define_interior_detection!(#[target_feature(enable = "neon")]);
-define_early_escape_filter!(#[target_feature(enable = "neon")]);
+define_lockstep_phase!(#[target_feature(enable = "neon")]);
 define_perturbation_loop!(4, #[target_feature(enable = "neon")]);
 define_iterate!(#[target_feature(enable = "neon")]);
 

@@ -7,7 +7,7 @@
 define_main_loop!();
 define_exact_count!();
 define_interior_detection!();
-define_early_escape_filter!();
+define_lockstep_phase!();
 define_iterate!();
 define_perturbation_loop!(2,);
 

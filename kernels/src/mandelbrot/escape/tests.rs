@@ -193,7 +193,7 @@ fn interior_with_mixed_periods_finishes_long_before_limit() {
 }
 
 #[test]
-fn early_escapes_match_scalar() {
+fn partial_lockstep_groups_match_scalar() {
     // These row lengths produce SIMD groups that are full, nearly full, or cut short by the end of a row.
     for width in [1, 23, 24, 25, 40, 47, 300] {
         let rect = Rect { left: 0, top: 0, width, height: 20 };
