@@ -2,6 +2,7 @@
 //!
 //! The driver performs effects in order, so a record is journaled before the acknowledgment that follows it is sent.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -35,6 +36,8 @@ pub enum ManagerEffect {
     Record(ManagerRecord),
     /// Deliver a task's outcome to the consumer of its job's results.
     Deliver(TaskOutcome),
+    /// Like [`Self::Deliver`], for each of these tasks.
+    DeliverUnstarted(UnstartedTasks),
     /// Close a worker's connection. The manager has already removed the worker.
     CloseSession { worker: WorkerId },
     /// Publish an event for the progress display, reports and logs.
@@ -71,6 +74,53 @@ impl TaskOutcome {
     /// batch covers all of them.
     pub fn must_be_journaled(&self) -> bool {
         self.state != TaskLifecycle::Cancelled || self.attempt_count > 0 || self.reason.is_some()
+    }
+}
+
+/// Consecutive tasks that never started and are CANCELLED because their batch stops. Iterating yields their outcomes.
+///
+/// A batch may have millions of such tasks, whose outcomes would need ten times the memory of the running batch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnstartedTasks {
+    job: JobId,
+    indices: Range<u32>,
+}
+
+impl UnstartedTasks {
+    /// Returns a range of one task, or `None` if `outcome` is not that of an unstarted task.
+    pub(crate) fn from_outcome(outcome: &TaskOutcome) -> Option<Self> {
+        let TaskId { job, index } = outcome.task;
+        (*outcome == Self::outcome(outcome.task)).then_some(Self { job, indices: index..index + 1 })
+    }
+
+    /// Appends `other` if it directly follows these tasks, and returns whether it did.
+    pub(crate) fn try_append(&mut self, other: &Self) -> bool {
+        let is_adjacent = (self.job, self.indices.end) == (other.job, other.indices.start);
+        if is_adjacent {
+            self.indices.end = other.indices.end;
+        }
+        is_adjacent
+    }
+
+    fn outcome(task: TaskId) -> TaskOutcome {
+        TaskOutcome {
+            task,
+            state: TaskLifecycle::Cancelled,
+            attempt: None,
+            attempt_count: 0,
+            host: None,
+            has_result: false,
+            process: None,
+            reason: None,
+        }
+    }
+}
+
+impl Iterator for UnstartedTasks {
+    type Item = TaskOutcome;
+
+    fn next(&mut self) -> Option<TaskOutcome> {
+        self.indices.next().map(|index| Self::outcome(TaskId { job: self.job, index }))
     }
 }
 

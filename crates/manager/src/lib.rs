@@ -64,6 +64,7 @@ pub use config::{HaltCondition, HaltPolicy, LoadLimit, ManagerConfig};
 pub use control::{ControlCommand, ControlState, RequestId};
 pub use effect::{
     AcceptedResult, BatchCompletion, FinishReason, ManagerEffect, ManagerRecord, ManagerReport, TaskOutcome,
+    UnstartedTasks,
 };
 pub use event::{
     Allocation, HostId, JobDependency, JobSpec, LabelConstraint, ManagerEvent, RerunPolicy, ResourceRequest,

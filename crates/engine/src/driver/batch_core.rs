@@ -148,12 +148,18 @@ impl<'a> BatchCore<'a> {
         has_changed.then_some(ManagerEvent::Backpressure(backpressure))
     }
 
-    /// Performs an effect that does not involve an agent, and returns the notification for the observer, if any.
+    /// Performs an effect that does not involve an agent, and returns the notifications for the observer.
     ///
     /// `at_ms` is the original Unix timestamp if the effect is replayed from another machine.
-    pub(super) fn apply_effect(&mut self, effect: ManagerEffect, at_ms: Option<u64>) -> Option<Notification> {
+    pub(super) fn apply_effect(
+        &mut self,
+        effect: ManagerEffect,
+        at_ms: Option<u64>,
+    ) -> impl Iterator<Item = Notification> + use<> {
+        let notifications = Notification::from_effect(&effect);
         match effect {
             ManagerEffect::Send { .. }
+            | ManagerEffect::Report(_)
             | ManagerEffect::CloseSession { .. }
             | ManagerEffect::AcceptResult { is_empty: true, .. } => {}
             ManagerEffect::AcceptResult { attempt, task, .. } => {
@@ -174,14 +180,12 @@ impl<'a> BatchCore<'a> {
                 self.appended_position = self.journal.append([entry], result_file);
             }
             ManagerEffect::Deliver(outcome) => {
-                let notification = Notification::from_outcome(&outcome);
                 self.sinks.enqueue(SinkCommand::TaskFinished(outcome, at_ms.unwrap_or_else(now_ms)));
-                return notification;
             }
-            ManagerEffect::Report(report) => return Some(Notification::Manager(report)),
+            ManagerEffect::DeliverUnstarted(tasks) => self.sinks.enqueue(SinkCommand::TasksUnstarted(tasks, now_ms())),
             ManagerEffect::Finished(completion) => self.report.completion = Some(completion),
         }
-        None
+        notifications
     }
 
     /// Returns the spool file that must be synced before `record` is committed, if any.
@@ -295,7 +299,13 @@ impl<'a> BatchCore<'a> {
         let mut effects = Vec::new();
         self.manager.handle(self.clock.now(), ManagerEvent::Abandon, &mut effects);
         effects.retain(|effect| {
-            matches!(effect, ManagerEffect::Deliver(_) | ManagerEffect::Report(_) | ManagerEffect::Finished(_))
+            matches!(
+                effect,
+                ManagerEffect::Deliver(_)
+                    | ManagerEffect::DeliverUnstarted(_)
+                    | ManagerEffect::Report(_)
+                    | ManagerEffect::Finished(_)
+            )
         });
         effects
     }

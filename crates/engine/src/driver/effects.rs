@@ -46,7 +46,7 @@ impl BatchDriver<'_> {
                         self.staging.checkpoints().remove(task);
                     }
                 }
-                if let Some(notification) = self.core.apply_effect(effect, None) {
+                for notification in self.core.apply_effect(effect, None) {
                     self.notify(&notification);
                 }
             }

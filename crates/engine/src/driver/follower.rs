@@ -265,7 +265,7 @@ impl<'a> JournalFollower<'a> {
             ManagerEffect::Deliver(outcome) => self.task_finished_at_ms.remove(&outcome.task),
             _ => self.current_record_at_ms,
         };
-        if let Some(notification) = self.core.apply_effect(effect, at_ms) {
+        for notification in self.core.apply_effect(effect, at_ms) {
             self.core.observer.on_notification(&notification);
         }
     }

@@ -62,17 +62,17 @@ pub enum Notification {
 }
 
 impl Notification {
-    /// Returns the notification that performing `effect` produces, if any.
-    pub(super) fn from_effect(effect: &ManagerEffect) -> Option<Self> {
-        match effect {
-            ManagerEffect::Deliver(outcome) => Self::from_outcome(outcome),
-            ManagerEffect::Report(report) => Some(Self::Manager(report.clone())),
-            _ => None,
-        }
-    }
-
-    pub(super) fn from_outcome(outcome: &TaskOutcome) -> Option<Self> {
-        (outcome.state != TaskLifecycle::Completed).then(|| Self::TaskNotCompleted(outcome.clone()))
+    /// Returns the notifications that performing `effect` produces.
+    pub(super) fn from_effect(effect: &ManagerEffect) -> impl Iterator<Item = Self> + use<> {
+        let (notification, unstarted_tasks) = match effect {
+            ManagerEffect::Deliver(outcome) if outcome.state != TaskLifecycle::Completed => {
+                (Some(Self::TaskNotCompleted(outcome.clone())), None)
+            }
+            ManagerEffect::DeliverUnstarted(tasks) => (None, Some(tasks.clone())),
+            ManagerEffect::Report(report) => (Some(Self::Manager(report.clone())), None),
+            _ => (None, None),
+        };
+        notification.into_iter().chain(unstarted_tasks.into_iter().flatten().map(Self::TaskNotCompleted))
     }
 
     /// Converts a journaled warning to a notification. Returns `None` if the event is not a warning.

@@ -35,6 +35,6 @@ impl<'a> ManagerView<'a> {
 
     /// Returns the notifications by which the observer is behind the manager, oldest first.
     pub(crate) fn held_notifications(self) -> impl Iterator<Item = Notification> {
-        self.durability_gate.held_effects().filter_map(Notification::from_effect)
+        self.durability_gate.held_effects().flat_map(Notification::from_effect)
     }
 }

@@ -110,7 +110,9 @@ impl DeliveryLoop {
                 continue;
             }
             if let Some(command) = pending_commands.pop_front() {
-                self.handle_command(command)?;
+                if let Some(rest) = self.handle_command(command)? {
+                    pending_commands.push_front(rest);
+                }
                 continue;
             }
             pending_commands = match (commands.try_recv(), step, self.finish_options) {
@@ -133,7 +135,8 @@ impl DeliveryLoop {
         Err(aborted_error())
     }
 
-    fn handle_command(&mut self, command: SinkCommand) -> io::Result<()> {
+    /// Handles a command, or its first task if it has several. Returns the rest of the command, if any.
+    fn handle_command(&mut self, command: SinkCommand) -> io::Result<Option<SinkCommand>> {
         match command {
             SinkCommand::AttemptStarted(attempt, task) => {
                 self.queue.push_back(QueuedAction::FollowAttempt(attempt, task));
@@ -149,6 +152,12 @@ impl DeliveryLoop {
                 let task = outcome.task;
                 self.sinks[task.job.0 as usize].on_task_finished(outcome, at_ms, &mut *self.reporter)?;
                 self.queue_reports(task);
+            }
+            SinkCommand::TasksUnstarted(mut tasks, at_ms) => {
+                if let Some(outcome) = tasks.next() {
+                    self.handle_command(SinkCommand::TaskFinished(outcome, at_ms))?;
+                    return Ok(Some(SinkCommand::TasksUnstarted(tasks, at_ms)));
+                }
             }
             SinkCommand::Reopen(task) if self.is_report_pending(task) => {
                 self.queue.push_back(QueuedAction::Reopen(task));
@@ -166,7 +175,7 @@ impl DeliveryLoop {
                 self.finish_options = Some(options);
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Updates the amount of unprinted output of running attempts, and queues the printing of their new lines.

@@ -143,6 +143,8 @@ pub(crate) enum SinkCommand {
     Commit(TaskId),
     /// A task finished at the given time, in milliseconds since the Unix epoch. Its result is in the spool.
     TaskFinished(TaskOutcome, u64),
+    /// Like [`Self::TaskFinished`], for each of these tasks.
+    TasksUnstarted(titan_manager::UnstartedTasks, u64),
     /// A finished task runs again.
     Reopen(TaskId),
     /// The batch's list of hosts has changed.

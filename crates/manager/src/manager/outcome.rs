@@ -10,7 +10,7 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary, ToAgent, ToManager};
 
 use super::Manager;
-use crate::effect::{AcceptedResult, ManagerEffect, ManagerRecord, ManagerReport, TaskOutcome};
+use crate::effect::{AcceptedResult, ManagerEffect, ManagerRecord, ManagerReport, TaskOutcome, UnstartedTasks};
 use crate::event::WorkerId;
 use crate::saved_state::{AttemptInfo, SavedState};
 use crate::state::jobs::TaskState;
@@ -283,7 +283,19 @@ impl Manager {
         if outcome.must_be_journaled() {
             self.effects.push(ManagerEffect::Record(ManagerRecord::TaskFinished { outcome: outcome.clone(), summary }));
         }
-        self.effects.push(ManagerEffect::Deliver(outcome));
+        self.deliver(outcome);
+    }
+
+    fn deliver(&mut self, outcome: TaskOutcome) {
+        let Some(tasks) = UnstartedTasks::from_outcome(&outcome) else {
+            return self.effects.push(ManagerEffect::Deliver(outcome));
+        };
+        if let Some(ManagerEffect::DeliverUnstarted(earlier_tasks)) = self.effects.last_mut()
+            && earlier_tasks.try_append(&tasks)
+        {
+            return;
+        }
+        self.effects.push(ManagerEffect::DeliverUnstarted(tasks));
     }
 
     /// Puts a task into a final state and returns its previous state. If this finishes the job, the job no longer keeps

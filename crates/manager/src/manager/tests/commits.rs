@@ -50,7 +50,7 @@ fn failed_commit_fails_task_keeps_result_and_cancels_dependents() {
         .submit_all(producer_and_consumer())
         .complete(WORKER_1, attempt(1))
         .handle(commit_failure_event("no room"));
-    let [producer, consumer] = harness.delivered_outcomes()[..] else { panic!("{:?}", harness.effects) };
+    let [producer, consumer] = &harness.delivered_outcomes()[..] else { panic!("{:?}", harness.effects) };
     assert_eq!((producer.state, producer.reason.as_deref()), (TaskLifecycle::Failed, Some("no room")));
     assert!(producer.has_result);
     assert_eq!(consumer.state, TaskLifecycle::Cancelled);

@@ -42,8 +42,8 @@ fn failure_cancels_dependents_transitively() {
         .submit(dependent_job(TaskCount(1), after_job(JOB_2)))
         .join(WORKER_1, SlotCount(3));
     harness.fail(WORKER_1, attempt(2), "no");
-    let reasons: Vec<_> =
-        harness.delivered_outcomes().iter().map(|outcome| (outcome.task.job, outcome.reason.as_deref())).collect();
+    let outcomes = harness.delivered_outcomes();
+    let reasons: Vec<_> = outcomes.iter().map(|outcome| (outcome.task.job, outcome.reason.as_deref())).collect();
     // Every job is named "job", and messages number tasks from 1.
     let expected_reasons = [
         (JOB_0, Some("no")),

@@ -35,7 +35,7 @@ fn task_rejected_by_every_host_fails_with_all_reasons() {
         .finish(WORKER_1, attempt(1), missing_ffmpeg(HOST_1))
         .finish(WORKER_2, attempt(2), missing_ffmpeg(HOST_2));
     assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE_DEFAULTS }));
-    let outcome = harness.delivered_outcomes()[0];
+    let outcome = &harness.delivered_outcomes()[0];
     let expected_reason = "ffmpeg: command not found on render1; ffmpeg: command not found on render2";
     assert_eq!(outcome.reason.as_deref(), Some(expected_reason));
     assert_eq!(outcome.attempt, Some(attempt(2)));
@@ -139,7 +139,7 @@ fn failure_reason_lists_both_setup_failures_and_rejections() {
         attempt(3),
         missing_ffmpeg(HOST_2),
     );
-    let outcome = harness.delivered_outcomes().into_iter().find(|outcome| outcome.task == task(0)).unwrap();
+    let outcome = &harness.delivered_outcomes().into_iter().find(|outcome| outcome.task == task(0)).unwrap();
     let expected_reason = "setup failed on render1 (exit status: 1): no module; ffmpeg: command not found on render2";
     assert_eq!(outcome.reason.as_deref(), Some(expected_reason));
 }

@@ -294,12 +294,13 @@ impl ManagerHarness {
     }
 
     /// Returns the task outcomes that the most recent effects deliver to the consumer of the results.
-    fn delivered_outcomes(&self) -> Vec<&TaskOutcome> {
+    fn delivered_outcomes(&self) -> Vec<TaskOutcome> {
         self.effects
             .iter()
-            .filter_map(|effect| match effect {
-                ManagerEffect::Deliver(outcome) => Some(outcome),
-                _ => None,
+            .flat_map(|effect| match effect {
+                ManagerEffect::Deliver(outcome) => vec![outcome.clone()],
+                ManagerEffect::DeliverUnstarted(tasks) => tasks.clone().collect(),
+                _ => Vec::new(),
             })
             .collect()
     }

@@ -120,7 +120,7 @@ fn unsatisfiable_request_fails_and_names_largest_host() {
         .join_with_capacity(WORKER_1, labeled_capacity(SlotCount(4), &[("name", "render1")]));
     assert_eq!(harness.manager.counts().failed, 0, "host 2 is still launching and may have enough cores");
     harness.mark_host_down(HOST_2);
-    let outcome = harness.delivered_outcomes()[0];
+    let outcome = &harness.delivered_outcomes()[0];
     let expected_reason =
         "no host meets the task's requirements (16 cores); the largest host, render1, has 4 cores, 4 GiB of memory";
     assert_eq!(outcome.state, TaskLifecycle::Failed);

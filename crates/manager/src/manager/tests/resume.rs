@@ -85,7 +85,7 @@ fn resume_commits_accepted_result_without_worker() {
     harness.submit(job());
     assert!(harness.effects.contains(&ManagerEffect::Commit { task: task(0) }));
     harness.handle(ManagerEvent::Committed { task: task(0), error: None });
-    let [outcome] = harness.delivered_outcomes()[..] else { panic!("{:?}", harness.effects) };
+    let [outcome] = &harness.delivered_outcomes()[..] else { panic!("{:?}", harness.effects) };
     assert_eq!(outcome.attempt, Some(attempt(1)));
     assert_eq!(outcome.host, Some(HOST_1));
     assert_eq!(outcome.state, TaskLifecycle::Completed);

@@ -39,6 +39,16 @@ fn halt_event_recalls_queued_attempts_and_starts_no_more() {
 }
 
 #[test]
+fn cancelling_delivers_unstarted_tasks_as_one_range() {
+    let mut harness = ManagerHarness::new();
+    harness.submit_tasks(10_000).handle(ManagerEvent::Cancel);
+    assert!(harness.effects.len() < 5, "{} effects", harness.effects.len());
+    let outcomes = harness.delivered_outcomes();
+    assert!(outcomes.iter().map(|outcome| outcome.task.index).eq(0..10_000));
+    assert!(outcomes.iter().all(|outcome| outcome.state == TaskLifecycle::Cancelled && !outcome.must_be_journaled()));
+}
+
+#[test]
 fn halt_now_cancels_running_tasks() {
     let mut harness = ManagerHarness::with_config(halt_now_config(HaltCondition::Completed(1)));
     harness
@@ -124,7 +134,7 @@ fn follower_delivers_outcomes_that_arrive_after_halt() {
         };
         let summary = Some(RESULT_SUMMARY);
         harness.handle(ManagerEvent::Replicated(ManagerRecord::TaskFinished { outcome: outcome.clone(), summary }));
-        assert_eq!(harness.delivered_outcomes(), [&outcome]);
+        assert_eq!(harness.delivered_outcomes(), std::slice::from_ref(&outcome));
     }
     harness.handle(ManagerEvent::LeaderFinished(HALTED_WITH_SUCCESS_DEFAULTS.reason));
     assert_eq!(

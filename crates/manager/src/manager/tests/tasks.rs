@@ -92,7 +92,7 @@ fn failed_task_is_retried_elsewhere_until_retries_run_out() {
     assert_eq!(harness.assignments(), [assignment(WORKER_1, attempt(3), task(0))]);
     harness.fail(WORKER_1, attempt(3), "never");
     assert_eq!(harness.completion(), Some(BatchCompletion { failed: 1, ..DONE_DEFAULTS }));
-    let outcome = harness.delivered_outcomes()[0];
+    let outcome = &harness.delivered_outcomes()[0];
     assert_eq!(outcome.state, TaskLifecycle::Failed);
     assert_eq!(outcome.attempt, Some(attempt(3)));
     assert_eq!(outcome.attempt_count, 3);
@@ -207,7 +207,7 @@ fn permanent_failure_keeps_result_of_last_attempt() {
     let index_of = |predicate: fn(&ManagerEffect) -> bool| harness.effects.iter().position(predicate).unwrap();
     let accept_index = index_of(|effect| matches!(effect, ManagerEffect::AcceptResult { .. }));
     assert!(accept_index < index_of(|effect| matches!(effect, ManagerEffect::Record(_))));
-    let outcome = harness.delivered_outcomes()[0];
+    let outcome = &harness.delivered_outcomes()[0];
     assert_eq!((outcome.attempt, outcome.state), (Some(attempt(2)), TaskLifecycle::Failed));
     assert!(outcome.has_result);
 }
@@ -265,7 +265,7 @@ fn retries_for_changed_inputs_are_limited() {
     });
     // The change that reaches the limit counts as the task's first failure. The task's regular retries follow.
     assert_eq!(attempt_count, Some(MAX_INPUT_CHANGES + test_job(TaskCount(1)).retries));
-    let outcome = harness.delivered_outcomes()[0];
+    let outcome = &harness.delivered_outcomes()[0];
     assert_eq!((outcome.state, outcome.reason.as_deref()), (TaskLifecycle::Failed, Some("its input x is gone")));
 }
 
