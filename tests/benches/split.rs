@@ -5,8 +5,8 @@
 //! default.
 //!
 //! The target speedups over the baseline are 1.5 for `--pipe`, 1 for `--pipepart` and 0.85 over ssh. Unlike the
-//! baselines, Titan stores each result so that a batch can be resumed. Plain ssh neither hashes nor caches its input,
-//! so it wins if the link is faster than the CPUs.
+//! baselines, Titan stores each result so that a batch can be resumed. Plain ssh does not write its input to the
+//! host's disk, so it wins if the link is faster than the CPUs.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};

@@ -32,7 +32,29 @@ pub struct BlobId(pub [u8; 32]);
 
 impl fmt::Display for BlobId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+        // This is several times faster than formatting each byte, and a large project has many blobs.
+        let digits = self.0.map(|byte| [byte >> 4, byte & 15].map(|digit| b"0123456789abcdef"[usize::from(digit)]));
+        f.write_str(std::str::from_utf8(digits.as_flattened()).map_err(|_| fmt::Error)?)
+    }
+}
+
+impl BlobId {
+    /// The start of every single-use ID. It is too long for any content to have such a hash.
+    const SINGLE_USE_PREFIX: [u8; 24] = *b"titan single-use chunk: ";
+
+    /// Returns an ID for an attempt's stdin chunk that is not a hash of its content. The agent neither verifies nor
+    /// caches such a blob. Agents of Titan 0.3.0 do not know these IDs, and must not be sent one.
+    pub fn single_use(attempt: AttemptId) -> Self {
+        let mut id = [0; 32];
+        id[..24].copy_from_slice(&Self::SINGLE_USE_PREFIX);
+        id[24..28].copy_from_slice(&attempt.epoch.0.to_le_bytes());
+        id[28..].copy_from_slice(&attempt.number.to_le_bytes());
+        Self(id)
+    }
+
+    /// Returns true if the ID comes from [`Self::single_use`].
+    pub fn is_single_use(&self) -> bool {
+        self.0.starts_with(&Self::SINGLE_USE_PREFIX)
     }
 }
 

@@ -85,10 +85,16 @@ pub(crate) fn remove_partial_blobs(agent_pid: u32) {
 #[derive(Debug)]
 pub(super) struct PartialBlob {
     id: BlobId,
-    path: PathBuf,
+    pub(super) temp_file: TempBlobFile,
     file: File,
     hasher: Sha256,
     written_bytes: u64,
+}
+
+/// The file of a blob that is not in the store. Dropping it deletes the file.
+#[derive(Debug)]
+pub(crate) struct TempBlobFile {
+    pub(super) path: PathBuf,
     is_committed: bool,
 }
 
@@ -164,7 +170,8 @@ impl BlobStore {
         }
         // If an earlier download left a file behind, remove it and retry.
         let file = create().or_else(|error| fs::remove_file(&path).map_or(Err(error), |()| create()))?;
-        Ok(PartialBlob { id, path, file, hasher: Sha256::new(), written_bytes: 0, is_committed: false })
+        let temp_file = TempBlobFile { path, is_committed: false };
+        Ok(PartialBlob { id, temp_file, file, hasher: Sha256::new(), written_bytes: 0 })
     }
 
     /// Moves a fully written blob into the store, and evicts other blobs if needed. Returns false if the content does
@@ -174,10 +181,11 @@ impl BlobStore {
             return Ok(false);
         }
         let path = blob_path(&self.dir, partial.id);
-        private_dir::ensure(path.parent().unwrap_or(&self.dir))?;
         mark_verified(&partial.file);
-        fs::rename(&partial.path, path)?;
-        partial.is_committed = true;
+        let rename = || fs::rename(&partial.temp_file.path, &path);
+        // The subdirectory nearly always exists.
+        rename().or_else(|_| private_dir::ensure(path.parent().unwrap_or(&self.dir)).and_then(|()| rename()))?;
+        partial.temp_file.is_committed = true;
         self.verified_blobs.insert(partial.id);
         self.total_bytes = self.total_bytes.map(|total_bytes| total_bytes + partial.written_bytes);
         if self.total_bytes.is_none_or(|total_bytes| total_bytes > self.eviction_threshold_bytes) {
@@ -222,13 +230,15 @@ impl BlobStore {
 
 impl PartialBlob {
     pub(super) fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        self.hasher.update(data);
+        if !self.id.is_single_use() {
+            self.hasher.update(data);
+        }
         self.written_bytes += data.len() as u64;
         self.file.write_all(data)
     }
 }
 
-impl Drop for PartialBlob {
+impl Drop for TempBlobFile {
     fn drop(&mut self) {
         if !self.is_committed {
             let _ = fs::remove_file(&self.path);
@@ -236,10 +246,15 @@ impl Drop for PartialBlob {
     }
 }
 
-/// Returns the path of a blob in the first store that has it. If none does, returns its path in the first store.
-pub(crate) fn find_blob_path(dirs: &[PathBuf], id: BlobId) -> PathBuf {
-    let mut paths = dirs.iter().map(|dir| blob_path(dir, id));
-    paths.clone().find(|path| path.exists()).or_else(|| paths.next()).unwrap_or_default()
+/// Opens a blob in the first store that has it.
+pub(crate) fn open_blob(dirs: &[PathBuf], id: BlobId) -> io::Result<File> {
+    let is_missing = |result: &io::Result<File>| {
+        result
+            .as_ref()
+            .is_err_and(|error| matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory))
+    };
+    let mut results = dirs.iter().map(|dir| File::open(blob_path(dir, id)));
+    results.find(|result| !is_missing(result)).unwrap_or_else(|| Err(rustix::io::Errno::NOENT.into()))
 }
 
 /// Returns the path of a blob in the store at `dir`.

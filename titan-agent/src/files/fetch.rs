@@ -5,9 +5,12 @@
 //!
 //! Blobs are requested in chunks, in the order in which attempts need them, with a limit on the data in flight. The
 //! data of each chunk arrives on its own stream. A failed download fails only the attempts that need that blob.
+//!
+//! A *single-use* blob ([`BlobId::single_use`]) never enters a store. Its file is deleted when its attempt finishes.
 
 use std::collections::VecDeque;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +23,7 @@ use titan_proto::files::{
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
 
-use super::blobs::{BlobStore, PartialBlob};
+use super::blobs::{BlobStore, PartialBlob, TempBlobFile};
 use super::materialize::{MaterializeError, as_path};
 use super::messages::{FetchCommand, FetchEvent, StagedInputs};
 use crate::{cache, capacity};
@@ -29,6 +32,9 @@ use crate::{cache, capacity};
 const MAX_IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// Maximum number of chunks that have been requested but not yet received.
 const MAX_IN_FLIGHT_CHUNKS: usize = 256;
+/// Minimum number of chunks that there must be room for before any is requested. Requests for small files then share
+/// one write to the connection, and so do their replies.
+const MIN_REQUEST_GROUP_CHUNKS: usize = 64;
 /// How long a check that a file set's blobs are stored remains valid, per blob in the set. Rechecking is necessary only
 /// because the user may delete a store.
 const RECHECK_INTERVAL_PER_BLOB: Duration = Duration::from_millis(1);
@@ -54,6 +60,8 @@ pub struct BlobFetcher {
     /// Number of file sets that need each blob. A job's file set holds its references until the agent exits.
     ref_counts: SortedMap<BlobId, u32>,
     downloads: SortedMap<BlobId, BlobDownload>,
+    /// The files of the single-use blobs that have been downloaded.
+    single_use_files: SortedMap<BlobId, Arc<TempBlobFile>>,
     /// The blobs that still have chunks to request.
     request_queue: VecDeque<BlobId>,
     /// The outstanding chunk requests, by stream ID.
@@ -214,7 +222,7 @@ impl BlobFetcher {
                     for entry in set.entries.iter() {
                         // Entries with reserved paths are not files to create in the task directory.
                         match (&entry.path[..], &entry.kind) {
-                            (STDIN_CHUNK_PATH, _) => staged.stdin_segments.push(entry.clone()),
+                            (STDIN_CHUNK_PATH, _) => self.add_stdin_segment(entry.clone(), &mut staged),
                             // The target is the directory in which a manager on this machine stores past versions of
                             // input files. It serves as an additional blob store.
                             (VERSION_STORE_PATH, FileEntryKind::Symlink { target }) => {
@@ -227,6 +235,19 @@ impl BlobFetcher {
             }
         }
         self.events.push(FetchEvent::Staged { attempt, result: Ok(staged) });
+    }
+
+    /// Adds a segment to an attempt's stdin. A single-use blob is read from its own file.
+    fn add_stdin_segment(&self, mut segment: FileEntry, staged: &mut StagedInputs) {
+        if let Some(file) = segment.blob().and_then(|blob| self.single_use_files.get(&blob))
+            && let FileEntryKind::File { content, .. } = &mut segment.kind
+        {
+            *content = ContentSource::LocalRange { path: file.path.as_os_str().as_bytes().to_vec(), offset: 0 };
+            // The time is that of the manager's file, so it must not be checked.
+            segment.mtime_ns = 0;
+            staged.single_use_files.push(Arc::clone(file));
+        }
+        staged.stdin_segments.push(segment);
     }
 
     fn fail_attempt(&mut self, attempt: AttemptId, outcome: AttemptOutcome) {
@@ -319,8 +340,13 @@ impl BlobFetcher {
     fn commit_blob(&mut self, blob: BlobId) {
         let partial = self.downloads.get_mut(&blob).and_then(|download| download.partial.take());
         let (Some(partial), Some(store)) = (partial, self.stores.last_mut()) else { return };
-        let ref_counts = &self.ref_counts;
-        match store.commit(partial, |blob| ref_counts.contains_key(&blob)) {
+        let result = if blob.is_single_use() {
+            self.single_use_files.insert(blob, Arc::new(partial.temp_file));
+            Ok(true)
+        } else {
+            store.commit(partial, |blob| self.ref_counts.contains_key(&blob))
+        };
+        match result {
             Ok(true) => {
                 self.downloads.remove(&blob);
                 let completed_sets =
@@ -372,6 +398,7 @@ impl BlobFetcher {
                     self.ref_counts.remove(&blob);
                     // No attempt needs this blob anymore. Chunks that still arrive are discarded.
                     self.downloads.remove(&blob);
+                    self.single_use_files.remove(&blob);
                 }
             }
         }
@@ -382,6 +409,9 @@ impl BlobFetcher {
 
     /// Requests chunks of the queued blobs until an in-flight limit is reached.
     fn request_chunks(&mut self) {
+        if self.in_flight.len() + MIN_REQUEST_GROUP_CHUNKS > MAX_IN_FLIGHT_CHUNKS {
+            return;
+        }
         while self.in_flight.len() < MAX_IN_FLIGHT_CHUNKS && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES {
             let (Some(blob), Some(store)) = (self.request_queue.front().copied(), self.stores.last()) else { return };
             let Some(download) = self.downloads.get_mut(&blob) else { return };

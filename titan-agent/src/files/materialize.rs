@@ -138,7 +138,7 @@ pub(super) fn create_entry(
     match content {
         _ if size_bytes == 0 => {}
         ContentSource::Blob(blob) => {
-            File::open(blobs::find_blob_path(store_dirs, *blob))
+            blobs::open_blob(store_dirs, *blob)
                 .and_then(|mut blob_file| copy(&mut blob_file, &mut file))
                 .map_err(&io_error)?;
         }
@@ -149,7 +149,7 @@ pub(super) fn create_entry(
             // Open the original before checking the store. Before the manager replaces an original, it saves the old
             // version in the store. This order therefore guarantees that one of the two files has the expected content.
             let original = open_original(original_path);
-            let (source_file, offset, trusts_mtime) = match File::open(blobs::find_blob_path(store_dirs, *blob)) {
+            let (source_file, offset, trusts_mtime) = match blobs::open_blob(store_dirs, *blob) {
                 Ok(blob_file) => (blob_file, 0, true),
                 Err(_) => (original?, *offset, *offset == 0 && !timestamps::can_miss_writes(as_path(original_path))),
             };

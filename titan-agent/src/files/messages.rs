@@ -11,6 +11,8 @@ use titan_proto::files::{BlobId, FileEntry, FileSetId};
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
 
+use super::blobs::TempBlobFile;
+
 /// The inputs of an attempt, once all of their blobs are available on this host.
 #[derive(Debug, Clone, Default)]
 pub struct StagedInputs {
@@ -23,6 +25,8 @@ pub struct StagedInputs {
     pub stdin_segments: Vec<FileEntry>,
     /// The blob store directories. Each required blob is in one of them.
     pub store_dirs: Vec<PathBuf>,
+    /// Keeps the files of single-use blobs in `stdin_segments` from being deleted.
+    pub(crate) single_use_files: Vec<Arc<TempBlobFile>>,
 }
 
 /// A command from the agent's event loop to the fetch thread.

@@ -48,12 +48,16 @@ pub(crate) fn spawn_fetch_thread(
     host_name: String,
     max_cache_bytes: u64,
     scratch_dirs: Vec<PathBuf>,
-    on_event: impl Fn(FetchEvent) + Send + 'static,
+    on_events: impl Fn(Vec<FetchEvent>) + Send + 'static,
 ) -> std::io::Result<Sender<FetchCommand>> {
     let (sender, receiver) = mpsc::channel();
     thread::Builder::new().name("files".to_owned()).spawn(move || {
         let mut fetcher = BlobFetcher::new(host_name, blobs::candidate_dirs(scratch_dirs), max_cache_bytes);
-        receiver.into_iter().flat_map(|command| fetcher.handle(command)).for_each(on_event);
+        receiver
+            .into_iter()
+            .map(|command| fetcher.handle(command))
+            .filter(|events| !events.is_empty())
+            .for_each(on_events);
     })?;
     Ok(sender)
 }

@@ -67,15 +67,15 @@ fn open_ranges(inputs: &StagedInputs) -> io::Result<Vec<FileRange>> {
     let mut ranges = Vec::new();
     for segment in &inputs.stdin_segments {
         let FileEntryKind::File { size_bytes: segment_bytes @ 1.., content } = &segment.kind else { continue };
-        let (path, offset, trusted_mtime) = match content {
-            ContentSource::Blob(blob) => (blobs::find_blob_path(&inputs.store_dirs, *blob), 0, None),
+        let (file, offset, trusted_mtime) = match content {
+            ContentSource::Blob(blob) => (blobs::open_blob(&inputs.store_dirs, *blob)?, 0, None),
             ContentSource::LocalRange { path, offset } => {
                 // An `mtime_ns` of 0 means that the modification time is not checked.
-                (materialize::as_path(path).to_owned(), *offset, (segment.mtime_ns != 0).then(|| segment.modified()))
+                (File::open(materialize::as_path(path))?, *offset, (segment.mtime_ns != 0).then(|| segment.modified()))
             }
             _ => return Err(io::Error::other("the file contents are missing")),
         };
-        ranges.push(FileRange { file: File::open(path)?, offset, size_bytes: *segment_bytes, trusted_mtime });
+        ranges.push(FileRange { file, offset, size_bytes: *segment_bytes, trusted_mtime });
     }
     Ok(ranges)
 }

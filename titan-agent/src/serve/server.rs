@@ -67,7 +67,7 @@ enum ServerEvent {
     Accepted(ConnectionStreams),
     Connection(ManagerConnectionId, ManagerConnectionEvent),
     Attempt(AttemptId, AttemptEvent),
-    Fetcher(FetchEvent),
+    Fetcher(Vec<FetchEvent>),
     /// The GPU monitor has reported the state of the host's GPUs.
     Gpus(GpuStatus),
 }
@@ -260,11 +260,17 @@ impl AgentServer {
                 self.gpu_status = Some(status);
                 Ok(())
             }
-            ServerEvent::Fetcher(FetchEvent::RequestChunk { stream_id, blob, offset, length_bytes }) => {
+            ServerEvent::Fetcher(events) => events.into_iter().try_for_each(|event| self.on_fetch_event(event)),
+        }
+    }
+
+    fn on_fetch_event(&mut self, event: FetchEvent) -> Result<(), ServeError> {
+        match event {
+            FetchEvent::RequestChunk { stream_id, blob, offset, length_bytes } => {
                 self.send(&ToManager::RequestBlobChunk { stream: stream_id, blob, offset, length_bytes });
                 Ok(())
             }
-            ServerEvent::Fetcher(FetchEvent::Staged { attempt, result }) => {
+            FetchEvent::Staged { attempt, result } => {
                 let failure = match result {
                     Ok(inputs) => {
                         self.staged_inputs.insert(attempt, inputs);

@@ -30,7 +30,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at
 use super::ack_gate::AckGate;
 use super::clock::DriverClock;
 use super::messages::{HostEvent, WorkerCommand};
-use super::offered_files::{ChunkResult, OfferedFiles};
+use super::offered_files::{ChunkResult, OfferedFiles, ReadChunks};
 use super::result_writer::ResultWriter;
 use super::staging::PreparedStart;
 use super::throttle::ReadThrottle;
@@ -82,11 +82,8 @@ enum ConnectionWakeup {
     /// The session may have a frame to send, such as a heartbeat.
     SessionDeadline,
     IdleCheck,
-    /// A chunk of an input file that the agent requested has been read from disk.
-    ChunkReady {
-        stream: u64,
-        chunk: ChunkResult,
-    },
+    /// Chunks of input files that the agent requested have been read from disk.
+    ChunksReady(ReadChunks),
 }
 
 /// The manager's end of a connection to an agent. This state persists across reconnects.
@@ -179,7 +176,7 @@ impl AgentConnection {
                 }
                 result = read, if gated_read_bytes < MAX_GATED_READ_BYTES => ConnectionWakeup::Read(transferred_byte_count(result)?),
                 commands = self.command_rx.recv(), if is_command_channel_open => ConnectionWakeup::Commands(commands),
-                (stream, chunk) = self.offered_files.next_chunk(&*self.system, has_send_capacity) => ConnectionWakeup::ChunkReady { stream, chunk },
+                chunks = self.offered_files.next_chunks(&*self.system, has_send_capacity) => ConnectionWakeup::ChunksReady(chunks),
                 _ = self.stop_rx.wait_for(|stop| *stop), if !is_stopping => ConnectionWakeup::Stop,
                 _ = idle_checks.tick() => ConnectionWakeup::IdleCheck,
                 // No frames can be added while a write is in progress, so the session's deadline is ignored until the
@@ -226,7 +223,9 @@ impl AgentConnection {
                 // receive the goodbye message.
                 ConnectionWakeup::Commands(None) if *self.stop_rx.borrow() => is_command_channel_open = false,
                 ConnectionWakeup::Commands(None) => return Ok(DisconnectReason::ClosedByManager),
-                ConnectionWakeup::ChunkReady { stream, chunk } => self.send_chunk(stream, chunk),
+                ConnectionWakeup::ChunksReady(chunks) => {
+                    chunks.into_iter().for_each(|(stream, chunk)| self.send_chunk(stream, chunk));
+                }
                 ConnectionWakeup::Stop => {
                     is_stopping = true;
                     self.worker_session.session.send_goodbye();

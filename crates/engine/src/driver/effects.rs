@@ -155,7 +155,7 @@ impl BatchDriver<'_> {
         // If the job is a service that was updated while this start was waiting, the attempt runs the old definition.
         let superseded_job_tasks = self.services.superseded_starts.remove(&attempt);
         let Some(handle) = self.workers.get(&worker) else { return };
-        let is_local = handle.is_local;
+        let (is_local, is_own_build) = (handle.is_local, handle.is_own_build);
         let has_single_slot = handle.slots == 1;
         self.core.sinks.on_attempt_started(attempt, task);
         let job_tasks = superseded_job_tasks.as_ref().unwrap_or(&self.job_tasks[task.job.0 as usize]);
@@ -167,6 +167,7 @@ impl BatchDriver<'_> {
                 let request = StagingRequest {
                     worker,
                     is_local,
+                    is_own_build,
                     has_single_slot,
                     attempt,
                     task,

@@ -97,6 +97,7 @@ impl BatchDriver<'_> {
                         commands,
                         outbox: Vec::new(),
                         is_local,
+                        is_own_build: info.build == titan_agent::build_id(),
                         slots: capacity.slots,
                         is_disconnected: false,
                     },

@@ -138,6 +138,8 @@ struct WorkerHandle {
     outbox: Vec<WorkerCommand>,
     /// Whether the worker runs on this machine, and so reads input files in place.
     is_local: bool,
+    /// Whether the agent is from the same build as this manager.
+    is_own_build: bool,
     slots: u32,
     /// Whether the connection was lost and reconnecting has failed at least once.
     is_disconnected: bool,

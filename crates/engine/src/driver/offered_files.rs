@@ -25,6 +25,9 @@ const MAX_QUEUED_REQUESTS: usize = 1_024;
 /// The contents of a file chunk, or the error from reading it.
 pub(super) type ChunkResult = Result<Vec<u8>, OfferError>;
 
+/// Chunks that were read together, each with its stream ID.
+pub(super) type ReadChunks = Vec<(u64, ChunkResult)>;
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OfferError {
     #[error("the agent requested too much file data at once")]
@@ -47,8 +50,8 @@ pub(crate) struct OfferedFiles {
     /// The listings of the file sets that belong to a single attempt.
     attempt_listings: SortedMap<AttemptId, Arc<InputListing>>,
     queued_requests: VecDeque<BlobChunkRequest>,
-    /// The stream ID and the result channel of the read that is in progress.
-    active_read: Option<(u64, oneshot::Receiver<ChunkResult>)>,
+    /// The stream IDs and the result channel of the read that is in progress.
+    active_read: Option<(Vec<u64>, oneshot::Receiver<Vec<ChunkResult>>)>,
 }
 
 #[derive(Debug)]
@@ -105,24 +108,37 @@ impl OfferedFiles {
         Ok(())
     }
 
-    /// Reads the next requested chunk, and returns it with its stream ID. Starts a new read only if `has_send_capacity`
-    /// is true, and never returns if there is nothing to read.
+    /// Reads the next requested chunks. Starts a new read only if `has_send_capacity` is true, and never returns if
+    /// there is nothing to read.
     ///
     /// This method is cancel safe.
-    pub(crate) async fn next_chunk(&mut self, system: &dyn System, has_send_capacity: bool) -> (u64, ChunkResult) {
-        if self.active_read.is_none()
-            && has_send_capacity
-            && let Some(BlobChunkRequest { stream_id, blob, offset, length_bytes }) = self.queued_requests.pop_front()
-        {
-            let source = self.blobs.get(&blob).map(|(source, _)| source.clone());
-            let read = move || Ok(source.ok_or(OfferError::Withdrawn)?.read(blob, offset, length_bytes)?);
-            self.active_read = Some((stream_id, run_blocking(system, read)));
+    pub(crate) async fn next_chunks(&mut self, system: &dyn System, has_send_capacity: bool) -> ReadChunks {
+        if self.active_read.is_none() && has_send_capacity && !self.queued_requests.is_empty() {
+            self.start_read(system);
         }
-        let Some((stream_id, receiver)) = &mut self.active_read else { return std::future::pending().await };
-        let stream_id = *stream_id;
-        let chunk = receiver.await.unwrap_or_else(|error| Err(error.into()));
+        let Some((stream_ids, receiver)) = &mut self.active_read else { return std::future::pending().await };
+        let chunks =
+            receiver.await.unwrap_or_else(|error| stream_ids.iter().map(|_| Err(error.clone().into())).collect());
+        let chunks = stream_ids.iter().copied().zip(chunks).collect();
         self.active_read = None;
-        (stream_id, chunk)
+        chunks
+    }
+
+    /// Starts reading queued chunks up to a total of [`MAX_BLOB_CHUNK_BYTES`]. Small files thus share one
+    /// thread wakeup and one write to the connection.
+    fn start_read(&mut self, system: &dyn System) {
+        let mut remaining_bytes = MAX_BLOB_CHUNK_BYTES;
+        let mut stream_ids = Vec::new();
+        let mut reads = Vec::new();
+        while let Some(request) = self.queued_requests.pop_front_if(|request| request.length_bytes <= remaining_bytes) {
+            remaining_bytes -= request.length_bytes;
+            stream_ids.push(request.stream_id);
+            reads.push((self.blobs.get(&request.blob).map(|(source, _)| source.clone()), request));
+        }
+        let read = |(source, request): (Option<BlobSource>, BlobChunkRequest)| {
+            Ok(source.ok_or(OfferError::Withdrawn)?.read(request.blob, request.offset, request.length_bytes)?)
+        };
+        self.active_read = Some((stream_ids, run_blocking(system, move || reads.into_iter().map(read).collect())));
     }
 }
 

@@ -82,6 +82,8 @@ pub(crate) struct StagingRequest {
     pub worker: WorkerId,
     /// Whether the worker runs on this machine, and so reads input files in place.
     pub is_local: bool,
+    /// Whether the worker's agent is from the manager's build. An agent that was taken over may be older.
+    pub is_own_build: bool,
     /// Whether the worker has a single slot, so that its tasks must start in order.
     pub has_single_slot: bool,
     pub attempt: AttemptId,
@@ -158,6 +160,7 @@ impl TaskStaging {
         let StagingRequest {
             worker,
             is_local,
+            is_own_build,
             has_single_slot,
             attempt,
             task,
@@ -210,6 +213,7 @@ impl TaskStaging {
                     is_local,
                     needs_hash_for_reuse: context.hasher.needs_hash_for_reuse(),
                     is_first_attempt,
+                    single_use_id: is_own_build.then(|| BlobId::single_use(attempt)),
                 };
                 let mut task_listing =
                     context.list_task_inputs(task, attempt_count, input_view, files.chunk, chunk_options).await?;

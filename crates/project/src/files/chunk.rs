@@ -15,7 +15,7 @@ use titan_config::paths;
 use titan_config::values::split::{InputChunk, SplitRules};
 use titan_platform::sync::lock;
 use titan_proto::command::STDIN_CHUNK_PATH;
-use titan_proto::files::{ContentSource, FileEntry, FileEntryKind};
+use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
 use titan_spec::paths::FileVersion;
 use titan_store::saved_pipe::overlaps_hole;
 
@@ -55,6 +55,8 @@ pub struct ChunkOptions {
     /// Whether this is the task's first attempt. Piped input is never discarded before then, so the check for discarded
     /// data can be skipped.
     pub is_first_attempt: bool,
+    /// The ID under which the chunk's body can be sent without hashing it, if the agent supports that.
+    pub single_use_id: Option<BlobId>,
 }
 
 /// Caches the chunk boundaries for [`ChunkPosition::IndexInFile`], by file.
@@ -103,12 +105,15 @@ impl TaskChunk {
         // check for piped input, whose file may still be growing.
         let mtime_ns = stamp.map_or(0, |_| metadata.mtime().saturating_mul(1_000_000_000) + metadata.mtime_nsec());
         let mut builder = InputListingBuilder::default();
-        for range in [0..chunk.header_bytes, chunk.body] {
+        // The header is hashed, so that a host needs it only once. Piped input has no stamp, so only a hash can show
+        // that it is intact.
+        let body_id = options.single_use_id.filter(|_| stamp.is_some());
+        for (range, single_use_id) in [(0..chunk.header_bytes, None), (chunk.body, body_id)] {
             let Range { start: offset, end } = range;
             let size_bytes = end - offset;
-            let needs_hash = options.needs_hash_for_reuse || !options.is_local;
-            let blob = needs_hash.then(|| hash_range(&file, range)).transpose().map_err(cannot_read)?;
-            let content = match blob.filter(|_| !options.is_local) {
+            let needs_hash = options.needs_hash_for_reuse || !options.is_local && single_use_id.is_none();
+            let hash = needs_hash.then(|| hash_range(&file, range)).transpose().map_err(cannot_read)?;
+            let content = match hash.or(single_use_id).filter(|_| !options.is_local) {
                 Some(blob) => {
                     builder.add_source(
                         blob,
@@ -119,7 +124,7 @@ impl TaskChunk {
                 None => ContentSource::LocalRange { path: resolved_path.as_os_str().as_bytes().to_vec(), offset },
             };
             let kind = FileEntryKind::File { size_bytes, content };
-            builder.add(FileEntry { path: STDIN_CHUNK_PATH.to_vec(), mode: 0, mtime_ns, kind }, blob);
+            builder.add(FileEntry { path: STDIN_CHUNK_PATH.to_vec(), mode: 0, mtime_ns, kind }, hash);
         }
         Ok(builder.finish())
     }

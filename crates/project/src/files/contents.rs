@@ -278,6 +278,10 @@ impl BlobSource {
             io::ErrorKind::UnexpectedEof => InputError::ChangedDuringUpload(self.path.to_path_buf()),
             _ => InputError::unreadable(&self.path, error),
         })?;
+        // No hash would reveal a write during the read.
+        if blob.is_single_use() {
+            open_if_unchanged(&self.path, self.stamp)?;
+        }
         Ok(buffer)
     }
 }

@@ -121,6 +121,41 @@ fn requests_respect_in_flight_limit() {
 }
 
 #[test]
+fn small_blobs_are_requested_in_groups() {
+    let mut fetcher = TestFetcher::new();
+    let mut contents: Vec<[u8; 4]> = (0..400_u32).map(u32::to_le_bytes).collect();
+    contents.sort_by_key(|content| Sha256::digest(content));
+    let mut events = vec![fetcher.stage(1, &contents.iter().map(|content| &content[..]).collect::<Vec<_>>())];
+    events.extend((0..).zip(&contents).map(|(stream, content)| fetcher.deliver_chunk(stream, content)));
+    let group_sizes = events.iter().map(|events| requested_streams(events).len()).filter(|size| *size > 0);
+    assert_eq!(group_sizes.collect::<Vec<_>>(), [256, 64, 64, 16]);
+    assert_eq!(staging_results(events.last().unwrap()), [(1, Ok(()))]);
+}
+
+#[test]
+fn single_use_blob_is_deleted_once_neither_fetcher_nor_attempt_needs_it() {
+    let mut fetcher = TestFetcher::new();
+    let (attempt, set) = (attempt_id(1), FileSetId::Attempt(attempt_id(1)));
+    let kind = FileEntryKind::File { size_bytes: 3, content: ContentSource::Blob(BlobId::single_use(attempt)) };
+    let entries = vec![FileEntry { path: STDIN_CHUNK_PATH.to_vec(), mode: 0, mtime_ns: 5, kind }];
+    fetcher.handle(FetchCommand::AddEntries { set, entries });
+    fetcher.handle(FetchCommand::Stage { attempt, sets: vec![set] });
+    let Some(FetchEvent::Staged { result: Ok(staged), .. }) = fetcher.deliver_chunk(0, b"one").pop() else { panic!() };
+    let FileEntryKind::File { content: ContentSource::LocalRange { path, .. }, .. } = &staged.stdin_segments[0].kind
+    else {
+        panic!("{staged:?}")
+    };
+    let path = as_path(path).to_owned();
+
+    fetcher.handle(FetchCommand::Release { attempt });
+    assert_eq!(std::fs::read(&path).unwrap(), b"one");
+    drop(staged);
+    assert!(
+        !path.exists() && !crate::files::blob_path(&fetcher.inner.stores[0].dir, BlobId::single_use(attempt)).exists()
+    );
+}
+
+#[test]
 fn release_discards_unneeded_download() {
     let mut fetcher = TestFetcher::new();
     fetcher.stage(1, &[b"one"]);
@@ -166,8 +201,8 @@ fn write_error_restarts_downloads_in_next_store() {
         panic!("expected both blobs to be stored: {events:?}")
     };
     for content in [b"one", b"two"] {
-        let path = crate::files::blobs::find_blob_path(&staged.store_dirs, BlobId(Sha256::digest(content).into()));
-        assert_eq!(std::fs::read(path).unwrap(), content);
+        let file = crate::files::blobs::open_blob(&staged.store_dirs, BlobId(Sha256::digest(content).into()));
+        assert_eq!(io::read_to_string(file.unwrap()).unwrap().as_bytes(), content);
     }
 }
 

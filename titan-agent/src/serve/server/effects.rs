@@ -98,8 +98,8 @@ impl AgentServer {
             self.report_load();
         }
         let sender = self.event_sender.clone();
-        let notify = move |event| {
-            sender.send(ServerEvent::Fetcher(event));
+        let notify = move |events| {
+            sender.send(ServerEvent::Fetcher(events));
         };
         let scratch_dirs =
             [&*self.scratch.primary_dir].into_iter().chain(self.scratch.fallback_dir()).map(Path::to_owned).collect();
