@@ -47,12 +47,14 @@ fn unsupported_format_is_rejected_before_rendering() {
     for (options, message) in [
         ("--size 70000x70000 -o a.jpg", "JPEG allows at most 65500 pixels per side"),
         ("-o a.gif", "PNG, JPEG, WebP or TIFF"),
-        ("-o a.npy", "use --counts"),
-        ("-o a.KFR", "use --save-location"),
-        ("-o a.mp4", "titan run zoom"),
+        ("-o a.npy", "--counts FILE"),
+        ("-o a.KFR", "--save-location FILE"),
+        ("-o a.mp4", "use the kernel 'zoom'"),
         ("-o a.pdf", "use a.png"),
+        ("-o missing/", "missing/"),
         ("--counts a.tiff", "--counts a.tiff: this output is written as .npy"),
-        ("--counts a.csv", "use a.npy"),
+        ("--counts a.txt", "use a.npy"),
+        ("--counts a.npy.gz", "use a.npy\n"),
         ("--save-location a.png", "use a.kfr"),
     ] {
         env.run_titan(&format!("run mandelbrot {options}")).assert_exit_code(2).assert_stderr_contains(message);

@@ -100,6 +100,16 @@ fn raw_video_is_bt_601_and_encoded_video_is_bt_709() {
 }
 
 #[test]
+fn video_format_of_batch_job_is_checked_before_rendering() {
+    let env = TestEnv::new();
+    let params = "{ view = 'titan', size = '16x16', seconds = 1 }";
+    env.write("job.toml", format!("[[job]]\nname = 'v'\nkernel = 'zoom'\nparams = {params}\noutputs = ['a.gif']\n"));
+    env.run_titan("batch --check job.toml")
+        .assert_exit_code(2)
+        .assert_stderr_contains("a.gif: the video file extension");
+}
+
+#[test]
 fn broadcast_frame_rate_is_exact() {
     let env = TestEnv::new();
     env.run_titan(&format!("{} -o a.y4m", VIDEO_ARGS.replace("--fps 6", "--fps 29.97"))).assert_exit_code(0);

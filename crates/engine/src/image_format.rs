@@ -22,13 +22,14 @@ const JPEG_QUALITY: u8 = 95;
 /// File types that readers recognize by their extensions, and that no output is converted to. Each has a hint for a
 /// user who chose the type for an output of another type. Any other extension, such as `.tmp`, implies no format.
 const OTHER_FILE_TYPES: [(&[&str], Option<&str>); 4] = [
-    (&["npy"], Some("to write the iteration counts, use --counts")),
-    (&["kfr"], Some("to write the location, use --save-location")),
-    (&["avi", "m4v", "mkv", "mov", "mp4", "mpg", "webm", "y4m"], Some("to render a video, use: titan run zoom")),
+    (&["npy"], Some("for iteration counts, use: titan run mandelbrot --counts FILE")),
+    (&["kfr"], Some("for a location, use: titan run mandelbrot --save-location FILE")),
+    (&["avi", "m4v", "mkv", "mov", "mp4", "mpg", "webm", "y4m"], Some("for a video, use the kernel 'zoom'")),
     (
         &[
-            "avif", "bmp", "csv", "eps", "exr", "fits", "gif", "gz", "h5", "hdr", "heic", "heif", "html", "ico", "jp2",
-            "json", "jxl", "kfb", "npz", "par", "pdf", "pgm", "pnm", "ppm", "psd", "qoi", "svg", "tga", "toml", "zip",
+            "avif", "bmp", "csv", "dds", "eps", "exr", "fits", "gif", "gz", "h5", "hdr", "heic", "heif", "html", "ico",
+            "jp2", "json", "jxl", "kfb", "mat", "npz", "par", "pdf", "pgm", "pnm", "ppm", "psd", "qoi", "svg", "tga",
+            "toml", "txt", "zip",
         ],
         None,
     ),
@@ -51,7 +52,7 @@ static FORMATS: [ImageFormat; 3] = [
     ImageFormat {
         encode: encode_jpeg,
         name: "JPEG",
-        extensions: &["jpg", "jpeg"],
+        extensions: &["jpg", "jpeg", "jpe", "jfif"],
         max_side_pixels: 65_500,
         max_pixels: u64::MAX,
         memory_bytes_per_pixel: 4,
@@ -174,17 +175,22 @@ pub fn check_output(plan: &dyn KernelPlan, output: &OutputSpec, path: &Path) -> 
     let output_name = output.name;
     // An output that is not an image names its extension in its usage, as in `FILE.npy`.
     let own_extension = output.value_name.split_once('.').map_or("png", |(_, extension)| extension);
-    if has_extension(path, &[own_extension]) {
+    let is_text = own_extension == "kfr";
+    if has_extension(path, &[own_extension]) || is_text && has_extension(path, &["txt"]) {
         return Ok(());
     }
     let usage_error = |reason: &str, hint: &str| {
         Err(Error::usage(format!("--{output_name} {}: {reason}", path.display())).with_hint(hint))
     };
-    let rename_hint = format!("use {}", path.with_extension(own_extension).display());
+    // In a name such as `a.png.gz`, the stem has the right extension already.
+    let stem = path.with_extension("");
+    let better_path = if has_extension(&stem, &[own_extension]) { stem } else { path.with_extension(own_extension) };
+    let rename_hint = format!("use {}", better_path.display());
     let other_type = OTHER_FILE_TYPES.iter().find(|(extensions, _)| has_extension(path, extensions));
     match (ImageFormat::from_path(path), plan.image_size(output_name)) {
         (None, Some(_)) => other_type.map_or(Ok(()), |(_, hint)| {
-            usage_error("images can be written as PNG, JPEG, WebP or TIFF", hint.unwrap_or(&rename_hint))
+            let hint = hint.map_or_else(|| rename_hint.clone(), |hint| format!("{rename_hint}; {hint}"));
+            usage_error("images can be written as PNG, JPEG, WebP or TIFF", &hint)
         }),
         (None, None) if other_type.is_none() && !has_extension(path, &["png"]) => Ok(()),
         (_, None) => usage_error(&format!("this output is written as .{own_extension}"), &rename_hint),

@@ -7,6 +7,7 @@
 //! - [`tasks`]: generates the tasks of each job.
 //! - [`sinks`]: delivers the results of tasks to stdout and to files. Each destination is called a *sink*.
 //! - [`image_format`]: converts a kernel's PNG output to other formats.
+//! - [`video`]: encodes a kernel's videos with ffmpeg.
 //! - [`outcome`], [`exit_code`], [`summary`]: describe how a run ended. [`on_finish`]: runs the `--on-finish` command.
 //! - [`tally`]: statistics for progress displays. [`json`]: JSON Lines output. [`runtime`]: the Tokio runtime.
 //!
@@ -71,3 +72,4 @@ pub mod sinks;
 pub mod summary;
 pub mod tally;
 pub mod tasks;
+pub mod video;

@@ -183,13 +183,12 @@ fn parse_iteration_limit(
     request: &PlanRequest,
     cli_request: &PlanRequest,
 ) -> Result<Option<IterationLimit>, OptionError> {
+    const LIMIT_HINT: &str = "expected an integer from 1 to 4294967294, such as 1000 or 1e6, or auto";
     let parse_limit = |text: &str| {
         if text == "auto" { Some(IterationLimit::Auto) } else { parse_count(text).map(IterationLimit::Fixed) }
     };
     match request.options.get("iterations").filter(|_| !cli_request.options.contains_key("iterations")) {
-        None => {
-            parse_option(cli_request, "iterations", parse_limit, "expected an integer, such as 1000 or 1e6, or auto")
-        }
+        None => parse_option(cli_request, "iterations", parse_limit, LIMIT_HINT),
         Some(text) => {
             let limit = parse_count(text).filter(|limit| (1..u32::MAX).contains(limit));
             let reason = || format!("the file's iteration limit {text} is not an integer from 1 to {}", u32::MAX - 1);

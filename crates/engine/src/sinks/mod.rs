@@ -14,7 +14,6 @@
 //! - [`deferred`]: the sink that leaves results for `titan attach`.
 //! - `retryable`: stores the values of failed tasks.
 //! - [`outputs`]: the output files of kernels, which are renamed into place when complete.
-//! - [`video`]: encodes videos with ffmpeg.
 //! - [`record`]: a finished task and its output.
 
 pub mod backlog;
@@ -28,7 +27,6 @@ pub(crate) mod parts;
 pub mod print;
 pub mod record;
 pub(crate) mod retryable;
-pub mod video;
 
 use std::future;
 use std::io::{self, Write};

@@ -24,8 +24,8 @@ use titan_spec::paths::path_to_bytes;
 use titan_store::incremental_sync::IncrementalSyncFile;
 use titan_store::temp_files::TempFileRegistry;
 
-use super::video::VideoEncoder;
 use crate::image_format::ImageFormat;
+use crate::video::VideoEncoder;
 
 /// Size of the write buffer of each output.
 const BUFFER_BYTES: usize = 256 << 10;
@@ -299,7 +299,9 @@ pub fn check_target(target: &OutputTarget, base_dir: &Path) -> Result<(), Target
         OutputTarget::File(_) | OutputTarget::Video(_) if full_path.is_dir() => {
             Err(TargetError::IsDirectory(path.into()))
         }
-        OutputTarget::File(_) | OutputTarget::Video(_) if path.file_name().is_none() => {
+        OutputTarget::File(_) | OutputTarget::Video(_)
+            if path.file_name().is_none() || path_to_bytes(path).ends_with(b"/") =>
+        {
             Err(TargetError::InvalidName(path.into()))
         }
         _ => check_writable(parent_dir(&full_path), parent_dir(path)),

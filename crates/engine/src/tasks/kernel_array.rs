@@ -20,6 +20,7 @@ use titan_spec::paths::{DeclaredOutput, PathError};
 use super::{JobTasks, TaskError, hash_identity};
 use crate::image_format;
 use crate::tasks::spec::timeout_ms;
+use crate::video;
 
 /// The name and default value of the option that splits a run into tasks. By default, each run, such as a video frame,
 /// is a single task.
@@ -151,14 +152,20 @@ impl KernelArray {
         let outputs = BTreeSet::from([self.output_spec().name.to_owned()]);
         let mut options = self.options(run_index);
         let path = self.output_path(run_index);
-        if let OutputTarget::Video(_) = OutputTarget::for_kind(self.output_spec().kind, path.clone()) {
+        let target = OutputTarget::for_kind(self.output_spec().kind, path.clone());
+        if let OutputTarget::Video(_) = target {
             options.insert(PlanRequest::PIPE_TO_ENCODER_OPTION.to_owned(), String::new());
         }
         let is_from_older_release = options.contains_key(FORMAT_3);
         let plan = self.kernel.plan(&PlanRequest { options, outputs, slots: 1 }).map_err(invalid_options_error)?;
-        // Older releases accepted more file names, and their batches must stay resumable.
-        if !is_from_older_release && self.output_spec().kind == OutputKind::File {
-            image_format::check_output(&*plan, self.output_spec(), &path)?;
+        match (self.output_spec().kind, target) {
+            // Older releases accepted more file names, and their batches must stay resumable.
+            _ if is_from_older_release => {}
+            (OutputKind::File, _) => image_format::check_output(&*plan, self.output_spec(), &path)?,
+            (_, OutputTarget::Video(_)) => {
+                video::container_format(&path).map_err(|error| Error::usage(format!("{}: {error}", path.display())))?;
+            }
+            _ => {}
         }
         if run_index > 0 && plan.task_count() != self.tasks_per_run {
             let message =

@@ -19,6 +19,7 @@ use crate::mandelbrot::escape::{Cancelled, Simd};
 use crate::mandelbrot::palettes::smooth_count;
 use crate::mandelbrot::params::ImageParams;
 use crate::mandelbrot::ramp::PaletteRamp;
+use crate::mandelbrot::rules::Arithmetic;
 
 /// Radius of a disk with about the area of a frame, as a fraction of [`DeepLocation::max_offset`].
 const FRAME_RADIUS_RATIO: f64 = 0.55;
@@ -36,6 +37,8 @@ const QUANTILES: [f64; 5] = [0.05, 0.25, 0.5, 0.75, 0.95];
 const CYCLES_PER_INTERVAL: f64 = 0.1;
 /// Minimum width of an interval, in iterations. This caps the slope of the ramp.
 const MIN_INTERVAL_WIDTH: f64 = 0.5;
+/// Width of the interval for the corners of the first frame, relative to that of the lowest interval.
+const PRECEDING_WIDTH_RATIO: f64 = 4.0;
 /// Smooth (fractional) iteration counts are rounded to multiples of `1 / COUNT_RESOLUTION`.
 const COUNT_RESOLUTION: f64 = 8.0;
 /// Maximum number of consecutive points that [`simplify_polyline`] merges into one segment.
@@ -58,6 +61,12 @@ impl CountInterval {
         Self { start, end: end.max(start + MIN_INTERVAL_WIDTH) }
     }
 
+    /// Returns a wider interval that ends where this one starts, unless no count is that low.
+    fn preceding(&self) -> Option<Self> {
+        let start = (self.start - PRECEDING_WIDTH_RATIO * (self.end - self.start)).max(1.0);
+        (start < self.start).then(|| Self::new(start, self.start))
+    }
+
     fn required_slope(&self) -> f64 {
         CYCLES_PER_INTERVAL / (self.end - self.start)
     }
@@ -78,7 +87,13 @@ pub(super) fn build_ramp(
     let octaves = octaves.ceil() as u32;
     let spiral = SpiralSamples::sample(orbit, radius, octaves + VISIBLE_OCTAVES, last_frame.max_iterations, &cancel)
         .expect("the cancel flag is never set");
-    let intervals = (0..=octaves * 2).flat_map(|half_octave| spiral.frame_intervals(half_octave)).collect();
+    let mut intervals: Vec<CountInterval> =
+        (0..=octaves * 2).flat_map(|half_octave| spiral.frame_intervals(half_octave)).collect();
+    if last_frame.arithmetic == Arithmetic::Current {
+        // The ramp is flat below its first interval, and the corners of the first frame have lower counts than that.
+        let lowest_interval = intervals.iter().min_by(|a, b| a.start.total_cmp(&b.start));
+        intervals.extend(lowest_interval.and_then(CountInterval::preceding));
+    }
     ramp_from_intervals(intervals, f64::from(last_frame.max_iterations))
 }
 

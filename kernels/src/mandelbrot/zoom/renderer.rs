@@ -163,6 +163,16 @@ mod tests {
     }
 
     #[test]
+    fn first_frame_has_no_flat_region() {
+        let location = [("center", "-2,0"), ("from", "1e-12"), ("to", "1e-16")];
+        let timing = [("size", "160x90"), ("seconds", "1"), ("fps", "2")];
+        let frames = render_rgb_frames(&video_params(&[location, timing].concat(), &[FRAMES_OUTPUT]));
+        let pixels = frames[0].as_chunks::<3>().0;
+        let count_with_corner_color = pixels.iter().filter(|pixel| **pixel == pixels[0]).count();
+        assert!(count_with_corner_color * 50 < pixels.len(), "{count_with_corner_color}");
+    }
+
+    #[test]
     fn frame_sharpness_is_independent_of_keyframe_sharing() {
         let render_at_fps = |fps| {
             let location_options = [("view", "starfish"), ("from", "1e-7"), ("to", "1e-8"), ("iterations", "20000")];

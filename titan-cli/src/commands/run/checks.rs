@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 
 use kernels::{KernelPlan, OutputKind, OutputSpec};
 use titan_engine::image_format;
-use titan_engine::sinks::video;
+use titan_engine::video;
 use titan_lifecycle::kernel::build_plan;
 use titan_platform::INSTALL_COMMAND;
 use titan_spec::batch::job::{KernelRun, OutputTarget};

@@ -97,7 +97,7 @@ pub fn codec_warning(format: &str) -> Option<String> {
 }
 
 /// A running ffmpeg process. It exits when its [`FrameWriter`] is dropped.
-pub(super) struct VideoEncoder {
+pub(crate) struct VideoEncoder {
     child: Child,
     stderr: EncoderStderr,
 }
@@ -105,7 +105,7 @@ pub(super) struct VideoEncoder {
 impl VideoEncoder {
     /// Starts an encoder that writes to `temp_path`, in the format that the extension of `destination` selects. Also
     /// returns the writer for the frames.
-    pub(super) fn start(destination: &Path, temp_path: &Path) -> io::Result<(Self, FrameWriter)> {
+    pub(crate) fn start(destination: &Path, temp_path: &Path) -> io::Result<(Self, FrameWriter)> {
         let format = container_format(destination).map_err(io::Error::other)?;
         let mut command = Command::new(ENCODER_PROGRAM);
         command.args(["-nostats", "-loglevel", "error", "-f", "yuv4mpegpipe", "-i", "-", "-vf", COLOR_TAG_FILTER]);
@@ -116,8 +116,12 @@ impl VideoEncoder {
         command.args(["-f", format, "-y"].map(OsStr::new)).arg(temp_path);
         // A separate process group keeps the terminal's Ctrl-C, which titan handles, from reaching ffmpeg.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child =
-            command.spawn().map_err(|error| io::Error::other(format!("cannot run {ENCODER_PROGRAM}: {error}")))?;
+        let mut child = command.spawn().map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => io::Error::other(format!(
+                "{ENCODER_PROGRAM} is not installed; .{RAW_VIDEO_EXTENSION} files do not need it"
+            )),
+            _ => io::Error::other(format!("cannot run {ENCODER_PROGRAM}: {error}")),
+        })?;
         let stdin = child.stdin.take();
         let stderr = child.stderr.take();
         let (stderr_sender, stderr_receiver) = mpsc::channel();
@@ -138,13 +142,13 @@ impl VideoEncoder {
     }
 
     /// Waits until the video is complete.
-    pub(super) fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         let status = self.child.wait()?;
         if status.success() { Ok(()) } else { Err(encoder_error(&self.stderr)) }
     }
 
     /// Kills the encoder, because the video is no longer needed.
-    pub(super) fn kill(mut self) {
+    pub(crate) fn kill(mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -165,7 +169,7 @@ fn encoder_error(stderr: &EncoderStderr) -> io::Error {
 }
 
 /// Writes frames to the stdin of a [`VideoEncoder`].
-pub(super) struct FrameWriter {
+pub(crate) struct FrameWriter {
     stdin: ChildStdin,
     stderr: EncoderStderr,
 }
