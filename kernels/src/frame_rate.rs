@@ -53,7 +53,7 @@ impl FrameRate {
     }
 }
 
-/// Formats the rate as `30` or `30000/1001`, which both [`FrameRate::parse`] and ffmpeg accept.
+/// Formats the rate as `30` or `30000/1001`, which both `--fps` and ffmpeg accept.
 impl fmt::Display for FrameRate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.denominator {
