@@ -133,6 +133,22 @@ fn shaded_image_is_independent_of_tiling() {
 }
 
 #[test]
+fn shaded_antenna_is_symmetric_and_darkest_on_real_axis() {
+    for (height, samples) in [12, 13].into_iter().flat_map(|height| ["1", "4", "9", "16"].map(|n| (height, n))) {
+        let size = format!("16x{height}");
+        let options =
+            [("center", "-1.97,0"), ("width", "0.02"), ("size", &size), ("palette", "ink"), ("samples", samples)];
+        let (files, _) = run_in_order(create_plan(&options, &["output"]).as_ref());
+        let image = decode_png(output_file(&files, "output"));
+        assert!(image == image::imageops::flip_vertical(&image), "{size}, {samples} samples");
+        for column in 0..16 {
+            let from_axis: Vec<u8> = (height / 2..height).map(|row| image[(column, row)].0[0]).collect();
+            assert!(from_axis.is_sorted() && from_axis[0] < 192, "{size}, {samples} samples: {from_axis:?}");
+        }
+    }
+}
+
+#[test]
 fn iteration_limit_is_chosen_automatically_for_deep_zoom() {
     let center = kernels::mandelbrot::views::find("amulet").unwrap().center;
     let options = |limit| [("center", center), ("width", "1e-30"), ("size", "40x30"), ("iterations", limit)];

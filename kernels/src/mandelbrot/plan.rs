@@ -7,9 +7,9 @@ use std::sync::Arc;
 use super::deep::ReferenceOrbit;
 use super::options::{COUNTS_OUTPUT, IMAGE_OUTPUT, LOCATION_OUTPUT, TILES_DIR_OUTPUT};
 use super::params::ImageParams;
-use super::shading;
 use super::sink::ImageSink;
 use super::tile::{COUNT_BYTES, RGB_BYTES};
+use super::{shading, supersampling};
 use crate::raster::npy::{self, ElementType};
 use crate::raster::png;
 use crate::{KernelPlan, OutputFactory, ResultSink};
@@ -70,23 +70,16 @@ impl KernelPlan for ImagePlan {
 
     fn task_memory_bytes(&self) -> u64 {
         let orbit_bytes = self.params.orbit_bytes();
-        // Supersampling buffers the samples of one pixel row at a time.
-        let supersampling_bytes = match self.params.samples_per_axis {
-            1 => 0,
+        let tile_size = self.params.tiling.largest_rect().size();
+        // The samples that are rendered together are a whole tile, or one strip when supersampling.
+        let (rendered_size, supersampling_bytes) = match self.params.samples_per_axis {
+            1 => (tile_size, 0),
             samples_per_axis => {
-                u64::from(self.params.tiling.largest_rect().width * samples_per_axis * samples_per_axis)
-                    * (RGB_BYTES + COUNT_BYTES)
+                let strip_size = supersampling::strip_size(samples_per_axis, tile_size);
+                (strip_size, strip_size.area() * (RGB_BYTES + COUNT_BYTES))
             }
         };
-        let largest_tile = self.params.tiling.largest_rect();
-        // Shading buffers the entire tile plus a one-pixel border, or one pixel row's samples when supersampling.
-        let shading_bytes = match (self.params.palette.is_shaded(), self.params.samples_per_axis) {
-            (false, _) => 0,
-            (true, 1) => shading::scratch_bytes(u64::from(largest_tile.width + 2) * u64::from(largest_tile.height + 2)),
-            (true, samples_per_axis) => {
-                shading::scratch_bytes(u64::from(largest_tile.width * samples_per_axis * samples_per_axis))
-            }
-        };
+        let shading_bytes = if self.params.palette.is_shaded() { shading::scratch_bytes(rendered_size) } else { 0 };
         self.params.max_result_bytes() + BASE_MEMORY_BYTES + orbit_bytes + supersampling_bytes + shading_bytes
     }
 

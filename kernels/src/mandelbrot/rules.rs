@@ -10,7 +10,8 @@ pub(super) const USUAL_SMOOTHING_ITERATIONS: u32 = 8;
 /// after an upgrade match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Arithmetic {
-    /// For batches that were stored in format 3 or older. Counts and smooth colors are inaccurate near c = -2.
+    /// For batches that were stored in format 3 or older. Counts and smooth colors are inaccurate near c = -2, and
+    /// shading misses a filament that passes between two samples.
     Format3,
     Current,
 }

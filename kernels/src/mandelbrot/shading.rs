@@ -3,9 +3,13 @@
 //! The smooth iteration count, a continuous version of the count, rises more steeply toward the set. Its finite
 //! difference between adjacent samples therefore estimates the distance at any zoom depth, without computing a
 //! derivative.
+//!
+//! Along each axis, a sample is compared with the neighbor that has the lower count. The other neighbor may lie across
+//! a filament of the set, where it has nearly the sample's own count however close the filament is.
 
 use super::grid::Rect;
 use super::params::ImageParams;
+use super::rules::Arithmetic;
 use super::tile::{COUNT_BYTES, HEADER_BYTES, RGB_BYTES, TileLayout};
 use crate::ComputeError;
 use crate::raster::Size;
@@ -26,11 +30,10 @@ pub(super) fn shade(
     paint_unshaded: impl FnOnce(Rect, TileLayout, &mut [u8], &mut [f64]) -> Result<u64, ComputeError>,
 ) -> Result<u64, ComputeError> {
     let samples_per_axis = params.samples_per_axis;
-    // A sample is compared only with neighbors in the same block. With supersampling, a block is one pixel's samples,
-    // because those are always computed together. Otherwise the entire image is one block.
-    let block = if samples_per_axis > 1 { Size::square(samples_per_axis) } else { params.sample_grid_size() };
-    let (left, width) = expand_to_neighbors(rect.left, rect.width, block.width);
-    let (top, height) = expand_to_neighbors(rect.top, rect.height, block.height);
+    let Size { width: columns, height: rows } = params.sample_grid_size();
+    let [horizontal, vertical] = [columns, rows].map(|axis_len| Stencil::new(params, axis_len));
+    let (left, width) = horizontal.expand_to_neighbors(rect.left, rect.width);
+    let (top, height) = vertical.expand_to_neighbors(rect.top, rect.height);
     let padded_rect = Rect { left, top, width, height };
     let padded_layout = TileLayout { pixel_count: padded_rect.area(), has_counts: true };
     let mut unshaded = vec![0; padded_layout.total_bytes() as usize];
@@ -41,10 +44,11 @@ pub(super) fn shade(
     for row in rect.top..rect.top + rect.height {
         for column in rect.left..rect.left + rect.width {
             let sample_index = index_of(column, row);
-            let difference_to =
-                |other_index: u64| smooth_counts[other_index as usize] - smooth_counts[sample_index as usize];
-            let dx = difference_to(index_of(neighbor(column, block.width), row));
-            let dy = difference_to(index_of(column, neighbor(row, block.height)));
+            let difference_to_lower = |[first, second]: [u64; 2]| {
+                smooth_counts[first as usize].min(smooth_counts[second as usize]) - smooth_counts[sample_index as usize]
+            };
+            let dx = difference_to_lower(horizontal.neighbors(column).map(|column| index_of(column, row)));
+            let dy = difference_to_lower(vertical.neighbors(row).map(|row| index_of(column, row)));
             // Multiplying by `samples_per_axis` converts the slope per sample to the slope per pixel.
             let brightness = HALF_BRIGHTNESS_SLOPE
                 / (HALF_BRIGHTNESS_SLOPE + (dx * dx + dy * dy).sqrt() * f64::from(samples_per_axis));
@@ -67,27 +71,49 @@ pub(super) fn shade(
     Ok(count_sum)
 }
 
-/// Returns the size of the scratch buffers for shading `sample_count` samples.
-pub(super) fn scratch_bytes(sample_count: u64) -> u64 {
-    HEADER_BYTES + sample_count * (COUNT_BYTES + RGB_BYTES + size_of::<f64>() as u64)
+/// Returns the size of the scratch buffers for shading a rectangle of `size` samples.
+pub(super) fn scratch_bytes(size: Size) -> u64 {
+    let padded_size = Size::new(size.width + 2, size.height + 2);
+    HEADER_BYTES + padded_size.area() * (COUNT_BYTES + RGB_BYTES + size_of::<f64>() as u64)
 }
 
-/// Returns the coordinate of the sample to compare with along one axis: the next sample, or the previous one at the end
-/// of a block.
-fn neighbor(coordinate: u32, block_len: u32) -> u32 {
-    match (coordinate + 1) % block_len {
-        0 if block_len == 1 => coordinate,
-        0 => coordinate - 1,
-        _ => coordinate + 1,
+/// Selects the samples with which a sample can be compared along one axis.
+#[derive(Debug, Clone, Copy)]
+enum Stencil {
+    /// Both adjacent samples, or the only one at the edge of the image.
+    TwoSided { axis_len: u32 },
+    /// The next sample, or the previous one at the end of a block. For [`Arithmetic::Format3`].
+    Forward { block_len: u32 },
+}
+
+impl Stencil {
+    fn new(params: &ImageParams, axis_len: u32) -> Self {
+        match (params.arithmetic, params.samples_per_axis) {
+            (Arithmetic::Current, _) => Self::TwoSided { axis_len },
+            (Arithmetic::Format3, 1) => Self::Forward { block_len: axis_len },
+            (Arithmetic::Format3, samples_per_axis) => Self::Forward { block_len: samples_per_axis },
+        }
     }
-}
 
-/// Expands a range of samples along one axis to include their neighbors. Returns the new start and length.
-fn expand_to_neighbors(start: u32, length: u32, block_len: u32) -> (u32, u32) {
-    let last = start + length - 1;
-    let first = start.min(neighbor(start, block_len));
-    let last = last.max(neighbor(last, block_len));
-    (first, last - first + 1)
+    /// Returns the coordinates of a sample's neighbors in ascending order. A single neighbor is returned twice.
+    fn neighbors(self, coordinate: u32) -> [u32; 2] {
+        match self {
+            Self::TwoSided { axis_len: 1 } | Self::Forward { block_len: 1 } => [coordinate; 2],
+            Self::TwoSided { .. } if coordinate == 0 => [1; 2],
+            Self::TwoSided { axis_len } if coordinate + 1 == axis_len => [coordinate - 1; 2],
+            Self::TwoSided { .. } => [coordinate - 1, coordinate + 1],
+            Self::Forward { block_len } if (coordinate + 1).is_multiple_of(block_len) => [coordinate - 1; 2],
+            Self::Forward { .. } => [coordinate + 1; 2],
+        }
+    }
+
+    /// Expands a range of samples to include their neighbors. Returns the new start and length.
+    fn expand_to_neighbors(self, start: u32, length: u32) -> (u32, u32) {
+        let last = start + length - 1;
+        let first = start.min(self.neighbors(start)[0]);
+        let last = last.max(self.neighbors(last)[1]);
+        (first, last - first + 1)
+    }
 }
 
 #[cfg(test)]
@@ -97,14 +123,14 @@ mod tests {
     use crate::mandelbrot::tiling::Tiling;
 
     #[test]
-    fn neighbors_stay_within_their_block() {
-        assert_eq!([0, 1, 2, 3].map(|sample| neighbor(sample, 4)), [1, 2, 3, 2]);
-        assert_eq!([0, 1, 2, 3].map(|sample| neighbor(sample, 2)), [1, 0, 3, 2]);
-        assert_eq!(neighbor(0, 1), 0);
-        assert_eq!(
-            [expand_to_neighbors(1, 2, 4), expand_to_neighbors(3, 1, 4), expand_to_neighbors(0, 4, 4)],
-            [(1, 3), (2, 2), (0, 4)]
-        );
+    fn neighbors_stay_within_their_image_or_block() {
+        let neighbors = |stencil: Stencil| [0, 1, 2, 3].map(|sample| stencil.neighbors(sample));
+        let two_sided = Stencil::TwoSided { axis_len: 4 };
+        assert_eq!(neighbors(two_sided), [[1, 1], [0, 2], [1, 3], [2, 2]]);
+        assert_eq!(neighbors(Stencil::Forward { block_len: 2 }), [[1, 1], [0, 0], [3, 3], [2, 2]]);
+        assert_eq!(Stencil::TwoSided { axis_len: 1 }.neighbors(0), [0, 0]);
+        let expanded = [(1, 1), (3, 1), (0, 4)].map(|(start, length)| two_sided.expand_to_neighbors(start, length));
+        assert_eq!(expanded, [(0, 3), (2, 2), (0, 4)]);
     }
 
     #[test]
@@ -123,6 +149,6 @@ mod tests {
             });
         assert_eq!(count_sum.unwrap(), 7);
         let red_values: Vec<u8> = (0..4).map(|pixel| result[layout.rgb_offset(pixel) as usize]).collect();
-        assert_eq!(red_values, [200, 100, 0, 0]);
+        assert_eq!(red_values, [200, 200, 100, 0]);
     }
 }

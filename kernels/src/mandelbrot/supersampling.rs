@@ -5,9 +5,14 @@ use std::sync::LazyLock;
 use super::grid::Rect;
 use super::tile::{COUNT_BYTES, RGB_BYTES, TileLayout};
 use crate::ComputeError;
+use crate::raster::Size;
 
 /// Maximum width and height of a pixel's sample grid.
 pub(super) const MAX_SAMPLES_PER_AXIS: u32 = 16;
+
+/// Maximum height of a *strip*: the samples that are rendered together. Shading computes two more rows for each strip,
+/// so low strips waste time, whereas high ones need more memory.
+const MAX_STRIP_SAMPLE_ROWS: u32 = 32;
 
 /// Lookup table from an 8-bit sRGB channel to linear light, scaled to `0..=65535`.
 pub(super) static SRGB_TO_LINEAR: LazyLock<[u32; 256]> = LazyLock::new(|| {
@@ -34,11 +39,16 @@ pub(super) fn linear_to_srgb(linear: u32) -> u8 {
         as u8
 }
 
+/// Returns the size in samples of the first strip of a rectangle of `size` pixels. A strip covers whole pixel rows.
+pub(super) fn strip_size(samples_per_axis: u32, size: Size) -> Size {
+    let pixel_rows = size.height.min(MAX_STRIP_SAMPLE_ROWS / samples_per_axis);
+    Size::new(size.width * samples_per_axis, pixel_rows * samples_per_axis)
+}
+
 /// Renders a tile into `result` with `samples_per_axis`² samples per pixel. Returns the sum of the samples' iteration
 /// counts. If the layout includes counts, each pixel gets the minimum count of its samples.
 ///
-/// `paint` is called once per pixel row. It renders that row's strip of samples into a scratch buffer and returns the
-/// sum of their counts.
+/// `paint` renders one strip into a scratch buffer, and returns the sum of its counts.
 pub(super) fn supersample(
     samples_per_axis: u32,
     rect: Rect,
@@ -46,22 +56,21 @@ pub(super) fn supersample(
     result: &mut [u8],
     mut paint: impl FnMut(Rect, TileLayout, &mut [u8]) -> Result<u64, ComputeError>,
 ) -> Result<u64, ComputeError> {
-    let strip_rect = |row| Rect {
-        left: rect.left * samples_per_axis,
-        top: (rect.top + row) * samples_per_axis,
-        width: rect.width * samples_per_axis,
-        height: samples_per_axis,
-    };
-    let strip_layout = TileLayout { pixel_count: strip_rect(0).area(), ..layout };
-    let mut strip = vec![0; strip_layout.total_bytes() as usize];
+    let mut strip = Vec::new();
     let mut count_sum = 0;
-    for row in 0..rect.height {
-        strip.fill(0);
-        count_sum += paint(strip_rect(row), strip_layout, &mut strip)?;
-        for column in 0..rect.width {
-            let pixel_index = u64::from(row) * u64::from(rect.width) + u64::from(column);
+    for first_row in (0..rect.height).step_by((MAX_STRIP_SAMPLE_ROWS / samples_per_axis) as usize) {
+        let Size { width, height } = strip_size(samples_per_axis, Size::new(rect.width, rect.height - first_row));
+        let strip_rect =
+            Rect { left: rect.left * samples_per_axis, top: (rect.top + first_row) * samples_per_axis, width, height };
+        let strip_layout = TileLayout { pixel_count: strip_rect.area(), ..layout };
+        strip.clear();
+        strip.resize(strip_layout.total_bytes() as usize, 0);
+        count_sum += paint(strip_rect, strip_layout, &mut strip)?;
+        let pixels = (0..height / samples_per_axis).flat_map(|row| (0..rect.width).map(move |column| (column, row)));
+        for (column, row) in pixels {
+            let pixel_index = u64::from(first_row + row) * u64::from(rect.width) + u64::from(column);
             let sample_indices = (0..samples_per_axis * samples_per_axis).map(|i| {
-                u64::from(i / samples_per_axis) * u64::from(rect.width * samples_per_axis)
+                u64::from(row * samples_per_axis + i / samples_per_axis) * u64::from(width)
                     + u64::from(column * samples_per_axis + i % samples_per_axis)
             });
             let mut linear_sums = [0; RGB_BYTES as usize];
