@@ -222,10 +222,10 @@ mod tests {
     #[test]
     fn manual_encode_command_escapes_paths() {
         let command_for = |frames_dir: &str| {
-            manual_encode_command(Path::new(frames_dir), FrameRate::whole(6), Some(12), Path::new("film.mp4"))
+            manual_encode_command(Path::new(frames_dir), FrameRate::whole(6), Some(12), Path::new("zoom.mp4"))
         };
-        assert!(command_for("film").starts_with("ffmpeg -framerate 6 -i film/%05d.png -frames:v 12 -vf "));
-        assert!(command_for("film").ends_with(":range=tv' film.mp4"));
+        assert!(command_for("zoom").starts_with("ffmpeg -framerate 6 -i zoom/%05d.png -frames:v 12 -vf "));
+        assert!(command_for("zoom").ends_with(":range=tv' zoom.mp4"));
         assert!(command_for("it's 5%").contains(r"-i 'it'\''s 5%%/%05d.png' "), "{}", command_for("it's 5%"));
     }
 }

@@ -15,6 +15,7 @@ define_main_loop!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 define_exact_count!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 define_interior_detection!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 define_lockstep_phase!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
+define_periodicity_check!(#[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 define_perturbation_loop!(3, #[target_feature(enable = "avx2,fma,bmi1,bmi2,popcnt")]);
 
 /// Number of `f64` lanes in a vector.

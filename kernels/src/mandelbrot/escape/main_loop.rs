@@ -14,22 +14,12 @@
 //!
 //! Lanes have no iteration counters. Instead, a shared clock counts iterations, and each lane records its start time. A
 //! group checks for the iteration limit only when its oldest lane may have reached it.
-//!
-//! *Periodicity checking* compares each lane's z with an earlier value, its *checkpoint*. If they are equal, the orbit
-//! is in a cycle and the pixel never escapes.
 
 /// Number of iterations per lane in one *round*, which consists of several blocks.
 ///
 /// After each round, the loop checks for cancellation, runs the periodicity check and adapts the block length. A round
 /// takes a few microseconds, or a fraction of a millisecond if FMA is emulated in software.
 pub(super) const ITERATIONS_PER_ROUND: u32 = 640;
-
-/// Minimum iteration limit for periodicity checking. With a lower limit, an orbit reaches the limit before its cycle is
-/// detected.
-pub(super) const MIN_LIMIT_FOR_PERIODICITY_CHECK: u32 = 4096;
-
-/// Number of iterations that a pixel runs before its first periodicity checkpoint.
-pub(super) const MIN_CHECKPOINT_AGE: f64 = 512.0;
 
 /// Returns the block length for pixels that escape after `mean_iterations` on average.
 ///
@@ -47,9 +37,8 @@ pub(super) fn block_len_for(mean_iterations: f64) -> u32 {
 macro_rules! define_main_loop {
     ($(#[$features:meta])*) => {
         use super::feed::{MAX_GROUP_LANES, PendingPixel, PixelFeed};
-        use super::main_loop::{
-            ITERATIONS_PER_ROUND, MIN_CHECKPOINT_AGE, MIN_LIMIT_FOR_PERIODICITY_CHECK, block_len_for,
-        };
+        use super::main_loop::{ITERATIONS_PER_ROUND, block_len_for};
+        use super::periodicity::MIN_LIMIT_FOR_PERIODICITY_CHECK;
         use super::{BAILOUT_SQUARED, Cancelled, Painter};
         use crate::CancelFlag;
         use crate::mandelbrot::rules::IterationRules;
@@ -454,57 +443,6 @@ macro_rules! define_main_loop {
         $(#[$features])*
         fn blend_into(dst: &mut LaneArray, offset: usize, mask: Mask, values: Vector) {
             store(bitwise_select(mask, values, load(&dst.0, offset)), &mut dst.0, offset);
-        }
-
-        /// Retires the lanes whose orbit has returned to its checkpoint and therefore never escapes.
-        ///
-        /// Numeric equality is enough, although it treats 0.0 and -0.0 as equal: the sign of a zero never affects |z|².
-        #[inline(never)]
-        $(#[$features])*
-        fn check_periodicity<P: Painter>(state: &mut LoopState<'_, '_, P>) -> Result<(), Cancelled> {
-            for group_index in 0..2 {
-                let periodic_lanes = find_periodic_lanes(&state.groups[group_index]);
-                retire_interior_lanes(state, group_index, periodic_lanes, state.now)?;
-                update_checkpoints(&mut state.groups[group_index], state.now);
-            }
-            Ok(())
-        }
-
-        /// Returns a bitmask of the lanes whose z equals a checkpoint of the same pixel.
-        #[inline]
-        $(#[$features])*
-        fn find_periodic_lanes(group: &LaneGroup) -> u64 {
-            let mut periodic_lanes = 0;
-            for i in 0..GROUP_VECTORS {
-                let offset = i * LANES;
-                let [x, y] = &group.z[group.current_buffer];
-                let x_matches = cmp_eq(load(&x.0, offset), load(&group.checkpoint_z[0].0, offset));
-                let y_matches = cmp_eq(load(&y.0, offset), load(&group.checkpoint_z[1].0, offset));
-                let is_stale = cmp_le(load(&group.checkpoint_time.0, offset), load(&group.start_time.0, offset));
-                periodic_lanes |= (to_bitmask(mask_and(x_matches, y_matches)) & !to_bitmask(is_stale)) << offset;
-            }
-            periodic_lanes
-        }
-
-        /// Saves a new checkpoint for each lane whose age has doubled since its last checkpoint, as in Brent's
-        /// algorithm. Skips lanes that are younger than `MIN_CHECKPOINT_AGE`.
-        #[inline]
-        $(#[$features])*
-        fn update_checkpoints(group: &mut LaneGroup, now: f64) {
-            let LaneGroup { z, current_buffer, start_time, checkpoint_z, checkpoint_time, .. } = group;
-            for offset in (0..GROUP_LANES).step_by(LANES) {
-                let start_time = load(&start_time.0, offset);
-                let last_checkpoint_time = load(&checkpoint_time.0, offset);
-                let age = subtract(splat(now), start_time);
-                let age_at_checkpoint = subtract(last_checkpoint_time, start_time);
-                let is_old_enough = cmp_le(splat(MIN_CHECKPOINT_AGE), age);
-                let is_due = mask_and(is_old_enough, cmp_le(add(age_at_checkpoint, age_at_checkpoint), age));
-                for (z, checkpoint) in z[*current_buffer].iter().zip(&mut *checkpoint_z) {
-                    let new_checkpoint = bitwise_select(is_due, load(&z.0, offset), load(&checkpoint.0, offset));
-                    store(new_checkpoint, &mut checkpoint.0, offset);
-                }
-                store(bitwise_select(is_due, splat(now), last_checkpoint_time), &mut checkpoint_time.0, offset);
-            }
         }
     };
 }

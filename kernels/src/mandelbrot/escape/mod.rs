@@ -15,7 +15,7 @@
 //! - `lockstep` starts neighboring pixels together, and runs *blocks* of iterations with one escape check per block.
 //! - `main_loop` continues the pixels that outlast their neighbors, and refills the lanes that finish.
 //! - `exact_count` finds the iteration within a block at which a pixel escaped.
-//! - `interior` proves that a pixel never escapes, long before it reaches the limit.
+//! - `periodicity` and `interior` prove that a pixel never escapes, long before it reaches the limit.
 //!
 //! `portable`, `avx2`, `avx512` and `neon` each expand the macros and define the vector operations that the macros
 //! call. `feed` supplies the pixels. To force an instruction set, set the environment variable `TITAN_SIMD` to its
@@ -29,6 +29,8 @@ mod exact_count;
 mod interior;
 #[macro_use]
 mod lockstep;
+#[macro_use]
+mod periodicity;
 #[cfg(target_arch = "x86_64")]
 mod avx2;
 #[cfg(target_arch = "x86_64")]

@@ -12,6 +12,7 @@ define_main_loop!(#[target_feature(enable = "neon")]);
 define_exact_count!(#[target_feature(enable = "neon")]);
 define_interior_detection!(#[target_feature(enable = "neon")]);
 define_lockstep_phase!(#[target_feature(enable = "neon")]);
+define_periodicity_check!(#[target_feature(enable = "neon")]);
 define_perturbation_loop!(4, #[target_feature(enable = "neon")]);
 define_iterate!(#[target_feature(enable = "neon")]);
 

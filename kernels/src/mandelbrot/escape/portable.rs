@@ -8,6 +8,7 @@ define_main_loop!();
 define_exact_count!();
 define_interior_detection!();
 define_lockstep_phase!();
+define_periodicity_check!();
 define_iterate!();
 define_perturbation_loop!(2,);
 

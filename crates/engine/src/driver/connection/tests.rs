@@ -7,6 +7,7 @@ use titan_proto::id::Epoch;
 use titan_proto::session::Session;
 use titan_store::checkpoints::Checkpoints;
 use titan_store::journal::BatchJournal;
+use titan_store::spool::Spool;
 use tokio::io::duplex;
 
 use super::*;
