@@ -106,7 +106,24 @@ fn video_format_of_batch_job_is_checked_before_rendering() {
     env.write("job.toml", format!("[[job]]\nname = 'v'\nkernel = 'zoom'\nparams = {params}\noutputs = ['a.gif']\n"));
     env.run_titan("batch --check job.toml")
         .assert_exit_code(2)
-        .assert_stderr_contains("a.gif: the video file extension");
+        .assert_stderr_contains("a.gif: the video file extension")
+        .assert_stderr_contains("job.toml:5:");
+}
+
+#[test]
+fn batch_job_warns_about_missing_ffmpeg_and_resumes_with_it() {
+    let env = TestEnv::new();
+    let job = "[[job]]\nname = 'v'\nkernel = 'zoom'\nparams = { view = 'titan', size = '16x16', seconds = 1 }\n";
+    let warning = "job 'v' cannot write its video until ffmpeg is installed";
+    for (output, exit_code, warning_count) in [("a.y4m", 0, 0), ("a.mp4", 4, 1)] {
+        env.write("job.toml", format!("{job}outputs = ['{output}']\n"));
+        env.run_sh("PATH=$PWD $titan batch job.toml")
+            .assert_exit_code(exit_code)
+            .assert_stderr_count(warning_count, warning);
+    }
+    program::write_executable(&env.path("ffmpeg"), FAKE_FFMPEG.as_bytes());
+    env.run_sh("PATH=$PWD:$PATH $titan resume").assert_exit_code(0);
+    assert_eq!(env.read("a.mp4").len(), env.read("a.y4m").len());
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use titan_config::Error;
 use titan_config::toml_file::ErrorCollector;
-use titan_engine::tasks::kernel_array::KernelArray;
+use titan_engine::tasks::kernel_array::{KernelArray, KernelJobError};
 use titan_spec::batch::{Batch, BatchKind, RunSpec};
 use titan_spec::batch_file::{self, BatchFileContext, JobEntry, only};
 
@@ -34,11 +34,11 @@ pub fn load(batch: Batch, request: &BatchFileRequest<'_>) -> Result<Batch, Lifec
     let mut jobs = Vec::new();
     let mut errors = ErrorCollector::default();
     for JobEntry { job, spans, .. } in std::mem::take(&mut file.entries) {
-        // Build the kernel array only to validate its parameters while their location in the file is still known.
+        // Build the kernel array only to validate the job while its location in the file is still known.
         if let RunSpec::KernelPerTask { .. } = &job.run
-            && let Err(error) = KernelArray::new(&job)
+            && let Err(KernelJobError { key, error }) = KernelArray::new(&job)
         {
-            errors.add(spans.value_span("params"), error.problem, error.remedy.unwrap_or_default());
+            errors.add(spans.value_span(key), error.problem, error.remedy.unwrap_or_default());
         }
         jobs.push(job);
     }

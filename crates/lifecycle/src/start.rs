@@ -15,7 +15,7 @@ use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
 use crate::logs::LogMode;
 use crate::run::{OpenBatch, RunMode};
-use crate::{inputs, related_batches};
+use crate::{inputs, kernel, related_batches};
 
 #[derive(Default)]
 pub struct StartOptions<'a> {
@@ -41,6 +41,7 @@ impl NewBatch {
     ) -> Result<Self, LifecycleError> {
         let store = BatchStore::locate(options.batch_dir)?;
         related_batches::warn_about_conflicts(&batch, &store, None, &*frontend);
+        kernel::warn_about_missing_encoder(&batch, &*frontend);
         let reuse_cache = related_batches::reusable_results(&batch, &store, &*frontend);
         if options.suggest_reuse {
             related_batches::suggest_reuse(&batch, &store, &*frontend);

@@ -100,7 +100,7 @@ impl KernelArraySink {
     }
 
     fn open_writer(&self, run_index: u32) -> io::Result<RunWriter> {
-        let plan = self.array.plan(run_index).map_err(|error| io::Error::other(error.problem))?;
+        let plan = self.array.plan(run_index).map_err(|job_error| io::Error::other(job_error.error.problem))?;
         titan_config::paths::check_project_exists(&self.root)?;
         let output_spec = self.array.output_spec();
         let path = self.array.output_path(run_index);

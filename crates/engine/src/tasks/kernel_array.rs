@@ -15,7 +15,7 @@ use titan_proto::files::BlobId;
 use titan_proto::message::{JobPayload, TaskPayload};
 use titan_spec::batch::job::OutputTarget;
 use titan_spec::batch::{Job, JobValues, RunSpec, TaskArray};
-use titan_spec::paths::{DeclaredOutput, PathError};
+use titan_spec::paths::{DeclaredOutput, PathError, path_from_bytes};
 
 use super::{JobTasks, TaskError, hash_identity};
 use crate::image_format;
@@ -28,6 +28,25 @@ const DEFAULT_TILES_OPTION: (&str, &str) = ("tiles", "1x1");
 
 /// Number of runs at the start of the array that are planned, and thereby validated, before the batch starts.
 const MAX_VALIDATED_RUNS: u64 = 1_000;
+
+/// A mistake in a kernel job, and the key of the batch file that caused it.
+#[derive(Debug)]
+pub struct KernelJobError {
+    pub key: &'static str,
+    pub error: Error,
+}
+
+impl KernelJobError {
+    fn at(key: &'static str) -> impl Fn(Error) -> Self {
+        move |error| Self { key, error }
+    }
+}
+
+impl From<KernelJobError> for Error {
+    fn from(job_error: KernelJobError) -> Self {
+        job_error.error
+    }
+}
 
 pub struct KernelArray {
     job_name: String,
@@ -44,14 +63,15 @@ pub struct KernelArray {
 
 impl KernelArray {
     /// Validates the job by planning its runs. For a large array, only the first runs and the last one are planned.
-    pub fn new(job: &Job) -> Result<Self, Error> {
+    pub fn new(job: &Job) -> Result<Self, KernelJobError> {
         let (RunSpec::KernelPerTask { kernel, options }, JobValues::Array(array)) = (&job.run, &job.values) else {
-            return Err(Error::usage(format!("job '{}' is not a kernel job", job.name)));
+            let error = Error::usage(format!("job '{}' is not a kernel job", job.name));
+            return Err(KernelJobError { key: "kernel", error });
         };
         let mut kernel_array = Self {
             job_name: job.name.clone(),
             array: array.clone(),
-            kernel: find_kernel(kernel)?,
+            kernel: find_kernel(kernel).map_err(KernelJobError::at("kernel"))?,
             options: options.clone(),
             output_template: job.outputs.first().cloned().unwrap_or_default(),
             timeout_ms: timeout_ms(job),
@@ -64,9 +84,10 @@ impl KernelArray {
         let sampled_runs =
             (0..run_count.min(MAX_VALIDATED_RUNS) as u32).chain(run_count.checked_sub(1).map(|last| last as u32));
         for run_index in sampled_runs.collect::<BTreeSet<u32>>() {
-            let plan = kernel_array.plan(run_index).map_err(|error| {
+            let plan = kernel_array.plan(run_index).map_err(|KernelJobError { key, error }| {
                 let number = u64::from(kernel_array.array.position(run_index)) + 1;
-                Error { problem: format!("job '{}', run {number}: {}", kernel_array.job_name, error.problem), ..error }
+                let problem = format!("job '{}', run {number}: {}", kernel_array.job_name, error.problem);
+                KernelJobError { key, error: Error { problem, ..error } }
             })?;
             if run_index == 0 {
                 kernel_array.tasks_per_run = plan.task_count();
@@ -74,7 +95,7 @@ impl KernelArray {
             }
             kernel_array.max_task_memory_bytes = kernel_array.max_task_memory_bytes.max(plan.task_memory_bytes());
         }
-        kernel_array.check_task_count()?;
+        kernel_array.check_task_count().map_err(KernelJobError::at("params"))?;
         Ok(kernel_array)
     }
 
@@ -139,16 +160,16 @@ impl KernelArray {
         self.declared_output(run_index).map(|output| output.local_path(&output.pattern.text)).unwrap_or_default()
     }
 
-    /// Returns which of the kernel's outputs each run writes: the first one with a default, or else the first one.
+    /// Returns which of the kernel's outputs each run writes.
     pub fn output_spec(&self) -> &'static OutputSpec {
-        self.kernel.outputs().iter().find(|output| output.default.is_some()).unwrap_or(&self.kernel.outputs()[0])
+        main_output(self.kernel)
     }
 
     pub fn kernel_name(&self) -> &'static str {
         self.kernel.name()
     }
 
-    pub(crate) fn plan(&self, run_index: u32) -> Result<Box<dyn KernelPlan>, Error> {
+    pub(crate) fn plan(&self, run_index: u32) -> Result<Box<dyn KernelPlan>, KernelJobError> {
         let outputs = BTreeSet::from([self.output_spec().name.to_owned()]);
         let mut options = self.options(run_index);
         let path = self.output_path(run_index);
@@ -157,23 +178,43 @@ impl KernelArray {
             options.insert(PlanRequest::PIPE_TO_ENCODER_OPTION.to_owned(), String::new());
         }
         let is_from_older_release = options.contains_key(FORMAT_3);
-        let plan = self.kernel.plan(&PlanRequest { options, outputs, slots: 1 }).map_err(invalid_options_error)?;
-        match (self.output_spec().kind, target) {
+        let plan = self.kernel.plan(&PlanRequest { options, outputs, slots: 1 });
+        let plan = plan.map_err(invalid_options_error).map_err(KernelJobError::at("params"))?;
+        let format_check = match (self.output_spec().kind, target) {
             // Older releases accepted more file names, and their batches must stay resumable.
-            _ if is_from_older_release => {}
-            (OutputKind::File, _) => image_format::check_output(&*plan, self.output_spec(), &path)?,
-            (_, OutputTarget::Video(_)) => {
-                video::container_format(&path).map_err(|error| Error::usage(format!("{}: {error}", path.display())))?;
-            }
-            _ => {}
-        }
+            _ if is_from_older_release => Ok(()),
+            (OutputKind::File, _) => image_format::check_output(&*plan, self.output_spec(), &path),
+            (_, OutputTarget::Video(_)) => video::container_format(&path)
+                .map(drop)
+                .map_err(|error| Error::usage(format!("{}: {error}", path.display()))),
+            _ => Ok(()),
+        };
+        format_check.map_err(KernelJobError::at("outputs"))?;
         if run_index > 0 && plan.task_count() != self.tasks_per_run {
             let message =
                 format!("this run has {} tasks, but the first run has {}", plan.task_count(), self.tasks_per_run);
-            return Err(Error::usage(message).with_hint("use the same number of tasks for every run of a job"));
+            let error = Error::usage(message).with_hint("use the same number of tasks for every run of a job");
+            return Err(KernelJobError { key: "params", error });
         }
         Ok(plan)
     }
+}
+
+/// Returns true if `job` is a kernel job whose first run writes a video that ffmpeg must encode.
+pub fn needs_video_encoder(job: &Job) -> bool {
+    let (RunSpec::KernelPerTask { kernel, .. }, JobValues::Array(array)) = (&job.run, &job.values) else {
+        return false;
+    };
+    let (Some(kernel), Some(template), 1..) = (kernels::find(kernel), job.outputs.first(), array.count()) else {
+        return false;
+    };
+    let path = path_from_bytes(&template.expand_text(&array.values(0), 1)).to_owned();
+    matches!(OutputTarget::for_kind(main_output(kernel).kind, path), OutputTarget::Video(_))
+}
+
+/// Returns a kernel's first output with a default, or else its first output.
+fn main_output(kernel: &dyn Kernel) -> &'static OutputSpec {
+    kernel.outputs().iter().find(|output| output.default.is_some()).unwrap_or(&kernel.outputs()[0])
 }
 
 pub(super) fn find_kernel(name: &str) -> Result<&'static dyn Kernel, Error> {
@@ -201,6 +242,8 @@ impl JobTasks for KernelArray {
     }
 
     fn files(&self, index: u32) -> Result<TaskFiles, TaskError> {
-        self.plan(index / self.tasks_per_run).map(|_| TaskFiles::default()).map_err(TaskError::Plan)
+        self.plan(index / self.tasks_per_run)
+            .map(|_| TaskFiles::default())
+            .map_err(|error| TaskError::Plan(error.into()))
     }
 }

@@ -10,9 +10,27 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::units::human_size;
 use titan_engine::sinks::outputs;
+use titan_engine::tasks::kernel_array::needs_video_encoder;
+use titan_engine::video::ENCODER_PROGRAM;
+use titan_platform::INSTALL_COMMAND;
 use titan_proto::codec::MAX_MESSAGE_BYTES;
 use titan_spec::batch::job::KernelRun;
 use titan_spec::batch::{Batch, RunSpec};
+
+use crate::frontend::Frontend;
+
+/// Warns if a job's video cannot be encoded yet. This is not an error, because only the finished frames need the
+/// encoder, and a detached batch may be downloaded on another machine.
+pub(crate) fn warn_about_missing_encoder(batch: &Batch, frontend: &dyn Frontend) {
+    if let Some(job) = batch.jobs.iter().find(|job| needs_video_encoder(job))
+        && !titan_launch::child::program_exists(ENCODER_PROGRAM)
+    {
+        frontend.warn(&format!(
+            "job '{}' cannot write its video until {ENCODER_PROGRAM} is installed ({INSTALL_COMMAND} {ENCODER_PROGRAM})",
+            job.name
+        ));
+    }
+}
 
 /// Checks that the kernel of a resumed batch, if it has one, can still run and write its outputs.
 pub(crate) fn check_resumed(batch: &Batch, batch_dir: &Path) -> Result<(), Error> {

@@ -162,7 +162,7 @@ pub(super) fn load_jobs(
 
 fn count_tasks(job: &Job) -> Result<u64, titan_config::Error> {
     match (&job.run, &job.values) {
-        (RunSpec::KernelPerTask { .. }, _) => KernelArray::new(job).map(|array| array.task_count().into()),
+        (RunSpec::KernelPerTask { .. }, _) => Ok(KernelArray::new(job)?.task_count().into()),
         (_, JobValues::Array(array)) => Ok(array.count()),
         _ => Ok(1),
     }
