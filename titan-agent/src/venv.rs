@@ -13,7 +13,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use sha2::{Digest, Sha256};
 use titan_platform::fs::{anonymous_file, sync, sync_file_system};
 use titan_proto::command::SETUP_STATUS_CHECK;
 use titan_proto::files::BlobId;
@@ -64,9 +63,7 @@ fn link_name(dependencies_hash: BlobId, host_name: &str) -> String {
 
 /// Returns a short hash of both arguments, for use in a file name.
 fn hashed_name(dependencies_hash: BlobId, discriminator: &str) -> String {
-    BlobId(Sha256::new().chain_update(dependencies_hash.0).chain_update(discriminator).finalize().into()).to_string()
-        [..24]
-        .to_owned()
+    BlobId::of_parts([&dependencies_hash.0[..], discriminator.as_ref()]).to_string()[..24].to_owned()
 }
 
 /// Installs virtual environments. Each public method handles one kind of [`titan_proto::helper::HelperRequest`].

@@ -9,6 +9,7 @@
 //! - [`command`]: jobs and tasks that run a command.
 //! - [`service`]: long-running commands that other jobs depend on.
 //! - [`files`]: input and output files of tasks.
+//! - [`hash`]: the hash that identifies their contents.
 //! - [`capture`]: multiplexes a task's stdout, stderr and output files into one stream.
 //! - [`helper`]: one-off requests to a host that need no session, such as installing a Python environment.
 //! - [`codec`]: serialization with bincode and postcard.
@@ -28,6 +29,7 @@ pub mod frame;
 #[cfg(test)]
 mod fuzz;
 pub mod handshake;
+pub mod hash;
 pub mod helper;
 pub mod id;
 pub mod message;

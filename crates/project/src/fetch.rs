@@ -11,7 +11,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
-use sha2::{Digest, Sha256};
 use titan_agent::files::archive::ArchiveUnpacker;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
@@ -150,10 +149,7 @@ impl FetchRequest<'_> {
     /// The manifest is stored in the batch directory, and is named after the hash of `download_dir`'s absolute path.
     fn manifest_path(&self, download_dir: &Path) -> PathBuf {
         let absolute_dir = std::path::absolute(download_dir).unwrap_or_default();
-        self.batch
-            .path
-            .join(FETCHED_DIR)
-            .join(BlobId(Sha256::digest(absolute_dir.as_os_str().as_encoded_bytes()).into()).to_string())
+        self.batch.path.join(FETCHED_DIR).join(BlobId::of(absolute_dir.as_os_str().as_encoded_bytes()).to_string())
     }
 
     fn is_selected(&self, retained_index: &RetainedFileIndex, task: TaskId, attempt: AttemptId) -> bool {

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use sha2::{Digest, Sha256};
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_manager::journal::{JobDisplayInfo, JournalEntry, TimelineEvent, WasteReason};
 use titan_manager::{ManagerRecord, TaskLifecycle};
+use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
 use titan_spec::batch::Job;
@@ -16,7 +16,7 @@ use super::view;
 
 /// Returns the key under which hosts retain a batch's files. The key is a hash, so it does not reveal `batch_secret`.
 pub fn retention_key(batch_secret: u64) -> u64 {
-    let hash = Sha256::new().chain_update("kept").chain_update(batch_secret.to_le_bytes()).finalize();
+    let BlobId(hash) = BlobId::of_parts([&b"kept"[..], &batch_secret.to_le_bytes()]);
     u64::from_le_bytes(*hash.first_chunk().expect("a SHA-256 hash has at least 8 bytes"))
 }
 

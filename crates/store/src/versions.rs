@@ -10,7 +10,6 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sha2::{Digest, Sha256};
 use titan_agent::files::blob_path;
 use titan_config::paths::{error_with_path, parent_dir};
 use titan_manager::journal::FileAttributes;
@@ -81,7 +80,7 @@ impl VersionStore {
     /// marker is named by the hash of its contents.
     fn outdated_marker(&self, task: TaskId, output_path: &[u8]) -> (PathBuf, Vec<u8>) {
         let content = [format!("outdated\0{task}\0").as_bytes(), output_path].concat();
-        (self.path(BlobId(Sha256::digest(&content).into())), content)
+        (self.path(BlobId::of(&content)), content)
     }
 
     fn files(&self) -> impl Iterator<Item = PathBuf> {

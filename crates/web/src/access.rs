@@ -8,8 +8,8 @@ use std::io::{self, Read};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
-use sha2::{Digest, Sha256};
 use titan_platform::sync::lock;
+use titan_proto::files::BlobId;
 
 use super::Routes;
 use super::http::{self, HttpRequest, ResponseHead};
@@ -55,7 +55,7 @@ impl AccessGate {
             return Ok(());
         }
         // Compare hashes, so that the timing of the comparison does not leak the secret.
-        if Sha256::digest(first_segment) != Sha256::digest(&self.secret) {
+        if BlobId::of(first_segment) != BlobId::of(&self.secret) {
             return Err(ResponseHead::error("403 Forbidden"));
         }
         let is_same_origin = origin.as_ref().is_some_and(|origin| *origin == format!("http://{host}"));
@@ -69,7 +69,7 @@ impl AccessGate {
     /// Returns true if `candidate` is the one-time token, and invalidates the token in that case.
     fn redeem_token(&self, candidate: &str) -> bool {
         let mut token = lock(&self.one_time_token);
-        token.take_if(|expected| Sha256::digest(expected) == Sha256::digest(candidate)).is_some()
+        token.take_if(|expected| BlobId::of(expected) == BlobId::of(candidate)).is_some()
     }
 
     fn redirect_to_page(&self, stream: &mut TcpStream) {

@@ -8,22 +8,21 @@
 //! that its hash was verified (see [`verified_marker_nanos`]).
 
 use std::fs::{self, DirEntry, File, OpenOptions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
-use sha2::{Digest, Sha256};
 use titan_collections::SortedSet;
 use titan_platform::machine;
 use titan_platform::{StorageMedium, executable};
 use titan_proto::files::BlobId;
+use titan_proto::hash::BlobHasher;
 
 use crate::cache::{age, wall_clock};
 use crate::private_dir;
 
-const READ_BUFFER_BYTES: usize = 256 << 10;
 /// How long a blob is protected from eviction after another agent used it, since that agent may still need it.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Minimum interval between updates of a blob's last-use time. Must be well below [`EVICTION_GRACE_PERIOD`].
@@ -87,7 +86,7 @@ pub(super) struct PartialBlob {
     id: BlobId,
     pub(super) temp_file: TempBlobFile,
     file: File,
-    hasher: Sha256,
+    hasher: BlobHasher,
     written_bytes: u64,
 }
 
@@ -171,13 +170,13 @@ impl BlobStore {
         // If an earlier download left a file behind, remove it and retry.
         let file = create().or_else(|error| fs::remove_file(&path).map_or(Err(error), |()| create()))?;
         let temp_file = TempBlobFile { path, is_committed: false };
-        Ok(PartialBlob { id, temp_file, file, hasher: Sha256::new(), written_bytes: 0 })
+        Ok(PartialBlob { id, temp_file, file, hasher: BlobHasher::default(), written_bytes: 0 })
     }
 
     /// Moves a fully written blob into the store, and evicts other blobs if needed. Returns false if the content does
     /// not match its hash.
     pub(super) fn commit(&mut self, mut partial: PartialBlob, is_in_use: impl Fn(BlobId) -> bool) -> io::Result<bool> {
-        if BlobId(partial.hasher.clone().finalize().into()) != partial.id {
+        if partial.hasher.clone().finish() != partial.id {
             return Ok(false);
         }
         let path = blob_path(&self.dir, partial.id);
@@ -272,15 +271,8 @@ fn parse_blob_id(name: &[u8]) -> Option<BlobId> {
     Some(BlobId(id))
 }
 
-pub(super) fn hash_file(mut file: &File) -> io::Result<BlobId> {
-    let mut hasher = Sha256::new();
-    let mut buffer = vec![0; READ_BUFFER_BYTES];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return Ok(BlobId(hasher.finalize().into())),
-            len => hasher.update(&buffer[..len]),
-        }
-    }
+pub(super) fn hash_file(file: &File) -> io::Result<BlobId> {
+    BlobId::of_reader(&mut &*file, file.metadata()?.len()).map(|(id, _)| id)
 }
 
 /// Returns the marker that is stored in the nanoseconds of a blob's modification time to show that the blob was
@@ -312,22 +304,18 @@ mod tests {
         (parent, dir)
     }
 
-    fn blob_id(content: &[u8]) -> BlobId {
-        BlobId(Sha256::digest(content).into())
-    }
-
     fn insert(store: &mut BlobStore, content: &[u8]) -> BlobId {
-        let mut partial = store.create_partial(blob_id(content)).unwrap();
+        let mut partial = store.create_partial(BlobId::of(content)).unwrap();
         partial.write(content).unwrap();
         assert!(store.commit(partial, |_| false).unwrap());
-        blob_id(content)
+        BlobId::of(content)
     }
 
     #[test]
     fn commit_rejects_hash_mismatch() {
         let (_parent, dir) = temp_store_dir();
         let mut store = BlobStore::open(dir.clone(), 100).unwrap();
-        let mut partial = store.create_partial(blob_id(b"right")).unwrap();
+        let mut partial = store.create_partial(BlobId::of(b"right")).unwrap();
         partial.write(b"wrong").unwrap();
         assert!(!store.commit(partial, |_| false).unwrap());
         assert_eq!(store.entries().unwrap().count(), 0);
@@ -368,13 +356,13 @@ mod tests {
         };
         set_age(first, 2_000);
         set_age(second, 1_000);
-        let mut partial = store.create_partial(blob_id(b"abcdefghij")).unwrap();
+        let mut partial = store.create_partial(BlobId::of(b"abcdefghij")).unwrap();
         partial.write(b"abcdefghij").unwrap();
         assert!(store.commit(partial, |id| id == first).unwrap());
         assert!(
             store.verify_blob(first, 10)
                 && !store.verify_blob(second, 10)
-                && store.verify_blob(blob_id(b"abcdefghij"), 10)
+                && store.verify_blob(BlobId::of(b"abcdefghij"), 10)
         );
     }
 }

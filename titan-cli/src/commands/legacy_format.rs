@@ -8,7 +8,6 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use titan::Error;
 use titan_config::templates::parser::TemplateParser;
 use titan_config::text::printable;
@@ -94,7 +93,7 @@ pub(crate) fn convert_hosts(legacy: &LegacySpecification<'_>) -> Result<BatchSpe
 pub(crate) fn batch_file_info(encoded_record: &[u8]) -> Option<BatchFileInfo> {
     let file = LegacyBatchRecord::decode(encoded_record).ok()?.batch_file?;
     let path = PathBuf::from(OsString::from_vec(file.path));
-    Some(BatchFileInfo { display_path: path.clone(), path, content_hash: BlobId(Sha256::digest(&file.text).into()) })
+    Some(BatchFileInfo { display_path: path.clone(), path, content_hash: BlobId::of(&file.text) })
 }
 
 impl LegacyBatchRecord {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_manager::ManagerEvent;
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_project::files::listing;
 use titan_project::files::listing::InputFileKind;
 use titan_proto::files::BlobId;
+use titan_proto::hash::BlobHasher;
 use titan_proto::id::{AttemptId, JobId};
 use titan_spec::batch::update::ServiceUpdate;
 use titan_spec::batch::{Batch, Job, JobValues};
@@ -67,7 +67,7 @@ fn hash_input_files(batch: &Batch, service: &Job, job_tasks: &dyn JobTasks) -> B
         if let JobValues::Array(replica_array) = &service.values { replica_array.count() as u32 } else { 0 };
     let files = (0..replica_count).filter_map(|index| job_tasks.files(index).ok());
     let inputs: Vec<DeclaredInput> = files.flat_map(|files| files.inputs).collect();
-    let mut hasher = Sha256::new();
+    let mut hasher = BlobHasher::default();
     for file in listing::list(&batch.root, &inputs).unwrap_or_default() {
         hasher.update([&file.task_path[..], b"\0"].concat());
         match file.kind {
@@ -79,7 +79,7 @@ fn hash_input_files(batch: &Batch, service: &Job, job_tasks: &dyn JobTasks) -> B
             InputFileKind::Directory => {}
         }
     }
-    BlobId(hasher.finalize().into())
+    hasher.finish()
 }
 
 impl BatchDriver<'_> {

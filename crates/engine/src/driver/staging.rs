@@ -10,7 +10,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_manager::WorkerId;
 use titan_manager::journal::{self, OutputCaveat, OutputNote, OutputNoteKind};
@@ -304,7 +303,7 @@ fn combine_identities(
             [job_identity, (!task_listing.entries.is_empty()).then_some(task_listing.identity), Some(partial_identity)]
                 .into_iter()
                 .flatten();
-        BlobId(parts.fold(Sha256::new(), |hash, part| hash.chain_update(part.0)).finalize().into())
+        BlobId::of_parts(parts)
     };
     let aliases = job_listing.iter().flat_map(|listing| &listing.identity_aliases).copied().map(Some);
     [job_listing.map(|listing| listing.identity)].into_iter().chain(aliases).map(combine).collect()

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
 use titan_config::units::human_duration;
@@ -10,6 +9,7 @@ use titan_manager::JobSpec;
 use titan_project::files::InputError;
 use titan_proto::codec;
 use titan_proto::files::BlobId;
+use titan_proto::hash::BlobHasher;
 use titan_proto::id::JobId;
 use titan_proto::message::JobPayload;
 use titan_spec::batch::{Batch, StdinSpec};
@@ -80,7 +80,7 @@ fn check_allocation_time(batch: &Batch, spec: &JobSpec) -> Result<(), Error> {
 /// Returns a hash that identifies the tasks of these jobs. It excludes the settings that may change on resume: hosts,
 /// retries and timeouts.
 pub(super) fn compute_plan_hash<'s>(specs: impl Iterator<Item = &'s JobSpec>) -> BlobId {
-    let mut hasher = Sha256::new();
+    let mut hasher = BlobHasher::default();
     for spec in specs {
         let kernel = match &spec.work {
             JobPayload::Kernel { name, params, .. } => Some((name, params)),
@@ -91,5 +91,5 @@ pub(super) fn compute_plan_hash<'s>(specs: impl Iterator<Item = &'s JobSpec>) ->
         let encoded = codec::encode(&(&spec.name, kernel, task_count, spec.group_size, spec.commits_outputs));
         hasher.update(encoded.expect("jobs were checked against the message size limit"));
     }
-    BlobId(hasher.finalize().into())
+    hasher.finish()
 }

@@ -27,7 +27,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use serde::Serialize;
-use sha2::{Digest, Sha256};
 use titan_config::values::split::InputChunk;
 use titan_config::{Diagnostic, Error};
 use titan_project::files::{InputError, TaskFiles};
@@ -145,5 +144,5 @@ impl JobTasks for IndexOnlyTasks {}
 /// Hashes the components that identify a task or another object, as in [`JobTasks::identity`].
 fn hash_identity(components: &impl Serialize) -> BlobId {
     // Encoding fails only if the components are too large to send to an agent, in which case the task never runs.
-    BlobId(Sha256::digest(codec::encode_large(components).unwrap_or_default()).into())
+    BlobId::of(codec::encode_large(components).unwrap_or_default())
 }

@@ -1,6 +1,5 @@
 use std::os::unix::fs::symlink;
 
-use sha2::{Digest, Sha256};
 use titan_proto::capture::{CaptureChannel, encode_header};
 use titan_proto::files::{self, BlobId, ContentSource, FileEntryKind, encode_entry};
 use titan_spec::paths::DeclaredOutput;
@@ -68,7 +67,7 @@ fn file_records(task_path: &str, content: &[u8]) -> Vec<u8> {
 #[test]
 fn commit_is_idempotent() {
     let project = TestProject::new();
-    let file_content = |content: &[u8]| CommittedContent::File(BlobId(Sha256::digest(content).into()));
+    let file_content = |content: &[u8]| CommittedContent::File(BlobId::of(content));
     for _ in 0..2 {
         let outcome = project.commit(&["out/*"], &[file_records("out/a", b"one"), file_records("out/b", b"")]).unwrap();
         let committed_files: Vec<_> = outcome.files.iter().map(|file| (&file.path[..], file.content)).collect();

@@ -11,13 +11,13 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
+use titan_proto::hash::BlobHasher;
 use titan_spec::paths::path_to_bytes;
-use titan_store::hash::{hash_file, hash_open_file, hash_reader, symlink_content};
+use titan_store::hash::{hash_file, hash_open_file, symlink_content};
 use titan_store::versions::VersionStore;
 
 use super::InputError;
@@ -185,8 +185,7 @@ impl InputListing {
 
     /// Mixes the identity of `other` into this listing's identity.
     pub fn extend_identity(&mut self, other: &Self) {
-        self.identity =
-            BlobId(Sha256::new().chain_update(self.identity.0).chain_update(other.identity.0).finalize().into());
+        self.identity = BlobId::of_parts([self.identity, other.identity]);
     }
 }
 
@@ -194,7 +193,7 @@ impl InputListing {
 #[derive(Default)]
 pub(crate) struct InputListingBuilder {
     listing: InputListing,
-    identity_hasher: Sha256,
+    identity_hasher: BlobHasher,
 }
 
 impl InputListingBuilder {
@@ -221,7 +220,7 @@ impl InputListingBuilder {
     }
 
     pub(crate) fn finish(self) -> InputListing {
-        InputListing { identity: BlobId(self.identity_hasher.finalize().into()), ..self.listing }
+        InputListing { identity: self.identity_hasher.finish(), ..self.listing }
     }
 }
 
@@ -245,7 +244,7 @@ pub fn content_at(path: &Path) -> io::Result<CommittedContent> {
 pub(crate) fn hash_range(mut file: &File, range: Range<u64>) -> io::Result<BlobId> {
     let expected_bytes = range.end - range.start;
     file.seek(SeekFrom::Start(range.start))?;
-    let (blob, bytes_read) = hash_reader(file.take(expected_bytes), expected_bytes)?;
+    let (blob, bytes_read) = BlobId::of_reader(&mut file.take(expected_bytes), expected_bytes)?;
     if bytes_read == expected_bytes { Ok(blob) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 

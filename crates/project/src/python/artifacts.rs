@@ -7,7 +7,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
 use titan_config::Error;
 use titan_proto::files::BlobId;
 use titan_store::create_private_dir_all;
@@ -96,9 +95,7 @@ impl<'a> TargetArtifacts<'a> {
 pub(crate) fn environment_identity(dependency_files_hash: BlobId, batch_dir: &Path) -> BlobId {
     let layer_hashes =
         wheels::sorted_children(&batch_dir.join(SNAPSHOT_DIR)).into_iter().filter_map(|path| layer::read_hash(&path));
-    BlobId(
-        layer_hashes.fold(Sha256::new().chain_update(dependency_files_hash.0), Sha256::chain_update).finalize().into(),
-    )
+    BlobId::of_parts([dependency_files_hash.0.to_vec()].into_iter().chain(layer_hashes))
 }
 
 impl Drop for TargetArtifacts<'_> {

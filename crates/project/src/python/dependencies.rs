@@ -5,11 +5,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use pep440_rs::{Version, VersionSpecifiers};
-use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::paths::error_with_path;
 use titan_proto::files::BlobId;
+use titan_proto::hash::BlobHasher;
 use titan_proto::helper::Python;
 use toml::Value;
 
@@ -144,14 +144,16 @@ impl PythonDependencies {
             .unwrap_or_default();
         let local_venv_name_and_packages =
             venv.filter(|_| !has_uv_lock && foreign_lock.is_none()).map(|venv| (venv.name, venv.package_versions()));
-        let mut key_hasher = Sha256::new().chain_update(legacy_key_files.hash.0).chain_update(additional_files.hash.0);
+        let mut key_hasher = BlobHasher::default();
+        key_hasher.update(legacy_key_files.hash);
+        key_hasher.update(additional_files.hash);
         for (name, version) in local_venv_name_and_packages.iter().flat_map(|(_, versions)| versions) {
             key_hasher.update(format!("{name}=={version}\n"));
         }
         let pinned_version_numbers =
             pinned_version_text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
         Ok(Self {
-            key: BlobId(key_hasher.finalize().into()),
+            key: key_hasher.finish(),
             legacy_key: legacy_key_files.hash,
             project_root: project_root.to_owned(),
             dependency_dir: dependency_dir.to_owned(),
@@ -313,15 +315,12 @@ fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<Hashe
                         .map(|name| path.with_file_name("").join(name)),
                 );
             }
-            hashes.insert(
-                canonical_path,
-                Sha256::new().chain_update(path.as_os_str().as_bytes()).chain_update(content).finalize(),
-            );
+            hashes.insert(canonical_path, BlobId::of_parts([path.as_os_str().as_bytes(), &content]));
         }
     }
     let mut hashes: Vec<_> = hashes.into_values().collect();
     titan_collections::sort(&mut hashes);
-    let hash = BlobId(hashes.iter().fold(Sha256::new(), Digest::chain_update).finalize().into());
+    let hash = BlobId::of_parts(hashes);
     Ok(HashedFiles { hash, may_refer_to_package_dirs })
 }
 
@@ -369,7 +368,7 @@ mod tests {
     #[test]
     fn legacy_key_matches_but_differs_from_current_key() {
         // The legacy key hashes each file's path followed by its content, and does not cover `setup.py`.
-        let legacy_key = BlobId(Sha256::digest(Sha256::digest("requirements.txtsix")).into());
+        let legacy_key = BlobId::of(BlobId::of("requirements.txtsix"));
         let dependencies =
             PythonDependencies::read(create_project(&[(REQUIREMENTS_TXT, "six"), (SETUP_PY, "")]).path()).unwrap();
         assert!(dependencies.matches_key(legacy_key));

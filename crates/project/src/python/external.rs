@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use ignore::{DirEntry, WalkBuilder};
-use sha2::{Digest, Sha256};
 use titan_proto::files::{BlobId, is_cache_or_git_name};
+use titan_proto::hash::BlobHasher;
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::SNAPSHOT_DIR;
 use titan_store::write_private_file;
@@ -51,12 +51,12 @@ fn hash_source_metadata(package_dir: &Path, project_root: &Path) -> BlobId {
         entry.path() != project_root && !is_cache_or_git_name(name) && !name.ends_with(b".egg-info")
     };
     let entries = WalkBuilder::new(package_dir).filter_entry(is_source).sort_by_file_name(Ord::cmp).build();
-    let mut hasher = Sha256::new();
+    let mut hasher = BlobHasher::default();
     for entry in entries.flatten() {
         if let Some(metadata) = entry.path().metadata().ok().filter(fs::Metadata::is_file) {
             hasher.update(path_to_bytes(entry.path()));
             hasher.update(format!("\0{} {} {}\0", metadata.len(), metadata.mtime(), metadata.mtime_nsec()));
         }
     }
-    BlobId(hasher.finalize().into())
+    hasher.finish()
 }

@@ -16,9 +16,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use sha2::{Digest, Sha256};
 use titan_config::Error;
 use titan_proto::files::BlobId;
+use titan_proto::hash::BlobHasher;
 use titan_store::{create_private_dir_all, write_private_file};
 
 use super::wheels::sorted_children;
@@ -112,12 +112,14 @@ fn redirect_to_task_dir(install_dir: &Path, project_root: &str) -> io::Result<()
 }
 
 fn hash_tree(path: &Path) -> io::Result<BlobId> {
-    let mut hasher = Sha256::new().chain_update(path.file_name().unwrap_or_default().as_bytes()).chain_update([0]);
+    let mut hasher = BlobHasher::default();
+    hasher.update(path.file_name().unwrap_or_default().as_bytes());
+    hasher.update([0]);
     if path.is_file() && !UNHASHED_FILES.iter().any(|name| path.ends_with(name)) {
         hasher.update(fs::read(path)?);
     }
     for child in sorted_children(path) {
         hasher.update(hash_tree(&child)?.0);
     }
-    Ok(BlobId(hasher.finalize().into()))
+    Ok(hasher.finish())
 }

@@ -25,7 +25,6 @@ use std::{fs, io};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_config::paths::resolve_path;
 use titan_proto::codec;
@@ -151,9 +150,9 @@ impl InputSnapshot {
     /// Mixes the hash of the job's Python environment, if it has one, into `task_identity`, the hash by which `--reuse`
     /// recognizes a task.
     pub fn combine_with_python_environment(&self, job: JobId, task_identity: BlobId) -> BlobId {
-        self.python_environment_hashes.get(&job).map_or(task_identity, |environment_hash| {
-            BlobId(Sha256::digest([task_identity.0, environment_hash.0].concat()).into())
-        })
+        self.python_environment_hashes
+            .get(&job)
+            .map_or(task_identity, |environment_hash| BlobId::of_parts([task_identity, *environment_hash]))
     }
 
     /// Returns the first job with the same shared inputs as `job`, or `None` if `job` has no shared inputs.

@@ -9,7 +9,6 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
 use rayon::prelude::*;
-use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_proto::files::{BlobId, FileEntry};
 use titan_proto::id::JobId;
@@ -146,7 +145,7 @@ fn copy_to_data_file<'f>(
         }
         let content = fs::read(&file.local_path).map_err(|error| InputError::unreadable(&file.local_path, error))?;
         writer.write_all(&content).map_err(cannot_store)?;
-        copied_files.insert(stamp, (offset, content.len() as u64, BlobId(Sha256::digest(&content).into())));
+        copied_files.insert(stamp, (offset, content.len() as u64, BlobId::of(&content)));
         offset += content.len() as u64;
     }
     writer.flush().map(|()| copied_files).map_err(cannot_store)

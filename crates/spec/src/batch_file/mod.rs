@@ -35,7 +35,6 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 use titan_collections::SortedMap;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
@@ -75,7 +74,7 @@ impl BatchFile {
     ///
     /// `display_path` is `path` as the user typed it.
     pub fn info(&self, path: &Path, display_path: &Path) -> BatchFileInfo {
-        let content_hash = BlobId(Sha256::digest(&self.text).into());
+        let content_hash = BlobId::of(&self.text);
         let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         BatchFileInfo { path, display_path: display_path.to_owned(), content_hash }
     }

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use sha2::{Digest, Sha256};
+use titan_proto::files::BlobId;
 
 use super::batches::task_start_counts;
 use super::process::send_signal;
@@ -45,10 +45,8 @@ pub fn write_shell_cluster(env: &TestEnv, host_names: &[&str], slots: u32) {
 ///
 /// If linking fails, titan falls back to uploading the file.
 fn seed_agent_cache(env: &TestEnv) {
-    static TITAN_SHA256: LazyLock<String> = LazyLock::new(|| {
-        let hash = Sha256::digest(fs::read(titan_path()).expect("titan is built"));
-        hash.iter().map(|byte| format!("{byte:02x}")).collect()
-    });
+    static TITAN_SHA256: LazyLock<String> =
+        LazyLock::new(|| BlobId::of(fs::read(titan_path()).expect("titan is built")).to_string());
     let cache_dir = env.home().join(".cache/titan");
     DirBuilder::new().recursive(true).mode(0o700).create(&cache_dir).expect("the home directory is writable");
     let _ = fs::hard_link(titan_path(), cache_dir.join(format!("agent-{}", *TITAN_SHA256)));

@@ -1,7 +1,6 @@
 //! Tests for requesting blobs and for handling failed downloads.
 
 use bytes::Bytes;
-use sha2::{Digest, Sha256};
 use titan_proto::id::{Epoch, JobId};
 
 use super::*;
@@ -42,7 +41,7 @@ fn attempt_id(number: u32) -> AttemptId {
 }
 
 fn file_entry(content: &[u8]) -> FileEntry {
-    let blob = BlobId(Sha256::digest(content).into());
+    let blob = BlobId::of(content);
     let kind = FileEntryKind::File { size_bytes: content.len() as u64, content: ContentSource::Blob(blob) };
     FileEntry { path: b"f".to_vec(), mode: 0o644, mtime_ns: 0, kind }
 }
@@ -74,7 +73,7 @@ fn shared_blob_is_requested_once() {
     assert_eq!(requested_streams(&fetcher.stage(2, &[b"two"])), []);
     // Blobs are requested in hash order.
     let mut contents = [b"one", b"two"];
-    contents.sort_by_key(|content| Sha256::digest(content));
+    contents.sort_by_key(|content| BlobId::of(content).0);
     let mut events = fetcher.deliver_chunk(0, contents[0]);
     events.extend(fetcher.deliver_chunk(1, contents[1]));
     let mut results = staging_results(&events);
@@ -124,7 +123,7 @@ fn requests_respect_in_flight_limit() {
 fn small_blobs_are_requested_in_groups() {
     let mut fetcher = TestFetcher::new();
     let mut contents: Vec<[u8; 4]> = (0..400_u32).map(u32::to_le_bytes).collect();
-    contents.sort_by_key(|content| Sha256::digest(content));
+    contents.sort_by_key(|content| BlobId::of(content).0);
     let mut events = vec![fetcher.stage(1, &contents.iter().map(|content| &content[..]).collect::<Vec<_>>())];
     events.extend((0..).zip(&contents).map(|(stream, content)| fetcher.deliver_chunk(stream, content)));
     let group_sizes = events.iter().map(|events| requested_streams(events).len()).filter(|size| *size > 0);
@@ -201,7 +200,7 @@ fn write_error_restarts_downloads_in_next_store() {
         panic!("expected both blobs to be stored: {events:?}")
     };
     for content in [b"one", b"two"] {
-        let file = crate::files::blobs::open_blob(&staged.store_dirs, BlobId(Sha256::digest(content).into()));
+        let file = crate::files::blobs::open_blob(&staged.store_dirs, BlobId::of(content));
         assert_eq!(io::read_to_string(file.unwrap()).unwrap().as_bytes(), content);
     }
 }

@@ -1,6 +1,5 @@
 use std::process::Command;
 
-use sha2::{Digest, Sha256};
 use titan_proto::files::BlobId;
 
 use super::*;
@@ -20,7 +19,7 @@ impl WorkspaceFixture {
     /// Builds input entries from `(path, content)` pairs. A path that ends in `/` is a directory.
     fn entries(&self, files: &[(&str, &str)]) -> Arc<Vec<FileEntry>> {
         let entry = |(path, text): &(&str, &str)| {
-            let blob = BlobId(Sha256::digest(text).into());
+            let blob = BlobId::of(text);
             let source = self.temp_dir.path().join(blob.to_string());
             fs::write(&source, text).unwrap();
             let content = ContentSource::LocalBlob { blob, path: source.as_os_str().as_bytes().to_vec(), offset: 0 };

@@ -18,7 +18,6 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
 use titan_agent::files::archive::UMASK;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::{error_with_path, parent_dir, resolve_path};
@@ -28,6 +27,7 @@ use titan_proto::files::{
     BlobId, ContentSource, DEFAULT_MODES, FileEntry, FileEntryDecoder, FileEntryKind, UNCHANGED_DIR_FLAG,
     time_from_unix_nanos,
 };
+use titan_proto::hash::BlobHasher;
 use titan_proto::id::TaskId;
 use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
 use titan_store::hash::symlink_content;
@@ -50,7 +50,7 @@ pub(super) struct ResultUnpacker<'a> {
     declared_outputs: Vec<(&'a DeclaredOutput, WriteEvidence)>,
     unpacked_entries: Vec<UnpackedEntry>,
     /// The writer and hasher of the file whose content is being unpacked.
-    current_file: Option<(BufWriter<File>, Sha256)>,
+    current_file: Option<(BufWriter<File>, BlobHasher)>,
     /// The inputs that the task changed or deleted, by local path, each with its [`local_prefix_len`] and the version
     /// that the task received.
     changed_inputs: SortedMap<PathBuf, (u32, TaskInputVersion)>,
@@ -423,7 +423,7 @@ impl<'a> ResultUnpacker<'a> {
                 if self.committer.project.is_on_host() && mode & *UMASK != 0 {
                     file.set_permissions(Permissions::from_mode(mode))?;
                 }
-                self.current_file = Some((BufWriter::new(file), Sha256::new()));
+                self.current_file = Some((BufWriter::new(file), BlobHasher::default()));
             }
         }
         Ok(Some(temp_path))
@@ -436,7 +436,7 @@ impl<'a> ResultUnpacker<'a> {
             return Ok(());
         };
         if let CommittedContent::File(blob) | CommittedContent::UnchangedInput(blob) = &mut last_entry.content {
-            *blob = BlobId(hasher.finalize().into());
+            *blob = hasher.finish();
         }
         // The host reports a file as written even if the task only hard-linked it or ran a no-op `chmod`. So an
         // undeclared file counts as unchanged if it has the content, mode and modification time of the input. A
