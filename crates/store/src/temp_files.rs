@@ -30,7 +30,7 @@ struct TempFileRegistryState {
 }
 
 impl TempFileRegistry {
-    pub(super) fn new(batch_dir: &Path) -> io::Result<Self> {
+    pub fn new(batch_dir: &Path) -> io::Result<Self> {
         let manifest = create_private_file(&batch_dir.join(MANIFEST_FILE))?;
         Ok(Self(Arc::new(Mutex::new(TempFileRegistryState { manifest, paths: SortedSet::new(), is_closed: false }))))
     }

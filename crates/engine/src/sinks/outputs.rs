@@ -14,11 +14,12 @@ use rustix::io::Errno;
 use titan_collections::SortedMap;
 use titan_config::paths::{error_with_path, parent_dir, resolve_path, sibling_temp_path};
 use titan_config::templates::shell::quote_path_for_message;
-use titan_manager::journal::{OutputCaveat, OutputNoteKind};
+use titan_manager::journal::{CommittedContent, OutputCaveat, OutputNoteKind};
 use titan_platform::sync::lock;
 use titan_project::commit::{ChangeSet, OutputDeclaration, StagedFile, follow_symlink};
 use titan_project::files::contents::content_at;
 use titan_proto::files::escape_glob;
+use titan_proto::hash::BlobHasher;
 use titan_spec::batch::job::OutputTarget;
 use titan_spec::paths::path_to_bytes;
 use titan_store::incremental_sync::IncrementalSyncFile;
@@ -54,6 +55,24 @@ struct PendingOutput {
     display_path: PathBuf,
     /// The ffmpeg process that writes the file, if it is a video.
     encoder: Option<VideoEncoder>,
+    /// Shared with the file's [`HashingFile`].
+    hasher: Arc<Mutex<BlobHasher>>,
+}
+
+/// A file that is hashed while it is written, so that committing it does not have to read it again.
+struct HashingFile {
+    file: IncrementalSyncFile,
+    hasher: Arc<Mutex<BlobHasher>>,
+}
+
+impl Write for HashingFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.file.write(bytes).inspect(|length| lock(&self.hasher).update(&bytes[..*length]))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 impl KernelOutputs {
@@ -73,14 +92,14 @@ impl KernelOutputs {
     /// directory. See [`titan_manager::journal::CommittedFile`].
     pub(crate) fn finish(&self, prefix_len: u32) -> io::Result<ChangeSet> {
         let mut changes = ChangeSet::default();
-        for PendingOutput { temp_path, destination, display_path, encoder } in std::mem::take(&mut *lock(&self.pending))
+        for PendingOutput { temp_path, destination, display_path, encoder, hasher } in
+            std::mem::take(&mut *lock(&self.pending))
         {
-            let convert_image =
-                |()| ImageFormat::from_path(&display_path).map_or(Ok(()), |format| format.convert(&temp_path));
-            let content = encoder
-                .map_or(Ok(()), VideoEncoder::finish)
-                .and_then(convert_image)
-                .and_then(|()| content_at(&temp_path));
+            let content = match (encoder, ImageFormat::from_path(&display_path)) {
+                (Some(encoder), _) => encoder.finish().and_then(|()| content_at(&temp_path)),
+                (None, Some(format)) => format.convert(&temp_path).and_then(|()| content_at(&temp_path)),
+                (None, None) => Ok(CommittedContent::File(lock(&hasher).clone().finish())),
+            };
             let content = content.map_err(|error| error_with_path(&display_path, &error))?;
             let declaration = OutputDeclaration::ByName;
             changes.staged_files.push(StagedFile {
@@ -138,14 +157,17 @@ impl KernelOutputs {
                 .map_err(|error| error_with_path(display_path, &error))?;
         }
         let parent = parent_dir(&destination).to_owned();
+        let hasher = Arc::default();
         lock(&self.pending).push(PendingOutput {
             temp_path,
             destination,
             display_path: display_path.to_owned(),
             encoder: None,
+            hasher: Arc::clone(&hasher),
         });
         let initial_bytes = 0;
-        Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, IncrementalSyncFile::new(file, parent, initial_bytes))))
+        let file = IncrementalSyncFile::new(file, parent, initial_bytes);
+        Ok(Box::new(BufWriter::with_capacity(BUFFER_BYTES, HashingFile { file, hasher })))
     }
 }
 
@@ -329,6 +351,21 @@ mod tests {
     use std::io::Read;
 
     use super::*;
+
+    #[test]
+    fn staged_hash_matches_file_with_and_without_conversion() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let temp_files = TempFileRegistry::new(temp_dir.path()).unwrap();
+        let outputs = KernelOutputs::new(SortedMap::new(), temp_dir.path().into(), "k3f9".into(), temp_files, None);
+        for name in ["a.png", "a.jpg"] {
+            let mut encoder = png::Encoder::new(outputs.create_file(Path::new(name)).unwrap(), 1, 1);
+            encoder.set_color(png::ColorType::Rgb);
+            encoder.write_header().unwrap().write_image_data(&[1, 2, 3]).unwrap();
+        }
+        let staged_files = outputs.finish(0).unwrap().staged_files;
+        assert_ne!(staged_files[0].content, staged_files[1].content);
+        assert!(staged_files.iter().all(|file| file.content == content_at(&file.temp_path).unwrap()));
+    }
 
     #[test]
     fn write_to_fifo_times_out_unless_it_has_reader() {
