@@ -2,6 +2,7 @@
 //!
 //! Paths are `/`-separated byte strings, relative to the task directory.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
@@ -27,8 +28,24 @@ pub const UNCHANGED_DIR_FLAG: u32 = 1 << 17;
 const MAX_PATH_BYTES: usize = 4_096;
 
 /// Identifies a blob (the content of a file) by its SHA-256 hash.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct BlobId(pub [u8; 32]);
+
+/// Orders by bytes. The first eight nearly always decide, and comparing them as an integer saves a call to `memcmp`.
+impl Ord for BlobId {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        let prefix = |id: &Self| id.0.first_chunk().copied().map(u64::from_be_bytes);
+        prefix(self).cmp(&prefix(other)).then_with(|| self.0.cmp(&other.0))
+    }
+}
+
+impl PartialOrd for BlobId {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl fmt::Display for BlobId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -71,6 +88,7 @@ pub enum FileSetId {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileEntry {
     /// Path relative to the task directory.
+    #[serde(with = "serde_bytes")]
     pub path: Vec<u8>,
     /// Permissions: the low 12 bits of `st_mode`. Outputs may also set [`EXACT_MODE_FLAG`] or [`UNCHANGED_DIR_FLAG`].
     pub mode: u32,
@@ -109,6 +127,7 @@ pub enum ContentSource {
         /// The expected hash.
         blob: BlobId,
         /// The file's absolute path.
+        #[serde(with = "serde_bytes")]
         path: Vec<u8>,
         /// Start of the range within the file.
         offset: u64,
@@ -117,6 +136,7 @@ pub enum ContentSource {
     /// [`crate::command::STDIN_CHUNK_PATH`]).
     LocalRange {
         /// The file's absolute path.
+        #[serde(with = "serde_bytes")]
         path: Vec<u8>,
         /// Start of the range within the file.
         offset: u64,

@@ -91,4 +91,12 @@ mod tests {
         assert_eq!(hash.to_string(), "cdc76e5c9914fb9281a1c7e284d73e67f1809a48a497200e046d39ccc7112cd0");
         assert_eq!(length, 1_000_000);
     }
+
+    proptest::proptest! {
+        #[test]
+        fn hashes_are_ordered_like_their_bytes([a, mut b] in proptest::prelude::any::<[[u8; 32]; 2]>(), common_len in 0..=32_usize) {
+            b[..common_len].copy_from_slice(&a[..common_len]);
+            proptest::prop_assert_eq!(BlobId(a).cmp(&BlobId(b)), a.cmp(&b));
+        }
+    }
 }

@@ -32,7 +32,7 @@ pub(crate) fn take_initial_snapshot(
     batch: &Batch,
     directory: &BatchDir,
     frontend: &dyn Frontend,
-) -> Result<(), LifecycleError> {
+) -> Result<Option<InputSnapshot>, LifecycleError> {
     // For backward compatibility, a missing shared input (`titan map --base`) fails the tasks rather than the whole
     // batch.
     let is_required =
@@ -42,17 +42,19 @@ pub(crate) fn take_initial_snapshot(
             directory.discard();
             Err(error)
         }
-        _ => Ok(()),
+        result => Ok(result.and_then(Result::ok)),
     }
 }
 
-fn take_snapshot(batch: &Batch, directory: &BatchDir, frontend: &dyn Frontend) -> Result<(), LifecycleError> {
+fn take_snapshot(
+    batch: &Batch,
+    directory: &BatchDir,
+    frontend: &dyn Frontend,
+) -> Result<InputSnapshot, LifecycleError> {
     let mut report_shared_files = |job: &Job, shared_files: &SharedFiles| {
         describe_shared_files(job, shared_files).iter().for_each(|line| frontend.notice(batch, line));
     };
-    snapshot::take(batch, directory.path(), &mut report_shared_files)
-        .map(drop)
-        .map_err(|error| Error::from(error).into())
+    snapshot::take(batch, directory.path(), &mut report_shared_files).map_err(|error| Error::from(error).into())
 }
 
 /// Returns the notices about a job's shared inputs: their size, exclusions, and files that may surprise the user.
@@ -146,7 +148,7 @@ pub(crate) fn select_version(
             &format!("{summary}; the remaining tasks get the new version (for the old one, use --inputs old)"),
         );
         changes.accept_edited_outputs(directory.path()).map_err(LifecycleError::CannotUseNewInputs)?;
-        return take_snapshot(batch, directory, frontend);
+        return take_snapshot(batch, directory, frontend).map(drop);
     }
     frontend.notice(
         batch,

@@ -74,8 +74,9 @@ impl NewBatch {
     }
 
     /// Snapshots the inputs. Once this returns, edits to the project no longer affect the batch.
-    pub fn open(self) -> Result<OpenBatch, LifecycleError> {
-        inputs::take_initial_snapshot(&self.0.batch, &self.0.directory, &*self.0.handle.frontend)?;
+    pub fn open(mut self) -> Result<OpenBatch, LifecycleError> {
+        self.0.engine_options.snapshot =
+            inputs::take_initial_snapshot(&self.0.batch, &self.0.directory, &*self.0.handle.frontend)?;
         Ok(self.0)
     }
 }

@@ -20,6 +20,7 @@ use titan_platform::{StorageMedium, executable};
 use titan_proto::files::BlobId;
 use titan_proto::hash::BlobHasher;
 
+use super::parallel::map_chunks;
 use crate::cache::{age, wall_clock};
 use crate::private_dir;
 
@@ -136,15 +137,29 @@ impl BlobStore {
         Ok(subdirs.flat_map(|subdir| fs::read_dir(subdir.path()).into_iter().flatten().flatten()))
     }
 
+    /// Returns those of `blobs`, given with their sizes, that this store lacks. Marks the others as recently used.
+    pub(super) fn find_missing(&mut self, blobs: &[(BlobId, u64)]) -> Vec<(BlobId, u64)> {
+        let verify_chunk = |chunk: &[(BlobId, u64)]| -> Vec<bool> {
+            chunk.iter().map(|&(id, size_bytes)| self.verify_blob(id, size_bytes)).collect()
+        };
+        let mut missing_blobs = Vec::new();
+        for (&(id, size_bytes), is_intact) in blobs.iter().zip(map_chunks(blobs, blobs.len(), verify_chunk).concat()) {
+            if is_intact {
+                self.verified_blobs.insert(id);
+            } else {
+                // The blob may have been verified earlier and then deleted by another process.
+                self.verified_blobs.remove(&id);
+                missing_blobs.push((id, size_bytes));
+            }
+        }
+        missing_blobs
+    }
+
     /// Returns true if the blob is present and intact, and marks it as recently used. Deletes the blob if it is
     /// corrupt.
-    pub(super) fn verify_blob(&mut self, id: BlobId, expected_bytes: u64) -> bool {
+    fn verify_blob(&self, id: BlobId, expected_bytes: u64) -> bool {
         let path = blob_path(&self.dir, id);
-        let Ok(metadata) = fs::metadata(&path) else {
-            // The blob may have been verified earlier and then deleted by another process.
-            self.verified_blobs.remove(&id);
-            return false;
-        };
+        let Ok(metadata) = fs::metadata(&path) else { return false };
         let has_verified_marker = metadata.mtime_nsec() == i64::from(verified_marker_nanos());
         // A file system with coarse timestamps truncates the marker to zero, so fall back to the in-memory set.
         let is_verified = has_verified_marker || (metadata.mtime_nsec() == 0 && self.verified_blobs.contains(&id));
@@ -156,7 +171,6 @@ impl BlobStore {
         if !has_verified_marker || age(&metadata) >= TOUCH_INTERVAL {
             File::open(&path).iter().for_each(mark_verified);
         }
-        self.verified_blobs.insert(id);
         true
     }
 
@@ -325,10 +339,10 @@ mod tests {
     fn reopened_store_detects_corrupt_blob() {
         let (_parent, dir) = temp_store_dir();
         let id = insert(&mut BlobStore::open(dir.clone(), 100).unwrap(), b"content");
-        let mut next_store = BlobStore::open(dir.clone(), 100).unwrap();
+        let next_store = BlobStore::open(dir.clone(), 100).unwrap();
         assert!(next_store.verify_blob(id, 7));
         fs::write(blob_path(&dir, id), b"CONTENT").unwrap();
-        let mut next_store = BlobStore::open(dir.clone(), 100).unwrap();
+        let next_store = BlobStore::open(dir.clone(), 100).unwrap();
         assert!(!next_store.verify_blob(id, 7));
         assert!(!blob_path(&dir, id).exists());
     }
@@ -339,9 +353,9 @@ mod tests {
         let mut store = BlobStore::open(dir.clone(), 100).unwrap();
         let id = insert(&mut store, b"content");
         fs::remove_dir_all(dir.parent().unwrap()).unwrap();
-        assert!(!store.verify_blob(id, 7));
+        assert_eq!(store.find_missing(&[(id, 7)]), [(id, 7)]);
         assert_eq!(insert(&mut store, b"content"), id);
-        assert!(store.verify_blob(id, 7));
+        assert_eq!(store.find_missing(&[(id, 7)]), []);
     }
 
     #[test]

@@ -1,14 +1,11 @@
 //! Lists the files that a task wrote, and classifies them as outputs, build caches or disposable files.
 
 use std::collections::HashSet;
-use std::fs::{self, Metadata, Permissions};
-use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
+use std::fs::Metadata;
 use std::path::Path;
 
 use titan_proto::files::{CACHE_MARKER_FILES, is_cache_or_git_name, is_disposable_cache, is_in_git_dir, parent_dirs};
 
-use super::archive::join_path;
 use super::materialize::as_path;
 
 /// A file, directory or symlink that a task created or modified.
@@ -110,25 +107,4 @@ impl<'a> ChangeCollector<'a> {
 /// Returns true if the path is part of a cache that is cheap to rebuild, such as `__pycache__`.
 pub(crate) fn is_disposable(rel_path: &[u8]) -> bool {
     rel_path.split(|byte| *byte == b'/').any(is_disposable_cache)
-}
-
-/// Calls `visit` for every descendant of `root`, visiting each directory before its contents. Makes unreadable
-/// directories accessible first.
-pub(crate) fn walk(root: &Path, mut visit: impl FnMut(&[u8], &Metadata)) {
-    let mut stack = vec![Vec::new()];
-    while let Some(dir) = stack.pop() {
-        let abs_dir = root.join(as_path(&dir));
-        let entries = fs::read_dir(&abs_dir).or_else(|_| {
-            fs::set_permissions(&abs_dir, Permissions::from_mode(0o700))?;
-            fs::read_dir(&abs_dir)
-        });
-        for entry in entries.into_iter().flatten().flatten() {
-            let rel_path = join_path(&dir, entry.file_name().as_bytes());
-            let Ok(metadata) = entry.metadata() else { continue };
-            visit(&rel_path, &metadata);
-            if metadata.is_dir() {
-                stack.push(rel_path);
-            }
-        }
-    }
 }

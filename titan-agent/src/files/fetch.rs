@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use titan_collections::{SortedMap, SortedSet};
+use titan_collections::{MapEntry, SortedMap, SortedSet};
 use titan_proto::command::{STDIN_CHUNK_PATH, VERSION_STORE_PATH};
 use titan_proto::files::{
     BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, MAX_BLOB_CHUNK_BYTES, is_safe_relative_path,
@@ -164,18 +164,13 @@ impl BlobFetcher {
         if !std::mem::replace(&mut set.is_ref_counted, true) {
             set.blobs.keys().for_each(|blob| *self.ref_counts.entry(*blob).or_default() += 1);
         }
-        for (&blob, &size_bytes) in &set.blobs {
-            match self.downloads.entry(blob) {
-                titan_collections::MapEntry::Vacant(_)
-                    if self.stores.iter_mut().any(|store| store.verify_blob(blob, size_bytes)) =>
-                {
-                    continue;
-                }
-                titan_collections::MapEntry::Vacant(entry) => {
-                    entry.insert(BlobDownload::new(self.next_stream_id, size_bytes));
-                    self.request_queue.push_back(blob);
-                }
-                titan_collections::MapEntry::Occupied(_) => {}
+        let required_blobs: Vec<(BlobId, u64)> =
+            set.blobs.iter().map(|(blob, size_bytes)| (*blob, *size_bytes)).collect();
+        for (blob, size_bytes) in self.stores.iter_mut().fold(required_blobs, |blobs, store| store.find_missing(&blobs))
+        {
+            if let MapEntry::Vacant(entry) = self.downloads.entry(blob) {
+                entry.insert(BlobDownload::new(self.next_stream_id, size_bytes));
+                self.request_queue.push_back(blob);
             }
             self.missing_blobs.entry(set_id).or_default().insert(blob);
         }

@@ -14,6 +14,7 @@
 //! - `collect` finds a task's declared outputs, and [`archive`] serializes directory trees.
 //! - `retained` stores the files that tasks wrote but the manager did not download.
 //! - `build_caches` sends the changes in directories such as `target/` to the manager, for use by dependent tasks.
+//! - `walk` lists a directory tree, and `parallel` spreads the work for many files over threads.
 
 pub mod archive;
 pub(crate) mod blobs;
@@ -23,11 +24,13 @@ pub(crate) mod collect;
 mod fetch;
 pub(crate) mod materialize;
 mod messages;
+mod parallel;
 pub(crate) mod pool;
 pub(crate) mod project_cache;
 pub(crate) mod retained;
 pub(crate) mod stamp;
 pub(crate) mod start_marker;
+mod walk;
 pub(crate) mod workspace;
 
 use std::path::PathBuf;

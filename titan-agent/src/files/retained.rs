@@ -17,8 +17,9 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::RetainedFiles;
 
 use super::archive::relative_symlink_target;
-use super::changes::{ChangeRole, FileChange, walk};
+use super::changes::{ChangeRole, FileChange};
 use super::materialize::{self, as_path};
+use super::walk::walk;
 use crate::cache;
 
 const CACHE_SUBDIR: &str = "kept";

@@ -12,8 +12,9 @@ use titan_collections::SortedMap;
 use titan_proto::codec;
 use titan_proto::files::{BlobId, FileEntry};
 
-use super::changes::{ChangeCollector, FileChange, walk};
+use super::changes::{ChangeCollector, FileChange};
 use super::stamp::{MetadataStamp, hash_path, stamp_of};
+use super::walk::walk;
 
 /// Stores the content hashes of `inputs` in the marker file.
 pub(super) fn write_hashes<'e>(marker_path: &Path, inputs: impl Iterator<Item = &'e FileEntry>) -> io::Result<()> {

@@ -12,7 +12,9 @@
 //! - The file system does not update timestamps for writes through `mmap`.
 //! - The file was copied in the same clock tick in which the task started.
 
-use std::collections::{HashMap, HashSet};
+mod scan;
+
+use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -23,21 +25,18 @@ use std::thread;
 use std::time::Duration;
 
 use titan_collections::SortedSet;
-use titan_platform::machine;
 use titan_platform::timestamps;
 use titan_proto::command::CHECKPOINT_ARCHIVE_PATH;
 use titan_proto::files::{ContentSource, FileEntry, FileEntryKind, parent_dirs};
 
 use super::archive::{UMASK, join_path};
-use super::changes::{BuildCacheRoots, ChangeCollector, FileChange, is_disposable, walk};
 use super::materialize::{self, MaterializeError, as_path};
+use super::parallel::map_chunks;
 use super::stamp::{FileTime, MetadataStamp, hash_path, stamp_of};
 use super::start_marker;
 use crate::cache;
+pub(crate) use scan::WorkspaceChanges;
 
-/// Minimum number of files for which copying is split across threads.
-const MIN_PARALLEL_FILES: usize = 256;
-const MAX_COPY_THREADS: u32 = 4;
 /// Maximum total size of the inputs that are hashed because they were copied in the current clock tick. Above this
 /// size, waiting for the next tick is faster.
 const MAX_HASHED_BYTES: u64 = 1 << 20;
@@ -64,28 +63,6 @@ pub(crate) struct TaskWorkspace {
     /// file whose ctime is at or after this time can be modified without changing its stamp, so the scan must hash it.
     /// `None` while no task runs.
     min_inconclusive_ctime: Option<FileTime>,
-}
-
-/// The changes that [`TaskWorkspace::scan`] found.
-#[derive(Debug, Default)]
-pub(crate) struct WorkspaceChanges {
-    /// The files, directories and symlinks that the task created or modified, sorted by path.
-    pub(crate) writes: Vec<FileChange>,
-    /// The inputs that the task modified or deleted.
-    pub(crate) invalidated_inputs: Vec<FileEntry>,
-    pub(crate) cache_roots: BuildCacheRoots,
-    /// The paths that are not intact shared inputs, which [`TaskWorkspace::reset`] deletes.
-    paths_to_delete: Vec<Vec<u8>>,
-    /// The implied directories that contain shared inputs and whose mode the task changed, each with the default mode
-    /// to restore.
-    modes_to_restore: Vec<(Vec<u8>, u32)>,
-}
-
-impl WorkspaceChanges {
-    /// Returns the change at `rel_path`, or `None` if the task did not write that path.
-    pub(crate) fn find_write(&self, rel_path: &[u8]) -> Option<&FileChange> {
-        self.writes.binary_search_by(|change| change.path[..].cmp(rel_path)).ok().map(|index| &self.writes[index])
-    }
 }
 
 impl TaskWorkspace {
@@ -165,19 +142,7 @@ impl TaskWorkspace {
                 })
                 .collect()
         };
-        if indices.len() < MIN_PARALLEL_FILES {
-            return copy(indices);
-        }
-        let chunks = indices.chunks(indices.len().div_ceil(machine::cores().clamp(1, MAX_COPY_THREADS) as usize));
-        thread::scope(|scope| {
-            let threads: Vec<_> =
-                chunks.map(|chunk| (chunk, thread::Builder::new().spawn_scoped(scope, move || copy(chunk)))).collect();
-            let stamps = threads.into_iter().map(|(chunk, thread)| match thread {
-                Ok(thread) => thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
-                Err(_) => copy(chunk),
-            });
-            Ok(stamps.collect::<Result<Vec<_>, _>>()?.concat())
-        })
+        Ok(map_chunks(indices, indices.len(), copy).into_iter().collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     /// Restores the modes and modification times of shared directories. Call this after populating them, because they
@@ -208,8 +173,9 @@ impl TaskWorkspace {
     fn replace_shared_inputs(&mut self, shared_inputs: &Arc<Vec<FileEntry>>) {
         let old_inputs = std::mem::replace(&mut self.shared_inputs, Arc::clone(shared_inputs));
         let old_stamps = std::mem::replace(&mut self.shared_stamps, vec![None; shared_inputs.len()]);
+        let mut cursor = 0;
         for (entry, stamp) in old_inputs.iter().zip(old_stamps) {
-            match self.shared_index(&entry.path) {
+            match self.next_shared_index(&entry.path, &mut cursor) {
                 Some(index) if have_identical_copies(entry, &shared_inputs[index]) => self.shared_stamps[index] = stamp,
                 Some(index)
                     if entry.kind == FileEntryKind::Directory
@@ -417,6 +383,14 @@ impl TaskWorkspace {
         self.shared_inputs.binary_search_by(|entry| entry.path[..].cmp(rel_path)).ok()
     }
 
+    /// Like [`Self::shared_index`], but avoids the search for consecutive paths. `cursor` is the index to try first.
+    fn next_shared_index(&self, rel_path: &[u8], cursor: &mut usize) -> Option<usize> {
+        let is_at_cursor = self.shared_inputs.get(*cursor).is_some_and(|entry| entry.path == rel_path);
+        let index = if is_at_cursor { *cursor } else { self.shared_index(rel_path)? };
+        *cursor = index + 1;
+        Some(index)
+    }
+
     /// Returns the indices of the shared inputs below the directory `rel_path`.
     fn descendant_indices(&self, rel_path: &[u8]) -> std::ops::Range<usize> {
         let [start, end] = [b'/', b'/' + 1].map(|byte_after_path| {
@@ -433,116 +407,6 @@ impl TaskWorkspace {
             Some(index) => self.shared_inputs[index].kind == FileEntryKind::Directory,
             None => !self.descendant_indices(rel_path).is_empty(),
         }
-    }
-
-    /// Returns true if the copy of `entry` is unchanged since `original_stamp` was recorded.
-    fn is_intact(&self, entry: &FileEntry, original_stamp: MetadataStamp, metadata: &Metadata) -> bool {
-        let is_stamp_conclusive = self
-            .min_inconclusive_ctime
-            .is_none_or(|min_inconclusive_ctime| original_stamp.ctime < min_inconclusive_ctime);
-        match &entry.kind {
-            FileEntryKind::Directory => metadata.is_dir(),
-            _ if stamp_of(metadata) != original_stamp => false,
-            _ if is_stamp_conclusive => true,
-            FileEntryKind::File { .. } => {
-                hash_path(&self.path, &entry.path).is_ok_and(|blob| entry.blob() == Some(blob))
-            }
-            FileEntryKind::Symlink { target } => {
-                fs::read_link(self.path.join(as_path(&entry.path))).is_ok_and(|actual| actual == as_path(target))
-            }
-        }
-    }
-
-    /// Finds the changes that were made after the inputs were added, and marks the shared inputs that must be copied
-    /// again.
-    pub(crate) fn scan(&mut self) -> WorkspaceChanges {
-        let mut collector = ChangeCollector::new(&self.path, self.inherited_caches.clone());
-        let mut paths_to_delete = Vec::new();
-        let mut intact_stamps = vec![None; self.shared_inputs.len()];
-        let mut intact_task_input_paths = HashSet::new();
-        let mut invalidated_inputs = Vec::new();
-        let mut modes_to_restore = Vec::new();
-        walk(&self.path, |rel_path, metadata| {
-            let index = self.shared_index(rel_path);
-            let intact_task_input = self
-                .task_inputs
-                .get(rel_path)
-                .filter(|(entry, original_stamp)| self.is_intact(entry, *original_stamp, metadata));
-            intact_task_input_paths.extend(intact_task_input.map(|(entry, _)| &entry.path));
-            let intact_shared_index = index.filter(|index| {
-                self.shared_stamps[*index]
-                    .is_some_and(|original_stamp| self.is_intact(&self.shared_inputs[*index], original_stamp, metadata))
-            });
-            let has_new_mode = |input: &FileEntry| metadata.is_dir() && (input.mode ^ metadata.mode()) & 0o777 != 0;
-            let has_new_mtime = |original_stamp: MetadataStamp| {
-                metadata.is_dir()
-                    && original_stamp != IMPLIED_DIR_STAMP
-                    && original_stamp.mtime != stamp_of(metadata).mtime
-            };
-            let intact_input =
-                intact_task_input.map(|(entry, original_stamp)| (entry, *original_stamp)).or_else(|| {
-                    let index = intact_shared_index?;
-                    Some((&self.shared_inputs[index], self.shared_stamps[index]?))
-                });
-            // An input directory is intact as long as it exists, but a new mode or mtime still counts as a change.
-            if let Some((dir_input, original_stamp)) = intact_input
-                && (has_new_mode(dir_input) || has_new_mtime(original_stamp))
-                && !is_disposable(rel_path)
-            {
-                collector.add_modified_input(rel_path, metadata);
-                invalidated_inputs.push(dir_input.clone());
-            }
-            if let Some(index) = intact_shared_index {
-                // A mode change within one clock tick does not alter the stamp. Use a stamp that never matches, so that
-                // the mode is restored.
-                intact_stamps[index] = Some(if has_new_mode(&self.shared_inputs[index]) {
-                    MetadataStamp::default()
-                } else {
-                    stamp_of(metadata)
-                });
-                return;
-            }
-            let is_shared_dir = metadata.is_dir() && self.is_shared_dir(rel_path);
-            paths_to_delete.extend((!is_shared_dir).then(|| rel_path.to_vec()));
-            if is_shared_dir && index.is_none() {
-                // An implied directory that contains shared inputs. It stays, so it needs its default mode back.
-                let default_mode = (metadata.mode() | 0o777) & !*UMASK;
-                modes_to_restore.extend((metadata.mode() != default_mode).then(|| (rel_path.to_vec(), default_mode)));
-            } else if intact_task_input.is_none() {
-                collector.add(rel_path, metadata);
-            }
-        });
-        let task_inputs = self.task_inputs.values().map(|(entry, _)| entry);
-        invalidated_inputs.extend(task_inputs.filter(|entry| !intact_task_input_paths.contains(&entry.path)).cloned());
-        for ((entry, original_stamp), current_stamp) in
-            self.shared_inputs.iter().zip(&mut self.shared_stamps).zip(intact_stamps)
-        {
-            invalidated_inputs.extend((original_stamp.is_some() && current_stamp.is_none()).then(|| entry.clone()));
-            // Clear the stamp if it differs, so that `sync_shared_inputs` copies the file again or restores the
-            // directory's metadata.
-            original_stamp.take_if(|original_stamp| Some(*original_stamp) != current_stamp);
-        }
-        let (writes, cache_roots) = collector.finish();
-        WorkspaceChanges { writes, invalidated_inputs, cache_roots, paths_to_delete, modes_to_restore }
-    }
-
-    /// Deletes everything except the intact shared inputs. Returns false if the cleanup failed, in which case the
-    /// workspace must not be reused.
-    pub(crate) fn reset(&mut self, changes: &WorkspaceChanges) -> bool {
-        self.task_inputs.clear();
-        self.min_inconclusive_ctime = None;
-        let set_mode = |rel_path: &[u8], mode| {
-            fs::set_permissions(self.path.join(as_path(rel_path)), Permissions::from_mode(mode)).is_ok()
-        };
-        let are_modes_restored =
-            set_mode(b"", 0o700) && changes.modes_to_restore.iter().all(|(rel_path, mode)| set_mode(rel_path, *mode));
-        let try_remove = |rel_path: &&Vec<u8>| {
-            let path = self.path.join(as_path(rel_path));
-            cache::force_remove(&path);
-            fs::symlink_metadata(&path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        };
-        let removed_count = changes.paths_to_delete.iter().filter(try_remove).count();
-        removed_count == changes.paths_to_delete.len() && are_modes_restored
     }
 }
 

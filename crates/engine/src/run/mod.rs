@@ -60,6 +60,8 @@ pub struct EngineOptions {
     pub dynamic_values: Option<ValueRows>,
     /// Receives the kernel tasks ("parts") that a program submits one at a time. If set, the batch has no other tasks.
     pub part_receiver: Option<PartReceiver>,
+    /// The snapshot in the batch directory, if the caller has just taken it. Otherwise it is read from there.
+    pub snapshot: Option<InputSnapshot>,
     /// Receives warnings about value lists.
     pub on_warning: WarningHandler,
 }
@@ -72,6 +74,7 @@ impl Default for EngineOptions {
             reuse: ReuseCache::default(),
             dynamic_values: None,
             part_receiver: None,
+            snapshot: None,
             on_warning: ignore_warnings(),
         }
     }
@@ -110,7 +113,8 @@ impl<'a> PreparedBatch<'a> {
     ) -> Result<Self, Error> {
         reopen::reopen_tasks_and_services(batch, directory, &mut recovered, options.should_retry_failed);
         let mut prepared = Self::restore(batch, directory, recovered, options)?;
-        prepared.snapshot = InputSnapshot::read_or_take(batch, directory.path()).map_err(Arc::new);
+        let read_snapshot = || InputSnapshot::read_or_take(batch, directory.path());
+        prepared.snapshot = prepared.options.snapshot.take().map_or_else(read_snapshot, Ok).map_err(Arc::new);
         for (job, prepared_job) in batch.jobs.iter().zip(&mut prepared.jobs) {
             if let (true, JobPayload::Command(command)) = (job.has_venv, &mut prepared_job.spec.work) {
                 command.venv = prepared.snapshot.as_ref().map_err(Error::usage)?.venv_key;

@@ -233,7 +233,7 @@ impl ProjectWalker {
     ) -> SyncDecision {
         let task_path = self.task_path_of(path);
         let name = path.file_name().unwrap_or_default().as_bytes();
-        let is_titan_file = is_temp_file_name(name) || self.titan_dirs.iter().any(|dir| dir == path);
+        let is_titan_file = is_temp_file_name(name) || (is_directory && self.titan_dirs.iter().any(|dir| dir == path));
         if is_titan_file || self.exclude_matcher.matched(path_from_bytes(task_path), is_directory).is_ignore() {
             return SyncDecision::ExcludedWithoutPlaceholder;
         }

@@ -77,6 +77,7 @@ struct SharedInputSet {
 #[derive(Debug, Serialize, Deserialize)]
 struct SnapshotEntry {
     /// The path relative to the task's working directory.
+    #[serde(with = "serde_bytes")]
     task_path: Vec<u8>,
     mode: u32,
     mtime_ns: i64,
@@ -105,7 +106,7 @@ enum ContentLocation {
     /// In [`DATA_FILE`], starting at this offset.
     InDataFile(u64),
     /// In the original file, at this absolute path.
-    InOriginalFile(Vec<u8>),
+    InOriginalFile(#[serde(with = "serde_bytes")] Vec<u8>),
 }
 
 /// A file that the snapshot references in place, without a copy.
