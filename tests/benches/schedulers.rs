@@ -5,6 +5,7 @@ use std::fs;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
 
+use titan_tests::benchmark::median;
 use titan_tests::kubernetes_cluster::KubernetesCluster;
 use titan_tests::slurm_cluster::SlurmCluster;
 use titan_tests::test_env::{ProcessOutput, TestEnv, WAIT_TIMEOUT};
@@ -25,16 +26,11 @@ fn main() -> ExitCode {
         bench_short_tasks(&slurm);
     }
     let kubernetes = is_selected("kubernetes").then(KubernetesCluster::start).flatten();
-    // Like the other benchmarks, this one fails only if it misses its target by a factor of two.
+    // The target is an absolute time, so allow for slow machines.
     match kubernetes.map(|kubernetes| measure_extra_start_seconds(&kubernetes)) {
         Some(extra_seconds) if extra_seconds > 2.0 * MAX_EXTRA_SECONDS => ExitCode::FAILURE,
         _ => ExitCode::SUCCESS,
     }
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
 }
 
 fn run_for_stdout(command: &mut Command) -> String {

@@ -11,21 +11,14 @@
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::Instant;
+use std::process::Command;
 use std::{env, iter};
 
+use titan_tests::benchmark::{GNU_TIME, ScriptCost, run_timed};
 use titan_tests::program::titan_path;
 use titan_tests::testbed::{self, Testbed};
 
 const COMMANDS: [&str; 2] = ["wc -l", "gzip -1"];
-
-/// The duration of a shell command, and the peak memory of its largest process.
-#[derive(Clone, Copy)]
-struct ScriptCost {
-    seconds: f64,
-    peak_megabytes: f64,
-}
 
 fn main() -> io::Result<()> {
     let sizes_gb: Vec<u64> = env::args().filter_map(|arg| arg.parse().ok()).collect();
@@ -35,14 +28,18 @@ fn main() -> io::Result<()> {
     for &gigabytes in if sizes_gb.is_empty() { &[1, 10][..] } else { &sizes_gb } {
         create_input(&input, gigabytes * 1_000_000_000)?;
         let run_count = if gigabytes > 1 { 1 } else { 3 };
-        // `MAP` is replaced with `titan map` or `parallel`. `run_timed` passes Titan as `$0` and the input as `$1`.
+        // `MAP` is replaced with `titan map` or `parallel`. Titan is `$0`, and the input is `$1`.
         for (mode, template) in [("`--pipe`", "cat \"$1\" | MAP --pipe"), ("`--pipepart`", "MAP --pipepart -a \"$1\"")]
         {
             for command in COMMANDS {
                 let time_map = |map_command: &str| {
-                    let mut gnu_time = Command::new("/usr/bin/time");
+                    let mut gnu_time = Command::new(GNU_TIME);
                     gnu_time.env("XDG_STATE_HOME", directory.path()).env("PARALLEL_HOME", directory.path());
-                    run_timed(gnu_time, &format!("{} {command}", template.replace("MAP", map_command)), &input)
+                    run_timed(
+                        gnu_time,
+                        &format!("{} {command}", template.replace("MAP", map_command)),
+                        &[titan_path(), &input],
+                    )
                 };
                 let measure_pair = || Ok([time_map("\"$0\" map -q --local")?, time_map("parallel --will-cite")?]);
                 print_row(
@@ -63,7 +60,7 @@ fn bench_over_ssh(input: &Path, run_count: usize) -> io::Result<()> {
     let host = &testbed.hosts()[0];
     let input_copy = testbed.client().work_dir().join("input");
     fs::copy(input, &input_copy)?;
-    let time_script = |script: String| run_timed(testbed.command("/usr/bin/time"), &script, &input_copy);
+    let time_script = |script: String| run_timed(testbed.command(GNU_TIME), &script, &[titan_path(), &input_copy]);
     for command in COMMANDS {
         let measure_pair = || {
             // Clear the host's cache of uploaded chunks. Then run a trivial batch, so that the upload of the agent is
@@ -98,24 +95,6 @@ fn create_input(path: &Path, min_size_bytes: u64) -> io::Result<()> {
         written_bytes += row.len() as u64;
     }
     file.into_inner()?.sync_all()
-}
-
-/// Runs a shell script under GNU time, with the path of Titan as `$0` and the input file as `$1`.
-fn run_timed(mut gnu_time: Command, script: &str, input: &Path) -> io::Result<ScriptCost> {
-    gnu_time
-        .args(["-f", "%M", "sh", "-c", script])
-        .arg(titan_path())
-        .arg(input)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null());
-    let started = Instant::now();
-    let output = gnu_time.output()?;
-    let seconds = started.elapsed().as_secs_f64();
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    match stderr.lines().last().and_then(|line| line.parse::<f64>().ok()).filter(|_| output.status.success()) {
-        Some(kibibytes) => Ok(ScriptCost { seconds, peak_megabytes: kibibytes * 1024.0 / 1e6 }),
-        None => Err(io::Error::other(format!("{script}: {stderr}"))),
-    }
 }
 
 /// Prints a table row for the run with the median speed ratio. Each run holds the costs of Titan and of the baseline.

@@ -3,22 +3,14 @@
 //! `cargo bench --workspace --bench sync [-- FILESxBYTES…]` measures projects of the given shapes, or [`PROJECTS`] by
 //! default.
 //!
-//! Targets for 10,000 files that total 1 GB:
-//!
-//! - The first sync takes at most 1.2 times as long as rsync.
-//! - Syncing an unchanged project is no slower than rsync.
-//! - Each additional task takes under 50 ms.
-//! - Memory use stays under 200 MB.
-//!
 //! Unlike rsync, Titan hashes every file on both ends, and writes it twice on the host.
 
-use std::fs::{self, File};
-use std::io::{self, Read};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
-use std::{env, thread};
+use std::{env, fs, io, thread};
 
+use titan_tests::benchmark::{create_project, median};
 use titan_tests::program::titan_path;
 use titan_tests::testbed::{self, Testbed};
 
@@ -50,22 +42,11 @@ fn main() -> io::Result<()> {
         let project_dir = testbed.client().work_dir().join("project");
         create_project(&project_dir, file_count, file_bytes)?;
         let runs: Vec<[f64; 9]> = (0..RUN_COUNT).map(|_| measure(&testbed, &project_dir)).collect::<io::Result<_>>()?;
-        let cells = ["s", "s", "", "s", "s", "", "ms", "MB", "MB"].iter().enumerate().map(|(column, unit)| {
-            let mut values: Vec<f64> = runs.iter().map(|run| run[column]).collect();
-            values.sort_by(f64::total_cmp);
-            format!("{:.2} {unit}", values[RUN_COUNT / 2])
-        });
+        let cells = ["s", "s", "", "s", "s", "", "ms", "MB", "MB"]
+            .iter()
+            .enumerate()
+            .map(|(column, unit)| format!("{:.2} {unit}", median(runs.iter().map(|run| run[column]).collect())));
         println!("| {file_count} x {file_bytes} B | {} |", cells.collect::<Vec<_>>().join(" | "));
-    }
-    Ok(())
-}
-
-fn create_project(project_dir: &Path, file_count: usize, file_bytes: u64) -> io::Result<()> {
-    let mut urandom = File::open("/dev/urandom")?;
-    for index in 0..file_count {
-        let directory = project_dir.join(format!("{}", index / 100));
-        fs::create_dir_all(&directory)?;
-        io::copy(&mut urandom.by_ref().take(file_bytes), &mut File::create(directory.join(format!("{index}.dat")))?)?;
     }
     Ok(())
 }

@@ -16,10 +16,12 @@
 //! - [`browser`], [`explore_page`]: drive Chromium and the web page of `titan explore`.
 //! - [`project_fixtures`]: input files for tests that upload a whole project to the hosts.
 //! - [`local_comparison`]: compares remote results with a local run.
+//! - [`benchmark`]: inputs, timing and statistics for the benchmarks.
 //!
 //! The `bin` directory contains two helper programs: `older` simulates an older Linux kernel, and `wire` delays or
 //! corrupts traffic.
 
+pub mod benchmark;
 pub mod browser;
 pub mod budget;
 pub mod explore_page;
