@@ -3,9 +3,9 @@
 //! The kernel has three outputs: the image (`output`), the escape count of each pixel (`counts`), and one image per
 //! tile (`tiles-dir`). The view `amulet` is a deep zoom, which needs more precision than `f64` has.
 
-use kernels::mandelbrot::TileRenderer;
 use kernels::mandelbrot::escape::Simd;
 use kernels::mandelbrot::params::ImageParams;
+use kernels::mandelbrot::{FORMAT_3, TileRenderer};
 use kernels::{CancelFlag, Compute, ComputeError, KernelPlan, SinkReport};
 
 use crate::in_memory::{self, OutputFiles};
@@ -129,6 +129,16 @@ fn shaded_image_is_independent_of_tiling() {
             ["31x23", "1x7", "4x5"].into_iter().all(|tiles| render(tiles, samples) == untiled),
             "{samples} samples"
         );
+    }
+}
+
+#[test]
+fn render_of_format_3_keeps_its_shading() {
+    for (samples, pixels_crc) in [("1", 0xdfa7_8032), ("9", 0x5da0_9d2e)] {
+        let options =
+            [("view", "seahorse"), ("size", "31x23"), ("palette", "relief"), ("samples", samples), (FORMAT_3, "")];
+        let (files, _) = run_in_order(create_plan(&options, &["output"]).as_ref());
+        assert_eq!(crc32fast::hash(&decode_png(output_file(&files, "output"))), pixels_crc, "{samples} samples");
     }
 }
 
