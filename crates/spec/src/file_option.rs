@@ -42,14 +42,19 @@ pub fn accepts_file(option: &OptionSpec) -> bool {
     option.value_name.ends_with("FILE")
 }
 
+/// Returns `true` if the value of a file option names a file.
+pub(crate) fn is_path(option: &OptionSpec, value: &str) -> bool {
+    // A multi-line value is already a file's contents. It comes from the command that a dry run prints, in which files
+    // are inlined.
+    !option.choices.contains(&value) && !value.contains('\n')
+}
+
 /// Resolves the value of a file option to the text that the kernel receives.
 ///
 /// A built-in name, meaning one of the option's `choices`, is returned unchanged. Any other value is treated as a path,
 /// resolved against the directories in `anchor`, and replaced with the file's contents.
 pub fn resolve_value(option: &OptionSpec, value: &str, anchor: Anchor<'_>) -> Result<String, FileOptionError> {
-    // A multi-line value is already a file's contents. It comes from the command that a dry run prints, in which files
-    // are inlined.
-    if option.choices.contains(&value) || value.contains('\n') {
+    if !is_path(option, value) {
         return Ok(value.to_owned());
     }
     let path = anchor.resolve(Path::new(value));

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 
 use titan_config::text::is_confusable_space;
 use titan_config::toml_file::anchor::Anchor;
@@ -18,7 +19,7 @@ use titan_config::units::human_size;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-use super::LegacyBatchFile;
+use super::{InlinedFile, LegacyBatchFile};
 use crate::batch::{AxisValues, InterpolatedRange};
 use crate::glob;
 
@@ -59,6 +60,8 @@ pub(super) struct AxisLoader {
     legacy_axes: Option<VecDeque<Vec<Vec<u8>>>>,
     /// Whether numbers are passed to tasks exactly as they were written, instead of being normalized.
     keeps_numbers_verbatim: bool,
+    /// The files of the `lines` axes of the current job.
+    pub(super) inlined_files: Vec<InlinedFile>,
 }
 
 impl AxisLoader {
@@ -66,7 +69,11 @@ impl AxisLoader {
         let keeps_numbers_verbatim = legacy_file.is_none_or(|file| {
             file.external_axes.back().is_some_and(|last_axis| *last_axis == [VERBATIM_NUMBERS_MARKER])
         });
-        Self { legacy_axes: legacy_file.map(|file| file.external_axes.clone()), keeps_numbers_verbatim }
+        Self {
+            legacy_axes: legacy_file.map(|file| file.external_axes.clone()),
+            keeps_numbers_verbatim,
+            inlined_files: Vec::new(),
+        }
     }
 
     /// Converts a TOML scalar to the text that tasks receive.
@@ -173,7 +180,12 @@ fn read_axis_table(
     }
     match kind {
         "range" => read_range(&mut section),
-        "lines" => loader.load_external_axis(|| read_lines(&mut section, anchor)),
+        "lines" => {
+            let path = section.path("lines")?;
+            let values = loader.load_external_axis(|| read_lines(&mut section, &path, anchor));
+            loader.inlined_files.push(InlinedFile { path, key: "array" });
+            values
+        }
         "glob" => loader.load_external_axis(|| read_glob(&mut section, anchor)),
         // The version that normalized numbers also left rounding errors in computed values, so one flag controls both.
         _ => read_interpolated(&mut section, kind, loader.keeps_numbers_verbatim),
@@ -264,11 +276,10 @@ fn read_interpolated(
     Some(AxisValues::Interpolated(InterpolatedRange { first, last, count, is_geometric, trims_rounding_error }))
 }
 
-fn read_lines(section: &mut SectionReader<'_, '_>, anchor: Anchor<'_>) -> Option<Vec<Vec<u8>>> {
-    let path = section.path("lines")?;
+fn read_lines(section: &mut SectionReader<'_, '_>, path: &Path, anchor: Anchor<'_>) -> Option<Vec<Vec<u8>>> {
     let mut text = Vec::new();
     let read_result =
-        File::open(anchor.resolve(&path)).and_then(|file| file.take(MAX_LINES_FILE_BYTES + 1).read_to_end(&mut text));
+        File::open(anchor.resolve(path)).and_then(|file| file.take(MAX_LINES_FILE_BYTES + 1).read_to_end(&mut text));
     match read_result {
         Ok(_) if text.len() as u64 > MAX_LINES_FILE_BYTES => {
             let message = format!("{} is larger than {}", path.display(), human_size(MAX_LINES_FILE_BYTES));

@@ -165,8 +165,9 @@ pub(super) fn read<'t>(
     let axes = reader.axes.drain(..).map(|axis| axis.values).collect();
     builder.job.values = JobValues::Array(TaskArray { axes, is_linked, selected_position: None });
     let mut entry = reader.build(builder, spans, initial_error_count);
+    entry.inlined_files = std::mem::take(&mut axis_loader.inlined_files);
     if entry.is_valid
-        && let Err(error) = run::inline_param_files(&mut entry.job, anchor)
+        && let Err(error) = run::inline_param_files(&mut entry, anchor)
     {
         errors.add(entry.spans.value_span("params"), error.to_string(), "");
         entry.is_valid = false;
@@ -231,7 +232,7 @@ impl JobReader<'_, '_, '_> {
             }
             is_valid = false;
         }
-        JobEntry { job, spans, is_valid }
+        JobEntry { job, spans, is_valid, inlined_files: Vec::new() }
     }
 
     pub(super) fn collect_spans(&self, schema: &SectionSchema) -> JobSpans {

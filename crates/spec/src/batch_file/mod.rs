@@ -13,6 +13,7 @@
 //! - [`template`]: placeholders such as `{axis}`.
 //! - [`names`]: the index of job and service names.
 //! - [`validate`]: checks that span multiple jobs.
+//! - [`output_index`]: checks the files of each job against the outputs of the others.
 //! - [`dependency_graph`]: transitive dependency queries.
 //! - [`requests`]: detects resource requests that no host can satisfy.
 //! - [`only`]: selects a single job or task.
@@ -22,6 +23,7 @@ mod dependency_graph;
 mod job;
 mod names;
 pub mod only;
+mod output_index;
 mod requests;
 mod run;
 mod service;
@@ -94,6 +96,15 @@ pub struct JobEntry {
     pub spans: JobSpans,
     /// Whether this entry's table was read without errors. Errors that involve other jobs do not affect this flag.
     is_valid: bool,
+    inlined_files: Vec<InlinedFile>,
+}
+
+/// A file whose contents became part of a job when the batch file was read.
+#[derive(Debug)]
+struct InlinedFile {
+    path: PathBuf,
+    /// The key of the job that names the file.
+    key: &'static str,
 }
 
 /// The byte ranges of a job's parts in the batch file, for reporting errors that are found after parsing.

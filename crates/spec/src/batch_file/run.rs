@@ -16,8 +16,8 @@ use toml::Spanned;
 use toml::de::{DeString, DeValue};
 
 use super::job::JobReader;
-use super::template;
-use crate::batch::{AxisValues, Job, JobValues, RunSpec, TaskArray};
+use super::{InlinedFile, JobEntry, template};
+use crate::batch::{AxisValues, JobValues, RunSpec, TaskArray};
 use crate::file_option::{self, FileOptionError};
 
 /// Maximum total size of the files that one kernel parameter refers to, across all tasks of a job.
@@ -155,7 +155,10 @@ pub(super) enum ParamError {
 /// If a file name contains placeholders, each task may read a different file. Each axis of the job's array is then
 /// expanded to a list with one value per task, and the axes are *linked*: task `i` takes value `i` of every axis. An
 /// extra axis holds each task's file contents.
-pub(super) fn inline_param_files(job: &mut Job, anchor: Anchor<'_>) -> Result<(), ParamError> {
+pub(super) fn inline_param_files(
+    JobEntry { job, inlined_files, .. }: &mut JobEntry,
+    anchor: Anchor<'_>,
+) -> Result<(), ParamError> {
     let (RunSpec::KernelPerTask { kernel, options }, JobValues::Array(array)) = (&mut job.run, &mut job.values) else {
         return Ok(());
     };
@@ -166,8 +169,11 @@ pub(super) fn inline_param_files(job: &mut Job, anchor: Anchor<'_>) -> Result<()
         else {
             continue;
         };
-        let resolve = |values: &[Vec<u8>], task_number| {
+        let mut resolve = |values: &[Vec<u8>], task_number| {
             let value = String::from_utf8_lossy(&template.expand_text(values, task_number)).into_owned();
+            if file_option::is_path(option_spec, &value) {
+                inlined_files.push(InlinedFile { path: value.as_str().into(), key: "params" });
+            }
             file_option::resolve_value(option_spec, &value, anchor)
                 .map_err(|source| ParamError::File { name: option_spec.name, source })
         };

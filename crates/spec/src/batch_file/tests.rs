@@ -502,3 +502,21 @@ fn defaults_apply_only_to_jobs_that_support_them() {
         "checkpoint_interval has no effect without checkpoint\n",
     );
 }
+
+#[test]
+fn file_that_is_read_at_start_cannot_come_from_dependency() {
+    let kernel = "kernel = 'mandelbrot'\noutputs = ['b.png']";
+    let readers = [
+        "shell = 'echo {n}'\narray = { n = { lines = 'FILE' } }".to_owned(),
+        format!("{kernel}\nparams = {{ location = './FILE' }}"),
+        format!("{kernel}\narray = {{ n = ['FILE'] }}\nparams = {{ palette = '{{n}}' }}"),
+    ];
+    for reader in readers {
+        let jobs = format!("[[job]]\nname = 'a'\nshell = 'true'\noutputs = ['FILE']\n[[job]]\nname = 'b'\n{reader}\n");
+        for file in ["langs.txt", "missing.txt"] {
+            let message = format!("'{file}' is read when the batch starts, before 'a' writes it");
+            assert_rejected(&format!("{jobs}after = ['a']\n").replace("FILE", file), &message);
+        }
+        parse_in(project_dir().path(), &jobs.replace("FILE", "langs.txt")).unwrap();
+    }
+}
