@@ -28,13 +28,16 @@ const fn workload(name: &'static str, script: &'static str) -> Workload {
 
 /// Leaves nothing in the caches but the host's agent.
 const CLEAR_CACHES: &str = r#"rm -rf "$XDG_CACHE_HOME/titan"; ssh alpha rm -rf .cache; titan map -S alpha true ::: 1"#;
+const NO_OP_TASKS: &str = "titan run noop --tasks 200000";
 const SYNC_SMALL_FILES: &str = "cd small; titan map -S alpha --sync true ::: 1";
 
 const WORKLOADS: &[Workload] = &[
     workload("startup", "for i in $(seq 10); do titan map true ::: 1; done"),
     workload("commands", "seq 2000 | titan map /bin/true"),
-    workload("no-op-tasks", "titan run noop --tasks 200000"),
+    workload("no-op-tasks", NO_OP_TASKS),
+    Workload { setup: NO_OP_TASKS, ..workload("journal-replay", "titan status") },
     workload("image", "titan run mandelbrot --view titan"),
+    workload("image-avx2", "export TITAN_SIMD=avx2; titan run mandelbrot --view titan"),
     workload(
         "image-interior",
         "titan run mandelbrot --center -1.7548776662,0 --width 0.04 --iterations 100000 --size 2048x2048",
@@ -89,7 +92,7 @@ fn main() -> io::Result<ExitCode> {
 fn compare(testbed: &Testbed, workload: &Workload, baseline: &Path) -> io::Result<[CostComparison; 2]> {
     let measure = |titan: &Path| {
         // Neither build may be slowed by the other's stored batches or pending writes.
-        run_script(testbed, titan, &format!("{}\nrm -rf \"$XDG_STATE_HOME/titan/batches\"; sync", workload.setup))?;
+        run_script(testbed, titan, &format!("rm -rf \"$XDG_STATE_HOME/titan/batches\"\n{}\nsync", workload.setup))?;
         run_script(testbed, titan, workload.script)
     };
     let (mut time, mut memory) = (CostComparison::default(), CostComparison::default());
