@@ -9,6 +9,7 @@ mod mandelbrot_render;
 mod many_jobs;
 mod many_values;
 mod map;
+mod released_batch;
 mod released_format_1;
 mod released_format_2;
 mod released_format_3;
@@ -89,6 +90,8 @@ mod output;
 mod process_environment;
 #[cfg(target_os = "linux")]
 mod progress;
+#[cfg(target_os = "linux")]
+mod released_format_4;
 #[cfg(target_os = "linux")]
 mod report;
 #[cfg(target_os = "linux")]

@@ -4,8 +4,8 @@
 //! Each host of a detached batch runs a daemon. One daemon, the *leader*, schedules the tasks, and the others are
 //! *followers*. A *viewer* is a running `titan attach`.
 
+mod raft_releases;
 mod release_0_2;
-mod release_0_3;
 
 use std::fs;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use titan_tests::testbed::wait_until;
 
 /// Environment variable with the directory that contains the `titan-VERSION` executables.
 const RELEASES_DIR_ENV_VAR: &str = "TITAN_TEST_RELEASES";
-const RELEASES: [&str; 2] = [release_0_2::VERSION, release_0_3::VERSION];
+const RELEASES: [&str; 3] = [release_0_2::VERSION, raft_releases::VERSIONS[0], raft_releases::VERSIONS[1]];
 /// Number of tasks in the batch of [`start_detached_batch`].
 const TASK_COUNT: usize = 5;
 const EXPECTED_STDOUT: &str = "1\n2\n3\n4\n5\n";

@@ -1,4 +1,4 @@
-//! Tests with Titan 0.3.0, whose host daemons use the same protocol and file formats as the current build.
+//! Tests with the releases whose host daemons use the same Raft protocol and file formats as the current build.
 
 use rustix::process::Signal;
 use titan_tests::test_env::TestEnv;
@@ -11,12 +11,13 @@ use titan_tests::test_env::shell_hosts::{
 
 use super::{TASK_COUNT, assert_cleaned_up, assert_outputs_downloaded, release_executable, start_detached_batch};
 
-pub(super) const VERSION: &str = "0.3.0";
+pub(super) const VERSIONS: [&str; 2] = ["0.3.0", "0.4.0"];
 
 #[test]
 fn control_commands_apply_and_survive_failover() {
+for version in VERSIONS {
     let env = TestEnv::new();
-    let batch_id = start_detached_batch(&env, VERSION);
+    let batch_id = start_detached_batch(&env, version);
     for command in [format!("pause {batch_id}"), format!("add {batch_id} 6")] {
         env.run_titan(&command).assert_exit_code(0);
     }
@@ -27,11 +28,13 @@ fn control_commands_apply_and_survive_failover() {
     assert_each_ran_once(&env, TASK_COUNT + 1, &viewer.wait().assert_exit_code(0).stdout_text());
     assert_cleaned_up(&env);
 }
+}
 
 #[test]
 fn batch_completes_when_one_daemon_restarts_as_current_build() {
+for version in VERSIONS {
     let env = TestEnv::new();
-    let batch_id = start_detached_batch(&env, VERSION);
+    let batch_id = start_detached_batch(&env, version);
     let leader = wait_for_leader(&env);
     let follower = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
     // Kill a follower's daemon (`serve`) and the process that would restart it (`supervise`). The current build then
@@ -52,15 +55,17 @@ fn batch_completes_when_one_daemon_restarts_as_current_build() {
     assert_outputs_downloaded(&env);
     assert_cleaned_up(&env);
 }
+}
 
 #[test]
 fn detaching_foreground_batch_interrupts_no_tasks() {
+for version in VERSIONS {
     let env = TestEnv::new();
     write_shell_cluster(&env, &THREE_HOSTS, 1);
     let script = blocking_task_script(&env, 0);
     let titan = spawn_titan(
         &env,
-        &format!("{} map --cluster c.toml -k -s '{script}' ::: 1 2 3 4 5", release_executable(VERSION)),
+        &format!("{} map --cluster c.toml -k -s '{script}' ::: 1 2 3 4 5", release_executable(version)),
     );
     wait_for_started_tasks(&env, 3);
     env.run_titan("detach").assert_exit_code(0);
@@ -70,13 +75,15 @@ fn detaching_foreground_batch_interrupts_no_tasks() {
     env.unblock_tasks();
     assert_each_ran_once(&env, TASK_COUNT, &env.run_titan("attach").assert_exit_code(0).stdout_text());
 }
+}
 
 #[test]
 fn suspended_batch_never_receives_request_of_killed_client() {
+for version in VERSIONS {
     let env = TestEnv::new();
     let mut titan = spawn_titan(
         &env,
-        &format!("{} map -k -s '{}' ::: 1", release_executable(VERSION), blocking_task_script(&env, 0)),
+        &format!("{} map -k -s '{}' ::: 1", release_executable(version), blocking_task_script(&env, 0)),
     );
     wait_for_started_tasks(&env, 1);
     titan.send_signal(Signal::STOP);
@@ -89,4 +96,5 @@ fn suspended_batch_never_receives_request_of_killed_client() {
     env.unblock_tasks();
     titan.wait().assert_exit_code(0);
     assert_eq!(read_stdout(&env), "1\n2\n");
+}
 }
