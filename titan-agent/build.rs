@@ -12,7 +12,15 @@ const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
 
 fn main() -> io::Result<()> {
     let kernels_hash = hash_directory(FNV_OFFSET_BASIS, "../kernels/src")?;
-    let agent_source_dirs = ["../crates/collections/src", "../crates/platform/src", "../titan-proto/src", "src"];
+    let agent_source_dirs = [
+        "../crates/blobs/src",
+        "../crates/collections/src",
+        "../crates/faults/src",
+        "../crates/fs/src",
+        "../crates/platform/src",
+        "../titan-proto/src",
+        "src",
+    ];
     let agent_hash = agent_source_dirs
         .into_iter()
         .try_fold(fnv1a(kernels_hash, env!("CARGO_PKG_VERSION").as_bytes()), hash_directory)?;

@@ -7,7 +7,6 @@
 
 use std::fs;
 
-use titan_agent::faults;
 use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::batches::{kill_titan, read_stdout, spawn_titan, task_start_counts};
 use titan_tests::test_env::shell_hosts::{
@@ -40,7 +39,7 @@ fn resume_adopts_running_tasks_before_reading_input_values() {
     let env = TestEnv::new();
     kill_titan(start_blocked_batch(&env, &THREE_HOSTS, "", /* tasks */ 3));
     let mut resume =
-        TestProcess::spawn(env.titan_command("resume -v").env(faults::VARIABLE, block_input_reader_fault(&env)));
+        TestProcess::spawn(env.titan_command("resume -v").env(titan_faults::VARIABLE, block_input_reader_fault(&env)));
     resume.wait_for_stderr_count(3, " is still running on ");
     env.unblock_tasks();
     assert_each_ran_once(&env, 3, &resume.wait().assert_exit_code(0).stdout_text());

@@ -235,7 +235,7 @@ fn closing_terminal_stops_titan() {
         .args(["--ctty", "--wait"])
         .arg(titan_path())
         .args(SMALL_RENDER.split(' '))
-        .env(titan_agent::faults::VARIABLE, BLOCK_ALL_TILES);
+        .env(titan_faults::VARIABLE, BLOCK_ALL_TILES);
     let mut child = terminal.attach(&mut command).spawn().expect("failed to run setsid from util-linux");
     wait_until(WAIT_TIMEOUT, "a task starts", || terminal.raw_output().contains(" started on "));
     assert!(env.processes().len() >= 2, "titan and its agent should be running");

@@ -32,8 +32,7 @@ fn memory_is_bounded_when_first_tile_finishes_last() {
     // A dry run prints one line per tile.
     let tile_count = env.run_titan(&format!("{args} --dry-run")).assert_exit_code(0).stdout_text().lines().count();
     // Block the first tile until all others have completed, and sample the memory usage until titan exits.
-    let mut process =
-        TestProcess::spawn(env.titan_command(&args).env(titan_agent::faults::VARIABLE, env.blocking_fault("0")));
+    let mut process = TestProcess::spawn(env.titan_command(&args).env(titan_faults::VARIABLE, env.blocking_fault("0")));
     let mut peak_bytes_by_pid = BTreeMap::<u32, u64>::new();
     let has_exited = poll_until(std::time::Duration::from_secs(60), || {
         let pids = env.processes().into_iter().map(|(pid, _)| pid);

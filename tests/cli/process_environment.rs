@@ -53,7 +53,7 @@ fn ignored_sighup_stays_ignored() {
     let mut command = env.command("sh");
     // Start titan with SIGHUP ignored, as `nohup` does.
     command.args(["-c", r#"trap '' HUP; exec "$0" "$@""#]).arg(titan_path()).args(RENDER_ARGS.split(' '));
-    command.env(titan_agent::faults::VARIABLE, env.blocking_fault("0.."));
+    command.env(titan_faults::VARIABLE, env.blocking_fault("0.."));
     let mut titan = TestProcess::spawn(&mut command);
     titan.wait_for_stderr("task 1 started");
     titan.send_signal(Signal::HUP);

@@ -186,7 +186,7 @@ fn dry_run_lists_tiles_without_side_effects() {
 /// Spawns titan on `terminal`, with `faults` injected into its agents.
 fn spawn_on_terminal(terminal: &PseudoTerminal, env: &TestEnv, faults: &str, args: &str) -> Child {
     let mut command = env.titan_command(args);
-    command.env(titan_agent::faults::VARIABLE, faults);
+    command.env(titan_faults::VARIABLE, faults);
     terminal.attach(&mut command).spawn().expect("failed to spawn titan")
 }
 
@@ -228,7 +228,7 @@ fn color_terminal_shows_image_preview_that_remains_after_exit() {
     let env = TestEnv::new();
     let terminal = PseudoTerminal::open();
     let mut command = env.titan_command(&format!("{SMALL_RENDER} -j 2 -o out.png"));
-    command.env(titan_agent::faults::VARIABLE, env.blocking_fault("2..")).env("COLORTERM", "truecolor");
+    command.env(titan_faults::VARIABLE, env.blocking_fault("2..")).env("COLORTERM", "truecolor");
     let child = terminal.attach(&mut command).spawn().expect("failed to spawn titan");
     // The preview is drawn with half blocks (▀), and the progress bars with horizontal lines (━).
     wait_until(WAIT_TIMEOUT, "the image preview appears", || terminal.screen_text().contains('▀'));

@@ -37,7 +37,7 @@ const LONG_RUNNING_COMMANDS: [&str; 3] = [
 /// Spawns a titan command, and waits until its task starts. The injected fault makes a render block on its first tile.
 fn spawn_long_running(env: &TestEnv, script: &str) -> TestProcess {
     env.write("long.toml", "[[job]]\nname = \"long\"\nshell = \"sleep 100\"\n");
-    let mut titan = TestProcess::spawn(exec_command(env, script).env(titan_agent::faults::VARIABLE, "block:0"));
+    let mut titan = TestProcess::spawn(exec_command(env, script).env(titan_faults::VARIABLE, "block:0"));
     titan.wait_for_stderr(" started on ");
     titan
 }

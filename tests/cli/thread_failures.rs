@@ -17,7 +17,7 @@ fn panic_in_any_thread_exits_and_leaves_batch_resumable() {
         let (reader, mut stdin_writer) = std::io::pipe().unwrap();
         let fault = format!("panic-thread:{thread}:{}", env.gate_path().display());
         let mut command = env.titan_command("map -v -j2 echo");
-        let mut process = TestProcess::spawn(command.stdin(reader).env(titan_agent::faults::VARIABLE, fault));
+        let mut process = TestProcess::spawn(command.stdin(reader).env(titan_faults::VARIABLE, fault));
         stdin_writer.write_all(b"1\n").unwrap();
         process.wait_for_stderr("task 1 on localhost: done");
         // Create the gate file, which arms the injected panic.
@@ -47,7 +47,7 @@ fn panic_during_startup_exits_and_cleans_up() {
     let env = TestEnv::new();
     let mut command = exec_command(&env, "$titan map echo ::: 1 2 3");
     // The fault triggers once the given path exists, and `/` always does.
-    TestProcess::spawn(command.env(titan_agent::faults::VARIABLE, "panic-thread:journal:/"))
+    TestProcess::spawn(command.env(titan_faults::VARIABLE, "panic-thread:journal:/"))
         .wait()
         .assert_exit_code(INTERNAL_ERROR_EXIT_CODE);
     env.wait_for_cleanup();

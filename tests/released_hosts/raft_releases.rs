@@ -15,86 +15,86 @@ pub(super) const VERSIONS: [&str; 2] = ["0.3.0", "0.4.0"];
 
 #[test]
 fn control_commands_apply_and_survive_failover() {
-for version in VERSIONS {
-    let env = TestEnv::new();
-    let batch_id = start_detached_batch(&env, version);
-    for command in [format!("pause {batch_id}"), format!("add {batch_id} 6")] {
-        env.run_titan(&command).assert_exit_code(0);
+    for version in VERSIONS {
+        let env = TestEnv::new();
+        let batch_id = start_detached_batch(&env, version);
+        for command in [format!("pause {batch_id}"), format!("add {batch_id} 6")] {
+            env.run_titan(&command).assert_exit_code(0);
+        }
+        kill_leader(&env);
+        env.run_titan(&format!("unpause {batch_id}")).assert_exit_code(0);
+        let viewer = spawn_viewer(&env);
+        env.unblock_tasks();
+        assert_each_ran_once(&env, TASK_COUNT + 1, &viewer.wait().assert_exit_code(0).stdout_text());
+        assert_cleaned_up(&env);
     }
-    kill_leader(&env);
-    env.run_titan(&format!("unpause {batch_id}")).assert_exit_code(0);
-    let viewer = spawn_viewer(&env);
-    env.unblock_tasks();
-    assert_each_ran_once(&env, TASK_COUNT + 1, &viewer.wait().assert_exit_code(0).stdout_text());
-    assert_cleaned_up(&env);
-}
 }
 
 #[test]
 fn batch_completes_when_one_daemon_restarts_as_current_build() {
-for version in VERSIONS {
-    let env = TestEnv::new();
-    let batch_id = start_detached_batch(&env, version);
-    let leader = wait_for_leader(&env);
-    let follower = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
-    // Kill a follower's daemon (`serve`) and the process that would restart it (`supervise`). The current build then
-    // restarts the daemon when it queries the status.
-    let killed_pids = [daemon_pids(&env, follower, "supervise"), daemon_pids(&env, follower, "serve")].concat();
-    killed_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
-    wait_for_status(&env, "the daemon has restarted", |_| {
-        daemon_pids(&env, follower, "serve").iter().any(|pid| !killed_pids.contains(pid))
-    });
-    // Force an election among daemons of both versions.
-    kill_leader(&env);
-    env.unblock_tasks();
-    assert_each_ran_once(
-        &env,
-        TASK_COUNT,
-        &env.run_titan(&format!("attach {batch_id}")).assert_exit_code(0).stdout_text(),
-    );
-    assert_outputs_downloaded(&env);
-    assert_cleaned_up(&env);
-}
+    for version in VERSIONS {
+        let env = TestEnv::new();
+        let batch_id = start_detached_batch(&env, version);
+        let leader = wait_for_leader(&env);
+        let follower = THREE_HOSTS.into_iter().find(|host| *host != leader).unwrap();
+        // Kill a follower's daemon (`serve`) and the process that would restart it (`supervise`). The current build then
+        // restarts the daemon when it queries the status.
+        let killed_pids = [daemon_pids(&env, follower, "supervise"), daemon_pids(&env, follower, "serve")].concat();
+        killed_pids.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+        wait_for_status(&env, "the daemon has restarted", |_| {
+            daemon_pids(&env, follower, "serve").iter().any(|pid| !killed_pids.contains(pid))
+        });
+        // Force an election among daemons of both versions.
+        kill_leader(&env);
+        env.unblock_tasks();
+        assert_each_ran_once(
+            &env,
+            TASK_COUNT,
+            &env.run_titan(&format!("attach {batch_id}")).assert_exit_code(0).stdout_text(),
+        );
+        assert_outputs_downloaded(&env);
+        assert_cleaned_up(&env);
+    }
 }
 
 #[test]
 fn detaching_foreground_batch_interrupts_no_tasks() {
-for version in VERSIONS {
-    let env = TestEnv::new();
-    write_shell_cluster(&env, &THREE_HOSTS, 1);
-    let script = blocking_task_script(&env, 0);
-    let titan = spawn_titan(
-        &env,
-        &format!("{} map --cluster c.toml -k -s '{script}' ::: 1 2 3 4 5", release_executable(version)),
-    );
-    wait_for_started_tasks(&env, 3);
-    env.run_titan("detach").assert_exit_code(0);
-    // The foreground titan exits with code 1 when its batch is detached.
-    titan.wait().assert_exit_code(1);
-    wait_for_task_counts(&env, 0, 3);
-    env.unblock_tasks();
-    assert_each_ran_once(&env, TASK_COUNT, &env.run_titan("attach").assert_exit_code(0).stdout_text());
-}
+    for version in VERSIONS {
+        let env = TestEnv::new();
+        write_shell_cluster(&env, &THREE_HOSTS, 1);
+        let script = blocking_task_script(&env, 0);
+        let titan = spawn_titan(
+            &env,
+            &format!("{} map --cluster c.toml -k -s '{script}' ::: 1 2 3 4 5", release_executable(version)),
+        );
+        wait_for_started_tasks(&env, 3);
+        env.run_titan("detach").assert_exit_code(0);
+        // The foreground titan exits with code 1 when its batch is detached.
+        titan.wait().assert_exit_code(1);
+        wait_for_task_counts(&env, 0, 3);
+        env.unblock_tasks();
+        assert_each_ran_once(&env, TASK_COUNT, &env.run_titan("attach").assert_exit_code(0).stdout_text());
+    }
 }
 
 #[test]
 fn suspended_batch_never_receives_request_of_killed_client() {
-for version in VERSIONS {
-    let env = TestEnv::new();
-    let mut titan = spawn_titan(
-        &env,
-        &format!("{} map -k -s '{}' ::: 1", release_executable(version), blocking_task_script(&env, 0)),
-    );
-    wait_for_started_tasks(&env, 1);
-    titan.send_signal(Signal::STOP);
-    let mut client = spawn_titan(&env, "$titan add map 9");
-    client.wait_for_stderr("no response from");
-    kill_titan(client);
-    titan.send_signal(Signal::CONT);
-    // The abandoned value 9 must not run, but a later request must still work.
-    env.run_titan("add map 2").assert_exit_code(0);
-    env.unblock_tasks();
-    titan.wait().assert_exit_code(0);
-    assert_eq!(read_stdout(&env), "1\n2\n");
-}
+    for version in VERSIONS {
+        let env = TestEnv::new();
+        let mut titan = spawn_titan(
+            &env,
+            &format!("{} map -k -s '{}' ::: 1", release_executable(version), blocking_task_script(&env, 0)),
+        );
+        wait_for_started_tasks(&env, 1);
+        titan.send_signal(Signal::STOP);
+        let mut client = spawn_titan(&env, "$titan add map 9");
+        client.wait_for_stderr("no response from");
+        kill_titan(client);
+        titan.send_signal(Signal::CONT);
+        // The abandoned value 9 must not run, but a later request must still work.
+        env.run_titan("add map 2").assert_exit_code(0);
+        env.unblock_tasks();
+        titan.wait().assert_exit_code(0);
+        assert_eq!(read_stdout(&env), "1\n2\n");
+    }
 }

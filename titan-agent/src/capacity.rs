@@ -9,10 +9,9 @@
 use std::io;
 
 use rustix::io::Errno;
+use titan_platform::fd_limit;
 use titan_platform::machine::spare_processes;
 use titan_proto::message::AttemptOutcome;
-
-use crate::fd_limit;
 
 /// Number of file descriptors that the agent reserves for itself when the limit is tight.
 const RESERVED_FDS: u64 = 24;

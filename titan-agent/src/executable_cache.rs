@@ -5,9 +5,8 @@ use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use titan_fs::{cache, private_dir};
 use titan_platform::{bundle, directories, executable};
-
-use crate::{cache, private_dir};
 
 /// File name prefix of a cached agent executable. The rest of the name is the executable's hash.
 const AGENT_PREFIX: &str = "agent-";

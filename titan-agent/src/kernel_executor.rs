@@ -15,9 +15,9 @@ use titan_proto::message::AttemptOutcome;
 
 use crate::attempt_events::{AttemptEvent, AttemptListener, UNKNOWN_JOB, timeout_message};
 use crate::core::AttemptCompletion;
+use crate::panics;
 use crate::slot_pool::SlotPool;
 use crate::suspension::SuspendAwareStopwatch;
-use crate::{faults, panics};
 
 /// While more tasks are unfinished, only one in this many completions wakes the event loop immediately.
 const COMPLETION_BATCH_SIZE: usize = 128;
@@ -197,7 +197,7 @@ fn run_kernel(kernel: &dyn Compute, task_index: u32, state: &KernelAttempt) -> A
         state.stopwatch.get_or_init(SuspendAwareStopwatch::start);
     }
     let result = panics::catch(|| {
-        faults::inject_before_task(task_index, cancel_flag)?;
+        titan_faults::inject_before_task(task_index, &|| cancel_flag.is_set()).map_err(|_| ComputeError::Cancelled)?;
         kernel.compute(task_index, cancel_flag)
     });
     match result {

@@ -7,12 +7,10 @@
 //! Each module depends only on modules in earlier layers.
 //!
 //! 1. Process and host utilities: `version` (build IDs), `env_vars` (internal environment variables), [`addresses`] (IP
-//!    addresses), [`fd_limit`] (the open file limit), `poll`, [`private_dir`], `suspension` (time spent suspended),
-//!    `panics` and [`faults`] (fault injection).
+//!    addresses), `poll`, `suspension` (time spent suspended) and `panics`.
 //! 2. Decision logic without I/O: [`admission`] decides which manager to accept, and [`core`] is the state machine that
 //!    starts and stops attempts.
-//! 3. Resources: [`cache`] (the host cache), [`gpu`] (GPU detection and assignment) and `capacity` (limits on
-//!    concurrent tasks).
+//! 3. Resources: [`gpu`] (GPU detection and assignment) and `capacity` (limits on concurrent tasks).
 //! 4. [`files`] (inputs and outputs of commands), [`executable_cache`] (agent binaries) and `slot_pool` (one thread per
 //!    slot).
 //! 5. `scratch` (the scratch directory), `venv` (Python environments) and `attempt_events` (the executors' reports).
@@ -24,19 +22,15 @@
 pub mod addresses;
 pub mod admission;
 mod attempt_events;
-pub mod cache;
 mod capacity;
 pub mod core;
 mod env_vars;
 pub mod executable_cache;
-pub mod faults;
-pub mod fd_limit;
 pub mod files;
 pub mod gpu;
 mod kernel_executor;
 mod panics;
 mod poll;
-pub mod private_dir;
 mod process;
 mod scratch;
 pub mod serve;

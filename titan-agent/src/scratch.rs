@@ -25,16 +25,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use titan_collections::SortedMap;
+use titan_fs::cache::{self, force_remove};
+use titan_fs::private_dir;
 use titan_platform::StorageMedium;
 use titan_platform::fs::storage_medium;
 use titan_platform::machine;
 use titan_platform::sync::lock;
 use titan_proto::id::AttemptId;
 
-use crate::cache::{self, force_remove};
 use crate::files::retained::{AttemptKey, RetainedFileStore};
 use crate::files::start_marker::changes_since;
-use crate::private_dir;
 
 const TASK_PREFIX: &str = "task-";
 const SENT_PREFIX: &str = "sent-";

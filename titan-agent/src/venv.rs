@@ -13,13 +13,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
+use titan_blobs::archive::ArchiveUnpacker;
+use titan_fs::cache;
 use titan_platform::fs::{anonymous_file, sync, sync_file_system};
 use titan_proto::command::SETUP_STATUS_CHECK;
 use titan_proto::files::BlobId;
 use titan_proto::helper::{HelperReply, Python};
-
-use crate::cache;
-use crate::files::archive::ArchiveUnpacker;
 
 const VENVS_DIR: &str = "venvs";
 /// A file that marks an environment as complete. Its modification time records the last use.
@@ -238,10 +237,8 @@ fn not_open_error() -> io::Error {
 fn publish(venv: &Path, link_names: &[String]) -> io::Result<()> {
     fs::write(venv.join(COMPLETE_MARKER), "\n")?;
     for link in link_names.iter().map(|name| venv.with_file_name(name)) {
-        let temp_link = venv.with_added_extension("link");
-        let _ = fs::remove_file(&temp_link);
-        symlink(venv.file_name().unwrap_or_default(), &temp_link)?;
-        fs::rename(temp_link, link)?;
+        let create_link = |temp_path: &Path| symlink(venv.file_name().unwrap_or_default(), temp_path);
+        titan_fs::replace_with(&link, &venv.with_added_extension("link"), create_link)?;
     }
     Ok(())
 }

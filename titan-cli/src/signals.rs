@@ -9,7 +9,7 @@ use titan_config::Error;
 use titan_platform::signals::is_ignored;
 use titan_store::shutdown;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
-use titan_store::system::boxed;
+use titan_system::boxed;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::panic_hook;

@@ -38,7 +38,7 @@ pub(crate) fn write_stdout(bytes: &[u8]) -> io::Result<()> {
 
 /// Prints `body` as one line of JSON. `kind` names the type of the object, such as a batch or a host.
 pub(crate) fn print_json(kind: &str, body: serde_json::Value) -> Result<u8, CliError> {
-    print(titan_engine::json::format_line(kind, body) + "\n")
+    print(titan_store::json::format_line(kind, body) + "\n")
 }
 
 /// Converts a failed write to stdout into a [`CliError`].

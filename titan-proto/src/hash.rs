@@ -10,6 +10,11 @@ use crate::files::BlobId;
 const MIN_READ_BUFFER_BYTES: u64 = 1 << 10;
 const MAX_READ_BUFFER_BYTES: u64 = 256 << 10;
 
+/// Returns the SHA-256 of `bytes` as 64 hexadecimal digits.
+pub fn sha256_hex(bytes: &[u8]) -> String {
+    BlobId::of(bytes).to_string()
+}
+
 /// Computes a [`BlobId`] incrementally.
 #[derive(Clone)]
 pub struct BlobHasher(Context);

@@ -6,7 +6,7 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 use std::{fs, io, thread};
 
-use titan_launch::child::program_exists;
+use titan_platform::programs::program_exists;
 
 use crate::runner::{CommandRunner, TimedOutput};
 

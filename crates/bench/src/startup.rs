@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use titan_launch::child::program_exists;
+use titan_platform::programs::program_exists;
 
 use crate::Bench;
 use crate::hyperqueue::{self, HyperQueue};

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 use std::{fs, io, thread};
 
-use titan_launch::child::program_exists;
+use titan_platform::programs::program_exists;
 
 use crate::Bench;
 use crate::hyperqueue::{self, HyperQueue};

@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod encoding;
 mod error;
 pub mod paths;
+pub mod policy;
 pub mod ranges;
 pub mod suggest;
 pub mod templates;

@@ -12,12 +12,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use titan_agent::files::archive::normalize;
 use titan_collections::SortedSet;
-use titan_config::paths::{MIRRORED_FILES_DIR, error_with_path, parent_dir};
+use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_engine::tasks::inputs::RequiredInputs;
+use titan_fs::{create_private_dir_all, create_private_file, error_with_path, normalize, parent_dir};
 use titan_proto::files::{is_safe_relative_path, is_safe_symlink, parent_dirs};
-use titan_store::{create_private_dir_all, create_private_file};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::wire::{self, CHUNK_BYTES, STALL_TIMEOUT, with_timeout};
@@ -243,9 +242,9 @@ pub(crate) fn link_tree(source_dir: &Path, destination_dir: &Path) -> io::Result
             dir_headers.extend((header.mode != PRIVATE_DIR_MODE || !destination.exists()).then_some(header));
             create_private_dir_all(&destination)?;
         } else if file_id(&path) != file_id(&destination) {
-            let _ = fs::remove_file(&temp_path);
-            fs::hard_link(&path, &temp_path).or_else(|_| fs::copy(&path, &temp_path).map(drop))?;
-            fs::rename(&temp_path, &destination)?;
+            let link_or_copy =
+                |temp_path: &Path| fs::hard_link(&path, temp_path).or_else(|_| fs::copy(&path, temp_path).map(drop));
+            titan_fs::replace_with(&destination, &temp_path, link_or_copy)?;
         } else {
             continue;
         }

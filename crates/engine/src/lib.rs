@@ -9,7 +9,7 @@
 //! - [`image_format`]: converts a kernel's PNG output to other formats.
 //! - [`video`]: encodes a kernel's videos with ffmpeg.
 //! - [`outcome`], [`exit_code`], [`summary`]: describe how a run ended. [`on_finish`]: runs the `--on-finish` command.
-//! - [`tally`]: statistics for progress displays. [`json`]: JSON Lines output. [`runtime`]: the Tokio runtime.
+//! - [`tally`]: statistics for progress displays. [`runtime`]: the Tokio runtime.
 //!
 //! # Recovery
 //! Resume, detach and failover share one code path: restore the state from the journal, commit a higher *epoch* (the
@@ -63,7 +63,6 @@
 pub mod driver;
 pub mod exit_code;
 pub mod image_format;
-pub mod json;
 pub mod on_finish;
 pub mod outcome;
 pub mod run;

@@ -7,10 +7,10 @@ use kernels::SinkReport;
 use serde_json::{Map, Value, json};
 use titan_manager::BatchCompletion;
 use titan_store::failures::FailureGroup;
+use titan_store::json;
 use titan_store::naming::TaskNaming;
 use titan_store::shutdown::ShutdownReason;
 
-use crate::json;
 use crate::outcome::BatchOutcome;
 use crate::tally::files::FileSummary;
 use crate::tally::{BatchTally, HostTally};

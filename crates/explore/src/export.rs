@@ -15,7 +15,7 @@ use serde::Deserialize;
 use titan_config::templates::shell::join_quoted;
 use titan_engine::exit_code;
 use titan_engine::video::ENCODER_PROGRAM;
-use titan_launch::child::program_exists;
+use titan_platform::programs::program_exists;
 use titan_platform::sync::lock;
 use titan_web::http::{self, ResponseHead};
 

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use titan_collections::SortedMap;
 use titan_platform::{directories, executable};
-use titan_store::hash::sha256_hex;
+use titan_proto::hash::sha256_hex;
 use tokio::sync::OnceCell;
 
 use super::LaunchError;

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use titan_platform::sync::lock;
-use titan_store::system::boxed;
+use titan_system::boxed;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::{Child, Command};
 
@@ -122,22 +122,9 @@ impl Drop for ChildGuard {
     }
 }
 
-/// Returns `true` if `name` is a path to a file, or the name of a file on the `PATH`.
-pub fn program_exists(name: &str) -> bool {
-    let path_var = std::env::var_os("PATH").unwrap_or_default();
-    match name.contains('/') {
-        true => std::path::Path::new(name).is_file(),
-        false => std::env::split_paths(&path_var).any(|dir| dir.join(name).is_file()),
-    }
-}
-
-/// Returns a command that runs `program` in a new session, where it can neither receive terminal signals nor prompt the
-/// user.
+/// The asynchronous form of [`titan_platform::programs::detached_command`].
 pub fn detached_command(program: &str) -> Command {
-    let mut command = Command::new(program);
-    titan_platform::signals::start_new_session(command.as_std_mut());
-    command.env("SSH_ASKPASS_REQUIRE", "never");
-    command
+    titan_platform::programs::detached_command(program).into()
 }
 
 /// Enlarges the pipes of the first few connections to reduce context switches. Failures are ignored.

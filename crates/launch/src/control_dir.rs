@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Reach, SshOptions};
-use titan_store::temp_files::TempFileRegistry;
+use titan_fs::temp_files::TempFileRegistry;
 
 /// The script of the guard process. Its stdin closes when Titan exits for any reason. It then runs the [`ExitHook`]s,
 /// stops the processes that still have a [`PidFile`], and removes the directory.

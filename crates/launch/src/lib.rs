@@ -65,16 +65,16 @@ pub(crate) mod upload;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach, SshOptions};
-use titan_store::dir::BatchDir;
-use titan_store::hash::sha256_hex;
-pub use titan_store::temp_files::TempFileRegistry;
+use titan_fs::temp_files::TempFileRegistry;
+use titan_proto::hash::sha256_hex;
+use titan_proto::id::BatchId;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 pub use allocation::{AllocationTerms, Allocator};
@@ -133,10 +133,8 @@ impl LaunchContext {
 
     /// Associates the context with a batch, so that launchers can label its allocations and find them again.
     #[must_use]
-    pub fn for_batch(self, dir: &BatchDir) -> Self {
-        let batch_id = dir.id().to_string();
-        let batch_token = derive_token(dir.secret());
-        Self { batch_id, batch_token, batch_dir: Some(dir.path().to_owned()), ..self }
+    pub fn for_batch(self, id: &BatchId, secret: u64, dir: &Path) -> Self {
+        Self { batch_id: id.to_string(), batch_token: derive_token(secret), batch_dir: Some(dir.to_owned()), ..self }
     }
 
     fn require_control_dir(&self) -> Result<&ControlDirectory, LaunchError> {
@@ -176,7 +174,7 @@ pub struct LaunchStats {
     pub sent_bytes: Option<u64>,
 }
 
-pub use titan_store::system::BoxFuture;
+pub use titan_system::BoxFuture;
 
 /// Starts agents on a host.
 pub trait Launcher: Send + Sync {

@@ -1,9 +1,8 @@
 //! Launches an agent on the local machine by running Titan's own executable, without a shell.
 
-use titan_agent::fd_limit;
 use titan_agent::serve::host_environment;
 use titan_config::cluster::Host;
-use titan_platform::executable;
+use titan_platform::{executable, fd_limit};
 use tokio::process::Command;
 
 use super::bootstrap::AgentSettings;

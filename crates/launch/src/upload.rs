@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crc::{CRC_32_CKSUM, Crc, Table};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use titan_store::system::boxed;
+use titan_system::boxed;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{OnceCell, oneshot};
 use tokio::task::{JoinHandle, spawn_blocking};

@@ -25,7 +25,8 @@ use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::request::BatchRequest;
 use titan_store::retained_files::RetainedFileIndex;
 use titan_store::spool::retained_output;
-use titan_store::{now_ms, view};
+use titan_store::view;
+use titan_system::now_ms;
 use tokio::time::{sleep, timeout};
 
 use crate::error::LifecycleError;
@@ -254,8 +255,11 @@ async fn shut_down_agents(
     OpenedBatch { directory, specification, recovered }: &OpenedBatch,
 ) -> Result<Vec<&Host>, Error> {
     let cluster = &specification.batch.cluster;
-    let context =
-        LaunchContext::new(cluster, directory.id().as_str(), Some(&directory.temp_files()))?.for_batch(directory);
+    let context = LaunchContext::new(cluster, directory.id().as_str(), Some(&directory.temp_files()))?.for_batch(
+        directory.id(),
+        directory.secret(),
+        directory.path(),
+    );
     let secret = specification.secret;
     // Agents obey the manager with the highest epoch, so use a higher one than the batch's last manager.
     let epoch = Epoch(recovered.epoch.0 + 1);

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use titan_config::Error;
-use titan_config::paths::parent_dir;
 use titan_config::text::{pluralize, printable};
 use titan_control::client::{BatchClient, DetachedBatchSnapshot, UserHooks};
 use titan_engine::runtime::block_on;
 use titan_engine::tally::files::FileSummary;
+use titan_fs::parent_dir;
 use titan_spec::batch::Batch;
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::{BatchLifecycle, EndMarker};

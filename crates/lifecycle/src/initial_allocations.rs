@@ -8,9 +8,9 @@ use titan_collections::SortedMap;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_control::client::BatchClient;
-use titan_engine::tally::HostStatus;
 use titan_manager::FinishReason;
 use titan_store::detached::DetachRecord;
+use titan_store::host_status::HostStatus;
 use titan_store::progress::{BatchProgress, WorkerProgress};
 use tokio::time::timeout;
 

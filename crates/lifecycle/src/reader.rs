@@ -70,7 +70,7 @@ impl BatchReader {
         self.view = self.remote.as_ref().map(|remote| remote.view.clone()).unwrap_or_default();
         self.journal.catch_up()?;
         if self.is_running() {
-            self.journal.history.observe_running(&self.view.progress, titan_store::now_ms());
+            self.journal.history.observe_running(&self.view.progress, titan_system::now_ms());
         }
         Ok(())
     }

@@ -9,13 +9,13 @@ use titan_engine::on_finish;
 use titan_engine::outcome::{self, BatchOutcome};
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::summary::{DeliverySummary, RunSummary};
-use titan_engine::tally::HostStatus;
 use titan_engine::tally::files::FileSummary;
 use titan_manager::journal::RecoveredState;
 use titan_project::reuse::ReuseCache;
 use titan_spec::batch::Batch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, OpenedBatch};
+use titan_store::host_status::HostStatus;
 use titan_store::naming::TaskNaming;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use titan_engine::run::EngineOptions;
 use titan_manager::journal::RecoveredState;
 use titan_spec::batch::Batch;
+use titan_store::BatchStore;
 use titan_store::specification::{BatchHeader, BatchSpecification};
-use titan_store::{BatchStore, now_ms};
+use titan_system::now_ms;
 
 use crate::error::LifecycleError;
 use crate::frontend::Frontend;

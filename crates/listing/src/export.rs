@@ -2,8 +2,8 @@
 
 use serde::Serialize;
 use serde_json::Value;
-use titan_engine::json::{bytes_to_json, format_timestamp, push_line};
 use titan_store::history::{BatchHistory, TaskView};
+use titan_store::json::{bytes_to_json, format_timestamp, push_line};
 use titan_store::naming::legacy_label;
 
 use crate::RowFormat;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_proto::id::Epoch;
 
-use crate::policy::PolicyKind;
+use crate::policy::Placement;
 use crate::worker::Worker;
 
 /// Settings that are fixed when a manager is created.
@@ -14,7 +14,7 @@ pub struct ManagerConfig {
     /// Epoch of this manager.
     pub epoch: Epoch,
     /// Policy that chooses the worker for a task.
-    pub policy: PolicyKind,
+    pub policy: Placement,
     /// Interval between two [`crate::ManagerEvent::Tick`]s.
     pub tick_interval: Duration,
     /// Time without contact after which a worker is UNHEALTHY.
@@ -89,7 +89,7 @@ impl Default for ManagerConfig {
     fn default() -> Self {
         Self {
             epoch: Epoch(1),
-            policy: PolicyKind::LeastLoaded,
+            policy: Placement::LeastLoaded,
             tick_interval: Duration::from_secs(5),
             unhealthy_after: Duration::from_secs(30),
             lease: Duration::from_secs(600),

@@ -1,6 +1,6 @@
 //! Placement policies, which choose among the workers that can run a task.
 //!
-//! To add a policy, add a variant and define its name and its rank.
+//! To add a policy, add a variant and define its rank. The cluster file's `PolicyKind` gives it a name.
 
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,7 @@ pub(crate) fn fixed_point_ratio(numerator: u32, denominator: u32) -> u64 {
 ///
 /// If no slot is free, all policies prefer the worker with the shortest queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum PolicyKind {
+pub enum Placement {
     /// Each worker in turn.
     RoundRobin,
     /// The worker with the smallest fraction of its slots in use. Ties go to the worker with more slots.
@@ -37,24 +37,7 @@ pub enum PolicyKind {
     BinPacking,
 }
 
-impl PolicyKind {
-    /// All policies.
-    pub const ALL: [Self; 3] = [Self::LeastLoaded, Self::RoundRobin, Self::BinPacking];
-
-    /// Returns the policy's name in configuration files and options.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::RoundRobin => "round-robin",
-            Self::LeastLoaded => "least-loaded",
-            Self::BinPacking => "bin-packing",
-        }
-    }
-
-    /// Looks up a policy by name.
-    pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|policy| policy.name() == name)
-    }
-
+impl Placement {
     /// Returns the rank of a worker with a free slot. Ties go to the worker that joined first.
     ///
     /// The rank does not depend on other workers, so thousands of workers can be kept sorted incrementally.

@@ -6,7 +6,8 @@
 //! # Layout
 //! - Per implementation: [`cgroup`], [`cores`], [`executable`], [`fs`], [`tree`], and parts of [`machine`], [`spawn`]
 //!   and [`network`].
-//! - Shared: [`child_exit`], [`descriptors`], [`directories`], [`signals`], [`sync`], [`timestamps`].
+//! - Shared: [`child_exit`], [`descriptors`], [`directories`], [`fd_limit`], [`programs`], [`signals`], [`sync`],
+//!   [`timestamps`].
 
 #[cfg_attr(all(target_os = "linux", not(feature = "portable")), path = "linux/mod.rs")]
 #[cfg_attr(any(not(target_os = "linux"), feature = "portable"), path = "posix/mod.rs")]
@@ -15,8 +16,10 @@ mod os;
 pub mod child_exit;
 pub mod descriptors;
 pub mod directories;
+pub mod fd_limit;
 pub mod machine;
 pub mod network;
+pub mod programs;
 pub mod signals;
 pub mod spawn;
 pub mod sync;

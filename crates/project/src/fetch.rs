@@ -11,11 +11,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
-use titan_agent::files::archive::ArchiveUnpacker;
+use titan_blobs::archive::ArchiveUnpacker;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach};
-use titan_config::paths::{error_with_path, parent_dir};
+use titan_fs::{create_private_dir_all, error_with_path, parent_dir, write_private_file};
 use titan_launch::LaunchContext;
 pub use titan_launch::helper::{HelperClient, HelperError, STALL_TIMEOUT, storage_host};
 use titan_proto::files::BlobId;
@@ -24,7 +24,7 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::Job;
 use titan_store::dir::{FETCHED_DIR, UNDELIVERED_DIR};
 use titan_store::retained_files::{RetainedFileIndex, file_label, retention_key};
-use titan_store::{StoredBatch, checkpoints, create_private_dir_all, write_private_file};
+use titan_store::{StoredBatch, checkpoints};
 
 /// The subdirectory that receives a task's undelivered outputs if its download directory already exists.
 ///

@@ -12,9 +12,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use titan_agent::files::archive::UMASK;
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::parent_dir;
+use titan_fs::{UMASK, parent_dir};
 use titan_manager::journal::{
     CommittedContent, CommittedFile, FileAttributes, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote,
     OutputNoteKind, TaskIdentity,

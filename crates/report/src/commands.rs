@@ -1,8 +1,8 @@
 //! Builds the commands that the report shows for a task.
 
 use titan_config::templates::shell;
-use titan_engine::tasks::command::command_line;
 use titan_spec::batch::JobValues;
+use titan_spec::batch::command_line::command_line;
 use titan_spec::paths::path_to_bytes;
 use titan_store::hints::standalone_rerun_command;
 use titan_store::history::{BatchHistory, TaskView};

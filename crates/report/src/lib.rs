@@ -33,18 +33,20 @@ use std::time::Duration;
 
 use maud::html;
 use titan_config::Error;
-use titan_config::paths::parent_dir;
-use titan_engine::sinks::outputs::{self, is_stream, write_atomically};
+use titan_fs::output::{is_stream, write_atomically};
+use titan_fs::parent_dir;
 use titan_proto::capture::CaptureChannel;
 use titan_spec::batch::job::OutputTarget;
 use titan_spec::batch::{Batch, OutputSettings};
+use titan_spec::output_check::check_target;
 use titan_store::dir::BatchDir;
 use titan_store::history::query::TaskQuery;
 use titan_store::history::{AttemptRecord, BatchHistory, HistoryReader};
 use titan_store::specification::reject_legacy;
 use titan_store::spool::for_each_output_record;
 use titan_store::view::BatchView;
-use titan_store::{BatchStore, StoredBatch, now_ms};
+use titan_store::{BatchStore, StoredBatch};
+use titan_system::now_ms;
 
 use analysis::BatchAnalysis;
 use metrics::MetricsFile;
@@ -131,7 +133,7 @@ pub fn check_output_paths(
     working_dir: &Path,
 ) -> Result<(), Error> {
     for path in report_path.iter().chain(metrics_path) {
-        let message = match outputs::check_target(&OutputTarget::File(path.clone()), working_dir) {
+        let message = match check_target(&OutputTarget::File(path.clone()), working_dir) {
             Ok(()) if metrics_path.as_ref() == Some(path) && is_stream(&working_dir.join(path)) => {
                 format!(
                     "--metrics {}: cannot use a pipe because the file is rewritten periodically; use a regular file",

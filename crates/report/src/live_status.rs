@@ -2,9 +2,9 @@
 
 use maud::{Markup, html};
 use titan_config::text::{pluralize, printable};
-use titan_engine::tally::display_state_name;
 use titan_manager::HostId;
 use titan_store::end_marker::BatchLifecycle;
+use titan_store::host_status::display_state_name;
 use titan_store::progress::WorkerProgress;
 
 use super::ReportSource;

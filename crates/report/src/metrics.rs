@@ -5,9 +5,9 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use titan_engine::sinks::outputs::write_atomically;
-use titan_engine::tally::HostStatus;
+use titan_fs::output::write_atomically;
 use titan_store::StoredBatch;
+use titan_store::host_status::HostStatus;
 use titan_store::progress::{BatchProgress, WorkerProgress};
 use titan_store::view::BatchView;
 

@@ -108,7 +108,7 @@ fn status_line(ReportSource { view, history, .. }: &ReportSource<'_>) -> String 
     let elapsed = human_duration(duration_from_ms(history.elapsed_ms()));
     let started_at = format_time(history.first_event_ms());
     let state_text = match view.state {
-        BatchLifecycle::Running => format!("RUNNING, as of {}", format_time(titan_store::now_ms())),
+        BatchLifecycle::Running => format!("RUNNING, as of {}", format_time(titan_system::now_ms())),
         state => state.as_str().to_owned(),
     };
     let runs_suffix = match history.run_count() {

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use titan_config::Diagnostic;
-use titan_config::paths::{is_temp_file_name, resolve_path};
+use titan_config::paths::resolve_path;
+use titan_fs::temp_files::is_temp_file_name;
 use titan_proto::files::{has_glob, unescape_glob};
 
 /// Returns all paths that match `pattern`, sorted bytewise. A relative pattern is matched against the files under

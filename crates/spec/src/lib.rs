@@ -6,6 +6,7 @@
 //! - [`hosts`]: host selection, and checks of resource requests against the selected hosts.
 //! - [`order`]: the dependency order of tasks.
 //! - [`paths`]: declared inputs and outputs.
+//! - [`output_check`]: checks that an output can be written.
 //! - [`glob`]: glob expansion and exclude patterns.
 //! - [`file_option`]: kernel options whose value is a file name.
 //! - [`option_parsers`]: parsers for option values such as `--halt`.
@@ -24,4 +25,5 @@ pub mod glob;
 pub mod hosts;
 pub mod option_parsers;
 pub mod order;
+pub mod output_check;
 pub mod paths;

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use titan_collections::SortedMap;
+use titan_fs::{create_private_dir_all, create_private_file, sync};
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
 
 use super::incremental_sync::IncrementalSyncFile;
 use super::spool::SPOOL_DIR;
-use super::{create_private_dir_all, create_private_file, disk};
 
 /// Subdirectory of the batch directory that holds one checkpoint file per task.
 pub const CHECKPOINTS_DIR: &str = "checkpoints";
@@ -75,7 +75,7 @@ impl Checkpoints {
         }
         // Return any deferred write error, and close the file.
         std::mem::replace(&mut incoming.file, Err(io::ErrorKind::NotFound.into()))?.flush()?;
-        disk::sync(&incoming.path)?;
+        sync::sync(&incoming.path)?;
         create_private_dir_all(&self.batch_dir.join(CHECKPOINTS_DIR))?;
         let mut latest_attempts = lock(&self.latest_attempts);
         if latest_attempts.get(&task).is_some_and(|latest_attempt| *latest_attempt > incoming.attempt) {

@@ -9,10 +9,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::error_with_path;
+use titan_fs::{create_private_dir_all, error_with_path};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 
-use super::create_private_dir_all;
 use super::lock::open_lock_file;
 
 /// Subdirectory of the batch directory that holds the cursor files, one for each kind of printed output.

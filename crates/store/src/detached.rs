@@ -9,9 +9,10 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedMap;
 use titan_config::cluster::{Host, SshOptions};
+use titan_fs::{replace_shared_file, sync};
 
 use super::progress::BatchProgress;
-use super::{disk, read_json, replace_file};
+use super::read_json;
 
 // The names of record files and the serialized field names below are part of the on-disk format.
 const RECORD_FILE: &str = "deputies.json";
@@ -87,10 +88,10 @@ impl DetachRecord {
     }
 
     fn write_as(&self, batch_dir: &Path, name: &str) -> io::Result<()> {
-        disk::replace(&batch_dir.join(name), &serde_json::to_vec(self)?)?;
+        titan_fs::replace_and_sync(&batch_dir.join(name), &serde_json::to_vec(self)?)?;
         // Other processes can already see the renamed file and act on it, so a failed directory sync must not be
         // reported as a failed write.
-        let _ = disk::sync(batch_dir);
+        let _ = sync::sync(batch_dir);
         Ok(())
     }
 
@@ -133,7 +134,7 @@ impl DetachRecord {
     /// Saves the progress that the hosts reported, if the batch is still detached. Errors are ignored.
     pub fn cache_progress(batch_dir: &Path, progress: &BatchProgress) {
         if let (true, Ok(bytes)) = (batch_dir.join(RECORD_FILE).exists(), serde_json::to_vec(progress)) {
-            let _ = replace_file(&batch_dir.join(CACHED_PROGRESS_FILE), &bytes);
+            let _ = replace_shared_file(&batch_dir.join(CACHED_PROGRESS_FILE), &bytes);
         }
     }
 }

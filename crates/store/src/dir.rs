@@ -11,11 +11,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;
 
 use titan_config::Error;
-use titan_config::paths::error_with_path;
+use titan_fs::temp_files::{TempFileRegistry, remove_stale_temp_files};
+use titan_fs::{create_private_dir_all, error_with_path};
 use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
 use titan_manager::{BatchCompletion, FinishReason};
 use titan_proto::id::{BatchId, TaskId};
 use titan_spec::batch::{Job, ValueLists};
+use titan_system::System;
 
 use super::end_marker::{BatchLifecycle, EndMarker};
 use super::hints::batch_command;
@@ -23,11 +25,9 @@ use super::journal::{BatchJournal, JOURNAL_FAILED_MARKER, RecoveryScope};
 use super::lock::{ExclusiveLock, lock_batch};
 use super::progress::BatchProgress;
 use super::specification::{self, BatchHeader, BatchSpecification, LegacyConverter};
-use super::temp_files::{TempFileRegistry, remove_stale_temp_files};
-use super::{StoredBatch, create_private_dir_all, mailbox};
+use super::{StoredBatch, mailbox};
 use crate::saved_pipe::SavedPipe;
 use crate::spool::{SPOOL_DIR, Spool, StoredResultError, batch_spool};
-use crate::system::System;
 use crate::versions::VersionStore;
 use crate::{shutdown, values};
 
@@ -182,6 +182,7 @@ impl BatchDir {
         specification.batch.apply_updates(&recovered);
         journal.append_and_flush(BatchProgress::orphaned_attempt_entries(path, &recovered.host_names), None);
         remove_stale_temp_files(path, id);
+        BatchProgress::remove(path);
         let directory = Self::new(system, id.clone(), path, specification.secret, journal, lock);
         let directory = directory.map_err(|error| resume_error(&error))?;
         directory.keep_on_drop.store(true, Ordering::Relaxed);
@@ -346,14 +347,14 @@ impl BatchDir {
     /// Makes [`BatchDir::record_exit`] keep the files that a resume needs to print the remaining results. The journal
     /// must already contain a cancel request.
     pub fn keep_unprinted_results(&self) -> io::Result<()> {
-        super::create_private_file(&self.path.join(UNPRINTED_MARKER)).map(drop)
+        titan_fs::create_private_file(&self.path.join(UNPRINTED_MARKER)).map(drop)
     }
 
     /// Records that the manager has stopped. If the batch has finished permanently, also writes the [`EndMarker`] and
     /// deletes the files that only a resume would need.
     pub fn record_exit(&self, exit: BatchExit) -> io::Result<()> {
         let BatchExit { completion, exit_code, is_final, state, ended_at_ms } = exit;
-        let at_ms = ended_at_ms.unwrap_or_else(super::now_ms);
+        let at_ms = ended_at_ms.unwrap_or_else(titan_system::now_ms);
         // A signal may also have killed the pipe's writer, so EOF proves complete input only if there was no signal.
         if !shutdown::signal_received() {
             self.saved_pipe().iter().for_each(|saved_pipe| saved_pipe.mark_complete());

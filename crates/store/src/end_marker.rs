@@ -58,7 +58,7 @@ impl EndMarker {
     }
 
     pub(super) fn write(&self, batch_dir: &Path) -> io::Result<()> {
-        super::write_private_file(
+        titan_fs::write_private_file(
             &batch_dir.join(END_MARKER_FILE),
             &serde_json::to_vec(self).map_err(io::Error::other)?,
         )

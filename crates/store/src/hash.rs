@@ -12,11 +12,6 @@ pub fn hash_file(path: &Path) -> io::Result<BlobId> {
     hash_open_file(&File::open(path)?).map(|(hash, _)| hash)
 }
 
-/// Returns the SHA-256 of `bytes` as 64 hexadecimal digits.
-pub fn sha256_hex(bytes: &[u8]) -> String {
-    BlobId::of(bytes).to_string()
-}
-
 /// Returns the value that identifies a symlink's content in the journal: a hash of its target path.
 pub fn symlink_content(target: &[u8]) -> CommittedContent {
     CommittedContent::Symlink(BlobId::of_parts([b"symlink\0", target]))

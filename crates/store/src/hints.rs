@@ -9,8 +9,8 @@
 
 use std::path::Path;
 
-use titan_config::paths::parent_dir;
 use titan_config::templates::shell::{quote_for_message, quote_path_for_message};
+use titan_fs::parent_dir;
 use titan_spec::batch::{Batch, BatchKind, StoredHostRequest};
 
 use crate::BatchStore;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::thread;
 
-use titan_agent::fd_limit;
+use titan_platform::fd_limit;
 use titan_platform::fs::{path_of, start_writeback, sync};
 
 /// Writeback from the page cache to the disk is started each time this many new bytes have accumulated.

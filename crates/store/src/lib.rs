@@ -2,7 +2,7 @@
 //!
 //! # Modules
 //! - This file: the directory that holds all batches, and batch lookup.
-//! - [`dir`]: one batch's directory; [`lock`]: its locks; [`temp_files`]: its temporary files in other locations.
+//! - [`dir`]: one batch's directory; [`lock`]: its locks.
 //! - [`specification`]: the batch as submitted; [`journal`]: the log of its execution.
 //! - [`spool`]: task results that still have to be printed or saved, and the output that `titan logs` shows.
 //! - [`cursors`]: how much of each result has been printed.
@@ -16,12 +16,12 @@
 //! - [`history`]: the tasks and attempts of a batch, as users see them; [`naming`]: the ids of tasks.
 //! - [`failures`]: groups of tasks that did not complete for the same reason.
 //! - [`hints`]: the command lines that messages suggest.
-//! - [`traffic`]: bytes exchanged with each host.
-//! - [`disk`]: syncs files that must survive a power failure; [`incremental_sync`]: files with incremental writeback.
+//! - [`traffic`]: bytes exchanged with each host; [`host_status`]: the states of a host.
+//! - [`json`]: the JSON Lines form in which commands print all of these.
+//! - [`incremental_sync`]: files with incremental writeback.
 //! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
 //! - [`task_count`]: the number of tasks, before all values are read.
 //! - [`versions`]: earlier versions of project files that tasks may still need; [`hash`]: content hashes.
-//! - [`system`]: threads, log files and clocks, behind a trait so that the simulator can replace them.
 //! - `prune`: removes old batches.
 //!
 //! # Ownership
@@ -64,7 +64,6 @@ pub mod checkpoints;
 pub mod cursors;
 pub mod detached;
 pub mod dir;
-pub mod disk;
 pub mod end_marker;
 pub mod failures;
 #[cfg(test)]
@@ -72,8 +71,10 @@ mod fuzz;
 pub mod hash;
 pub mod hints;
 pub mod history;
+pub mod host_status;
 pub mod incremental_sync;
 pub mod journal;
+pub mod json;
 pub mod lock;
 pub mod mailbox;
 pub mod naming;
@@ -87,30 +88,27 @@ pub mod service_logs;
 pub mod shutdown;
 pub mod specification;
 pub mod spool;
-pub mod system;
 pub mod task_count;
-pub mod temp_files;
 pub mod traffic;
 pub mod values;
 pub mod versions;
 pub mod view;
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use titan_config::Error;
 use titan_config::cluster::StateOptions;
-use titan_config::paths::error_with_path;
 use titan_config::suggest::closest_match;
 use titan_config::text::printable;
+use titan_fs::{create_private_dir_all, error_with_path, write_private_file};
 use titan_proto::id::BatchId;
 use titan_spec::batch::BatchFileInfo;
+use titan_system::{RealSystem, System};
 
-use crate::system::{RealSystem, System};
 use detached::DetachRecord;
 use dir::{BatchDir, OpenedBatch, check_owned_dir};
 use lock::open_lock_file;
@@ -366,28 +364,6 @@ impl StoredBatch {
     }
 }
 
-/// Recursively creates a directory that only the current user can access.
-pub fn create_private_dir_all(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
-/// Creates or truncates a file that only the current user can access.
-pub fn create_private_file(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
-}
-
-/// Writes a file that only the current user can access.
-pub fn write_private_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    create_private_file(path)?.write_all(bytes)
-}
-
-/// Atomically replaces a file, even if several processes do so concurrently. The file is not synced.
-pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_added_extension(format!("{}.new", std::process::id()));
-    let result = write_private_file(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, path));
-    result.inspect_err(|_| drop(fs::remove_file(&temp_path)))
-}
-
 fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(path).ok()?).ok()
 }
@@ -396,11 +372,4 @@ fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> Option<T> {
 #[cfg(test)]
 pub(crate) fn create_test_batch(store_dir: &Path) -> BatchDir {
     BatchStore::new(store_dir).create(&BatchSpecification::default(), StateOptions::default()).unwrap()
-}
-
-/// Returns the wall-clock time in Unix milliseconds. The clock can jump, so leases must not depend on it.
-pub fn now_ms() -> u64 {
-    #[expect(clippy::disallowed_methods, reason = "used for display, and to measure time across manager restarts")]
-    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use titan_config::paths::error_with_path;
+use titan_fs::error_with_path;
 
 /// The file that is locked by the process that has the batch open.
 const LOCK_FILE: &str = "lock";

@@ -17,12 +17,13 @@ use std::time::Duration;
 
 use serde::Serialize;
 use titan_collections::SortedSet;
+use titan_fs::{create_private_dir_all, create_private_file, replace_shared_file};
+use titan_system::boxed;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::{create_private_dir_all, create_private_file, lock, replace_file};
+use super::lock;
 use crate::request::{BatchRequest, BatchResponse, Refusal, RequestSender};
-use crate::system::boxed;
 
 const MAILBOX_DIR: &str = "requests";
 const REQUEST_EXTENSION: &str = "request";
@@ -155,7 +156,7 @@ pub async fn call(batch_dir: &Path, request: &BatchRequest) -> io::Result<Option
 }
 
 fn write_json(path: &Path, message: &impl Serialize) -> io::Result<()> {
-    replace_file(path, &serde_json::to_vec(message)?)
+    replace_shared_file(path, &serde_json::to_vec(message)?)
 }
 
 /// The files of one request, identified by their common path without an extension. They are removed on drop.

@@ -235,9 +235,7 @@ impl BatchProgress {
 
     /// Atomically replaces the progress file in the batch directory.
     pub fn write(&self, batch_dir: &Path) -> io::Result<()> {
-        let temp_path = batch_dir.join(format!("{PROGRESS_FILE}.new"));
-        let json = serde_json::to_vec(self).map_err(io::Error::other)?;
-        super::write_private_file(&temp_path, &json).and_then(|()| fs::rename(&temp_path, progress_path(batch_dir)))
+        titan_fs::replace_file(&progress_path(batch_dir), &serde_json::to_vec(self)?)
     }
 
     /// Reads the latest snapshot, if there is one.

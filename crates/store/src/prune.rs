@@ -6,11 +6,12 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use titan_config::cluster::StateOptions;
+use titan_fs::temp_files::remove_stale_temp_files;
 
 use super::BatchStore;
 use super::end_marker::{self, BatchLifecycle, EndMarker};
 use super::lock::lock_if_abandoned;
-use super::temp_files::remove_stale_temp_files;
+use super::progress::BatchProgress;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Maximum number of completed batches to retain.
@@ -38,6 +39,7 @@ pub(super) fn prune_batches(store: &BatchStore, options: StateOptions) {
         // Skip batches that another process has open.
         let Ok(_lock) = lock_if_abandoned(&path) else { continue };
         remove_stale_temp_files(&path, &id);
+        BatchProgress::remove(&path);
         let class = classify(&path);
         let age = batch_age(&path);
         let retention = match class {
@@ -82,6 +84,11 @@ fn batch_age(batch_dir: &Path) -> Duration {
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsStr;
+    use std::os::unix::ffi::OsStrExt;
+
+    use titan_fs::temp_files::MANIFEST_FILE;
+
     use std::fs::File;
 
     use titan_manager::{BatchCompletion, FinishReason};
@@ -138,5 +145,28 @@ mod tests {
         let mut remaining_ids: Vec<_> = store.batch_dirs().map(|(id, _)| id.to_string()).collect();
         remaining_ids.sort();
         assert_eq!((remaining_ids.len(), remaining_ids.last().unwrap().as_str()), (MAX_COMPLETED_BATCHES, "b0099"));
+    }
+
+    #[test]
+    fn cleanup_removes_only_files_of_killed_batch() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let running_batch = create_test_batch(temp_dir.path());
+        // The killed batch has the ID "dead". Only paths whose file names contain that ID are removed.
+        let dead_batch_dir = temp_dir.path().join("dead");
+        fs::create_dir(&dead_batch_dir).unwrap();
+        let owned_file = temp_dir.path().join("tmp-dead");
+        let foreign_file = temp_dir.path().join("precious");
+        fs::write(&owned_file, "").unwrap();
+        fs::write(&foreign_file, "").unwrap();
+        // APFS rejects names that are not UTF-8.
+        let unusual_name: &[u8] = if cfg!(target_os = "linux") { b"tmp\n\xff-dead" } else { b"tmp\n-dead" };
+        let unusual_file = temp_dir.path().join(OsStr::from_bytes(unusual_name));
+        fs::write(&unusual_file, "").unwrap();
+        let entries =
+            [&owned_file, &foreign_file, &unusual_file].map(|path| [path.as_os_str().as_bytes(), b"\0"].concat());
+        fs::write(dead_batch_dir.join(MANIFEST_FILE), entries.concat()).unwrap();
+        let next_batch = create_test_batch(temp_dir.path());
+        assert!(!dead_batch_dir.exists() && !owned_file.exists() && !unusual_file.exists());
+        assert!(foreign_file.exists() && running_batch.path().exists() && next_batch.path().exists());
     }
 }

@@ -19,8 +19,8 @@ use kernels::mandelbrot::{FORMAT_2, FORMAT_3, Mandelbrot};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use titan_config::Error;
-use titan_config::paths::error_with_path;
 use titan_config::templates::Template;
+use titan_fs::error_with_path;
 use titan_proto::codec;
 use titan_spec::batch::{Batch, BatchFileInfo, BatchKind, RunSpec};
 
@@ -88,17 +88,8 @@ pub fn reject_legacy(legacy: &LegacySpecification<'_>) -> Result<BatchSpecificat
 impl BatchSpecification {
     /// Writes the specification to the batch directory and syncs it.
     pub fn write(&self, batch_dir: &Path) -> io::Result<()> {
-        let path = batch_dir.join(SPECIFICATION_FILE);
-        // Rename the file into place only once it is complete. A directory without this file counts as a batch that
-        // never started.
-        let temp_path = batch_dir.join(format!("{SPECIFICATION_FILE}.new"));
-        let write = || {
-            let mut file = File::options().write(true).create_new(true).mode(0o600).open(&temp_path)?;
-            file.write_all(&self.encode()?)?;
-            titan_platform::fs::sync(&file)?;
-            std::fs::rename(&temp_path, &path)
-        };
-        write().map_err(|error| error_with_path(&path, &error))
+        // The file must appear complete. A directory without it counts as a batch that never started.
+        titan_fs::replace_and_sync(&batch_dir.join(SPECIFICATION_FILE), &self.encode()?)
     }
 
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {

@@ -8,7 +8,7 @@ use std::path::Path;
 const TASK_COUNT_FILE: &str = "task-count";
 
 pub fn write(batch_dir: &Path, task_count: u64) {
-    let _ = super::write_private_file(&batch_dir.join(TASK_COUNT_FILE), format!("{task_count}\n").as_bytes());
+    let _ = titan_fs::write_private_file(&batch_dir.join(TASK_COUNT_FILE), format!("{task_count}\n").as_bytes());
 }
 
 /// Returns the number, unless it is unknown or the batch already has more than that many tasks.

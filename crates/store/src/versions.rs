@@ -10,8 +10,8 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use titan_agent::files::blob_path;
-use titan_config::paths::{error_with_path, parent_dir};
+use titan_blobs::store::blob_path;
+use titan_fs::{error_with_path, parent_dir};
 use titan_manager::journal::FileAttributes;
 use titan_proto::files::{BlobId, time_from_unix_nanos};
 use titan_proto::id::TaskId;
@@ -149,12 +149,7 @@ fn create_atomically(path: &Path, write: impl FnOnce(&Path) -> io::Result<()>) -
     if path.symlink_metadata().is_ok() {
         return Ok(());
     }
-    let temp_path = path.with_file_name(".titan-partial");
-    let _ = fs::remove_file(&temp_path);
-    let result =
-        DirBuilder::new().recursive(true).mode(0o700).create(parent_dir(path)).and_then(|()| write(&temp_path));
-    result.and_then(|()| fs::rename(&temp_path, path)).map_err(|error| {
-        let _ = fs::remove_file(&temp_path);
-        error_with_path(path, &error)
+    titan_fs::replace_with(path, &path.with_file_name(".titan-partial"), |temp_path| {
+        titan_fs::create_private_dir_all(parent_dir(path)).and_then(|()| write(temp_path))
     })
 }

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use titan_config::Error;
-use titan_config::paths::error_with_path;
+use titan_fs::error_with_path;
 use titan_manager::journal::recovered::ManagerExit;
 use titan_manager::journal::{self, JournalEntry, RecoveredState};
 
@@ -69,7 +69,7 @@ impl BatchView {
         catch_up(reader, holder.as_ref())?;
         let view = snapshot_view.unwrap_or_else(|| Self::from_history(batch, holder, &reader.history));
         if view.state == BatchLifecycle::Running {
-            reader.history.observe_running(&view.progress, super::now_ms());
+            reader.history.observe_running(&view.progress, titan_system::now_ms());
         }
         Ok(view)
     }

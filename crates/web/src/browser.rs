@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::{env, thread};
 
-use titan_launch::child::{detached_command, program_exists};
+use titan_platform::programs::{detached_command, program_exists};
 use titan_platform::{URL_OPENER, has_desktop};
 
 pub(super) fn open(url: &str) {

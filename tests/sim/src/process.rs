@@ -12,7 +12,7 @@ use std::{fmt, io};
 
 use titan_platform::sync::lock;
 use titan_random::SeededRng;
-use titan_store::system::{BoxFuture, NetworkWatcher, System};
+use titan_system::{BoxFuture, NetworkWatcher, System};
 use titan_wal::WalStorage;
 use tokio::task::{AbortHandle, spawn_local};
 use tokio::time::{Instant, sleep};

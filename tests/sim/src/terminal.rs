@@ -14,7 +14,7 @@ use titan_manager::ManagerReport;
 use titan_proto::capture::CaptureChannel;
 use titan_random::SeededRng;
 use titan_store::spool::Spool;
-use titan_store::system::BoxFuture;
+use titan_system::BoxFuture;
 use tokio::time::{Instant, sleep};
 
 use crate::world::SimWorld;

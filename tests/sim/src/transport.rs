@@ -10,13 +10,11 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Ports, SshOptions};
 use titan_control::daemon::{AgentLaunchSpec, Daemon, DaemonNetwork, ListenerInfo};
 use titan_control::membership::{Membership, NodeId};
-use titan_launch::{
-    AgentLink, LaunchContext, LaunchError, LaunchStats, Launcher, LinkGuard, StderrTail, TempFileRegistry, Transport,
-};
+use titan_fs::temp_files::TempFileRegistry;
+use titan_launch::{AgentLink, LaunchContext, LaunchError, LaunchStats, Launcher, LinkGuard, StderrTail, Transport};
 use titan_platform::sync::lock;
 use titan_raft::BoxedStream;
-use titan_store::now_ms;
-use titan_store::system::BoxFuture;
+use titan_system::{BoxFuture, now_ms};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 

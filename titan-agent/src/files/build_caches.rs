@@ -6,12 +6,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use titan_blobs::archive::{self, ArchiveEntryError, RecordSink};
 use titan_collections::SortedMap;
+use titan_fs::as_path;
 use titan_proto::files::{ContentSource, FileEntry};
 
-use super::archive::{self, ArchiveEntryError, RecordSink};
 use super::changes::{ChangeRole, FileChange};
-use super::materialize::as_path;
 use super::retained::MIN_ACCOUNTED_BYTES;
 use super::workspace::WorkspaceChanges;
 

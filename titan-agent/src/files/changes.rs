@@ -4,9 +4,8 @@ use std::collections::HashSet;
 use std::fs::Metadata;
 use std::path::Path;
 
+use titan_fs::as_path;
 use titan_proto::files::{CACHE_MARKER_FILES, is_cache_or_git_name, is_disposable_cache, is_in_git_dir, parent_dirs};
-
-use super::materialize::as_path;
 
 /// A file, directory or symlink that a task created or modified.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use titan_blobs::archive::{ArchiveEntryError, find_entry_error, list_dir, list_recursive};
 use titan_collections::SortedSet;
+use titan_fs::as_path;
 use titan_proto::files::{OutputPattern, has_glob, unescape_glob};
 
-use super::archive::{ArchiveEntryError, find_entry_error, list_dir, list_recursive};
-use super::materialize::{as_path, is_within};
+use super::materialize::is_within;
 
 /// The reason why an output cannot be sent.
 #[derive(Debug, thiserror::Error)]

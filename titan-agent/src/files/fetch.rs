@@ -15,7 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use titan_blobs::store::{BlobStore, PartialBlob, TempBlobFile};
 use titan_collections::{MapEntry, SortedMap, SortedSet};
+use titan_fs::{as_path, cache};
 use titan_proto::command::{STDIN_CHUNK_PATH, VERSION_STORE_PATH};
 use titan_proto::files::{
     BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, MAX_BLOB_CHUNK_BYTES, is_safe_relative_path,
@@ -23,10 +25,9 @@ use titan_proto::files::{
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
 
-use super::blobs::{BlobStore, PartialBlob, TempBlobFile};
-use super::materialize::{MaterializeError, as_path};
+use super::materialize::MaterializeError;
 use super::messages::{FetchCommand, FetchEvent, StagedInputs};
-use crate::{cache, capacity};
+use crate::capacity;
 
 /// Maximum number of bytes that have been requested but not yet received.
 const MAX_IN_FLIGHT_BYTES: u64 = 16 << 20;

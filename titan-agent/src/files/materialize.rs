@@ -7,7 +7,6 @@
 //! because a task's writes must not reach the blob store or the original files. Programs such as gzip also refuse files
 //! with several links.
 
-use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::ffi::OsStrExt;
@@ -15,13 +14,12 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use titan_blobs::store;
+use titan_fs::{as_path, cache};
 use titan_platform::fs::copy;
 use titan_platform::timestamps;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, is_safe_symlink, parent_dirs};
 use titan_proto::message::AttemptOutcome;
-
-use super::blobs;
-use crate::cache;
 
 /// An error creating an entry in a task directory.
 #[derive(Debug)]
@@ -71,10 +69,6 @@ pub(crate) struct FileRange {
     pub(crate) size_bytes: u64,
     /// The file's expected modification time, or `None` if a matching time would not prove that the file is unchanged.
     pub(crate) trusted_mtime: Option<SystemTime>,
-}
-
-pub(crate) fn as_path(bytes: &[u8]) -> &Path {
-    Path::new(OsStr::from_bytes(bytes))
 }
 
 /// Creates a directory and its ancestors. Replaces any symlink that points outside `root`, so that later writes cannot
@@ -138,7 +132,7 @@ pub(super) fn create_entry(
     match content {
         _ if size_bytes == 0 => {}
         ContentSource::Blob(blob) => {
-            blobs::open_blob(store_dirs, *blob)
+            store::open_blob(store_dirs, *blob)
                 .and_then(|mut blob_file| copy(&mut blob_file, &mut file))
                 .map_err(&io_error)?;
         }
@@ -149,7 +143,7 @@ pub(super) fn create_entry(
             // Open the original before checking the store. Before the manager replaces an original, it saves the old
             // version in the store. This order therefore guarantees that one of the two files has the expected content.
             let original = open_original(original_path);
-            let (source_file, offset, trusts_mtime) = match blobs::open_blob(store_dirs, *blob) {
+            let (source_file, offset, trusts_mtime) = match store::open_blob(store_dirs, *blob) {
                 Ok(blob_file) => (blob_file, 0, true),
                 Err(_) => (original?, *offset, *offset == 0 && !timestamps::can_miss_writes(as_path(original_path))),
             };
@@ -199,7 +193,7 @@ fn copy_verified(range: FileRange, blob: BlobId, dest: &mut File) -> io::Result<
         io::copy(&mut source.take(size_bytes), dest)?;
     }
     dest.rewind()?;
-    Ok(blobs::hash_file(dest)? == blob)
+    Ok(store::hash_file(dest)? == blob)
 }
 
 pub(super) fn create_private_file(path: &Path) -> io::Result<File> {

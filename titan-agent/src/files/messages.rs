@@ -7,11 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use titan_blobs::store::TempBlobFile;
 use titan_proto::files::{BlobId, FileEntry, FileSetId};
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
-
-use super::blobs::TempBlobFile;
 
 /// The inputs of an attempt, once all of their blobs are available on this host.
 #[derive(Debug, Clone, Default)]

@@ -5,26 +5,24 @@
 //!
 //! # Layout
 //! - `fetch` downloads missing blobs on a dedicated thread. `messages` defines that thread's commands and events.
-//! - `blobs` stores the downloaded blobs.
 //! - `materialize` creates inputs in a task directory.
 //! - `workspace` tracks the inputs in a task directory, using the metadata snapshots from `stamp`. A *workspace* is a
 //!   task directory together with this state.
 //! - `pool` reuses workspaces within a batch, and `project_cache` reuses them across batches.
 //! - `changes` lists and classifies the files that a task wrote. `start_marker` recovers that list after a crash.
-//! - `collect` finds a task's declared outputs, and [`archive`] serializes directory trees.
+//! - `collect` finds a task's declared outputs.
 //! - `retained` stores the files that tasks wrote but the manager did not download.
 //! - `build_caches` sends the changes in directories such as `target/` to the manager, for use by dependent tasks.
-//! - `walk` lists a directory tree, and `parallel` spreads the work for many files over threads.
+//! - `walk` lists a directory tree.
+//!
+//! [`titan_blobs`] stores the downloaded blobs, and serializes directory trees.
 
-pub mod archive;
-pub(crate) mod blobs;
 pub(crate) mod build_caches;
 pub(crate) mod changes;
 pub(crate) mod collect;
 mod fetch;
 pub(crate) mod materialize;
 mod messages;
-mod parallel;
 pub(crate) mod pool;
 pub(crate) mod project_cache;
 pub(crate) mod retained;
@@ -37,8 +35,6 @@ use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
 use std::thread;
 
-pub use blobs::blob_path;
-pub(crate) use blobs::remove_partial_blobs;
 pub use fetch::BlobFetcher;
 pub use messages::{FetchCommand, FetchEvent, StagedInputs};
 
@@ -55,7 +51,8 @@ pub(crate) fn spawn_fetch_thread(
 ) -> std::io::Result<Sender<FetchCommand>> {
     let (sender, receiver) = mpsc::channel();
     thread::Builder::new().name("files".to_owned()).spawn(move || {
-        let mut fetcher = BlobFetcher::new(host_name, blobs::candidate_dirs(scratch_dirs), max_cache_bytes);
+        let mut fetcher =
+            BlobFetcher::new(host_name, titan_blobs::store::candidate_dirs(scratch_dirs), max_cache_bytes);
         receiver
             .into_iter()
             .map(|command| fetcher.handle(command))

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use titan_fs::cache;
 use titan_platform::sync::lock;
 use titan_proto::command::ProjectId;
 use titan_proto::files::{FileEntry, FileEntryKind};
 
 use super::workspace::TaskWorkspace;
-use crate::cache;
 
 /// Maximum interval between checks of whether a waiting attempt was stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use titan_fs::cache;
 use titan_platform::machine;
 use titan_proto::codec;
 use titan_proto::command::ProjectId;
@@ -19,7 +20,6 @@ use titan_proto::files::FileEntry;
 use super::pool::total_bytes;
 use super::stamp::MetadataStamp;
 use super::workspace::TaskWorkspace;
-use crate::cache;
 
 /// The subdirectory of the host's cache directory that holds the workspaces. Each entry is a directory named
 /// `<project ID>-<size in bytes>-<random suffix>` that contains [`FILES_DIR`] and [`MANIFEST_FILE`].

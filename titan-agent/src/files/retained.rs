@@ -11,16 +11,16 @@ use std::sync::Mutex;
 use std::time::Duration;
 use std::{fmt, io};
 
+use titan_blobs::archive::relative_symlink_target;
+use titan_fs::{as_path, cache};
 use titan_platform::sync::lock;
 use titan_proto::files::parent_dirs;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::RetainedFiles;
 
-use super::archive::relative_symlink_target;
 use super::changes::{ChangeRole, FileChange};
-use super::materialize::{self, as_path};
+use super::materialize;
 use super::walk::walk;
-use crate::cache;
 
 const CACHE_SUBDIR: &str = "kept";
 /// Maximum total size of the retained files on a host.

@@ -7,10 +7,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
+use titan_blobs::store;
+use titan_fs::as_path;
 use titan_proto::files::BlobId;
-
-use super::blobs;
-use super::materialize::as_path;
 
 /// Seconds and nanoseconds on the file system's clock.
 pub(super) type FileTime = [i64; 2];
@@ -36,5 +35,5 @@ pub(crate) fn stamp_of(metadata: &Metadata) -> MetadataStamp {
 }
 
 pub(super) fn hash_path(root: &Path, rel_path: &[u8]) -> io::Result<BlobId> {
-    blobs::hash_file(&File::open(root.join(as_path(rel_path)))?)
+    store::hash_file(&File::open(root.join(as_path(rel_path)))?)
 }

@@ -6,9 +6,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use super::archive::join_path;
-use super::materialize::as_path;
-use super::parallel::map_chunks;
+use titan_blobs::archive::join_path;
+use titan_blobs::parallel::map_chunks;
+use titan_fs::as_path;
 
 /// Maximum number of directories whose entries are in memory at once.
 const MAX_GROUP_DIRS: usize = 64;

@@ -24,17 +24,17 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+use titan_blobs::archive::join_path;
+use titan_blobs::parallel::map_chunks;
 use titan_collections::SortedSet;
+use titan_fs::{UMASK, as_path, cache};
 use titan_platform::timestamps;
 use titan_proto::command::CHECKPOINT_ARCHIVE_PATH;
 use titan_proto::files::{ContentSource, FileEntry, FileEntryKind, parent_dirs};
 
-use super::archive::{UMASK, join_path};
-use super::materialize::{self, MaterializeError, as_path};
-use super::parallel::map_chunks;
+use super::materialize::{self, MaterializeError};
 use super::stamp::{FileTime, MetadataStamp, hash_path, stamp_of};
 use super::start_marker;
-use crate::cache;
 pub(crate) use scan::WorkspaceChanges;
 
 /// Maximum total size of the inputs that are hashed because they were copied in the current clock tick. Above this

@@ -11,7 +11,9 @@ use std::sync::mpsc::{self, RecvTimeoutError, SyncSender, TryRecvError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use titan_blobs::archive::{self, ArchiveUnpacker};
 use titan_collections::SortedSet;
+use titan_fs::{as_path, cache};
 use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, CheckpointConfig};
 use titan_proto::files::{ContentSource, DATABASE_JOURNAL_SUFFIXES};
 use titan_proto::id::TaskId;
@@ -20,9 +22,7 @@ use super::attempt::CommandAttempt;
 use super::host_context::HostContext;
 use super::output_sink::{OutputBudget, OutputSink};
 use crate::attempt_events::{AttemptEvent, AttemptReporter};
-use crate::cache;
-use crate::files::archive::{self, ArchiveUnpacker};
-use crate::files::materialize::{MaterializeError, as_path};
+use crate::files::materialize::MaterializeError;
 use crate::files::stamp::{MetadataStamp, stamp_of};
 
 /// Upper bound on the quiet period: the time for which a running task must leave its checkpoint unmodified before the

@@ -17,10 +17,10 @@ use crate::env_vars;
 /// itself is run from inside a task.
 const NON_INHERITED_VARS: [&str; 12] = [
     env_vars::LIFELINE_FD,
-    crate::faults::VARIABLE,
+    titan_faults::VARIABLE,
     env_vars::SCRATCH_ID,
     env_vars::LEASE_FD,
-    crate::fd_limit::ORIGINAL_LIMIT_VARIABLE,
+    titan_platform::fd_limit::ORIGINAL_LIMIT_VARIABLE,
     env_vars::HOST_ENVIRONMENT,
     "TITAN_TASK_ID",
     "TITAN_ATTEMPT",

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Rlimit;
 use titan_collections::SortedSet;
+use titan_platform::fd_limit;
 use titan_platform::sync::lock;
 use titan_proto::message::{MAX_REASON_CHARS, SessionConfig, ToManager};
 
 use super::resources::ResourceAllocator;
 use super::service::endpoints::EndpointRegistry;
 use crate::attempt_events::{AttemptEvent, AttemptReporter};
-use crate::fd_limit;
 use crate::files::pool::WorkspacePool;
 use crate::files::project_cache;
 use crate::files::retained::RetainedFileStore;

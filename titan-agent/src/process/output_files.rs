@@ -6,18 +6,19 @@
 
 use std::io;
 
+use titan_blobs::archive;
 use titan_collections::{SortedMap, SortedSet};
+use titan_fs::as_path;
 use titan_proto::files::{
     CACHE_REQUEST_PATH, ContentSource, FileEntry, FileEntryKind, OutputPattern, is_in_git_dir, parent_dirs,
 };
 
 use super::attempt::CommandAttempt;
 use super::task_dir::TaskDirectory;
+use crate::files::build_caches;
 use crate::files::changes::{ChangeRole, is_disposable};
 use crate::files::collect::{self, OutputError, OutputPaths};
-use crate::files::materialize::as_path;
 use crate::files::workspace::TaskWorkspace;
-use crate::files::{archive, build_caches};
 
 /// The reason that a task's outputs were not sent.
 pub(super) enum SendOutputsError {

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use titan_fs::cache;
 use titan_platform::spawn::{ProgramSpec, Redirect, SpawnedProcess};
 use titan_platform::sync::lock;
 use titan_proto::command::{PROJECT_DIR_ENV, SETUP_DIR_ENV, SETUP_STATUS_CHECK, VENV_DIR_ENV};
@@ -24,7 +25,7 @@ use super::tree::TaskProcessTree;
 use crate::files::materialize::MaterializeError;
 use crate::files::workspace::TaskWorkspace;
 use crate::poll::wait_readable;
-use crate::{cache, capacity, venv};
+use crate::{capacity, venv};
 
 /// Maximum run time of a setup script.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(600);

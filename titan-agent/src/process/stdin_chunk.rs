@@ -9,13 +9,14 @@ use std::os::unix::fs::FileExt;
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
+use titan_blobs::store;
 use titan_proto::files::{ContentSource, FileEntryKind};
 use titan_proto::message::AttemptOutcome;
 
 use super::spawn::CommandStartError;
 use crate::capacity;
+use crate::files::StagedInputs;
 use crate::files::materialize::{self, FileRange};
-use crate::files::{StagedInputs, blobs};
 
 const COPY_BUFFER_BYTES: usize = 128 << 10;
 const PIPE_CAPACITY_BYTES: usize = 2 * COPY_BUFFER_BYTES;
@@ -68,10 +69,10 @@ fn open_ranges(inputs: &StagedInputs) -> io::Result<Vec<FileRange>> {
     for segment in &inputs.stdin_segments {
         let FileEntryKind::File { size_bytes: segment_bytes @ 1.., content } = &segment.kind else { continue };
         let (file, offset, trusted_mtime) = match content {
-            ContentSource::Blob(blob) => (blobs::open_blob(&inputs.store_dirs, *blob)?, 0, None),
+            ContentSource::Blob(blob) => (store::open_blob(&inputs.store_dirs, *blob)?, 0, None),
             ContentSource::LocalRange { path, offset } => {
                 // An `mtime_ns` of 0 means that the modification time is not checked.
-                (File::open(materialize::as_path(path))?, *offset, (segment.mtime_ns != 0).then(|| segment.modified()))
+                (File::open(titan_fs::as_path(path))?, *offset, (segment.mtime_ns != 0).then(|| segment.modified()))
             }
             _ => return Err(io::Error::other("the file contents are missing")),
         };

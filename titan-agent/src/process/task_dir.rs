@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
 use titan_collections::SortedSet;
+use titan_fs::cache;
 use titan_proto::files::{FileEntryKind, OutputPattern, parent_dirs};
 use titan_proto::message::{AttemptOutcome, RetainedFiles, ToManager};
 
@@ -25,7 +26,7 @@ use crate::files::retained::move_files;
 use crate::files::start_marker::changes_since;
 use crate::files::workspace::{TaskWorkspace, WorkspaceChanges};
 use crate::files::{StagedInputs, project_cache};
-use crate::{cache, scratch};
+use crate::scratch;
 
 /// A task directory that is in use by an attempt. The owner must call [`TaskDirectory::release`] when it is done.
 pub(super) struct TaskDirectory {

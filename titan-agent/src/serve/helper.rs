@@ -5,10 +5,10 @@
 
 use std::io::{self, BufWriter, Read, Write};
 
+use titan_blobs::archive;
 use titan_proto::codec;
 use titan_proto::helper::{self, HelperReply, HelperRequest};
 
-use crate::files::archive;
 use crate::files::retained::{self, AttemptKey};
 use crate::scratch::ScratchDirs;
 use crate::venv::VenvInstaller;

@@ -13,7 +13,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::{cache, private_dir};
+use titan_fs::{cache, private_dir};
 
 /// Candidate parents of the socket directory.
 ///

@@ -79,7 +79,7 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     if let Err(error) = tree::kill_leftovers(Pid::from_child(&agent)) {
         eprintln!("titan-agent: processes of tasks may still be running: {error}");
     }
-    files::remove_partial_blobs(agent_pid);
+    titan_blobs::store::remove_partial_blobs(agent_pid);
     ScratchDirs::new(&scratch_id).remove_all();
     cgroup::clean_up(&scratch_id);
     socket.inspect(|socket| socket.remove());

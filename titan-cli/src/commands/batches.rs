@@ -6,9 +6,10 @@ use clap::Args;
 use serde_json::json;
 use titan_config::text::{printable, truncate_chars};
 use titan_config::units::human_duration;
-use titan_engine::json::format_timestamp;
+use titan_store::json::format_timestamp;
 use titan_store::view::BatchOverview;
-use titan_store::{BatchStore, StoredBatch, now_ms};
+use titan_store::{BatchStore, StoredBatch};
+use titan_system::now_ms;
 
 use super::hosts::align_columns;
 use super::status::refresh_detached_statuses;

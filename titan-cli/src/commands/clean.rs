@@ -82,7 +82,10 @@ pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
         run_on_each_host(&collapse_pools(selection.cluster), "clean", move |host, context| async move {
             if host.pod().is_some() {
                 return Ok(HostLeftovers {
-                    pods: kubernetes::list_or_delete_orphaned_pods(&host, &context, should_remove).await?,
+                    pods: kubernetes::list_or_delete_orphaned_pods(&host, &context, should_remove, |dir| {
+                        titan_store::lock::batch_holder(dir).is_some()
+                    })
+                    .await?,
                     ..HostLeftovers::default()
                 });
             }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use tempfile::TempDir;
 use titan_config::cluster::Reach;
 use titan_config::cluster::slots::{Jobs, Slots};
-use titan_manager::policy::PolicyKind;
+use titan_config::policy::PolicyKind;
 use titan_spec::hosts::{DEFAULT_HOST_SUMMARY, HostSelection, HostSelectionEnv};
 
 use super::{HostOptions, parse_local};

@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use titan_config::paths::error_with_path;
+use titan_fs::error_with_path;
 use titan_lifecycle::output_files::{STDERR_FILE, STDOUT_FILE};
 use titan_store::cursors::CursorFile;
 

@@ -9,11 +9,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use kernels::PreviewPatch;
-use titan_config::paths::error_with_path;
 use titan_engine::sinks::ResultReporter;
 use titan_engine::sinks::backlog::BacklogLimits;
 use titan_engine::sinks::print::Console;
 use titan_engine::sinks::record::TaskRecord;
+use titan_fs::error_with_path;
 use titan_lifecycle::logs::task_json::json_line;
 use titan_manager::TaskLifecycle;
 use titan_proto::capture::CaptureChannel;

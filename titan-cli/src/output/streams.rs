@@ -14,7 +14,7 @@ use rustix::pipe::PIPE_BUF;
 use titan_engine::sinks::print::Console;
 use titan_platform::fs::{reopen_nonblocking, send_to_pipe};
 use titan_proto::capture::CaptureChannel;
-use titan_store::system::BoxFuture;
+use titan_system::BoxFuture;
 
 use crate::background;
 use crate::progress::RendererHandle;

@@ -1,8 +1,9 @@
 //! Progress bars for `titan attach`, which shows a batch that another process runs.
 
 use titan_config::text::printable;
-use titan_engine::tally::{HostStatus, HostTally};
+use titan_engine::tally::HostTally;
 use titan_manager::TaskCounts;
+use titan_store::host_status::HostStatus;
 use titan_store::progress::{BatchProgress, WorkerProgress};
 use titan_store::shutdown::ShutdownReason;
 

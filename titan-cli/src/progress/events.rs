@@ -2,10 +2,10 @@
 
 use serde_json::json;
 use titan_engine::driver::notification::Notification;
-use titan_engine::json::format_line;
 use titan_engine::tally::BatchTally;
 use titan_manager::{HostId, ManagerReport, TaskLifecycle};
 use titan_proto::id::TaskId;
+use titan_store::json::format_line;
 
 /// Wraps a human-readable message in a JSON event.
 pub(super) fn format_message(text: &str) -> String {

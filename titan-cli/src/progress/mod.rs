@@ -29,13 +29,14 @@ use titan_config::text::{printable, truncate_chars};
 use titan_config::units::{human_duration, human_size};
 use titan_engine::driver::notification::Notification;
 use titan_engine::driver::{BatchObserver, ManagerView};
+use titan_engine::tally::BatchTally;
 use titan_engine::tally::progress::{describe_gpu_wait, describe_idle_hosts};
-use titan_engine::tally::{BatchTally, HostStatus};
 use titan_lifecycle::BatchMonitor;
 use titan_manager::{HostId, ManagerReport, TaskCounts, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
 use titan_store::hints::complete_commands;
+use titan_store::host_status::HostStatus;
 use titan_store::shutdown::ShutdownReason;
 
 use crate::background;

@@ -34,6 +34,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use titan_fs::parent_dir;
 
 #[doc(hidden)]
 pub use advertise::Advertise;
@@ -43,7 +44,6 @@ pub use scheduler::{Ports, Scheduler, parse_policy, parse_speculate};
 pub use ssh::{Control, SshOptions};
 pub use state::StateOptions;
 
-use crate::paths::parent_dir;
 use crate::toml_file::anchor::Anchor;
 use crate::toml_file::{ErrorCollector, SectionReader, read_text};
 use crate::{Error, as_text};

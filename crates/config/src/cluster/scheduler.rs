@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use crate::policy::PolicyKind;
 use serde::{Deserialize, Serialize};
-use titan_manager::policy::PolicyKind;
 
 use crate::ValueError;
 use crate::suggest::closest_match;

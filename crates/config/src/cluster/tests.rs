@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Cluster, Control, Reach, Trust};
 use crate::cluster::slots::Slots;
-use titan_manager::policy::PolicyKind;
+use crate::policy::PolicyKind;
 
 pub(super) fn parse(text: &str) -> Cluster {
     Cluster::parse(text, Path::new("cluster.toml"), Trust::Named).unwrap_or_else(|error| panic!("{error}"))

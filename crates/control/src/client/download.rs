@@ -15,14 +15,15 @@ use titan_engine::driver::notification::Notification;
 use titan_engine::driver::{BatchObserver, RunReport};
 use titan_engine::run::PreparedBatch;
 use titan_engine::sinks::ResultReporter;
+use titan_fs::sync;
 use titan_manager::ManagerRecord;
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_proto::id::AttemptId;
+use titan_store::checkpoints;
 use titan_store::detached::DetachRecord;
 use titan_store::shutdown::ShutdownReceiver;
 use titan_store::spool::Spool;
 use titan_store::spool::writer::SpoolWriter;
-use titan_store::{checkpoints, disk};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -95,7 +96,7 @@ impl BatchClient {
         let _ = fs::remove_dir_all(&staging_dir);
         replicas.download_checkpoints(&staging_dir).await?;
         let _ = fs::remove_dir_all(&checkpoints_dir);
-        disk::sync_files(fs::read_dir(&staging_dir)?.flatten().map(|file| file.path()).collect::<Vec<_>>().iter())?;
+        sync::sync_files(fs::read_dir(&staging_dir)?.flatten().map(|file| file.path()).collect::<Vec<_>>().iter())?;
         Ok(fs::rename(&staging_dir, &checkpoints_dir)?)
     }
 

@@ -19,6 +19,7 @@ use titan_config::text::{pluralize, printable};
 use titan_config::units::human_size;
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::tasks::inputs;
+use titan_fs::{create_private_dir_all, create_private_file};
 use titan_manager::HostId;
 use titan_manager::journal::{HostTraffic, JournalEntry, JournalFile, RecoveredState, TimelineEvent};
 use titan_project::snapshot::InputSnapshot;
@@ -32,10 +33,8 @@ use titan_store::request::BatchRequest;
 use titan_store::saved_pipe::STDIN_FILE;
 use titan_store::specification::{BatchSpecification, LegacyConverter};
 use titan_store::spool::batch_spool;
-use titan_store::{
-    BatchStore, checkpoints, create_private_dir_all, create_private_file, journal, lock, mailbox, now_ms, versions,
-    view,
-};
+use titan_store::{BatchStore, checkpoints, journal, lock, mailbox, versions, view};
+use titan_system::now_ms;
 use tokio::time::{sleep, timeout};
 
 use super::BatchClient;

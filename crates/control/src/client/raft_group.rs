@@ -16,7 +16,7 @@ use titan_proto::codec;
 use titan_store::detached::DetachRecord;
 use titan_store::progress::{BatchProgress, RaftGroupProgress};
 use titan_store::request::{BatchRequest, BatchResponse};
-use titan_store::system::{BoxFuture, boxed};
+use titan_system::{BoxFuture, boxed};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};

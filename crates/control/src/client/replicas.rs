@@ -10,7 +10,7 @@ use titan_proto::id::BatchId;
 use titan_store::progress::{BatchProgress, RaftGroupProgress};
 use titan_store::request::{BatchRequest, BatchResponse};
 use titan_store::specification::BatchSpecification;
-use titan_store::system::BoxFuture;
+use titan_system::BoxFuture;
 use tokio::sync::mpsc;
 
 use super::wait::ResponseWaiter;

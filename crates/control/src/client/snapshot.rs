@@ -14,8 +14,8 @@ use titan_store::detached::DetachRecord;
 use titan_store::end_marker::EndMarker;
 use titan_store::journal::{self, BatchJournal};
 use titan_store::spool::{Spool, batch_spool};
-use titan_store::system::{RealSystem, System};
 use titan_store::view::BatchView;
+use titan_system::{RealSystem, System};
 use tokio::sync::mpsc;
 
 use super::BatchClient;

@@ -12,9 +12,9 @@ use std::{fs, io};
 
 use futures_util::future::join_all;
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::parent_dir;
+use titan_fs::{create_private_dir_all, create_private_file, parent_dir};
 use titan_proto::id::TaskId;
-use titan_store::{checkpoints, create_private_dir_all, create_private_file};
+use titan_store::checkpoints;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -55,10 +55,8 @@ impl<'a> CheckpointReplicator<'a> {
         let base_dir = self.daemon.directory.base_dir();
         let path = checkpoints::checkpoint_path(&base_dir, task);
         let temp_path = base_dir.join("checkpoint.new");
-        let _ = fs::remove_file(&temp_path);
         match create_private_dir_all(parent_dir(&path))
-            .and_then(|()| create_file(&temp_path))
-            .and_then(|()| fs::rename(&temp_path, &path))
+            .and_then(|()| titan_fs::replace_with(&path, &temp_path, create_file))
         {
             Ok(()) => {
                 self.pending_by_replica

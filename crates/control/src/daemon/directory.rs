@@ -17,9 +17,8 @@ use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
 use titan_collections::SortedSet;
-use titan_config::paths::parent_dir;
+use titan_fs::{create_private_dir_all, create_private_file, parent_dir, sync};
 use titan_proto::codec;
-use titan_store::{create_private_dir_all, create_private_file, disk};
 
 use crate::membership::Membership;
 use crate::protocol::NO_BATCH_MESSAGE;
@@ -64,9 +63,12 @@ impl DaemonDir {
     /// Durably stores the membership. This *stages* the daemon: it can now restart, and the handover can be committed.
     pub(super) fn stage(&self, membership: &Membership) -> io::Result<()> {
         create_private_dir_all(&self.0)?;
-        disk::replace(&self.0.join(MEMBERSHIP_FILE), &codec::encode_large(membership).map_err(io::Error::other)?)?;
-        disk::sync(&self.0)?;
-        disk::sync(parent_dir(&self.0))
+        titan_fs::replace_and_sync(
+            &self.0.join(MEMBERSHIP_FILE),
+            &codec::encode_large(membership).map_err(io::Error::other)?,
+        )?;
+        sync::sync(&self.0)?;
+        sync::sync(parent_dir(&self.0))
     }
 
     pub(super) fn is_staged(&self) -> bool {
@@ -116,7 +118,7 @@ impl DaemonRootDir {
         }
         // Verify that the directory is private: any user can create this path, and it will hold private keys.
         let fallback = PathBuf::from(format!("/var/tmp/titan-daemons-{}", rustix::process::geteuid().as_raw()));
-        titan_agent::private_dir::ensure(&fallback).map(|()| Self(fallback))
+        titan_fs::private_dir::ensure(&fallback).map(|()| Self(fallback))
     }
 
     pub(super) fn new(path: &Path) -> Self {

@@ -45,11 +45,11 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use titan_config::cluster::Ports;
+use titan_fs::{create_private_dir_all, sync};
 use titan_launch::Transport;
 use titan_platform::sync::lock;
 use titan_raft::{BoxedStream, Raft};
-use titan_store::system::{BoxFuture, System, boxed};
-use titan_store::{create_private_dir_all, disk};
+use titan_system::{BoxFuture, System, boxed};
 use titan_wal::WalStorage;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinSet;
@@ -336,7 +336,7 @@ impl titan_raft::ReplicaEnvironment for RaftEnvironment {
         let is_new = !path.exists();
         let storage = self.system.open_log(&path)?;
         if is_new {
-            disk::sync(self.directory.path())?;
+            sync::sync(self.directory.path())?;
         }
         Ok(storage)
     }

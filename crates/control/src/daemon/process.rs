@@ -22,7 +22,7 @@ use titan_launch::local::AGENT_SUBCOMMAND;
 use titan_platform::descriptors::close_others_on_exec;
 use titan_platform::executable;
 use titan_raft::BoxedStream;
-use titan_store::system::{RealSystem, boxed};
+use titan_system::{RealSystem, boxed};
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 

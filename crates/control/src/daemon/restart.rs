@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use titan_collections::SortedMap;
 use titan_config::cluster::{Host, Reach, SshOptions};
-use titan_store::system::boxed;
+use titan_system::boxed;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

@@ -6,11 +6,12 @@ use std::time::Duration;
 use std::{fs, io};
 
 use serde::Serialize;
+use titan_fs::{create_private_dir_all, sync};
 use titan_platform::sync::lock;
 use titan_raft::BoxedStream;
 use titan_store::history::BatchHistory;
 use titan_store::request::{BatchRequest, ControlAction};
-use titan_store::{create_private_dir_all, disk, journal, specification};
+use titan_store::{journal, specification};
 use tokio::io::AsyncReadExt;
 use tokio::time::sleep;
 
@@ -266,8 +267,8 @@ async fn copy_to_replicas(daemon: &Daemon, incoming_dir: &Path) -> io::Result<()
 fn install_upload(incoming_dir: &Path, base_dir: &Path) -> io::Result<()> {
     create_private_dir_all(base_dir)?;
     let changed_paths: Vec<PathBuf> = transfer::link_tree(incoming_dir, base_dir)?;
-    disk::sync_files(changed_paths.iter().filter(|path| !path.is_symlink()))?;
-    disk::sync_parent_dirs(&changed_paths)
+    sync::sync_files(changed_paths.iter().filter(|path| !path.is_symlink()))?;
+    sync::sync_parent_dirs(&changed_paths)
 }
 
 async fn relay_to_agent(daemon: &Daemon, spec: AgentLaunchSpec, leader_stream: BoxedStream) -> io::Result<()> {

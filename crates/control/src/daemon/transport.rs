@@ -12,12 +12,13 @@ use titan_agent::serve::host_environment;
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
+use titan_fs::temp_files::TempFileRegistry;
 use titan_launch::{
     AgentLink, BoxFuture, LaunchContext, LaunchError, LaunchStats, Launcher, LinkGuard, StderrTail, TaskLocale,
-    TempFileRegistry, Transport, allocation,
+    Transport, allocation,
 };
 use titan_raft::{BoxedStream, Leadership};
-use titan_store::system::boxed;
+use titan_system::boxed;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, duplex, empty, split};
 use tokio::task::JoinSet;
 

@@ -6,8 +6,9 @@ use titan_config::values::combine::ValueRow;
 use titan_manager::journal::{AddedHost, JournalEntry};
 use titan_manager::{HostId, ManagerEvent, RequestId, TaskCounts};
 use titan_store::journal::RecoveryScope;
+use titan_store::lock;
 use titan_store::request::{BatchResponse, MAX_REQUEST_BYTES, Refusal, encoded_row_bytes};
-use titan_store::{lock, now_ms};
+use titan_system::now_ms;
 
 use super::BatchDriver;
 use super::supervisor::HostSupervisor;

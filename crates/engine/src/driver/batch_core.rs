@@ -16,9 +16,9 @@ use titan_proto::message::ResultSummary;
 use titan_proto::time::Timestamp;
 use titan_store::dir::BatchDir;
 use titan_store::journal::{BatchJournal, CommitStatus, RecoveryScope, clone_io_error};
-use titan_store::now_ms;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use titan_store::spool::Spool;
+use titan_system::now_ms;
 use tokio::sync::watch;
 use tokio::time::interval;
 

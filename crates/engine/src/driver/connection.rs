@@ -20,7 +20,7 @@ use titan_proto::frame::{FrameDecoder, WireItem};
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, JobPayload, MAX_REASON_CHARS, ToAgent, ToManager};
 use titan_proto::time::Timestamp;
-use titan_store::system::System;
+use titan_system::System;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};

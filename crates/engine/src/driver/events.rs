@@ -3,11 +3,11 @@
 
 use std::io;
 
-use titan_agent::fd_limit;
 use titan_config::text::truncate_chars;
 use titan_launch::LaunchErrorKind;
 use titan_manager::journal::{HostTraffic, TimelineEvent};
 use titan_manager::{ManagerEvent, WorkerId};
+use titan_platform::fd_limit;
 use titan_proto::id::AttemptId;
 use titan_proto::message::{MAX_REASON_CHARS, ToManager};
 use titan_proto::time::Timestamp;

@@ -58,7 +58,7 @@ use titan_store::naming::TaskNaming;
 use titan_store::request::RequestEnvelope;
 use titan_store::service_logs::ServiceLogWriter;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
-use titan_store::system::boxed;
+use titan_system::boxed;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};

@@ -12,7 +12,7 @@ use titan_project::files::contents::{BlobSource, InputListing};
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, MAX_BLOB_CHUNK_BYTES};
 use titan_proto::id::AttemptId;
 use titan_proto::message::ToAgent;
-use titan_store::system::{System, run_blocking};
+use titan_system::{System, run_blocking};
 use tokio::sync::oneshot;
 
 /// Size at which a listing is split into another message. It is far below the message size limit.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use titan_manager::WorkerId;
 use titan_manager::journal::{JournalEntry, TimelineEvent};
-use titan_store::now_ms;
+use titan_system::now_ms;
 use tokio::time::Instant;
 
 use super::BatchDriver;

@@ -4,7 +4,7 @@
 use std::io;
 
 use titan_collections::SortedMap;
-use titan_config::paths::error_with_path;
+use titan_fs::error_with_path;
 use titan_manager::worker_session::{ResultStore, ResultStoreError};
 pub(super) use titan_project::files::check::{OutputCheck, OutputCheckError};
 use titan_proto::id::{AttemptId, TaskId};

@@ -175,7 +175,7 @@ impl HostSupervisor {
         let worker = connection.worker;
         loop {
             let disconnect_reason = connection.run(&mut *link.reader, &mut *link.writer).await;
-            let allocation = self.allocation_terms().map(|terms| terms.to_allocation());
+            let allocation = self.allocation_terms().map(|terms| allocation_from(&terms));
             let is_expired = |allocation: &Allocation| {
                 allocation.remaining_time.is_some_and(|remaining| remaining <= Allocation::EXPIRY_MARGIN)
             };
@@ -362,7 +362,14 @@ impl HostSupervisor {
                 .collect(),
             gpus: self.host.allocated_gpus(),
             labels: labels(name, &hello.target, custom_labels),
-            allocation: terms.map(|terms| terms.to_allocation()),
+            allocation: terms.map(|terms| allocation_from(&terms)),
         }
     }
+}
+
+/// Converts the time limit into the manager's representation, which is relative to the current time.
+fn allocation_from(terms: &AllocationTerms) -> Allocation {
+    let now = std::time::Instant::now();
+    let remaining_time = terms.expires_at.map(|expires_at| expires_at.saturating_duration_since(now));
+    Allocation { remaining_time, time_limit_label: terms.time_limit_label.clone() }
 }

@@ -29,8 +29,8 @@ use titan_spec::paths::{DeclaredInput, DeclaredOutput, path_to_bytes};
 use titan_store::checkpoints::Checkpoints;
 use titan_store::dir::BatchDir;
 use titan_store::journal::BatchJournal;
-use titan_store::system::{System, boxed, run_blocking};
 use titan_store::versions::VersionStore;
+use titan_system::{System, boxed, run_blocking};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::tasks::TaskError;

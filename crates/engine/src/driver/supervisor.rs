@@ -20,7 +20,7 @@ use titan_proto::id::{BatchId, Epoch, SessionId};
 use titan_store::checkpoints::Checkpoints;
 use titan_store::journal::BatchJournal;
 use titan_store::spool::Spool;
-use titan_store::system::{NetworkWatcher, System};
+use titan_system::{NetworkWatcher, System};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach, Scheduler};
+use titan_config::policy::PolicyKind;
 use titan_launch::LaunchContext;
+use titan_manager::policy::Placement;
 use titan_manager::{HostId, RequestId};
 use titan_proto::id::Epoch;
 use titan_proto::message::JobPayload;
@@ -52,7 +54,11 @@ impl<'a> PreparedBatch<'a> {
         let settings = &self.batch.settings;
         titan_manager::ManagerConfig {
             epoch: Epoch(self.recovered.epoch.0 + 1),
-            policy,
+            policy: match policy {
+                PolicyKind::RoundRobin => Placement::RoundRobin,
+                PolicyKind::LeastLoaded => Placement::LeastLoaded,
+                PolicyKind::BinPacking => Placement::BinPacking,
+            },
             tick_interval,
             heartbeat_interval,
             unhealthy_after,
@@ -185,7 +191,11 @@ impl<'a> PreparedBatch<'a> {
             // The name includes the process ID to avoid a collision with the SSH control directory of a killed titan
             // process, whose cleanup script may still be removing that directory.
             let name = format!("{}-{}{suffix}", directory.id(), std::process::id());
-            let context = transport.launch_context(cluster, &name, Some(&directory.temp_files()))?.for_batch(directory);
+            let context = transport.launch_context(cluster, &name, Some(&directory.temp_files()))?.for_batch(
+                directory.id(),
+                directory.secret(),
+                directory.path(),
+            );
             Ok(Arc::new(LaunchContext {
                 locale: context.locale.filter(|_| has_commands),
                 working_dir: unless_current_dir(&batch.working_dir),

@@ -36,8 +36,8 @@ use titan_proto::message::JobPayload;
 use titan_spec::batch::{Batch, JobValues};
 use titan_store::dir::BatchDir;
 use titan_store::naming::TaskNaming;
-use titan_store::now_ms;
 use titan_store::versions::VersionStore;
+use titan_system::now_ms;
 
 use crate::driver::RunReport;
 use crate::tasks::feed::ValueFeedSource;

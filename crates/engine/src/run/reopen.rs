@@ -8,8 +8,9 @@ use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_manager::{ManagerRecord, SavedState, TaskLifecycle};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_spec::batch::{Batch, Job};
+use titan_store::cursors;
 use titan_store::dir::BatchDir;
-use titan_store::{cursors, now_ms};
+use titan_system::now_ms;
 
 /// Reopens the tasks that must run again, and the services that they need.
 pub(super) fn reopen_tasks_and_services(

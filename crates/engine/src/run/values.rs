@@ -9,7 +9,8 @@ use titan_manager::journal::JournalEntry;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{JobValues, ValueLists};
 use titan_store::saved_pipe::SavedPipe;
-use titan_store::{now_ms, values};
+use titan_store::values;
+use titan_system::now_ms;
 use tokio::sync::mpsc;
 
 use super::{PreparedBatch, ignore_warnings, jobs};

@@ -11,6 +11,7 @@ use std::{fs, io};
 use kernels::SinkReport;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::text::printable;
+use titan_fs::{create_private_dir_all, sync, write_private_file};
 use titan_manager::journal::{CommittedFile, JournalEntry, OutputNoteKind, RecoveredState};
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_project::commit::{CommitOutcome, Committer};
@@ -24,7 +25,6 @@ use titan_store::saved_pipe::SavedPipe;
 use titan_store::spool::retained_output::OutputClass;
 use titan_store::spool::{Spool, StoredResult};
 use titan_store::versions::link_or_copy;
-use titan_store::{create_private_dir_all, disk, write_private_file};
 
 use super::record::TaskRecord;
 use super::retryable::RetryableValues;
@@ -216,7 +216,7 @@ impl CommandSink {
             Some(StoredResult::OnDisk(_)) => link_or_copy(&self.spool.path(task), &path),
             None => return Ok(()),
         }?;
-        disk::sync_files([&path, &self.undelivered_dir])
+        sync::sync_files([&path, &self.undelivered_dir])
     }
 
     /// Commits the files of a task. Also returns an error message if the task must fail because of an output collision.

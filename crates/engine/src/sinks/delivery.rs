@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use kernels::SinkReport;
-use titan_agent::faults::inject_in_thread;
+use titan_faults::inject_in_thread;
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::journal::clone_io_error;

@@ -9,7 +9,9 @@ use std::sync::Arc;
 
 use kernels::{OutputKind, SinkReport};
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::{error_with_path, parent_dir, resolve_path};
+use titan_config::paths::resolve_path;
+use titan_fs::temp_files::TempFileRegistry;
+use titan_fs::{error_with_path, parent_dir};
 use titan_manager::journal::JournalEntry;
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_project::commit::Committer;
@@ -19,7 +21,6 @@ use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::job::OutputTarget;
 use titan_store::journal::BatchJournal;
 use titan_store::spool::{Spool, SpoolReader};
-use titan_store::temp_files::TempFileRegistry;
 
 use super::command::SinkContext;
 use super::outputs::KernelOutputs;

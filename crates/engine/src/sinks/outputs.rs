@@ -3,17 +3,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::thread;
-use std::time::{Duration, Instant};
 
-use rustix::fs::{Access, OFlags};
-use rustix::io::Errno;
 use titan_collections::SortedMap;
-use titan_config::paths::{error_with_path, parent_dir, resolve_path, sibling_temp_path};
-use titan_config::templates::shell::quote_path_for_message;
+use titan_config::paths::resolve_path;
+use titan_fs::output::is_special_file;
+use titan_fs::temp_files::{TempFileRegistry, sibling_temp_path};
+use titan_fs::{error_with_path, parent_dir};
 use titan_manager::journal::{CommittedContent, OutputCaveat, OutputNoteKind};
 use titan_platform::sync::lock;
 use titan_project::commit::{ChangeSet, OutputDeclaration, StagedFile, follow_symlink};
@@ -23,15 +20,12 @@ use titan_proto::hash::BlobHasher;
 use titan_spec::batch::job::OutputTarget;
 use titan_spec::paths::path_to_bytes;
 use titan_store::incremental_sync::IncrementalSyncFile;
-use titan_store::temp_files::TempFileRegistry;
 
 use crate::image_format::ImageFormat;
 use crate::video::VideoEncoder;
 
 /// Size of the write buffer of each output.
 const BUFFER_BYTES: usize = 256 << 10;
-/// Interval between attempts to open a pipe that has no reader, or to write to one that is full.
-const READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The outputs of one kernel run. Clones share the same files.
 #[derive(Clone)]
@@ -202,69 +196,6 @@ impl kernels::OutputFactory for KernelOutputs {
     }
 }
 
-/// Atomically writes a small file that accompanies a batch's outputs. If `path` is a symlink, its target is replaced.
-///
-/// Devices and pipes are written in place. Writing fails if the reader makes no progress for `timeout`.
-pub fn write_atomically(path: &Path, batch_id: &str, bytes: &[u8], timeout: Duration) -> io::Result<()> {
-    if is_special_file(path) {
-        return write_special_file(path, bytes, timeout).map_err(|error| error_with_path(path, &error));
-    }
-    let destination = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    let temp_path = sibling_temp_path(&destination, batch_id, &format!("-0-{}", std::process::id()));
-    let result = fs::write(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, &destination));
-    result.map_err(|error| {
-        let _ = fs::remove_file(&temp_path);
-        error_with_path(path, &error)
-    })
-}
-
-/// Writes to a device or a pipe without blocking indefinitely, even if it has no reader or the reader is stuck.
-fn write_special_file(path: &Path, bytes: &[u8], timeout: Duration) -> io::Result<()> {
-    let is_pipe = fs::metadata(path)?.file_type().is_fifo();
-    let wait_or_fail = |error: io::Error, last_progress: Instant| {
-        // A non-blocking open fails with `ENXIO` if the pipe has no reader.
-        let has_no_reader = is_pipe && error.raw_os_error() == Some(Errno::NXIO.raw_os_error());
-        match error.kind() {
-            io::ErrorKind::Interrupted => return Ok(()),
-            io::ErrorKind::WouldBlock => {}
-            _ if has_no_reader => {}
-            _ => return Err(error),
-        }
-        if last_progress.elapsed() >= timeout {
-            return Err(io::Error::other("timed out waiting for a process to read from the pipe"));
-        }
-        thread::sleep(READER_POLL_INTERVAL);
-        Ok(())
-    };
-    let mut options = OpenOptions::new();
-    options.write(true).custom_flags((OFlags::NONBLOCK | OFlags::NOCTTY).bits().cast_signed());
-    let mut last_progress = Instant::now();
-    let mut file = loop {
-        match options.open(path) {
-            Ok(file) => break file,
-            Err(error) => wait_or_fail(error, last_progress)?,
-        }
-    };
-    let mut rest = bytes;
-    while !rest.is_empty() {
-        match file.write(rest) {
-            Ok(written_bytes) => (last_progress, rest) = (Instant::now(), &rest[written_bytes..]),
-            Err(error) => wait_or_fail(error, last_progress)?,
-        }
-    }
-    Ok(())
-}
-
-/// Returns true for a pipe or a socket, where a reader may be waiting for data.
-pub fn is_stream(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_fifo() || metadata.file_type().is_socket())
-}
-
-/// Returns true for a device, pipe or socket. These are written in place, never replaced.
-fn is_special_file(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|metadata| !metadata.is_file() && !metadata.is_dir())
-}
-
 /// A device or a pipe. It is opened on the first write, because opening a pipe blocks until it has a reader.
 struct SpecialFile {
     path: PathBuf,
@@ -291,65 +222,8 @@ impl Write for SpecialFile {
     }
 }
 
-/// Why an output cannot be written to its target.
-#[derive(Debug, thiserror::Error)]
-pub enum TargetError {
-    #[error("the {kind} name is empty")]
-    EmptyName { kind: &'static str },
-    #[error("'{0}' is not a valid file name")]
-    InvalidName(PathBuf),
-    #[error("{0} is a directory: specify a file name")]
-    IsDirectory(PathBuf),
-    #[error("{0} is not a directory")]
-    NotDirectory(PathBuf),
-    #[error("directory {0} does not exist; create it with: mkdir -p {quoted}", quoted = quote_path_for_message(.0))]
-    MissingDirectory(PathBuf),
-    #[error("directory {path} is not writable: {source}")]
-    NotWritable { path: PathBuf, source: Errno },
-}
-
-/// Checks that an output can be written to `target`, before any work is done. The target's path is relative to
-/// `base_dir`.
-pub fn check_target(target: &OutputTarget, base_dir: &Path) -> Result<(), TargetError> {
-    let Some(path) = target.path() else { return Ok(()) };
-    let full_path = base_dir.join(path);
-    match target {
-        OutputTarget::Directory(_) if path.as_os_str().is_empty() => Err(TargetError::EmptyName { kind: "directory" }),
-        _ if path.as_os_str().is_empty() => Err(TargetError::EmptyName { kind: "file" }),
-        OutputTarget::Directory(_) if full_path.exists() => check_writable(&full_path, path),
-        OutputTarget::File(_) if is_special_file(&full_path) => Ok(()),
-        OutputTarget::File(_) | OutputTarget::Video(_) if full_path.is_dir() => {
-            Err(TargetError::IsDirectory(path.into()))
-        }
-        OutputTarget::File(_) | OutputTarget::Video(_)
-            if path.file_name().is_none() || path_to_bytes(path).ends_with(b"/") =>
-        {
-            Err(TargetError::InvalidName(path.into()))
-        }
-        _ => check_writable(parent_dir(&full_path), parent_dir(path)),
-    }
-}
-
-/// Canonicalizes a path, which does not have to exist.
-pub fn canonical_path(path: &Path) -> PathBuf {
-    let parent = fs::canonicalize(parent_dir(path)).unwrap_or_else(|_| parent_dir(path).to_owned());
-    fs::canonicalize(path).unwrap_or_else(|_| parent.join(path.file_name().unwrap_or_default()))
-}
-
-/// Checks that files can be created in `dir`. Errors refer to the directory as `display_path`.
-fn check_writable(dir: &Path, display_path: &Path) -> Result<(), TargetError> {
-    match fs::metadata(dir) {
-        Ok(metadata) if metadata.is_dir() => rustix::fs::access(dir, Access::WRITE_OK | Access::EXEC_OK)
-            .map_err(|source| TargetError::NotWritable { path: display_path.into(), source }),
-        Ok(_) => Err(TargetError::NotDirectory(display_path.into())),
-        Err(_) => Err(TargetError::MissingDirectory(display_path.into())),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
-
     use super::*;
 
     #[test]
@@ -365,26 +239,5 @@ mod tests {
         let staged_files = outputs.finish(0).unwrap().staged_files;
         assert_ne!(staged_files[0].content, staged_files[1].content);
         assert!(staged_files.iter().all(|file| file.content == content_at(&file.temp_path).unwrap()));
-    }
-
-    #[test]
-    fn write_to_fifo_times_out_unless_it_has_reader() {
-        let temp_dir = tempfile::tempdir().unwrap();
-        let pipe = temp_dir.path().join("pipe");
-        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
-        let error = write_atomically(&pipe, "k3f9", b"x", Duration::ZERO).unwrap_err();
-        assert!(error.to_string().ends_with("timed out waiting for a process to read from the pipe"), "{error}");
-        // More than the capacity of a pipe.
-        let bytes = vec![7; 1 << 20];
-        let reader = {
-            let pipe = pipe.clone();
-            thread::spawn(move || {
-                let mut received = Vec::new();
-                File::open(pipe).unwrap().read_to_end(&mut received).map(|_| received)
-            })
-        };
-        write_atomically(&pipe, "k3f9", &bytes, Duration::MAX).unwrap();
-        assert_eq!(reader.join().unwrap().unwrap(), bytes);
-        assert!(is_stream(&pipe) && !is_stream(temp_dir.path()));
     }
 }

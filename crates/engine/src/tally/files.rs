@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use titan_agent::files::archive;
+use titan_blobs::archive;
 use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};

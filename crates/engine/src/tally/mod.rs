@@ -22,10 +22,11 @@ use titan_manager::{ControlState, HostId, ManagerReport, TaskCounts, TaskOutcome
 use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::Batch;
 use titan_store::failures::FailureGroups;
+use titan_store::host_status::HostStatus;
 
 use crate::driver::ManagerView;
 use crate::driver::notification::Notification;
-pub use host::{HostStatus, HostTally, display_state_name};
+pub use host::HostTally;
 
 /// Statistics about a running batch, collected from its notifications.
 #[derive(Debug, Clone)]

@@ -7,13 +7,14 @@ use titan_config::templates::shell::quote_for_message;
 use titan_config::text::pluralize;
 use titan_config::units::human_duration;
 use titan_manager::{ControlState, HostId, LeaseWait, Manager, ReplicaView, TaskLifecycle};
+use titan_store::host_status::HostStatus;
 use titan_store::naming::TaskNaming;
 use titan_store::progress::{
     BatchProgress, FailureSummary, MAX_LISTED_RUNNING_TASKS, ServiceReplicaProgress, TaskProgress, WorkerProgress,
     running_batch_label,
 };
 
-use super::{BatchTally, HostStatus};
+use super::BatchTally;
 use crate::driver::ManagerView;
 
 /// Maximum number of idle hosts that are listed for each reason.

@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use titan_agent::faults;
 use titan_config::Diagnostic;
 use titan_config::text::truncate_chars;
 use titan_config::values::ValuesError;
@@ -93,7 +92,7 @@ pub(crate) fn spawn(
     let journal = directory.journal().clone();
     let future = async move {
         // A fault injection point for tests.
-        faults::inject_in_thread();
+        titan_faults::inject_in_thread();
         let final_event = match feed_values(job, value_table(&tasks), source, &fingerprints, &journal, &events).await {
             Ok(true) => FeedEvent::Closed { job },
             // The batch finished before all values were read.
@@ -158,7 +157,7 @@ async fn feed_values(
     events: &mpsc::Sender<FeedEvent>,
 ) -> Result<bool, FeedError> {
     for values in source.skip_journaled(fingerprints)? {
-        faults::inject_in_thread();
+        titan_faults::inject_in_thread();
         let values = values?;
         let task = TaskId { job, index: table.added_count() };
         check_task(task.index, &values)?;

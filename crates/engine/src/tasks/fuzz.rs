@@ -82,7 +82,7 @@ fn batch_files() {
                         let runs_in_scratch = true;
                         for (values, number) in indexes.map(|index| entry.task_values_and_number(index)) {
                             let _ = crate::tasks::command::task_files(&entry.job, &values, number, runs_in_scratch);
-                            crate::tasks::command::command_line(&entry.job, &values, number);
+                            titan_spec::batch::command_line::command_line(&entry.job, &values, number);
                         }
                     }
                 }

@@ -19,7 +19,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use titan_config::cluster::{Host, Reach};
-use titan_manager::Allocation;
 use titan_platform::sync::lock;
 use tokio::time::{Instant, timeout};
 
@@ -101,14 +100,6 @@ pub struct AllocationTerms {
     pub resources: BTreeMap<String, u32>,
     /// `false` if a previous allocation of this host may still be running tasks.
     pub is_sole_allocation: bool,
-}
-
-impl AllocationTerms {
-    /// Converts the time limit into the manager's representation, which is relative to the current time.
-    pub fn to_allocation(&self) -> Allocation {
-        let remaining_time = self.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
-        Allocation { remaining_time, time_limit_label: self.time_limit_label.clone() }
-    }
 }
 
 /// Returns the launcher for a host in a Slurm or Kubernetes pool, or `None` for any other host.

@@ -22,7 +22,7 @@ fn installed_shells() -> impl Iterator<Item = &'static [&'static str]> {
 }
 
 fn fake_binary(bytes: &[u8]) -> HostBinary {
-    let hash = titan_store::hash::sha256_hex(bytes);
+    let hash = titan_proto::hash::sha256_hex(bytes);
     HostBinary {
         path: "agent".into(),
         payload: UploadPayload::new(bytes.to_vec()),

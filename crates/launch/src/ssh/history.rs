@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use titan_collections::SortedMap;
 use titan_config::cluster::SshOptions;
+use titan_fs::create_private_dir_all;
 use titan_platform::sync::lock;
-use titan_store::create_private_dir_all;
-use titan_store::hash::sha256_hex;
+use titan_proto::hash::sha256_hex;
 
 use super::keys;
 use super::master::SshMaster;

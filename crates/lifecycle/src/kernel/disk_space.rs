@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use kernels::KernelPlan;
 use titan_collections::SortedMap;
 use titan_config::Error;
-use titan_config::paths::parent_dir;
 use titan_config::units::human_size;
+use titan_fs::parent_dir;
 use titan_spec::batch::job::{KernelRun, OutputTarget};
 
 /// Checks that each file system has enough free space for the tasks' intermediate results, which are stored in

@@ -9,13 +9,13 @@ use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::units::human_size;
-use titan_engine::sinks::outputs;
 use titan_engine::tasks::kernel_array::needs_video_encoder;
 use titan_engine::video::ENCODER_PROGRAM;
 use titan_platform::INSTALL_COMMAND;
 use titan_proto::codec::MAX_MESSAGE_BYTES;
 use titan_spec::batch::job::KernelRun;
 use titan_spec::batch::{Batch, RunSpec};
+use titan_spec::output_check;
 
 use crate::frontend::Frontend;
 
@@ -23,7 +23,7 @@ use crate::frontend::Frontend;
 /// encoder, and a detached batch may be downloaded on another machine.
 pub(crate) fn warn_about_missing_encoder(batch: &Batch, frontend: &dyn Frontend) {
     if let Some(job) = batch.jobs.iter().find(|job| needs_video_encoder(job))
-        && !titan_launch::child::program_exists(ENCODER_PROGRAM)
+        && !titan_platform::programs::program_exists(ENCODER_PROGRAM)
     {
         frontend.warn(&format!(
             "job '{}' cannot write its video until {ENCODER_PROGRAM} is installed ({INSTALL_COMMAND} {ENCODER_PROGRAM})",
@@ -60,11 +60,12 @@ pub fn check_outputs_writable(run: &KernelRun, working_dir: &Path) -> Result<(),
     let mut names_by_path: SortedMap<PathBuf, &str> = SortedMap::new();
     for (name, target) in &run.outputs {
         let Some(path) = target.path() else { continue };
-        if let Some(other_name) = names_by_path.insert(outputs::canonical_path(&working_dir.join(path)), name) {
+        if let Some(other_name) = names_by_path.insert(output_check::canonical_path(&working_dir.join(path)), name) {
             let message = format!("--{other_name} and --{name} both write to {}", path.display());
             return Err(Error::usage(message).with_hint("use a different path for each output"));
         }
-        outputs::check_target(target, working_dir).map_err(|reason| Error::usage(format!("--{name}: {reason}")))?;
+        output_check::check_target(target, working_dir)
+            .map_err(|reason| Error::usage(format!("--{name}: {reason}")))?;
     }
     Ok(())
 }

@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 
-use titan_config::paths::error_with_path;
 use titan_engine::sinks::record::TaskRecord;
+use titan_fs::error_with_path;
 
 /// The default name of the local host.
 const LOCALHOST: &str = "localhost";

@@ -8,11 +8,11 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::error_with_path;
 use titan_engine::sinks::record::TaskRecord;
+use titan_fs::error_with_path;
+use titan_fs::sync::{sync_files, sync_parent_dirs};
 use titan_listing::csv::{self, CsvRow, FormulaHandling};
 use titan_proto::capture::CaptureChannel;
-use titan_store::disk::{sync_files, sync_parent_dirs};
 use titan_store::spool::Spool;
 
 use super::task_json::json_object;
@@ -121,7 +121,7 @@ impl ResultsDir {
                 _ => stderr.write_all(bytes),
             })
             .map_err(|error| error_with_path(&task_dir, &error))?;
-        let json = titan_engine::json::format_line("task", json_object(record, batch_id));
+        let json = titan_store::json::format_line("task", json_object(record, batch_id));
         let json_path = task_dir.join("task.json");
         fs::write(&json_path, json + "\n").map_err(|error| error_with_path(&json_path, &error))?;
         let table_path = self.path.join(TABLE_FILE);

@@ -5,11 +5,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Value, json};
-use titan_engine::json::{bytes_to_json, format_line};
 use titan_engine::sinks::record::TaskRecord;
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_proto::capture::CaptureChannel;
 use titan_store::history::STOPPED_REASON;
+use titan_store::json::{bytes_to_json, format_line};
 use titan_store::spool::Spool;
 
 /// Maximum number of bytes of stdout, and of stderr, in a task's JSON object.

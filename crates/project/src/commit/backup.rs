@@ -12,12 +12,13 @@ use std::sync::{Mutex, OnceLock};
 use std::{fs, io};
 
 use titan_collections::SortedMap;
-use titan_config::paths::{parent_dir, resolve_path};
+use titan_config::paths::resolve_path;
+use titan_fs::parent_dir;
+use titan_fs::sync::{sync_files, sync_parent_dirs};
 use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
 use titan_store::dir::REPLACED_DIR;
-use titan_store::disk::{sync_files, sync_parent_dirs};
 use titan_store::versions::{MIN_COUNTED_FILE_BYTES, VersionStore, link_or_copy};
 
 use super::ProjectContext;

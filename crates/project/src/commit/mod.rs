@@ -29,7 +29,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::{error_with_path, parent_dir, resolve_path, sibling_temp_path};
+use titan_config::paths::resolve_path;
+use titan_fs::sync::{sync_files, sync_parent_dirs};
+use titan_fs::temp_files::{TempFileRegistry, sibling_temp_path};
+use titan_fs::{error_with_path, parent_dir};
 use titan_manager::journal::entry::MAX_ENTRY_FILES;
 use titan_manager::journal::{
     CommittedContent, CommittedFile, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote, OutputNoteKind,
@@ -37,10 +40,8 @@ use titan_manager::journal::{
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::BatchDir;
-use titan_store::disk::{sync_files, sync_parent_dirs};
 use titan_store::journal::BatchJournal;
 use titan_store::retained_files::file_label;
-use titan_store::temp_files::TempFileRegistry;
 use titan_store::versions;
 
 use crate::files::contents::content_at;

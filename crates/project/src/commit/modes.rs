@@ -3,7 +3,7 @@
 //! The *sent mode* is the mode that a host reports for an output. If the output has the host's default permissions, the
 //! host sends one of the [`DEFAULT_MODES`] (`0o666` or `0o777`), and the local umask determines the result.
 
-use titan_agent::files::archive::UMASK;
+use titan_fs::UMASK;
 use titan_proto::files::DEFAULT_MODES;
 
 use super::OutputDeclaration;

@@ -24,9 +24,11 @@ use std::time::{Duration, SystemTime};
 use std::{io, thread};
 
 use serde::{Deserialize, Serialize};
-use titan_agent::files::archive::relative_symlink_target;
+use titan_blobs::archive::relative_symlink_target;
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::{is_temp_file_name, parent_dir, resolve_path};
+use titan_config::paths::resolve_path;
+use titan_fs::parent_dir;
+use titan_fs::temp_files::is_temp_file_name;
 use titan_manager::journal::FileAttributes;
 use titan_platform::timestamps;
 use titan_proto::files::{is_safe_symlink, parent_dirs, time_from_unix_nanos};
@@ -410,7 +412,7 @@ mod tests {
         let dir = sample_dir();
         let root = dir.path();
         for target in ["d/04.png", "d/e/f.txt", "a.txt"] {
-            fs::write(titan_config::paths::sibling_temp_path(&root.join(target), "yp4a", "-0-1"), "half").unwrap();
+            fs::write(titan_fs::temp_files::sibling_temp_path(&root.join(target), "yp4a", "-0-1"), "half").unwrap();
         }
         assert_eq!(task_paths(root, literal("d")).unwrap(), ["d", "d/c.txt", "d/e", "d/e/f.txt"]);
         assert_eq!(task_paths(root, glob(".*")).unwrap(), [".hidden.txt"]);

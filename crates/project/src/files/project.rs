@@ -15,7 +15,7 @@ use std::{fs, io};
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::is_temp_file_name;
+use titan_fs::temp_files::is_temp_file_name;
 use titan_proto::files::{CACHE_MARKER_FILES, has_glob, is_cache_or_git_name, parent_dirs};
 use titan_spec::glob::compile_excludes;
 use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};

@@ -8,8 +8,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use titan_config::Error;
+use titan_fs::create_private_dir_all;
 use titan_proto::files::BlobId;
-use titan_store::create_private_dir_all;
 use titan_store::dir::{BatchDir, SNAPSHOT_DIR};
 use tokio::sync::OnceCell;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use titan_config::Error;
-use titan_store::{create_private_dir_all, write_private_file};
+use titan_fs::{create_private_dir_all, write_private_file};
 use toml::{Table, Value};
 
 use super::BuildContext;

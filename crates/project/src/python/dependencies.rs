@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use pep440_rs::{Version, VersionSpecifiers};
 use titan_collections::SortedMap;
 use titan_config::Error;
-use titan_config::paths::error_with_path;
+use titan_fs::error_with_path;
 use titan_proto::files::BlobId;
 use titan_proto::hash::BlobHasher;
 use titan_proto::helper::Python;

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use ignore::{DirEntry, WalkBuilder};
+use titan_fs::write_private_file;
 use titan_proto::files::{BlobId, is_cache_or_git_name};
 use titan_proto::hash::BlobHasher;
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
 use titan_store::dir::SNAPSHOT_DIR;
-use titan_store::write_private_file;
 
 const RECORD_FILE_NAME: &str = "external-packages";
 

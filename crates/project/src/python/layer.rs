@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use titan_config::Error;
+use titan_fs::{create_private_dir_all, write_private_file};
 use titan_proto::files::BlobId;
 use titan_proto::hash::BlobHasher;
-use titan_store::{create_private_dir_all, write_private_file};
 
 use super::wheels::sorted_children;
 use super::{BuildContext, backend, generated};

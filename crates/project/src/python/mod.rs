@@ -45,7 +45,7 @@ pub(crate) use external::changed_packages;
 use futures_util::future::try_join_all;
 pub use local_venv::LocalVenv;
 use target::PythonTarget;
-use titan_agent::files::archive;
+use titan_blobs::archive;
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};

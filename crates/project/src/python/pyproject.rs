@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use fast_glob::glob_match;
 use titan_config::Error;
-use titan_config::paths::error_with_path;
+use titan_fs::error_with_path;
 use toml::{Table, Value};
 
 pub(super) const PYPROJECT_TOML: &str = "pyproject.toml";

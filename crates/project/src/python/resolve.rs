@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use titan_config::Error;
-use titan_store::write_private_file;
+use titan_fs::write_private_file;
 use toml::{Table, Value};
 
 use super::BuildContext;

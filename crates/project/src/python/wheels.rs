@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use titan_config::Error;
-use titan_store::{create_private_dir_all, write_private_file};
+use titan_fs::{create_private_dir_all, write_private_file};
 
 use super::BuildContext;
 use super::resolve::Resolution;

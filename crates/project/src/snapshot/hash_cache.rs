@@ -28,7 +28,7 @@ pub(super) struct HashCache {
 impl HashCache {
     pub(super) fn open(project_root: &Path) -> Self {
         let file_name = format!("{:08x}", crc32fast::hash(project_root.as_os_str().as_bytes()));
-        let loaded_hashes = titan_agent::cache::existing_dirs()
+        let loaded_hashes = titan_fs::cache::existing_dirs()
             .find_map(|cache_dir| read_checksummed(&cache_dir.join(CACHE_SUBDIR).join(&file_name)));
         // On a file system with unreliable timestamps, a file can change without a new stamp. Titan no longer saves
         // hashes for such a project, but release 0.3.0 did, so discard any that were loaded.
@@ -59,7 +59,7 @@ impl HashCache {
     pub(super) fn save(self) {
         let hashes = std::mem::take(&mut *lock(&self.hashes_to_save));
         if !hashes.is_empty() && hashes != self.loaded_hashes {
-            let _ = titan_agent::cache::create_subdirectory(CACHE_SUBDIR)
+            let _ = titan_fs::cache::create_subdirectory(CACHE_SUBDIR)
                 .and_then(|directory| write_checksummed(&directory.join(&self.file_name), &hashes));
         }
     }

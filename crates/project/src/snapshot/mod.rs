@@ -225,7 +225,7 @@ impl InputSnapshot {
 /// Writes `value` to a file, prefixed with its CRC-32.
 fn write_checksummed(path: &Path, value: &impl Serialize) -> io::Result<()> {
     let bytes = codec::encode_large(value).map_err(io::Error::other)?;
-    titan_store::replace_file(path, &[&crc32fast::hash(&bytes).to_le_bytes()[..], &bytes].concat())
+    titan_fs::replace_shared_file(path, &[&crc32fast::hash(&bytes).to_le_bytes()[..], &bytes].concat())
 }
 
 /// Reads a file written by [`write_checksummed`]. Returns `None` if it is missing or damaged.
@@ -240,5 +240,5 @@ fn read_checksummed<T: DeserializeOwned>(path: &Path) -> Option<T> {
 /// batches), and the cache directories.
 fn titan_directories(batch_dir: Option<&Path>) -> Vec<PathBuf> {
     let batch_dirs = batch_dir.into_iter().flat_map(|directory| directory.ancestors().take(2));
-    batch_dirs.map(Path::to_owned).chain(titan_agent::cache::existing_dirs()).collect()
+    batch_dirs.map(Path::to_owned).chain(titan_fs::cache::existing_dirs()).collect()
 }

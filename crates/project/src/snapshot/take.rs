@@ -10,12 +10,12 @@ use std::path::Path;
 
 use rayon::prelude::*;
 use titan_collections::SortedMap;
+use titan_fs::{create_private_dir_all, create_private_file, sync};
 use titan_proto::files::{BlobId, FileEntry};
 use titan_proto::id::JobId;
 use titan_spec::batch;
 use titan_spec::batch::{Batch, Job};
 use titan_store::dir::SNAPSHOT_DIR;
-use titan_store::{create_private_dir_all, create_private_file, disk};
 
 use super::hash_cache::HashCache;
 use super::{
@@ -102,7 +102,7 @@ pub fn take(
     let paths_to_sync = [snapshot_dir.join(DATA_FILE), snapshot_dir.join(MANIFEST_FILE), snapshot_dir];
     let _ = std::thread::Builder::new()
         .name("snapshot".to_owned())
-        .spawn(move || paths_to_sync.iter().try_for_each(|path| disk::sync(path)));
+        .spawn(move || paths_to_sync.iter().try_for_each(|path| sync::sync(path)));
     Ok(snapshot)
 }
 

@@ -16,6 +16,7 @@
 
 pub(crate) mod array;
 pub mod builder;
+pub mod command_line;
 pub mod host_request;
 pub mod job;
 pub mod lists;
@@ -30,7 +31,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
 use titan_config::cluster::{Cluster, Scheduler};
-use titan_manager::policy::PolicyKind;
+use titan_config::policy::PolicyKind;
 use titan_manager::{HaltPolicy, LoadLimit};
 use titan_proto::files::BlobId;
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use titan_manager::journal::{BootId, WasteReason};
 use titan_manager::{BatchCompletion, FinishReason, TaskLifecycle, TaskOutcome};
 use titan_proto::id::Epoch;
+use titan_system::{RealSystem, System};
 
 use super::*;
 use crate::journal::{BatchJournal, JOURNAL_FILE};
-use crate::system::{RealSystem, System};
 
 const HOST: HostId = HostId(0);
 

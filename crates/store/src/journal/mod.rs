@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use titan_manager::journal::{JournalEntry, JournalError};
 use titan_proto::id::AttemptId;
+use titan_system::System;
 use tokio::sync::watch;
 
-use crate::system::System;
 pub(super) use wal::JOURNAL_FAILED_MARKER;
 
 /// Name of the write-ahead log in a batch directory.

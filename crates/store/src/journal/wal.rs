@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::{io, thread};
 
-use titan_agent::faults::inject_in_thread;
-use titan_config::paths::error_with_path;
+use titan_faults::inject_in_thread;
+use titan_fs::error_with_path;
+use titan_fs::sync::{sync, sync_files, sync_parent_dirs};
 use titan_manager::journal::{self, JournalEntry, JournalError};
 use titan_platform::sync::lock;
+use titan_system::System;
 use titan_wal::{GroupCommit, WalStorage};
 use tokio::sync::{mpsc, watch};
 
 use super::{BatchLog, CommitStatus, JOURNAL_FILE, clone_io_error};
-use crate::disk::{sync, sync_files, sync_parent_dirs};
-use crate::system::System;
 
 /// Marker file that is created when the journal fails, to show that its last entries may be missing.
 pub(crate) const JOURNAL_FAILED_MARKER: &str = "journal.unsure";
@@ -200,7 +200,7 @@ mod tests {
 
     use super::*;
     use crate::journal::BatchJournal;
-    use crate::system::RealSystem;
+    use titan_system::RealSystem;
 
     fn system() -> Arc<dyn System> {
         Arc::new(RealSystem)

@@ -18,11 +18,11 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use titan_agent::faults::inject_in_thread;
-use titan_config::paths::error_with_path;
 use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::values::records::SkipRead;
 use titan_config::values::split::InputChunk;
+use titan_faults::inject_in_thread;
+use titan_fs::error_with_path;
 use titan_platform::sync::lock;
 
 use crate::shutdown;

@@ -18,13 +18,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use titan_collections::SortedMap;
-use titan_config::paths::error_with_path;
+use titan_fs::{create_private_dir_all, error_with_path};
 use titan_platform::sync::lock;
 use titan_proto::capture::{CaptureChannel, RecordSplitter};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ResultSummary;
 
-use crate::create_private_dir_all;
 use packs::{MAX_SMALL_RESULT_BYTES, PackStore};
 use retained_output::RetainedOutput;
 use writer::SpoolWriter;
@@ -390,7 +389,7 @@ impl kernels::ResultReader for SpoolReader {
                 open_files.len() - 1
             }
             None => {
-                if open_files.len() >= MAX_OPEN_FILES.min(titan_agent::fd_limit::max_cached_fds()) {
+                if open_files.len() >= MAX_OPEN_FILES.min(titan_platform::fd_limit::max_cached_fds()) {
                     open_files.remove(0);
                 }
                 let path = self.spool.task_file_path(TaskId { job: self.job, index: task_index });

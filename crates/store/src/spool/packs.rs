@@ -12,10 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use titan_collections::SortedMap;
-use titan_config::paths::error_with_path;
+use titan_fs::{create_private_dir_all, error_with_path};
 use titan_proto::id::{AttemptId, Epoch, TaskId};
-
-use crate::create_private_dir_all;
 
 /// Maximum size of a result in a pack. A larger result gets its own file.
 pub(super) const MAX_SMALL_RESULT_BYTES: usize = 16 << 10;

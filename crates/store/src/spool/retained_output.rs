@@ -10,12 +10,12 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use titan_fs::{create_private_dir_all, create_private_file};
 use titan_proto::capture::{CaptureChannel, HEADER_BYTES, encode_header, parse_header};
 use titan_proto::id::{AttemptId, TaskId};
 
 use super::packs::{self, MAX_SMALL_RESULT_BYTES};
 use super::{RETAINED_DIR, Spool, StoredResult, batch_spool};
-use crate::{create_private_dir_all, create_private_file};
 
 /// Limit on the output that one process retains for completed attempts. All other attempts have a separate budget of
 /// the same size, so that the output of a failure is available however much the other tasks have printed.
@@ -67,9 +67,7 @@ impl RetainedOutput {
     fn write(&self, path: &Path, output: &[u8], class: OutputClass) -> io::Result<()> {
         self.charge(class, MIN_FILE_BYTES.max(output.len() as u64));
         create_private_dir_all(&self.dir)?;
-        let temp_path = path.with_added_extension("new");
-        let result = create_private_file(&temp_path)?.write_all(output).and_then(|()| fs::rename(&temp_path, path));
-        result.inspect_err(|_| drop(fs::remove_file(&temp_path)))
+        titan_fs::replace_file(path, output)
     }
 }
 

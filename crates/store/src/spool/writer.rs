@@ -7,7 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::error_with_path;
+use titan_fs::error_with_path;
 use titan_proto::id::AttemptId;
 use titan_proto::message::ResultSummary;
 

@@ -6,7 +6,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::FileExt;
 
-use titan_agent::files::{StagedInputs, blob_path};
+use titan_agent::files::StagedInputs;
+use titan_blobs::store::blob_path;
 use titan_proto::files::{ContentSource, FileEntry, FileEntryKind};
 
 use crate::project::FileContents;

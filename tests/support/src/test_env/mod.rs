@@ -163,14 +163,14 @@ impl TestEnv {
     /// Like [`run_titan`](Self::run_titan), but injects `faults`, a `TITAN_TEST_FAULTS` value, into the agents.
     #[track_caller]
     pub fn run_titan_with_faults(&self, faults: &str, args: &str) -> ProcessOutput {
-        TestProcess::spawn(self.titan_command(args).env(titan_agent::faults::VARIABLE, faults)).wait()
+        TestProcess::spawn(self.titan_command(args).env(titan_faults::VARIABLE, faults)).wait()
     }
 
     /// Spawns titan with `faults` injected into its agents, and waits until a task starts. `args` must include `-v`, so
     /// that titan logs the start.
     #[track_caller]
     pub fn spawn_titan_with_faults(&self, faults: &str, args: &str) -> TestProcess {
-        let mut process = TestProcess::spawn(self.titan_command(args).env(titan_agent::faults::VARIABLE, faults));
+        let mut process = TestProcess::spawn(self.titan_command(args).env(titan_faults::VARIABLE, faults));
         process.wait_for_stderr(" started on ");
         process
     }

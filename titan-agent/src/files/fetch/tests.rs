@@ -150,7 +150,8 @@ fn single_use_blob_is_deleted_once_neither_fetcher_nor_attempt_needs_it() {
     assert_eq!(std::fs::read(&path).unwrap(), b"one");
     drop(staged);
     assert!(
-        !path.exists() && !crate::files::blob_path(&fetcher.inner.stores[0].dir, BlobId::single_use(attempt)).exists()
+        !path.exists()
+            && !titan_blobs::store::blob_path(&fetcher.inner.stores[0].dir, BlobId::single_use(attempt)).exists()
     );
 }
 
@@ -200,7 +201,7 @@ fn write_error_restarts_downloads_in_next_store() {
         panic!("expected both blobs to be stored: {events:?}")
     };
     for content in [b"one", b"two"] {
-        let file = crate::files::blobs::open_blob(&staged.store_dirs, BlobId::of(content));
+        let file = titan_blobs::store::open_blob(&staged.store_dirs, BlobId::of(content));
         assert_eq!(io::read_to_string(file.unwrap()).unwrap().as_bytes(), content);
     }
 }

@@ -5,13 +5,11 @@ use std::fs::{self, Metadata, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
+use titan_fs::{UMASK, as_path, cache};
 use titan_proto::files::{FileEntry, FileEntryKind};
 
 use super::{IMPLIED_DIR_STAMP, TaskWorkspace};
-use crate::cache;
-use crate::files::archive::UMASK;
 use crate::files::changes::{BuildCacheRoots, ChangeCollector, FileChange, is_disposable};
-use crate::files::materialize::as_path;
 use crate::files::stamp::{MetadataStamp, hash_path, stamp_of};
 use crate::files::walk::walk;
 

@@ -65,9 +65,8 @@ impl EndpointRegistry {
         let endpoints = lock(&self.endpoints_by_service).get(service).cloned().unwrap_or_default();
         let lines = endpoints.iter().map(|endpoint| format!("{}\n", format_addresses(endpoint).join("\t")));
         let path = self.scratch.ensure_primary_dir()?.join(format!("service-{service}"));
-        let temp_path = path.with_extension("new");
-        fs::write(&temp_path, lines.collect::<String>())?;
-        fs::rename(&temp_path, &path)?;
+        let text: String = lines.collect();
+        titan_fs::replace_with(&path, &path.with_extension("new"), |temp_path| fs::write(temp_path, text))?;
         Ok(path)
     }
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use titan_platform::fd_limit;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, JobPayload, TaskPayload};
 
 use super::start_queue::PendingStart;
 use crate::attempt_events::AttemptListener;
 use crate::capacity::CapacityEstimator;
-use crate::fd_limit;
 use crate::files::retained::AttemptKey;
 use crate::kernel_executor::KernelExecutor;
 use crate::process::{CommandExecutor, FDS_PER_ATTEMPT, HostContext, OutputBudget};

@@ -5,9 +5,10 @@ use std::path::Path;
 
 use titan_config::templates::shell;
 use titan_config::text::pluralize;
-use titan_engine::tasks::command::{command_line, task_files};
+use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::kernel_array::KernelArray;
 use titan_engine::tasks::spec::{PreparedJob, PreparedTasks};
+use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues};
 
 use crate::commands::dry_run::{

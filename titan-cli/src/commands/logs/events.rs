@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::units::human_duration;
-use titan_engine::json::{format_line, format_timestamp};
 use titan_lifecycle::BatchReader;
 use titan_manager::journal::{BootId, JournalEntry};
 use titan_manager::{HostId, ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::history::BatchHistory;
+use titan_store::json::{format_line, format_timestamp};
 use titan_store::naming::legacy_label;
 use titan_store::view;
 

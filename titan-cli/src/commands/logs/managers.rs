@@ -2,9 +2,9 @@
 
 use serde_json::json;
 use titan_config::text::printable;
-use titan_engine::json::format_line;
 use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
+use titan_store::json::format_line;
 
 use crate::exit::{self, CliError};
 use crate::stdio::{print, print_stderr};

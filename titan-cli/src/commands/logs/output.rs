@@ -5,12 +5,12 @@ use std::io::{self, Read, Write};
 use serde_json::json;
 use titan_collections::SortedMap;
 use titan_config::text::printable;
-use titan_engine::json::bytes_to_json;
 use titan_lifecycle::BatchReader;
 use titan_manager::TaskLifecycle;
 use titan_proto::capture::{CaptureChannel, RecordSplitter};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_store::history::{AttemptRecord, TaskView};
+use titan_store::json::bytes_to_json;
 use titan_store::spool::StoredResult;
 
 use super::{LogsArgs, READ_BUFFER_BYTES, read_error, wait_and_refresh};

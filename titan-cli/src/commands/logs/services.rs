@@ -163,7 +163,7 @@ impl ReplicaLogPrinter {
 
     fn print_lines(&self, lines: &[u8], as_json: bool) -> Result<(), CliError> {
         if as_json && !lines.is_empty() {
-            let text = titan_engine::json::bytes_to_json(lines);
+            let text = titan_store::json::bytes_to_json(lines);
             let object = json!({ "id": self.id, "job": self.task.job.0, "task": self.task.index, "stream": "log", "text": text });
             return crate::stdio::print_json("output", object).map(drop);
         }

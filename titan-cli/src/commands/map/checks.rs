@@ -5,8 +5,8 @@ use std::os::unix::ffi::OsStrExt;
 
 use titan_config::cluster::{Cluster, Reach};
 use titan_config::text::printable;
-use titan_launch::child::program_exists;
 use titan_lifecycle::logs::results;
+use titan_platform::programs::program_exists;
 use titan_spec::batch::Batch;
 use titan_spec::batch::job::EnvVar;
 

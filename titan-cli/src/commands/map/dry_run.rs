@@ -4,10 +4,11 @@ use std::path::Path;
 
 use titan_config::text::pluralize;
 use titan_config::values::combine::ValueRows;
-use titan_engine::tasks::command::{command_line, task_files};
+use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::spec::PreparedJob;
 use titan_manager::RerunPolicy;
 use titan_project::files::TaskFiles;
+use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues};
 
 use super::joblog_resume::LoggedTasks;

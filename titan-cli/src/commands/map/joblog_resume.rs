@@ -5,14 +5,15 @@
 
 use titan_collections::SortedMap;
 use titan_config::text::{pluralize, printable, truncate_chars};
-use titan_engine::tasks::command::command_line;
 use titan_lifecycle::logs::joblog;
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
+use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues};
 use titan_store::dir::BatchDir;
-use titan_store::{now_ms, values};
+use titan_store::values;
+use titan_system::now_ms;
 
 use super::args::PrintingOptions;
 use super::unlogged_results::UnloggedResults;

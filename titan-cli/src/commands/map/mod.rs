@@ -255,7 +255,7 @@ fn check_first_tasks(args: &MapArgs, batch: &Batch, task_inputs: &mut TaskInputs
 /// Saves Titan's stdin to a file in the batch directory, so that every task can read it.
 fn save_stdin(directory: &BatchDir) -> Result<(), CliError> {
     let save = || {
-        let mut file = titan_store::create_private_file(&directory.path().join("stdin"))?;
+        let mut file = titan_fs::create_private_file(&directory.path().join("stdin"))?;
         io::copy(&mut io::stdin().lock(), &mut file)?;
         titan_platform::fs::sync(&file)
     };

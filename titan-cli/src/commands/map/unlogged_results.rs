@@ -7,12 +7,13 @@ use std::path::Path;
 use std::{fs, io};
 
 use titan_collections::SortedMap;
-use titan_engine::tasks::command::command_line;
+use titan_fs::create_private_file;
 use titan_manager::{HostId, TaskLifecycle, TaskOutcome};
 use titan_spec::batch::Batch;
+use titan_spec::batch::command_line::command_line;
+use titan_store::BatchStore;
 use titan_store::dir::{BatchDir, OpenedBatch};
 use titan_store::end_marker::EndMarker;
-use titan_store::{BatchStore, create_private_file};
 
 use crate::commands::legacy_format;
 

@@ -46,7 +46,7 @@ pub(super) fn prepare_video_outputs(run: &mut KernelRun) -> Result<(), CliError>
                 format!("--{name} {}: cannot determine the video format from the file extension", path.display());
             CliError::with_hint(exit::USAGE, message, hint)
         })?;
-        if titan_launch::child::program_exists(video::ENCODER_PROGRAM) {
+        if titan_platform::programs::program_exists(video::ENCODER_PROGRAM) {
             video::codec_warning(format).inspect(|warning| print_stderr(&format!("titan: {warning}")));
             continue;
         }

@@ -119,7 +119,7 @@ impl KernelChoice {
         let names: Vec<&str> = KERNELS.iter().map(|kernel| kernel.name()).collect();
         let kernel_list = names.join(", ");
         let truncated_name = shorten(name);
-        if titan_launch::child::program_exists(name) {
+        if titan_platform::programs::program_exists(name) {
             let message = format!(
                 "titan run only runs built-in kernels ({kernel_list}); to run a command, use: titan map -- {} ::: VALUE…",
                 quote_for_message(name.as_bytes())

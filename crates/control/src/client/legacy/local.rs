@@ -4,9 +4,10 @@
 use std::path::Path;
 use std::{fs, io};
 
+use titan_fs::write_private_file;
+use titan_store::mailbox;
 use titan_store::owner::BatchOwner;
 use titan_store::request::BatchRequest;
-use titan_store::{mailbox, write_private_file};
 use tokio::time::sleep;
 
 use crate::client::LOCAL_POLL_INTERVAL;
@@ -28,9 +29,7 @@ pub(in crate::client) async fn try_send_request(batch_dir: &Path, request: &Batc
             return Err(io::Error::other("the batch is run by Titan 0.2.0; interrupt that process, and try again"));
         }
     };
-    let temp_path = batch_dir.join(format!("{file_name}.new"));
-    write_private_file(&temp_path, &content)?;
-    fs::rename(&temp_path, batch_dir.join(file_name)).map(|()| true)
+    titan_fs::replace_file(&batch_dir.join(file_name), &content).map(|()| true)
 }
 
 /// Returns `true` if a process of Titan 0.2.0 runs the batch.

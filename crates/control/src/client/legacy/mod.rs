@@ -23,7 +23,7 @@ use titan_store::detached::DetachRecord;
 use titan_store::history::BatchHistory;
 use titan_store::progress::{BatchProgress, RaftGroupProgress};
 use titan_store::request::{BatchRequest, BatchResponse, Refusal};
-use titan_store::system::BoxFuture;
+use titan_system::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};

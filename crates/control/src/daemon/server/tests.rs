@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use titan_config::cluster::Ports;
 use titan_launch::DirectTransport;
-use titan_store::system::{BoxFuture, RealSystem};
+use titan_system::{BoxFuture, RealSystem};
 use tokio::io::{AsyncReadExt, DuplexStream, duplex};
 use tokio::sync::{Mutex, mpsc};
 

@@ -36,7 +36,7 @@ fn new_connection(
         result_writer: ResultWriter::new(spool_writer, BatchJournal::disabled(), Checkpoints::new(directory)),
         host_setup: None,
         offered_files: OfferedFiles::default(),
-        system: Arc::new(titan_store::system::RealSystem),
+        system: Arc::new(titan_system::RealSystem),
         clock,
         event_tx,
         command_rx,

@@ -20,14 +20,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use titan_collections::SortedMap;
+use titan_fs::replace_shared_file;
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_proto::capture::CaptureChannel;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::output::{LineTag, TaskOutputMode};
+use titan_store::cursors;
 use titan_store::cursors::{PrintCursors, ResultId};
 use titan_store::spool::Spool;
-use titan_store::system::BoxFuture;
-use titan_store::{cursors, replace_file};
+use titan_system::BoxFuture;
 
 use super::record::TaskRecord;
 use source::{PrintLayout, PrintSegment, PrintSource, STDERR, STDOUT, STREAMS};
@@ -309,7 +310,7 @@ impl OutputPrinter {
             return Ok(());
         }
         let rest = memchr::memchr(b'\n', rest).map_or(rest, |newline| &rest[..=newline]);
-        replace_file(&self.partial_line_path, &[&[*stream as u8], rest].concat())?;
+        replace_shared_file(&self.partial_line_path, &[&[*stream as u8], rest].concat())?;
         source.result_id.map_or(Ok(()), |id| self.cursors.advance(id, *stream, rest.len()))
     }
 }

@@ -200,7 +200,7 @@ fn age(timestamp: &Value) -> Duration {
         .ok()
         .and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
     since_epoch
-        .map(|since_epoch| Duration::from_millis(titan_store::now_ms()).saturating_sub(since_epoch))
+        .map(|since_epoch| Duration::from_millis(titan_system::now_ms()).saturating_sub(since_epoch))
         .unwrap_or_default()
 }
 

@@ -13,14 +13,13 @@ use serde_json::Value;
 use titan_config::cluster::Host;
 use titan_config::cluster::kubernetes::Pod;
 use titan_config::templates::shell::quote_for_message;
-use titan_store::hash::sha256_hex;
-use titan_store::lock;
+use titan_platform::programs::program_exists;
+use titan_proto::hash::sha256_hex;
 use tokio::sync::OnceCell;
 
 use super::durable::{ExternalScheduler, SchedulerJob, SchedulerJobState, SubmitOutcome};
 use super::placeholder::{connector_script, placeholder_script};
 use super::submit_host::{SubmitHost, shell_join};
-use crate::child::program_exists;
 use crate::{LaunchContext, LaunchError, LaunchErrorKind};
 use manifest::{PodMetadata, str_or_empty};
 
@@ -238,18 +237,20 @@ impl ExternalScheduler for KubernetesScheduler {
 /// Returns the names of Titan's orphaned pods in the namespace of `host`, and deletes them if `delete` is set.
 ///
 /// A pod is orphaned if its batch is not running, and it has either stopped or belongs to the current user.
+/// `is_batch_running` gets the directory of the batch.
 pub async fn list_or_delete_orphaned_pods(
     host: &Host,
     launch_context: &LaunchContext,
     delete: bool,
+    is_batch_running: fn(&Path) -> bool,
 ) -> Result<Vec<String>, LaunchError> {
     let Some(scheduler) = host.pod().map(|pod| KubernetesScheduler::new(host, pod)) else { return Ok(Vec::new()) };
     let is_orphaned = |pod: &&Value| {
         let metadata = &pod["metadata"];
         let has_stopped = matches!(scheduler.job_from_pod(pod).state, SchedulerJobState::Ended(_));
         let batch_dir = metadata["annotations"][BATCH_DIR_ANNOTATION].as_str();
-        let is_batch_running = batch_dir.is_some_and(|dir| lock::batch_holder(Path::new(dir)).is_some());
-        !is_batch_running && (has_stopped || metadata["labels"][OWNER_LABEL] == owner_label_value())
+        let is_in_use = batch_dir.is_some_and(|dir| is_batch_running(Path::new(dir)));
+        !is_in_use && (has_stopped || metadata["labels"][OWNER_LABEL] == owner_label_value())
     };
     let pods = scheduler.list_pods(launch_context, MANAGED_BY_LABEL.0, MANAGED_BY_LABEL.1).await?;
     if pods.is_empty() {

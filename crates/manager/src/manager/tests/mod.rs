@@ -23,7 +23,7 @@ use crate::effect::{AcceptedResult, BatchCompletion, FinishReason, ManagerRecord
 use crate::event::{HostId, JobDependency, JobSpec, RerunPolicy, ResourceRequest, WorkerCapacity, WorkerId};
 use crate::journal::JournalEntry;
 use crate::journal::tests::manager_started;
-use crate::policy::PolicyKind;
+use crate::policy::Placement;
 use crate::state::jobs::Task;
 use crate::status::TaskLifecycle;
 use crate::worker::WorkerHealth;

@@ -139,8 +139,8 @@ fn open_job_grows_until_closed() {
 #[test]
 fn configured_placement_policy_selects_workers() {
     let cases = [
-        (PolicyKind::RoundRobin, [WORKER_1, WORKER_2, WORKER_1]),
-        (PolicyKind::BinPacking, [WORKER_2, WORKER_2, WORKER_1]),
+        (Placement::RoundRobin, [WORKER_1, WORKER_2, WORKER_1]),
+        (Placement::BinPacking, [WORKER_2, WORKER_2, WORKER_1]),
     ];
     for (policy, expected_workers) in cases {
         let mut harness = ManagerHarness::with_config(ManagerConfig { policy, ..test_config() });

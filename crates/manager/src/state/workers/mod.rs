@@ -15,7 +15,7 @@ use titan_proto::time::Timestamp;
 
 use crate::config::ManagerConfig;
 use crate::event::WorkerId;
-use crate::policy::{PolicyKind, RATIO_FRACTION_BITS, WorkerRank, fixed_point_ratio};
+use crate::policy::{Placement, RATIO_FRACTION_BITS, WorkerRank, fixed_point_ratio};
 use crate::worker::{AssignedAttempt, Liveness, Worker, WorkerLoad};
 
 /// All workers and their attempts. Both change only through this type's methods, which keep each worker's sort key and
@@ -23,7 +23,7 @@ use crate::worker::{AssignedAttempt, Liveness, Worker, WorkerLoad};
 #[derive(Debug, Default)]
 pub(crate) struct WorkerTable {
     workers: SortedMap<WorkerId, Worker>,
-    policy: PolicyKind,
+    policy: Placement,
     /// The worker that got the last task. Set only under the round-robin policy.
     last_picked: Option<WorkerId>,
     /// All HEALTHY workers, in placement order.
@@ -53,7 +53,7 @@ enum WorkerSortKey {
 const MIN_FULL_KEY: (WorkerSortKey, WorkerId) = (WorkerSortKey::Full(0), WorkerId(0));
 
 impl WorkerTable {
-    pub(crate) fn new(policy: PolicyKind) -> Self {
+    pub(crate) fn new(policy: Placement) -> Self {
         Self { policy, ..Self::default() }
     }
 
@@ -192,7 +192,7 @@ impl WorkerTable {
 
     /// Records that a worker was chosen for a task.
     fn record_pick(&mut self, worker: WorkerId) {
-        self.last_picked = (self.policy == PolicyKind::RoundRobin).then_some(worker);
+        self.last_picked = (self.policy == Placement::RoundRobin).then_some(worker);
     }
 
     /// Returns the HEALTHY workers without a free slot, each with its queue length per slot, shortest first.
@@ -269,7 +269,7 @@ mod tests {
         AttemptId { epoch: Epoch(1), number }
     }
 
-    fn worker_table(policy: PolicyKind, slots: &[u32]) -> WorkerTable {
+    fn worker_table(policy: Placement, slots: &[u32]) -> WorkerTable {
         let mut workers = WorkerTable::new(policy);
         for (number, &slots) in slots.iter().enumerate() {
             let capacity = WorkerCapacity { slots, cores: slots, memory_bytes: 1 << 30, ..WorkerCapacity::default() };
@@ -287,7 +287,7 @@ mod tests {
     #[test]
     fn workers_with_free_slot_follow_policy_order() {
         let order = |workers: &WorkerTable| workers.with_free_slot().map(|(id, _)| id.0).collect::<Vec<_>>();
-        let mut least_loaded = worker_table(PolicyKind::LeastLoaded, &[2, 8, 4]);
+        let mut least_loaded = worker_table(Placement::LeastLoaded, &[2, 8, 4]);
         assert_eq!(order(&least_loaded), [1, 2, 0], "ties go to the larger worker");
         assign_attempts(&mut least_loaded, 1, 0..4);
         assign_attempts(&mut least_loaded, 2, 10..13);
@@ -295,7 +295,7 @@ mod tests {
         assign_attempts(&mut least_loaded, 0, 20..22);
         assert_eq!(order(&least_loaded), [1, 2], "a worker without a free slot is omitted");
 
-        let mut round_robin = worker_table(PolicyKind::RoundRobin, &[4, 4, 4]);
+        let mut round_robin = worker_table(Placement::RoundRobin, &[4, 4, 4]);
         round_robin.record_pick(WorkerId(0));
         assert_eq!(order(&round_robin), [1, 2, 0]);
         round_robin.record_pick(WorkerId(2));
@@ -304,7 +304,7 @@ mod tests {
         round_robin.remove(WorkerId(1));
         assert_eq!(order(&round_robin), [2, 0], "the order continues after a removed worker");
 
-        let mut bin_packing = worker_table(PolicyKind::BinPacking, &[8, 4, 4]);
+        let mut bin_packing = worker_table(Placement::BinPacking, &[8, 4, 4]);
         assert_eq!(order(&bin_packing), [1, 2, 0], "fewer free cores first");
         bin_packing.update(WorkerId(2), |worker| worker.usage.memory_bytes = 1);
         assert_eq!(order(&bin_packing), [2, 1, 0], "then less free memory");
@@ -313,7 +313,7 @@ mod tests {
     #[test]
     fn shortest_queues_are_sorted_and_exclude_full_queues() {
         const NO_LIMIT: u32 = 9;
-        let mut workers = worker_table(PolicyKind::LeastLoaded, &[2, 2, 2, 2]);
+        let mut workers = worker_table(Placement::LeastLoaded, &[2, 2, 2, 2]);
         for (worker, attempt_count) in [(0, 5), (1, 3), (2, 2), (3, 1)] {
             assign_attempts(&mut workers, worker, worker * 10..worker * 10 + attempt_count);
         }
@@ -329,7 +329,7 @@ mod tests {
 
     #[test]
     fn unhealthy_and_removed_workers_leave_placement_order() {
-        let mut workers = worker_table(PolicyKind::BinPacking, &[2, 2]);
+        let mut workers = worker_table(Placement::BinPacking, &[2, 2]);
         workers.set_liveness(WorkerId(0), Liveness::Unhealthy);
         workers.check_order();
         assert_eq!((workers.healthy_count(), workers.with_free_slot().count()), (1, 1));

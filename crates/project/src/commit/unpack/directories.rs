@@ -5,11 +5,12 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use titan_config::paths::{error_with_path, parent_dir, resolve_path};
+use titan_config::paths::resolve_path;
+use titan_fs::sync::sync_parent_dirs;
+use titan_fs::{error_with_path, parent_dir};
 use titan_manager::journal::CommittedContent;
 use titan_proto::files::time_from_unix_nanos;
 use titan_spec::paths::DeclaredOutput;
-use titan_store::disk::sync_parent_dirs;
 
 use super::{EntryDestination, ResultUnpacker, UnpackedEntry, local_prefix_len};
 use crate::commit::modes::{DirectoryMode, PERMISSION_BITS};

@@ -18,9 +18,9 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use titan_agent::files::archive::UMASK;
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::{error_with_path, parent_dir, resolve_path};
+use titan_config::paths::resolve_path;
+use titan_fs::{UMASK, error_with_path, parent_dir};
 use titan_manager::journal::{CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNoteKind};
 use titan_proto::capture::CaptureChannel;
 use titan_proto::files::{

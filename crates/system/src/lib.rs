@@ -1,8 +1,10 @@
 //! An abstraction over the operating system services that a batch uses: threads, log files, the boot ID, the uptime and
-//! [`network`] changes.
+//! network changes.
 //!
 //! The only other sources of nondeterminism are tokio's timers and the connections to agents. The simulator replaces
 //! those two and [`System`], which lets it run the production code on one thread in virtual time.
+
+#![forbid(unsafe_code)]
 
 mod network;
 
@@ -13,13 +15,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 use std::thread::{self, Thread};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use titan_wal::WalStorage;
 use tokio::sync::oneshot;
 
 pub use network::NetworkWatcher;
 
+/// A future whose type is erased.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Erases the type of a future before it is spawned. This reduces code size, because tokio generates four copies of its
@@ -36,6 +39,13 @@ pub fn run_blocking<T: Send + 'static>(
     let (sender, receiver) = oneshot::channel();
     system.spawn_blocking(Box::new(move || drop(sender.send(work()))));
     receiver
+}
+
+/// Returns the wall-clock time in Unix milliseconds. The clock can jump, so leases must not depend on it.
+pub fn now_ms() -> u64 {
+    #[expect(clippy::disallowed_methods, reason = "used for display, and to measure time across manager restarts")]
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The operating system services that a batch depends on.

@@ -7,22 +7,16 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
-use std::path::{Component, Path, PathBuf};
-use std::sync::LazyLock;
+use std::path::{Path, PathBuf};
 
 use titan_collections::SortedSet;
+use titan_fs::{UMASK, as_path, normalize};
 use titan_proto::capture::{CaptureChannel, RecordSplitter, encode_header};
 use titan_proto::files::{
     ContentSource, DEFAULT_MODES, EXACT_MODE_FLAG, FileEntry, FileEntryDecoder, FileEntryKind, UNCHANGED_DIR_FLAG,
     encode_entry, is_safe_symlink, parent_dirs, relative_target,
 };
 
-use super::materialize::as_path;
-
-/// The umask of this process, which tasks inherit.
-pub static UMASK: LazyLock<u32> = LazyLock::new(|| titan_platform::fs::umask().unwrap_or(DEFAULT_UMASK));
-/// The umask to assume if the real one cannot be read.
-const DEFAULT_UMASK: u32 = 0o022;
 const READ_BUFFER_BYTES: usize = 32 << 10;
 
 /// A callback that receives the records of an archive. Returning an error aborts packing.
@@ -48,7 +42,7 @@ pub fn list_recursive(root: &Path, rel_path: &[u8], paths: &mut SortedSet<Vec<u8
 }
 
 /// Returns the paths of a directory's entries, relative to `root`. A missing directory counts as empty.
-pub(super) fn list_dir(root: &Path, rel_path: &[u8]) -> io::Result<Vec<Vec<u8>>> {
+pub fn list_dir(root: &Path, rel_path: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     let read_entries = || {
         fs::read_dir(root.join(as_path(rel_path)))?
             .map(|entry| Ok(join_path(rel_path, entry?.file_name().as_bytes())))
@@ -60,24 +54,12 @@ pub(super) fn list_dir(root: &Path, rel_path: &[u8]) -> io::Result<Vec<Vec<u8>>>
     }
 }
 
-pub(super) fn join_path(dir: &[u8], name: &[u8]) -> Vec<u8> {
+pub fn join_path(dir: &[u8], name: &[u8]) -> Vec<u8> {
     if dir.is_empty() { name.to_vec() } else { [dir, b"/", name].concat() }
 }
 
 fn error_with_path(rel_path: &[u8], error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", as_path(rel_path).display()))
-}
-
-/// Resolves the `..` components of an absolute path without following symlinks.
-pub fn normalize(path: &Path) -> PathBuf {
-    let mut normalized = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::ParentDir => drop(normalized.pop()),
-            component => normalized.push(component),
-        }
-    }
-    normalized
 }
 
 /// Converts the `target` of the symlink at `rel_path` to a relative target. Returns `None` if it points outside `root`.
@@ -93,7 +75,7 @@ pub fn relative_symlink_target(root: &Path, rel_path: &[u8], target: &Path) -> O
 
 /// The reason why a path cannot be added to an archive.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ArchiveEntryError {
+pub enum ArchiveEntryError {
     #[error("it is not a regular file, a directory or a symlink")]
     SpecialFile,
     #[error("it is a symlink to {target}, outside the task directory")]
@@ -104,7 +86,7 @@ pub(crate) enum ArchiveEntryError {
 
 /// Returns the reason why a path cannot be packed, if any. Checks only the metadata, so it does not detect unreadable
 /// files.
-pub(crate) fn find_entry_error(root: &Path, rel_path: &[u8]) -> Option<ArchiveEntryError> {
+pub fn find_entry_error(root: &Path, rel_path: &[u8]) -> Option<ArchiveEntryError> {
     let file_type = fs::symlink_metadata(root.join(as_path(rel_path))).ok()?.file_type();
     if !file_type.is_symlink() {
         return (!file_type.is_dir() && !file_type.is_file()).then_some(ArchiveEntryError::SpecialFile);
@@ -186,7 +168,7 @@ pub fn pack_entry(
 }
 
 /// Packs an annotation: an entry that describes no file on disk, such as the record that a task deleted an input.
-pub(crate) fn pack_annotation(entry: &FileEntry, sink: RecordSink<'_>) -> io::Result<()> {
+pub fn pack_annotation(entry: &FileEntry, sink: RecordSink<'_>) -> io::Result<()> {
     encode_entry(entry).map_or(Ok(()), |encoded| sink(CaptureChannel::Entry, &encoded))
 }
 
@@ -235,7 +217,7 @@ impl ArchiveUnpacker {
     }
 
     /// Rejects any entry that is not at or below one of `paths`.
-    pub(crate) fn with_allowed_paths(self, paths: Vec<Vec<u8>>) -> Self {
+    pub fn with_allowed_paths(self, paths: Vec<Vec<u8>>) -> Self {
         Self { allowed_paths: Some(paths), ..self }
     }
 

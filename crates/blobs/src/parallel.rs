@@ -12,11 +12,7 @@ const MAX_THREADS: u32 = 4;
 /// files the calls access in total.
 ///
 /// The calling thread processes the first chunk, and any for which no thread can be started.
-pub(super) fn map_chunks<T: Sync, R: Send>(
-    items: &[T],
-    file_count: usize,
-    process: impl Fn(&[T]) -> R + Sync,
-) -> Vec<R> {
+pub fn map_chunks<T: Sync, R: Send>(items: &[T], file_count: usize, process: impl Fn(&[T]) -> R + Sync) -> Vec<R> {
     let thread_count = if file_count < MIN_PARALLEL_FILES { 1 } else { machine::cores().min(MAX_THREADS) as usize };
     let mut chunks = items.chunks(items.len().div_ceil(thread_count).max(1));
     let first_chunk = chunks.next();

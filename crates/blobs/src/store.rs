@@ -5,7 +5,7 @@
 //! because file systems slow down when one directory holds around 100,000 files.
 //!
 //! A blob's modification time serves two purposes: the seconds record its last use, and the nanoseconds hold a marker
-//! that its hash was verified (see [`verified_marker_nanos`]).
+//! that its hash was verified (see `verified_marker_nanos`).
 
 use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{self, Write};
@@ -15,14 +15,14 @@ use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
 use titan_collections::SortedSet;
+use titan_fs::cache::{age, wall_clock};
+use titan_fs::private_dir;
 use titan_platform::machine;
 use titan_platform::{StorageMedium, executable};
 use titan_proto::files::BlobId;
 use titan_proto::hash::BlobHasher;
 
-use super::parallel::map_chunks;
-use crate::cache::{age, wall_clock};
-use crate::private_dir;
+use crate::parallel::map_chunks;
 
 /// How long a blob is protected from eviction after another agent used it, since that agent may still need it.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(600);
@@ -36,8 +36,8 @@ const PARTIAL_DIR_PREFIX: &str = ".incoming-";
 
 /// A directory of blobs, each named after its hash. Several agents may share it.
 #[derive(Debug)]
-pub(super) struct BlobStore {
-    pub(super) dir: PathBuf,
+pub struct BlobStore {
+    pub dir: PathBuf,
     /// The directory for this agent's partial blobs. It is removed when the agent exits.
     partial_dir: PathBuf,
     max_bytes: u64,
@@ -60,7 +60,7 @@ fn persistent_dir() -> Option<PathBuf> {
 ///
 /// The directory next to the agent's executable comes first, because later batches can reuse it. The scratch
 /// directories follow; they are deleted when the agent exits. Those on memory-backed file systems come last.
-pub(super) fn candidate_dirs(scratch_dirs: Vec<PathBuf>) -> Vec<PathBuf> {
+pub fn candidate_dirs(scratch_dirs: Vec<PathBuf>) -> Vec<PathBuf> {
     let is_in_memory =
         |dir: &PathBuf| dir.parent().map(titan_platform::fs::storage_medium) == Some(StorageMedium::Memory);
     let (memory_dirs, disk_dirs): (Vec<_>, Vec<_>) = scratch_dirs.into_iter().partition(is_in_memory);
@@ -75,7 +75,7 @@ fn partial_dir_name(agent_pid: u32) -> String {
 }
 
 /// Removes the partial blobs of an agent that has exited.
-pub(crate) fn remove_partial_blobs(agent_pid: u32) {
+pub fn remove_partial_blobs(agent_pid: u32) {
     if let Some(dir) = persistent_dir() {
         let _ = fs::remove_dir_all(dir.join(partial_dir_name(agent_pid)));
     }
@@ -83,9 +83,9 @@ pub(crate) fn remove_partial_blobs(agent_pid: u32) {
 
 /// A blob that is still being written. Dropping it without a commit deletes its file.
 #[derive(Debug)]
-pub(super) struct PartialBlob {
+pub struct PartialBlob {
     id: BlobId,
-    pub(super) temp_file: TempBlobFile,
+    pub temp_file: TempBlobFile,
     file: File,
     hasher: BlobHasher,
     written_bytes: u64,
@@ -93,14 +93,14 @@ pub(super) struct PartialBlob {
 
 /// The file of a blob that is not in the store. Dropping it deletes the file.
 #[derive(Debug)]
-pub(crate) struct TempBlobFile {
-    pub(super) path: PathBuf,
+pub struct TempBlobFile {
+    pub path: PathBuf,
     is_committed: bool,
 }
 
 impl BlobStore {
     /// Opens the store in `dir`, creating the directory and its parent if needed. Both must be private to this user.
-    pub(super) fn open(dir: PathBuf, max_bytes: u64) -> io::Result<Self> {
+    pub fn open(dir: PathBuf, max_bytes: u64) -> io::Result<Self> {
         let partial_dir = dir.join(partial_dir_name(std::process::id()));
         let store = Self {
             dir,
@@ -138,7 +138,7 @@ impl BlobStore {
     }
 
     /// Returns those of `blobs`, given with their sizes, that this store lacks. Marks the others as recently used.
-    pub(super) fn find_missing(&mut self, blobs: &[(BlobId, u64)]) -> Vec<(BlobId, u64)> {
+    pub fn find_missing(&mut self, blobs: &[(BlobId, u64)]) -> Vec<(BlobId, u64)> {
         let verify_chunk = |chunk: &[(BlobId, u64)]| -> Vec<bool> {
             chunk.iter().map(|&(id, size_bytes)| self.verify_blob(id, size_bytes)).collect()
         };
@@ -174,7 +174,7 @@ impl BlobStore {
         true
     }
 
-    pub(super) fn create_partial(&self, id: BlobId) -> io::Result<PartialBlob> {
+    pub fn create_partial(&self, id: BlobId) -> io::Result<PartialBlob> {
         let path = self.partial_dir.join(format!(".{id}"));
         let create = || OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
         if !private_dir::is_private(&self.partial_dir) {
@@ -189,7 +189,7 @@ impl BlobStore {
 
     /// Moves a fully written blob into the store, and evicts other blobs if needed. Returns false if the content does
     /// not match its hash.
-    pub(super) fn commit(&mut self, mut partial: PartialBlob, is_in_use: impl Fn(BlobId) -> bool) -> io::Result<bool> {
+    pub fn commit(&mut self, mut partial: PartialBlob, is_in_use: impl Fn(BlobId) -> bool) -> io::Result<bool> {
         if partial.hasher.clone().finish() != partial.id {
             return Ok(false);
         }
@@ -242,7 +242,7 @@ impl BlobStore {
 }
 
 impl PartialBlob {
-    pub(super) fn write(&mut self, data: &[u8]) -> io::Result<()> {
+    pub fn write(&mut self, data: &[u8]) -> io::Result<()> {
         if !self.id.is_single_use() {
             self.hasher.update(data);
         }
@@ -260,7 +260,7 @@ impl Drop for TempBlobFile {
 }
 
 /// Opens a blob in the first store that has it.
-pub(crate) fn open_blob(dirs: &[PathBuf], id: BlobId) -> io::Result<File> {
+pub fn open_blob(dirs: &[PathBuf], id: BlobId) -> io::Result<File> {
     let is_missing = |result: &io::Result<File>| {
         result
             .as_ref()
@@ -285,7 +285,7 @@ fn parse_blob_id(name: &[u8]) -> Option<BlobId> {
     Some(BlobId(id))
 }
 
-pub(super) fn hash_file(file: &File) -> io::Result<BlobId> {
+pub fn hash_file(file: &File) -> io::Result<BlobId> {
     BlobId::of_reader(&mut &*file, file.metadata()?.len()).map(|(id, _)| id)
 }
 

@@ -18,7 +18,7 @@ pub fn ensure(path: &Path) -> io::Result<()> {
 /// Opens or creates the private file `file_path`, which must be inside the private directory `directory`.
 ///
 /// Other processes may remove the directory whenever it is empty, so it is recreated as needed.
-pub(crate) fn open_or_create_file(directory: &Path, file_path: &Path, options: &mut OpenOptions) -> io::Result<File> {
+pub fn open_or_create_file(directory: &Path, file_path: &Path, options: &mut OpenOptions) -> io::Result<File> {
     options.create(true).mode(0o600);
     with_private_dir(directory, || options.open(file_path))
 }
@@ -48,7 +48,7 @@ fn with_private_dir<T>(path: &Path, action: impl Fn() -> io::Result<T>) -> io::R
 
 /// Returns true if a directory that the current user creates in `parent` cannot be replaced by any other user except
 /// root.
-pub(crate) fn is_safe_parent(parent: &Path) -> bool {
+pub fn is_safe_parent(parent: &Path) -> bool {
     const STICKY: u32 = 0o1000;
     const GROUP_OR_OTHER_WRITE: u32 = 0o022;
     let uid = rustix::process::geteuid().as_raw();
@@ -61,7 +61,7 @@ pub(crate) fn is_safe_parent(parent: &Path) -> bool {
 }
 
 /// Returns true if `path` is a directory (not a symlink) that the current user owns and no one else can access.
-pub(crate) fn is_private(path: &Path) -> bool {
+pub fn is_private(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok_and(|metadata| has_private_metadata(&metadata))
 }
 

@@ -41,6 +41,6 @@ pub fn raise_for_tasks(task_count: u64, fds_per_task: u64) {
 }
 
 /// Returns an `Rlimit` with the given soft limit and the current hard limit.
-pub(crate) fn with_soft_limit(limit: u64) -> Rlimit {
+pub fn with_soft_limit(limit: u64) -> Rlimit {
     Rlimit { current: Some(limit), maximum: getrlimit(Resource::Nofile).maximum }
 }

@@ -1,15 +1,16 @@
 //! Syncs files that must survive a power failure.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread;
 
 use rustix::io::{Errno, retry_on_intr};
 use titan_collections::{SortedMap, SortedSet};
-use titan_config::paths::{error_with_path, parent_dir};
 use titan_platform::fs::{FSYNC_FLUSHES_DISK, sync_file_system};
+
+use crate::path::{error_with_path, parent_dir};
 
 /// Maximum number of concurrent syncs. Concurrency helps because a file system can complete several syncs with one
 /// write to its own journal.
@@ -64,15 +65,6 @@ fn fsync_concurrently(paths: &[&Path]) -> io::Result<()> {
             Err(chunk) => sync_chunk(chunk),
         })
     })
-}
-
-/// Atomically replaces a file. The new contents are synced, but the parent directory is not.
-pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_added_extension("new");
-    let mut file = crate::create_private_file(&temp_path)?;
-    file.write_all(bytes)?;
-    titan_platform::fs::sync(&file)?;
-    std::fs::rename(&temp_path, path)
 }
 
 /// Syncs a file or directory.

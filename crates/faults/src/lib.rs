@@ -3,6 +3,8 @@
 //! Debug builds read a comma-separated list of faults from [`VARIABLE`]; release builds ignore it. See CONTRIBUTING.md
 //! for the syntax.
 
+#![forbid(unsafe_code)]
+
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::process;
@@ -10,8 +12,6 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
-
-use kernels::{CancelFlag, ComputeError};
 
 /// The environment variable that lists the faults.
 pub const VARIABLE: &str = "TITAN_TEST_FAULTS";
@@ -23,6 +23,10 @@ static FAULTS: LazyLock<Vec<FaultSpec>> = LazyLock::new(|| {
     let faults = text.split(',').filter(|fault| !fault.is_empty());
     faults.map(|fault| parse_fault(fault).unwrap_or_else(|| panic!("{VARIABLE}: invalid fault '{fault}'"))).collect()
 });
+
+/// The task was cancelled while a fault blocked it.
+#[derive(Debug)]
+pub struct Cancelled;
 
 /// A fault to inject. The blocking variants wait until `release_file` exists.
 enum FaultSpec {
@@ -69,18 +73,18 @@ fn active_faults() -> &'static [FaultSpec] {
 
 /// Injects the faults that apply to a kernel task, just before it runs. Returns an error if the task is cancelled while
 /// blocked.
-pub(crate) fn inject_before_task(current_index: u32, cancel_flag: &CancelFlag) -> Result<(), ComputeError> {
+pub fn inject_before_task(current_index: u32, is_cancelled: &dyn Fn() -> bool) -> Result<(), Cancelled> {
     for fault in active_faults() {
         match fault {
             FaultSpec::Block { task_indexes, release_file } if task_indexes.contains(&current_index) => {
-                wait_until(cancel_flag, || release_file.exists())?;
+                wait_until(is_cancelled, || release_file.exists())?;
             }
             FaultSpec::BlockAfter { unblocked_count, started_count, release_file }
                 if started_count.fetch_add(1, Ordering::Relaxed) >= *unblocked_count =>
             {
-                wait_until(cancel_flag, || release_file.exists())?;
+                wait_until(is_cancelled, || release_file.exists())?;
             }
-            FaultSpec::Slow { delay } => sleep(cancel_flag, *delay)?,
+            FaultSpec::Slow { delay } => sleep(is_cancelled, *delay)?,
             FaultSpec::Panic { task_index } if *task_index == current_index => {
                 panic!("told to panic at task {current_index}")
             }
@@ -102,7 +106,9 @@ pub fn inject_in_thread() {
     for fault in active_faults() {
         match fault {
             FaultSpec::BlockThread { thread_name, release_file } if is_current(thread_name) => {
-                drop(wait_until(&CancelFlag::default(), || release_file.exists()));
+                while !release_file.exists() {
+                    thread::sleep(POLL_INTERVAL);
+                }
             }
             FaultSpec::PanicThread { thread_name, trigger_file }
                 if is_current(thread_name) && trigger_file.exists() =>
@@ -146,15 +152,15 @@ fn parse_tasks(text: &str) -> Option<RangeInclusive<u32>> {
     }
 }
 
-fn sleep(cancel_flag: &CancelFlag, delay: Duration) -> Result<(), ComputeError> {
+fn sleep(is_cancelled: &dyn Fn() -> bool, delay: Duration) -> Result<(), Cancelled> {
     let start = Instant::now();
-    wait_until(cancel_flag, || start.elapsed() >= delay)
+    wait_until(is_cancelled, || start.elapsed() >= delay)
 }
 
-fn wait_until(cancel_flag: &CancelFlag, condition: impl Fn() -> bool) -> Result<(), ComputeError> {
+fn wait_until(is_cancelled: &dyn Fn() -> bool, condition: impl Fn() -> bool) -> Result<(), Cancelled> {
     while !condition() {
-        if cancel_flag.is_set() {
-            return Err(ComputeError::Cancelled);
+        if is_cancelled() {
+            return Err(Cancelled);
         }
         thread::sleep(POLL_INTERVAL);
     }

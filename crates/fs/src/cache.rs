@@ -21,7 +21,7 @@ fn candidate_dirs() -> Vec<PathBuf> {
 }
 
 /// Returns the first candidate cache directory, which may not exist yet.
-pub(crate) fn preferred_dir() -> PathBuf {
+pub fn preferred_dir() -> PathBuf {
     candidate_dirs().swap_remove(0)
 }
 
@@ -51,27 +51,28 @@ pub fn create_subdirectory(name: &str) -> io::Result<PathBuf> {
 }
 
 /// Returns the entries of `subdirectory` in every existing cache directory.
-pub(crate) fn subdirectory_entries(subdirectory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
+pub fn subdirectory_entries(subdirectory: impl AsRef<Path>) -> impl Iterator<Item = PathBuf> {
     existing_dirs().flat_map(move |dir| dir_entries(&dir.join(&subdirectory)))
 }
 
 /// Returns the paths in `directory`, or an empty iterator if it cannot be read.
-pub(crate) fn dir_entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+pub fn dir_entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
+/// Returns the current time, for comparisons with modification times.
 #[expect(clippy::disallowed_methods, reason = "file ages need the wall clock; clock errors only affect retention")]
-pub(crate) fn wall_clock() -> SystemTime {
+pub fn wall_clock() -> SystemTime {
     SystemTime::now()
 }
 
 /// Returns the time since a file was modified, or zero if the modification time is in the future.
-pub(crate) fn age(metadata: &Metadata) -> Duration {
+pub fn age(metadata: &Metadata) -> Duration {
     metadata.modified().ok().and_then(|modified| wall_clock().duration_since(modified).ok()).unwrap_or_default()
 }
 
 /// Removes a file or directory tree, even if a task has made its directories unwritable. Errors are ignored.
-pub(crate) fn force_remove(path: &Path) {
+pub fn force_remove(path: &Path) {
     match fs::symlink_metadata(path) {
         Ok(metadata) if !metadata.is_dir() => drop(fs::remove_file(path)),
         Ok(_) if fs::remove_dir_all(path).is_err() => {
@@ -83,7 +84,7 @@ pub(crate) fn force_remove(path: &Path) {
 }
 
 /// Recursively grants the owner full access to all directories under `path`.
-pub(crate) fn make_accessible(path: &Path) {
+pub fn make_accessible(path: &Path) {
     let is_directory = fs::symlink_metadata(path).is_ok_and(|metadata| metadata.is_dir());
     if is_directory && fs::set_permissions(path, Permissions::from_mode(0o700)).is_ok() {
         dir_entries(path).for_each(|child| make_accessible(&child));

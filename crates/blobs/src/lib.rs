@@ -1,0 +1,13 @@
+//! Stores and serializes file contents. Both the agent and the machine that submits a batch use this crate.
+//!
+//! # Layout
+//! - [`store`]: a directory of blobs, which are file contents that are named after their hash.
+//! - [`archive`]: serializes directory trees as a stream of records.
+//! - [`parallel`]: spreads the work for many files over threads.
+
+#![forbid(unsafe_code)]
+#![expect(missing_docs, reason = "internal crate: self-explanatory items are not documented")]
+
+pub mod archive;
+pub mod parallel;
+pub mod store;

@@ -1,0 +1,71 @@
+//! Replaces files atomically: a reader sees either the old file or the complete new one.
+
+use std::fs;
+use std::io::{self, Write};
+use std::path::Path;
+
+use crate::path::error_with_path;
+use crate::permissions::{create_private_file, write_private_file};
+
+/// Calls `create` to create a file or link at `temp_path`, and renames it to `path`. An error names `path`.
+///
+/// No other process may use `temp_path`. It does not exist when `create` is called, or after a failure.
+pub fn replace_with(path: &Path, temp_path: &Path, create: impl FnOnce(&Path) -> io::Result<()>) -> io::Result<()> {
+    // A killed process may have left the file behind. If it cannot be removed, `create` reports the reason.
+    let _ = fs::remove_file(temp_path);
+    create(temp_path).and_then(|()| fs::rename(temp_path, path)).map_err(|error| {
+        let _ = fs::remove_file(temp_path);
+        error_with_path(path, &error)
+    })
+}
+
+/// Replaces a private file that has only one writer. The file is not synced.
+pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace_with(path, &path.with_added_extension("new"), |temp_path| write_private_file(temp_path, bytes))
+}
+
+/// Like [`replace_file`], but several processes may replace the file concurrently.
+pub fn replace_shared_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temp_path = path.with_added_extension(format!("{}.new", std::process::id()));
+    replace_with(path, &temp_path, |temp_path| write_private_file(temp_path, bytes))
+}
+
+/// Like [`replace_file`], but syncs the new contents before the rename. The parent directory is not synced.
+pub fn replace_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace_with(path, &path.with_added_extension("new"), |temp_path| {
+        let mut file = create_private_file(temp_path)?;
+        file.write_all(bytes)?;
+        titan_platform::fs::sync(&file)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn failure_keeps_old_file_removes_temporary_file_and_names_path() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, temp_path) = (dir.path().join("state"), dir.path().join("partial"));
+        replace_file(&path, b"old").unwrap();
+        let write_half = |path: &Path| fs::write(path, "ne").and(Err(io::ErrorKind::StorageFull.into()));
+        let error = replace_with(&path, &temp_path, write_half).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+        assert!(error.to_string().starts_with(&format!("{}: ", path.display())), "{error}");
+        assert_eq!(fs::read(&path).unwrap(), b"old");
+        assert!(!temp_path.exists());
+    }
+
+    #[test]
+    fn leftover_temporary_link_is_not_written_through() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, other_path) = (dir.path().join("state"), dir.path().join("other"));
+        fs::write(&other_path, "other").unwrap();
+        symlink(&other_path, path.with_added_extension("new")).unwrap();
+        replace_and_sync(&path, b"new").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(fs::read(&other_path).unwrap(), b"other");
+    }
+}

@@ -1,0 +1,38 @@
+//! Formats a task's command for people to read and to run by hand.
+
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+
+use titan_config::templates::shell;
+use titan_config::values::split::InputChunk;
+use titan_proto::command::CommandArg;
+
+use super::job::{Job, RunSpec, StdinSpec, expand_command};
+
+/// Returns the command of a task, quoted for `sh`.
+pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
+    let args: Vec<Vec<u8>> = expand_command(&job.run, values, number).iter().map(CommandArg::preview).collect();
+    let format_command = || match &job.run {
+        RunSpec::Shell(_) => shell::format_script(args.last().map(Vec::as_slice).unwrap_or_default()),
+        _ => shell::join_quoted(&args),
+    };
+    match (&job.stdin, job.stdin.is_chunk().then(|| InputChunk::from_values(values)).flatten()) {
+        (StdinSpec::FileChunk { path, .. }, Some(chunk)) => {
+            [&chunk_command(path, &chunk)[..], b" | ", &shell::join_quoted(&args)].concat()
+        }
+        (_, Some(_)) => [format_command(), b" # stdin: ".to_vec(), values.concat()].concat(),
+        (_, None) => format_command(),
+    }
+}
+
+/// Returns a shell command that prints a chunk of a file, preceded by the file's header if it has one.
+fn chunk_command(path: &Path, InputChunk { header_bytes, body }: &InputChunk) -> Vec<u8> {
+    let quoted_path = shell::join_quoted(&[path.as_os_str().as_bytes().to_vec()]);
+    let tail = format!("tail -c +{} <", body.start + 1);
+    let head = format!(" | head -c {}", body.end - body.start);
+    let body_command = [tail.as_bytes(), &quoted_path, head.as_bytes()].concat();
+    match header_bytes {
+        0 => body_command,
+        _ => [format!("{{ head -c {header_bytes} <").as_bytes(), &quoted_path, b"; ", &body_command, b"; }"].concat(),
+    }
+}
