@@ -3,6 +3,7 @@
 //! The tests pass `mark` as the marker that prefixes the scripts' messages, and `meet` as the agent's argument. The
 //! start script prints `placed` after installing the agent, and `have` if the agent was already cached.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::process::{Command, Output, Stdio};
@@ -17,7 +18,7 @@ const SLOW_LINK: Duration = Duration::ZERO;
 
 /// Returns the installed POSIX shells, and reports the missing ones as skipped.
 fn installed_shells() -> impl Iterator<Item = &'static [&'static str]> {
-    let shells = [&["sh"][..], &["dash"], &["bash"], &["zsh"], &["busybox", "sh"]];
+    let shells = [&["sh"][..], &["dash"], &["bash"], &["bash", "--posix"], &["zsh"], &["busybox", "sh"]];
     shells.into_iter().filter(|shell| titan_prerequisites::require_programs(&shell[..1]))
 }
 
@@ -73,14 +74,26 @@ fn bootstrap_with(
     fast_link_threshold: Duration,
     mutate_chunk: impl Fn(&mut Vec<u8>),
 ) -> String {
+    let agent = fake_agent();
+    let script = preamble.to_owned()
+        + &start_script("mark", "meet", std::slice::from_ref(&agent), &BTreeMap::new(), None, UPLOAD_TIMEOUT);
+    serve_uploads(&script, &agent, shell, home, fast_link_threshold, mutate_chunk)
+}
+
+/// Runs `script` in `shell`, uploads the files of `agent` that it requests, and returns the shell's stdout.
+fn serve_uploads(
+    script: &str,
+    agent: &HostBinary,
+    shell: &[&str],
+    home: &Path,
+    fast_link_threshold: Duration,
+    mutate_chunk: impl Fn(&mut Vec<u8>),
+) -> String {
     let mut command = Command::new(shell[0]);
     command.args(&shell[1..]).env("HOME", home).env_remove("XDG_CACHE_HOME");
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut stdin = child.stdin.take().unwrap();
     let mut reader = BufReader::new(child.stdout.take().unwrap());
-    let agent = fake_agent();
-    let script = preamble.to_owned()
-        + &start_script("mark", "meet", std::slice::from_ref(&agent), &BTreeMap::new(), None, UPLOAD_TIMEOUT);
     stdin.write_all(script.as_bytes()).unwrap();
     let mut stdout = String::new();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
@@ -93,6 +106,10 @@ fn bootstrap_with(
         match stdout[line_start..].split_whitespace().collect::<Vec<_>>()[..] {
             ["mark", "want", "gzip", ..] => upload = Some(agent.payload.start_upload(UploadEncoding::Gzip)),
             ["mark", "want", "plain", ..] => upload = Some(agent.payload.start_upload(UploadEncoding::Plain)),
+            ["mark", "library", "gzip", index] => {
+                let library = &agent.libraries[index.parse::<usize>().unwrap()];
+                upload = Some(library.payload.start_upload(UploadEncoding::Gzip));
+            }
             ["mark", "got"] => {}
             _ => continue,
         }
@@ -199,7 +216,7 @@ fn incomplete_upload_is_reported_and_removed() {
     );
 }
 
-/// The script deletes `$x` on exit, so it must not inherit that variable from the host's environment.
+/// The script deletes `$_titan_temp` on exit, so it must not inherit that variable from the host's environment.
 #[test]
 fn cleanup_after_full_disk_preserves_user_files() {
     let home = tempfile::tempdir().unwrap();
@@ -208,8 +225,11 @@ fn cleanup_after_full_disk_preserves_user_files() {
     write_program(&bin_dir.path().join("df"), fake_df_script);
     let user_file = home.path().join("theirs");
     std::fs::write(&user_file, "x").unwrap();
-    let script = format!("export x='{}' d=/ s=1 PATH='{}':$PATH\n", user_file.display(), bin_dir.path().display())
-        + &start_script("mark", "meet", &[fake_binary(b"x")], &BTreeMap::new(), None, UPLOAD_TIMEOUT);
+    let script = format!(
+        "export _titan_temp='{}' _titan_dir=/ _titan_cksum=1 PATH='{}':$PATH\n",
+        user_file.display(),
+        bin_dir.path().display()
+    ) + &start_script("mark", "meet", &[fake_binary(b"x")], &BTreeMap::new(), None, UPLOAD_TIMEOUT);
     let output = run_script("sh", &script, home.path());
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(stdout.contains("mark nowhere ") && stdout.contains("no space left"), "{output:?}");
@@ -291,7 +311,8 @@ fn reports_missing_dynamic_loader() {
         for path in [cache_dir.clone(), cache_dir.join(format!("agent-{}", agent.hash))] {
             std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)).unwrap();
         }
-        let env = BTreeMap::from([("a".to_owned(), "theirs".to_owned())]);
+        let env =
+            BTreeMap::from([("a".to_owned(), "theirs".to_owned()), ("_titan_dir".to_owned(), "theirs".to_owned())]);
         let script = start_script("mark", "meet", std::slice::from_ref(&agent), &env, None, UPLOAD_TIMEOUT);
         let mut command = Command::new(shell[0]);
         command.args(&shell[1..]).args(["-c", &script]).env("HOME", home.path()).env_remove("XDG_CACHE_HOME");
@@ -393,6 +414,126 @@ fn clean_deletes_only_titan_files() {
     let remaining_files: Vec<_> =
         std::fs::read_dir(&cache_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(remaining_files, ["mine"]);
+}
+
+/// Returns an agent that needs its own libraries. Its fake loader passes the self-check, and otherwise runs `command`.
+fn dynamic_agent(command: &str) -> HostBinary {
+    let library = |name: &str, content: &str| {
+        let HostBinary { payload, hash, .. } = fake_binary(content.as_bytes());
+        SharedLibrary { name: name.to_owned(), payload, hash }
+    };
+    let loader =
+        format!("#!/bin/sh\nif [ \"$5\" = {SELF_CHECK_ARG} ]; then echo {SELF_CHECK_PASSED}; else {command}; fi\n");
+    let libraries = vec![library("it's a.so", "library"), library(LOADER, &loader)];
+    HostBinary { libraries, ..fake_binary(b"#!/bin/sh\nexit 1\n") }
+}
+
+/// Returns the start script for `agent`, which is listed after an agent for another platform.
+fn start_script_for(agent: &HostBinary, env: &BTreeMap<String, String>, workdir: Option<&Path>) -> String {
+    let binaries = [HostBinary { uname: "Linux other", ..fake_binary(b"x") }, agent.clone()];
+    start_script("mark", "meet", &binaries, env, workdir, UPLOAD_TIMEOUT)
+}
+
+/// Returns every word in `script` that could be the name of one of its variables.
+fn lowercase_names(script: &str) -> BTreeSet<&str> {
+    let words = script.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    let is_name = |word: &&str| {
+        !word.starts_with(|c: char| c.is_ascii_digit()) && word.contains(|c: char| c.is_ascii_lowercase())
+    };
+    words.filter(is_name).collect()
+}
+
+#[test]
+fn every_shell_installs_and_caches_libraries() {
+    let agent = dynamic_agent("echo runs \"$@\"");
+    let script = start_script_for(&agent, &BTreeMap::new(), None);
+    for shell in installed_shells() {
+        let home = tempfile::tempdir().unwrap();
+        let agent_path = format!("{}/.cache/titan/agent-{}", home.path().display(), agent.hash);
+        let command = format!("runs --library-path {agent_path}.{EXTENSION} {agent_path} agent meet\n");
+        let stdout = serve_uploads(&script, &agent, shell, home.path(), FAST_LINK, |_| {});
+        assert!(stdout.ends_with(&format!("mark placed\n{command}")), "{shell:?}: {stdout}");
+        assert_eq!(std::fs::read_to_string(format!("{agent_path}.{EXTENSION}/it's a.so")).unwrap(), "library");
+        let stdout = serve_uploads(&script, &agent, shell, home.path(), FAST_LINK, |_| {});
+        assert_eq!(stdout, format!("mark have\n{command}"), "{shell:?}");
+    }
+}
+
+#[test]
+fn agent_inherits_exported_variables_unchanged() {
+    let agent = dynamic_agent("env");
+    let script = start_script_for(&agent, &BTreeMap::new(), None);
+    // zsh reserves `status` and `path`, so the script cannot use them either.
+    let is_free = |name: &&str| !name.starts_with("_titan_") && !["status", "path"].contains(name);
+    let names: Vec<&str> = lowercase_names(&script).into_iter().filter(is_free).collect();
+    let preamble = format!("export {}=theirs\n", names.join("=theirs "));
+    for shell in installed_shells() {
+        let home = tempfile::tempdir().unwrap();
+        for outcome in ["mark placed\n", "mark have\n"] {
+            let stdout = serve_uploads(&(preamble.clone() + &script), &agent, shell, home.path(), FAST_LINK, |_| {});
+            assert!(stdout.contains(outcome) && !stdout.contains("\n_titan_"), "{shell:?}: {stdout}");
+            for name in &names {
+                assert!(stdout.contains(&format!("\n{name}=theirs\n")), "{shell:?} changed {name}");
+            }
+        }
+    }
+}
+
+#[test]
+fn variables_named_like_those_of_the_script_do_not_affect_it() {
+    // Stripping comments and indentation must not apply to values.
+    const VALUE: &str = "it's $HOME\n\n  # not a comment";
+    let agent = dynamic_agent("echo \"$4 $5\"; env");
+    let plain_script = start_script_for(&agent, &BTreeMap::new(), None);
+    let names: Vec<&str> =
+        lowercase_names(&plain_script).into_iter().filter(|name| name.starts_with("_titan_")).collect();
+    let env = names.iter().map(|name| ((*name).to_owned(), VALUE.to_owned())).collect();
+    let script = format!("export {}=inherited\n", names.join("=inherited ")) + &start_script_for(&agent, &env, None);
+    for shell in installed_shells() {
+        let home = tempfile::tempdir().unwrap();
+        let stdout = serve_uploads(&script, &agent, shell, home.path(), FAST_LINK, |_| {});
+        assert!(stdout.contains("mark placed\nagent meet\n"), "{shell:?}: {stdout}");
+        for name in &names {
+            assert!(stdout.contains(&format!("\n{name}={VALUE}\n")), "{shell:?} changed {name}");
+        }
+    }
+}
+
+/// shellcheck sees one file at a time, so it cannot detect a misspelled or missing parameter.
+#[test]
+fn scripts_assign_every_variable_that_they_use() {
+    let scripts = [
+        start_script_for(&dynamic_agent(":"), &BTreeMap::new(), None),
+        probe_script("mark", &[]),
+        clean_script("mark", true),
+        remove_agent_command("hash"),
+    ];
+    for script in &scripts {
+        for name in lowercase_names(script).into_iter().filter(|name| name.starts_with("_titan_")) {
+            // `for` and `read` assign a name that stands alone.
+            assert!(script.contains(&format!("{name}=")) || script.contains(&format!(" {name} ")), "{name}");
+        }
+    }
+}
+
+#[test]
+fn agent_starts_in_workdir_with_original_umask() {
+    let agent = fake_binary(b"#!/bin/sh\necho \"${PWD##*/}\"; umask\n");
+    let script = "umask 027\n".to_owned() + &start_script_for(&agent, &BTreeMap::new(), Some(Path::new("~/it's $x")));
+    for shell in installed_shells() {
+        let home = tempfile::tempdir().unwrap();
+        let workdir = home.path().join("it's $x");
+        let stdout = serve_uploads(&script, &agent, shell, home.path(), FAST_LINK, |_| {});
+        assert_eq!(stdout, format!("mark failed cannot enter workdir {}\n", workdir.display()), "{shell:?}");
+        std::fs::create_dir(workdir).unwrap();
+        let stdout = serve_uploads(&script, &agent, shell, home.path(), FAST_LINK, |_| {});
+        assert!(stdout.ends_with("mark placed\nit's $x\n0027\n"), "{shell:?}: {stdout}");
+    }
+}
+
+#[test]
+fn remove_agent_command_is_one_line() {
+    assert!(!remove_agent_command("hash").contains('\n'));
 }
 
 #[test]
