@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use titan_agent::serve::LIFELINE_VARIABLE;
 
+use crate::script::{assign, strip_comments};
+
 /// The first word of the line that a script prints once it is running inside the allocation.
 pub(super) const GREETING_MARKER: &str = "titan-allocated";
 /// Minimum time for which a new allocation waits for its first connection.
@@ -25,58 +27,34 @@ const FIFO_PARENT_DIRS: &str = "/tmp /dev/shm";
 ///
 /// `key` identifies the allocation on its node, and is subject to shell expansion.
 pub(super) fn placeholder_script(key: &str, lease: Duration) -> String {
-    let ceil_secs = |duration: Duration| duration.as_millis().div_ceil(1_000);
-    format!(
-        r#"#!/bin/sh
-for parent in {FIFO_PARENT_DIRS}; do dir=$parent/titan-job-{key}; mkdir -m 700 "$dir" && break; dir=; done
-[ -n "$dir" ] || exit 1
-trap 'kill $timer 2>/dev/null; rm -rf "$dir"' 0
-trap 'exit 1' 1 2 15
-mkfifo "$dir/requests" || exit 1
-sleep {first_timeout_secs} >"$dir/requests" &
-timer=$!
-while read -r id; do
-kill $timer 2>/dev/null
-sleep {idle_timeout_secs} >"$dir/requests" &
-timer=$!
-{LIFELINE_VARIABLE}=9 sh 9>"$dir/requests" <"$dir/$id.in" >"$dir/$id.out" 2>"$dir/$id.err" &
-done <"$dir/requests"
-timer=
-"#,
-        first_timeout_secs = ceil_secs(lease.max(MIN_FIRST_CONNECTION_TIMEOUT)),
-        idle_timeout_secs = ceil_secs(lease),
-    )
+    let ceil_secs = |duration: Duration| duration.as_millis().div_ceil(1_000).to_string();
+    [
+        // `sbatch` requires an interpreter line.
+        "#!/bin/sh\n".to_owned(),
+        assign_fifo_location(key),
+        assign("_titan_first_timeout_secs", &ceil_secs(lease.max(MIN_FIRST_CONNECTION_TIMEOUT))),
+        assign("_titan_idle_timeout_secs", &ceil_secs(lease)),
+        assign("_titan_lifeline_variable", LIFELINE_VARIABLE),
+        strip_comments(include_str!("placeholder.sh")),
+    ]
+    .concat()
 }
 
 /// Returns the connector script, which prints [`GREETING_MARKER`] and then relays its stdio to a shell in the
 /// allocation that `key` identifies.
 pub(super) fn connector_script(key: &str) -> String {
-    format!(
-        r#"waited=0
-until for parent in {FIFO_PARENT_DIRS}; do dir=$parent/titan-job-{key}; [ ! -L "$dir" ] && [ -O "$dir" ] && [ -p "$dir/requests" ] && break; done; do
-waited=$((waited + 1))
-[ $waited -lt 200 ] || {{ echo "the allocation's main process is not running" >&2; exit 1; }}
-sleep 0.05
-done
-id=$dir/$$
-rm -f "$id.in" "$id.out" "$id.err"
-mkfifo "$id.in" "$id.out" "$id.err" || exit 1
-exec 9>"$dir/requests"
-echo $$ >&9
-exec 3>"$id.in" 4<"$id.out" 5<"$id.err" 9>&- 6<&0
-rm -f "$id.in" "$id.out" "$id.err"
-echo {GREETING_MARKER} ""
-cat <&6 >&3 2>/dev/null &
-input=$!
-exec 3>&- 6<&-
-cat <&5 >&2 &
-errors=$!
-cat <&4
-kill $input 2>/dev/null
-wait $input $errors 2>/dev/null
-exit 0
-"#
-    )
+    [
+        assign_fifo_location(key),
+        assign("_titan_greeting", GREETING_MARKER),
+        strip_comments(include_str!("connector.sh")),
+    ]
+    .concat()
+}
+
+/// Assigns the parameters by which both scripts find the directory for the FIFOs. `key` is in double quotes, because it
+/// may refer to a variable that only the allocation has, such as the job ID.
+fn assign_fifo_location(key: &str) -> String {
+    format!("{}_titan_dir_name=\"titan-job-{key}\"\n", assign("_titan_parent_dirs", FIFO_PARENT_DIRS))
 }
 
 #[cfg(target_os = "linux")] // The scripts run only on Linux hosts.
@@ -114,5 +92,15 @@ mod tests {
         assert!(Command::new("sh").args(["-c", &format!("kill {background_pid}")]).status().unwrap().success());
         assert!(placeholder.wait().unwrap().success());
         assert!(!std::path::Path::new(&format!("/tmp/titan-job-{key}")).exists());
+    }
+
+    #[test]
+    fn placeholder_expands_key_and_preserves_exported_variables() {
+        let key = format!("env-test-{}", std::process::id());
+        let exports = format!("export JOB={key} dir=a parent=b id=c timer=d\n");
+        let mut placeholder = spawn_script(&(exports + &placeholder_script("$JOB", Duration::ZERO)));
+        let command = format!("echo $dir $parent $id $timer ${LIFELINE_VARIABLE}");
+        assert_eq!(run_in_allocation(&key, &command), "a b c d 9");
+        assert!(placeholder.wait().unwrap().success());
     }
 }
