@@ -16,11 +16,11 @@ jobs:
       # The tests create namespaces and cgroups, and need an init process that reaps orphans.
       options: --privileged --init --cgroupns=host
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
       - if: failure() || cancelled()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs
           path: target/ci-logs
@@ -29,7 +29,7 @@ jobs:
     runs-on: macos-15
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
       - name: Run the README's commands, with nothing installed first
         run: |
           cargo run --release -- run mandelbrot
