@@ -73,19 +73,22 @@ fn large_group_is_split_across_frames() {
 
 #[test]
 fn writes_fail_after_first_error() {
+    let mut failed_write_count = 0;
     for successful_calls in 0..8 {
         let disk = Arc::new(MemoryStorage::default());
         disk.fail_after(Some(successful_calls));
         let Ok(mut journal) = JournalFile::open(disk.clone(), |_, _| ()) else { continue };
         let result = journal.append(&[task_reported(1)]).and_then(|_| journal.sync());
         if result.is_err() {
+            failed_write_count += 1;
             assert!(matches!(journal.append(&[task_reported(2)]), Err(JournalError::Failed)));
             assert!(matches!(journal.sync(), Err(JournalError::Failed)));
         }
         disk.fail_after(None);
         let entries = read_entries(&disk).unwrap();
-        assert!(entries.is_empty() || entries == [task_reported(1)], "{entries:?}");
+        assert!(entries == [task_reported(1)] || (result.is_err() && entries.is_empty()), "{entries:?}");
     }
+    assert!(failed_write_count >= 2, "the write and the sync must each have failed");
 }
 
 proptest! {

@@ -39,9 +39,16 @@ pub fn require(is_met: bool, requirement: &str) -> bool {
 #[must_use]
 pub fn require_programs(programs: &[&str]) -> bool {
     let missing: Vec<&str> = programs.iter().copied().filter(|program| find_program(program).is_none()).collect();
-    let mut packages: Vec<&str> = missing.iter().copied().map(debian_package).collect();
+    require(missing.is_empty(), &format!("{} ({})", missing.join(", "), install_command(&missing)))
+}
+
+/// Returns the command that installs `programs` on Debian.
+fn install_command(programs: &[&str]) -> String {
+    // Debian 12 has no package of uv.
+    let needs_uv = programs.contains(&"uv");
+    let mut packages: Vec<&str> = programs.iter().copied().map(debian_package).collect();
     packages.dedup();
-    require(missing.is_empty(), &format!("{} (apt install {})", missing.join(", "), packages.join(" ")))
+    format!("apt install {}{}", packages.join(" "), if needs_uv { " && pipx install uv" } else { "" })
 }
 
 /// Returns `true` if the test runs as root. Otherwise, reports the test as skipped.
@@ -67,7 +74,7 @@ pub fn require_unshare(options: &[&str], script: &str) -> bool {
     require(succeeded, &format!("permission to use namespaces ({error_message})"))
 }
 
-/// Returns the name of the Debian package that provides `program`.
+/// Returns the name of the Debian package that provides `program`, or else its installer.
 fn debian_package(program: &str) -> &str {
     match program {
         "bridge" | "ip" | "tc" => "iproute2",
@@ -79,6 +86,7 @@ fn debian_package(program: &str) -> &str {
         "slurmctld" | "slurmd" | "srun" => "slurm-wlm",
         "ssh" | "ssh-keygen" => "openssh-client",
         "sshd" => "openssh-server",
+        "uv" => "pipx",
         other => other,
     }
 }
