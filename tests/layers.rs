@@ -1,7 +1,8 @@
-//! Checks that there are no dependency cycles among the top-level modules of each crate, and that the public `titan`
-//! crate has no hidden modules.
+//! Checks the dependencies between crates, that there are no cycles among the top-level modules of each crate, and that
+//! the public `titan` crate has no hidden modules.
 //!
-//! Dependencies are extracted from the `crate::` and `super::` paths in the source code, including unit tests.
+//! Dependencies between modules are extracted from the `crate::` and `super::` paths in the source code, including unit
+//! tests.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;
@@ -10,13 +11,70 @@ use std::path::{Path, PathBuf};
 /// Maps each top-level module to the modules that it depends on, and each dependency to the files that cause it.
 type ModuleGraph = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
+/// The crates that every other crate may use. The package `titan-NAME` is listed as `NAME`.
+const FOUNDATION: [&str; 5] = ["collections", "faults", "kernels", "platform", "proto"];
+
+/// What each of the other crates may use besides [`FOUNDATION`]. A crate follows those that it uses.
+///
+/// Do not add an edge for a helper function: move the function down to the crate whose subject it belongs to.
+const ALLOWED_EDGES: &[(&str, &str)] = &[
+    ("fs", ""),
+    ("wal", ""),
+    ("web", ""),
+    ("blobs", "fs"),
+    ("config", "fs"),
+    ("manager", "wal"),
+    ("raft", "wal"),
+    ("system", "wal"),
+    ("agent", "blobs fs"),
+    ("spec", "config fs manager"),
+    ("launch", "agent config fs system"),
+    ("store", "blobs config fs manager spec system wal"),
+    ("bench", "config launch"),
+    ("listing", "config store"),
+    ("project", "blobs config fs launch manager spec store"),
+    ("engine", "agent blobs config fs launch manager project spec store system"),
+    ("report", "config fs listing manager spec store system"),
+    ("control", "agent config engine fs launch manager project raft spec store system wal"),
+    ("lifecycle", "agent config control engine fs launch listing manager project report spec store system"),
+    ("live", "config engine lifecycle manager report spec store web"),
+    ("titan", "config control engine lifecycle manager project spec store"),
+    ("explore", "config engine launch spec titan web"),
+    (
+        "cli",
+        "agent bench config control engine explore fs launch lifecycle listing live manager project report spec store system titan web",
+    ),
+];
+
+/// Maximum number of crates on a path through the graph. The crates of such a chain cannot compile in parallel.
+const MAX_CHAIN_LENGTH: usize = 12;
+
+#[test]
+fn crates_use_exactly_their_allowed_edges() {
+    let mut allowed_edges: BTreeMap<&str, BTreeSet<&str>> = FOUNDATION.map(|name| (name, BTreeSet::new())).into();
+    allowed_edges.extend(ALLOWED_EDGES.iter().map(|(name, used)| (*name, used.split_whitespace().collect())));
+    for (name, dependencies) in crate_graph() {
+        let is_restricted = |used: &&str| FOUNDATION.contains(&name.as_str()) || !FOUNDATION.contains(used);
+        let edges: BTreeSet<&str> = dependencies.iter().map(String::as_str).filter(is_restricted).collect();
+        assert_eq!(Some(&edges), allowed_edges.get(name.as_str()), "dependencies of {name}");
+    }
+}
+
+#[test]
+fn longest_chain_of_crates_is_within_limit() {
+    let graph = crate_graph();
+    let mut chains: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for name in FOUNDATION.into_iter().chain(ALLOWED_EDGES.iter().map(|(name, _)| *name)) {
+        let chains_below = graph[name].iter().map(|used| &chains[used.as_str()]);
+        let chain = [&[name][..], chains_below.max_by_key(|chain| chain.len()).map_or(&[], |chain| chain)].concat();
+        assert!(chain.len() <= MAX_CHAIN_LENGTH, "{}", chain.join(" -> "));
+        chains.insert(name, chain);
+    }
+}
+
 #[test]
 fn crate_modules_have_no_dependency_cycles() {
-    let internal_crates = fs::read_dir(workspace_root().join("crates")).unwrap().map(|entry| entry.unwrap().path());
-    let top_level_crates =
-        ["titan-cli", "titan-agent", "titan-proto", "kernels", "titan"].map(|name| workspace_root().join(name));
-    let cycles: Vec<String> =
-        internal_crates.chain(top_level_crates).flat_map(|crate_dir| describe_cycles(&crate_dir)).collect();
+    let cycles: Vec<String> = crate_dirs().iter().flat_map(|crate_dir| describe_cycles(crate_dir)).collect();
     assert!(cycles.is_empty(), "{}", cycles.join("\n"));
 }
 
@@ -72,6 +130,29 @@ fn cycle_lists_modules_in_order() {
     assert_eq!(shortest_cycle(&graph, "b"), Some(vec!["b", "c", "b"]));
 }
 
+fn crate_dirs() -> Vec<PathBuf> {
+    let internal_crates = fs::read_dir(workspace_root().join("crates")).unwrap().map(|entry| entry.unwrap().path());
+    let top_level_crates =
+        ["titan-cli", "titan-agent", "titan-proto", "kernels", "titan"].map(|name| workspace_root().join(name));
+    internal_crates.chain(top_level_crates).collect()
+}
+
+/// Maps each crate to the crates of the workspace that it uses outside its tests.
+fn crate_graph() -> BTreeMap<String, BTreeSet<String>> {
+    let short_name = |package: &str| package.trim_start_matches("titan-").to_owned();
+    let mut graph = BTreeMap::new();
+    for crate_dir in crate_dirs() {
+        let manifest: toml::Table = read_source(&crate_dir.join("Cargo.toml")).parse().unwrap();
+        let targets = manifest.get("target").and_then(toml::Value::as_table).into_iter().flat_map(toml::Table::values);
+        let tables = targets.map(|target| target.get("dependencies")).chain([manifest.get("dependencies")]).flatten();
+        let packages = tables.flat_map(|table| table.as_table().unwrap().keys());
+        let own_packages = packages.filter(|package| package.starts_with("titan") || *package == "kernels");
+        let name = short_name(manifest["package"]["name"].as_str().unwrap());
+        graph.insert(name, own_packages.map(|package| short_name(package)).collect());
+    }
+    graph
+}
+
 /// Returns lines that describe the cycles in a crate.
 fn describe_cycles(crate_dir: &Path) -> Vec<String> {
     let graph = module_graph(&crate_dir.join("src"));
@@ -114,7 +195,9 @@ fn shortest_cycle<'a>(graph: &'a ModuleGraph, start: &'a str) -> Option<Vec<&'a 
 
 fn module_graph(src_dir: &Path) -> ModuleGraph {
     let mut graph = ModuleGraph::new();
-    for file in source_files(src_dir) {
+    let files = source_files(src_dir);
+    assert!(!files.is_empty(), "{} has no source files", src_dir.display());
+    for file in files {
         let relative_path = file.strip_prefix(src_dir).expect("the file is in `src`");
         let relative_path = relative_path.display().to_string();
         let module_path = relative_path.trim_end_matches(".rs").trim_end_matches("/mod");
@@ -129,7 +212,6 @@ fn module_graph(src_dir: &Path) -> ModuleGraph {
             }
         }
     }
-    assert!(!graph.is_empty(), "{} has no modules", src_dir.display());
     graph
 }
 
