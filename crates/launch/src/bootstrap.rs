@@ -152,6 +152,7 @@ async fn run_start_script(
             "got" => send_next_chunk(upload.as_mut().ok_or_else(unexpected_line)?, shell).await,
             "target" => return Err(BootstrapError::Launch(LaunchError::missing_agent(rest))),
             "nowhere" => return Err(BootstrapError::Launch(LaunchError::no_usable_cache_dir(rest))),
+            "workdir" => return Err(BootstrapError::Launch(LaunchError::remote_workdir_unusable(rest))),
             "failed" => return Err(BootstrapError::Launch(LaunchError::start_script_failed(rest))),
             _ => return Err(unexpected_line()),
         }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use titan_config::text::printable;
 
 use super::binaries::target_name;
-use super::script::{MISSING_LOADER_PREFIX, shell_quote};
+use super::script::{missing_loader, shell_quote};
 use super::ssh_errors::{self, MAX_QUOTED_CHARS};
 
 /// A failure to start or connect to an agent.
@@ -153,8 +153,7 @@ impl LaunchError {
 
     /// Returns an error if `output` shows that the host cannot execute the agent.
     fn detect_exec_failure(output: &str) -> Option<Self> {
-        if let Some((_, loader)) = output.split_once(MISSING_LOADER_PREFIX) {
-            let loader = loader.lines().next().unwrap_or_default().trim();
+        if let Some(loader) = missing_loader(output) {
             let reason = format!("the agent's dynamic loader {loader} is missing on the host");
             return Some(Self::new(reason, Some(STATIC_AGENT_HINT.to_owned()), LaunchErrorKind::Permanent));
         }
@@ -184,12 +183,15 @@ impl LaunchError {
         Self::new(reason, Some(hint.to_owned()), LaunchErrorKind::Permanent)
     }
 
-    /// The script that starts the agent failed to install it or to enter the host's `workdir`.
+    /// The script that starts the agent failed to install it.
     pub(crate) fn start_script_failed(reason: &str) -> Self {
-        // The hint does not apply to `workdir` errors.
-        let hint =
-            (!reason.contains("workdir")).then(|| "check the host's disk space and the network connection".to_owned());
-        Self::new(reason, hint, LaunchErrorKind::Unreachable)
+        let hint = "check the host's disk space and the network connection".to_owned();
+        Self::new(reason, Some(hint), LaunchErrorKind::Unreachable)
+    }
+
+    /// The script that starts the agent cannot enter the host's `workdir`.
+    pub(crate) fn remote_workdir_unusable(dir: &str) -> Self {
+        Self::new(format!("cannot enter workdir {dir}"), None, LaunchErrorKind::Unreachable)
     }
 
     /// The host's shell startup files printed more than `limit_bytes`.
@@ -303,9 +305,8 @@ mod tests {
 
     #[test]
     fn missing_loader_suggests_static_agent() {
-        let stderr =
-            format!("sh: exec: line 66: /root/agent-1: not found\n{MISSING_LOADER_PREFIX}/lib/ld-linux-aarch64.so.1\n");
-        let error = LaunchError::agent_exited(&stderr);
+        let stderr = "sh: exec: line 66: /root/agent-1: not found\ntitan: no loader /lib/ld-linux-aarch64.so.1\n";
+        let error = LaunchError::agent_exited(stderr);
         assert_eq!(error.reason, "the agent's dynamic loader /lib/ld-linux-aarch64.so.1 is missing on the host");
         let hint = error.hint.unwrap();
         assert!(hint.contains("static agent") && hint.contains("packaging/install-agent"), "{hint}");

@@ -13,6 +13,7 @@
 //! - `placed`: the agent was installed and is about to start.
 //! - `target UNAME`: there is no agent for the host's platform.
 //! - `nowhere REASONS`: none of the cache directories is usable.
+//! - `workdir DIR`: the configured working directory cannot be entered.
 //! - `failed REASON`: any other error.
 //!
 //! # Rules for the shell files
@@ -58,7 +59,7 @@ const SPARE_KIB: usize = 1 << 10;
 /// just "not found", and may be localized.
 ///
 /// This is not a parameter of the script, because the user's variables have been exported by then and could replace it.
-pub(super) const MISSING_LOADER_PREFIX: &str = "titan: no loader ";
+const MISSING_LOADER_PREFIX: &str = "titan: no loader ";
 
 /// Separates the lines of a multi-line value in the output of [`probe_script`].
 pub const LINE_SEPARATOR: char = '|';
@@ -105,6 +106,12 @@ pub(crate) fn start_script(
     }
     parts.push(strip_comments(START_SH));
     compound_command(marker, &parts)
+}
+
+/// Returns the path of the dynamic loader that the start script has reported as missing in `stderr`, if any.
+pub(super) fn missing_loader(stderr: &str) -> Option<&str> {
+    let (_, rest) = stderr.split_once(MISSING_LOADER_PREFIX)?;
+    Some(rest.lines().next().unwrap_or_default().trim())
 }
 
 /// Returns a read-only script that inspects a host. It prints `fact NAME VALUE` for each property, followed by `end`.

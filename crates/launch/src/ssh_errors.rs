@@ -133,6 +133,13 @@ const DNS_FAILURE_HINT: &str = "check the local network connection and any requi
 const CONNECTION_CLOSED_SUMMARY: &str = "sshd closed the connection";
 const CONNECTION_CLOSED_HINT: &str = "for details, run: ssh {} true";
 
+/// A failed ssh login.
+pub(super) struct LoginFailure {
+    pub(super) error: LaunchError,
+    /// `None` unless the login was refused.
+    pub(super) refusal_cause: Option<RefusalCause>,
+}
+
 /// Why a login was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RefusalCause {
@@ -147,22 +154,22 @@ pub(super) enum RefusalCause {
     Other,
 }
 
-impl RefusalCause {
-    /// Classifies an error returned by [`diagnose`]. Returns `None` if the error is not a refused login.
-    pub(super) fn from_error(error: &LaunchError) -> Option<Self> {
-        if let Some((_, message)) = error.reason.split_once(AUTH_FAILED_SUMMARY) {
-            // After an authentication failure, ssh lists the methods that the server accepts. Without that list, the
-            // message refers to a different permission error, such as an unreadable local file.
-            let (_, methods) = message.split_once("Permission denied (")?;
-            let accepts_password = ["password", "keyboard-interactive"].iter().any(|method| methods.contains(method));
-            return Some(Self::Credentials { accepts_key: methods.contains("publickey"), accepts_password });
+impl KnownSshError {
+    /// Returns why the login was refused, or `None` for any other error. `line` is the line that has matched.
+    fn refusal_cause(&self, line: &str) -> Option<RefusalCause> {
+        match self.summary {
+            AUTH_FAILED_SUMMARY => {
+                // After an authentication failure, ssh lists the methods that the server accepts. Without that list,
+                // the message refers to a different permission error, such as an unreadable local file.
+                let (_, methods) = line.split_once("Permission denied (")?;
+                let accepts_password =
+                    ["password", "keyboard-interactive"].iter().any(|method| methods.contains(method));
+                Some(RefusalCause::Credentials { accepts_key: methods.contains("publickey"), accepts_password })
+            }
+            UNKNOWN_HOST_KEY_SUMMARY => Some(RefusalCause::UnknownHostKey),
+            CHANGED_HOST_KEY_SUMMARY | TOO_MANY_KEYS_SUMMARY => Some(RefusalCause::Other),
+            _ => None,
         }
-        let causes = [
-            (UNKNOWN_HOST_KEY_SUMMARY, Self::UnknownHostKey),
-            (CHANGED_HOST_KEY_SUMMARY, Self::Other),
-            (TOO_MANY_KEYS_SUMMARY, Self::Other),
-        ];
-        causes.into_iter().find(|(summary, _)| error.reason.contains(summary)).map(|(_, cause)| cause)
     }
 }
 
@@ -204,7 +211,7 @@ pub(super) fn may_be_proxy_failure(log: &str) -> bool {
 /// - `destination` holds the arguments with which the user would reach the host with `ssh`.
 /// - `log` contains ssh's own messages.
 /// - `stderr` contains all other output: the host's banner and the messages of a jump host or proxy command.
-pub(super) fn diagnose(destination: &str, log: &str, stderr: &str) -> LaunchError {
+pub(super) fn diagnose(destination: &str, log: &str, stderr: &str) -> LoginFailure {
     let log_match = KnownSshError::find_in(log);
     let stderr_match = KnownSshError::find_in(stderr);
     let best_match = match log_match {
@@ -214,11 +221,12 @@ pub(super) fn diagnose(destination: &str, log: &str, stderr: &str) -> LaunchErro
     };
     let Some((matched_error, line)) = best_match else {
         let message = last_line(log).or(last_line(stderr)).unwrap_or("ssh exited without an error message");
-        return LaunchError::new(
+        let error = LaunchError::new(
             shorten_message(message),
             Some(format!("for details, run: ssh {destination} true")),
             LaunchErrorKind::Unreachable,
         );
+        return LoginFailure { error, refusal_cause: None };
     };
     let detail_line = match matched_error.pattern {
         // The matched line is only a heading. Quote the later line "Host key for HOST has changed and you have
@@ -235,11 +243,12 @@ pub(super) fn diagnose(destination: &str, log: &str, stderr: &str) -> LaunchErro
         .hint
         .replace("{forget}", &remove_key_command(&format!("{log}\n{stderr}")))
         .replace("{}", destination);
-    LaunchError::new(
+    let error = LaunchError::new(
         format!("{}{detail}", matched_error.summary),
         Some(hint).filter(|hint| !hint.is_empty()),
         matched_error.kind,
-    )
+    );
+    LoginFailure { error, refusal_cause: matched_error.refusal_cause(line) }
 }
 
 /// Returns the command that removes a changed host key from its `known_hosts` file.
@@ -278,7 +287,7 @@ mod tests {
     use super::*;
 
     fn diagnose_log(log: &str) -> LaunchError {
-        diagnose("-p 2222 me@a", log, "")
+        diagnose("-p 2222 me@a", log, "").error
     }
 
     #[test]
@@ -301,7 +310,7 @@ mod tests {
 
     #[test]
     fn distinguishes_refused_login_from_unreachable_host() {
-        let cause_of = |log: &str| RefusalCause::from_error(&diagnose_log(log));
+        let cause_of = |log: &str| diagnose("a", log, "").refusal_cause;
         let key_only = RefusalCause::Credentials { accepts_key: true, accepts_password: false };
         let password_only = RefusalCause::Credentials { accepts_key: false, accepts_password: true };
         assert_eq!(cause_of("me@a: Permission denied (publickey,gssapi-with-mic)."), Some(key_only));
@@ -353,19 +362,20 @@ mod tests {
         let closed_log = "Connection closed by 10.0.0.1 port 22\r\n";
         let booting_banner =
             "\"System is booting up. Unprivileged users are not permitted to log in yet. See pam_nologin(8).\"\r\n";
-        let error = diagnose("a", closed_log, booting_banner);
+        let error = diagnose("a", closed_log, booting_banner).error;
         assert!(error.reason.starts_with("the host is still booting: "), "{}", error.reason);
         assert_eq!(error.kind, LaunchErrorKind::Transient);
-        let error = diagnose("a", closed_log, "Closed for maintenance until noon.\n");
+        let error = diagnose("a", closed_log, "Closed for maintenance until noon.\n").error;
         assert_eq!(error.reason, "sshd closed the connection: Closed for maintenance until noon.");
-        let error = diagnose("a", "me@a: Permission denied (publickey).", "Connection refused for strangers!\n");
+        let error = diagnose("a", "me@a: Permission denied (publickey).", "Connection refused for strangers!\n").error;
         assert!(
             error.reason.starts_with("authentication failed"),
             "ssh's log takes precedence over the banner: {}",
             error.reason
         );
         let jump_host_stderr = "channel 0: open failed: connect failed: Connection refused\nstdio forwarding failed\n";
-        let error = diagnose("a", "kex_exchange_identification: Connection closed by remote host", jump_host_stderr);
+        let error =
+            diagnose("a", "kex_exchange_identification: Connection closed by remote host", jump_host_stderr).error;
         assert_eq!(error.kind, LaunchErrorKind::Unreachable, "the jump host's message determines the kind");
     }
 }

@@ -25,6 +25,8 @@ has_old_daemon_batch() {
 # delete_cache DIR
 # Deletes only the files that Titan creates, because the user may have put others in DIR.
 delete_cache() {
+    # By default, zsh refuses a command if one of its patterns matches nothing.
+    [ -z "$ZSH_VERSION" ] || setopt no_nomatch
     # Tasks may have created read-only directories.
     chmod -R u+rwX "$1/kept" "$1/projects" 2>/dev/null
     rm -rf "$1/blobs" "$1/kept" "$1/projects" "$1/venvs" "$1/hashes" "$1/locks" "$1"/agent-* "$1"/.agent-* 2>/dev/null

@@ -22,7 +22,10 @@ if ! select_agent; then
     exit 0
 fi
 with_cache_dirs find_cached_agent
-[ -z "$_titan_workdir" ] || cd "$_titan_workdir" 2>/dev/null || give_up "cannot enter workdir $_titan_workdir"
+if [ -n "$_titan_workdir" ] && ! cd "$_titan_workdir" 2>/dev/null; then
+    say workdir "$_titan_workdir"
+    exit 0
+fi
 
 # Remove a partial upload however the shell exits, even if the connection is lost. The variable is cleared first, so
 # that an inherited value cannot name a file to delete.

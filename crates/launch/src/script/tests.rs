@@ -416,6 +416,19 @@ fn clean_deletes_only_titan_files() {
     assert_eq!(remaining_files, ["mine"]);
 }
 
+#[test]
+fn clean_works_in_zsh_without_partial_upload() {
+    if !titan_prerequisites::require_programs(&["zsh"]) {
+        return;
+    }
+    let home = tempfile::tempdir().unwrap();
+    let cache_dir = home.path().join(".cache/titan");
+    titan_fs::create_private_dir_all(&cache_dir).unwrap();
+    std::fs::write(cache_dir.join("agent-1"), "x").unwrap();
+    let output = run_script("zsh", &clean_script("mark", true), home.path());
+    assert!(output.stdout.ends_with(b"mark end\n") && !cache_dir.exists(), "{output:?}");
+}
+
 /// Returns an agent that needs its own libraries. Its fake loader passes the self-check, and otherwise runs `command`.
 fn dynamic_agent(command: &str) -> HostBinary {
     let library = |name: &str, content: &str| {
@@ -524,7 +537,7 @@ fn agent_starts_in_workdir_with_original_umask() {
         let home = tempfile::tempdir().unwrap();
         let workdir = home.path().join("it's $x");
         let stdout = serve_uploads(&script, &agent, shell, home.path(), FAST_LINK, |_| {});
-        assert_eq!(stdout, format!("mark failed cannot enter workdir {}\n", workdir.display()), "{shell:?}");
+        assert_eq!(stdout, format!("mark workdir {}\n", workdir.display()), "{shell:?}");
         std::fs::create_dir(workdir).unwrap();
         let stdout = serve_uploads(&script, &agent, shell, home.path(), FAST_LINK, |_| {});
         assert!(stdout.ends_with("mark placed\nit's $x\n0027\n"), "{shell:?}: {stdout}");

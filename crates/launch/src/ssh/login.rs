@@ -12,7 +12,7 @@ use super::history::{LoginHistory, LoginRefusal};
 use super::keys;
 use super::options::{SSH, SshDestination, SshUserConfig};
 use crate::script::shell_quote;
-use crate::ssh_errors::RefusalCause;
+use crate::ssh_errors::{LoginFailure, RefusalCause};
 use crate::{LaunchError, child, ssh_errors};
 
 /// The exit code of ssh when the login has failed. Any other code comes from the remote command.
@@ -72,10 +72,11 @@ impl SshLogin {
         .await
     }
 
-    /// If `error` is a refused login, refines its hint and records it in the login history. `config` must belong to the
+    /// If `failure` is a refused login, refines its hint and records it in the login history. `config` must belong to the
     /// host that refused the login.
-    async fn record_if_refused(&self, mut error: LaunchError, config: &SshUserConfig) -> LaunchError {
-        let Some(cause) = RefusalCause::from_error(&error) else { return error };
+    async fn record_if_refused(&self, failure: LoginFailure, config: &SshUserConfig) -> LaunchError {
+        let LoginFailure { mut error, refusal_cause } = failure;
+        let Some(cause) = refusal_cause else { return error };
         let ssh_agent_keys = keys::list_ssh_agent_keys().await;
         let prompt_may_help = match cause {
             RefusalCause::Credentials { accepts_key, accepts_password } => {
@@ -108,9 +109,9 @@ impl SshLogin {
             let options = SshOptions { jump_hosts: preceding_jump_hosts, ..options.clone() };
             let config = jump_host.user_config(&options).await.ok()?;
             if let Some((log, stderr)) = self.probe_login("ControlMaster=no", jump_host, &config, &options).await {
-                let error = ssh_errors::diagnose(&jump_host.hint_arguments(&options), &log, &stderr);
-                let reason = format!("jump host {}: {}", **jump_host, error.reason);
-                return Some(self.record_if_refused(LaunchError { reason, ..error }, &config).await);
+                let mut failure = ssh_errors::diagnose(&jump_host.hint_arguments(&options), &log, &stderr);
+                failure.error.reason = format!("jump host {}: {}", **jump_host, failure.error.reason);
+                return Some(self.record_if_refused(failure, &config).await);
             }
         }
         None

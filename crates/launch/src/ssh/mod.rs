@@ -155,7 +155,7 @@ impl SshLauncher {
         let mut command = session.arc_raw_command(SHELL_COMMAND);
         command.stdin(openssh::Stdio::piped()).stdout(openssh::Stdio::piped()).stderr(openssh::Stdio::piped());
         let to_launch_error = |error: openssh::Error| {
-            ssh_errors::diagnose(&self.destination.hint_arguments(options), &format_error_chain(&error), "")
+            ssh_errors::diagnose(&self.destination.hint_arguments(options), &format_error_chain(&error), "").error
         };
         let mut remote_shell = command.spawn().await.map_err(to_launch_error)?;
         let streams = remote_shell.stdin().take().zip(remote_shell.stdout().take()).zip(remote_shell.stderr().take());

@@ -163,7 +163,8 @@ impl SshDestination {
                 &self.hint_arguments(options),
                 &String::from_utf8_lossy(&output.stderr),
                 "",
-            ));
+            )
+            .error);
         }
         Ok(SshUserConfig::parse(&String::from_utf8_lossy(&output.stdout)))
     }

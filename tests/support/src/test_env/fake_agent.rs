@@ -7,9 +7,9 @@ use titan_proto::id::Epoch;
 /// Shell script that fakes a host's reply to the bootstrap script, which titan sends to install and start the agent.
 ///
 /// It reads the bootstrap script from stdin without running it, and prints one reply, for which `ANSWER` is a
-/// placeholder. Titan recognizes the reply by a marker, which the bootstrap script assigns to `m`. Titan treats all
-/// subsequent output as coming from the agent.
-const REPLY_SCRIPT: &str = r#"while read -r line; do case "$line" in m=*) mark=${line#m=};; "titan_start; }") break;; esac; done; printf '%s ANSWER\n' "$mark""#;
+/// placeholder. Titan recognizes the reply by a marker, which the bootstrap script assigns to `_titan_marker`. Titan
+/// treats all subsequent output as coming from the agent.
+const REPLY_SCRIPT: &str = r#"while read -r line; do case "$line" in _titan_marker=*) eval "mark=${line#*=}";; "} # end of script") break;; esac; done; printf '%s ANSWER\n' "$mark""#;
 
 /// Encodes an agent's `Hello` message with the given protocol version and build ID.
 pub fn encode_hello(protocol_version: u16, build_id: &str) -> Vec<u8> {
