@@ -341,7 +341,7 @@ pub(crate) fn detach_from_terminal(batch_path: &Path, has_printed: bool) -> Resu
         }
         // If an earlier run printed output without saving it, mark the saved output as incomplete.
         if has_printed && !batch_path.join(STDOUT_FILE).exists() {
-            File::create(batch_path.join(DIRECT_DELIVERY_MARKER))?;
+            fs_err::File::create(batch_path.join(DIRECT_DELIVERY_MARKER))?;
         }
         // Remove the progress of an earlier run, which the foreground process would mistake for this run's.
         BatchProgress::remove(batch_path);

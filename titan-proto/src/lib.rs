@@ -8,6 +8,7 @@
 //! - [`message`]: the session messages, with one enum per direction.
 //! - [`command`]: jobs and tasks that run a command.
 //! - [`service`]: long-running commands that other jobs depend on.
+//! - [`failure`]: why a task did not complete.
 //! - [`files`]: input and output files of tasks.
 //! - [`hash`]: the hash that identifies their contents.
 //! - [`capture`]: multiplexes a task's stdout, stderr and output files into one stream.
@@ -24,6 +25,7 @@ pub mod capture;
 pub mod codec;
 pub mod command;
 mod command_arg;
+pub mod failure;
 pub mod files;
 pub mod frame;
 #[cfg(test)]

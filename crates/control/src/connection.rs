@@ -17,7 +17,7 @@ use titan_platform::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
-use crate::protocol::{DaemonCall, DaemonReply, UploadStatus};
+use crate::protocol::{DaemonCall, DaemonReply, NO_BATCH_MESSAGE, UploadStatus};
 use crate::transfer::{self, UploadEntry};
 use crate::wire;
 
@@ -55,11 +55,25 @@ pub enum CallError {
          'agent' key; for another architecture, run packaging/install-agent)"
     )]
     AgentOnly,
-    /// An error message from the host: either the error in a [`DaemonReply`] or the last line on stderr.
+    /// The host does not have the batch.
+    #[error("{0}")]
+    NoBatch(String),
+    /// Any other error message from the host: either the error in a [`DaemonReply`] or the last line on stderr.
     #[error("{0}")]
     Remote(String),
     #[error(transparent)]
     Io(#[from] io::Error),
+}
+
+impl CallError {
+    /// Classifies an error that a daemon has sent as text.
+    pub(crate) fn decode(message: String) -> Self {
+        if message.contains(NO_BATCH_MESSAGE) { Self::NoBatch(message) } else { Self::Remote(message) }
+    }
+
+    pub(crate) fn is_no_batch(&self) -> bool {
+        matches!(self, Self::NoBatch(_))
+    }
 }
 
 impl Diagnostic for CallError {
@@ -140,13 +154,13 @@ impl DaemonConnection {
             wire::receive::<DaemonReply<T>>(&mut *self.link.reader, REPLY_TIMEOUT).await
         };
         match exchange.await {
-            Ok(reply) => reply.map_err(CallError::Remote),
+            Ok(reply) => reply.map_err(CallError::decode),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(CallError::Timeout),
             // A standalone agent responds with its own greeting, which is not a valid frame.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(CallError::AgentOnly),
             Err(error) => {
                 let stderr = self.link.stderr.wait_for_text().await;
-                Err(stderr.lines().next_back().map_or(error.into(), |line| CallError::Remote(line.to_owned())))
+                Err(stderr.lines().next_back().map_or(error.into(), |line| CallError::decode(line.to_owned())))
             }
         }
     }

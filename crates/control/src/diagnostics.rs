@@ -70,7 +70,7 @@ impl Write for RotatingLog {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let mut file = self.open()?;
         if file.metadata()?.len() >= MAX_FILE_BYTES {
-            fs::rename(self.0.join(CURRENT_LOG_FILE), self.0.join(ROTATED_LOG_FILE))?;
+            fs_err::rename(self.0.join(CURRENT_LOG_FILE), self.0.join(ROTATED_LOG_FILE))?;
             file = self.open()?;
         }
         file.write(line)

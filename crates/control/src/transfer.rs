@@ -59,7 +59,7 @@ impl UploadEntry {
         let kind = if metadata.is_dir() {
             UploadEntryKind::Directory
         } else if metadata.is_symlink() {
-            UploadEntryKind::Symlink { target: fs::read_link(&path)?.into_os_string().into_vec() }
+            UploadEntryKind::Symlink { target: fs_err::read_link(&path)?.into_os_string().into_vec() }
         } else {
             UploadEntryKind::File { size_bytes: metadata.len() }
         };
@@ -221,9 +221,9 @@ fn set_metadata(file: &File, header: &UploadHeader) -> io::Result<()> {
 
 /// Sets the modes and modification times of directories. Call this after their contents have been written.
 fn set_directory_metadata(root: &Path, headers: &[UploadHeader]) -> io::Result<()> {
-    headers
-        .iter()
-        .try_for_each(|header| set_metadata(&File::open(root.join(OsStr::from_bytes(&header.destination)))?, header))
+    headers.iter().try_for_each(|header| {
+        set_metadata(fs_err::File::open(root.join(OsStr::from_bytes(&header.destination)))?.file(), header)
+    })
 }
 
 /// Hard-links every file under `source_dir` into `destination_dir`, replacing existing files of the same name. Copies a

@@ -127,7 +127,8 @@ impl Exporter {
             let output_path = export_dir.0.join(request.file_name());
             // A file, unlike a pipe, cannot fill up and block the render.
             let stderr_path = export_dir.0.join("stderr");
-            let child = self.spawn_render(&request.args(extra_args), &output_path, File::create(&stderr_path)?)?;
+            let child =
+                self.spawn_render(&request.args(extra_args), &output_path, fs_err::File::create(&stderr_path)?.into())?;
             let wait_result = wait_for_render(child, &stderr_path, stream);
             *self.lock_render_pid() = None;
             Ok((wait_result?, export_dir, output_path))

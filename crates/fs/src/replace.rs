@@ -1,11 +1,11 @@
 //! Replaces files atomically: a reader sees either the old file or the complete new one.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 
 use crate::path::error_with_path;
-use crate::permissions::{create_private_file, write_private_file};
+use crate::permissions::write_private;
 
 /// Calls `create` to create a file or link at `temp_path`, and renames it to `path`. An error names `path`.
 ///
@@ -21,21 +21,19 @@ pub fn replace_with(path: &Path, temp_path: &Path, create: impl FnOnce(&Path) ->
 
 /// Replaces a private file that has only one writer. The file is not synced.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace_with(path, &path.with_added_extension("new"), |temp_path| write_private_file(temp_path, bytes))
+    replace_with(path, &path.with_added_extension("new"), |temp_path| write_private(temp_path, bytes).map(drop))
 }
 
 /// Like [`replace_file`], but several processes may replace the file concurrently.
 pub fn replace_shared_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temp_path = path.with_added_extension(format!("{}.new", std::process::id()));
-    replace_with(path, &temp_path, |temp_path| write_private_file(temp_path, bytes))
+    replace_with(path, &temp_path, |temp_path| write_private(temp_path, bytes).map(drop))
 }
 
 /// Like [`replace_file`], but syncs the new contents before the rename. The parent directory is not synced.
 pub fn replace_and_sync(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace_with(path, &path.with_added_extension("new"), |temp_path| {
-        let mut file = create_private_file(temp_path)?;
-        file.write_all(bytes)?;
-        titan_platform::fs::sync(&file)
+        titan_platform::fs::sync(&write_private(temp_path, bytes)?)
     })
 }
 

@@ -62,6 +62,6 @@ impl BatchMonitor {
         // If this fails, other processes read the previous status.
         let _ = status.write(&self.batch_dir);
         self.metrics_file.iter_mut().for_each(|metrics| metrics.tick(&status));
-        status.blocked_reason
+        status.blocked_reason.map(|reason| reason.text)
     }
 }

@@ -74,7 +74,7 @@ impl RowFormat for JsonLines<'_> {
         let mut lines = Vec::new();
         for task in tasks {
             let object = ExportedTask {
-                outputs: task.outputs().iter().map(|path| bytes_to_json(path)).collect(),
+                outputs: task.outputs().map(bytes_to_json).collect(),
                 values: task.values().iter().map(|value| bytes_to_json(value)).collect(),
                 ..ExportedTask::new(self.0, &task)
             };
@@ -117,7 +117,7 @@ impl<'a> CsvTable<'a> {
             format_seconds(exported.cpu_seconds),
             exported.max_rss.map(|bytes| bytes.to_string()),
         ];
-        let outputs = task.outputs().join(&b' ');
+        let outputs = task.outputs().collect::<Vec<_>>().join(&b' ');
         let mut values = task.values();
         values.resize(self.value_count, Default::default());
         let cells = leading_cells.iter().map(|cell| cell.as_deref().unwrap_or_default().as_bytes());

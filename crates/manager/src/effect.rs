@@ -8,11 +8,13 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use titan_collections::SortedSet;
 use titan_proto::command::ProcessExit;
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{ResultSummary, ToAgent};
 use titan_proto::service::ServiceEndpoint;
 
 use crate::control::{ControlCommand, ParameterValues, RequestId};
+use crate::explanation::Explanation;
 use crate::id::{HostId, WorkerId};
 use crate::saved_state::{AttemptInfo, SavedState};
 use crate::status::TaskLifecycle;
@@ -64,7 +66,7 @@ pub struct TaskOutcome {
     /// Exit status and resource usage of the attempt's process.
     pub process: Option<ProcessExit>,
     /// Why the task did not complete.
-    pub reason: Option<String>,
+    pub reason: Option<FailureReason>,
 }
 
 impl TaskOutcome {
@@ -140,7 +142,7 @@ pub enum ManagerRecord {
     ResultAccepted(AcceptedResult),
     /// An attempt failed, and its task may be retried. The failure counts against the retry limit only if
     /// `is_task_fault` is set.
-    AttemptFailed { task: TaskId, attempt: AttemptId, host: HostId, reason: String, is_task_fault: bool },
+    AttemptFailed { task: TaskId, attempt: AttemptId, host: HostId, reason: FailureReason, is_task_fault: bool },
     /// A task has reached a final state. For a COMPLETED task, `summary` holds the length and checksum of its result.
     TaskFinished { outcome: TaskOutcome, summary: Option<ResultSummary> },
     /// A failure was attributed to a host instead of a task.
@@ -228,7 +230,7 @@ pub enum ManagerReport {
     /// A failure was attributed to a host instead of a task.
     HostFault { host: HostId },
     /// A host is quarantined after consecutive faults. `reason` describes the last fault.
-    Quarantined { host: HostId, consecutive_faults: u32, reason: String, duration: Duration },
+    Quarantined { host: HostId, consecutive_faults: u32, reason: Explanation, duration: Duration },
     /// A host can run fewer tasks at once than it has slots. `reason` names the scarce resource. May be reported
     /// repeatedly.
     SlotsReduced { host: HostId, usable_slots: u32, slots: u32, reason: String },

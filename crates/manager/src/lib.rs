@@ -47,6 +47,7 @@ pub mod config;
 pub mod control;
 pub mod effect;
 pub mod event;
+mod explanation;
 mod id;
 pub mod journal;
 mod manager;
@@ -70,6 +71,7 @@ pub use event::{
     Allocation, HostId, JobDependency, JobSpec, LabelConstraint, ManagerEvent, RerunPolicy, ResourceRequest,
     ServiceSpec, WorkerCapacity, WorkerId,
 };
+pub use explanation::Explanation;
 pub use manager::{LeaseWait, Manager, ReplicaView, WorkerView};
 pub use saved_state::SavedState;
 pub use status::{TaskCounts, TaskLifecycle};

@@ -14,19 +14,19 @@ use std::sync::{Arc, Mutex};
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_fs::{UMASK, parent_dir};
+use titan_manager::TaskLifecycle;
 use titan_manager::journal::{
-    CommittedContent, CommittedFile, FileAttributes, JobDisplayInfo, JournalEntry, OutputCaveat, OutputNote,
-    OutputNoteKind, TaskIdentity,
+    CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind, TaskIdentity,
 };
-use titan_manager::{ManagerRecord, TaskLifecycle};
 use titan_platform::sync::lock;
 use titan_proto::files::{BlobId, parent_dirs};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
 use titan_spec::paths::path_from_bytes;
+use titan_store::StoredBatch;
 use titan_store::hash::hash_file;
+use titan_store::history::{BatchHistory, HistoryReader, TaskView};
 use titan_store::versions::VersionStore;
-use titan_store::{StoredBatch, view};
 
 use crate::files::contents::content_at;
 use crate::files::listing;
@@ -90,35 +90,34 @@ impl ReuseCache {
         let mut outputs_by_batch_dir = Vec::new();
         let mut attributes_by_path: SortedMap<Vec<u8>, Vec<FileAttributes>> = SortedMap::new();
         for batch in batches.take(MAX_BATCHES) {
-            let mut batch_results = BatchResults::default();
+            let mut reader = HistoryReader::new(&batch.path, None);
             // A read error only means that fewer results are reused.
-            let _ = view::read_journal(&batch.path, |entry| batch_results.apply_journal_entry(entry));
-            let mut outputs = BatchOutputs::new();
-            let is_created_or_changed =
-                |file: &&CommittedFile| !file.content.is_unchanged() && file.content != CommittedContent::Deleted;
-            for file in batch_results.committed_files.values().flatten().filter(is_created_or_changed) {
-                outputs.extend(parent_dirs(&file.path).map(|parent| (parent.to_vec(), None)));
-                outputs.insert((file.path.clone(), file.content.blob()));
-            }
-            outputs_by_batch_dir.push((batch.path.clone(), outputs));
+            let _ = reader.catch_up();
+            let history = reader.history;
             let mut batch_candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>> = SortedMap::new();
-            for (task, identity, result) in batch_results.reusable_results() {
-                let newer_task_indices = newer_task_indices_by_job.get(batch_results.job_name(task.job));
+            for (task, identity, result) in reusable_results(&history) {
+                let newer_task_indices = newer_task_indices_by_job.get(job_name(&history, task.job));
                 if !result.files.is_empty() || newer_task_indices.is_none_or(|indices| !indices.contains(&task.index)) {
                     batch_candidates.entry(identity).or_default().push(result);
                 }
             }
-            for (job_index, job) in (0..).zip(&batch_results.jobs) {
-                let task_id = |index| TaskId { job: JobId(job_index), index };
-                let tasks = batch_results.identities.range(task_id(0)..=task_id(u32::MAX));
-                newer_task_indices_by_job
-                    .entry(job.name.clone())
-                    .or_default()
-                    .extend(tasks.map(|(task, _)| task.index));
+            let mut outputs = BatchOutputs::new();
+            for task in history.tasks() {
+                for file in task.committed_files() {
+                    if !file.content.is_unchanged() && file.content != CommittedContent::Deleted {
+                        outputs.extend(parent_dirs(&file.path).map(|parent| (parent.to_vec(), None)));
+                        outputs.insert((file.path.clone(), file.content.blob()));
+                    }
+                }
+                for (path, attributes) in written_attributes(task) {
+                    attributes_by_path.entry(path.to_vec()).or_default().push(attributes);
+                }
+                if task.identity().is_some() {
+                    let name = job_name(&history, task.task.job).to_owned();
+                    newer_task_indices_by_job.entry(name).or_default().insert(task.task.index);
+                }
             }
-            for ((_, path), task_attributes) in batch_results.attributes {
-                attributes_by_path.entry(path).or_default().push(task_attributes);
-            }
+            outputs_by_batch_dir.push((batch.path.clone(), outputs));
             // The newest batch with a given identity takes precedence.
             batch_candidates.into_iter().for_each(|(identity, results)| {
                 candidates.entry(identity).or_insert(results);
@@ -262,101 +261,68 @@ impl ReuseState {
     }
 }
 
-/// The task results of one batch, as read from its journal.
-#[derive(Default)]
-struct BatchResults {
-    jobs: Vec<JobDisplayInfo>,
-    identities: SortedMap<TaskId, TaskIdentity>,
-    /// For each finished task, `true` if it completed, and `false` if it failed or was cancelled.
-    is_completed_by_task: SortedMap<TaskId, bool>,
-    committed_files: SortedMap<TaskId, Vec<CommittedFile>>,
-    attributes: SortedMap<(TaskId, Vec<u8>), FileAttributes>,
-    caveats: SortedMap<TaskId, Vec<(Vec<u8>, OutputCaveat)>>,
-    /// The tasks with an output that is not at its own path in the project, for example because a conflict caused it to
-    /// be saved under another name.
-    tasks_with_displaced_outputs: SortedSet<TaskId>,
+fn job_name(history: &BatchHistory, job: JobId) -> &str {
+    history.jobs.get(job.0 as usize).map_or("", |job| &job.name)
 }
 
-impl BatchResults {
-    fn apply_journal_entry(&mut self, entry: JournalEntry) {
-        match entry {
-            JournalEntry::ManagerStarted { jobs, .. } => self.jobs = jobs,
-            JournalEntry::TaskIdentified { task, identity } => drop(self.identities.insert(task, identity)),
-            JournalEntry::FilesCommitted { task, files } => self.committed_files.entry(task).or_default().extend(files),
-            JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted), .. } => {
-                self.committed_files.remove(&accepted.task);
-            }
-            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. } => {
-                self.is_completed_by_task.insert(outcome.task, outcome.state == TaskLifecycle::Completed);
-            }
-            JournalEntry::Reopened { task } => {
-                self.is_completed_by_task.remove(&task);
-                self.committed_files.remove(&task);
-            }
-            JournalEntry::Output(OutputNote { task, path, kind: OutputNoteKind::Attributes(attributes) }) => {
-                self.attributes.insert((task, path), attributes);
-            }
-            JournalEntry::Output(OutputNote {
-                task,
-                path,
-                kind:
-                    OutputNoteKind::Caveat(
-                        caveat @ (OutputCaveat::Deleted | OutputCaveat::NotWritten | OutputCaveat::MayMatchOldFiles),
-                    ),
-            }) => {
-                self.caveats.entry(task).or_default().push((path, caveat));
-            }
-            JournalEntry::Output(note) if !matches!(note.kind, OutputNoteKind::Caveat(_)) => {
-                self.tasks_with_displaced_outputs.insert(note.task);
-            }
-            JournalEntry::Downloaded { .. }
-            | JournalEntry::Manager { .. }
-            | JournalEntry::ValuesRead { .. }
-            | JournalEntry::TaskReported { .. }
-            | JournalEntry::ManagerExited { .. }
-            | JournalEntry::MoreJobs(_)
-            | JournalEntry::Output(_)
-            | JournalEntry::ServiceUpdated { .. }
-            | JournalEntry::CancelRequested
-            | JournalEntry::HostAdded(_)
-            | JournalEntry::ServiceFilesChanged { .. }
-            | JournalEntry::Timeline { .. } => {}
+/// Returns the attributes with which a task wrote its outputs, by path.
+fn written_attributes<'a>(task: TaskView<'a>) -> SortedMap<&'a [u8], FileAttributes> {
+    let attributes = |note: &'a OutputNote| match note.kind {
+        OutputNoteKind::Attributes(attributes) => Some((&note.path[..], attributes)),
+        _ => None,
+    };
+    task.output_notes().iter().filter_map(attributes).collect()
+}
+
+/// Returns `true` if the task has completed, and all its outputs are at their own paths in the project. A conflict, for
+/// example, causes an output to be saved under another name.
+fn is_reusable(task: &TaskView<'_>) -> bool {
+    let is_in_place =
+        |note: &OutputNote| matches!(note.kind, OutputNoteKind::Attributes(_) | OutputNoteKind::Caveat(_));
+    task.state == TaskLifecycle::Completed && task.output_notes().iter().all(is_in_place)
+}
+
+/// Returns the identity and result of each task whose entire group is reusable.
+///
+/// A *group* consists of `group_size` consecutive tasks of a job, such as the tiles of one image. They share one
+/// result, which contains the files of all of them.
+fn reusable_results(history: &BatchHistory) -> Vec<(TaskId, TaskIdentity, Arc<ReusedResult>)> {
+    let group_size = |job: JobId| history.jobs.get(job.0 as usize).map_or(1, |job| job.group_size.max(1));
+    let mut groups: SortedMap<(JobId, u32), Vec<TaskView<'_>>> = SortedMap::new();
+    for view in history.tasks().filter(|view| view.identity().is_some()) {
+        groups.entry((view.task.job, view.task.index / group_size(view.task.job))).or_default().push(view);
+    }
+    let mut results = Vec::new();
+    for ((job, _), tasks) in groups {
+        if tasks.len() as u32 == group_size(job) && tasks.iter().all(is_reusable) {
+            let result = Arc::new(ReusedResult::of_group(&tasks));
+            results.extend(tasks.iter().filter_map(|view| Some((view.task, view.identity()?, Arc::clone(&result)))));
         }
     }
+    results
+}
 
-    fn output_files(&self, task: TaskId) -> impl Iterator<Item = ReusedFile> {
-        self.committed_files.get(&task).into_iter().flatten().map(move |file| {
-            let attributes = self.attributes.get(&(task, file.path.clone())).copied();
-            ReusedFile { file: file.clone(), attributes, restore_from: None }
-        })
-    }
-
-    fn job_name(&self, job: JobId) -> &str {
-        self.jobs.get(job.0 as usize).map_or("", |job| &job.name)
-    }
-
-    /// Returns the identity and result of each task whose entire group is reusable.
-    ///
-    /// A *group* consists of `group_size` consecutive tasks of a job, such as the tiles of one image. They share one
-    /// result, which contains the files of all of them.
-    fn reusable_results(&self) -> Vec<(TaskId, TaskIdentity, Arc<ReusedResult>)> {
-        let group_size = |job: JobId| self.jobs.get(job.0 as usize).map_or(1, |job| job.group_size.max(1));
-        let mut results = Vec::new();
-        let mut groups: SortedMap<(JobId, u32), Vec<TaskId>> = SortedMap::new();
-        for task in self.identities.keys() {
-            groups.entry((task.job, task.index / group_size(task.job))).or_default().push(*task);
-        }
-        for ((job, _), tasks) in groups {
-            let is_reusable = |task: &TaskId| {
-                self.is_completed_by_task.get(task) == Some(&true) && !self.tasks_with_displaced_outputs.contains(task)
-            };
-            if tasks.len() as u32 == group_size(job) && tasks.iter().all(is_reusable) {
-                let files = tasks.iter().flat_map(|task| self.output_files(*task)).collect();
-                let caveats = tasks.iter().filter_map(|task| self.caveats.get(task)).flatten().cloned().collect();
-                let result = Arc::new(ReusedResult { files, caveats });
-                results.extend(tasks.iter().map(|task| (*task, self.identities[task], Arc::clone(&result))));
+impl ReusedResult {
+    fn of_group(tasks: &[TaskView<'_>]) -> Self {
+        let mut result = Self { files: Vec::new(), caveats: Vec::new() };
+        for task in tasks {
+            let attributes_by_path = written_attributes(*task);
+            for file in task.committed_files() {
+                let attributes = attributes_by_path.get(&file.path[..]).copied();
+                result.files.push(ReusedFile { file: file.clone(), attributes, restore_from: None });
+            }
+            for note in task.output_notes() {
+                if let OutputNoteKind::Caveat(
+                    caveat @ (OutputCaveat::Deleted | OutputCaveat::NotWritten | OutputCaveat::MayMatchOldFiles),
+                ) = note.kind
+                {
+                    result.caveats.push((note.path.clone(), caveat));
+                }
             }
         }
-        results
+        result
     }
 }
+
+#[cfg(test)]
+mod tests;

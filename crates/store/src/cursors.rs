@@ -43,7 +43,7 @@ impl CursorFile {
     /// Opens or creates the batch's cursor file called `name`.
     pub fn open(batch_dir: &Path, name: &str) -> io::Result<Self> {
         let path = batch_dir.join(CURSORS_DIR).join(name);
-        create_private_dir_all(&batch_dir.join(CURSORS_DIR)).map_err(|error| error_with_path(&path, &error))?;
+        create_private_dir_all(&batch_dir.join(CURSORS_DIR))?;
         let file = open_lock_file(&path)?;
         let slot_count = file.metadata()?.len() as usize / SLOT_BYTES;
         Ok(Self { path, file, slot_count, is_writing: false })

@@ -2,21 +2,15 @@
 //!
 //! A message puts such a command after a colon, and ends it with a semicolon or with the line. The command is not
 //! enclosed in quotes, because its arguments may be quoted.
-//!
-//! The manager may run on a host, where the user's `--batch-dir` is unknown. It therefore writes the word `BATCH` in
-//! place of the batch, as in `titan host undrain BATCH render2`, and the user's process fills in the batch with
-//! [`complete_commands`].
 
 use std::path::Path;
 
 use titan_config::templates::shell::{quote_for_message, quote_path_for_message};
 use titan_fs::parent_dir;
+use titan_manager::Explanation;
 use titan_spec::batch::{Batch, BatchKind, StoredHostRequest};
 
 use crate::BatchStore;
-
-/// Stands for the batch in the commands that the manager suggests.
-const BATCH_PLACEHOLDER: &str = "BATCH";
 
 /// Returns the command line that runs `subcommand` on the store in `store_dir`.
 pub fn store_command(store_dir: &Path, subcommand: &str) -> String {
@@ -32,26 +26,9 @@ pub fn batch_command(batch_dir: &Path, subcommand: &str) -> String {
     format!("{} {id}", store_command(parent_dir(batch_dir), subcommand))
 }
 
-/// Replaces each `titan SUBCOMMAND BATCH` in a message from the manager with the command line for the batch that is
-/// stored in `batch_dir`.
-pub fn complete_commands(batch_dir: &Path, message: &str) -> String {
-    let is_subcommand = |text: &str| text.bytes().all(|byte| byte.is_ascii_lowercase() || b" -".contains(&byte));
-    let mut completed = String::new();
-    let mut rest = message;
-    while let Some((before, after)) = rest.split_once(BATCH_PLACEHOLDER) {
-        let command = before.strip_suffix(' ').and_then(|before| before.rsplit_once(": titan "));
-        completed += &match command.filter(|(_, subcommand)| is_subcommand(subcommand)) {
-            Some((text, subcommand)) => format!("{text}: {}", batch_command(batch_dir, subcommand)),
-            None => format!("{before}{BATCH_PLACEHOLDER}"),
-        };
-        rest = after;
-    }
-    completed + rest
-}
-
-/// Removes the suggested commands from a message about the past.
-pub fn remove_commands(message: &str) -> String {
-    message.split("; ").filter(|clause| !clause.contains(": titan ")).collect::<Vec<_>>().join("; ")
+/// Formats a message from the manager for the user whose copy of the batch is in `batch_dir`.
+pub fn format_explanation(batch_dir: &Path, explanation: &Explanation) -> String {
+    explanation.format(&|subcommand| batch_command(batch_dir, subcommand))
 }
 
 /// Returns the command line that runs a part of a batch file again, on the same hosts and in the same store.
@@ -101,19 +78,13 @@ mod tests {
     const BATCH_DIR: &str = "/my batches/k3f9";
 
     #[test]
-    fn placeholders_are_completed_only_in_commands() {
-        let message =
-            "BATCH is drained; undo with: titan host undrain BATCH BATCH; or run: titan resume --detach BATCH";
+    fn suggested_command_names_store_and_batch() {
+        let explanation =
+            Explanation::from("BATCH is drained").suggesting("undo with", "host undrain", &["BATCH".into()]);
         assert_eq!(
-            complete_commands(Path::new(BATCH_DIR), message),
-            "BATCH is drained; undo with: titan host undrain --batch-dir '/my batches' k3f9 BATCH; \
-             or run: titan resume --detach --batch-dir '/my batches' k3f9"
+            format_explanation(Path::new(BATCH_DIR), &explanation),
+            "BATCH is drained; undo with: titan host undrain --batch-dir '/my batches' k3f9 BATCH"
         );
-    }
-
-    #[test]
-    fn removing_commands_keeps_other_clauses() {
-        assert_eq!(remove_commands("a is paused; continue with: titan unpause BATCH; b waits"), "a is paused; b waits");
     }
 
     #[test]

@@ -104,7 +104,7 @@ use titan_config::Error;
 use titan_config::cluster::StateOptions;
 use titan_config::suggest::closest_match;
 use titan_config::text::printable;
-use titan_fs::{create_private_dir_all, error_with_path, write_private_file};
+use titan_fs::{create_private_dir_all, write_private_file};
 use titan_proto::id::BatchId;
 use titan_spec::batch::BatchFileInfo;
 use titan_system::{RealSystem, System};
@@ -187,7 +187,7 @@ impl BatchStore {
         create_batch_dir: impl FnOnce() -> io::Result<BatchDir>,
     ) -> Result<BatchDir, Error> {
         let create = || {
-            create_private_dir_all(&self.dir).map_err(|error| error_with_path(&self.dir, &error))?;
+            create_private_dir_all(&self.dir)?;
             let store_lock = open_lock_file(&self.dir.join(STORE_LOCK_FILE))?;
             store_lock.lock()?;
             prune::prune_batches(self, options);
@@ -212,12 +212,9 @@ impl BatchStore {
         journal: &[u8],
     ) -> Result<StoredBatch, Error> {
         let path = self.dir.join(id.as_str());
-        let write_files = || {
-            create_private_dir_all(&path.join(spool::SPOOL_DIR))?;
-            specification.write(&path)?;
-            write_private_file(&path.join(journal::JOURNAL_FILE), journal)
-        };
-        write_files().map_err(|error| error_with_path(&path, &error))?;
+        create_private_dir_all(&path.join(spool::SPOOL_DIR))?;
+        specification.write(&path)?;
+        write_private_file(&path.join(journal::JOURNAL_FILE), journal)?;
         self.resolve(id.as_str())
     }
 

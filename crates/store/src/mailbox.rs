@@ -174,7 +174,7 @@ impl RequestFiles {
         file.write_all(&serde_json::to_vec(request)?)?;
         // On NFS, locking also flushes the content, as closing would.
         file.try_lock()?;
-        fs::rename(self.path(UNSENT_EXTENSION), self.path(REQUEST_EXTENSION))?;
+        fs_err::rename(self.path(UNSENT_EXTENSION), self.path(REQUEST_EXTENSION))?;
         Ok(file)
     }
 

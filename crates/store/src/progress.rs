@@ -7,13 +7,14 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use titan_config::units::human_duration;
+use titan_manager::Explanation;
 use titan_manager::HostId;
 use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::end_marker::EndMarker;
 use super::failures::{FailureGroup, FailureGroups};
-use super::hints::complete_commands;
+use super::hints::format_explanation;
 use super::naming::TaskNaming;
 
 const PROGRESS_FILE: &str = "live.json";
@@ -59,10 +60,10 @@ pub struct BatchProgress {
     pub logs: Vec<ServiceLogTail>,
     /// Why tasks are waiting, one phrase per reason.
     #[serde(rename = "waits")]
-    pub wait_reasons: Vec<String>,
+    pub wait_reasons: Vec<Explanation>,
     /// Why the batch currently cannot make progress, as a message for the user. Also listed in `wait_reasons`.
     #[serde(rename = "blocked", default, skip_serializing_if = "Option::is_none")]
-    pub blocked_reason: Option<String>,
+    pub blocked_reason: Option<Explanation>,
     /// The state of the Raft group, if the batch is detached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub group: Option<RaftGroupProgress>,
@@ -194,7 +195,7 @@ impl FailureSummary {
         let summarize = |group: &FailureGroup| {
             let task_ids = group.first_tasks(MAX_LISTED_FAILED_TASKS);
             Self {
-                reason: group.reason.clone(),
+                reason: group.reason.to_string(),
                 state: group.state.as_str().to_owned(),
                 count: group.tasks.len() as u64,
                 task_labels: task_ids.iter().map(|task| task_label(*task)).collect(),
@@ -228,7 +229,7 @@ impl BatchProgress {
     #[must_use]
     pub fn with_completed_commands(mut self, batch_dir: &Path) -> Self {
         for reason in self.wait_reasons.iter_mut().chain(&mut self.blocked_reason) {
-            *reason = complete_commands(batch_dir, reason);
+            *reason = format_explanation(batch_dir, reason).into();
         }
         self
     }

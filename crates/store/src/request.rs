@@ -13,11 +13,12 @@ use titan_config::cluster::Host;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::printable;
 use titan_config::values::combine::ValueRow;
+use titan_manager::Explanation;
 use titan_manager::RequestId;
 use titan_spec::batch::update::ServiceUpdate;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::hints::complete_commands;
+use crate::hints::format_explanation;
 
 /// Capacity of the driver's request queue.
 const MAX_QUEUED_REQUESTS: usize = 16;
@@ -85,7 +86,7 @@ pub enum ControlAction {
 pub struct Refusal {
     #[serde(rename = "problem")]
     pub message: String,
-    pub hint: Option<String>,
+    pub hint: Option<Explanation>,
 }
 
 pub type BatchResponse = Result<(), Refusal>;
@@ -115,32 +116,41 @@ impl Refusal {
 
     #[must_use]
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
-        Self { hint: Some(hint.into()), ..self }
+        Self { hint: Some(Explanation::from(hint.into())), ..self }
+    }
+
+    /// Sets the hint to a command on the batch. See [`Explanation::suggesting`].
+    #[must_use]
+    pub fn suggesting(self, introduction: &str, subcommand: &str, arguments: &[String]) -> Self {
+        Self { hint: Some(Explanation::default().suggesting(introduction, subcommand, arguments)), ..self }
     }
 
     /// Rejects a request to add a host that the batch already has.
     pub fn duplicate_host(name: &str) -> Self {
         let host_arg = quote_for_message(name.as_bytes());
-        Self::new(format!("{} is already a host of the batch", printable(name)))
-            .with_hint(format!("if it is drained or down, run: titan host undrain BATCH {host_arg}"))
+        Self::new(format!("{} is already a host of the batch", printable(name))).suggesting(
+            "if it is drained or down, run",
+            "host undrain",
+            &[host_arg],
+        )
     }
 
     /// Converts the refusal to an error for the user whose copy of the batch is in `batch_dir`.
     pub fn into_error(self, batch_dir: &Path) -> Error {
-        Self { hint: self.hint.map(|hint| complete_commands(batch_dir, &hint)), ..self }.into()
+        Self { hint: self.hint.map(|hint| format_explanation(batch_dir, &hint).into()), ..self }.into()
     }
 }
 
 // The released API documents this conversion. It does not complete the hint, so use `Refusal::into_error` instead.
 impl From<Refusal> for Error {
     fn from(Refusal { message, hint }: Refusal) -> Self {
-        Self { remedy: hint, ..Self::usage(message) }
+        Self { remedy: hint.map(|hint| hint.to_string()), ..Self::usage(message) }
     }
 }
 
 impl From<Error> for Refusal {
     fn from(Error { problem: message, remedy: hint, .. }: Error) -> Self {
-        Self { message, hint }
+        Self { message, hint: hint.map(Explanation::from) }
     }
 }
 

@@ -1,18 +1,18 @@
-//! Reads from the journal which task files were not downloaded and are still retained on the hosts.
+//! Finds out which task files were not downloaded and are still retained on the hosts.
 
 use std::path::Path;
 
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
-use titan_manager::journal::{JobDisplayInfo, JournalEntry, TimelineEvent, WasteReason};
-use titan_manager::{ManagerRecord, TaskLifecycle};
+use titan_manager::TaskLifecycle;
+use titan_manager::journal::JobDisplayInfo;
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
 use titan_spec::batch::Job;
 
+use super::history::{AttemptStatus, BatchHistory};
 use super::naming::legacy_group_label;
-use super::view;
 
 /// Returns the key under which hosts retain a batch's files. The key is a hash, so it does not reveal `batch_secret`.
 pub fn retention_key(batch_secret: u64) -> u64 {
@@ -55,35 +55,27 @@ pub struct RetainedFileTotals {
 
 impl RetainedFileIndex {
     pub fn read(batch_dir: &Path) -> Result<Self, Error> {
-        let mut index = Self::default();
-        let mut host_names = Vec::new();
-        // An agent resends its recent reports to a new manager, so deduplicate them by attempt.
-        let mut reported_attempts = SortedSet::new();
-        view::read_journal(batch_dir, |entry| match entry {
-            JournalEntry::ManagerStarted { host_names: initial_host_names, jobs, .. } => {
-                (host_names, index.jobs) = (initial_host_names, jobs);
+        BatchHistory::read(batch_dir).map(|history| Self::new(&history))
+    }
+
+    pub fn new(history: &BatchHistory) -> Self {
+        let reports = history.retained_files().iter();
+        let reports = reports.map(|(host, files)| (history.host_name(*host).to_owned(), files.clone())).collect();
+        let mut index = Self { jobs: history.jobs.clone(), reports, ..Self::default() };
+        for task in history.tasks() {
+            if task.state == TaskLifecycle::Completed {
+                index.completing_attempts.insert(task.task, task.attempt.and_then(|attempt| attempt.id));
             }
-            JournalEntry::HostAdded(host) => drop(host.add_to(&mut host_names)),
-            JournalEntry::Timeline { event: TimelineEvent::FilesRetained { host, files }, .. }
-                if reported_attempts.insert(files.attempt) =>
-            {
-                index.reports.push((host_names.get(host.0 as usize).cloned().unwrap_or_default(), files));
+            for attempt in task.attempts() {
+                if let Some(id) = attempt.id.filter(|_| attempt.was_accepted) {
+                    index.received_attempts.insert(task.task, id);
+                }
+                if attempt.status == AttemptStatus::Lost {
+                    index.lost_tasks.insert(task.task);
+                }
             }
-            JournalEntry::Manager { record: ManagerRecord::TaskFinished { outcome, .. }, .. }
-                if outcome.state == TaskLifecycle::Completed =>
-            {
-                index.completing_attempts.insert(outcome.task, outcome.attempt);
-            }
-            JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted_result), .. } => {
-                index.received_attempts.insert(accepted_result.task, accepted_result.attempt);
-            }
-            JournalEntry::Timeline {
-                event: TimelineEvent::AttemptWasted { task, reason: WasteReason::Lost, .. },
-                ..
-            } => drop(index.lost_tasks.insert(task)),
-            _ => {}
-        })?;
-        Ok(index)
+        }
+        index
     }
 
     /// Records which of the batch's jobs use checkpoints.

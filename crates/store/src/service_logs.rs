@@ -47,10 +47,10 @@ impl ServiceLogWriter {
 
     /// Opens a replica's current log file, after rotating it if it is full. Returns the file and its length.
     fn open_or_rotate(&self, task: TaskId) -> io::Result<(File, u64)> {
-        fs::create_dir_all(&self.dir)?;
+        fs_err::create_dir_all(&self.dir)?;
         let [rotated_path, current_path] = log_paths_in(&self.dir, task);
         if fs::metadata(&current_path).is_ok_and(|metadata| metadata.len() >= MAX_FILE_BYTES) {
-            fs::rename(&current_path, rotated_path)?;
+            fs_err::rename(&current_path, rotated_path)?;
         }
         let file = OpenOptions::new().append(true).create(true).mode(0o600).open(current_path)?;
         let file_bytes = file.metadata()?.len();

@@ -8,8 +8,7 @@
 //! *batch format* (a key in the body) covers all of the batch's stored data, including its task results.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io::{self, Read};
 use std::path::Path;
 use std::time::SystemTime;
 

@@ -4,14 +4,14 @@
 //! Versions live in the batch directory and are named by their content hash ([`BlobId`]), like the files in an agent's
 //! cache. A symlink is stored as a regular file that contains its target.
 
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use titan_blobs::store::blob_path;
-use titan_fs::{error_with_path, parent_dir};
+use titan_fs::parent_dir;
 use titan_manager::journal::FileAttributes;
 use titan_proto::files::{BlobId, time_from_unix_nanos};
 use titan_proto::id::TaskId;

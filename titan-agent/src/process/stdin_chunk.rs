@@ -16,7 +16,7 @@ use titan_proto::message::AttemptOutcome;
 use super::spawn::CommandStartError;
 use crate::capacity;
 use crate::files::StagedInputs;
-use crate::files::materialize::{self, FileRange};
+use crate::files::materialize::FileRange;
 
 const COPY_BUFFER_BYTES: usize = 128 << 10;
 const PIPE_CAPACITY_BYTES: usize = 2 * COPY_BUFFER_BYTES;

@@ -94,7 +94,7 @@ pub(super) fn refresh_detached_statuses(batches: &[StoredBatch]) -> Result<(), C
                 .ok()
                 .filter(|view| view.progress.group.as_ref().is_some_and(|raft_group| !raft_group.has_quorum));
             if let Some(reason) = view_without_quorum.and_then(|view| view.progress.blocked_reason) {
-                print_stderr(&format!("titan: batch {}: {}", batch.id, printable(&reason)));
+                print_stderr(&format!("titan: batch {}: {}", batch.id, printable(&reason.to_string())));
             }
         };
         detached_batches.into_iter().map(refresh).collect::<JoinSet<()>>().join_all().await;
@@ -286,7 +286,7 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
         leader_line.chain(unavailable_lines).for_each(|line| text.push_str(&format!("  {}\n", printable(&line))));
     }
     for reason in &progress.wait_reasons {
-        let _ = writeln!(text, "  {}", printable(reason));
+        let _ = writeln!(text, "  {}", printable(&reason.to_string()));
     }
     failures.iter().for_each(|failure| failure.write_text(&mut text));
     if progress.failed > 0 {

@@ -60,7 +60,10 @@ fn to_snapshot(progress: &BatchProgress) -> ProgressSnapshot {
     if failed > 0 {
         status_line.push_str(&format!(", {failed} failed"));
     }
-    progress.wait_reasons.iter().for_each(|reason| status_line.push_str(&format!("; {}", printable(reason))));
+    progress
+        .wait_reasons
+        .iter()
+        .for_each(|reason| status_line.push_str(&format!("; {}", printable(&reason.to_string()))));
     ProgressSnapshot { status_line, counts, hosts: progress.workers.iter().map(to_host_tally).collect() }
 }
 

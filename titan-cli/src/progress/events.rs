@@ -41,7 +41,7 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
             host_event(host, Some(reason))
         }
         Notification::Manager(report) => match report {
-            ManagerReport::Quarantined { host, reason, .. } => host_event(host, Some(reason)),
+            ManagerReport::Quarantined { host, reason, .. } => host_event(host, Some(&reason.to_string())),
             ManagerReport::QuarantineLifted { host, .. }
             | ManagerReport::Unhealthy { host, .. }
             | ManagerReport::HealthyAgain { host }

@@ -52,7 +52,7 @@ impl FailureExamples {
             return Ok(());
         };
         let mut examples = lock(&self.0);
-        if examples.len() >= MAX_EXAMPLES || examples.contains_key(reason) {
+        if examples.len() >= MAX_EXAMPLES || examples.contains_key(&**reason) {
             return Ok(());
         }
         let mut tail: Vec<u8> = Vec::new();
@@ -69,7 +69,7 @@ impl FailureExamples {
         let values = record.invocation.values.clone();
         let command = String::from_utf8_lossy(&record.invocation.command).into_owned();
         let host_name = record.host_name.clone();
-        examples.insert(reason.clone(), FailureExample { stderr, task_index, values, command, host_name });
+        examples.insert(reason.to_string(), FailureExample { stderr, task_index, values, command, host_name });
         Ok(())
     }
 

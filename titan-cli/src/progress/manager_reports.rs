@@ -2,8 +2,9 @@
 
 use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::units::human_duration;
+use titan_manager::Explanation;
 use titan_manager::{ControlCommand, HostId, ManagerReport};
-use titan_store::hints::{batch_command, complete_commands};
+use titan_store::hints::{batch_command, format_explanation};
 
 use super::{DedupKey, MAX_DISPLAYED_ATTEMPT_LIMIT, MAX_REASON_CHARS, MAX_REPORTED_FAILURES, ProgressDisplay};
 use crate::background;
@@ -58,7 +59,7 @@ impl ProgressDisplay {
             ManagerReport::Quarantined { host, consecutive_faults, reason, duration } => Some(format!(
                 "{}: {consecutive_faults} consecutive host failures (last: {}); quarantined for {}",
                 host_name(host),
-                complete_commands(batch_dir, &truncate_chars(&printable(reason), MAX_REASON_CHARS)),
+                format_explanation(batch_dir, &shorten(reason)),
                 human_duration(*duration)
             )),
             ManagerReport::QuarantineLifted { host, is_early } => {
@@ -187,4 +188,11 @@ impl ProgressDisplay {
             _ => None,
         }
     }
+}
+
+/// Limits the length of an explanation's text, and escapes its control characters.
+fn shorten(explanation: &Explanation) -> Explanation {
+    let mut shortened = explanation.clone();
+    shortened.text = truncate_chars(&printable(&explanation.text), MAX_REASON_CHARS);
+    shortened
 }

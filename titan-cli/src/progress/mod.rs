@@ -35,7 +35,7 @@ use titan_lifecycle::BatchMonitor;
 use titan_manager::{HostId, ManagerReport, TaskCounts, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
-use titan_store::hints::complete_commands;
+use titan_store::hints::format_explanation;
 use titan_store::host_status::HostStatus;
 use titan_store::shutdown::ShutdownReason;
 
@@ -351,12 +351,12 @@ impl BatchObserver for ProgressDisplay {
         self.renderer.tick(|| {
             let manager = view.manager;
             let counts = tally.expected_counts(manager.counts());
-            let wait_reasons: Vec<String> = describe_gpu_wait(tally, manager)
+            let wait_reasons: Vec<_> = describe_gpu_wait(tally, manager)
                 .into_iter()
                 .chain(manager.wait_reasons())
                 .chain(describe_idle_hosts(tally, manager))
                 .collect();
-            let format_reason = |reason: &String| format!("; {}", complete_commands(batch_dir, &printable(reason)));
+            let format_reason = |reason| format!("; {}", printable(&format_explanation(batch_dir, reason)));
             let wait_reasons = wait_reasons.iter().take(MAX_WAIT_REASONS).map(format_reason);
             let status_line = format_status_line(tally, &counts) + &wait_reasons.collect::<String>();
             ProgressSnapshot { status_line, counts, hosts: tally.hosts.clone() }

@@ -131,7 +131,7 @@ impl ResultReporter for PartReporter {
                 record.open_result(spool)?.map(|mut reader| reader.read_to_end(&mut output)).transpose()?;
                 Ok(output)
             }
-            _ => Err(record.outcome.reason.clone().unwrap_or_default()),
+            _ => Err(record.outcome.reason.as_deref().unwrap_or_default().to_owned()),
         };
         // Sending fails only if the program has dropped its `Parts`.
         let _ = self.0.send(PartEvent::PartFinished(Part {

@@ -55,7 +55,7 @@ impl TaskResult {
             is_completed: record.outcome.state == TaskLifecycle::Completed,
             exit: process_exit.exit_code,
             signal: process_exit.signal,
-            reason: record.outcome.reason.clone(),
+            reason: record.outcome.reason.as_deref().map(str::to_owned),
             stdout,
             stderr,
             files: record.output_paths.clone(),

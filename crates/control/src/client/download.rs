@@ -5,9 +5,10 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::io;
 use std::time::Duration;
-use std::{fs, io};
 
+use fs_err as fs;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_engine::driver::follower::{DownloadCursor, DownloadEvent};
@@ -154,7 +155,9 @@ impl BatchClient {
                 FollowEvent::Status(progress) => {
                     let progress = progress.with_completed_commands(&self.batch.path);
                     DetachRecord::cache_progress(&self.batch.path, &progress);
-                    progress.blocked_reason.map(|reason| DownloadEvent::Notification(Notification::Blocked { reason }))
+                    progress
+                        .blocked_reason
+                        .map(|reason| DownloadEvent::Notification(Notification::Blocked { reason: reason.to_string() }))
                 }
             };
             if let Some(message) = download_event {
@@ -428,7 +431,13 @@ mod tests {
         let task = TaskId { job: JobId(0), index: 1 };
         let host = HostId(0);
         let reason = String::new();
-        let record = ManagerRecord::AttemptFailed { task, attempt: attempt(1), host, reason, is_task_fault: true };
+        let record = ManagerRecord::AttemptFailed {
+            task,
+            attempt: attempt(1),
+            host,
+            reason: reason.into(),
+            is_task_fault: true,
+        };
         let log = [
             chunk_record(1, 0, "one"),
             entries_record(&[JournalEntry::Manager { record, at_ms: 0 }]),

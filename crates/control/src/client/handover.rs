@@ -8,10 +8,11 @@
 //! The handover lock is held throughout. If it is released before step 4, the paused manager resumes automatically.
 
 use std::collections::HashSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{fs, io};
 
+use fs_err as fs;
 use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::Reach;

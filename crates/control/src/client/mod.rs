@@ -120,8 +120,8 @@ impl BatchClient {
                     let group = Some(RaftGroupProgress { unavailable, ..RaftGroupProgress::default() });
                     view.progress = BatchProgress {
                         eta_seconds: None,
-                        wait_reasons: vec![reason.clone()],
-                        blocked_reason: Some(reason),
+                        wait_reasons: vec![reason.clone().into()],
+                        blocked_reason: Some(reason.into()),
                         group,
                         ..view.progress
                     };

@@ -27,7 +27,7 @@ use super::replicas::{
 use super::wait::ResponseWaiter;
 use crate::connection::{BATCH_ALIAS_PREFIX, CallError, DaemonConnection, DaemonConnector, daemon_name, upload};
 use crate::membership::Membership;
-use crate::protocol::{DaemonCall, DaemonReply, FollowMessage, NO_BATCH_MESSAGE, ReplicaStatus, RequestOutcome};
+use crate::protocol::{DaemonCall, DaemonReply, FollowMessage, ReplicaStatus, RequestOutcome};
 use crate::record::RecordHeader;
 use crate::transfer::UploadEntry;
 use crate::wire;
@@ -138,6 +138,7 @@ impl RaftGroup {
         }
         let mut responses = PollResponses { best_replica: None, host_errors: SortedMap::new() };
         let mut should_announce_handover = false;
+        let mut no_batch_count = 0;
         let mut deadline = LaunchDeadline::after(self.detach_record.ssh.start_timeout * 2);
         while let Ok(Some(Ok((response, host)))) = deadline.run(calls.join_next()).await {
             match response {
@@ -151,7 +152,10 @@ impl RaftGroup {
                     });
                     responses.add(connection, status);
                 }
-                Err(error) => drop(responses.host_errors.insert(host, error.to_string())),
+                Err(error) => {
+                    no_batch_count += usize::from(error.is_no_batch());
+                    responses.host_errors.insert(host, error.to_string());
+                }
             }
         }
         if should_announce_handover {
@@ -170,11 +174,7 @@ impl RaftGroup {
         }
         match best_replica {
             Some((connection, status)) => Ok((connection, status, host_errors)),
-            None if host_errors.values().filter(|error| error.contains(NO_BATCH_MESSAGE)).count()
-                == self.detach_record.replicas.len() =>
-            {
-                Err(ReplicaGroupError::BatchRemoved)
-            }
+            None if no_batch_count == self.detach_record.replicas.len() => Err(ReplicaGroupError::BatchRemoved),
             None if host_errors.is_empty() => Err(ReplicaGroupError::NoResponse),
             None => Err(ReplicaGroupError::AllFailed(host_errors.into_iter().collect())),
         }
@@ -194,7 +194,7 @@ impl RaftGroup {
                 let progress: BatchProgress = serde_json::from_slice(&summary_json).map_err(io::Error::other)?;
                 let group = group_progress(&status, &host_errors);
                 let blocked_reason =
-                    progress.end_marker.is_none().then(|| explain_stall(&group, status.replicas.len()));
+                    progress.end_marker.is_none().then(|| explain_stall(&group, status.replicas.len()).into());
                 return Ok(BatchProgress {
                     workers: Vec::new(),
                     wait_reasons: blocked_reason.iter().cloned().collect(),

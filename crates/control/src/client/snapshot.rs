@@ -1,10 +1,11 @@
 //! Creates a temporary local copy of a detached batch, for commands that read its log and output without changing the
 //! batch directory.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fs, io};
 
+use fs_err as fs;
 use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_manager::journal::{BootId, JournalEntry, RecoveredState};

@@ -51,7 +51,7 @@ pub(super) fn run(name: &str) -> io::Result<()> {
     };
     let root = legacy_daemon_roots().find(|root| root.join(&name).is_dir());
     if is_removal && let Some(root) = &root {
-        fs::remove_dir_all(root.join(&name))?;
+        fs_err::remove_dir_all(root.join(&name))?;
         DaemonRootDir::new(root).remove_if_empty();
     }
     socket.remove();

@@ -5,7 +5,7 @@
 //! Recovery produces the same state that `titan resume` gets from opening a local batch directory. It reads only those
 //! results from the log that the manager needs: unfinished results, and results whose files are inputs of later jobs.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -83,13 +83,13 @@ fn for_each_record(raft: &Raft, mut on_record: impl FnMut(StoredRecord) -> io::R
 }
 
 pub(super) fn read_specification(base_dir: &Path) -> io::Result<BatchSpecification> {
-    BatchSpecification::from_bytes(&fs::read(base_dir.join(specification::SPECIFICATION_FILE))?)
+    BatchSpecification::from_bytes(&fs_err::read(base_dir.join(specification::SPECIFICATION_FILE))?)
         .ok_or_else(incompatible_version_error)
 }
 
 /// Returns the version of the storage format with which the batch was started.
 pub(super) fn read_format_version(base_dir: &Path) -> io::Result<u8> {
-    specification::parse_format(&fs::read(base_dir.join(specification::SPECIFICATION_FILE))?)
+    specification::parse_format(&fs_err::read(base_dir.join(specification::SPECIFICATION_FILE))?)
         .ok_or_else(incompatible_version_error)
 }
 
@@ -147,7 +147,7 @@ pub(super) async fn recover(
 /// Lists the results that the previous manager had received but not delivered at the time of the handover.
 fn list_handed_over_results(base_dir: &Path) -> io::Result<SortedMap<AttemptId, PathBuf>> {
     let mut files = SortedMap::new();
-    for entry in fs::read_dir(base_dir.join(PARTIAL_RESULTS_DIR))? {
+    for entry in fs_err::read_dir(base_dir.join(PARTIAL_RESULTS_DIR))? {
         let entry = entry?;
         files.extend(entry.file_name().to_str().and_then(AttemptId::parse).map(|attempt| (attempt, entry.path())));
     }

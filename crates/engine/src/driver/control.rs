@@ -80,7 +80,7 @@ impl BatchDriver<'_> {
         // A running batch cannot reopen a kernel's output or restart a service that has stopped.
         if manager.jobs().any(|job| job.service.is_some() || !matches!(job.work, JobPayload::Command(_))) {
             let rejection = Refusal::new("the batch has kernels or services, so tasks cannot be retried while it runs");
-            return Err(rejection.with_hint("when it has finished, run: titan resume --retry-failed BATCH"));
+            return Err(rejection.suggesting("when it has finished, run", "resume --retry-failed", &[]));
         }
         let tasks = if names.is_empty() { manager.failed_tasks().collect() } else { self.find_tasks(names)? };
         if tasks.is_empty() {
@@ -92,8 +92,11 @@ impl BatchDriver<'_> {
             "has not failed",
         );
         result.map_err(|rejection| match manager.lifecycle(tasks[0]) {
-            TaskLifecycle::Cancelled if rejection.hint.is_none() => rejection
-                .with_hint("cancelled tasks can run when the batch has finished: titan resume --retry-failed BATCH"),
+            TaskLifecycle::Cancelled if rejection.hint.is_none() => rejection.suggesting(
+                "cancelled tasks can run when the batch has finished",
+                "resume --retry-failed",
+                &[],
+            ),
             _ => rejection,
         })
     }
@@ -172,11 +175,11 @@ impl BatchDriver<'_> {
         match healthy_workers.find(|worker| hosts.contains(&worker.host) && is_connected(worker.host)) {
             Some(worker) => {
                 let name = &self.core.host_names[worker.host.0 as usize];
-                let hint = format!(
-                    "try again when it is unhealthy or disconnected, or drain it with: titan host drain BATCH {}",
-                    quote_for_message(name.as_bytes())
-                );
-                Err(Refusal::new(format!("{} is still connected", printable(name))).with_hint(hint))
+                Err(Refusal::new(format!("{} is still connected", printable(name))).suggesting(
+                    "try again when it is unhealthy or disconnected, or drain it with",
+                    "host drain",
+                    &[quote_for_message(name.as_bytes())],
+                ))
             }
             None => Ok(hosts),
         }

@@ -43,7 +43,8 @@ impl BatchDriver<'_> {
     pub(super) fn update_timeline(&mut self) {
         if self.timeline.advance_sample_timer_if_due(Instant::now()) {
             let manager = &self.core.manager;
-            let mut wait_reasons = manager.wait_reasons();
+            // A suggested command is of no use in a record of the past.
+            let mut wait_reasons: Vec<String> = manager.wait_reasons().into_iter().map(|reason| reason.text).collect();
             wait_reasons.extend(
                 manager.lease_wait().map(|_| "tasks are waiting for an unresponsive host's lease to expire".to_owned()),
             );

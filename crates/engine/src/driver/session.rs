@@ -369,7 +369,6 @@ impl HostSupervisor {
 
 /// Converts the time limit into the manager's representation, which is relative to the current time.
 fn allocation_from(terms: &AllocationTerms) -> Allocation {
-    let now = std::time::Instant::now();
-    let remaining_time = terms.expires_at.map(|expires_at| expires_at.saturating_duration_since(now));
+    let remaining_time = terms.expires_at.map(|expires_at| expires_at.saturating_duration_since(Instant::now()));
     Allocation { remaining_time, time_limit_label: terms.time_limit_label.clone() }
 }

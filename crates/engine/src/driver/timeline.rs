@@ -410,7 +410,7 @@ mod tests {
         let quarantined = Notification::Manager(ManagerReport::Quarantined {
             host: OTHER_HOST,
             consecutive_faults: 1,
-            reason: String::new(),
+            reason: "disk full".into(),
             duration: Duration::ZERO,
         });
         assert_eq!(timeline.on_notification(now, &disconnected), [TimelineEvent::HostUnreachable(HOST)]);

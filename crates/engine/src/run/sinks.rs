@@ -90,7 +90,7 @@ impl PreparedBatch<'_> {
         let jobs_with_successors = &committer.project.jobs_with_successors;
         if !jobs_with_successors.is_empty() {
             // The leader's copy of the project exists only if inputs were uploaded.
-            std::fs::create_dir_all(&self.batch.root)?;
+            fs_err::create_dir_all(&self.batch.root)?;
         }
         let mut file_sinks = Vec::new();
         for job in self.job_ids() {

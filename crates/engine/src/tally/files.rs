@@ -14,6 +14,7 @@ use titan_spec::batch::job::task_order;
 use titan_spec::batch::{Batch, BatchKind};
 use titan_spec::paths::path_from_bytes;
 use titan_store::dir::{BatchDir, REPLACED_DIR, UNDELIVERED_DIR};
+use titan_store::history::BatchHistory;
 use titan_store::naming::TaskNaming;
 use titan_store::retained_files::{RetainedFileIndex, RetainedFileTotals};
 use titan_store::{hints, view};
@@ -52,14 +53,13 @@ impl FileSummary {
         has_retained_files: bool,
         report: OutputReport,
     ) -> Self {
-        let needs_index = has_retained_files || batch.has_checkpoints();
-        if needs_index || batch.continues_after_failures() {
-            // The error can be ignored here, because an unwritable journal is already reported as the batch's failure.
+        let mut history = BatchHistory::default();
+        if has_retained_files || batch.has_checkpoints() || batch.continues_after_failures() {
+            // Errors can be ignored here, because an unusable journal is already reported as the batch's failure.
             let _ = directory.journal().commit().await;
+            history = BatchHistory::read(directory.path()).unwrap_or_default();
         }
-        let retained_index =
-            needs_index.then(|| RetainedFileIndex::read(directory.path()).ok()).flatten().unwrap_or_default();
-        Self::new(directory.path(), batch, retained_index, report)
+        Self::new(directory.path(), batch, &history, report)
     }
 
     /// Summarizes the tasks that the batch's journal records as finished.
@@ -70,11 +70,11 @@ impl FileSummary {
         let order = task_order(batch.jobs.iter().zip(recovered.job_display_info.iter().map(|job| job.group_size)));
         let report =
             OutputReport::new(&SharedVersionIndex::restore(order, &recovered).lock(), &batch.root, has_batch_stopped);
-        Ok(Self::new(directory, batch, RetainedFileIndex::read(directory)?, report))
+        Ok(Self::new(directory, batch, &BatchHistory::read(directory)?, report))
     }
 
-    fn new(directory: &Path, batch: &Batch, retained_index: RetainedFileIndex, report: OutputReport) -> Self {
-        let retained_index = retained_index.with_checkpointed_jobs(&batch.jobs);
+    fn new(directory: &Path, batch: &Batch, history: &BatchHistory, report: OutputReport) -> Self {
+        let retained_index = RetainedFileIndex::new(history).with_checkpointed_jobs(&batch.jobs);
         let pod_hosts: SortedSet<&str> =
             batch.cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
         let retained = retained_index.totals(|host| !pod_hosts.contains(host));
@@ -99,7 +99,7 @@ impl FileSummary {
             report,
             replaced_files: (backup_dir, replaced_paths),
             database_journals,
-            outdated_warning: outdated_warning(directory, batch),
+            outdated_warning: outdated_warning(directory, batch, history),
         }
     }
 
@@ -232,9 +232,9 @@ impl FileSummary {
 }
 
 /// Returns a warning about the jobs that ran before one of their dependencies was retried, if there are any.
-fn outdated_warning(directory: &Path, batch: &Batch) -> Option<String> {
+fn outdated_warning(directory: &Path, batch: &Batch, history: &BatchHistory) -> Option<String> {
     let BatchKind::File(_) = &batch.kind else { return None };
-    let jobs = outdated_jobs(directory, batch).ok()?;
+    let jobs = batch.continues_after_failures().then(|| outdated_jobs(history, batch))?;
     let job_names: Vec<Vec<u8>> = jobs.iter().map(|job| batch.jobs[job.0 as usize].name.clone().into_bytes()).collect();
     let command = hints::rerun_command(directory, batch, &batch.jobs[jobs.first()?.0 as usize].name)?;
     let other_jobs_note = if job_names.len() > 1 { "; then do the same for the other jobs" } else { "" };

@@ -6,7 +6,7 @@ use titan_collections::SortedMap;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::pluralize;
 use titan_config::units::human_duration;
-use titan_manager::{ControlState, HostId, LeaseWait, Manager, ReplicaView, TaskLifecycle};
+use titan_manager::{ControlState, Explanation, HostId, LeaseWait, Manager, ReplicaView, TaskLifecycle};
 use titan_store::host_status::HostStatus;
 use titan_store::naming::TaskNaming;
 use titan_store::progress::{
@@ -48,33 +48,33 @@ fn replica_progress(tally: &BatchTally, manager: &Manager, naming: &TaskNaming) 
 
 /// Explains which tasks cannot be rerun until a lost host's lease expires, how long that takes, and how to avoid the
 /// wait. The lease is the time for which an agent keeps running without contact with the manager.
-fn describe_lease_wait(tally: &BatchTally, LeaseWait { hosts, task_count, remaining_time }: &LeaseWait) -> String {
+fn describe_lease_wait(tally: &BatchTally, LeaseWait { hosts, task_count, remaining_time }: &LeaseWait) -> Explanation {
     let host_names: Vec<&str> = hosts.iter().map(|host| tally.host_name(*host)).collect();
     // Only the user knows which of several hosts are dead.
     let dead_host = if let [name] = host_names[..] { quote_for_message(name.as_bytes()) } else { "HOST".to_owned() };
-    format!(
+    let text = format!(
         "{} may still be running on {}: waiting until the host responds or its lease expires in {} (to rerun such tasks \
-         at once, start the batch with --idempotent; to wait less, lower --lease); if the host is dead, run: \
-         titan host down BATCH {dead_host}",
+         at once, start the batch with --idempotent; to wait less, lower --lease)",
         pluralize(*task_count, "task"),
         host_names.join(", "),
         human_duration(Duration::from_secs(remaining_time.as_secs().max(1)))
-    )
+    );
+    Explanation::from(text).suggesting("if the host is dead, run", "host down", &[dead_host])
 }
 
 /// Describes the processes that occupy the GPUs that tasks are waiting for.
-pub fn describe_gpu_wait(tally: &BatchTally, manager: &Manager) -> Option<String> {
+pub fn describe_gpu_wait(tally: &BatchTally, manager: &Manager) -> Option<Explanation> {
     let host_descriptions: Vec<String> = manager
         .hosts_with_occupied_gpus()
         .iter()
         .map(|(host, reason)| format!("on {}, {reason}", tally.host_name(*host)))
         .collect();
     (!host_descriptions.is_empty())
-        .then(|| format!("tasks are waiting for a free GPU: {}", host_descriptions.join("; ")))
+        .then(|| format!("tasks are waiting for a free GPU: {}", host_descriptions.join("; ")).into())
 }
 
 /// Describes the hosts that receive no tasks although tasks are waiting, with the reason.
-pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<String> {
+pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<Explanation> {
     let (waiting_task_count, _) = manager.unmet_demand();
     if waiting_task_count == 0 || manager.blocked_reason().is_some() {
         return Vec::new();
@@ -91,11 +91,9 @@ pub fn describe_idle_hosts(tally: &BatchTally, manager: &Manager) -> Vec<String>
         let names: Vec<&str> = hosts.iter().take(MAX_LISTED_HOSTS).map(|host| tally.host_name(*host)).collect();
         let ellipsis = if hosts.len() > names.len() { ", …" } else { "" };
         let host_args: Vec<String> = names.iter().map(|name| quote_for_message(name.as_bytes())).collect();
-        let hint = match can_undrain {
-            true => format!("; undo with: titan host undrain BATCH {}", host_args.join(" ")),
-            false => String::new(),
-        };
-        (!hosts.is_empty()).then(|| format!("no tasks start on {}{ellipsis}: {reason}{hint}", names.join(", ")))
+        let idle = Explanation::from(format!("no tasks start on {}{ellipsis}: {reason}", names.join(", ")));
+        (!hosts.is_empty())
+            .then(|| if *can_undrain { idle.suggesting("undo with", "host undrain", &host_args) } else { idle })
     };
     hosts_by_reason.iter().filter_map(describe_hosts).collect()
 }

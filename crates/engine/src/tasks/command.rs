@@ -2,9 +2,8 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use titan_config::templates::shell;
 use titan_config::values::split::InputChunk;
 use titan_project::files::TaskFiles;
 use titan_project::files::chunk::{ChunkPosition, TaskChunk};
@@ -14,7 +13,7 @@ use titan_proto::id::JobId;
 use titan_proto::message::TaskPayload;
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::job::expand_command;
-use titan_spec::batch::{InputSpec, Job, RunSpec, StdinSpec, TaskArray, Workdir};
+use titan_spec::batch::{InputSpec, Job, StdinSpec, TaskArray, Workdir};
 use titan_spec::paths::{DeclaredInput, DeclaredOutput};
 use titan_store::saved_pipe;
 

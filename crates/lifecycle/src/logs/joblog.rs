@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use titan_engine::sinks::record::TaskRecord;
 use titan_fs::error_with_path;
+use titan_proto::failure::{FailureKind, FailureReason};
 
 /// The default name of the local host.
 const LOCALHOST: &str = "localhost";
@@ -66,17 +67,16 @@ impl JobLog {
         let host = record.host_name.as_deref().filter(|host| *host != LOCALHOST).unwrap_or(":");
         let start_seconds = record.started_at().unwrap_or(record.finished_at).as_secs_f64();
         let runtime_seconds = record.wall_time().unwrap_or_default().as_secs_f64();
-        let reason = record.outcome.reason.as_deref().unwrap_or_default();
+        let failure_kind = record.outcome.reason.as_ref().map(FailureReason::kind);
         // Follow the shell's codes for a missing command (127) and for one that cannot be executed (126). Any other
         // failure without an exit code or a signal is -1, and so is a timeout.
-        let exit_code = match process.exit_code {
-            _ if reason.starts_with("timed out") => -1,
-            Some(exit_code) => exit_code,
-            None if process.signal.is_some() => 0,
-            // Journals written by earlier versions use "isn't found on".
-            None if reason.contains("not found on") || reason.contains("isn't found on") => 127,
-            None if reason.contains("cannot start ") => 126,
-            None => -1,
+        let exit_code = match (failure_kind, process.exit_code) {
+            (Some(FailureKind::TimedOut), _) => -1,
+            (_, Some(exit_code)) => exit_code,
+            _ if process.signal.is_some() => 0,
+            (Some(FailureKind::CommandNotFound), None) => 127,
+            (Some(FailureKind::CannotStart), None) => 126,
+            (Some(FailureKind::Other) | None, None) => -1,
         };
         let signal = process.signal.unwrap_or(0);
         let prefix = format!(

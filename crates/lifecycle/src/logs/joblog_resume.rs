@@ -3,9 +3,13 @@
 //! As in GNU parallel, tasks are matched by number only, so a log can be continued after its list of values has grown.
 //! Titan warns if the log has a different command for the same number.
 
+use std::path::Path;
+use std::sync::Arc;
+
 use titan_collections::SortedMap;
+use titan_config::Error;
 use titan_config::text::{pluralize, printable, truncate_chars};
-use titan_lifecycle::logs::joblog;
+use titan_config::values::WarningHandler;
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
 use titan_proto::id::{JobId, TaskId};
@@ -15,10 +19,8 @@ use titan_store::dir::BatchDir;
 use titan_store::values;
 use titan_system::now_ms;
 
-use super::args::PrintingOptions;
+use super::joblog;
 use super::unlogged_results::UnloggedResults;
-use crate::exit::{self, CliError};
-use crate::stdio::warning_handler;
 
 /// ID of the only job in a `titan map` batch.
 const MAP_JOB_ID: JobId = JobId(0);
@@ -26,25 +28,18 @@ const MAP_JOB_ID: JobId = JobId(0);
 const MAX_COMMAND_CHARS: usize = 80;
 
 /// The tasks to skip, as a map from task index to the command in the job log.
-pub(super) type LoggedTasks = SortedMap<u32, Vec<u8>>;
+pub type LoggedTasks = SortedMap<u32, Vec<u8>>;
 
-/// Reads the tasks to skip from the job log. The result is empty without `--resume` or `--resume-failed`.
-pub(super) fn read_logged_tasks(options: &PrintingOptions) -> Result<LoggedTasks, CliError> {
-    let PrintingOptions { joblog: Some(path), resume, resume_failed, .. } = options else {
-        return Ok(LoggedTasks::new());
-    };
-    if !resume && !resume_failed {
-        return Ok(LoggedTasks::new());
-    }
+/// Reads the tasks to skip from the job log at `path`. With `retry_failed`, these are only the successful ones.
+pub fn read_logged_tasks(path: &Path, retry_failed: bool) -> Result<LoggedTasks, Error> {
     let log_entries = joblog::read(path).map_err(|error| {
-        let hint = "specify a file written by --joblog, or a new file";
-        CliError::with_hint(exit::USAGE, format!("--joblog {error}"), hint)
+        Error::usage(format!("--joblog {error}")).with_hint("specify a file written by --joblog, or a new file")
     })?;
     let mut logged_tasks = LoggedTasks::new();
     for joblog::JobLogEntry { task_number, succeeded, command } in log_entries {
         // The job log numbers tasks from 1.
         let index = task_number.checked_sub(1).and_then(|index| u32::try_from(index).ok());
-        if let Some(index) = index.filter(|_| succeeded || !resume_failed) {
+        if let Some(index) = index.filter(|_| succeeded || !retry_failed) {
             logged_tasks.insert(index, command);
         }
     }
@@ -55,28 +50,30 @@ pub(super) fn read_logged_tasks(options: &PrintingOptions) -> Result<LoggedTasks
 ///
 /// `unlogged_results` holds the tasks that the previous batch finished, but neither printed nor logged. They are
 /// recorded as finished but not yet reported, so that the new batch prints their output.
-pub(super) fn skip_finished_tasks(
+///
+/// Returns a warning if the log lists any of the tasks with a different command.
+pub fn skip_finished_tasks(
     logged_tasks: &LoggedTasks,
     unlogged_results: Option<&UnloggedResults>,
     batch: &Batch,
     directory: &BatchDir,
     recovered: &mut RecoveredState,
-) -> Result<(), CliError> {
+) -> Result<Option<String>, Error> {
     let last_index = logged_tasks
         .last_key_value()
         .map(|(index, _)| *index)
         .max(unlogged_results.and_then(UnloggedResults::last_index));
     let (Some(last_index), Some(Job { values: JobValues::Lists(lists), .. })) = (last_index, batch.jobs.first()) else {
-        return Ok(());
+        return Ok(None);
     };
-    let value_rows =
-        values::open(lists, &batch.working_dir, directory.saved_pipe(), &warning_handler(/* is_enabled */ false))?
-            .values;
+    // The batch shows any warnings about the values when it reads them itself.
+    let ignore_warning: WarningHandler = Arc::new(|_| ());
+    let value_rows = values::open(lists, &batch.working_dir, directory.saved_pipe(), &ignore_warning)?.values;
     let mut task_count = 0;
     let mut journal_entries = Vec::new();
     let mut command_mismatches = Vec::new();
     for (index, task_values) in (0..=last_index).zip(value_rows) {
-        let task_values = task_values.map_err(|reason| CliError::new(exit::USAGE, reason))?;
+        let task_values = task_values.map_err(Error::usage)?;
         let task = TaskId { job: MAP_JOB_ID, index };
         let command = command_line(&batch.jobs[0], &task_values, u64::from(index) + 1);
         journal_entries.push(JournalEntry::ValuesRead { task, values: task_values });
@@ -91,8 +88,7 @@ pub(super) fn skip_finished_tasks(
                 JournalEntry::TaskReported { task },
             ]);
         } else if let Some(unlogged_results) = unlogged_results
-            && let Some(outcome) =
-                unlogged_results.copy_result(index, &command, directory).map_err(titan_config::Error::from)?
+            && let Some(outcome) = unlogged_results.copy_result(index, &command, directory)?
         {
             journal_entries.push(JournalEntry::Manager {
                 record: ManagerRecord::TaskFinished { outcome, summary: None },
@@ -105,19 +101,18 @@ pub(super) fn skip_finished_tasks(
     journal_entries.push(JournalEntry::Manager { record: job_grown, at_ms: now_ms() });
     directory.journal().append_and_flush(journal_entries.iter().cloned(), None);
     journal_entries.into_iter().for_each(|entry| recovered.apply(entry, /* is_synced */ true));
-    if let Some((index, logged_command, command)) = command_mismatches.first() {
+    Ok(command_mismatches.first().map(|(index, logged_command, command)| {
         let format_command =
             |command: &[u8]| truncate_chars(&printable(&String::from_utf8_lossy(command)), MAX_COMMAND_CHARS);
-        crate::stdio::print_stderr(&format!(
-            "titan: warning: skipped {} that the job log lists with a different command (task {} was '{}' and is now \
+        format!(
+            "skipped {} that the job log lists with a different command (task {} was '{}' and is now \
              '{}'); --resume matches tasks by number only",
             pluralize(command_mismatches.len() as u64, "task"),
             index + 1,
             format_command(logged_command),
             format_command(command),
-        ));
-    }
-    Ok(())
+        )
+    }))
 }
 
 fn completed_record(task: TaskId) -> ManagerRecord {

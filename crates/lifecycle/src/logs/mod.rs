@@ -1,8 +1,10 @@
 //! Writes the `--results` directory and the `--joblog` file, independently of the front end.
 
 pub mod joblog;
+pub mod joblog_resume;
 pub mod results;
 pub mod task_json;
+pub mod unlogged_results;
 
 use std::io::{self, Write};
 

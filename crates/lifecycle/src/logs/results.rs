@@ -113,8 +113,8 @@ impl ResultsDir {
             return Err(error_with_path(&task_dir, &error));
         }
         fs::create_dir(&task_dir).map_err(|error| error_with_path(&task_dir, &error))?;
-        let mut stdout = File::create(task_dir.join("stdout"))?;
-        let mut stderr = File::create(task_dir.join("stderr"))?;
+        let mut stdout = fs_err::File::create(task_dir.join("stdout"))?;
+        let mut stderr = fs_err::File::create(task_dir.join("stderr"))?;
         record
             .for_each_output_chunk(spool, |channel, bytes| match channel {
                 CaptureChannel::Stdout => stdout.write_all(bytes),

@@ -14,11 +14,10 @@ use titan_spec::batch::command_line::command_line;
 use titan_store::BatchStore;
 use titan_store::dir::{BatchDir, OpenedBatch};
 use titan_store::end_marker::EndMarker;
-
-use crate::commands::legacy_format;
+use titan_store::specification::LegacyConverter;
 
 /// The unlogged results of the previous batch that wrote to the same job log.
-pub(super) struct UnloggedResults {
+pub struct UnloggedResults {
     /// The directory of the previous batch.
     directory: BatchDir,
     /// The command line and outcome of each task, by index. Host IDs in the outcomes refer to the new batch.
@@ -29,11 +28,17 @@ impl UnloggedResults {
     /// Loads the unlogged results of the most recent batch that used the same job log as `new_batch`.
     ///
     /// `storage_dir` is the value of `--batch-dir`. With `retry_failed`, only the results of completed tasks are
-    /// loaded.
+    /// loaded. `convert` upgrades a batch of an older release, and `convert_hosts` only its hosts and settings.
     ///
     /// Returns `None` if there is no such batch, if it is still running, or if it has finished and printed all its
     /// results.
-    pub(super) fn find(new_batch: &Batch, storage_dir: Option<&Path>, retry_failed: bool) -> Option<Self> {
+    pub fn find(
+        new_batch: &Batch,
+        storage_dir: Option<&Path>,
+        retry_failed: bool,
+        convert_hosts: LegacyConverter<'_>,
+        convert: LegacyConverter<'_>,
+    ) -> Option<Self> {
         let canonical_joblog_path =
             |batch: &Batch| fs::canonicalize(batch.working_dir.join(batch.output.joblog_path.as_ref()?)).ok();
         // A deleted or empty log means that the user wants to start over.
@@ -41,15 +46,14 @@ impl UnloggedResults {
             .filter(|joblog_path| fs::metadata(joblog_path).is_ok_and(|metadata| metadata.len() > 0))?;
         let store = BatchStore::locate_existing(storage_dir).ok()?;
         let previous_batch = store.list().into_iter().find(|stored_batch| {
-            let specification = stored_batch.specification(&legacy_format::convert_hosts);
+            let specification = stored_batch.specification(convert_hosts);
             specification
                 .is_ok_and(|specification| canonical_joblog_path(&specification.batch).as_ref() == Some(&joblog_path))
         })?;
         if EndMarker::read(&previous_batch.path).is_some() && !previous_batch.has_unprinted_results() {
             return None;
         }
-        let OpenedBatch { directory, specification, mut recovered } =
-            store.open(&previous_batch, &legacy_format::convert).ok()?;
+        let OpenedBatch { directory, specification, mut recovered } = store.open(&previous_batch, convert).ok()?;
         let job = specification.batch.jobs.first()?;
         let is_reusable = |outcome: &&TaskOutcome| outcome.state == TaskLifecycle::Completed || !retry_failed;
         let outcomes: Vec<TaskOutcome> = recovered.unreported_outcomes().filter(is_reusable).cloned().collect();

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::FailureCause;
 
@@ -60,7 +61,8 @@ impl Manager {
             None => ManagerEffect::DiscardResult { attempt },
         });
         self.services.record_replica_failure(task, reason);
-        let record = ManagerRecord::AttemptFailed { task, attempt, host, reason: reason.to_owned(), is_task_fault };
+        let record =
+            ManagerRecord::AttemptFailed { task, attempt, host, reason: FailureReason::decode(reason), is_task_fault };
         self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
         match final_error {
             Some(reason) => {

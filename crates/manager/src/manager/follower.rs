@@ -36,7 +36,7 @@ impl Manager {
             ManagerRecord::AttemptFailed { task, host, reason, is_task_fault: true, .. }
                 if self.is_known_and_pending(*task) =>
             {
-                let report = self.record_replicated_failure(*task, *host, reason.clone());
+                let report = self.record_replicated_failure(*task, *host, reason.to_string());
                 return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
             }
             ManagerRecord::Saved(SavedState::Retries { task, state }) if self.is_known_and_pending(*task) => {
@@ -60,7 +60,7 @@ impl Manager {
         } = record
         {
             self.jobs[task].attempt_count = attempt_count;
-            return self.cancel_task(task, reason);
+            return self.cancel_task(task, reason.map(|reason| reason.to_string()));
         }
         // The attempt whose result must be stored, and whether that result is empty.
         let result_to_accept = match &record {

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use titan_proto::command::ProcessExit;
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary, ToAgent, ToManager};
 
@@ -278,7 +279,7 @@ impl Manager {
             host: last_attempt.map(|attempt_info| attempt_info.host),
             has_result: accepted_attempt.is_some(),
             process: last_attempt.and_then(|attempt_info| attempt_info.process),
-            reason,
+            reason: reason.map(FailureReason::from),
         };
         if outcome.must_be_journaled() {
             self.effects.push(ManagerEffect::Record(ManagerRecord::TaskFinished { outcome: outcome.clone(), summary }));

@@ -9,6 +9,7 @@ use super::Manager;
 use super::unschedulable::format_request;
 use crate::backpressure::Backpressure;
 use crate::event::HostId;
+use crate::explanation::Explanation;
 use crate::state::jobs::{DependencyGate, TaskState};
 use crate::status::{TaskCounts, TaskLifecycle};
 use crate::worker::{AttemptPhase, WorkerHealth};
@@ -136,8 +137,8 @@ impl Manager {
     /// display.
     ///
     /// Waiting for a lease is reported by [`Manager::lease_wait`] instead.
-    pub fn wait_reasons(&self) -> Vec<String> {
-        let mut reasons: Vec<String> = self.blocked_reason().into_iter().collect();
+    pub fn wait_reasons(&self) -> Vec<Explanation> {
+        let mut reasons = Vec::new();
         reasons.extend(self.admission.backpressure().reason().filter(|_| !self.queue.is_empty()).map(str::to_owned));
         reasons.extend(self.dependency_wait_reasons());
         self.add_resource_wait_reasons(&mut reasons);
@@ -145,7 +146,7 @@ impl Manager {
         self.add_retry_wait_reasons(&mut reasons);
         self.add_host_wait_reasons(&mut reasons);
         reasons.extend(self.added_values_wait_reason());
-        reasons
+        self.blocked_reason().into_iter().chain(reasons.into_iter().map(Explanation::from)).collect()
     }
 
     fn added_values_wait_reason(&self) -> Option<String> {
@@ -261,30 +262,30 @@ impl Manager {
     }
 
     /// Returns why no queued task can start on any healthy worker, even if slots are free.
-    pub fn blocked_reason(&self) -> Option<String> {
+    pub fn blocked_reason(&self) -> Option<Explanation> {
         if self.controls.is_paused && !self.is_stopping() {
-            return Some("the batch is paused; continue it with: titan unpause BATCH".to_owned());
+            return Some(Explanation::from("the batch is paused").suggesting("continue it with", "unpause", &[]));
         }
         let healthy_workers = || self.workers.values().filter(|worker| worker.is_healthy());
         let usable_workers = || healthy_workers().filter(|worker| !self.is_draining(worker.host));
         if self.queue.is_empty() || healthy_workers().next().is_none() {
             None
         } else if usable_workers().next().is_none() {
-            Some("every host is being drained".to_owned())
+            Some("every host is being drained".into())
         } else if usable_workers().all(|worker| worker.load.is_some() && self.config.should_throttle(worker)) {
             let reason = match (self.config.max_load, self.config.min_free_memory_bytes) {
                 (Some(_), None) => "overloaded (--load)",
                 (None, _) => "low on memory (--memfree)",
                 _ => "either overloaded or low on memory (--load, --memfree)",
             };
-            Some(format!("every host is {reason}"))
+            Some(format!("every host is {reason}").into())
         } else if usable_workers()
             .all(|worker| self.queue.heads().all(|task| !self.has_time_for_task(task.job, worker)))
         {
             Some(
                 "no host has enough time left in its allocation for another task (Titan estimates the time needed from \
                  --timeout or the duration of similar tasks)"
-                    .to_owned(),
+                    .into(),
             )
         } else {
             None

@@ -14,6 +14,7 @@ use titan_proto::time::Timestamp;
 
 use crate::effect::{ManagerEffect, ManagerReport};
 use crate::event::HostId;
+use crate::explanation::Explanation;
 use crate::journal::recovered::schedule::RecoveredSchedule;
 use crate::saved_state::{SavedFaults, SavedState};
 
@@ -75,7 +76,7 @@ impl QuarantineTracker {
         ManagerReport::Quarantined {
             host,
             consecutive_faults: faults.consecutive_faults,
-            reason: reason.to_owned(),
+            reason: reason.into(),
             duration,
         }
     }
@@ -113,7 +114,7 @@ impl QuarantineTracker {
             let quarantined_until = remaining_quarantine.map(|remaining| saved_at.min(now) + remaining);
             self.faults.insert(host, HostFaults { consecutive_faults, quarantine_count, quarantined_until });
             if let Some(quarantined_until) = quarantined_until {
-                let reason = "under an earlier manager; see: titan logs BATCH".to_owned();
+                let reason = Explanation::from("under an earlier manager").suggesting("see", "logs", &[]);
                 effects.push(ManagerEffect::Report(ManagerReport::Quarantined {
                     host,
                     consecutive_faults,

@@ -4,9 +4,9 @@
 //! The artifacts are the resolved dependencies, their unpacked wheels, and the *project layer*. That layer holds the
 //! installed files of the *local packages*, whose sources are directories on this machine.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
+use fs_err as fs;
 use titan_config::Error;
 use titan_fs::create_private_dir_all;
 use titan_proto::files::BlobId;

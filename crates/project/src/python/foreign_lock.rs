@@ -1,8 +1,8 @@
 //! Translates the lock files of Poetry and Pipenv, which uv does not read, into the syntax of `requirements.txt`.
 
-use std::fs;
 use std::path::Path;
 
+use fs_err as fs;
 use pep440_rs::{Version, VersionSpecifiers};
 use titan_config::Error;
 use titan_config::text::printable;

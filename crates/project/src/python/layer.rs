@@ -12,10 +12,11 @@
 //! - `titan-layers/HASH/generated`: modules that builds wrote into the project. Git usually ignores them, so tasks do
 //!   not receive them with the project.
 
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
+use fs_err as fs;
 use titan_config::Error;
 use titan_fs::{create_private_dir_all, write_private_file};
 use titan_proto::files::BlobId;

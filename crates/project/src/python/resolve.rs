@@ -1,9 +1,10 @@
 //! Resolves a project's dependencies with uv. The versions are those that uv would choose for a local run, even if some
 //! of them have no wheel for the hosts.
 
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
+use fs_err as fs;
 use titan_config::Error;
 use titan_fs::write_private_file;
 use toml::{Table, Value};

@@ -4,10 +4,8 @@
 //! Titan 0.1.0 did not record these events.
 
 use titan_collections::SortedMap;
-use titan_manager::HostId;
 use titan_manager::journal::TimelineEvent;
-
-use crate::hints::remove_commands;
+use titan_manager::{Explanation, HostId};
 
 /// The annotations of a batch's timeline. Times are Unix milliseconds.
 #[derive(Debug, Default)]
@@ -37,7 +35,9 @@ impl TimelineAnnotations {
     pub(super) fn add(&mut self, event: TimelineEvent, at_ms: u64) {
         match event {
             TimelineEvent::WaitReasons(reasons) => {
-                self.wait_reasons.push((at_ms, reasons.iter().map(|reason| remove_commands(reason)).collect()));
+                // Journals of Titan 0.4.0 and earlier include the suggested commands.
+                self.wait_reasons
+                    .push((at_ms, reasons.iter().map(|reason| Explanation::decode(reason).text).collect()));
             }
             TimelineEvent::HostUnreachable(host) => drop(self.open_outages.insert(host, ("was disconnected", at_ms))),
             TimelineEvent::HostQuarantined(host) => {
@@ -92,6 +92,13 @@ impl TimelineAnnotations {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn past_wait_reasons_suggest_no_command() {
+        let mut annotations = TimelineAnnotations::default();
+        annotations.add(TimelineEvent::WaitReasons(vec!["a waits; b is paused; run: titan unpause BATCH".into()]), 1);
+        assert_eq!(annotations.wait_reasons, [(1, vec!["a waits; b is paused".to_owned()])]);
+    }
 
     #[test]
     fn close_ends_open_waits_and_outages() {

@@ -11,6 +11,7 @@ use titan_collections::SortedMap;
 use titan_manager::journal::WasteReason;
 use titan_manager::{AcceptedResult, HostId, TaskLifecycle, TaskOutcome};
 use titan_proto::command::ProcessExit;
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::ResultSummary;
 
@@ -74,18 +75,20 @@ pub struct AttemptRecord {
     pub run_time_us: Option<u64>,
     pub process: Option<ProcessExit>,
     /// Why the attempt failed.
-    pub reason: Option<Arc<str>>,
+    pub reason: Option<Arc<FailureReason>>,
     /// Whether the attempt failed because of its task and not because of its host.
     pub is_task_fault: bool,
     /// Whether the attempt's result was stored as that of its task.
     pub has_result: bool,
+    /// Whether the attempt succeeded and its outputs were received. They may not have been committed.
+    pub was_accepted: bool,
     /// The task's previous attempt.
     previous: Option<AttemptIndex>,
 }
 
-/// The position of an attempt in its [`AttemptLog`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct AttemptIndex(u32);
+/// The position of an attempt in the order in which attempts were assigned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AttemptIndex(u32);
 
 impl AttemptRecord {
     pub fn duration_ms(&self) -> u64 {
@@ -101,7 +104,7 @@ impl AttemptRecord {
         matches!(self.status, AttemptStatus::Scheduled | AttemptStatus::Running)
     }
 
-    pub(super) fn set_failure(&mut self, reason: Arc<str>, is_task_fault: bool) {
+    pub(super) fn set_failure(&mut self, reason: Arc<FailureReason>, is_task_fault: bool) {
         self.reason = Some(reason);
         self.is_task_fault = is_task_fault;
     }
@@ -238,6 +241,7 @@ impl AttemptLog {
         record.status = AttemptStatus::Running;
         record.end_ms = at_ms;
         record.has_result = true;
+        record.was_accepted = true;
         record.set_measurements(result.process, Some(result.summary));
     }
 
@@ -307,13 +311,14 @@ impl AttemptLog {
                 reason: None,
                 is_task_fault: false,
                 has_result: false,
+                was_accepted: false,
                 previous: self.latest_by_task.get_mut(task).replace(index),
             });
             index
         })
     }
 
-    fn indexes_of_task(&self, task: TaskId) -> impl Iterator<Item = AttemptIndex> {
+    pub(super) fn indexes_of_task(&self, task: TaskId) -> impl Iterator<Item = AttemptIndex> {
         let latest = self.latest_by_task.get(task).copied().flatten();
         std::iter::successors(latest, |index| self.get(*index).previous)
     }

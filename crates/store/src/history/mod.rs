@@ -6,6 +6,7 @@
 //!
 //! - [`task`]: what is known about one task. [`task_table`] stores it.
 //! - [`attempts`]: where and when each attempt ran, and how it ended.
+//! - [`files`]: the outputs of tasks, and the files that remain on hosts.
 //! - [`query`]: selects and orders tasks.
 //! - [`summary`]: the task counts, failures and host totals.
 //! - [`annotations`] and [`manager_runs`]: host outages, wait reasons, and the periods in which a manager ran.
@@ -15,6 +16,7 @@
 
 pub mod annotations;
 mod attempts;
+mod files;
 mod manager_runs;
 pub mod query;
 mod reader;
@@ -31,6 +33,7 @@ use titan_manager::journal::recovered::ManagerExit;
 use titan_manager::journal::{JobDisplayInfo, JournalEntry, TimelineEvent};
 use titan_manager::{ControlCommand, HostId, ManagerRecord, SavedState};
 use titan_proto::id::{AttemptId, JobId, TaskId};
+use titan_proto::message::RetainedFiles;
 use titan_spec::batch::{Batch, Job};
 
 use crate::naming::TaskNaming;
@@ -39,7 +42,8 @@ use crate::spool::{StoredResult, retained_output};
 use crate::traffic::TrafficTotals;
 use annotations::TimelineAnnotations;
 use attempts::AttemptLog;
-pub use attempts::{AttemptRecord, AttemptStatus};
+pub use attempts::{AttemptIndex, AttemptRecord, AttemptStatus};
+use files::FileTable;
 use manager_runs::ManagerRuns;
 pub use reader::HistoryReader;
 pub use task::{STOPPED_REASON, TaskView};
@@ -65,6 +69,7 @@ pub struct BatchHistory {
     pub last_event_ms: u64,
     tasks: TaskTable,
     attempts: AttemptLog,
+    files: FileTable,
     manager_runs: ManagerRuns,
     is_paused: bool,
     /// Why the latest manager could not read all values.
@@ -74,6 +79,12 @@ pub struct BatchHistory {
 impl BatchHistory {
     pub fn new(batch: Option<Batch>) -> Self {
         Self { batch, ..Self::default() }
+    }
+
+    /// Reads the journal in `batch_dir`. Another process may still be appending to it.
+    pub fn read(batch_dir: &Path) -> Result<Self, Error> {
+        let mut reader = HistoryReader::new(batch_dir, None);
+        reader.catch_up().map(|()| reader.history)
     }
 
     /// Applies the next entry of the journal.
@@ -105,16 +116,16 @@ impl BatchHistory {
             JournalEntry::Manager { record, at_ms } => self.apply_record(record, at_ms),
             JournalEntry::Timeline { event, at_ms } => self.apply_timeline_event(event, at_ms),
             JournalEntry::ValuesRead { task, values } => self.tasks.set_values(task, &values),
-            JournalEntry::FilesCommitted { task, files } => self.tasks.add_outputs(task, files),
+            JournalEntry::TaskIdentified { task, identity } => drop(self.files.identities.insert(task, identity)),
+            JournalEntry::FilesCommitted { task, files } => self.files.add_committed(task, files),
+            JournalEntry::Output(note) => self.files.add_note(note),
             JournalEntry::Reopened { task } => self.reopen(task),
             JournalEntry::HostAdded(host) => drop(host.add_to(&mut self.host_names)),
             JournalEntry::Downloaded { entries_position, .. } => self.manager_runs.record_download(entries_position),
-            JournalEntry::TaskIdentified { .. }
-            | JournalEntry::TaskReported { .. }
+            JournalEntry::TaskReported { .. }
             | JournalEntry::ServiceUpdated { .. }
             | JournalEntry::ServiceFilesChanged { .. }
-            | JournalEntry::CancelRequested
-            | JournalEntry::Output(_) => {}
+            | JournalEntry::CancelRequested => {}
         }
     }
 
@@ -142,7 +153,7 @@ impl BatchHistory {
                 self.attempts.fail(task, attempt, host, at_ms).set_failure(reason, is_task_fault);
             }
             ManagerRecord::ResultAccepted(result) => {
-                self.tasks.clear_outputs(result.task);
+                self.files.withdraw_outputs(result.task);
                 self.attempts.accept(&result, at_ms);
             }
             ManagerRecord::TaskFinished { outcome, summary } => {
@@ -173,6 +184,7 @@ impl BatchHistory {
                 self.attempts.orphan(task, attempt, host, at_ms.saturating_sub(ran_ms)..at_ms);
             }
             TimelineEvent::FeedFailed { reason } => self.feed_error = Some(reason),
+            TimelineEvent::FilesRetained { host, files } => return self.files.add_retained(host, files),
             event => return self.annotations.add(event, at_ms),
         }
         self.record_activity(at_ms);
@@ -210,6 +222,7 @@ impl BatchHistory {
     fn reopen(&mut self, task: TaskId) {
         self.tasks.reopen(task);
         self.attempts.reopen(task);
+        self.files.withdraw_outputs(task);
     }
 
     pub fn task(&self, task: TaskId) -> TaskView<'_> {
@@ -231,6 +244,11 @@ impl BatchHistory {
         let mut attempts: Vec<&AttemptRecord> = self.attempts.iter().filter(|attempt| attempt.has_started()).collect();
         attempts.sort_unstable_by_key(|attempt| (attempt.start_ms, attempt.end_ms));
         attempts
+    }
+
+    /// Returns the hosts' reports of files that were not downloaded, at most one per attempt.
+    pub fn retained_files(&self) -> &[(HostId, RetainedFiles)] {
+        &self.files.retained
     }
 
     /// Opens the stdout and stderr of an attempt, from the first of the batch directories that has them.

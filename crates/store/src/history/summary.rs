@@ -95,7 +95,7 @@ impl BatchHistory {
             retries,
             elapsed_seconds: self.elapsed_ms() as f64 / 1e3,
             workers,
-            wait_reasons: pause_notice.into_iter().chain(feed_notice).collect(),
+            wait_reasons: pause_notice.into_iter().chain(feed_notice).map(Into::into).collect(),
             failures: FailureSummary::list(&self.failure_groups(), &|task| legacy_label(&self.jobs, task)),
             end_marker: self.outcome(),
             ..BatchProgress::default()

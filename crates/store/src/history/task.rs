@@ -4,12 +4,14 @@ use std::borrow::Cow;
 
 use titan_config::text::push_printable_str;
 use titan_manager::TaskLifecycle;
+use titan_manager::journal::{CommittedFile, OutputNote, TaskIdentity};
 use titan_proto::command::ProcessExit;
+use titan_proto::failure::FailureReason;
 use titan_proto::id::TaskId;
 use titan_spec::batch::JobValues;
 
 use super::BatchHistory;
-use super::attempts::{AttemptRecord, AttemptStatus};
+use super::attempts::{AttemptIndex, AttemptRecord, AttemptStatus};
 use super::task_table::FinishedTask;
 use crate::naming::DisplayId;
 
@@ -82,11 +84,11 @@ impl<'a> TaskView<'a> {
 
     /// Returns why the task is FAILED or CANCELLED.
     pub fn reason(&self) -> Option<&'a str> {
-        self.own_reason().or((self.state == TaskLifecycle::Cancelled).then_some(STOPPED_REASON))
+        self.own_reason().map(|reason| &**reason).or((self.state == TaskLifecycle::Cancelled).then_some(STOPPED_REASON))
     }
 
     /// Like [`Self::reason`], but returns `None` for a task that was only stopped together with its batch.
-    pub fn own_reason(&self) -> Option<&'a str> {
+    pub fn own_reason(&self) -> Option<&'a FailureReason> {
         self.outcome?.reason.as_deref()
     }
 
@@ -138,8 +140,34 @@ impl<'a> TaskView<'a> {
         text
     }
 
-    /// Returns the local paths of the output files.
-    pub fn outputs(&self) -> &'a [Vec<u8>] {
-        self.history.tasks.outputs(self.task)
+    /// Returns the local paths of the output files and symlinks.
+    pub fn outputs(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        // Only files and symlinks have a content hash.
+        self.committed_files().iter().filter(|file| file.content.blob().is_some()).map(|file| &file.path[..])
+    }
+
+    /// Returns everything that the current result has committed, including directories and deletions.
+    pub fn committed_files(&self) -> &'a [CommittedFile] {
+        self.history.files.outputs.get(&self.task).map_or(&[], |outputs| &outputs.files)
+    }
+
+    /// Returns the notes on the outputs of the current result.
+    pub fn output_notes(&self) -> &'a [OutputNote] {
+        self.history.files.outputs.get(&self.task).map_or(&[], |outputs| &outputs.notes)
+    }
+
+    /// Returns the hash by which `--reuse` recognizes the task, if the task has one.
+    pub fn identity(&self) -> Option<TaskIdentity> {
+        self.history.files.identities.get(&self.task).copied()
+    }
+
+    /// Returns the position of the task's latest attempt among those of all tasks.
+    pub fn latest_attempt_index(&self) -> Option<AttemptIndex> {
+        self.history.attempts.indexes_of_task(self.task).next()
+    }
+
+    /// Returns `true` if the task has ever been FAILED or CANCELLED, even if it has completed since.
+    pub fn was_unsuccessful(&self) -> bool {
+        self.history.tasks.was_unsuccessful(self.task)
     }
 }

@@ -1,11 +1,10 @@
-//! Stores the outcome, values and output files of every task, compactly enough for millions of tasks.
+//! Stores the outcome and values of every task, compactly enough for millions of tasks.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use titan_collections::SortedMap;
-use titan_manager::journal::CommittedFile;
 use titan_manager::{TaskLifecycle, TaskOutcome};
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{JobId, TaskId};
 
 use super::attempts::AttemptIndex;
@@ -40,7 +39,7 @@ pub(super) struct FinishedTask {
     /// The accepted attempt, or else the last failed one.
     pub(super) attempt: Option<AttemptIndex>,
     /// `None` if the task has completed, or was stopped together with the batch.
-    pub(super) reason: Option<Arc<str>>,
+    pub(super) reason: Option<Arc<FailureReason>>,
     pub(super) at_ms: u64,
 }
 
@@ -54,16 +53,16 @@ struct JobExtent {
 pub(super) struct TaskTable {
     jobs: Vec<JobExtent>,
     outcomes: PerTask<Option<FinishedTask>>,
+    /// Whether a task has ever been FAILED or CANCELLED.
+    was_unsuccessful: PerTask<bool>,
     /// The values of all tasks, concatenated.
     value_bytes: Vec<u8>,
     /// The end of each value in `value_bytes`.
     value_ends: Vec<usize>,
     /// The positions in `value_ends` of each task's values.
     value_ranges: PerTask<std::ops::Range<usize>>,
-    /// The paths of each task's output files.
-    outputs: SortedMap<TaskId, Vec<Vec<u8>>>,
     /// Many tasks usually fail for the same reason, which is stored once.
-    reasons: HashSet<Arc<str>>,
+    reasons: HashSet<Arc<FailureReason>>,
 }
 
 impl TaskTable {
@@ -107,15 +106,21 @@ impl TaskTable {
     }
 
     pub(super) fn finish(&mut self, outcome: &TaskOutcome, attempt: Option<AttemptIndex>, at_ms: u64) {
-        let reason = outcome.reason.as_deref().map(|reason| self.intern_reason(reason));
+        let reason = outcome.reason.as_ref().map(|reason| self.intern_reason(reason));
         let finished =
             FinishedTask { state: outcome.state, attempt_count: outcome.attempt_count, attempt, reason, at_ms };
         *self.outcomes.get_mut(outcome.task) = Some(finished);
+        if outcome.state != TaskLifecycle::Completed {
+            *self.was_unsuccessful.get_mut(outcome.task) = true;
+        }
+    }
+
+    pub(super) fn was_unsuccessful(&self, task: TaskId) -> bool {
+        self.was_unsuccessful.get(task) == Some(&true)
     }
 
     pub(super) fn reopen(&mut self, task: TaskId) {
         *self.outcomes.get_mut(task) = None;
-        self.clear_outputs(task);
     }
 
     /// Forgets that a task was cancelled, because it is running.
@@ -123,9 +128,9 @@ impl TaskTable {
         self.outcomes.get_mut(task).take_if(|outcome| outcome.state == TaskLifecycle::Cancelled);
     }
 
-    pub(super) fn intern_reason(&mut self, reason: &str) -> Arc<str> {
+    pub(super) fn intern_reason(&mut self, reason: &FailureReason) -> Arc<FailureReason> {
         if !self.reasons.contains(reason) {
-            self.reasons.insert(reason.into());
+            self.reasons.insert(Arc::new(reason.clone()));
         }
         Arc::clone(self.reasons.get(reason).expect("the reason was inserted above"))
     }
@@ -145,19 +150,5 @@ impl TaskTable {
             let start = position.checked_sub(1).map_or(0, |previous| self.value_ends[previous]);
             &self.value_bytes[start..self.value_ends[position]]
         })
-    }
-
-    pub(super) fn add_outputs(&mut self, task: TaskId, files: Vec<CommittedFile>) {
-        // Only files and symlinks have a content hash.
-        let paths = files.into_iter().filter(|file| file.content.blob().is_some()).map(|file| file.path);
-        self.outputs.entry(task).or_default().extend(paths);
-    }
-
-    pub(super) fn clear_outputs(&mut self, task: TaskId) {
-        self.outputs.remove(&task);
-    }
-
-    pub(super) fn outputs(&self, task: TaskId) -> &[Vec<u8>] {
-        self.outputs.get(&task).map_or(&[], Vec::as_slice)
     }
 }

@@ -5,12 +5,12 @@
 //! stream that exceeds its limit keeps its start and its end, with a line between them that marks the gap.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, Cursor, Read, Seek, Write};
+use std::io::{self, BufReader, Cursor, Read, Seek};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use titan_fs::{create_private_dir_all, create_private_file};
+use titan_fs::create_private_dir_all;
 use titan_proto::capture::{CaptureChannel, HEADER_BYTES, encode_header, parse_header};
 use titan_proto::id::{AttemptId, TaskId};
 
@@ -255,6 +255,8 @@ pub fn open(batch_dir: &Path, attempt: Option<AttemptId>, owner: Option<TaskId>)
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use proptest::prelude::*;
     use titan_proto::id::{Epoch, JobId};
 

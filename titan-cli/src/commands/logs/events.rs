@@ -153,16 +153,14 @@ impl EventDecoder<'_> {
 
     fn decode_record(&self, record: &ManagerRecord, at_ms: u64) -> Option<BatchEvent> {
         let new_task_event =
-            |task: TaskId, legacy_kind, host: Option<HostId>, reason: Option<&String>, description: String| {
-                BatchEvent {
-                    at_ms,
-                    task: Some(task),
-                    legacy_kind,
-                    host,
-                    reason: reason.cloned(),
-                    wall_seconds: None,
-                    description,
-                }
+            |task: TaskId, legacy_kind, host: Option<HostId>, reason: Option<&str>, description: String| BatchEvent {
+                at_ms,
+                task: Some(task),
+                legacy_kind,
+                host,
+                reason: reason.map(str::to_owned),
+                wall_seconds: None,
+                description,
             };
         match record {
             ManagerRecord::AttemptAssigned { task, attempt, host } => {
@@ -180,7 +178,7 @@ impl EventDecoder<'_> {
             }
             ManagerRecord::AttemptFailed { task, host, reason, .. } => {
                 let description = format!("attempt failed: {}", printable(reason));
-                Some(new_task_event(*task, "ATTEMPT_FAILED", Some(*host), Some(reason), description))
+                Some(new_task_event(*task, "ATTEMPT_FAILED", Some(*host), Some(&**reason), description))
             }
             ManagerRecord::TaskFinished {
                 outcome: TaskOutcome { task, state, host, reason, process, .. },
@@ -195,7 +193,7 @@ impl EventDecoder<'_> {
                 if let Some(wall_time) = wall_time {
                     description.push_str(&format!(" in {}", human_duration(wall_time)));
                 }
-                let event = new_task_event(*task, state.as_str(), *host, reason.as_ref(), description);
+                let event = new_task_event(*task, state.as_str(), *host, reason.as_deref(), description);
                 Some(BatchEvent { wall_seconds: wall_time.map(|wall_time| wall_time.as_secs_f64()), ..event })
             }
             ManagerRecord::Control { control, .. } => {

@@ -6,12 +6,12 @@ use titan_config::text::pluralize;
 use titan_config::values::combine::ValueRows;
 use titan_engine::tasks::command::task_files;
 use titan_engine::tasks::spec::PreparedJob;
+use titan_lifecycle::logs::joblog_resume::LoggedTasks;
 use titan_manager::RerunPolicy;
 use titan_project::files::TaskFiles;
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues};
 
-use super::joblog_resume::LoggedTasks;
 use crate::commands::dry_run::{
     MAX_INSPECTED_TASKS, describe_rerun_policy, print_hosts, print_input_summary, print_shared_inputs, print_task,
 };

@@ -7,7 +7,6 @@
 //! - [`job`] builds the job from the command and its options.
 //! - [`checks`], [`undeclared_inputs`] and [`collisions`] reject mistakes before any task starts.
 //! - [`misplaced_options`], [`literal_syntax`] and [`unused_stdin`] report input that does not have its usual effect.
-//! - [`joblog_resume`] and [`unlogged_results`] skip finished tasks, for `--resume`.
 //! - [`gnu`] handles the GNU parallel options that Titan ignores or rejects.
 //! - [`dry_run`] prints the commands without running them.
 
@@ -17,14 +16,12 @@ mod collisions;
 mod dry_run;
 mod gnu;
 pub(crate) mod job;
-mod joblog_resume;
 pub(crate) mod lists;
 mod literal_syntax;
 mod misplaced_options;
 pub(crate) mod sources;
 mod split;
 mod undeclared_inputs;
-mod unlogged_results;
 mod unused_stdin;
 
 use std::io::{self, IsTerminal};
@@ -38,6 +35,8 @@ use titan_config::templates::parser::{PlusOptions, TemplateParser};
 use titan_config::values::combine::TaskInputs;
 use titan_config::values::header::TableHeader;
 use titan_engine::tasks::spec::workdir;
+use titan_lifecycle::logs::joblog_resume::{self, LoggedTasks};
+use titan_lifecycle::logs::unlogged_results::UnloggedResults;
 use titan_lifecycle::{NewBatch, OpenBatch, StartOptions};
 use titan_proto::command::{CommandArg, TaskWorkdir};
 use titan_spec::batch::job::expand_command;
@@ -49,10 +48,10 @@ use titan_store::dir::BatchDir;
 use titan_store::values;
 
 use super::frontend;
+use crate::commands::legacy_format;
 use crate::exit::{self, CliError};
 use crate::stdio::warning_handler;
 use args::{MAX_COMMAND_BYTES, MapArgs};
-use unlogged_results::UnloggedResults;
 
 /// Runs `titan map`, and returns the exit code.
 pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
@@ -111,14 +110,27 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     }
     set_jobs(args, &mut batch, job)?;
     check_first_tasks(args, &batch, &mut task_inputs)?;
-    let logged_tasks = joblog_resume::read_logged_tasks(&args.printing)?;
+    let retry_failed = args.printing.resume_failed;
+    let append_to_logs = args.printing.resume || retry_failed;
+    let logged_tasks = match args.printing.joblog.as_ref().filter(|_| append_to_logs) {
+        Some(path) => joblog_resume::read_logged_tasks(path, retry_failed)?,
+        None => LoggedTasks::new(),
+    };
     if args.printing.dry_run {
         return dry_run::dry_run(&batch, task_inputs.values, &logged_tasks);
     }
     let storage_dir = args.common.storage.batch_dir.as_deref();
-    let append_to_logs = args.printing.resume || args.printing.resume_failed;
-    let unlogged_results =
-        append_to_logs.then(|| UnloggedResults::find(&batch, storage_dir, args.printing.resume_failed)).flatten();
+    let unlogged_results = append_to_logs
+        .then(|| {
+            UnloggedResults::find(
+                &batch,
+                storage_dir,
+                retry_failed,
+                &legacy_format::convert_hosts,
+                &legacy_format::convert,
+            )
+        })
+        .flatten();
     let start_options = StartOptions { append_to_logs, ..frontend::start_options(&args.common.storage) };
     let mut new_batch = NewBatch::create(batch, start_options, frontend::terminal())?;
     let OpenBatch { batch, directory, recovered, .. } = &mut new_batch.0;
@@ -130,7 +142,11 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     if batch.jobs.iter().any(|job| job.stdin == StdinSpec::Saved) {
         save_stdin(directory)?;
     }
-    joblog_resume::skip_finished_tasks(&logged_tasks, unlogged_results.as_ref(), batch, directory, recovered)?;
+    if let Some(warning) =
+        joblog_resume::skip_finished_tasks(&logged_tasks, unlogged_results.as_ref(), batch, directory, recovered)?
+    {
+        crate::stdio::print_stderr(&format!("titan: warning: {warning}"));
+    }
     // Release the lock on the previous batch's directory before the new batch runs.
     drop(unlogged_results);
     Ok(crate::batch::run(new_batch.open()?)?)

@@ -4,7 +4,6 @@
 use std::path::Path;
 use std::{fs, io};
 
-use titan_fs::write_private_file;
 use titan_store::mailbox;
 use titan_store::owner::BatchOwner;
 use titan_store::request::BatchRequest;

@@ -96,7 +96,7 @@ impl LegacyGroup {
             calls.spawn(async move {
                 let Ok(mut connection) = connector.connect(&host, &daemon_name).await else { return Some(host.name) };
                 let reply = connection.call::<()>(&make_call()).await;
-                reply.is_err_and(|error| !error.to_string().contains(NO_BATCH_MESSAGE)).then_some(host.name)
+                reply.is_err_and(|error| !error.is_no_batch()).then_some(host.name)
             });
         }
         calls.join_all().await.into_iter().flatten().collect()
@@ -114,6 +114,7 @@ impl LegacyGroup {
             });
         }
         let mut follower = None;
+        let mut no_batch_count = 0;
         let mut host_errors = SortedMap::new();
         let mut deadline = Instant::now() + self.detach_record.ssh.start_timeout * 2 + ELECTION_GRACE_PERIOD;
         while let Ok(Some(Ok((host, response)))) = timeout_at(deadline, calls.join_next()).await {
@@ -124,12 +125,13 @@ impl LegacyGroup {
                     follower = follower.or(replica);
                     host_errors.insert(host, "up, but without a leader".to_owned());
                 }
-                Err(error) => drop(host_errors.insert(host, error.to_string())),
+                Err(error) => {
+                    no_batch_count += usize::from(error.is_no_batch());
+                    host_errors.insert(host, error.to_string());
+                }
             }
         }
-        if host_errors.values().filter(|error| error.contains(NO_BATCH_MESSAGE)).count()
-            == self.detach_record.replicas.len()
-        {
+        if no_batch_count == self.detach_record.replicas.len() {
             return Err(ReplicaGroupError::BatchRemoved);
         }
         follower.ok_or_else(|| {
@@ -197,7 +199,7 @@ impl ReplicaGroup for LegacyGroup {
                     waiter.record_send();
                     wire::send(&mut *link.writer, &LegacyCall::UpdateServices(json)).await?;
                     transfer::send(&mut waiter.monitor(&mut *link.writer), files).await?;
-                    wire::receive::<DaemonReply<()>>(&mut *link.reader, STALL_TIMEOUT).await?.map_err(CallError::Remote)
+                    wire::receive::<DaemonReply<()>>(&mut *link.reader, STALL_TIMEOUT).await?.map_err(CallError::decode)
                 }
                 BatchRequest::Control { .. } => {
                     let rejection = Refusal::new("it was detached by Titan 0.2.0, which cannot change a running batch");
@@ -280,7 +282,7 @@ async fn query_replica(
 ) -> Result<(Option<BatchProgress>, bool), CallError> {
     let LegacyReplicaStatus { progress_json, has_batch, has_leader } = connection.call(&LegacyCall::Describe).await?;
     if !has_batch {
-        return Err(CallError::Remote(NO_BATCH_MESSAGE.to_owned()));
+        return Err(CallError::NoBatch(NO_BATCH_MESSAGE.to_owned()));
     }
     let progress = progress_json.map(|json| serde_json::from_slice(&json)).transpose().map_err(io::Error::other)?;
     let group = Some(RaftGroupProgress { leader: Some(host.name.clone()), has_quorum: true, unavailable: Vec::new() });

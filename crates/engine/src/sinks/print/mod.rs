@@ -274,7 +274,7 @@ impl OutputPrinter {
         source.segments.pop_front_if(|segment| segment.range.is_empty());
         source.result_id.map_or(Ok(()), |id| self.cursors.advance(id, stream, written_bytes))?;
         if source.segments.is_empty() && std::mem::take(&mut self.is_completing_partial_line) {
-            fs::remove_file(&self.partial_line_path)?;
+            fs_err::remove_file(&self.partial_line_path)?;
         }
         Ok(PrintStep::Progressed)
     }

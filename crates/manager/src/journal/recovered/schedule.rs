@@ -105,10 +105,10 @@ impl RecoveredSchedule {
                 }
             }
             ManagerRecord::AttemptFailed { task, attempt, reason, .. } => {
-                self.last_failures.entry(task.job).or_default().insert(task.index, reason.clone());
+                self.last_failures.entry(task.job).or_default().insert(task.index, reason.to_string());
                 let Some(RecoveredService { update, .. }) = self.services.get_mut(&task.job) else { return };
                 if update.last_old_version_attempt.is_some_and(|last_old_attempt| *attempt > last_old_attempt) {
-                    update.failures.insert(task.index, reason.clone());
+                    update.failures.insert(task.index, reason.to_string());
                 }
             }
             ManagerRecord::TaskFinished { outcome, summary } => {

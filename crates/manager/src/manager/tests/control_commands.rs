@@ -60,7 +60,7 @@ fn pause_recalls_queued_attempts_and_survives_resume() {
     assert_eq!(harness.confirm_recall(WORKER_1, attempt(2)).complete(WORKER_1, attempt(1)).assignments(), []);
     let mut harness = harness.crash_and_resume();
     assert_eq!(harness.submit_tasks(4).join(WORKER_1, SlotCount(1)).assignments(), []);
-    assert!(harness.manager.wait_reasons()[0].starts_with("the batch is paused"));
+    assert!(harness.manager.wait_reasons()[0].text.starts_with("the batch is paused"));
     assert_eq!(harness.apply(ControlCommand::Unpause).assigned_tasks()[0], task(1));
 }
 
@@ -193,7 +193,7 @@ fn added_values_wait_until_job_closes_and_survive_crash() {
     let job = JobSpec { is_closed: false, ..fenced_job_without_retries(TaskCount(1)) };
     let mut harness = ManagerHarness::new();
     assert_eq!(harness.submit(job.clone()).apply(add_values_command(&["a"])).manager.counts().total, 1);
-    let wait_reason = "1 added task is waiting until the map has read all of its own input".to_owned();
+    let wait_reason = "1 added task is waiting until the map has read all of its own input".into();
     assert!(harness.manager.wait_reasons().contains(&wait_reason));
     let mut harness = harness.crash_and_resume();
     harness

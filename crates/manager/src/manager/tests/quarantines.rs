@@ -40,7 +40,7 @@ impl ManagerHarness {
 
 /// Returns the report that host 1 is quarantined after three faults.
 fn quarantine_report(duration: Duration) -> ManagerReport {
-    let reason = "no scratch folder on render1: No space left on device".to_owned();
+    let reason = "no scratch folder on render1: No space left on device".into();
     ManagerReport::Quarantined { host: HOST_1, consecutive_faults: 3, reason, duration }
 }
 
@@ -131,7 +131,7 @@ fn repeated_agent_losses_quarantine_host() {
     for worker in [WORKER_1, WORKER_2, WORKER_3] {
         harness.join_with(WorkerBuilder::new(worker, SlotCount(1)).on_host(HOST_1).with_clean_host()).kill(worker);
     }
-    let reason = "the agent was lost".to_owned();
+    let reason = "the agent was lost".into();
     assert!(harness.has_reported(&ManagerReport::Quarantined {
         host: HOST_1,
         consecutive_faults: 3,

@@ -101,7 +101,7 @@ fn failed_update_stays_stopped_after_failover() {
     harness.fail(WORKER_1, attempt(4), "exit 1");
     let mut harness = harness.crash_and_relaunch_hosts();
     harness.submit(web_service());
-    assert!(harness.manager.wait_reasons().iter().any(|reason| reason == UPDATE_STOPPED_REASON));
+    assert!(harness.manager.wait_reasons().iter().any(|reason| *reason == UPDATE_STOPPED_REASON));
     harness.join(WORKER_1, SlotCount(1)).fail(WORKER_1, epoch_2_attempt(1), "exit 1");
     harness.reconnect_replica(WORKER_2, attempt(2)).reconnect_replica(WORKER_3, attempt(3));
     assert!(!harness.has_sent_any_retire());

@@ -150,7 +150,11 @@ fn permanent_service_failure_fails_pending_clients_with_reason() {
         "exit 1: no disk",
     );
     let states_and_reasons = |harness: &ManagerHarness| -> Vec<_> {
-        harness.delivered_outcomes().iter().map(|outcome| (outcome.state, outcome.reason.clone().unwrap())).collect()
+        harness
+            .delivered_outcomes()
+            .iter()
+            .map(|outcome| (outcome.state, outcome.reason.as_ref().unwrap().to_string()))
+            .collect()
     };
     let client_failure = vec![(TaskLifecycle::Failed, "service db failed permanently: exit 1: no disk".to_owned())];
     // The first outcome is that of the replica.

@@ -1,0 +1,47 @@
+//! What a batch's tasks did with files: their identities, their outputs, and the files that remain on hosts.
+
+use titan_collections::{SortedMap, SortedSet};
+use titan_manager::HostId;
+use titan_manager::journal::{CommittedFile, OutputNote, TaskIdentity};
+use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::message::RetainedFiles;
+
+/// The outputs of a task's current result.
+#[derive(Debug, Default)]
+pub(super) struct TaskOutputs {
+    pub(super) files: Vec<CommittedFile>,
+    pub(super) notes: Vec<OutputNote>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct FileTable {
+    pub(super) identities: SortedMap<TaskId, TaskIdentity>,
+    pub(super) outputs: SortedMap<TaskId, TaskOutputs>,
+    /// The reports of retained files, at most one per attempt.
+    pub(super) retained: Vec<(HostId, RetainedFiles)>,
+    reported_attempts: SortedSet<AttemptId>,
+}
+
+impl FileTable {
+    pub(super) fn add_committed(&mut self, task: TaskId, files: Vec<CommittedFile>) {
+        let committed = &mut self.outputs.entry(task).or_default().files;
+        // Most tasks have one entry with one file, for which `extend` would reserve four.
+        if committed.is_empty() { *committed = files } else { committed.extend(files) }
+    }
+
+    pub(super) fn add_note(&mut self, note: OutputNote) {
+        self.outputs.entry(note.task).or_default().notes.push(note);
+    }
+
+    /// Forgets the outputs of a task that runs again or has a new result.
+    pub(super) fn withdraw_outputs(&mut self, task: TaskId) {
+        self.outputs.remove(&task);
+    }
+
+    pub(super) fn add_retained(&mut self, host: HostId, files: RetainedFiles) {
+        // An agent resends its recent reports to a new manager.
+        if self.reported_attempts.insert(files.attempt) {
+            self.retained.push((host, files));
+        }
+    }
+}
