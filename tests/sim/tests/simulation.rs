@@ -1,12 +1,14 @@
 //! Runs the `simulate` binary. `.ci/full` runs many more seeds, and `.ci/mutations` checks that the simulation finds
 //! known bugs.
 //!
-//! Tests that name specific seeds are regression tests. The simulation itself checks the behavior in the test's name.
-//! The assertions on its trace mainly ensure that the seed still reaches the situation under test.
+//! Regression tests run the scenarios in `scenarios/`. The simulation itself checks the behavior in the test's name.
+//! The assertions on its trace mainly ensure that the scenario still reaches the situation under test.
 
 #![cfg(target_os = "linux")]
 
 use std::process::Command;
+
+use titan_prerequisites::quick_or_exhaustive;
 
 /// Summary entries that show that each kind of control request succeeded at least once.
 const CONTROL_EVENTS: [&str; 7] =
@@ -32,7 +34,18 @@ fn simulate(args: &[&str]) -> String {
     stdout
 }
 
+/// Runs a stored scenario like [`simulate`], and returns its trace.
+fn run_stored(name: &str) -> String {
+    simulate(&["run", &format!("{}/scenarios/{name}.json", env!("CARGO_MANIFEST_DIR"))])
+}
+
 #[test]
+fn first_seeds_pass() {
+    assert!(simulate(&["0", "14"]).contains("14 seeds, 0 violations"));
+}
+
+#[test]
+#[ignore = "slow; .ci/full runs it"]
 fn first_seeds_pass_and_cover_all_recovery_paths() {
     let summary = simulate(&["0", "200"]);
     for event in ["manager: resumed", "manager: handed over", "manager: failed over", "Cancel: ok", "Update: ok"]
@@ -46,55 +59,75 @@ fn first_seeds_pass_and_cover_all_recovery_paths() {
 
 #[test]
 fn paused_manager_keeps_hosts_and_does_not_displace_successor() {
-    for (seed, event) in [("57234", "the handover was abandoned"), ("48383", "the handover is committed")] {
-        assert!(simulate(&["seed", seed]).contains(event), "seed {seed} no longer covers '{event}'");
+    for (name, event) in
+        [("abandoned-handover", "the handover was abandoned"), ("committed-handover", "the handover is committed")]
+    {
+        assert!(run_stored(name).contains(event), "{name} no longer covers '{event}'");
     }
 }
 
 #[test]
 fn host_keeps_tasks_after_reconnecting_just_before_lease_expiry() {
-    let trace = simulate(&["seed", "97761"]);
+    let trace = run_stored("reconnect-before-lease-expiry");
     assert!(trace.contains("Unhealthy { host: HostId(2)") && trace.contains("admission=Resume"), "{trace}");
     assert!(!trace.contains("heartbeat timed out"), "{trace}");
 }
 
 #[test]
 fn request_racing_with_batch_completion_is_rejected_or_applied() {
-    assert!(simulate(&["seed", "6159"]).contains("the batch is stopping"));
+    assert!(run_stored("request-at-completion").contains("the batch is stopping"));
 }
 
 #[test]
 fn download_removes_daemon_of_concurrently_added_host() {
     // Downloading a finished detached batch also removes its host daemons. The simulation's cleanup check fails if one
     // remains, such as the daemon of a host that was being added at the same time.
-    for (seed, event) in [("8413", "AddHost: ok"), ("7858", "AddHost: failed")] {
-        assert!(simulate(&["seed", seed]).contains(event), "seed {seed} no longer covers '{event}'");
+    for (name, event) in
+        [("host-added-during-download", "AddHost: ok"), ("host-refused-during-download", "AddHost: failed")]
+    {
+        assert!(run_stored(name).contains(event), "{name} no longer covers '{event}'");
     }
 }
 
 #[test]
 fn same_seed_produces_same_trace() {
-    for seed in 0..8 {
+    for seed in 0..quick_or_exhaustive(3, 8) {
         let [first, second] = [(); 2].map(|()| simulate(&["seed", &seed.to_string()]));
         let difference = first.lines().zip(second.lines()).find(|(left, right)| left != right);
         assert_eq!(difference, None, "seed {seed}");
+        assert_eq!(first.len(), second.len(), "seed {seed}: one trace is truncated");
+        assert!(first.contains(" manager "), "seed {seed} has no trace:\n{first}");
     }
 }
 
 #[test]
 fn detach_rejects_killed_batch_with_local_tasks() {
-    assert!(simulate(&["seed", "1862"]).contains("its tasks on this machine may still be running"));
+    assert!(run_stored("detach-with-local-tasks").contains("its tasks on this machine may still be running"));
 }
 
 #[test]
 fn resume_delivers_remaining_results_after_retry_or_full_disk() {
-    for (seed, event) in [("5239", "Retry: ok"), ("9663", "Run: stopped"), ("11371", "fault: FullProjectDisk")] {
-        assert!(simulate(&["seed", seed]).contains(event), "seed {seed} no longer covers '{event}'");
+    for (name, event) in [
+        ("resume-after-retry", "Retry: ok"),
+        ("resume-after-stop", "Run: stopped"),
+        ("resume-after-full-project-disk", "fault: FullProjectDisk"),
+    ] {
+        assert!(run_stored(name).contains(event), "{name} no longer covers '{event}'");
     }
 }
 
 #[test]
 fn resume_prints_remaining_output_of_cancelled_and_interrupted_batch() {
-    let trace = simulate(&["seed", "5496"]);
+    let trace = run_stored("cancel-then-interrupt");
     assert!(["Cancel: ok", "Ctrl-C", "Resume: ok"].iter().all(|event| trace.contains(event)), "{trace}");
+}
+
+#[test]
+fn saved_scenario_produces_trace_of_its_seed() {
+    let path = format!("{}/saved-scenario.json", env!("CARGO_TARGET_TMPDIR"));
+    // One seed of each family of scenarios.
+    for seed in ["0", "1", "2"] {
+        std::fs::write(&path, simulate(&["save", seed])).unwrap();
+        assert!(simulate(&["run", &path]) == simulate(&["seed", seed]), "seed {seed}");
+    }
 }

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use titan_manager::{HaltCondition, HaltPolicy};
 use titan_proto::id::{JobId, TaskId};
 use titan_random::SeededRng;
@@ -14,7 +15,7 @@ use super::{
 };
 
 /// A change of manager, or a download, that must not affect the results of a batch.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PlannedChange {
     pub(crate) kind: PlannedChangeKind,
     /// The change is triggered when this percentage of all command starts, signals and exits has happened.
@@ -23,7 +24,7 @@ pub(crate) struct PlannedChange {
     pub(crate) delay: Duration,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum PlannedChangeKind {
     /// Kills the foreground process, and resumes the batch after the given time.
     Resume(Duration),

@@ -7,7 +7,7 @@
 //! - `differential` generates timing-independent batches on healthy hosts. Each one runs with and without manager
 //!   changes (resume, detach or failover), so that the results can be compared.
 //!
-//! Regression tests name specific seeds, so the order of random draws must not change.
+//! Regression tests store their scenarios as JSON, so the generator can change. A new field needs a default.
 
 mod differential;
 mod features;
@@ -16,6 +16,7 @@ use std::fmt;
 use std::time::Duration;
 
 pub(crate) use differential::{PlannedChange, PlannedChangeKind};
+use serde::{Deserialize, Serialize};
 use titan_manager::HaltPolicy;
 use titan_proto::id::{JobId, TaskId};
 use titan_random::SeededRng;
@@ -35,7 +36,7 @@ const FAMILIES: [ScenarioFamily; 7] = {
 };
 
 /// The index of a simulated machine: 0 is the local machine, and the hosts are numbered from 1.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct MachineId(pub(crate) usize);
 
 impl MachineId {
@@ -54,9 +55,10 @@ impl fmt::Debug for MachineId {
 }
 
 /// The cluster, workload and schedule of one simulation.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SimScenario {
-    pub(crate) seed: u64,
+    /// Determines the latencies and delays while the scenario runs.
+    pub seed: u64,
     /// Number of slots on each machine. The local machine has zero slots unless it also runs tasks.
     pub(crate) slots: Vec<u32>,
     /// A host that is not part of the batch until the user adds it.
@@ -85,14 +87,14 @@ pub struct SimScenario {
 }
 
 /// Maximum delays, which model slow machines and disks.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct MaxDelays {
     pub(crate) process_start_ms: u64,
     pub(crate) thread_start_ms: u64,
     pub(crate) thread_wake_ms: u64,
 }
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct JobPlan {
     pub(crate) kind: JobKind,
     pub(crate) source: ValueSource,
@@ -111,7 +113,7 @@ pub(crate) struct JobPlan {
 }
 
 /// The input and output files of a job's tasks.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct FilePlan {
     /// Whether each task reads its own input file.
     pub(crate) has_input: bool,
@@ -129,7 +131,7 @@ impl FilePlan {
     }
 }
 
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum JobKind {
     /// Attempts of a task must never overlap.
     #[default]
@@ -140,7 +142,7 @@ pub(crate) enum JobKind {
 }
 
 /// Where the parameter values of a job's tasks come from.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ValueSource {
     /// A task array, as in a batch file.
     #[default]
@@ -162,7 +164,7 @@ impl ValueSource {
 }
 
 /// The behavior of a task's command.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct TaskPlan {
     /// Run time, or the time until a replica is ready.
     pub(crate) duration: Duration,
@@ -179,7 +181,7 @@ pub(crate) struct TaskPlan {
 }
 
 /// A condition that a command waits for before its run time starts to elapse.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum StartBarrier {
     /// At least this many attempts have started in the batch.
     AttemptsStarted(usize),
@@ -188,7 +190,7 @@ pub(crate) enum StartBarrier {
     NeverOpens,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum ScheduleStep {
     /// The user runs a command. If a duration is given, the command is killed after that time.
     User(UserCommand, Option<Duration>),
@@ -198,7 +200,7 @@ pub(crate) enum ScheduleStep {
     Fault(SimFault, FaultTarget, Duration),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum UserCommand {
     /// Submits the batch and runs it in the foreground.
     Run,
@@ -220,7 +222,7 @@ pub(crate) enum UserCommand {
 }
 
 /// A request that modifies the running batch.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ControlRequest {
     Hold(SchedulingHold),
     /// Unpauses the batch and undrains all hosts.
@@ -237,14 +239,14 @@ pub(crate) enum ControlRequest {
 }
 
 /// A request after which certain tasks must not start.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum SchedulingHold {
     Pause,
     Drain(MachineId),
     Cancel(TaskId),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SimFault {
     /// Kills the foreground process on the local machine, or the daemon on a host.
     KillManager,
@@ -269,7 +271,7 @@ pub(crate) enum SimFault {
     CutLink(MachineId),
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum FaultTarget {
     Machine(MachineId),
     /// The machine on which the most recent manager started.

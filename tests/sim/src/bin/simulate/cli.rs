@@ -1,10 +1,10 @@
-//! Parses the command line, and runs a single seed under a panic hook and a watchdog.
+//! Parses the command line, and runs a single scenario under a panic hook and a watchdog.
 
 use std::path::Path;
 use std::process::{self, ExitCode};
 use std::sync::mpsc;
 use std::time::Duration;
-use std::{env, fs, panic, thread};
+use std::{env, fs, io, panic, thread};
 
 use titan_sim::{OracleRule, SimScenario, SimulationOutcome, TraceMode};
 
@@ -13,7 +13,9 @@ use crate::{entropy, runner};
 const USAGE: &str = "\
 usage: simulate FROM TO          run the seeds from FROM up to, but not including, TO
        simulate first FROM TO    the same, but stop at the first violation
-       simulate seed N           run one seed and print its trace";
+       simulate seed N           run one seed and print its trace
+       simulate save N           print the scenario of a seed as JSON
+       simulate run FILE         run a saved scenario and print its trace";
 
 /// Real time after which a simulation counts as hung.
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,11 +27,19 @@ pub(crate) fn run() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
     let numbers: Vec<u64> = args.iter().filter_map(|arg| arg.parse().ok()).collect();
     match (args.first().map(String::as_str), args.len(), &numbers[..]) {
-        (Some("seed"), 2, &[seed]) => {
-            print!("seed {seed}\n{}", SimScenario::generate(seed));
-            run_seed(seed, TraceMode::Print)
+        (Some("seed"), 2, &[seed]) => run_scenario(SimScenario::generate(seed), TraceMode::Print),
+        (Some("save"), 2, &[seed]) => {
+            println!("{}", serde_json::to_string(&SimScenario::generate(seed)).expect("a scenario is valid JSON"));
+            ExitCode::SUCCESS
         }
-        (Some(runner::CHILD_SUBCOMMAND), 2, &[seed]) => run_seed(seed, TraceMode::Off),
+        (Some("run"), 2, _) => match read_scenario(Path::new(&args[1])) {
+            Ok(scenario) => run_scenario(scenario, TraceMode::Print),
+            Err(error) => {
+                eprintln!("error: {}: {error}", args[1]);
+                ExitCode::from(2)
+            }
+        },
+        (Some(runner::CHILD_SUBCOMMAND), 2, &[seed]) => run_scenario(SimScenario::generate(seed), TraceMode::Off),
         (Some("first"), 3, &[from, to]) => runner::run(from..to, STOP_AT_FIRST_VIOLATION),
         (_, 2, &[from, to]) => runner::run(from..to, NO_VIOLATION_LIMIT),
         _ => {
@@ -39,9 +49,16 @@ pub(crate) fn run() -> ExitCode {
     }
 }
 
-/// Runs one seed and exits. Each seed needs a fresh process, because tokio's RNG depends on a process-wide counter.
-fn run_seed(seed: u64, trace: TraceMode) -> ! {
-    entropy::seed(seed);
+fn read_scenario(path: &Path) -> io::Result<SimScenario> {
+    Ok(serde_json::from_slice(&fs::read(path)?)?)
+}
+
+/// Runs one scenario and exits. Each needs a fresh process, because tokio's RNG depends on a process-wide counter.
+fn run_scenario(scenario: SimScenario, trace: TraceMode) -> ! {
+    entropy::seed(scenario.seed);
+    if trace == TraceMode::Print {
+        print!("seed {}\n{scenario}", scenario.seed);
+    }
     // The `entropy` module replaces libc's `getpid`, but `rustix` bypasses libc, so this is the real PID. It is padded
     // to a fixed length, because paths appear in messages, whose lengths must be reproducible.
     let dir_name = format!("titan-sim-{:010}", rustix::process::getpid().as_raw_pid());
@@ -66,7 +83,7 @@ fn run_seed(seed: u64, trace: TraceMode) -> ! {
             &watchdog_dir,
         )
     });
-    let outcome = titan_sim::simulate(SimScenario::generate(seed), &directory, trace);
+    let outcome = titan_sim::simulate(scenario, &directory, trace);
     report_and_exit(&outcome.expect("the temporary directory is writable"), &directory)
 }
 
