@@ -77,7 +77,8 @@ fn measure_startup(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()
 /// the agent binary with plain `ssh`.
 fn measure_agent_upload(bench: &mut Bench, ssh_hosts: &SshHosts<'_>) -> io::Result<()> {
     let agents = binaries::load_binaries(ExecutableKind::Agent).map_err(|error| io::Error::other(error.reason))?;
-    let remove_commands: Vec<String> = agents.iter().map(|agent| script::remove_agent_command(&agent.hash)).collect();
+    let remove_commands: Vec<String> =
+        agents.iter().map(|agent| script::remove_agent_command(&agent.file.hash)).collect();
     let remove_agents_script = format!("exec /bin/sh -c {}", script::shell_quote(&remove_commands.join("; ")));
     let time_first_byte_without_agent = |runner: &CommandRunner| {
         runner.run_discarding_output(&mut ssh_hosts.ssh_command(ssh_hosts.first_host(), &remove_agents_script))?;

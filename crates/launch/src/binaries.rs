@@ -10,17 +10,16 @@
 //! agent, takes precedence. A host's `agent` key in the cluster file overrides this search.
 
 use std::ffi::OsString;
-use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::fs::{self, File};
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use titan_collections::SortedMap;
 use titan_platform::{directories, executable};
-use titan_proto::hash::sha256_hex;
 use tokio::sync::OnceCell;
 
 use super::LaunchError;
-use super::upload::UploadPayload;
+use super::upload_file::UploadFile;
 
 /// The executable that a host needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,14 +30,13 @@ pub enum ExecutableKind {
     Full,
 }
 
-/// An executable that has been loaded into memory for uploading to hosts.
+/// An executable that can be uploaded to hosts.
 #[derive(Debug, Clone)]
 pub struct HostBinary {
     /// The path on the local machine.
     pub path: PathBuf,
-    pub payload: UploadPayload,
-    /// The hex-encoded SHA-256 of the file. Part of the file name on hosts.
-    pub hash: String,
+    /// Its hash is part of the file name on hosts.
+    pub file: UploadFile,
     /// The output of `uname -sm` on hosts that can run the executable, such as `Linux x86_64`.
     pub uname: &'static str,
     /// The executable's shared libraries, followed by its dynamic loader. They are uploaded only if the host's
@@ -51,9 +49,7 @@ pub struct HostBinary {
 pub struct SharedLibrary {
     /// The file name on hosts.
     pub name: String,
-    pub payload: UploadPayload,
-    /// The hex-encoded SHA-256 of the file.
-    pub hash: String,
+    pub file: UploadFile,
 }
 
 /// A platform that the agent can be built for.
@@ -69,6 +65,8 @@ const TARGETS: [AgentTarget; 2] = [
     AgentTarget { name: "x86_64-linux", uname: "Linux x86_64", elf_machine: 62 },
     AgentTarget { name: "aarch64-linux", uname: "Linux aarch64", elf_machine: 183 },
 ];
+
+const ELF_HEADER_BYTES: usize = 64;
 
 /// Maximum size of an executable. An agent is a few megabytes, or a few hundred with full debug information.
 const MAX_BINARY_BYTES: u64 = 1 << 30;
@@ -215,14 +213,8 @@ impl ExecutableLocator {
 }
 
 /// Reads the agent at `path` if it was built for `target` from the same sources as this program.
-///
-/// The agent may not be able to run on this machine, so this searches the file for the source hash instead of executing
-/// it.
 fn read_matching_agent(path: &Path, target: &AgentTarget) -> Option<HostBinary> {
-    let is_matching = |binary: &HostBinary| {
-        let source_hash = titan_agent::SOURCE_HASH.as_bytes();
-        binary.uname == target.uname && memchr::memmem::find(binary.payload.bytes(), source_hash).is_some()
-    };
+    let is_matching = |binary: &HostBinary| binary.uname == target.uname && binary.file.has_current_agent;
     let binary = read_binary(path).ok().filter(is_matching);
     tracing::debug!(path = %path.display(), target = target.name, matches = binary.is_some(), "checked an agent");
     binary
@@ -240,12 +232,8 @@ fn read_libraries() -> Vec<SharedLibrary> {
         return Vec::new();
     }
     let read_library = |(name, path): (OsString, PathBuf)| {
-        let bytes = fs::read(path).ok()?;
-        Some(SharedLibrary {
-            name: name.into_string().ok()?,
-            hash: sha256_hex(&bytes),
-            payload: UploadPayload::new(bytes),
-        })
+        let file = UploadFile::new(File::open(&path).ok()?, &path).ok()?;
+        Some(SharedLibrary { name: name.into_string().ok()?, file })
     };
     files.into_iter().map(read_library).collect::<Option<_>>().unwrap_or_default()
 }
@@ -260,20 +248,17 @@ fn read_binary(path: &Path) -> Result<HostBinary, LaunchError> {
     if size_bytes > MAX_BINARY_BYTES {
         return Err(invalid_file(format!("the file is too large ({size_bytes} bytes)")));
     }
-    let bytes = fs::read(path).map_err(|error| invalid_file(error.to_string()))?;
-    let Some(target) = elf_target(&bytes) else {
+    let file = File::open(path).map_err(|error| invalid_file(error.to_string()))?;
+    let header = &mut [0; ELF_HEADER_BYTES][..ELF_HEADER_BYTES.min(size_bytes as usize)];
+    file.read_exact_at(header, 0).map_err(|error| invalid_file(error.to_string()))?;
+    let Some(target) = elf_target(header) else {
         return Err(invalid_file("not a Linux executable for x86-64 or aarch64".to_owned()));
     };
-    if is_truncated(&bytes) {
+    if is_truncated(header, size_bytes) {
         return Err(invalid_file("the file is truncated".to_owned()));
     }
-    Ok(HostBinary {
-        path: path.to_owned(),
-        hash: sha256_hex(&bytes),
-        payload: UploadPayload::new(bytes),
-        uname: target.uname,
-        libraries: Vec::new(),
-    })
+    let file = UploadFile::new(file, path).map_err(|error| invalid_file(error.to_string()))?;
+    Ok(HostBinary { path: path.to_owned(), file, uname: target.uname, libraries: Vec::new() })
 }
 
 /// Returns the target of a 64-bit little-endian ELF file.
@@ -286,13 +271,13 @@ fn elf_target(bytes: &[u8]) -> Option<&'static AgentTarget> {
 
 /// Returns `true` if the section header table of a 64-bit ELF file extends past the end of the file. Linkers put the
 /// table last, so this detects any truncation.
-fn is_truncated(elf: &[u8]) -> bool {
+fn is_truncated(header: &[u8], size_bytes: u64) -> bool {
     const SECTION_HEADER_BYTES: u64 = 64;
-    let Some(header) = elf.first_chunk::<64>() else { return true };
+    let Some(header) = header.first_chunk::<ELF_HEADER_BYTES>() else { return true };
     // `e_shoff` is at offset 40 of the header, and `e_shnum` at offset 60.
     let table_offset = u64::from_le_bytes(std::array::from_fn(|index| header[40 + index]));
     let section_count = u16::from_le_bytes([header[60], header[61]]);
-    table_offset.saturating_add(u64::from(section_count) * SECTION_HEADER_BYTES) > elf.len() as u64
+    table_offset.saturating_add(u64::from(section_count) * SECTION_HEADER_BYTES) > size_bytes
 }
 
 /// Maps the output of `uname -sm` to a target name. Returns `None` for an unsupported platform.

@@ -137,14 +137,19 @@ async fn run_start_script(
                     Some(("plain", file_id)) => (UploadEncoding::Plain, file_id),
                     _ => return Err(unexpected_line()),
                 };
-                let payload = if keyword == "want" {
+                let (path, file) = if keyword == "want" {
                     let binary = binaries.iter().find(|binary| binary.uname == file_id);
-                    &binary.ok_or_else(|| BootstrapError::Launch(LaunchError::missing_agent(file_id)))?.payload
+                    let binary = binary.ok_or_else(|| BootstrapError::Launch(LaunchError::missing_agent(file_id)))?;
+                    (binary.path.as_path(), &binary.file)
                 } else {
                     // Only the executable for Titan's own target has libraries.
                     let mut libraries = binaries.iter().flat_map(|binary| &binary.libraries);
-                    &file_id.parse().ok().and_then(|index| libraries.nth(index)).ok_or_else(unexpected_line)?.payload
+                    let library =
+                        file_id.parse().ok().and_then(|index| libraries.nth(index)).ok_or_else(unexpected_line)?;
+                    (library.name.as_ref(), &library.file)
                 };
+                let unreadable = |error: io::Error| LaunchError::invalid_agent_file(path, &error.to_string());
+                let payload = file.payload().await.map_err(|error| BootstrapError::Launch(unreadable(error)))?;
                 completed_upload_bytes = sent_bytes;
                 send_next_chunk(upload.insert(payload.start_upload(encoding)), shell).await;
             }

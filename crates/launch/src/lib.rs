@@ -10,7 +10,7 @@
 //! - [`child`]: manages the local processes that launchers spawn.
 //! - [`prompt`]: gives ssh access to the terminal for password prompts.
 //! - [`bootstrap`], [`script`]: start an agent from a shell on the host.
-//! - [`binaries`], [`upload`]: find the agent executable for each target and upload it.
+//! - [`binaries`], [`upload_file`], [`upload`]: find the agent executable for each target, hash it and upload it.
 //! - [`error`], [`ssh_errors`]: describe launch failures and classify ssh's error messages.
 //! - [`control_dir`]: the directory for ssh control sockets, and the guard process that cleans up if Titan dies.
 //! - [`locale`]: passes the user's locale to the tasks on all hosts.
@@ -62,6 +62,7 @@ pub mod script;
 pub mod ssh;
 mod ssh_errors;
 pub(crate) mod upload;
+pub mod upload_file;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

@@ -186,14 +186,14 @@ fn define_export_task_env(env: &BTreeMap<String, String>) -> String {
 /// Returns the value of `_titan_agents`. POSIX shells have no arrays, so a list is a string of quoted words.
 fn agent_list(binaries: &[HostBinary]) -> String {
     let words =
-        |binary: &HostBinary| format!("{} {} {} ", shell_quote(binary.uname), binary.hash, binary.payload.len());
+        |binary: &HostBinary| format!("{} {} {} ", shell_quote(binary.uname), binary.file.hash, binary.file.size_bytes);
     binaries.iter().map(words).collect()
 }
 
 /// Returns the value of `_titan_libraries`.
 fn library_list(libraries: &[SharedLibrary]) -> String {
     let words = |(index, library): (usize, &SharedLibrary)| {
-        format!("{index} {} {} {} ", shell_quote(&library.name), library.hash, library.payload.len())
+        format!("{index} {} {} {} ", shell_quote(&library.name), library.file.hash, library.file.size_bytes)
     };
     libraries.iter().enumerate().map(words).collect()
 }

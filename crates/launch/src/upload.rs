@@ -46,7 +46,7 @@ impl UploadEncoding {
 
 /// The contents of a file to upload. Clones share the data and its cached compressed form and checksum.
 #[derive(Debug, Clone)]
-pub struct UploadPayload {
+pub(crate) struct UploadPayload {
     bytes: Arc<Vec<u8>>,
     /// Everything after the first chunk, as separately compressed blocks that form a multi-member gzip stream.
     compressed_tail: Arc<OnceCell<Vec<Vec<u8>>>>,
@@ -58,10 +58,7 @@ impl UploadPayload {
         Self { bytes: Arc::new(bytes), compressed_tail: Arc::default(), checksum: Arc::default() }
     }
 
-    pub(crate) fn len(&self) -> usize {
-        self.bytes.len()
-    }
-
+    #[cfg(test)]
     pub(super) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -187,7 +184,7 @@ impl HostUpload {
 }
 
 /// Waits for a blocking task and propagates its panic. Never returns if the runtime is shutting down.
-async fn join_blocking<T>(task: JoinHandle<T>) -> T {
+pub(super) async fn join_blocking<T>(task: JoinHandle<T>) -> T {
     match task.await.map_err(tokio::task::JoinError::try_into_panic) {
         Ok(output) => output,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

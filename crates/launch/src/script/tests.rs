@@ -8,7 +8,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::process::{Command, Output, Stdio};
 
-use super::super::upload::{UploadEncoding, UploadPayload};
+use super::super::upload::UploadEncoding;
+use super::super::upload_file::UploadFile;
 use super::*;
 
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,11 +24,9 @@ fn installed_shells() -> impl Iterator<Item = &'static [&'static str]> {
 }
 
 fn fake_binary(bytes: &[u8]) -> HostBinary {
-    let hash = titan_proto::hash::sha256_hex(bytes);
     HostBinary {
         path: "agent".into(),
-        payload: UploadPayload::new(bytes.to_vec()),
-        hash,
+        file: UploadFile::from_bytes(bytes),
         uname: "Linux x86_64",
         libraries: Vec::new(),
     }
@@ -104,11 +103,15 @@ fn serve_uploads(
             break;
         }
         match stdout[line_start..].split_whitespace().collect::<Vec<_>>()[..] {
-            ["mark", "want", "gzip", ..] => upload = Some(agent.payload.start_upload(UploadEncoding::Gzip)),
-            ["mark", "want", "plain", ..] => upload = Some(agent.payload.start_upload(UploadEncoding::Plain)),
+            ["mark", "want", "gzip", ..] => {
+                upload = Some(agent.file.loaded_payload().unwrap().start_upload(UploadEncoding::Gzip))
+            }
+            ["mark", "want", "plain", ..] => {
+                upload = Some(agent.file.loaded_payload().unwrap().start_upload(UploadEncoding::Plain))
+            }
             ["mark", "library", "gzip", index] => {
                 let library = &agent.libraries[index.parse::<usize>().unwrap()];
-                upload = Some(library.payload.start_upload(UploadEncoding::Gzip));
+                upload = Some(library.file.loaded_payload().unwrap().start_upload(UploadEncoding::Gzip));
             }
             ["mark", "got"] => {}
             _ => continue,
@@ -130,7 +133,7 @@ fn every_shell_installs_and_caches_agent() {
         let home = tempfile::tempdir().unwrap();
         let stdout = bootstrap_with("", shell, home.path(), FAST_LINK, |_| {});
         assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {stdout}");
-        run_script("sh", &remove_agent_command(&fake_agent().hash), home.path());
+        run_script("sh", &remove_agent_command(&fake_agent().file.hash), home.path());
         assert_eq!(std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(), 0);
         let stdout = bootstrap(shell, home.path());
         assert!(stdout.ends_with("mark placed\nruns agent meet\n"), "{shell:?}: {stdout}");
@@ -147,7 +150,7 @@ fn concurrently_installed_agent_is_replaced_only_if_different() {
             let home = tempfile::tempdir().unwrap();
             let cache_dir = home.path().join(".cache/titan");
             let other_host_file = home.path().join("other");
-            let installed_file = cache_dir.join(format!("agent-{}", fake_agent().hash));
+            let installed_file = cache_dir.join(format!("agent-{}", fake_agent().file.hash));
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&cache_dir).unwrap();
             std::fs::write(home.path().join("content"), content).unwrap();
             // Create the executable in a subprocess. If this process wrote it, a child of another test could inherit
@@ -253,7 +256,7 @@ fn supports_old_and_new_timeout_syntax() {
         for shell in installed_shells() {
             let stdout = bootstrap_with(&set_path, shell, home.path(), SLOW_LINK, |_| {});
             assert!(stdout.ends_with("runs agent meet\n"), "{syntax} {shell:?}: {stdout}");
-            run_script("sh", &remove_agent_command(&fake_agent().hash), home.path());
+            run_script("sh", &remove_agent_command(&fake_agent().file.hash), home.path());
         }
         let log = std::fs::read_to_string(bin_dir.path().join("timeout.log")).unwrap();
         assert!(log.lines().count() > 3 && log.lines().all(|line| line == syntax), "{log}");
@@ -307,8 +310,8 @@ fn reports_missing_dynamic_loader() {
         let home = tempfile::tempdir().unwrap();
         let cache_dir = home.path().join(".cache/titan");
         std::fs::create_dir_all(&cache_dir).unwrap();
-        std::fs::write(cache_dir.join(format!("agent-{}", agent.hash)), &patched_program).unwrap();
-        for path in [cache_dir.clone(), cache_dir.join(format!("agent-{}", agent.hash))] {
+        std::fs::write(cache_dir.join(format!("agent-{}", agent.file.hash)), &patched_program).unwrap();
+        for path in [cache_dir.clone(), cache_dir.join(format!("agent-{}", agent.file.hash))] {
             std::fs::set_permissions(path, PermissionsExt::from_mode(0o700)).unwrap();
         }
         let env =
@@ -431,9 +434,9 @@ fn clean_works_in_zsh_without_partial_upload() {
 
 /// Returns an agent that needs its own libraries. Its fake loader passes the self-check, and otherwise runs `command`.
 fn dynamic_agent(command: &str) -> HostBinary {
-    let library = |name: &str, content: &str| {
-        let HostBinary { payload, hash, .. } = fake_binary(content.as_bytes());
-        SharedLibrary { name: name.to_owned(), payload, hash }
+    let library = |name: &str, content: &str| SharedLibrary {
+        name: name.to_owned(),
+        file: UploadFile::from_bytes(content.as_bytes()),
     };
     let loader =
         format!("#!/bin/sh\nif [ \"$5\" = {SELF_CHECK_ARG} ]; then echo {SELF_CHECK_PASSED}; else {command}; fi\n");
@@ -462,7 +465,7 @@ fn every_shell_installs_and_caches_libraries() {
     let script = start_script_for(&agent, &BTreeMap::new(), None);
     for shell in installed_shells() {
         let home = tempfile::tempdir().unwrap();
-        let agent_path = format!("{}/.cache/titan/agent-{}", home.path().display(), agent.hash);
+        let agent_path = format!("{}/.cache/titan/agent-{}", home.path().display(), agent.file.hash);
         let command = format!("runs --library-path {agent_path}.{EXTENSION} {agent_path} agent meet\n");
         let stdout = serve_uploads(&script, &agent, shell, home.path(), FAST_LINK, |_| {});
         assert!(stdout.ends_with(&format!("mark placed\n{command}")), "{shell:?}: {stdout}");
