@@ -8,7 +8,10 @@
 
 use std::io;
 
-use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, date_time_ymd};
+use rcgen::{
+    BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256,
+    date_time_ymd,
+};
 
 use crate::membership::NodeId;
 
@@ -25,7 +28,7 @@ pub(crate) struct DaemonIdentity {
 
 impl CertificateAuthority {
     pub(crate) fn new() -> io::Result<Self> {
-        let key = KeyPair::generate().map_err(io::Error::other)?;
+        let key = generate_key()?;
         let mut params = non_expiring_params(Vec::new())?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         let certificate = params.self_signed(&key).map_err(io::Error::other)?.der().to_vec();
@@ -33,12 +36,17 @@ impl CertificateAuthority {
     }
 
     pub(crate) fn issue(&self, id: NodeId) -> io::Result<DaemonIdentity> {
-        let key = KeyPair::generate().map_err(io::Error::other)?;
+        let key = generate_key()?;
         let mut params = non_expiring_params(vec![server_name(id)])?;
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let certificate = params.signed_by(&key, &self.issuer).map_err(io::Error::other)?.der().to_vec();
         Ok(DaemonIdentity { certificate, key: key.serialize_der() })
     }
+}
+
+/// P-256 is as strong as the key exchange, X25519. A handshake with rcgen's default, P-384, takes several times as long.
+fn generate_key() -> io::Result<KeyPair> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)
 }
 
 fn non_expiring_params(dns_names: Vec<String>) -> io::Result<CertificateParams> {
