@@ -98,3 +98,64 @@ pub(crate) fn warn_about_conflicts(
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::sync::Mutex;
+
+    use titan_proto::files::BlobId;
+    use titan_store::dir::BatchDir;
+    use titan_store::specification::{BatchHeader, BatchSpecification};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Warnings(Mutex<Vec<String>>);
+
+    impl Frontend for Warnings {
+        fn warn(&self, message: &str) {
+            self.0.lock().unwrap().push(message.to_owned());
+        }
+    }
+
+    fn batch_of_file(path: &Path) -> Batch {
+        let file = BatchFileInfo { path: path.into(), display_path: "b.toml".into(), content_hash: BlobId::default() };
+        Batch { name: "b".to_owned(), kind: BatchKind::File(file), ..Batch::default() }
+    }
+
+    /// Stores a batch, which counts as running until the result is dropped.
+    fn start(store: &BatchStore, batch: Batch) -> BatchDir {
+        let header = BatchHeader { name: batch.name.clone(), ..BatchHeader::default() };
+        store.create(&BatchSpecification { header, secret: 0, batch }, Default::default()).unwrap()
+    }
+
+    #[test]
+    fn batches_of_same_file_are_found_under_any_spelling_of_its_path() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("sub")).unwrap();
+        std::fs::write(dir.path().join("b.toml"), "").unwrap();
+        let store = BatchStore::new(&dir.path().join("batches"));
+        let same_file = start(&store, batch_of_file(&dir.path().join("sub/../b.toml")));
+        let _other_file = start(&store, batch_of_file(&dir.path().join("sub/b.toml")));
+        let batch = batch_of_file(&dir.path().join("b.toml"));
+        let ids: Vec<BatchId> = find(&batch, &store, &Warnings::default()).map(|(other, _)| other.id).collect();
+        assert_eq!(ids, [same_file.id().clone()]);
+    }
+
+    #[test]
+    fn running_batch_of_same_file_causes_warning_unless_it_is_the_resumed_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = BatchStore::new(dir.path());
+        let batch = batch_of_file(Path::new("/p/b.toml"));
+        let running = start(&store, batch.clone());
+        let warnings = |resumed_id| {
+            let frontend = Warnings::default();
+            warn_about_conflicts(&batch, &store, resumed_id, &frontend);
+            frontend.0.into_inner().unwrap()
+        };
+        let [warning] = &warnings(None)[..] else { panic!("expected one warning") };
+        assert!(warning.contains(&format!("already running b.toml as batch {}", running.id())), "{warning}");
+        assert_eq!(warnings(Some(running.id())), Vec::<String>::new());
+    }
+}

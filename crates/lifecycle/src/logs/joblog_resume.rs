@@ -143,6 +143,26 @@ mod tests {
     use super::*;
 
     #[test]
+    fn failed_tasks_are_skipped_unless_they_are_retried() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        let header = "Seq\tHost\tStarttime\tJobRuntime\tSend\tReceive\tExitval\tSignal\tCommand\n";
+        std::fs::write(&path, format!("{header}1\t:\t1\t1\t0\t0\t0\t0\ttrue\n3\t:\t1\t1\t0\t0\t1\t0\tfalse\n"))
+            .unwrap();
+        let indexes = |retry_failed| read_logged_tasks(&path, retry_failed).unwrap().into_keys().collect::<Vec<_>>();
+        assert_eq!([indexes(false), indexes(true)], [vec![0, 2], vec![0]]);
+    }
+
+    #[test]
+    fn other_file_is_not_taken_for_job_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("notes");
+        assert!(read_logged_tasks(&path, false).unwrap().is_empty());
+        std::fs::write(&path, "my notes\n").unwrap();
+        assert_eq!(read_logged_tasks(&path, false).unwrap_err().kind, titan_config::ErrorKind::Usage);
+    }
+
+    #[test]
     fn command_comparison_ignores_quoting() {
         assert!(eq_ignoring_quoting(b"echo a\\ b", b"echo 'a b'") && eq_ignoring_quoting(b"echo a\0b", b"echo 'a\nb'"));
         assert!(!eq_ignoring_quoting(b"echo a", b"echo b"));

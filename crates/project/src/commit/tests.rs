@@ -214,3 +214,60 @@ fn file_with_recycled_output_inode_counts_as_local_edit() {
     let recycle_inode = |a: &Path, b: &Path| fs::rename(a, b).and_then(|()| fs::write(b, "mine")).unwrap();
     assert_eq!(conflicting_task_of_second_output(recycle_inode), None);
 }
+
+/// Commits one result per item of `tasks`, each with the listed files, into a project that contains `local_files`. The
+/// tasks are independent, and write their number. The user has written the local files during the batch.
+///
+/// Returns the resulting files as `name:content`, with `ID` for the batch ID.
+fn commit_independent_tasks(local_files: &[&str], tasks: &[&[&str]]) -> String {
+    let project = TestProject::new();
+    for name in local_files {
+        fs::write(project.root.join(name), "mine").unwrap();
+    }
+    let context = ProjectContext { root: project.root.clone(), batch_started_ms: Some(0), ..ProjectContext::default() };
+    let committer = Committer::new(context, SharedVersionIndex::default(), &project.batch_dir);
+    let task_files = TaskFiles { outputs: vec![DeclaredOutput::all_files()], ..TaskFiles::default() };
+    for (index, names) in (0..).zip(tasks) {
+        let number = (index + 1).to_string();
+        let records: Vec<u8> = names.iter().flat_map(|name| file_records(name, number.as_bytes())).collect();
+        committer.commit_command_result(TaskId { index, ..TASK }, &mut &records[..], &task_files).unwrap();
+    }
+    let describe = |entry: fs::DirEntry| {
+        let name = entry.file_name().to_string_lossy().replace(project.batch_dir.id().as_str(), "ID");
+        format!("{name}:{}", fs::read_to_string(entry.path()).unwrap())
+    };
+    let mut files: Vec<String> = fs::read_dir(&project.root).unwrap().map(|entry| describe(entry.unwrap())).collect();
+    files.sort();
+    files.join(" ")
+}
+
+#[test]
+fn both_versions_of_conflicting_file_survive() {
+    assert_eq!(commit_independent_tasks(&["a.log"], &[&["a.log", "b"]]), "a.ID-1.log:1 a.log:mine b:1");
+    assert_eq!(commit_independent_tasks(&[], &[&["a.log"], &["a.log"]]), "a.ID-2.log:2 a.log:1");
+}
+
+#[test]
+fn companion_file_stays_with_version_of_its_main_file() {
+    let cases: [([&[&str]; 2], &str); 4] = [
+        ([&["a.db"], &["a.db", "a.db-wal"]], "a.ID-2.db-wal:2 a.ID-2.db:2 a.db:1"),
+        ([&["a.db"], &["a.db-wal"]], "a.ID-2.db-wal:2 a.db:1"),
+        ([&["a.db-wal"], &["a.db"]], "a.ID-2.db:2 a.db-wal:1"),
+        ([&["a.bam"], &["a.bam", "a.bam.bai"]], "a.ID-2.bam.bai:2 a.ID-2.bam:2 a.bam:1"),
+    ];
+    for (tasks, expected) in cases {
+        assert_eq!(commit_independent_tasks(&[], &tasks), expected);
+    }
+}
+
+#[test]
+fn symlink_inside_output_directory_is_not_written_through() {
+    let project = TestProject::new();
+    fs::create_dir(project.root.join("d")).unwrap();
+    fs::write(project.root.join("real"), "old").unwrap();
+    symlink("../real", project.root.join("d/inner")).unwrap();
+    let outcome = project.commit(&["d"], &[file_records("d/inner", b"new")]).unwrap();
+    assert!(!outcome.is_fully_delivered(), "{outcome:?}");
+    assert_eq!(fs::read_link(project.root.join("d/inner")).unwrap(), Path::new("../real"));
+    assert_eq!(fs::read(project.root.join("real")).unwrap(), b"old");
+}

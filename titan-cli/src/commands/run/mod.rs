@@ -7,6 +7,8 @@
 mod checks;
 mod kernel_args;
 mod precomputed;
+#[cfg(test)]
+mod tests;
 
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
@@ -57,9 +59,10 @@ Examples:
   titan run mandelbrot --hosts host1,host2 -o out.png  # render on two hosts over SSH
   titan run mandelbrot -h                              # show the kernel's options";
 
-pub(super) fn run(args: &RunArgs) -> Result<u8, CliError> {
+/// Builds the batch, without its job, and plans the kernel run. Writes no file.
+fn plan_batch(args: &RunArgs) -> Result<(Batch, KernelRun, Box<dyn KernelPlan>), CliError> {
     let requested_run = args.kernel.kernel_run()?;
-    let mut batch = args.common.new_batch(&requested_run.kernel, BatchKind::Kernel)?;
+    let batch = args.common.new_batch(&requested_run.kernel, BatchKind::Kernel)?;
     let total_slots = batch.cluster.hosts.iter().map(Host::guessed_slots).fold(0, u32::saturating_add);
     let mut kernel_run = KernelRun { slots: total_slots, ..requested_run.clone() };
     checks::prepare_video_outputs(&mut kernel_run)?;
@@ -73,6 +76,11 @@ pub(super) fn run(args: &RunArgs) -> Result<u8, CliError> {
         plan.notices().iter().for_each(|notice| print_stderr(&format!("titan: {notice}")));
     }
     checks::check_image_formats(&*plan, &kernel_run)?;
+    Ok((batch, kernel_run, plan))
+}
+
+pub(super) fn run(args: &RunArgs) -> Result<u8, CliError> {
+    let (mut batch, kernel_run, plan) = plan_batch(args)?;
     if args.dry_run {
         return print_dry_run(&*plan, &batch);
     }

@@ -309,7 +309,8 @@ impl<'a> ResultUnpacker<'a> {
         if *content == CommittedContent::Directory {
             let Ok(metadata) = resolved_path.metadata() else { return false };
             let is_new = self.created_directories.contains(resolved_path);
-            let directory_mode = DirectoryMode::new(metadata.mode(), mode_change.filter(|_| !is_new), *sent_mode);
+            let directory_mode =
+                DirectoryMode::new(metadata.mode(), mode_change.filter(|_| !is_new), *sent_mode, *UMASK);
             return differs_from_explicit_mode(directory_mode.mode) || !(is_new || directory_mode.is_certain);
         }
         // An unchanged modification time means that the task ran `chmod`, rather than recreating the file.
@@ -351,13 +352,13 @@ impl<'a> ResultUnpacker<'a> {
                 });
                 input_version.mode_change = input_version
                     .mode_change
-                    .map(|mode_change| ModeChange::from_sent_mode(mode_change.before, sent_mode));
+                    .map(|mode_change| ModeChange::from_sent_mode(mode_change.before, sent_mode, *UMASK));
                 input_version.mode_change.map_or(sent_mode & !*UMASK, |mode_change| mode_change.after)
             }
             (FileEntryKind::File { .. }, None, EntryDestination::Local(resolved_path)) => {
                 let replaced_mode =
                     fs::metadata(resolved_path).ok().filter(Metadata::is_file).map(|metadata| metadata.mode());
-                let mode = output_mode(replaced_mode, sent_mode, declaration);
+                let mode = output_mode(replaced_mode, sent_mode, declaration, *UMASK);
                 // If the outputs come from a detached batch, successors have already received the file with
                 // `sent_mode`, because the manager on the hosts could not see the mode of the replaced file.
                 let ProjectContext { is_detached_download, jobs_with_successors, .. } = &self.committer.project;
