@@ -69,6 +69,7 @@ fn added_sources_are_linked_like_original_sources() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn values_split_across_requests_keep_their_order() {
     let env = TestEnv::new();
     // The values total 3 MB, which is more than one request to the manager can hold.

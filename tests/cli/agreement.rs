@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
+use titan_prerequisites::sample;
 use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::batches::{exec_command, kill_titan, latest_batch_id};
 use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
@@ -320,7 +321,7 @@ fn check_stopped_phases(example: &'static Example) {
 /// Finishes and cancels a local and a detached batch.
 fn check_final_phases(example: &'static Example) {
     for options in ["--json", "--json --detach"] {
-        for last_phase in [Finished, Cancelled] {
+        for last_phase in sample(2, [Finished, Cancelled]) {
             let trial = Trial::new(example);
             let mut run = trial.start(options);
             trial.wait_and_check(Running);
@@ -343,6 +344,7 @@ fn check_final_phases(example: &'static Example) {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn commands_agree_on_map() {
     check_all_phases(&MAP);
 }
@@ -353,11 +355,13 @@ fn commands_agree_on_dag() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn commands_agree_on_each_host() {
     check_all_phases(&EACH_HOST);
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn commands_agree_on_render() {
     check_all_phases(&RENDER);
 }

@@ -321,7 +321,7 @@ fn batch_with_temporarily_unusable_host_is_resumable() {
     // The first host is unreachable (ssh exits with code 255 in that case). The second is reachable, but its setup
     // script fails.
     for (name, login_script) in [("away", "exit 255"), ("unset", "exec sh")] {
-        env.write("c.toml", format!("[[host]]\nname = \"{name}\"\ncommand = [\"sh\", \"-c\", \"{login_script}\"]\n"));
+        env.write_cluster(format!("[[host]]\nname = \"{name}\"\ncommand = [\"sh\", \"-c\", \"{login_script}\"]\n"));
         env.run_titan("map --cluster c.toml --setup false echo ::: 1")
             .assert_exit_code(3)
             .assert_stderr_contains("resume with: titan resume ");

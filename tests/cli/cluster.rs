@@ -123,6 +123,7 @@ fn command_host_uploads_and_caches_agent() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn full_binary_is_uploaded_if_agent_is_missing_or_stale() {
     let env = TestEnv::new();
     env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
@@ -169,7 +170,7 @@ fn host_without_gzip_receives_uncompressed_agent() {
 #[test]
 fn tasks_use_host_umask_and_outputs_use_local_umask() {
     let env = TestEnv::new();
-    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\", \"-c\", \"umask 027; exec sh\"]\n");
+    env.write_cluster("[[host]]\nname = \"box\"\ncommand = [\"sh\", \"-c\", \"umask 027; exec sh\"]\n");
     let args = ["map", "--cluster", "c.toml", "-n0", "-o", "mask", "-s", "umask > mask", ":::", "1"];
     let mut command = env.titan_command("");
     TestProcess::spawn(command.args(args)).wait().assert_exit_code(0);
@@ -182,7 +183,7 @@ fn tasks_use_host_umask_and_outputs_use_local_umask() {
 #[test]
 fn interrupt_leaves_no_processes_on_command_host() {
     let env = TestEnv::new();
-    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n[[host]]\nlocal = true\n");
+    env.write_cluster("[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n[[host]]\nlocal = true\n");
     let mut process = env.spawn_titan_with_faults("block:0..", &format!("{SMALL_RENDER} -v --cluster c.toml"));
     process.wait_for_stderr(" started on box");
     process.send_signal(rustix::process::Signal::INT);
@@ -193,7 +194,7 @@ fn interrupt_leaves_no_processes_on_command_host() {
 #[test]
 fn killed_agent_on_command_host_is_restarted() {
     let env = TestEnv::new();
-    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
+    env.write_cluster("[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
     let process = env
         .spawn_titan_with_faults(&env.blocking_fault("0.."), &format!("{SMALL_RENDER} -v --cluster c.toml -o out.png"));
     let agent_pids = env.agent_pids().into_iter();

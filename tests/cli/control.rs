@@ -241,7 +241,7 @@ fn on_finish_command_receives_summary_once(mode: ManagerMode) {
 
 /// Generates a module for each scenario function, with one test per [`ManagerMode`].
 macro_rules! test_in_each_mode {
-    ($($test:ident),*) => {$(
+    ($($(#[$detached_attribute:meta])? $test:ident),*) => {$(
         mod $test {
             #[test]
             fn across_resume() {
@@ -249,11 +249,13 @@ macro_rules! test_in_each_mode {
             }
 
             #[test]
+            $(#[$detached_attribute])?
             fn across_failover() {
                 super::$test(super::ManagerMode::Detached);
             }
 
             #[test]
+            $(#[$detached_attribute])?
             fn across_handover() {
                 super::$test(super::ManagerMode::DetachedLater);
             }
@@ -263,9 +265,13 @@ macro_rules! test_in_each_mode {
 
 test_in_each_mode!(
     cancelled_tasks_stay_cancelled,
+    #[ignore = "slow; .ci/full runs it"]
     paused_batch_starts_no_tasks,
+    #[ignore = "slow; .ci/full runs it"]
     hosts_can_be_added_resized_and_drained,
+    #[ignore = "slow; .ci/full runs it"]
     failed_tasks_can_be_retried,
+    #[ignore = "slow; .ci/full runs it"]
     values_can_be_added,
     on_finish_command_receives_summary_once
 );

@@ -159,7 +159,7 @@ const THREE_HOST_CLUSTER: &str = "[scheduler]\nheartbeat = \"500ms\"\n[[host]]\n
 fn results_are_readable_before_download() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
-    env.write("c.toml", THREE_HOST_CLUSTER);
+    env.write_cluster(THREE_HOST_CLUSTER);
     // Task 1 completes, and the others wait for the file `go`. They do not run in the working directory, so `go` is
     // replaced with its absolute path.
     let script = "seq 4 | $titan map --detach --cluster c.toml -s 'echo out {}; test {} = 1 || until test -e go; do sleep 0.1; done'";
@@ -200,7 +200,7 @@ fn results_are_readable_before_download() {
 fn cancelled_batch_results_stay_on_hosts_until_attach() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
-    env.write("c.toml", THREE_HOST_CLUSTER);
+    env.write_cluster(THREE_HOST_CLUSTER);
     let script = "$titan map --detach --cluster c.toml -s 'echo out {}; test {} = 1 || sleep 600' ::: 1 2 3 4 5";
     let batch_id = env.run_sh(script).assert_exit_code(0).stdout_text().trim().to_owned();
     let status = || env.run_titan(&format!("status --json {batch_id}")).json_lines()[0].clone();
@@ -222,7 +222,7 @@ fn managers_local_selects_local_machine_unless_host_is_named_local() {
     let cases = [("a", "local", vec![]), ("a", "here", vec![]), ("local", "local", vec!["local"])];
     for (first_host, managers_option, expected_managers) in cases {
         let env = TestEnv::new();
-        env.write("c.toml", THREE_HOST_CLUSTER.replace("name = \"a\"", &format!("name = \"{first_host}\"")));
+        env.write_cluster(THREE_HOST_CLUSTER.replace("name = \"a\"", &format!("name = \"{first_host}\"")));
         let task_script = format!("{}; echo out {{}}", env.blocking_script());
         let script =
             format!("$titan map --detach --managers {managers_option} --cluster c.toml -s '{task_script}' ::: 1");
@@ -244,7 +244,7 @@ fn managers_local_selects_local_machine_unless_host_is_named_local() {
 fn invalid_managers_option_leaves_no_batch() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
-    env.write("c.toml", THREE_HOST_CLUSTER);
+    env.write_cluster(THREE_HOST_CLUSTER);
     // The first value exceeds the number of hosts, and the second names an unknown host.
     for managers in ["5", "a,b,nobody"] {
         env.run_titan(&format!("map --detach --managers {managers} --cluster c.toml echo ::: 1")).assert_exit_code(2);
@@ -260,7 +260,7 @@ fn invalid_managers_option_leaves_no_batch() {
 fn missing_inputs_and_two_managers_cause_warnings() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
-    env.write("c.toml", THREE_HOST_CLUSTER);
+    env.write_cluster(THREE_HOST_CLUSTER);
     env.write("present", "text");
     let output =
         env.run_titan("map --detach --managers 2 --cluster c.toml -i {} cat {} ::: present absent").assert_exit_code(0);
@@ -274,7 +274,7 @@ fn missing_inputs_and_two_managers_cause_warnings() {
 fn hosts_detach_reports_managers_and_peer_reachability() {
     let _permit = BudgetPermit::acquire(3);
     let env = TestEnv::new();
-    env.write("c.toml", THREE_HOST_CLUSTER);
+    env.write_cluster(THREE_HOST_CLUSTER);
     let stdout = env.run_titan("hosts --detach --cluster c.toml").assert_exit_code(0).stdout_text();
     assert!(stdout.ends_with("\na detached batch would be managed by a, b, c\n"), "{stdout}");
     let report = &env.run_titan("hosts --detach --json --cluster c.toml").assert_exit_code(0).json_lines()[0];

@@ -83,6 +83,7 @@ fn view_follows_user_input_and_matches_cli_render() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn color_sliders_recolor_view_starting_from_colors_of_location() {
     let Some(_permit) = browser::acquire_permit() else { return };
     let env = TestEnv::new();
@@ -130,6 +131,7 @@ const DEFER_TIMERS_SCRIPT: &str = "{
 }";
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn stale_response_does_not_affect_newer_view() {
     let Some(_permit) = browser::acquire_permit() else { return };
     let env = TestEnv::new();
@@ -167,6 +169,7 @@ fn stale_response_does_not_affect_newer_view() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn page_opens_files_accepts_coordinates_and_finds_minibrots() {
     let Some(_permit) = browser::acquire_permit() else { return };
     let env = TestEnv::new();

@@ -18,6 +18,7 @@ use titan_tests::test_env::shell_hosts::{
 const LONG_LIST_LEN: usize = 120_000;
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn tasks_from_long_list_survive_detach_and_failovers() {
     let _permit = BudgetPermit::acquire(5);
     let env = TestEnv::new();

@@ -1,5 +1,5 @@
 //! Tests each rule of the file model in `docs/guides/projects.md` in isolation. The `file_oracle` module tests random
-//! combinations.
+//! combinations, and the unit tests of `titan-project` have more cases for permissions and conflicts.
 //!
 //! - The *project* is the local working directory. Each task runs in its own *task directory*, from which titan
 //!   downloads its outputs.
@@ -17,7 +17,7 @@
 
 use std::fs;
 
-use titan_prerequisites::{require, require_programs};
+use titan_prerequisites::{require, require_programs, sample};
 use titan_tests::test_env::batches::{self, latest_batch_id};
 use titan_tests::test_env::shell_hosts::{THREE_HOSTS, kill_leader, wait_for_status, write_shell_cluster};
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
@@ -110,6 +110,7 @@ fn per_task_dependency_passes_files_of_matching_predecessor() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn replaced_large_files_stay_available_to_other_tasks() {
     for host_option in HOST_OPTIONS {
         let env = TestEnv::new();
@@ -311,6 +312,7 @@ fn parent_dir_chmod_follows_only_explicitly_named_symlinks() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn successors_receive_private_mode_of_output_parent_dir() {
     for (defaults, inputs_key) in [("", "inputs = [{ job = 'a' }]"), ("", "inputs = ['p']"), ("sync = true", "")] {
         for detach_suffix in ["", "--detach && $titan attach"] {
@@ -367,7 +369,7 @@ fn chmod_of_output_parent_dir_matches_local_run() {
         .run_sh(&format!("{setup_script}; for d in *,*; do {script}; done; {list_modes}"))
         .assert_exit_code(0)
         .stdout_text();
-    for (umask, options) in [("022", ""), ("002", ""), ("022", "--sync"), ("022", "--detach")] {
+    for (umask, options) in sample(4, [("022", ""), ("002", ""), ("022", "--sync"), ("022", "--detach")]) {
         let env = env_with_host_umask(umask);
         env.run_sh(setup_script).assert_exit_code(0);
         let mut output = run_map(&env, &format!("{options} -o {{}}/f"), &format!("d={{}}; {script}"), "*,*");
@@ -480,7 +482,7 @@ fn mode_of_shared_input_parent_does_not_affect_reuse() {
 #[test]
 fn warns_exactly_when_modes_differ_from_local_run() {
     let setup_script = "mkdir -p p/d p/shared; touch p/d/f p/shared/f p/open; chmod -R g+w p/shared; chmod 666 p/open";
-    for script in [
+    let scripts = [
         "mv shared moved",
         "mv d moved",
         "cp -p open copy",
@@ -494,7 +496,8 @@ fn warns_exactly_when_modes_differ_from_local_run() {
         "mkdir -m 777 new",
         "mkdir -m 555 new",
         "mkdir -m 750 new",
-    ] {
+    ];
+    for script in sample(4, scripts) {
         let script = format!("(cd p; {script})");
         let list_modes = "find p -exec stat -c '%n %a' {} +";
         let expected = TestEnv::new()
@@ -724,12 +727,13 @@ fn conflicting_build_artifacts_produce_working_hint() {
 fn sidecar_file_stays_with_matching_database_version() {
     // Each value lists the files to which one task writes its task number. `expected` has an entry `FILE:CONTENTS` for
     // each local file, with the batch ID replaced by `ID`.
-    for (values, expected) in [
+    let cases = [
         ("a.db \"a.db a.db-wal\"", "a.ID-2.db:2 a.ID-2.db-wal:2 a.db:1"),
         ("a.db a.db-wal", "a.ID-2.db-wal:2 a.db:1"),
         ("a.db-wal a.db", "a.ID-2.db:2 a.db-wal:1"),
         ("a.bam \"a.bam a.bam.bai\"", "a.ID-2.bam:2 a.ID-2.bam.bai:2 a.bam:1"),
-    ] {
+    ];
+    for (values, expected) in sample(4, cases) {
         let env = env_with_host();
         run_map(&env, "--sync", "f={}; echo {#} | tee $f", values)
             .assert_exit_code(0)
@@ -1430,6 +1434,7 @@ fn local_mmap_edit_on_tmpfs_is_not_overwritten() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn mmap_edit_of_large_tmpfs_input_is_detected() {
     let Some((tmpfs_dir, mmap_write_command)) = tmpfs_dir_and_mmap_writer() else { return };
     let env = env_with_host();

@@ -200,6 +200,7 @@ fn workdir_conflicts_with_file_options() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn ten_thousand_files_round_trip() {
     let env = TestEnv::new();
     env.run_sh("mkdir many; cd many; seq -f f%g 10000 | xargs touch").assert_exit_code(0);

@@ -142,6 +142,7 @@ fn status_does_not_warn_while_attach_cleans_up_hosts() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn event_log_is_consistent_throughout_download() {
     for options in ["", "-o {}"] {
         let _permit = BudgetPermit::acquire(1);

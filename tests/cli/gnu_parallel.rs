@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use titan_prerequisites::{require_programs, sample};
 use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess};
 
 /// Lower bound on the number of examples. A lower count means that the guide was not parsed correctly.
@@ -82,7 +83,7 @@ fn guide_has_enough_examples_and_only_known_tags() {
 
 #[test]
 fn every_titan_example_succeeds() {
-    for example in parse_examples() {
+    for example in sample(3, parse_examples()) {
         let command = example.commands.last().unwrap();
         assert!(command.contains("titan map"), "{command}");
         let output = run_example(command).assert_exit_code(0);
@@ -92,10 +93,10 @@ fn every_titan_example_succeeds() {
 
 #[test]
 fn titan_output_matches_gnu_parallel() {
-    if !titan_prerequisites::require_programs(&["parallel"]) {
+    if !require_programs(&["parallel"]) {
         return;
     }
-    for example in parse_examples().into_iter().filter(|example| example.tag != "titan") {
+    for example in sample(10, parse_examples().into_iter().filter(|example| example.tag != "titan")) {
         let [parallel_command, titan_command] = &example.commands[..] else {
             panic!("expected two commands: {:?}", example.commands)
         };

@@ -22,7 +22,7 @@ fn gpu_env(host_settings: &str) -> TestEnv {
     let env = TestEnv::new();
     env.write("bin/nvidia-smi", NVIDIA_SMI);
     env.run_sh("chmod +x bin/nvidia-smi").assert_exit_code(0);
-    env.write("c.toml", format!("[[host]]\nname = 'alpha'\ncommand = ['sh']\nslots = 4\n{host_settings}"));
+    env.write_cluster(format!("[[host]]\nname = 'alpha'\ncommand = ['sh']\nslots = 4\n{host_settings}"));
     env
 }
 

@@ -94,6 +94,7 @@ fn detached_batch_cancelled_before_first_result_reports_task_counts() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn detach_under_load_neither_loses_nor_repeats_results() {
     const TASK_COUNT: usize = 600;
     let _permit = BudgetPermit::acquire_exclusive();
@@ -118,7 +119,7 @@ fn detach_under_load_neither_loses_nor_repeats_results() {
 fn detach_uploads_inputs_of_pending_tasks() {
     let _permit = BudgetPermit::acquire(1);
     let env = TestEnv::new();
-    env.write("c.toml", "[[host]]\ncommand = ['sh']\nslots = 1\n");
+    env.write_cluster("[[host]]\ncommand = ['sh']\nslots = 1\n");
     env.run_sh("mkdir in; for n in $(seq 9); do echo $n >in/$n; done").assert_exit_code(0);
     // The host has one slot and the first task blocks, so the other eight tasks are pending at the detach.
     let script = format!("echo {{}} >>{}; {}; cat {{}}", env.path("begun").display(), env.blocking_script());

@@ -19,7 +19,7 @@ fn to_owned_pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 fn resume_runs_only_new_values_and_appends_to_log() {
     for host_options in ["", "--cluster c.toml"] {
         let env = TestEnv::new();
-        env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
+        env.write_cluster("[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
         let map_command = format!("$titan map {host_options} -k -j1 --resume --joblog log -s 'echo {{#}} {{}}'");
         assert_eq!(
             env.run_sh(&format!("{map_command} ::: a b c")).assert_exit_code(0).stdout_text(),

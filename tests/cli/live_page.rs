@@ -101,6 +101,7 @@ fn page_follows_local_and_detached_batch() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn image_of_render_fills_in() {
     let Some(_permit) = browser::acquire_permit() else { return };
     let env = TestEnv::new();
@@ -130,6 +131,7 @@ fn image_of_render_fills_in() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn report_file_has_searchable_task_table() {
     let Some(_permit) = browser::acquire_permit() else { return };
     let env = TestEnv::new();

@@ -10,6 +10,7 @@ use std::io::Read;
 
 use rustix::process::Signal;
 use serde_json::Value;
+use titan_prerequisites::sample;
 use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::batches::{kill_titan, latest_batch_id, read_stdout, spawn_titan, task_start_counts};
 use titan_tests::test_env::process::ProcessOutput;
@@ -29,9 +30,9 @@ enum ManagerChange {
     Failover,
 }
 
-/// Runs `test` once for each [`ManagerChange`], on three hosts with one slot each.
+/// Runs `test` across a resume, and in an exhaustive run also across a failover, on three hosts with one slot each.
 fn for_each_manager_change(test: impl Fn(&TestEnv, ManagerChange)) {
-    for change in [ManagerChange::Resume, ManagerChange::Failover] {
+    for change in sample(2, [ManagerChange::Resume, ManagerChange::Failover]) {
         println!("{change:?}");
         let _permit = BudgetPermit::acquire(3);
         let env = TestEnv::new();
@@ -105,7 +106,7 @@ fn task_with_outputs_is_not_rerun_while_host_reconnects() {
         "[[host]]\nname = 'fast'\ncommand = ['sh']\nslots = 1\nenv = {{ HOST_NAME = 'fast' }}\n\
          [[host]]\nname = 'slow'\ncommand = ['sh', '-c', '{login_script}']\nslots = 1\n"
     );
-    env.write("c.toml", cluster_file);
+    env.write_cluster(cluster_file);
     let script = format!("{} >o{{}}", blocking_task_script(&env, /* unblocked */ 0));
     let process =
         spawn_titan(&env, &format!("$titan map --cluster c.toml --speculate off -o o{{}} -s '{script}' ::: 1 2"));
@@ -167,6 +168,7 @@ fn failed_service_stays_failed() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn status_preserves_retry_delay_retry_count_and_elapsed_time() {
     // Only a manager reports healthy hosts and why tasks wait. Until it does, the status comes from the journal.
     let running_task_seconds = |status: &Value| {

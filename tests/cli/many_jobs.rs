@@ -12,6 +12,7 @@ fn append_job(batch_file: &mut String, name: &str, shell_command: &str, dependen
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn batch_check_handles_long_dependency_chain_in_reverse_order() {
     let env = TestEnv::new();
     let mut batch_file = String::new();

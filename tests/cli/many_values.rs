@@ -5,6 +5,7 @@ use std::fs;
 use titan_tests::test_env::TestEnv;
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn multiple_values_per_task_respect_command_line_limit() {
     let env = TestEnv::new();
     // The values do not fit on one command line. Their apostrophes need quoting, which makes them longer in a script.

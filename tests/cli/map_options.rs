@@ -147,7 +147,7 @@ fn tasks_do_not_inherit_extra_file_descriptors() {
 #[test]
 fn declared_input_is_recognized_however_its_path_is_spelled() {
     let env = TestEnv::new();
-    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
+    env.write_cluster("[[host]]\nname = \"box\"\ncommand = [\"sh\"]\n");
     env.write("sub/x.txt", "text");
     // One path is relative and the other is absolute, and both contain a redundant `./`.
     let script = "cd sub; $titan map --cluster ../c.toml -i {} -s 'cat {/}' ::: ./x.txt $PWD/./x.txt";

@@ -23,6 +23,7 @@ const MAX_MEMORY_BYTES: u64 = 176 << 20;
 const IMAGE_SIZE_PIXELS: u32 = 8192;
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn memory_is_bounded_when_first_tile_finishes_last() {
     let _permit = BudgetPermit::acquire(4);
     let env = TestEnv::new();

@@ -9,6 +9,7 @@ use std::io::{self, PipeReader, Read};
 
 use rustix::process::Signal;
 use serde_json::Value;
+use titan_prerequisites::sample;
 use titan_tests::budget::BudgetPermit;
 use titan_tests::test_env::batches::{
     exec_command, latest_batch_dir, latest_batch_id, read_stdout, spawn_titan, task_start_counts,
@@ -230,13 +231,14 @@ fn line_buffered_output_prints_once_across_detach_and_failover() {
 
 #[test]
 fn slow_reader_stops_new_tasks_from_starting() {
-    for command in [
+    let commands = [
         "map -j2 -n0 cat block ::: $(seq 60)",
         "map -j2 -n0 --line-buffer cat block ::: $(seq 60)",
         "map -j2 -k --pipe -N1 cat block < lines",
         "map -j2 --pipepart -a lines -N1 cat block",
         "batch -j2 b.toml",
-    ] {
+    ];
+    for command in sample(commands.len(), commands) {
         let env = TestEnv::new();
         // Each command runs 60 tasks, each of which prints this 2 MiB file: 120 MiB in total.
         env.write("block", format!("{:1023}\n", "").repeat(2 << 10));
@@ -277,6 +279,7 @@ fn results_waiting_for_journal_sync_count_toward_backpressure() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn slow_reader_throttles_download_of_line_buffered_output() {
     let env = TestEnv::new();
     let stalled_titan =
@@ -290,6 +293,7 @@ fn slow_reader_throttles_download_of_line_buffered_output() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn ordered_output_awaiting_retry_does_not_fill_state_disk() {
     let env = TestEnv::new();
     // The 30 tasks print 240 MiB in total, but the state directory is on a 150 MiB disk. The first attempt of task 1
@@ -304,6 +308,7 @@ fn ordered_output_awaiting_retry_does_not_fill_state_disk() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn slow_reader_pauses_attach_download() {
     let _permit = BudgetPermit::acquire(1);
     let env = TestEnv::new();
@@ -340,6 +345,7 @@ fn image_on_stdout_continues_after_interrupted_attach() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn resumed_image_continues_in_same_file_but_restarts_in_other_destinations() {
     let render_args = "run mandelbrot --size 2048x2048 --tiles 1x8 -o -";
     let image = TestEnv::new().run_titan(render_args).assert_exit_code(0).stdout;

@@ -162,7 +162,7 @@ fn metrics_count_bytes_sent_and_received_per_host() {
 fn detached_batch_records_why_tasks_waited() {
     let env = TestEnv::new();
     let host_table = |name: &str| format!("[[host]]\nname = \"{name}\"\ncommand = [\"sh\"]\nslots = 1\n");
-    env.write("c.toml", ["a", "b", "c"].map(host_table).concat());
+    env.write_cluster(["a", "b", "c"].map(host_table).concat());
     let gate_path = env.path("go");
     let first_job =
         format!("[[job]]\nname = \"first\"\nshell = \"until test -e {}; do sleep 0.1; done\"\n", gate_path.display());
@@ -194,6 +194,7 @@ fn symlink_and_fifo_destinations_are_not_replaced() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn report_of_100k_tasks_is_small() {
     let env = TestEnv::new();
     env.run_titan("run noop --tasks 100000 -q").assert_exit_code(0);

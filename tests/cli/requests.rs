@@ -137,6 +137,7 @@ fn abandoned_requests_to_suspended_batch_have_no_effect() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn abandoned_requests_to_suspended_leader_have_no_effect() {
     let env = TestEnv::new();
     write_shell_cluster(&env, &["alpha", "beta"], 1);
@@ -192,6 +193,7 @@ fn client_interrupted_before_commit_reports_unknown_outcome() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn detach_times_out_if_batch_is_suspended_during_wait() {
     let env = TestEnv::new();
     write_shell_cluster(&env, &["alpha", "local"], 1);

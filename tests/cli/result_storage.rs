@@ -199,7 +199,7 @@ fn input_directory_tolerates_concurrent_writes() {
 fn downloaded_outputs_respect_local_umask() {
     let env = TestEnv::new();
     // The host's umask is 077, and the local umask is 027.
-    env.write("c.toml", "[[host]]\nname = \"box\"\ncommand = [\"sh\", \"-c\", \"umask 077; exec sh\"]\n");
+    env.write_cluster("[[host]]\nname = \"box\"\ncommand = [\"sh\", \"-c\", \"umask 077; exec sh\"]\n");
     env.write("private", "before");
     fs::set_permissions(env.path("private"), fs::Permissions::from_mode(0o600)).unwrap();
     let script = "echo x > plain; printf \"#!/bin/sh\\n\" > run; chmod +x run; mkdir d; echo x > d/in; echo x > private; \

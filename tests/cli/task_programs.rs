@@ -232,7 +232,7 @@ fn commands_run_on_systems_without_newer_syscalls() {
         );
         // On a host that titan reaches through a command, as with SSH, the agent runs detached from its connection.
         // That is a different way of starting it, so test it too.
-        env.write("c.toml", "[[host]]\nname = \"shell\"\ncommand = [\"sh\"]\n");
+        env.write_cluster("[[host]]\nname = \"shell\"\ncommand = [\"sh\"]\n");
         assert_prints(
             &env,
             &format!("$older {system} $titan map --cluster c.toml -o {{}}.txt -s 'echo {{}} > {{}}.txt' ::: 1"),

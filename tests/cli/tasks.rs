@@ -24,6 +24,7 @@ fn value_cells(table: &[u8]) -> Vec<Vec<String>> {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn one_failed_input_among_many_is_found_and_rerun_in_two_commands() {
     let env = TestEnv::new();
     env.write("inputs", (1..=10_000).map(|number| format!("in{number}\n")).collect::<String>());
@@ -196,6 +197,7 @@ fn task_of_each_host_is_selected_by_host_and_has_results() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn long_lists_have_every_task_in_order() {
     const TASK_COUNT: usize = 20_000;
     let env = TestEnv::new();
@@ -220,6 +222,7 @@ fn logs_reports_that_task_printed_nothing() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn total_is_known_before_all_values_are_read() {
     for sources in [":::: many", "::: a :::: many"] {
         let env = TestEnv::new();

@@ -54,6 +54,7 @@ fn panic_during_startup_exits_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn low_process_limit_causes_no_panic_or_hang() {
     const UID: u32 = 64_117;
     let Some(user) = OtherUserEnv::create(UID) else { return };

@@ -147,6 +147,7 @@ fn native_dependency_fails_until_wheel_is_provided() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn build_backend_determines_source_root_version_and_entry_points() {
     let Some(env) = env_with_setuptools() else { return };
     let settings = "[tool.setuptools]\npackages.find.where = ['lib']\ndynamic.version.attr = 'app.VERSION'";
@@ -164,6 +165,7 @@ fn build_backend_determines_source_root_version_and_entry_points() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn setup_py_project_gets_dependencies_and_generated_modules() {
     let Some(env) = env_with_setuptools() else { return };
     // `setup.py` generates the ignored file `_version.py`, and reads the dependencies from `needs.txt`.
@@ -186,6 +188,7 @@ fn setup_py_project_gets_dependencies_and_generated_modules() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn extension_module_is_rebuilt_only_when_source_changes() {
     let Some(env) = env_with_setuptools().filter(|_| require_programs(&["gcc"])) else { return };
     let extension = "ext_modules=[Extension('app.fast', ['fast.c'])]";
@@ -206,6 +209,7 @@ fn extension_module_is_rebuilt_only_when_source_changes() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn build_backend_missing_from_index_is_found_in_local_interpreter() {
     let Some((env, wheel)) = env_with_package_index().zip(setuptools_wheel()) else { return };
     // setuptools is not in the package index. It is installed only in a virtual environment that is in `PATH`.
@@ -222,6 +226,7 @@ fn build_backend_missing_from_index_is_found_in_local_interpreter() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn broken_setup_py_is_tolerated_with_requirements_txt() {
     let Some(env) = env_with_setuptools() else { return };
     env.write("setup.py", "import setuptools, absent");
@@ -248,6 +253,7 @@ fn published_release_does_not_shadow_project() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn workspace_member_uses_locked_versions_and_current_sibling_code() {
     let Some(env) = env_with_package_index() else { return };
     env.write("pyproject.toml", "[tool.uv]\nworkspace.members = ['members/*']\nsources.util.workspace = true");
@@ -271,6 +277,7 @@ fn workspace_member_uses_locked_versions_and_current_sibling_code() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn resumed_batch_uses_original_build_despite_newer_batch() {
     let Some(env) = env_with_package_index() else { return };
     env.write("../util/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'util'\nversion = '1'"));
@@ -292,6 +299,7 @@ fn resumed_batch_uses_original_build_despite_newer_batch() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn retry_picks_up_edits_to_external_package() {
     let Some(env) = env_with_package_index() else { return };
     env.write("../util/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'util'\nversion = '1'"));
@@ -311,6 +319,7 @@ fn retry_picks_up_edits_to_external_package() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn reuse_reruns_tasks_whose_environment_changed() {
     let Some(env) = env_with_package_index() else { return };
     env.write("../util/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'util'\nversion = '1'"));
@@ -333,6 +342,7 @@ fn reuse_reruns_tasks_whose_environment_changed() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn tasks_use_local_venv_versions_without_lock_file() {
     let Some(env) = env_with_package_index() else { return };
     let run_locally = |command: &str| env.run_sh(&format!("{SET_SYSTEM_PATH}; {command}")).assert_exit_code(0);
@@ -362,6 +372,7 @@ fn tasks_use_local_venv_versions_without_lock_file() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn module_found_only_in_local_venv_produces_hint() {
     let Some(env) = env_with_package_index() else { return };
     env.write("requirements.txt", "");
@@ -442,6 +453,7 @@ fn git_dependency_uses_commit_from_poetry_lock() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn poetry_and_pipenv_lock_files_are_used_or_reported() {
     let Some(env) = env_with_package_index() else { return };
     let windows_only_package = r#""absent": {"version": "==1", "markers": "os_name == 'nt'"}"#;
@@ -482,6 +494,7 @@ fn backend_without_editable_support_still_provides_dependencies() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn mac_host_gets_wheels_for_its_macos_version() {
     let Some(env) = env_with_package_index() else { return };
     // Publish one wheel for macOS 15 and one for macOS 26. The wheel's version is the macOS version that it requires.
@@ -492,12 +505,13 @@ fn mac_host_gets_wheels_for_its_macos_version() {
     // Fake a macOS interpreter. Titan searches for interpreters with a script that prints one `titan-python` line for
     // each. The setup script runs before that search, so its line comes first.
     let setup = "echo titan-python 3 11 0 arm64_darwin none /usr/bin/python3";
-    env.write("c.toml", format!("[[host]]\nname = 'mac'\ncommand = ['sh']\nsetup = '{setup}'"));
+    env.write_cluster(format!("[[host]]\nname = 'mac'\ncommand = ['sh']\nsetup = '{setup}'"));
     let output = env.run_sh(&format!("chmod +x ../bin/*; PATH=$PWD/../bin:$PATH {MAP_COMMAND} -n0 greet ::: 1"));
     assert_eq!(output.assert_exit_code(0).stdout_text(), "greet 15\n");
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn environment_is_rebuilt_only_when_requirements_change() {
     let Some(env) = env_with_package_index() else { return };
     let run_greet =
@@ -514,6 +528,7 @@ fn environment_is_rebuilt_only_when_requirements_change() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn backend_failure_warns_and_imports_project_from_source() {
     let Some(env) = env_with_package_index() else { return };
     let broken_build_system = "[build-system]\nrequires = []\nbuild-backend = 'none'";
@@ -544,6 +559,7 @@ fn backend_failure_warns_and_imports_project_from_source() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn host_with_uv_downloads_packages_itself() {
     let Some(env) = env_with_package_index() else { return };
     // Serve the package index over HTTP, so that the host can reach it. Port 0 selects a free port.
@@ -569,6 +585,7 @@ fn host_with_uv_downloads_packages_itself() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn missing_prerequisite_fails_once_before_tasks_start() {
     let Some(env) = env_with_package_index() else { return };
     let assert_rejected = |shell_prefix: &str, reason: &str| {
@@ -594,6 +611,7 @@ fn missing_prerequisite_fails_once_before_tasks_start() {
 }
 
 #[test]
+#[ignore = "slow; .ci/full runs it"]
 fn detached_batch_file_supports_venv() {
     let Some(env) = env_with_package_index() else { return };
     env.write("requirements.txt", "greet==1\n");

@@ -52,8 +52,18 @@ fn main() {
         ("batch_without_usable_hosts_fails_and_can_be_retried", batch_without_usable_hosts_fails_and_can_be_retried),
         ("batch_errors_have_kind_hint_and_source", batch_errors_have_kind_hint_and_source),
     ];
-    let filter = std::env::args().skip(1).find(|arg| !arg.starts_with('-'));
-    for (name, test) in tests.iter().filter(|(name, _)| filter.as_ref().is_none_or(|filter| name.contains(filter))) {
+    // The subset of the standard harness's options that `cargo test` and nextest need.
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let has_flag = |flag: &str| args.iter().any(|arg| arg == flag);
+    let filter = args.iter().find(|arg| !arg.starts_with('-') && *arg != "terse");
+    let matches = |name: &str| {
+        filter.is_none_or(|filter| if has_flag("--exact") { name == filter } else { name.contains(filter) })
+    };
+    for (name, test) in tests.iter().filter(|(name, _)| matches(name) && !has_flag("--ignored")) {
+        if has_flag("--list") {
+            println!("{name}: test");
+            continue;
+        }
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         std::env::set_current_dir(&dir).expect("failed to enter the temporary directory");
         test(dir.path());

@@ -199,7 +199,7 @@ impl ResultSink for ImageSink {
     }
 
     fn finish(self: Box<Self>) -> io::Result<SinkReport> {
-        debug_assert_eq!(
+        assert_eq!(
             self.next_row, self.params.tiling.size.height,
             "every task must be reported as completed or missing"
         );

@@ -48,7 +48,7 @@ impl<'a> BitWriter<'a> {
 
     /// Appends raw bytes. The stream must be byte-aligned; see [`BitWriter::align`].
     pub(super) fn write_bytes(&mut self, bytes: &[u8]) {
-        debug_assert_eq!(self.pending_bit_count, 0, "the stream must be byte-aligned");
+        assert_eq!(self.pending_bit_count, 0, "the stream must be byte-aligned");
         self.out.extend_from_slice(bytes);
     }
 }

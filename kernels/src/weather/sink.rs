@@ -114,7 +114,7 @@ impl ResultSink for EnsembleSink {
     }
 
     fn finish(self: Box<Self>) -> io::Result<SinkReport> {
-        debug_assert_eq!(self.next_member, self.member_states.len(), "every task must have been reported");
+        assert_eq!(self.next_member, self.member_states.len(), "every task must have been reported");
         let member_count = u64::from(self.statistics.field_count());
         let (mean, spread) = self.statistics.finish();
         let grid = self.params.grid;

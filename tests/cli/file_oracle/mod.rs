@@ -19,11 +19,10 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 
-use titan_prerequisites::{require, require_programs};
+use titan_prerequisites::{quick_or_exhaustive, require, require_programs};
 use titan_tests::test_env::TestEnv;
 use titan_tests::test_env::shell_hosts::write_shell_cluster;
 
-const DEFAULT_SEEDS: Range<u64> = 0..16;
 /// Number of seeds that share a home directory. Sharing makes later seeds run on hosts that still have copies of
 /// earlier projects.
 const SEEDS_PER_HOME: usize = 20;
@@ -36,7 +35,7 @@ enum SeedParity {
 }
 
 fn selected_seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("TITAN_FILE_SEEDS") else { return DEFAULT_SEEDS };
+    let Ok(text) = std::env::var("TITAN_FILE_SEEDS") else { return 0..quick_or_exhaustive(6, 16) };
     let range = text.split_once("..").and_then(|(from, to)| Some(from.parse().ok()?..to.parse().ok()?));
     range.expect("TITAN_FILE_SEEDS must be FROM..TO, such as 0..100")
 }

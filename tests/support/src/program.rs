@@ -1,15 +1,20 @@
 //! Builds and locates the executables under test, and writes helper executables for tests.
 
+use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 /// Environment variable with the path of a titan executable to test instead of building one.
 const TITAN_BIN_ENV_VAR: &str = "TITAN_BIN";
 /// File name of the standalone agent executable.
 const AGENT_FILE_NAME: &str = "titan-agent";
+
+/// The directory in `target/PROFILE` that holds the executables under test.
+const STRIPPED_DIR: &str = "without-symbols";
 
 /// Returns the path of the titan executable. The first call builds titan if necessary, and sets up the signal
 /// dispositions and umask that titan inherits from this process.
@@ -23,11 +28,7 @@ pub fn titan_path() -> &'static Path {
             // Tests change their working directory, so resolve a relative path against the workspace root, which is the
             // parent of this crate's directory.
             Some(path) => Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(path),
-            None => {
-                // The agent must be in the same directory as titan. See `agent_path`.
-                create_stripped_copy(ensure_built(), AGENT_FILE_NAME);
-                create_stripped_copy(ensure_built(), "titan")
-            }
+            None => ensure_built().join(STRIPPED_DIR).join("titan"),
         }
     })
 }
@@ -58,23 +59,40 @@ fn prevent_inheriting_ignored_signals() {
     }
 }
 
-/// Creates a copy of the executable `dir/name` without symbols, and returns its path. Stripping halves the size, which
-/// matters because tests upload the file to many hosts.
-///
-/// Returns the original path if `strip` is unavailable or fails.
-fn create_stripped_copy(dir: &Path, name: &str) -> PathBuf {
-    let original_path = dir.join(name);
-    let stripped_dir = dir.join("without-symbols");
-    let temp_path = stripped_dir.join(format!("{name}.{}", std::process::id()));
-    let stripped_path = stripped_dir.join(name);
-    std::fs::create_dir_all(&stripped_dir).expect("the target directory is writable");
-    match Command::new("strip").arg("-o").arg(&temp_path).arg(&original_path).status() {
-        Ok(status) if status.success() => {
-            std::fs::rename(&temp_path, &stripped_path).expect("failed to rename the stripped copy");
-            stripped_path
-        }
-        _ => original_path,
+/// Copies the executable `dir/name` to [`STRIPPED_DIR`] without its symbols, unless that copy is current. Stripping
+/// halves the size, which matters because tests upload the file to many hosts.
+fn update_stripped_copy(dir: &Path, name: &str) {
+    let (original_path, stripped_path) = (dir.join(name), dir.join(STRIPPED_DIR).join(name));
+    let modified = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
+    if modified(&stripped_path) == modified(&original_path) {
+        return;
     }
+    fs::create_dir_all(dir.join(STRIPPED_DIR)).expect("the target directory is writable");
+    let strip_or_copy = |temp_path: &Path| {
+        let status = Command::new("strip").arg("-o").arg(temp_path).arg(&original_path).status();
+        if !status.is_ok_and(|status| status.success()) {
+            // Another thread's child must not inherit a descriptor that is open for writing. See `write_executable`.
+            Command::new("cp").arg(&original_path).arg(temp_path).status()?;
+        }
+        File::open(temp_path)?.set_modified(original_path.metadata()?.modified()?)
+    };
+    titan_fs::replace_with(&stripped_path, &stripped_path.with_extension("new"), strip_or_copy)
+        .expect("failed to copy an executable");
+}
+
+/// Calls `prepare`, unless a test process has already done so with the same `name` and `version`. Other processes wait
+/// until it has finished.
+pub(crate) fn prepare_once(name: &str, version: &str, prepare: impl FnOnce()) {
+    let version_path = profile_dir().join(format!("{name}.version"));
+    let lock = File::create(version_path.with_extension("lock")).expect("the target directory is writable");
+    lock.lock().expect("the target directory supports locks");
+    if fs::read_to_string(&version_path).ok().as_deref() != Some(version) {
+        // Do not leave the old version behind if `prepare` fails halfway.
+        fs::write(&version_path, "").expect("the target directory is writable");
+        prepare();
+        fs::write(&version_path, version).expect("the target directory is writable");
+    }
+    lock.unlock().expect("the file is locked");
 }
 
 /// Returns the path of a program from `examples/`, building it first if necessary.
@@ -101,10 +119,15 @@ pub fn write_executable(path: &Path, bytes: &[u8]) {
     assert!(writer.wait().expect("failed to wait for sh").success(), "cannot write {}", path.display());
 }
 
-/// Builds titan and the examples once per process, and returns the output directory.
+/// Builds titan and the examples once per test run, and returns the output directory.
 fn ensure_built() -> &'static Path {
     static OUTPUT_DIR: OnceLock<PathBuf> = OnceLock::new();
-    OUTPUT_DIR.get_or_init(build)
+    OUTPUT_DIR.get_or_init(|| {
+        // nextest runs each test in its own process. With `cargo test`, this process is the whole run.
+        let run_id = std::env::var("NEXTEST_RUN_ID").unwrap_or_else(|_| format!("{:?}", Instant::now()));
+        prepare_once("test-build", &run_id, build);
+        profile_dir()
+    })
 }
 
 /// Returns the `target/PROFILE` directory of the running test.
@@ -113,7 +136,7 @@ pub(crate) fn profile_dir() -> PathBuf {
     test_exe.ancestors().nth(2).expect("tests are in target/PROFILE/deps").to_owned()
 }
 
-fn build() -> PathBuf {
+fn build() {
     let output_dir = profile_dir();
     let mut command = Command::new(env!("CARGO"));
     // `--examples` enables the features of dev-dependencies, so the feature set matches that of
@@ -134,5 +157,8 @@ fn build() -> PathBuf {
     }
     let status = command.status().expect("failed to run cargo");
     assert!(status.success(), "failed to build titan");
-    output_dir
+    // The agent must be in the same directory as titan. See `agent_path`.
+    for name in ["titan", AGENT_FILE_NAME] {
+        update_stripped_copy(&output_dir, name);
+    }
 }

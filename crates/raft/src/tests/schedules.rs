@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use titan_prerequisites::quick_or_exhaustive;
 use titan_random::SeededRng;
 use tokio::time::{Instant, timeout};
 
 use super::group::{TestGroup, commit, record_with_body, small_record};
 use crate::{Leadership, LogRecord, ReplicaId};
 
-const DEFAULT_SCHEDULE_COUNT: u64 = 40;
 const STEPS_PER_SCHEDULE: usize = 120;
 
 /// A term in which a leader was elected, and the records that the test proposed to that leader.
@@ -171,14 +171,14 @@ fn run_schedule(seed: u64) -> (Vec<(Duration, ReplicaId)>, Vec<LogRecord>) {
 #[test]
 fn logs_agree_and_keep_acknowledged_records_under_random_faults() {
     let schedule_count = std::env::var("TITAN_RAFT_SCHEDULES")
-        .map_or(DEFAULT_SCHEDULE_COUNT, |schedule_count| schedule_count.parse().unwrap());
+        .map_or(quick_or_exhaustive(6, 40), |schedule_count| schedule_count.parse().unwrap());
     let election_count: usize = (0..schedule_count).map(|seed| run_schedule(seed).0.len()).sum();
     assert!(election_count as u64 > 2 * schedule_count, "the faults caused too few elections");
 }
 
 #[test]
 fn same_seed_produces_same_run() {
-    for seed in 0..6 {
+    for seed in 0..quick_or_exhaustive(2, 6) {
         assert!(run_schedule(seed) == run_schedule(seed));
     }
 }

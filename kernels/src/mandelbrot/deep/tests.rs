@@ -5,6 +5,7 @@
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use rayon::prelude::*;
+use titan_prerequisites::quick_or_exhaustive;
 
 use super::*;
 use crate::mandelbrot::escape::scalar::{self, EscapeResult};
@@ -113,13 +114,14 @@ fn minibrot_near_i(digits: u32, re: u32, im: u32) -> Minibrot {
 
 #[test]
 fn counts_match_full_precision_orbits() {
-    assert_eq!(["amulet", "flake"].map(|name| count_preset_mismatches(name, 304)), [0, 0]);
-    assert_eq!(count_preset_mismatches("lace", 16), 0);
+    let pixel_count = quick_or_exhaustive(8, 304);
+    assert_eq!(["amulet", "flake"].map(|name| count_preset_mismatches(name, pixel_count)), [0, 0]);
+    assert_eq!(count_preset_mismatches("lace", quick_or_exhaustive(1, 16)), 0);
     let center =
         "-1.7598171308048478136108250105617982382439999999999999999998,-0.01259331079974986538374663184326485845034";
-    assert_eq!(count_mismatches(&make_location(center, "1.00002e-15"), 20_000, 304), 0);
+    assert_eq!(count_mismatches(&make_location(center, "1.00002e-15"), 20_000, pixel_count), 0);
     // In this view, rounding errors change the iteration count of about one pixel in 300.
-    assert!(count_preset_mismatches("starfish", 304) <= 1);
+    assert!(count_preset_mismatches("starfish", pixel_count) <= 1);
 }
 
 #[test]
@@ -172,7 +174,7 @@ fn bla_step_never_skips_rebase() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, max_shrink_iters: 0, rng_seed: RngSeed::Fixed(39), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: quick_or_exhaustive(2, 12), max_shrink_iters: 0, rng_seed: RngSeed::Fixed(39), ..ProptestConfig::default() })]
 
     #[test]
     fn counts_near_minibrots_are_exact_at_any_depth(digits in 10..550_u32, (re, im) in (1..99_u32, 1..99_u32)) {

@@ -30,7 +30,7 @@ use rand_xoshiro::rand_core::SeedableRng;
 const INPUT_COUNT_ENV_VAR: &str = "TITAN_FUZZ_INPUTS";
 /// Environment variable with the seed of the first input. Each further input uses the next seed.
 const FIRST_SEED_ENV_VAR: &str = "TITAN_FUZZ_SEED";
-const DEFAULT_INPUT_COUNT: u64 = 4_000;
+const DEFAULT_INPUT_COUNT: u64 = 400;
 /// An input that runs longer than this is treated as a hang.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -2,6 +2,8 @@
 //!
 //! If a prerequisite is missing, the check reports the test as skipped and returns `false`, and the test should return
 //! early. If [`NO_SKIP_ENV_VAR`] is `1`, as it is in CI, the check panics instead.
+//!
+//! A test with many cases runs a [`sample`] of them, unless [`EXHAUSTIVE_ENV_VAR`] is `1`.
 
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -12,8 +14,21 @@ use std::{env, fs, thread};
 /// If this environment variable is `1`, a missing prerequisite fails the test.
 pub const NO_SKIP_ENV_VAR: &str = "TITAN_TEST_NO_SKIP";
 
+/// If this environment variable is `1`, tests run all their cases.
+pub const EXHAUSTIVE_ENV_VAR: &str = "TITAN_TEST_EXHAUSTIVE";
+
 /// Directories to search after `PATH`, which often omits the `sbin` directories.
 pub const SYSTEM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/sbin", "/sbin", "/usr/local/bin", "/usr/bin", "/bin"];
+
+/// Returns `quick` in an ordinary run, and `exhaustive` in an exhaustive one.
+pub fn quick_or_exhaustive<T>(quick: T, exhaustive: T) -> T {
+    if env::var_os(EXHAUSTIVE_ENV_VAR).is_some_and(|value| value == "1") { exhaustive } else { quick }
+}
+
+/// Returns the first and then every `step`-th of the `cases`, or all of them in an exhaustive run.
+pub fn sample<T>(step: usize, cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    cases.into_iter().step_by(quick_or_exhaustive(step, 1))
+}
 
 /// Returns the path of an installed program.
 pub fn find_program(program: &str) -> Option<PathBuf> {

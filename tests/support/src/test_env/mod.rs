@@ -1,5 +1,6 @@
 //! The harness for CLI tests, which run titan on the local machine in an isolated [`TestEnv`].
 //!
+//! - `agent_cache`: fills the hosts' cache, so that tests upload no executable.
 //! - [`batches`]: helpers to kill, interrupt and resume batches.
 //! - [`contract`]: validates JSON output against `docs/reference/json.md`.
 //! - [`fake_agent`]: hosts that run a script instead of an agent.
@@ -10,6 +11,7 @@
 //! - [`shell_hosts`]: a cluster of local shells, for tests of detached batches.
 //! - [`terminal`]: a pseudoterminal that renders its screen contents.
 
+mod agent_cache;
 pub mod batches;
 pub mod contract;
 pub mod fake_agent;

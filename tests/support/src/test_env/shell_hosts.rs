@@ -4,19 +4,15 @@
 //! the cluster file, access to the daemons, and viewers (`titan attach` processes). Each host has its own state
 //! directory, which distinguishes its processes from those of other hosts.
 
-use std::fs::{self, DirBuilder};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs;
 use std::path::PathBuf;
-use std::sync::LazyLock;
 
 use rustix::process::Signal;
 use serde_json::Value;
-use titan_proto::files::BlobId;
 
 use super::batches::task_start_counts;
 use super::process::send_signal;
 use super::{TestEnv, TestProcess, WAIT_TIMEOUT};
-use crate::program::titan_path;
 use crate::testbed::wait_until;
 
 /// Host names for a cluster in which every host is a manager replica: it stores the batch's journal and can become the
@@ -36,20 +32,7 @@ pub fn write_shell_cluster(env: &TestEnv, host_names: &[&str], slots: u32) {
         format!("[[host]]\n{connection_settings}\nslots = {slots}\nenv = {{ HOST_NAME = '{host}' }}\n")
     };
     let tables: String = host_names.iter().map(host_table).collect();
-    env.write("c.toml", format!("[scheduler]\ntick = '100ms'\nheartbeat = '300ms'\nspeculate = 'off'\n{tables}"));
-    seed_agent_cache(env);
-}
-
-/// Hard-links titan into the hosts' agent cache, because uploading a debug build for each daemon would dominate a
-/// test's CPU time.
-///
-/// If linking fails, titan falls back to uploading the file.
-fn seed_agent_cache(env: &TestEnv) {
-    static TITAN_SHA256: LazyLock<String> =
-        LazyLock::new(|| BlobId::of(fs::read(titan_path()).expect("titan is built")).to_string());
-    let cache_dir = env.home().join(".cache/titan");
-    DirBuilder::new().recursive(true).mode(0o700).create(&cache_dir).expect("the home directory is writable");
-    let _ = fs::hard_link(titan_path(), cache_dir.join(format!("agent-{}", *TITAN_SHA256)));
+    env.write_cluster(format!("[scheduler]\ntick = '100ms'\nheartbeat = '300ms'\nspeculate = 'off'\n{tables}"));
 }
 
 /// Returns a script for `titan map -s` that records its start for [`task_start_counts`], blocks, and prints its value.

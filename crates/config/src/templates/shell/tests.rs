@@ -3,6 +3,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::{Command, Stdio};
 
 use proptest::prelude::*;
+use titan_prerequisites::{quick_or_exhaustive, sample};
 
 use super::*;
 
@@ -220,7 +221,7 @@ const SCRIPTS: [&str; 38] = [
 
 #[test]
 fn values_cannot_inject_commands_in_any_shell() {
-    for script in SCRIPTS {
+    for script in sample(4, SCRIPTS) {
         for value in injection_payloads() {
             let Some(expanded_script) = expand(&format!("p() {{ printf '<%s>' \"$@\"; }}\n{script}"), &value) else {
                 continue;
@@ -250,7 +251,7 @@ const SCRIPT_FRAGMENTS: [&str; 33] = [
 const CASE_FRAGMENT: &str = "case x in x) ";
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(100))]
+    #![proptest_config(ProptestConfig::with_cases(quick_or_exhaustive(12, 100)))]
 
     #[test]
     fn quoted_values_round_trip_through_shell(
