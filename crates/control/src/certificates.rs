@@ -44,7 +44,7 @@ impl CertificateAuthority {
     }
 }
 
-/// P-256 is as strong as the key exchange, X25519. A handshake with rcgen's default, P-384, takes several times as long.
+/// P-256 is as strong as the key exchange, X25519. With rcgen's default, P-384, a handshake is several times slower.
 fn generate_key() -> io::Result<KeyPair> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(io::Error::other)
 }

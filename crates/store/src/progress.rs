@@ -7,9 +7,8 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use titan_config::units::human_duration;
-use titan_manager::Explanation;
-use titan_manager::HostId;
 use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
+use titan_manager::{Explanation, HostId};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::end_marker::EndMarker;

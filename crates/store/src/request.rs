@@ -13,8 +13,7 @@ use titan_config::cluster::Host;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::printable;
 use titan_config::values::combine::ValueRow;
-use titan_manager::Explanation;
-use titan_manager::RequestId;
+use titan_manager::{Explanation, RequestId};
 use titan_spec::batch::update::ServiceUpdate;
 use tokio::sync::{mpsc, oneshot};
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 /// would otherwise cause a flood of retries.
 const MIN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Reports network changes, at most once per [`MIN_INTERVAL`].
+/// Reports network changes, at most once per `MIN_INTERVAL`.
 #[derive(Debug, Clone)]
 pub struct NetworkWatcher {
     changes: watch::Receiver<()>,

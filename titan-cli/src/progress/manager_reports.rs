@@ -2,8 +2,7 @@
 
 use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::units::human_duration;
-use titan_manager::Explanation;
-use titan_manager::{ControlCommand, HostId, ManagerReport};
+use titan_manager::{ControlCommand, Explanation, HostId, ManagerReport};
 use titan_store::hints::{batch_command, format_explanation};
 
 use super::{DedupKey, MAX_DISPLAYED_ATTEMPT_LIMIT, MAX_REASON_CHARS, MAX_REPORTED_FAILURES, ProgressDisplay};

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::policy::PolicyKind;
 use serde::{Deserialize, Serialize};
 
 use crate::ValueError;
+use crate::policy::PolicyKind;
 use crate::suggest::closest_match;
 use crate::toml_file::{SectionReader, SectionSchema};
 use crate::units::exact_duration;

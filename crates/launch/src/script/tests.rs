@@ -104,10 +104,10 @@ fn serve_uploads(
         }
         match stdout[line_start..].split_whitespace().collect::<Vec<_>>()[..] {
             ["mark", "want", "gzip", ..] => {
-                upload = Some(agent.file.loaded_payload().unwrap().start_upload(UploadEncoding::Gzip))
+                upload = Some(agent.file.loaded_payload().unwrap().start_upload(UploadEncoding::Gzip));
             }
             ["mark", "want", "plain", ..] => {
-                upload = Some(agent.file.loaded_payload().unwrap().start_upload(UploadEncoding::Plain))
+                upload = Some(agent.file.loaded_payload().unwrap().start_upload(UploadEncoding::Plain));
             }
             ["mark", "library", "gzip", index] => {
                 let library = &agent.libraries[index.parse::<usize>().unwrap()];

@@ -72,8 +72,8 @@ impl SshLogin {
         .await
     }
 
-    /// If `failure` is a refused login, refines its hint and records it in the login history. `config` must belong to the
-    /// host that refused the login.
+    /// If `failure` is a refused login, refines its hint and records it in the login history. `config` must belong to
+    /// the host that refused the login.
     async fn record_if_refused(&self, failure: LoginFailure, config: &SshUserConfig) -> LaunchError {
         let LoginFailure { mut error, refusal_cause } = failure;
         let Some(cause) = refusal_cause else { return error };

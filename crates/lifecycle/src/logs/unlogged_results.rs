@@ -14,7 +14,8 @@ use titan_spec::batch::command_line::command_line;
 use titan_store::BatchStore;
 use titan_store::dir::{BatchDir, OpenedBatch};
 use titan_store::end_marker::EndMarker;
-use titan_store::specification::LegacyConverter;
+
+use crate::frontend::Frontend;
 
 /// The unlogged results of the previous batch that wrote to the same job log.
 pub struct UnloggedResults {
@@ -28,7 +29,7 @@ impl UnloggedResults {
     /// Loads the unlogged results of the most recent batch that used the same job log as `new_batch`.
     ///
     /// `storage_dir` is the value of `--batch-dir`. With `retry_failed`, only the results of completed tasks are
-    /// loaded. `convert` upgrades a batch of an older release, and `convert_hosts` only its hosts and settings.
+    /// loaded.
     ///
     /// Returns `None` if there is no such batch, if it is still running, or if it has finished and printed all its
     /// results.
@@ -36,8 +37,7 @@ impl UnloggedResults {
         new_batch: &Batch,
         storage_dir: Option<&Path>,
         retry_failed: bool,
-        convert_hosts: LegacyConverter<'_>,
-        convert: LegacyConverter<'_>,
+        frontend: &dyn Frontend,
     ) -> Option<Self> {
         let canonical_joblog_path =
             |batch: &Batch| fs::canonicalize(batch.working_dir.join(batch.output.joblog_path.as_ref()?)).ok();
@@ -46,14 +46,15 @@ impl UnloggedResults {
             .filter(|joblog_path| fs::metadata(joblog_path).is_ok_and(|metadata| metadata.len() > 0))?;
         let store = BatchStore::locate_existing(storage_dir).ok()?;
         let previous_batch = store.list().into_iter().find(|stored_batch| {
-            let specification = stored_batch.specification(convert_hosts);
+            let specification = stored_batch.specification(&|legacy| frontend.convert_legacy_hosts(legacy));
             specification
                 .is_ok_and(|specification| canonical_joblog_path(&specification.batch).as_ref() == Some(&joblog_path))
         })?;
         if EndMarker::read(&previous_batch.path).is_some() && !previous_batch.has_unprinted_results() {
             return None;
         }
-        let OpenedBatch { directory, specification, mut recovered } = store.open(&previous_batch, convert).ok()?;
+        let OpenedBatch { directory, specification, mut recovered } =
+            store.open(&previous_batch, &|legacy| frontend.convert_legacy(legacy)).ok()?;
         let job = specification.batch.jobs.first()?;
         let is_reusable = |outcome: &&TaskOutcome| outcome.state == TaskLifecycle::Completed || !retry_failed;
         let outcomes: Vec<TaskOutcome> = recovered.unreported_outcomes().filter(is_reusable).cloned().collect();

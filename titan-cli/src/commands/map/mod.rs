@@ -48,7 +48,6 @@ use titan_store::dir::BatchDir;
 use titan_store::values;
 
 use super::frontend;
-use crate::commands::legacy_format;
 use crate::exit::{self, CliError};
 use crate::stdio::warning_handler;
 use args::{MAX_COMMAND_BYTES, MapArgs};
@@ -121,15 +120,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     }
     let storage_dir = args.common.storage.batch_dir.as_deref();
     let unlogged_results = append_to_logs
-        .then(|| {
-            UnloggedResults::find(
-                &batch,
-                storage_dir,
-                retry_failed,
-                &legacy_format::convert_hosts,
-                &legacy_format::convert,
-            )
-        })
+        .then(|| UnloggedResults::find(&batch, storage_dir, retry_failed, &*frontend::terminal()))
         .flatten();
     let start_options = StartOptions { append_to_logs, ..frontend::start_options(&args.common.storage) };
     let mut new_batch = NewBatch::create(batch, start_options, frontend::terminal())?;
