@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 type ModuleGraph = BTreeMap<String, BTreeMap<String, BTreeSet<String>>>;
 
 /// The crates that every other crate may use. The package `titan-NAME` is listed as `NAME`.
-const FOUNDATION: [&str; 5] = ["collections", "faults", "kernels", "platform", "proto"];
+const FOUNDATION: [&str; 4] = ["faults", "kernels", "platform", "proto"];
 
 /// What each of the other crates may use besides [`FOUNDATION`]. A crate follows those that it uses.
 ///

@@ -14,7 +14,6 @@ fn main() -> io::Result<()> {
     let kernels_hash = hash_directory(FNV_OFFSET_BASIS, "../kernels/src")?;
     let agent_source_dirs = [
         "../crates/blobs/src",
-        "../crates/collections/src",
         "../crates/faults/src",
         "../crates/fs/src",
         "../crates/platform/src",

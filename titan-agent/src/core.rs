@@ -14,11 +14,10 @@
 mod dispatch;
 mod event;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{
     AttemptOutcome, HeldAttemptState, JobPayload, MAX_SLOTS, ResultSummary, SessionConfig, TaskPayload, ToAgent,
@@ -101,25 +100,25 @@ pub struct Agent {
     /// Zero means that the lease does not expire.
     lease_duration: Duration,
     exits_on_disconnect: bool,
-    defined_jobs: SortedSet<JobId>,
+    defined_jobs: BTreeSet<JobId>,
     /// The jobs whose tasks are service replicas.
-    service_jobs: SortedSet<JobId>,
+    service_jobs: BTreeSet<JobId>,
     /// The endpoints of the service replicas that have passed their readiness check.
-    ready_replicas: SortedMap<AttemptId, ServiceEndpoint>,
+    ready_replicas: BTreeMap<AttemptId, ServiceEndpoint>,
     queue: VecDeque<QueuedAttempt>,
-    running: SortedMap<AttemptId, RunningAttempt>,
+    running: BTreeMap<AttemptId, RunningAttempt>,
     /// Number of running attempts, indexed by [`AttemptKind`].
     running_by_kind: [usize; 4],
     /// Commands that were dispatched early and will start as soon as a slot is free.
-    awaiting_slot: SortedMap<AttemptId, TaskId>,
+    awaiting_slot: BTreeMap<AttemptId, TaskId>,
     /// Commands in `awaiting_slot` that the manager has recalled.
-    recalled: SortedSet<AttemptId>,
+    recalled: BTreeSet<AttemptId>,
     /// Attempts whose input files have not been released yet.
-    holding_inputs: SortedSet<AttemptId>,
-    unacknowledged: SortedMap<AttemptId, FinishedAttempt>,
+    holding_inputs: BTreeSet<AttemptId>,
+    unacknowledged: BTreeMap<AttemptId, FinishedAttempt>,
     /// The notices of attempts whose outcomes have not been acknowledged. They are resent after a takeover, because the
     /// previous manager may have died before logging them.
-    notices: SortedMap<AttemptId, Vec<ToManager>>,
+    notices: BTreeMap<AttemptId, Vec<ToManager>>,
     /// Total size of the results in `unacknowledged`.
     unacknowledged_bytes: u64,
     /// Exponential moving average of the run time of kernel tasks.
@@ -127,9 +126,9 @@ pub struct Agent {
     /// Exponential moving average of the run time of commands.
     average_command_time: Duration,
     /// Attempts that were asked to stop and have not finished yet.
-    stopping: SortedSet<AttemptId>,
+    stopping: BTreeSet<AttemptId>,
     /// Attempts that the new manager chose to forget, and that have not finished yet. Their outcomes are not reported.
-    forgotten: SortedSet<AttemptId>,
+    forgotten: BTreeSet<AttemptId>,
     lease_renewed_at: Timestamp,
     last_tick_at: Timestamp,
     has_exited: bool,

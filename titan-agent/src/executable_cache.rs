@@ -59,7 +59,7 @@ fn prune(dir: &Path, current_name: &OsStr) {
         }
     }
     // Sort by age, so that the newest agents come first and survive.
-    titan_collections::sort(&mut other_agents);
+    other_agents.sort();
     for (_, path) in other_agents.iter().skip(MAX_CACHED_AGENTS - 1) {
         let library_dir = path.with_extension(bundle::EXTENSION);
         // An agent may come with its own shared libraries, in `library_dir`. A process that uses them holds a shared

@@ -3,13 +3,12 @@
 //! A panic in a kernel fails the task, but not the agent. Rayon is not used here, because with short tasks its idle
 //! threads caused half of all context switches.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kernels::{CancelFlag, Compute, ComputeError};
-use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::AttemptOutcome;
 
@@ -72,10 +71,10 @@ pub(crate) struct KernelExecutor {
     /// Number of attempts that were submitted to the slot pool and have not finished.
     unfinished_count: Arc<AtomicUsize>,
     listener: Arc<dyn AttemptListener>,
-    jobs: SortedMap<JobId, KernelJob>,
+    jobs: BTreeMap<JobId, KernelJob>,
     /// The kernels of the most recent runs, newest first, as `(job, parameters, kernel)`.
     run_cache: VecDeque<(JobId, Vec<u8>, Arc<dyn Compute>)>,
-    attempts: SortedMap<AttemptId, Arc<KernelAttempt>>,
+    attempts: BTreeMap<AttemptId, Arc<KernelAttempt>>,
 }
 
 impl KernelExecutor {
@@ -86,9 +85,9 @@ impl KernelExecutor {
             slot_pool,
             unfinished_count: Arc::default(),
             listener,
-            jobs: SortedMap::new(),
+            jobs: BTreeMap::new(),
             run_cache: VecDeque::new(),
-            attempts: SortedMap::new(),
+            attempts: BTreeMap::new(),
         }
     }
 

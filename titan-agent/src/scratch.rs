@@ -17,6 +17,7 @@
 //! `..`. Private parents are siblings of the scratch directory, not children, so Titan never deletes files that a task
 //! writes to `../..`.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -24,7 +25,6 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
-use titan_collections::SortedMap;
 use titan_fs::cache::{self, force_remove};
 use titan_fs::private_dir;
 use titan_platform::StorageMedium;
@@ -61,7 +61,7 @@ pub(crate) struct ScratchDirs {
     /// A shared lock on `primary_dir`, which shows other agents that the directory is in use.
     primary_dir_lock: OnceLock<File>,
     /// The directories of outputs that the manager has not acknowledged.
-    sent_dirs: Mutex<SortedMap<AttemptId, PathBuf>>,
+    sent_dirs: Mutex<BTreeMap<AttemptId, PathBuf>>,
     /// Private parents that are not in use. Creating one for each task would slow down short commands.
     idle_parents: Mutex<Vec<PathBuf>>,
 }

@@ -5,13 +5,12 @@
 //! would be a significant cost.
 
 use std::cell::Cell;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use titan_collections::SortedSet;
 use titan_platform::machine;
 use titan_platform::sync::lock;
 use titan_proto::id::AttemptId;
@@ -65,7 +64,7 @@ struct SlotPoolState {
     /// Number of threads that are waiting for work, including those that were woken but have not taken any yet.
     idle_thread_count: usize,
     /// The slot numbers of all live threads.
-    thread_slots: SortedSet<u32>,
+    thread_slots: BTreeSet<u32>,
     max_threads: usize,
     /// The system uptime after which no work starts, if any. This is when the agent's lease expires.
     start_deadline: Option<Duration>,

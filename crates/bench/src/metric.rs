@@ -64,7 +64,7 @@ impl Metric {
         let samples: Vec<(f64, f64)> = (0..run_count.max(1)).map(|_| take_sample()).collect::<io::Result<_>>()?;
         let sorted_values = |select: fn(&(f64, f64)) -> f64| {
             let mut values: Vec<f64> = samples.iter().map(select).collect();
-            titan_collections::sort_by(&mut values, f64::total_cmp);
+            values.sort_by(f64::total_cmp);
             values
         };
         let value = median(&sorted_values(|sample| sample.0));

@@ -3,13 +3,13 @@
 //! Each path is encoded as a [`FileEntry`] record. For a regular file, records with its content follow. The format is
 //! used for task outputs, checkpoints, files that `titan fetch` retrieves, and Python packages.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use titan_collections::SortedSet;
 use titan_fs::{UMASK, as_path, normalize};
 use titan_proto::capture::{CaptureChannel, RecordSplitter, encode_header};
 use titan_proto::files::{
@@ -27,7 +27,7 @@ pub type RecordSink<'r> = &'r mut dyn FnMut(CaptureChannel, &[u8]) -> io::Result
 ///
 /// # Errors
 /// Fails if a directory cannot be read.
-pub fn list_recursive(root: &Path, rel_path: &[u8], paths: &mut SortedSet<Vec<u8>>) -> io::Result<()> {
+pub fn list_recursive(root: &Path, rel_path: &[u8], paths: &mut BTreeSet<Vec<u8>>) -> io::Result<()> {
     let mut stack = vec![rel_path.to_vec()];
     while let Some(rel_path) = stack.pop() {
         match fs::symlink_metadata(root.join(as_path(&rel_path))) {
@@ -177,7 +177,7 @@ pub fn pack_annotation(entry: &FileEntry, sink: RecordSink<'_>) -> io::Result<()
 /// # Errors
 /// Fails if a file cannot be read or `write` returns an error.
 pub fn pack_all(root: &Path, write: &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-    let mut paths = SortedSet::new();
+    let mut paths = BTreeSet::new();
     list_recursive(root, b"", &mut paths)?;
     let mut sink = |channel, bytes: &[u8]| write([&encode_header(channel, bytes.len() as u32)[..], bytes].concat());
     paths.iter().try_for_each(|rel_path| pack_entry(root, rel_path, ContentSource::Inline, None, &mut sink))

@@ -7,6 +7,7 @@
 //! A blob's modification time serves two purposes: the seconds record its last use, and the nanoseconds hold a marker
 //! that its hash was verified (see `verified_marker_nanos`).
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirEntry, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
@@ -14,7 +15,6 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::{Duration, SystemTime};
 
-use titan_collections::SortedSet;
 use titan_fs::cache::{age, wall_clock};
 use titan_fs::private_dir;
 use titan_platform::machine;
@@ -46,7 +46,7 @@ pub struct BlobStore {
     /// Size that triggers the next eviction. It exceeds `max_bytes` if the last eviction freed too little space.
     eviction_threshold_bytes: u64,
     /// The blobs whose integrity this agent has verified.
-    verified_blobs: SortedSet<BlobId>,
+    verified_blobs: BTreeSet<BlobId>,
 }
 
 /// Returns the store directory next to the agent's executable, or `None` if the executable's directory is not private
@@ -108,7 +108,7 @@ impl BlobStore {
             max_bytes,
             total_bytes: None,
             eviction_threshold_bytes: max_bytes,
-            verified_blobs: SortedSet::new(),
+            verified_blobs: BTreeSet::new(),
         };
         store.create_dirs()?;
         let is_abandoned = |entry: &DirEntry| entry.metadata().is_ok_and(|metadata| age(&metadata) > ABANDONED_AGE);
@@ -220,7 +220,7 @@ impl BlobStore {
                 blobs.push((metadata.modified()?, metadata.len(), id));
             }
         }
-        titan_collections::sort(&mut blobs);
+        blobs.sort();
         let mut total_bytes: u64 = blobs.iter().map(|(_, size_bytes, _)| size_bytes).sum();
         for (last_used, size_bytes, id) in blobs {
             if total_bytes <= self.max_bytes {

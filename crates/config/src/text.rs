@@ -30,9 +30,7 @@ pub fn pluralize(count: u64, noun: &str) -> String {
 /// Formats the first few paths as a comma-separated list, shallowest first, followed by the number of omitted paths.
 pub fn format_path_list<'p>(paths: impl IntoIterator<Item = &'p Vec<u8>>) -> String {
     let mut paths: Vec<&Vec<u8>> = paths.into_iter().collect();
-    titan_collections::sort_by_key(&mut paths, |path| {
-        path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count()
-    });
+    paths.sort_by_cached_key(|path| path.split(|byte| *byte == b'/').filter(|name| !name.is_empty()).count());
     let listed_paths: Vec<String> =
         paths.iter().take(MAX_LISTED_PATHS).map(|path| printable(&String::from_utf8_lossy(path))).collect();
     match paths.len() - listed_paths.len() {

@@ -1,5 +1,6 @@
 //! Connects to a host's daemon over the same transport as the host's agent, and starts the daemon if it is not running.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use titan_collections::SortedMap;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_config::{Diagnostic, Error};
 use titan_engine::driver::handshake::rendezvous_name;
@@ -89,7 +89,7 @@ pub(crate) struct DaemonConnector {
     launch_context: Arc<LaunchContext>,
     /// The last connection error of each host, and the time at which a retry is allowed. Until then, the cached error
     /// is returned without another login.
-    recent_failures: Arc<Mutex<SortedMap<String, (LaunchError, Instant)>>>,
+    recent_failures: Arc<Mutex<BTreeMap<String, (LaunchError, Instant)>>>,
 }
 
 /// A connection to a daemon.

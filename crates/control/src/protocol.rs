@@ -11,7 +11,6 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use titan_collections::SortedMap;
 use titan_config::cluster::Ports;
 use titan_store::request::BatchResponse;
 
@@ -141,7 +140,7 @@ pub struct AgentLaunchSpec {
 }
 
 /// The connection error of each peer that could not be reached. This is the reply to [`DaemonCall::Probe`].
-pub(crate) type UnreachablePeers = SortedMap<NodeId, String>;
+pub(crate) type UnreachablePeers = BTreeMap<NodeId, String>;
 
 #[cfg(test)]
 mod fuzz {

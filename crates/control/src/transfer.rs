@@ -3,6 +3,7 @@
 //! Each file is sent as a frame with `Some(header)`, followed by the file's raw content. A frame with `None` ends the
 //! transfer.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File, FileTimes, Permissions};
 use std::io::{self, Read, Write};
@@ -12,7 +13,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use titan_collections::SortedSet;
 use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_engine::tasks::inputs::RequiredInputs;
 use titan_fs::{create_private_dir_all, create_private_file, error_with_path, normalize, parent_dir};
@@ -85,11 +85,11 @@ impl UploadEntry {
             entries.extend([entry].into_iter().chain(descendants));
         }
         let symlinks = entries.iter().filter(|entry| matches!(entry.header.kind, UploadEntryKind::Symlink { .. }));
-        let symlink_destinations: SortedSet<Vec<u8>> =
+        let symlink_destinations: BTreeSet<Vec<u8>> =
             symlinks.map(|symlink_entry| symlink_entry.header.destination.clone()).collect();
         let containing_dirs =
             files.iter().filter_map(|path| path.parent()).chain(output_directories.iter().map(PathBuf::as_path));
-        let mut directories = SortedSet::new();
+        let mut directories = BTreeSet::new();
         directories.extend(containing_dirs.flat_map(Path::ancestors).filter(|path| path.file_name().is_some()));
         for directory in directories {
             let entry = Self::from_user_path(directory)?;

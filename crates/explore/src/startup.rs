@@ -1,5 +1,6 @@
 //! Loads the palettes and the initial location (center, width and iteration limit) of the explorer.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use kernels::mandelbrot::iteration_buffer::Colorizer;
@@ -7,7 +8,6 @@ use kernels::mandelbrot::scene::FractalScene;
 use kernels::mandelbrot::{Mandelbrot, PALETTE_NAMES};
 use kernels::{Kernel, OptionError, PlanRequest};
 use serde_json::{Value, json};
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::toml_file::anchor::Anchor;
 use titan_spec::file_option;
@@ -42,7 +42,7 @@ pub(super) struct PaletteChoice {
 /// The initial location and the palettes, loaded from [`StartupOptions`].
 pub struct StartupConfig {
     /// The palettes, keyed by their `--palette` value.
-    palettes: SortedMap<String, PaletteChoice>,
+    palettes: BTreeMap<String, PaletteChoice>,
     /// The response to the browser's `startup` request.
     pub(super) response_json: Value,
 }
@@ -67,7 +67,7 @@ impl StartupConfig {
             let iterations = scene.params.max_iterations.min(MAX_ITERATIONS);
             location = json!({ "center": scene.center, "width": scene.width, "iterations": iterations });
         }
-        let mut palettes = SortedMap::new();
+        let mut palettes = BTreeMap::new();
         let mut palette_previews = Vec::new();
         for name in PALETTE_NAMES.iter().copied().chain(user_palettes.iter().map(String::as_str)) {
             if palettes.contains_key(name) {

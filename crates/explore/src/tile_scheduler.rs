@@ -3,12 +3,11 @@
 //! A tile belongs to a *sheet*, a large virtual image at one zoom level. A *view* is the region of a sheet that a
 //! browser tab displays. Each tile is submitted to the hosts as one *part* (task) of a [`titan::Parts`] batch.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kernels::mandelbrot::iteration_buffer::IterationBuffer;
 use kernels::mandelbrot::sheet::{DetailLevel, MapSheet};
-use titan_collections::SortedMap;
 
 /// Maximum total size of the cached tiles.
 const MAX_CACHE_BYTES: usize = 256 << 20;
@@ -83,17 +82,17 @@ struct CachedTile {
 /// Tracks the cached, pending and in-flight tiles.
 #[derive(Debug, Default)]
 pub(super) struct TileScheduler {
-    cache: SortedMap<TileKey, CachedTile>,
+    cache: BTreeMap<TileKey, CachedTile>,
     cache_bytes: usize,
     /// A logical clock for LRU eviction, which advances on every cache access.
     access_clock: u64,
     /// The tiles that each view is waiting for, in priority order, by view ID. In-flight tiles stay in this list. Newer
     /// views have higher IDs and are served first.
-    pending: SortedMap<u64, VecDeque<TileRequest>>,
+    pending: BTreeMap<u64, VecDeque<TileRequest>>,
     /// The tiles that hosts are computing, by part ID.
-    in_flight: SortedMap<u32, TileRequest>,
+    in_flight: BTreeMap<u32, TileRequest>,
     /// The error of each view that was waiting for a failed tile, by view ID.
-    errors: SortedMap<u64, TileError>,
+    errors: BTreeMap<u64, TileError>,
 }
 
 impl TileScheduler {
@@ -130,7 +129,7 @@ impl TileScheduler {
         let Self { pending, in_flight, .. } = self;
         let is_unneeded =
             |_: &u32, request: &mut TileRequest| !pending.values().flatten().any(|other| other.is_same_tile(request));
-        in_flight.extract(.., is_unneeded).into_iter().map(|(part_id, _)| part_id).collect()
+        in_flight.extract_if(.., is_unneeded).map(|(part_id, _)| part_id).collect()
     }
 
     /// Returns the next tile to submit. Returns `None` if there is none, or if the cost of the in-flight tiles has
@@ -196,7 +195,7 @@ impl TileScheduler {
             return;
         }
         let mut use_times: Vec<u64> = self.cache.values().map(|cached| cached.last_used).collect();
-        titan_collections::sort(&mut use_times);
+        use_times.sort();
         let cutoff = use_times[use_times.len() / 4];
         self.cache.retain(|_, cached| cached.last_used > cutoff);
         self.cache_bytes = self.cache.values().map(|cached| cached.tile.iteration_counts.memory_bytes()).sum();

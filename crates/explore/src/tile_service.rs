@@ -2,13 +2,13 @@
 //!
 //! A *page* is a browser tab that shows the explorer, and a *view* is the region that a page displays.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use titan::{Cluster, Error, HostState, Kernel, Parts};
-use titan_collections::SortedMap;
 use titan_platform::sync::lock;
 
 use super::tile_scheduler::{TileError, TileRequest, TileScheduler};
@@ -33,7 +33,7 @@ pub(super) struct TileService {
 pub(super) struct TileServiceState {
     pub(super) scheduler: TileScheduler,
     /// The sequence number and view ID of each page's latest view, by page ID.
-    latest_views: SortedMap<u64, (u64, u64)>,
+    latest_views: BTreeMap<u64, (u64, u64)>,
     /// The error that stopped the batch, if any.
     failure: Option<Error>,
 }

@@ -148,7 +148,7 @@ impl ViewRequest {
         let distance_to_center = |tile_index: u32, offset: u32, size: u32| {
             (tile_index * tile_pixels + tile_pixels / 2).abs_diff(offset + size / 2)
         };
-        titan_collections::sort_by_key(&mut tiles, |(column, row)| {
+        tiles.sort_by_key(|(column, row)| {
             distance_to_center(*column, self.offset.0, self.size.0).pow(2)
                 + distance_to_center(*row, self.offset.1, self.size.1).pow(2)
         });

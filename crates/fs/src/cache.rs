@@ -37,7 +37,7 @@ pub fn existing_dirs() -> impl Iterator<Item = PathBuf> {
 pub fn create_subdirectory(name: &str) -> io::Result<PathBuf> {
     let current_exe = executable::path().unwrap_or_default();
     let mut cache_dirs = candidate_dirs();
-    titan_collections::sort_by_key(&mut cache_dirs, |dir| current_exe.parent() != Some(dir));
+    cache_dirs.sort_by_key(|dir| current_exe.parent() != Some(dir));
     let create_in = |dir: &PathBuf| {
         // Create missing parents, except for `/run/user/UID`, which the system manages.
         if !dir.starts_with("/run/user") {

@@ -1,5 +1,6 @@
 //! Syncs files that must survive a power failure.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -7,7 +8,6 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use rustix::io::{Errno, retry_on_intr};
-use titan_collections::{SortedMap, SortedSet};
 use titan_platform::fs::{FSYNC_FLUSHES_DISK, sync_file_system};
 
 use crate::path::{error_with_path, parent_dir};
@@ -22,13 +22,13 @@ const MAX_INDIVIDUAL_SYNCS: usize = 200;
 /// Syncs each distinct file once. Missing files are skipped, because a file is only deleted once it is no longer
 /// needed.
 pub fn sync_files<'p>(files: impl IntoIterator<Item = &'p PathBuf>) -> io::Result<()> {
-    let files: SortedSet<&Path> = files.into_iter().map(PathBuf::as_path).collect();
+    let files: BTreeSet<&Path> = files.into_iter().map(PathBuf::as_path).collect();
     sync_paths(&files.into_iter().collect::<Vec<_>>())
 }
 
 /// Syncs the parent directories of `files`, which makes their directory entries durable.
 pub fn sync_parent_dirs<'p>(files: impl IntoIterator<Item = &'p PathBuf>) -> io::Result<()> {
-    let dirs: SortedSet<&Path> = files.into_iter().map(|path| parent_dir(path)).collect();
+    let dirs: BTreeSet<&Path> = files.into_iter().map(|path| parent_dir(path)).collect();
     sync_paths(&dirs.into_iter().collect::<Vec<_>>())
 }
 
@@ -47,7 +47,7 @@ fn sync_paths(paths: &[&Path]) -> io::Result<()> {
     // On this platform, `fsync` does not flush the disk cache. A full flush is slow but covers the whole device, so do
     // one per device.
     let device_id = |path: &Path| File::open(path).and_then(|file| file.metadata()).ok().map(|metadata| metadata.dev());
-    let path_per_device: SortedMap<Option<u64>, &Path> = paths.iter().map(|path| (device_id(path), *path)).collect();
+    let path_per_device: BTreeMap<Option<u64>, &Path> = paths.iter().map(|path| (device_id(path), *path)).collect();
     path_per_device.into_values().try_for_each(sync)
 }
 

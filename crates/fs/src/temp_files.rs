@@ -1,6 +1,7 @@
 //! Temporary files outside the batch directory. Each path is recorded in a manifest before it is created. It is removed
 //! on exit or, after a crash, by the next process that opens the batch.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -8,7 +9,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use titan_collections::SortedSet;
 use titan_platform::sync::lock;
 use titan_proto::id::BatchId;
 
@@ -31,7 +31,7 @@ pub struct TempFileRegistry(Arc<Mutex<TempFileRegistryState>>);
 #[derive(Debug)]
 struct TempFileRegistryState {
     manifest: File,
-    paths: SortedSet<PathBuf>,
+    paths: BTreeSet<PathBuf>,
     /// Set by [`TempFileRegistry::remove_all`]. No more paths can be created after that.
     is_closed: bool,
 }
@@ -40,7 +40,7 @@ impl TempFileRegistry {
     /// Creates an empty manifest in the batch directory.
     pub fn new(batch_dir: &Path) -> io::Result<Self> {
         let manifest = create_private_file(&batch_dir.join(MANIFEST_FILE))?;
-        Ok(Self(Arc::new(Mutex::new(TempFileRegistryState { manifest, paths: SortedSet::new(), is_closed: false }))))
+        Ok(Self(Arc::new(Mutex::new(TempFileRegistryState { manifest, paths: BTreeSet::new(), is_closed: false }))))
     }
 
     /// Records `path` in the manifest, then calls `create` to create it.

@@ -9,12 +9,12 @@
 //! only if it was built from the same sources as the current executable. Otherwise the full program, which includes the
 //! agent, takes precedence. A host's `agent` key in the cluster file overrides this search.
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use titan_collections::SortedMap;
 use titan_platform::{directories, executable};
 use tokio::sync::OnceCell;
 
@@ -81,7 +81,7 @@ pub struct BinaryCache {
     agents: OnceCell<Vec<HostBinary>>,
     full_programs: OnceCell<Vec<HostBinary>>,
     /// The executables that hosts name in their `agent` key, by path.
-    overrides: tokio::sync::Mutex<SortedMap<PathBuf, HostBinary>>,
+    overrides: tokio::sync::Mutex<BTreeMap<PathBuf, HostBinary>>,
 }
 
 impl BinaryCache {

@@ -38,7 +38,7 @@ where
         });
     }
     let mut results = tasks.join_all().await;
-    titan_collections::sort_by_key(&mut results, |(index, ..)| *index);
+    results.sort_by_key(|(index, ..)| *index);
     results.into_iter().map(|(_, name, result)| (name, result)).collect()
 }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use titan_agent::serve::host_environment;
-use titan_collections::SortedMap;
 use titan_config::cluster::{Cluster, Reach};
 
 /// The variable that overrides all other locale variables.
@@ -43,7 +42,7 @@ impl TaskLocale {
     /// Encodes the locale for an agent as `NAME=VALUE` lines. Locale variables in `host_env` take precedence.
     pub fn encode_for_host(&self, host_env: &BTreeMap<String, String>) -> String {
         let host_vars = host_env.iter().filter(|(name, value)| is_locale_var(name) && !value.contains('\n'));
-        let merged_vars: SortedMap<&String, &String> = self.0.iter().chain(host_vars).collect();
+        let merged_vars: BTreeMap<&String, &String> = self.0.iter().chain(host_vars).collect();
         merged_vars.into_iter().map(|(name, value)| format!("{name}={value}\n")).collect()
     }
 }

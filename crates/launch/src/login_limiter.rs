@@ -1,11 +1,11 @@
 //! Limits concurrent logins to each sshd or jump host. By default, sshd starts dropping connections at ten pending
 //! logins (`MaxStartups 10:30:100`).
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_platform::sync::lock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -19,7 +19,7 @@ pub fn with_jitter(delay: Duration) -> Duration {
 /// Holds one semaphore for each sshd or jump host.
 #[derive(Debug, Default)]
 pub struct LoginLimiter {
-    semaphores: Mutex<SortedMap<String, Arc<Semaphore>>>,
+    semaphores: Mutex<BTreeMap<String, Arc<Semaphore>>>,
 }
 
 /// Permission for one login. Dropping it lets the next login proceed.

@@ -2,9 +2,9 @@
 //!
 //! Waiting lets the user see configuration errors before disconnecting.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_control::client::BatchClient;
@@ -21,7 +21,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maps the name of each host that belongs to a pool to the name of that pool. A pool is a group of hosts that Titan
 /// allocates, such as Slurm nodes.
-type PoolNames<'c> = SortedMap<&'c str, String>;
+type PoolNames<'c> = BTreeMap<&'c str, String>;
 
 /// Warns about each pool that Slurm has rejected. Fails if no usable host remains.
 pub(super) async fn check_accepted(
@@ -56,8 +56,8 @@ pub(super) async fn check_accepted(
 fn workers_by_pool<'a>(
     progress: &'a BatchProgress,
     pool_names: &'a PoolNames<'_>,
-) -> SortedMap<&'a str, Vec<&'a WorkerProgress>> {
-    let mut pools: SortedMap<&str, Vec<&WorkerProgress>> = SortedMap::new();
+) -> BTreeMap<&'a str, Vec<&'a WorkerProgress>> {
+    let mut pools: BTreeMap<&str, Vec<&WorkerProgress>> = BTreeMap::new();
     for (pool, worker) in
         progress.workers.iter().filter_map(|worker| Some((pool_names.get(worker.host.as_str())?, worker)))
     {

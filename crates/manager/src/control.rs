@@ -1,9 +1,8 @@
 //! Commands with which the user changes a running batch, and the state that results from them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::TaskId;
 
 use crate::id::HostId;
@@ -50,13 +49,13 @@ pub struct ControlState {
     /// Whether the batch is paused.
     pub is_paused: bool,
     /// Hosts that get no tasks. Includes `dead_hosts`.
-    pub drained_hosts: SortedSet<HostId>,
+    pub drained_hosts: BTreeSet<HostId>,
     /// Hosts that the user has declared dead.
-    pub dead_hosts: SortedSet<HostId>,
+    pub dead_hosts: BTreeSet<HostId>,
     /// Slot counts that override the configured ones.
-    pub slot_overrides: SortedMap<HostId, u32>,
+    pub slot_overrides: BTreeMap<HostId, u32>,
     /// Tasks that the user has cancelled.
-    pub(crate) cancelled_tasks: SortedSet<TaskId>,
+    pub(crate) cancelled_tasks: BTreeSet<TaskId>,
     /// Added values that have not become tasks yet, grouped by request.
     pub(crate) pending_additions: VecDeque<(RequestId, Vec<ParameterValues>)>,
     /// The most recently applied requests, oldest first.

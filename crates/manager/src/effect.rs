@@ -2,11 +2,11 @@
 //!
 //! The driver performs effects in order, so a record is journaled before the acknowledgment that follows it is sent.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use titan_collections::SortedSet;
 use titan_proto::command::ProcessExit;
 use titan_proto::failure::FailureReason;
 use titan_proto::id::{AttemptId, JobId, TaskId};
@@ -266,7 +266,7 @@ pub enum ManagerReport {
     /// The user has changed the batch.
     Control(ControlCommand),
     /// These tasks were FAILED or CANCELLED, and are PENDING again.
-    Reopened { tasks: SortedSet<TaskId> },
+    Reopened { tasks: BTreeSet<TaskId> },
 }
 
 /// Why a batch has finished.

@@ -1,10 +1,9 @@
 //! Input events of the manager, and the descriptions of jobs and workers that they carry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{HeldAttempt, JobPayload, ToManager};
 
@@ -254,7 +253,7 @@ pub enum ManagerEvent {
     ///
     /// A draining host gets no new attempts, and its queued attempts are taken back. Its replicas move to other hosts
     /// once no running task uses them, except for those of stateful services.
-    Drain { hosts: SortedSet<HostId> },
+    Drain { hosts: BTreeSet<HostId> },
     /// Sets which tasks may not start, because too much output of earlier tasks is still waiting to be printed to
     /// Titan's stdout.
     Backpressure(Backpressure),

@@ -1,6 +1,7 @@
 //! The manager's view of a worker and its attempts.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
+
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
@@ -40,7 +41,7 @@ pub(crate) struct Worker {
     pub(crate) liveness: Liveness,
     pub(crate) last_seen: Timestamp,
     /// All attempts that the worker may still hold, including cancelled ones.
-    pub(crate) attempts: SortedSet<AttemptId>,
+    pub(crate) attempts: BTreeSet<AttemptId>,
     /// Number of recalls (requests to give back a queued attempt) that the worker has not answered yet.
     pub(crate) pending_recalls: u32,
     /// Resources that the attempts use.
@@ -50,7 +51,7 @@ pub(crate) struct Worker {
     /// The number of GPUs that other processes on the host occupy, and a description of those processes.
     pub(crate) occupied_gpus: (u32, String),
     /// Jobs whose definitions have been sent to the worker.
-    pub(crate) known_jobs: SortedSet<JobId>,
+    pub(crate) known_jobs: BTreeSet<JobId>,
     /// Expiry time of the worker's allocation, if it has a time limit.
     pub(crate) expires_at: Option<Timestamp>,
 }
@@ -72,12 +73,12 @@ impl Worker {
             capacity,
             liveness: Liveness::Healthy,
             last_seen: now,
-            attempts: SortedSet::new(),
+            attempts: BTreeSet::new(),
             pending_recalls: 0,
             usage: ResourceUsage::default(),
             load: None,
             occupied_gpus: (0, String::new()),
-            known_jobs: SortedSet::new(),
+            known_jobs: BTreeSet::new(),
         }
     }
 

@@ -3,9 +3,9 @@
 //! A [`WorkerSession`] tracks the worker's attempts and rejects messages that violate the protocol. It performs no I/O,
 //! so both real connections and the simulator can use it.
 
+use std::collections::BTreeMap;
 use std::io;
 
-use titan_collections::SortedMap;
 use titan_proto::codec::{self, CodecError};
 use titan_proto::frame::Frame;
 use titan_proto::id::{AttemptId, TaskId};
@@ -102,13 +102,13 @@ pub struct WorkerSession {
     /// The underlying transport session.
     pub session: Session,
     /// Attempts assigned to the worker and not yet acknowledged.
-    attempts: SortedMap<AttemptId, ResultState>,
+    attempts: BTreeMap<AttemptId, ResultState>,
 }
 
 impl WorkerSession {
     /// Creates the state for a new session.
     pub fn new(session: Session) -> Self {
-        Self { session, attempts: SortedMap::new() }
+        Self { session, attempts: BTreeMap::new() }
     }
 
     /// Sends a message to the worker. Starting or adopting an attempt allows the worker to send its result.
@@ -252,7 +252,7 @@ mod tests {
     /// A store that accepts at most 4 bytes per attempt.
     #[derive(Default)]
     struct LimitedStore {
-        buffers: SortedMap<AttemptId, Vec<u8>>,
+        buffers: BTreeMap<AttemptId, Vec<u8>>,
         is_full: bool,
     }
 

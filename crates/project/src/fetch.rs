@@ -6,13 +6,13 @@
 //! Each task gets a *download directory* with the files of its last attempt, such as `k3f9-17/` for task 17 of batch
 //! `k3f9`. Each earlier attempt goes into a subdirectory, `k3f9-17/attempt-ID/`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
 use futures_util::future::join_all;
 use titan_blobs::archive::ArchiveUnpacker;
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_fs::{create_private_dir_all, error_with_path, parent_dir, write_private_file};
@@ -43,7 +43,7 @@ pub struct FetchRequest<'a> {
     pub jobs: &'a [Job],
     pub cluster: &'a Cluster,
     /// The tasks to download. `None` selects all tasks, but skips the failed attempts of tasks that later completed.
-    pub tasks: Option<SortedSet<TaskId>>,
+    pub tasks: Option<BTreeSet<TaskId>>,
     /// The directory in which the download directories are created.
     pub destination: &'a Path,
 }
@@ -73,7 +73,7 @@ pub struct FetchedAttempt {
 #[derive(Default)]
 struct TaskFileSources {
     /// For each attempt with retained files, the index of its host in [`FetchInventory::connections`].
-    host_index_by_attempt: SortedMap<AttemptId, usize>,
+    host_index_by_attempt: BTreeMap<AttemptId, usize>,
     /// The task's checkpoint archive in the batch directory.
     checkpoint_archive: Option<PathBuf>,
     /// The archive of the task's undelivered outputs in the batch directory.
@@ -87,9 +87,9 @@ struct TaskFileSources {
 struct FetchInventory {
     /// The name of each reachable host, and the connection to it.
     connections: Vec<(String, HelperClient)>,
-    sources_by_task: SortedMap<TaskId, TaskFileSources>,
+    sources_by_task: BTreeMap<TaskId, TaskFileSources>,
     /// The error for each host that could not be queried.
-    unreachable_hosts: SortedMap<String, HelperError>,
+    unreachable_hosts: BTreeMap<String, HelperError>,
 }
 
 impl FetchRequest<'_> {
@@ -174,7 +174,7 @@ impl FetchRequest<'_> {
         let hosts = other_hosts.into_iter().cloned().chain(slurm_storage_hosts);
         self.query_hosts(hosts.collect(), retained_index, launch_context, &mut inventory).await;
         // Allocate a Slurm node only if its files were not found in the shared home directory.
-        let hosts_with_missing_files: SortedSet<&str> =
+        let hosts_with_missing_files: BTreeSet<&str> =
             self.hosts_with_missing_files(retained_index, &inventory).collect();
         let slurm_nodes =
             slurm_nodes.into_iter().filter(|node| hosts_with_missing_files.contains(node.name.as_str())).cloned();
@@ -247,7 +247,7 @@ impl FetchRequest<'_> {
 
     /// Returns one error message for each host that is unreachable or has missing files.
     fn describe_missing_files(&self, retained_index: &RetainedFileIndex, inventory: &FetchInventory) -> Vec<String> {
-        let hosts_with_missing_files: SortedSet<&str> = self
+        let hosts_with_missing_files: BTreeSet<&str> = self
             .hosts_with_missing_files(retained_index, inventory)
             .filter(|host| !inventory.unreachable_hosts.contains_key(*host))
             .collect();

@@ -9,10 +9,10 @@
 //! - If a task wrote no files, its result is reused only from the newest batch that ran the task.
 //! - If a task waits for another job without receiving its files, it runs again whenever that job does.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_fs::{UMASK, parent_dir};
 use titan_manager::TaskLifecycle;
 use titan_manager::journal::{
@@ -66,17 +66,17 @@ struct ReuseState {
     /// The project directory.
     root: PathBuf,
     /// The results that have not been reused yet, by task identity.
-    candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>>,
+    candidates: BTreeMap<TaskIdentity, Vec<Arc<ReusedResult>>>,
     /// The results of reused tasks that have not been committed yet. [`ReuseCache::take_pending_result`] removes them.
-    pending_results: SortedMap<TaskId, ReusedResult>,
+    pending_results: BTreeMap<TaskId, ReusedResult>,
     /// The directory of each earlier batch, and the paths and hashes of the files that the batch wrote. The current
     /// batch is appended with no outputs, so that its directory is searched for saved copies too.
     outputs_by_batch_dir: Vec<(PathBuf, BatchOutputs)>,
     /// The modes and modification times that earlier tasks gave each path. Any other values were set by the user.
-    attributes_by_path: SortedMap<Vec<u8>, Vec<FileAttributes>>,
+    attributes_by_path: BTreeMap<Vec<u8>, Vec<FileAttributes>>,
     reused_count: u64,
     /// The jobs with at least one task that was not reused in this batch.
-    executed_jobs: SortedSet<JobId>,
+    executed_jobs: BTreeSet<JobId>,
     /// Whether the batch was resumed, so that a previous process may have run tasks of any job.
     is_resumed: bool,
 }
@@ -84,17 +84,17 @@ struct ReuseState {
 impl ReuseCache {
     /// Loads the results that `batches`, ordered newest first, have committed under `root`.
     pub fn from_batches<'b>(batches: impl Iterator<Item = &'b StoredBatch>, root: &Path) -> Self {
-        let mut candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>> = SortedMap::new();
+        let mut candidates: BTreeMap<TaskIdentity, Vec<Arc<ReusedResult>>> = BTreeMap::new();
         // The tasks that newer batches have run, by job name. The loop visits the batches newest first.
-        let mut newer_task_indices_by_job: SortedMap<String, SortedSet<u32>> = SortedMap::new();
+        let mut newer_task_indices_by_job: BTreeMap<String, BTreeSet<u32>> = BTreeMap::new();
         let mut outputs_by_batch_dir = Vec::new();
-        let mut attributes_by_path: SortedMap<Vec<u8>, Vec<FileAttributes>> = SortedMap::new();
+        let mut attributes_by_path: BTreeMap<Vec<u8>, Vec<FileAttributes>> = BTreeMap::new();
         for batch in batches.take(MAX_BATCHES) {
             let mut reader = HistoryReader::new(&batch.path, None);
             // A read error only means that fewer results are reused.
             let _ = reader.catch_up();
             let history = reader.history;
-            let mut batch_candidates: SortedMap<TaskIdentity, Vec<Arc<ReusedResult>>> = SortedMap::new();
+            let mut batch_candidates: BTreeMap<TaskIdentity, Vec<Arc<ReusedResult>>> = BTreeMap::new();
             for (task, identity, result) in reusable_results(&history) {
                 let newer_task_indices = newer_task_indices_by_job.get(job_name(&history, task.job));
                 if !result.files.is_empty() || newer_task_indices.is_none_or(|indices| !indices.contains(&task.index)) {
@@ -126,11 +126,11 @@ impl ReuseCache {
         Self(Some(Arc::new(Mutex::new(ReuseState {
             root: root.to_owned(),
             candidates,
-            pending_results: SortedMap::new(),
+            pending_results: BTreeMap::new(),
             outputs_by_batch_dir,
             attributes_by_path,
             reused_count: 0,
-            executed_jobs: SortedSet::new(),
+            executed_jobs: BTreeSet::new(),
             is_resumed: false,
         }))))
     }
@@ -266,7 +266,7 @@ fn job_name(history: &BatchHistory, job: JobId) -> &str {
 }
 
 /// Returns the attributes with which a task wrote its outputs, by path.
-fn written_attributes<'a>(task: TaskView<'a>) -> SortedMap<&'a [u8], FileAttributes> {
+fn written_attributes<'a>(task: TaskView<'a>) -> BTreeMap<&'a [u8], FileAttributes> {
     let attributes = |note: &'a OutputNote| match note.kind {
         OutputNoteKind::Attributes(attributes) => Some((&note.path[..], attributes)),
         _ => None,
@@ -288,7 +288,7 @@ fn is_reusable(task: &TaskView<'_>) -> bool {
 /// result, which contains the files of all of them.
 fn reusable_results(history: &BatchHistory) -> Vec<(TaskId, TaskIdentity, Arc<ReusedResult>)> {
     let group_size = |job: JobId| history.jobs.get(job.0 as usize).map_or(1, |job| job.group_size.max(1));
-    let mut groups: SortedMap<(JobId, u32), Vec<TaskView<'_>>> = SortedMap::new();
+    let mut groups: BTreeMap<(JobId, u32), Vec<TaskView<'_>>> = BTreeMap::new();
     for view in history.tasks().filter(|view| view.identity().is_some()) {
         groups.entry((view.task.job, view.task.index / group_size(view.task.job))).or_default().push(view);
     }

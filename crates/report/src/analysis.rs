@@ -3,7 +3,8 @@
 //! A *straggler* is a task that took much longer than the rest of its job. A *lane* is one row of a host in the
 //! report's timeline, and shows attempts that ran one after another.
 
-use titan_collections::SortedMap;
+use std::collections::BTreeMap;
+
 use titan_config::text::pluralize;
 use titan_config::units::human_duration;
 use titan_manager::HostId;
@@ -71,9 +72,7 @@ impl<'a> BatchAnalysis<'a> {
         let attempts = history.started_attempts();
         let (host_usage, attempt_lanes) = compute_host_usage_and_lanes(history, &attempts);
         let mut failure_groups = history.failure_groups().as_slice().to_vec();
-        titan_collections::sort_by_key(&mut failure_groups, |group| {
-            (group.is_cancelled(), std::cmp::Reverse(group.tasks.len()))
-        });
+        failure_groups.sort_by_key(|group| (group.is_cancelled(), std::cmp::Reverse(group.tasks.len())));
         Self {
             host_usage,
             attempt_lanes,
@@ -192,8 +191,7 @@ fn compute_host_usage_and_lanes(history: &BatchHistory, attempts: &[&AttemptReco
         hosts.get_mut(host.0 as usize).into_iter().for_each(|host| host.slot_count = *slots as usize);
     }
     // For each host, its task lanes and its service lanes, keyed by the end time of their last attempt.
-    let mut lane_ends_by_host: Vec<[SortedMap<u64, Vec<usize>>; 2]> =
-        vec![Default::default(); history.host_names.len()];
+    let mut lane_ends_by_host: Vec<[BTreeMap<u64, Vec<usize>>; 2]> = vec![Default::default(); history.host_names.len()];
     let mut lanes = Vec::with_capacity(attempts.len());
     for attempt in attempts {
         let host_index = attempt.host.0 as usize;
@@ -233,7 +231,7 @@ fn compute_host_usage_and_lanes(history: &BatchHistory, attempts: &[&AttemptReco
 }
 
 /// Removes and returns the lane that became free first, if it is free by `at_ms`.
-fn take_free_lane(lane_ends: &mut SortedMap<u64, Vec<usize>>, at_ms: u64) -> Option<usize> {
+fn take_free_lane(lane_ends: &mut BTreeMap<u64, Vec<usize>>, at_ms: u64) -> Option<usize> {
     let mut earliest = lane_ends.first_entry().filter(|earliest| *earliest.key() <= at_ms)?;
     let lane = earliest.get_mut().pop();
     if earliest.get().is_empty() {
@@ -243,7 +241,7 @@ fn take_free_lane(lane_ends: &mut SortedMap<u64, Vec<usize>>, at_ms: u64) -> Opt
 }
 
 fn compute_job_stats<'a>(history: &BatchHistory, attempts: &[&'a AttemptRecord]) -> Vec<JobStats<'a>> {
-    let mut by_job: SortedMap<JobId, Vec<&AttemptRecord>> = SortedMap::new();
+    let mut by_job: BTreeMap<JobId, Vec<&AttemptRecord>> = BTreeMap::new();
     for attempt in attempts.iter().filter(|attempt| attempt.status == AttemptStatus::Completed) {
         by_job.entry(attempt.task.job).or_default().push(attempt);
     }

@@ -3,8 +3,9 @@
 //! Attempts are drawn as bars in the lanes (rows) of their hosts, or aggregated into time buckets if there are too
 //! many. All times are milliseconds since the start of the batch.
 
+use std::collections::BTreeMap;
+
 use serde_json::{Value, json};
-use titan_collections::SortedMap;
 use titan_manager::HostId;
 use titan_store::history::{AttemptRecord, AttemptStatus, BatchHistory};
 
@@ -86,7 +87,7 @@ fn aggregate_busy_slots(
     let origin_ms = history.first_event_ms();
     let bucket_ms = total_ms as f64 / BUCKET_COUNT as f64;
     let mut busy_slots = vec![0.0; BUCKET_COUNT];
-    let mut breakdown: SortedMap<(u32, usize, u32, u8), f64> = SortedMap::new();
+    let mut breakdown: BTreeMap<(u32, usize, u32, u8), f64> = BTreeMap::new();
     for attempt in analysis.attempts.iter().filter(|attempt| !history.is_service(attempt.task.job)) {
         let [start_ms, end_ms] = [attempt.start_ms, attempt.end_ms].map(|at_ms| at_ms.saturating_sub(origin_ms) as f64);
         let buckets = (start_ms / bucket_ms) as usize..=((end_ms / bucket_ms) as usize).min(BUCKET_COUNT - 1);

@@ -27,7 +27,7 @@ pub fn expand(root: &Path, pattern: &[u8]) -> Vec<Vec<u8>> {
     let start_dir = if literal_component_count == 1 && start_dir.is_empty() { b"/".to_vec() } else { start_dir };
     let mut matches = Vec::new();
     collect_matches(root, &start_dir, &components[literal_component_count..], &mut matches);
-    titan_collections::sort(&mut matches);
+    matches.sort();
     matches.dedup();
     matches
 }

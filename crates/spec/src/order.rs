@@ -2,10 +2,10 @@
 //!
 //! Task A *precedes* task B if B depends on A, directly or transitively.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::OnceLock;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_manager::JobDependency;
 use titan_proto::id::{JobId, TaskId};
 
@@ -36,15 +36,15 @@ pub enum DependencyScope {
 pub struct TaskOrder {
     /// Each job with its ancestors. Ancestors are computed lazily, because a long chain of jobs has quadratically many
     /// of them in total.
-    jobs: Vec<(JobNode, OnceLock<SortedMap<JobId, DependencyScope>>)>,
+    jobs: Vec<(JobNode, OnceLock<BTreeMap<JobId, DependencyScope>>)>,
     /// The jobs whose output files may be consumed: those that a job with inputs depends on, directly or transitively.
-    jobs_with_consumers: SortedSet<JobId>,
+    jobs_with_consumers: BTreeSet<JobId>,
 }
 
 impl TaskOrder {
     pub(crate) fn new(jobs: impl Iterator<Item = JobNode>) -> Self {
         let mut order =
-            Self { jobs: jobs.map(|job| (job, OnceLock::new())).collect(), jobs_with_consumers: SortedSet::new() };
+            Self { jobs: jobs.map(|job| (job, OnceLock::new())).collect(), jobs_with_consumers: BTreeSet::new() };
         // A job depends only on jobs with lower IDs, so one pass in reverse order reaches all transitive dependencies.
         for (index, (job, _)) in order.jobs.iter().enumerate().rev() {
             if job.has_inputs || order.jobs_with_consumers.contains(&JobId(index as u32)) {
@@ -69,9 +69,9 @@ impl TaskOrder {
 
     /// Returns the transitive dependencies of `job`, excluding services, each with the scope of its tasks that precede
     /// a task of `job`.
-    pub fn ancestors(&self, job: JobId) -> &SortedMap<JobId, DependencyScope> {
+    pub fn ancestors(&self, job: JobId) -> &BTreeMap<JobId, DependencyScope> {
         self.jobs[job.0 as usize].1.get_or_init(|| {
-            let mut ancestors = SortedMap::new();
+            let mut ancestors = BTreeMap::new();
             let mut pending = vec![(job, DependencyScope::SameGroup)];
             while let Some((current_job, scope)) = pending.pop() {
                 for dependency in &self.node(current_job).dependencies {

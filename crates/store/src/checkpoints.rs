@@ -1,12 +1,12 @@
 //! Stores the latest checkpoint of each unfinished task as an archive in the batch directory. A newer checkpoint
 //! replaces the stored one atomically.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use titan_collections::SortedMap;
 use titan_fs::{create_private_dir_all, create_private_file, sync};
 use titan_platform::sync::lock;
 use titan_proto::id::{AttemptId, TaskId};
@@ -28,7 +28,7 @@ pub struct Checkpoints {
     batch_dir: PathBuf,
     /// The newest attempt that has saved a checkpoint, for each task. An older attempt may still be running on a host
     /// that was unreachable, and must not overwrite that checkpoint.
-    latest_attempts: Arc<Mutex<SortedMap<TaskId, AttemptId>>>,
+    latest_attempts: Arc<Mutex<BTreeMap<TaskId, AttemptId>>>,
 }
 
 /// A checkpoint that is being received. Its temporary file is deleted on drop.

@@ -3,12 +3,12 @@
 //! Cursors are not journal entries, because they change with every write and must be updated even when the disk is
 //! full. They are overwritten in place, in a preallocated file that is never synced.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_fs::{create_private_dir_all, error_with_path};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 
@@ -124,7 +124,7 @@ fn decode_result_id([job, task, attempt, ..]: CursorSlot) -> ResultId {
 }
 
 /// Returns the results whose printing has started. Only the journal records which of them were printed completely.
-pub fn started_results(batch_dir: &Path) -> SortedSet<ResultId> {
+pub fn started_results(batch_dir: &Path) -> BTreeSet<ResultId> {
     read_slots(batch_dir, RESULTS_FILE).into_iter().map(decode_result_id).collect()
 }
 
@@ -147,7 +147,7 @@ pub struct PrintCursor {
 pub struct PrintCursors {
     pub file: CursorFile,
     /// The slot index and the cursor of each result.
-    active: SortedMap<ResultId, (usize, PrintCursor)>,
+    active: BTreeMap<ResultId, (usize, PrintCursor)>,
     free_slots: Vec<usize>,
 }
 
@@ -157,7 +157,7 @@ impl PrintCursors {
     pub fn open(batch_dir: &Path, is_needed: &dyn Fn(ResultId) -> bool) -> io::Result<(Self, bool)> {
         let mut file = CursorFile::open(batch_dir, RESULTS_FILE)?;
         let (slots, was_killed) = file.load()?;
-        let mut active = SortedMap::new();
+        let mut active = BTreeMap::new();
         let mut free_slots = Vec::new();
         for (index, slot) in (1..).zip(slots) {
             if let Some(slot @ [.., ended_at_ms, stdout, stderr]) = slot {

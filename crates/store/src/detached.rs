@@ -3,11 +3,11 @@
 //! After a download or an abandoned handover, some host daemons may still have a copy of the batch. These are listed in
 //! *leftover* records, which have the same format, so that they can be cleaned up later.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use titan_collections::SortedMap;
 use titan_config::cluster::{Host, SshOptions};
 use titan_fs::{replace_shared_file, sync};
 
@@ -71,7 +71,7 @@ impl DetachRecord {
     }
 
     /// Returns the leftover records, keyed by file name.
-    fn leftover_files(batch_dir: &Path) -> SortedMap<String, Self> {
+    fn leftover_files(batch_dir: &Path) -> BTreeMap<String, Self> {
         let names = fs::read_dir(batch_dir)
             .into_iter()
             .flatten()

@@ -1,8 +1,7 @@
 //! Groups the tasks that did not complete by their reasons.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
-use titan_collections::SortedSet;
 use titan_manager::{HostId, TaskLifecycle};
 use titan_proto::failure::{FailureClass, FailureReason};
 use titan_proto::id::TaskId;
@@ -21,7 +20,7 @@ pub struct FailureGroup {
     pub has_varying_reasons: bool,
     pub tasks: Vec<TaskId>,
     /// The hosts on which the tasks' last attempts ran.
-    pub hosts: SortedSet<HostId>,
+    pub hosts: BTreeSet<HostId>,
 }
 
 impl FailureGroup {
@@ -69,7 +68,7 @@ impl FailureGroups {
     }
 
     /// Removes tasks that run again. Returns how many of them were FAILED.
-    pub fn remove(&mut self, tasks: &SortedSet<TaskId>) -> u64 {
+    pub fn remove(&mut self, tasks: &BTreeSet<TaskId>) -> u64 {
         let mut failed_count = 0;
         for group in &mut self.groups {
             let previous_len = group.tasks.len();

@@ -250,7 +250,7 @@ impl BatchStore {
     pub fn list(&self) -> Vec<StoredBatch> {
         let mut batches: Vec<StoredBatch> =
             self.batch_dirs().filter_map(|(id, path)| StoredBatch::read(id, path)).collect();
-        titan_collections::sort_by(&mut batches, |a, b| b.created_at.cmp(&a.created_at).then_with(|| a.id.cmp(&b.id)));
+        batches.sort_by(|a, b| b.created_at.cmp(&a.created_at).then_with(|| a.id.cmp(&b.id)));
         batches
     }
 

@@ -8,6 +8,7 @@
 //! The client locks its request file while it waits. A request that is removed or unlocked counts as withdrawn, so
 //! killing the client also withdraws its request.
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
@@ -16,7 +17,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::Serialize;
-use titan_collections::SortedSet;
 use titan_fs::{create_private_dir_all, create_private_file, replace_shared_file};
 use titan_system::boxed;
 use tokio::task::JoinSet;
@@ -79,7 +79,7 @@ pub async fn serve_during<T>(batch_dir: &Path, request_sender: RequestSender, ru
 /// Passes requests to the driver until the future is dropped.
 pub(crate) async fn serve(batch_dir: &Path, request_sender: RequestSender) -> Infallible {
     let mut handlers = JoinSet::new();
-    let mut in_progress = SortedSet::new();
+    let mut in_progress = BTreeSet::new();
     let mut fast_poll_until = Instant::now();
     loop {
         // Poll faster right after a request, because a client often pings the server and then sends its actual request.
@@ -100,7 +100,7 @@ pub(crate) async fn serve(batch_dir: &Path, request_sender: RequestSender) -> In
     }
 }
 
-fn pending_requests(batch_dir: &Path) -> SortedSet<PathBuf> {
+fn pending_requests(batch_dir: &Path) -> BTreeSet<PathBuf> {
     let paths = fs::read_dir(batch_dir.join(MAILBOX_DIR)).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == REQUEST_EXTENSION)).collect()
 }

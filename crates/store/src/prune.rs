@@ -54,7 +54,7 @@ pub(super) fn prune_batches(store: &BatchStore, options: StateOptions) {
             completed_batches.push((age, path));
         }
     }
-    titan_collections::sort(&mut completed_batches);
+    completed_batches.sort();
     for (_, path) in completed_batches.iter().skip(MAX_COMPLETED_BATCHES) {
         let _ = fs::remove_dir_all(path);
     }

@@ -1,8 +1,8 @@
 //! Finds out which task files were not downloaded and are still retained on the hosts.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_manager::TaskLifecycle;
 use titan_manager::journal::JobDisplayInfo;
@@ -32,14 +32,14 @@ pub struct RetainedFileIndex {
     /// Each report, with the name of its host.
     pub reports: Vec<(String, RetainedFiles)>,
     /// For each completed task, the attempt that completed it, or `None` if no attempt is recorded.
-    completing_attempts: SortedMap<TaskId, Option<AttemptId>>,
+    completing_attempts: BTreeMap<TaskId, Option<AttemptId>>,
     /// The attempt whose outputs were last received, for each task.
-    pub received_attempts: SortedMap<TaskId, AttemptId>,
+    pub received_attempts: BTreeMap<TaskId, AttemptId>,
     /// Tasks that had an attempt on an agent that was lost. Such an attempt may have left unreported files.
-    lost_tasks: SortedSet<TaskId>,
+    lost_tasks: BTreeSet<TaskId>,
     /// Jobs that use checkpoints. In these jobs, an attempt continues the work of the previous one, so it does not make
     /// the previous attempt's files obsolete.
-    checkpointed_jobs: SortedSet<JobId>,
+    checkpointed_jobs: BTreeSet<JobId>,
 }
 
 /// Totals over a set of retained files.
@@ -48,7 +48,7 @@ pub struct RetainedFileTotals {
     pub task_count: u64,
     pub file_count: u64,
     pub total_bytes: u64,
-    pub host_names: SortedSet<String>,
+    pub host_names: BTreeSet<String>,
     /// The path of one large file, to show as an example.
     pub example_path: String,
 }
@@ -106,7 +106,7 @@ impl RetainedFileIndex {
             .map(|(_, report)| &report.task)
             .chain(completed_lost_tasks)
             .filter(|task| self.checkpointed_jobs.contains(&task.job));
-        tasks.collect::<SortedSet<_>>().len() as u64
+        tasks.collect::<BTreeSet<_>>().len() as u64
     }
 
     /// Sums the files of all attempts that are not superseded, on the hosts whose names `is_selected` accepts.
@@ -116,7 +116,7 @@ impl RetainedFileIndex {
         let largest_report =
             current_reports().min_by_key(|(_, report)| (std::cmp::Reverse(report.total_bytes), report.task));
         RetainedFileTotals {
-            task_count: current_reports().map(|(_, report)| report.task).collect::<SortedSet<_>>().len() as u64,
+            task_count: current_reports().map(|(_, report)| report.task).collect::<BTreeSet<_>>().len() as u64,
             file_count: current_reports().fold(0, |sum, (_, report)| report.file_count.saturating_add(sum)),
             total_bytes: current_reports().fold(0, |sum, (_, report)| report.total_bytes.saturating_add(sum)),
             host_names: current_reports().map(|(host, _)| host.clone()).collect(),

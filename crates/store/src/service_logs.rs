@@ -1,12 +1,12 @@
 //! Service logs, stored in the batch directory. Each replica of a service runs as a task, and is identified by its task
 //! ID. It has a current log file and one rotated file, both of bounded size.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use titan_collections::SortedMap;
 use titan_proto::id::TaskId;
 
 use super::progress::ServiceLogTail;
@@ -25,12 +25,12 @@ const MAX_TOTAL_TAIL_BYTES: u64 = 1 << 20;
 pub struct ServiceLogWriter {
     dir: PathBuf,
     /// The current log file of each replica, and its length.
-    open_files: SortedMap<TaskId, (File, u64)>,
+    open_files: BTreeMap<TaskId, (File, u64)>,
 }
 
 impl ServiceLogWriter {
     pub fn new(batch_dir: &Path) -> Self {
-        Self { dir: batch_dir.join(LOGS_DIR), open_files: SortedMap::new() }
+        Self { dir: batch_dir.join(LOGS_DIR), open_files: BTreeMap::new() }
     }
 
     /// Appends to a replica's log. `omitted_bytes` is the amount of output that was dropped before `text`.

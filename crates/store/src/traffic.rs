@@ -1,6 +1,7 @@
 //! Sums the bytes exchanged with each host, from a batch's journal.
 
-use titan_collections::SortedMap;
+use std::collections::BTreeMap;
+
 use titan_manager::ManagerRecord;
 use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
 
@@ -8,9 +9,9 @@ use titan_manager::journal::{HostTraffic, JournalEntry, TimelineEvent};
 #[derive(Debug, Default)]
 pub struct TrafficTotals {
     /// Sum of each host's `BytesTransferred` events.
-    recorded_traffic: SortedMap<u32, HostTraffic>,
+    recorded_traffic: BTreeMap<u32, HostTraffic>,
     /// Total size of the results of the tasks that completed on each host.
-    result_bytes: SortedMap<u32, u64>,
+    result_bytes: BTreeMap<u32, u64>,
 }
 
 impl TrafficTotals {

@@ -105,7 +105,7 @@ impl VersionStore {
         let counted_bytes =
             |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.len()).max(MIN_COUNTED_FILE_BYTES);
         let mut files: Vec<(u64, PathBuf)> = self.files().map(|path| (counted_bytes(&path), path)).collect();
-        titan_collections::sort(&mut files);
+        files.sort();
         let mut total_bytes = 0;
         for (size_bytes, path) in files {
             total_bytes += size_bytes;

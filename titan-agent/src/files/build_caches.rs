@@ -1,13 +1,13 @@
 //! Sends the changes that a task made to build caches, such as `target/` or `node_modules/`, to the manager. The
 //! manager passes them on to dependent tasks.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use titan_blobs::archive::{self, ArchiveEntryError, RecordSink};
-use titan_collections::SortedMap;
 use titan_fs::as_path;
 use titan_proto::files::{ContentSource, FileEntry};
 
@@ -42,8 +42,8 @@ pub(crate) fn select_sendable<'c>(
     changes: &'c WorkspaceChanges,
     sent_bytes: &AtomicU64,
     warn: impl Fn(String),
-) -> SortedMap<&'c [u8], BuildCacheChanges<'c>> {
-    let mut caches: SortedMap<&[u8], BuildCacheChanges<'_>> = SortedMap::new();
+) -> BTreeMap<&'c [u8], BuildCacheChanges<'c>> {
+    let mut caches: BTreeMap<&[u8], BuildCacheChanges<'_>> = BTreeMap::new();
     for change in changes.writes.iter().filter(|change| change.role == ChangeRole::Cache) {
         if let Some(cache_root) = changes.cache_roots.root_of(&change.path) {
             caches.entry(cache_root).or_default().writes.push(change);

@@ -1,10 +1,10 @@
 //! Finds a task's declared outputs in its task directory.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use titan_blobs::archive::{ArchiveEntryError, find_entry_error, list_dir, list_recursive};
-use titan_collections::SortedSet;
 use titan_fs::as_path;
 use titan_proto::files::{OutputPattern, has_glob, unescape_glob};
 
@@ -27,14 +27,14 @@ pub(crate) enum OutputError {
 /// The paths that match a task's declared outputs.
 #[derive(Debug, Default)]
 pub(crate) struct OutputPaths {
-    pub(crate) paths: SortedSet<Vec<u8>>,
+    pub(crate) paths: BTreeSet<Vec<u8>>,
     /// Warnings about paths that cannot be sent.
     pub(crate) skipped: Vec<OutputError>,
 }
 
 impl OutputPaths {
     /// Splits `paths` into those that can be sent and those that must be skipped, such as sockets.
-    pub(crate) fn partition(task_dir: &Path, mut paths: SortedSet<Vec<u8>>) -> Self {
+    pub(crate) fn partition(task_dir: &Path, mut paths: BTreeSet<Vec<u8>>) -> Self {
         let mut skipped = Vec::new();
         paths.retain(|rel_path| {
             let Some(source) = find_entry_error(task_dir, rel_path) else { return true };
@@ -71,8 +71,8 @@ fn display_name(output: &OutputPattern) -> Vec<u8> {
 }
 
 /// Returns the paths that match `output`, including the contents of matching directories.
-fn expand_pattern(task_dir: &Path, output: &OutputPattern) -> io::Result<SortedSet<Vec<u8>>> {
-    let mut paths = SortedSet::new();
+fn expand_pattern(task_dir: &Path, output: &OutputPattern) -> io::Result<BTreeSet<Vec<u8>>> {
+    let mut paths = BTreeSet::new();
     if !output.is_glob {
         return list_recursive(task_dir, &output.text, &mut paths).map(|()| paths);
     }

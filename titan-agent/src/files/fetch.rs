@@ -8,7 +8,7 @@
 //!
 //! A *single-use* blob ([`BlobId::single_use`]) never enters a store. Its file is deleted when its attempt finishes.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use titan_blobs::store::{BlobStore, PartialBlob, TempBlobFile};
-use titan_collections::{MapEntry, SortedMap, SortedSet};
 use titan_fs::{as_path, cache};
 use titan_proto::command::{STDIN_CHUNK_PATH, VERSION_STORE_PATH};
 use titan_proto::files::{
@@ -51,22 +50,22 @@ pub struct BlobFetcher {
     stores: Vec<BlobStore>,
     /// The errors of the store directories that could not be opened or written to.
     store_errors: Vec<String>,
-    file_sets: SortedMap<FileSetId, FileSetState>,
+    file_sets: BTreeMap<FileSetId, FileSetState>,
     /// The file sets of each unfinished attempt.
-    attempt_sets: SortedMap<AttemptId, Vec<FileSetId>>,
+    attempt_sets: BTreeMap<AttemptId, Vec<FileSetId>>,
     /// The attempts that are waiting for downloads.
-    waiting_attempts: SortedSet<AttemptId>,
+    waiting_attempts: BTreeSet<AttemptId>,
     /// The blobs that each incomplete file set is waiting for.
-    missing_blobs: SortedMap<FileSetId, SortedSet<BlobId>>,
+    missing_blobs: BTreeMap<FileSetId, BTreeSet<BlobId>>,
     /// Number of file sets that need each blob. A job's file set holds its references until the agent exits.
-    ref_counts: SortedMap<BlobId, u32>,
-    downloads: SortedMap<BlobId, BlobDownload>,
+    ref_counts: BTreeMap<BlobId, u32>,
+    downloads: BTreeMap<BlobId, BlobDownload>,
     /// The files of the single-use blobs that have been downloaded.
-    single_use_files: SortedMap<BlobId, Arc<TempBlobFile>>,
+    single_use_files: BTreeMap<BlobId, Arc<TempBlobFile>>,
     /// The blobs that still have chunks to request.
     request_queue: VecDeque<BlobId>,
     /// The outstanding chunk requests, by stream ID.
-    in_flight: SortedMap<u64, ChunkRequest>,
+    in_flight: BTreeMap<u64, ChunkRequest>,
     in_flight_bytes: u64,
     next_stream_id: u64,
     /// The events to return from the current call to [`Self::handle`].
@@ -79,7 +78,7 @@ pub struct BlobFetcher {
 struct FileSetState {
     entries: Arc<Vec<FileEntry>>,
     /// The required blobs and their sizes in bytes.
-    blobs: SortedMap<BlobId, u64>,
+    blobs: BTreeMap<BlobId, u64>,
     /// Set if an entry has an unsafe path. Every attempt that needs this set fails with this message.
     validation_error: Option<String>,
     /// Whether the blobs are counted in [`BlobFetcher::ref_counts`].
@@ -169,7 +168,7 @@ impl BlobFetcher {
             set.blobs.iter().map(|(blob, size_bytes)| (*blob, *size_bytes)).collect();
         for (blob, size_bytes) in self.stores.iter_mut().fold(required_blobs, |blobs, store| store.find_missing(&blobs))
         {
-            if let MapEntry::Vacant(entry) = self.downloads.entry(blob) {
+            if let btree_map::Entry::Vacant(entry) = self.downloads.entry(blob) {
                 entry.insert(BlobDownload::new(self.next_stream_id, size_bytes));
                 self.request_queue.push_back(blob);
             }
@@ -345,8 +344,10 @@ impl BlobFetcher {
         match result {
             Ok(true) => {
                 self.downloads.remove(&blob);
-                let completed_sets =
-                    self.missing_blobs.extract(.., |_, missing| missing.remove(&blob) && missing.is_empty());
+                let completed_sets = self
+                    .missing_blobs
+                    .extract_if(.., |_, missing| missing.remove(&blob) && missing.is_empty())
+                    .collect::<Vec<_>>();
                 for (set_id, _) in completed_sets {
                     self.attempts_waiting_for(set_id)
                         .into_iter()
@@ -362,7 +363,7 @@ impl BlobFetcher {
     fn fail_download(&mut self, blob: BlobId, outcome: &AttemptOutcome) {
         self.downloads.remove(&blob);
         self.request_queue.retain(|queued| *queued != blob);
-        let failed_sets = self.missing_blobs.extract(.., |_, missing| missing.contains(&blob));
+        let failed_sets: Vec<_> = self.missing_blobs.extract_if(.., |_, missing| missing.contains(&blob)).collect();
         for (set_id, _) in failed_sets {
             self.file_sets.entry(set_id).or_default().checked_at = None;
             self.attempts_waiting_for(set_id)

@@ -53,7 +53,7 @@ pub(crate) fn store_all(workspaces: Vec<(ProjectId, TaskWorkspace)>, max_bytes: 
     }
     let with_age = |entry_dir: PathBuf| Some((cache::age(&fs::metadata(&entry_dir).ok()?), entry_dir));
     let mut entries: Vec<(Duration, PathBuf)> = cache::dir_entries(&projects_dir).filter_map(with_age).collect();
-    titan_collections::sort(&mut entries);
+    entries.sort();
     let mut cached_bytes = 0_u64;
     for (age, entry_dir) in entries {
         let size_bytes =

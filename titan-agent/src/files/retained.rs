@@ -160,7 +160,7 @@ impl RetainedUsage {
         let mut batch_dir = retained_dir;
         batch_dir.push(format!("{batch_key:016x}"));
         other_batches.retain(|dir| *dir != batch_dir);
-        titan_collections::sort_by_key(&mut other_batches, |dir| {
+        other_batches.sort_by_cached_key(|dir| {
             std::cmp::Reverse(fs::metadata(dir).and_then(|metadata| metadata.modified()).ok())
         });
         let other_batches = other_batches

@@ -4,11 +4,11 @@
 //! The marker's modification time records when the inputs were ready. On file systems whose timestamps can miss writes,
 //! the marker also contains the hashes of the inputs.
 
+use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::Path;
 
-use titan_collections::SortedMap;
 use titan_proto::codec;
 use titan_proto::files::{BlobId, FileEntry};
 
@@ -18,7 +18,7 @@ use super::walk::walk;
 
 /// Stores the content hashes of `inputs` in the marker file.
 pub(super) fn write_hashes<'e>(marker_path: &Path, inputs: impl Iterator<Item = &'e FileEntry>) -> io::Result<()> {
-    let hashes: SortedMap<&[u8], BlobId> = inputs.filter_map(|input| Some((&input.path[..], input.blob()?))).collect();
+    let hashes: BTreeMap<&[u8], BlobId> = inputs.filter_map(|input| Some((&input.path[..], input.blob()?))).collect();
     fs::write(marker_path, codec::encode_large(&hashes).map_err(io::Error::other)?)
 }
 
@@ -26,7 +26,7 @@ pub(super) fn write_hashes<'e>(marker_path: &Path, inputs: impl Iterator<Item = 
 /// counts as changed.
 pub(crate) fn changes_since(marker_path: &Path, task_dir: &Path) -> Vec<FileChange> {
     let start_time = fs::metadata(marker_path).ok().map(|metadata| stamp_of(&metadata).mtime);
-    let hashes: SortedMap<Vec<u8>, BlobId> =
+    let hashes: BTreeMap<Vec<u8>, BlobId> =
         fs::read(marker_path).ok().and_then(|bytes| codec::decode_large(&bytes).ok()).unwrap_or_default();
     let is_modified = |rel_path: &[u8], metadata: &Metadata| {
         let MetadataStamp { mtime, ctime, .. } = stamp_of(metadata);

@@ -52,7 +52,7 @@ fn read_dir(root: &Path, dir: &[u8]) -> io::Result<DirListing> {
     let with_metadata =
         |entry: fs::DirEntry| Some((join_path(dir, entry.file_name().as_bytes()), entry.metadata().ok()?));
     let mut listing: DirListing = fs::read_dir(root.join(as_path(dir)))?.flatten().filter_map(with_metadata).collect();
-    titan_collections::sort_by(&mut listing, |a, b| a.0.cmp(&b.0));
+    listing.sort_by(|a, b| a.0.cmp(&b.0));
     Ok(listing)
 }
 

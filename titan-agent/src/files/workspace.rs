@@ -14,7 +14,7 @@
 
 mod scan;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
@@ -26,7 +26,6 @@ use std::time::Duration;
 
 use titan_blobs::archive::join_path;
 use titan_blobs::parallel::map_chunks;
-use titan_collections::SortedSet;
 use titan_fs::{UMASK, as_path, cache};
 use titan_platform::timestamps;
 use titan_proto::command::CHECKPOINT_ARCHIVE_PATH;
@@ -106,7 +105,7 @@ impl TaskWorkspace {
         if !Arc::ptr_eq(&self.shared_inputs, shared_inputs) {
             self.replace_shared_inputs(shared_inputs);
         }
-        let mut touched_dirs = SortedSet::new();
+        let mut touched_dirs = BTreeSet::new();
         let mut last_parent = &b""[..];
         let mut file_indices = Vec::new();
         for (index, entry) in shared_inputs.iter().enumerate() {
@@ -147,7 +146,7 @@ impl TaskWorkspace {
 
     /// Restores the modes and modification times of shared directories. Call this after populating them, because they
     /// may be read-only.
-    fn restore_touched_dirs(&mut self, touched_dirs: SortedSet<usize>) -> Result<(), MaterializeError> {
+    fn restore_touched_dirs(&mut self, touched_dirs: BTreeSet<usize>) -> Result<(), MaterializeError> {
         for index in touched_dirs.into_iter().rev() {
             let entry = &self.shared_inputs[index];
             self.shared_stamps[index] =
@@ -158,7 +157,7 @@ impl TaskWorkspace {
 
     /// Creates `dir` and makes it and its ancestors writable. Adds the indices of those that are shared inputs to
     /// `touched_dirs`.
-    fn create_writable_dir(&self, dir: &[u8], touched_dirs: &mut SortedSet<usize>) -> io::Result<()> {
+    fn create_writable_dir(&self, dir: &[u8], touched_dirs: &mut BTreeSet<usize>) -> io::Result<()> {
         for index in parent_dirs(dir).chain([dir]).filter_map(|rel_path| self.shared_index(rel_path)) {
             let entry = &self.shared_inputs[index];
             if entry.kind == FileEntryKind::Directory && touched_dirs.insert(index) && entry.mode & 0o700 != 0o700 {
@@ -198,7 +197,7 @@ impl TaskWorkspace {
         output_dirs: &[Vec<u8>],
         store_dirs: &[PathBuf],
     ) -> Result<(), MaterializeError> {
-        let mut touched_dirs = SortedSet::new();
+        let mut touched_dirs = BTreeSet::new();
         let mut last_parent = Vec::new();
         for rel_path in inputs.iter().filter_map(FileEntry::removed_path) {
             self.remove_shared_copy(rel_path, &mut touched_dirs).map_err(MaterializeError::io_at(rel_path))?;
@@ -234,7 +233,7 @@ impl TaskWorkspace {
     }
 
     /// Deletes the copy of a shared input that a dependency of the current task deleted.
-    fn remove_shared_copy(&mut self, rel_path: &[u8], touched_dirs: &mut SortedSet<usize>) -> io::Result<()> {
+    fn remove_shared_copy(&mut self, rel_path: &[u8], touched_dirs: &mut BTreeSet<usize>) -> io::Result<()> {
         if self.invalidate_shared(rel_path) {
             self.create_writable_dir(parent_dirs(rel_path).next_back().unwrap_or_default(), touched_dirs)?;
             cache::force_remove(&self.path.join(as_path(rel_path)));
@@ -256,7 +255,7 @@ impl TaskWorkspace {
     }
 
     /// Creates `dir` and its ancestors, and records those that are not inputs as implied directories.
-    fn add_implied_dirs(&mut self, dir: &[u8], touched_dirs: &mut SortedSet<usize>) -> Result<(), MaterializeError> {
+    fn add_implied_dirs(&mut self, dir: &[u8], touched_dirs: &mut BTreeSet<usize>) -> Result<(), MaterializeError> {
         self.create_writable_dir(dir, touched_dirs).map_err(MaterializeError::io_at(dir))?;
         for rel_path in parent_dirs(dir).chain([dir]).filter(|rel_path| !rel_path.is_empty()) {
             let is_shared = self.shared_index(rel_path).is_some_and(|index| self.shared_stamps[index].is_some());

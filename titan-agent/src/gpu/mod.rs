@@ -12,13 +12,13 @@ mod mig;
 mod tests;
 mod visibility;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_platform::sync::lock;
 use titan_proto::command::THOUSANDTHS_PER_GPU;
 use titan_proto::message::{AttemptOutcome, FailureCause, GpuStatus};
@@ -47,7 +47,7 @@ pub(crate) struct GpuAllocator {
     /// The latest snapshot, and the time at which it was taken.
     cached_snapshot: Mutex<Option<(Instant, Arc<GpuSnapshot>)>>,
     /// The assigned fraction of each device, in thousandths, keyed by [`canonical_id`].
-    assigned_thousandths: Mutex<SortedMap<String, u32>>,
+    assigned_thousandths: Mutex<BTreeMap<String, u32>>,
 }
 
 /// The state of the host's GPUs at the time of a query.
@@ -55,7 +55,7 @@ pub(crate) struct GpuAllocator {
 struct GpuSnapshot {
     inventory: GpuInventory,
     /// Describes why each occupied device is unavailable, keyed by [`canonical_id`].
-    occupancy_reasons: SortedMap<String, String>,
+    occupancy_reasons: BTreeMap<String, String>,
 }
 
 /// A task's GPU requirement.
@@ -134,14 +134,14 @@ impl GpuAllocator {
             return Arc::clone(snapshot);
         }
         // A task may start or finish during the query, so record the assigned devices both before and after it.
-        let mut assigned_ids: SortedSet<String> = lock(&self.assigned_thousandths).keys().cloned().collect();
+        let mut assigned_ids: BTreeSet<String> = lock(&self.assigned_thousandths).keys().cloned().collect();
         let output = Command::new("/bin/sh").args(["-c", detect::DETECTION_SCRIPT]).stdin(Stdio::null()).output();
         let inventory = GpuInventory::parse(
             String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).lines(),
         );
         assigned_ids.extend(lock(&self.assigned_thousandths).keys().cloned());
         let agent_pids = titan_platform::tree::descendants(rustix::process::getpid());
-        let agent_pids: SortedSet<i32> =
+        let agent_pids: BTreeSet<i32> =
             agent_pids.into_iter().flatten().map(rustix::process::Pid::as_raw_pid).collect();
         Arc::clone(&cache.insert((Instant::now(), Arc::new(GpuSnapshot::new(inventory, &agent_pids, &assigned_ids)))).1)
     }
@@ -214,9 +214,7 @@ impl GpuAllocator {
             used_thousandths(device_id) + thousandths_per_device <= THOUSANDTHS_PER_GPU
                 && !(request.skip_occupied && snapshot.occupancy_reasons.contains_key(device_id))
         });
-        titan_collections::sort_by_key(&mut candidates, |(_, device_id)| {
-            std::cmp::Reverse(used_thousandths(device_id))
-        });
+        candidates.sort_by_cached_key(|(_, device_id)| std::cmp::Reverse(used_thousandths(device_id)));
         let (visible_ids, device_ids): (Vec<&str>, Vec<String>) =
             candidates.get(..required_count)?.iter().cloned().unzip();
         device_ids.iter().for_each(|device_id| {
@@ -231,7 +229,7 @@ impl GpuSnapshot {
     /// Determines which devices are occupied by processes outside the agent.
     ///
     /// `assigned_ids` lists the devices that were assigned to tasks while the query ran.
-    fn new(inventory: GpuInventory, agent_pids: &SortedSet<i32>, assigned_ids: &SortedSet<String>) -> Self {
+    fn new(inventory: GpuInventory, agent_pids: &BTreeSet<i32>, assigned_ids: &BTreeSet<String>) -> Self {
         let describe_occupancy = |device: &GpuDevice| {
             let is_assigned = assigned_ids.contains(&device.id());
             // If the agent runs in a container, the GPU tool reports the agent's processes under their PIDs outside the

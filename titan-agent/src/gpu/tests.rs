@@ -21,7 +21,7 @@ card1,17163091968,10854400,Radeon RX 6800,0x73bf,Advanced Micro Devices, Inc. [A
 card2,536870912,26079232,Raphael,0x164e,Advanced Micro Devices, Inc. [AMD/ATI],RAPHAEL";
 
 fn parse_snapshot(tool_output: &str) -> GpuSnapshot {
-    GpuSnapshot::new(GpuInventory::parse(tool_output.lines()), &SortedSet::new(), &SortedSet::new())
+    GpuSnapshot::new(GpuInventory::parse(tool_output.lines()), &BTreeSet::new(), &BTreeSet::new())
 }
 
 /// Returns a function that looks up a name in `env_vars`, a space-separated list of `NAME=value` entries.
@@ -102,10 +102,10 @@ fn occupied_devices_are_skipped_and_reported() {
     // GPU 1 is not occupied if it is assigned to a task and PID 1 belongs to the agent.
     let snapshot_with_agent_task = GpuSnapshot::new(
         GpuInventory::parse(NVIDIA_OUTPUT.lines()),
-        &SortedSet::from([1]),
-        &SortedSet::from(["1".to_owned()]),
+        &BTreeSet::from([1]),
+        &BTreeSet::from(["1".to_owned()]),
     );
-    assert_eq!(snapshot_with_agent_task.occupancy_reasons, SortedMap::new());
+    assert_eq!(snapshot_with_agent_task.occupancy_reasons, BTreeMap::new());
 }
 
 #[test]

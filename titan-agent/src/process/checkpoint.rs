@@ -2,6 +2,7 @@
 //!
 //! A checkpoint is a file or directory from which the task can resume. Saving it means sending it to the manager.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,7 +13,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use titan_blobs::archive::{self, ArchiveUnpacker};
-use titan_collections::SortedSet;
 use titan_fs::{as_path, cache};
 use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, CheckpointConfig};
 use titan_proto::files::{ContentSource, DATABASE_JOURNAL_SUFFIXES};
@@ -189,7 +189,7 @@ impl CheckpointSaver {
 }
 
 fn fingerprint(working_dir: &Path, config: &CheckpointConfig) -> CheckpointFingerprint {
-    let mut relative_paths = SortedSet::new();
+    let mut relative_paths = BTreeSet::new();
     for relative_path in checkpoint_paths(config) {
         // Errors can be ignored: if a directory is deleted during the listing, the next fingerprint differs from this
         // one.

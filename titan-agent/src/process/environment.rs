@@ -4,11 +4,11 @@
 //! job, of the task and of Titan itself are applied on top, in that order.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::ffi::{CStr, CString, OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::sync::{Arc, OnceLock};
 
-use titan_collections::SortedMap;
 use titan_proto::command::{SETUP_DIR_ENV, VENV_DIR_ENV};
 
 use crate::env_vars;
@@ -42,7 +42,7 @@ const MARKER_VARS: [&str; 5] = ["TITAN_BATCH_ID", "TITAN_JOB_ID", "TITAN_TASK_ID
 /// The environment that tasks inherit, as `NAME=value` entries keyed by name. It is built once and shared between
 /// tasks.
 #[derive(Debug, Default)]
-pub(super) struct BaseEnvironment(SortedMap<OsString, CString>);
+pub(super) struct BaseEnvironment(BTreeMap<OsString, CString>);
 
 impl BaseEnvironment {
     /// Returns the environment of the current process.
@@ -91,12 +91,12 @@ pub(super) struct NulByteError {
 pub(super) struct TaskEnvironment {
     base: Arc<BaseEnvironment>,
     /// Variables that take precedence over `base`.
-    overrides: SortedMap<OsString, OsString>,
+    overrides: BTreeMap<OsString, OsString>,
 }
 
 impl TaskEnvironment {
     pub(super) fn new(base: Arc<BaseEnvironment>) -> Self {
-        Self { base, overrides: SortedMap::new() }
+        Self { base, overrides: BTreeMap::new() }
     }
 
     pub(super) fn set(&mut self, name: impl Into<OsString>, value: impl Into<OsString>) {
@@ -110,7 +110,7 @@ impl TaskEnvironment {
 
     /// Returns the names of the bash functions that were exported with `export -f`.
     pub(super) fn exported_function_names(&self) -> impl Iterator<Item = &[u8]> {
-        fn function_names<V>(variables: &SortedMap<OsString, V>) -> impl Iterator<Item = &[u8]> {
+        fn function_names<V>(variables: &BTreeMap<OsString, V>) -> impl Iterator<Item = &[u8]> {
             let [prefix, suffix] = BASH_FUNCTION_AFFIXES.map(str::as_bytes);
             // The names are sorted, so those that start with the prefix are adjacent.
             let names = variables.range(OsString::from(BASH_FUNCTION_AFFIXES[0])..).map(|(name, _)| name.as_bytes());

@@ -1,11 +1,11 @@
 //! State that all command attempts on a host share: directories, resources and service endpoints.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 use rustix::process::Rlimit;
-use titan_collections::SortedSet;
 use titan_platform::fd_limit;
 use titan_platform::sync::lock;
 use titan_proto::message::{MAX_REASON_CHARS, SessionConfig, ToManager};
@@ -57,7 +57,7 @@ pub(crate) struct HostContext {
     /// Attempts hold a read lock while they release their task directories, which involves moving files out of them.
     /// The agent takes the write lock when it shuts down.
     pub(super) shutdown_lock: RwLock<()>,
-    sent_warnings: Mutex<SortedSet<String>>,
+    sent_warnings: Mutex<BTreeSet<String>>,
 }
 
 impl HostContext {

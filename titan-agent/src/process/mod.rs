@@ -43,9 +43,9 @@ mod stop;
 mod task_dir;
 mod tree;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use titan_collections::SortedMap;
 use titan_proto::command::{CommandJob, CommandTask};
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, MAX_SLOTS};
@@ -73,9 +73,9 @@ const MIN_IMMEDIATE_OUTPUT_BYTES: usize = 4 << 10;
 /// Runs the attempts of command jobs on thread pools.
 pub(crate) struct CommandExecutor {
     host: Arc<HostContext>,
-    jobs: SortedMap<JobId, Arc<LoadedCommandJob>>,
+    jobs: BTreeMap<JobId, Arc<LoadedCommandJob>>,
     /// Stop handles of the attempts that are running or waiting for a slot.
-    stop_handles: SortedMap<AttemptId, Arc<StopHandle>>,
+    stop_handles: BTreeMap<AttemptId, Arc<StopHandle>>,
     pub(crate) task_pool: SlotPool,
     /// Threads for service replicas, which do not occupy task slots.
     pub(crate) service_pool: SlotPool,
@@ -94,8 +94,8 @@ impl CommandExecutor {
         let service_pool = SlotPool::new(MAX_SLOTS, |_| "service".to_owned(), STACK_BYTES);
         Self {
             host,
-            jobs: SortedMap::new(),
-            stop_handles: SortedMap::new(),
+            jobs: BTreeMap::new(),
+            stop_handles: BTreeMap::new(),
             task_pool,
             service_pool,
             listener,

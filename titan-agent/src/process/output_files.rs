@@ -4,10 +4,10 @@
 //! The files are packed as archive entries. A *removal* entry describes the original version of an input that the task
 //! modified or deleted.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use titan_blobs::archive;
-use titan_collections::{SortedMap, SortedSet};
 use titan_fs::as_path;
 use titan_proto::files::{
     CACHE_REQUEST_PATH, ContentSource, FileEntry, FileEntryKind, OutputPattern, is_in_git_dir, parent_dirs,
@@ -56,12 +56,12 @@ pub(super) fn send(
                 attempt.warn(message);
             })
         }
-        false => SortedMap::new(),
+        false => BTreeMap::new(),
     };
 
     let mut restricted_parents = find_restricted_parents(attempt, workspace, output_paths.iter());
     let mut was_stopped = false;
-    let mut sent_paths = SortedSet::new();
+    let mut sent_paths = BTreeSet::new();
     let mut write_record = |channel, bytes: &[u8]| {
         attempt.sink.write_record_blocking(channel, bytes, &is_stop_requested).inspect_err(|_| was_stopped = true)
     };
@@ -135,8 +135,8 @@ fn find_restricted_parents<'p>(
     attempt: &CommandAttempt,
     workspace: &TaskWorkspace,
     output_paths: impl Iterator<Item = &'p Vec<u8>>,
-) -> SortedSet<&'p [u8]> {
-    let mut directories = SortedSet::new();
+) -> BTreeSet<&'p [u8]> {
+    let mut directories = BTreeSet::new();
     directories.extend(output_paths.flat_map(|relative_path| parent_dirs(relative_path)));
     directories.retain(|directory| !attempt.command.outputs.iter().any(|output| output.covers(directory)));
     directories.retain(|directory| {

@@ -3,9 +3,9 @@
 //! A custom resource is a named, countable resource that the user declares. Its units are identified by indices,
 //! starting at 0.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_platform::cgroup::{DelegatedCgroup, TaskCgroup};
 use titan_platform::cores::CoreReservation;
 use titan_platform::sync::lock;
@@ -22,7 +22,7 @@ use crate::scratch::ScratchDirs;
 #[derive(Debug, Default)]
 pub(crate) struct ResourceAllocator {
     /// The indices in use for each custom resource, keyed by resource name.
-    allocated_indices: Mutex<SortedMap<String, SortedSet<u32>>>,
+    allocated_indices: Mutex<BTreeMap<String, BTreeSet<u32>>>,
     /// The parent of all task cgroups, or `None` if cgroups are unavailable. Initialized by the first task that has a
     /// memory limit.
     parent_cgroup: OnceLock<Option<DelegatedCgroup>>,

@@ -5,12 +5,12 @@
 //! so that the inputs that a job's tasks share need not be copied for every task. The *host cache* is a directory that
 //! outlives the batch.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::PipeReader;
 use std::path::{Path, PathBuf};
 use std::sync::PoisonError;
 
-use titan_collections::SortedSet;
 use titan_fs::cache;
 use titan_proto::files::{FileEntryKind, OutputPattern, parent_dirs};
 use titan_proto::message::{AttemptOutcome, RetainedFiles, ToManager};
@@ -38,7 +38,7 @@ pub(super) struct TaskDirectory {
     /// The cached result of scanning the directory for the task's changes.
     changes: Option<WorkspaceChanges>,
     /// Paths of the outputs that were sent to the manager.
-    pub(super) sent_paths: SortedSet<Vec<u8>>,
+    pub(super) sent_paths: BTreeSet<Vec<u8>>,
 }
 
 impl TaskDirectory {
@@ -94,7 +94,7 @@ impl TaskDirectory {
                         scratch_dir: scratch_dir.to_owned(),
                         permit,
                         changes: None,
-                        sent_paths: SortedSet::new(),
+                        sent_paths: BTreeSet::new(),
                     });
                 }
                 Err(error)

@@ -3,11 +3,11 @@
 //! The *bridge*, the process that starts the agent, determines both. It passes its findings to the agent in an
 //! environment variable, so that they can be reported to the user.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::handshake::HostEnvironment;
 
 use super::logind::{self, LogindConfig};
@@ -64,7 +64,7 @@ fn is_locale_variable(name: &str) -> bool {
 /// The locale that tasks will run with.
 #[derive(Debug, PartialEq, Eq)]
 struct ResolvedLocale<'a> {
-    variables: SortedMap<&'a str, &'a str>,
+    variables: BTreeMap<&'a str, &'a str>,
     /// Set if a requested locale is not installed. Contains the name of the substitute locale, followed by the names of
     /// the missing ones, separated by spaces.
     fallback: Option<String>,
@@ -75,16 +75,16 @@ struct ResolvedLocale<'a> {
 /// If a UTF-8 locale is missing, the substitute is another UTF-8 locale, preferably `C.UTF-8`. In all other cases, the
 /// substitute is `C`. Any substitution also unsets `LANGUAGE`.
 fn resolve_locale<'a>(
-    mut requested: SortedMap<&'a str, &'a str>,
-    is_available: impl Fn(&SortedMap<&str, &str>) -> bool,
+    mut requested: BTreeMap<&'a str, &'a str>,
+    is_available: impl Fn(&BTreeMap<&str, &str>) -> bool,
 ) -> ResolvedLocale<'a> {
     let needs_locale_data = |name: &str, value: &str| name != LANGUAGE && !["", "C", "POSIX"].contains(&value);
-    let locale_names: SortedSet<&str> =
+    let locale_names: BTreeSet<&str> =
         requested.iter().filter(|(name, value)| needs_locale_data(name, value)).map(|(_, value)| *value).collect();
     if locale_names.is_empty() || is_available(&requested) {
         return ResolvedLocale { variables: requested, fallback: None };
     }
-    let is_name_available = |name: &str| is_available(&SortedMap::from([("LANG", name)]));
+    let is_name_available = |name: &str| is_available(&BTreeMap::from([("LANG", name)]));
     let missing_names: Vec<&str> = locale_names.into_iter().filter(|name| !is_name_available(name)).collect();
     if missing_names.is_empty() {
         return ResolvedLocale { variables: requested, fallback: None };
@@ -101,7 +101,7 @@ fn resolve_locale<'a>(
 /// Returns true if the locale that `variables` select is installed.
 ///
 /// The `locale` command prints a warning if it is not. If that command does not exist, any locale is accepted.
-fn is_locale_available(variables: &SortedMap<&str, &str>) -> bool {
+fn is_locale_available(variables: &BTreeMap<&str, &str>) -> bool {
     let mut command = Command::new("locale");
     for (name, _) in std::env::vars_os().filter(|(name, _)| is_locale_variable(&name.to_string_lossy())) {
         command.env_remove(name);
@@ -118,13 +118,13 @@ mod tests {
 
     #[test]
     fn available_locale_is_used_unchanged() {
-        let requested = SortedMap::from(REQUESTED_LOCALE);
+        let requested = BTreeMap::from(REQUESTED_LOCALE);
         assert_eq!(
             resolve_locale(requested.clone(), |_| true),
             ResolvedLocale { variables: requested, fallback: None }
         );
-        for builtin_locale in [SortedMap::new(), SortedMap::from([("LANG", "C"), ("LC_ALL", ""), (LANGUAGE, "de")])] {
-            let is_available = |_: &SortedMap<&str, &str>| panic!("built-in locales need no check");
+        for builtin_locale in [BTreeMap::new(), BTreeMap::from([("LANG", "C"), ("LC_ALL", ""), (LANGUAGE, "de")])] {
+            let is_available = |_: &BTreeMap<&str, &str>| panic!("built-in locales need no check");
             assert_eq!(
                 resolve_locale(builtin_locale.clone(), is_available),
                 ResolvedLocale { variables: builtin_locale, fallback: None }
@@ -151,10 +151,10 @@ mod tests {
     #[test]
     fn only_missing_locale_categories_are_replaced() {
         let installed = ["de_DE.UTF-8", "C.UTF-8"];
-        let locale = resolve_locale(SortedMap::from(REQUESTED_LOCALE), |variables| {
+        let locale = resolve_locale(BTreeMap::from(REQUESTED_LOCALE), |variables| {
             variables.values().all(|value| installed.contains(value))
         });
-        let variables = SortedMap::from([("LANG", "de_DE.UTF-8"), ("LC_TIME", "C.UTF-8")]);
+        let variables = BTreeMap::from([("LANG", "de_DE.UTF-8"), ("LC_TIME", "C.UTF-8")]);
         assert_eq!(locale, ResolvedLocale { variables, fallback: Some("C.UTF-8 en_DK.utf8".to_owned()) });
     }
 }

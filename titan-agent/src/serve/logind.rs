@@ -2,11 +2,10 @@
 //!
 //! See logind.conf(5) and loginctl(1).
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-
-use titan_collections::SortedMap;
 
 /// The directories that may contain logind's configuration, relative to the root and in order of precedence.
 const CONFIG_DIRS: [&str; 5] =
@@ -102,7 +101,7 @@ pub(super) fn is_lingering(root: &Path, user: &str) -> bool {
 fn config_files(root: &Path) -> Vec<PathBuf> {
     let dirs = || CONFIG_DIRS.iter().map(|dir| root.join(dir));
     let main_file = dirs().map(|dir| dir.join("logind.conf")).find(|file| file.exists());
-    let mut drop_ins = SortedMap::new();
+    let mut drop_ins = BTreeMap::new();
     for dir in dirs() {
         for entry in fs::read_dir(dir.join("logind.conf.d")).into_iter().flatten().flatten() {
             let path = entry.path();

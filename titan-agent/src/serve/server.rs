@@ -20,6 +20,7 @@ mod service_log;
 mod start_queue;
 mod transport;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -28,7 +29,6 @@ use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
-use titan_collections::SortedMap;
 use titan_platform::{machine, tree};
 use titan_proto::codec;
 use titan_proto::id::AttemptId;
@@ -133,7 +133,7 @@ struct AgentServer {
     /// Sends commands to the fetcher thread. `None` until the current manager has configured the agent.
     fetcher: Option<Sender<FetchCommand>>,
     /// The fetched input files of attempts that have not been passed to `start_queue` yet.
-    staged_inputs: SortedMap<AttemptId, StagedInputs>,
+    staged_inputs: BTreeMap<AttemptId, StagedInputs>,
     /// Limits the amount of command output that the manager has not acknowledged.
     output_budget: Arc<OutputBudget>,
     scratch: Arc<ScratchDirs>,
@@ -148,10 +148,10 @@ struct AgentServer {
     capacity_checked_at: Timestamp,
     event_sender: InboxSender<ServerEvent>,
     /// Total number of bytes that each attempt has written to its output stream.
-    streamed_bytes: SortedMap<AttemptId, u64>,
+    streamed_bytes: BTreeMap<AttemptId, u64>,
     /// Buffered output of a previous manager's attempts that the current manager has not adopted (taken over) yet. Each
     /// buffer starts with the bytes that the previous manager did not acknowledge.
-    unadopted_output: SortedMap<AttemptId, Vec<u8>>,
+    unadopted_output: BTreeMap<AttemptId, Vec<u8>>,
     start_queue: StartQueue,
     service_log_limiter: ServiceLogLimiter,
     /// Non-urgent messages are batched until this time.
@@ -175,7 +175,7 @@ impl AgentServer {
             reported_lease: (Timestamp::default(), Duration::ZERO),
             executors: None,
             fetcher: None,
-            staged_inputs: SortedMap::new(),
+            staged_inputs: BTreeMap::new(),
             output_budget: Arc::default(),
             scratch: Arc::new(ScratchDirs::new(scratch_id)),
             watcher_pid: rustix::process::getppid(),
@@ -184,8 +184,8 @@ impl AgentServer {
             gpu_status: None,
             capacity_checked_at: Timestamp::default(),
             event_sender,
-            streamed_bytes: SortedMap::new(),
-            unadopted_output: SortedMap::new(),
+            streamed_bytes: BTreeMap::new(),
+            unadopted_output: BTreeMap::new(),
             start_queue: StartQueue::default(),
             service_log_limiter: ServiceLogLimiter::default(),
             delay_writes_until: Timestamp::default(),

@@ -1,8 +1,8 @@
 //! Detects from a task's stderr that it failed because a local file was not uploaded, and suggests a fix.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use titan_collections::SortedSet;
 use titan_config::templates::shell::quote_path_for_message;
 use titan_config::text::printable;
 use titan_engine::tasks::command;
@@ -120,7 +120,7 @@ fn local_matches(root: &Path, path: &str) -> Vec<Vec<u8>> {
 }
 
 /// Returns a set of the given paths and all their ancestor directories.
-fn with_parent_dirs<'p>(paths: impl Iterator<Item = &'p [u8]>) -> SortedSet<&'p [u8]> {
+fn with_parent_dirs<'p>(paths: impl Iterator<Item = &'p [u8]>) -> BTreeSet<&'p [u8]> {
     paths.flat_map(|path| parent_dirs(path).chain([path])).collect()
 }
 

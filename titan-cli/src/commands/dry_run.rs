@@ -3,9 +3,9 @@
 //! Tasks are printed to stdout as shell commands, and everything else goes to stderr. A dry run contacts no host and
 //! writes no files.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use titan_collections::SortedSet;
 use titan_config::cluster::Reach;
 use titan_config::cluster::slots::Slots;
 use titan_config::templates::shell;
@@ -92,7 +92,7 @@ pub(super) fn print_shared_inputs(batch: &Batch, job: &Job) -> Result<(), CliErr
 
 /// Prints a task's command line, preceded by a `mkdir` for the output directories that the agent would create.
 pub(super) fn print_task(command_line: &[u8], files: &TaskFiles) -> Result<(), CliError> {
-    let output_dirs: SortedSet<Vec<u8>> = files.outputs.iter().map(|output| output.pattern.base_dir()).collect();
+    let output_dirs: BTreeSet<Vec<u8>> = files.outputs.iter().map(|output| output.pattern.base_dir()).collect();
     let output_dirs: Vec<Vec<u8>> = output_dirs.into_iter().filter(|dir| !dir.is_empty()).collect();
     let mut mkdir_prefix = Vec::new();
     if !output_dirs.is_empty() {

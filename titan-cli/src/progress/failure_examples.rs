@@ -1,9 +1,9 @@
 //! Collects one failed task per failure reason, so that the summary can show its stderr and how to reproduce it.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 
-use titan_collections::SortedMap;
 use titan_config::templates::shell::quote_for_message;
 use titan_engine::sinks::record::TaskRecord;
 use titan_manager::TaskLifecycle;
@@ -41,7 +41,7 @@ impl FailureExample {
 
 /// Failure examples, keyed by failure reason. Clones share the same map.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct FailureExamples(Arc<Mutex<SortedMap<String, FailureExample>>>);
+pub(crate) struct FailureExamples(Arc<Mutex<BTreeMap<String, FailureExample>>>);
 
 impl FailureExamples {
     /// Stores a finished task as an example if it is the first to fail for its reason. The task's stderr is read from

@@ -1,11 +1,11 @@
 //! Encodes images for terminals that support the kitty, iTerm2 or sixel graphics protocol.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kernels::raster::Size;
-use titan_collections::SortedMap;
 use titan_engine::image_format::encode_png;
 
 /// Maximum payload of one kitty escape sequence.
@@ -91,7 +91,7 @@ fn encode_sixel(rgb: &[u8], width: usize) -> String {
     }
     for band in palette_indexes.chunks(width.max(1) * SIXEL_BAND_ROWS) {
         // For each color, a bit mask per column that marks the rows with that color.
-        let mut masks_by_color: SortedMap<u32, Vec<u8>> = SortedMap::new();
+        let mut masks_by_color: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
         for (index, color) in band.iter().enumerate() {
             masks_by_color.entry(*color).or_insert_with(|| vec![0; width])[index % width] |= 1 << (index / width);
         }

@@ -21,10 +21,10 @@ pub(crate) mod prompts;
 mod renderer;
 pub(crate) mod summary;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
 use std::time::Instant;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::text::{printable, truncate_chars};
 use titan_config::units::{human_duration, human_size};
 use titan_engine::driver::notification::Notification;
@@ -74,10 +74,10 @@ pub(crate) struct ProgressDisplay {
     failure_count: u32,
     /// The task with the most recent failed attempt.
     last_failed_task: Option<TaskId>,
-    reported_events: SortedSet<DedupKey>,
+    reported_events: BTreeSet<DedupKey>,
     /// Maps the name of each host that is allocated on demand to the name of its pool (its group of Slurm nodes or
     /// Kubernetes pods).
-    pool_by_host: SortedMap<String, String>,
+    pool_by_host: BTreeMap<String, String>,
     /// The terminal area for a kernel's live preview, if one is shown.
     pub(crate) preview_area: Option<PreviewArea>,
 }
@@ -146,7 +146,7 @@ impl ProgressDisplay {
             verbosity: output.verbosity.level(),
             failure_count: 0,
             last_failed_task: None,
-            reported_events: SortedSet::new(),
+            reported_events: BTreeSet::new(),
             pool_by_host: batch
                 .cluster
                 .hosts

@@ -1,9 +1,9 @@
 //! Tracks the state of each host in a running batch.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_engine::driver::notification::Notification;
 use titan_manager::{HostId, Manager, ManagerReport, WorkerHealth};
 use titan_platform::sync::lock;
@@ -32,7 +32,7 @@ pub struct HostState {
 /// The states of all hosts. The thread that runs the batch updates them, and the program reads them through a clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct HostTracker {
-    states: Arc<Mutex<SortedMap<HostId, HostState>>>,
+    states: Arc<Mutex<BTreeMap<HostId, HostState>>>,
 }
 
 impl HostTracker {

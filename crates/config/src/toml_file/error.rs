@@ -101,7 +101,7 @@ impl ErrorCollector {
 
 /// Formats the errors in source order, each with an excerpt of its line.
 fn format_errors(file_name: &str, text: &str, mut errors: Vec<SpannedError>) -> String {
-    titan_collections::sort_by_key(&mut errors, |error| error.span.start);
+    errors.sort_by_key(|error| error.span.start);
     let messages = errors.iter().take(MAX_REPORTED_ERRORS).map(|SpannedError { span, message, hint, related }| {
         let excerpt = SourceExcerpt::new(text, span);
         let note = related.as_ref().map(|(span, description)| {

@@ -208,7 +208,7 @@ fn is_literal_separator(text: &str) -> bool {
     // Text such as `~|~` or `|#|` is not meant as a regex alternation, because it has a duplicate or empty alternative.
     let mut alternatives: Vec<&str> = text.split('|').collect();
     let alternative_count = alternatives.len();
-    titan_collections::sort(&mut alternatives);
+    alternatives.sort();
     alternatives.dedup();
     let has_empty_or_duplicate_alternative = alternatives.len() < alternative_count || alternatives.contains(&"");
     has_empty_or_duplicate_alternative && !text.contains(|character| r"\([{*+?".contains(character))

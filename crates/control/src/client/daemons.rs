@@ -108,7 +108,7 @@ impl DaemonSet {
         }
         let mut results = start_tasks.join_all().await;
         let mut handles = Vec::new();
-        titan_collections::sort_by_key(&mut results, |(index, ..)| *index);
+        results.sort_by_key(|(index, ..)| *index);
         for (_, host_name, result) in results {
             match result {
                 Ok(handle) => {
@@ -267,7 +267,7 @@ impl DaemonSet {
             });
         }
         let mut results = calls.join_all().await;
-        titan_collections::sort_by_key(&mut results, |(id, ..)| *id);
+        results.sort_by_key(|(id, ..)| *id);
         let (replies, handles): (Vec<Result<T, CallError>>, _) =
             results.into_iter().map(|(_, reply, handle)| (reply, handle)).unzip();
         self.handles = handles;

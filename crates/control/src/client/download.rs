@@ -3,13 +3,12 @@
 //! The log holds journal entries and chunks of task results. The chunks are assembled in the local [`Spool`], the
 //! on-disk storage for results that await delivery to the user.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
 use fs_err as fs;
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_engine::driver::follower::{DownloadCursor, DownloadEvent};
 use titan_engine::driver::notification::Notification;
@@ -172,7 +171,7 @@ impl BatchClient {
 pub(super) struct ResultAssembler {
     writer: SpoolWriter,
     /// The position of the first record of each unfinished result.
-    unfinished_result_positions: SortedMap<AttemptId, u64>,
+    unfinished_result_positions: BTreeMap<AttemptId, u64>,
     /// Failed attempts whose result is still needed if their task finishes without a retry. Each has a countdown of the
     /// records with journal entries after which the result is discarded.
     failed_attempts: VecDeque<(AttemptId, u32)>,
@@ -180,7 +179,7 @@ pub(super) struct ResultAssembler {
     first_unapplied_position: u64,
     /// Failed attempts whose tasks the user has chosen to run again. Those tasks must not receive the results of these
     /// old attempts.
-    retried_attempts: SortedSet<AttemptId>,
+    retried_attempts: BTreeSet<AttemptId>,
     /// Whether output is printed while tasks run, in which case even small partial results must be flushed to the
     /// spool.
     has_live_output: bool,
@@ -193,7 +192,7 @@ impl ResultAssembler {
         let (next_position, first_unapplied_position) = recovered.download_positions;
         Self {
             writer: spool.writer(u64::MAX, usize::MAX),
-            unfinished_result_positions: SortedMap::new(),
+            unfinished_result_positions: BTreeMap::new(),
             retried_attempts: recovered.retried_attempts.clone(),
             failed_attempts: VecDeque::new(),
             first_unapplied_position,

@@ -7,13 +7,12 @@
 //!
 //! The handover lock is held throughout. If it is released before step 4, the paused manager resumes automatically.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use fs_err as fs;
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::Reach;
 use titan_config::text::{pluralize, printable};
@@ -427,7 +426,7 @@ fn copy_state_for_upload(
 
     // These tasks have run, but their output files have not been installed yet, so the next manager needs their
     // results.
-    let uninstalled_results: SortedMap<_, _> = recovered
+    let uninstalled_results: BTreeMap<_, _> = recovered
         .result_attempts()
         .filter(|(task, _)| !recovered.has_finished(*task))
         .map(|(task, attempt)| (attempt, task))

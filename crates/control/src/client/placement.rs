@@ -106,7 +106,7 @@ impl ConnectivityMatrix {
     /// and returns the first of the largest groups.
     fn find_connected_group(&self, max_size: usize) -> Vec<NodeId> {
         let mut ids: Vec<NodeId> = self.ids().collect();
-        titan_collections::sort_by_key(&mut ids, |id| self.unreachable_peers[usize::from(*id) - 1].len());
+        ids.sort_by_key(|id| self.unreachable_peers[usize::from(*id) - 1].len());
         let grow_from = |start_index: usize| {
             let mut group: Vec<NodeId> = Vec::new();
             for &id in ids[start_index..].iter().chain(&ids[..start_index]) {

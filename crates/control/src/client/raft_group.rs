@@ -1,11 +1,11 @@
 //! The client for the Raft group of a detached batch. It finds the group's leader, or explains why there is none.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_engine::driver::notification::Notification;
@@ -52,7 +52,7 @@ pub(super) struct RaftGroup {
     connector: DaemonConnector,
     /// For each host, the background task that restarts the host's daemon. A task outlives the call of
     /// [`Self::poll_replicas`] that spawned it, because that call does not wait for slow logins.
-    restart_tasks: Mutex<SortedMap<String, JoinSet<()>>>,
+    restart_tasks: Mutex<BTreeMap<String, JoinSet<()>>>,
 }
 
 /// The responses from polling all replicas for their status.
@@ -60,7 +60,7 @@ struct PollResponses {
     /// The most up-to-date replica among those that responded.
     best_replica: Option<(DaemonConnection, ReplicaStatus)>,
     /// The error of each host that failed to respond, or whose replica has withdrawn from the group.
-    host_errors: SortedMap<String, String>,
+    host_errors: BTreeMap<String, String>,
 }
 
 impl RaftGroup {
@@ -97,7 +97,7 @@ impl RaftGroup {
                 (index, (host.name.clone(), connector.call(&host, &daemon_name, &call).await.map_err(Into::into)))
             });
         }
-        calls.join_all().await.into_iter().collect::<SortedMap<_, _>>().into_values().collect()
+        calls.join_all().await.into_iter().collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// Restarts the daemons of hosts that have rebooted. Each restart runs in the background and retries until it
@@ -128,7 +128,7 @@ impl RaftGroup {
     /// replica, and the error of each host that failed.
     async fn poll_replicas(
         &self,
-    ) -> Result<(DaemonConnection, ReplicaStatus, SortedMap<String, String>), ReplicaGroupError> {
+    ) -> Result<(DaemonConnection, ReplicaStatus, BTreeMap<String, String>), ReplicaGroupError> {
         let mut calls = JoinSet::new();
         for host in &self.detach_record.replicas {
             let connector = self.connector.clone();
@@ -136,7 +136,7 @@ impl RaftGroup {
             let host = host.clone();
             calls.spawn(async move { (query_replica(&connector, &host, &daemon_name).await, host.name) });
         }
-        let mut responses = PollResponses { best_replica: None, host_errors: SortedMap::new() };
+        let mut responses = PollResponses { best_replica: None, host_errors: BTreeMap::new() };
         let mut should_announce_handover = false;
         let mut no_batch_count = 0;
         let mut deadline = LaunchDeadline::after(self.detach_record.ssh.start_timeout * 2);
@@ -262,7 +262,7 @@ impl RaftGroup {
                 {
                     return Ok(());
                 }
-                FollowMessage::Status(status) => match leader_progress(&status, &SortedMap::new()) {
+                FollowMessage::Status(status) => match leader_progress(&status, &BTreeMap::new()) {
                     Some(progress) => {
                         leader_seen_at = Instant::now();
                         FollowEvent::Status(Box::new(progress))
@@ -422,7 +422,7 @@ fn is_leader(status: &ReplicaStatus) -> bool {
 }
 
 /// Returns the leader's progress report, if there is one.
-fn leader_progress(status: &ReplicaStatus, host_errors: &SortedMap<String, String>) -> Option<BatchProgress> {
+fn leader_progress(status: &ReplicaStatus, host_errors: &BTreeMap<String, String>) -> Option<BatchProgress> {
     let progress: BatchProgress = serde_json::from_slice(status.progress_json.as_ref()?).ok()?;
     Some(BatchProgress {
         group: Some(RaftGroupProgress { has_quorum: true, ..group_progress(status, host_errors) }),
@@ -431,7 +431,7 @@ fn leader_progress(status: &ReplicaStatus, host_errors: &SortedMap<String, Strin
 }
 
 /// Builds the state of the group from one replica's status and from the `host_errors` that the client has collected.
-fn group_progress(status: &ReplicaStatus, host_errors: &SortedMap<String, String>) -> RaftGroupProgress {
+fn group_progress(status: &ReplicaStatus, host_errors: &BTreeMap<String, String>) -> RaftGroupProgress {
     let unavailability_reason =
         |host: &String| match (status.unreachable_replicas.contains(host), host_errors.get(host)) {
             (true, None) => Some(format!("not reachable from {}", status.host)),
@@ -473,9 +473,8 @@ mod tests {
 
     #[test]
     fn quorum_requires_strict_majority() {
-        let has_quorum = |replicas, unreachable| {
-            group_progress(&replica_status(replicas, unreachable), &SortedMap::new()).has_quorum
-        };
+        let has_quorum =
+            |replicas, unreachable| group_progress(&replica_status(replicas, unreachable), &BTreeMap::new()).has_quorum;
         assert!(has_quorum("a", "") && has_quorum("abc", "c") && has_quorum("abcde", "de"));
         assert!(!has_quorum("ab", "b") && !has_quorum("abc", "bc") && !has_quorum("abcde", "cde"));
     }

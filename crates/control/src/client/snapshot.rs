@@ -1,12 +1,12 @@
 //! Creates a temporary local copy of a detached batch, for commands that read its log and output without changing the
 //! batch directory.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use fs_err as fs;
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::Error;
 use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
 use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
@@ -58,7 +58,7 @@ struct LogCopy {
     /// The position of the first record whose entries a download has not applied.
     first_unapplied_position: u64,
     /// The last attempt of each failed task, whose result a retry would replace.
-    failed_attempts: SortedMap<TaskId, AttemptId>,
+    failed_attempts: BTreeMap<TaskId, AttemptId>,
 }
 
 impl BatchClient {
@@ -160,7 +160,7 @@ impl LogCopy {
             overlap,
             assembler,
             first_unapplied_position,
-            failed_attempts: SortedMap::new(),
+            failed_attempts: BTreeMap::new(),
         }))
     }
 
@@ -207,9 +207,9 @@ struct JournalOverlap {
     /// The entries journaled after the cursor last advanced. `None` until a download starts.
     entries_after_cursor: Option<Vec<JournalEntry>>,
     /// The attempts whose output files are not committed yet, each with the cursor position before its result.
-    uncommitted_attempts: SortedMap<AttemptId, u64>,
+    uncommitted_attempts: BTreeMap<AttemptId, u64>,
     /// The attempts whose output files have been committed, so that the local journal has their `TaskFinished` entry.
-    committed_attempts: SortedSet<AttemptId>,
+    committed_attempts: BTreeSet<AttemptId>,
 }
 
 impl JournalOverlap {

@@ -5,13 +5,13 @@
 //! replica may lag behind by the duration of one transfer. When a task completes, its checkpoint is replaced with an
 //! empty file, which acts as a tombstone.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
 use futures_util::future::join_all;
-use titan_collections::{SortedMap, SortedSet};
 use titan_fs::{create_private_dir_all, create_private_file, parent_dir};
 use titan_proto::id::TaskId;
 use titan_store::checkpoints;
@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(super) struct CheckpointReplicator<'a> {
     daemon: &'a Daemon,
     /// For each of the other replicas, the tasks whose latest checkpoint has not been copied to it yet.
-    pending_by_replica: SortedMap<NodeId, watch::Sender<SortedSet<TaskId>>>,
+    pending_by_replica: BTreeMap<NodeId, watch::Sender<BTreeSet<TaskId>>>,
 }
 
 impl<'a> CheckpointReplicator<'a> {
@@ -79,11 +79,11 @@ impl<'a> CheckpointReplicator<'a> {
     async fn replicate_to(
         &self,
         replica_id: NodeId,
-        pending_tasks: &watch::Sender<SortedSet<TaskId>>,
+        pending_tasks: &watch::Sender<BTreeSet<TaskId>>,
         link_dir: PathBuf,
     ) {
         while pending_tasks.subscribe().wait_for(|tasks| !tasks.is_empty()).await.is_ok() {
-            let tasks = pending_tasks.send_replace(SortedSet::new());
+            let tasks = pending_tasks.send_replace(BTreeSet::new());
             let result = self.upload(replica_id, &tasks, &link_dir).await;
             let _ = fs::remove_dir_all(&link_dir);
             if let Err(error) = result {
@@ -94,7 +94,7 @@ impl<'a> CheckpointReplicator<'a> {
         }
     }
 
-    async fn upload(&self, replica_id: NodeId, tasks: &SortedSet<TaskId>, link_dir: &Path) -> io::Result<()> {
+    async fn upload(&self, replica_id: NodeId, tasks: &BTreeSet<TaskId>, link_dir: &Path) -> io::Result<()> {
         // Upload from hard links, which keep their content even if newer checkpoints replace the originals.
         create_private_dir_all(&link_dir.join(checkpoints::CHECKPOINTS_DIR))?;
         let base_dir = self.daemon.directory.base_dir();

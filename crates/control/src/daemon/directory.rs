@@ -12,11 +12,11 @@
 //! | `work/` | the leader's scratch files, which can be restored from `base/` and the replicated log |
 //! | `daemon.log*` | the diagnostic log |
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
-use titan_collections::SortedSet;
 use titan_fs::{create_private_dir_all, create_private_file, parent_dir, sync};
 use titan_proto::codec;
 
@@ -159,7 +159,7 @@ impl DaemonRootDir {
         let ids_and_names: Vec<(String, String)> = started_names
             .filter_map(|name| Some((self.daemon_dir(&name).read_membership().ok()??.batch_id, name)))
             .collect();
-        let available_ids = Vec::from_iter(ids_and_names.iter().map(|(id, _)| id.clone()).collect::<SortedSet<_>>());
+        let available_ids = Vec::from_iter(ids_and_names.iter().map(|(id, _)| id.clone()).collect::<BTreeSet<_>>());
         if available_ids.iter().filter(|id| id.starts_with(id_prefix)).count() > 1 {
             return Err(BatchLookupError::Ambiguous { available_ids });
         }
@@ -211,7 +211,7 @@ mod tests {
             file.set_modified(SystemTime::UNIX_EPOCH).unwrap();
         }
         root.remove_stale(Duration::from_secs(3_600), |name| name == "running");
-        assert_eq!(root.daemon_names().collect::<SortedSet<_>>(), ["recent", "running"].map(String::from).into());
+        assert_eq!(root.daemon_names().collect::<BTreeSet<_>>(), ["recent", "running"].map(String::from).into());
     }
 
     #[test]

@@ -3,13 +3,13 @@
 //! When the replica loses its leadership, the manager is dropped without notifying the agents, so that the next leader
 //! can take over their running tasks.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_config::{Error, ErrorKind};
 use titan_engine::driver::notification::Notification;
@@ -55,9 +55,9 @@ pub(super) struct LeaderContext {
     /// The latest progress report. `None` until the batch has been recovered.
     pub(super) progress: Option<BatchProgress>,
     /// The last encoded notification about each host's state, which is replayed to clients that connect later.
-    pub(super) host_notifications: SortedMap<HostId, Vec<u8>>,
+    pub(super) host_notifications: BTreeMap<HostId, Vec<u8>>,
     /// The reason why the manager gave up on each host that is down, by host name. The log does not record this.
-    down_reasons: SortedMap<String, String>,
+    down_reasons: BTreeMap<String, String>,
 }
 
 /// Runs the batch during each term in which this replica is the leader. Waits forever if the daemon is not a replica.
@@ -74,8 +74,8 @@ pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
             request_sender,
             work_dir: work_dir.clone(),
             progress: None,
-            host_notifications: SortedMap::new(),
-            down_reasons: SortedMap::new(),
+            host_notifications: BTreeMap::new(),
+            down_reasons: BTreeMap::new(),
         });
         tokio::select! {
             biased;

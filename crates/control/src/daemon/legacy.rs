@@ -97,9 +97,8 @@ fn find_executable(daemon_dir: &Path) -> io::Result<PathBuf> {
     let mtime = |path: &Path| fs::metadata(path).map_or(0, |metadata| metadata.mtime());
     let mut executables = cached_agents();
     let detached_at = mtime(&daemon_dir.join(MEMBERSHIP_FILE));
-    titan_collections::sort_by_key(&mut executables, |executable| {
-        (mtime(executable) > detached_at, mtime(executable).abs_diff(detached_at))
-    });
+    executables
+        .sort_by_cached_key(|executable| (mtime(executable) > detached_at, mtime(executable).abs_diff(detached_at)));
     executables.into_iter().find(|executable| is_legacy_executable(executable)).ok_or_else(|| {
         io::Error::other(
             "cannot restart the host daemon: Titan 0.2.0 is no longer in the host's agent cache; run 'titan attach' \

@@ -5,12 +5,12 @@
 //! Recovery produces the same state that `titan resume` gets from opening a local batch directory. It reads only those
 //! results from the log that the manager needs: unfinished results, and results whose files are inputs of later jobs.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::cluster::{Cluster, Host, Reach, StateOptions};
 use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
@@ -48,9 +48,9 @@ pub(super) fn replay(
     base_dir: &Path,
     raft: &Raft,
     mut on_entry: impl FnMut(JournalEntry),
-) -> io::Result<SortedMap<AttemptId, u64>> {
+) -> io::Result<BTreeMap<AttemptId, u64>> {
     view::read_journal(base_dir, &mut on_entry).map_err(io::Error::other)?;
-    let mut unfinished_result_lengths = SortedMap::new();
+    let mut unfinished_result_lengths = BTreeMap::new();
     for_each_record(raft, |record| {
         match RecordHeader::decode(&record.header)? {
             RecordHeader::Empty => {}
@@ -126,7 +126,7 @@ pub(super) async fn recover(
     // Delivering results to the user is the job of a downloading client, not of this manager. So mark finished tasks as
     // reported, unless later jobs need their results.
     let upstream_jobs = batch.jobs_with_consumed_outputs();
-    let needed_tasks: SortedSet<TaskId> =
+    let needed_tasks: BTreeSet<TaskId> =
         state.unreported_completions().filter(|task| upstream_jobs.contains(&task.job)).collect();
     for task in state.unreported_tasks().filter(|task| !needed_tasks.contains(task)).collect::<Vec<_>>() {
         state.apply(JournalEntry::TaskReported { task }, true);
@@ -135,7 +135,7 @@ pub(super) async fn recover(
     let id = BatchId::parse(&membership.batch_id).ok_or_else(|| io::Error::other("invalid batch ID"))?;
     let directory = BatchDir::create_scratch(&daemon.system, id, work_dir, secret, journal.clone())?;
     transfer::link_tree(&base_dir, work_dir)?;
-    let tasks_by_attempt: SortedMap<AttemptId, TaskId> = state
+    let tasks_by_attempt: BTreeMap<AttemptId, TaskId> = state
         .result_attempts()
         .filter(|(task, _)| !state.is_reported(*task))
         .map(|(task, attempt)| (attempt, task))
@@ -145,8 +145,8 @@ pub(super) async fn recover(
 }
 
 /// Lists the results that the previous manager had received but not delivered at the time of the handover.
-fn list_handed_over_results(base_dir: &Path) -> io::Result<SortedMap<AttemptId, PathBuf>> {
-    let mut files = SortedMap::new();
+fn list_handed_over_results(base_dir: &Path) -> io::Result<BTreeMap<AttemptId, PathBuf>> {
+    let mut files = BTreeMap::new();
     for entry in fs_err::read_dir(base_dir.join(PARTIAL_RESULTS_DIR))? {
         let entry = entry?;
         files.extend(entry.file_name().to_str().and_then(AttemptId::parse).map(|attempt| (attempt, entry.path())));
@@ -180,8 +180,8 @@ async fn log_remaining_bytes(
 fn restore_results(
     raft: &Raft,
     spool: &Spool,
-    tasks_by_attempt: &SortedMap<AttemptId, TaskId>,
-    unfinished_result_lengths: &SortedMap<AttemptId, u64>,
+    tasks_by_attempt: &BTreeMap<AttemptId, TaskId>,
+    unfinished_result_lengths: &BTreeMap<AttemptId, u64>,
 ) -> io::Result<()> {
     let mut writer = spool.writer(u64::MAX, usize::MAX);
     for_each_record(raft, |record| {

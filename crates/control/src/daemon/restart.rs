@@ -1,11 +1,11 @@
 //! Restarts the daemons of hosts that have rebooted, provided that the leader's host can log in to them with `ssh`.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_config::cluster::{Host, Reach, SshOptions};
 use titan_system::boxed;
 use tokio::task::JoinSet;
@@ -29,7 +29,7 @@ struct RestartBackoff {
 
 /// Periodically pings the other daemons, and tries to restart those that do not respond. Runs only on the leader.
 pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
-    let mut backoffs = SortedMap::new();
+    let mut backoffs = BTreeMap::new();
     loop {
         sleep(PROBE_INTERVAL).await;
         if let Err(error) = restart_unreachable_daemons(daemon, &mut backoffs).await {
@@ -40,7 +40,7 @@ pub(super) async fn run(daemon: &Arc<Daemon>) -> Infallible {
 
 async fn restart_unreachable_daemons(
     daemon: &Arc<Daemon>,
-    backoffs: &mut SortedMap<NodeId, RestartBackoff>,
+    backoffs: &mut BTreeMap<NodeId, RestartBackoff>,
 ) -> io::Result<()> {
     let unreachable_peers = daemon.call_all_peers(&DaemonCall::Ping).await?;
     backoffs.retain(|id, _| unreachable_peers.contains_key(id));

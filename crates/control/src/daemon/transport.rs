@@ -5,11 +5,11 @@
 //! leader reruns the agent's tasks once it considers the agent's lease expired. A deposed or suspended leader must
 //! therefore stop sending. This module enforces that rule immediately before each write to the network.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
 use titan_agent::serve::host_environment;
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_fs::temp_files::TempFileRegistry;
@@ -36,7 +36,7 @@ pub(super) struct DaemonTransport {
     daemon: Arc<Daemon>,
     leadership: Leadership,
     /// The login node of each Slurm node, by host name.
-    login_nodes: Arc<SortedMap<String, Host>>,
+    login_nodes: Arc<BTreeMap<String, Host>>,
 }
 
 impl DaemonTransport {

@@ -3,13 +3,12 @@
 
 mod adoption;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_config::units::human_duration;
 use titan_manager::WorkerId;
 use titan_manager::journal::HostTraffic;
@@ -100,7 +99,7 @@ pub(crate) struct AgentConnection {
     pub command_rx: mpsc::UnboundedReceiver<Vec<WorkerCommand>>,
     /// Number of result bytes already stored for each attempt that an earlier manager started. `None` marks an
     /// unrecoverable result: the agent has discarded bytes that were never stored.
-    pub stored_result_bytes: SortedMap<AttemptId, Option<u64>>,
+    pub stored_result_bytes: BTreeMap<AttemptId, Option<u64>>,
     /// Commands to process, including those that arrived while disconnected.
     pub pending_commands: VecDeque<WorkerCommand>,
     pub unreported_traffic: HostTraffic,

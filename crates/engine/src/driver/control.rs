@@ -1,6 +1,7 @@
 //! Validates the user's control commands for a running batch, and passes them to the manager.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
+
 use titan_config::suggest::closest_match;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::printable;
@@ -129,7 +130,7 @@ impl BatchDriver<'_> {
     fn find_tasks(&self, selectors: &[String]) -> Result<Vec<TaskId>, Refusal> {
         let task_counts: Vec<u32> = self.core.manager.jobs().map(|job| job.task_count).collect();
         let task_count = |job: JobId| task_counts.get(job.0 as usize).copied().unwrap_or(0);
-        let mut tasks = SortedSet::new();
+        let mut tasks = BTreeSet::new();
         for selector in selectors {
             tasks.extend(self.settings.naming.select(selector, &task_count, self.core.manager.counts().is_growing)?);
         }
@@ -151,7 +152,7 @@ impl BatchDriver<'_> {
                 Refusal::new(format!("the batch has no host '{}'", printable(name))).with_hint(printable(&hint))
             })
         };
-        Ok(names.iter().map(find_host).collect::<Result<SortedSet<_>, _>>()?.into_iter().collect())
+        Ok(names.iter().map(find_host).collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
     }
 
     /// Resolves the names of hosts to drain. Fails if any of them runs a stateful service.

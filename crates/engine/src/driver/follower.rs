@@ -5,10 +5,10 @@
 //! The download stores the results in the local spool, where the sinks read them, and passes the entries to the
 //! [`JournalFollower`]. The follower controls no agents and accepts no requests, so it can be stopped at any time.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use titan_collections::SortedMap;
 use titan_manager::journal::{AddedHost, JournalEntry, OutputCaveat, OutputNoteKind, TimelineEvent};
 use titan_manager::{
     AcceptedResult, Backpressure, FinishReason, ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskOutcome,
@@ -56,7 +56,7 @@ pub(crate) struct JournalFollower<'a> {
     /// The versions of the output files that tasks have committed, with the notes on them.
     committed_outputs: SharedVersionIndex,
     /// When each task finished on its host. A task is removed once its outcome is delivered.
-    task_finished_at_ms: SortedMap<TaskId, u64>,
+    task_finished_at_ms: BTreeMap<TaskId, u64>,
     /// When the leader wrote the record that is currently being replayed.
     current_record_at_ms: Option<u64>,
     /// Whether the leader has journaled its exit. That entry proves that the agents have stopped, so the host daemons
@@ -74,7 +74,7 @@ impl<'a> JournalFollower<'a> {
             core,
             job_tasks,
             committed_outputs,
-            task_finished_at_ms: SortedMap::new(),
+            task_finished_at_ms: BTreeMap::new(),
             current_record_at_ms: None,
             has_leader_finished: false,
         }

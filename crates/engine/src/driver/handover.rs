@@ -5,9 +5,9 @@
 //! Every step is reversible. The client commits the handover by writing a [`DetachRecord`]. If the client releases the
 //! handover lock without doing so, the batch continues locally.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use titan_collections::SortedSet;
 use titan_manager::{HostId, ManagerEvent};
 use titan_store::detached::DetachRecord;
 use titan_store::lock;
@@ -39,7 +39,7 @@ pub(super) enum HandoverPhase {
     Draining {
         reply: ResponseSender,
         /// The hosts whose agents the next manager takes over.
-        adopted_hosts: SortedSet<HostId>,
+        adopted_hosts: BTreeSet<HostId>,
     },
 }
 
@@ -55,9 +55,9 @@ impl BatchDriver<'_> {
     pub(super) fn start_draining(&mut self, adopted_host_names: &[String], reply: ResponseSender) {
         self.abandon_handover();
         let hosts = (0..).map(HostId).zip(self.core.host_names.iter());
-        let adopted_hosts: SortedSet<HostId> =
+        let adopted_hosts: BTreeSet<HostId> =
             hosts.clone().filter(|(_, name)| adopted_host_names.contains(name)).map(|(id, _)| id).collect();
-        let drained_hosts: SortedSet<HostId> =
+        let drained_hosts: BTreeSet<HostId> =
             hosts.map(|(id, _)| id).filter(|id| !adopted_hosts.contains(id)).collect();
         if let Some(service) = self.core.manager.stateful_service_on(&drained_hosts) {
             let message =
@@ -71,7 +71,7 @@ impl BatchDriver<'_> {
 
     /// Advances the handover, if one is in progress. Once it is committed, returns the hosts whose agents the next
     /// manager adopts.
-    pub(super) async fn advance_handover(&mut self) -> Option<SortedSet<HostId>> {
+    pub(super) async fn advance_handover(&mut self) -> Option<BTreeSet<HostId>> {
         if matches!(self.handover, HandoverPhase::Inactive) {
             return None;
         }
@@ -135,7 +135,7 @@ impl BatchDriver<'_> {
             let _ = reply.send(Err(Refusal::new("another handover has started")));
         }
         self.job_tasks.iter().for_each(|job| job.set_read_ahead_unbounded(false));
-        self.handle_event(ManagerEvent::Drain { hosts: SortedSet::new() });
+        self.handle_event(ManagerEvent::Drain { hosts: BTreeSet::new() });
     }
 
     /// Stops scheduling tasks and acknowledging the agents' output, so that the batch directory holds all state that

@@ -44,11 +44,10 @@ pub(crate) mod supervisor;
 pub(crate) mod throttle;
 mod timeline;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_launch::{Allocator, Launcher};
 use titan_manager::journal::recovered::RecordedWarnings;
 use titan_manager::{HostId, JobSpec, ManagerEvent, WorkerId};
@@ -159,7 +158,7 @@ enum LoopExit {
     /// A second signal arrived or a thread panicked, so the driver exits without waiting for tasks or sinks.
     Aborted,
     /// The batch was detached, and the next manager adopts the agents on these hosts.
-    HandedOver(SortedSet<HostId>),
+    HandedOver(BTreeSet<HostId>),
 }
 
 /// Runs a batch by feeding events to its manager and performing the manager's effects.
@@ -176,7 +175,7 @@ pub(crate) struct BatchDriver<'a> {
     pending_supervisors: Vec<HostSupervisor>,
     running_supervisors: Vec<SupervisorHandle>,
     host_additions: HostAdditions<'a>,
-    workers: SortedMap<WorkerId, WorkerHandle>,
+    workers: BTreeMap<WorkerId, WorkerHandle>,
     allocations: AllocationPools,
     pause_tx: watch::Sender<bool>,
     stop_tx: watch::Sender<bool>,
@@ -217,7 +216,7 @@ impl<'a> BatchDriver<'a> {
             pending_supervisors: supervisors,
             running_supervisors: Vec::new(),
             host_additions,
-            workers: SortedMap::new(),
+            workers: BTreeMap::new(),
             allocations,
             pause_tx,
             stop_tx,
@@ -388,7 +387,7 @@ impl<'a> BatchDriver<'a> {
         mut self,
         mut join_set: JoinSet<()>,
         mut supervisors: Vec<SupervisorHandle>,
-        adopted_hosts: &SortedSet<HostId>,
+        adopted_hosts: &BTreeSet<HostId>,
         shutdown: &mut ShutdownReceiver,
     ) -> RunReport {
         supervisors.retain(|supervisor| adopted_hosts.contains(&supervisor.host));

@@ -3,10 +3,9 @@
 //! Files are offered in sets, each of which belongs to a job or to one attempt. The worker's agent receives a listing
 //! of each set, and then requests the contents (*blobs*) of the files in chunks.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_project::files::InputError;
 use titan_project::files::contents::{BlobSource, InputListing};
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, MAX_BLOB_CHUNK_BYTES};
@@ -44,11 +43,11 @@ pub(crate) enum OfferError {
 #[derive(Debug, Default)]
 pub(crate) struct OfferedFiles {
     /// The source from which each offered blob is read, and the number of file sets that refer to the blob.
-    blobs: SortedMap<BlobId, (BlobSource, u32)>,
+    blobs: BTreeMap<BlobId, (BlobSource, u32)>,
     /// Per-job file sets that were already sent. Each is sent only once.
-    sent_job_sets: SortedSet<FileSetId>,
+    sent_job_sets: BTreeSet<FileSetId>,
     /// The listings of the file sets that belong to a single attempt.
-    attempt_listings: SortedMap<AttemptId, Arc<InputListing>>,
+    attempt_listings: BTreeMap<AttemptId, Arc<InputListing>>,
     queued_requests: VecDeque<BlobChunkRequest>,
     /// The stream IDs and the result channel of the read that is in progress.
     active_read: Option<(Vec<u64>, oneshot::Receiver<Vec<ChunkResult>>)>,

@@ -1,9 +1,9 @@
 //! Writes the results that an agent sends during one session to the spool, their on-disk store in the batch directory.
 //! Also validates the results against the declared outputs of their tasks.
 
+use std::collections::BTreeMap;
 use std::io;
 
-use titan_collections::SortedMap;
 use titan_fs::error_with_path;
 use titan_manager::worker_session::{ResultStore, ResultStoreError};
 pub(super) use titan_project::files::check::{OutputCheck, OutputCheckError};
@@ -22,9 +22,9 @@ pub(crate) struct ResultWriter {
     /// The value of `appended_position` at the last flush.
     flushed_position: u64,
     /// Validators for the attempts that have output files.
-    output_checks: SortedMap<AttemptId, OutputCheck>,
+    output_checks: BTreeMap<AttemptId, OutputCheck>,
     checkpoints: Checkpoints,
-    incoming_checkpoints: SortedMap<AttemptId, IncomingCheckpoint>,
+    incoming_checkpoints: BTreeMap<AttemptId, IncomingCheckpoint>,
     /// A local storage error that has not been reported yet.
     storage_error: Option<(AttemptId, io::Error)>,
 }

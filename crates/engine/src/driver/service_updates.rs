@@ -1,8 +1,8 @@
 //! Rolling updates, which replace the definitions of services while the batch runs.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use titan_collections::SortedMap;
 use titan_manager::ManagerEvent;
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_project::files::listing;
@@ -23,10 +23,10 @@ use crate::tasks::spec::PreparedJob;
 /// The current version of each service, as recorded in the journal.
 pub(crate) struct ServiceVersions<'a> {
     batch: &'a Batch,
-    versions: SortedMap<JobId, ServiceVersion>,
+    versions: BTreeMap<JobId, ServiceVersion>,
     /// Attempts whose start message was still waiting for a journal commit when their service was updated. Each maps to
     /// the tasks of the previous version, which the attempt must run.
-    pub(super) superseded_starts: SortedMap<AttemptId, Arc<dyn JobTasks>>,
+    pub(super) superseded_starts: BTreeMap<AttemptId, Arc<dyn JobTasks>>,
 }
 
 #[derive(PartialEq)]
@@ -45,7 +45,7 @@ impl<'a> ServiceVersions<'a> {
         recovered: &RecoveredState,
         job_tasks: &[Arc<dyn JobTasks>],
     ) -> Self {
-        let mut versions = SortedMap::new();
+        let mut versions = BTreeMap::new();
         for ((definition, job_tasks), job) in batch.jobs.iter().zip(job_tasks).zip((0..).map(JobId)) {
             if definition.service.is_some() {
                 let files_digest = recovered.service_digests.get(&job).copied().unwrap_or_else(|| {
@@ -56,7 +56,7 @@ impl<'a> ServiceVersions<'a> {
                 versions.insert(job, ServiceVersion { definition: definition.clone(), files_digest });
             }
         }
-        Self { batch, versions, superseded_starts: SortedMap::new() }
+        Self { batch, versions, superseded_starts: BTreeMap::new() }
     }
 }
 

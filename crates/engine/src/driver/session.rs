@@ -3,13 +3,12 @@
 //!
 //! A session can span several connections: when a connection is lost, the supervisor reconnects to the same agent.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_config::cluster::Host;
 use titan_config::cluster::labels::labels;
 use titan_launch::login_limiter::with_jitter;
@@ -90,7 +89,7 @@ impl HostSupervisor {
             clock: context.clock,
             event_tx: context.event_tx.clone(),
             command_rx,
-            stored_result_bytes: SortedMap::new(),
+            stored_result_bytes: BTreeMap::new(),
             pending_commands: VecDeque::new(),
             unreported_traffic: HostTraffic::default(),
             idle_timeout: match self.allocator() {

@@ -4,13 +4,13 @@
 //! Staging also computes a task's *identity*: a hash of its command and inputs, by which results are reused across
 //! batches.
 
+use std::collections::BTreeMap;
 use std::future;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_manager::WorkerId;
 use titan_manager::journal::{self, OutputCaveat, OutputNote, OutputNoteKind};
 use titan_platform::sync::lock;
@@ -47,12 +47,12 @@ const MAX_SETTLE_FACTOR: u32 = 10;
 pub(crate) struct TaskStaging {
     context: Arc<StagingContext>,
     /// Attempts that have not been sent to their workers yet.
-    pending: SortedMap<AttemptId, WorkerId>,
+    pending: BTreeMap<AttemptId, WorkerId>,
     staged_rx: mpsc::UnboundedReceiver<StagedAttempt>,
     staged_tx: mpsc::UnboundedSender<StagedAttempt>,
     /// For each worker, a channel that closes once its latest ordered attempt is staged. An attempt is *ordered* if it
     /// must not overtake the worker's earlier ordered attempts, so the next one waits on this channel.
-    last_ordered_done: SortedMap<WorkerId, oneshot::Receiver<()>>,
+    last_ordered_done: BTreeMap<WorkerId, oneshot::Receiver<()>>,
 }
 
 struct StagingContext {
@@ -73,7 +73,7 @@ struct StagingContext {
     /// Limits how many threads read files at once.
     read_permits: Semaphore,
     /// Cached listings of the inputs that all tasks of a job share, keyed by the job and by whether the agent is local.
-    shared_listings: Mutex<SortedMap<(JobId, bool), Arc<InputListing>>>,
+    shared_listings: Mutex<BTreeMap<(JobId, bool), Arc<InputListing>>>,
 }
 
 /// An attempt to stage.
@@ -146,10 +146,10 @@ impl TaskStaging {
         };
         Self {
             context: Arc::new(context),
-            pending: SortedMap::new(),
+            pending: BTreeMap::new(),
             staged_rx,
             staged_tx,
-            last_ordered_done: SortedMap::new(),
+            last_ordered_done: BTreeMap::new(),
         }
     }
 

@@ -3,10 +3,10 @@
 //!
 //! To *record* an event here means to return it to the driver, which journals it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::text::truncate_chars;
 use titan_manager::journal::{HostTraffic, TimelineEvent, WasteReason};
 use titan_manager::{HostId, ManagerReport, TaskCounts};
@@ -34,11 +34,11 @@ pub(super) struct TimelineTracker {
     next_sample_at: Instant,
     /// The last recorded wait reasons, with digits removed because the counts change constantly.
     wait_reason_patterns: Vec<String>,
-    unavailable_hosts: SortedSet<HostId>,
-    slots: SortedMap<HostId, u32>,
+    unavailable_hosts: BTreeSet<HostId>,
+    slots: BTreeMap<HostId, u32>,
     /// The ID and start time of each running attempt.
-    running_attempts: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
-    traffic: SortedMap<HostId, TrafficCounter>,
+    running_attempts: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
+    traffic: BTreeMap<HostId, TrafficCounter>,
     is_stopping: bool,
     remaining_state_changes: u32,
     remaining_wasted_attempts: u32,
@@ -59,10 +59,10 @@ impl TimelineTracker {
         Self {
             next_sample_at: now + SAMPLE_INTERVAL,
             wait_reason_patterns: Vec::new(),
-            unavailable_hosts: SortedSet::new(),
-            slots: SortedMap::new(),
-            running_attempts: SortedMap::new(),
-            traffic: SortedMap::new(),
+            unavailable_hosts: BTreeSet::new(),
+            slots: BTreeMap::new(),
+            running_attempts: BTreeMap::new(),
+            traffic: BTreeMap::new(),
             is_stopping: false,
             remaining_state_changes: MAX_STATE_CHANGES,
             remaining_wasted_attempts: MAX_WASTED_ATTEMPTS,

@@ -3,7 +3,8 @@
 //! A change of manager alone reopens nothing. Tasks are reopened after an interruption, if their result was lost, or by
 //! `--retry-failed`.
 
-use titan_collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use titan_manager::journal::{JournalEntry, RecoveredState};
 use titan_manager::{ManagerRecord, SavedState, TaskLifecycle};
 use titan_proto::id::{AttemptId, JobId, TaskId};
@@ -42,7 +43,7 @@ pub(super) fn reopen_tasks_and_services(
             required_ids.iter().filter(|id| has_lost_state(**id)).flat_map(|id| dependents(batch, *id));
         let dependent_tasks =
             dependent_jobs.filter(|id| !service_ids.contains(id)).flat_map(|id| task_ids(recovered, id));
-        let finished_tasks: SortedSet<TaskId> =
+        let finished_tasks: BTreeSet<TaskId> =
             dependent_tasks.filter(|task| recovered.final_state(*task).is_some()).collect();
         if finished_tasks.is_empty() {
             break required_ids;
@@ -62,7 +63,7 @@ pub(super) fn reopen_tasks(directory: &BatchDir, recovered: &mut RecoveredState,
     let spool = directory.spool();
     let is_unsuccessful =
         |(task, _): &(TaskId, AttemptId)| recovered.final_state(*task) != Some(TaskLifecycle::Completed);
-    let earlier_attempts: SortedMap<TaskId, AttemptId> = recovered.result_attempts().filter(is_unsuccessful).collect();
+    let earlier_attempts: BTreeMap<TaskId, AttemptId> = recovered.result_attempts().filter(is_unsuccessful).collect();
     let reopened_tasks = recovered.prepare_resume(should_retry_failed);
     // A reopened task's old result is removed from the spool (the on-disk store of results), unless it belongs to a
     // failure whose output was partly printed. The rest of that output must be printed first, or the next task's output
@@ -82,12 +83,12 @@ pub(super) fn reopen_tasks(directory: &BatchDir, recovered: &mut RecoveredState,
 ///
 /// A service without dependents runs as long as any regular job has work, or indefinitely if the batch has only
 /// services.
-fn required_services(batch: &Batch, recovered: &RecoveredState) -> SortedSet<JobId> {
+fn required_services(batch: &Batch, recovered: &RecoveredState) -> BTreeSet<JobId> {
     let has_work = |id: JobId| {
         !recovered.is_closed(id) || task_ids(recovered, id).any(|task| recovered.final_state(task).is_none())
     };
     let (services, regular_jobs): (Vec<_>, Vec<_>) = jobs_with_ids(batch).partition(|(job, _)| job.service.is_some());
-    let mut required_ids = SortedSet::new();
+    let mut required_ids = BTreeSet::new();
     // A job depends only on earlier jobs, so reverse order visits each service after its dependents.
     for (_, id) in services.into_iter().rev().filter(|(_, id)| !recovered.is_service_shut_down(*id)) {
         let is_active = |dependent: JobId| match batch.jobs[dependent.0 as usize].service {

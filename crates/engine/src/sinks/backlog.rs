@@ -3,7 +3,8 @@
 //! The driver adds results and the sink thread, which prints them, removes them. The totals are therefore correct even
 //! while the sink thread is blocked.
 
-use titan_collections::SortedMap;
+use std::collections::BTreeMap;
+
 use titan_manager::Backpressure;
 use titan_proto::id::TaskId;
 
@@ -30,7 +31,7 @@ pub(super) struct OutputBacklog {
 /// The sizes of non-empty results.
 #[derive(Debug, Default)]
 struct ResultSizes {
-    bytes_by_task: SortedMap<TaskId, u64>,
+    bytes_by_task: BTreeMap<TaskId, u64>,
     total_bytes: u64,
 }
 

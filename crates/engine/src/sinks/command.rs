@@ -2,14 +2,13 @@
 //! destinations, and decides when each finished task is reported to the user: immediately, or in task order. Results
 //! that have to wait stay in the [`Spool`], the batch's on-disk result store.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use kernels::SinkReport;
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::text::printable;
 use titan_fs::{create_private_dir_all, sync, write_private_file};
 use titan_manager::journal::{CommittedFile, JournalEntry, OutputNoteKind, RecoveredState};
@@ -55,17 +54,17 @@ pub(crate) struct CommandSink {
     /// Directory for results whose files could not all be written to their destinations.
     undelivered_dir: PathBuf,
     /// The committed files of each task that has not been reported yet.
-    committed_paths: SortedMap<u32, Vec<PathBuf>>,
+    committed_paths: BTreeMap<u32, Vec<PathBuf>>,
     keeps_order: bool,
     /// Finished tasks that are waiting to be reported. Their values stay in `tasks` until then.
-    unreported: SortedMap<u32, UnreportedTask>,
+    unreported: BTreeMap<u32, UnreportedTask>,
     /// Tasks that were cancelled with the whole batch. They are reported last, and not at all if another manager takes
     /// over.
-    interrupted: SortedMap<u32, UnreportedTask>,
+    interrupted: BTreeMap<u32, UnreportedTask>,
     /// Index of the next task to report, if tasks are reported in task order.
     next_index: u32,
     /// Tasks that an earlier titan process has reported, at least in part.
-    previously_reported: SortedSet<u32>,
+    previously_reported: BTreeSet<u32>,
     journal: BatchJournal,
     /// Reported tasks whose results are removed once the report is durable in the journal.
     pending_removals: VecDeque<PendingRemoval>,
@@ -116,8 +115,8 @@ impl CommandSink {
             committer: Arc::clone(&context.committer),
             committed_paths: committed_files.map(|(task, files)| (task.index, file_paths(files))).collect(),
             keeps_order: context.keeps_order,
-            unreported: SortedMap::new(),
-            interrupted: SortedMap::new(),
+            unreported: BTreeMap::new(),
+            interrupted: BTreeMap::new(),
             next_index: 0,
             previously_reported,
             journal: context.directory.journal().clone(),

@@ -1,10 +1,10 @@
 //! The sink (the receiver of results) for a job of a detached batch. Delivery is deferred: the results stay in the
 //! replicated log until they are downloaded.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use kernels::SinkReport;
-use titan_collections::SortedMap;
 use titan_manager::TaskOutcome;
 use titan_project::files::SharedVersionIndex;
 use titan_proto::id::TaskId;
@@ -26,7 +26,7 @@ pub(crate) struct DeferredSink {
     /// `file_sink` may read any of their results.
     pub(crate) group_size: u32,
     /// Number of finished tasks in each unfinished group, by group index.
-    pub(crate) finished_count_by_group: SortedMap<u32, u32>,
+    pub(crate) finished_count_by_group: BTreeMap<u32, u32>,
 }
 
 impl JobSink for DeferredSink {

@@ -2,13 +2,12 @@
 //! more tasks and has its own output, which is committed (moved to its destination) once all of those tasks have
 //! completed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use kernels::{OutputKind, SinkReport};
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::resolve_path;
 use titan_fs::temp_files::TempFileRegistry;
 use titan_fs::{error_with_path, parent_dir};
@@ -39,17 +38,17 @@ pub(crate) struct KernelArraySink {
     spool: Spool,
     committer: Arc<Committer>,
     /// The runs that are in progress, by run index.
-    active_runs: SortedMap<u32, KernelRunState>,
+    active_runs: BTreeMap<u32, KernelRunState>,
     /// Tasks that [`JobSink::commit`] has added to their run, and that have not been passed to
     /// [`JobSink::on_task_finished`] yet.
-    added_tasks: SortedSet<u32>,
+    added_tasks: BTreeSet<u32>,
     journal: BatchJournal,
     /// The journal position and index of each reported run. The results of its tasks are removed once the journal is
     /// durable up to that position.
     pending_removals: VecDeque<(u64, u32)>,
     reuse: ReuseCache,
     /// Runs whose output has already been committed.
-    committed_runs: SortedSet<u32>,
+    committed_runs: BTreeSet<u32>,
 }
 
 struct KernelRunState {
@@ -91,8 +90,8 @@ impl KernelArraySink {
             temp_files: context.directory.temp_files(),
             spool: context.directory.spool(),
             committer: Arc::clone(&context.committer),
-            active_runs: SortedMap::new(),
-            added_tasks: SortedSet::new(),
+            active_runs: BTreeMap::new(),
+            added_tasks: BTreeSet::new(),
             journal: context.directory.journal().clone(),
             pending_removals: VecDeque::new(),
             reuse: context.reuse.clone(),
@@ -113,7 +112,7 @@ impl KernelArraySink {
             }
             OutputKind::Directory => OutputTarget::Directory(path),
         };
-        let targets = SortedMap::from([(output_spec.name.to_owned(), target)]);
+        let targets = BTreeMap::from([(output_spec.name.to_owned(), target)]);
         let outputs =
             KernelOutputs::new(targets, self.root.clone(), self.batch_id.clone(), self.temp_files.clone(), None);
         let sink = plan.create_sink(Box::new(outputs.clone()))?;

@@ -1,12 +1,12 @@
 //! The output files of kernels. Each is written to a temporary file next to its destination, and renamed when it is
 //! committed.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use titan_collections::SortedMap;
 use titan_config::paths::resolve_path;
 use titan_fs::output::is_special_file;
 use titan_fs::temp_files::{TempFileRegistry, sibling_temp_path};
@@ -31,7 +31,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 #[derive(Clone)]
 pub struct KernelOutputs {
     /// Where each output goes, keyed by the name of its command-line option.
-    targets: SortedMap<String, OutputTarget>,
+    targets: BTreeMap<String, OutputTarget>,
     /// The directory that the targets' paths are relative to.
     base_dir: PathBuf,
     batch_id: String,
@@ -71,7 +71,7 @@ impl Write for HashingFile {
 
 impl KernelOutputs {
     pub(crate) fn new(
-        targets: SortedMap<String, OutputTarget>,
+        targets: BTreeMap<String, OutputTarget>,
         base_dir: PathBuf,
         batch_id: String,
         temp_files: TempFileRegistry,
@@ -230,7 +230,7 @@ mod tests {
     fn staged_hash_matches_file_with_and_without_conversion() {
         let temp_dir = tempfile::tempdir().unwrap();
         let temp_files = TempFileRegistry::new(temp_dir.path()).unwrap();
-        let outputs = KernelOutputs::new(SortedMap::new(), temp_dir.path().into(), "k3f9".into(), temp_files, None);
+        let outputs = KernelOutputs::new(BTreeMap::new(), temp_dir.path().into(), "k3f9".into(), temp_files, None);
         for name in ["a.png", "a.jpg"] {
             let mut encoder = png::Encoder::new(outputs.create_file(Path::new(name)).unwrap(), 1, 1);
             encoder.set_color(png::ColorType::Rgb);

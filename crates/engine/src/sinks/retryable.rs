@@ -2,9 +2,9 @@
 //!
 //! A job releases a task's values when the task is reported, so a retry has to get them back from here.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use titan_collections::SortedMap;
 use titan_manager::journal::RecoveredState;
 use titan_proto::id::JobId;
 
@@ -12,7 +12,7 @@ use crate::tasks::JobTasks;
 
 pub(crate) struct RetryableValues {
     tasks: Arc<dyn JobTasks>,
-    values_by_index: SortedMap<u32, Vec<Vec<u8>>>,
+    values_by_index: BTreeMap<u32, Vec<Vec<u8>>>,
 }
 
 impl RetryableValues {

@@ -1,11 +1,11 @@
 //! Describes how a batch's output files differ from what running its commands locally would have produced, and where to
 //! find the files that were not downloaded.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 use titan_blobs::archive;
-use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_config::text::{format_path_list, pluralize, printable};
 use titan_config::units::human_size;
@@ -75,14 +75,14 @@ impl FileSummary {
 
     fn new(directory: &Path, batch: &Batch, history: &BatchHistory, report: OutputReport) -> Self {
         let retained_index = RetainedFileIndex::new(history).with_checkpointed_jobs(&batch.jobs);
-        let pod_hosts: SortedSet<&str> =
+        let pod_hosts: BTreeSet<&str> =
             batch.cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
         let retained = retained_index.totals(|host| !pod_hosts.contains(host));
         let lost_with_pods = retained_index.totals(|host| pod_hosts.contains(host));
         let undelivered_task_count =
             std::fs::read_dir(directory.join(UNDELIVERED_DIR)).map_or(0, Iterator::count) as u64;
         let backup_dir = directory.join(REPLACED_DIR);
-        let mut backup_paths = SortedSet::new();
+        let mut backup_paths = BTreeSet::new();
         let _ = archive::list_recursive(&backup_dir, b"", &mut backup_paths);
         let stat = |root: &Path, path: &[u8]| root.join(path_from_bytes(path)).symlink_metadata();
         let backup_files =

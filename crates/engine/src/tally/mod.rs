@@ -13,9 +13,9 @@ mod outdated;
 pub mod progress;
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use titan_collections::SortedMap;
 use titan_launch::LaunchErrorKind;
 use titan_manager::journal::RecoveredState;
 use titan_manager::{ControlState, HostId, ManagerReport, TaskCounts, TaskOutcome};
@@ -50,7 +50,7 @@ pub struct BatchTally {
     /// True if the batch was asked to stop.
     pub is_stopping: bool,
     /// The ID and start time of each running attempt.
-    pub running_attempts: SortedMap<(TaskId, HostId), (AttemptId, Instant)>,
+    pub running_attempts: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
 }
 
 impl BatchTally {
@@ -69,7 +69,7 @@ impl BatchTally {
             expected_task_count: None,
             failure_groups: FailureGroups::default(),
             is_stopping: false,
-            running_attempts: SortedMap::new(),
+            running_attempts: BTreeMap::new(),
         }
     }
 

@@ -3,7 +3,8 @@
 //! A job with `when = "finished"` runs even if a dependency has failed, and does not run again when that dependency is
 //! retried.
 
-use titan_collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use titan_manager::TaskLifecycle;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::Batch;
@@ -11,11 +12,11 @@ use titan_spec::batch::job::task_order;
 use titan_store::history::{AttemptIndex, BatchHistory};
 
 /// Returns the outdated jobs of a batch. A job that has run and depends on an outdated job is outdated too.
-pub(super) fn outdated_jobs(history: &BatchHistory, batch: &Batch) -> SortedSet<JobId> {
+pub(super) fn outdated_jobs(history: &BatchHistory, batch: &Batch) -> BTreeSet<JobId> {
     let dependency_order = task_order(batch.jobs.iter().zip(history.jobs.iter().map(|job| job.group_size)));
     // When each completed task last started.
-    let mut starts: SortedMap<TaskId, AttemptIndex> = SortedMap::new();
-    let mut first_start_by_job: SortedMap<JobId, AttemptIndex> = SortedMap::new();
+    let mut starts: BTreeMap<TaskId, AttemptIndex> = BTreeMap::new();
+    let mut first_start_by_job: BTreeMap<JobId, AttemptIndex> = BTreeMap::new();
     let mut retried_tasks = Vec::new();
     for task in history.tasks().filter(|task| task.state == TaskLifecycle::Completed) {
         let Some(start) = task.latest_attempt_index() else { continue };
@@ -26,7 +27,7 @@ pub(super) fn outdated_jobs(history: &BatchHistory, batch: &Batch) -> SortedSet<
             retried_tasks.push((task.task, start));
         }
     }
-    let mut outdated_job_ids = SortedSet::new();
+    let mut outdated_job_ids = BTreeSet::new();
     for (&job, &first_start) in &first_start_by_job {
         // Tests whether a task of `job` depends on the retried task, but started before the retry did.
         let started_before_retry_of = |&(task, retry_start): &(TaskId, AttemptIndex)| {

@@ -1,8 +1,8 @@
 //! Builds the progress snapshot of a running batch, which other processes read to show its status.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use titan_collections::SortedMap;
 use titan_config::templates::shell::quote_for_message;
 use titan_config::text::pluralize;
 use titan_config::units::human_duration;
@@ -104,7 +104,7 @@ pub fn batch_progress(tally: &BatchTally, view: ManagerView<'_>, naming: &TaskNa
     let tally = &*tally.caught_up_with(view);
     let manager = view.manager;
     let counts = manager.counts();
-    let mut running_by_host: SortedMap<HostId, Vec<TaskProgress>> = SortedMap::new();
+    let mut running_by_host: BTreeMap<HostId, Vec<TaskProgress>> = BTreeMap::new();
     for (&(task, host), (attempt, started_at)) in tally.running_attempts.iter().take(MAX_LISTED_RUNNING_TASKS) {
         running_by_host.entry(host).or_default().push(TaskProgress::new(naming, task, *attempt, started_at.elapsed()));
     }

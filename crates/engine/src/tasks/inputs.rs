@@ -1,8 +1,8 @@
 //! Lists the input files that hosts need to run a detached batch.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use titan_collections::SortedSet;
 use titan_manager::journal::{CommittedContent, RecoveredState};
 use titan_project::files::implied_dirs::ImpliedDirectories;
 use titan_project::files::{SharedVersionIndex, VersionLocation, listing};
@@ -16,12 +16,12 @@ use super::{TaskError, command};
 /// The input files of a set of tasks.
 #[derive(Debug, Default)]
 pub struct RequiredInputs {
-    pub files: SortedSet<PathBuf>,
+    pub files: BTreeSet<PathBuf>,
     /// The existing parent directories of outputs. Tasks receive the permissions of these directories, but not their
     /// contents.
-    pub output_directories: SortedSet<PathBuf>,
+    pub output_directories: BTreeSet<PathBuf>,
     /// Inputs that do not exist. Another job may still create them.
-    pub missing: SortedSet<PathBuf>,
+    pub missing: BTreeSet<PathBuf>,
 }
 
 /// Returns the files that the unfinished tasks of a batch need, in addition to its snapshot of shared inputs. The
@@ -86,7 +86,7 @@ impl<'a> InputCollector<'a> {
     /// declaring their paths.
     fn add_upstream_outputs(&mut self, batch: &Batch, recovered: &RecoveredState) {
         let referenced_job = |input: &InputSpec| if let InputSpec::JobOutputs(job) = input { Some(*job) } else { None };
-        let referenced_jobs: SortedSet<JobId> =
+        let referenced_jobs: BTreeSet<JobId> =
             batch.jobs.iter().flat_map(|job| &job.inputs).filter_map(referenced_job).collect();
         let outputs_become_shared_inputs = batch.has_downstream_shared_inputs();
         let committed_versions = SharedVersionIndex::restore(TaskOrder::default(), recovered);

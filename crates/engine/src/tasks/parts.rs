@@ -1,9 +1,9 @@
 //! Parts: individual tasks of kernel runs, which a program submits while the batch runs. They are not journaled,
 //! because the program runs in the same process as the batch, so nothing would receive their results after a resume.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use titan_collections::SortedMap;
 use titan_manager::JobSpec;
 use titan_platform::sync::lock;
 use titan_proto::id::{JobId, TaskId};
@@ -32,7 +32,7 @@ pub struct SubmittedParts {
 #[derive(Debug, Default)]
 struct PartTable {
     /// The parameters and part index of each unfinished task, by task index.
-    pending: SortedMap<u32, (KernelParams, u32)>,
+    pending: BTreeMap<u32, (KernelParams, u32)>,
     /// Number of parts that were ever submitted.
     submitted_count: u32,
 }

@@ -1,12 +1,12 @@
 //! Converts the jobs of a batch into specifications for the manager and the agents.
 
+use std::collections::BTreeSet;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use kernels::{KernelPlan, PlanRequest};
-use titan_collections::SortedSet;
 use titan_config::Error;
 use titan_config::cluster::Scheduler;
 use titan_config::paths::MIRRORED_FILES_DIR;
@@ -263,7 +263,7 @@ fn required_service_names(batch: &Batch, job: &Job) -> Vec<String> {
 
 /// Returns the services that placeholders in the job's command or environment refer to.
 fn referenced_services(batch: &Batch, job: &Job) -> Vec<JobId> {
-    let names: SortedSet<&str> =
+    let names: BTreeSet<&str> =
         job.run.service_names().chain(job.env.iter().flat_map(|variable| variable.value.service_names())).collect();
     let services = batch.jobs.iter().zip(0..).filter(|(job, _)| names.contains(job.name.as_str()));
     services.map(|(_, job_index)| JobId(job_index)).collect()

@@ -1,9 +1,9 @@
 //! Stores the values of each task from when they are read until the task is reported. The table is bounded, so a
 //! producer waits for capacity.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::values::combine::ValueRow;
 use titan_platform::sync::lock;
 use tokio::sync::Notify;
@@ -21,14 +21,14 @@ pub struct ValueTable {
 
 #[derive(Debug, Default)]
 struct ValueTableState {
-    values: SortedMap<u32, ValueRow>,
+    values: BTreeMap<u32, ValueRow>,
     open_count: usize,
     /// Number of tasks that were ever added.
     added_count: u32,
     /// True while both limits are lifted.
     is_unbounded: bool,
     /// The tasks that count toward `max_waiting_tasks`.
-    waiting_tasks: SortedSet<u32>,
+    waiting_tasks: BTreeSet<u32>,
 }
 
 impl ValueTable {

@@ -5,13 +5,13 @@
 //! later phase must not ask for the same password again. Nor may it repeat a refused login, because sshd
 //! (`PerSourcePenalties`) or fail2ban could lock the user out.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use titan_collections::SortedMap;
 use titan_config::cluster::SshOptions;
 use titan_fs::create_private_dir_all;
 use titan_platform::sync::lock;
@@ -27,7 +27,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
 const BACKOFF_FACTOR: u32 = 4;
 const MAX_BACKOFF: Duration = Duration::from_secs(3_600);
 
-static DESTINATIONS: Mutex<SortedMap<String, DestinationState>> = Mutex::new(SortedMap::new());
+static DESTINATIONS: Mutex<BTreeMap<String, DestinationState>> = Mutex::new(BTreeMap::new());
 
 #[derive(Default)]
 struct DestinationState {

@@ -1,10 +1,10 @@
 //! Checks that there is enough disk space for a kernel's results before the batch starts.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use kernels::KernelPlan;
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::units::human_size;
 use titan_fs::parent_dir;
@@ -16,7 +16,7 @@ pub fn check(plan: &dyn KernelPlan, batch_dir: &Path, run: &KernelRun, working_d
     let task_result_bytes: u64 =
         (0..plan.task_count()).map(|task| plan.result_bytes(task)).fold(0, u64::saturating_add);
     // Maps each device ID to a directory on that device and the total number of bytes required there.
-    let mut required_by_device: SortedMap<u64, (PathBuf, u64)> = SortedMap::new();
+    let mut required_by_device: BTreeMap<u64, (PathBuf, u64)> = BTreeMap::new();
     add_required_bytes(&mut required_by_device, batch_dir, task_result_bytes);
     for (name, bytes) in plan.output_bytes() {
         match run.outputs.get(name).map(|target| (target, target.path().map(|path| working_dir.join(path)))) {
@@ -53,7 +53,7 @@ pub fn check(plan: &dyn KernelPlan, batch_dir: &Path, run: &KernelRun, working_d
     Ok(())
 }
 
-fn add_required_bytes(required_by_device: &mut SortedMap<u64, (PathBuf, u64)>, dir: &Path, bytes: u64) {
+fn add_required_bytes(required_by_device: &mut BTreeMap<u64, (PathBuf, u64)>, dir: &Path, bytes: u64) {
     let Ok(metadata) = std::fs::metadata(dir) else { return };
     let required = required_by_device.entry(metadata.dev()).or_insert_with(|| (dir.to_owned(), 0));
     required.1 = required.1.saturating_add(bytes);

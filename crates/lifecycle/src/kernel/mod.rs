@@ -2,10 +2,10 @@
 
 pub mod disk_space;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use kernels::KernelPlan;
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::units::human_size;
@@ -57,7 +57,7 @@ pub fn build_plan(run: &KernelRun) -> Result<Box<dyn KernelPlan>, Error> {
 
 /// Checks that every output is writable and has a distinct path. Relative paths are resolved against `working_dir`.
 pub fn check_outputs_writable(run: &KernelRun, working_dir: &Path) -> Result<(), Error> {
-    let mut names_by_path: SortedMap<PathBuf, &str> = SortedMap::new();
+    let mut names_by_path: BTreeMap<PathBuf, &str> = BTreeMap::new();
     for (name, target) in &run.outputs {
         let Some(path) = target.path() else { continue };
         if let Some(other_name) = names_by_path.insert(output_check::canonical_path(&working_dir.join(path)), name) {

@@ -3,10 +3,10 @@
 //! As in GNU parallel, tasks are matched by number only, so a log can be continued after its list of values has grown.
 //! Titan warns if the log has a different command for the same number.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::values::WarningHandler;
@@ -28,7 +28,7 @@ const MAP_JOB_ID: JobId = JobId(0);
 const MAX_COMMAND_CHARS: usize = 80;
 
 /// The tasks to skip, as a map from task index to the command in the job log.
-pub type LoggedTasks = SortedMap<u32, Vec<u8>>;
+pub type LoggedTasks = BTreeMap<u32, Vec<u8>>;
 
 /// Reads the tasks to skip from the job log at `path`. With `retry_failed`, these are only the successful ones.
 pub fn read_logged_tasks(path: &Path, retry_failed: bool) -> Result<LoggedTasks, Error> {

@@ -3,11 +3,11 @@
 //! Each task appears exactly once. If an earlier process wrote a task's results but exited before journaling the task
 //! as reported, the resumed batch overwrites those results.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_engine::sinks::record::TaskRecord;
 use titan_fs::error_with_path;
 use titan_fs::sync::{sync_files, sync_parent_dirs};
@@ -70,10 +70,10 @@ impl ResultsDir {
     }
 
     /// Opens the directory of a resumed batch, keeping only the rows of the tasks with these numbers.
-    pub fn resume(path: &Path, task_count: Option<u64>, reported_numbers: &SortedSet<u32>) -> io::Result<Self> {
+    pub fn resume(path: &Path, task_count: Option<u64>, reported_numbers: &BTreeSet<u32>) -> io::Result<Self> {
         fs::create_dir_all(path).map_err(|error| error_with_path(path, &error))?;
         let old_table = fs::read(path.join(TABLE_FILE)).unwrap_or_default();
-        let mut rows: SortedMap<u32, CsvRow<'_>> = SortedMap::new();
+        let mut rows: BTreeMap<u32, CsvRow<'_>> = BTreeMap::new();
         for row in csv::split_rows(&old_table) {
             let first_cell = row.text.split(|byte| *byte == b',').next().unwrap_or_default();
             let number = String::from_utf8_lossy(first_cell).parse().ok();
@@ -188,7 +188,7 @@ mod tests {
         let table_path = dir.path().join(TABLE_FILE);
         let old_rows = "2,COMPLETED,,,,,,,,\"a\nb\",c\n1,FAILED,,,,,,,,x\n7,COMPLETED,,,,,,,,y\n3,COMPL";
         fs::write(&table_path, format!("{HEADER}\n{old_rows}")).unwrap();
-        ResultsDir::resume(dir.path(), Some(9), &SortedSet::from([1, 2, 3])).unwrap();
+        ResultsDir::resume(dir.path(), Some(9), &BTreeSet::from([1, 2, 3])).unwrap();
         let expected = format!("{HEADER},values_2\n1,FAILED,,,,,,,,x,\n2,COMPLETED,,,,,,,,\"a\nb\",c\n");
         assert_eq!(fs::read_to_string(&table_path).unwrap(), expected);
     }

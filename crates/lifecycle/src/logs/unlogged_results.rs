@@ -3,10 +3,10 @@
 //! A task is written to the job log only when its output is printed, so the log lacks the tasks that had finished but
 //! were not printed yet. `--resume` reuses their results instead of running them again.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-use titan_collections::SortedMap;
 use titan_fs::create_private_file;
 use titan_manager::{HostId, TaskLifecycle, TaskOutcome};
 use titan_spec::batch::Batch;
@@ -22,7 +22,7 @@ pub struct UnloggedResults {
     /// The directory of the previous batch.
     directory: BatchDir,
     /// The command line and outcome of each task, by index. Host IDs in the outcomes refer to the new batch.
-    tasks: SortedMap<u32, (Vec<u8>, TaskOutcome)>,
+    tasks: BTreeMap<u32, (Vec<u8>, TaskOutcome)>,
 }
 
 impl UnloggedResults {

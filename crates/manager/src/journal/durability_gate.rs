@@ -5,9 +5,8 @@
 //! gate can be configured to hold start messages too. A message that stops such an attempt then queues behind its start
 //! message.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
-use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::ToAgent;
 
@@ -22,7 +21,7 @@ pub struct DurabilityGate {
     /// Whether start messages are held too. This ensures that a manager that takes over knows about every attempt.
     holds_starts: bool,
     /// Attempts whose start messages are queued.
-    held_starts: SortedSet<AttemptId>,
+    held_starts: BTreeSet<AttemptId>,
 }
 
 impl DurabilityGate {

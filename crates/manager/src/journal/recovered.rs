@@ -9,7 +9,8 @@ pub(crate) mod schedule;
 mod values;
 mod warnings;
 
-use titan_collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::ResultSummary;
@@ -55,48 +56,48 @@ pub struct RecoveredState {
     /// for journal entries.
     pub download_positions: (u64, u64),
     /// The latest serialized definition of each service that was updated.
-    pub updated_services: SortedMap<JobId, Vec<u8>>,
+    pub updated_services: BTreeMap<JobId, Vec<u8>>,
     /// Whether the user has ever asked to cancel the batch.
     pub is_cancel_requested: bool,
     /// Whether any host has reported retaining files for `titan fetch`.
     pub has_retained_files: bool,
     /// The latest digest of each service's input files.
-    pub service_digests: SortedMap<JobId, BlobId>,
+    pub service_digests: BTreeMap<JobId, BlobId>,
     /// The cumulative effect of the user's control commands.
     pub controls: ControlState,
     /// The hosts that the user has added, in order.
     pub added_hosts: Vec<AddedHost>,
     /// Tasks that the user has retried. The result of the failed attempt may still be in the spool.
-    retried_tasks: SortedSet<TaskId>,
+    retried_tasks: BTreeSet<TaskId>,
     /// The failed attempts of the retried tasks.
-    pub retried_attempts: SortedSet<AttemptId>,
+    pub retried_attempts: BTreeSet<AttemptId>,
     /// Failures whose tasks the user retried before the failure was reported. The next manager still reports them.
-    pub superseded_failures: SortedMap<TaskId, TaskOutcome>,
+    pub superseded_failures: BTreeMap<TaskId, TaskOutcome>,
     /// When the user last started or resumed the batch, in Unix milliseconds.
     pub resumed_at_ms: u64,
     /// The warnings that hosts have sent.
     pub warnings: RecordedWarnings,
     /// The notes about the outputs of each task.
-    pub output_notes: SortedMap<TaskId, Vec<OutputNote>>,
+    pub output_notes: BTreeMap<TaskId, Vec<OutputNote>>,
     /// Files that tasks had committed before they were reopened or committed again.
     pub withdrawn_files: Vec<CommittedFile>,
-    host_counts: SortedMap<HostId, HostCounts>,
+    host_counts: BTreeMap<HostId, HostCounts>,
     /// Number of attempts that failed through their task's fault or were lost while running.
     wasted_attempt_count: u64,
     /// Why the previous manager finished, or `None` if it crashed or handed the running batch over to another manager.
     pub(crate) previous_finish_reason: Option<FinishReason>,
     pub(crate) schedule: RecoveredSchedule,
     plan_hash: Option<BlobId>,
-    jobs: SortedMap<JobId, RecoveredJob>,
-    pub(crate) tasks: SortedMap<TaskId, RecoveredTask>,
+    jobs: BTreeMap<JobId, RecoveredJob>,
+    pub(crate) tasks: BTreeMap<TaskId, RecoveredTask>,
     /// Attempts that may still be running.
-    pub(crate) assigned_attempts: SortedMap<AttemptId, (TaskId, HostId)>,
+    pub(crate) assigned_attempts: BTreeMap<AttemptId, (TaskId, HostId)>,
     /// Attempts that failed or were dropped. Their agents may report them again, and they must not be counted twice.
-    pub(crate) accounted_attempts: SortedSet<AttemptId>,
+    pub(crate) accounted_attempts: BTreeSet<AttemptId>,
     /// Parameter values of the tasks that have not been reported as COMPLETED.
-    values: SortedMap<TaskId, ParameterValues>,
-    job_inputs: SortedMap<JobId, JobInputs>,
-    committed_files: SortedMap<TaskId, Vec<CommittedFile>>,
+    values: BTreeMap<TaskId, ParameterValues>,
+    job_inputs: BTreeMap<JobId, JobInputs>,
+    committed_files: BTreeMap<TaskId, Vec<CommittedFile>>,
 }
 
 /// Statistics of one host, across all managers.
@@ -465,7 +466,7 @@ impl RecoveredState {
     }
 
     /// Returns the indexes of a job's fully reported tasks.
-    pub fn reported_indexes(&self, job: JobId) -> SortedSet<u32> {
+    pub fn reported_indexes(&self, job: JobId) -> BTreeSet<u32> {
         let job_tasks = self.tasks.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
         job_tasks.filter(|(_, task)| task.is_reported()).map(|(task, _)| task.index).collect()
     }

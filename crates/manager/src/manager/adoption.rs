@@ -8,10 +8,10 @@
 //! The *adoption phase* lasts until all awaited tasks are accounted for, or until a timeout. Decisions that depend on
 //! all running tasks are deferred until this phase ends.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{HeldAttempt, HeldAttemptState, ToAgent};
 
@@ -46,7 +46,7 @@ impl Manager {
     /// Holds the tasks in `task_range` that may still be running on an agent of a previous manager.
     pub(super) fn hold_for_adoption(&mut self, task_range: Range<TaskId>) {
         let may_overlap = self.jobs.allows_overlap(task_range.start);
-        let mut tasks_by_host: SortedMap<HostId, SortedSet<TaskId>> = SortedMap::new();
+        let mut tasks_by_host: BTreeMap<HostId, BTreeSet<TaskId>> = BTreeMap::new();
         for (task, attempts) in self.recovery.take_attempts(task_range.clone()) {
             // Only the newest attempt can still be running, plus the one before it if attempts may overlap. Any older
             // attempt had stopped or was abandoned before the newest one started.

@@ -5,7 +5,8 @@
 //! therefore stops starting the tasks that use its service, and waits for the running ones to finish. Tasks start again
 //! once all replicas are ready.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
+
 use titan_proto::id::{AttemptId, JobId};
 
 use super::Manager;
@@ -27,7 +28,7 @@ impl Manager {
 
     /// Returns the name of a stateful service that has a replica on one of these hosts. Its replicas cannot move
     /// without losing data.
-    pub fn stateful_service_on(&self, hosts: &SortedSet<HostId>) -> Option<&str> {
+    pub fn stateful_service_on(&self, hosts: &BTreeSet<HostId>) -> Option<&str> {
         let live_attempts = self.workers.attempts().values().filter(|assignment| assignment.phase.is_live());
         let assigned_tasks = live_attempts
             .filter(|assignment| hosts.contains(&self.workers[&assignment.worker].host))
@@ -38,7 +39,7 @@ impl Manager {
         tasks.find(|task| self.jobs.is_stateful(task.job)).map(|task| self.jobs[task.job].spec.name.as_str())
     }
 
-    pub(super) fn on_drain(&mut self, hosts: SortedSet<HostId>) {
+    pub(super) fn on_drain(&mut self, hosts: BTreeSet<HostId>) {
         self.hosts.set_draining(hosts);
         self.apply_drain_change();
     }

@@ -1,6 +1,7 @@
 //! Tracks the health of workers and hosts: joins, heartbeat timeouts, reconnections and lost sessions.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
+
 use titan_proto::id::TaskId;
 
 use super::Manager;
@@ -153,7 +154,7 @@ impl Manager {
         let host = lost_worker.host;
         self.queue.request_schedulability_check();
         let mut requeued_count = 0;
-        let mut tasks_to_hold = SortedSet::new();
+        let mut tasks_to_hold = BTreeSet::new();
         let expired_allocation = self.expired_allocation(&lost_worker);
         for &attempt in &lost_worker.attempts {
             // Set if the attempt may need more time than an allocation offers. Its task fails if this happens

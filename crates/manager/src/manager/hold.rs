@@ -3,9 +3,9 @@
 //! Such tasks are placed in a [`TaskHold`]. Holds are the main form of *fencing*, which also blocks a task while its
 //! previous attempt is being stopped, or while its previous result is being dropped for a retry.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use titan_collections::SortedSet;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::time::Timestamp;
 
@@ -29,8 +29,8 @@ impl Manager {
     /// Summarizes the tasks that are waiting for the lease of an unresponsive or lost agent. Returns `None` if there
     /// are none.
     pub fn lease_wait(&self) -> Option<LeaseWait> {
-        let mut hosts = SortedSet::new();
-        let mut tasks = SortedSet::new();
+        let mut hosts = BTreeSet::new();
+        let mut tasks = BTreeSet::new();
         let mut deadline = self.now;
         for hold in self.fencing.reported_lease_holds() {
             hosts.insert(hold.host);
@@ -67,7 +67,7 @@ impl Manager {
         &mut self,
         agent: AwaitedAgent,
         host: HostId,
-        tasks: SortedSet<TaskId>,
+        tasks: BTreeSet<TaskId>,
         remaining_lease: Duration,
     ) {
         self.effects.extend(self.fencing.hold(agent, host, tasks, remaining_lease, &self.config, self.now));

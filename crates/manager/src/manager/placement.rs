@@ -8,7 +8,8 @@
 //! worker until the reserving task fits. There is only one reservation at a time, and it moves only if its worker
 //! becomes unsuitable. At most one worker is therefore underused, and only until its current attempts finish.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
+
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{TaskPayload, ToAgent};
 
@@ -72,7 +73,7 @@ impl Manager {
     /// queue did not fit. Service replicas are placed separately.
     fn find_placement(&self, max_queued: u32) -> (Option<(TaskId, WorkerId)>, Option<WorkerReservation>) {
         let mut reservation: Option<WorkerReservation> = None;
-        let mut jobs_without_capacity: SortedSet<JobId> = SortedSet::new();
+        let mut jobs_without_capacity: BTreeSet<JobId> = BTreeSet::new();
         for task in self.queue.heads() {
             if self.admission.backpressure().blocks(task) {
                 continue;

@@ -3,9 +3,9 @@
 //! [`Manager::resumed`] initializes every field explicitly, so that adding a component forces a decision about how it
 //! is recovered.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
-use titan_collections::SortedSet;
 use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
@@ -111,7 +111,7 @@ impl Manager {
     fn restore_reopening(&mut self, task: TaskId) {
         if let Some(outcome) = self.recovery.take_superseded_failure(task) {
             self.fencing.start_reopening(task, &self.config, self.now);
-            let report = ManagerReport::Reopened { tasks: SortedSet::from([task]) };
+            let report = ManagerReport::Reopened { tasks: BTreeSet::from([task]) };
             self.effects.extend([
                 ManagerEffect::Deliver(outcome),
                 ManagerEffect::Reopen { task },

@@ -3,7 +3,8 @@
 //! *Reopening* makes such a task PENDING again. Only one result per task can be stored, so the task starts only after
 //! [`crate::ManagerEvent::Reopened`] confirms that its previous result has been dropped.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
+
 use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
@@ -29,7 +30,7 @@ impl Manager {
         if self.is_stopping() || !self.services.is_empty() {
             return;
         }
-        let mut reopened_tasks = SortedSet::new();
+        let mut reopened_tasks = BTreeSet::new();
         for &task in tasks {
             if self.jobs.state(task) == TaskState::Failed {
                 self.reopen_task(task);
@@ -56,7 +57,7 @@ impl Manager {
     /// were CANCELLED because of those, and adds them to `reopened_tasks`.
     ///
     /// A reopened task that has another unsuccessful dependency is cancelled again, with that one as its reason.
-    fn reopen_dependent_tasks(&mut self, job: JobId, reopened_tasks: &mut SortedSet<TaskId>) {
+    fn reopen_dependent_tasks(&mut self, job: JobId, reopened_tasks: &mut BTreeSet<TaskId>) {
         let gate_cause = if let DependencyGate::Failed(cause) = self.jobs[job].gate { Some(cause) } else { None };
         let is_gate_cause_reopened = gate_cause.is_some_and(|cause| reopened_tasks.contains(&cause));
         if gate_cause.is_none() || is_gate_cause_reopened {

@@ -4,7 +4,8 @@
 //! their workers receive the replicas' endpoints (network addresses). A service that is no longer needed is *retired*:
 //! its replicas are stopped and become COMPLETED.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
+
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::ToAgent;
 use titan_proto::service::ServiceEndpoint;
@@ -98,7 +99,7 @@ impl Manager {
     /// Broadcasts the endpoints of all services with a replica on this worker, after the worker's health has changed.
     pub(super) fn broadcast_endpoints_hosted_by(&mut self, worker: WorkerId) {
         let jobs = self.workers.attempts_of(&self.workers[&worker]).map(|assignment| assignment.task.job);
-        let services: SortedSet<JobId> = jobs.filter(|job| self.services.contains(*job)).collect();
+        let services: BTreeSet<JobId> = jobs.filter(|job| self.services.contains(*job)).collect();
         services.into_iter().for_each(|service| self.broadcast_endpoints(service));
     }
 

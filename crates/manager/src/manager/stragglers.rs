@@ -3,9 +3,9 @@
 //! When the queue is empty and slots are free, the slowest tasks get a second attempt if their rerun policy allows it.
 //! The first attempt to complete wins, and the other is cancelled.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
@@ -43,7 +43,7 @@ impl Manager {
     /// Returns the tasks that have run much longer than is typical for their job, each with its elapsed time. Only
     /// tasks with a single attempt on a HEALTHY worker are included.
     fn stragglers(&self) -> Vec<(TaskId, Duration)> {
-        let mut thresholds: SortedMap<JobId, Option<Duration>> = SortedMap::new();
+        let mut thresholds: BTreeMap<JobId, Option<Duration>> = BTreeMap::new();
         let mut threshold_of =
             |job: JobId| *thresholds.entry(job).or_insert_with(|| self.jobs[job].durations.straggler_threshold());
         let as_straggler = |attempt: &AssignedAttempt| {

@@ -1,6 +1,7 @@
 //! Fails tasks whose requirements no host can meet, with an error that explains what is missing.
 
-use titan_collections::SortedMap;
+use std::collections::BTreeMap;
+
 use titan_proto::command::THOUSANDTHS_PER_GPU;
 use titan_proto::id::TaskId;
 use titan_proto::message::MAX_REASON_CHARS;
@@ -62,7 +63,7 @@ impl Manager {
     }
 
     /// Returns the hosts that are excluded for a task, each with the reported reason.
-    fn exclusions(&self, task: TaskId) -> SortedMap<HostId, &str> {
+    fn exclusions(&self, task: TaskId) -> BTreeMap<HostId, &str> {
         let task_exclusions = self.retries.excluded_hosts(task).into_iter().flatten();
         task_exclusions
             .chain(&self.jobs[task.job].excluded_hosts)

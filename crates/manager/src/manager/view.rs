@@ -1,6 +1,7 @@
 //! Read-only queries of the manager's state, for the progress display and for tests.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
+
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
@@ -250,7 +251,7 @@ impl Manager {
         // One entry per delayed replica, so a service can occur several times.
         let delayed_replica_jobs: Vec<JobId> =
             replicas.filter(|task| self.retries.is_delayed(*task)).map(|task| task.job).collect();
-        for service in delayed_replica_jobs.iter().collect::<SortedSet<_>>().into_iter().take(MAX_LISTED_ITEMS) {
+        for service in delayed_replica_jobs.iter().collect::<BTreeSet<_>>().into_iter().take(MAX_LISTED_ITEMS) {
             let name = &self.jobs[*service].spec.name;
             reasons.push(format!("{name} failed and is waiting to be restarted (see the service's 'restart' setting)"));
         }

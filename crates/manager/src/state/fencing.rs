@@ -4,9 +4,9 @@
 //! Tasks that may be running on a disconnected agent are placed in a *hold* ([`TaskHold`]), which lasts until the
 //! agent's state is known or the hold expires.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::time::Timestamp;
 
@@ -40,7 +40,7 @@ pub(crate) struct TaskHold {
     /// The agent's host.
     pub(crate) host: HostId,
     pub(crate) expires_at: Timestamp,
-    pub(crate) tasks: SortedSet<TaskId>,
+    pub(crate) tasks: BTreeSet<TaskId>,
     /// When to report the hold, or `None` if no report is pending. A resumed batch delays the report, because most
     /// hosts reconnect within moments.
     report_at: Option<Timestamp>,
@@ -51,14 +51,14 @@ pub(crate) struct TaskHold {
 /// Invariant: every hold has at least one task.
 #[derive(Debug, Default)]
 pub(crate) struct Fencing {
-    holds: SortedMap<AwaitedAgent, TaskHold>,
+    holds: BTreeMap<AwaitedAgent, TaskHold>,
     /// Attempts that are being stopped and must not overlap with a new attempt of their task.
-    stopping_attempts: SortedSet<(TaskId, AttemptId)>,
+    stopping_attempts: BTreeSet<(TaskId, AttemptId)>,
     /// Tasks that were reopened for a retry, and whose previous result has not been dropped yet.
-    reopening_tasks: SortedSet<TaskId>,
+    reopening_tasks: BTreeSet<TaskId>,
     /// Tasks that FAILED while an attempt may have been running on a lost host, with the expiry time of that host's
     /// lease.
-    failed_under_lease: SortedMap<TaskId, (HostId, Timestamp)>,
+    failed_under_lease: BTreeMap<TaskId, (HostId, Timestamp)>,
 }
 
 impl Fencing {
@@ -68,7 +68,7 @@ impl Fencing {
         &mut self,
         agent: AwaitedAgent,
         host: HostId,
-        tasks: SortedSet<TaskId>,
+        tasks: BTreeSet<TaskId>,
         remaining_lease: Duration,
         config: &ManagerConfig,
         now: Timestamp,
@@ -91,7 +91,7 @@ impl Fencing {
         let hold = self.holds.entry(agent).or_insert_with(|| TaskHold {
             host,
             expires_at: now,
-            tasks: SortedSet::new(),
+            tasks: BTreeSet::new(),
             report_at,
         });
         hold.expires_at = hold.expires_at.max(now + duration);
@@ -131,7 +131,7 @@ impl Fencing {
     }
 
     /// Removes a hold and returns its tasks, which may still be fenced for other reasons.
-    pub(crate) fn release_hold(&mut self, agent: AwaitedAgent) -> Option<SortedSet<TaskId>> {
+    pub(crate) fn release_hold(&mut self, agent: AwaitedAgent) -> Option<BTreeSet<TaskId>> {
         self.holds.remove(&agent).map(|hold| hold.tasks)
     }
 
@@ -170,7 +170,7 @@ impl Fencing {
             self.hold(
                 AwaitedAgent::Orphaned(host),
                 host,
-                SortedSet::from([task]),
+                BTreeSet::from([task]),
                 lease_expires_at.since(now),
                 config,
                 now,

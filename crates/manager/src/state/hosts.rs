@@ -3,10 +3,10 @@
 //! Titan tries to reconnect to a disconnected host for as long as the batch runs, but the batch waits for the host only
 //! for a limited time. When no host is left to wait for, the batch ends and can be resumed.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::time::Timestamp;
 
 use super::workers::WorkerTable;
@@ -41,15 +41,15 @@ struct HostAbsence {
 /// The state of all hosts. Invariant: a host that is up or down has no entry in `absences`.
 #[derive(Debug, Default)]
 pub(crate) struct HostTable {
-    states: SortedMap<HostId, HostAvailability>,
+    states: BTreeMap<HostId, HostAvailability>,
     up_or_starting_count: u64,
     /// Hosts that have disconnected or have not connected yet.
-    absences: SortedMap<HostId, HostAbsence>,
+    absences: BTreeMap<HostId, HostAbsence>,
     /// Hosts that are allocated only when tasks are waiting.
-    on_demand: SortedSet<HostId>,
+    on_demand: BTreeSet<HostId>,
     /// Hosts that are draining so that the batch can be handed over to another manager. Hosts that the user drains are
     /// tracked in [`crate::ControlState`].
-    draining: SortedSet<HostId>,
+    draining: BTreeSet<HostId>,
     /// Whether the user has been notified of the current period in which no host is up.
     reported_no_hosts: bool,
 }
@@ -152,19 +152,19 @@ impl HostTable {
         self.up_or_starting_count
     }
 
-    pub(crate) fn draining(&self) -> &SortedSet<HostId> {
+    pub(crate) fn draining(&self) -> &BTreeSet<HostId> {
         &self.draining
     }
 
-    pub(crate) fn set_draining(&mut self, hosts: SortedSet<HostId>) {
+    pub(crate) fn set_draining(&mut self, hosts: BTreeSet<HostId>) {
         self.draining = hosts;
     }
 }
 
 impl Deref for HostTable {
-    type Target = SortedMap<HostId, HostAvailability>;
+    type Target = BTreeMap<HostId, HostAvailability>;
 
-    fn deref(&self) -> &SortedMap<HostId, HostAvailability> {
+    fn deref(&self) -> &BTreeMap<HostId, HostAvailability> {
         &self.states
     }
 }

@@ -7,9 +7,9 @@
 //! completes on the host resets the count. A host is exempt from quarantine if it is the only host, or the only one
 //! that can run some pending task.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_proto::time::Timestamp;
 
 use crate::effect::{ManagerEffect, ManagerReport};
@@ -38,7 +38,7 @@ struct HostFaults {
 /// The faults of each host. A quarantine lasts until it is released: neither a fault nor a success changes its length.
 #[derive(Debug, Default)]
 pub(crate) struct QuarantineTracker {
-    faults: SortedMap<HostId, HostFaults>,
+    faults: BTreeMap<HostId, HostFaults>,
 }
 
 impl QuarantineTracker {

@@ -5,9 +5,9 @@
 //! jobs. They are interchangeable for placement, so only the first task of each class is considered.
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{JobId, TaskId};
 
 use crate::event::{JobSpec, ResourceRequest, WorkerId};
@@ -26,19 +26,19 @@ pub(crate) struct TaskQueue {
     /// Class of each job's fresh tasks.
     classes: Vec<TaskClass>,
     /// The class for each combination of resource request and memory per slot.
-    class_by_request: SortedMap<(ResourceRequest, u64), TaskClass>,
+    class_by_request: BTreeMap<(ResourceRequest, u64), TaskClass>,
     /// The most recently created class.
     last_class: TaskClass,
     /// Tasks that are not fresh, each with its priority.
-    requeued: SortedSet<(Reverse<i32>, TaskId)>,
+    requeued: BTreeSet<(Reverse<i32>, TaskId)>,
     /// Fresh tasks of each job that has any.
-    fresh: SortedMap<JobKey, FreshTasks>,
+    fresh: BTreeMap<JobKey, FreshTasks>,
     /// Total number of fresh tasks.
     fresh_count: u64,
     /// Jobs that have fresh tasks, by class.
-    jobs_by_class: SortedMap<TaskClass, SortedSet<JobKey>>,
+    jobs_by_class: BTreeMap<TaskClass, BTreeSet<JobKey>>,
     /// The first job of each class.
-    class_heads: SortedSet<JobKey>,
+    class_heads: BTreeSet<JobKey>,
     reservation: Option<WorkerReservation>,
     /// Whether the queue may contain a task that no host can ever run.
     needs_schedulability_check: bool,
@@ -60,7 +60,7 @@ struct TaskClass(u32);
 struct FreshTasks {
     range: Range<u32>,
     /// Indexes outside the range, such as those of tasks that became ready individually.
-    scattered: SortedSet<u32>,
+    scattered: BTreeSet<u32>,
 }
 
 impl FreshTasks {
@@ -275,9 +275,9 @@ impl TaskQueue {
     /// Panics if `fresh_count` or the class tables are inconsistent with the fresh tasks.
     pub(crate) fn check_invariants(&self) {
         assert_eq!(self.fresh_count, self.fresh.values().map(FreshTasks::len).sum::<u64>(), "fresh tasks");
-        let keys: SortedSet<JobKey> = self.jobs_by_class.values().flatten().copied().collect();
+        let keys: BTreeSet<JobKey> = self.jobs_by_class.values().flatten().copied().collect();
         assert!(keys.iter().eq(self.fresh.keys()), "jobs that have fresh tasks");
-        let class_heads: SortedSet<JobKey> =
+        let class_heads: BTreeSet<JobKey> =
             self.jobs_by_class.values().filter_map(|jobs| jobs.first().copied()).collect();
         assert_eq!(self.class_heads, class_heads, "the first job of each class");
     }

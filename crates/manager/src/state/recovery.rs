@@ -3,9 +3,9 @@
 //! A resumed batch submits its jobs and tasks to the new manager again. Their state is restored as they are
 //! resubmitted.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
 
@@ -34,18 +34,18 @@ enum PreviousManager {
 #[derive(Debug, Default)]
 pub(crate) struct RecoveryTracker {
     previous_manager: PreviousManager,
-    tasks: SortedMap<TaskId, RecoveredTask>,
+    tasks: BTreeMap<TaskId, RecoveredTask>,
     /// Failures whose tasks the user retried before the failure was reported.
-    superseded_failures: SortedMap<TaskId, TaskOutcome>,
+    superseded_failures: BTreeMap<TaskId, TaskOutcome>,
     schedule: RecoveredSchedule,
     /// Attempts that may be running, oldest first, for tasks that have not been resubmitted yet.
-    journaled_attempts: SortedMap<TaskId, Vec<(AttemptId, HostId)>>,
+    journaled_attempts: BTreeMap<TaskId, Vec<(AttemptId, HostId)>>,
     /// Hosts that may be running any task, because the journal may be missing assignments.
-    uncertain_hosts: SortedSet<HostId>,
+    uncertain_hosts: BTreeSet<HostId>,
     /// Attempts whose outcomes are already journaled, although they did not finish their tasks.
-    accounted_attempts: SortedSet<AttemptId>,
+    accounted_attempts: BTreeSet<AttemptId>,
     /// Hosts whose agents are expected to reconnect, and have not reported their attempts yet.
-    awaited_hosts: SortedSet<HostId>,
+    awaited_hosts: BTreeSet<HostId>,
     /// Set during the adoption phase. After this time, the remaining hosts count as unresponsive.
     adoption_deadline: Option<Timestamp>,
 }
@@ -97,7 +97,7 @@ impl RecoveryTracker {
     }
 
     pub(crate) fn take_tasks(&mut self, tasks: Range<TaskId>) -> Vec<(TaskId, RecoveredTask)> {
-        self.tasks.extract(tasks, |_, _| true)
+        self.tasks.extract_if(tasks, |_, _| true).collect()
     }
 
     pub(crate) fn take_superseded_failure(&mut self, task: TaskId) -> Option<TaskOutcome> {
@@ -105,7 +105,7 @@ impl RecoveryTracker {
     }
 
     pub(crate) fn take_attempts(&mut self, tasks: Range<TaskId>) -> Vec<(TaskId, Vec<(AttemptId, HostId)>)> {
-        self.journaled_attempts.extract(tasks, |_, _| true)
+        self.journaled_attempts.extract_if(tasks, |_, _| true).collect()
     }
 
     /// Records an attempt that may still be running when its task is resubmitted.
@@ -114,7 +114,7 @@ impl RecoveryTracker {
     }
 
     /// Returns a service's replicas that have a journaled attempt from before the service's latest update.
-    pub(crate) fn outdated_replicas(&self, job: JobId) -> SortedSet<TaskId> {
+    pub(crate) fn outdated_replicas(&self, job: JobId) -> BTreeSet<TaskId> {
         let last_old_attempt =
             self.schedule.services.get(&job).and_then(|service| service.update.last_old_version_attempt);
         let job_tasks = self.journaled_attempts.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
@@ -123,7 +123,7 @@ impl RecoveryTracker {
         outdated_tasks.map(|(task, _)| *task).collect()
     }
 
-    pub(crate) fn uncertain_hosts(&self) -> &SortedSet<HostId> {
+    pub(crate) fn uncertain_hosts(&self) -> &BTreeSet<HostId> {
         &self.uncertain_hosts
     }
 

@@ -1,8 +1,8 @@
 //! The retry state of tasks. A task that is waiting for its retry occupies no slot and blocks no other task.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::TaskId;
 use titan_proto::message::JobPayload;
 use titan_proto::time::Timestamp;
@@ -43,7 +43,7 @@ struct RetryState {
     /// The last attempt that failed.
     last_failure: Option<AttemptInfo>,
     /// Hosts that cannot run the task, each with the reason that it reported. Exclusions are permanent.
-    excluded_hosts: SortedMap<HostId, String>,
+    excluded_hosts: BTreeMap<HostId, String>,
     /// Number of times that the task's inputs had changed when an attempt was about to start.
     input_changes: u32,
     /// Number of times that the task was running when its worker's allocation expired.
@@ -53,9 +53,9 @@ struct RetryState {
 /// The retry state of unfinished tasks. Invariant: a task in `delayed` is keyed by its `retry_at` time.
 #[derive(Debug, Default)]
 pub(crate) struct RetryTracker {
-    states: SortedMap<TaskId, RetryState>,
+    states: BTreeMap<TaskId, RetryState>,
     /// Tasks that are waiting for their retry time.
-    delayed: SortedSet<(Timestamp, TaskId)>,
+    delayed: BTreeSet<(Timestamp, TaskId)>,
 }
 
 impl RetryTracker {
@@ -109,7 +109,7 @@ impl RetryTracker {
     }
 
     /// Returns the hosts that cannot run a task, each with the reason.
-    pub(crate) fn excluded_hosts(&self, task: TaskId) -> Option<&SortedMap<HostId, String>> {
+    pub(crate) fn excluded_hosts(&self, task: TaskId) -> Option<&BTreeMap<HostId, String>> {
         self.states.get(&task).map(|state| &state.excluded_hosts)
     }
 
@@ -138,7 +138,7 @@ impl RetryTracker {
     }
 
     /// Returns the delayed tasks with their retry times, earliest first.
-    pub(crate) fn delayed(&self) -> &SortedSet<(Timestamp, TaskId)> {
+    pub(crate) fn delayed(&self) -> &BTreeSet<(Timestamp, TaskId)> {
         &self.delayed
     }
 

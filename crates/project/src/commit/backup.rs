@@ -6,12 +6,12 @@
 //! The batch's *snapshot* lists the input files as they were when the batch started. It has copies of only some of
 //! them. The others, the *uncopied files*, are read from the project, so they must be saved too.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 use std::{fs, io};
 
-use titan_collections::SortedMap;
 use titan_config::paths::resolve_path;
 use titan_fs::parent_dir;
 use titan_fs::sync::{sync_files, sync_parent_dirs};
@@ -45,7 +45,7 @@ pub(super) struct OutputBackups {
     pub(super) batch_dir: PathBuf,
     version_store: VersionStore,
     /// The hash of each uncopied file, by path, size and modification time.
-    uncopied_file_hashes: OnceLock<SortedMap<(PathBuf, u64, i64), BlobId>>,
+    uncopied_file_hashes: OnceLock<BTreeMap<(PathBuf, u64, i64), BlobId>>,
     /// The saved files that have not been synced to disk yet.
     unsynced_paths: Mutex<Vec<PathBuf>>,
     /// The total size of the copies made by [`Self::copy_into_version_store_within_budget`].

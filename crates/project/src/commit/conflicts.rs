@@ -8,13 +8,13 @@
 //! A *main file* and its [`companions`], such as the database `a.db` and its journal `a.db-wal`, are valid only
 //! together. If one of them conflicts, all of them are saved under other names.
 
+use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::iter;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use titan_collections::SortedMap;
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, OutputNoteKind};
 use titan_platform::fs::has_writer;
@@ -64,16 +64,16 @@ pub(super) struct ConflictResolver<'a> {
     /// Identifies the batch and the task, as in `k3f9-2`. It becomes part of the name of a conflicting file.
     file_name_label: String,
     staged_files: &'a [StagedFile],
-    staged_content_by_path: SortedMap<&'a [u8], CommittedContent>,
-    input_versions: &'a SortedMap<PathBuf, TaskInputVersion>,
+    staged_content_by_path: BTreeMap<&'a [u8], CommittedContent>,
+    input_versions: &'a BTreeMap<PathBuf, TaskInputVersion>,
     /// The content of each staged file that has been moved to its destination, by device and inode.
     ///
     /// This detects two output paths that refer to the same local file. The content is compared as well, because file
     /// systems reuse inode numbers immediately.
-    moved_content_by_inode: SortedMap<(u64, u64), CommittedContent>,
+    moved_content_by_inode: BTreeMap<(u64, u64), CommittedContent>,
     /// For each main file, the first conflict that it or one of its companions had: the conflicting path, and the task
     /// that wrote that path (`None` for the user).
-    conflicts_by_main_file: SortedMap<PathBuf, (PathBuf, Option<TaskId>)>,
+    conflicts_by_main_file: BTreeMap<PathBuf, (PathBuf, Option<TaskId>)>,
 }
 
 /// The version of a file that a task received as input.
@@ -150,7 +150,7 @@ impl<'a> ConflictResolver<'a> {
         task: TaskId,
         file_name_label: String,
         staged_files: &'a [StagedFile],
-        input_versions: &'a SortedMap<PathBuf, TaskInputVersion>,
+        input_versions: &'a BTreeMap<PathBuf, TaskInputVersion>,
     ) -> Self {
         let staged_content_by_path =
             staged_files.iter().map(|file| (path_to_bytes(&file.local_path), file.content)).collect();
@@ -161,8 +161,8 @@ impl<'a> ConflictResolver<'a> {
             staged_files,
             staged_content_by_path,
             input_versions,
-            moved_content_by_inode: SortedMap::new(),
-            conflicts_by_main_file: SortedMap::new(),
+            moved_content_by_inode: BTreeMap::new(),
+            conflicts_by_main_file: BTreeMap::new(),
         }
     }
 

@@ -22,13 +22,13 @@ mod replace;
 mod tests;
 mod unpack;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata, Permissions};
 use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::resolve_path;
 use titan_fs::sync::{sync_files, sync_parent_dirs};
 use titan_fs::temp_files::{TempFileRegistry, sibling_temp_path};
@@ -77,7 +77,7 @@ pub struct ProjectContext {
     /// to detect.
     pub batch_started_ms: Option<u64>,
     pub job_display_info: Vec<JobDisplayInfo>,
-    pub jobs_with_successors: SortedSet<JobId>,
+    pub jobs_with_successors: BTreeSet<JobId>,
     /// Whether task outputs may replace files among the *shared inputs* of a later job, which all of that job's tasks
     /// receive. The outputs are then copied to the version store, so that local edits do not reach those tasks.
     pub outputs_become_shared_inputs: bool,
@@ -105,7 +105,7 @@ pub struct ChangeSet {
     /// Changes that are journaled but have no staged file: directories, deletions, and reused files that are intact.
     journal_only_entries: Vec<CommittedFile>,
     /// For each input that the task changed or deleted, the version that it received.
-    input_versions: SortedMap<PathBuf, TaskInputVersion>,
+    input_versions: BTreeMap<PathBuf, TaskInputVersion>,
     /// Additional facts to journal, such as caveats and file attributes, each with the local path that it is about.
     pub notes: Vec<(Vec<u8>, OutputNoteKind)>,
 }

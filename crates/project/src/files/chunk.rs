@@ -3,6 +3,7 @@
 //!
 //! A chunk consists of two byte ranges: the file's header, which every task receives, and the task's own body.
 
+use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
@@ -10,7 +11,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-use titan_collections::SortedMap;
 use titan_config::paths;
 use titan_config::values::split::{InputChunk, SplitRules};
 use titan_platform::sync::lock;
@@ -61,7 +61,7 @@ pub struct ChunkOptions {
 
 /// Caches the chunk boundaries for [`ChunkPosition::IndexInFile`], by file.
 #[derive(Debug, Default)]
-pub struct SplitCache(Mutex<SortedMap<PathBuf, Vec<CachedSplit>>>);
+pub struct SplitCache(Mutex<BTreeMap<PathBuf, Vec<CachedSplit>>>);
 
 /// The result of splitting one file with one set of rules.
 #[derive(Debug)]

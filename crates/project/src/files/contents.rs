@@ -4,6 +4,7 @@
 //! which `--reuse` compares to recognize a task that an earlier batch has run. A *local agent* runs on this machine, so
 //! it reads files in place and normally needs no hashes.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -11,7 +12,6 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-use titan_collections::SortedMap;
 use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
@@ -62,9 +62,9 @@ pub struct BlobSource {
 pub struct InputHasher {
     pub version_store: VersionStore,
     /// Hashes that all tasks share. Holds the files whose [`FileStamp`] is certain to change when they are written.
-    batch_wide_hashes: Arc<Mutex<SortedMap<FileStamp, BlobId>>>,
+    batch_wide_hashes: Arc<Mutex<BTreeMap<FileStamp, BlobId>>>,
     /// Hashes that only one task uses. Holds the files that could be written without a change to their [`FileStamp`].
-    per_task_hashes: Mutex<SortedMap<FileStamp, BlobId>>,
+    per_task_hashes: Mutex<BTreeMap<FileStamp, BlobId>>,
     /// Whether files are hashed even for local agents, because `--reuse` needs the hashes for the identity.
     needs_hash_for_reuse: bool,
 }

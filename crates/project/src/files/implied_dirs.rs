@@ -4,10 +4,10 @@
 //! Implied directories get the modes of the local directories, so that a task's `chmod` starts from the same
 //! permissions as in a local run.
 
+use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::path::{Path, PathBuf};
 
-use titan_collections::SortedMap;
 use titan_config::paths::resolve_path;
 use titan_proto::files::{FileEntry, FileEntryKind, parent_dirs};
 use titan_spec::paths::{DeclaredOutput, path_from_bytes};
@@ -16,7 +16,7 @@ use super::listing::InputFile;
 
 /// Maps the *task path* of each implied directory (its path in the task's working directory) to its local path.
 #[derive(Debug, Clone, Default)]
-pub struct ImpliedDirectories(SortedMap<Vec<u8>, PathBuf>);
+pub struct ImpliedDirectories(BTreeMap<Vec<u8>, PathBuf>);
 
 impl ImpliedDirectories {
     /// Returns the parent directories of each output, up to the first wildcard in its pattern. For example,

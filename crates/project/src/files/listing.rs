@@ -15,6 +15,7 @@
 //! skipped, and the scan restarts if a file disappears after it was *discovered* (found in a directory or through a
 //! glob).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -25,7 +26,6 @@ use std::{io, thread};
 
 use serde::{Deserialize, Serialize};
 use titan_blobs::archive::relative_symlink_target;
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::resolve_path;
 use titan_fs::parent_dir;
 use titan_fs::temp_files::is_temp_file_name;
@@ -180,7 +180,7 @@ pub fn list_without_transient_files(
     inputs: &[DeclaredInput],
     scan_interval: Duration,
 ) -> Result<Vec<InputFile>, InputError> {
-    let initial_paths: SortedSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|file| file.task_path).collect();
+    let initial_paths: BTreeSet<Vec<u8>> = list(root, inputs)?.into_iter().map(|file| file.task_path).collect();
     thread::sleep(scan_interval);
     let mut current_files = list(root, inputs)?;
     current_files.retain(|file| initial_paths.contains(&file.task_path));
@@ -222,7 +222,7 @@ fn scan_once(
     inputs: &[DeclaredInput],
     symlink_policy: ExternalSymlinkPolicy,
 ) -> Result<Vec<InputFile>, InputError> {
-    let mut walker = InputWalker { symlink_policy, files: SortedMap::new() };
+    let mut walker = InputWalker { symlink_policy, files: BTreeMap::new() };
     for input in inputs {
         for matched_path in find_matched_paths(root, input)? {
             let task_path = task_path_for_match(input, &matched_path);
@@ -301,7 +301,7 @@ fn find_matched_paths(root: &Path, input: &DeclaredInput) -> Result<Vec<Vec<u8>>
 struct InputWalker {
     symlink_policy: ExternalSymlinkPolicy,
     /// The files found so far, by task path.
-    files: SortedMap<Vec<u8>, InputFile>,
+    files: BTreeMap<Vec<u8>, InputFile>,
 }
 
 impl InputWalker {

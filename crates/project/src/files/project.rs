@@ -7,6 +7,7 @@
 //! An ignored directory is sent as an empty *placeholder*, because a command may rely on a directory such as `results`
 //! to exist.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -14,7 +15,6 @@ use std::{fs, io};
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
-use titan_collections::{SortedMap, SortedSet};
 use titan_fs::temp_files::is_temp_file_name;
 use titan_proto::files::{CACHE_MARKER_FILES, has_glob, is_cache_or_git_name, parent_dirs};
 use titan_spec::glob::compile_excludes;
@@ -75,14 +75,14 @@ pub(crate) fn list_shared_files(
         None => files.contains_key(task_path),
     };
     unsent_paths.retain(|task_path| !is_sent(task_path));
-    titan_collections::sort(&mut unsent_paths);
+    unsent_paths.sort();
     Ok(SharedFiles { files: files.into_values().collect(), unsent_paths, git_error })
 }
 
 /// The result of walking the project. Like [`SharedFiles`], but without the declared inputs, and keyed by task path.
 #[derive(Default)]
 struct ProjectListing {
-    files: SortedMap<Vec<u8>, InputFile>,
+    files: BTreeMap<Vec<u8>, InputFile>,
     unsent_paths: Vec<Vec<u8>>,
     git_error: Option<GitError>,
 }
@@ -118,10 +118,10 @@ struct ProjectWalker {
     exclude_matcher: Gitignore,
     titan_dirs: Vec<PathBuf>,
     /// The paths in git's index, relative to `root`.
-    tracked_paths: SortedSet<Vec<u8>>,
+    tracked_paths: BTreeSet<Vec<u8>>,
     /// The parent directories of tracked or reincluded paths. The walk enters them even if git ignores them or they are
     /// caches.
-    dirs_to_traverse: SortedSet<Vec<u8>>,
+    dirs_to_traverse: BTreeSet<Vec<u8>>,
     listing: ProjectListing,
 }
 
@@ -133,8 +133,8 @@ fn list_project(root: &Path, exclude_matcher: Gitignore, titan_dirs: &[PathBuf])
         root: root.clone(),
         exclude_matcher,
         titan_dirs,
-        tracked_paths: SortedSet::new(),
-        dirs_to_traverse: SortedSet::new(),
+        tracked_paths: BTreeSet::new(),
+        dirs_to_traverse: BTreeSet::new(),
         listing: ProjectListing::default(),
     };
     // If the project is a subdirectory of a repository, such as `repo/a/project`, the ignore files in `repo` and

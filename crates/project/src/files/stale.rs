@@ -1,10 +1,10 @@
 //! Finds *stale files*: local files that match a declared output, but that no task of the batch wrote.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::resolve_path;
 use titan_proto::files::{OutputPattern, has_glob, is_cache_or_git_name, unescape_glob};
 use titan_spec::paths::{path_from_bytes, path_to_bytes};
@@ -18,9 +18,9 @@ pub(super) struct StaleSearch<'a> {
     root: &'a Path,
     version_index: &'a VersionIndex,
     /// Caches the result of [`list_candidates`] for each directory, so that no directory is read twice.
-    candidates_by_dir: SortedMap<Vec<u8>, SortedMap<Vec<u8>, bool>>,
+    candidates_by_dir: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, bool>>,
     comparison_count: usize,
-    pub(super) stale_paths: SortedSet<Vec<u8>>,
+    pub(super) stale_paths: BTreeSet<Vec<u8>>,
 }
 
 impl<'a> StaleSearch<'a> {
@@ -28,9 +28,9 @@ impl<'a> StaleSearch<'a> {
         Self {
             root,
             version_index,
-            candidates_by_dir: SortedMap::new(),
+            candidates_by_dir: BTreeMap::new(),
             comparison_count: 0,
-            stale_paths: SortedSet::new(),
+            stale_paths: BTreeSet::new(),
         }
     }
 
@@ -72,7 +72,7 @@ impl<'a> StaleSearch<'a> {
 ///
 /// Omits the files that tasks of the batch wrote. Also omits cache directories and hidden files such as `.gitkeep`,
 /// because neither can be mistaken for results.
-fn list_candidates(root: &Path, directory: &[u8], version_index: &VersionIndex) -> SortedMap<Vec<u8>, bool> {
+fn list_candidates(root: &Path, directory: &[u8], version_index: &VersionIndex) -> BTreeMap<Vec<u8>, bool> {
     let entries = fs::read_dir(resolve_path(root, path_from_bytes(directory))).into_iter().flatten().flatten();
     let to_candidate = |entry: fs::DirEntry| {
         let name = entry.file_name();

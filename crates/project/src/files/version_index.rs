@@ -7,13 +7,13 @@
 //! A task's *predecessors* are the tasks that it depends on, directly or indirectly, and its *successors* are those
 //! that depend on it. All other tasks are *independent* of it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{
     CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNote, OutputNoteKind, RecoveredState,
@@ -40,19 +40,19 @@ pub struct VersionIndex {
     /// The dependencies between tasks.
     pub(super) order: TaskOrder,
     /// Each task's version of each path. The key is the original path, even if the file was saved under another name.
-    versions_by_path: SortedMap<(PathKey, TaskId), OutputVersion>,
+    versions_by_path: BTreeMap<(PathKey, TaskId), OutputVersion>,
     /// The paths of which each task has a version.
-    paths_by_task: SortedMap<TaskId, Vec<PathKey>>,
+    paths_by_task: BTreeMap<TaskId, Vec<PathKey>>,
     /// The mode and modification time with which each task wrote each path.
-    attributes_by_task: SortedMap<(TaskId, PathKey), FileAttributes>,
+    attributes_by_task: BTreeMap<(TaskId, PathKey), FileAttributes>,
     /// The path, content hash and author of every file or symlink that has been committed, including replaced ones.
-    content_history: SortedSet<(PathKey, BlobId, Option<TaskId>)>,
+    content_history: BTreeSet<(PathKey, BlobId, Option<TaskId>)>,
     /// The journal's notes about outputs that were saved under another name, or could not be written to the project.
-    pub(super) renamed_or_blocked_notes: SortedMap<(TaskId, PathKey), OutputNoteKind>,
+    pub(super) renamed_or_blocked_notes: BTreeMap<(TaskId, PathKey), OutputNoteKind>,
     /// The warnings for the user about each path, with the last task that caused each one.
-    pub(super) caveats: SortedMap<(OutputCaveat, PathKey), TaskId>,
+    pub(super) caveats: BTreeMap<(OutputCaveat, PathKey), TaskId>,
     /// Paths at which the outputs of two tasks have conflicted.
-    task_conflict_paths: SortedSet<PathKey>,
+    task_conflict_paths: BTreeSet<PathKey>,
     inode_index: InodeIndex,
 }
 
@@ -97,7 +97,7 @@ pub enum FileAuthor {
 /// Finds committed files by their device and inode numbers.
 #[derive(Debug, Default)]
 struct InodeIndex {
-    paths_by_inode: SortedMap<(u64, u64), PathKey>,
+    paths_by_inode: BTreeMap<(u64, u64), PathKey>,
     /// Paths that were committed after the last lookup. Their inodes are read at the next one.
     unindexed_paths: Vec<PathKey>,
 }
@@ -183,7 +183,7 @@ impl VersionIndex {
             .range((task, PathKey::default())..)
             .take_while(|((note_task, _), _)| *note_task == task);
         // For each output that was saved under another name, map the alternate path to the original path.
-        let original_paths: SortedMap<Vec<u8>, PathKey> = notes
+        let original_paths: BTreeMap<Vec<u8>, PathKey> = notes
             .filter_map(|((_, path), note)| match note {
                 OutputNoteKind::Renamed { saved_as, .. } => Some((saved_as.clone(), PathKey::clone(path))),
                 _ => None,
@@ -375,12 +375,12 @@ impl VersionIndex {
     /// Returns the paths of the files and symlinks that tasks have committed to the project, without duplicates. They
     /// are sorted by job, and then by path.
     pub fn project_file_paths(&self) -> Vec<PathBuf> {
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         let project_versions = self
             .versions_by_path
             .iter()
             .filter(|(_, version)| version.content.blob().is_some() && version.is_in_project());
-        let paths_by_job: SortedSet<(JobId, &[u8])> =
+        let paths_by_job: BTreeSet<(JobId, &[u8])> =
             project_versions.map(|((path, task), version)| (task.job, version.committed_path(path))).collect();
         paths_by_job
             .into_iter()

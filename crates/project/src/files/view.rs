@@ -7,10 +7,10 @@
 //! A file's *task path* is its path in the task's working directory. Its *committed path* is the local path at which a
 //! predecessor's version was saved.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputCaveat};
 use titan_proto::files::{CACHE_MARKER_FILES, FileEntry, OutputPattern, is_safe_relative_path, parent_dirs};
@@ -34,10 +34,10 @@ pub struct InputView {
     /// Paths in cache directories, such as `target/`, of which several predecessors wrote conflicting versions.
     contested_cache_paths: Vec<Vec<u8>>,
     /// Maps the task path of each inherited file to its committed path and its version.
-    inherited_versions: SortedMap<Vec<u8>, (Vec<u8>, OutputVersion)>,
+    inherited_versions: BTreeMap<Vec<u8>, (Vec<u8>, OutputVersion)>,
     /// For each local path that several predecessors wrote, the mode and modification time of every version that has
     /// the same content and location as the inherited one.
-    attributes_of_identical_versions: SortedMap<Vec<u8>, Vec<FileAttributes>>,
+    attributes_of_identical_versions: BTreeMap<Vec<u8>, Vec<FileAttributes>>,
     /// The parent directories of the task's outputs.
     output_directories: ImpliedDirectories,
     /// Whether the task must send back its changes to cache directories, because tasks that depend on it need them.
@@ -93,7 +93,7 @@ impl InputView {
             .into_iter()
             .filter_map(|job| version_index.order.related_tasks(task, job))
             .flat_map(|tasks| version_index.versions_of_tasks(tasks));
-        let mut seen = SortedSet::new();
+        let mut seen = BTreeSet::new();
         let job_versions = job_versions.filter(|(_, version)| task_files.is_synced || !version.is_in_cache_directory());
         for (path, &OutputVersion { prefix_len, .. }) in
             job_versions.filter(|(path, version)| seen.insert((*path, version.prefix_len)))
@@ -255,7 +255,7 @@ impl InputView {
                 .find(|ancestor| self.inherited_versions.contains_key(&FileEntry::cache_annotation(ancestor).path));
             report_caveat(OutputCaveat::ContestedCache, cache_dir.or_else(|| parent_dirs(path).next()).unwrap_or(path));
         }
-        let mut inherited_files = SortedMap::new();
+        let mut inherited_files = BTreeMap::new();
         let mut implied_dirs = self.output_directories.clone();
         for (task_path, (committed_path, version @ OutputVersion { content, .. })) in &self.inherited_versions {
             let attributes = self.attributes_matching_project_file(root, committed_path).or(version.attributes);
@@ -313,7 +313,7 @@ fn matches_like_shell(pattern: &OutputPattern, path: &[u8]) -> bool {
 fn find_newest_versions<'v>(version_index: &'v VersionIndex, task: TaskId, path: &PathKey) -> Vec<&'v OutputVersion> {
     let predecessor_ranges: Vec<_> = version_index.predecessor_ranges_at(task, path).collect();
     let mut newest = Vec::new();
-    let mut replaced_blobs = SortedSet::new();
+    let mut replaced_blobs = BTreeSet::new();
     for (range_index, tasks) in predecessor_ranges.iter().enumerate() {
         for (author, version) in version_index.versions_at_path(path, tasks) {
             // A version is replaced if a task that follows `author` and precedes `task` has changed the path.
@@ -332,7 +332,7 @@ fn find_newest_versions<'v>(version_index: &'v VersionIndex, task: TaskId, path:
     }
     // In order of importance, prefer changed files to unchanged inputs, existing files to deletions, the version at the
     // original path to others, and new content to content that a predecessor has replaced.
-    titan_collections::sort_by_key(&mut newest, |OutputVersion { content, location, .. }| {
+    newest.sort_by_key(|OutputVersion { content, location, .. }| {
         let has_replaced_content = content.blob().is_some_and(|blob| replaced_blobs.contains(&blob));
         (
             content.is_unchanged(),

@@ -1,11 +1,11 @@
 //! Finds a project's dependency files, and the Python version that they require.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use pep440_rs::{Version, VersionSpecifiers};
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_fs::error_with_path;
 use titan_proto::files::BlobId;
@@ -59,7 +59,7 @@ pub struct PythonDependencies {
     pinned_version_source: &'static str,
     /// The name of the project's own virtual environment, such as `.venv`, and the version of each package in it.
     /// `None` if there is no such environment, or if a lock file takes precedence.
-    pub(super) local_venv_name_and_packages: Option<(&'static str, SortedMap<String, String>)>,
+    pub(super) local_venv_name_and_packages: Option<(&'static str, BTreeMap<String, String>)>,
 }
 
 impl PythonDependencies {
@@ -228,7 +228,7 @@ impl PythonDependencies {
             pythons.iter().filter(is_allowed).min_by_key(|python| !python.version.starts_with(&self.pinned_version));
         best.cloned().ok_or_else(|| {
             let mut available_versions: Vec<String> = pythons.iter().map(super::format_version).collect();
-            titan_collections::sort(&mut available_versions);
+            available_versions.sort();
             available_versions.dedup();
             let message = match &self.requires_python {
                 Some(allowed_versions) if !available_versions.is_empty() => {
@@ -292,7 +292,7 @@ struct HashedFiles {
 /// Also hashes the local files that they refer to: included requirements files, wheels, and the metadata of local
 /// packages. Missing files are skipped.
 fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<HashedFiles, Error> {
-    let mut hashes = SortedMap::new();
+    let mut hashes = BTreeMap::new();
     let mut may_refer_to_package_dirs = false;
     while let Some(path) = pending_paths.pop().filter(|_| hashes.len() < MAX_HASHED_FILES) {
         let Ok(canonical_path) = fs::canonicalize(directory.join(&path)) else { continue };
@@ -319,7 +319,7 @@ fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<Hashe
         }
     }
     let mut hashes: Vec<_> = hashes.into_values().collect();
-    titan_collections::sort(&mut hashes);
+    hashes.sort();
     let hash = BlobId::of_parts(hashes);
     Ok(HashedFiles { hash, may_refer_to_package_dirs })
 }

@@ -1,9 +1,8 @@
 //! Reads the project's own virtual environment, which its commands would use if they ran without Titan.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-
-use titan_collections::SortedMap;
 
 use super::pyproject::normalized_name;
 use super::wheels::sorted_children;
@@ -37,7 +36,7 @@ impl LocalVenv {
     /// Returns the version of each package that was installed from a package index.
     ///
     /// Skips packages that were installed from a path or URL, which are recognized by their `direct_url.json`.
-    pub(super) fn package_versions(&self) -> SortedMap<String, String> {
+    pub(super) fn package_versions(&self) -> BTreeMap<String, String> {
         let parse_dist_info = |path: PathBuf| {
             let (name, version) = path.file_name()?.to_str()?.strip_suffix(".dist-info")?.rsplit_once('-')?;
             // Skip directories such as `~umpy-2.0.dist-info`, which an interrupted upgrade leaves behind.

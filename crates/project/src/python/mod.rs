@@ -34,6 +34,7 @@ mod uv;
 mod wheels;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
@@ -46,7 +47,6 @@ use futures_util::future::try_join_all;
 pub use local_venv::LocalVenv;
 use target::PythonTarget;
 use titan_blobs::archive;
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
 use titan_launch::LaunchContext;
@@ -107,7 +107,7 @@ struct EnvironmentInstaller<'a> {
     environment_key: BlobId,
     dependencies: &'a PythonDependencies,
     batch_dir: &'a BatchDir,
-    artifacts_by_target: RefCell<SortedMap<PythonTarget, Rc<TargetArtifacts<'a>>>>,
+    artifacts_by_target: RefCell<BTreeMap<PythonTarget, Rc<TargetArtifacts<'a>>>>,
     launch_context: LaunchContext,
     report_progress: &'a dyn Fn(&str),
     warn: &'a dyn Fn(&str),

@@ -188,7 +188,7 @@ fn parse_resolution(context: &BuildContext<'_>, stdout: &str) -> Result<Resoluti
         });
         packages.iter_mut().for_each(|package| refers_to_local_files |= make_paths_absolute(package, base_dir));
     }
-    titan_collections::sort(&mut local_package_dirs);
+    local_package_dirs.sort();
     local_package_dirs.dedup();
     let packages = pylock["packages"].as_array().into_iter().flatten();
     let versions = packages

@@ -57,6 +57,6 @@ pub(super) fn locally_compiled_packages(site_packages: &Path) -> impl Iterator<I
 /// Returns the entries of a directory, sorted.
 pub(super) fn sorted_children(directory: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<_> = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
-    titan_collections::sort(&mut paths);
+    paths.sort();
     paths
 }

@@ -5,9 +5,9 @@
 //! nothing. This module detects that case, and records the earlier identity as an *alias* that counts as equal to the
 //! current one.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
-use titan_collections::SortedSet;
 use titan_manager::journal::CommittedContent;
 use titan_proto::files::BlobId;
 use titan_spec::batch::Batch;
@@ -16,7 +16,7 @@ use titan_store::hash::symlink_content;
 use super::{InputSnapshot, MANIFEST_FILE, SharedInputSet, SnapshotEntry, SnapshotEntryKind, read_checksummed};
 
 /// The files and directories that a batch wrote, as pairs of path and content hash. The hash is `None` for a directory.
-pub(crate) type BatchOutputs = SortedSet<(Vec<u8>, Option<BlobId>)>;
+pub(crate) type BatchOutputs = BTreeSet<(Vec<u8>, Option<BlobId>)>;
 
 impl InputSnapshot {
     /// Compares the inputs of each `--sync` job with each input set of the batch in `earlier_batch_dir`. If the two

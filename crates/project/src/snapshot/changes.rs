@@ -3,10 +3,10 @@
 //! This includes the user's edits of a task's outputs, because those are inputs of the task's *successors*: the tasks
 //! that depend on it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_manager::journal::{CommittedContent, OutputNoteKind, RecoveredState};
 use titan_platform::timestamps;
 use titan_proto::files::BlobId;
@@ -27,11 +27,11 @@ use crate::python::{PythonDependencies, changed_packages};
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct InputChanges {
     /// Files that were modified or deleted.
-    pub modified_paths: SortedSet<Vec<u8>>,
-    pub added_paths: SortedSet<Vec<u8>>,
+    pub modified_paths: BTreeSet<Vec<u8>>,
+    pub added_paths: BTreeSet<Vec<u8>>,
     /// The subset of `modified_paths` of which the snapshot has no copy, so that the old content is lost on this
     /// machine. Hosts may still have it cached.
-    pub unrecoverable_paths: SortedSet<Vec<u8>>,
+    pub unrecoverable_paths: BTreeSet<Vec<u8>>,
     /// The outputs that the user has edited, each as the task that wrote it and its path.
     edited_outputs: Vec<(TaskId, Vec<u8>)>,
 }
@@ -45,7 +45,7 @@ impl InputChanges {
 
     /// Records the outputs that successors may receive, and that the user has edited after they were committed.
     fn add_edited_outputs(&mut self, batch: &Batch, version_store: &VersionStore, recovered: &RecoveredState) {
-        let mut histories: SortedMap<&[u8], OutputHistory> = SortedMap::new();
+        let mut histories: BTreeMap<&[u8], OutputHistory> = BTreeMap::new();
         for (task, file) in
             recovered.committed_files().flat_map(|(task, files)| files.iter().map(move |file| (task, file)))
         {
@@ -125,7 +125,7 @@ impl InputSnapshot {
         let output_paths = committed_output_paths(recovered);
         for set in &self.input_sets {
             let current_files = list_shared_inputs(batch, &batch.jobs[set.jobs[0].0 as usize], Some(batch_dir))?.files;
-            let mut current_files: SortedMap<Vec<u8>, InputFile> =
+            let mut current_files: BTreeMap<Vec<u8>, InputFile> =
                 current_files.into_iter().map(|file| (file.task_path.clone(), file)).collect();
             for snapshot_entry in
                 set.entries.iter().filter(|snapshot_entry| snapshot_entry.kind != SnapshotEntryKind::ImpliedDirectory)
@@ -186,7 +186,7 @@ fn is_unchanged(snapshot_entry: &SnapshotEntry, current_file: &InputFile) -> boo
 }
 
 /// Returns the paths at which the batch's tasks have committed outputs. Deletions are not included.
-fn committed_output_paths(recovered: &RecoveredState) -> SortedSet<&[u8]> {
+fn committed_output_paths(recovered: &RecoveredState) -> BTreeSet<&[u8]> {
     recovered
         .committed_files()
         .flat_map(|(_, files)| files)
@@ -199,7 +199,7 @@ fn committed_output_paths(recovered: &RecoveredState) -> SortedSet<&[u8]> {
 /// are not in the snapshot.
 ///
 /// Only paths without placeholders are checked: `config.toml` is, but `data/{}.csv` is not.
-pub fn modified_task_inputs(batch: &Batch, recovered: &RecoveredState) -> SortedSet<Vec<u8>> {
+pub fn modified_task_inputs(batch: &Batch, recovered: &RecoveredState) -> BTreeSet<Vec<u8>> {
     let parse_if_without_placeholders = |input: &InputSpec| match input {
         InputSpec::Path(path) if !path.has_placeholders() => {
             DeclaredInput::new(&path.expand_path(&[], 1), path.has_glob()).ok()

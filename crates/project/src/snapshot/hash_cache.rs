@@ -2,11 +2,11 @@
 //!
 //! A file is identified by its [`FileStamp`]: its inode, size and status change time.
 
+use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Mutex;
 
-use titan_collections::SortedMap;
 use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
 
@@ -20,9 +20,9 @@ pub(super) struct HashCache {
     /// The name of the project's cache file in [`CACHE_SUBDIR`].
     file_name: String,
     /// The hashes that the previous batch saved.
-    loaded_hashes: SortedMap<FileStamp, BlobId>,
+    loaded_hashes: BTreeMap<FileStamp, BlobId>,
     /// The hashes that this batch has used, which replace `loaded_hashes` in the cache file.
-    hashes_to_save: Mutex<SortedMap<FileStamp, BlobId>>,
+    hashes_to_save: Mutex<BTreeMap<FileStamp, BlobId>>,
 }
 
 impl HashCache {

@@ -17,6 +17,7 @@ mod changes;
 mod hash_cache;
 mod take;
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -25,7 +26,6 @@ use std::{fs, io};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use titan_collections::SortedMap;
 use titan_config::paths::resolve_path;
 use titan_proto::codec;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
@@ -59,7 +59,7 @@ pub struct InputSnapshot {
     /// For each job with a Python environment, a hash of the installed environment. Unlike `venv_key`, it also covers
     /// the project's own packages.
     #[serde(skip)]
-    python_environment_hashes: SortedMap<JobId, BlobId>,
+    python_environment_hashes: BTreeMap<JobId, BlobId>,
 }
 
 /// One set of shared inputs, and the jobs that declare it.

@@ -3,13 +3,13 @@
 //!
 //! The snapshot consists of a *manifest*, which lists all files, and a *data file*, which holds the copied contents.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, BufWriter, Write};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
 use rayon::prelude::*;
-use titan_collections::SortedMap;
 use titan_fs::{create_private_dir_all, create_private_file, sync};
 use titan_proto::files::{BlobId, FileEntry};
 use titan_proto::id::JobId;
@@ -108,7 +108,7 @@ pub fn take(
 
 /// Maps the stamp (inode, size and change time) of each copied file to its offset in the data file, its length and its
 /// hash.
-type CopiedFiles = SortedMap<FileStamp, (u64, u64, BlobId)>;
+type CopiedFiles = BTreeMap<FileStamp, (u64, u64, BlobId)>;
 
 /// Copies as many files as the size limits allow into the data file. A file that is still growing, such as a log, is
 /// copied up to its current end.
@@ -127,9 +127,7 @@ fn copy_to_data_file<'f>(
     let mut files: Vec<(&InputFile, FileStamp)> = files.filter_map(with_stamp_if_regular_file).collect();
     // Copy empty files first: they take no space, and may be log files that this batch is about to write to. Then copy
     // source files and executables, and finally all other files, each group from smallest to largest.
-    titan_collections::sort_by_key(&mut files, |(file, stamp)| {
-        (stamp.size_bytes > 0, !is_source_or_executable(file), stamp.size_bytes)
-    });
+    files.sort_by_cached_key(|(file, stamp)| (stamp.size_bytes > 0, !is_source_or_executable(file), stamp.size_bytes));
     let mut writer = BufWriter::new(create_private_file(data_path).map_err(cannot_store)?);
     let mut offset = 0;
     let mut copied_files = CopiedFiles::new();

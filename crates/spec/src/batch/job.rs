@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use kernels::OutputKind;
 use serde::{Deserialize, Serialize};
-use titan_collections::SortedMap;
 use titan_config::as_text;
 use titan_config::templates::{ShellTemplate, Template};
 use titan_config::units::{UnitError, human_duration};
@@ -200,7 +199,7 @@ pub struct KernelRun {
     /// The options that the user specified.
     pub options: BTreeMap<String, String>,
     /// The destination of each output, by output name.
-    pub outputs: SortedMap<String, OutputTarget>,
+    pub outputs: BTreeMap<String, OutputTarget>,
     /// Number of slots (concurrent tasks) to divide the work among.
     pub slots: u32,
 }

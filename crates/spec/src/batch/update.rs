@@ -2,8 +2,9 @@
 //!
 //! This module also has queries about the dependencies and checkpoints of a batch's jobs.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
-use titan_collections::SortedSet;
 use titan_config::cluster::Host;
 use titan_manager::journal::{AddedHost, RecoveredState};
 use titan_proto::id::JobId;
@@ -37,7 +38,7 @@ pub enum ServiceUpdateError {
 
 impl Batch {
     /// Returns the jobs whose output files may be needed by downstream jobs.
-    pub fn jobs_with_consumed_outputs(&self) -> SortedSet<JobId> {
+    pub fn jobs_with_consumed_outputs(&self) -> BTreeSet<JobId> {
         let upstream_jobs = self.jobs.iter().flat_map(|job| &job.dependencies).map(|dependency| dependency.job);
         upstream_jobs.filter(|job| self.jobs[job.0 as usize].has_output_files()).collect()
     }
@@ -100,7 +101,7 @@ pub fn diff_services(running: &[Job], reloaded: &[Job]) -> Result<Vec<ServiceUpd
         let dependency_names = |jobs: &[Job], job: &Job| -> Vec<String> {
             let mut names: Vec<String> =
                 job.dependencies.iter().map(|dependency| jobs[dependency.job.0 as usize].name.clone()).collect();
-            titan_collections::sort(&mut names);
+            names.sort();
             names
         };
         let new_service = &reloaded[reloaded_index];

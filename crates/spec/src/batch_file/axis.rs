@@ -100,7 +100,7 @@ pub(super) fn read_axes(
     errors: &mut ErrorCollector,
 ) -> Vec<Axis> {
     let mut entries: Vec<_> = table.iter().collect();
-    titan_collections::sort_by_key(&mut entries, |(name, _)| name.span().start);
+    entries.sort_by_key(|(name, _)| name.span().start);
     let mut axes = Vec::new();
     for (name, value) in entries {
         let axis_name = name.get_ref();

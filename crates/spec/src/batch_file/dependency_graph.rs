@@ -27,7 +27,7 @@ impl DependencyGraph {
         let sorted_dependencies = |entry: &JobEntry| {
             let mut indices: Vec<usize> =
                 entry.job.dependencies.iter().map(|dependency| dependency.job.0 as usize).collect();
-            titan_collections::sort(&mut indices);
+            indices.sort();
             indices
         };
         let mut positions = vec![0; entries.len()];

@@ -32,12 +32,11 @@ mod split;
 mod template;
 mod validate;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use titan_collections::SortedMap;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_config::toml_file::anchor::Anchor;
@@ -113,7 +112,7 @@ pub struct JobSpans {
     /// The span of the `[[job]]` or `[[service]]` table.
     table: Range<usize>,
     /// The span of each key's value.
-    value_spans: SortedMap<&'static str, Range<usize>>,
+    value_spans: BTreeMap<&'static str, Range<usize>>,
     /// The spans of the elements of `Job::inputs`, `Job::outputs` and `Job::dependencies`, at matching indices.
     inputs: Vec<Range<usize>>,
     outputs: Vec<Range<usize>>,

@@ -1,8 +1,8 @@
 //! Collects and validates the names of the jobs and services in a batch file.
 
+use std::collections::{BTreeMap, btree_map};
 use std::ops::Range;
 
-use titan_collections::SortedMap;
 use titan_config::text::shorten;
 use titan_config::toml_file::{ErrorCollector, SpannedError};
 use toml::Spanned;
@@ -14,9 +14,9 @@ use super::service::peek_port_names;
 #[derive(Debug, Default)]
 pub(super) struct JobNameIndex {
     /// The index of each job and service, by name. Services are numbered first, followed by jobs, both in file order.
-    pub(super) indices: SortedMap<String, usize>,
+    pub(super) indices: BTreeMap<String, usize>,
     /// The port names of each service, by service name.
-    pub(super) service_ports: SortedMap<String, Vec<String>>,
+    pub(super) service_ports: BTreeMap<String, Vec<String>>,
 }
 
 impl JobNameIndex {
@@ -46,12 +46,12 @@ fn index_by_name(
     tables: &[&Spanned<DeValue<'_>>],
     service_count: usize,
     errors: &mut ErrorCollector,
-) -> SortedMap<String, usize> {
+) -> BTreeMap<String, usize> {
     // The table index and the name's span, for the first definition of each name.
-    let mut definitions: SortedMap<String, (usize, Range<usize>)> = SortedMap::new();
+    let mut definitions: BTreeMap<String, (usize, Range<usize>)> = BTreeMap::new();
     // Service names become part of environment variable names, in uppercase and with `_` for `-`. Distinct names such
     // as `my-db` and `my_db` can therefore collide.
-    let mut services_by_env_name: SortedMap<String, (String, Range<usize>)> = SortedMap::new();
+    let mut services_by_env_name: BTreeMap<String, (String, Range<usize>)> = BTreeMap::new();
     for (index, table) in tables.iter().enumerate() {
         let name_value = table.get_ref().as_table().and_then(|table| table.get("name"));
         let Some((name, span)) = name_value.and_then(|name| Some((name.get_ref().as_str()?.to_owned(), name.span())))
@@ -79,8 +79,8 @@ fn index_by_name(
             errors.push(SpannedError { span: span.clone(), message, hint: "choose another name".to_owned(), related });
         }
         match definitions.entry(name) {
-            titan_collections::MapEntry::Vacant(vacant) => drop(vacant.insert((index, span))),
-            titan_collections::MapEntry::Occupied(existing) => {
+            btree_map::Entry::Vacant(vacant) => drop(vacant.insert((index, span))),
+            btree_map::Entry::Occupied(existing) => {
                 let message = format!("duplicate job name '{}'", shorten(existing.key()));
                 let related = Some((existing.get().1.clone(), "first defined"));
                 errors.push(SpannedError { span, message, hint: String::new(), related });

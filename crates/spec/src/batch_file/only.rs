@@ -1,6 +1,7 @@
 //! `--only`: reduces a batch file to one job or task.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
+
 use titan_config::Diagnostic;
 use titan_config::text::printable;
 use titan_proto::id::JobId;
@@ -96,7 +97,7 @@ pub fn select(mut file: BatchFile, selector: &str) -> Result<BatchFile, SelectEr
 
 /// Returns the indices of the services that a job depends on, directly or through other services, in ascending order.
 fn required_services(entries: &[JobEntry], job: usize) -> Vec<usize> {
-    let mut service_indices = SortedSet::new();
+    let mut service_indices = BTreeSet::new();
     let mut stack = vec![job];
     while let Some(current_job) = stack.pop() {
         let dependencies = entries[current_job].job.dependencies.iter().map(|dependency| dependency.job.0 as usize);

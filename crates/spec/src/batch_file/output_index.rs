@@ -2,13 +2,12 @@
 
 use std::borrow::Cow;
 use std::cell::Cell;
-use std::collections::{HashMap, hash_map};
+use std::collections::{BTreeSet, HashMap, hash_map};
 use std::ffi::OsStr;
 use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-use titan_collections::SortedSet;
 use titan_config::templates::Template;
 use titan_config::text::printable;
 use titan_config::toml_file::{ErrorCollector, SpannedError};
@@ -37,7 +36,7 @@ pub(super) struct OutputIndex {
     /// Like `first_writers`, but the latest writer. Holds only the paths that are written more than once.
     last_writers: HashMap<Vec<u8>, (usize, u32)>,
     /// For each ancestor directory of an output path, the jobs that write into that directory.
-    dir_writers: HashMap<Vec<u8>, SortedSet<usize>>,
+    dir_writers: HashMap<Vec<u8>, BTreeSet<usize>>,
     /// The outputs that are glob patterns, each with the index of the job that declares it.
     glob_outputs: Vec<(OutputPattern, usize)>,
     /// Jobs with `sync = true`, which can produce files without declaring them.
@@ -277,13 +276,13 @@ impl OutputIndex {
     ///
     /// A job produces all of an input if it outputs that path or one of its ancestor directories. It produces part of
     /// an input if it outputs a file inside that directory, or a file that matches that glob.
-    fn find_producers(&self, input: &DeclaredInput) -> (SortedSet<usize>, Cow<'_, SortedSet<usize>>) {
+    fn find_producers(&self, input: &DeclaredInput) -> (BTreeSet<usize>, Cow<'_, BTreeSet<usize>>) {
         let path = &input.local_path;
         if input.is_glob {
             let pattern = OutputPattern { text: path.clone(), is_glob: true };
             let candidates = self.first_writers.iter().take(self.reserve_comparisons(self.first_writers.len()));
             let matching_jobs = candidates.filter(|(path, _)| pattern.matches(path)).map(|(_, (job, _))| *job);
-            return (SortedSet::new(), Cow::Owned(matching_jobs.collect()));
+            return (BTreeSet::new(), Cow::Owned(matching_jobs.collect()));
         }
         let parent_lengths = path.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(offset, _)| offset);
         let path_producers = parent_lengths

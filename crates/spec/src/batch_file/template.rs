@@ -8,7 +8,8 @@
 //!
 //! All other braces, including `${…}`, are left unchanged.
 
-use titan_collections::SortedMap;
+use std::collections::BTreeMap;
+
 use titan_config::ValueError;
 use titan_config::suggest::closest_match;
 use titan_config::templates::{PathPart, Placeholder, ShellTemplate, Template, ValueSelector};
@@ -24,7 +25,7 @@ pub(super) struct TemplateScope<'n> {
     /// that an older version accepted.
     pub(super) is_lenient: bool,
     /// The port names of each service in the file, by service name.
-    pub(super) ports_by_service: Option<&'n SortedMap<String, Vec<String>>>,
+    pub(super) ports_by_service: Option<&'n BTreeMap<String, Vec<String>>>,
     /// The port names of the service that is being parsed. `None` when parsing a job.
     pub(super) current_service_ports: Option<&'n [String]>,
 }

@@ -1,12 +1,11 @@
 //! Validation that spans multiple jobs or tasks: dependency cycles, task counts, duplicate outputs, and inputs that no
 //! job produces.
 
-use std::collections::{HashMap, hash_map};
+use std::collections::{BTreeSet, HashMap, hash_map};
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use titan_collections::SortedSet;
 use titan_config::text::printable;
 use titan_config::toml_file::ErrorCollector;
 use titan_config::toml_file::anchor::Anchor;
@@ -118,7 +117,7 @@ fn check_program_is_input(entry: &JobEntry, base_dir: &Path, errors: &mut ErrorC
 
 /// Adds a dependency on each job whose outputs are used through a `{ job = … }` input.
 fn add_implied_dependencies(JobEntry { job, spans, .. }: &mut JobEntry) {
-    let mut whole_job_dependencies: SortedSet<JobId> =
+    let mut whole_job_dependencies: BTreeSet<JobId> =
         job.dependencies.iter().filter(|dependency| !dependency.is_per_task).map(|dependency| dependency.job).collect();
     for (input_index, input) in job.inputs.iter().enumerate() {
         if let InputSpec::JobOutputs(producer) = *input
@@ -182,7 +181,7 @@ fn check_task_and_output_counts(
 fn topological_order(entries: &[JobEntry], errors: &mut ErrorCollector) -> Option<Vec<usize>> {
     let mut unsorted_dependency_counts: Vec<usize> = entries.iter().map(|entry| entry.job.dependencies.len()).collect();
     let dependents = find_dependents(entries);
-    let mut ready_jobs: SortedSet<usize> =
+    let mut ready_jobs: BTreeSet<usize> =
         (0..entries.len()).filter(|job_index| unsorted_dependency_counts[*job_index] == 0).collect();
     let mut order = Vec::with_capacity(entries.len());
     let mut is_sorted = vec![false; entries.len()];

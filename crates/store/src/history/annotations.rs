@@ -3,7 +3,8 @@
 //!
 //! Titan 0.1.0 did not record these events.
 
-use titan_collections::SortedMap;
+use std::collections::BTreeMap;
+
 use titan_manager::journal::TimelineEvent;
 use titan_manager::{Explanation, HostId};
 
@@ -16,9 +17,9 @@ pub struct TimelineAnnotations {
     /// The host and start time of each speculative attempt, which duplicates a task that is slow on another host.
     pub speculative_attempts: Vec<(HostId, u64)>,
     /// The highest slot count that each host joined with.
-    pub max_slots: SortedMap<HostId, u32>,
+    pub max_slots: BTreeMap<HostId, u32>,
     /// The description and start time of each outage that has not ended yet.
-    open_outages: SortedMap<HostId, (&'static str, u64)>,
+    open_outages: BTreeMap<HostId, (&'static str, u64)>,
 }
 
 /// A period during which a host was disconnected, or quarantined (excluded from scheduling because of its failures).

@@ -4,10 +4,10 @@
 //! assignments. Every method therefore accepts an attempt that it has not seen before, and keeps the best times that it
 //! has been given.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use titan_collections::SortedMap;
 use titan_manager::journal::WasteReason;
 use titan_manager::{AcceptedResult, HostId, TaskLifecycle, TaskOutcome};
 use titan_proto::command::ProcessExit;
@@ -123,9 +123,9 @@ pub(super) struct AttemptLog {
     records: Vec<AttemptRecord>,
     latest_by_task: PerTask<Option<AttemptIndex>>,
     /// The attempts that have not ended.
-    live: SortedMap<AttemptId, AttemptIndex>,
+    live: BTreeMap<AttemptId, AttemptIndex>,
     /// When an attempt last ended on each host.
-    last_end_ms: SortedMap<HostId, u64>,
+    last_end_ms: BTreeMap<HostId, u64>,
 }
 
 impl AttemptLog {

@@ -1,6 +1,7 @@
 //! What a batch's tasks did with files: their identities, their outputs, and the files that remain on hosts.
 
-use titan_collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use titan_manager::HostId;
 use titan_manager::journal::{CommittedFile, OutputNote, TaskIdentity};
 use titan_proto::id::{AttemptId, TaskId};
@@ -15,11 +16,11 @@ pub(super) struct TaskOutputs {
 
 #[derive(Debug, Default)]
 pub(super) struct FileTable {
-    pub(super) identities: SortedMap<TaskId, TaskIdentity>,
-    pub(super) outputs: SortedMap<TaskId, TaskOutputs>,
+    pub(super) identities: BTreeMap<TaskId, TaskIdentity>,
+    pub(super) outputs: BTreeMap<TaskId, TaskOutputs>,
     /// The reports of retained files, at most one per attempt.
     pub(super) retained: Vec<(HostId, RetainedFiles)>,
-    reported_attempts: SortedSet<AttemptId>,
+    reported_attempts: BTreeSet<AttemptId>,
 }
 
 impl FileTable {

@@ -73,7 +73,7 @@ impl ManagerRuns {
     pub(super) fn start_times_ms(&self) -> Vec<u64> {
         let mut start_times_ms: Vec<u64> =
             self.start_entries.iter().filter(|entry| !entry.is_download).map(|entry| entry.started_at_ms).collect();
-        titan_collections::sort(&mut start_times_ms);
+        start_times_ms.sort();
         start_times_ms
     }
 
@@ -81,7 +81,7 @@ impl ManagerRuns {
     pub(super) fn paused_ms(&self) -> u64 {
         let start_times_ms = self.start_times_ms();
         let mut activity_times_ms = [&self.event_times_ms[..], &start_times_ms].concat();
-        titan_collections::sort(&mut activity_times_ms);
+        activity_times_ms.sort();
         let pause_before_ms = |start_ms: &u64| {
             let previous = activity_times_ms.partition_point(|at_ms| at_ms < start_ms).checked_sub(1);
             previous.map_or(0, |previous| start_ms - activity_times_ms[previous])

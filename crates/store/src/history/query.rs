@@ -105,7 +105,7 @@ impl TaskQuery {
 /// Returns a sort key for each host ID, which is highest for the first name in the alphabet.
 fn rank_hosts(history: &BatchHistory) -> Vec<u64> {
     let mut hosts: Vec<HostId> = (0..history.host_names.len() as u32).map(HostId).collect();
-    titan_collections::sort_by_key(&mut hosts, |host| Reverse(history.host_name(*host)));
+    hosts.sort_by_key(|host| Reverse(history.host_name(*host)));
     let mut ranks = vec![0; hosts.len()];
     hosts.iter().zip(0..).for_each(|(host, rank)| ranks[host.0 as usize] = rank);
     ranks

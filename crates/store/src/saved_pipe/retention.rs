@@ -1,10 +1,10 @@
 //! Tracks which chunks of a saved pipe are still needed, so that the disk space of the others can be freed. Each chunk
 //! is the stdin of one task. Space is freed by punching holes into the file.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::ops::Range;
 
-use titan_collections::SortedMap;
 use titan_config::values::records::SEPARATOR_DETECTION_BYTES;
 use titan_config::values::split::{InputChunk, format_range};
 
@@ -21,7 +21,7 @@ const MAX_LISTED_RANGES: usize = 8;
 #[derive(Debug, Default)]
 pub(super) struct ChunkRetention {
     /// Maps the start offset of each chunk that is still needed to its end offset.
-    needed_chunks: SortedMap<u64, u64>,
+    needed_chunks: BTreeMap<u64, u64>,
     /// Length of the header at the start of the input. Every task receives the header, so it is never freed.
     header_bytes: u64,
     next_chunk_offset: u64,

@@ -11,13 +11,13 @@ pub mod retained_output;
 pub mod writer;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use titan_collections::SortedMap;
 use titan_fs::{create_private_dir_all, error_with_path};
 use titan_platform::sync::lock;
 use titan_proto::capture::{CaptureChannel, RecordSplitter};
@@ -222,7 +222,7 @@ impl Spool {
         }
         let mut packs = self.packs();
         packs.load()?;
-        let packed_results: SortedMap<AttemptId, Vec<u8>> =
+        let packed_results: BTreeMap<AttemptId, Vec<u8>> =
             packs.read_unrecorded(is_exit_recorded)?.into_iter().collect();
         packed_results
             .into_iter()

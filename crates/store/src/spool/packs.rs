@@ -4,14 +4,13 @@
 //! followed by its bytes. Only the journal maps attempts to tasks. A pack is deleted once none of its results is still
 //! needed by the batch or retained for `titan logs`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use titan_collections::SortedMap;
 use titan_fs::{create_private_dir_all, error_with_path};
 use titan_proto::id::{AttemptId, Epoch, TaskId};
 
@@ -28,7 +27,7 @@ const PACK_FILE_PREFIX: &str = "pack-";
 #[derive(Debug)]
 pub(super) struct PackStore {
     dir: PathBuf,
-    packs: SortedMap<u32, PackInfo>,
+    packs: BTreeMap<u32, PackInfo>,
     /// The pack that new results are appended to.
     active: Option<ActivePack>,
     /// The number of the next pack to create.
@@ -74,7 +73,7 @@ impl PackStore {
     pub(super) fn new(dir: PathBuf) -> Self {
         Self {
             dir,
-            packs: SortedMap::new(),
+            packs: BTreeMap::new(),
             active: None,
             next_number: 1,
             by_attempt: HashMap::new(),
@@ -295,7 +294,7 @@ pub(super) fn find_result(dir: &Path, target: AttemptId) -> Option<Vec<u8>> {
 }
 
 /// Returns the paths of the packs in `dir`, keyed by pack number.
-fn list_packs(dir: &Path) -> SortedMap<u32, PathBuf> {
+fn list_packs(dir: &Path) -> BTreeMap<u32, PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let parse_number = |entry: &fs::DirEntry| entry.file_name().to_str()?.strip_prefix(PACK_FILE_PREFIX)?.parse().ok();
     entries.filter_map(|entry| Some((parse_number(&entry)?, entry.path()))).collect()

@@ -1,12 +1,12 @@
 //! Writes the results that arrive on one agent connection to the [`Spool`]. A small result stays in memory until it is
 //! complete, or until it is flushed so that its bytes can be acknowledged to the agent.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, OpenOptions};
 use std::io::{self, Cursor, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_fs::error_with_path;
 use titan_proto::id::AttemptId;
 use titan_proto::message::ResultSummary;
@@ -37,9 +37,9 @@ impl From<SpoolError> for io::Error {
 #[derive(Debug)]
 pub struct SpoolWriter {
     spool: Spool,
-    partial_results: SortedMap<AttemptId, PartialResult>,
+    partial_results: BTreeMap<AttemptId, PartialResult>,
     /// Attempts with buffered bytes that have not been written to a file.
-    unflushed_attempts: SortedSet<AttemptId>,
+    unflushed_attempts: BTreeSet<AttemptId>,
     max_result_bytes: u64,
     max_partial_results: usize,
 }
@@ -61,8 +61,8 @@ impl SpoolWriter {
     pub(super) fn new(spool: Spool, max_result_bytes: u64, max_partial_results: usize) -> Self {
         Self {
             spool,
-            partial_results: SortedMap::new(),
-            unflushed_attempts: SortedSet::new(),
+            partial_results: BTreeMap::new(),
+            unflushed_attempts: BTreeSet::new(),
             max_result_bytes,
             max_partial_results,
         }
@@ -350,7 +350,7 @@ mod tests {
             writer.flush();
             assert!(!is_finished || writer.finish(attempt, summary(data)).unwrap());
         }
-        let mut unrecorded = SortedMap::new();
+        let mut unrecorded = BTreeMap::new();
         let collect = |attempt, result| io::read_to_string(result).map(|text| drop(unrecorded.insert(attempt, text)));
         // Read through a second spool while the writer is open, as `titan detach` does from another process. Only the
         // exit of attempt 3 counts as recorded.

@@ -3,13 +3,13 @@
 //! Tasks find the endpoints in environment variables, and in address files that are rewritten when the endpoints
 //! change.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use titan_collections::SortedMap;
 use titan_platform::sync::lock;
 use titan_proto::message::AttemptOutcome;
 use titan_proto::service::ServiceEndpoint;
@@ -22,7 +22,7 @@ use crate::scratch::ScratchDirs;
 pub(crate) struct EndpointRegistry {
     scratch: Arc<ScratchDirs>,
     /// The endpoints of the ready replicas, keyed by service name.
-    endpoints_by_service: Mutex<SortedMap<String, Vec<ServiceEndpoint>>>,
+    endpoints_by_service: Mutex<BTreeMap<String, Vec<ServiceEndpoint>>>,
     /// Serializes writes of address files, so that an older state never overwrites a newer one.
     write_lock: Mutex<()>,
 }

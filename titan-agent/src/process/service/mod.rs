@@ -4,11 +4,11 @@
 
 pub(super) mod endpoints;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Mutex;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_platform::sync::lock;
 use titan_proto::id::TaskId;
 use titan_proto::message::AttemptOutcome;
@@ -31,10 +31,10 @@ pub(super) struct ServiceReplica {
 }
 
 /// Ports that are assigned to this agent's replicas, whether or not they are currently bound.
-static RESERVED_PORTS: Mutex<SortedSet<u16>> = Mutex::new(SortedSet::new());
+static RESERVED_PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 /// The name and number of each port on which a replica last became ready. A restarted replica gets the same ports if
 /// possible, so that its clients need not look it up again.
-static PREVIOUS_PORTS: Mutex<SortedMap<TaskId, Vec<(String, u16)>>> = Mutex::new(SortedMap::new());
+static PREVIOUS_PORTS: Mutex<BTreeMap<TaskId, Vec<(String, u16)>>> = Mutex::new(BTreeMap::new());
 
 impl ServiceReplica {
     /// Chooses the address and ports for a new replica.

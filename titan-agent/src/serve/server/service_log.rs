@@ -2,7 +2,8 @@
 //!
 //! Logs must never delay other messages, so excess output is dropped and only its size is reported.
 
-use titan_collections::SortedMap;
+use std::collections::BTreeMap;
+
 use titan_proto::id::TaskId;
 use titan_proto::message::ToManager;
 use titan_proto::time::Timestamp;
@@ -19,12 +20,12 @@ pub(super) struct ServiceLogLimiter {
     refilled_at: Timestamp,
     /// Number of bytes that were dropped for each replica since its last forwarded message. A replica is identified by
     /// its task.
-    dropped_bytes: SortedMap<TaskId, u64>,
+    dropped_bytes: BTreeMap<TaskId, u64>,
 }
 
 impl Default for ServiceLogLimiter {
     fn default() -> Self {
-        Self { available_bytes: MAX_BURST_BYTES, refilled_at: Timestamp::default(), dropped_bytes: SortedMap::new() }
+        Self { available_bytes: MAX_BURST_BYTES, refilled_at: Timestamp::default(), dropped_bytes: BTreeMap::new() }
     }
 }
 

@@ -1,11 +1,10 @@
 //! Lists the events in the journal of a batch.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_lifecycle::BatchReader;
@@ -37,7 +36,7 @@ pub(super) async fn print_events(
     let mut was_running = true;
     loop {
         let history = reader.history();
-        let mut decoder = EventDecoder { history, boot_id: None, assignments: SortedMap::new() };
+        let mut decoder = EventDecoder { history, boot_id: None, assignments: BTreeMap::new() };
         let mut run_count = 0;
         let mut new_events = Vec::new();
         view::read_journal(reader.journal_dir(), |entry| {
@@ -49,7 +48,7 @@ pub(super) async fn print_events(
             decoder.apply(&entry);
         })?;
         // A download journals the end of a task only once its files are in place. Clocks differ between manager runs.
-        titan_collections::sort_by_key(&mut new_events, |(run, _, event)| (*run, event.at_ms));
+        new_events.sort_by_key(|(run, _, event)| (*run, event.at_ms));
         printed_keys.extend(new_events.iter().map(|(_, key, _)| key));
         print_buffered(&mut |output| {
             new_events.iter().try_for_each(|(.., event)| match args.json {
@@ -76,7 +75,7 @@ struct EventDecoder<'a> {
     /// manager ran on the hosts of a detached batch.
     boot_id: Option<BootId>,
     /// The task and host of each assigned attempt.
-    assignments: SortedMap<AttemptId, (TaskId, HostId)>,
+    assignments: BTreeMap<AttemptId, (TaskId, HostId)>,
 }
 
 /// One line of the event log.

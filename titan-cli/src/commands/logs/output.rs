@@ -1,9 +1,9 @@
 //! Prints the stdout and stderr of a task's attempts, which may still be growing.
 
+use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 
 use serde_json::json;
-use titan_collections::SortedMap;
 use titan_config::text::printable;
 use titan_lifecycle::BatchReader;
 use titan_manager::TaskLifecycle;
@@ -26,7 +26,7 @@ pub(super) async fn print_task_output(
     signals: &mut SignalListener,
 ) -> Result<u8, CliError> {
     let has_earlier_output = args.all_attempts && print_earlier_attempts(reader, task, usize::MAX, args.json)?;
-    let mut printers: SortedMap<Option<AttemptId>, AttemptPrinter> = SortedMap::new();
+    let mut printers: BTreeMap<Option<AttemptId>, AttemptPrinter> = BTreeMap::new();
     loop {
         let view = reader.history().task(task);
         for attempt in view.attempts() {

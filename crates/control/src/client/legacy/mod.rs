@@ -8,11 +8,11 @@
 mod local;
 mod protocol;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_engine::driver::handshake::rendezvous_name;
@@ -115,7 +115,7 @@ impl LegacyGroup {
         }
         let mut follower = None;
         let mut no_batch_count = 0;
-        let mut host_errors = SortedMap::new();
+        let mut host_errors = BTreeMap::new();
         let mut deadline = Instant::now() + self.detach_record.ssh.start_timeout * 2 + ELECTION_GRACE_PERIOD;
         while let Ok(Some(Ok((host, response)))) = timeout_at(deadline, calls.join_next()).await {
             match response {

@@ -40,7 +40,7 @@ fn new_connection(
         clock,
         event_tx,
         command_rx,
-        stored_result_bytes: SortedMap::new(),
+        stored_result_bytes: BTreeMap::new(),
         pending_commands: VecDeque::from([WorkerCommand::Send(ToAgent::Cancel {
             attempt: AttemptId { epoch: Epoch(1), number: 2 },
         })]),

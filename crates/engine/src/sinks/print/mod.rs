@@ -12,14 +12,13 @@ mod tagger;
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_fs::replace_shared_file;
 use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_proto::capture::CaptureChannel;
@@ -88,7 +87,7 @@ pub(crate) struct OutputPrinter {
     print_queue: VecDeque<PrintSource>,
     /// With `--line-buffer`, the sources of running attempts that are waiting for more output. A source moves to
     /// `print_queue` while its new lines are printed.
-    followed_attempts: SortedMap<AttemptId, PrintSource>,
+    followed_attempts: BTreeMap<AttemptId, PrintSource>,
     partial_line_path: PathBuf,
     /// True while the first source in `print_queue` is the content of `partial_line_path`.
     is_completing_partial_line: bool,
@@ -123,7 +122,7 @@ impl OutputPrinter {
             spool,
             cursors,
             print_queue,
-            followed_attempts: SortedMap::new(),
+            followed_attempts: BTreeMap::new(),
             partial_line_path,
             is_completing_partial_line,
         })

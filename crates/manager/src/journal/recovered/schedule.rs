@@ -1,8 +1,8 @@
 //! The scheduling state in a journal: timers, retry counters, host faults and the state of services.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
@@ -19,37 +19,37 @@ pub(crate) struct RecoveredSchedule {
     /// The newest attempt that was assigned to a host.
     pub(crate) last_start: Option<(AttemptId, Timestamp)>,
     /// The start time of each running attempt.
-    pub(crate) running_since: SortedMap<AttemptId, Timestamp>,
-    pub(crate) retries: SortedMap<TaskId, (SavedRetries, Timestamp)>,
+    pub(crate) running_since: BTreeMap<AttemptId, Timestamp>,
+    pub(crate) retries: BTreeMap<TaskId, (SavedRetries, Timestamp)>,
     /// The last failure reason of each task that has not completed, by job and index. Only services need it, but the
     /// journal does not record which jobs are services.
-    pub(crate) last_failures: SortedMap<JobId, SortedMap<u32, String>>,
+    pub(crate) last_failures: BTreeMap<JobId, BTreeMap<u32, String>>,
     pub(crate) is_halted: bool,
     pub(crate) is_interrupted: bool,
     /// The durations of each job's recently completed tasks.
-    pub(crate) durations: SortedMap<JobId, TaskDurations>,
+    pub(crate) durations: BTreeMap<JobId, TaskDurations>,
     /// The index of each job's first FAILED task.
-    pub(crate) first_failed_index: SortedMap<JobId, u32>,
+    pub(crate) first_failed_index: BTreeMap<JobId, u32>,
     pub(crate) hosts: RecoveredHosts,
-    pub(crate) services: SortedMap<JobId, RecoveredService>,
+    pub(crate) services: BTreeMap<JobId, RecoveredService>,
 }
 
 /// Faults and exclusions of hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RecoveredHosts {
-    pub(crate) faults: SortedMap<HostId, (SavedFaults, Timestamp)>,
+    pub(crate) faults: BTreeMap<HostId, (SavedFaults, Timestamp)>,
     /// For each task, the hosts that cannot run it, each with the reason.
-    pub(crate) excluded_by_task: SortedMap<TaskId, SortedMap<HostId, String>>,
+    pub(crate) excluded_by_task: BTreeMap<TaskId, BTreeMap<HostId, String>>,
     /// For each job, the hosts that cannot run it, each with the reason.
-    pub(crate) excluded_by_job: SortedMap<JobId, SortedMap<HostId, String>>,
+    pub(crate) excluded_by_job: BTreeMap<JobId, BTreeMap<HostId, String>>,
 }
 
 /// The recovered state of a service. The maps are keyed by replica index.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RecoveredService {
-    pub(crate) endpoints: SortedMap<u32, ServiceEndpoint>,
+    pub(crate) endpoints: BTreeMap<u32, ServiceEndpoint>,
     /// The attempt of each replica that most recently became ready, and when.
-    pub(crate) ready_since: SortedMap<u32, (AttemptId, Timestamp)>,
+    pub(crate) ready_since: BTreeMap<u32, (AttemptId, Timestamp)>,
     pub(crate) update: RollingUpdate,
     /// Set once the service is shutting down permanently. The value is true if the service is retired (no longer
     /// needed), so that its replicas become COMPLETED.
@@ -67,14 +67,14 @@ pub(crate) struct RollingUpdate {
     /// Attempts up to and including this one were given the address of another service, and that address has changed.
     pub(crate) last_stale_address_attempt: Option<AttemptId>,
     /// Replicas that may be running an older version on a disconnected agent. This is derived, not journaled.
-    pub(crate) unreachable_replicas: SortedSet<TaskId>,
+    pub(crate) unreachable_replicas: BTreeSet<TaskId>,
     /// True from the start of an update until all replicas are ready with the new version.
     pub(crate) is_in_progress: bool,
     /// Why the new version last failed, by replica. Any entry stops the update.
-    pub(crate) failures: SortedMap<u32, String>,
+    pub(crate) failures: BTreeMap<u32, String>,
     /// Replicas that have exhausted their restarts during the update, each with its failure reason. They fail unless
     /// the service is updated again.
-    pub(crate) suspended: SortedMap<u32, String>,
+    pub(crate) suspended: BTreeMap<u32, String>,
 }
 
 impl RollingUpdate {

@@ -177,7 +177,7 @@ fn cancel_request_and_latest_service_digest_survive_resume() {
         resume_retrying_failed(),
     ]);
     assert!(state.is_cancel_requested);
-    assert_eq!(state.service_digests, SortedMap::from([(JobId(0), BlobId([2; 32]))]));
+    assert_eq!(state.service_digests, BTreeMap::from([(JobId(0), BlobId([2; 32]))]));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The parameter values of tasks, whether read from a job's sources or added by the user.
 
-use titan_collections::SortedMap;
+use std::collections::BTreeMap;
+
 use titan_proto::id::{JobId, TaskId};
 
 use super::{RecoveredState, ValuesFingerprint};
@@ -64,7 +65,7 @@ impl RecoveredState {
     }
 
     /// Returns the values of a job's FAILED tasks that have been reported, by task index.
-    pub fn values_of_reported_failures(&self, job: JobId) -> SortedMap<u32, ParameterValues> {
+    pub fn values_of_reported_failures(&self, job: JobId) -> BTreeMap<u32, ParameterValues> {
         let job_values = self.values.range(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX });
         // The values of a COMPLETED task are removed when it is reported, so any reported task here is FAILED.
         job_values

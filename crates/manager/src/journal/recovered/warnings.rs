@@ -1,6 +1,6 @@
 //! Tracks the warnings in a journal, so that a new manager neither loses nor repeats any.
 
-use titan_collections::SortedSet;
+use std::collections::BTreeSet;
 
 use crate::event::HostId;
 use crate::journal::TimelineEvent;
@@ -11,7 +11,7 @@ const MAX_WARNINGS: usize = 100;
 /// The warnings that have been journaled.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecordedWarnings {
-    texts: SortedSet<(HostId, String)>,
+    texts: BTreeSet<(HostId, String)>,
     /// Whether the warning about processes that a task left running was recorded. It is given only once per batch.
     has_stray_processes: bool,
 }

@@ -82,7 +82,7 @@ fn user_drain_survives_handover_and_resume() {
     let mut harness = harness.crash_and_resume();
     harness.submit_tasks(1).join(WORKER_1, SlotCount(1));
     // Clearing the handover's set of draining hosts does not end the drain that the user requested.
-    assert_eq!(harness.handle(ManagerEvent::Drain { hosts: SortedSet::new() }).assignments(), []);
+    assert_eq!(harness.handle(ManagerEvent::Drain { hosts: BTreeSet::new() }).assignments(), []);
     assert_eq!(harness.manager.wait_reasons(), ["every host is being drained"]);
     assert_eq!(harness.apply(ControlCommand::Undrain(vec![HOST_1])).assigned_tasks(), [task(0)]);
 }

@@ -152,7 +152,7 @@ fn services_stay_consistent_through_updates_drains_and_failover() {
         let mut jobs = vec![web.clone()];
         jobs.extend(draw::one_in(2).then(|| services::client_job(TaskCount(6), JOB_0)));
         let mut harness = ManagerHarness::new();
-        let mut held_attempts_by_host: SortedMap<HostId, Vec<HeldAttempt>> = SortedMap::new();
+        let mut held_attempts_by_host: BTreeMap<HostId, Vec<HeldAttempt>> = BTreeMap::new();
         // Most cases are short, to keep the default run quick.
         let step_count = if draw::one_in(12) { 80 } else { draw::below(15) };
         let mut worker_count = 0;

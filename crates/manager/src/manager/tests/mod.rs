@@ -6,9 +6,9 @@
 //! - Each manager numbers its attempts from 1 in order of assignment.
 //! - A *fenced* task is one whose attempts must never overlap ([`RerunPolicy::Lost`]).
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::{
     AttemptOutcome, FailureCause, HeldAttempt, HeldAttemptState, JobPayload, ResultSummary, TaskPayload, ToAgent,

@@ -6,10 +6,10 @@
 mod dependencies;
 mod tasks;
 
+use std::collections::BTreeMap;
 use std::ops::{Index, IndexMut, Range};
 use std::time::Duration;
 
-use titan_collections::SortedMap;
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::services::ServiceTable;
@@ -41,9 +41,9 @@ pub(crate) struct ManagedJob {
     pub(crate) durations: TaskDurations,
     /// For each host, the number of consecutive tasks of this job that it has rejected because it lacks something that
     /// they require. A completed task resets the count.
-    pub(crate) rejections: SortedMap<HostId, u32>,
+    pub(crate) rejections: BTreeMap<HostId, u32>,
     /// Hosts on which the job's setup has failed, each with the reported reason.
-    pub(crate) excluded_hosts: SortedMap<HostId, String>,
+    pub(crate) excluded_hosts: BTreeMap<HostId, String>,
 }
 
 impl ManagedJob {
@@ -82,11 +82,11 @@ pub(crate) struct JobTable {
     min_slot_memory_bytes: Option<u64>,
     /// Number of jobs for each value of [`TaskDurations::queue_depth`]. Only the largest key is used, so jobs that
     /// still have the initial depth of 1 are not counted.
-    job_count_by_queue_depth: SortedMap<u32, usize>,
+    job_count_by_queue_depth: BTreeMap<u32, usize>,
     /// For each host, the number of jobs whose setup has failed there.
-    failed_setup_counts: SortedMap<HostId, usize>,
+    failed_setup_counts: BTreeMap<HostId, usize>,
     /// The result of each task in [`TaskState::Committing`].
-    commits: SortedMap<TaskId, AcceptedResult>,
+    commits: BTreeMap<TaskId, AcceptedResult>,
     /// Finished tasks and jobs whose dependents have not been reevaluated yet. Empty between manager events.
     finish_events: Vec<FinishEvent>,
 }
@@ -110,8 +110,8 @@ impl JobTable {
             gate: DependencyGate::Waiting,
             satisfied_prefix_len: 0,
             durations: TaskDurations::default(),
-            rejections: SortedMap::new(),
-            excluded_hosts: SortedMap::new(),
+            rejections: BTreeMap::new(),
+            excluded_hosts: BTreeMap::new(),
         });
         for (host, reason) in schedule.hosts.excluded_by_job.remove(&job).unwrap_or_default() {
             self.exclude_host(job, host, reason);
@@ -303,7 +303,7 @@ impl JobTable {
         !self.is_empty() && (is_stopping || self.open_job_count == 0) && completed + failed + cancelled == total
     }
 
-    pub(crate) fn commits(&self) -> &SortedMap<TaskId, AcceptedResult> {
+    pub(crate) fn commits(&self) -> &BTreeMap<TaskId, AcceptedResult> {
         &self.commits
     }
 

@@ -3,9 +3,9 @@
 
 mod updates;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
@@ -25,12 +25,12 @@ const STABILITY_THRESHOLD: Duration = Duration::from_secs(60);
 /// after it has left that phase.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceTable {
-    services: SortedMap<JobId, ManagedService>,
+    services: BTreeMap<JobId, ManagedService>,
     has_non_service_jobs: bool,
     /// Number of unfinished jobs that are not services.
     unfinished_job_count: usize,
     /// Services that are moving off draining hosts, and the services that depend on them.
-    moving: SortedSet<JobId>,
+    moving: BTreeSet<JobId>,
 }
 
 /// The lifecycle of a service.
@@ -49,21 +49,21 @@ struct ManagedService {
     phase: ServicePhase,
     /// Number of replicas that must be ready for the service to be up.
     min_ready: usize,
-    ready_replicas: SortedMap<u32, ReadyReplica>,
+    ready_replicas: BTreeMap<u32, ReadyReplica>,
     /// Number of unfinished jobs that depend on the service, or `None` if it never had dependents.
     dependent_count: Option<usize>,
     /// Why a replica has failed permanently.
     permanent_failure: Option<String>,
     /// Attempts that were asked to stop so that new attempts can replace them.
-    attempts_being_replaced: SortedSet<AttemptId>,
+    attempts_being_replaced: BTreeSet<AttemptId>,
     update: RollingUpdate,
     /// The endpoint at which each replica was last ready.
-    last_endpoints: SortedMap<u32, ServiceEndpoint>,
+    last_endpoints: BTreeMap<u32, ServiceEndpoint>,
     /// The reason for each replica's last failure.
-    last_failures: SortedMap<u32, String>,
+    last_failures: BTreeMap<u32, String>,
     /// The attempt of each replica that most recently became ready, and when. An adopted attempt may not have reported
     /// its readiness to this manager yet.
-    ready_since: SortedMap<u32, (AttemptId, Timestamp)>,
+    ready_since: BTreeMap<u32, (AttemptId, Timestamp)>,
     /// Whether a previous manager may have published endpoints without journaling them, as managers of batch format 3
     /// did.
     may_have_unjournaled_endpoints: bool,

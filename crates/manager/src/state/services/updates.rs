@@ -3,7 +3,8 @@
 //! A replica that exhausts its restarts during an update is *suspended*: it waits for the next update instead of
 //! failing. Methods that return a [`SavedState`] expect the caller to journal it.
 
-use titan_collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use titan_proto::id::{AttemptId, JobId, TaskId};
 
 use super::{ServicePhase, ServiceTable};
@@ -24,8 +25,8 @@ impl ServiceTable {
         job: JobId,
         spec: &JobSpec,
         last_attempt: AttemptId,
-        unreachable_replicas: SortedSet<TaskId>,
-    ) -> SortedMap<u32, String> {
+        unreachable_replicas: BTreeSet<TaskId>,
+    ) -> BTreeMap<u32, String> {
         let service = self.service_mut(job);
         service.min_ready = spec.service.as_ref().map_or(0, |service_spec| service_spec.min_ready as usize);
         service.permanent_failure = None;
@@ -100,7 +101,7 @@ impl ServiceTable {
         self.services.get(&job).is_some_and(|service| service.attempts_being_replaced.contains(&attempt))
     }
 
-    pub(crate) fn moving(&self) -> &SortedSet<JobId> {
+    pub(crate) fn moving(&self) -> &BTreeSet<JobId> {
         &self.moving
     }
 

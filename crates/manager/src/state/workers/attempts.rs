@@ -1,6 +1,7 @@
 //! The attempts that are assigned to workers.
 
-use titan_collections::{SortedMap, SortedSet};
+use std::collections::{BTreeMap, BTreeSet};
+
 use titan_proto::id::{AttemptId, Epoch, TaskId};
 use titan_proto::message::ToAgent;
 use titan_proto::time::Timestamp;
@@ -12,7 +13,7 @@ use crate::state::jobs::JobTable;
 use crate::worker::{AssignedAttempt, AttemptPhase, Worker};
 
 impl WorkerTable {
-    pub(crate) fn attempts(&self) -> &SortedMap<AttemptId, AssignedAttempt> {
+    pub(crate) fn attempts(&self) -> &BTreeMap<AttemptId, AssignedAttempt> {
         &self.attempts
     }
 
@@ -166,7 +167,7 @@ impl WorkerTable {
         let is_being_recalled = |assignment: &&AssignedAttempt| assignment.phase == AttemptPhase::Recalling;
         let total_recalls = self.attempts.values().filter(is_being_recalled).count();
         assert_eq!(self.pending_recalls as usize, total_recalls, "pending recalls");
-        let mut seen: SortedSet<AttemptId> = SortedSet::new();
+        let mut seen: BTreeSet<AttemptId> = BTreeSet::new();
         for (id, worker) in self.iter() {
             let worker_recalls = self.attempts_of(worker).filter(is_being_recalled).count();
             assert_eq!(worker.pending_recalls as usize, worker_recalls, "pending recalls of {id:?}");

@@ -5,10 +5,10 @@
 
 mod attempts;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 use std::time::Duration;
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{GpuStatus, MAX_REASON_CHARS};
 use titan_proto::time::Timestamp;
@@ -22,15 +22,15 @@ use crate::worker::{AssignedAttempt, Liveness, Worker, WorkerLoad};
 /// resource usage consistent with its attempts.
 #[derive(Debug, Default)]
 pub(crate) struct WorkerTable {
-    workers: SortedMap<WorkerId, Worker>,
+    workers: BTreeMap<WorkerId, Worker>,
     policy: Placement,
     /// The worker that got the last task. Set only under the round-robin policy.
     last_picked: Option<WorkerId>,
     /// All HEALTHY workers, in placement order.
-    placement_order: SortedSet<(WorkerSortKey, WorkerId)>,
+    placement_order: BTreeSet<(WorkerSortKey, WorkerId)>,
     /// Number of workers for each slot count.
-    count_by_slots: SortedMap<u32, usize>,
-    attempts: SortedMap<AttemptId, AssignedAttempt>,
+    count_by_slots: BTreeMap<u32, usize>,
+    attempts: BTreeMap<AttemptId, AssignedAttempt>,
     /// Number of recalls (requests to give back a queued attempt) that have not been answered yet.
     pending_recalls: u32,
     /// The sequence number of the latest attempt that this manager has assigned, or 0 if there is none.
@@ -337,6 +337,6 @@ mod tests {
         assert!(workers.remove(WorkerId(1)).is_some() && workers.remove(WorkerId(1)).is_none());
         workers.check_order();
         assert_eq!(workers.update(WorkerId(1), |_| ()), None);
-        assert_eq!(workers.count_by_slots, SortedMap::from([(2, 1)]));
+        assert_eq!(workers.count_by_slots, BTreeMap::from([(2, 1)]));
     }
 }

@@ -13,12 +13,12 @@
 
 mod directories;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use titan_collections::{SortedMap, SortedSet};
 use titan_config::paths::resolve_path;
 use titan_fs::{UMASK, error_with_path, parent_dir};
 use titan_manager::journal::{CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNoteKind};
@@ -53,16 +53,16 @@ pub(super) struct ResultUnpacker<'a> {
     current_file: Option<(BufWriter<File>, BlobHasher)>,
     /// The inputs that the task changed or deleted, by local path, each with its [`local_prefix_len`] and the version
     /// that the task received.
-    changed_inputs: SortedMap<PathBuf, (u32, TaskInputVersion)>,
-    created_directories: SortedSet<PathBuf>,
+    changed_inputs: BTreeMap<PathBuf, (u32, TaskInputVersion)>,
+    created_directories: BTreeSet<PathBuf>,
     /// The original modification time of each existing directory that the task did not change, by local path. The times
     /// are restored at the end, because moving files into a directory updates its time.
-    unchanged_dir_mtimes: SortedMap<PathBuf, i64>,
+    unchanged_dir_mtimes: BTreeMap<PathBuf, i64>,
     /// The parent directories of the next entry from which the task removed permissions, such as `out` after
     /// `chmod 700 out` with `-o out/a.txt`. The host sends them although they are not declared outputs.
     restricted_parents: Vec<FileEntry>,
     /// For each restricted parent that was an input, the version that the task received, by task path.
-    restricted_parent_input_versions: SortedMap<Vec<u8>, TaskInputVersion>,
+    restricted_parent_input_versions: BTreeMap<Vec<u8>, TaskInputVersion>,
     /// The caveats found so far, each with its local path.
     notes: Vec<(Vec<u8>, OutputNoteKind)>,
 }
@@ -114,11 +114,11 @@ impl<'a> ResultUnpacker<'a> {
             declared_outputs: declared_outputs.map(|output| (output, WriteEvidence::Nothing)).collect(),
             unpacked_entries: Vec::new(),
             current_file: None,
-            changed_inputs: SortedMap::new(),
-            created_directories: SortedSet::new(),
-            unchanged_dir_mtimes: SortedMap::new(),
+            changed_inputs: BTreeMap::new(),
+            created_directories: BTreeSet::new(),
+            unchanged_dir_mtimes: BTreeMap::new(),
             restricted_parents: Vec::new(),
-            restricted_parent_input_versions: SortedMap::new(),
+            restricted_parent_input_versions: BTreeMap::new(),
             notes: Vec::new(),
         }
     }
@@ -460,7 +460,7 @@ impl<'a> ResultUnpacker<'a> {
         let task_has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
         let mut changes =
             ChangeSet { notes: [self.declared_output_caveats(), self.notes.clone()].concat(), ..ChangeSet::default() };
-        let nonempty_dirs: SortedSet<&[u8]> =
+        let nonempty_dirs: BTreeSet<&[u8]> =
             self.unpacked_entries.iter().map(|entry| path_to_bytes(parent_dir(&entry.local_path))).collect();
         let journaled_entries = self.unpacked_entries.iter().filter(|entry| {
             !entry.content.is_directory()
@@ -526,9 +526,9 @@ impl<'a> ResultUnpacker<'a> {
     }
 
     /// Adds the versions of the changed inputs to `changes`. An input that is not in `output_paths` counts as deleted.
-    fn add_changed_inputs(&self, output_paths: &SortedSet<&[u8]>, changes: &mut ChangeSet) {
+    fn add_changed_inputs(&self, output_paths: &BTreeSet<&[u8]>, changes: &mut ChangeSet) {
         let task_has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
-        let dirs_with_changed_inputs: SortedSet<&Path> =
+        let dirs_with_changed_inputs: BTreeSet<&Path> =
             self.changed_inputs.keys().map(|local_path| parent_dir(local_path)).collect();
         for (local_path, &(prefix_len, input_version)) in &self.changed_inputs {
             changes.input_versions.insert(local_path.clone(), input_version);
