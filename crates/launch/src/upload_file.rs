@@ -110,6 +110,7 @@ fn read_all(file: &File, size_bytes: u64) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 impl UploadFile {
+    #[cfg(target_os = "linux")] // The script tests run only on Linux.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(bytes, 0).unwrap();
