@@ -219,6 +219,8 @@ fn truncated_or_corrupt_journal_resumes_correctly_or_is_rejected() {
             fs::write(path, contents).unwrap();
         }
         fs::write(journal_path, journal).unwrap();
+        // Without this record, a truncated journal looks like one whose tail was never synced.
+        let _ = fs::remove_file(journal_path.with_file_name("journal.length"));
         // Undo the previous resume: remove the file that marks the batch as finished, and the tasks' outputs.
         let _ = fs::remove_file(journal_path.with_file_name("ended"));
         (1..=5).for_each(|number| drop(fs::remove_file(env.path(&format!("{number}.txt")))));

@@ -84,7 +84,7 @@ fn resume_prints_buffered_output_without_rerunning_tasks() {
     assert!(list_files_recursively(&batch_dir).len() < 12, "{:?}", list_files_recursively(&batch_dir));
     let output = env.run_sh("$titan resume").assert_exit_code(0);
     assert_eq!(output.stdout_text(), numbered_lines("out", 1..=40));
-    assert!(output.stderr.ends_with(&numbered_lines("err", 1..=40)), "{}", output.stderr);
+    output.assert_stderr_contains(&format!("{}titan: 1 task ran again", numbered_lines("err", 1..=40)));
     let started_tasks = env.read_text("begun");
     assert_eq!(started_tasks.lines().filter(|task| *task != "1").count(), 39, "completed tasks must not rerun");
     env.wait_for_cleanup();

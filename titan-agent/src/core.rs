@@ -10,9 +10,11 @@
 //! - In a *takeover*, a new manager replaces the previous one. It then either *adopts* or *forgets* each attempt.
 //! - A *notice* is an attempt's message for the user, such as a warning.
 //! - The *lease* limits how long the agent keeps running without contact with the manager.
+//! - A termination signal starts a *drain*, in which the agent stops its attempts and delivers their outcomes.
 
 mod dispatch;
 mod event;
+mod exit;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -27,6 +29,8 @@ use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
 
 pub use event::{AgentEffect, AgentEvent, AgentExitReason, AttemptCompletion, ManagerProtocolError};
+pub use exit::UnacknowledgedAttempt;
+use exit::{Drain, OutcomeOrigin};
 
 /// Limit on the total size of results that the manager has not acknowledged.
 ///
@@ -49,13 +53,20 @@ const FAST_KERNEL_THRESHOLD: Duration = Duration::from_micros(100);
 const FAST_COMMAND_THRESHOLD: Duration = Duration::from_millis(20);
 
 /// A finished attempt whose outcome the manager has not acknowledged.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct FinishedAttempt {
     task: TaskId,
     /// The result of a kernel task. Empty for commands, whose output is streamed.
     result: Bytes,
     /// The [`ToManager::Finished`] message that reported the outcome.
     outcome_message: ToManager,
+    origin: OutcomeOrigin,
+}
+
+impl FinishedAttempt {
+    fn was_stopped(&self) -> bool {
+        matches!(self.outcome_message, ToManager::Finished { outcome: AttemptOutcome::Cancelled, .. })
+    }
 }
 
 /// An attempt that has not been dispatched to an executor yet.
@@ -98,7 +109,12 @@ pub struct Agent {
     /// Number of slots that the host's resource limits currently allow the agent to use.
     capacity: u32,
     /// Zero means that the lease does not expire.
-    lease_duration: Duration,
+    configured_lease: Duration,
+    /// The latest grant of any manager. It applies if it is longer than `configured_lease`.
+    granted_lease: Duration,
+    /// The longest time that a job allows between SIGTERM and SIGKILL.
+    longest_kill_delay: Duration,
+    drain: Option<Drain>,
     exits_on_disconnect: bool,
     defined_jobs: BTreeSet<JobId>,
     /// The jobs whose tasks are service replicas.
@@ -138,7 +154,7 @@ impl Agent {
     /// Creates an unconfigured agent whose initial lease starts at `now`.
     pub fn new(now: Timestamp) -> Self {
         Self {
-            lease_duration: INITIAL_LEASE,
+            configured_lease: INITIAL_LEASE,
             // Start at the thresholds, so that tasks count as fast only after a run time has been measured.
             average_kernel_time: FAST_KERNEL_THRESHOLD,
             average_command_time: FAST_COMMAND_THRESHOLD,
@@ -150,11 +166,21 @@ impl Agent {
 
     /// Handles an event and appends the resulting effects to `effects`.
     ///
-    /// All events after an [`AgentEffect::Exit`] are ignored.
+    /// After an [`AgentEffect::Exit`], the agent only records how its attempts end, and produces no effects.
     pub fn handle(&mut self, now: Timestamp, event: AgentEvent, effects: &mut Vec<AgentEffect>) {
-        if self.has_exited {
-            return;
+        if !self.has_exited {
+            self.dispatch_event(now, event, effects);
+            self.dispatch_queued(now, effects);
+            self.finish_drain_if_done(now, effects);
+        } else if matches!(
+            event,
+            AgentEvent::AttemptStarted { .. } | AgentEvent::Notice { .. } | AgentEvent::AttemptFinished { .. }
+        ) {
+            self.dispatch_event(now, event, &mut Vec::new());
         }
+    }
+
+    fn dispatch_event(&mut self, now: Timestamp, event: AgentEvent, effects: &mut Vec<AgentEffect>) {
         match event {
             AgentEvent::Message(message) => self.on_message(message, effects),
             AgentEvent::LeaseRenewed { at } => self.lease_renewed_at = self.lease_renewed_at.max(at),
@@ -177,25 +203,28 @@ impl Agent {
                 }
                 effects.push(AgentEffect::Send(message));
             }
-            AgentEvent::AttemptFinished { attempt, completion } => self.on_finished(attempt, completion, effects),
+            AgentEvent::AttemptFinished { attempt, completion } => {
+                self.drain.iter_mut().for_each(|drain| drain.progressed_at = now);
+                self.on_finished(attempt, completion, effects);
+            }
             AgentEvent::CapacityMeasured { capacity: measured_capacity, reason } => {
                 self.on_capacity_measured(measured_capacity, reason, effects);
             }
             // `slots == 0` means that the agent was never configured, so it has no reason to wait for a reconnection.
-            AgentEvent::ConnectionClosed if self.exits_on_disconnect || self.slots == 0 => {
+            // A drain continues, because the same signal may have closed the connection.
+            AgentEvent::ConnectionClosed if (self.exits_on_disconnect && self.drain.is_none()) || self.slots == 0 => {
                 self.exit(AgentExitReason::ConnectionClosed, effects);
             }
             AgentEvent::ConnectionClosed => {}
             AgentEvent::TakenOver => self.on_taken_over(effects),
             AgentEvent::Goodbye => self.exit(AgentExitReason::Goodbye, effects),
+            AgentEvent::Terminated => self.on_terminated(now, effects),
             AgentEvent::Tick => self.on_tick(now, effects),
         }
-        self.dispatch_queued(now, effects);
     }
 
     fn exit(&mut self, reason: AgentExitReason, effects: &mut Vec<AgentEffect>) {
-        self.has_exited = true;
-        self.queue.clear();
+        self.stop_scheduling();
         effects.push(AgentEffect::Exit(reason));
     }
 
@@ -204,8 +233,9 @@ impl Agent {
             ToAgent::Configure(config) => self.on_configure(config, effects),
             ToAgent::DefineJob { job, payload } => {
                 self.defined_jobs.insert(job);
-                if matches!(&payload, JobPayload::Command(command) if command.service.is_some()) {
-                    self.service_jobs.insert(job);
+                if let JobPayload::Command(command) = &payload {
+                    self.service_jobs.extend(command.service.is_some().then_some(job));
+                    self.longest_kill_delay = self.longest_kill_delay.max(Duration::from_millis(command.kill_after_ms));
                 }
                 effects.push(AgentEffect::PrepareJob { job, payload });
             }
@@ -230,6 +260,11 @@ impl Agent {
             }
             ToAgent::Retire { attempt } => self.on_retire(attempt, effects),
             ToAgent::SetSlots { slots } => self.on_set_slots(slots, effects),
+            ToAgent::SetLease { lease_ms } => {
+                self.granted_lease = Duration::from_millis(lease_ms);
+                effects.push(AgentEffect::Send(ToManager::LeaseSet));
+            }
+            ToAgent::Exit => self.exit(AgentExitReason::Interrupted, effects),
         }
     }
 
@@ -238,11 +273,10 @@ impl Agent {
     /// Attempts that have not started are dropped, because the new manager will schedule them again.
     fn on_taken_over(&mut self, effects: &mut Vec<AgentEffect>) {
         self.defined_jobs.clear();
-        // The new manager cannot adopt a cancelled attempt, so drop those outcomes.
-        let is_cancelled =
-            |message: &_| matches!(message, ToManager::Finished { outcome: AttemptOutcome::Cancelled, .. });
-        // Cancelled attempts have no result, so `unacknowledged_bytes` stays the same.
-        self.unacknowledged.retain(|_, finished| !is_cancelled(&finished.outcome_message));
+        // The new manager has no use for an attempt that the previous one cancelled. Such an attempt has no result, so
+        // `unacknowledged_bytes` stays the same.
+        self.unacknowledged
+            .retain(|_, finished| !(finished.was_stopped() && finished.origin == OutcomeOrigin::StopRequest));
         for QueuedAttempt { attempt, .. } in std::mem::take(&mut self.queue) {
             self.release_inputs(attempt, effects);
         }
@@ -284,7 +318,7 @@ impl Agent {
     /// Gracefully stops a service replica that is no longer needed.
     fn on_retire(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
         if let Some(task) = self.remove_queued(attempt) {
-            self.report_outcome(attempt, task, AttemptCompletion::Cancelled, effects);
+            self.report_outcome(attempt, task, AttemptCompletion::Cancelled, OutcomeOrigin::StopRequest, effects);
         } else if self.running.contains_key(&attempt) {
             effects.push(AgentEffect::Retire { attempt });
         }
@@ -302,10 +336,11 @@ impl Agent {
     fn on_configure(&mut self, config: SessionConfig, effects: &mut Vec<AgentEffect>) {
         self.slots = config.slots.clamp(1, MAX_SLOTS);
         self.capacity = self.slots;
-        self.lease_duration = Duration::from_millis(config.lease_ms);
+        self.configured_lease = Duration::from_millis(config.lease_ms);
         self.exits_on_disconnect = config.exits_on_disconnect;
         effects.push(AgentEffect::Configure(SessionConfig { slots: self.slots, ..config }));
         self.resend_notices(effects);
+        effects.extend(self.drain.map(|_| AgentEffect::Send(ToManager::Draining)));
     }
 
     /// Sends a new manager the notices that the previous one may have missed, except those that `on_adopt` sends later.
@@ -367,7 +402,13 @@ impl Agent {
     ) {
         if let Some(outcome) = failure {
             if let Some(task) = self.remove_queued(attempt) {
-                self.report_outcome(attempt, task, AttemptCompletion::without_process(outcome), effects);
+                self.report_outcome(
+                    attempt,
+                    task,
+                    AttemptCompletion::without_process(outcome),
+                    OutcomeOrigin::Run,
+                    effects,
+                );
             }
         } else if let Some(queued) = self.queue.iter_mut().find(|queued| queued.attempt == attempt) {
             queued.waits_for_inputs = false;
@@ -411,7 +452,7 @@ impl Agent {
 
     fn on_cancel(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
         if let Some(task) = self.remove_queued(attempt) {
-            self.report_outcome(attempt, task, AttemptCompletion::Cancelled, effects);
+            self.report_outcome(attempt, task, AttemptCompletion::Cancelled, OutcomeOrigin::StopRequest, effects);
         } else if self.is_dispatched(attempt) {
             self.stop(attempt, effects);
         }
@@ -441,6 +482,7 @@ impl Agent {
         }
         let task = running.map(|running| running.task).or_else(|| self.awaiting_slot.remove(&attempt));
         let Some(task) = task else { return };
+        let origin = self.outcome_origin(attempt);
         self.stopping.remove(&attempt);
         self.ready_replicas.remove(&attempt);
         match &completion {
@@ -458,7 +500,7 @@ impl Agent {
         if self.forgotten.remove(&attempt) {
             return self.release_inputs(attempt, effects);
         }
-        self.report_outcome(attempt, task, completion, effects);
+        self.report_outcome(attempt, task, completion, origin, effects);
     }
 
     /// Sends an attempt's outcome to the manager, and retains it until it is acknowledged.
@@ -467,6 +509,7 @@ impl Agent {
         attempt: AttemptId,
         task: TaskId,
         completion: AttemptCompletion,
+        origin: OutcomeOrigin,
         effects: &mut Vec<AgentEffect>,
     ) {
         let finished_message = |outcome| ToManager::Finished { attempt, outcome, process: None };
@@ -494,7 +537,7 @@ impl Agent {
             false => AgentEffect::Send(outcome_message.clone()),
         });
         self.unacknowledged_bytes += result.len() as u64;
-        self.unacknowledged.insert(attempt, FinishedAttempt { task, result, outcome_message });
+        self.unacknowledged.insert(attempt, FinishedAttempt { task, result, outcome_message, origin });
         self.release_inputs(attempt, effects);
     }
 
@@ -504,23 +547,6 @@ impl Agent {
         if let Some(finished) = self.unacknowledged.remove(&attempt) {
             self.unacknowledged_bytes -= finished.result.len() as u64;
         }
-    }
-
-    fn on_tick(&mut self, now: Timestamp, effects: &mut Vec<AgentEffect>) {
-        let was_suspended = now.since(self.last_tick_at) > MAX_TICK_INTERVAL * 2;
-        self.last_tick_at = now;
-        // After a suspension, the messages that renew the lease may still be unread, so defer the lease check to the
-        // next tick.
-        if !was_suspended && !self.lease_duration.is_zero() && now.since(self.lease_renewed_at) >= self.lease_duration {
-            self.exit(AgentExitReason::LeaseExpired, effects);
-        }
-    }
-
-    /// Returns the time of the last lease renewal and the lease duration.
-    ///
-    /// A duration of zero means that the lease does not expire while the agent is connected.
-    pub fn lease(&self) -> (Timestamp, Duration) {
-        (self.lease_renewed_at, self.lease_duration)
     }
 
     /// Returns true if commands occupy all slots and many more attempts are queued.

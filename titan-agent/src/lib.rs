@@ -13,7 +13,8 @@
 //! 3. Resources: [`gpu`] (GPU detection and assignment) and `capacity` (limits on concurrent tasks).
 //! 4. [`files`] (inputs and outputs of commands), [`executable_cache`] (agent binaries) and `slot_pool` (one thread per
 //!    slot).
-//! 5. `scratch` (the scratch directory), `venv` (Python environments) and `attempt_events` (the executors' reports).
+//! 5. `scratch` (the scratch directory), `venv` (Python environments), `attempt_events` (the executors' reports) and
+//!    [`results`] (data that the manager has not acknowledged).
 //! 6. The executors: `kernel_executor` runs kernels, and `process` runs commands.
 //! 7. [`mod@serve`]: the entry point and the event loop, which connects the state machine to a manager.
 
@@ -32,6 +33,7 @@ mod kernel_executor;
 mod panics;
 mod poll;
 mod process;
+pub mod results;
 mod scratch;
 pub mod serve;
 mod slot_pool;

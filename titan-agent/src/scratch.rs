@@ -23,9 +23,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock};
+use std::sync::Mutex;
 
 use titan_fs::cache::{self, force_remove};
+use titan_fs::dir_locks::DirLocks;
 use titan_fs::private_dir;
 use titan_platform::StorageMedium;
 use titan_platform::fs::storage_medium;
@@ -53,13 +54,12 @@ pub(crate) struct ScratchDirs {
     pub(crate) primary_dir: PathBuf,
     /// The scratch directory to use if `primary_dir` is full.
     fallback_dir_path: PathBuf,
-    /// A scratch directory in the host cache, and the lock that marks it as in use. Tasks with shared inputs use it if
-    /// `primary_dir` is memory-backed.
-    cache_scratch_dir_and_lock: (PathBuf, OnceLock<File>),
+    /// A scratch directory in the host cache. Tasks with shared inputs use it if `primary_dir` is memory-backed.
+    cache_scratch_dir: PathBuf,
     /// The unique suffix of the directory names. It starts with the watcher's PID.
     pub(crate) id: String,
-    /// A shared lock on `primary_dir`, which shows other agents that the directory is in use.
-    primary_dir_lock: OnceLock<File>,
+    /// Shows other agents and cleaners which directories are in use.
+    pub(crate) dir_locks: DirLocks,
     /// The directories of outputs that the manager has not acknowledged.
     sent_dirs: Mutex<BTreeMap<AttemptId, PathBuf>>,
     /// Private parents that are not in use. Creating one for each task would slow down short commands.
@@ -72,11 +72,11 @@ impl ScratchDirs {
         let name = format!("{SCRATCH_PREFIX}{id}");
         let fallback_dir_path = Path::new(FALLBACK_PARENT).join(&name);
         Self {
-            cache_scratch_dir_and_lock: (cache::preferred_dir().join(&name), OnceLock::new()),
+            cache_scratch_dir: cache::preferred_dir().join(&name),
             primary_dir: std::env::temp_dir().join(name),
             fallback_dir_path,
             id: id.to_owned(),
-            primary_dir_lock: OnceLock::new(),
+            dir_locks: DirLocks::default(),
             sent_dirs: Mutex::default(),
             idle_parents: Mutex::default(),
         }
@@ -95,7 +95,7 @@ impl ScratchDirs {
         let mut scratch_dir = self.ensure_primary_dir()?;
         let is_memory_backed = || storage_medium(scratch_dir) == StorageMedium::Memory;
         if has_shared_inputs && std::env::var_os("TMPDIR").is_none() && is_memory_backed() {
-            let fallback = || self.fallback_dir().filter(|fallback| private_dir::ensure(fallback).is_ok());
+            let fallback = || self.fallback_dir().filter(|fallback| self.create_locked(fallback).is_ok());
             scratch_dir = self.ensure_cache_scratch_dir().or_else(fallback).unwrap_or(scratch_dir);
         }
         if !scratch_dir.join(BATCH_KEY_FILE).exists() {
@@ -106,10 +106,27 @@ impl ScratchDirs {
 
     /// Creates the scratch directory in the host cache. Returns `None` unless the cache is on a local disk.
     fn ensure_cache_scratch_dir(&self) -> Option<&Path> {
-        let (path, dir_lock) = &self.cache_scratch_dir_and_lock;
+        let path = &self.cache_scratch_dir;
         path.parent()
             .filter(|cache| private_dir::is_private(cache) && storage_medium(cache) == StorageMedium::LocalDisk)?;
-        create_locked(path, dir_lock).ok().map(|()| &**path)
+        self.create_locked(path).ok().map(|()| &**path)
+    }
+
+    /// Creates a private directory, and locks it to show that it is in use.
+    fn create_locked(&self, path: &Path) -> io::Result<()> {
+        private_dir::ensure(path).map(|()| self.dir_locks.hold(path))
+    }
+
+    /// Locks the directories that have appeared since the last call, and releases those that are gone.
+    pub(crate) fn lock_dirs(&self) {
+        self.dir_locks.release_removed();
+        // No cleaner looks after the cache in the home directory, whose file system may be slow to lock.
+        let temporary_caches = cache::temporary_dirs();
+        for path in [self.primary_dir.clone(), self.fallback_dir_path.clone()].into_iter().chain(temporary_caches) {
+            if private_dir::is_private(&path) {
+                self.dir_locks.hold(&path);
+            }
+        }
     }
 
     /// Registers and returns the directory that holds an attempt's outputs until the manager acknowledges them.
@@ -136,7 +153,7 @@ impl ScratchDirs {
     }
 
     fn all_dirs(&self) -> [&Path; 3] {
-        [&self.cache_scratch_dir_and_lock.0, &self.fallback_dir_path, &self.primary_dir]
+        [&self.cache_scratch_dir, &self.fallback_dir_path, &self.primary_dir]
     }
 
     /// Returns the path for a new task directory, in an empty private parent next to `scratch_dir`.
@@ -155,6 +172,9 @@ impl ScratchDirs {
         let is_clean = fs::read_dir(parent).is_ok_and(|mut entries| entries.next().is_none())
             && fs::metadata(parent).is_ok_and(|metadata| metadata.mode() & 0o777 == 0o700);
         lock(&self.idle_parents).extend(is_clean.then(|| parent.to_owned()));
+        if !is_clean {
+            self.dir_locks.release(parent);
+        }
         is_clean
     }
 
@@ -165,14 +185,14 @@ impl ScratchDirs {
             let parent = scratch_dir.with_file_name(format!("{PRIVATE_PARENT_PREFIX}{}-{random_suffix:x}", self.id));
             match fs::DirBuilder::new().mode(0o700).create(&parent) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                result => return result.map(|()| parent),
+                result => return result.map(|()| parent).inspect(|parent| self.dir_locks.hold(parent)),
             }
         }
     }
 
     /// Creates and locks the primary scratch directory if necessary, and returns its path.
     pub(crate) fn ensure_primary_dir(&self) -> io::Result<&Path> {
-        create_locked(&self.primary_dir, &self.primary_dir_lock).map(|()| &*self.primary_dir)
+        self.create_locked(&self.primary_dir).map(|()| &*self.primary_dir)
     }
 
     /// Removes the scratch directories of the user's agents that were killed together with their watchers.
@@ -206,18 +226,6 @@ impl ScratchDirs {
             force_remove(scratch_dir);
         }
     }
-}
-
-/// Creates a private directory, and locks it to show that it is in use.
-fn create_locked(path: &Path, dir_lock: &OnceLock<File>) -> io::Result<()> {
-    private_dir::ensure(path)?;
-    if dir_lock.get().is_none()
-        && let Ok(directory) = File::open(path)
-        && directory.try_lock_shared().is_ok()
-    {
-        let _ = dir_lock.set(directory);
-    }
-    Ok(())
 }
 
 /// Returns the path of the start marker for a task directory.

@@ -175,14 +175,15 @@ pub(crate) struct ScheduleOptions {
     pub(crate) unhealthy_after: Option<Duration>,
     /// How long an agent keeps its tasks running after it loses contact with the manager. The lease must be longer than
     /// the sum of --unhealthy-after and --heartbeat (that sum is 40s by default). Use 0 to stop the agent as soon as
-    /// its connection closes [default: 10m]
+    /// its connection closes [default: 10m, growing with the age of the host's tasks up to 12h]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) lease: Option<Duration>,
     /// How long to wait when no host is available. If you set this option, Titan also waits for hosts at startup
     /// [default: the --lease time, but at least 10s]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) wait_for_hosts: Option<Duration>,
-    /// How long to stop using a host after three consecutive host failures; 0 disables quarantine [default: 5m]
+    /// How long to stop using a host after three consecutive host failures. Use 0 to keep using every host, even one on
+    /// which a job only fails [default: 5m]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true, global = true)]
     pub(crate) quarantine: Option<Duration>,
     /// Number of retries for a failed task [default: 0; 2 for kernels]

@@ -102,6 +102,7 @@ fn arbitrary_hello() -> Hello {
         last_received: draw::number(),
         is_sole_agent: draw::one_in(2),
         adopts_attempts: draw::one_in(2),
+        has_stored_results: draw::one_in(2),
         environment: HostEnvironment {
             logout_kill_delay: draw::one_in(2).then(|| Duration::from_millis(draw::number())),
             locale_fallback: draw::one_in(2).then(|| draw::text(&fragments, 4)),

@@ -71,6 +71,8 @@ pub struct Hello {
     pub is_sole_agent: bool,
     /// Set by a manager that will take over the task attempts that a previous manager left on the agent.
     pub adopts_attempts: bool,
+    /// Set by an agent whose predecessor on the host has exited in an orderly way, and has stored its results.
+    pub has_stored_results: bool,
     /// Set by an agent to report unusual properties of its host.
     pub environment: HostEnvironment,
 }
@@ -167,6 +169,7 @@ impl Hello {
             self.batch.as_ref().map(|batch| format!("batch={batch}\n")),
             self.adopts_attempts.then(|| "adopts=1\n".to_owned()),
             self.is_sole_agent.then(|| "alone=1\n".to_owned()),
+            self.has_stored_results.then(|| "results=1\n".to_owned()),
             self.session.map(|session| format!("session={}\n", session.0)),
         ];
         optional_lines.into_iter().flatten().fold(required_lines, |body, line| body + &line)
@@ -192,6 +195,7 @@ impl Hello {
             last_received: number("last_seen").unwrap_or(0),
             is_sole_agent: number("alone") == Some(1),
             adopts_attempts: number("adopts") == Some(1),
+            has_stored_results: number("results") == Some(1),
             environment: HostEnvironment::from_lines(body),
         }
     }
@@ -277,6 +281,7 @@ mod tests {
             last_received: 42,
             is_sole_agent: false,
             adopts_attempts: false,
+            has_stored_results: false,
             environment: HostEnvironment::default(),
         }
     }

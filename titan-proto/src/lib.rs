@@ -40,5 +40,10 @@ pub mod service;
 pub mod session;
 pub mod time;
 
-/// Version of the protocol that follows the handshake. A peer with a different version is rejected.
-pub const PROTOCOL_VERSION: u16 = 9;
+/// Version of the protocol that follows the handshake. A peer with a different version is rejected, except for an agent
+/// of [`PREVIOUS_PROTOCOL_VERSION`] that is already running the batch.
+pub const PROTOCOL_VERSION: u16 = 10;
+
+/// The protocol of Titan 0.3.0 and 0.4.0. It has the same encoding, but lacks the messages that are marked with
+/// "Since version 10".
+pub const PREVIOUS_PROTOCOL_VERSION: u16 = 9;

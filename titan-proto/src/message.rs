@@ -65,6 +65,12 @@ pub enum ToAgent {
     Retire { attempt: AttemptId },
     /// Changes the number of slots, without affecting running attempts.
     SetSlots { slots: u32 },
+    /// Grants a lease that applies if it is longer than the configured one. It replaces any earlier grant, and outlasts
+    /// the session. Answered by [`ToManager::LeaseSet`]. Since version 10.
+    SetLease { lease_ms: u64 },
+    /// Closes the session like a Goodbye, but the agent stores its unacknowledged results for the next manager. Since
+    /// version 10.
+    Exit,
 }
 
 /// An attempt that an agent still holds from a previous manager, because it is running or its outcome is
@@ -211,8 +217,8 @@ pub enum ToManager {
         /// Length of the chunk, at most [`crate::files::MAX_BLOB_CHUNK_BYTES`].
         length_bytes: u64,
     },
-    /// Lists the attempts that the agent holds from a previous manager. Only sent to a manager that takes over from
-    /// another one, as the first message.
+    /// Lists the attempts that the agent holds from a previous manager or a previous agent. Only sent to a manager that
+    /// asks to adopt them, as the first message.
     HeldAttempts { attempts: Vec<HeldAttempt> },
     /// Reports a change in the number of tasks that the agent can run concurrently.
     CapacityChanged {
@@ -249,6 +255,12 @@ pub enum ToManager {
     Warning { text: String },
     /// Reports the host's GPUs, at the start of a session and whenever their status changes.
     Gpus(GpuStatus),
+    /// Reply to [`ToAgent::SetLease`]: the earlier grant no longer holds. Since version 10.
+    LeaseSet,
+    /// The agent has received a termination signal. It stops its attempts, and starts no more. Since version 10.
+    Draining,
+    /// The last message of a draining agent: none of its attempts is running or will start. Since version 10.
+    Drained,
 }
 
 /// How an attempt finished.
@@ -289,7 +301,8 @@ pub enum FailureCause {
     InputsChanged,
     /// The attempt did not start because another process took the GPU. The task is requeued.
     GpuBusy,
-    /// The attempt was checkpointed and stopped because the host's allocation is about to expire. The task is requeued.
+    /// The attempt was checkpointed and stopped, because the host's allocation is about to expire or the agent is
+    /// draining. The task is requeued.
     Preempted,
 }
 

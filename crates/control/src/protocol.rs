@@ -37,7 +37,7 @@ pub(crate) enum DaemonCall {
     Configure(Box<Membership>),
     /// Tries to connect to all other daemons. Replies with the [`UnreachablePeers`].
     Probe,
-    /// Stores the files that follow this call on all replicas. Replies with a sequence of [`UploadStatus`] messages.
+    /// Stores the files that follow this call on the replicas. Replies with a sequence of [`UploadStatus`] messages.
     Upload,
     /// Persists the configuration, in preparation for committing the handover. The daemon then keeps its directory
     /// until it receives [`DaemonCall::Remove`].
@@ -75,6 +75,8 @@ pub(crate) enum DaemonCall {
     /// Replies with this daemon's [`Membership`], without the private key. Only the leader's membership includes
     /// daemons that were added after the handover.
     Membership,
+    /// Replies with the uploaded files that another replica may lack, in the same format as an upload.
+    MissedUploads,
 }
 
 /// Where a daemon listens for other daemons. This is the reply to [`DaemonCall::Listen`].

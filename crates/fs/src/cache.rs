@@ -14,10 +14,14 @@ use crate::private_dir;
 /// Returns the candidate cache directories in order of preference. The shell script that installs and starts the agent
 /// uses the same order.
 fn candidate_dirs() -> Vec<PathBuf> {
+    directories::cache().map(|cache_home| cache_home.join("titan")).into_iter().chain(temporary_dirs()).collect()
+}
+
+/// Returns the candidate cache directories for a user without a usable home directory.
+pub fn temporary_dirs() -> impl Iterator<Item = PathBuf> {
     let uid = rustix::process::geteuid().as_raw();
     let temp_dirs = ["/var/tmp", "/tmp", "/dev/shm"].map(|parent| format!("{parent}/titan-{uid}"));
-    let fallbacks = temp_dirs.into_iter().chain([format!("/run/user/{uid}/titan")]).map(PathBuf::from);
-    directories::cache().map(|cache_home| cache_home.join("titan")).into_iter().chain(fallbacks).collect()
+    temp_dirs.into_iter().chain([format!("/run/user/{uid}/titan")]).map(PathBuf::from)
 }
 
 /// Returns the first candidate cache directory, which may not exist yet.

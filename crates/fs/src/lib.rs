@@ -11,6 +11,7 @@
 #![forbid(unsafe_code)]
 
 pub mod cache;
+pub mod dir_locks;
 pub mod output;
 mod path;
 mod permissions;

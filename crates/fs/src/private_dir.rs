@@ -5,10 +5,20 @@
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Maximum number of attempts to create a directory that other processes keep removing.
 const MAX_CREATE_ATTEMPTS: u32 = 10_000;
+
+/// Returns the candidates for the directory in which a user's agents on this machine keep their sockets and locks.
+///
+/// They do not depend on the environment, so that all of the user's processes agree on them, and they are short enough
+/// for a socket path.
+pub fn machine_dirs() -> impl Iterator<Item = PathBuf> {
+    let uid = rustix::process::geteuid().as_raw();
+    let parents = ["/tmp", "/var/tmp", "/dev/shm"].map(Path::new).into_iter().filter(|parent| is_safe_parent(parent));
+    parents.map(move |parent| parent.join(format!("titan-meet-{uid}")))
+}
 
 /// Creates a private directory, or checks that the existing one is private.
 pub fn ensure(path: &Path) -> io::Result<()> {

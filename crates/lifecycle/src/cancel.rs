@@ -26,13 +26,16 @@ use titan_store::request::BatchRequest;
 use titan_store::retained_files::RetainedFileIndex;
 use titan_store::spool::retained_output;
 use titan_store::view;
+use titan_store::view::BatchView;
 use titan_system::now_ms;
 use tokio::time::{sleep, timeout};
 
 use crate::error::LifecycleError;
 use crate::handle::BatchHandle;
-use crate::output_files;
 use crate::run::{OpenBatch, RunMode};
+use crate::{known_hosts, output_files};
+use titan_manager::journal::RecoveredState;
+use titan_spec::batch::Batch;
 
 /// Delay before reporting that the batch has not stopped yet.
 const NOTICE_DELAY: Duration = Duration::from_secs(8);
@@ -40,7 +43,7 @@ const NOTICE_DELAY: Duration = Duration::from_secs(8);
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A callback that runs an open batch to completion.
-type ExecuteFn<'a> = &'a dyn Fn(OpenBatch) -> Result<(), LifecycleError>;
+pub(crate) type ExecuteFn<'a> = &'a dyn Fn(OpenBatch) -> Result<(), LifecycleError>;
 
 #[derive(Debug)]
 pub struct CancelOutcome {
@@ -56,7 +59,8 @@ impl BatchHandle {
     /// Calls `execute` if the batch is interrupted and a manager has to run to collect the outputs of its services.
     pub fn cancel(&self, execute: ExecuteFn<'_>) -> Result<CancelOutcome, LifecycleError> {
         let batch_dir = &self.stored.path;
-        if EndMarker::read(batch_dir).is_some() && !self.is_detached() {
+        let was_finished = EndMarker::read(batch_dir).is_some();
+        if was_finished && !self.is_detached() {
             self.cancel_leftover_allocations();
         }
         let send_cancel_request =
@@ -67,9 +71,34 @@ impl BatchHandle {
         };
         let end_marker = match end_marker.or_else(|| EndMarker::read(batch_dir)) {
             Some(end_marker) => end_marker,
-            None => self.cancel_interrupted(execute)?,
+            None => return self.finish_cancel(self.cancel_interrupted(execute)?),
         };
+        if end_marker.state == BatchLifecycle::Cancelled && !was_finished {
+            self.warn_about_unconfirmed_hosts();
+        }
+        self.finish_cancel(end_marker)
+    }
+
+    fn finish_cancel(&self, end_marker: EndMarker) -> Result<CancelOutcome, LifecycleError> {
         Ok(CancelOutcome { has_remote_results: self.retain_results_or_remove_from_hosts(&end_marker)?, end_marker })
+    }
+
+    /// Names the hosts that the manager could not reach when it stopped the batch.
+    fn warn_about_unconfirmed_hosts(&self) {
+        let (Ok(specification), Ok(recovered)) = (self.partial_specification(), view::recover_state(&self.stored.path))
+        else {
+            return;
+        };
+        // The local journal of a detached batch is outdated, but its last status shows which hosts were silent.
+        let status = self.is_detached().then(|| BatchView::load(&self.stored).ok()).flatten();
+        let host_names = match &status {
+            Some(status) => status.progress.silent_hosts(),
+            None => Vec::from_iter(recovered.unconfirmed_hosts()),
+        };
+        if !host_names.is_empty() {
+            let lease = longest_lease(&specification.batch, &recovered, &host_names);
+            self.frontend.warn(&describe_unreachable_hosts(&host_names, lease));
+        }
     }
 
     /// Describes the files that tasks have left on the hosts, which `titan fetch` can download.
@@ -153,7 +182,10 @@ impl BatchHandle {
         if let Some(end_marker) = EndMarker::read(&self.stored.path) {
             return Ok(end_marker);
         }
-        let opened = self.open_for_hosts()?;
+        let mut opened = self.open_for_hosts()?;
+        let batch = &mut opened.specification.batch;
+        let retired_hosts = known_hosts::retired(known_hosts::read(&self.stored.path), batch, &opened.recovered);
+        batch.cluster.hosts.extend(retired_hosts);
         self.shut_down_agents_or_warn(&opened);
         let OpenedBatch { directory, specification, recovered } = opened;
         let counts = recovered.counts();
@@ -236,18 +268,32 @@ impl BatchHandle {
             Ok(unreachable_hosts) => unreachable_hosts,
             Err(error) => return self.frontend.warn(&error.to_string()),
         };
-        let display_name = |host: &&Host| printable(&host.pool().map_or_else(|| host.name.clone(), |pool| pool.name));
+        let display_name = |host: &&Host| host.pool().map_or_else(|| host.name.clone(), |pool| pool.name);
         let mut names: Vec<String> = unreachable_hosts.iter().map(display_name).collect();
         names.dedup();
         let retry_hint = match unreachable_hosts.iter().any(|host| host.pool().is_some()) {
             true => format!("\n  to cancel its jobs or pods sooner, run again: {}", self.stored.command("cancel")),
             false => String::new(),
         };
-        self.frontend.warn(&format!(
-            "cannot reach {}; any tasks still running there will stop when the lease expires{retry_hint}",
-            names.join(", ")
-        ));
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+        let lease = longest_lease(&opened.specification.batch, &opened.recovered, &names);
+        self.frontend.warn(&(describe_unreachable_hosts(&names, lease) + &retry_hint));
     }
+}
+
+/// Returns how long an agent on one of these hosts may run without a manager.
+fn longest_lease(batch: &Batch, recovered: &RecoveredState, host_names: &[&str]) -> Duration {
+    let configured_lease = batch.settings.apply_to(&batch.cluster.scheduler).lease;
+    host_names.iter().map(|name| recovered.granted_lease(name)).fold(configured_lease, Duration::max)
+}
+
+/// Warns that tasks may run for `remaining_time` on hosts that did not receive the request to stop them.
+pub fn describe_unreachable_hosts(host_names: &[&str], remaining_time: Duration) -> String {
+    format!(
+        "cannot reach {}; any tasks still running there will stop when the lease expires, in at most {}",
+        printable(&host_names.join(", ")),
+        titan_config::units::human_duration(Duration::from_secs(remaining_time.as_secs().max(1)))
+    )
 }
 
 /// Shuts down the agent on each host, and returns the hosts that could not be reached.

@@ -124,7 +124,11 @@ impl Diagnostic for LifecycleError {
                 batch.command(command),
                 batch.command("cancel")
             ),
-            Self::CannotResumeDetached(batch) => format!("attach to download its results: {}", batch.command("attach")),
+            Self::CannotResumeDetached(batch) => format!(
+                "attach to download its results: {}; if its manager replicas are permanently lost, run: {}",
+                batch.command("attach"),
+                batch.command("resume --recover")
+            ),
             Self::NoInterruptedPipe(_) => "omit -a, or run the values as a new batch with 'titan map'".to_owned(),
             Self::CannotDetachLocalOnly(batch) => {
                 format!(

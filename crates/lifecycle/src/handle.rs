@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use titan_config::Error;
+use titan_config::cluster::Host;
 use titan_config::text::{pluralize, printable};
 use titan_control::client::{BatchClient, DetachedBatchSnapshot, UserHooks};
 use titan_engine::runtime::block_on;
@@ -104,7 +105,14 @@ impl BatchHandle {
     }
 
     pub fn status(&self) -> Result<BatchView, Error> {
-        block_on(self.client().status())
+        let view = block_on(self.client().status())?;
+        view.damage.iter().for_each(|damage| self.frontend.warn(damage));
+        Ok(view)
+    }
+
+    /// Returns the hosts with which the batch was resumed, if they differ from those with which it started.
+    pub fn known_hosts(&self) -> Vec<Host> {
+        crate::known_hosts::read(&self.stored.path)
     }
 
     /// Returns a local directory with the batch's journal and the stored output of its tasks, downloading them if the

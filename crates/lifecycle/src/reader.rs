@@ -39,6 +39,9 @@ impl BatchHandle {
             journal: self.local_history(),
         };
         reader.refresh().await?;
+        if let Some(damage) = &reader.journal.damage {
+            self.frontend.warn(damage);
+        }
         Ok(reader)
     }
 

@@ -20,7 +20,7 @@ use crate::error::LifecycleError;
 use crate::handle::BatchHandle;
 use crate::inputs::{self, InputVersion};
 use crate::run::{OpenBatch, RunMode};
-use crate::{kernel, related_batches};
+use crate::{kernel, known_hosts, related_batches};
 
 #[derive(Debug, Default)]
 pub struct ResumeOptions {
@@ -77,6 +77,7 @@ impl BatchHandle {
         // cancelled.
         batch.output.on_finish.take_if(|_| stored.has_unprinted_results());
         self.check_project_dirs(batch, "resume")?;
+        let previous_hosts = batch.cluster.hosts.clone();
         match options.hosts {
             Some(hosts) => hosts.apply_to(batch),
             None => {
@@ -84,6 +85,9 @@ impl BatchHandle {
                 batch.add_hosts(&recovered.added_hosts);
             }
         }
+        let known_hosts =
+            known_hosts::record(directory.path(), &previous_hosts, &batch.cluster.hosts).map_err(Error::from)?;
+        let retired_hosts = known_hosts::retired(known_hosts, batch, recovered);
         titan_report::check_output_paths(&batch.output, &batch.working_dir)?;
         reopen_pipe(batch, directory, recovered, options.more_values)?;
         kernel::check_resumed(batch, directory.path())?;
@@ -92,6 +96,7 @@ impl BatchHandle {
         related_batches::warn_about_conflicts(batch, &store, Some(&stored.id), &**frontend);
         open_batch.engine_options.reuse =
             related_batches::reusable_results(batch, &store, &**frontend).for_resumed_batch();
+        open_batch.engine_options.retired_hosts = retired_hosts;
         open_batch.engine_options.should_retry_failed =
             options.retry_failed && !open_batch.recovered.is_cancel_requested;
         Ok(ResumeOutcome::Open(Box::new(open_batch)))

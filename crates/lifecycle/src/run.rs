@@ -48,6 +48,8 @@ pub struct OpenBatch {
     pub mode: RunMode,
     pub(crate) log_mode: LogMode,
     pub(crate) engine_options: EngineOptions,
+    /// Whether a download only saves what is left of the batch's log.
+    pub(crate) is_recovery: bool,
 }
 
 /// A batch that is ready to run: its tasks are restored, but no host has been contacted yet.
@@ -58,6 +60,7 @@ pub struct BatchRun<'a> {
     /// Whether this run retries the tasks that failed in earlier runs.
     pub retry_failed: bool,
     log_mode: LogMode,
+    is_recovery: bool,
     /// The results of earlier batches that tasks may reuse.
     reuse_cache: ReuseCache,
 }
@@ -80,6 +83,7 @@ impl OpenBatch {
             mode,
             log_mode: LogMode::Resume,
             engine_options: EngineOptions::default(),
+            is_recovery: false,
         }
     }
 
@@ -103,6 +107,7 @@ impl OpenBatch {
             prepared,
             retry_failed,
             log_mode: self.log_mode,
+            is_recovery: self.is_recovery,
             reuse_cache,
         })
     }
@@ -126,22 +131,25 @@ impl BatchRun<'_> {
         mut shutdown: ShutdownReceiver,
     ) -> Result<FinishedRun, LifecycleError> {
         self.install_venv(presenter, &mut shutdown).await?;
-        let Self { handle, mode, prepared, log_mode, reuse_cache, .. } = self;
+        let Self { handle, mode, prepared, log_mode, reuse_cache, is_recovery, .. } = self;
         let finalizer = RunFinalizer {
             handle,
             mode,
             batch: prepared.batch(),
             directory: prepared.directory(),
             is_first_run: prepared.is_new(),
+            is_recovery,
             naming: Arc::clone(prepared.naming()),
             reuse_cache,
         };
         let had_retained_files = prepared.recovered().has_retained_files;
+        let had_repeated_tasks = prepared.recovered().has_repeated_tasks;
         let task_logs = TaskLogs::open(&prepared, log_mode).map_err(titan_config::Error::from)?;
         let reporter = task_logs.wrap(presenter.take_reporter()?);
         let mut run_report = match mode {
             RunMode::Download(detach_record) => {
                 let client = BatchClient::new(&handle.stored);
+                let client = if is_recovery { client.for_recovery() } else { client };
                 client.download(detach_record, prepared, presenter.observer(), reporter, &mut shutdown).await?
             }
             _ => prepared.run(presenter.observer(), reporter, &mut shutdown).await?,
@@ -149,6 +157,7 @@ impl BatchRun<'_> {
         drop(shutdown);
         presenter.clear();
         run_report.has_retained_files |= had_retained_files;
+        run_report.has_repeated_tasks |= had_repeated_tasks;
         if presenter.has_panicked() {
             // Report only the panic, because it probably caused any other errors.
             run_report.shutdown_reason = Some(ShutdownReason::Bug);
@@ -188,6 +197,7 @@ struct RunFinalizer<'a> {
     directory: &'a BatchDir,
     /// Whether no manager has run the batch before.
     is_first_run: bool,
+    is_recovery: bool,
     naming: Arc<TaskNaming>,
     reuse_cache: ReuseCache,
 }
@@ -206,8 +216,13 @@ impl RunFinalizer<'_> {
             return Ok(FinishedRun { outcome, run_report });
         }
         let output_report = std::mem::take(&mut run_report.output_report);
-        let file_summary =
-            FileSummary::after_run(self.directory, self.batch, run_report.has_retained_files, output_report).await;
+        let file_summary = FileSummary::after_run(
+            self.directory,
+            self.batch,
+            run_report.has_retained_files || run_report.has_repeated_tasks,
+            output_report,
+        )
+        .await;
         // Only the first run can establish this, because a host may have been usable in an earlier run.
         let hosts_never_usable =
             self.is_first_run && presenter.tally().current_hosts().all(|host| host.has_permanent_error);
@@ -261,7 +276,11 @@ impl RunFinalizer<'_> {
     ) -> Result<(), LifecycleError> {
         let batch = Box::new(self.handle.stored.clone());
         if run_report.disposition == BatchDisposition::Lost {
-            detach_record.release(self.directory.path(), &[]);
+            self.directory.record_lost_entries().map_err(LifecycleError::Write)?;
+            // A recovery must first stop the surviving replicas.
+            if !self.is_recovery {
+                detach_record.release(self.directory.path(), &[]);
+            }
             return Err(LifecycleError::BatchLost { batch, is_adopted: detach_record.adopted_id.is_some() });
         }
         if let Some(source) = run_report.take_local_error() {

@@ -71,6 +71,7 @@ impl NewBatch {
             mode,
             log_mode: if options.append_to_logs { LogMode::Append } else { LogMode::Replace },
             engine_options: EngineOptions { reuse: reuse_cache, ..options.engine_options },
+            is_recovery: false,
         }))
     }
 

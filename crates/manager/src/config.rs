@@ -1,10 +1,12 @@
 //! The manager's settings.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use titan_proto::id::Epoch;
+use titan_proto::id::{Epoch, JobId};
 
+use crate::id::HostId;
 use crate::policy::Placement;
 use crate::worker::Worker;
 
@@ -21,6 +23,8 @@ pub struct ManagerConfig {
     pub unhealthy_after: Duration,
     /// Time without contact after which a worker's session is lost. If zero, the session ends with its connection.
     pub lease: Duration,
+    /// Limit up to which a lease grows with the age of a worker's attempts, or `None` if the lease is fixed.
+    pub max_lease: Option<Duration>,
     /// Maximum interval between two heartbeats.
     pub heartbeat_interval: Duration,
     /// A task fails once this many of its running attempts have been lost with their worker.
@@ -29,6 +33,8 @@ pub struct ManagerConfig {
     pub min_workers: u32,
     /// Maximum time to wait for a disconnected host, measured from the last contact.
     pub host_wait_timeout: Duration,
+    /// Whether to wait for a disconnected host for as long as its lease, if that has grown beyond `host_wait_timeout`.
+    pub waits_for_grown_leases: bool,
     /// Whether the batch also waits for hosts that are unreachable when it starts.
     #[serde(rename = "waits_for_initial_hosts")]
     pub waits_for_initially_unreachable_hosts: bool,
@@ -49,6 +55,10 @@ pub struct ManagerConfig {
     pub max_load: Option<LoadLimit>,
     /// A worker gets no new tasks while it has less free memory than this.
     pub min_free_memory_bytes: Option<u64>,
+    /// The labels of each host that are known before its agent connects.
+    pub configured_labels: BTreeMap<HostId, BTreeMap<String, String>>,
+    /// The jobs whose purpose is to run on one particular host (`--each-host`). They fail if it is unreachable.
+    pub host_bound_jobs: BTreeSet<JobId>,
 }
 
 /// Limit for the load average of a worker.
@@ -93,10 +103,12 @@ impl Default for ManagerConfig {
             tick_interval: Duration::from_secs(5),
             unhealthy_after: Duration::from_secs(30),
             lease: Duration::from_secs(600),
+            max_lease: None,
             heartbeat_interval: Duration::from_secs(10),
             crash_limit: 5,
             min_workers: 1,
             host_wait_timeout: Duration::from_secs(600),
+            waits_for_grown_leases: false,
             waits_for_initially_unreachable_hosts: false,
             quarantine_duration: Duration::from_secs(300),
             speculates: true,
@@ -106,6 +118,8 @@ impl Default for ManagerConfig {
             start_delay: Duration::ZERO,
             max_load: None,
             min_free_memory_bytes: None,
+            configured_labels: BTreeMap::new(),
+            host_bound_jobs: BTreeSet::new(),
         }
     }
 }
@@ -128,7 +142,7 @@ impl ManagerConfig {
         is_low_on_memory || max_load_hundredths.is_some_and(|limit| u64::from(load.load_hundredths) > limit)
     }
 
-    /// Returns the time without contact after which a session is closed.
+    /// Returns the time without contact after which a session is closed, unless its lease has grown.
     ///
     /// This is the lease, but at least `unhealthy_after` plus one heartbeat interval. The timeout applies even if the
     /// lease is zero, because nothing else would close a session whose network has failed.

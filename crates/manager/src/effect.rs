@@ -267,6 +267,12 @@ pub enum ManagerReport {
     Control(ControlCommand),
     /// These tasks were FAILED or CANCELLED, and are PENDING again.
     Reopened { tasks: BTreeSet<TaskId> },
+    /// A job avoids a host on which it has only failed. `reason` describes the last failure. Reported once.
+    HostAvoided { job: JobId, host: HostId, failure_count: u64, reason: String },
+    /// A task that may have side effects has started again, because an attempt that had started was lost.
+    RunsAgain { task: TaskId },
+    /// A running attempt was stopped by its agent, which is exiting.
+    AttemptLost { task: TaskId, host: HostId },
 }
 
 /// Why a batch has finished.

@@ -12,6 +12,9 @@ use crate::control::{ControlCommand, RequestId};
 use crate::effect::{FinishReason, ManagerRecord};
 pub use crate::id::{HostId, WorkerId};
 
+/// The labels whose values only a host's agent can report.
+pub const AGENT_LABELS: [&str; 2] = ["os", "arch"];
+
 /// Resources of a worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerCapacity {
@@ -200,6 +203,8 @@ pub enum ManagerEvent {
     /// A host is allocated on demand, when tasks are waiting. The allocation may be queued, so the manager waits for it
     /// without a timeout.
     HostOnDemand { host: HostId },
+    /// A starting host no longer belongs to the batch. It gets no tasks, and only finishes those of previous managers.
+    HostRetired { host: HostId },
     /// Releases a worker that is no longer needed. Ignored if the worker still has attempts.
     ReleaseWorker { worker: WorkerId },
     /// Launching a host's agent failed and will be retried.
@@ -217,7 +222,7 @@ pub enum ManagerEvent {
         /// Whether all attempts that earlier agents of this batch ran on the host are known to have exited, apart from
         /// `held_attempts`.
         is_host_clean: bool,
-        /// Attempts of a previous manager that the agent still holds, and that this manager may adopt.
+        /// Attempts of a previous manager or a previous agent that the agent holds, and that this manager may adopt.
         held_attempts: Vec<HeldAttempt>,
     },
     /// A worker has sent a message, which also counts as a heartbeat.
@@ -229,6 +234,10 @@ pub enum ManagerEvent {
     /// If `is_dead` is set, all of the worker's attempts are known to have exited. Otherwise they may run until its
     /// lease expires.
     SessionLost { worker: WorkerId, is_dead: bool },
+    /// A worker's agent has stopped its attempts and exited. Its successor is about to offer their results.
+    AgentReplaced { worker: WorkerId },
+    /// This machine was asleep for a time that the manager's clock has not counted.
+    Slept { duration: Duration },
     /// [`crate::ManagerEffect::Commit`] has finished. The task's output files are committed unless `error` is set.
     Committed { task: TaskId, error: Option<String> },
     /// The leader has journaled this record. Only a follower receives this event.

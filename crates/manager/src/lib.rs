@@ -16,7 +16,9 @@
 //! | `TaskQueue`, `AdmissionControl` | the tasks that wait for a worker, and whether any may start |
 //! | `RetryTracker`, `Fencing` | the tasks that wait for a retry, or for an earlier attempt to stop |
 //! | `WorkerTable` | connected agents, their attempts and their placement order |
-//! | `HostTable`, `QuarantineTracker` | the availability of hosts, and quarantines after repeated faults |
+//! | `HostTable`, `LeaseTable` | the availability of hosts, and how long their agents may run without contact |
+//! | `QuarantineTracker`, `EvidenceTable` | which hosts to avoid: for all jobs after faults, for one after failures |
+//! | `LostAttempts` | the attempts of lost workers, whose results the next agent on their host may offer |
 //! | `ServiceTable` | readiness, rolling updates and shutdown of services |
 //! | [`ControlState`], `ShutdownState` | the user's changes; why the batch stops, and how it finished |
 //! | `RecoveryTracker` | journaled state that is not restored yet, and the adoption of running attempts |
@@ -35,6 +37,9 @@
 //! not count against the task, which moves to another host. If its attempts must not overlap, the task is rerun ten
 //! seconds after the lost agent's lease expires.
 //!
+//! A lease can grow with the age of a worker's attempts (`manager/lease.rs`). An agent that exits stores its results,
+//! and its successor offers them for adoption (`manager/loss.rs`).
+//!
 //! # Control commands
 //! Each [`ControlCommand`] is journaled as one record. Recovery restores the recent request IDs, so that duplicate
 //! requests are detected. A retried task starts only after the driver has dropped its old result. Parameter values that
@@ -47,6 +52,7 @@ pub mod config;
 pub mod control;
 pub mod effect;
 pub mod event;
+mod evidence;
 mod explanation;
 mod id;
 pub mod journal;
@@ -68,8 +74,8 @@ pub use effect::{
     UnstartedTasks,
 };
 pub use event::{
-    Allocation, HostId, JobDependency, JobSpec, LabelConstraint, ManagerEvent, RerunPolicy, ResourceRequest,
-    ServiceSpec, WorkerCapacity, WorkerId,
+    AGENT_LABELS, Allocation, HostId, JobDependency, JobSpec, LabelConstraint, ManagerEvent, RerunPolicy,
+    ResourceRequest, ServiceSpec, WorkerCapacity, WorkerId,
 };
 pub use explanation::Explanation;
 pub use manager::{LeaseWait, Manager, ReplicaView, WorkerView};

@@ -46,6 +46,9 @@ pub enum SavedState {
     /// A CANCELLED task is PENDING again, because the user has retried a task that it depends on. Only readers of the
     /// journal need this: the next manager decides again which tasks to cancel.
     DependentReopened { task: TaskId },
+    /// The longest lease that an agent on this host may hold. Journaled before a longer lease is granted, and after the
+    /// agent has confirmed a shorter one.
+    Lease { host: HostId, lease: Duration },
 }
 
 /// The attempt counters and retry state of a task.

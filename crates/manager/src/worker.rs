@@ -1,6 +1,7 @@
 //! The manager's view of a worker and its attempts.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::time::Timestamp;
@@ -54,6 +55,8 @@ pub(crate) struct Worker {
     pub(crate) known_jobs: BTreeSet<JobId>,
     /// Expiry time of the worker's allocation, if it has a time limit.
     pub(crate) expires_at: Option<Timestamp>,
+    /// Whether the agent has received a termination signal, and is stopping its attempts.
+    pub(crate) is_exiting: bool,
 }
 
 /// Load that a worker reports.
@@ -79,6 +82,7 @@ impl Worker {
             load: None,
             occupied_gpus: (0, String::new()),
             known_jobs: BTreeSet::new(),
+            is_exiting: false,
         }
     }
 
@@ -164,6 +168,8 @@ pub(crate) struct AssignedAttempt {
     pub(crate) phase: AttemptPhase,
     /// Time at which the worker reported the attempt as started.
     pub(crate) started_at: Option<Timestamp>,
+    /// Time for which the attempt has been running while the manager's machine was asleep, and its clock had stopped.
+    pub(crate) uncounted_time: Duration,
     /// Whether the attempt had already exited when it was adopted from a previous manager, so that only its outcome is
     /// outstanding. It uses none of the worker's resources.
     pub(crate) has_exited: bool,

@@ -135,6 +135,11 @@ impl WorkerSession {
         self.attempts.insert(attempt, ResultState::Discarded(AttemptOutcome::Cancelled));
     }
 
+    /// Returns true if the worker holds an attempt whose outcome has not been acknowledged.
+    pub fn has_attempts(&self) -> bool {
+        !self.attempts.is_empty()
+    }
+
     /// Handles a frame that has arrived.
     ///
     /// # Errors

@@ -19,6 +19,7 @@ pub mod directories;
 pub mod fd_limit;
 pub mod machine;
 pub mod network;
+pub mod power;
 pub mod programs;
 pub mod signals;
 pub mod spawn;

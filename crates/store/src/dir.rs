@@ -13,7 +13,7 @@ use std::time::SystemTime;
 use titan_config::Error;
 use titan_fs::temp_files::{TempFileRegistry, remove_stale_temp_files};
 use titan_fs::{create_private_dir_all, error_with_path};
-use titan_manager::journal::{BootId, JournalEntry, RecoveredState};
+use titan_manager::journal::{BootId, JournalEntry, JournalError, RecoveredState};
 use titan_manager::{BatchCompletion, FinishReason};
 use titan_proto::id::{BatchId, TaskId};
 use titan_spec::batch::{Job, ValueLists};
@@ -21,7 +21,7 @@ use titan_system::System;
 
 use super::end_marker::{BatchLifecycle, EndMarker};
 use super::hints::batch_command;
-use super::journal::{BatchJournal, JOURNAL_FAILED_MARKER, RecoveryScope};
+use super::journal::{BatchJournal, JOURNAL_FAILED_MARKER, RecoveryScope, damage};
 use super::lock::{ExclusiveLock, lock_batch};
 use super::progress::BatchProgress;
 use super::specification::{self, BatchHeader, BatchSpecification, LegacyConverter};
@@ -174,11 +174,18 @@ impl BatchDir {
             remedy: error.remedy.clone().or(resume_error(&error).remedy),
             problem: format!("cannot resume batch {id}: {}", error.problem),
         })?;
+        let journal_error = |cause: &dyn std::fmt::Display| {
+            resume_error(&format!("{}: {cause}", path.join(super::journal::JOURNAL_FILE).display()))
+        };
+        if damage::is_shortened(path) {
+            return Err(journal_error(&"the end of the file is missing").with_hint(damage::recovery_hint(path)));
+        }
         let mut recovered = RecoveredState::default();
         let journal = BatchJournal::open(system, path, |entry, is_synced| recovered.apply(entry, is_synced));
-        let with_journal_path =
-            |error| error_with_path(&path.join(super::journal::JOURNAL_FILE), &io::Error::other(error));
-        let journal = journal.map_err(|error| resume_error(&with_journal_path(error)))?;
+        let journal = journal.map_err(|error| match error {
+            JournalError::Corrupt(_) => journal_error(&error).with_hint(damage::recovery_hint(path)),
+            _ => journal_error(&error),
+        })?;
         specification.batch.apply_updates(&recovered);
         journal.append_and_flush(BatchProgress::orphaned_attempt_entries(path, &recovered.host_names), None);
         remove_stale_temp_files(path, id);
@@ -337,6 +344,12 @@ impl BatchDir {
         self.journal.commit().await?;
         self.keep_on_drop.store(self.path.join(specification::SPECIFICATION_FILE).exists(), Ordering::Relaxed);
         Ok(())
+    }
+
+    /// Records that the rest of a detached batch's log is lost, so that the next manager relies on its agents instead.
+    pub fn record_lost_entries(&self) -> io::Result<()> {
+        self.journal.append_and_flush([JournalEntry::EntriesLost], None);
+        self.journal.sync()
     }
 
     /// Marks the directory for removal on drop. Used for a new batch that was rejected before any task started.

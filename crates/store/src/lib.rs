@@ -49,9 +49,9 @@
 //! A batch is stored as JSON instead of as command-line arguments, so that options can change between releases. New
 //! fields have defaults. On resume, tasks are regenerated from the JSON and checked against a hash in the journal.
 //!
-//! The current batch format is 4. The CLI converts batches in format 1, and [`specification`] migrates format 2.
-//! Format 4 differs from format 3 only by new kinds of journal entries. A Raft leader omits those entries for a
-//! format 3 batch, because the other replicas may not understand them.
+//! The current batch format is 5. The CLI converts batches in format 1, and [`specification`] migrates format 2.
+//! Formats 4 and 5 each add kinds of journal entries. A Raft leader omits those entries for a batch of an earlier
+//! format, because the other replicas may not understand them.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "internal crate: self-explanatory items are not documented")]
@@ -81,6 +81,7 @@ pub mod naming;
 pub mod owner;
 pub mod progress;
 pub(crate) mod prune;
+mod repair;
 pub mod request;
 pub mod retained_files;
 pub mod saved_pipe;

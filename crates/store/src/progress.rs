@@ -14,6 +14,7 @@ use titan_proto::id::{AttemptId, JobId, TaskId};
 use super::end_marker::EndMarker;
 use super::failures::{FailureGroup, FailureGroups};
 use super::hints::format_explanation;
+use super::host_status::HostStatus;
 use super::naming::TaskNaming;
 
 const PROGRESS_FILE: &str = "live.json";
@@ -206,6 +207,13 @@ impl FailureSummary {
 }
 
 impl BatchProgress {
+    /// Returns the hosts that may be running tasks, but do not respond.
+    pub fn silent_hosts(&self) -> Vec<&str> {
+        let is_silent = |worker: &&WorkerProgress| {
+            matches!(HostStatus::from_name(&worker.state).0, HostStatus::Unhealthy | HostStatus::Disconnected)
+        };
+        self.workers.iter().filter(is_silent).map(|worker| worker.host.as_str()).collect()
+    }
     /// Describes the estimate of the remaining time, if there is one.
     pub fn describe_time_left(&self) -> Option<String> {
         // The clamp keeps the estimates between one second and about 30 years.

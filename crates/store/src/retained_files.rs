@@ -40,6 +40,8 @@ pub struct RetainedFileIndex {
     /// Jobs that use checkpoints. In these jobs, an attempt continues the work of the previous one, so it does not make
     /// the previous attempt's files obsolete.
     checkpointed_jobs: BTreeSet<JobId>,
+    /// Tasks whose completing attempt started from a checkpoint.
+    continued_tasks: BTreeSet<TaskId>,
 }
 
 /// Totals over a set of retained files.
@@ -64,7 +66,11 @@ impl RetainedFileIndex {
         let mut index = Self { jobs: history.jobs.clone(), reports, ..Self::default() };
         for task in history.tasks() {
             if task.state == TaskLifecycle::Completed {
-                index.completing_attempts.insert(task.task, task.attempt.and_then(|attempt| attempt.id));
+                let attempt = task.attempt.and_then(|attempt| attempt.id);
+                index.completing_attempts.insert(task.task, attempt);
+                index.continued_tasks.extend(
+                    attempt.is_some_and(|attempt| history.has_restored_checkpoint(attempt)).then_some(task.task),
+                );
             }
             for attempt in task.attempts() {
                 if let Some(id) = attempt.id.filter(|_| attempt.was_accepted) {
@@ -95,7 +101,8 @@ impl RetainedFileIndex {
         self.was_completed_by_another_attempt(task, attempt) && !self.checkpointed_jobs.contains(&task.job)
     }
 
-    /// Returns the number of completed, checkpointed tasks whose earlier attempts may have left files on a host.
+    /// Returns the number of tasks that have completed from a checkpoint, and whose earlier attempts may have left
+    /// files on a host.
     pub fn checkpoint_resumed_task_count(&self) -> u64 {
         let earlier_attempt_reports = self
             .reports
@@ -105,7 +112,7 @@ impl RetainedFileIndex {
         let tasks = earlier_attempt_reports
             .map(|(_, report)| &report.task)
             .chain(completed_lost_tasks)
-            .filter(|task| self.checkpointed_jobs.contains(&task.job));
+            .filter(|task| self.continued_tasks.contains(task));
         tasks.collect::<BTreeSet<_>>().len() as u64
     }
 

@@ -29,7 +29,7 @@ const MAGIC: &[u8] = b"TITANSP";
 /// The current body version.
 const BODY_VERSION: u8 = 2;
 /// The current batch format.
-const BATCH_FORMAT: u8 = 4;
+const BATCH_FORMAT: u8 = 5;
 /// Size of the length and CRC-32 that precede each section.
 const SECTION_PREFIX_BYTES: usize = 12;
 const MAX_HEADER_BYTES: usize = 64 << 10;
@@ -131,7 +131,8 @@ impl BatchSpecification {
         match format {
             None => keep_rendering_behavior(&mut batch, &[FORMAT_2, FORMAT_3]),
             Some(3) => keep_rendering_behavior(&mut batch, &[FORMAT_3]),
-            Some(BATCH_FORMAT) => {}
+            // Format 5 only adds journal entries.
+            Some(4 | BATCH_FORMAT) => {}
             Some(_) => return None,
         }
         Some(Self { header, secret, batch })

@@ -30,6 +30,8 @@ pub struct BatchView {
     /// How the batch's last manager exited.
     pub last_exit: Option<ManagerExit>,
     pub progress: BatchProgress,
+    /// Why the progress may be incomplete, with a hint. Set by [`Self::load`] if the journal is damaged.
+    pub damage: Option<String>,
 }
 
 /// A batch's state and task counts, without further details.
@@ -87,7 +89,7 @@ impl BatchView {
             is_final: true,
             at_ms,
         });
-        Self { state, holder: None, manager_hosts: record.replica_names(), last_exit, progress }
+        Self { state, holder: None, manager_hosts: record.replica_names(), last_exit, progress, damage: None }
     }
 
     /// Loads the view of a batch that this process has just stopped running. Ignores the lock, which this process may
@@ -100,13 +102,21 @@ impl BatchView {
     fn from_snapshot(batch: &StoredBatch, holder: Option<&LockHolder>) -> Option<Self> {
         let holder = Some(holder?.clone());
         let progress = BatchProgress::read(&batch.path)?;
-        Some(Self { state: BatchLifecycle::Running, holder, manager_hosts: Vec::new(), last_exit: None, progress })
+        Some(Self {
+            state: BatchLifecycle::Running,
+            holder,
+            manager_hosts: Vec::new(),
+            last_exit: None,
+            progress,
+            damage: None,
+        })
     }
 
     fn from_journal(batch: &StoredBatch, holder: Option<LockHolder>) -> Result<Self, Error> {
         let mut reader = HistoryReader::new(&batch.path, None);
         catch_up(&mut reader, holder.as_ref())?;
-        Ok(Self::from_history(batch, holder, &reader.history))
+        let view = Self::from_history(batch, holder, &reader.history);
+        Ok(Self { damage: reader.damage, ..view })
     }
 
     /// Builds the view of a local batch. `holder` is the process that runs it, if any.
@@ -123,7 +133,7 @@ impl BatchView {
             progress.workers.iter_mut().for_each(|worker| worker.state = "starting".to_owned());
         }
         let last_exit = history.exit.filter(|_| holder.is_none());
-        Self { state, holder, manager_hosts: Vec::new(), last_exit, progress }
+        Self { state, holder, manager_hosts: Vec::new(), last_exit, progress, damage: None }
     }
 }
 
@@ -166,7 +176,8 @@ pub fn read_journal(batch_dir: &Path, mut visit: impl FnMut(JournalEntry)) -> Re
     let path = batch_dir.join(JOURNAL_FILE);
     let bytes = fs::read(&path).map_err(|error| read_error(&error_with_path(&path, &error)))?;
     let result = journal::read(&bytes, |entry, _| visit(entry));
-    result.map(drop).map_err(|error| read_error(&format!("{}: {error}", path.display())))
+    let hint = || crate::journal::damage::recovery_hint(batch_dir);
+    result.map(drop).map_err(|error| read_error(&format!("{}: {error}", path.display())).with_hint(hint()))
 }
 
 /// Replays a batch's journal and returns the state from which a manager would resume.

@@ -21,6 +21,7 @@ use titan_wal::WalStorage;
 use tokio::sync::oneshot;
 
 pub use network::NetworkWatcher;
+pub use titan_platform::power::SleepInhibitor;
 
 /// A future whose type is erased.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -71,6 +72,9 @@ pub trait System: Send + Sync + Debug {
 
     /// Subscribes to changes of network interfaces, addresses and routes.
     fn network_changes(&self) -> NetworkWatcher;
+
+    /// Keeps the machine from sleeping when idle, until the result is dropped. Returns `None` if that is impossible.
+    fn inhibit_sleep(&self) -> Option<SleepInhibitor>;
 }
 
 /// The real operating system.
@@ -112,6 +116,10 @@ impl System for RealSystem {
 
     fn network_changes(&self) -> NetworkWatcher {
         NetworkWatcher::spawn()
+    }
+
+    fn inhibit_sleep(&self) -> Option<SleepInhibitor> {
+        SleepInhibitor::start()
     }
 }
 

@@ -84,7 +84,7 @@ fn host_disk_full_while_disconnected() -> FaultCase {
 fn client_disk_full_then_resumed() -> FaultCase {
     FaultCase {
         create_testbed: testbed_with_small_state_dir,
-        recovery: ExpectedRecovery::NewAttempt,
+        recovery: ExpectedRecovery::NewAttemptOrStoredResult,
         task_script: "seq {} 100000; echo {} >&2",
         ..FaultCase::new(fill_client_disk_then_resume)
     }

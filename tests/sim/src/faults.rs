@@ -61,7 +61,27 @@ async fn inject_on_machine(world: Arc<SimWorld>, fault: SimFault, machine: Machi
     {
         world.oracle.allow_reprint();
     }
+    // A laptop without slots that loses its network has lost all hosts at once.
+    let is_laptop_away = machine == MachineId::LOCAL
+        && (fault == SimFault::Sleep || (fault == SimFault::Isolate && world.scenario.slots[0] == 0));
+    if !is_laptop_away && !matches!(fault, SimFault::KillManager | SimFault::KillAgent | SimFault::ResetConnections) {
+        world.oracle.record_partition(duration);
+    }
     match fault {
+        SimFault::Sleep => {
+            world.network.block(&all_routes);
+            world.oracle.laptop.sleep_for(duration).await;
+            // Either TCP has given up by now, or the connections continue.
+            if world.fork_rng().percent_chance(60) {
+                world.network.reset(machine);
+            }
+            world.network.unblock(&all_routes);
+        }
+        SimFault::TerminateAgent => world.terminate_agents(machine),
+        SimFault::Shutdown => {
+            world.terminate_agents(machine);
+            partition(&world, &all_routes, duration).await;
+        }
         SimFault::KillManager => {
             let is_manager = |role: &ProcessRole| {
                 matches!(role, ProcessRole::Daemon(_) | ProcessRole::User(UserCommand::Run | UserCommand::Resume))

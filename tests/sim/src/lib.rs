@@ -21,6 +21,7 @@ mod controls;
 mod disk;
 mod faults;
 mod idle;
+mod laptop;
 mod manager_changes;
 mod network;
 mod oracle;

@@ -43,8 +43,9 @@ pub enum OracleRule {
     Difference,
     /// A task with side effects never runs twice at once.
     Overlap,
-    /// A task runs again only if its agent failed, its lease expired, it failed with retries remaining, or it was
-    /// interrupted by Ctrl-C or a full local disk.
+    /// A task runs again only if its agent failed or stopped it, its host was out of reach, it failed with retries
+    /// remaining, or it was interrupted by Ctrl-C or a full local disk. A task that finished on a host which stayed up
+    /// is not repeated because its manager was away.
     Rerun,
     /// A task starts only after the job that it depends on has succeeded.
     Dependency,

@@ -80,7 +80,15 @@ impl SimProcess {
         if self.is_alive() {
             let name = Arc::clone(&self.name);
             let mut future = Box::pin(future);
-            let handle = spawn_local(poll_fn(move |cx| with_process_name(&name, || future.as_mut().poll(cx))));
+            let oracle = Arc::clone(&self.oracle);
+            // A local agent stays awake, as if only Titan were stopped.
+            let may_sleep = self.boot.machine == MachineId::LOCAL && !name.contains("agent");
+            let handle = spawn_local(poll_fn(move |cx| {
+                if may_sleep && oracle.laptop.is_asleep(cx.waker()) {
+                    return Poll::Pending;
+                }
+                with_process_name(&name, || future.as_mut().poll(cx))
+            }));
             lock(&self.thread_handles).push(handle.abort_handle());
         }
     }
@@ -173,6 +181,10 @@ impl System for SimProcess {
 
     fn open_log(&self, path: &Path) -> io::Result<Arc<dyn WalStorage>> {
         self.boot.disk.open_log(path)
+    }
+
+    fn inhibit_sleep(&self) -> Option<titan_system::SleepInhibitor> {
+        None
     }
 
     fn network_changes(&self) -> NetworkWatcher {

@@ -99,10 +99,11 @@ async fn run_scenario(world: Arc<SimWorld>, baseline_observation: Option<BatchOb
     if world.scenario.has_only_services() {
         wait_for_service_updates(&world, &user).await;
     }
-    if timeout(FINISH_TIMEOUT, finish_batch(&world, &user)).await.is_err() {
+    let finish_timeout = FINISH_TIMEOUT + world.scenario.max_lease.unwrap_or_default() * 3;
+    if timeout(finish_timeout, finish_batch(&world, &user)).await.is_err() {
         return world
             .oracle
-            .fail(OracleRule::Liveness, format!("the batch is not over {FINISH_TIMEOUT:?} after the last fault"));
+            .fail(OracleRule::Liveness, format!("the batch is not over {finish_timeout:?} after the last fault"));
     }
     world.oracle.check_finished_batch(user.is_cancelled());
     if let Some(baseline_observation) = &baseline_observation {
@@ -182,7 +183,12 @@ async fn check_cleanup(world: &SimWorld, user: &SimUser) {
     // timeout.
     let find_running_agent =
         || world.oracle.find_agent_with_session().map(|machine| format!("the agent on {machine:?}"));
-    wait_for_exit(world, world.scenario.lease + AGENT_EXIT_TIMEOUT, find_running_agent).await;
+    wait_for_exit(
+        world,
+        world.scenario.max_lease.unwrap_or(world.scenario.lease) + AGENT_EXIT_TIMEOUT,
+        find_running_agent,
+    )
+    .await;
     let find_running_process = || {
         let process = world.scenario.machines().find_map(|machine| world.processes(machine, |_| true).pop());
         process.map(|process| process.name().to_string())

@@ -39,7 +39,9 @@ impl SimTerminal {
 impl BatchObserver for SimTerminal {
     fn on_notification(&mut self, notification: &Notification) {
         self.world.oracle.record_warning(match notification {
-            // Omit the host name, because which host runs a task depends on timing.
+            // Which host runs a task depends on timing, and so does whether five failures fall on one host.
+            Notification::HostWarning { text, .. } if text.starts_with("avoiding this host") => return,
+            // Omit the host name for the same reason.
             Notification::HostWarning { text, .. } => text.clone(),
             Notification::SessionLost { .. }
             | Notification::HostDown { .. }

@@ -12,6 +12,7 @@ use titan_engine::driver::{BatchDisposition, RunReport};
 use titan_engine::outcome;
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::tasks::inputs::RequiredInputs;
+use titan_manager::FinishReason;
 use titan_manager::journal::RecoveredState;
 use titan_platform::sync::lock;
 use titan_project::snapshot::{self, InputSnapshot};
@@ -308,7 +309,10 @@ impl SimUser {
             }
             let label = record_exit(&self.world.oracle, &directory, &run_report)?;
             exit_guard.exited_cleanly = run_report.write_error.is_none();
-            if label != "ok" {
+            // A batch whose leader has run out of hosts is complete on its replicas, and is resumed from here.
+            let is_out_of_hosts = exit_guard.exited_cleanly
+                && run_report.completion.is_some_and(|completion| completion.reason == FinishReason::NoWorkers);
+            if label != "ok" && !is_out_of_hosts {
                 return Ok(label);
             }
         }

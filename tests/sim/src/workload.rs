@@ -92,6 +92,7 @@ fn build_cluster(scenario: &SimScenario) -> Cluster {
         unhealthy_after: scenario.unhealthy_after,
         speculates: scenario.speculates,
         lease: scenario.lease,
+        max_lease: scenario.max_lease,
         // Every fault is eventually repaired, so these two limits are set too high to fail a task or the batch.
         wait_for_hosts: Some(Duration::from_secs(600)),
         crash_limit: 100,

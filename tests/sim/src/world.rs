@@ -40,7 +40,7 @@ struct SimMachine {
 /// The program that a simulated process runs.
 pub(crate) enum ProcessRole {
     User(UserCommand),
-    Agent { name: String, connection_sender: mpsc::Sender<SimSocket> },
+    Agent { name: String, connection_sender: mpsc::Sender<SimSocket>, termination: Arc<tokio::sync::Notify> },
     Daemon(Arc<DaemonSockets>),
 }
 
@@ -142,26 +142,43 @@ impl SimWorld {
     /// Passes a connection to the agent called `name`, starting the agent if it is not running.
     pub(crate) fn connect_agent(&self, machine: MachineId, name: &str, connection: SimSocket) {
         let existing_sender = lock(&self.machines[machine.0]).processes.iter().find_map(|(role, process)| match role {
-            ProcessRole::Agent { name: agent_name, connection_sender } if agent_name == name && process.is_alive() => {
+            ProcessRole::Agent { name: agent_name, connection_sender, .. }
+                if agent_name == name && process.is_alive() =>
+            {
                 Some(connection_sender.clone())
             }
             _ => None,
         });
         let connection_sender = existing_sender.unwrap_or_else(|| {
             let (connection_sender, connection_receiver) = mpsc::channel(LISTEN_BACKLOG);
-            let role = ProcessRole::Agent { name: name.to_owned(), connection_sender: connection_sender.clone() };
+            let termination = Arc::new(tokio::sync::Notify::new());
+            let role = ProcessRole::Agent {
+                name: name.to_owned(),
+                connection_sender: connection_sender.clone(),
+                termination: Arc::clone(&termination),
+            };
             let scenario = Arc::clone(&self.scenario);
             let oracle = Arc::clone(&self.oracle);
             let rng = self.fork_rng();
             // The agent's file cache outlives the batch by design. It is stored outside the simulated disk, because
             // that disk must be empty after the batch.
             let cache_dir = self.disk(machine).root().with_extension("cache").join("blobs");
-            let agent =
-                async move { SimAgent::new(machine, scenario, oracle, rng, cache_dir).run(connection_receiver).await };
+            let agent = async move {
+                SimAgent::new(machine, scenario, oracle, rng, cache_dir).run(connection_receiver, &termination).await;
+            };
             self.new_process(machine, "agent", role).start(agent);
             connection_sender
         });
         // If the backlog is full, the connection is dropped.
         let _ = connection_sender.try_send(connection);
+    }
+
+    /// Sends a termination signal to the agents on a machine.
+    pub(crate) fn terminate_agents(&self, machine: MachineId) {
+        for (role, _) in &lock(&self.machines[machine.0]).processes {
+            if let ProcessRole::Agent { termination, .. } = role {
+                termination.notify_one();
+            }
+        }
     }
 }

@@ -7,9 +7,13 @@ use titan_prerequisites::require;
 /// A script that imitates `nvidia-smi`. It reports two GPUs, and the compute processes listed in `$HOME/gpu-processes`.
 pub const NVIDIA_SMI: &str = r#"#!/bin/sh
 case "$1" in
+--query-gpu=index,uuid*) rm "$HOME/gpu-error" 2>/dev/null && echo 'Unknown Error' && exit 255;;
+esac
+# Agents reserve a UUID on the whole machine, so each home directory gets its own.
+case "$1" in
 --query-gpu=*) printf '0, GPU-aaaa, 24564, 3, NVIDIA RTX A5000\n1, GPU-bbbb, 24564, 3, NVIDIA RTX A5000\n';;
 --query-compute-apps=*) cat "$HOME/gpu-processes" 2>/dev/null;;
-esac
+esac | sed "s/GPU-[ab]*/&-$(echo "$HOME" | cksum | cut -d' ' -f1)/"
 "#;
 
 /// Returns the path of the setuptools wheel that `.ci/run` downloads, or `None` if the test is skipped.

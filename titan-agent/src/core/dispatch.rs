@@ -28,7 +28,7 @@ pub(super) const MAX_WAITING_PER_SLOT: usize = 16;
 impl Agent {
     pub(super) fn dispatch_queued(&mut self, now: Timestamp, effects: &mut Vec<AgentEffect>) {
         // The lease may have expired while the agent was suspended. Start nothing until the manager renews it.
-        if !self.lease_duration.is_zero() && now.since(self.lease_renewed_at) >= self.lease_duration {
+        if self.has_lease_expired(now) || self.drain.is_some() {
             return;
         }
         let burst_size = self.burst_size();

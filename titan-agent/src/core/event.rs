@@ -56,6 +56,8 @@ pub enum AgentEvent {
     TakenOver,
     /// The manager has closed the session.
     Goodbye,
+    /// The agent has received a termination signal.
+    Terminated,
     /// The periodic timer fired.
     Tick,
 }
@@ -153,7 +155,10 @@ pub enum AgentEffect {
     Retire { attempt: AttemptId },
     /// Publish the endpoints of a service's ready replicas to tasks.
     SetEndpoints { service: String, endpoints: Vec<ServiceEndpoint> },
-    /// Exit immediately, without waiting for running attempts.
+    /// Stop all commands that have not exited, as [`AgentEffect::Stop`] does.
+    InterruptCommands,
+    /// Kill the running attempts and exit. Unless the manager has ended the session, store the unacknowledged results
+    /// first.
     Exit(AgentExitReason),
 }
 
@@ -162,6 +167,10 @@ pub enum AgentEffect {
 pub enum AgentExitReason {
     /// The manager closed the session.
     Goodbye,
+    /// The manager closed the session while it still expected outcomes.
+    Interrupted,
+    /// The agent received a termination signal.
+    Terminated,
     /// The connection was closed, and the agent does not wait for another.
     ConnectionClosed,
     /// A manager started a new session without taking over the agent's attempts.

@@ -1,7 +1,8 @@
 //! Retains the files that tasks wrote but the manager did not download, until `titan fetch` retrieves them or they
 //! expire.
 //!
-//! The files are stored in the host's cache directory, under `kept/<batch key>/<task>_<attempt>`.
+//! The files are stored in the host's cache directory, under `kept/<batch key>/<task>_<attempt>`. The results that an
+//! exiting agent stores share their limits, and are in `kept/<batch key>/results-<rendezvous name>`.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
@@ -82,6 +83,16 @@ pub(crate) fn attempt_dirs(batch_key: u64, attempt: AttemptKey) -> impl Iterator
     cache::existing_dirs().map(move |cache_dir| cache_dir.join(&rel_dir)).filter(|dir| dir.is_dir())
 }
 
+/// Returns the files in which previous agents of this name have stored results.
+pub(crate) fn result_files(rendezvous_name: &str) -> impl Iterator<Item = PathBuf> {
+    let dir_name = results_dir_name(rendezvous_name);
+    cache::subdirectory_entries(CACHE_SUBDIR).flat_map(move |batch_dir| cache::dir_entries(&batch_dir.join(&dir_name)))
+}
+
+fn results_dir_name(rendezvous_name: &str) -> String {
+    format!("results-{rendezvous_name}")
+}
+
 /// Deletes the files of batches that are older than [`MAX_AGE`].
 pub(crate) fn remove_expired() {
     let is_expired =
@@ -92,6 +103,31 @@ pub(crate) fn remove_expired() {
 impl RetainedFileStore {
     pub(crate) fn new(batch_key: u64) -> Self {
         Self { batch_key, usage: Mutex::default() }
+    }
+
+    /// Creates the directory in which the agent of this name stores its results.
+    pub(crate) fn create_results_dir(&self, rendezvous_name: &str) -> io::Result<PathBuf> {
+        let dir = self.with_usage(|usage| Ok(usage.batch_dir.join(results_dir_name(rendezvous_name))))?;
+        fs::create_dir_all(&dir).map(|()| dir)
+    }
+
+    /// Reserves space for the batch, within [`MAX_RETAINED_BYTES`].
+    pub(crate) fn reserve(&self, additional_bytes: u64) -> io::Result<()> {
+        self.with_usage(|usage| usage.reserve(additional_bytes))
+    }
+
+    fn with_usage<T>(&self, action: impl FnOnce(&mut RetainedUsage) -> io::Result<T>) -> io::Result<T> {
+        match &mut *lock(&self.usage) {
+            Some(usage) => action(usage),
+            unmeasured_usage => {
+                let retained_dir = cache::create_subdirectory(CACHE_SUBDIR)?;
+                action(unmeasured_usage.insert(RetainedUsage::measure(
+                    retained_dir,
+                    self.batch_key,
+                    MAX_RETAINED_BYTES,
+                )))
+            }
+        }
     }
 
     /// Moves the changed files from `task_dir` into the host's cache directory. Returns `None` if there are no files to
@@ -111,16 +147,7 @@ impl RetainedFileStore {
         let accounted_bytes = |changes: &[FileChange]| {
             changes.iter().map(|change| change.size_bytes.max(MIN_ACCOUNTED_BYTES)).sum::<u64>() + MIN_ACCOUNTED_BYTES
         };
-        let batch_dir = {
-            let mut usage = lock(&self.usage);
-            let usage = match &mut *usage {
-                Some(usage) => usage,
-                unmeasured_usage => unmeasured_usage.insert(RetainedUsage::measure(
-                    cache::create_subdirectory(CACHE_SUBDIR)?,
-                    self.batch_key,
-                    MAX_RETAINED_BYTES,
-                )),
-            };
+        let batch_dir = self.with_usage(|usage| {
             if let Some(cache_change) = changes.iter().find(|change| change.role == ChangeRole::Cache)
                 && !usage.has_space_for_caches(accounted_bytes(&changes))
             {
@@ -131,8 +158,8 @@ impl RetainedFileStore {
                 changes.retain(|change| change.role != ChangeRole::Cache);
             }
             usage.reserve(accounted_bytes(&changes))?;
-            usage.batch_dir.clone()
-        };
+            Ok(usage.batch_dir.clone())
+        })?;
         let files: Vec<&FileChange> = changes.iter().filter(|change| !change.is_dir).collect();
         // The summary names the largest output, or the largest build cache file if there are no outputs.
         let largest_file =

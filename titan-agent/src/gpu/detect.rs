@@ -1,7 +1,7 @@
-//! Detects a host's GPUs with the vendor tools `nvidia-smi` and `rocm-smi`.
+//! Detects a host's GPUs with the vendor tools `nvidia-smi`, and `amd-smi` or its predecessor `rocm-smi`.
 
-use super::device::program_name;
 pub use super::device::{GpuDevice, GpuVendor};
+use super::device::{MIN_COMPUTE_MEMORY_MIB, program_name};
 use super::mig::MigPartitions;
 
 /// Shell script that queries the vendor tools. Its output consists of sections such as `[nvidia]`, which
@@ -13,13 +13,20 @@ pub const DETECTION_SCRIPT: &str = r#"(
 PATH="$PATH:/usr/lib/wsl/lib:/opt/rocm/bin"
 query() { if timeout 9 true; then timeout 20 "$@"; else "$@"; fi 2>/dev/null </dev/null; }
 if command -v nvidia-smi >/dev/null; then
-echo '[nvidia]'; query nvidia-smi --query-gpu=index,uuid,memory.total,memory.used,name --format=csv,noheader,nounits
-echo '[processes]'; query nvidia-smi --query-compute-apps=gpu_uuid,pid,process_name --format=csv,noheader,nounits
+echo '[nvidia]'; query nvidia-smi --query-gpu=index,uuid,memory.total,memory.used,name --format=csv,noheader,nounits ||
+        echo '[failed]'
+echo '[processes]'; query nvidia-smi --query-compute-apps=gpu_uuid,pid,process_name,used_memory --format=csv,noheader,nounits
 echo '[mig]'; query nvidia-smi --query-gpu=index,mig.mode.current --format=csv,noheader
 list=$(query nvidia-smi -L)
 if [ "${list#*MIG-}" != "$list" ]; then echo "$list"; query nvidia-smi | tr -s '|' ' ' | grep '^ [0-9]'; fi
 fi
-if command -v rocm-smi >/dev/null; then echo '[amd]'; query rocm-smi --showproductname --showmeminfo vram --csv; fi
+if command -v amd-smi >/dev/null && echo '[amd-smi]' && query amd-smi metric --mem-usage --csv; then
+    echo '[amd-names]'; query amd-smi static --asic --csv
+elif command -v rocm-smi >/dev/null; then
+    echo '[amd]'; query rocm-smi --showproductname --showmeminfo vram --csv || echo '[failed]'
+elif command -v amd-smi >/dev/null; then
+    echo '[failed]'
+fi
 )"#;
 
 /// The GPUs of a host.
@@ -27,8 +34,10 @@ if command -v rocm-smi >/dev/null; then echo '[amd]'; query rocm-smi --showprodu
 pub struct GpuInventory {
     /// The detected devices, with NVIDIA devices first.
     pub devices: Vec<GpuDevice>,
-    /// Whether `nvidia-smi` or `rocm-smi` is installed.
+    /// Whether any of the vendor tools is installed.
     pub has_vendor_tool: bool,
+    /// Whether a tool has failed to list its devices.
+    pub has_failed_query: bool,
 }
 
 impl GpuInventory {
@@ -40,12 +49,16 @@ impl GpuInventory {
         let mut mig_partitions = MigPartitions::default();
         for line in lines.map(str::trim) {
             match (section, line) {
-                (_, "[nvidia]" | "[processes]" | "[mig]" | "[amd]") => {
+                (_, "[failed]") => inventory.has_failed_query = true,
+                (_, "[nvidia]" | "[processes]" | "[mig]" | "[amd]" | "[amd-smi]" | "[amd-names]") => {
                     (section, inventory.has_vendor_tool) = (line, true);
                 }
                 ("[nvidia]", _) => inventory.devices.extend(parse_nvidia_device(line)),
                 ("[processes]", _) => drop(inventory.add_process(line)),
                 ("[mig]", _) => drop(mig_partitions.parse_line(line)),
+                ("[amd-smi]" | "[amd-names]", _) if line.starts_with("gpu,") => amd_header = line.split(',').collect(),
+                ("[amd-smi]", _) => inventory.devices.extend(parse_amd_smi_device(&amd_header, line)),
+                ("[amd-names]", _) => drop(inventory.set_amd_name(&amd_header, line)),
                 ("[amd]", _) if line.starts_with("device,") => amd_header = line.split(',').collect(),
                 ("[amd]", _) => inventory.devices.extend(parse_amd_device(&amd_header, line)),
                 _ => {}
@@ -64,13 +77,27 @@ impl GpuInventory {
         self.devices.iter().any(|device| device.mig_uuid.is_some())
     }
 
-    /// Adds a row of the `[processes]` section to its device. Returns `None` if the row is malformed or the device is
-    /// unknown.
+    /// Names a device from a row of `amd-smi static`. Returns `None` if the row is malformed or the device is unknown.
+    fn set_amd_name(&mut self, header: &[&str], line: &str) -> Option<()> {
+        let index: u32 = csv_column(header, line, "gpu")?.parse().ok()?;
+        let name = csv_column(header, line, "market_name").filter(|name| *name != "N/A")?;
+        let device = self.devices.iter_mut().find(|device| (device.vendor, device.index) == (GpuVendor::Amd, index))?;
+        name.clone_into(&mut device.name);
+        Some(())
+    }
+
+    /// Adds a row of the `[processes]` section to its device. Returns `None` if the row is malformed, the device is
+    /// unknown, or the process uses little memory.
     fn add_process(&mut self, line: &str) -> Option<()> {
         let mut fields = line.splitn(3, ',').map(str::trim);
         let uuid = fields.next()?;
         let pid = fields.next()?.parse().ok()?;
-        let path = fields.next()?;
+        let path_and_memory = fields.next()?;
+        let (path, used_mib) = path_and_memory.rsplit_once(',').unwrap_or((path_and_memory, ""));
+        // Some drivers report "[N/A]", in which case the process counts.
+        if used_mib.trim().parse().is_ok_and(|used_mib: u64| used_mib < MIN_COMPUTE_MEMORY_MIB) {
+            return None;
+        }
         self.devices.iter_mut().find(|device| device.uuid == uuid)?.processes.push((pid, program_name(path)));
         Some(())
     }
@@ -107,11 +134,38 @@ fn parse_nvidia_device(line: &str) -> Option<GpuDevice> {
     })
 }
 
-/// Parses a CSV row from `rocm-smi`. Columns are looked up by name, because their order and capitalization differ
-/// between ROCm versions.
+/// Returns a field of a CSV row. Columns are looked up by name, because their order and capitalization differ between
+/// ROCm versions.
+fn csv_column<'l>(header: &[&str], line: &'l str, name: &str) -> Option<&'l str> {
+    let mut is_quoted = false;
+    let is_separator = |character: char| {
+        is_quoted ^= character == '"';
+        character == ',' && !is_quoted
+    };
+    let position = header.iter().position(|title| title.eq_ignore_ascii_case(name))?;
+    line.split(is_separator).nth(position).map(|field| field.trim_matches('"'))
+}
+
+/// Parses a CSV row from `amd-smi metric`, which reports sizes in MiB.
+fn parse_amd_smi_device(header: &[&str], line: &str) -> Option<GpuDevice> {
+    let size_bytes = |name: &str| {
+        csv_column(header, line, name).and_then(|mib| mib.parse::<u64>().ok()).unwrap_or(0).saturating_mul(1 << 20)
+    };
+    Some(GpuDevice {
+        vendor: GpuVendor::Amd,
+        index: csv_column(header, line, "gpu")?.parse().ok()?,
+        uuid: String::new(),
+        mig_uuid: None,
+        name: "AMD GPU".to_owned(),
+        memory_bytes: size_bytes("total_vram"),
+        used_bytes: size_bytes("used_vram"),
+        processes: Vec::new(),
+    })
+}
+
+/// Parses a CSV row from `rocm-smi`.
 fn parse_amd_device(amd_header: &[&str], line: &str) -> Option<GpuDevice> {
-    let column =
-        |name: &str| line.split(',').nth(amd_header.iter().position(|title| title.eq_ignore_ascii_case(name))?);
+    let column = |name: &str| csv_column(amd_header, line, name);
     let parse_size = |name: &str| column(name).and_then(|value| value.parse().ok()).unwrap_or(0);
     Some(GpuDevice {
         vendor: GpuVendor::Amd,

@@ -6,12 +6,16 @@ const SYSTEM_PROCESSES: [&str; 4] = ["nvidia-cuda-mps-server", "gnome-remote-des
 /// eighth of its total memory.
 const MAX_IDLE_MEMORY_BYTES: u64 = 2 << 30;
 
+/// A process that uses less GPU memory than this only draws on the screen, as a compositor or a terminal does. The
+/// context of a compute process alone is usually larger.
+pub(super) const MIN_COMPUTE_MEMORY_MIB: u64 = 256;
+
 /// A GPU manufacturer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GpuVendor {
     /// Detected by `nvidia-smi`.
     Nvidia,
-    /// Detected by `rocm-smi`.
+    /// Detected by `amd-smi` or `rocm-smi`.
     Amd,
 }
 
@@ -32,7 +36,7 @@ pub struct GpuDevice {
     pub memory_bytes: u64,
     /// Memory currently in use.
     pub used_bytes: u64,
-    /// The PID and name of each compute process that runs on the device.
+    /// The PID and name of each compute process on the device, except those that are known to use little memory.
     pub processes: Vec<(i32, String)>,
 }
 

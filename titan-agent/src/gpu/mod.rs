@@ -1,5 +1,5 @@
 //! Assigns entire or fractional GPUs to tasks, skipping GPUs that are *occupied*, meaning in use by processes outside
-//! Titan.
+//! the agent, or reserved by another batch.
 //!
 //! The manager only counts devices. The agent picks them, because a task's environment determines which devices the
 //! task may use. If those devices are assigned to other tasks, the task waits on this host. If they are occupied, the
@@ -8,6 +8,7 @@
 pub mod detect;
 mod device;
 mod mig;
+mod reservation;
 #[cfg(test)]
 mod tests;
 mod visibility;
@@ -24,6 +25,7 @@ use titan_proto::command::THOUSANDTHS_PER_GPU;
 use titan_proto::message::{AttemptOutcome, FailureCause, GpuStatus};
 
 use detect::{GpuDevice, GpuInventory};
+use reservation::GpuReservation;
 use visibility::{AllowedGpus, EnvLookup, canonical_id};
 
 /// Interval at which the monitor thread queries the GPUs.
@@ -35,6 +37,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a task waits for an occupied device before the task is requeued. This exceeds [`MONITOR_INTERVAL`], so the
 /// manager has received an updated status by then.
 const OCCUPIED_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the first query is repeated while it fails. A tool that is installed without its driver fails forever.
+const FIRST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Maximum number of occupied devices that a [`GpuStatus`] lists.
 const MAX_REPORTED_DEVICES: usize = 8;
 
@@ -48,6 +53,8 @@ pub(crate) struct GpuAllocator {
     cached_snapshot: Mutex<Option<(Instant, Arc<GpuSnapshot>)>>,
     /// The assigned fraction of each device, in thousandths, keyed by [`canonical_id`].
     assigned_thousandths: Mutex<BTreeMap<String, u32>>,
+    /// The reservation of each detected device in `assigned_thousandths`. Locked after that.
+    reservations: Mutex<BTreeMap<String, GpuReservation>>,
 }
 
 /// The state of the host's GPUs at the time of a query.
@@ -86,8 +93,7 @@ impl GpuAllocator {
 
     /// Spawns a thread that calls `report` with the initial GPU status, and again whenever the status changes.
     ///
-    /// The thread exits when `report` returns false, or after the first report if neither `nvidia-smi` nor `rocm-smi`
-    /// is installed.
+    /// The thread exits when `report` returns false, or after the first report if no vendor tool is installed.
     pub(crate) fn spawn_monitor(
         self: &Arc<Self>,
         report: impl Fn(GpuStatus) -> bool + Send + 'static,
@@ -135,14 +141,13 @@ impl GpuAllocator {
         }
         // A task may start or finish during the query, so record the assigned devices both before and after it.
         let mut assigned_ids: BTreeSet<String> = lock(&self.assigned_thousandths).keys().cloned().collect();
-        let output = Command::new("/bin/sh").args(["-c", detect::DETECTION_SCRIPT]).stdin(Stdio::null()).output();
-        let inventory = GpuInventory::parse(
-            String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).lines(),
-        );
-        assigned_ids.extend(lock(&self.assigned_thousandths).keys().cloned());
+        let inventory = query_inventory(cache.as_ref().map(|(_, snapshot)| &snapshot.inventory));
         let agent_pids = titan_platform::tree::descendants(rustix::process::getpid());
         let agent_pids: BTreeSet<i32> =
             agent_pids.into_iter().flatten().map(rustix::process::Pid::as_raw_pid).collect();
+        // While this is locked, any other reservation belongs to another agent.
+        let assigned_thousandths = lock(&self.assigned_thousandths);
+        assigned_ids.extend(assigned_thousandths.keys().cloned());
         Arc::clone(&cache.insert((Instant::now(), Arc::new(GpuSnapshot::new(inventory, &agent_pids, &assigned_ids)))).1)
     }
 
@@ -215,13 +220,52 @@ impl GpuAllocator {
                 && !(request.skip_occupied && snapshot.occupancy_reasons.contains_key(device_id))
         });
         candidates.sort_by_cached_key(|(_, device_id)| std::cmp::Reverse(used_thousandths(device_id)));
+        let mut reservations = lock(&self.reservations);
+        let mut new_reservations = Vec::new();
+        let try_reserve = |(_, device_id): &(&str, String)| {
+            let device = snapshot.inventory.usable_devices().find(|device| device.id() == *device_id);
+            let Some(device) = device.filter(|_| !reservations.contains_key(device_id)) else { return true };
+            GpuReservation::try_acquire(device)
+                .map(|reservation| new_reservations.push((device_id.clone(), reservation)))
+                .is_some()
+        };
         let (visible_ids, device_ids): (Vec<&str>, Vec<String>) =
-            candidates.get(..required_count)?.iter().cloned().unzip();
+            candidates.into_iter().filter(try_reserve).take(required_count).unzip();
+        if device_ids.len() < required_count {
+            return None;
+        }
+        reservations.extend(new_reservations);
         device_ids.iter().for_each(|device_id| {
             *assigned_thousandths.entry(device_id.clone()).or_default() += thousandths_per_device;
         });
         let env_vars = allowed_gpus.visibility_env_vars(&visible_ids, request.skip_occupied, get_env);
         Some(GpuAssignment { allocator: Arc::clone(self), device_ids, thousandths_per_device, env_vars })
+    }
+}
+
+/// Queries the vendor tools. A failed query shows nothing about the devices, so the `previous` inventory then stands.
+/// The first query is repeated instead.
+fn query_inventory(previous: Option<&GpuInventory>) -> GpuInventory {
+    let started = Instant::now();
+    loop {
+        let output = Command::new("/bin/sh").args(["-c", detect::DETECTION_SCRIPT]).stdin(Stdio::null()).output();
+        let inventory = match output {
+            Ok(output) => GpuInventory::parse(String::from_utf8_lossy(&output.stdout).lines()),
+            // The host is out of processes or memory, so it is not known yet whether it has a tool.
+            Err(_) => GpuInventory { has_vendor_tool: true, has_failed_query: true, ..GpuInventory::default() },
+        };
+        match previous {
+            Some(previous) if inventory.has_failed_query && inventory.devices.len() < previous.devices.len() => {
+                return previous.clone();
+            }
+            None if inventory.has_failed_query
+                && inventory.devices.is_empty()
+                && started.elapsed() < FIRST_QUERY_TIMEOUT =>
+            {
+                thread::sleep(MAX_SNAPSHOT_AGE);
+            }
+            _ => return inventory,
+        }
     }
 }
 
@@ -241,6 +285,9 @@ impl GpuSnapshot {
                 None if device.exceeds_idle_memory() && !is_assigned => {
                     Some("has its memory in use by another process".to_owned())
                 }
+                None if !is_assigned && GpuReservation::exists(device) => {
+                    Some("is reserved by another batch".to_owned())
+                }
                 None => None,
             }
         };
@@ -257,5 +304,6 @@ impl Drop for GpuAssignment {
             *assigned_thousandths.entry(device_id.clone()).or_default() -= self.thousandths_per_device;
         });
         assigned_thousandths.retain(|_, thousandths| *thousandths > 0);
+        lock(&self.allocator.reservations).retain(|device_id, _| assigned_thousandths.contains_key(device_id));
     }
 }

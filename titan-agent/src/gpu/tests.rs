@@ -1,5 +1,5 @@
-//! Tests of GPU detection and assignment. The sample outputs imitate `nvidia-smi` and `rocm-smi`, and were not captured
-//! from real devices.
+//! Tests of GPU detection and assignment. The sample outputs imitate the vendors' tools, and were not captured from
+//! real devices.
 
 use super::detect::GpuVendor;
 use super::*;
@@ -20,8 +20,27 @@ card0,17163091968,9000000000,Radeon RX 6800,0x73bf,Advanced Micro Devices, Inc. 
 card1,17163091968,10854400,Radeon RX 6800,0x73bf,Advanced Micro Devices, Inc. [AMD/ATI],001
 card2,536870912,26079232,Raphael,0x164e,Advanced Micro Devices, Inc. [AMD/ATI],RAPHAEL";
 
+const AMD_SMI_OUTPUT: &str = "[amd-smi]
+gpu,total_vram,used_vram,free_vram,total_visible_vram,used_visible_vram,free_visible_vram,total_gtt,used_gtt,free_gtt
+0,196592,283,196309,196592,283,196309,515997,20,515977
+1,196592,90000,106592,196592,90000,106592,515997,20,515977
+
+[amd-names]
+gpu,market_name,vendor_id,vendor_name,subvendor_id,device_id
+0,AMD Instinct MI300X,0x1002,Advanced Micro Devices Inc. [AMD/ATI],0x1002,0x74a1";
+
 fn parse_snapshot(tool_output: &str) -> GpuSnapshot {
-    GpuSnapshot::new(GpuInventory::parse(tool_output.lines()), &BTreeSet::new(), &BTreeSet::new())
+    parse_snapshot_of(&GpuAllocator::default(), tool_output)
+}
+
+/// Gives the devices UUIDs that no other test uses, because reservations apply to the whole machine.
+fn parse_snapshot_of(allocator: &GpuAllocator, tool_output: &str) -> GpuSnapshot {
+    let assigned_ids = lock(&allocator.assigned_thousandths).keys().cloned().collect();
+    let suffix = format!("{}-{:?}", std::process::id(), std::thread::current().id());
+    let tool_output = ["GPU-aaaa", "GPU-bbbb", "GPU-cccc"]
+        .iter()
+        .fold(tool_output.to_owned(), |output, prefix| output.replace(prefix, &format!("{prefix}-{suffix}")));
+    GpuSnapshot::new(GpuInventory::parse(tool_output.lines()), &BTreeSet::new(), &assigned_ids)
 }
 
 /// Returns a function that looks up a name in `env_vars`, a space-separated list of `NAME=value` entries.
@@ -38,7 +57,7 @@ fn try_assign(
     env_vars: &str,
     thousandths: u32,
 ) -> Option<GpuAssignment> {
-    let snapshot = parse_snapshot(tool_output);
+    let snapshot = parse_snapshot_of(allocator, tool_output);
     let get_env = env_lookup(env_vars);
     let allowed_gpus = AllowedGpus::resolve(&snapshot.inventory, None, &get_env);
     allocator.try_assign(GpuRequest { thousandths, skip_occupied: true }, &snapshot, &allowed_gpus, &get_env)
@@ -106,6 +125,39 @@ fn occupied_devices_are_skipped_and_reported() {
         &BTreeSet::from(["1".to_owned()]),
     );
     assert_eq!(snapshot_with_agent_task.occupancy_reasons, BTreeMap::new());
+}
+
+#[test]
+fn detects_devices_with_amd_smi() {
+    let snapshot = parse_snapshot(AMD_SMI_OUTPUT);
+    let summaries: Vec<_> = snapshot
+        .inventory
+        .devices
+        .iter()
+        .map(|device| (device.index, device.name.as_str(), device.memory_bytes >> 20))
+        .collect();
+    assert_eq!(summaries, [(0, "AMD Instinct MI300X", 196_592), (1, "AMD GPU", 196_592)]);
+    assert_eq!(snapshot.occupancy_reasons.len(), 1);
+}
+
+#[test]
+fn only_process_with_much_or_unknown_memory_occupies_a_device() {
+    for (used_memory, is_occupied) in [("60", false), ("9000", true), ("[N/A]", true)] {
+        let output = format!(
+            "[nvidia]\n0, GPU-aaaa, 24564, 410, RTX 4090\n[processes]\nGPU-aaaa, 1, /usr/bin/kwin_wayland, {used_memory}"
+        );
+        assert_eq!(!parse_snapshot(&output).occupancy_reasons.is_empty(), is_occupied, "{used_memory}");
+    }
+}
+
+#[test]
+fn agents_of_two_batches_get_different_devices() {
+    let assign = || try_assign(&Arc::default(), NVIDIA_OUTPUT, "", 1_000);
+    let (first, second) = (assign().unwrap(), assign().unwrap());
+    assert_eq!([&first, &second].map(|assignment| env_value(assignment, "CUDA_VISIBLE_DEVICES")), ["0", "2"]);
+    assert!(assign().is_none());
+    drop(first);
+    assert_eq!(env_value(&assign().unwrap(), "CUDA_VISIBLE_DEVICES"), "0");
 }
 
 #[test]

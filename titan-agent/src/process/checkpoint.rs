@@ -1,19 +1,24 @@
 //! Restores a task's checkpoint before an attempt starts, and saves it periodically and on failure.
 //!
 //! A checkpoint is a file or directory from which the task can resume. Saving it means sending it to the manager.
+//!
+//! A copy is consistent if the task was not in the middle of an update. The best sign of that is a *quiet period*
+//! without modifications. If the task updates its checkpoint more often, the period shrinks until it fits between two
+//! updates, and the copy is taken while the task has none of the files open for writing.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{self, RecvTimeoutError, SyncSender, TryRecvError};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender, TryRecvError};
 use std::thread::{self, JoinHandle};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use titan_blobs::archive::{self, ArchiveUnpacker};
 use titan_fs::{as_path, cache};
+use titan_proto::capture::CaptureChannel;
 use titan_proto::command::{CHECKPOINT_ARCHIVE_PATH, CheckpointConfig};
 use titan_proto::files::{ContentSource, DATABASE_JOURNAL_SUFFIXES};
 use titan_proto::id::TaskId;
@@ -28,6 +33,12 @@ use crate::files::stamp::{MetadataStamp, stamp_of};
 /// Upper bound on the quiet period: the time for which a running task must leave its checkpoint unmodified before the
 /// checkpoint is saved.
 const MAX_QUIET_PERIOD: Duration = Duration::from_secs(2);
+/// A quiet period that would be shorter than this is skipped, and saves are tried at this interval instead.
+const MIN_QUIET_PERIOD: Duration = Duration::from_millis(50);
+
+/// The first bytes of an SQLite database.
+const DATABASE_MAGIC: &[u8; 16] = b"SQLite format 3\0";
+
 /// The user is warned once this many consecutive saves have failed because the checkpoint kept changing.
 const FAILED_SAVES_BEFORE_WARNING: u32 = 100;
 
@@ -103,22 +114,9 @@ impl CheckpointThread {
         let (stop_tx, stop_rx) = mpsc::sync_channel::<()>(0);
         let thread = thread::Builder::new().name("checkpoint".to_owned()).spawn(move || {
             let interval = Duration::from_millis(saver.config.interval_ms);
-            let quiet_period = MAX_QUIET_PERIOD.min(interval / 4);
-            // Returns false if the thread was asked to stop.
-            let sleep_unless_stopped = |duration| stop_rx.recv_timeout(duration) == Err(RecvTimeoutError::Timeout);
-            while sleep_unless_stopped(interval - quiet_period) {
-                // Repeat until the checkpoint stays unmodified for long enough to be saved.
-                for save_number in 1.. {
-                    let fingerprint_before = fingerprint(&saver.working_dir, &saver.config);
-                    if !sleep_unless_stopped(quiet_period)
-                        || saver.save(fingerprint_before, || stop_rx.try_recv() != Err(TryRecvError::Empty))
-                    {
-                        break;
-                    }
-                    if save_number == FAILED_SAVES_BEFORE_WARNING {
-                        saver.warn("it is being modified all the time");
-                    }
-                }
+            let full_quiet_period = MAX_QUIET_PERIOD.min(interval / 4);
+            while sleep_unless_stopped(&stop_rx, interval - full_quiet_period) {
+                saver.save_while_running(full_quiet_period, &stop_rx);
             }
             saver
         })?;
@@ -145,10 +143,51 @@ impl CheckpointThread {
     }
 }
 
+/// Returns false if the thread was asked to stop.
+fn sleep_unless_stopped(stop_rx: &Receiver<()>, duration: Duration) -> bool {
+    stop_rx.recv_timeout(duration) == Err(RecvTimeoutError::Timeout)
+}
+
 impl CheckpointSaver {
+    /// Tries to save the checkpoint of a running task until a copy is consistent, or the thread is asked to stop.
+    fn save_while_running(&mut self, full_quiet_period: Duration, stop_rx: &Receiver<()>) {
+        let mut quiet_period = full_quiet_period;
+        let mut unmodified_since = (fingerprint(&self.working_dir, &self.config), Instant::now());
+        for save_number in 1.. {
+            if !sleep_unless_stopped(stop_rx, quiet_period.max(MIN_QUIET_PERIOD.min(full_quiet_period))) {
+                return;
+            }
+            let current = fingerprint(&self.working_dir, &self.config);
+            let is_unmodified = current == unmodified_since.0;
+            if !is_unmodified {
+                unmodified_since = (current.clone(), Instant::now());
+            }
+            let is_consistent = unmodified_since.1.elapsed() >= full_quiet_period
+                || ((is_unmodified || quiet_period < MIN_QUIET_PERIOD) && !self.is_being_written(&current));
+            if is_consistent && self.save(current, || stop_rx.try_recv() != Err(TryRecvError::Empty)) {
+                return;
+            }
+            if save_number == FAILED_SAVES_BEFORE_WARNING {
+                self.warn("it is being modified all the time");
+            }
+            quiet_period /= 2;
+        }
+    }
+
+    /// Returns true if the task has a file of the checkpoint open for writing. That does not matter for a database,
+    /// which is consistent at every moment together with its journal.
+    fn is_being_written(&self, fingerprint: &CheckpointFingerprint) -> bool {
+        let full_path = |relative_path: &[u8]| self.working_dir.join(as_path(relative_path));
+        let mut magic = [0; DATABASE_MAGIC.len()];
+        let is_database =
+            File::open(full_path(&self.config.path)).and_then(|mut file| file.read_exact(&mut magic)).is_ok()
+                && magic == *DATABASE_MAGIC;
+        let paths = fingerprint.iter().map(|(relative_path, _)| full_path(relative_path));
+        !is_database && paths.filter(|path| path.is_file()).any(|path| titan_platform::fs::has_writer(&path))
+    }
     /// Sends the checkpoint, unless it does not exist or the manager already has this version.
     ///
-    /// Returns false if the checkpoint differed from `expected_fingerprint` before or after it was read, because the
+    /// Returns false if the checkpoint differed from `expected_fingerprint` before or while it was read, because the
     /// copy could then be inconsistent. Returns true otherwise, even if sending failed.
     fn save(&mut self, expected_fingerprint: CheckpointFingerprint, should_abort: impl Fn() -> bool) -> bool {
         let manager_generation = self.host.manager_generation.load(Ordering::Relaxed);
@@ -165,11 +204,7 @@ impl CheckpointSaver {
         let reporter = self.reporter.clone();
         let send_data = Box::new(move |bytes| reporter.report(AttemptEvent::CheckpointData(bytes), false));
         let mut sink = OutputSink::new(Arc::clone(&self.output_budget), Arc::clone(&self.host.scratch), send_data);
-        let mut write_record = |channel, bytes: &[u8]| sink.write_record_blocking(channel, bytes, &should_abort);
-        let pack_result = expected_fingerprint.iter().try_for_each(|(relative_path, _)| {
-            archive::pack_entry(&self.working_dir, relative_path, ContentSource::Inline, None, &mut write_record)
-        });
-        let is_stable = expected_fingerprint == fingerprint(&self.working_dir, &self.config);
+        let (pack_result, is_stable) = self.pack(&expected_fingerprint, &mut sink, &should_abort);
         let is_complete =
             is_stable && pack_result.is_ok() && sink.flush_blocking(&should_abort) && !sink.has_lost_data();
         self.sent_bytes += sink.length_and_crc().0;
@@ -180,6 +215,41 @@ impl CheckpointSaver {
             _ => {}
         }
         is_stable
+    }
+
+    /// Writes the checkpoint to `sink`. The flag is true if the copy is of the version in `expected_fingerprint`.
+    ///
+    /// Once the last file is open, the task may replace it by a rename without affecting the copy. Otherwise a
+    /// checkpoint that takes longer to send than to replace could never be saved.
+    fn pack(
+        &self,
+        expected_fingerprint: &CheckpointFingerprint,
+        sink: &mut OutputSink,
+        should_abort: impl Fn() -> bool,
+    ) -> (io::Result<()>, bool) {
+        let is_unchanged = || *expected_fingerprint == fingerprint(&self.working_dir, &self.config);
+        let Some((last_path, _)) = expected_fingerprint.last() else { return (Ok(()), true) };
+        let last_full_path = self.working_dir.join(as_path(last_path));
+        let last_file = last_full_path.is_file().then(|| File::open(&last_full_path).ok()).flatten();
+        let size_and_mtime = || {
+            let metadata = last_file.as_ref()?.metadata().ok()?;
+            Some((metadata.len(), metadata.modified().ok()?))
+        };
+        let last_version = size_and_mtime();
+        let mut was_unchanged_until_last_file = false;
+        let result = expected_fingerprint.iter().try_for_each(|(relative_path, _)| {
+            let mut write_record = |channel, bytes: &[u8]| {
+                // A file's entry is written right after the file was opened.
+                if channel == CaptureChannel::Entry && relative_path == last_path {
+                    was_unchanged_until_last_file = is_unchanged();
+                }
+                sink.write_record_blocking(channel, bytes, &should_abort)
+            };
+            archive::pack_entry(&self.working_dir, relative_path, ContentSource::Inline, None, &mut write_record)
+        });
+        let was_only_replaced =
+            was_unchanged_until_last_file && last_version.is_some() && last_version == size_and_mtime();
+        (result, was_only_replaced || is_unchanged())
     }
 
     fn warn(&self, reason: &str) {

@@ -1,7 +1,7 @@
 //! State that all command attempts on a host share: directories, resources and service endpoints.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
@@ -44,7 +44,7 @@ pub(crate) struct HostContext {
     /// Task directories that later attempts can reuse.
     pub(super) workspace_pool: Arc<WorkspacePool>,
     /// Stores the files that tasks wrote but the manager did not download.
-    pub(super) retained_store: RetainedFileStore,
+    pub(crate) retained_store: RetainedFileStore,
     /// Total size of the build caches, such as `target/`, that the agent has sent to the manager for use by dependent
     /// tasks.
     pub(super) sent_build_cache_bytes: AtomicU64,
@@ -54,6 +54,8 @@ pub(crate) struct HostContext {
     pub(super) allocation: Option<(Instant, Duration)>,
     /// Incremented each time a new manager takes over the agent.
     pub(crate) manager_generation: AtomicU64,
+    /// Set by the signal handler when the agent receives a termination signal.
+    pub(super) is_terminated: Arc<AtomicBool>,
     /// Attempts hold a read lock while they release their task directories, which involves moving files out of them.
     /// The agent takes the write lock when it shuts down.
     pub(super) shutdown_lock: RwLock<()>,
@@ -63,7 +65,7 @@ pub(crate) struct HostContext {
 impl HostContext {
     /// Creates the context, and raises the agent's open file limit to fit all slots. Tasks still run with the user's
     /// original limit.
-    pub(crate) fn new(config: SessionConfig, scratch: Arc<ScratchDirs>) -> Self {
+    pub(crate) fn new(config: SessionConfig, scratch: Arc<ScratchDirs>, is_terminated: Arc<AtomicBool>) -> Self {
         let SessionConfig {
             batch: batch_id,
             host,
@@ -98,6 +100,7 @@ impl HostContext {
             max_host_cache_bytes,
             allocation,
             manager_generation: AtomicU64::new(0),
+            is_terminated,
             shutdown_lock: RwLock::default(),
             sent_warnings: Mutex::default(),
         }

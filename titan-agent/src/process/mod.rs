@@ -173,6 +173,11 @@ impl CommandExecutor {
         }
     }
 
+    /// Cancels all attempts whose processes have not exited, because the agent exits.
+    pub(crate) fn interrupt_all(&self) {
+        self.stop_handles.values().for_each(|stop_handle| stop_handle.interrupt());
+    }
+
     /// Stops a replica of a service gracefully.
     pub(crate) fn retire_replica(&self, attempt: AttemptId) {
         if let Some(stop_handle) = self.stop_handles.get(&attempt) {
@@ -226,6 +231,12 @@ impl CommandAttempt {
         // another attempt.
         let pins_thread = self.job.spec.cpus > 0;
         let completion = match panics::catch(|| run::run_attempt(&mut self)) {
+            // The interruption may have killed the job's setup script, which is then not at fault.
+            Ok(Ok(AttemptCompletion::CommandFinished { process: None, streamed_bytes: 0, .. }))
+                if self.stop_handle.is_interrupted() =>
+            {
+                AttemptCompletion::Cancelled
+            }
             Ok(Ok(completion)) => completion,
             Ok(Err(error)) if slot_context.give_up_if_starved() => {
                 AttemptCompletion::without_process(capacity::starvation_outcome(&self.host.name, &error.to_string()))

@@ -2,8 +2,10 @@
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use rustix::process::Signal;
 use titan_platform::spawn::ExitInfo;
 use titan_proto::command::ProcessExit;
 use titan_proto::message::{AttemptOutcome, FailureCause, ResultSummary};
@@ -15,11 +17,16 @@ use super::{resources, spawn};
 use crate::attempt_events::timeout_message;
 use crate::core::AttemptCompletion;
 
+/// Time within which a shutdown or a scheduler signals the agent after it has signaled a task.
+const SIGNAL_SPREAD: Duration = Duration::from_millis(200);
+
 /// A reason for an attempt's termination that takes precedence over its exit status.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TerminationReason {
     /// The attempt was cancelled, or was asked to stop before all of its output was sent.
     Cancelled,
+    /// The agent stopped the attempt in order to exit.
+    Interrupted,
     /// The attempt runs a service replica that is no longer needed.
     Retired,
     /// The replica failed a health check.
@@ -67,7 +74,13 @@ pub(super) fn determine_outcome(
     let task_failure =
         |reason: String| AttemptOutcome::Failed { reason, cause: FailureCause::Task, result: Some(result_summary) };
     let outcome = match termination {
-        Some(TerminationReason::Cancelled) => AttemptOutcome::Cancelled,
+        // A task that has saved its progress can be interrupted any number of times.
+        Some(TerminationReason::Interrupted)
+            if checkpoint_summary.has_changed && attempt.host.is_terminated.load(Ordering::Relaxed) =>
+        {
+            AttemptOutcome::Failed { reason: String::new(), cause: FailureCause::Preempted, result: None }
+        }
+        Some(TerminationReason::Cancelled | TerminationReason::Interrupted) => AttemptOutcome::Cancelled,
         Some(TerminationReason::Retired) => AttemptOutcome::Completed(result_summary),
         Some(TerminationReason::Unhealthy { message }) => {
             task_failure(format!("{message}{}", log_tail_suffix(attempt)))
@@ -127,6 +140,20 @@ pub(super) fn determine_outcome(
         outcome,
         process: process_exit,
         streamed_bytes: size_bytes + checkpoint_summary.sent_bytes,
+    }
+}
+
+/// Returns true if the process was killed by `signal`, or exited with the code by which a shell reports that its child
+/// was.
+pub(super) fn was_killed_by(signal: Signal, exit_info: &ExitInfo) -> bool {
+    exit_info.status.signal() == Some(signal.as_raw()) || exit_info.status.code() == Some(128 + signal.as_raw())
+}
+
+/// Returns true if the task has died of a SIGTERM that was sent to all processes, including the agent.
+pub(super) fn shares_agents_signal(attempt: &CommandAttempt, exit_info: Option<&ExitInfo>) -> bool {
+    exit_info.is_some_and(|exit_info| was_killed_by(Signal::TERM, exit_info)) && {
+        std::thread::sleep(SIGNAL_SPREAD);
+        attempt.host.is_terminated.load(Ordering::Relaxed)
     }
 }
 

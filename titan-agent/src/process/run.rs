@@ -7,8 +7,8 @@
 use std::io::{self, PipeReader, Read};
 use std::mem::MaybeUninit;
 use std::os::fd::AsFd;
-use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rustix::io::{ioctl_fionread, read, retry_on_intr};
@@ -24,7 +24,7 @@ use titan_proto::service::ServiceConfig;
 use super::attempt::CommandAttempt;
 use super::checkpoint::CheckpointThread;
 use super::health_check::HealthCheckThread;
-use super::outcome::{CommandRunSummary, TerminationReason, determine_outcome};
+use super::outcome::{CommandRunSummary, TerminationReason, determine_outcome, shares_agents_signal, was_killed_by};
 use super::output_files::{self, SendOutputsError};
 use super::output_sink::MAX_CHUNK_BYTES;
 use super::service::ServiceReplica;
@@ -241,6 +241,12 @@ impl RunningCommand {
             }
         }
         let wall_time = self.started.elapsed();
+        if termination.is_none() && attempt.host.is_terminated.load(Ordering::Relaxed) {
+            // The signal may have reached the task too, so its exit status means nothing.
+            attempt.stop_handle.interrupt();
+        }
+        attempt.stop_handle.mark_exited();
+        termination = termination.or(attempt.stop_handle.is_interrupted().then_some(TerminationReason::Cancelled));
         let have_all_exited = self.wait_for_leftovers(attempt, stop_pipe, termination.is_none());
         // An attempt whose stdout or stderr is truncated must not count as completed, even if the process succeeded.
         let are_pipes_drained = self.drain_pipes(attempt, stop_pipe);
@@ -258,6 +264,9 @@ impl RunningCommand {
             self.tree.terminate_leftovers(Duration::from_millis(attempt.job.spec.kill_after_ms));
         }
         let exit_info = self.process.wait().ok();
+        let is_interrupted = attempt.stop_handle.is_interrupted()
+            || (termination.is_none() && shares_agents_signal(attempt, exit_info.as_ref()));
+        termination = if is_interrupted { Some(TerminationReason::Cancelled) } else { termination };
         termination = termination.or_else(|| self.detect_oom_kill(attempt, exit_info.as_ref()));
         termination = termination
             .or_else(|| Some(TerminationReason::IoFailed { message: self.stdin_writer.as_ref()?.error_message()? }));
@@ -286,6 +295,7 @@ impl RunningCommand {
         } else if attempt.sink.has_lost_data() && termination != Some(TerminationReason::Cancelled) {
             termination = Some(TerminationReason::OutputLost);
         }
+        termination = if is_interrupted { Some(TerminationReason::Interrupted) } else { termination };
         let has_failed = !has_succeeded || termination.is_some();
         let checkpoint_summary =
             self.checkpoint_thread.take().map(|thread| thread.finish(has_failed)).unwrap_or_default();
@@ -308,7 +318,7 @@ impl RunningCommand {
             // The task's cgroup recorded no OOM kill.
             Some(None) => None,
             // Without a cgroup, infer an OOM kill from the exit status and the host's OOM kill counter.
-            None => (exit_info.is_some_and(was_killed_by_sigkill)
+            None => (exit_info.is_some_and(|exit_info| was_killed_by(Signal::KILL, exit_info))
                 && attempt.host.resources.oom_detector.poll_recent_kill())
             .then_some(TerminationReason::HostOutOfMemory),
         }
@@ -480,11 +490,4 @@ fn preemption_deadline(attempt: &CommandAttempt) -> Option<Instant> {
     expires_at.checked_sub(
         (Duration::from_millis(attempt.job.spec.kill_after_ms) + CHECKPOINT_MARGIN).min(allocation_duration / 3),
     )
-}
-
-/// Returns true if the process was killed by SIGKILL, or exited with code 137, which is how a shell reports that its
-/// child was killed by SIGKILL.
-fn was_killed_by_sigkill(exit_info: &ExitInfo) -> bool {
-    let sigkill = Signal::KILL.as_raw();
-    exit_info.status.signal() == Some(sigkill) || exit_info.status.code() == Some(128 + sigkill)
 }

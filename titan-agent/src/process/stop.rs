@@ -26,6 +26,10 @@ pub(super) struct StopHandle(Mutex<StopHandleState>);
 #[derive(Default)]
 struct StopHandleState {
     is_cancelled: bool,
+    /// Whether the attempt was cancelled because the agent exits.
+    is_interrupted: bool,
+    /// Whether the task's process has exited.
+    has_exited: bool,
     /// The write end of the stop pipe, while the attempt runs. Closing it means cancellation. Writing a byte means that
     /// `replica_stop_reason` is set.
     pipe: Option<PipeWriter>,
@@ -49,6 +53,26 @@ impl StopHandle {
         let mut state = lock(&self.0);
         state.is_cancelled = true;
         state.pipe = None;
+    }
+
+    /// Cancels the attempt because the agent exits, unless its process has exited and only its result remains to be
+    /// sent.
+    pub(super) fn interrupt(&self) {
+        let mut state = lock(&self.0);
+        if !state.has_exited {
+            state.is_interrupted = true;
+            state.is_cancelled = true;
+            state.pipe = None;
+        }
+    }
+
+    pub(super) fn is_interrupted(&self) -> bool {
+        lock(&self.0).is_interrupted
+    }
+
+    /// Records that the task's process has exited. From now on, [`Self::interrupt`] has no effect.
+    pub(super) fn mark_exited(&self) {
+        lock(&self.0).has_exited = true;
     }
 
     /// Requests that the replica stop. Only the first call has an effect.

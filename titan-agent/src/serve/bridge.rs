@@ -9,6 +9,7 @@ use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -32,6 +33,11 @@ const READY_LINE: &str = "ready";
 /// Connects to the agent or starts it, passes it stdin and stdout, and waits until the agent closes the connection.
 pub(super) fn run(socket: &AgentSocket) -> io::Result<ExitCode> {
     let (agent_stream, watcher) = connect_or_spawn(socket)?;
+    // Slurm signals all processes of a job, and closes its streams once this one has exited. The agent needs them to
+    // drain.
+    if std::env::var_os("SLURM_STEP_ID").is_some() {
+        signal_hook::flag::register(signal_hook::consts::SIGTERM, Arc::default())?;
+    }
     let result = pass_streams_and_wait(socket, agent_stream);
     // If this process has no visible parent, it was started from outside its container. The container's PID 1 may be a
     // program like `sleep` that never reaps orphans, so wait for the watcher here to avoid leaving a zombie.

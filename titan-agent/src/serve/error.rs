@@ -11,9 +11,8 @@ use titan_proto::session::SessionError;
 pub(super) enum ServeError {
     #[error("cannot start a thread: {0}")]
     ThreadSpawn(#[source] io::Error),
-    /// The address of the listening socket could not be determined.
-    #[error(transparent)]
-    Socket(io::Error),
+    #[error("cannot install a signal handler: {0}")]
+    SignalHandler(#[source] io::Error),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
     #[error(transparent)]

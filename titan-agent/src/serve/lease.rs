@@ -50,7 +50,7 @@ impl LeaseReporter {
 pub(super) struct LeaseMonitor {
     /// `None` once the agent has closed its end.
     pipe: Option<PipeReader>,
-    /// The system uptime at which the lease and its grace period expire, or `None` if the lease never expires.
+    /// The system uptime at which the lease expires, or `None` if the lease never expires.
     deadline: Option<Duration>,
 }
 
@@ -74,10 +74,22 @@ impl LeaseMonitor {
         agent_exit_fd: BorrowedFd<'_>,
         lifeline: Option<BorrowedFd<'_>>,
     ) -> io::Result<bool> {
+        // The grace period starts when the expiry is noticed, so an agent gets it even if the machine slept through
+        // both.
+        let mut expiry_noticed_at = None;
         loop {
             // Read the clock before polling the pipe. Otherwise, a renewal that arrived while this process was stopped
             // could be missed.
-            let remaining = self.deadline.map_or(CHECK_INTERVAL, |deadline| deadline.saturating_sub(uptime()));
+            let now = uptime();
+            let remaining = match self.deadline {
+                Some(deadline) if deadline <= now => {
+                    (*expiry_noticed_at.get_or_insert(now) + GRACE_PERIOD).saturating_sub(now)
+                }
+                deadline => {
+                    expiry_noticed_at = None;
+                    deadline.map_or(CHECK_INTERVAL, |deadline| deadline.saturating_sub(now))
+                }
+            };
             let pipe_fd = self.pipe.as_ref().map(AsFd::as_fd);
             match wait_readable([Some(agent_exit_fd), pipe_fd, lifeline], remaining.min(CHECK_INTERVAL)) {
                 // The agent has exited.
@@ -104,9 +116,9 @@ impl LeaseMonitor {
         Ok(())
     }
 
-    /// Sets the deadline to `remaining` from now, plus the grace period. Zero means that the lease never expires.
+    /// Sets the deadline to `remaining` from now. Zero means that the lease never expires.
     fn renew(&mut self, remaining: Duration) {
-        self.deadline = (!remaining.is_zero()).then(|| uptime().saturating_add(remaining).saturating_add(GRACE_PERIOD));
+        self.deadline = (!remaining.is_zero()).then(|| uptime().saturating_add(remaining));
     }
 }
 

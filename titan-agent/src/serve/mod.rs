@@ -10,12 +10,14 @@
 //!   without contact with the manager), and kills the processes that a dead agent leaves behind.
 //!
 //! The agent and its watcher share a file lock, which the watcher releases only after that cleanup. Acquiring the lock
-//! therefore proves that no task of a previous agent is still running.
+//! therefore proves that no task of a previous agent is still running, unless a cleaner has removed the file. A new
+//! watcher therefore also checks that the processes of the previous agent are gone.
 //!
 //! # Layout
 //! - `bridge`, `watcher`: the two supporting processes.
 //! - `socket`: the agent's Unix socket; `fd_passing`: sends the bridge's streams over that socket.
 //! - `host_environment`: the tasks' locale and the host's logout behavior; `logind`: parses the logind configuration.
+//! - `in_use_marker`: protects the host cache from `titan clean` on another machine.
 //! - `lease`: the pipe on which the agent reports lease renewals to the watcher.
 //! - `connection`: the I/O threads of one connection; `error`: the errors that stop the agent.
 //! - `helper`: answers one-off requests that need no running agent, such as installing a Python environment.
@@ -27,6 +29,7 @@ mod error;
 mod fd_passing;
 mod helper;
 pub mod host_environment;
+mod in_use_marker;
 mod inbox;
 mod lease;
 mod logind;
@@ -122,7 +125,7 @@ fn run_agent(scratch_id: &str, socket: Option<AgentSocket>) -> io::Result<ExitCo
         Some(socket) => {
             let listener = socket.listen()?;
             bridge::signal_ready();
-            let result = server::serve_socket(listener, scratch_id);
+            let result = server::serve_socket(socket.clone(), listener, scratch_id);
             // Normally, the watcher removes the socket's files after its cleanup. Remove them here only if the watcher
             // has died.
             if rustix::process::getppid() != watcher_pid {
@@ -135,9 +138,13 @@ fn run_agent(scratch_id: &str, socket: Option<AgentSocket>) -> io::Result<ExitCo
     // Exit directly instead of returning, because kernels may still be running and must not delay the shutdown. The
     // watcher kills any remaining task processes.
     match result {
-        Ok(AgentExitReason::Goodbye | AgentExitReason::ConnectionClosed | AgentExitReason::Superseded) => {
-            std::process::exit(0)
-        }
+        Ok(
+            AgentExitReason::Goodbye
+            | AgentExitReason::Interrupted
+            | AgentExitReason::ConnectionClosed
+            | AgentExitReason::Superseded,
+        ) => std::process::exit(0),
+        Ok(AgentExitReason::Terminated) => eprintln!("titan-agent: received a termination signal"),
         Ok(AgentExitReason::LeaseExpired) => eprintln!("titan-agent: lease expired: no heartbeat from the manager"),
         Ok(AgentExitReason::Protocol { reason }) => eprintln!("titan-agent: {reason}"),
         Err(error) => eprintln!("titan-agent: {error}"),

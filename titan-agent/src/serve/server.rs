@@ -10,10 +10,11 @@
 //! - `transport`: reads and writes frames; `handshake`: opens sessions, including takeovers by a new manager.
 //! - `effects`: applies the state machine's effects; `housekeeping`: periodic checks and lease propagation.
 //! - `executors`: runs attempts; `start_queue`: holds attempts that are about to start.
-//! - `service_log`: rate-limits the logs of services.
+//! - `service_log`: rate-limits the logs of services; `exit`: stops the attempts and stores their results.
 
 mod effects;
 mod executors;
+mod exit;
 mod handshake;
 mod housekeeping;
 mod service_log;
@@ -23,14 +24,14 @@ mod transport;
 use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::net::UnixListener;
-use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use titan_platform::{machine, tree};
-use titan_proto::codec;
 use titan_proto::id::AttemptId;
 use titan_proto::message::{GpuStatus, ToManager};
 use titan_proto::session::Session;
@@ -45,12 +46,14 @@ use super::connection::{
 use super::error::ServeError;
 use super::inbox::{Inbox, InboxSender};
 use super::lease::LeaseReporter;
+use super::socket::AgentSocket;
 use super::{fd_passing, socket};
 use crate::admission::ManagerSession;
 use crate::attempt_events::{AttemptEvent, AttemptListener};
 use crate::core::{Agent, AgentEvent, AgentExitReason, MAX_TICK_INTERVAL};
-use crate::files::{FetchCommand, FetchEvent, StagedInputs};
+use crate::files::{FetchCommand, FetchEvent, StagedInputs, retained};
 use crate::process::OutputBudget;
+use crate::results::{ResultStreams, encode};
 use crate::scratch::ScratchDirs;
 
 /// Maximum number of queued events. When the inbox is full, the reader and executor threads block.
@@ -75,21 +78,29 @@ enum ServerEvent {
 /// Serves a single session over stdin and stdout, until the session or the streams are closed.
 pub(super) fn serve_stdio(scratch_id: &str) -> Result<AgentExitReason, ServeError> {
     let inbox = Inbox::new(INBOX_CAPACITY);
-    let accepts_reconnects = false;
-    let mut server = AgentServer::new(scratch_id, inbox.sender(), accepts_reconnects);
+    let mut server = AgentServer::new(scratch_id, inbox.sender(), None);
     server.open_connection(ConnectionStreams {
         input: Box::new(io::stdin()),
         output: Box::new(io::stdout()),
         bridge: None,
     })?;
-    server.run(&inbox, None)
+    server.run(&inbox)
 }
 
-/// Serves the connections that bridges pass to `listener`. A session can span any number of them.
-pub(super) fn serve_socket(listener: UnixListener, scratch_id: &str) -> Result<AgentExitReason, ServeError> {
+/// Serves the connections that bridges pass to `listener`, which is bound to `socket`. A session can span any number of
+/// them.
+pub(super) fn serve_socket(
+    socket: AgentSocket,
+    listener: UnixListener,
+    scratch_id: &str,
+) -> Result<AgentExitReason, ServeError> {
     let inbox = Inbox::new(INBOX_CAPACITY);
-    let sender = inbox.sender();
-    let address = listener.local_addr().map_err(ServeError::Socket)?;
+    accept_connections(listener, inbox.sender())?;
+    AgentServer::new(scratch_id, inbox.sender(), Some(socket)).run(&inbox)
+}
+
+/// Spawns the thread that passes the connections on `listener` to the event loop.
+fn accept_connections(listener: UnixListener, sender: InboxSender<ServerEvent>) -> Result<(), ServeError> {
     spawn_thread("listener", move || {
         for bridge in listener.incoming().flatten().filter(socket::is_same_user) {
             let streams = match fd_passing::receive_streams(&bridge) {
@@ -105,9 +116,7 @@ pub(super) fn serve_socket(listener: UnixListener, scratch_id: &str) -> Result<A
                 return;
             }
         }
-    })?;
-    let accepts_reconnects = true;
-    AgentServer::new(scratch_id, inbox.sender(), accepts_reconnects).run(&inbox, address.as_pathname())
+    })
 }
 
 /// The state of the event loop.
@@ -119,8 +128,8 @@ struct AgentServer {
     manager_session: Option<ManagerSession>,
     connection: Option<ManagerConnection>,
     next_connection_id: u64,
-    /// Whether a manager can reconnect after the connection is closed.
-    accepts_reconnects: bool,
+    /// The socket through which a manager can reconnect, or `None` if the agent serves only its own streams.
+    socket: Option<AgentSocket>,
     first_connection_deadline: Instant,
     /// The system uptime that corresponds to a [`Timestamp`] of zero. Uptime is used because it includes system sleep,
     /// during which the lease keeps running.
@@ -146,12 +155,11 @@ struct AgentServer {
     /// The last GPU status that was sent. It is resent after a takeover.
     gpu_status: Option<GpuStatus>,
     capacity_checked_at: Timestamp,
+    files_protected_at: Timestamp,
     event_sender: InboxSender<ServerEvent>,
-    /// Total number of bytes that each attempt has written to its output stream.
-    streamed_bytes: BTreeMap<AttemptId, u64>,
-    /// Buffered output of a previous manager's attempts that the current manager has not adopted (taken over) yet. Each
-    /// buffer starts with the bytes that the previous manager did not acknowledge.
-    unadopted_output: BTreeMap<AttemptId, Vec<u8>>,
+    streams: ResultStreams,
+    /// Set by the signal handler when the agent receives a termination signal.
+    is_terminated: Arc<AtomicBool>,
     start_queue: StartQueue,
     service_log_limiter: ServiceLogLimiter,
     /// Non-urgent messages are batched until this time.
@@ -161,14 +169,17 @@ struct AgentServer {
 }
 
 impl AgentServer {
-    fn new(scratch_id: &str, event_sender: InboxSender<ServerEvent>, accepts_reconnects: bool) -> Self {
+    fn new(scratch_id: &str, event_sender: InboxSender<ServerEvent>, socket: Option<AgentSocket>) -> Self {
+        let mut agent = Agent::new(Timestamp::default());
+        let streams =
+            ResultStreams::load(socket.iter().flat_map(|socket| retained::result_files(socket.name())), &mut agent);
         Self {
-            agent: Agent::new(Timestamp::default()),
+            agent,
             session: Session::new(Timestamp::default(), INITIAL_HEARTBEAT_INTERVAL),
             manager_session: None,
             connection: None,
             next_connection_id: 1,
-            accepts_reconnects,
+            socket,
             first_connection_deadline: Instant::now() + FIRST_CONNECTION_TIMEOUT,
             start_uptime: machine::uptime(),
             lease_reporter: LeaseReporter::from_env(),
@@ -183,9 +194,10 @@ impl AgentServer {
             load_reported_at: Timestamp::default(),
             gpu_status: None,
             capacity_checked_at: Timestamp::default(),
+            files_protected_at: Timestamp::default(),
             event_sender,
-            streamed_bytes: BTreeMap::new(),
-            unadopted_output: BTreeMap::new(),
+            streams,
+            is_terminated: Arc::default(),
             start_queue: StartQueue::default(),
             service_log_limiter: ServiceLogLimiter::default(),
             delay_writes_until: Timestamp::default(),
@@ -193,11 +205,26 @@ impl AgentServer {
         }
     }
 
-    fn run(mut self, inbox: &Inbox<ServerEvent>, socket_path: Option<&Path>) -> Result<AgentExitReason, ServeError> {
+    fn accepts_reconnects(&self) -> bool {
+        self.socket.is_some()
+    }
+
+    fn run(mut self, inbox: &Inbox<ServerEvent>) -> Result<AgentExitReason, ServeError> {
+        for signal in [SIGHUP, SIGINT, SIGTERM] {
+            signal_hook::flag::register(signal, Arc::clone(&self.is_terminated)).map_err(ServeError::SignalHandler)?;
+        }
         let result = self.event_loop(inbox);
         // Unlink the socket first. A bridge that arrives during the cleanup must wait for a new agent, because this one
         // would never answer.
-        let _ = socket_path.map(std::fs::remove_file);
+        self.socket.iter().for_each(AgentSocket::stop_listening);
+        if matches!(result, Ok(AgentExitReason::Goodbye)) {
+            self.streams.discard_replayed();
+        } else {
+            self.kill_commands();
+            let is_drained = matches!(result, Ok(AgentExitReason::Terminated));
+            let unhandled_events = if is_drained { self.flush_messages(inbox) } else { Vec::new() };
+            self.store_results(inbox, unhandled_events, &result);
+        }
         // Drop the executors so that attempts that are waiting for a slot never start.
         let host_context = self.executors.take().map(|executors| executors.host_context);
         // If this fails, the watcher tries again and reports the error.
@@ -224,7 +251,13 @@ impl AgentServer {
             let wake_at = self.transmit().map_or(next_tick_at, |transmit_at| transmit_at.min(next_tick_at));
             // Handle a batch of events before transmitting, so that their replies share one write.
             let batching_delay = self.executors.as_ref().map_or(Duration::ZERO, Executors::batching_delay);
-            for event in inbox.recv_batch(wake_at.since(self.now()), batching_delay) {
+            let events = inbox.recv_batch(wake_at.since(self.now()), batching_delay);
+            // The manager must learn of a drain before it gets the outcome of an attempt that the same signal has
+            // ended.
+            if self.is_terminated.load(Ordering::Relaxed) {
+                self.drive_agent(AgentEvent::Terminated)?;
+            }
+            for event in events {
                 self.on_event(event)?;
             }
             if self.now() >= next_tick_at {
@@ -288,20 +321,15 @@ impl AgentServer {
             AttemptEvent::Started => return self.drive_agent(AgentEvent::AttemptStarted { attempt }),
             AttemptEvent::Output(bytes) => {
                 self.output_budget.subtract_queued_bytes(bytes.len());
-                *self.streamed_bytes.entry(attempt).or_default() += bytes.len() as u64;
-                match self.unadopted_output.get_mut(&attempt) {
-                    Some(buffered_output) => buffered_output.extend(bytes),
-                    None => self.session.send_chunk(attempt.stream_id(), bytes.into()),
-                }
+                self.streams.send_output(&mut self.session, attempt, bytes);
             }
             AttemptEvent::Notice(message) => return self.drive_agent(AgentEvent::Notice { attempt, message }),
             AttemptEvent::CheckpointData(bytes) => {
                 self.output_budget.subtract_queued_bytes(bytes.len());
-                self.session.send_chunk(attempt.checkpoint_stream_id(), bytes.into());
+                self.streams.send_checkpoint_data(&mut self.session, attempt, bytes);
             }
             AttemptEvent::CheckpointEnd(task, length_and_crc) => {
-                let trailer = encode(&ToManager::Checkpoint { attempt, task, length_and_crc });
-                self.session.send_final_chunk(attempt.checkpoint_stream_id(), bytes::Bytes::new(), trailer);
+                self.streams.send_checkpoint_end(&mut self.session, attempt, task, length_and_crc);
             }
             AttemptEvent::ReplicaReady(endpoint) => {
                 return self.drive_agent(AgentEvent::ReplicaReady { attempt, endpoint });
@@ -349,8 +377,4 @@ impl AttemptListener for InboxSender<ServerEvent> {
         // Sending fails only if the agent is shutting down.
         let _ = self.send_batched(ServerEvent::Attempt(attempt, event), can_delay);
     }
-}
-
-fn encode(message: &ToManager) -> Vec<u8> {
-    codec::encode(message).expect("agent messages fit the size limit because failure reasons are truncated")
 }

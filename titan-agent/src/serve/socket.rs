@@ -15,11 +15,6 @@ use std::time::Duration;
 
 use titan_fs::{cache, private_dir};
 
-/// Candidate parents of the socket directory.
-///
-/// They do not depend on the environment, so that all of the user's processes agree on them, and they are short enough
-/// for a socket path.
-const PARENT_DIRS: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// The warning that is printed if no socket directory can be created.
 pub(super) const NO_SOCKET_DIR_WARNING: &str = "cannot create a private directory in /tmp, /var/tmp or /dev/shm (check whether \
      another user owns the titan-meet-UID directory); the agent will exit when its connection closes";
@@ -44,15 +39,22 @@ impl AgentSocket {
         if name.is_empty() || name.len() > MAX_NAME_CHARS || !name.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             return None;
         }
-        let uid = rustix::process::geteuid().as_raw();
-        let parents = PARENT_DIRS.map(Path::new).into_iter().filter(|parent| private_dir::is_safe_parent(parent));
-        let dirs: Vec<PathBuf> = parents.map(|parent| parent.join(format!("titan-meet-{uid}"))).collect();
+        let dirs: Vec<PathBuf> = private_dir::machine_dirs().collect();
         let socket_in = |dir: &PathBuf| Self { dir: dir.clone(), name: name.to_owned() };
         // Prefer the directory that already contains this agent's liveness lock. It may not be the first candidate, if
         // another user owned that one when the agent started.
         let mut candidates = dirs.iter().filter(|dir| private_dir::is_private(dir)).map(socket_in);
         let existing_socket = candidates.find(|socket| socket.path("alive").symlink_metadata().is_ok());
         existing_socket.or_else(|| dirs.iter().find(|dir| private_dir::ensure(dir).is_ok()).map(socket_in))
+    }
+
+    /// Returns the rendezvous name.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// Tries to acquire the liveness lock.
@@ -75,11 +77,23 @@ impl AgentSocket {
     /// Binds the socket. The caller must ensure that no other agent of this name is running.
     pub fn listen(&self) -> io::Result<UnixListener> {
         let socket_path = self.path("sock");
+        private_dir::ensure(&self.dir)?;
         // A killed agent leaves its socket file behind.
         let _ = fs::remove_file(&socket_path);
         let listener = UnixListener::bind(&socket_path)?;
         fs::set_permissions(&socket_path, fs::Permissions::from_mode(0o600))?;
         Ok(listener)
+    }
+
+    /// Returns true if the socket's file exists.
+    pub(super) fn is_listening(&self) -> bool {
+        self.path("sock").symlink_metadata().is_ok()
+    }
+
+    /// Removes the socket's file, so that no more bridges connect.
+    pub(super) fn stop_listening(&self) {
+        // The file may already be gone.
+        let _ = fs::remove_file(self.path("sock"));
     }
 
     /// Connects to the agent, and verifies that it runs as the current user.

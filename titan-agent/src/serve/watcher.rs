@@ -5,16 +5,22 @@
 //! failure in the agent cannot affect it.
 
 use std::hash::{BuildHasher, RandomState};
-use std::os::fd::{AsFd, AsRawFd};
+use std::io::Read;
+use std::net::Shutdown;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 use std::sync::Arc;
+use std::thread;
 
 use rustix::io::{FdFlags, fcntl_setfd};
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use titan_platform::{cgroup, child_exit, descriptors, executable, tree};
 
+use super::bridge::DETACHED_ARG;
+use super::in_use_marker::InUseMarker;
 use super::lease::LeaseMonitor;
 use super::socket::AgentSocket;
 use crate::scratch::ScratchDirs;
@@ -32,6 +38,11 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     let liveness_lock = socket.map(AgentSocket::try_lock_liveness).transpose()?;
     // `None` means that there is no socket, and `Some(None)` that another process holds the lock.
     if matches!(liveness_lock, Some(None)) {
+        return Ok(ExitCode::SUCCESS);
+    }
+    // A cleaner may have removed the file that a previous agent has locked. If that agent is still running, it
+    // recreates its socket.
+    if socket.is_some_and(|socket| tree::has_process_with_args(&[DETACHED_ARG, socket.name()])) {
         return Ok(ExitCode::SUCCESS);
     }
     // The agent inherits the lock, so no other agent can start while either process is alive.
@@ -62,8 +73,10 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     }
     let mut agent = command.spawn()?;
     drop(lease_writer);
-    ignore_termination_signals()?;
+    let signal_receiver = forward_termination_signals(Pid::from_child(&agent))?;
     redirect_stdio_to_null()?;
+    announce_agent(lifeline.as_ref(), &agent.id().to_string());
+    let in_use_marker = InUseMarker::create(&scratch_id);
     ScratchDirs::remove_abandoned();
     files::retained::remove_expired();
     let agent_pid = agent.id();
@@ -75,26 +88,43 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     if must_kill_agent {
         agent.kill()?;
     }
+    // Once the agent is reaped, its PID may be reused.
+    let _ = signal_receiver.shutdown(Shutdown::Read);
     let status = agent.wait()?;
+    announce_agent(lifeline.as_ref(), "");
     if let Err(error) = tree::kill_leftovers(Pid::from_child(&agent)) {
         eprintln!("titan-agent: processes of tasks may still be running: {error}");
     }
     titan_blobs::store::remove_partial_blobs(agent_pid);
     ScratchDirs::new(&scratch_id).remove_all();
     cgroup::clean_up(&scratch_id);
+    drop(in_use_marker);
     socket.inspect(|socket| socket.remove());
     drop(liveness_lock);
     Ok(exit_code(status))
 }
 
-/// Installs no-op handlers for termination signals.
+/// Records which agent the allocation's main process must drain if the allocation is stopped. An empty `pid` means
+/// none.
+fn announce_agent(lifeline: Option<&OwnedFd>, pid: &str) {
+    // The write fails only if the main process has exited.
+    let _ = lifeline.map(|lifeline| rustix::io::write(lifeline, format!("agent {pid}\n").as_bytes()));
+}
+
+/// Passes the first termination signal on to the agent, unless the returned socket has been shut down.
 ///
-/// When a whole Slurm job or login session is signaled, the agent exits, but the watcher survives to clean up.
-fn ignore_termination_signals() -> std::io::Result<()> {
+/// Whichever of the two processes is signaled, the agent drains, and the watcher survives to clean up.
+fn forward_termination_signals(agent: Pid) -> std::io::Result<UnixStream> {
+    let (receiver, sender) = UnixStream::pair()?;
     for signal in [SIGHUP, SIGINT, SIGTERM] {
-        signal_hook::flag::register(signal, Arc::default())?;
+        signal_hook::low_level::pipe::register(signal, sender.try_clone()?)?;
     }
-    Ok(())
+    let mut reader = receiver.try_clone()?;
+    // Without a thread to spare, only a signal to the agent itself has an effect.
+    let _ = thread::Builder::new()
+        .name("signals".to_owned())
+        .spawn(move || reader.read_exact(&mut [0]).map(|()| kill_process(agent, Signal::TERM)));
+    Ok(receiver)
 }
 
 /// Closes this process's copies of stdin and stdout, so that the process at their other end sees EOF as soon as the

@@ -29,6 +29,7 @@ pub(super) struct FinalReport<'a> {
 impl FinalReport<'_> {
     pub(super) fn show(&self) {
         let TerminalPresenter { batch, progress, .. } = self.presenter;
+        self.warn_about_unconfirmed_hosts();
         self.show_outcome();
         if let Some(reason) = self.run_report.feed_error.as_ref().filter(|_| self.run_report.shutdown_reason.is_none())
         {
@@ -51,6 +52,17 @@ impl FinalReport<'_> {
             }
         }
         progress.finish();
+    }
+
+    /// Names the hosts that did not confirm that their tasks have stopped.
+    fn warn_about_unconfirmed_hosts(&self) {
+        let hosts = &self.run_report.unconfirmed_hosts;
+        let was_stopped = matches!(self.summary.outcome, BatchOutcome::Interrupted(_) | BatchOutcome::Cancelled);
+        if let Some(remaining_time) = hosts.values().max().filter(|_| was_stopped) {
+            let names: Vec<&str> = hosts.keys().map(|host| self.summary.tally.host_name(*host)).collect();
+            let warning = titan_lifecycle::describe_unreachable_hosts(&names, *remaining_time);
+            self.presenter.progress.print_always(&format!("titan: warning: {warning}"));
+        }
     }
 
     fn show_outcome(&self) {
@@ -180,6 +192,9 @@ impl FinalReport<'_> {
                 host.last_error.clone().unwrap_or_else(|| (host.display_state_name().to_owned(), None));
             let hint = hint.map(|hint| format!(" ({hint})")).unwrap_or_default();
             lines.push(format!("  {}: {reason}{hint}", printable(&host.name)));
+        }
+        if let Some(requirements) = &self.run_report.unmet_requirements {
+            lines.push(format!("  among the reachable hosts, {}", printable(requirements)));
         }
         if tally.current_hosts().any(HostTally::has_lost_contact) {
             lines.push(

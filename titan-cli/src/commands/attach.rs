@@ -100,7 +100,7 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
         return download(&frontend::batch_handle(batch));
     }
     if !background::is_detached(&batch) {
-        let message = format!("cannot attach to batch {}: it was not started with --detach", batch.id);
+        let message = format!("cannot attach to batch {}: it is not detached", batch.id);
         let hint = format!(
             "follow its progress with: {}; show a task's output with: {} TASK",
             batch.command("status -f"),

@@ -3,7 +3,7 @@
 
 use clap::Args;
 use serde_json::json;
-use titan_lifecycle::{CancelOutcome, OpenBatch};
+use titan_lifecycle::{CancelOutcome, OpenBatch, RecoveryGoal};
 use titan_manager::BatchCompletion;
 use titan_store::request::ControlAction;
 
@@ -18,8 +18,10 @@ pub(crate) struct CancelArgs {
     #[command(flatten)]
     target: TargetBatchArgs,
     /// Tasks to cancel, such as 17 or JOB:17, while the others keep running [default: the whole batch]
-    #[arg(value_name = "TASK")]
+    #[arg(value_name = "TASK", conflicts_with = "recover")]
     tasks: Vec<String>,
+    #[command(flatten)]
+    recovery: super::resume::RecoveryOptions,
 }
 
 const CANCEL_EXAMPLES: &str = "\
@@ -27,7 +29,7 @@ Examples:
   titan cancel k3f9         Cancel the batch and stop its running tasks
   titan cancel k3f9 17 23   Cancel two of its tasks";
 
-pub(super) fn run(CancelArgs { target, tasks }: &CancelArgs) -> Result<u8, CliError> {
+pub(super) fn run(CancelArgs { target, tasks, recovery }: &CancelArgs) -> Result<u8, CliError> {
     let (handle, tasks) = target.find_batch_and_tasks("cancel", tasks)?;
     if !tasks.is_empty() {
         handle.send("cancel tasks of", ControlAction::CancelTasks(tasks))?;
@@ -45,6 +47,9 @@ pub(super) fn run(CancelArgs { target, tasks }: &CancelArgs) -> Result<u8, CliEr
         }
         crate::batch::run(open_batch).map(drop)
     };
+    if recovery.recover {
+        handle.recover(&recovery.dead, RecoveryGoal::Cancel, &run_batch)?;
+    }
     let CancelOutcome { end_marker, has_remote_results } = handle.cancel(&run_batch)?;
     if target.json {
         let BatchCompletion { completed, failed, cancelled, .. } = end_marker.completion;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use serde_json::json;
-use titan_config::cluster::Cluster;
+use titan_config::cluster::{Cluster, Host};
 use titan_config::text::{pluralize, printable};
 use titan_config::units::human_size;
 use titan_project::fetch::{FetchOutcome, FetchRequest, FetchedAttempt};
@@ -56,7 +56,7 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
     let specification = stored.current_specification(&legacy_format::convert)?;
     let cluster = match args.hosts.to_request().specifies_hosts() {
         true => args.hosts.select()?.cluster,
-        false => current_cluster_of_batch(&specification.batch),
+        false => current_cluster_of_batch(&specification.batch, handle.known_hosts()),
     };
     // For a detached batch, this downloads the journal to a temporary directory.
     let local_copy = handle.current_state()?;
@@ -87,18 +87,20 @@ pub(super) fn run(args: &FetchArgs) -> Result<u8, CliError> {
     Ok(if outcome.errors.is_empty() { exit::SUCCESS } else { exit::TASKS_FAILED })
 }
 
-/// Returns the hosts that the batch's host options select now, plus any original hosts that are no longer selected.
+/// Returns the hosts that the batch's host options select now, plus any other hosts that it has used.
 ///
 /// The cluster file is reloaded because `titan resume` also reloads it, so tasks may have run on hosts that were added
 /// later.
-fn current_cluster_of_batch(batch: &Batch) -> Cluster {
-    let Ok(Reselection::Selected(selection)) = HostSelection::reselect(batch, None) else {
-        return batch.cluster.clone();
+fn current_cluster_of_batch(batch: &Batch, known_hosts: Vec<Host>) -> Cluster {
+    let mut cluster = match HostSelection::reselect(batch, None) {
+        Ok(Reselection::Selected(selection)) => selection.cluster,
+        _ => batch.cluster.clone(),
     };
-    let mut cluster = selection.cluster;
-    let removed_hosts: Vec<_> =
-        batch.cluster.hosts.iter().filter(|host| cluster.find_host(&host.name).is_none()).cloned().collect();
-    cluster.hosts.extend(removed_hosts);
+    for host in known_hosts.into_iter().chain(batch.cluster.hosts.iter().cloned()) {
+        if cluster.find_host(&host.name).is_none() {
+            cluster.hosts.push(host);
+        }
+    }
     cluster
 }
 

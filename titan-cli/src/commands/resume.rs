@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use titan_config::Error;
 use titan_config::text::printable;
 use titan_config::units::parse_duration;
-use titan_lifecycle::{BatchHandle, InputVersion, ResumeOptions, ResumeOutcome, default_batch_to_resume};
+use titan_lifecycle::{BatchHandle, InputVersion, RecoveryGoal, ResumeOptions, ResumeOutcome, default_batch_to_resume};
 use titan_spec::batch::output::Verbosity;
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
@@ -41,6 +41,8 @@ pub(crate) struct ResumeArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true)]
     wait_for_hosts: Option<Duration>,
     #[command(flatten)]
+    recovery: RecoveryOptions,
+    #[command(flatten)]
     pub(super) hosts: HostOptions,
     #[command(flatten)]
     pub(super) reporting: ReportingOptions,
@@ -48,6 +50,18 @@ pub(crate) struct ResumeArgs {
     pub(super) detach: DetachOptions,
     #[command(flatten)]
     pub(super) storage: StorageOptions,
+}
+
+/// The options that continue a batch from an incomplete log.
+#[derive(Debug, Args)]
+pub(super) struct RecoveryOptions {
+    /// Continue from the best surviving log if the journal is damaged or the manager replicas have lost their
+    /// majority. Tasks may run again
+    #[arg(long)]
+    pub(super) recover: bool,
+    /// With --recover: manager replicas that do not respond because they are permanently down
+    #[arg(long, value_name = "HOSTS", value_delimiter = ',', requires = "recover")]
+    pub(super) dead: Vec<String>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -87,6 +101,11 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
             None => return report_nothing_to_resume(&store, args.retry_failed),
         },
     });
+    if args.recovery.recover {
+        handle.recover(&args.recovery.dead, RecoveryGoal::Resume, &|open_batch| {
+            crate::batch::run(open_batch).map(drop)
+        })?;
+    }
     let options = ResumeOptions {
         retry_failed: args.retry_failed,
         inputs: args.inputs.map(|version| match version {

@@ -1,5 +1,6 @@
 //! Formats the manager's reports as messages for the user.
 
+use titan_config::templates::shell::quote_for_message;
 use titan_config::text::{pluralize, printable, truncate_chars};
 use titan_config::units::human_duration;
 use titan_manager::{ControlCommand, Explanation, HostId, ManagerReport};
@@ -48,13 +49,19 @@ impl ProgressDisplay {
                     printable(reason)
                 ))
             }
-            ManagerReport::TasksHeld { host, task_count, max_delay } => Some(format!(
-                "{}: {} may still be running and must not run twice; waiting up to {} more (until 10 s after the lease \
-                 expires)",
-                host_name(host),
-                pluralize(u64::from(*task_count), "task"),
-                human_duration(*max_delay)
-            )),
+            ManagerReport::TasksHeld { host, task_count, max_delay } => {
+                let text = format!(
+                    "{}: {} may still be running and must not run twice; waiting up to {} more (until 10 s after the \
+         lease expires)",
+                    host_name(host),
+                    pluralize(u64::from(*task_count), "task"),
+                    human_duration(*max_delay)
+                );
+                let dead_host = quote_for_message(self.monitor.tally.host_name(*host).as_bytes());
+                let explanation =
+                    Explanation::from(text).suggesting("if the host is dead, run", "host down", &[dead_host]);
+                Some(format_explanation(batch_dir, &explanation))
+            }
             ManagerReport::Quarantined { host, consecutive_faults, reason, duration } => Some(format!(
                 "{}: {consecutive_faults} consecutive host failures (last: {}); quarantined for {}",
                 host_name(host),
@@ -150,7 +157,11 @@ impl ProgressDisplay {
                 })
             }
             ManagerReport::Requeued { task, host, is_preempted } if *is_preempted || self.verbosity > 0 => {
-                let cause = if *is_preempted { "the allocation is about to expire" } else { "its GPU was taken" };
+                let cause = if *is_preempted {
+                    "the allocation is about to expire, or the agent was terminated"
+                } else {
+                    "its GPU was taken"
+                };
                 Some(format!(
                     "task {} on {}: requeued, because {cause}",
                     self.monitor.task_names.id(*task),

@@ -23,7 +23,7 @@ pub(crate) mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use titan_config::text::{printable, truncate_chars};
 use titan_config::units::{human_duration, human_size};
@@ -61,6 +61,9 @@ const MAX_PROTOCOL_MESSAGE_CHARS: usize = 200;
 /// Maximum number of reasons that the status line lists for why tasks are waiting.
 const MAX_WAIT_REASONS: usize = 3;
 
+/// Run time after which a batch is long enough to be worth detaching.
+const DETACH_HINT_DELAY: Duration = Duration::from_secs(60);
+
 /// Shows the progress and messages of a running batch on stderr.
 pub(crate) struct ProgressDisplay {
     pub(crate) monitor: BatchMonitor,
@@ -80,6 +83,8 @@ pub(crate) struct ProgressDisplay {
     pool_by_host: BTreeMap<String, String>,
     /// The terminal area for a kernel's live preview, if one is shown.
     pub(crate) preview_area: Option<PreviewArea>,
+    /// Whether to mention `titan detach` once the batch has run for [`DETACH_HINT_DELAY`].
+    pub(crate) suggests_detach: bool,
 }
 
 /// Identifies an event that has been reported, usually so that a repeat of the event is not reported again.
@@ -154,6 +159,7 @@ impl ProgressDisplay {
                 .filter_map(|host| Some((host.name.clone(), host.pool()?.name)))
                 .collect(),
             preview_area,
+            suggests_detach: mode == ProgressMode::Bar && !batch.cluster.is_local(),
         }
     }
 
@@ -346,6 +352,14 @@ impl BatchObserver for ProgressDisplay {
     }
 
     fn on_refresh(&mut self, view: ManagerView<'_>) {
+        if self.suggests_detach
+            && !view.manager.is_follower()
+            && self.monitor.tally.started_at.elapsed() >= DETACH_HINT_DELAY
+        {
+            self.suggests_detach = false;
+            let command = titan_store::hints::batch_command(&self.monitor.batch_dir, "detach");
+            self.print_info(&format!("titan: to keep the batch running while this machine is off, run: {command}"));
+        }
         let blocked_reason = self.monitor.tick(view);
         let BatchMonitor { tally, batch_dir, .. } = &self.monitor;
         self.renderer.tick(|| {

@@ -36,7 +36,7 @@ fn unknown_key_error_suggests_similar_key() {
      --> cluster.toml:6:1
       |
     6 | colour = 1
-      | ^^^^^^ expected one of policy, tick, heartbeat, unhealthy_after, lease, wait_for_hosts, quarantine, retries, retry_wait, crash_limit, min_workers, speculate, ports
+      | ^^^^^^ expected one of policy, tick, heartbeat, unhealthy_after, lease, wait_for_hosts, quarantine, retries, retry_wait, crash_limit, min_workers, speculate, ports, inhibit_sleep
     ");
 }
 

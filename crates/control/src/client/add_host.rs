@@ -11,7 +11,7 @@ use titan_store::request::{ControlAction, Refusal};
 use super::daemons::DaemonHandle;
 use super::raft_group::RaftGroup;
 use super::wait::ResponseWaiter;
-use super::{BatchClient, RequestDelivery, can_run_detached, replica_group_error};
+use super::{BatchClient, RequestDelivery, can_run_detached};
 use crate::certificates::CertificateAuthority;
 use crate::connection::{CallError, DaemonConnector};
 use crate::membership::{AddedDaemon, DaemonNode, Membership, NodeId};
@@ -47,7 +47,7 @@ impl BatchClient {
         }
         let group = RaftGroup::new(&self.transport, detach_record)?;
         let fetch_membership =
-            async { group.membership().await.map_err(|error| replica_group_error(detach_record, &error)) };
+            async { group.membership().await.map_err(|error| self.replica_group_error(detach_record, &error)) };
         let mut membership = ResponseWaiter::new(self).run(fetch_membership).await?;
         if membership.id_for_host(&host.name).is_some() {
             return Err(Refusal::duplicate_host(&host.name).into_error(&self.batch.path));

@@ -12,7 +12,7 @@ use fs_err as fs;
 use titan_config::Error;
 use titan_engine::driver::follower::{DownloadCursor, DownloadEvent};
 use titan_engine::driver::notification::Notification;
-use titan_engine::driver::{BatchObserver, RunReport};
+use titan_engine::driver::{BatchDisposition, BatchObserver, RunReport};
 use titan_engine::run::PreparedBatch;
 use titan_engine::sinks::ResultReporter;
 use titan_fs::sync;
@@ -76,7 +76,8 @@ impl BatchClient {
                 // The checkpoints matter only if some tasks did not complete. Returning an error keeps the batch on its
                 // hosts, so that another download can retry.
                 Err(error)
-                    if report.completion.is_some_and(|completion| completion.failed + completion.cancelled > 0) =>
+                    if report.disposition != BatchDisposition::Lost
+                        && report.completion.is_some_and(|completion| completion.failed + completion.cancelled > 0) =>
                 {
                     return Err(Error::hosts(format!(
                         "cannot download the checkpoints of the unfinished tasks: {error}"
@@ -120,7 +121,7 @@ impl BatchClient {
                 Ok(()) => Ok(()),
                 Err(ReplicaGroupError::BatchRemoved) => download_events.send(DownloadEvent::BatchLost).await,
                 Err(error) => {
-                    let reason = error.to_string();
+                    let reason = format!("{error} ({})", self.recovery_hint());
                     download_events
                         .send(DownloadEvent::Notification(Notification::ManagersUnreachable { reason }))
                         .await
@@ -149,6 +150,15 @@ impl BatchClient {
                 FollowEvent::Record(header, body) => assembler
                     .add_record(header, &body)?
                     .map(|(entries, cursor)| DownloadEvent::Entries { entries, cursor }),
+                FollowEvent::NoQuorum { reason } => {
+                    let reason = format!("{reason}; {}", self.recovery_hint());
+                    Some(DownloadEvent::Notification(Notification::Blocked { reason }))
+                }
+                FollowEvent::UpToDate if self.is_recovering => {
+                    // The agents may still have the rest of the results.
+                    assembler.writer.persist()?;
+                    Some(DownloadEvent::BatchLost)
+                }
                 FollowEvent::Notification(notification) => Some(DownloadEvent::Notification(notification)),
                 FollowEvent::UpToDate => Some(DownloadEvent::Notification(Notification::DownloadCaughtUp)),
                 FollowEvent::Status(progress) => {

@@ -4,7 +4,7 @@
 //! - [`requests`]: requests to the manager.
 //! - [`wait`]: timeouts and interruption of requests.
 //! - [`handover`], [`daemons`], [`placement`]: `titan detach`.
-//! - [`add_host`]: `titan host add`.
+//! - [`add_host`]: `titan host add`. [`recovery`]: `titan resume --recover`.
 //! - [`download`]: copies the replicated log into the local batch directory.
 //! - [`snapshot`]: copies the replicated log into a temporary directory, for a single command.
 //! - [`replicas`]: the client's interface to the manager replicas. [`raft_group`] implements it for current batches,
@@ -17,6 +17,7 @@ mod handover;
 mod legacy;
 mod placement;
 mod raft_group;
+mod recovery;
 mod replicas;
 mod requests;
 mod snapshot;
@@ -43,6 +44,7 @@ pub use handover::PreparedHandover;
 use legacy::LegacyGroup;
 pub use placement::{ReplicaPlacement, can_run_detached};
 use raft_group::RaftGroup;
+pub use recovery::ReplicaSurvey;
 pub use replicas::{InitialBatchState, ReplicaDiagnostics};
 use replicas::{ReplicaGroup, ReplicaGroupError};
 pub use requests::RequestDelivery;
@@ -60,11 +62,12 @@ pub struct BatchClient {
     batch: StoredBatch,
     transport: Arc<dyn Transport>,
     user_hooks: Option<UserHooks>,
+    is_recovering: bool,
 }
 
 impl BatchClient {
     pub fn new(batch: &StoredBatch) -> Self {
-        Self { batch: batch.clone(), transport: Arc::new(DirectTransport), user_hooks: None }
+        Self { batch: batch.clone(), transport: Arc::new(DirectTransport), user_hooks: None, is_recovering: false }
     }
 
     #[must_use]
@@ -141,7 +144,9 @@ impl BatchClient {
         loop {
             match replicas.status().await {
                 Ok(progress) if condition(&progress) => return Ok(progress),
-                Err(error @ ReplicaGroupError::BatchRemoved) => return Err(replica_group_error(detach_record, &error)),
+                Err(error @ ReplicaGroupError::BatchRemoved) => {
+                    return Err(self.replica_group_error(detach_record, &error));
+                }
                 _ => sleep(REMOTE_POLL_INTERVAL).await,
             }
         }
@@ -169,7 +174,7 @@ impl BatchClient {
                             return Ok(EndMarker::read(&self.batch.path));
                         }
                         Err(error @ ReplicaGroupError::BatchRemoved) => {
-                            return Err(replica_group_error(&detach_record, &error));
+                            return Err(self.replica_group_error(&detach_record, &error));
                         }
                         _ => sleep(REMOTE_POLL_INTERVAL).await,
                     }
@@ -281,10 +286,19 @@ pub async fn find_remote_batch(cluster: &Cluster, id_prefix: &str) -> Result<(In
     Err(last_error)
 }
 
-fn replica_group_error(detach_record: &DetachRecord, error: &ReplicaGroupError) -> Error {
-    let hosts = printable(&detach_record.replica_names().join(", "));
-    match error {
-        ReplicaGroupError::BatchRemoved => Error::local(error),
-        _ => Error::local(error).with_hint(format!("try again when a majority of these hosts is up: {hosts}")),
+impl BatchClient {
+    fn replica_group_error(&self, detach_record: &DetachRecord, error: &ReplicaGroupError) -> Error {
+        let hosts = printable(&detach_record.replica_names().join(", "));
+        let hint = match error {
+            ReplicaGroupError::BatchRemoved => self.recovery_hint(),
+            _ => format!("try again when a majority of these hosts is up: {hosts}; {}", self.recovery_hint()),
+        };
+        Error::local(error).with_hint(hint)
+    }
+
+    /// Names the commands that finish or abandon a batch whose replicas will not regain their majority.
+    fn recovery_hint(&self) -> String {
+        let [resume, cancel] = ["resume --recover", "cancel --recover"].map(|command| self.batch.command(command));
+        format!("if the replicas are permanently lost, finish the batch with: {resume}; or abandon it with: {cancel}")
     }
 }

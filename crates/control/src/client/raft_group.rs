@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::Host;
-use titan_engine::driver::notification::Notification;
 use titan_launch::Transport;
 use titan_launch::prompt::LaunchDeadline;
 use titan_platform::sync::lock;
@@ -61,6 +60,14 @@ struct PollResponses {
     best_replica: Option<(DaemonConnection, ReplicaStatus)>,
     /// The error of each host that failed to respond, or whose replica has withdrawn from the group.
     host_errors: BTreeMap<String, String>,
+}
+
+/// Whether a host has its replica of the batch.
+pub(super) enum ReplicaPresence {
+    Present,
+    Empty,
+    /// The host did not respond. Contains the error.
+    Unknown(String),
 }
 
 impl RaftGroup {
@@ -207,6 +214,25 @@ impl RaftGroup {
         }
     }
 
+    /// Asks each replica's host whether it has the batch, and waits for all of them.
+    pub(super) async fn find_replicas(&self) -> Vec<(String, ReplicaPresence)> {
+        let replies = self.call_each::<bool>(self.detach_record.replicas.iter(), &DaemonCall::Start).await;
+        let presence = |reply| match reply {
+            Ok(_) => ReplicaPresence::Present,
+            Err(ReplicaGroupError::Call(error)) if error.is_no_batch() => ReplicaPresence::Empty,
+            Err(error) => ReplicaPresence::Unknown(error.to_string()),
+        };
+        replies.into_iter().map(|(host, reply)| (host, presence(reply))).collect()
+    }
+
+    /// Returns true if the group has a leader, or a replica has the batch's final state.
+    pub(super) async fn is_working(&self) -> bool {
+        let has_leader = |progress: &BatchProgress| {
+            progress.group.as_ref().is_some_and(|group| group.has_quorum && group.leader.is_some())
+        };
+        self.current_status().await.is_ok_and(|progress| progress.end_marker.is_some() || has_leader(&progress))
+    }
+
     /// Waits until a leader has recovered the batch, then returns the batch's membership.
     pub(super) async fn membership(&self) -> Result<Membership, ReplicaGroupError> {
         self.current_status().await?;
@@ -273,7 +299,7 @@ impl RaftGroup {
                         let group = group_progress(&status, &host_errors);
                         if initial_status.leader.is_none() && !group.has_quorum {
                             let reason = explain_stall(&group, status.replicas.len());
-                            let _ = events.send(FollowEvent::Notification(Notification::Blocked { reason })).await;
+                            let _ = events.send(FollowEvent::NoQuorum { reason }).await;
                         }
                         return Ok(());
                     }
@@ -294,12 +320,14 @@ impl ReplicaGroup for RaftGroup {
     fn request<'a>(
         &'a self,
         request: &'a BatchRequest,
-        mut files: &'a [UploadEntry],
+        files: &'a [UploadEntry],
         waiter: &'a ResponseWaiter<'_>,
     ) -> BoxFuture<'a, Result<BatchResponse, ReplicaGroupError>> {
         Box::pin(async move {
             let call = DaemonCall::Request(serde_json::to_vec(request).map_err(io::Error::other)?);
             let mut quorum_seen_at = Instant::now();
+            // A later leader may have been down during the upload.
+            let mut leader_with_files = None;
             loop {
                 let (DaemonConnection { mut link }, status, host_errors) = self.poll_replicas().await?;
                 let group = group_progress(&status, &host_errors);
@@ -308,8 +336,9 @@ impl ReplicaGroup for RaftGroup {
                 // leader.
                 if status.leader.is_some() && status.progress_json.is_some() {
                     let mut stream = waiter.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
-                    if !files.is_empty() {
-                        upload(&mut stream, std::mem::take(&mut files)).await?;
+                    if !files.is_empty() && leader_with_files != status.leader {
+                        upload(&mut stream, files).await?;
+                        leader_with_files.clone_from(&status.leader);
                     }
                     waiter.record_send();
                     let reply = async {

@@ -66,6 +66,10 @@ pub(super) enum FollowEvent {
     UpToDate,
     Notification(Notification),
     Status(Box<BatchProgress>),
+    /// The replicas have lost their majority.
+    NoQuorum {
+        reason: String,
+    },
 }
 
 /// An error from an operation on a [`ReplicaGroup`].

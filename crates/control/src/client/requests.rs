@@ -15,7 +15,7 @@ use titan_store::request::{BatchRequest, BatchResponse};
 use tokio::time::sleep;
 
 use super::wait::ResponseWaiter;
-use super::{BatchClient, LOCAL_POLL_INTERVAL, legacy, replica_group_error};
+use super::{BatchClient, LOCAL_POLL_INTERVAL, legacy};
 use crate::transfer::UploadEntry;
 
 const PING_INTERVAL: Duration = Duration::from_millis(500);
@@ -105,7 +105,7 @@ impl BatchClient {
                         Ok(response) => Some(response),
                         // The batch is no longer detached, so retry with its new owner.
                         Err(_) if DetachRecord::read(&self.batch.path).is_none() => None,
-                        Err(error) => return Err(replica_group_error(&detach_record, &error)),
+                        Err(error) => return Err(self.replica_group_error(&detach_record, &error)),
                     }
                 }
             };

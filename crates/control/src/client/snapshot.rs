@@ -116,7 +116,7 @@ impl SnapshotUpdater {
                     match event {
                         FollowEvent::Record(header, body) => log_copy.add_record(header, &body)?,
                         FollowEvent::UpToDate => return Ok(true),
-                        FollowEvent::Notification(_) | FollowEvent::Status(_) => {}
+                        FollowEvent::NoQuorum { .. } | FollowEvent::Notification(_) | FollowEvent::Status(_) => {}
                     }
                 }
                 Ok::<_, Error>(false)

@@ -27,6 +27,7 @@ mod directory;
 mod follow;
 mod leader;
 mod legacy;
+mod missed_uploads;
 mod network;
 pub mod process;
 mod recovery;

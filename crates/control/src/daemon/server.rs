@@ -16,10 +16,10 @@ use tokio::io::AsyncReadExt;
 use tokio::time::sleep;
 
 use super::{Daemon, checkpoints, follow, leader, recovery};
-use crate::connection::{self, REPLY_TIMEOUT};
+use crate::connection::REPLY_TIMEOUT;
 use crate::membership::{Membership, NodeId};
 use crate::protocol::{AgentLaunchSpec, DaemonCall, DaemonReply, ReplicaStatus, RequestOutcome, UploadStatus};
-use crate::transfer::{self, UploadEntry};
+use crate::transfer;
 use crate::{diagnostics, wire};
 
 /// Idle timeout of a client connection. It is needed because a machine that loses power does not close its connections.
@@ -49,6 +49,7 @@ fn is_authorized(daemon: &Daemon, caller: Caller, call: &DaemonCall) -> bool {
         (
             Caller::Peer(id),
             DaemonCall::Upload
+            | DaemonCall::MissedUploads
             | DaemonCall::Describe
             | DaemonCall::Request(_)
             | DaemonCall::Remove
@@ -118,6 +119,7 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
                 )
                 .await?;
             }
+            DaemonCall::MissedUploads => transfer::send(connection, &super::missed_uploads::list(daemon)).await?,
             DaemonCall::Checkpoints => {
                 transfer::send(connection, &checkpoints::list_checkpoints(&daemon.directory.base_dir())).await?;
             }
@@ -234,7 +236,7 @@ async fn receive_upload(daemon: &Daemon, caller: Caller, stream: &mut BoxedStrea
     let mut store_upload = std::pin::pin!(async {
         receive_result?;
         if caller == Caller::Client {
-            copy_to_replicas(daemon, &incoming_dir).await?;
+            super::missed_uploads::distribute(daemon, &incoming_dir).await?;
         }
         let incoming_dir = incoming_dir.clone();
         let base_dir = daemon.directory.base_dir();
@@ -250,21 +252,8 @@ async fn receive_upload(daemon: &Daemon, caller: Caller, stream: &mut BoxedStrea
     reply(stream, result.map(|()| UploadStatus::Done)).await
 }
 
-/// Copies an upload to all other replicas. Each replica needs every file, because any of them may become the leader.
-async fn copy_to_replicas(daemon: &Daemon, incoming_dir: &Path) -> io::Result<()> {
-    let membership = daemon.membership()?;
-    let entries = UploadEntry::list_tree(incoming_dir, Path::new(""))?;
-    for &id in membership.replicas.iter().filter(|id| **id != membership.id) {
-        let copy = async { connection::upload(&mut daemon.network.connect(id).await?, &entries).await };
-        let format_error =
-            |error| format!("cannot copy files to the manager replica on {}: {error}", membership.host_name(id));
-        copy.await.map_err(|error| io::Error::other(format_error(error)))?;
-    }
-    Ok(())
-}
-
 /// Links the uploaded files into `base_dir`, their permanent location, and syncs them to disk.
-fn install_upload(incoming_dir: &Path, base_dir: &Path) -> io::Result<()> {
+pub(super) fn install_upload(incoming_dir: &Path, base_dir: &Path) -> io::Result<()> {
     create_private_dir_all(base_dir)?;
     let changed_paths: Vec<PathBuf> = transfer::link_tree(incoming_dir, base_dir)?;
     sync::sync_files(changed_paths.iter().filter(|path| !path.is_symlink()))?;

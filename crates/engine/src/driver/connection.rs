@@ -60,6 +60,8 @@ pub(crate) enum DisconnectReason {
     Lost(String),
     /// The agent violated the protocol or closed the session.
     SessionFailed(String),
+    /// The agent has stopped all of its attempts after a termination signal, and exits.
+    AgentDrained,
     /// The manager has closed the session.
     ClosedByManager,
     /// Titan is exiting, and has sent the goodbye message.
@@ -109,6 +111,17 @@ pub(crate) struct AgentConnection {
     pub throttle: ReadThrottle,
     /// Becomes true when Titan is exiting.
     pub stop_rx: watch::Receiver<bool>,
+    /// Whether the agent understands [`ToAgent::Exit`].
+    pub can_store_results: bool,
+}
+
+impl Drop for AgentConnection {
+    fn drop(&mut self) {
+        // After a handover, the next manager has its own copy.
+        if !*self.ack_gate.is_paused.borrow() {
+            self.result_writer.keep_partial_results();
+        }
+    }
 }
 
 impl AgentConnection {
@@ -135,6 +148,7 @@ impl AgentConnection {
         // Number of bytes read since the ack gate was last open.
         let mut gated_read_bytes = 0;
         let mut is_stopping = false;
+        let mut has_requested_exit = false;
         let mut is_command_channel_open = true;
         let mut liveness_reported_at = self.now();
         // Count idle ticks instead of measuring elapsed time, so that suspending this machine does not cause a timeout.
@@ -150,7 +164,10 @@ impl AgentConnection {
                 write_buffer = self.worker_session.session.poll_transmit(self.now()).unwrap_or_default();
                 write_offset = 0;
                 ack_position = self.result_writer.journal_position();
-                if write_buffer.is_empty() && self.worker_session.session.has_sent_goodbye() {
+                let session = &self.worker_session.session;
+                if write_buffer.is_empty()
+                    && (session.has_sent_goodbye() || (has_requested_exit && session.is_control_flushed()))
+                {
                     return Ok(DisconnectReason::Shutdown);
                 }
             }
@@ -225,11 +242,30 @@ impl AgentConnection {
                 }
                 ConnectionWakeup::Stop => {
                     is_stopping = true;
-                    self.worker_session.session.send_goodbye();
+                    has_requested_exit = self.close_session();
                 }
                 ConnectionWakeup::SessionDeadline => {}
             }
         }
+    }
+
+    /// Queues the last message of the session. If outcomes are outstanding, it makes the agent store them for the next
+    /// manager, and this returns true. Otherwise it is the goodbye message.
+    fn close_session(&mut self) -> bool {
+        while let Ok(commands) = self.command_rx.try_recv() {
+            for command in commands {
+                if let WorkerCommand::Send(message @ ToAgent::Acknowledge { .. }) = command {
+                    self.send(message);
+                }
+            }
+        }
+        let has_outstanding_outcomes = self.can_store_results && self.worker_session.has_attempts();
+        if has_outstanding_outcomes {
+            self.send(ToAgent::Exit);
+        } else {
+            self.worker_session.session.send_goodbye();
+        }
+        has_outstanding_outcomes
     }
 
     /// Reads the rest of the stream after a write has failed.
@@ -373,6 +409,7 @@ impl AgentConnection {
                 FrameContent::Message(ToManager::RequestBlobChunk { stream, blob, offset, length_bytes }) => {
                     self.offered_files.queue_request(stream, blob, offset, length_bytes).map_err(protocol_violation)?;
                 }
+                FrameContent::Message(ToManager::Drained) => return Err(DisconnectReason::AgentDrained),
                 FrameContent::Message(message) => {
                     if let ToManager::Recalled { attempt } = message {
                         self.offered_files.withdraw(attempt);
@@ -459,6 +496,7 @@ impl DisconnectReason {
     pub(crate) fn message(&self) -> String {
         match self {
             Self::Lost(reason) | Self::SessionFailed(reason) => reason.clone(),
+            Self::AgentDrained => "the agent received a termination signal".to_owned(),
             Self::ClosedByManager => "heartbeat timed out".to_owned(),
             Self::Shutdown => String::new(),
         }

@@ -2,9 +2,11 @@
 //!
 //! An agent that cannot be reached in time exits when its lease expires.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use titan_manager::HostId;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -30,10 +32,22 @@ pub(super) fn deadline(now: Instant, stop_requested_at: Option<Instant>) -> Inst
     (stop_requested_at.unwrap_or(now) + DISCONNECT_TIMEOUT).max(now + MIN_DISCONNECT_TIMEOUT)
 }
 
-/// Drains the event channel, so that supervisors do not block on it. Never returns.
-pub(super) async fn discard_events(events: &mut mpsc::Receiver<HostEvent>) -> Infallible {
-    while events.recv().await.is_some() {}
+/// Drains the event channel, so that supervisors do not block on it. Removes each host whose agent has exited from
+/// `unconfirmed_hosts`. Never returns.
+pub(super) async fn drain_events(
+    events: &mut mpsc::Receiver<HostEvent>,
+    unconfirmed_hosts: &mut BTreeMap<HostId, Duration>,
+) -> Infallible {
+    while let Some(event) = events.recv().await {
+        confirm_host(&event, unconfirmed_hosts);
+    }
     std::future::pending().await
+}
+
+fn confirm_host(event: &HostEvent, unconfirmed_hosts: &mut BTreeMap<HostId, Duration>) {
+    if let HostEvent::CleanedUp { host } = event {
+        unconfirmed_hosts.remove(host);
+    }
 }
 
 impl BatchDriver<'_> {
@@ -56,9 +70,12 @@ impl BatchDriver<'_> {
         };
         tokio::select! {
             () = async { while join_set.join_next().await.map(propagate_panic).is_some() {} } => {}
-            never = discard_events(&mut self.inputs.host_events) => match never {},
+            never = drain_events(&mut self.inputs.host_events, &mut self.core.report.unconfirmed_hosts) => match never {},
             () = abort_timer, if is_interrupted => {}
             () = sleep_until(deadline) => {}
+        }
+        while let Ok(event) = self.inputs.host_events.try_recv() {
+            confirm_host(&event, &mut self.core.report.unconfirmed_hosts);
         }
     }
 }

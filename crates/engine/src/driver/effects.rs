@@ -3,8 +3,8 @@
 //!
 //! Before an attempt of a command is sent to its agent, it is *staged*: its input files are listed and hashed.
 
-use titan_manager::journal::{JournalEntry, TaskIdentity};
-use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, TaskLifecycle, TaskOutcome, WorkerId};
+use titan_manager::journal::{JournalEntry, TaskIdentity, TimelineEvent};
+use titan_manager::{ManagerEffect, ManagerEvent, ManagerRecord, ManagerReport, TaskLifecycle, TaskOutcome, WorkerId};
 use titan_project::files::check::OutputCheck;
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, TaskId};
@@ -30,6 +30,19 @@ impl BatchDriver<'_> {
             // If reading the job's input values has failed, leave the job open in the journal, so that `titan resume`
             // tries to create the remaining tasks.
             ManagerEffect::Record(ManagerRecord::JobClosed { .. }) if self.core.report.feed_error.is_some() => {}
+            ManagerEffect::Report(ManagerReport::HostAvoided { job, host, failure_count, reason }) => {
+                let job_name = self.core.manager.jobs().nth(job.0 as usize).map_or("", |job| &job.name);
+                let of_job = if self.job_tasks.len() > 1 { format!(" of job '{job_name}'") } else { String::new() };
+                let text = format!(
+                    "avoiding this host, because {failure_count} tasks{of_job} have failed here while others run \
+                     elsewhere (last error: {reason}); it gets a task from time to time as a probe"
+                );
+                self.warn(TimelineEvent::Warning { host, text });
+            }
+            ManagerEffect::Report(ManagerReport::RunsAgain { task }) => {
+                self.core.report.has_repeated_tasks = true;
+                self.record_timeline_events(vec![TimelineEvent::RunsAgain { task }]);
+            }
             effect => {
                 if let ManagerEffect::Record(ManagerRecord::ValuesAppended { first_task, values, .. }) = &effect {
                     self.job_tasks[first_task.job.0 as usize].append(values);
@@ -158,6 +171,9 @@ impl BatchDriver<'_> {
         let (is_local, is_own_build) = (handle.is_local, handle.is_own_build);
         let has_single_slot = handle.slots == 1;
         self.core.sinks.on_attempt_started(attempt, task);
+        if self.settings.has_checkpoints && self.staging.checkpoints().find(task).is_some() {
+            self.record_timeline_events(vec![TimelineEvent::CheckpointRestored { task, attempt }]);
+        }
         let job_tasks = superseded_job_tasks.as_ref().unwrap_or(&self.job_tasks[task.job.0 as usize]);
         let partial_identity = job_tasks.identity(task.index);
         let files = job_tasks.files(task.index);

@@ -13,7 +13,7 @@ use titan_proto::message::{MAX_REASON_CHARS, ToManager};
 use titan_proto::time::Timestamp;
 
 use super::batch_core::IoProgress;
-use super::messages::HostEvent;
+use super::messages::{HostEvent, LostAgentState};
 use super::notification::Notification;
 use super::{BatchDriver, WorkerHandle};
 use crate::sinks::{SinkEvent, is_disk_unwritable};
@@ -155,13 +155,17 @@ impl BatchDriver<'_> {
                 self.count_traffic(worker, traffic);
                 self.handle_event_at(now, ManagerEvent::Heartbeat { worker });
             }
-            HostEvent::SessionLost { host, worker, reason, is_dead } => {
+            HostEvent::SessionLost { host, worker, reason, agent_state } => {
                 self.workers.remove(&worker);
                 self.staging.withdraw_worker(worker);
                 let is_declared_dead = self.core.manager.controls().dead_hosts.contains(&host);
                 let reason = if is_declared_dead { "declared dead".to_owned() } else { reason };
                 self.notify(&Notification::SessionLost { host, reason });
-                self.handle_event_at(now, ManagerEvent::SessionLost { worker, is_dead });
+                let event = match agent_state {
+                    LostAgentState::Replaced => ManagerEvent::AgentReplaced { worker },
+                    state => ManagerEvent::SessionLost { worker, is_dead: state == LostAgentState::Dead },
+                };
+                self.handle_event_at(now, event);
                 // A host that is allocated on demand goes back to waiting for an allocation.
                 if self.allocations.on_worker_lost(host) {
                     self.handle_event_at(now, ManagerEvent::HostOnDemand { host });
@@ -199,7 +203,7 @@ impl BatchDriver<'_> {
     }
 
     /// Shows a warning once per batch, and journals it for clients that attach later.
-    fn warn(&mut self, warning: TimelineEvent) {
+    pub(super) fn warn(&mut self, warning: TimelineEvent) {
         if self.recorded_warnings.insert(&warning) {
             Notification::from_warning(&warning).iter().for_each(|notification| self.notify(notification));
             self.record_timeline_events(vec![warning]);

@@ -95,7 +95,8 @@ impl<'a> JournalFollower<'a> {
             self.core.flush();
             // Stop downloading only if the reader of stdout is behind. If the output is instead waiting for an earlier
             // task, that task's result comes later in the log, so stopping would deadlock.
-            let can_receive = self.core.manager.backpressure() != Backpressure::All || self.core.manager.has_finished();
+            let has_room = self.core.manager.backpressure() != Backpressure::All || self.core.manager.has_finished();
+            let can_receive = has_room && self.core.report.disposition != BatchDisposition::Lost;
             tokio::select! {
                 event = download_events.recv(), if can_receive && !self.has_leader_finished && !self.core.manager.is_reopening() => match event {
                     Some(DownloadEvent::Entries { entries, cursor }) => self.replay(entries, cursor).await,
@@ -126,7 +127,8 @@ impl<'a> JournalFollower<'a> {
         let report = &self.core.report;
         (report.completion.is_some() && self.has_leader_finished)
             || report.write_error.is_some()
-            || report.disposition == BatchDisposition::Lost
+            // The tasks that were downloaded before the loss still get their output files.
+|| (report.disposition == BatchDisposition::Lost && self.core.is_idle())
             || self.is_delivery_stuck()
     }
 
@@ -177,6 +179,7 @@ impl<'a> JournalFollower<'a> {
                 }
                 JournalEntry::Timeline { ref event, .. } => {
                     self.core.report.has_retained_files |= matches!(event, TimelineEvent::FilesRetained { .. });
+                    self.core.report.has_repeated_tasks |= matches!(event, TimelineEvent::RunsAgain { .. });
                     Notification::from_warning(event)
                         .iter()
                         .for_each(|warning| self.core.observer.on_notification(warning));

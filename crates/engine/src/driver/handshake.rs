@@ -8,13 +8,13 @@ use titan_launch::error::install_hint;
 use titan_launch::prompt::LaunchDeadline;
 use titan_launch::{AgentLink, LaunchError, LaunchErrorKind};
 use titan_manager::WorkerCapacity;
-use titan_proto::PROTOCOL_VERSION;
 use titan_proto::command::GPU_RESOURCE;
 use titan_proto::frame::FrameDecoder;
 use titan_proto::handshake::{GOODBYE, HandshakeError, HandshakeMessage, Hello, HostEnvironment, PeerRole};
 use titan_proto::hash::sha256_hex;
 use titan_proto::id::{Epoch, SessionId};
 use titan_proto::message::{SessionConfig, ToAgent};
+use titan_proto::{PREVIOUS_PROTOCOL_VERSION, PROTOCOL_VERSION};
 use titan_store::retained_files::retention_key;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout};
@@ -50,13 +50,13 @@ pub fn rendezvous_name(batch_secret: u64, host_name: &str) -> String {
     sha256_hex(&[&batch_secret.to_le_bytes(), host_name.as_bytes()].concat())[..2 * RENDEZVOUS_HASH_BYTES].to_owned()
 }
 
-/// The agent builds that a manager accepts. The protocol version must match in either case.
+/// The agent builds that a manager accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AcceptedBuilds {
     /// Only the manager's own build, because the kernels of another build might not produce bit-identical results.
     Identical,
-    /// The manager's own build, or any build if the agent is already running the batch. Upgrading Titan then does not
-    /// interrupt running commands.
+    /// The manager's own build, or any build of this or the previous protocol version if the agent is already running
+    /// the batch. Upgrading Titan then does not interrupt running commands.
     IdenticalOrRunning,
 }
 
@@ -72,7 +72,8 @@ pub async fn read_hello(
         if let Some((HandshakeMessage::Hello(hello), hello_len)) = decoded {
             let accepts_other_build = accepted_builds == AcceptedBuilds::IdenticalOrRunning && hello.session.is_some();
             let expected_build = if accepts_other_build { hello.build.clone() } else { titan_agent::build_id() };
-            if let Err(error) = hello.check_compatibility(&expected_build) {
+            let is_adoptable_release = accepts_other_build && hello.version == PREVIOUS_PROTOCOL_VERSION;
+            if !is_adoptable_release && let Err(error) = hello.check_compatibility(&expected_build) {
                 // Agents of other protocol versions also understand the goodbye message.
                 let _ = link.writer.write_all(GOODBYE).await;
                 // Closing the connection immediately could lose the goodbye.
@@ -201,8 +202,8 @@ impl HostSupervisor {
         titan_proto::codec::encode(&ToAgent::Configure(config)).expect("the length of the host name was validated")
     }
 
-    /// Builds the reply to an accepted agent's hello. The reply echoes the agent's build, because the agent rejects any
-    /// other.
+    /// Builds the reply to an accepted agent's hello. The reply echoes the agent's build and protocol version, because
+    /// the agent rejects any other.
     ///
     /// `last_received` is the sequence number of the last frame from the agent, or 0 in a new session.
     /// `adopts_attempts` asks the agent to keep the attempts that an earlier manager started.
@@ -214,7 +215,7 @@ impl HostSupervisor {
         adopts_attempts: bool,
     ) -> Hello {
         Hello {
-            version: PROTOCOL_VERSION,
+            version: agent_hello.version.min(PROTOCOL_VERSION),
             role: PeerRole::Manager,
             build: agent_hello.build.clone(),
             target: titan_platform::machine::target(),
@@ -226,6 +227,7 @@ impl HostSupervisor {
             epoch: self.context.epoch,
             last_received,
             is_sole_agent: false,
+            has_stored_results: false,
             adopts_attempts,
             environment: HostEnvironment::default(),
         }

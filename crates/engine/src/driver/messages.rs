@@ -33,15 +33,14 @@ pub(crate) enum HostEvent {
         /// The attempts that an earlier manager started, and that the agent still holds.
         held_attempts: Vec<HeldAttempt>,
     },
-    /// No process that an earlier manager started is still running on the host.
+    /// No process that this or an earlier manager started is still running on the host.
     CleanedUp { host: HostId },
     /// A worker's messages, batched because waking the driver costs more than handling a message.
     Messages { worker: WorkerId, messages: Vec<ToManager>, traffic: HostTraffic },
     /// A worker has shown that it is alive without sending a message.
     Heartbeat { worker: WorkerId, traffic: HostTraffic },
-    /// A worker's session was lost, and its agent is being relaunched. `is_dead` is true if all of the agent's
-    /// processes are known to have exited.
-    SessionLost { host: HostId, worker: WorkerId, reason: String, is_dead: bool },
+    /// A worker's session was lost, and its agent is being relaunched.
+    SessionLost { host: HostId, worker: WorkerId, reason: String, agent_state: LostAgentState },
     /// A notification that does not affect the manager.
     Notification(Notification),
     /// A launch failed and will be retried.
@@ -50,6 +49,23 @@ pub(crate) enum HostEvent {
     HostDown { host: HostId, error: LaunchError },
     /// An attempt's result cannot be stored locally.
     StoreFailed { attempt: AttemptId, error: io::Error },
+}
+
+/// What is known about the agent of a lost session.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LostAgentState {
+    /// The agent may run until its lease expires.
+    Unknown,
+    /// All of the agent's processes have exited.
+    Dead,
+    /// Like [`Self::Dead`], and the next agent is about to offer the results that it has stored.
+    Replaced,
+}
+
+impl LostAgentState {
+    pub(super) fn dead_if(is_dead: bool) -> Self {
+        if is_dead { Self::Dead } else { Self::Unknown }
+    }
 }
 
 /// Details of an agent that has joined, for display.

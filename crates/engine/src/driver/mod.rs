@@ -67,6 +67,7 @@ use crate::tasks::feed::FeedEvent;
 use additions::HostAdditions;
 use allocations::AllocationPools;
 use batch_core::BatchCore;
+use clock::SleepDetector;
 use handover::HandoverPhase;
 use messages::{HostEvent, WorkerCommand};
 use notification::Notification;
@@ -85,6 +86,9 @@ const MAX_EVENTS_PER_RECV: usize = 256;
 /// Interval between calls to [`BatchObserver::on_refresh`].
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Idle sleep is inhibited only after this time, so that a short batch does not pay for another process.
+const SLEEP_INHIBITOR_DELAY: Duration = Duration::from_secs(1);
+
 pub(crate) struct DriverSettings {
     /// Interval between the manager's periodic ticks.
     pub tick_interval: Duration,
@@ -96,6 +100,8 @@ pub(crate) struct DriverSettings {
     pub has_checkpoints: bool,
     /// Whether output is printed in task order.
     pub keeps_order: bool,
+    /// Whether to keep this machine from sleeping when idle.
+    pub inhibits_sleep: bool,
     /// The results of earlier batches that can stand in for running a task.
     pub reuse_cache: ReuseCache,
     pub naming: Arc<TaskNaming>,
@@ -180,6 +186,7 @@ pub(crate) struct BatchDriver<'a> {
     pause_tx: watch::Sender<bool>,
     stop_tx: watch::Sender<bool>,
     timeline: TimelineTracker,
+    sleep_detector: SleepDetector,
     uncommitted_requests: VecDeque<UncommittedRequest>,
     handover: HandoverPhase,
     /// Number of results that could not be stored locally since a result was last stored successfully.
@@ -221,6 +228,7 @@ impl<'a> BatchDriver<'a> {
             pause_tx,
             stop_tx,
             timeline: TimelineTracker::new(Instant::now()),
+            sleep_detector: SleepDetector::new(directory.system().uptime()),
             uncommitted_requests: VecDeque::new(),
             handover: HandoverPhase::Inactive,
             consecutive_store_failures: 0,
@@ -240,8 +248,12 @@ impl<'a> BatchDriver<'a> {
         is_cancelled: bool,
         shutdown: &mut ShutdownReceiver,
     ) -> RunReport {
-        for host in self.pending_supervisors.iter().map(|supervisor| supervisor.id).collect::<Vec<_>>() {
+        let hosts = self.pending_supervisors.iter().map(|supervisor| (supervisor.id, supervisor.is_retired));
+        for (host, is_retired) in hosts.collect::<Vec<_>>() {
             self.handle_event(ManagerEvent::HostStarting { host });
+            if is_retired {
+                self.handle_event(ManagerEvent::HostRetired { host });
+            }
         }
         for host in self.allocations.hosts().collect::<Vec<_>>() {
             self.handle_event(ManagerEvent::HostOnDemand { host });
@@ -297,6 +309,8 @@ impl<'a> BatchDriver<'a> {
         // Limits the wait for tasks if the manager stops them itself, as for `--halt`. If a signal or a client
         // requested the stop, `stop_deadline` applies instead.
         let mut halt_deadline = None;
+        let mut inhibit_at = self.settings.inhibits_sleep.then(|| Instant::now() + SLEEP_INHIBITOR_DELAY);
+        let mut _sleep_inhibitor = None;
         while !self.is_finished() {
             let wakeup = self.core.manager.next_wakeup().map(|wakeup| self.core.clock.to_instant(wakeup));
             let stop_deadline =
@@ -328,6 +342,10 @@ impl<'a> BatchDriver<'a> {
                 reason = shutdown.next() => if self.start_shutdown_or_abort(reason) {
                     return LoopExit::Aborted;
                 },
+                () = sleep_until_deadline(inhibit_at) => {
+                    inhibit_at = None;
+                    _sleep_inhibitor = self.directory.system().inhibit_sleep();
+                }
                 () = sleep_until_deadline(halt_deadline) => {
                     halt_deadline = None;
                     self.handle_event(ManagerEvent::StopTimedOut);
@@ -354,21 +372,24 @@ impl<'a> BatchDriver<'a> {
         self.acknowledge_committed();
         self.uncommitted_requests.clear();
         self.core.sinks.lift_backlog_limits();
+        let mut unconfirmed_hosts = self.core.manager.unconfirmed_hosts();
         self.core.abandon().into_iter().for_each(|effect| self.apply_effect(effect));
         self.flush_outboxes();
         // Release the hosts now, because the sinks may take much longer to finish.
         self.stop_tx.send_replace(true);
         let deadline = disconnect::deadline(Instant::now(), self.stop_requested_at);
         self.core.report.has_open_jobs = self.core.manager.counts().is_growing;
+        self.core.report.unmet_requirements = self.core.manager.unmet_requirements().map(str::to_owned);
         if !is_aborted {
             // After a signal, limit the wait, so that a stalled reader of stdout cannot block the exit.
             let sink_timeout =
                 if self.core.report.shutdown_reason.is_some() { self.settings.stop_timeout } else { Duration::MAX };
             is_aborted = tokio::select! {
                 result = timeout(sink_timeout, self.core.finish_sinks(shutdown)) => result.unwrap_or(false),
-                never = disconnect::discard_events(&mut self.inputs.host_events) => match never {},
+                never = disconnect::drain_events(&mut self.inputs.host_events, &mut unconfirmed_hosts) => match never {},
             };
         }
+        self.core.report.unconfirmed_hosts = unconfirmed_hosts;
         self.core.stop_sinks().await;
         // Retain the unprinted results of a cancelled batch, so that a resume can still print them.
         if self.core.report.disposition == BatchDisposition::Cancelled
@@ -414,6 +435,9 @@ impl<'a> BatchDriver<'a> {
 
     /// Does the periodic work: updates the timeline and the display, and requests or releases allocations.
     fn refresh(&mut self) {
+        if let Some(duration) = self.sleep_detector.take_sleep(self.directory.system().uptime()) {
+            self.handle_event(ManagerEvent::Slept { duration });
+        }
         self.update_timeline();
         self.core.refresh();
         let events = self.allocations.autoscale(&self.core.manager, Instant::now());

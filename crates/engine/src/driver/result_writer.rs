@@ -87,6 +87,12 @@ impl ResultWriter {
         }
     }
 
+    /// Leaves the partial results in the spool, because the next agent on the host may offer the rest.
+    pub(crate) fn keep_partial_results(&mut self) {
+        // A result that could not be written has a gap, which makes its task run again.
+        let _ = self.spool.persist();
+    }
+
     /// Returns the journal position that must be committed before the agent may discard the data that it has sent so
     /// far.
     pub(crate) fn journal_position(&self) -> u64 {

@@ -1,10 +1,12 @@
 //! The report that the driver returns at the end of a run.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use kernels::SinkReport;
-use titan_manager::BatchCompletion;
+use titan_manager::{BatchCompletion, HostId};
 use titan_project::files::OutputReport;
 use titan_store::shutdown::ShutdownReason;
 
@@ -45,6 +47,12 @@ pub struct RunReport {
     pub has_open_jobs: bool,
     /// Whether any host has reported that it retains files that tasks wrote and that were not downloaded.
     pub has_retained_files: bool,
+    /// Whether a task that may have side effects has run again after its attempt was lost.
+    pub has_repeated_tasks: bool,
+    /// The hosts that have not confirmed the end of their tasks, each with the time for which these may still run.
+    pub unconfirmed_hosts: BTreeMap<HostId, Duration>,
+    /// What the remaining tasks need, if the batch has stopped because no reachable host has it.
+    pub unmet_requirements: Option<String>,
     /// IDs of the Slurm jobs and Kubernetes pods whose cancellation was not confirmed.
     pub unreleased_allocations: Vec<String>,
     pub output_report: OutputReport,
@@ -85,6 +93,9 @@ impl Default for RunReport {
             feed_error: None,
             has_open_jobs: false,
             has_retained_files: false,
+            has_repeated_tasks: false,
+            unconfirmed_hosts: BTreeMap::new(),
+            unmet_requirements: None,
             unreleased_allocations: Vec::new(),
             output_report: OutputReport::default(),
             output_files: Ok(Vec::new()),

@@ -17,6 +17,7 @@ use titan_launch::{AgentLink, AllocationTerms, Allocator, LaunchError, LaunchErr
 use titan_manager::journal::HostTraffic;
 use titan_manager::worker_session::WorkerSession;
 use titan_manager::{Allocation, WorkerCapacity, WorkerId};
+use titan_proto::PREVIOUS_PROTOCOL_VERSION;
 use titan_proto::handshake::Hello;
 use titan_proto::id::SessionId;
 use titan_proto::message::{HeldAttempt, MAX_HELD_ATTEMPTS};
@@ -30,7 +31,7 @@ use super::connection::{AgentConnection, DisconnectReason};
 use super::handshake::{
     CLOSE_TIMEOUT, LaunchedAgent, environment_warnings, new_session_id, send_goodbye, stderr_suffix,
 };
-use super::messages::{HostEvent, JoinInfo};
+use super::messages::{HostEvent, JoinInfo, LostAgentState};
 use super::notification::Notification;
 use super::offered_files::OfferedFiles;
 use super::result_writer::{ResultWriter, max_results_in_flight};
@@ -68,7 +69,7 @@ impl HostSupervisor {
         let mut session = Session::new(context.clock.now(), context.heartbeat_interval);
         session.send(self.encode_config(&capacity));
         // An agent that already has a session may be running attempts that an earlier manager started.
-        let adopts_attempts = hello.session.is_some();
+        let adopts_attempts = hello.session.is_some() || hello.has_stored_results;
         if let Err(error) =
             link.writer.write_all(&self.build_reply_hello(&hello, session_id, 0, adopts_attempts).encode()).await
         {
@@ -101,6 +102,7 @@ impl HostSupervisor {
             throttle: context.throttle.clone(),
             ack_gate: context.ack_gate.clone(),
             stop_rx: context.stop_rx.clone(),
+            can_store_results: hello.version > PREVIOUS_PROTOCOL_VERSION,
         };
         let held_attempts = match adopts_attempts {
             true => self.read_held_attempts(&mut connection, &mut link, session_id).await,
@@ -190,22 +192,32 @@ impl HostSupervisor {
             match disconnect_reason {
                 DisconnectReason::Shutdown => {
                     drop(link.writer);
-                    let _ = timeout(CLOSE_TIMEOUT, link.guard.wait_until_closed()).await;
+                    if timeout(CLOSE_TIMEOUT, link.guard.wait_until_closed()).await.is_ok() {
+                        self.emit(HostEvent::CleanedUp { host: self.id }).await;
+                    }
                     return SessionOutcome::Shutdown;
+                }
+                DisconnectReason::AgentDrained => {
+                    let stop_reason = match self.allocator() {
+                        Some(allocator) => allocator.stop_reason(&self.context.launch_context).await,
+                        None => None,
+                    };
+                    let reason = stop_reason.unwrap_or(reason);
+                    return self.end_lost_session(worker, &reason, LostAgentState::Dead).await;
                 }
                 DisconnectReason::ClosedByManager if is_released() => {
                     send_goodbye(&mut link).await;
                     return SessionOutcome::Released;
                 }
                 DisconnectReason::ClosedByManager | DisconnectReason::SessionFailed(_) => {
-                    return self.end_lost_session(worker, &reason, /* is_dead */ false).await;
+                    return self.end_lost_session(worker, &reason, LostAgentState::Unknown).await;
                 }
                 DisconnectReason::Lost(_) if self.lease().is_zero() => {
                     let is_dead = match self.allocator() {
                         Some(allocator) => allocator.kill(&self.context.launch_context).await,
                         None => false,
                     };
-                    return self.end_lost_session(worker, &reason, is_dead).await;
+                    return self.end_lost_session(worker, &reason, LostAgentState::dead_if(is_dead)).await;
                 }
                 DisconnectReason::Lost(_) => {}
             }
@@ -253,10 +265,10 @@ impl HostSupervisor {
             let launch_result = tokio::select! {
                 launch_result = launch => match launch_result {
                     ControlFlow::Continue(launch_result) => launch_result,
-                    ControlFlow::Break(reason) => return Err(self.end_lost_session(worker, &reason, /* is_dead */ true).await),
+                    ControlFlow::Break(reason) => return Err(self.end_lost_session(worker, &reason, LostAgentState::Dead).await),
                 },
                 () = connection.wait_for_close() => {
-                    return Err(self.end_lost_session(worker, "heartbeat timed out", /* is_dead */ false).await);
+                    return Err(self.end_lost_session(worker, "heartbeat timed out", LostAgentState::Unknown).await);
                 }
                 () = network_watcher.changed(), if !started_after_network_change => {
                     (delay, started_after_network_change) = (INITIAL_RECONNECT_DELAY, true);
@@ -280,24 +292,32 @@ impl HostSupervisor {
                         Ok(()) if has_sent_hello => return Ok(agent),
                         Ok(()) => {}
                         Err(error) => {
-                            return Err(self.end_lost_session(worker, &error.to_string(), /* is_dead */ false).await);
+                            return Err(self
+                                .end_lost_session(worker, &error.to_string(), LostAgentState::Unknown)
+                                .await);
                         }
                     }
                 }
                 // An agent without a session is new, so the previous agent has exited. An agent in another session
                 // belongs to another Titan process.
                 Ok(agent) if agent.hello.session.is_none() => {
-                    let error = self.report_session_lost(worker, reason, agent.hello.is_sole_agent).await;
+                    let (reason, agent_state) = match agent.hello {
+                        Hello { is_sole_agent: true, has_stored_results: true, .. } => {
+                            ("the agent has exited; collecting its results", LostAgentState::Replaced)
+                        }
+                        Hello { is_sole_agent, .. } => (reason, LostAgentState::dead_if(is_sole_agent)),
+                    };
+                    let error = self.report_session_lost(worker, reason, agent_state).await;
                     return Err(SessionOutcome::Lost(error, Some(Box::new(agent))));
                 }
                 Ok(agent) => {
                     let owner_epoch = agent.hello.epoch;
                     let message =
                         format!("{reason}; another titan process has taken over the agent (epoch {})", owner_epoch.0);
-                    return Err(self.end_lost_session(worker, &message, /* is_dead */ false).await);
+                    return Err(self.end_lost_session(worker, &message, LostAgentState::Unknown).await);
                 }
                 Err(error) if error.kind == LaunchErrorKind::Permanent => {
-                    return Err(self.end_lost_session(worker, &error.reason, /* is_dead */ false).await);
+                    return Err(self.end_lost_session(worker, &error.reason, LostAgentState::Unknown).await);
                 }
                 Err(error) => {
                     if !std::mem::replace(&mut has_reported_disconnect, true) {
@@ -314,10 +334,9 @@ impl HostSupervisor {
         }
     }
 
-    /// Reports that the session was lost, and returns the corresponding outcome. `is_dead` means that all of the
-    /// agent's processes have exited.
-    async fn end_lost_session(&self, worker: WorkerId, reason: &str, is_dead: bool) -> SessionOutcome {
-        SessionOutcome::Lost(self.report_session_lost(worker, reason, is_dead).await, None)
+    /// Reports that the session was lost, and returns the corresponding outcome.
+    async fn end_lost_session(&self, worker: WorkerId, reason: &str, agent_state: LostAgentState) -> SessionOutcome {
+        SessionOutcome::Lost(self.report_session_lost(worker, reason, agent_state).await, None)
     }
 
     /// Returns how long the agent keeps running without a connection.
@@ -336,8 +355,8 @@ impl HostSupervisor {
     }
 
     /// Reports to the driver that the session was lost, and returns the reason as a launch error.
-    async fn report_session_lost(&self, worker: WorkerId, reason: &str, is_dead: bool) -> LaunchError {
-        self.emit(HostEvent::SessionLost { host: self.id, worker, reason: reason.to_owned(), is_dead }).await;
+    async fn report_session_lost(&self, worker: WorkerId, reason: &str, agent_state: LostAgentState) -> LaunchError {
+        self.emit(HostEvent::SessionLost { host: self.id, worker, reason: reason.to_owned(), agent_state }).await;
         LaunchError::unreachable(reason)
     }
 

@@ -84,6 +84,8 @@ pub(crate) struct HostSupervisor {
     pub launcher: Arc<dyn Launcher>,
     /// Whether the host is currently needed, or `None` for a permanent host.
     pub demand: Option<watch::Sender<HostDemand>>,
+    /// Whether the host no longer belongs to the batch, and only finishes the attempts of earlier managers.
+    pub is_retired: bool,
     pub context: Arc<SupervisorContext>,
 }
 
@@ -182,12 +184,17 @@ impl HostSupervisor {
             if has_launch_failed {
                 self.emit(HostEvent::LaunchFailed { host: self.id, error }).await;
             }
+            // An agent with stored results is served at once, because tasks are waiting for them.
+            let has_stored_results = replacement_agent.as_ref().is_some_and(|agent| agent.hello.has_stored_results);
+            let delay = if has_stored_results { Duration::ZERO } else { delay };
             network_watcher.ignore_pending_changes();
             tokio::select! {
                 () = sleep(with_jitter(delay)) => {}
                 () = network_watcher.changed() => sleep(with_jitter(INITIAL_RECONNECT_DELAY)).await,
                 () = wait_for_stop(&mut stop_rx) => {
-                    if may_have_agent {
+                    if let Some(agent) = replacement_agent {
+                        self.shut_down(agent).await;
+                    } else if may_have_agent {
                         self.reconnect_and_shut_down().await;
                     }
                     return;
@@ -199,7 +206,7 @@ impl HostSupervisor {
     /// Waits for a launch that is in progress, then shuts down the agent.
     async fn shut_down_after_launch(&self, launch: impl Future<Output = Result<LaunchedAgent, LaunchError>>) {
         match launch.await {
-            Ok(agent) => shut_down_agent(agent.link, agent.hello, self.context.epoch).await,
+            Ok(agent) => self.shut_down(agent).await,
             // Retry once, because a leftover connection from a killed Titan process may have caused the failure.
             Err(_) => self.reconnect_and_shut_down().await,
         }
@@ -208,8 +215,13 @@ impl HostSupervisor {
     /// Makes one attempt to reconnect to the agent and shut it down.
     async fn reconnect_and_shut_down(&self) {
         if let Ok(agent) = self.launch(LaunchDeadline::after(CLOSE_TIMEOUT)).await {
-            shut_down_agent(agent.link, agent.hello, self.context.epoch).await;
+            self.shut_down(agent).await;
         }
+    }
+
+    async fn shut_down(&self, agent: LaunchedAgent) {
+        shut_down_agent(agent.link, agent.hello, self.context.epoch).await;
+        self.emit(HostEvent::CleanedUp { host: self.id }).await;
     }
 
     /// Launches an agent and reads its hello message within the start timeout.

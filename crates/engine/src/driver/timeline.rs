@@ -134,6 +134,9 @@ impl TimelineTracker {
             ManagerReport::Requeued { task, host, .. } => {
                 self.record_attempt_wasted(now, *task, *host, None, WasteReason::Stopped)
             }
+            ManagerReport::AttemptLost { task, host } => {
+                self.record_attempt_wasted(now, *task, *host, None, WasteReason::Lost)
+            }
             ManagerReport::WorkerLost { host, .. } => {
                 let lost_tasks: Vec<TaskId> = self
                     .running_attempts

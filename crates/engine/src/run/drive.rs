@@ -10,6 +10,7 @@ use titan_project::snapshot::InputSnapshot;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::RunSpec;
 use titan_spec::paths::path_from_bytes;
+use titan_store::journal::RecoveryScope;
 use titan_store::mailbox;
 use titan_store::request::{RequestEnvelope, RequestSender};
 use titan_store::shutdown::ShutdownReceiver;
@@ -161,6 +162,9 @@ impl<'a> PreparedBatch<'a> {
             has_single_output: self.batch.jobs.iter().any(|job| matches!(job.run, RunSpec::Kernel(_))),
             has_checkpoints: self.batch.has_checkpoints(),
             keeps_order: self.batch.output.mode.keeps_order(),
+            // The host of a detached batch is not the user's to keep awake.
+            inhibits_sleep: self.scheduler.inhibit_sleep
+                && self.directory.journal().recovery_scope() == RecoveryScope::SameMachine,
             reuse_cache: self.options.reuse,
             naming: self.naming,
         };

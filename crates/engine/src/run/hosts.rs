@@ -6,15 +6,16 @@ use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use titan_config::Error;
+use titan_config::cluster::labels::labels;
 use titan_config::cluster::{Cluster, Host, Reach, Scheduler};
 use titan_config::policy::PolicyKind;
 use titan_launch::LaunchContext;
 use titan_manager::policy::Placement;
-use titan_manager::{HostId, RequestId};
-use titan_proto::id::Epoch;
+use titan_manager::{AGENT_LABELS, HostId, RequestId};
+use titan_proto::id::{Epoch, JobId};
 use titan_proto::message::JobPayload;
 use titan_spec::batch::service::fixed_port_resources;
-use titan_spec::batch::{Batch, RunSpec};
+use titan_spec::batch::{Batch, JobValues, RunSpec};
 use titan_store::checkpoints::Checkpoints;
 use titan_store::journal::RecoveryScope;
 use tokio::sync::{mpsc, watch};
@@ -52,6 +53,17 @@ impl<'a> PreparedBatch<'a> {
         } = self.scheduler;
         let Scheduler { crash_limit, min_workers, speculates, .. } = self.scheduler;
         let settings = &self.batch.settings;
+        let recovery_scope = self.directory.journal().recovery_scope();
+        // The leader of a detached batch does not sleep. A service is as old as its batch, and its clients wait for its
+        // lease.
+        let may_lease_grow =
+            recovery_scope == RecoveryScope::SameMachine && self.batch.jobs.iter().all(|job| job.service.is_none());
+        let labels_of = |host: &Host| {
+            let mut labels = labels(&host.name, "", &host.labels);
+            labels.retain(|label, _| !AGENT_LABELS.contains(&label.as_str()));
+            (self.host_id(host), labels)
+        };
+        let jobs = self.batch.jobs.iter().zip((0..).map(JobId));
         titan_manager::ManagerConfig {
             epoch: Epoch(self.recovered.epoch.0 + 1),
             policy: match policy {
@@ -63,6 +75,8 @@ impl<'a> PreparedBatch<'a> {
             heartbeat_interval,
             unhealthy_after,
             lease,
+            max_lease: self.scheduler.max_lease.filter(|_| may_lease_grow),
+            waits_for_grown_leases: wait_for_hosts.is_none(),
             host_wait_timeout: wait_for_hosts.unwrap_or(lease.max(MIN_HOST_WAIT_TIMEOUT)),
             waits_for_initially_unreachable_hosts: self.recovered.may_have_running_agents
                 || wait_for_hosts.is_some_and(|timeout| !timeout.is_zero()),
@@ -71,7 +85,7 @@ impl<'a> PreparedBatch<'a> {
             min_workers,
             speculates,
             is_follower: false,
-            leader_overlap: match self.directory.journal().recovery_scope() {
+            leader_overlap: match recovery_scope {
                 RecoveryScope::SameMachine => Duration::ZERO,
                 RecoveryScope::AnyReplica { overlap } => overlap,
             },
@@ -79,7 +93,16 @@ impl<'a> PreparedBatch<'a> {
             start_delay: settings.start_delay,
             max_load: settings.max_load,
             min_free_memory_bytes: settings.min_free_memory_bytes,
+            configured_labels: self.batch.cluster.hosts.iter().map(labels_of).collect(),
+            host_bound_jobs: jobs
+                .filter(|(job, _)| matches!(job.values, JobValues::OnHost(_)))
+                .map(|(_, id)| id)
+                .collect(),
         }
+    }
+
+    fn host_id(&self, host: &Host) -> HostId {
+        HostId(self.host_names.iter().position(|name| *name == host.name).expect("every host has an ID") as u32)
     }
 
     /// Creates a supervisor for each host, which launches the host's agent and maintains the connection to it.
@@ -147,30 +170,30 @@ impl<'a> PreparedBatch<'a> {
                 _ => host.memory,
             },
             launcher: transport.launcher(host, &cluster.ssh),
+            is_retired: false,
             context: shared_context,
         };
         let mut supervisors = Vec::new();
         let mut allocations = AllocationPools::default();
         for host in &cluster.hosts {
-            let id = HostId(
-                self.host_names.iter().position(|name| *name == host.name).expect("every host of the cluster has an ID")
-                    as u32,
-            );
+            let id = self.host_id(host);
             supervisors.push(new_supervisor(id, host, allocations.add(id, host), Arc::clone(&shared_context)));
         }
-        let payloads: Vec<JobPayload> = self.jobs.iter().map(|job| job.spec.work.clone()).collect();
-        let supervisor_factory = move |id: HostId, host: &Host| {
-            check_can_add_host(batch, &payloads, host)?;
+        let new_extra_supervisor = move |id: HostId, host: &Host| {
             // The shared launch context may be missing a resource that this host needs, such as a directory for SSH
             // control sockets.
             let single_host_cluster = Cluster { hosts: vec![host.clone()], ..cluster.clone() };
             let launch_context = new_launch_context(&single_host_cluster, &format!("-{}", id.0))?;
-            Ok(new_supervisor(
-                id,
-                host,
-                None,
-                Arc::new(SupervisorContext { launch_context, ..SupervisorContext::clone(&shared_context) }),
-            ))
+            let context = SupervisorContext { launch_context, ..SupervisorContext::clone(&shared_context) };
+            Ok::<_, Error>(new_supervisor(id, host, None, Arc::new(context)))
+        };
+        for host in &self.options.retired_hosts {
+            supervisors.push(HostSupervisor { is_retired: true, ..new_extra_supervisor(self.host_id(host), host)? });
+        }
+        let payloads: Vec<JobPayload> = self.jobs.iter().map(|job| job.spec.work.clone()).collect();
+        let supervisor_factory = move |id: HostId, host: &Host| {
+            check_can_add_host(batch, &payloads, host)?;
+            new_extra_supervisor(id, host)
         };
         let host_additions = HostAdditions {
             supervisor_factory: Some(Box::new(supervisor_factory)),

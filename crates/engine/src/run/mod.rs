@@ -22,7 +22,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use titan_config::Error;
-use titan_config::cluster::Scheduler;
+use titan_config::cluster::{Host, Scheduler};
 use titan_config::values::WarningHandler;
 use titan_config::values::combine::ValueRows;
 use titan_launch::{DirectTransport, Transport};
@@ -62,6 +62,8 @@ pub struct EngineOptions {
     pub part_receiver: Option<PartReceiver>,
     /// The snapshot in the batch directory, if the caller has just taken it. Otherwise it is read from there.
     pub snapshot: Option<InputSnapshot>,
+    /// Hosts that no longer belong to the batch, but may have attempts of earlier managers.
+    pub retired_hosts: Vec<Host>,
     /// Receives warnings about value lists.
     pub on_warning: WarningHandler,
 }
@@ -75,6 +77,7 @@ impl Default for EngineOptions {
             dynamic_values: None,
             part_receiver: None,
             snapshot: None,
+            retired_hosts: Vec::new(),
             on_warning: ignore_warnings(),
         }
     }

@@ -36,6 +36,7 @@ pub struct FileSummary {
     undelivered_task_count: u64,
     /// Number of tasks that resumed from a checkpoint.
     checkpoint_resumed_task_count: u64,
+    repetition_warning: Option<String>,
     report: OutputReport,
     /// The backup directory that holds the previous versions of replaced files, and the paths of those files.
     replaced_files: (PathBuf, Vec<Vec<u8>>),
@@ -45,16 +46,28 @@ pub struct FileSummary {
     outdated_warning: Option<String>,
 }
 
+/// Maximum number of tasks that a warning names.
+const MAX_NAMED_TASKS: usize = 5;
+
+/// Warns about the tasks that may have side effects, and that ran again because an attempt was lost.
+fn repetition_warning(batch: &Batch, history: &BatchHistory) -> Option<String> {
+    let tasks = Some(history.repeated_tasks()).filter(|tasks| !tasks.is_empty())?;
+    let naming = TaskNaming::new(&history.jobs, Some(batch));
+    let ids: Vec<String> = tasks.iter().take(MAX_NAMED_TASKS).map(|task| naming.id(*task).to_string()).collect();
+    let ellipsis = if tasks.len() > ids.len() { ", ..." } else { "" };
+    Some(format!(
+        "{} ran again after an attempt was lost, so side effects may have happened twice: {}{ellipsis}",
+        pluralize(tasks.len() as u64, "task"),
+        ids.join(", ")
+    ))
+}
+
 impl FileSummary {
-    /// Summarizes the batch that this process has run or downloaded.
-    pub async fn after_run(
-        directory: &BatchDir,
-        batch: &Batch,
-        has_retained_files: bool,
-        report: OutputReport,
-    ) -> Self {
+    /// Summarizes the batch that this process has run or downloaded. `needs_history` is true if hosts have retained
+    /// files, or if tasks were repeated.
+    pub async fn after_run(directory: &BatchDir, batch: &Batch, needs_history: bool, report: OutputReport) -> Self {
         let mut history = BatchHistory::default();
-        if has_retained_files || batch.has_checkpoints() || batch.continues_after_failures() {
+        if needs_history || batch.has_checkpoints() || batch.continues_after_failures() {
             // Errors can be ignored here, because an unusable journal is already reported as the batch's failure.
             let _ = directory.journal().commit().await;
             history = BatchHistory::read(directory.path()).unwrap_or_default();
@@ -100,6 +113,7 @@ impl FileSummary {
             replaced_files: (backup_dir, replaced_paths),
             database_journals,
             outdated_warning: outdated_warning(directory, batch, history),
+            repetition_warning: repetition_warning(batch, history),
         }
     }
 
@@ -111,6 +125,7 @@ impl FileSummary {
             describe_totals(&self.lost_with_pods).map(|files| format!("did not download {files}\n  hint: {hint}"));
         self.outdated_warning
             .iter()
+            .chain(&self.repetition_warning)
             .cloned()
             .chain(self.local_warnings())
             .chain(pod_warning)

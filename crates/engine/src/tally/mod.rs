@@ -13,7 +13,7 @@ mod outdated;
 pub mod progress;
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use titan_launch::LaunchErrorKind;
@@ -51,6 +51,8 @@ pub struct BatchTally {
     pub is_stopping: bool,
     /// The ID and start time of each running attempt.
     pub running_attempts: BTreeMap<(TaskId, HostId), (AttemptId, Instant)>,
+    /// The attempts that were running when their agents were lost.
+    lost_attempts: BTreeSet<AttemptId>,
 }
 
 impl BatchTally {
@@ -70,6 +72,7 @@ impl BatchTally {
             failure_groups: FailureGroups::default(),
             is_stopping: false,
             running_attempts: BTreeMap::new(),
+            lost_attempts: BTreeSet::new(),
         }
     }
 
@@ -200,7 +203,10 @@ impl BatchTally {
             ManagerReport::Adopted { task, host, attempt, elapsed } => {
                 self.on_started(*task, *host, *attempt, *elapsed);
             }
-            ManagerReport::Completed { task, host, run_time, process, .. } => {
+            ManagerReport::Completed { task, attempt, host, run_time, process } => {
+                // The attempt was counted as retried when its agent was lost, but the next agent has delivered its
+                // result.
+                self.retry_count -= u64::from(self.lost_attempts.remove(attempt));
                 self.on_completed(*task, *host, *run_time);
                 // A result that is reused from an earlier batch does not count as work of the host.
                 let has_run_on_host = process.is_some() || !run_time.is_zero();
@@ -227,6 +233,10 @@ impl BatchTally {
             ManagerReport::HostExcluded { task, host, .. } | ManagerReport::Requeued { task, host, .. } => {
                 self.remove_running_attempts(*task, Some(*host));
             }
+            ManagerReport::AttemptLost { task, host } => {
+                self.retry_count += 1;
+                self.remove_running_attempts(*task, Some(*host));
+            }
             ManagerReport::HostFault { host } => self.host_mut(*host).fault_count += 1,
             ManagerReport::Quarantined { host, consecutive_faults, reason, .. } => {
                 self.host_mut(*host).is_quarantined = true;
@@ -244,6 +254,8 @@ impl BatchTally {
             | ManagerReport::ReplicaReady { .. }
             | ManagerReport::ReplicaUnready { .. }
             | ManagerReport::LateOutcome { .. }
+            | ManagerReport::HostAvoided { .. }
+            | ManagerReport::RunsAgain { .. }
             | ManagerReport::TasksHeld { .. }
             | ManagerReport::SpeculationStarted { .. }
             | ManagerReport::SlotsReduced { .. } => {}
@@ -271,7 +283,8 @@ impl BatchTally {
     fn on_worker_lost(&mut self, host: HostId) {
         self.retry_count += self.host_mut(host).running_count;
         self.host_mut(host).running_count = 0;
-        self.running_attempts.retain(|(_, running_host), _| *running_host != host);
+        let lost_attempts = self.running_attempts.extract_if(.., |(_, running_host), _| *running_host == host);
+        self.lost_attempts.extend(lost_attempts.map(|(_, (attempt, _))| attempt));
     }
 
     /// Records that a task has stopped running on the host in `host_filter`, or on all hosts if that is `None`.

@@ -41,6 +41,8 @@ exec 3>"$streams.in" 4<"$streams.out" 5<"$streams.err" 9>&- 6<&0
 rm -f "$streams.in" "$streams.out" "$streams.err"
 echo "$_titan_greeting "
 
+# Slurm signals all processes of a job that it stops, and the agent needs the relays to drain.
+trap '' TERM
 cat <&6 >&3 2>/dev/null &
 stdin_relay=$!
 # Leave the relay as the only writer, so that the shell sees the end of its input.
@@ -49,6 +51,6 @@ cat <&5 >&2 &
 stderr_relay=$!
 cat <&4
 
-kill "$stdin_relay" 2>/dev/null
+kill -KILL "$stdin_relay" 2>/dev/null
 wait "$stdin_relay" "$stderr_relay" 2>/dev/null
 exit 0

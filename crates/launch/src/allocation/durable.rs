@@ -341,6 +341,15 @@ impl<S: ExternalScheduler> Allocator for DurableLauncher<S> {
         })
     }
 
+    fn stop_reason<'a>(&'a self, context: &'a LaunchContext) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async {
+            match self.refresh(self.current_job()?, context).await {
+                Ok(SchedulerJobState::Stopping(reason) | SchedulerJobState::Ended(reason)) => Some(reason),
+                _ => None,
+            }
+        })
+    }
+
     fn job_id_to_cancel(&self) -> Option<String> {
         self.current_job().filter(|job| job.cancel_command.is_some()).map(|job| job.id)
     }

@@ -60,6 +60,11 @@ pub trait Allocator: Send + Sync {
         Box::pin(async { None })
     }
 
+    /// Like [`Self::end_reason`], but also for an allocation whose processes are still being stopped.
+    fn stop_reason<'a>(&'a self, _context: &'a LaunchContext) -> BoxFuture<'a, Option<String>> {
+        Box::pin(async { None })
+    }
+
     /// Returns the ID of the current job or pod, if it still needs to be cancelled.
     fn job_id_to_cancel(&self) -> Option<String> {
         None

@@ -18,9 +18,19 @@ for _titan_parent in $_titan_parent_dirs; do
 done
 [ -n "$_titan_dir" ] || exit 1
 
+# Lets the agent stop its tasks and deliver their checkpoints. A pod's other processes get no signal, and all processes
+# of an allocation are killed when this one exits.
+drain_agent() {
+    trap '' TERM
+    kill "$_titan_agent" 2>/dev/null || return
+    while kill -0 "$_titan_agent" 2>/dev/null; do sleep 0.2; done
+}
+
+_titan_agent=
 _titan_timer=
 trap 'kill $_titan_timer 2>/dev/null; rm -rf "$_titan_dir"' EXIT
-trap 'exit 1' HUP INT TERM
+trap 'exit 1' HUP INT
+trap 'drain_agent; exit 1' TERM
 _titan_requests=$_titan_dir/requests
 mkfifo "$_titan_requests" || exit 1
 export "$_titan_lifeline_variable=9"
@@ -29,9 +39,14 @@ export "$_titan_lifeline_variable=9"
 sleep "$_titan_first_timeout_secs" >"$_titan_requests" &
 _titan_timer=$!
 
-# A request is the ID of a connector, which has created one FIFO for each of the shell's streams.
+# A request is the ID of a connector, which has created one FIFO for each of the shell's streams. The line `agent PID`
+# announces the running agent instead.
 # shellcheck disable=SC2094 # The writers keep the FIFO open while the loop reads it.
-while read -r _titan_id; do
+while read -r _titan_id _titan_pid; do
+    if [ "$_titan_id" = agent ]; then
+        _titan_agent=$_titan_pid
+        continue
+    fi
     kill "$_titan_timer" 2>/dev/null
     sleep "$_titan_idle_timeout_secs" >"$_titan_requests" &
     _titan_timer=$!

@@ -14,6 +14,19 @@ runs_agent() {
     return 1
 }
 
+# is_marked_in_use DIR
+# Succeeds if an agent has marked DIR as in use. On this machine, the mark holds while its process exists. An agent on
+# another machine with the same home directory renews its mark every minute.
+is_marked_in_use() {
+    _titan_machine="$(cat /proc/sys/kernel/random/boot_id 2>/dev/null) $(readlink /proc/self/ns/pid 2>/dev/null)"
+    find "$1" -maxdepth 1 -name '.in-use-*' -mmin -10 -exec cat {} + 2>/dev/null | (
+        while read -r pid machine; do
+            if [ "$machine " != "${_titan_machine% } " ] || kill -0 "$pid" 2>/dev/null; then exit 0; fi
+        done
+        exit 1
+    )
+}
+
 # has_old_daemon_batch
 # Succeeds if a host daemon of Titan 0.2.0 has a batch. That version's daemon can only be restarted from its cached
 # executable.
@@ -29,7 +42,8 @@ delete_cache() {
     [ -z "$ZSH_VERSION" ] || setopt no_nomatch
     # Tasks may have created read-only directories.
     chmod -R u+rwX "$1/kept" "$1/projects" 2>/dev/null
-    rm -rf "$1/blobs" "$1/kept" "$1/projects" "$1/venvs" "$1/hashes" "$1/locks" "$1"/agent-* "$1"/.agent-* 2>/dev/null
+    rm -rf "$1/blobs" "$1/kept" "$1/projects" "$1/venvs" "$1/hashes" "$1/locks" "$1"/agent-* "$1"/.agent-* \
+        "$1"/.in-use-* 2>/dev/null
     rmdir "$1" 2>/dev/null
 }
 
@@ -39,7 +53,7 @@ clean_caches() {
     for _titan_dir in "$@"; do
         is_private_dir "$_titan_dir" || continue
         # Running tasks may need the cached files.
-        if "$_titan_delete" && { runs_agent "$_titan_dir" || has_old_daemon_batch; }; then
+        if "$_titan_delete" && { runs_agent "$_titan_dir" || is_marked_in_use "$_titan_dir" || has_old_daemon_batch; }; then
             say fact busy yes
             continue
         fi

@@ -96,6 +96,8 @@ impl DurabilityGate {
             // `Retire` asks a service replica to exit. The next manager must find the reason in the journal, or it
             // would discard the replica's outputs and restart it.
             ManagerEffect::Send { message: ToAgent::Retire { .. }, .. } => false,
+            // The next manager must know of every lease, or it could rerun a task that is still running.
+            ManagerEffect::Send { message: ToAgent::SetLease { .. }, .. } => false,
             // An acknowledgment must wait, because the agent then deletes its copy of the result.
             ManagerEffect::Send { message, .. } => !matches!(message, ToAgent::Acknowledge { .. }),
             _ => false,

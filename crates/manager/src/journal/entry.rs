@@ -10,6 +10,7 @@ use titan_proto::message::RetainedFiles;
 use crate::control::RequestId;
 use crate::effect::{BatchCompletion, ManagerRecord};
 use crate::event::HostId;
+use crate::saved_state::SavedState;
 
 /// Maximum number of files in one entry. A task with more output files uses several entries.
 pub const MAX_ENTRY_FILES: usize = 500;
@@ -71,6 +72,8 @@ pub enum JournalEntry {
     HostAdded(AddedHost),
     /// Information about a task's outputs beyond [`JournalEntry::FilesCommitted`].
     Output(OutputNote),
+    /// Committed entries are missing before this one, and the user has chosen to continue without them.
+    EntriesLost,
 }
 
 /// An annotation on one of a task's output paths.
@@ -249,6 +252,10 @@ pub enum TimelineEvent {
     StrayProcesses { host: HostId, task: TaskId, program_names: String },
     /// The remaining values of a job cannot be read. The batch stops once its existing tasks have finished.
     FeedFailed { reason: String },
+    /// A task that may have side effects has started again, because an attempt that had started was lost.
+    RunsAgain { task: TaskId },
+    /// An attempt was given a checkpoint of an earlier attempt.
+    CheckpointRestored { task: TaskId, attempt: AttemptId },
 }
 
 /// Why an attempt did not complete its task.
@@ -307,7 +314,16 @@ impl JournalEntry {
             }),
             entry => matches!(entry, Self::Output(_)),
         };
-        format >= 4 || !requires_format_4
+        let requires_format_5 = matches!(
+            self,
+            Self::EntriesLost
+                | Self::Manager { record: ManagerRecord::Saved(SavedState::Lease { .. }), .. }
+                | Self::Timeline {
+                    event: TimelineEvent::RunsAgain { .. } | TimelineEvent::CheckpointRestored { .. },
+                    ..
+                }
+        );
+        (format >= 4 || !requires_format_4) && (format >= 5 || !requires_format_5)
     }
 
     /// Splits an entry that is too long for one frame into two equivalent entries. Returns `None` if it cannot be

@@ -10,6 +10,7 @@ mod values;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
@@ -25,12 +26,15 @@ use crate::event::HostId;
 use crate::saved_state::SavedState;
 use crate::status::{TaskCounts, TaskLifecycle};
 pub use fingerprint::ValuesFingerprint;
-use schedule::{RecoveredHosts, RecoveredSchedule};
+use schedule::RecoveredSchedule;
 use values::JobInputs;
 pub use warnings::RecordedWarnings;
 
 /// Exit codes from this value up indicate that a signal stopped Titan.
 const FIRST_SIGNAL_EXIT_CODE: u8 = 128;
+
+/// Upper bound on the number of managers that can have run during a lost part of a journal.
+const MAX_LOST_EPOCHS: u32 = 100_000;
 
 /// The state of a batch, according to its journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -61,6 +65,8 @@ pub struct RecoveredState {
     pub is_cancel_requested: bool,
     /// Whether any host has reported retaining files for `titan fetch`.
     pub has_retained_files: bool,
+    /// Whether a task that may have side effects has run again after its attempt was lost.
+    pub has_repeated_tasks: bool,
     /// The latest digest of each service's input files.
     pub service_digests: BTreeMap<JobId, BlobId>,
     /// The cumulative effect of the user's control commands.
@@ -84,6 +90,8 @@ pub struct RecoveredState {
     host_counts: BTreeMap<HostId, HostCounts>,
     /// Number of attempts that failed through their task's fault or were lost while running.
     wasted_attempt_count: u64,
+    /// The attempts that were lost while running. One whose outcome is recovered later was not wasted.
+    lost_attempts: BTreeSet<AttemptId>,
     /// Why the previous manager finished, or `None` if it crashed or handed the running batch over to another manager.
     pub(crate) previous_finish_reason: Option<FinishReason>,
     pub(crate) schedule: RecoveredSchedule,
@@ -193,14 +201,14 @@ impl RecoveredState {
         match entry {
             JournalEntry::ManagerStarted { epoch, boot, host_names, jobs, plan_hash, should_retry_failed, at_ms } => {
                 let is_first_manager = self.epoch == Epoch::default();
-                if is_first_manager {
+                if self.plan_hash.is_none() {
                     self.started_at_ms = at_ms;
                 }
                 // A replicated manager takes over automatically. Any other manager was started by the user.
                 if boot != BootId::Replicated {
                     self.resumed_at_ms = at_ms;
                     // The user may have fixed the hosts before resuming the batch.
-                    self.schedule.hosts = RecoveredHosts::default();
+                    self.schedule.hosts.forget_faults();
                 }
                 self.schedule.is_interrupted = false;
                 self.previous_finish_reason = self.exit.map(|exit| exit.completion.reason);
@@ -243,12 +251,20 @@ impl RecoveredState {
                 host.add_to(&mut self.host_names);
                 self.added_hosts.push(host);
             }
+            JournalEntry::EntriesLost => {
+                // Agents may follow a manager of which this journal knows nothing, and may be running any task.
+                self.epoch = Epoch(self.epoch.0.saturating_add(MAX_LOST_EPOCHS));
+                self.may_be_missing_assignments = true;
+                self.exit = None;
+            }
             JournalEntry::CancelRequested => self.is_cancel_requested = true,
             JournalEntry::ServiceFilesChanged { job, digest } => drop(self.service_digests.insert(job, digest)),
             JournalEntry::Timeline { event: TimelineEvent::FilesRetained { .. }, .. } => self.has_retained_files = true,
             JournalEntry::Timeline {
-                event: TimelineEvent::AttemptWasted { reason: WasteReason::Lost, .. }, ..
-            } => self.wasted_attempt_count += 1,
+                event: TimelineEvent::AttemptWasted { attempt, reason: WasteReason::Lost, .. },
+                ..
+            } => self.wasted_attempt_count += u64::from(self.lost_attempts.insert(attempt)),
+            JournalEntry::Timeline { event: TimelineEvent::RunsAgain { .. }, .. } => self.has_repeated_tasks = true,
             JournalEntry::Timeline { event, .. } => drop(self.warnings.insert(&event)),
             JournalEntry::Output(note) => self.output_notes.entry(note.task).or_default().push(note),
             JournalEntry::TaskIdentified { .. } | JournalEntry::MoreJobs(_) => {}
@@ -287,6 +303,8 @@ impl RecoveredState {
     fn apply_record(&mut self, record: ManagerRecord, is_synced: bool) {
         if let Some(attempt) = record.finished_attempt() {
             self.assigned_attempts.remove(&attempt);
+            let has_outcome = !matches!(record, ManagerRecord::AttemptDropped { .. });
+            self.wasted_attempt_count -= u64::from(has_outcome && self.lost_attempts.remove(&attempt));
         }
         match record {
             ManagerRecord::JobGrown { job, task_count } => {
@@ -410,6 +428,19 @@ impl RecoveredState {
             .iter()
             .map(|(attempt, (task, _))| (*attempt, *task))
             .filter(|(_, task)| !self.has_finished(*task))
+    }
+
+    /// Returns the hosts that have not confirmed the end of an attempt whose task has neither completed nor failed.
+    pub fn unconfirmed_hosts(&self) -> BTreeSet<&str> {
+        let is_open = |task| matches!(self.final_state(task), None | Some(TaskLifecycle::Cancelled));
+        let attempts = self.assigned_attempts.values().filter(|(task, _)| is_open(*task));
+        attempts.filter_map(|(_, host)| self.host_names.get(host.0 as usize)).map(String::as_str).collect()
+    }
+
+    /// Returns the lease that an agent on this host may hold beyond the configured one, or zero if there is none.
+    pub fn granted_lease(&self, host_name: &str) -> Duration {
+        let host = self.host_names.iter().position(|name| name == host_name);
+        host.and_then(|index| self.schedule.leases.get(&HostId(index as u32))).copied().unwrap_or_default()
     }
 
     /// Returns true if the latest manager was killed while it had attempts on this host.

@@ -1,4 +1,4 @@
-//! Adopts (takes over) the attempts that previous managers left running.
+//! Adopts (takes over) the attempts that previous managers left running, and the results that previous agents stored.
 //!
 //! The journal records the host of each attempt. Until that host reports its attempts, the task is *awaited*: it is in
 //! a *hold* (a set of tasks that must not start) and counts as running, so the manager does not restart, cancel or
@@ -20,6 +20,7 @@ use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
 use crate::event::{HostId, WorkerId};
 use crate::saved_state::SavedState;
 use crate::state::fencing::AwaitedAgent;
+use crate::state::hosts::HostAvailability;
 use crate::state::jobs::TaskState;
 use crate::worker::{AssignedAttempt, AttemptPhase};
 
@@ -51,11 +52,19 @@ impl Manager {
             // Only the newest attempt can still be running, plus the one before it if attempts may overlap. Any older
             // attempt had stopped or was abandoned before the newest one started.
             let max_older_attempts = usize::from(may_overlap);
-            for (_, host) in attempts.into_iter().rev().take(1 + max_older_attempts) {
-                self.record_lease_if_failed(task, host, self.now + self.config.lease + self.config.leader_overlap);
+            for (attempt, host) in attempts.into_iter().rev().take(1 + max_older_attempts) {
+                let lease_expires_at = self.now + self.lease(host) + self.config.leader_overlap;
+                self.record_lease_if_failed(task, host, lease_expires_at);
                 tasks_by_host.entry(host).or_default().insert(task);
+                if self.jobs.is_pending(task) {
+                    self.leases.record_unconfirmed(host, lease_expires_at);
+                    if self.recovery.schedule_mut().running_since.contains_key(&attempt) {
+                        self.record_unknown_effects(task);
+                    }
+                }
             }
         }
+        let journaled_hosts: BTreeSet<HostId> = tasks_by_host.keys().copied().collect();
         // The journal may be missing assignments to these hosts, so they could be running any of the tasks.
         for &host in self.recovery.uncertain_hosts() {
             let tasks = task_range.start.and_following().take_while(|task| *task < task_range.end);
@@ -63,9 +72,12 @@ impl Manager {
         }
         for (host, mut tasks) in tasks_by_host {
             tasks.retain(|task| self.jobs.is_pending(*task) && !self.is_stopping());
+            // Even if the previous manager stopped its batch, a host that it could not reach may have stored results.
+            let may_have_results =
+                journaled_hosts.contains(&host) && self.hosts.get(&host) == Some(&HostAvailability::Starting);
             if !may_overlap {
-                self.hold_tasks(AwaitedAgent::Orphaned(host), host, tasks, self.config.lease);
-            } else if self.recovery.awaits(host) {
+                self.hold_tasks(AwaitedAgent::Orphaned(host), host, tasks, self.lease(host));
+            } else if self.recovery.awaits(host) || may_have_results {
                 // Attempts may overlap, so there is no lease to wait for. The agent only gets time to reconnect.
                 self.hold_tasks(AwaitedAgent::Reconnecting(host), host, tasks, Duration::ZERO);
             }
@@ -103,8 +115,11 @@ impl Manager {
     fn adopt_attempt(&mut self, worker: WorkerId, HeldAttempt { attempt, task, state, .. }: HeldAttempt) {
         let has_exited = state == HeldAttemptState::Finished;
         let should_keep = self.should_keep_attempt(task, worker);
-        // An agent may offer only attempts of previous managers, and each of them only once.
-        let is_invalid = attempt.epoch >= self.config.epoch || self.workers.attempts().contains_key(&attempt);
+        // An agent may offer the attempts of previous managers, and the results of those that this manager has lost on
+        // its host. It may offer each of them only once.
+        let was_lost = has_exited && self.lost_attempts.contains(task, attempt, self.workers[&worker].host);
+        let is_invalid =
+            (attempt.epoch >= self.config.epoch && !was_lost) || self.workers.attempts().contains_key(&attempt);
         // An exited attempt is worth adopting only if its outcome is needed and is not journaled yet.
         if is_invalid || (has_exited && (!should_keep || self.recovery.is_accounted_for(attempt))) {
             return self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Forget { attempt } });
@@ -116,7 +131,8 @@ impl Manager {
         };
         let journaled_start = self.recovery.schedule_mut().running_since.remove(&attempt);
         let started_at = (phase == AttemptPhase::Running).then(|| journaled_start.unwrap_or(self.now).min(self.now));
-        let assignment = AssignedAttempt { task, worker, phase, started_at, has_exited };
+        let assignment =
+            AssignedAttempt { task, worker, phase, started_at, uncounted_time: Duration::ZERO, has_exited };
         self.workers.adopt(attempt, assignment, &self.jobs[task.job].spec.request);
         // The code that sends this message fills in the real `received_bytes`.
         self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Adopt { attempt, task, received_bytes: 0 } });
@@ -131,6 +147,12 @@ impl Manager {
             self.services.mark_being_replaced(task.job, attempt);
         }
         self.add_live_attempt(attempt);
+        if was_lost {
+            self.lost_attempts.remove(task);
+            // The attempt was counted before it was lost.
+            self.jobs[task].attempt_count -= 1;
+        }
+        self.lost_attempts.take_unknown_effects(task);
         if let Some(started_at) = started_at {
             let host = self.workers[&worker].host;
             let elapsed = self.now.since(started_at);

@@ -48,10 +48,13 @@ impl Manager {
         (self.queue.len(), required_workers.saturating_sub(self.workers.healthy_count() as u64))
     }
 
-    /// Returns true if a worker is idle and its allocation expires too soon for any queued task.
+    /// Returns true if a worker is idle and its allocation expires too soon for any queued task. A worker whose agent is
+    /// exiting shows nothing about the time limit.
     pub fn is_idle_and_expiring(&self, worker: WorkerId) -> bool {
-        let Some(worker) =
-            self.workers.get(worker).filter(|worker| worker.attempts.is_empty() && worker.expires_at.is_some())
+        let Some(worker) = self
+            .workers
+            .get(worker)
+            .filter(|worker| worker.attempts.is_empty() && worker.expires_at.is_some() && !worker.is_exiting)
         else {
             return false;
         };

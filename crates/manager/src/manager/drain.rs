@@ -53,11 +53,13 @@ impl Manager {
     }
 
     fn has_draining_hosts(&self) -> bool {
-        !self.hosts.draining().is_empty() || !self.controls.drained_hosts.is_empty()
+        !self.hosts.draining().is_empty() || !self.controls.drained_hosts.is_empty() || !self.hosts.retired().is_empty()
     }
 
     pub(super) fn is_draining(&self, host: HostId) -> bool {
-        self.hosts.draining().contains(&host) || self.controls.drained_hosts.contains(&host)
+        self.hosts.draining().contains(&host)
+            || self.controls.drained_hosts.contains(&host)
+            || self.hosts.retired().contains(&host)
     }
 
     /// Returns true if the tasks of a job must not start, because a service that they use is moving.

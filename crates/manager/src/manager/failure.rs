@@ -1,4 +1,4 @@
-//! Handles failed and lost attempts: decides whether a task is retried, and which hosts the retry must avoid.
+//! Handles failed attempts: decides whether a task is retried, and which hosts the retry must avoid.
 //!
 //! Two special cases apply to service replicas. A service is *retired* once no job needs it, and its replicas then no
 //! longer restart. During a rolling update, a replica that would fail permanently is *suspended* until the next update
@@ -11,15 +11,12 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::FailureCause;
 
 use super::Manager;
-use super::services::{DATA_LOST_REASON, OUTPUTS_LOST_REASON};
+use super::services::DATA_LOST_REASON;
 use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
 use crate::event::HostId;
 use crate::saved_state::{AttemptInfo, SavedState};
 use crate::state::retries::retry_delay;
 use crate::worker::AttemptPhase;
-
-/// Number of lost attempts after which a task avoids the host of its latest loss, if another host is available.
-const AVOID_HOST_AFTER_LOSSES: u32 = 2;
 
 impl Manager {
     /// Handles a failed attempt. `has_result` is true if the output that it produced before failing was received.
@@ -44,6 +41,8 @@ impl Manager {
         let is_repeated_setup_failure =
             cause == FailureCause::Setup && self.jobs[task.job].excluded_hosts.contains_key(&host);
         self.jobs.remove_attempt(task, attempt);
+        let run_time = attempt_info.process.map_or(Duration::ZERO, |process| Duration::from_micros(process.wall_us));
+        self.evidence.record_failure(task.job, host, reason, run_time, self.now);
         let (report, final_error) = if is_task_fault {
             self.record_task_failure(attempt_info, reason)
         } else {
@@ -71,6 +70,7 @@ impl Manager {
             }
             None => {
                 self.save_retry_state(task);
+                self.ping_service_hosts(task.job);
                 self.reschedule(task);
             }
         }
@@ -102,7 +102,7 @@ impl Manager {
         } else {
             Duration::ZERO
         };
-        self.retries.record_failure(attempt_info, (!retry_after.is_zero()).then_some(self.now + retry_after));
+        self.retries.record_failure(attempt_info, (!retry_after.is_zero()).then_some(self.now + retry_after), self.now);
         let report = ManagerReport::AttemptFailed {
             task,
             host,
@@ -133,12 +133,8 @@ impl Manager {
     ) -> (ManagerReport, Option<String>) {
         let AttemptInfo { task, host, .. } = attempt_info;
         // The queue groups jobs that can run on the same hosts into a class. A job must leave that class once it
-        // excludes or avoids a host.
-        let needs_own_class = match cause {
-            FailureCause::Setup => self.jobs.exclude_host(task.job, host, reason.to_owned()),
-            _ => cause == FailureCause::HostUnsuitable && self.jobs.record_rejection(task.job, host),
-        };
-        if needs_own_class {
+        // excludes a host.
+        if cause == FailureCause::Setup && self.jobs.exclude_host(task.job, host, reason.to_owned()) {
             self.queue.assign_unique_class(task.job);
         }
         self.retries.record_host_failure(attempt_info, (cause != FailureCause::Setup).then_some(reason));
@@ -151,41 +147,6 @@ impl Manager {
             ManagerReport::HostExcluded { task, host, reason: reason.to_owned() }
         };
         (report, (self.jobs.is_pending(task) && self.is_unschedulable(task)).then(|| self.unschedulable_reason(task)))
-    }
-
-    /// Handles an attempt that was lost with its worker. Returns the task if it needs rescheduling.
-    ///
-    /// Returns `None` if the loss fails or suspends the task, or if the attempt was already cancelled and the task was
-    /// not waiting for it to stop.
-    pub(super) fn on_attempt_lost(&mut self, attempt: AttemptId, host: HostId) -> Option<TaskId> {
-        let assignment = self.release_attempt(attempt);
-        self.effects.push(ManagerEffect::DiscardResult { attempt });
-        if !assignment.phase.is_live() {
-            return self.fencing.remove_stopping_attempt(assignment.task, attempt).then_some(assignment.task);
-        }
-        self.jobs.remove_attempt(assignment.task, attempt);
-        self.jobs[assignment.task].losses += u32::from(assignment.phase == AttemptPhase::Running);
-        let losses = self.jobs[assignment.task].losses;
-        // A single loss may be a network problem, so only repeated losses move the task to another host.
-        if losses >= AVOID_HOST_AFTER_LOSSES {
-            self.retries.avoid_host(assignment.task, host);
-        }
-        // A replica of a retired service does not restart, so any output files that it had yet to send are lost.
-        let has_lost_outputs =
-            self.services.is_retired(assignment.task.job) && self.jobs[assignment.task.job].spec.commits_outputs;
-        if (losses < self.config.crash_limit && !has_lost_outputs) || !self.jobs.is_pending(assignment.task) {
-            return Some(assignment.task);
-        }
-        let noun = if losses == 1 { "attempt" } else { "attempts" };
-        let reason = match has_lost_outputs {
-            true => OUTPUTS_LOST_REASON.to_owned(),
-            false => format!("the task lost its agent on {losses} {noun}"),
-        };
-        if !self.try_suspend_replica(assignment.task, &reason) {
-            self.services.record_permanent_failure(assignment.task, &reason);
-            self.fail_task(assignment.task, reason, None);
-        }
-        None
     }
 
     /// Decides what happens to an unfinished task after an attempt has ended or its retry delay has elapsed. Usually

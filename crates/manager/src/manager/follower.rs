@@ -16,6 +16,10 @@ use crate::state::retries::retry_delay;
 use crate::status::TaskLifecycle;
 
 impl Manager {
+    /// Returns true if this manager only replays the records of a leader.
+    pub fn is_follower(&self) -> bool {
+        self.config.is_follower
+    }
     /// Applies one of the leader's records. Outcomes of tasks that are no longer pending are ignored.
     pub(super) fn on_replicated(&mut self, record: ManagerRecord) {
         let (task, state, attempt_count) = match &record {

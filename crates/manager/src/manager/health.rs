@@ -1,29 +1,39 @@
-//! Tracks the health of workers and hosts: joins, heartbeat timeouts, reconnections and lost sessions.
+//! Tracks the health of workers and hosts: joins, heartbeat timeouts and reconnections.
 
 use std::collections::BTreeSet;
 
-use titan_proto::id::TaskId;
+use titan_proto::id::{JobId, TaskId};
 
 use super::Manager;
+use super::loss::WorkerLoss;
 use crate::effect::{ManagerEffect, ManagerReport};
 use crate::event::{HostId, WorkerCapacity, WorkerId};
 use crate::state::fencing::AwaitedAgent;
 use crate::state::hosts::HostAvailability;
-use crate::worker::{AssignedAttempt, AttemptPhase, Liveness, Worker};
+use crate::worker::{Liveness, Worker};
 
 impl Manager {
     pub(super) fn on_host_starting(&mut self, host: HostId) {
         if self.config.waits_for_initially_unreachable_hosts {
             self.hosts.wait_for(host, self.now);
         }
-        self.hosts.set_state(host, HostAvailability::Starting);
+        self.hosts.add(host, self.now);
         // In a resumed batch, the host may have to report attempts that a previous manager left running.
         self.recovery.start_awaiting(host);
     }
 
+    pub(super) fn on_launch_failed(&mut self, host: HostId) {
+        self.hosts.record_failed_launch(host);
+        // An agent that was left running gets the full time to reconnect, and so does a host that was cut off together
+        // with all others. Otherwise, one launch shows that the host cannot be asked for stored results.
+        if !self.recovery.awaits(host) && !self.lost_attempts.expects_hosts_back(self.now) {
+            self.release_hold(AwaitedAgent::Reconnecting(host));
+        }
+    }
+
     pub(super) fn on_host_down(&mut self, host: HostId) {
         if let Some(worker) = self.hosts.worker_on(host) {
-            self.remove_lost_worker(worker, /* is_dead */ false);
+            self.remove_lost_worker(worker, WorkerLoss::Disconnected);
         }
         self.hosts.set_state(host, HostAvailability::Down);
         self.stop_awaiting_host(host);
@@ -32,8 +42,12 @@ impl Manager {
 
     pub(super) fn on_worker_joined(&mut self, host: HostId, worker: WorkerId, capacity: WorkerCapacity) {
         assert!(capacity.slots > 0, "a worker must have at least one slot");
+        let has_returned = self.hosts.was_tried(host);
         if let Some(HostAvailability::Up(previous_worker)) = self.hosts.set_state(host, HostAvailability::Up(worker)) {
-            self.remove_lost_worker(previous_worker, /* is_dead */ false);
+            self.remove_lost_worker(previous_worker, WorkerLoss::Disconnected);
+        }
+        if has_returned && self.workers.healthy_count() == 0 {
+            self.wait_for_other_hosts(host);
         }
         self.queue.request_schedulability_check();
         let new_worker = Worker::new(host, capacity, self.now);
@@ -57,6 +71,9 @@ impl Manager {
             return;
         }
         self.effects.push(ManagerEffect::Report(ManagerReport::HealthyAgain { host: self.workers[&worker].host }));
+        if self.workers.healthy_count() == 1 {
+            self.wait_for_other_hosts(self.workers[&worker].host);
+        }
         self.stop_duplicate_replicas(worker);
         self.broadcast_endpoints_hosted_by(worker);
         for assignment in self.workers.attempts_of(&self.workers[&worker]).copied().collect::<Vec<_>>() {
@@ -72,12 +89,14 @@ impl Manager {
         // A late tick means that this process was suspended. That time must not count toward any timeout.
         if let Some(suspended_for) = self.workers.tick(self.now, self.config.tick_interval) {
             self.hosts.discount_suspension(suspended_for, self.now);
+            self.fencing.discount_suspension(suspended_for);
         }
         let is_unresponsive = |worker: &Worker| self.now.since(worker.last_seen) >= self.config.unhealthy_after;
         for worker in self.workers.ids_where(is_unresponsive) {
             self.on_unresponsive(worker);
         }
         self.abandon_unresponsive_workers();
+        self.adjust_leases();
         self.expire_absences();
         self.fencing.report_holds(self.now, &mut self.effects);
     }
@@ -87,7 +106,7 @@ impl Manager {
         if self.config.is_follower {
             return;
         }
-        let timeout = self.config.host_wait_timeout;
+        let timeout = self.host_wait_timeout();
         for worker in
             self.workers.ids_where(|worker| !worker.is_healthy() && self.now.since(worker.last_seen) >= timeout)
         {
@@ -101,8 +120,8 @@ impl Manager {
 
     fn on_unresponsive(&mut self, worker: WorkerId) {
         let since_last_contact = self.now.since(self.workers[&worker].last_seen);
-        if since_last_contact >= self.config.session_timeout() {
-            self.on_session_lost(worker, /* is_dead */ false);
+        if since_last_contact >= self.session_timeout(self.workers[&worker].host) {
+            self.lose_worker(worker, WorkerLoss::TimedOut);
             self.effects.push(ManagerEffect::CloseSession { worker });
         } else if self.workers[&worker].is_healthy() {
             let host = self.workers[&worker].host;
@@ -129,73 +148,6 @@ impl Manager {
         requeued_count
     }
 
-    /// Handles the loss of a worker's session. `is_dead` is true if all of the worker's attempts are known to have
-    /// exited.
-    ///
-    /// May be called a second time for the same worker, once it is confirmed dead.
-    pub(super) fn on_session_lost(&mut self, worker: WorkerId, is_dead: bool) {
-        if let Some(lost_worker) = self.remove_lost_worker(worker, is_dead) {
-            let host = lost_worker.host;
-            self.hosts.set_state(host, HostAvailability::Starting);
-            self.hosts.wait_for(host, lost_worker.last_seen);
-            // Losing a worker at the end of its time-limited allocation is expected, and is not the host's fault.
-            if self.expired_allocation(&lost_worker).is_none() {
-                self.record_host_fault(host, "the agent was lost");
-            }
-        } else if is_dead {
-            self.release_hold(AwaitedAgent::Lost(worker));
-        }
-    }
-
-    /// Removes a worker and reschedules its tasks. Unless the worker is known to be dead, tasks whose attempts must not
-    /// overlap are held back until its lease expires.
-    fn remove_lost_worker(&mut self, worker: WorkerId, is_dead: bool) -> Option<Worker> {
-        let lost_worker = self.workers.remove(worker)?;
-        let host = lost_worker.host;
-        self.queue.request_schedulability_check();
-        let mut requeued_count = 0;
-        let mut tasks_to_hold = BTreeSet::new();
-        let expired_allocation = self.expired_allocation(&lost_worker);
-        for &attempt in &lost_worker.attempts {
-            // Set if the attempt may need more time than an allocation offers. Its task fails if this happens
-            // repeatedly.
-            let exceeded_allocation = expired_allocation.as_ref().filter(|(time_left_at_join, _)| {
-                self.ran_for_half_of_allocation(*time_left_at_join, self.workers.attempt(attempt))
-            });
-            let AssignedAttempt { task, phase, .. } = *self.workers.attempt(attempt);
-            if is_dead {
-                self.record_attempt_dropped(attempt);
-            }
-            match (self.on_attempt_lost(attempt, host), exceeded_allocation) {
-                (Some(task), Some((_, limit_label)))
-                    if self.retries.record_allocation_expiry(task) && self.jobs.is_pending(task) =>
-                {
-                    self.fail_task(
-                        task,
-                        format!("the task takes longer than the allocation allows ({limit_label})"),
-                        None,
-                    );
-                }
-                (Some(task), _) if !is_dead && self.must_hold(task) => drop(tasks_to_hold.insert(task)),
-                (Some(task), _) => {
-                    self.reschedule(task);
-                    requeued_count += 1;
-                }
-                (None, _) => {}
-            }
-            if phase == AttemptPhase::Running {
-                self.save_retry_state(task);
-            }
-            if !is_dead {
-                self.record_lease_if_failed(task, host, lost_worker.last_seen + self.config.lease);
-            }
-        }
-        self.effects.push(ManagerEffect::Report(ManagerReport::WorkerLost { host, requeued_count }));
-        let remaining_lease = (lost_worker.last_seen + self.config.lease).since(self.now);
-        self.hold_tasks(AwaitedAgent::Lost(worker), host, tasks_to_hold, remaining_lease);
-        Some(lost_worker)
-    }
-
     /// Returns true if no usable host remains, or if fewer than `min_workers` remain before the first task has started.
     pub(super) fn has_too_few_workers(&self) -> bool {
         if self.hosts.is_empty() || self.jobs.is_empty() {
@@ -215,26 +167,36 @@ impl Manager {
         if self.hosts.is_empty() || self.jobs.is_empty() {
             return false;
         }
-        let mut queued_tasks = self.queue.heads().filter(|task| !self.services.contains(task.job)).peekable();
+        let lacks_worker = |task: TaskId| !self.workers.values().any(|worker| self.can_run(task, worker));
+        let is_missing_replica =
+            |task: &TaskId| self.services.contains(task.job) && !self.services.is_up(task.job) && lacks_worker(*task);
         let may_make_progress =
             self.workers.attempts().values().any(|assignment| self.services.ready_replica(assignment.task).is_none())
                 || self.fencing.has_holds()
-                || queued_tasks.peek().is_none()
                 || self.hosts.starting().next().is_some()
                 || !self.retries.delayed().is_empty()
                 || self.jobs.counts().is_growing;
-        let is_unplaceable = |task: TaskId| !self.workers.values().any(|worker| self.can_run(task, worker));
-        !may_make_progress && queued_tasks.all(is_unplaceable)
+        if may_make_progress {
+            return false;
+        }
+        let missing_services: BTreeSet<JobId> =
+            self.queue.heads().filter(is_missing_replica).map(|task| task.job).collect();
+        let is_needed = |task: &TaskId| !self.services.contains(task.job) || missing_services.contains(&task.job);
+        let mut queued_tasks = self.queue.heads().filter(is_needed).peekable();
+        let lacks_service =
+            |task: TaskId| missing_services.iter().any(|service| self.jobs[task.job].depends_on(*service));
+        queued_tasks.peek().is_some() && queued_tasks.all(|task| lacks_worker(task) || lacks_service(task))
     }
 
     /// Returns the hosts that are starting, and those whose worker has not timed out and has enough memory per slot for
-    /// at least one job.
+    /// at least one job. A retired host is usable only while it has attempts.
     pub(super) fn usable_hosts(&self) -> impl Iterator<Item = HostId> {
         let is_usable = |worker: &Worker| {
             worker.liveness != Liveness::TimedOut && worker.slot_memory_bytes() >= self.jobs.min_slot_memory_bytes()
         };
         self.hosts.iter().filter_map(move |(&host, state)| match state {
-            HostAvailability::Starting => Some(host),
+            HostAvailability::Up(worker) if self.hosts.retired().contains(&host) && self.is_idle(*worker) => None,
+            HostAvailability::Starting => (!self.hosts.retired().contains(&host)).then_some(host),
             HostAvailability::Up(worker) => is_usable(&self.workers[worker]).then_some(host),
             HostAvailability::TimedOut | HostAvailability::Down => None,
         })

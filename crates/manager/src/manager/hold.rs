@@ -42,8 +42,9 @@ impl Manager {
             for assignment in live_attempts.filter(|assignment| !self.jobs.allows_overlap(assignment.task)) {
                 hosts.insert(worker.host);
                 tasks.insert(assignment.task);
-                deadline =
-                    deadline.max(self.workers.session_deadline(worker, &self.config, self.now) + LEASE_GRACE_PERIOD);
+                let timeout = self.session_timeout(worker.host);
+                deadline = deadline
+                    .max(self.workers.session_deadline(worker, timeout, &self.config, self.now) + LEASE_GRACE_PERIOD);
             }
         }
         let hosts = hosts.into_iter().collect();
@@ -81,6 +82,21 @@ impl Manager {
         }
     }
 
+    pub(super) fn release_expired_holds(&mut self) {
+        let now = self.now;
+        // After a suspension, the next tick first gives the hosts time to report.
+        if self.workers.suspension(now, self.config.tick_interval).is_some() {
+            return;
+        }
+        if self.workers.healthy_count() == 0 {
+            // The manager may be the one that is cut off, in which case the hosts have results once it is back.
+            for hold in self.fencing.holds().filter(|hold| hold.expires_at <= now) {
+                self.lost_attempts.record_cut_off(hold.host, hold.tasks.iter().copied());
+            }
+        }
+        self.release_holds_where(|hold| hold.expires_at <= now);
+    }
+
     pub(super) fn release_holds_where(&mut self, predicate: impl Fn(&TaskHold) -> bool) {
         self.fencing.awaited_agents_where(predicate).into_iter().for_each(|agent| self.release_hold(agent));
     }
@@ -106,6 +122,8 @@ impl Manager {
 
     /// Records that all earlier attempts on a host have exited, and releases the tasks that were held for it.
     pub(super) fn mark_host_clean(&mut self, host: HostId) {
+        self.give_up_lost_attempts(host);
+        self.leases.record_agents_exited(host);
         self.release_holds_where(|hold| hold.host == host);
         self.stop_awaiting_host(host);
         self.recovery.forget_host(host);

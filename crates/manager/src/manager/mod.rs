@@ -5,6 +5,7 @@
 
 mod adoption;
 mod allocations;
+mod avoidance;
 mod commit;
 mod control;
 mod drain;
@@ -14,6 +15,8 @@ mod health;
 mod hold;
 mod invariants;
 mod jobs;
+mod lease;
+mod loss;
 mod outcome;
 mod placement;
 mod quarantine;
@@ -33,10 +36,13 @@ use crate::config::ManagerConfig;
 use crate::control::ControlState;
 use crate::effect::ManagerEffect;
 use crate::event::ManagerEvent;
+use crate::evidence::EvidenceTable;
 use crate::state::admission::AdmissionControl;
 use crate::state::fencing::Fencing;
 use crate::state::hosts::HostTable;
 use crate::state::jobs::JobTable;
+use crate::state::leases::LeaseTable;
+use crate::state::lost_attempts::LostAttempts;
 use crate::state::quarantines::QuarantineTracker;
 use crate::state::queue::TaskQueue;
 use crate::state::recovery::RecoveryTracker;
@@ -45,6 +51,7 @@ use crate::state::services::ServiceTable;
 use crate::state::shutdown::ShutdownState;
 use crate::state::workers::WorkerTable;
 pub use hold::LeaseWait;
+use loss::WorkerLoss;
 pub use view::{ReplicaView, WorkerView};
 
 /// The state machine that decides which worker runs which task. Its state changes only through [`Manager::handle`].
@@ -64,7 +71,11 @@ pub struct Manager {
     fencing: Fencing,
     workers: WorkerTable,
     hosts: HostTable,
+    leases: LeaseTable,
+    lost_attempts: LostAttempts,
     quarantines: QuarantineTracker,
+    /// How the tasks of each job have fared on each host.
+    evidence: EvidenceTable,
     services: ServiceTable,
     /// The changes that the user has made to the running batch, such as pausing it.
     controls: ControlState,
@@ -89,7 +100,7 @@ impl Manager {
         self.now = now;
         self.effects = std::mem::take(effects);
         let is_tick = event == ManagerEvent::Tick;
-        self.release_holds_where(|hold| hold.expires_at <= now);
+        self.release_expired_holds();
         while let Some(task) = self.retries.pop_due(now) {
             self.reschedule(task);
             self.queue.request_schedulability_check();
@@ -102,6 +113,7 @@ impl Manager {
         self.advance_rolling_updates();
         self.advance_drain();
         self.lift_quarantines();
+        self.evaluate_failing_hosts();
         self.place_tasks();
         if is_tick {
             // Give slow tasks a second attempt only after placement, so that queued tasks get the free slots first.
@@ -123,13 +135,15 @@ impl Manager {
             ManagerEvent::Close { job } => self.on_close(job),
             ManagerEvent::HostStarting { host } => self.on_host_starting(host),
             ManagerEvent::HostOnDemand { host } => self.hosts.add_on_demand(host),
+            ManagerEvent::HostRetired { host } => self.hosts.retire(host),
             ManagerEvent::ReleaseWorker { worker } => self.on_release_worker(worker),
-            ManagerEvent::LaunchFailed { host } => self.hosts.record_failed_launch(host),
+            ManagerEvent::LaunchFailed { host } => self.on_launch_failed(host),
             ManagerEvent::HostDown { host } => self.on_host_down(host),
             ManagerEvent::HostCleanedUp { host } => self.mark_host_clean(host),
             ManagerEvent::WorkerJoined { host, worker, capacity, is_host_clean, held_attempts } => {
                 self.on_worker_joined(host, worker, capacity);
                 self.adopt_attempts(worker, held_attempts, is_host_clean);
+                self.start_lease(worker, is_host_clean);
             }
             ManagerEvent::Message { worker, message } => {
                 self.on_contact(worker);
@@ -137,6 +151,8 @@ impl Manager {
             }
             ManagerEvent::Heartbeat { worker } => self.on_contact(worker),
             ManagerEvent::SessionLost { worker, is_dead } => self.on_session_lost(worker, is_dead),
+            ManagerEvent::AgentReplaced { worker } => self.lose_worker(worker, WorkerLoss::Replaced),
+            ManagerEvent::Slept { duration } => self.workers.record_sleep(duration),
             ManagerEvent::Committed { task, error } => self.on_committed(task, error),
             ManagerEvent::CommitAborted { task } => self.on_commit_aborted(task),
             ManagerEvent::StoreFailed { attempt } => self.on_store_failed(attempt),

@@ -20,9 +20,11 @@ use crate::worker::{AssignedAttempt, AttemptPhase, WorkerLoad};
 impl Manager {
     pub(super) fn on_message(&mut self, worker: WorkerId, message: ToManager) {
         if self.workers.get(worker).is_none() {
-            // Ignore late messages from a lost worker, but discard any result that it has sent.
+            // Ignore late messages from a lost worker. Discard any result that it has sent, unless the next agent may
+            // still offer its outcome.
             if let ToManager::Finished { attempt, .. } = message
                 && !self.workers.attempts().contains_key(&attempt)
+                && !self.lost_attempts.contains_attempt(attempt)
             {
                 self.effects.push(ManagerEffect::DiscardResult { attempt });
             }
@@ -43,8 +45,11 @@ impl Manager {
                     self.workers.set_phase(attempt, AttemptPhase::Running);
                 }
             }
-            // The manager's caller handles file transfers and user-facing messages.
+            ToManager::LeaseSet => self.on_lease_set(worker),
+            ToManager::Draining => self.on_agent_draining(worker),
+            // The manager's caller handles file transfers, user-facing messages and the end of a session.
             ToManager::RequestBlobChunk { .. }
+            | ToManager::Drained
             | ToManager::HeldAttempts { .. }
             | ToManager::LeftoverProcesses { .. }
             | ToManager::ReplicaOutput { .. }
@@ -74,6 +79,9 @@ impl Manager {
             attempt,
             host: self.workers[&worker].host,
         }));
+        if self.lost_attempts.take_unknown_effects(task) {
+            self.effects.push(ManagerEffect::Report(ManagerReport::RunsAgain { task }));
+        }
         // Journaling every start would slow down short tasks. `save_deferred_starts` covers those that run longer.
         if !self.jobs[task.job].durations.are_short() {
             self.save_state(SavedState::Running { attempt, elapsed: Duration::ZERO });
@@ -131,13 +139,17 @@ impl Manager {
         if assignment.is_some() {
             self.release_attempt(attempt);
         }
-        if let Some(AssignedAttempt { task, phase, started_at, .. }) =
+        if let Some(AssignedAttempt { task, phase, started_at, has_exited, .. }) =
             assignment.filter(|assignment| assignment.phase.is_live())
         {
+            if attempt.epoch < self.config.epoch {
+                self.recovery.mark_accounted_for(attempt);
+            }
             if let (AttemptOutcome::Completed(_), Some(started_at)) = (&outcome, started_at) {
                 self.jobs.record_duration(task.job, self.now.since(started_at));
             }
-            if outcome == AttemptOutcome::Cancelled && phase != AttemptPhase::Running {
+            let has_run = phase == AttemptPhase::Running || has_exited;
+            if outcome == AttemptOutcome::Cancelled && !has_run {
                 self.uncount_attempt(task, attempt);
             }
             // Stopping a replica is always deliberate: its service is no longer needed, or it is being replaced. The
@@ -145,14 +157,19 @@ impl Manager {
             let is_cancellation_expected =
                 self.is_stopping() || phase == AttemptPhase::Stopping || self.services.contains(task.job);
             let attempt_info = AttemptInfo { task, attempt, host, process };
-            if let AttemptOutcome::Failed { cause: FailureCause::Preempted, .. } = outcome {
+            if matches!(outcome, AttemptOutcome::Failed { cause: FailureCause::Preempted, .. }) && !has_exited {
                 // Any further task on this worker would also be preempted.
                 self.workers.expire_allocation(worker, self.now);
             }
             if was_being_replaced && !self.services.is_retired(task.job) {
                 // The replica was asked to stop, so its exit status does not indicate a failure of the service.
                 self.discard_and_reschedule(attempt_info);
+            } else if outcome == AttemptOutcome::Cancelled && self.workers[&worker].is_exiting && !self.is_stopping() {
+                self.on_attempt_drained(attempt_info, has_run);
             } else {
+                if outcome == AttemptOutcome::Cancelled && has_exited {
+                    self.record_unknown_effects(task);
+                }
                 self.on_live_outcome(attempt_info, outcome, is_cancellation_expected);
             }
         } else {
@@ -224,7 +241,10 @@ impl Manager {
 
     fn on_attempt_succeeded(&mut self, attempt_info: AttemptInfo, summary: ResultSummary) {
         let AttemptInfo { task, attempt, host, process } = attempt_info;
-        self.jobs.clear_rejections(task.job, host);
+        // A result without a run time was reused from another batch, and shows nothing about the host.
+        if summary.run_time_us > 0 {
+            self.evidence.record_success(task.job, host);
+        }
         if self.quarantines.clear_faults(host) {
             self.save_state(self.quarantines.saved_state(host, self.now));
         }
@@ -281,6 +301,12 @@ impl Manager {
             process: last_attempt.and_then(|attempt_info| attempt_info.process),
             reason: reason.map(FailureReason::from),
         };
+        // A CANCELLED task is reopened if the batch is resumed, and may then need the part of a result that has
+        // arrived.
+        if state != TaskState::Cancelled {
+            self.retries.set_failed_host(task, outcome.host.filter(|_| state == TaskState::Failed));
+            self.discard_lost_attempt(task);
+        }
         if outcome.must_be_journaled() {
             self.effects.push(ManagerEffect::Record(ManagerRecord::TaskFinished { outcome: outcome.clone(), summary }));
         }

@@ -16,13 +16,9 @@ use titan_proto::message::{TaskPayload, ToAgent};
 use super::Manager;
 use crate::backpressure::Backpressure;
 use crate::effect::{ManagerEffect, ManagerRecord};
-use crate::event::{HostId, WorkerId};
+use crate::event::WorkerId;
 use crate::state::queue::WorkerReservation;
 use crate::worker::{AttemptPhase, Worker};
-
-/// Number of consecutive tasks of a job that a host must reject for a missing requirement before the job avoids that
-/// host. A lower number would avoid a host because of one unusual task, and a higher one would waste more attempts.
-const AVOID_HOST_AFTER_REJECTIONS: u32 = 3;
 
 impl Manager {
     /// Assigns queued tasks to workers until no task fits, or until the next start must wait for `--delay`.
@@ -81,12 +77,16 @@ impl Manager {
             if jobs_without_capacity.contains(&task.job)
                 || self.services.contains(task.job)
                 || !self.are_services_available(task.job)
+                || self.waits_for_service_contact(task)
             {
                 continue;
             }
             let reserved_worker = reservation.map(|reservation| reservation.worker);
             // A task whose first attempt is still live gets another one only in a free slot, never in a worker's queue.
             let has_live_attempt = !self.jobs.is_pending(task);
+            if has_live_attempt && self.lost_attempts.expects_hosts_back(self.now) {
+                continue;
+            }
             let task_max_queued = if has_live_attempt { 0 } else { max_queued };
             if let Some(worker) = self.find_worker(task, task_max_queued, reserved_worker) {
                 return (Some((task, worker)), reservation);
@@ -150,11 +150,16 @@ impl Manager {
         reserved_worker: Option<WorkerId>,
     ) -> Option<WorkerId> {
         let is_suitable = self.suitability_filter(task);
-        let mut candidates = self.candidate_workers(max_queued).filter(|(id, ..)| Some(*id) != reserved_worker);
-        let can_place_now = |worker: &Worker, queue_limit: u32| {
-            self.has_free_capacity(task.job, worker, queue_limit) && is_suitable(worker)
-        };
-        candidates.find(|(_, worker, queue_limit)| can_place_now(worker, *queue_limit)).map(|(id, ..)| id)
+        let mut candidates = self.candidate_workers(max_queued).filter(|(id, worker, queue_limit)| {
+            Some(*id) != reserved_worker
+                && self.has_free_capacity(task.job, worker, *queue_limit)
+                && is_suitable(worker)
+        });
+        let (first_id, first_worker, _) = candidates.next()?;
+        // A task that the user retries prefers a free slot on any host other than the one on which it failed.
+        let has_failed_there = self.retries.failed_host(task).is_some_and(|(host, _)| host == first_worker.host);
+        let other = has_failed_there.then(|| candidates.find(|(_, _, queue_limit)| *queue_limit == 0)).flatten();
+        Some(other.map_or(first_id, |(id, ..)| id))
     }
 
     /// Returns a predicate for the workers that are suitable for a task, regardless of their free capacity. A suitable
@@ -163,22 +168,17 @@ impl Manager {
         // A worker that already has the task also counts as an alternative. Otherwise the task could be moved from that
         // worker to a host that it avoids.
         let can_take_task = |worker: &&Worker| self.accepts_tasks(worker) && self.can_run(task, worker);
-        let has_avoided_hosts = self.retries.avoided_host(task).is_some() || !self.jobs[task.job].rejections.is_empty();
-        let has_alternative_host = has_avoided_hosts
+        let has_alternative_host = self.may_avoid_hosts(task)
             && self.workers.values().filter(can_take_task).any(|worker| !self.avoids_host(task, worker.host));
         move |worker| self.is_eligible(task, worker) && !(has_alternative_host && self.avoids_host(task, worker.host))
     }
 
-    /// Returns true if a task should run on this host only as a last resort.
-    fn avoids_host(&self, task: TaskId, host: HostId) -> bool {
-        let rejections = &self.jobs[task.job].rejections;
-        self.retries.avoided_host(task) == Some(host)
-            || rejections.get(&host).is_some_and(|&count| count >= AVOID_HOST_AFTER_REJECTIONS)
-    }
-
-    /// Returns true if a worker is HEALTHY and its host is neither quarantined nor draining.
+    /// Returns true if a worker is HEALTHY and not exiting, and its host is neither quarantined nor draining.
     pub(super) fn accepts_tasks(&self, worker: &Worker) -> bool {
-        worker.is_healthy() && !self.quarantines.is_quarantined(worker.host) && !self.is_draining(worker.host)
+        worker.is_healthy()
+            && !worker.is_exiting
+            && !self.quarantines.is_quarantined(worker.host)
+            && !self.is_draining(worker.host)
     }
 
     /// Returns true if a worker may be assigned a task once it has free capacity.
@@ -191,6 +191,7 @@ impl Manager {
         self.accepts_tasks(worker)
             && !already_has_task
             && !must_be_separated
+            && !self.waits_for_better_host(task, worker.host)
             && self.can_run(task, worker)
             && self.has_time_for_task(task.job, worker)
     }
@@ -209,6 +210,7 @@ impl Manager {
         // A queued attempt starts only after those ahead of it, so the allocation must last for all of them.
         let may_queue = max_queued > 0
             && worker.may_queue(request)
+            && self.may_queue_before_first_success(job, worker)
             && worker.can_accept_attempt(max_queued, max_queued_per_slot)
             && self.has_time_for_tasks(max_queued_per_slot.saturating_add(1), job, worker);
         let may_start = worker.free_slots() > 0 && worker.has_free_resources(request);
@@ -223,6 +225,8 @@ impl Manager {
         self.jobs.add_attempt(task, attempt);
         let attempt_count = self.jobs[task].attempt_count;
         let host = self.workers[&worker].host;
+        self.evidence.record_start(task.job, host, self.config.quarantine_duration, self.now);
+        self.discard_lost_attempt(task);
         if needs_job_definition {
             self.send_endpoints_for_job(worker, task.job);
             let payload = self.jobs[task.job].spec.work.clone();

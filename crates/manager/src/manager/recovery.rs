@@ -53,6 +53,11 @@ impl Manager {
             services: Default::default(),
             // Journaled.
             quarantines: Default::default(),
+            leases: Default::default(),
+            // Derived from the journaled outcomes.
+            evidence: Default::default(),
+            // The journal lists them among the attempts that may still be running.
+            lost_attempts: Default::default(),
             // A halt is journaled. The driver resends any other reason to stop.
             shutdown: Default::default(),
             // Derived from the components above.
@@ -77,6 +82,9 @@ impl Manager {
     pub(super) fn restore_batch_state(&mut self) {
         self.admission.restore(self.recovery.schedule_mut(), self.now);
         self.quarantines.restore(self.recovery.schedule_mut(), self.now, &mut self.effects);
+        self.leases.restore(self.recovery.schedule_mut());
+        self.retries.restore_failed_hosts(self.recovery.schedule_mut(), self.now);
+        self.evidence.append(&mut self.recovery.schedule_mut().hosts.evidence);
         self.recovery.start_adoption(self.now + self.config.unhealthy_after);
     }
 

@@ -30,6 +30,7 @@ impl Manager {
         if self.is_stopping() || !self.services.is_empty() {
             return;
         }
+        self.retries.record_reopening(self.now);
         let mut reopened_tasks = BTreeSet::new();
         for &task in tasks {
             if self.jobs.state(task) == TaskState::Failed {
@@ -86,6 +87,7 @@ impl Manager {
             self.services.add_unfinished_job(task.job, &self.jobs[task.job].spec.dependencies);
         }
         self.jobs.reopen(task);
+        self.evidence.resume_evaluating(task.job);
         self.fencing.start_reopening(task, &self.config, self.now);
         self.effects.push(ManagerEffect::Reopen { task });
         if !self.jobs.allows_overlap(task) {

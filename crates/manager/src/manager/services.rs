@@ -26,10 +26,52 @@ pub(super) const DATA_LOST_REASON: &str =
     "the service lost the data that tasks had stored in it; resuming with --retry-failed reruns those tasks";
 
 impl Manager {
-    /// Returns true if all services that a job depends on are up, and none of them is moving off a draining host.
+    /// Returns true if all services that a job depends on are reachable, and none is moving off a draining host.
     pub(super) fn are_services_available(&self, job: JobId) -> bool {
         self.services.is_empty()
-            || (self.services.first_down(&self.jobs[job].spec.dependencies).is_none() && !self.uses_moving_service(job))
+            || (self.services_of(job).all(|service| self.is_service_reachable(service))
+                && !self.uses_moving_service(job))
+    }
+
+    pub(super) fn services_of(&self, job: JobId) -> impl Iterator<Item = JobId> {
+        self.jobs[job]
+            .spec
+            .dependencies
+            .iter()
+            .map(|dependency| dependency.job)
+            .filter(|job| self.services.contains(*job))
+    }
+
+    /// Returns true if a service is up, and the host of at least one ready replica responds.
+    pub(super) fn is_service_reachable(&self, service: JobId) -> bool {
+        self.services.is_up(service) && self.responsive_replicas(service).next().is_some()
+    }
+
+    /// Returns the attempts of a service's ready replicas that are on HEALTHY workers.
+    fn responsive_replicas(&self, service: JobId) -> impl Iterator<Item = AttemptId> {
+        let replicas = self.jobs.tasks(service).filter_map(|task| self.services.ready_replica(task));
+        replicas.map(|replica| replica.attempt).filter(|attempt| self.workers.is_on_healthy_worker(*attempt))
+    }
+
+    /// Returns true if a task has failed, and the host of a replica that it may have used has been silent since. That
+    /// host may be the cause, long before it counts as UNHEALTHY.
+    pub(super) fn waits_for_service_contact(&self, task: TaskId) -> bool {
+        let Some(failed_at) = self.retries.failed_at(task) else { return false };
+        let mut replicas = self.services_of(task.job).flat_map(|service| self.responsive_replicas(service));
+        replicas.any(|attempt| self.workers.worker_of(attempt).is_some_and(|worker| worker.last_seen < failed_at))
+    }
+
+    /// Asks the hosts of a job's services for a sign of life, so that a retry need not wait for their next heartbeat.
+    pub(super) fn ping_service_hosts(&mut self, job: JobId) {
+        let replicas: Vec<AttemptId> =
+            self.services_of(job).flat_map(|service| self.responsive_replicas(service)).collect();
+        for attempt in replicas {
+            let worker = self.workers.attempt(attempt).worker;
+            if self.workers[&worker].last_seen < self.now {
+                // An agent answers the recall of a running attempt, and does nothing else.
+                self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Recall { attempt } });
+            }
+        }
     }
 
     pub(super) fn on_replica_ready(&mut self, worker: WorkerId, attempt: AttemptId, endpoint: ServiceEndpoint) {
@@ -88,7 +130,7 @@ impl Manager {
         for worker in self.workers.ids_where(uses_service) {
             self.send_endpoints(worker, service);
         }
-        if !self.services.is_up(service) {
+        if !self.is_service_reachable(service) {
             // Queued attempts must not start while their service is down.
             let dependent_attempts =
                 self.workers.attempts_where(|assignment| self.jobs[assignment.task.job].depends_on(service));
@@ -118,13 +160,7 @@ impl Manager {
 
     /// Sends a worker the endpoints of all services that a job depends on, before the job's first attempt there.
     pub(super) fn send_endpoints_for_job(&mut self, worker: WorkerId, job: JobId) {
-        let services = self.jobs[job]
-            .spec
-            .dependencies
-            .iter()
-            .map(|dependency| dependency.job)
-            .filter(|job| self.services.contains(*job));
-        for service in services.collect::<Vec<_>>() {
+        for service in self.services_of(job).collect::<Vec<_>>() {
             self.send_endpoints(worker, service);
         }
     }

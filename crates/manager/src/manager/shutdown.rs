@@ -167,15 +167,16 @@ impl Manager {
                 self.shutdown.finish_reason(&self.config, self.jobs.counts())
             }
             false if may_give_up && self.has_too_few_workers() => FinishReason::NoWorkers,
-            false if may_give_up && self.has_only_unplaceable_tasks() => match self.workers.attempts().is_empty() {
-                true => FinishReason::NoWorkers,
-                // Shut down the running services before finishing.
-                false => {
+            false if may_give_up && self.has_only_unplaceable_tasks() => {
+                self.shutdown.unmet_requirements = self.describe_unmet_requirements();
+                if !self.workers.attempts().is_empty() {
+                    // Shut down the running services before finishing.
                     self.shutdown.stop(StopReason::NoSuitableHost);
                     self.cancel_all_pending_tasks();
                     return self.shut_down_unneeded_services();
                 }
-            },
+                FinishReason::NoWorkers
+            }
             false => return,
         };
         if reason == FinishReason::NoWorkers && leader_reason.is_none() {

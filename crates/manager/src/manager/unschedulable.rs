@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use titan_proto::command::THOUSANDTHS_PER_GPU;
-use titan_proto::id::TaskId;
+use titan_proto::id::{JobId, TaskId};
 use titan_proto::message::MAX_REASON_CHARS;
 
 use super::Manager;
-use crate::event::{HostId, LabelConstraint, ResourceRequest, WorkerCapacity};
+use crate::event::{AGENT_LABELS, HostId, LabelConstraint, ResourceRequest, WorkerCapacity};
 use crate::worker::Worker;
 
 /// Maximum number of hosts to list in an error message.
@@ -36,8 +36,9 @@ impl Manager {
 
     /// Returns true if no connected worker can run a task, and no starting host might be able to.
     ///
-    /// Returns false if there is no usable host at all, or if the task only lacks memory per slot. In these cases the
-    /// batch finishes for lack of workers instead.
+    /// Returns false if there is no usable host at all, if the task only lacks memory per slot, or if an unreachable
+    /// host may meet its requirements. In these cases the batch finishes for lack of workers instead, and can be
+    /// resumed.
     pub(super) fn is_unschedulable(&self, task: TaskId) -> bool {
         let request = &self.jobs[task.job].spec.request;
         let has_exclusions = !self.exclusions(task).is_empty();
@@ -46,12 +47,51 @@ impl Manager {
             && !self.workers.values().any(|worker| self.can_run(task, worker))
             && (has_exclusions || !self.workers.values().any(|worker| worker.capacity.satisfies(request)))
             && self.hosts.starting().all(|host| self.is_excluded(task, host))
+            && (has_exclusions
+                || self.config.host_bound_jobs.contains(&task.job)
+                || self.unreachable_host_for(request).is_none())
+    }
+
+    /// Returns what the remaining tasks need, if the batch has stopped because no reachable host has it.
+    pub fn unmet_requirements(&self) -> Option<&str> {
+        self.shutdown.unmet_requirements.as_deref()
+    }
+
+    /// Describes the request of the first queued task that no connected worker can satisfy.
+    pub(super) fn describe_unmet_requirements(&self) -> Option<String> {
+        let mut requests = self.queue.heads().map(|task| &self.jobs[task.job].spec.request);
+        let request =
+            requests.find(|request| !self.workers.values().any(|worker| worker.capacity.satisfies(request)))?;
+        Some(self.describe_unsatisfiable_request(request))
+    }
+
+    /// Returns an unreachable host that is not known to lack anything that `request` needs.
+    fn unreachable_host_for(&self, request: &ResourceRequest) -> Option<HostId> {
+        let may_match = |host: HostId, constraint: &LabelConstraint| {
+            let Some(labels) = self.config.configured_labels.get(&host) else { return true };
+            match labels.get(&constraint.label) {
+                Some(value) => constraint.value.as_ref().is_none_or(|wanted| wanted == value) != constraint.negated,
+                None => constraint.negated || AGENT_LABELS.contains(&constraint.label.as_str()),
+            }
+        };
+        let may_satisfy = |(host, capacity): &(HostId, Option<&WorkerCapacity>)| match capacity {
+            _ if self.controls.dead_hosts.contains(host) => false,
+            Some(capacity) => capacity.satisfies(request),
+            None => request.constraints.iter().all(|constraint| may_match(*host, constraint)),
+        };
+        self.hosts.unreachable().find(may_satisfy).map(|(host, _)| host)
     }
 
     /// Returns true if a worker could run a task while otherwise idle.
     pub(super) fn can_run(&self, task: TaskId, worker: &Worker) -> bool {
-        let spec = &self.jobs[task.job].spec;
-        !self.is_excluded(task, worker.host)
+        !self.is_excluded(task, worker.host) && self.can_run_job(task.job, worker)
+    }
+
+    /// Like [`Self::can_run`], for a task that has not been rejected by any host.
+    pub(super) fn can_run_job(&self, job: JobId, worker: &Worker) -> bool {
+        let spec = &self.jobs[job].spec;
+        !self.jobs[job].excluded_hosts.contains_key(&worker.host)
+            && !self.hosts.retired().contains(&worker.host)
             && worker.slot_memory_bytes() >= spec.slot_memory_bytes
             && worker.capacity.satisfies(&spec.request)
     }
@@ -77,7 +117,13 @@ impl Manager {
         let request = &self.jobs[task.job].spec.request;
         let exclusions = self.exclusions(task);
         if exclusions.is_empty() {
-            return self.describe_unsatisfiable_request(request);
+            let host_name = self
+                .unreachable_host_for(request)
+                .and_then(|host| self.config.configured_labels.get(&host)?.get("name"));
+            return host_name.map_or_else(
+                || self.describe_unsatisfiable_request(request),
+                |name| format!("host {name} is unreachable"),
+            );
         }
         let mut reasons: Vec<&str> = exclusions.values().copied().take(MAX_LISTED_HOSTS).collect();
         let omitted_hosts_note = format!("and on {} more hosts", exclusions.len() - reasons.len());

@@ -198,7 +198,7 @@ impl Manager {
             };
             let entire_job_upstream_names = upstream_names(/* is_per_task */ false);
             let per_task_upstream_names = upstream_names(/* is_per_task */ true);
-            let down_service = self.services.first_down(&job.spec.dependencies);
+            let down_service = self.services_of(id).find(|service| !self.is_service_reachable(*service));
             // A service outage blocks a job only if the job has queued tasks.
             let has_queued_tasks = || self.queue.heads().any(|task| task.job == id);
             if let Some(down_service) = down_service.filter(|_| job.gate == DependencyGate::Open && has_queued_tasks())
@@ -221,7 +221,9 @@ impl Manager {
     }
 
     fn add_resource_wait_reasons(&self, reasons: &mut Vec<String>) {
-        if let Some(reservation) = self.queue.reservation() {
+        if let Some(reservation) =
+            self.queue.reservation().filter(|reservation| self.are_services_available(reservation.task.job))
+        {
             let spec = &self.jobs[reservation.task.job].spec;
             let request_text = format_request(&spec.request);
             let task_number = u64::from(reservation.task.index) + 1;

@@ -81,7 +81,7 @@ impl Fencing {
             AwaitedAgent::Orphaned(_) => {
                 (remaining_lease + LEASE_GRACE_PERIOD + config.leader_overlap, Some(now + HOLD_REPORT_DELAY))
             }
-            AwaitedAgent::Reconnecting(_) => (config.unhealthy_after, None),
+            AwaitedAgent::Reconnecting(_) => (config.unhealthy_after.max(remaining_lease), None),
         };
         let report = ManagerEffect::Report(ManagerReport::TasksHeld {
             host,
@@ -110,6 +110,11 @@ impl Fencing {
                 max_delay: hold.expires_at.since(now),
             }));
         }
+    }
+
+    /// Extends all holds by a time in which this process could not reach their hosts.
+    pub(crate) fn discount_suspension(&mut self, duration: Duration) {
+        self.holds.values_mut().for_each(|hold| hold.expires_at = hold.expires_at + duration);
     }
 
     pub(crate) fn holds(&self) -> impl Iterator<Item = &TaskHold> {

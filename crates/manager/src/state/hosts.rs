@@ -11,10 +11,13 @@ use titan_proto::time::Timestamp;
 
 use super::workers::WorkerTable;
 use crate::effect::ManagerReport;
-use crate::event::{HostId, WorkerId};
+use crate::event::{HostId, WorkerCapacity, WorkerId};
 
 /// Time within which an agent that has exited is usually relaunched. A shorter absence is not reported.
 const RELAUNCH_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Maximum time for which a decision about a task waits for hosts to connect for the first time.
+pub(crate) const FIRST_LAUNCH_WAIT: Duration = Duration::from_secs(10);
 
 /// Whether a host is connected, and if not, whether the batch waits for it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,6 +53,12 @@ pub(crate) struct HostTable {
     /// Hosts that are draining so that the batch can be handed over to another manager. Hosts that the user drains are
     /// tracked in [`crate::ControlState`].
     draining: BTreeSet<HostId>,
+    /// Hosts that no longer belong to the batch, and only finish the attempts of previous managers.
+    retired: BTreeSet<HostId>,
+    /// The start time of each host's first launch, until that launch has succeeded or failed.
+    first_launches: BTreeMap<HostId, Timestamp>,
+    /// The capacity that each host had when its worker was lost.
+    last_capacities: BTreeMap<HostId, WorkerCapacity>,
     /// Whether the user has been notified of the current period in which no host is up.
     reported_no_hosts: bool,
 }
@@ -62,8 +71,51 @@ impl HostTable {
         self.up_or_starting_count -= u64::from(previous.is_some_and(HostAvailability::is_up_or_starting));
         if matches!(state, HostAvailability::Up(_) | HostAvailability::Down) {
             self.absences.remove(&host);
+            self.first_launches.remove(&host);
         }
         previous
+    }
+
+    /// Adds a host whose agent is being launched for the first time.
+    pub(crate) fn add(&mut self, host: HostId, now: Timestamp) {
+        self.set_state(host, HostAvailability::Starting);
+        self.first_launches.insert(host, now);
+        self.retired.remove(&host);
+    }
+
+    pub(crate) fn retire(&mut self, host: HostId) {
+        self.retired.insert(host);
+        self.first_launches.remove(&host);
+    }
+
+    pub(crate) fn retired(&self) -> &BTreeSet<HostId> {
+        &self.retired
+    }
+
+    /// Returns true if a host's first launch is in progress and is still worth waiting for.
+    pub(crate) fn expects_new_host(&self, now: Timestamp) -> bool {
+        self.first_launches.values().any(|started_at| now.since(*started_at) < FIRST_LAUNCH_WAIT)
+    }
+
+    /// Returns true if a host has had a worker, or if a launch on it has failed.
+    pub(crate) fn was_tried(&self, host: HostId) -> bool {
+        self.states.contains_key(&host) && !self.first_launches.contains_key(&host)
+    }
+
+    /// Returns true if a host's first launch is in progress.
+    pub(crate) fn is_launching_new_host(&self) -> bool {
+        !self.first_launches.is_empty()
+    }
+
+    pub(crate) fn record_capacity(&mut self, host: HostId, capacity: WorkerCapacity) {
+        self.last_capacities.insert(host, capacity);
+    }
+
+    /// Returns the batch's hosts for which it no longer waits, each with its capacity if that is known.
+    pub(crate) fn unreachable(&self) -> impl Iterator<Item = (HostId, Option<&WorkerCapacity>)> {
+        let hosts =
+            self.states.iter().filter(|(host, state)| !state.is_up_or_starting() && !self.retired.contains(host));
+        hosts.map(|(host, _)| (*host, self.last_capacities.get(host)))
     }
 
     /// Records that a host is not connected. The batch waits for it until [`Self::expire_absences`] gives up.
@@ -74,6 +126,7 @@ impl HostTable {
     /// Adds an on-demand host. The batch waits for it without a timeout, because its allocation may be queued.
     pub(crate) fn add_on_demand(&mut self, host: HostId) {
         self.on_demand.insert(host);
+        self.first_launches.remove(&host);
         self.absences.remove(&host);
         if self.worker_on(host).is_none() {
             self.set_state(host, HostAvailability::Starting);
@@ -81,6 +134,7 @@ impl HostTable {
     }
 
     pub(crate) fn record_failed_launch(&mut self, host: HostId) {
+        self.first_launches.remove(&host);
         if let Some(absence) = self.absences.get_mut(&host) {
             absence.has_failed_launch = true;
         }
@@ -133,8 +187,10 @@ impl HostTable {
         if let HostAvailability::Up(worker) = self.states.get(&host)? { Some(*worker) } else { None }
     }
 
+    /// Returns the hosts that are being launched and may then get tasks.
     pub(crate) fn starting(&self) -> impl Iterator<Item = HostId> {
-        self.states.iter().filter(|(_, state)| **state == HostAvailability::Starting).map(|(host, _)| *host)
+        let hosts = self.states.iter().filter(|(_, state)| **state == HostAvailability::Starting);
+        hosts.map(|(host, _)| *host).filter(|host| !self.retired.contains(host))
     }
 
     /// Returns true if a host may connect at any moment.

@@ -4,6 +4,8 @@ pub(crate) mod admission;
 pub(crate) mod fencing;
 pub(crate) mod hosts;
 pub(crate) mod jobs;
+pub(crate) mod leases;
+pub(crate) mod lost_attempts;
 pub(crate) mod quarantines;
 pub(crate) mod queue;
 pub(crate) mod recovery;

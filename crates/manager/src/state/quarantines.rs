@@ -14,6 +14,7 @@ use titan_proto::time::Timestamp;
 
 use crate::effect::{ManagerEffect, ManagerReport};
 use crate::event::HostId;
+use crate::evidence::backoff;
 use crate::explanation::Explanation;
 use crate::journal::recovered::schedule::RecoveredSchedule;
 use crate::saved_state::{SavedFaults, SavedState};
@@ -21,8 +22,6 @@ use crate::saved_state::{SavedFaults, SavedState};
 /// Number of consecutive faults that trigger a quarantine. A lower number would exclude a host for a transient problem,
 /// and a higher one would waste more attempts.
 const FAULT_THRESHOLD: u32 = 3;
-/// Each quarantine lasts twice as long as the previous one, up to this multiple of the first.
-const MAX_BACKOFF_FACTOR: u32 = 16;
 
 /// Faults of one host.
 #[derive(Debug, Default)]
@@ -60,7 +59,7 @@ impl QuarantineTracker {
     }
 
     /// Starts a quarantine. The first one lasts for `base_duration`, and repeats last longer (see
-    /// [`MAX_BACKOFF_FACTOR`]).
+    /// [`backoff`]).
     pub(crate) fn start(
         &mut self,
         host: HostId,
@@ -69,8 +68,7 @@ impl QuarantineTracker {
         now: Timestamp,
     ) -> ManagerReport {
         let faults = self.faults.entry(host).or_default();
-        let duration =
-            base_duration.saturating_mul(2_u32.saturating_pow(faults.quarantine_count).min(MAX_BACKOFF_FACTOR));
+        let duration = backoff(base_duration, faults.quarantine_count, base_duration);
         faults.quarantine_count += 1;
         faults.quarantined_until = Some(now + duration);
         ManagerReport::Quarantined {

@@ -127,6 +127,11 @@ impl RecoveryTracker {
         &self.uncertain_hosts
     }
 
+    /// Records that the outcome of a previous manager's attempt was applied. A later agent may offer it again.
+    pub(crate) fn mark_accounted_for(&mut self, attempt: AttemptId) {
+        self.accounted_attempts.insert(attempt);
+    }
+
     pub(crate) fn is_accounted_for(&self, attempt: AttemptId) -> bool {
         self.accounted_attempts.contains(&attempt)
     }

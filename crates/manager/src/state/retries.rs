@@ -40,6 +40,8 @@ struct RetryState {
     avoided_host: Option<HostId>,
     /// Earliest time of the retry.
     retry_at: Option<Timestamp>,
+    /// When the task last failed under this manager.
+    failed_at: Option<Timestamp>,
     /// The last attempt that failed.
     last_failure: Option<AttemptInfo>,
     /// Hosts that cannot run the task, each with the reason that it reported. Exclusions are permanent.
@@ -56,12 +58,17 @@ pub(crate) struct RetryTracker {
     states: BTreeMap<TaskId, RetryState>,
     /// Tasks that are waiting for their retry time.
     delayed: BTreeSet<(Timestamp, TaskId)>,
+    /// The host on which each task became FAILED, until the task runs again at the user's request.
+    failed_hosts: BTreeMap<TaskId, HostId>,
+    /// When the user last asked to run FAILED tasks again, or when this manager restored the first of them.
+    reopened_at: Timestamp,
 }
 
 impl RetryTracker {
     /// Records a failure that the task caused. The retry avoids the attempt's host.
-    pub(crate) fn record_failure(&mut self, attempt: AttemptInfo, retry_at: Option<Timestamp>) {
+    pub(crate) fn record_failure(&mut self, attempt: AttemptInfo, retry_at: Option<Timestamp>, now: Timestamp) {
         let state = self.state_mut(attempt.task);
+        state.failed_at = Some(now);
         state.avoided_host = Some(attempt.host);
         state.last_failure = Some(attempt);
         state.retry_at = retry_at;
@@ -98,6 +105,33 @@ impl RetryTracker {
         let state = self.state_mut(task);
         state.allocation_expiries += 1;
         state.allocation_expiries >= MAX_ALLOCATION_EXPIRIES
+    }
+
+    pub(crate) fn failed_at(&self, task: TaskId) -> Option<Timestamp> {
+        self.states.get(&task)?.failed_at
+    }
+
+    /// Sets or clears the host on which a task became FAILED.
+    pub(crate) fn set_failed_host(&mut self, task: TaskId, host: Option<HostId>) {
+        match host {
+            Some(host) => self.failed_hosts.insert(task, host),
+            None => self.failed_hosts.remove(&task),
+        };
+    }
+
+    /// Returns the host on which a task became FAILED, and when the user asked to run it again.
+    pub(crate) fn failed_host(&self, task: TaskId) -> Option<(HostId, Timestamp)> {
+        Some((*self.failed_hosts.get(&task)?, self.reopened_at))
+    }
+
+    /// Records that the user has asked to run FAILED tasks again.
+    pub(crate) fn record_reopening(&mut self, now: Timestamp) {
+        self.reopened_at = now;
+    }
+
+    pub(crate) fn restore_failed_hosts(&mut self, schedule: &mut RecoveredSchedule, now: Timestamp) {
+        self.failed_hosts.append(&mut schedule.failed_hosts);
+        self.reopened_at = now;
     }
 
     pub(crate) fn avoid_host(&mut self, task: TaskId, host: HostId) {
@@ -157,8 +191,15 @@ impl RetryTracker {
     /// Returns a task's counters and remaining retry delay, for the journal.
     pub(crate) fn saved_state(&self, task: TaskId, jobs: &JobTable, now: Timestamp) -> SavedState {
         let Task { attempt_count, failures, losses, .. } = jobs[task];
-        let RetryState { avoided_host, retry_at, last_failure, input_changes, allocation_expiries, excluded_hosts: _ } =
-            *self.states.get(&task).unwrap_or(&RetryState::default());
+        let RetryState {
+            avoided_host,
+            retry_at,
+            last_failure,
+            input_changes,
+            allocation_expiries,
+            excluded_hosts: _,
+            failed_at: _,
+        } = *self.states.get(&task).unwrap_or(&RetryState::default());
         let finished_attempts = attempt_count.saturating_sub(jobs.state(task).live_attempts().count() as u32);
         let remaining_delay = retry_at.map_or(Duration::ZERO, |retry_at| retry_at.since(now));
         let state = SavedRetries {
@@ -195,8 +236,15 @@ impl RetryTracker {
         } = saved;
         let retry_at = Some(saved_at.min(now) + remaining_delay).filter(|retry_at| *retry_at > now);
         jobs[task].losses = losses;
-        let state =
-            RetryState { avoided_host, retry_at, last_failure, excluded_hosts, input_changes, allocation_expiries };
+        let state = RetryState {
+            avoided_host,
+            retry_at,
+            failed_at: None,
+            last_failure,
+            excluded_hosts,
+            input_changes,
+            allocation_expiries,
+        };
         if state != RetryState::default() {
             self.states.insert(task, state);
         }

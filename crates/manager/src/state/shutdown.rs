@@ -27,6 +27,8 @@ pub(crate) struct ShutdownState {
     /// Why the leader finished, if this manager is a follower that replays the leader's records.
     leader_finish_reason: Option<FinishReason>,
     completion: Option<BatchCompletion>,
+    /// What the remaining tasks need, if the batch stops because no reachable host has it.
+    pub(crate) unmet_requirements: Option<String>,
 }
 
 impl ShutdownState {

@@ -246,6 +246,22 @@ pub fn become_subreaper() {
     let _ = set_child_subreaper(Some(getpid()));
 }
 
+/// Returns true if another process of this user has `args` as consecutive arguments.
+pub fn has_process_with_args(args: &[&str]) -> bool {
+    use std::os::unix::fs::MetadataExt;
+
+    let wanted = format!("\0{}\0", args.join("\0"));
+    let uid = rustix::process::geteuid().as_raw();
+    let is_other_process = |entry: &std::fs::DirEntry| {
+        entry.file_name().to_str().and_then(|name| name.parse().ok()).is_some_and(|pid: u32| pid != std::process::id())
+            && entry.metadata().is_ok_and(|metadata| metadata.uid() == uid)
+    };
+    // A process that exits during the scan cannot be read, and does not count.
+    let processes = std::fs::read_dir("/proc").into_iter().flatten().flatten().filter(is_other_process);
+    let mut command_lines = processes.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
+    command_lines.any(|command_line| String::from_utf8_lossy(&command_line).contains(&wanted))
+}
+
 /// Reaps adopted processes that have exited.
 pub fn reap_orphans() {
     for pid in adopted_orphans().into_iter().filter(|pid| is_dead(*pid)) {

@@ -36,6 +36,14 @@ pub(super) fn table(max_age: Duration) -> io::Result<ProcessTable> {
     Ok(table)
 }
 
+/// Lists this user's processes, one per line: the PID, followed by the arguments.
+pub(super) fn command_lines() -> io::Result<String> {
+    let uid = rustix::process::geteuid().as_raw().to_string();
+    let args = ["-ww", "-U", &uid, "-o", "pid=", "-o", "args="];
+    let output = Command::new("/bin/ps").args(args).env_clear().stdin(Stdio::null()).output()?;
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
 fn run_ps() -> io::Result<ProcessTable> {
     let columns = ["pid=", "ppid=", "pgid=", "rss=", "stat=", "comm="].into_iter().flat_map(|column| ["-o", column]);
     let output = Command::new("/bin/ps").arg("-A").args(columns).env_clear().stdin(Stdio::null()).output()?;

@@ -125,6 +125,14 @@ pub fn peak_resident_bytes(pid: Pid) -> io::Result<Option<u64>> {
 /// Does nothing, because POSIX has no subreapers. Orphans are re-parented to init.
 pub fn become_subreaper() {}
 
+/// Returns true if another process of this user has `args` as consecutive arguments.
+pub fn has_process_with_args(args: &[&str]) -> bool {
+    let wanted = format!(" {}", args.join(" "));
+    let own_prefix = format!("{} ", std::process::id());
+    let command_lines = ps::command_lines().unwrap_or_default();
+    command_lines.lines().any(|line| line.contains(&wanted) && !line.trim_start().starts_with(&own_prefix))
+}
+
 /// Does nothing, because init reaps orphans.
 pub fn reap_orphans() {}
 

@@ -175,6 +175,7 @@ impl BatchSettings {
             heartbeat: self.heartbeat.unwrap_or(scheduler.heartbeat),
             unhealthy_after: self.unhealthy_after.unwrap_or(scheduler.unhealthy_after),
             lease: self.lease.unwrap_or(scheduler.lease),
+            max_lease: scheduler.max_lease.filter(|_| self.lease.is_none()),
             wait_for_hosts: self.wait_for_hosts.or(scheduler.wait_for_hosts),
             quarantine: self.quarantine.unwrap_or(scheduler.quarantine),
             retries: self.retries.or(scheduler.retries),

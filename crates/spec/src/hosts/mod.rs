@@ -219,7 +219,10 @@ impl HostSelection {
 
     /// Assigns the selected hosts to `batch`.
     pub fn apply_to(self, batch: &mut Batch) {
+        // A batch whose lease is fixed keeps it, because it may have been stored in a format without grants.
+        let has_fixed_lease = batch.cluster.scheduler.max_lease.is_none();
         batch.cluster = self.cluster;
+        batch.cluster.scheduler.max_lease.take_if(|_| has_fixed_lease);
         batch.host_summary = self.summary;
         batch.host_request = Some(self.request);
     }

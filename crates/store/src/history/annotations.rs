@@ -63,6 +63,8 @@ impl TimelineAnnotations {
             | TimelineEvent::AttemptOrphaned { .. }
             | TimelineEvent::FeedFailed { .. }
             | TimelineEvent::FilesRetained { .. }
+            | TimelineEvent::RunsAgain { .. }
+            | TimelineEvent::CheckpointRestored { .. }
             | TimelineEvent::StrayProcesses { .. }
             | TimelineEvent::Warning { .. } => {}
         }

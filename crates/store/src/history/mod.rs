@@ -26,6 +26,7 @@ mod task_table;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
 use titan_config::Error;
@@ -52,6 +53,10 @@ use task_table::TaskTable;
 /// Everything that has happened in a batch.
 #[derive(Debug, Default)]
 pub struct BatchHistory {
+    /// The tasks that may have side effects, and that ran again because an attempt was lost.
+    repeated_tasks: BTreeSet<TaskId>,
+    /// The attempts that were given a checkpoint.
+    checkpoint_restores: BTreeSet<AttemptId>,
     /// The batch's specification, if it is available. Without it, tasks of arrays have no values.
     pub batch: Option<Batch>,
     pub naming: TaskNaming,
@@ -125,6 +130,7 @@ impl BatchHistory {
             JournalEntry::TaskReported { .. }
             | JournalEntry::ServiceUpdated { .. }
             | JournalEntry::ServiceFilesChanged { .. }
+            | JournalEntry::EntriesLost
             | JournalEntry::CancelRequested => {}
         }
     }
@@ -184,6 +190,8 @@ impl BatchHistory {
                 self.attempts.orphan(task, attempt, host, at_ms.saturating_sub(ran_ms)..at_ms);
             }
             TimelineEvent::FeedFailed { reason } => self.feed_error = Some(reason),
+            TimelineEvent::RunsAgain { task } => return self.repeated_tasks.extend([task]),
+            TimelineEvent::CheckpointRestored { attempt, .. } => return self.checkpoint_restores.extend([attempt]),
             TimelineEvent::FilesRetained { host, files } => return self.files.add_retained(host, files),
             event => return self.annotations.add(event, at_ms),
         }
@@ -249,6 +257,16 @@ impl BatchHistory {
     /// Returns the hosts' reports of files that were not downloaded, at most one per attempt.
     pub fn retained_files(&self) -> &[(HostId, RetainedFiles)] {
         &self.files.retained
+    }
+
+    /// Returns the tasks that may have side effects, and that ran again because an attempt was lost.
+    pub fn repeated_tasks(&self) -> &BTreeSet<TaskId> {
+        &self.repeated_tasks
+    }
+
+    /// Returns true if an attempt was given a checkpoint of an earlier one.
+    pub fn has_restored_checkpoint(&self, attempt: AttemptId) -> bool {
+        self.checkpoint_restores.contains(&attempt)
     }
 
     /// Opens the stdout and stderr of an attempt, from the first of the batch directories that has them.

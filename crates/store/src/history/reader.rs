@@ -11,8 +11,9 @@ use titan_manager::journal::{self, JournalEntry, JournalError};
 use titan_spec::batch::Batch;
 
 use super::BatchHistory;
-use crate::journal::JOURNAL_FILE;
+use crate::journal::{JOURNAL_FILE, damage};
 use crate::progress::BatchProgress;
+use titan_manager::journal::JournalCorruption;
 
 /// A shorter part of a journal is not worth a second thread.
 pub(super) const MIN_PIPELINED_BYTES: u64 = 1 << 20;
@@ -27,6 +28,8 @@ type FrameHandler<'a> = &'a mut dyn FnMut(Vec<JournalEntry>);
 #[derive(Debug)]
 pub struct HistoryReader {
     pub history: BatchHistory,
+    /// Why the history may be incomplete, with a hint. Set if the journal is damaged.
+    pub damage: Option<String>,
     batch_dir: PathBuf,
     /// The length of the part of the journal that `history` reflects.
     read_bytes: u64,
@@ -35,7 +38,7 @@ pub struct HistoryReader {
 impl HistoryReader {
     /// Creates a reader with an empty history. `batch` is the specification, if it is available.
     pub fn new(batch_dir: &Path, batch: Option<Batch>) -> Self {
-        Self { history: BatchHistory::new(batch), batch_dir: batch_dir.to_owned(), read_bytes: 0 }
+        Self { history: BatchHistory::new(batch), damage: None, batch_dir: batch_dir.to_owned(), read_bytes: 0 }
     }
 
     /// Reads the whole journal of a batch that no manager is running.
@@ -53,6 +56,9 @@ impl HistoryReader {
 
     /// Applies the entries that were appended since the last call.
     pub fn catch_up(&mut self) -> Result<(), Error> {
+        if self.damage.is_some() {
+            return Ok(());
+        }
         let path = self.batch_dir.join(JOURNAL_FILE);
         let mut read_new_entries = || -> Result<u64, JournalError> {
             let file = File::open(&path)?;
@@ -66,7 +72,26 @@ impl HistoryReader {
             }
         };
         let to_error = |error| Error::local(format!("cannot read the batch state: {}: {error}", path.display()));
-        self.read_bytes = read_new_entries().map_err(to_error)?;
+        let damage = match read_new_entries() {
+            Ok(read_bytes) => {
+                self.read_bytes = read_bytes;
+                damage::is_shortened(&self.batch_dir).then(|| "the end of the file is missing".to_owned())
+            }
+            Err(JournalError::Corrupt(
+                error @ (JournalCorruption::CorruptFrame { .. } | JournalCorruption::InvalidEntry { .. }),
+            )) => Some(error.to_string()),
+            Err(error @ JournalError::Corrupt(_)) => {
+                return Err(to_error(error).with_hint(damage::recovery_hint(&self.batch_dir)));
+            }
+            Err(error) => return Err(to_error(error)),
+        };
+        self.damage = damage.map(|damage| {
+            format!(
+                "{}: {damage}; showing only its intact part\n  hint: {}",
+                path.display(),
+                damage::recovery_hint(&self.batch_dir)
+            )
+        });
         Ok(())
     }
 

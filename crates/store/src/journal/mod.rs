@@ -7,6 +7,7 @@
 //! synced or replicated. Appending never blocks. It returns a position, and any action that depends on the entries must
 //! wait until that position is committed.
 
+pub(crate) mod damage;
 mod wal;
 
 use std::fmt::Debug;

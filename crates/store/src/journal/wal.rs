@@ -15,6 +15,7 @@ use titan_system::System;
 use titan_wal::{GroupCommit, WalStorage};
 use tokio::sync::{mpsc, watch};
 
+use super::damage::LengthRecorder;
 use super::{BatchLog, CommitStatus, JOURNAL_FILE, clone_io_error};
 
 /// Marker file that is created when the journal fails, to show that its last entries may be missing.
@@ -31,6 +32,7 @@ pub(super) struct LocalLog {
     /// Held for the duration of a sync, so that a concurrent sync cannot commit entries whose files are still being
     /// synced.
     sync_lock: Mutex<()>,
+    length_recorder: LengthRecorder,
     /// Wakes the sync thread.
     wake_sender: mpsc::Sender<()>,
     commit_sender: watch::Sender<CommitStatus>,
@@ -60,6 +62,7 @@ impl LocalLog {
         sync(batch_dir)?;
         let (wake_sender, wake_receiver) = mpsc::channel(1);
         let (commit_sender, commit_receiver) = watch::channel(Ok(journal_file.len_bytes()));
+        let length_recorder = LengthRecorder::create(batch_dir);
         let writer = LocalLogWriter {
             journal_file,
             buffered_entries: Vec::new(),
@@ -69,7 +72,16 @@ impl LocalLog {
         };
         let writer = Mutex::new(writer);
         let sync_lock = Mutex::new(());
-        let log = Arc::new(Self { path, storage, writer, sync_lock, wake_sender, commit_sender, commit_receiver });
+        let log = Arc::new(Self {
+            path,
+            storage,
+            writer,
+            sync_lock,
+            length_recorder,
+            wake_sender,
+            commit_sender,
+            commit_receiver,
+        });
         system.spawn_thread(
             "journal",
             Box::pin(run_sync_loop(Arc::clone(system), Arc::downgrade(&log), wake_receiver)),
@@ -150,6 +162,7 @@ impl BatchLog for LocalLog {
             match result {
                 Ok(()) if writer.failure.is_none() => {
                     writer.journal_file.mark_synced(end_offset);
+                    self.length_recorder.record(end_offset);
                     let _ = self.commit_sender.send_replace(Ok(end_offset));
                 }
                 Ok(()) => {}

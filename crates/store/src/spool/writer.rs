@@ -194,7 +194,7 @@ impl SpoolWriter {
     }
 
     /// Flushes the partial results and leaves them in the spool, for a later writer to [adopt](Self::adopt).
-    pub fn persist(mut self) -> io::Result<()> {
+    pub fn persist(&mut self) -> io::Result<()> {
         self.unflushed_attempts.extend(
             self.partial_results.iter().filter(|(_, partial)| partial.file.is_none()).map(|(attempt, _)| *attempt),
         );

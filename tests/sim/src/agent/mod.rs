@@ -7,8 +7,11 @@
 mod commands;
 mod inputs;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fs::DirBuilder;
+use std::io;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,17 +20,18 @@ use bytes::Bytes;
 use titan_agent::admission::{AdmissionDecision, ManagerSession, admit};
 use titan_agent::core::{self, AgentEffect, AgentEvent};
 use titan_agent::files::{BlobFetcher, FetchCommand, FetchEvent, StagedInputs};
+use titan_agent::results::{ResultFileWriter, ResultLocation, ResultStreams, encode};
 use titan_proto::frame::{FrameDecoder, WireItem};
 use titan_proto::handshake::{GOODBYE, HandshakeMessage, Hello, HostEnvironment, PeerRole};
 use titan_proto::id::{AttemptId, Epoch, SessionId, TaskId};
-use titan_proto::message::{HeldAttempt, TaskPayload, ToAgent, ToManager};
+use titan_proto::message::{TaskPayload, ToAgent, ToManager};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::session::{IncomingPayload, Session};
 use titan_proto::time::Timestamp;
 use titan_proto::{PROTOCOL_VERSION, codec};
 use titan_random::SeededRng;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
@@ -65,7 +69,21 @@ enum AgentWakeup {
     /// This many bytes of the send buffer were written to the connection.
     Wrote(usize),
     Disconnected,
+    Terminated,
     Timer,
+}
+
+/// The directory in which the agents of one machine store their results.
+struct ResultsDir(PathBuf);
+
+impl ResultLocation for ResultsDir {
+    fn create_dir(&self) -> io::Result<PathBuf> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.0).map(|()| self.0.clone())
+    }
+
+    fn reserve(&self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 pub(crate) struct SimAgent {
@@ -92,11 +110,11 @@ pub(crate) struct SimAgent {
     fetch_events: VecDeque<FetchEvent>,
     /// The fetched input files of each attempt that has not started yet.
     staged_inputs: BTreeMap<AttemptId, StagedInputs>,
-    /// Total number of output bytes that each attempt has produced.
-    output_lengths: BTreeMap<AttemptId, u64>,
-    /// Unacknowledged output of attempts that an earlier manager started. It is buffered until the current manager
-    /// adopts the attempt, that is, asks to receive its output and outcome.
-    unadopted_output: BTreeMap<AttemptId, Vec<u8>>,
+    streams: ResultStreams,
+    results_dir: ResultsDir,
+    /// Whether the manager has closed the session because it needs nothing more.
+    has_received_goodbye: bool,
+    is_bad_host: bool,
     /// True if the manager may have marked the host as unhealthy. Cleared when the manager configures the agent or
     /// assigns it a task, but only if their last contact is recent, because the message may have been delayed.
     may_be_marked_unhealthy: bool,
@@ -111,13 +129,18 @@ impl SimAgent {
         rng: SeededRng,
         cache_dir: PathBuf,
     ) -> Self {
+        let results_dir = ResultsDir(cache_dir.with_file_name("kept").join("results"));
+        let mut core = core::Agent::new(Timestamp::default());
+        let result_files = BTreeSet::from_iter(titan_fs::cache::dir_entries(&results_dir.0));
+        let streams = ResultStreams::load(result_files.into_iter(), &mut core);
         Self {
             id: oracle.record_agent_start(machine),
+            is_bad_host: scenario.bad_host == Some(machine),
             scenario,
             oracle,
             rng,
             started_at: Instant::now(),
-            core: core::Agent::new(Timestamp::default()),
+            core,
             session: Session::new(Timestamp::default(), INITIAL_HEARTBEAT_INTERVAL),
             manager_session: None,
             session_opened_at: Instant::now(),
@@ -128,14 +151,15 @@ impl SimAgent {
             fetcher: BlobFetcher::default(),
             fetch_events: VecDeque::new(),
             staged_inputs: BTreeMap::new(),
-            output_lengths: BTreeMap::new(),
-            unadopted_output: BTreeMap::new(),
+            streams,
+            results_dir,
+            has_received_goodbye: false,
             may_be_marked_unhealthy: false,
             exit_cause: None,
         }
     }
 
-    pub(crate) async fn run(mut self, mut connection_receiver: mpsc::Receiver<SimSocket>) {
+    pub(crate) async fn run(mut self, mut connection_receiver: mpsc::Receiver<SimSocket>, termination: &Notify) {
         let mut buffer = vec![0; READ_BUFFER_BYTES];
         let mut next_tick = Instant::now();
         while self.exit_cause.is_none() {
@@ -143,6 +167,7 @@ impl SimAgent {
             let wakeup = tokio::select! {
                 Some(socket) = connection_receiver.recv() => AgentWakeup::Accepted(socket),
                 wakeup = read_or_write(self.connection.as_mut(), &mut buffer) => wakeup,
+                () = termination.notified() => AgentWakeup::Terminated,
                 () = sleep_until(deadlines.fold(next_tick, Instant::min)) => AgentWakeup::Timer,
             };
             match wakeup {
@@ -154,6 +179,10 @@ impl SimAgent {
                         .for_each(|connection| connection.send_buffer = connection.send_buffer.slice(length..));
                 }
                 AgentWakeup::Disconnected => self.disconnect(),
+                AgentWakeup::Terminated => {
+                    self.oracle.record_drain(self.id);
+                    self.handle(AgentEvent::Terminated);
+                }
                 AgentWakeup::Timer => self.run_due_actions(),
             }
             if Instant::now() >= next_tick {
@@ -162,6 +191,33 @@ impl SimAgent {
             }
             self.handle_fetch_events();
         }
+        self.exit();
+    }
+
+    /// Sends the last messages, and stores the results that no manager has acknowledged.
+    fn exit(&mut self) {
+        if self.has_received_goodbye {
+            return self.streams.discard_replayed();
+        }
+        if self.exit_cause == Some(AgentExitCause::Terminated) {
+            self.fill_send_buffer();
+            self.connection
+                .iter_mut()
+                .for_each(|connection| connection.socket.writer.write_nonblocking(&connection.send_buffer));
+        }
+        let name = format!("{:?}", self.id);
+        let mut writer = ResultFileWriter::new(&self.results_dir, &name);
+        let session =
+            std::mem::replace(&mut self.session, Session::new(Timestamp::default(), INITIAL_HEARTBEAT_INTERVAL));
+        std::mem::take(&mut self.streams).store(session, &mut writer);
+        self.core
+            .unacknowledged_attempts(/* is_orderly */ true)
+            .into_iter()
+            .for_each(|finished| writer.write_outcome(finished));
+        if self.exit_cause == Some(AgentExitCause::LeaseExpired) {
+            writer.mark_orderly_exit();
+        }
+        writer.finish().expect("the temporary directory is writable");
     }
 
     fn now(&self) -> Timestamp {
@@ -202,6 +258,7 @@ impl SimAgent {
             epoch: self.manager_session.map_or(Epoch(0), |current| current.epoch),
             last_received: self.session.last_received(),
             is_sole_agent: true,
+            has_stored_results: self.streams.has_stored_results(),
             adopts_attempts: false,
             environment: HostEnvironment::default(),
         };
@@ -228,6 +285,7 @@ impl SimAgent {
             connection.send_buffer.is_empty() && matches!(connection.phase, SimConnectionPhase::Established(_))
         };
         let connection = self.connection.as_mut().filter(needs_refill)?;
+        self.streams.replay(&mut self.session);
         connection.send_buffer = self.session.poll_transmit(now).unwrap_or_default().into();
         Some(self.started_at + self.session.next_deadline().since(Timestamp::default()))
     }
@@ -266,7 +324,7 @@ impl SimAgent {
                 self.manager_session = Some(requested_session);
                 self.session_opened_at = opened_at;
                 self.oracle.record_session_start(self.id, hello.epoch);
-                if admission == AdmissionDecision::TakeOver {
+                if hello.adopts_attempts {
                     self.take_over();
                 }
             }
@@ -288,18 +346,9 @@ impl SimAgent {
     /// Starts a session with a manager that replaces the previous one, and offers it the existing attempts to adopt.
     fn take_over(&mut self) {
         let new_session = Session::new(self.now(), INITIAL_HEARTBEAT_INTERVAL);
-        let unacked_streams = std::mem::replace(&mut self.session, new_session).into_unacknowledged();
+        let previous_session = std::mem::replace(&mut self.session, new_session);
         self.handle(AgentEvent::TakenOver);
-        let mut attempts = Vec::new();
-        for (attempt, task, state) in self.core.held_attempts() {
-            let unacked_output = self.unadopted_output.entry(attempt).or_default();
-            unacked_output.extend(unacked_streams.get(&attempt.stream_id()).into_iter().flatten());
-            let first_offset = self
-                .output_lengths
-                .get(&attempt)
-                .map_or(0, |length| length.saturating_sub(unacked_output.len() as u64));
-            attempts.push(HeldAttempt { attempt, task, state, first_offset });
-        }
+        let attempts = self.streams.take_over(previous_session, &self.core);
         self.fetch_events.clear();
         debug!(?attempts, "taken over");
         self.session.send(encode(&ToManager::HeldAttempts { attempts }));
@@ -369,18 +418,17 @@ impl SimAgent {
             AgentEffect::PrepareJob { .. } | AgentEffect::SetEndpoints { .. } | AgentEffect::SetSlots(_) => {}
             // Hold back the outcome until the new manager adopts the attempt. `resend` then sends it.
             AgentEffect::Send(ToManager::Finished { attempt, .. }) | AgentEffect::SendResult { attempt, .. }
-                if self.unadopted_output.contains_key(&attempt) => {}
+                if self.streams.is_held(attempt) => {}
             AgentEffect::Send(message) => self.session.send(encode(&message)),
             AgentEffect::SendResult { attempt, result, outcome } => {
                 self.session.send_final_chunk(attempt.stream_id(), result, encode(&outcome));
             }
-            AgentEffect::ResendStream { attempt, received_bytes, outcome, .. } => {
-                self.resend(attempt, received_bytes, outcome);
+            AgentEffect::ResendStream { attempt, received_bytes, result, outcome } => {
+                self.streams.resend(&mut self.session, attempt, received_bytes, result, outcome.as_ref());
             }
             AgentEffect::DiscardStream { attempt } => {
                 self.oracle.record_discard(attempt);
-                self.unadopted_output.remove(&attempt);
-                self.output_lengths.remove(&attempt);
+                self.streams.discard(attempt);
             }
             AgentEffect::Start { attempt, task, payload, waits_for_slot: false, .. } => {
                 self.start_command(attempt, task, &payload);
@@ -391,7 +439,16 @@ impl SimAgent {
                 self.exit_cause = Some(AgentExitCause::LeaseExpired);
             }
             AgentEffect::Exit(core::AgentExitReason::Protocol { reason }) => panic!("{reason}"),
-            AgentEffect::Exit(_) => self.exit_cause = Some(AgentExitCause::ShutDown),
+            AgentEffect::Exit(core::AgentExitReason::Terminated) => self.exit_cause = Some(AgentExitCause::Terminated),
+            AgentEffect::Exit(reason) => {
+                self.has_received_goodbye = reason == core::AgentExitReason::Goodbye;
+                self.exit_cause = Some(AgentExitCause::ShutDown);
+            }
+            AgentEffect::InterruptCommands => {
+                for attempt in self.core.dispatched_attempts() {
+                    self.signal_command(attempt, CommandExit::Stopped);
+                }
+            }
             AgentEffect::Start { waits_for_slot: true, .. } | AgentEffect::Withdraw { .. } => {
                 unreachable!("simulated batches are too small to queue commands ahead of their slots")
             }
@@ -432,20 +489,6 @@ impl SimAgent {
         }
     }
 
-    /// Sends the output that the adopting manager has not received, followed by the outcome if the attempt has
-    /// finished.
-    fn resend(&mut self, attempt: AttemptId, received_bytes: u64, outcome: Option<ToManager>) {
-        let unacked_output = Bytes::from(self.unadopted_output.remove(&attempt).unwrap_or_default());
-        let first_offset =
-            self.output_lengths.get(&attempt).map_or(0, |length| length.saturating_sub(unacked_output.len() as u64));
-        let unacked_output = unacked_output
-            .slice(received_bytes.saturating_sub(first_offset).min(unacked_output.len() as u64) as usize..);
-        match outcome {
-            Some(outcome) => self.session.send_final_chunk(attempt.stream_id(), unacked_output, encode(&outcome)),
-            None => self.session.send_chunk(attempt.stream_id(), unacked_output),
-        }
-    }
-
     fn start_command(&mut self, attempt: AttemptId, task: TaskId, payload: &TaskPayload) {
         let (version, value) = parse_command(payload);
         let start =
@@ -459,7 +502,11 @@ impl SimAgent {
         match self.scenario.job_plan(task).kind {
             JobKind::Service => self.commands.start_replica(attempt, self.scenario.task_plan(task), &behavior),
             JobKind::SideEffects | JobKind::Idempotent => {
-                self.commands.start_task(attempt, self.scenario.task_plan(task), &behavior);
+                let mut plan = self.scenario.task_plan(task);
+                if self.is_bad_host {
+                    plan.duration = self.rng.millis_between(1, 20);
+                }
+                self.commands.start_task(attempt, plan, &behavior);
             }
         }
     }
@@ -478,13 +525,7 @@ impl SimAgent {
     fn run_due_actions(&mut self) {
         while let Some((attempt, action)) = self.commands.next_due_action() {
             match action {
-                CommandAction::Write(bytes) => {
-                    *self.output_lengths.entry(attempt).or_default() += bytes.len() as u64;
-                    match self.unadopted_output.get_mut(&attempt) {
-                        Some(unacked_output) => unacked_output.extend(bytes),
-                        None => self.session.send_chunk(attempt.stream_id(), bytes.into()),
-                    }
-                }
+                CommandAction::Write(bytes) => self.streams.send_output(&mut self.session, attempt, bytes),
                 CommandAction::BecomeReady => {
                     let endpoint = ServiceEndpoint { address: Ipv4Addr::LOCALHOST.into(), ports: Vec::new() };
                     self.handle(AgentEvent::ReplicaReady { attempt, endpoint });
@@ -527,8 +568,4 @@ async fn read_or_write(connection: Option<&mut SimConnection>, buffer: &mut [u8]
         // connection.
         Ok(length) = socket.writer.write(send_buffer), if !send_buffer.is_empty() => AgentWakeup::Wrote(length),
     }
-}
-
-fn encode(message: &ToManager) -> Vec<u8> {
-    codec::encode(message).expect("simulated messages are short")
 }

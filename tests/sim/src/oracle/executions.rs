@@ -30,6 +30,8 @@ pub(crate) enum AgentExitCause {
     /// A fault killed the agent or its host.
     Killed,
     LeaseExpired,
+    /// The agent received a termination signal.
+    Terminated,
     /// A manager shut the agent down after its host had been unreachable for longer than `unhealthy_after`.
     ShutDownAfterPartition,
     /// A manager shut the agent down for any other reason.
@@ -76,6 +78,8 @@ pub(super) struct AgentRecord {
     machine: MachineId,
     has_had_session: bool,
     exit_cause: Option<AgentExitCause>,
+    /// Whether the agent has received a termination signal.
+    is_draining: bool,
 }
 
 pub(super) struct ExecutionRecord {
@@ -94,7 +98,7 @@ pub(super) struct ExecutionRecord {
 impl Oracle {
     pub(crate) fn record_agent_start(&self, machine: MachineId) -> AgentId {
         let agents = &mut lock(&self.history).agents;
-        agents.push(AgentRecord { machine, has_had_session: false, exit_cause: None });
+        agents.push(AgentRecord { machine, has_had_session: false, exit_cause: None, is_draining: false });
         AgentId(agents.len() - 1)
     }
 
@@ -102,6 +106,10 @@ impl Oracle {
         let mut history = lock(&self.history);
         history.agents[agent.0].has_had_session = true;
         history.max_epoch = history.max_epoch.max(epoch);
+    }
+
+    pub(crate) fn record_drain(&self, agent: AgentId) {
+        lock(&self.history).agents[agent.0].is_draining = true;
     }
 
     /// Returns the machine of a running agent that has had a session.
@@ -149,7 +157,13 @@ impl Oracle {
         });
         self.check_delays(&history, task);
         self.record_progress();
-        let behavior = self.next_behavior(&history, task);
+        let mut behavior = self.next_behavior(&history, task);
+        if self.scenario.bad_host == Some(history.machine_of(start))
+            && self.scenario.job_plan(task).kind != JobKind::Service
+        {
+            self.count_event("task: failed on a bad host");
+            behavior.exit = CommandExit::Failure;
+        }
         let execution = ExecutionRecord {
             start: start.clone(),
             behavior: behavior.clone(),
@@ -248,6 +262,7 @@ impl Oracle {
                     .filter(|previous| {
                         previous.start.version == start.version
                             && !history.is_outcome_lost(previous)
+                            && !history.has_agent_exited_on_its_own(previous)
                             && !was_moved(previous)
                     })
                     .filter(|previous| !self.was_stopped_early(history, previous))
@@ -347,9 +362,20 @@ impl OracleHistory {
     /// Returns true if the outcome of `execution` was lost with its agent or discarded by an interruption, which
     /// justifies a rerun.
     pub(super) fn is_outcome_lost(&self, execution: &ExecutionRecord) -> bool {
-        let ExecutionRecord { start, acked_at, .. } = execution;
+        let ExecutionRecord { start, acked_at, exit, .. } = execution;
+        let was_stopped = *exit == Some(CommandExit::Stopped);
+        if was_stopped && self.agents[start.agent.0].is_draining {
+            return true;
+        }
+        // An agent stores the results of finished commands. A manager waits a lease for them, and then reruns the
+        // commands only if it can reach another host.
+        let may_be_out_of_reach = self.partition_time >= self.lease;
         let has_agent_failed = match self.agents[start.agent.0].exit_cause {
-            Some(AgentExitCause::Killed | AgentExitCause::LeaseExpired) => true,
+            Some(AgentExitCause::Killed) => true,
+            Some(AgentExitCause::LeaseExpired) if was_stopped => return true,
+            Some(AgentExitCause::LeaseExpired | AgentExitCause::Terminated) => {
+                may_be_out_of_reach || self.is_detach_requested && !self.partition_time.is_zero()
+            }
             // A detach excludes an unreachable host without waiting for its lease to expire.
             Some(AgentExitCause::ShutDownAfterPartition) => self.is_detach_requested,
             Some(AgentExitCause::ShutDown) | None => false,
@@ -359,6 +385,11 @@ impl OracleHistory {
                 && acked_at.is_none_or(|acked_at| acked_at >= interruption.started_at)
         });
         (has_agent_failed && acked_at.is_none()) || is_interrupted || self.is_on_host_wrongly_declared_dead(execution)
+    }
+
+    /// Returns true if the agent of an execution has exited without a manager's request.
+    fn has_agent_exited_on_its_own(&self, ExecutionRecord { start, .. }: &ExecutionRecord) -> bool {
+        matches!(self.agents[start.agent.0].exit_cause, Some(AgentExitCause::LeaseExpired | AgentExitCause::Terminated))
     }
 
     fn is_on_host_wrongly_declared_dead(&self, ExecutionRecord { start, .. }: &ExecutionRecord) -> bool {

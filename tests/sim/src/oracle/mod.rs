@@ -24,6 +24,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tracing::error;
 
+use crate::laptop::Laptop;
 use crate::outcome::{OracleRule, RuleViolation, SimulationOutcome};
 use crate::project::SimProject;
 use crate::scenario::{MachineId, SimScenario};
@@ -43,6 +44,7 @@ pub(crate) struct Oracle {
     history: Mutex<OracleHistory>,
     outcome: Mutex<SimulationOutcome>,
     violation_notify: Notify,
+    pub(crate) laptop: Laptop,
 }
 
 /// Everything that the oracle has observed so far.
@@ -69,6 +71,10 @@ struct OracleHistory {
     /// The time at which the last disruption so far ends. `None` if there has been no disruption.
     disrupted_until: Option<Instant>,
     interruptions: Vec<Interruption>,
+    /// Total duration of the faults that can hide a host from a manager which is still in contact with others.
+    partition_time: Duration,
+    /// The configured lease.
+    lease: Duration,
     /// The time at which the disk of the project directory first became full.
     project_disk_filled_at: Option<Instant>,
     /// True if a process that delivers results exited abruptly, and so may have failed to record a delivery.
@@ -94,13 +100,15 @@ struct Interruption {
 
 impl Oracle {
     pub(crate) fn new(scenario: Arc<SimScenario>, project: Arc<SimProject>) -> Self {
+        let history = Mutex::new(OracleHistory { lease: scenario.lease, ..OracleHistory::default() });
         Self {
             scenario,
             project,
             progress_count: watch::Sender::new(0),
-            history: Mutex::default(),
+            history,
             outcome: Mutex::default(),
             violation_notify: Notify::new(),
+            laptop: Laptop::default(),
         }
     }
 
@@ -143,6 +151,11 @@ impl Oracle {
     pub(crate) fn record_disruption(&self, duration: Duration) {
         let mut history = lock(&self.history);
         history.disrupted_until = history.disrupted_until.max(Some(Instant::now() + duration));
+    }
+
+    /// Records a fault that can hide a host from a manager which is still in contact with others.
+    pub(crate) fn record_partition(&self, duration: Duration) {
+        lock(&self.history).partition_time += duration;
     }
 
     pub(crate) fn was_never_disrupted(&self) -> bool {

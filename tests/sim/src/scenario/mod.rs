@@ -4,11 +4,13 @@
 //! these scenarios:
 //!
 //! - `features` adds files, chunks, retry delays, halt policies, a slow stdout reader and a full local disk.
+//! - `absences` adds sleeps of the local machine, long tasks with growing leases, shutdowns and a bad host.
 //! - `differential` generates timing-independent batches on healthy hosts. Each one runs with and without manager
 //!   changes (resume, detach or failover), so that the results can be compared.
 //!
 //! Regression tests store their scenarios as JSON, so the generator can change. A new field needs a default.
 
+mod absences;
 mod differential;
 mod features;
 
@@ -64,6 +66,12 @@ pub struct SimScenario {
     /// A host that is not part of the batch until the user adds it.
     pub(crate) spare_host: Option<MachineId>,
     pub(crate) lease: Duration,
+    /// Limit up to which the lease grows, or `None` if it is fixed.
+    #[serde(default)]
+    pub(crate) max_lease: Option<Duration>,
+    /// A host on which every task fails at once.
+    #[serde(default)]
+    pub(crate) bad_host: Option<MachineId>,
     /// Time without a heartbeat after which the manager considers a host unhealthy.
     pub(crate) unhealthy_after: Duration,
     pub(crate) max_latency_ms: u64,
@@ -251,6 +259,12 @@ pub(crate) enum SimFault {
     /// Kills the foreground process on the local machine, or the daemon on a host.
     KillManager,
     KillAgent,
+    /// Sends the agent a termination signal.
+    TerminateAgent,
+    /// Sends the agent a termination signal while the network goes down. The machine's disk loses nothing.
+    Shutdown,
+    /// Suspends Titan on the local machine, and blocks its traffic.
+    Sleep,
     PowerLoss,
     /// Kills all processes of a machine without closing their connections. Its disk loses nothing.
     Crash,
@@ -300,6 +314,8 @@ impl SimScenario {
         let mut scenario = Self {
             seed,
             spare_host: None,
+            max_lease: None,
+            bad_host: None,
             unhealthy_after: Duration::from_secs(3),
             tags_output: false,
             speculates: true,
@@ -332,6 +348,9 @@ impl SimScenario {
         }
         if !has_only_services && rng.percent_chance(40) {
             scenario.add_controls(rng, host_count);
+        }
+        if rng.percent_chance(40) {
+            scenario.add_absences(rng, host_count);
         }
         scenario
     }
@@ -557,6 +576,7 @@ impl fmt::Display for SimScenario {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { slots, lease, max_latency_ms, max_delays, .. } = self;
         writeln!(formatter, "  slots {slots:?}, lease {lease:?}, latency {max_latency_ms} ms, {max_delays:?}")?;
+        writeln!(formatter, "  max lease {:?}, bad host {:?}", self.max_lease, self.bad_host)?;
         let Self { keeps_order, has_slow_reader, halt, start_delay, .. } = self;
         writeln!(formatter, "  ordered {keeps_order}, slow reader {has_slow_reader}, {halt:?}, delay {start_delay:?}")?;
         for (index, JobPlan { kind, source, retries, dependency, tasks, files, retry_wait, .. }) in

@@ -44,6 +44,9 @@ impl FaultRun {
                 (ExpectedRecovery::SameAttempt, TestWorkload::Kernel) => {
                     is_attempt_from_first_process(row) && (self.titan_process_count > 1 || attempt_count(row) == 1)
                 }
+                (ExpectedRecovery::NewAttemptOrStoredResult, _) => {
+                    start_counts.get(&task).is_none_or(|count| *count <= 2)
+                }
                 (ExpectedRecovery::NewAttempt, _) => attempt_count(row) > 1 || !is_attempt_from_first_process(row),
             };
             assert!(is_expected, "expected {:?}: {row}, starts by task: {start_counts:?}", self.case.recovery);

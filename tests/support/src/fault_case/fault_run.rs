@@ -266,6 +266,7 @@ impl FaultRun {
                 self.wait_for_original_attempts();
             }
             ExpectedRecovery::NewAttempt => self.wait_for_retries(),
+            ExpectedRecovery::NewAttemptOrStoredResult => self.record_recovery_time(),
         }
         self.unblock_tasks();
     }

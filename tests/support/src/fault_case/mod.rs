@@ -78,6 +78,8 @@ pub enum ExpectedRecovery {
     SameAttempt,
     /// The tasks are retried.
     NewAttempt,
+    /// The tasks are retried, except those whose results the agent has stored before it exited.
+    NewAttemptOrStoredResult,
 }
 
 /// The timeouts that apply to unresponsive hosts.

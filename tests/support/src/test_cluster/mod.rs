@@ -203,9 +203,10 @@ fn is_allowed_leftover(path: &Path) -> bool {
     let is_agent_cache_dir = |dir: &Path| {
         dir.ends_with(".cache/titan") || dir.parent().is_some_and(|parent| is_fallback_cache_dir(parent, dir))
     };
-    let is_agent_executable = || {
+    // A host that was killed also leaves the marker that its cache is in use, which expires.
+    let is_agent_executable_or_marker = || {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        name.starts_with("agent-") && path.parent().is_some_and(is_agent_cache_dir)
+        (name.starts_with("agent-") || name.starts_with(".in-use-")) && path.parent().is_some_and(is_agent_cache_dir)
     };
     // The cache stores uploaded files as `blobs/XX/HASH`, where `XX` is a two-character shard name.
     let is_blob_store = |path: &Path| path.ends_with("blobs") && path.parent().is_some_and(is_agent_cache_dir);
@@ -220,7 +221,7 @@ fn is_allowed_leftover(path: &Path) -> bool {
     let batch_state_dirs = [".local", ".local/state", ".local/state/titan", ".local/state/titan/batches"];
     path.ends_with(".cache")
         || is_agent_cache_dir(path)
-        || is_agent_executable()
+        || is_agent_executable_or_marker()
         // The shared libraries that accompany an agent executable, in a `.lib` directory.
         || path.parent().is_some_and(|parent| {
             parent.extension().is_some_and(|extension| extension == "lib") && is_allowed_leftover(parent)

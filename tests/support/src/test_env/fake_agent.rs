@@ -27,6 +27,7 @@ pub fn encode_hello(protocol_version: u16, build_id: &str) -> Vec<u8> {
         last_received: 0,
         is_sole_agent: false,
         adopts_attempts: false,
+        has_stored_results: false,
         environment: HostEnvironment::default(),
     };
     hello.encode()

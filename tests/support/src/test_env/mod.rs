@@ -339,6 +339,9 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
         true => &[
             "lock",
             "journal",
+            "journal.length",
+            "journal.damaged",
+            "hosts.json",
             "services",
             "specification",
             "task-count",
@@ -362,6 +365,9 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
         false => &[
             "lock",
             "journal",
+            "journal.length",
+            "journal.damaged",
+            "hosts.json",
             "services",
             "specification",
             "task-count",

@@ -32,18 +32,17 @@ impl AgentServer {
             }
             // After a manager change, hold back an attempt's outcome and result until the new manager has adopted the
             // attempt. `ResendStream` then sends them.
-            AgentEffect::Send(ToManager::Finished { attempt, .. }) if self.unadopted_output.contains_key(&attempt) => {}
+            AgentEffect::Send(ToManager::Finished { attempt, .. }) if self.streams.is_held(attempt) => {}
             AgentEffect::Send(message) => self.send(&message),
-            AgentEffect::SendResult { attempt, .. } if self.unadopted_output.contains_key(&attempt) => {}
+            AgentEffect::SendResult { attempt, .. } if self.streams.is_held(attempt) => {}
             AgentEffect::SendResult { attempt, result, outcome } => {
                 self.session.send_final_chunk(attempt.stream_id(), result, encode(&outcome));
             }
             AgentEffect::ResendStream { attempt, received_bytes, result, outcome } => {
-                self.resend_stream(attempt, received_bytes, result, outcome);
+                self.streams.resend(&mut self.session, attempt, received_bytes, result, outcome.as_ref());
             }
             AgentEffect::DiscardStream { attempt } => {
-                self.unadopted_output.remove(&attempt);
-                self.streamed_bytes.remove(&attempt);
+                self.streams.discard(attempt);
                 // The host's copies of the attempt's output files are no longer needed. The fetcher thread deletes
                 // them, because the event loop must not block.
                 self.scratch
@@ -83,6 +82,9 @@ impl AgentServer {
                 self.staged_inputs.remove(&attempt);
                 self.send_to_fetcher(FetchCommand::Release { attempt });
             }
+            AgentEffect::InterruptCommands => {
+                self.executors.iter().for_each(|executors| executors.commands.interrupt_all());
+            }
             AgentEffect::Exit(reason) => self.exit_reason = Some(reason),
         }
         Ok(())
@@ -115,7 +117,7 @@ impl AgentServer {
                 }
             }
             None => {
-                let host_context = HostContext::new(config, Arc::clone(&self.scratch));
+                let host_context = HostContext::new(config, Arc::clone(&self.scratch), Arc::clone(&self.is_terminated));
                 host_context.gpus().set_declared_count(declared_gpus);
                 if reports_gpus {
                     let sender = self.event_sender.clone();
@@ -155,7 +157,7 @@ impl AgentServer {
     }
 
     /// Withdraws a command. Returns true if it had not started, in which case no events follow for it.
-    fn withdraw(&mut self, attempt: AttemptId) -> bool {
+    pub(super) fn withdraw(&mut self, attempt: AttemptId) -> bool {
         self.start_queue.withdraw(attempt)
             || self.executors.as_mut().is_some_and(|executors| executors.withdraw(attempt))
     }

@@ -17,6 +17,7 @@ use crate::serve::error::ServeError;
 
 const LOAD_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const FILE_PROTECTION_INTERVAL: Duration = Duration::from_secs(1);
 
 impl AgentServer {
     /// Performs the periodic checks. Called on every tick.
@@ -28,6 +29,9 @@ impl AgentServer {
         }
         if self.now().since(self.capacity_checked_at) >= CAPACITY_CHECK_INTERVAL {
             self.check_capacity()?;
+        }
+        if self.now().since(self.files_protected_at) >= FILE_PROTECTION_INTERVAL {
+            self.protect_files();
         }
         self.report_lease();
         self.update_start_deadline();
@@ -51,6 +55,20 @@ impl AgentServer {
             return Err(ServeError::ConnectTimeout);
         }
         Ok(())
+    }
+
+    /// Locks the agent's directories against cleaners, and recreates its socket if one has removed it nevertheless.
+    fn protect_files(&mut self) {
+        self.files_protected_at = self.now();
+        self.scratch.lock_dirs();
+        let Some(socket) = &self.socket else { return };
+        // A failure is retried at the next check. Until then, no other agent starts, because this one is still running.
+        if !socket.is_listening()
+            && let Ok(listener) = socket.listen()
+        {
+            let _ = super::accept_connections(listener, self.event_sender.clone());
+        }
+        self.scratch.dir_locks.hold(socket.dir());
     }
 
     /// Fails the attempts that have waited too long for system resources. Returns true if there were any.

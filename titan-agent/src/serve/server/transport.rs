@@ -61,7 +61,7 @@ impl AgentServer {
     /// Closes the connection. The agent exits unless it has a session that a new connection could resume.
     fn close_connection(&mut self) -> Result<(), ServeError> {
         self.connection = None;
-        if !self.accepts_reconnects || self.manager_session.is_none() {
+        if !self.accepts_reconnects() || self.manager_session.is_none() {
             self.exit_reason = Some(AgentExitReason::ConnectionClosed);
             return Ok(());
         }
@@ -74,7 +74,7 @@ impl AgentServer {
             let event = match decoder.next_item() {
                 Ok(None) => break,
                 // Close a corrupted connection instead of exiting, because the manager can reconnect.
-                Err(_) if self.accepts_reconnects => return self.close_connection(),
+                Err(_) if self.socket.is_some() => return self.close_connection(),
                 Err(error) => return Err(error.into()),
                 Ok(Some(WireItem::Goodbye)) => AgentEvent::Goodbye,
                 Ok(Some(WireItem::Frame(frame))) => match self.session.on_frame(self.now(), frame)? {
@@ -109,9 +109,9 @@ impl AgentServer {
     /// Returns `None` if there is no established connection, or if a write is in progress, including one that this call
     /// started. In that case, nothing can be sent until the next connection event, not even a heartbeat.
     pub(super) fn transmit(&mut self) -> Option<Timestamp> {
-        // Output that is buffered until a new manager adopts its attempt also counts as unacknowledged.
-        let unadopted_bytes: usize = self.unadopted_output.values().map(Vec::len).sum();
-        self.output_budget.set_unacked_bytes(self.session.unacked_bulk_bytes() + unadopted_bytes as u64);
+        self.streams.replay(&mut self.session);
+        // Output that is held until a new manager adopts its attempt also counts as unacknowledged.
+        self.output_budget.set_unacked_bytes(self.session.unacked_bulk_bytes() + self.streams.held_bytes());
         if !matches!(
             &self.connection,
             Some(ManagerConnection { phase: ConnectionPhase::Established(_), is_writing: false, .. })

@@ -145,6 +145,7 @@ impl EventDecoder<'_> {
             | JournalEntry::Output(_)
             | JournalEntry::ServiceUpdated { .. }
             | JournalEntry::CancelRequested
+            | JournalEntry::EntriesLost
             | JournalEntry::ServiceFilesChanged { .. }
             | JournalEntry::Timeline { .. } => None,
         }

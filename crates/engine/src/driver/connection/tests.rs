@@ -52,6 +52,7 @@ fn new_connection(
             is_paused: watch::channel(false).1,
         },
         stop_rx,
+        can_store_results: true,
     }
 }
 

@@ -9,6 +9,7 @@ use titan_proto::time::Timestamp;
 
 use crate::effect::{ManagerRecord, TaskOutcome};
 use crate::event::HostId;
+use crate::evidence::EvidenceTable;
 use crate::saved_state::{SavedFaults, SavedRetries, SavedState};
 use crate::status::TaskLifecycle;
 use crate::task_durations::TaskDurations;
@@ -30,6 +31,10 @@ pub(crate) struct RecoveredSchedule {
     pub(crate) durations: BTreeMap<JobId, TaskDurations>,
     /// The index of each job's first FAILED task.
     pub(crate) first_failed_index: BTreeMap<JobId, u32>,
+    /// The host on which each task last became FAILED, until it completes.
+    pub(crate) failed_hosts: BTreeMap<TaskId, HostId>,
+    /// The longest lease that an agent on each host may hold.
+    pub(crate) leases: BTreeMap<HostId, Duration>,
     pub(crate) hosts: RecoveredHosts,
     pub(crate) services: BTreeMap<JobId, RecoveredService>,
 }
@@ -42,6 +47,14 @@ pub(crate) struct RecoveredHosts {
     pub(crate) excluded_by_task: BTreeMap<TaskId, BTreeMap<HostId, String>>,
     /// For each job, the hosts that cannot run it, each with the reason.
     pub(crate) excluded_by_job: BTreeMap<JobId, BTreeMap<HostId, String>>,
+    pub(crate) evidence: EvidenceTable,
+}
+
+impl RecoveredHosts {
+    /// Forgets everything that would keep tasks away from a host.
+    pub(super) fn forget_faults(&mut self) {
+        *self = Self { evidence: std::mem::take(&mut self.evidence).without_counts(), ..Self::default() };
+    }
 }
 
 /// The recovered state of a service. The maps are keyed by replica index.
@@ -104,7 +117,8 @@ impl RecoveredSchedule {
                     retries.remaining_delay = Duration::ZERO;
                 }
             }
-            ManagerRecord::AttemptFailed { task, attempt, reason, .. } => {
+            ManagerRecord::AttemptFailed { task, attempt, host, reason, .. } => {
+                self.hosts.evidence.record_failure(task.job, *host, reason, Duration::ZERO, timestamp);
                 self.last_failures.entry(task.job).or_default().insert(task.index, reason.to_string());
                 let Some(RecoveredService { update, .. }) = self.services.get_mut(&task.job) else { return };
                 if update.last_old_version_attempt.is_some_and(|last_old_attempt| *attempt > last_old_attempt) {
@@ -150,11 +164,21 @@ impl RecoveredSchedule {
             SavedState::ServiceShutDown { job, is_retired } => {
                 self.service_mut(job).shutdown_decision = Some(is_retired);
             }
+            SavedState::Lease { host, lease } => drop(self.leases.insert(host, lease)),
             SavedState::DependentReopened { .. } => {}
         }
     }
 
-    fn apply_outcome(&mut self, &TaskOutcome { task, state, .. }: &TaskOutcome, run_time_us: u64) {
+    fn apply_outcome(&mut self, &TaskOutcome { task, state, host, .. }: &TaskOutcome, run_time_us: u64) {
+        match (state, host) {
+            (TaskLifecycle::Failed, Some(host)) => drop(self.failed_hosts.insert(task, host)),
+            // A result without a run time was reused from another batch, and shows nothing about the host.
+            (TaskLifecycle::Completed, Some(host)) if run_time_us > 0 => {
+                self.failed_hosts.remove(&task);
+                self.hosts.evidence.record_success(task.job, host);
+            }
+            _ => {}
+        }
         // A task that was cancelled by an interruption runs again on resume, so its retry state is retained.
         if state != TaskLifecycle::Cancelled {
             self.retries.remove(&task);

@@ -85,9 +85,9 @@ fn host_is_avoided_after_repeated_rejections() {
         harness.finish(WORKER_1, attempt, missing_ffmpeg(HOST_1));
         rejection_count += 1;
     }
-    // After three rejections, the job uses the host only as a last resort. A fourth attempt may already be queued on
+    // After five rejections, the job uses the host only as a last resort. A sixth attempt may already be queued on
     // the host by then.
-    assert!((3..=4).contains(&rejection_count), "{rejection_count}");
+    assert!((5..=6).contains(&rejection_count), "{rejection_count}");
     assert_eq!(harness.manager.counts().failed, 0);
 }
 

@@ -238,7 +238,7 @@ fn manager_suspension_does_not_count_toward_host_wait_timeout() {
 }
 
 #[test]
-fn host_wait_timeout_fails_only_tasks_that_need_missing_host() {
+fn host_wait_timeout_leaves_tasks_that_need_missing_host_for_a_resume() {
     let mut harness = ManagerHarness::with_config(config_with_host_wait_timeout(secs(60)));
     let request = ResourceRequest { cpus: 4, ..ResourceRequest::default() };
     let large_job = JobSpec { request, ..test_job(TaskCount(1)) };
@@ -251,10 +251,10 @@ fn host_wait_timeout_fails_only_tasks_that_need_missing_host() {
     harness.kill(WORKER_1).fail_launch(HOST_1).advance_with_heartbeats(&[WORKER_2], secs(55));
     assert_eq!(harness.manager.counts().failed, 0);
     harness.heartbeat(WORKER_2).advance(secs(10));
-    assert_eq!(harness.manager.counts().failed, 1);
+    assert_eq!((harness.manager.counts().failed, harness.completion()), (0, None));
     let small_task_attempt = *harness.manager.workers.attempts().keys().next().unwrap();
     harness.complete(WORKER_2, small_task_attempt);
-    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, failed: 1, ..DONE_DEFAULTS }));
+    assert_eq!(harness.completion(), Some(BatchCompletion { completed: 1, cancelled: 1, ..NO_WORKERS_DEFAULTS }));
 }
 
 #[test]

@@ -119,7 +119,7 @@ fn unsatisfiable_request_fails_and_names_largest_host() {
         .submit_tasks(1)
         .join_with_capacity(WORKER_1, labeled_capacity(SlotCount(4), &[("name", "render1")]));
     assert_eq!(harness.manager.counts().failed, 0, "host 2 is still launching and may have enough cores");
-    harness.mark_host_down(HOST_2);
+    harness.join_with_capacity(WORKER_2, labeled_capacity(SlotCount(2), &[("name", "render2")]));
     let outcome = &harness.delivered_outcomes()[0];
     let expected_reason =
         "no host meets the task's requirements (16 cores); the largest host, render1, has 4 cores, 4 GiB of memory";

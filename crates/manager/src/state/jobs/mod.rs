@@ -39,9 +39,6 @@ pub(crate) struct ManagedJob {
     /// Number of leading entries of `spec.dependencies` that are known to be satisfied. They are not checked again.
     pub(crate) satisfied_prefix_len: usize,
     pub(crate) durations: TaskDurations,
-    /// For each host, the number of consecutive tasks of this job that it has rejected because it lacks something that
-    /// they require. A completed task resets the count.
-    pub(crate) rejections: BTreeMap<HostId, u32>,
     /// Hosts on which the job's setup has failed, each with the reported reason.
     pub(crate) excluded_hosts: BTreeMap<HostId, String>,
 }
@@ -110,7 +107,6 @@ impl JobTable {
             gate: DependencyGate::Waiting,
             satisfied_prefix_len: 0,
             durations: TaskDurations::default(),
-            rejections: BTreeMap::new(),
             excluded_hosts: BTreeMap::new(),
         });
         for (host, reason) in schedule.hosts.excluded_by_job.remove(&job).unwrap_or_default() {
@@ -140,12 +136,11 @@ impl JobTable {
         self.open_job_count -= usize::from(!std::mem::replace(&mut self.job_mut(job).spec.is_closed, true));
     }
 
-    /// Switches a service to a new version, and clears the rejections and excluded hosts of the old version.
+    /// Switches a service to a new version, and clears the excluded hosts of the old version.
     pub(crate) fn update_service(&mut self, job: JobId, spec: JobSpec) {
         let JobSpec { work, service, retries, retry_delay, .. } = spec;
         let job = &mut self.jobs[job.0 as usize];
         job.spec = JobSpec { work, service, retries, retry_delay, ..job.spec.clone() };
-        job.rejections.clear();
         for host in std::mem::take(&mut job.excluded_hosts).into_keys() {
             *self.failed_setup_counts.entry(host).or_default() -= 1;
         }
@@ -216,18 +211,6 @@ impl JobTable {
                 _ => drop(self.job_count_by_queue_depth.remove(&old_depth)),
             }
         }
-    }
-
-    /// Records that a host rejected one of a job's tasks for a missing requirement. Returns true for the first of
-    /// consecutive rejections.
-    pub(crate) fn record_rejection(&mut self, job: JobId, host: HostId) -> bool {
-        let rejections = self.job_mut(job).rejections.entry(host).or_default();
-        *rejections += 1;
-        *rejections == 1
-    }
-
-    pub(crate) fn clear_rejections(&mut self, job: JobId, host: HostId) {
-        self.job_mut(job).rejections.remove(&host);
     }
 
     /// Records that a job's setup failed on a host. Returns true if the host was not already excluded.

@@ -192,11 +192,6 @@ impl ServiceTable {
         self.services.get(&job).is_some_and(|service| service.ready_replicas.len() >= service.min_ready)
     }
 
-    /// Returns the first service among these dependencies that is not up.
-    pub(crate) fn first_down(&self, dependencies: &[JobDependency]) -> Option<JobId> {
-        dependencies.iter().map(|dependency| dependency.job).find(|job| self.contains(*job) && !self.is_up(*job))
-    }
-
     pub(crate) fn ready_replica(&self, task: TaskId) -> Option<&ReadyReplica> {
         self.services.get(&task.job)?.ready_replicas.get(&task.index)
     }

@@ -1,6 +1,7 @@
 //! The attempts that are assigned to workers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use titan_proto::id::{AttemptId, Epoch, TaskId};
 use titan_proto::message::ToAgent;
@@ -73,7 +74,14 @@ impl WorkerTable {
         self.record_pick(worker);
         self.attempts.insert(
             attempt,
-            AssignedAttempt { task, worker, phase: AttemptPhase::Scheduled, started_at: None, has_exited: false },
+            AssignedAttempt {
+                task,
+                worker,
+                phase: AttemptPhase::Scheduled,
+                started_at: None,
+                uncounted_time: Duration::ZERO,
+                has_exited: false,
+            },
         );
         let needs_job_definition = self.update(worker, |assignee| {
             assignee.attempts.insert(attempt);
@@ -119,6 +127,13 @@ impl WorkerTable {
         let assignment = self.attempts.get_mut(&attempt).filter(|assignment| assignment.worker == worker)?;
         assignment.started_at.get_or_insert(now);
         Some(*assignment)
+    }
+
+    /// Records that the running attempts are older than the manager's clock shows.
+    pub(crate) fn record_sleep(&mut self, duration: Duration) {
+        for assignment in self.attempts.values_mut().filter(|assignment| assignment.started_at.is_some()) {
+            assignment.uncounted_time += duration;
+        }
     }
 
     /// Asks the workers to give back those of these attempts that have not started yet.

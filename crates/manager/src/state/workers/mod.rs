@@ -120,16 +120,29 @@ impl WorkerTable {
     /// A suspension does not count toward the workers' timeouts, because the messages that they sent in the meantime
     /// have not been read yet.
     pub(crate) fn tick(&mut self, now: Timestamp, interval: Duration) -> Option<Duration> {
-        let elapsed = now.since(self.last_tick.replace(now)?);
-        let suspension = (elapsed > interval * 2).then(|| elapsed - interval)?;
+        let suspension = self.suspension(now, interval);
+        self.last_tick = Some(now);
+        let suspension = suspension?;
         self.workers.values_mut().for_each(|worker| worker.last_seen = now.min(worker.last_seen + suspension));
         Some(suspension)
     }
 
+    /// Returns for how long this process has been suspended since the last tick, if the next one is overdue.
+    pub(crate) fn suspension(&self, now: Timestamp, tick_interval: Duration) -> Option<Duration> {
+        let elapsed = now.since(self.last_tick?);
+        (elapsed > tick_interval * 2).then(|| elapsed - tick_interval)
+    }
+
     /// Returns when a worker's session ends if it stays unresponsive: at the first tick after the session timeout.
-    pub(crate) fn session_deadline(&self, worker: &Worker, config: &ManagerConfig, now: Timestamp) -> Timestamp {
+    pub(crate) fn session_deadline(
+        &self,
+        worker: &Worker,
+        session_timeout: Duration,
+        config: &ManagerConfig,
+        now: Timestamp,
+    ) -> Timestamp {
         let last_tick = self.last_tick.unwrap_or(now);
-        let remaining = (worker.last_seen + config.session_timeout()).since(last_tick);
+        let remaining = (worker.last_seen + session_timeout).since(last_tick);
         let ticks = remaining.as_nanos().div_ceil(config.tick_interval.as_nanos().max(1));
         last_tick + config.tick_interval.saturating_mul(u32::try_from(ticks).unwrap_or(u32::MAX))
     }
@@ -144,6 +157,10 @@ impl WorkerTable {
 
     pub(crate) fn set_usable_slots(&mut self, id: WorkerId, usable_slots: u32) {
         self.update(id, |worker| worker.usable_slots = usable_slots);
+    }
+
+    pub(crate) fn mark_exiting(&mut self, id: WorkerId) {
+        self.update(id, |worker| worker.is_exiting = true);
     }
 
     pub(crate) fn set_load(&mut self, id: WorkerId, load: WorkerLoad) {

@@ -1,0 +1,293 @@
+//! Carries the results and checkpoints of attempts to the manager, even if the manager or the agent changes.
+//!
+//! Normally, an attempt's data goes straight to the session, which retains it until the manager has received it. When
+//! the session ends, the data that it still has is the only copy:
+//!
+//! - If a new manager takes over, the data is *held* in memory until that manager adopts the attempt.
+//! - If the agent exits, the data is *stored* in a file. The next agent offers the stored attempts for
+//!   adoption, and *replays* their data from the file.
+
+mod file;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
+
+use bytes::Bytes;
+use titan_proto::codec;
+use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::message::{AttemptOutcome, HeldAttempt, MAX_HELD_ATTEMPTS, ToManager};
+use titan_proto::session::Session;
+
+use crate::core::Agent;
+use crate::files::retained::AttemptKey;
+use file::{ResultFile, StoredAttempt, StoredPart};
+pub use file::{ResultFileWriter, ResultLocation};
+
+/// Stored data is read only while less than this is waiting for the manager's acknowledgment.
+const MAX_REPLAY_BYTES: u64 = 2 << 20;
+
+/// The end of an attempt's checkpoint stream.
+#[derive(Debug, Default)]
+struct CheckpointTail {
+    /// The length and CRC-32 of the last complete checkpoint.
+    last_complete: Option<(u64, u32)>,
+    /// Length of the abandoned checkpoints that follow it.
+    abandoned_bytes: u64,
+    /// Length of the checkpoint that is being sent.
+    open_bytes: u64,
+}
+
+/// A stored attempt whose data is being sent.
+#[derive(Debug)]
+struct Replay {
+    attempt: AttemptId,
+    /// Number of bytes of the result that the manager already has.
+    received_bytes: u64,
+    remaining_parts: VecDeque<StoredPart>,
+}
+
+/// The data of attempts that the manager has not acknowledged.
+#[derive(Debug, Default)]
+pub struct ResultStreams {
+    /// Total number of bytes that each command has written to its result.
+    lengths: BTreeMap<AttemptId, u64>,
+    /// The output of a previous manager's attempts that the current manager has not adopted yet. Each buffer starts
+    /// with the bytes that the previous manager did not acknowledge.
+    held_output: BTreeMap<AttemptId, Vec<u8>>,
+    checkpoints: BTreeMap<AttemptId, CheckpointTail>,
+    /// The files of previous agents, each with the number of its attempts that are still in `stored`.
+    files: BTreeMap<usize, (ResultFile, usize)>,
+    /// The attempts of previous agents, each with the key of its file.
+    stored: BTreeMap<AttemptId, (usize, StoredAttempt)>,
+    replays: VecDeque<Replay>,
+    /// The stored attempts whose outcomes the current manager has been sent.
+    replayed: BTreeSet<AttemptId>,
+}
+
+impl ResultStreams {
+    /// Opens the files that previous agents have stored, and passes their attempts to `agent`.
+    pub fn load(paths: impl Iterator<Item = PathBuf>, agent: &mut Agent) -> Self {
+        let mut streams = Self::default();
+        for (key, (file, attempts)) in paths.filter_map(ResultFile::open).enumerate() {
+            streams.files.insert(key, (file, attempts.len()));
+            for stored in attempts {
+                agent.restore(stored.finished.clone());
+                streams.stored.insert(stored.finished.attempt, (key, stored));
+            }
+        }
+        streams
+    }
+
+    /// Returns true if a previous agent has exited in an orderly way, and no manager has collected its results.
+    pub fn has_stored_results(&self) -> bool {
+        !self.files.is_empty()
+    }
+
+    /// Returns true if an attempt's outcome must not be sent yet, because the manager has not adopted the attempt.
+    pub fn is_held(&self, attempt: AttemptId) -> bool {
+        self.held_output.contains_key(&attempt)
+    }
+
+    /// Returns the size of the output that waits for adoption.
+    pub fn held_bytes(&self) -> u64 {
+        self.held_output.values().map(|output| output.len() as u64).sum()
+    }
+
+    /// Sends the next bytes of a command's result.
+    pub fn send_output(&mut self, session: &mut Session, attempt: AttemptId, bytes: Vec<u8>) {
+        *self.lengths.entry(attempt).or_default() += bytes.len() as u64;
+        match self.held_output.get_mut(&attempt) {
+            Some(held_output) => held_output.extend(bytes),
+            None => session.send_chunk(attempt.stream_id(), bytes.into()),
+        }
+    }
+
+    /// Sends the next bytes of a checkpoint.
+    pub fn send_checkpoint_data(&mut self, session: &mut Session, attempt: AttemptId, bytes: Vec<u8>) {
+        self.checkpoints.entry(attempt).or_default().open_bytes += bytes.len() as u64;
+        session.send_chunk(attempt.checkpoint_stream_id(), bytes.into());
+    }
+
+    /// Ends a checkpoint. `length_and_crc` is `None` if the checkpoint is incomplete.
+    pub fn send_checkpoint_end(
+        &mut self,
+        session: &mut Session,
+        attempt: AttemptId,
+        task: TaskId,
+        length_and_crc: Option<(u64, u32)>,
+    ) {
+        let tail = self.checkpoints.entry(attempt).or_default();
+        *tail = match length_and_crc {
+            Some(_) => CheckpointTail { last_complete: length_and_crc, ..CheckpointTail::default() },
+            None => CheckpointTail { abandoned_bytes: tail.abandoned_bytes + tail.open_bytes, open_bytes: 0, ..*tail },
+        };
+        send_checkpoint_end(session, attempt, task, length_and_crc);
+    }
+
+    /// Holds the data that the previous manager has not acknowledged, and returns the attempts to offer to the new one.
+    pub fn take_over(&mut self, previous_session: Session, agent: &Agent) -> Vec<HeldAttempt> {
+        let mut unacknowledged = previous_session.into_unacknowledged();
+        self.checkpoints.clear();
+        self.replays.clear();
+        self.replayed.clear();
+        self.remove_collected_files();
+        let offer = |(attempt, task, state)| {
+            let first_offset = match self.stored.get(&attempt) {
+                Some((_, stored)) => stored.first_offset,
+                None => self.hold(attempt, &mut unacknowledged),
+            };
+            HeldAttempt { attempt, task, state, first_offset }
+        };
+        agent.held_attempts().into_iter().take(MAX_HELD_ATTEMPTS).map(offer).collect()
+    }
+
+    /// Moves an attempt's output from `unacknowledged` to `held_output`, and returns the offset of its first byte.
+    fn hold(&mut self, attempt: AttemptId, unacknowledged: &mut BTreeMap<u64, Vec<u8>>) -> u64 {
+        // After consecutive takeovers, some output may still be held from an earlier manager. It comes first.
+        let held_output = self.held_output.entry(attempt).or_default();
+        held_output.extend(unacknowledged.remove(&attempt.stream_id()).unwrap_or_default());
+        self.lengths.get(&attempt).map_or(0, |length| length.saturating_sub(held_output.len() as u64))
+    }
+
+    /// Sends the part of an adopted attempt's result that the manager is missing, followed by the outcome if there is
+    /// one. `kernel_result` is empty for a command.
+    pub fn resend(
+        &mut self,
+        session: &mut Session,
+        attempt: AttemptId,
+        received_bytes: u64,
+        kernel_result: Bytes,
+        outcome: Option<&ToManager>,
+    ) {
+        if let Some((_, stored)) = self.stored.get(&attempt) {
+            return self.replays.push_back(Replay { attempt, received_bytes, remaining_parts: stored.parts.clone() });
+        }
+        let held_output = self.held_output.remove(&attempt).unwrap_or_default();
+        // A kernel's result is available in full. Of a command's, only the unacknowledged tail is.
+        let missing_data = if kernel_result.is_empty() {
+            let offset = self.lengths.get(&attempt).map_or(0, |length| length.saturating_sub(held_output.len() as u64));
+            without_received(held_output.into(), offset, received_bytes)
+        } else {
+            without_received(kernel_result, 0, received_bytes)
+        };
+        match outcome {
+            Some(outcome) => session.send_final_chunk(attempt.stream_id(), missing_data, encode(outcome)),
+            None => session.send_chunk(attempt.stream_id(), missing_data),
+        }
+    }
+
+    /// Sends as much stored data as the session should buffer. Must be called whenever the manager has acknowledged
+    /// some.
+    pub fn replay(&mut self, session: &mut Session) {
+        while session.unacked_bulk_bytes() < MAX_REPLAY_BYTES
+            && let Some(Replay { attempt, received_bytes, remaining_parts }) = self.replays.front_mut()
+        {
+            let attempt = *attempt;
+            let (file_key, StoredAttempt { finished, .. }) = &self.stored[&attempt];
+            let (file, _) = &self.files[file_key];
+            let result = match remaining_parts.pop_front() {
+                Some(StoredPart::Output { offset, range }) => file.read(range).map(|data| {
+                    session.send_chunk(attempt.stream_id(), without_received(data.into(), offset, *received_bytes));
+                }),
+                Some(StoredPart::CheckpointData(range)) => {
+                    file.read(range).map(|data| session.send_chunk(attempt.checkpoint_stream_id(), data.into()))
+                }
+                Some(StoredPart::CheckpointEnd(length_and_crc)) => {
+                    send_checkpoint_end(session, attempt, finished.task, length_and_crc);
+                    continue;
+                }
+                None => {
+                    session.send_final_chunk(attempt.stream_id(), Bytes::new(), encode(&finished.outcome_message));
+                    self.replayed.insert(attempt);
+                    self.replays.pop_front();
+                    continue;
+                }
+            };
+            if result.is_err() {
+                // The task is not at fault, so it runs again as if it had been stopped.
+                let outcome = ToManager::Finished { attempt, outcome: AttemptOutcome::Cancelled, process: None };
+                session.send_final_chunk(attempt.stream_id(), Bytes::new(), encode(&outcome));
+                self.replays.pop_front();
+            }
+        }
+    }
+
+    /// Discards all data of an attempt that the manager has acknowledged or declined.
+    pub fn discard(&mut self, attempt: AttemptId) {
+        self.lengths.remove(&attempt);
+        self.held_output.remove(&attempt);
+        self.checkpoints.remove(&attempt);
+        let Some((file_key, StoredAttempt { finished, .. })) = self.stored.remove(&attempt) else { return };
+        self.replays.retain(|replay| replay.attempt != attempt);
+        if let Some((file, attempt_count)) = self.files.get_mut(&file_key) {
+            *attempt_count -= 1;
+            // The previous agent has also kept the output files for `titan fetch`, in case that no manager would accept
+            // them. They share their directory with any other files that the attempt has left.
+            let has_completed =
+                matches!(finished.outcome_message, ToManager::Finished { outcome: AttemptOutcome::Completed(_), .. });
+            let has_other_files = finished.notices.iter().any(|notice| matches!(notice, ToManager::FilesRetained(_)));
+            if self.replayed.remove(&attempt)
+                && has_completed
+                && !has_other_files
+                && let Some(batch_dir) = file.path.ancestors().nth(2)
+            {
+                titan_fs::cache::force_remove(&batch_dir.join(AttemptKey { task: finished.task, attempt }.to_string()));
+            }
+        }
+        self.remove_collected_files();
+    }
+
+    /// Discards the stored attempts that were replayed. A manager that ends the session has received their outcomes,
+    /// but its acknowledgments may never arrive.
+    pub fn discard_replayed(&mut self) {
+        for attempt in self.replayed.clone() {
+            self.discard(attempt);
+        }
+    }
+
+    fn remove_collected_files(&mut self) {
+        for (_, (file, _)) in self.files.extract_if(.., |_, (_, attempt_count)| *attempt_count == 0) {
+            file::remove_with_empty_parents(&file.path);
+        }
+    }
+
+    /// Passes the data that the manager has not acknowledged to `writer`, because the agent exits. Any later data must
+    /// go directly to `writer`.
+    pub fn store(mut self, session: Session, writer: &mut ResultFileWriter<'_>) {
+        let mut unacknowledged = session.into_unacknowledged();
+        for attempt in self.lengths.keys().copied().collect::<Vec<_>>() {
+            writer.start_output(attempt, self.hold(attempt, &mut unacknowledged));
+            writer.write_output(attempt, &self.held_output.remove(&attempt).unwrap_or_default());
+        }
+        for (attempt, CheckpointTail { last_complete, abandoned_bytes, open_bytes }) in self.checkpoints {
+            let data = unacknowledged.remove(&attempt.checkpoint_stream_id()).unwrap_or_default();
+            // A checkpoint is of use only if the manager has not received its start, which it discards with the
+            // session.
+            let tail = |length: u64| Some(&data[data.len().checked_sub(usize::try_from(length).ok()?)?..]);
+            if let Some((length, _)) = last_complete
+                && let Some(checkpoint_and_rest) = tail(length + abandoned_bytes + open_bytes)
+            {
+                writer.write_checkpoint_data(attempt, &checkpoint_and_rest[..length as usize]);
+                writer.write_checkpoint_end(attempt, last_complete);
+            }
+            writer.write_checkpoint_data(attempt, tail(open_bytes).unwrap_or_default());
+        }
+    }
+}
+
+/// Returns `data`, which starts at `offset` in a result, without the bytes that the manager has already received.
+fn without_received(mut data: Bytes, offset: u64, received_bytes: u64) -> Bytes {
+    data.split_off(received_bytes.saturating_sub(offset).min(data.len() as u64) as usize)
+}
+
+fn send_checkpoint_end(session: &mut Session, attempt: AttemptId, task: TaskId, length_and_crc: Option<(u64, u32)>) {
+    let trailer = encode(&ToManager::Checkpoint { attempt, task, length_and_crc });
+    session.send_final_chunk(attempt.checkpoint_stream_id(), Bytes::new(), trailer);
+}
+
+/// Encodes a message for the manager.
+pub fn encode(message: &ToManager) -> Vec<u8> {
+    codec::encode(message).expect("agent messages fit the size limit because failure reasons are truncated")
+}

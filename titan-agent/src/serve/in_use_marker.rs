@@ -1,0 +1,72 @@
+//! Marks the host cache as in use, for `titan clean` on another machine that has the same home directory.
+//!
+//! Such a machine sees neither this one's processes nor, on many network file systems, its locks. The marker is
+//! therefore a file that is renewed periodically. `clean.sh` in `titan-launch` reads it.
+
+use std::fs;
+use std::path::PathBuf;
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use titan_fs::cache;
+
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Age at which a marker no longer counts, because its machine has crashed. `clean.sh` has the same limit.
+const MAX_AGE: Duration = Duration::from_mins(10);
+
+const FILE_PREFIX: &str = ".in-use-";
+
+/// Keeps a marker file in each cache directory until it is dropped.
+pub(super) struct InUseMarker(Option<(Sender<()>, JoinHandle<()>)>);
+
+impl InUseMarker {
+    /// Starts marking the caches. `scratch_id` makes the file's name unique.
+    pub(super) fn create(scratch_id: &str) -> Self {
+        let file_name = format!("{FILE_PREFIX}{scratch_id}");
+        let (stop_tx, stop_rx) = mpsc::channel();
+        let renew_until_stopped = move || {
+            let paths = || cache::existing_dirs().map(|dir| dir.join(&file_name)).collect::<Vec<PathBuf>>();
+            let content = format!("{} {}\n", std::process::id(), machine_identity());
+            remove_expired_markers();
+            // Errors are ignored, because a cache that cannot be written cannot be cleaned either.
+            loop {
+                paths().iter().for_each(|path| _ = fs::write(path, &content));
+                if stop_rx.recv_timeout(RENEWAL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+                    break;
+                }
+            }
+            paths().iter().for_each(|path| _ = fs::remove_file(path));
+        };
+        // Without a thread to spare, the agent runs unprotected.
+        let thread = thread::Builder::new().name("marker".to_owned()).spawn(renew_until_stopped);
+        Self(thread.ok().map(|thread| (stop_tx, thread)))
+    }
+}
+
+impl Drop for InUseMarker {
+    fn drop(&mut self) {
+        if let Some((stop_tx, thread)) = self.0.take() {
+            drop(stop_tx);
+            let _ = thread.join();
+        }
+    }
+}
+
+fn remove_expired_markers() {
+    let is_expired = |path: &PathBuf| {
+        path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(FILE_PREFIX.as_bytes()))
+            && path.metadata().is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE)
+    };
+    for dir in cache::existing_dirs() {
+        cache::dir_entries(&dir).filter(is_expired).for_each(|path| _ = fs::remove_file(path));
+    }
+}
+
+/// Returns a text that is equal for two processes if they see each other's PIDs. It is blank where `/proc` is missing.
+fn machine_identity() -> String {
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+    let pid_namespace = fs::read_link("/proc/self/ns/pid").unwrap_or_default();
+    format!("{} {}", boot_id.trim(), pid_namespace.display())
+}
