@@ -1,13 +1,14 @@
 //! Tests GPU allocation (`--gpus`) and GPU reporting (`titan hosts`) against a fake `nvidia-smi`.
 //!
-//! The fake reports two GPUs: GPU 0 with the UUID `GPU-aaaa`, and GPU 1 with the UUID `GPU-bbbb`. A test marks a GPU as
-//! busy by writing a line `UUID, PID, PROGRAM` to `~/gpu-processes`.
+//! The fake reports two GPUs, whose UUIDs start with `GPU-aaaa` and `GPU-bbbb`. A test marks a GPU as busy by writing a
+//! line `PREFIX, PID, PROGRAM` to `~/gpu-processes`, and makes one query fail by creating `~/gpu-error`.
 
 use std::fs;
 
 use titan_tests::project_fixtures::NVIDIA_SMI;
-use titan_tests::test_env::shell_hosts::wait_for_status;
-use titan_tests::test_env::{TestEnv, TestProcess};
+use titan_tests::test_env::shell_hosts::{wait_for_started_tasks, wait_for_status};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::testbed::wait_until;
 
 /// Prefix for a shell command that puts the fake `nvidia-smi` on the command's `PATH`.
 const WITH_FAKE_GPUS: &str = "PATH=$PWD/bin:$PATH";
@@ -43,6 +44,42 @@ fn assigned_devices(env: &TestEnv, env_assignments: &str, options: &str, barrier
         .stdout_text()
         .trim()
         .to_owned()
+}
+
+/// Starts a batch whose tasks print their GPU, after they have recorded their start and were unblocked.
+fn spawn_blocking_batch(env: &TestEnv, values: &str) -> TestProcess {
+    let script =
+        format!("echo {{}} >>{}; {}; echo $CUDA_VISIBLE_DEVICES", env.path("begun").display(), env.blocking_script());
+    TestProcess::spawn(
+        &mut env
+            .sh_command(&format!("{WITH_FAKE_GPUS} $titan map --cluster c.toml --gpus 1 -s '{script}' ::: {values}")),
+    )
+}
+
+#[test]
+fn two_batches_get_different_gpus() {
+    let env = gpu_env("");
+    let batches = [spawn_blocking_batch(&env, "a"), spawn_blocking_batch(&env, "b")];
+    wait_for_started_tasks(&env, 2);
+    env.unblock_tasks();
+    let mut devices = batches.map(|batch| batch.wait().assert_exit_code(0).stdout_text());
+    devices.sort();
+    assert_eq!(devices, ["0\n", "1\n"]);
+}
+
+#[test]
+fn failed_query_fails_no_queued_task() {
+    let env = gpu_env("");
+    let batch = spawn_blocking_batch(&env, "$(seq 8)");
+    wait_for_started_tasks(&env, 2);
+    // The second query starts only after the agent has handled the failure of the first.
+    let error_file = env.home().join("gpu-error");
+    for _ in 0..2 {
+        fs::write(&error_file, "").unwrap();
+        wait_until(WAIT_TIMEOUT, "a query has failed", || !error_file.exists());
+    }
+    env.unblock_tasks();
+    assert_eq!(batch.wait().assert_exit_code(0).stdout_text().lines().count(), 8);
 }
 
 #[test]

@@ -25,7 +25,11 @@ mod zoom;
 // These tests require Linux: they use /proc, namespaces or Linux-specific tools, or simulate remote hosts with local
 // shells.
 #[cfg(target_os = "linux")]
+mod absences;
+#[cfg(target_os = "linux")]
 mod agreement;
+#[cfg(target_os = "linux")]
+mod bad_hosts;
 #[cfg(target_os = "linux")]
 mod bad_input;
 #[cfg(target_os = "linux")]
@@ -90,6 +94,8 @@ mod output;
 mod process_environment;
 #[cfg(target_os = "linux")]
 mod progress;
+#[cfg(target_os = "linux")]
+mod recovery;
 #[cfg(target_os = "linux")]
 mod released_format_4;
 #[cfg(target_os = "linux")]

@@ -222,6 +222,28 @@ fn evicted_pod_is_replaced_and_its_task_retried() {
 }
 
 #[test]
+fn checkpoint_is_saved_when_pod_is_deleted() {
+    let Some(k8s) = KubernetesEnv::start() else { return };
+    let script = ": {}; cat state && exit; trap 'sleep 1; echo saved > state; exit 143' TERM; touch /tmp/started; sleep 600 & wait";
+    let args = ["map", "-v", &kubernetes_arg(""), "--checkpoint", "state", "-s", script, ":::", "1"];
+    let mut process = TestProcess::spawn(&mut k8s.titan_command(&args));
+    process.wait_for_stderr(" started on ");
+    let pod = k8s.pod_names().remove(0);
+    k8s.cluster.kubectl(&[
+        "exec",
+        "--namespace=ml",
+        &pod,
+        "--",
+        "sh",
+        "-c",
+        "until test -e /tmp/started; do sleep 0.05; done",
+    ]);
+    k8s.cluster.kubectl(&["delete", "pod", "--namespace=ml", &pod]);
+    assert_eq!(process.wait().assert_exit_code(0).stdout_text(), "saved\n");
+    k8s.wait_for_no_pods();
+}
+
+#[test]
 fn running_and_pending_pods_are_deleted_on_sigint_or_sigkill() {
     let Some(k8s) = KubernetesEnv::start() else { return };
     for signal in [Signal::INT, Signal::KILL] {

@@ -205,3 +205,19 @@ fn checkpoint_is_saved_before_time_limit() {
     assert_eq!(output.assert_stderr_contains("the allocation is about to expire").stdout_text(), "saved\n");
     slurm.wait_for_no_jobs();
 }
+
+#[test]
+fn checkpoint_is_saved_when_job_is_cancelled() {
+    let Some(slurm) = SlurmCluster::start(1) else { return };
+    let started_marker = slurm.env().path("started");
+    let script = format!(
+        ": {{}}; cat state && exit; trap 'sleep 1; echo saved > state; exit 143' TERM; touch {}; sleep 600 & wait",
+        started_marker.display()
+    );
+    let args = ["map", "--slurm=-c 1", "--checkpoint", "state", "-s", &script, ":::", "1"];
+    let process = TestProcess::spawn(&mut slurm.titan_command(&args));
+    wait_until(WAIT_TIMEOUT, "the task has started", || started_marker.exists());
+    slurm.run_as_admin("scancel $(squeue -h -o %i)");
+    assert_eq!(process.wait().assert_exit_code(0).stdout_text(), "saved\n");
+    slurm.wait_for_no_jobs();
+}

@@ -14,7 +14,7 @@ use titan_prerequisites::quick_or_exhaustive;
 const CONTROL_EVENTS: [&str; 7] =
     ["AddValues: ok", "Pause: ok", "Drain: ok", "CancelTask: ok", "Slots: ok", "AddHost: ok", "Retry: ok"];
 /// Summary entries that show that manager changes, files, delays and local faults were exercised.
-const FEATURE_EVENTS: [&str; 9] = [
+const FEATURE_EVENTS: [&str; 13] = [
     "compared with a baseline",
     "change: Resume",
     "change: Detach",
@@ -24,6 +24,10 @@ const FEATURE_EVENTS: [&str; 9] = [
     "wait: start delay",
     "reader: paused",
     "fault: FullLocalDisk",
+    "fault: Sleep",
+    "fault: Shutdown",
+    "fault: TerminateAgent",
+    "task: failed on a bad host",
 ];
 
 /// Runs the `simulate` binary, asserts that it found no violations, and returns its stdout.
@@ -71,6 +75,14 @@ fn host_keeps_tasks_after_reconnecting_just_before_lease_expiry() {
     let trace = run_stored("reconnect-before-lease-expiry");
     assert!(trace.contains("Unhealthy { host: HostId(2)") && trace.contains("admission=Resume"), "{trace}");
     assert!(!trace.contains("heartbeat timed out"), "{trace}");
+}
+
+#[test]
+fn new_manager_waits_out_the_grant_of_an_isolated_host() {
+    for name in ["resume-after-long-grant", "detach-after-long-grant"] {
+        let trace = run_stored(name);
+        assert!(trace.contains("SetLease { lease_ms: 40000 }") && trace.contains("TasksHeld"), "{trace}");
+    }
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::journal::{BootId, RecoveredState};
 impl ManagerHarness {
     /// Replaces the manager with a new one that has the same configuration, hosts and jobs. No worker has
     /// reconnected yet.
-    fn fail_over(&mut self) -> &mut Self {
+    pub(super) fn fail_over(&mut self) -> &mut Self {
         let previous_epoch = self.manager.config.epoch;
         let epoch = Epoch(previous_epoch.0 + 1);
         let should_retry_failed = false;
@@ -32,12 +32,12 @@ impl ManagerHarness {
     }
 
     /// Reconnects a two-slot worker whose host runs no attempts.
-    fn reconnect_idle(&mut self, worker: WorkerId) -> &mut Self {
+    pub(super) fn reconnect_idle(&mut self, worker: WorkerId) -> &mut Self {
         self.join_with(WorkerBuilder::new(worker, SlotCount(2)).with_clean_host())
     }
 
     /// Reconnects a two-slot worker that offers one attempt for adoption. Its host runs no other attempts.
-    fn reconnect(&mut self, worker: WorkerId, held_attempt: HeldAttempt) -> &mut Self {
+    pub(super) fn reconnect(&mut self, worker: WorkerId, held_attempt: HeldAttempt) -> &mut Self {
         self.join_with(
             WorkerBuilder::new(worker, SlotCount(2)).with_clean_host().with_held_attempts(vec![held_attempt]),
         )

@@ -144,6 +144,58 @@ fn arbitrary_service_event(harness: &ManagerHarness, service_job: &JobSpec) -> M
     }
 }
 
+/// Returns a new agent that offers the results of some of the `previous` attempts on its host.
+fn arbitrary_successor(worker: WorkerId, host: HostId, previous: &[Assignment]) -> ManagerEvent {
+    let offers =
+        previous.iter().filter(|_| !draw::one_in(4)).map(|assigned| finished_attempt(assigned.attempt, assigned.task));
+    let successor = WorkerBuilder::new(worker, SlotCount(2)).on_host(host).with_held_attempts(offers.collect());
+    WorkerBuilder { is_host_clean: !draw::one_in(8), ..successor }.into_event()
+}
+
+#[test]
+fn manager_stays_consistent_while_agents_are_replaced() {
+    check!(|| {
+        let config = ManagerConfig { max_lease: Some(secs(600)), crash_limit: 2, ..test_config() };
+        let mut harness = ManagerHarness::with_config(config);
+        let jobs = [RerunPolicy::Anytime, RerunPolicy::Unresponsive, RerunPolicy::Lost];
+        harness.submit_all(jobs.map(|rerun| JobSpec { rerun, ..test_job(TaskCount(10)) }).to_vec());
+        // The latest worker of each host, and all attempts that it has been given.
+        let mut agents: BTreeMap<HostId, (WorkerId, Vec<Assignment>)> = BTreeMap::new();
+        for step in 1..draw::below(120) as u32 {
+            let host = HostId(1 + draw::below(3) as u32);
+            let (worker, assigned) = agents.entry(host).or_insert((WorkerId(0), Vec::new()));
+            let attempt = assigned
+                .get(draw::below(assigned.len() + 1))
+                .map_or_else(arbitrary_attempt, |assigned| assigned.attempt);
+            let from_worker = |message| ManagerEvent::Message { worker: *worker, message };
+            let finished = |outcome| from_worker(ToManager::Finished { attempt, outcome, process: None });
+            let event = match draw::below(20) {
+                0..4 if harness.manager.workers.get(*worker).is_none() => {
+                    *worker = WorkerId(step);
+                    arbitrary_successor(*worker, host, assigned)
+                }
+                0 => ManagerEvent::AgentReplaced { worker: *worker },
+                1 => ManagerEvent::SessionLost { worker: *worker, is_dead: draw::one_in(2) },
+                2 => from_worker(if draw::one_in(2) { ToManager::Draining } else { ToManager::LeaseSet }),
+                3 => arbitrary_control_event(),
+                4 => ManagerEvent::LaunchFailed { host },
+                5 => ManagerEvent::Slept { duration: secs(100) },
+                6..9 => from_worker(ToManager::Started { attempt }),
+                9 | 10 => finished(success()),
+                11 | 12 => finished(AttemptOutcome::failed("exit code 1")),
+                13 | 14 => finished(AttemptOutcome::Cancelled),
+                15 => from_worker(ToManager::Recalled { attempt }),
+                _ => ManagerEvent::Tick,
+            };
+            harness.advance_without_ticks(Duration::from_millis(draw::below(10_000) as u64)).handle(event);
+            for (worker, assigned) in agents.values_mut() {
+                assigned.extend(harness.assignments().into_iter().filter(|assignment| assignment.worker == *worker));
+                assigned.drain(..assigned.len().saturating_sub(3));
+            }
+        }
+    });
+}
+
 #[test]
 fn services_stay_consistent_through_updates_drains_and_failover() {
     check!(|| with_memory_limit(MEMORY_LIMIT_BYTES, || {

@@ -29,6 +29,7 @@ use crate::status::TaskLifecycle;
 use crate::worker::WorkerHealth;
 
 mod allocations;
+mod bad_hosts;
 mod commits;
 mod control_commands;
 mod delivery;
@@ -39,6 +40,8 @@ mod fencing;
 mod fuzz;
 mod host_exclusion;
 mod hosts;
+mod leases;
+mod lost_attempts;
 mod quarantines;
 mod replica_replacement;
 mod resource_requests;
