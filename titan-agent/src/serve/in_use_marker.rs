@@ -4,12 +4,12 @@
 //! therefore a file that is renewed periodically. `clean.sh` in `titan-launch` reads it.
 
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use titan_fs::cache;
+use titan_fs::{cache, private_dir};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -18,26 +18,29 @@ const MAX_AGE: Duration = Duration::from_mins(10);
 
 const FILE_PREFIX: &str = ".in-use-";
 
-/// Keeps a marker file in each cache directory until it is dropped.
+/// Keeps a marker file in the cache of the home directory until it is dropped. Other machines cannot see the fallback
+/// caches.
 pub(super) struct InUseMarker(Option<(Sender<()>, JoinHandle<()>)>);
 
 impl InUseMarker {
-    /// Starts marking the caches. `scratch_id` makes the file's name unique.
-    pub(super) fn create(scratch_id: &str) -> Self {
-        let file_name = format!("{FILE_PREFIX}{scratch_id}");
+    /// Starts marking the cache for the agent with this PID. `scratch_id` makes the file's name unique.
+    pub(super) fn create(scratch_id: &str, agent_pid: u32) -> Self {
+        let cache_dir = cache::preferred_dir();
+        let path = cache_dir.join(format!("{FILE_PREFIX}{scratch_id}"));
         let (stop_tx, stop_rx) = mpsc::channel();
         let renew_until_stopped = move || {
-            let paths = || cache::existing_dirs().map(|dir| dir.join(&file_name)).collect::<Vec<PathBuf>>();
-            let content = format!("{} {}\n", std::process::id(), machine_identity());
-            remove_expired_markers();
+            let content = format!("{agent_pid} {}\n", machine_identity());
             // Errors are ignored, because a cache that cannot be written cannot be cleaned either.
             loop {
-                paths().iter().for_each(|path| _ = fs::write(path, &content));
+                if private_dir::is_private(&cache_dir) {
+                    remove_expired_markers(&cache_dir);
+                    let _ = fs::write(&path, &content);
+                }
                 if stop_rx.recv_timeout(RENEWAL_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                     break;
                 }
             }
-            paths().iter().for_each(|path| _ = fs::remove_file(path));
+            let _ = fs::remove_file(path);
         };
         // Without a thread to spare, the agent runs unprotected.
         let thread = thread::Builder::new().name("marker".to_owned()).spawn(renew_until_stopped);
@@ -54,14 +57,12 @@ impl Drop for InUseMarker {
     }
 }
 
-fn remove_expired_markers() {
+fn remove_expired_markers(cache_dir: &Path) {
     let is_expired = |path: &PathBuf| {
         path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(FILE_PREFIX.as_bytes()))
             && path.metadata().is_ok_and(|metadata| cache::age(&metadata) > MAX_AGE)
     };
-    for dir in cache::existing_dirs() {
-        cache::dir_entries(&dir).filter(is_expired).for_each(|path| _ = fs::remove_file(path));
-    }
+    cache::dir_entries(cache_dir).filter(is_expired).for_each(|path| _ = fs::remove_file(path));
 }
 
 /// Returns a text that is equal for two processes if they see each other's PIDs. It is blank where `/proc` is missing.

@@ -76,7 +76,7 @@ pub(super) fn watch(socket: Option<&AgentSocket>) -> std::io::Result<ExitCode> {
     let signal_receiver = forward_termination_signals(Pid::from_child(&agent))?;
     redirect_stdio_to_null()?;
     announce_agent(lifeline.as_ref(), &agent.id().to_string());
-    let in_use_marker = InUseMarker::create(&scratch_id);
+    let in_use_marker = InUseMarker::create(&scratch_id, agent.id());
     ScratchDirs::remove_abandoned();
     files::retained::remove_expired();
     let agent_pid = agent.id();
