@@ -173,6 +173,8 @@ impl AgentServer {
         let mut agent = Agent::new(Timestamp::default());
         let streams =
             ResultStreams::load(socket.iter().flat_map(|socket| retained::result_files(socket.name())), &mut agent);
+        let scratch = Arc::new(ScratchDirs::new(scratch_id));
+        socket.iter().for_each(|socket| scratch.dir_locks.hold(socket.dir()));
         Self {
             agent,
             session: Session::new(Timestamp::default(), INITIAL_HEARTBEAT_INTERVAL),
@@ -188,7 +190,7 @@ impl AgentServer {
             fetcher: None,
             staged_inputs: BTreeMap::new(),
             output_budget: Arc::default(),
-            scratch: Arc::new(ScratchDirs::new(scratch_id)),
+            scratch,
             watcher_pid: rustix::process::getppid(),
             reports_load: false,
             load_reported_at: Timestamp::default(),
