@@ -182,14 +182,16 @@ fn cleaned_tmp_does_not_make_a_running_agent_look_dead() {
         return;
     }
     let env = TestEnv::new();
-    // The host has a private /tmp, so that no other agent's files are removed. Its home directory stays visible.
+    // The host has a private /tmp, so that no other agent's files are removed. Its home directory and titan, which
+    // may both be in /tmp, stay visible.
     let root = env.home().parent().unwrap().display().to_string();
     env.write_cluster("[[host]]\nname = 'alpha'\ncommand = ['sh']\n");
     let task_script = blocking_task_script(&env, 0);
     env.write(
         "test.sh",
         format!(
-            "exec 3< {root}; mount -t tmpfs none /tmp; mkdir -p {root}; mount --no-canonicalize --rbind /proc/self/fd/3 {root}
+            "bin=$(dirname $titan); exec 3< {root} 4< $bin; mount -t tmpfs none /tmp; mkdir -p {root} $bin
+             mount --no-canonicalize --rbind /proc/self/fd/3 {root}; mount --no-canonicalize --rbind /proc/self/fd/4 $bin
              $titan map --cluster c.toml -s '{task_script}' ::: 1 &
              until $titan status | grep -q '1 running'; do sleep 0.05; done
              kill -9 $!; wait; rm -r /tmp/titan-meet-* && exec $titan resume -v"
