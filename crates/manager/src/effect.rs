@@ -234,8 +234,8 @@ pub enum ManagerReport {
     /// A host can run fewer tasks at once than it has slots. `reason` names the scarce resource. May be reported
     /// repeatedly.
     SlotsReduced { host: HostId, usable_slots: u32, slots: u32, reason: String },
-    /// A host's quarantine has ended. If `is_early` is set, it was cut short because no other host can run a pending
-    /// task.
+    /// A host's quarantine has ended. If `is_early` is set, it was cut short because no other host is better for a
+    /// pending task.
     QuarantineLifted { host: HostId, is_early: bool },
     /// No host is up. The batch waits up to `timeout` for one to connect.
     NoHostsUp { timeout: Duration },

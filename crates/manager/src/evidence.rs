@@ -42,6 +42,8 @@ pub(crate) enum HostUsage {
 pub(crate) struct HostEvidence {
     pub(crate) successes: u64,
     pub(crate) failures: u64,
+    /// Number of the failures that used up a retry. The others show nothing about how often the job's values are bad.
+    pub(crate) task_faults: u64,
     /// The longest run time of a failed attempt.
     pub(crate) longest_failure: Duration,
     pub(crate) last_failure_reason: String,
@@ -118,11 +120,13 @@ impl EvidenceTable {
         job: JobId,
         host: HostId,
         reason: &str,
+        is_task_fault: bool,
         run_time: Duration,
         now: Timestamp,
     ) {
         let evidence = self.evidence.entry((job, host)).or_default();
         evidence.failures += 1;
+        evidence.task_faults += u64::from(is_task_fault);
         evidence.longest_failure = evidence.longest_failure.max(run_time);
         if evidence.failures == FAILURE_THRESHOLD {
             evidence.failing_since = now;

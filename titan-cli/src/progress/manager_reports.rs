@@ -69,7 +69,7 @@ impl ProgressDisplay {
                 human_duration(*duration)
             )),
             ManagerReport::QuarantineLifted { host, is_early } => {
-                let suffix = if *is_early { " early: no other host can run the pending tasks" } else { "" };
+                let suffix = if *is_early { " early: the pending tasks have no better host" } else { "" };
                 Some(format!("{}: quarantine lifted{suffix}", host_name(host)))
             }
             ManagerReport::NoHostsUp { timeout } => {

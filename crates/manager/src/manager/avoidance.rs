@@ -1,4 +1,5 @@
-//! Keeps a job's tasks away from a host on which they only fail, if the job works elsewhere.
+//! Keeps tasks away from bad hosts. One rule applies to all evidence: a task runs only on the hosts with the weakest
+//! [`Avoidance`] among those that can run it.
 //!
 //! A host that fails its tasks at once always has free slots, and would otherwise fail most of the queue. Failures
 //! alone do not show whether the host or the tasks are bad, so the manager compares each failing host with the
@@ -25,12 +26,24 @@ const MIN_LONG_RUN: Duration = Duration::from_secs(1);
 /// A host is avoided only if the peers' failure rate explains its failures with a lower probability than this.
 const MAX_CHANCE: f64 = 0.001;
 
+/// Why a task should run on another host, from the weakest reason to the strongest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Avoidance {
+    None,
+    /// This task has failed or was lost on the host.
+    Task,
+    /// The host has had repeated faults. These rank below a job's failures, because they use up no retries.
+    Quarantine,
+    /// The job only fails on the host.
+    Job,
+}
+
 /// What the peers show about a job.
 #[derive(Default)]
 struct PeerSummary {
     /// Number of attempts that have succeeded or are running for long.
     successes: u64,
-    /// Number of failures on the hosts that also have successes.
+    /// Number of failures that tasks have caused on the hosts that also have successes.
     failures: u64,
     /// Whether a host without failures has attempts whose outcomes will decide.
     has_open_attempts: bool,
@@ -75,15 +88,14 @@ impl Manager {
 
     fn summarize_peers(&self, job: JobId, long_run: Duration) -> PeerSummary {
         let mut summary = PeerSummary::default();
-        for worker in self.workers.values().filter(|worker| self.accepts_tasks(worker) && self.can_run_job(job, worker))
-        {
-            let (completed, failures) =
-                self.evidence.get(job, worker.host).map_or((0, 0), |evidence| (evidence.successes, evidence.failures));
+        for worker in self.available_workers().filter(|worker| self.can_run_job(job, worker)) {
+            let counts = |evidence: &HostEvidence| (evidence.successes, evidence.failures, evidence.task_faults);
+            let (completed, failures, task_faults) = self.evidence.get(job, worker.host).map_or((0, 0, 0), counts);
             // Count long attempts only where nothing has completed, because a busy worker may queue thousands.
             let successes = if completed > 0 { completed } else { self.long_attempt_count(job, worker, long_run) };
             if successes > 0 {
                 summary.successes += successes;
-                summary.failures += failures;
+                summary.failures += task_faults;
             } else if failures == 0 {
                 summary.has_open_attempts |= self.live_attempts_of(job, worker).next().is_some();
                 summary.has_free_slot |= worker.free_slots() > 0;
@@ -148,24 +160,42 @@ impl Manager {
         start_times.filter(|started_at| self.now.since(*started_at) >= long_run).count() as u64
     }
 
-    /// Returns false if [`Self::avoids_host`] is false for all hosts.
+    /// Returns the workers that can take tasks, whether or not their hosts are avoided.
+    pub(super) fn available_workers(&self) -> impl Iterator<Item = &Worker> {
+        self.workers.values().filter(|worker| self.is_available(worker))
+    }
+
+    /// Returns the avoidance of the best host that can run a task, apart from `ignored_host`.
+    pub(super) fn weakest_avoidance(&self, task: TaskId, ignored_host: Option<HostId>) -> Option<Avoidance> {
+        let workers = self.available_workers().filter(|worker| Some(worker.host) != ignored_host);
+        workers.filter(|worker| self.can_run(task, worker)).map(|worker| self.avoidance(task, worker.host)).min()
+    }
+
+    /// Returns false if a task avoids no host that [accepts tasks](Self::accepts_tasks).
     pub(super) fn may_avoid_hosts(&self, task: TaskId) -> bool {
         self.retries.avoided_host(task).is_some()
             || self.retries.failed_host(task).is_some()
             || self.evidence.jobs_to_evaluate().contains(&task.job)
     }
 
-    /// Returns true if a task should run on this host only as a last resort.
-    pub(super) fn avoids_host(&self, task: TaskId, host: HostId) -> bool {
+    pub(super) fn avoidance(&self, task: TaskId, host: HostId) -> Avoidance {
         // The user may have repaired the host before retrying the task, so the host gets another chance in the end.
         let is_known_to_be_bad = |(failed_host, reopened_at)| {
             failed_host == host
                 && self.now.since(reopened_at) < self.config.quarantine_duration
                 && self.evidence.works_only_elsewhere(task.job, host)
         };
-        self.retries.avoided_host(task) == Some(host)
+        if self.evidence.get(task.job, host).is_some_and(|evidence| evidence.is_avoided(self.now)) {
+            Avoidance::Job
+        } else if self.quarantines.is_quarantined(host) {
+            Avoidance::Quarantine
+        } else if self.retries.avoided_host(task) == Some(host)
             || self.retries.failed_host(task).is_some_and(is_known_to_be_bad)
-            || self.evidence.get(task.job, host).is_some_and(|evidence| evidence.is_avoided(self.now))
+        {
+            Avoidance::Task
+        } else {
+            Avoidance::None
+        }
     }
 
     /// Returns true if a task must not run on this host yet, because a better one is likely to become known shortly.

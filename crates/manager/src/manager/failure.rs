@@ -42,7 +42,7 @@ impl Manager {
             cause == FailureCause::Setup && self.jobs[task.job].excluded_hosts.contains_key(&host);
         self.jobs.remove_attempt(task, attempt);
         let run_time = attempt_info.process.map_or(Duration::ZERO, |process| Duration::from_micros(process.wall_us));
-        self.evidence.record_failure(task.job, host, reason, run_time, self.now);
+        self.evidence.record_failure(task.job, host, reason, is_task_fault, run_time, self.now);
         let (report, final_error) = if is_task_fault {
             self.record_task_failure(attempt_info, reason)
         } else {

@@ -19,7 +19,7 @@ impl Manager {
         self.check_workers();
         self.jobs.ids().flat_map(|job| self.jobs.tasks(job)).for_each(|task| self.check_task(task));
         for (host, _) in self.quarantines.quarantined_hosts() {
-            assert!(!self.is_host_needed(host), "{host:?} is quarantined, but no other host can run a queued task");
+            assert!(!self.is_host_needed(host), "{host:?} is quarantined, but is the best host for a queued task");
         }
         for &(_, task) in self.retries.delayed() {
             assert!(self.retries.is_delayed(task), "a delayed task has no matching retry time");

@@ -112,9 +112,12 @@ impl Manager {
         self.shut_down_unneeded_services();
         self.advance_rolling_updates();
         self.advance_drain();
-        self.lift_quarantines();
         self.evaluate_failing_hosts();
         self.place_tasks();
+        // A quarantined host may be the best one for the tasks that remain.
+        while self.lift_quarantines() {
+            self.place_tasks();
+        }
         if is_tick {
             // Give slow tasks a second attempt only after placement, so that queued tasks get the free slots first.
             self.speculate_on_stragglers();

@@ -163,22 +163,24 @@ impl Manager {
     }
 
     /// Returns a predicate for the workers that are suitable for a task, regardless of their free capacity. A suitable
-    /// worker is eligible, and is not on a host that the task avoids, unless there is no alternative.
+    /// worker is eligible, and no other host has a weaker [avoidance](super::avoidance::Avoidance).
     pub(super) fn suitability_filter(&self, task: TaskId) -> impl Fn(&Worker) -> bool {
         // A worker that already has the task also counts as an alternative. Otherwise the task could be moved from that
         // worker to a host that it avoids.
-        let can_take_task = |worker: &&Worker| self.accepts_tasks(worker) && self.can_run(task, worker);
-        let has_alternative_host = self.may_avoid_hosts(task)
-            && self.workers.values().filter(can_take_task).any(|worker| !self.avoids_host(task, worker.host));
-        move |worker| self.is_eligible(task, worker) && !(has_alternative_host && self.avoids_host(task, worker.host))
+        let weakest = self.may_avoid_hosts(task).then(|| self.weakest_avoidance(task, None)).flatten();
+        move |worker| {
+            self.is_eligible(task, worker) && weakest.is_none_or(|weakest| self.avoidance(task, worker.host) <= weakest)
+        }
     }
 
-    /// Returns true if a worker is HEALTHY and not exiting, and its host is neither quarantined nor draining.
+    /// Returns true if a worker is HEALTHY and not exiting, and its host is not draining.
+    pub(super) fn is_available(&self, worker: &Worker) -> bool {
+        worker.is_healthy() && !worker.is_exiting && !self.is_draining(worker.host)
+    }
+
+    /// Returns true if a worker is available, and its host is not quarantined.
     pub(super) fn accepts_tasks(&self, worker: &Worker) -> bool {
-        worker.is_healthy()
-            && !worker.is_exiting
-            && !self.quarantines.is_quarantined(worker.host)
-            && !self.is_draining(worker.host)
+        self.is_available(worker) && !self.quarantines.is_quarantined(worker.host)
     }
 
     /// Returns true if a worker may be assigned a task once it has free capacity.

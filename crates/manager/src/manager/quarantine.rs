@@ -3,6 +3,7 @@
 use titan_proto::id::TaskId;
 
 use super::Manager;
+use super::avoidance::Avoidance;
 use crate::effect::{ManagerEffect, ManagerRecord, ManagerReport};
 use crate::event::HostId;
 use crate::worker::Worker;
@@ -16,7 +17,8 @@ impl Manager {
         self.effects.push(ManagerEffect::Record(ManagerRecord::HostFault { host }));
         self.effects.push(ManagerEffect::Report(ManagerReport::HostFault { host }));
         let should_quarantine = self.quarantines.record_fault(host) && !self.config.quarantine_duration.is_zero();
-        if !should_quarantine || self.other_available_workers(host).next().is_none() || self.is_host_needed(host) {
+        let has_other_host = self.workers.values().any(|worker| worker.host != host && self.accepts_tasks(worker));
+        if !should_quarantine || !has_other_host || self.is_host_needed(host) {
             return self.save_state(self.quarantines.saved_state(host, self.now));
         }
         let report = self.quarantines.start(host, reason, self.config.quarantine_duration, self.now);
@@ -27,8 +29,10 @@ impl Manager {
         self.workers.recall(attempts.unwrap_or_default(), &mut self.effects);
     }
 
-    /// Lifts the quarantines that have expired, and those of hosts that a queued task needs.
-    pub(super) fn lift_quarantines(&mut self) {
+    /// Lifts the quarantines that have expired, and those of hosts that a queued task needs. Returns true if there were
+    /// any.
+    pub(super) fn lift_quarantines(&mut self) -> bool {
+        let mut has_lifted = false;
         for (host, expires_at) in self.quarantines.quarantined_hosts().collect::<Vec<_>>() {
             let has_expired = expires_at <= self.now;
             if has_expired || self.is_host_needed(host) {
@@ -36,27 +40,25 @@ impl Manager {
                 self.save_state(self.quarantines.saved_state(host, self.now));
                 self.effects
                     .push(ManagerEffect::Report(ManagerReport::QuarantineLifted { host, is_early: !has_expired }));
+                has_lifted = true;
             }
         }
+        has_lifted
     }
 
     fn worker_on(&self, host: HostId) -> Option<&Worker> {
         self.workers.get(self.hosts.worker_on(host)?)
     }
 
-    /// Returns the workers on other hosts that accept tasks.
-    fn other_available_workers(&self, host: HostId) -> impl Iterator<Item = &Worker> {
-        self.workers.values().filter(move |worker| worker.host != host && self.accepts_tasks(worker))
-    }
-
-    /// Returns true if this is the only available host that can run some queued task. Always returns false while a
+    /// Returns true if this host is the best one for some queued task, even in quarantine. Always returns false while a
     /// resumed batch is still adopting the attempts of its previous manager.
     pub(super) fn is_host_needed(&self, host: HostId) -> bool {
         let host_worker = self.worker_on(host).filter(|worker| worker.is_healthy());
         let Some(host_worker) = host_worker.filter(|_| !self.recovery.is_adopting()) else { return false };
         let needs_this_host = |task: TaskId| {
+            let avoidance = self.avoidance(task, host).max(Avoidance::Quarantine);
             self.can_run(task, host_worker)
-                && !self.other_available_workers(host).any(|worker| self.can_run(task, worker))
+                && self.weakest_avoidance(task, Some(host)).is_none_or(|elsewhere| avoidance <= elsewhere)
         };
         self.queue.heads().any(needs_this_host)
     }

@@ -117,8 +117,8 @@ impl RecoveredSchedule {
                     retries.remaining_delay = Duration::ZERO;
                 }
             }
-            ManagerRecord::AttemptFailed { task, attempt, host, reason, .. } => {
-                self.hosts.evidence.record_failure(task.job, *host, reason, Duration::ZERO, timestamp);
+            ManagerRecord::AttemptFailed { task, attempt, host, reason, is_task_fault } => {
+                self.hosts.evidence.record_failure(task.job, *host, reason, *is_task_fault, Duration::ZERO, timestamp);
                 self.last_failures.entry(task.job).or_default().insert(task.index, reason.to_string());
                 let Some(RecoveredService { update, .. }) = self.services.get_mut(&task.job) else { return };
                 if update.last_old_version_attempt.is_some_and(|last_old_attempt| *attempt > last_old_attempt) {

@@ -124,6 +124,20 @@ fn quarantine_is_lifted_early_when_host_is_needed() {
 }
 
 #[test]
+fn quarantined_host_is_preferred_to_one_on_which_the_job_only_fails() {
+    let mut harness = ManagerHarness::with_config(ManagerConfig { speculates: false, ..test_config() });
+    harness.join(WORKER_1, SlotCount(1)).join(WORKER_2, SlotCount(1)).submit(job_without_retries(TaskCount(60)));
+    let attempt = harness.first_attempt_on(WORKER_1).unwrap();
+    harness.complete(WORKER_1, attempt).inject_host_1_fault().inject_host_1_fault().inject_host_1_fault();
+    assert!(harness.is_host_1_quarantined());
+    while let Some(attempt) = harness.first_attempt_on(WORKER_2) {
+        harness.finish(WORKER_2, attempt, AttemptOutcome::failed("missing library"));
+    }
+    assert!(!harness.is_host_1_quarantined());
+    assert!(harness.manager.counts().failed <= 6, "{:?}", harness.manager.counts());
+}
+
+#[test]
 fn repeated_agent_losses_quarantine_host() {
     let mut harness = ManagerHarness::new();
     // The last available host is never quarantined, so the test needs a second one.
