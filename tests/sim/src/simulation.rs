@@ -99,7 +99,7 @@ async fn run_scenario(world: Arc<SimWorld>, baseline_observation: Option<BatchOb
     if world.scenario.has_only_services() {
         wait_for_service_updates(&world, &user).await;
     }
-    let finish_timeout = FINISH_TIMEOUT + world.scenario.max_lease.unwrap_or_default() * 3;
+    let finish_timeout = FINISH_TIMEOUT + world.scenario.time_for_long_tasks();
     if timeout(finish_timeout, finish_batch(&world, &user)).await.is_err() {
         return world
             .oracle

@@ -247,7 +247,12 @@ impl SimUser {
         let run_report = prepared.run(&mut self.terminal(), Box::new(self.terminal()), &mut shutdown_receiver).await?;
         let label = record_exit(&self.world.oracle, directory, &run_report)?;
         exit_guard.exited_cleanly = run_report.write_error.is_none();
-        if label == "stopped" && run_report.shutdown_reason.is_none() && !exit_guard.has_disk_failed() {
+        let has_no_workers =
+            run_report.completion.is_some_and(|completion| completion.reason == FinishReason::NoWorkers);
+        let has_reason = run_report.shutdown_reason.is_some()
+            || exit_guard.has_disk_failed()
+            || (has_no_workers && self.world.oracle.has_flapping_host());
+        if label == "stopped" && !has_reason {
             self.world.oracle.fail(OracleRule::Command, format!("the batch stopped without a reason: {run_report:?}"));
         }
         Ok(label)

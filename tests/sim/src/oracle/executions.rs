@@ -121,6 +121,14 @@ impl Oracle {
             .map(|agent| agent.machine)
     }
 
+    /// Returns true if faults have ended three agents on one host, after which Titan may give up on that host.
+    pub(crate) fn has_flapping_host(&self) -> bool {
+        let history = lock(&self.history);
+        let is_fault = |cause| matches!(cause, Some(AgentExitCause::Killed | AgentExitCause::Terminated));
+        let machines = || history.agents.iter().filter(|agent| is_fault(agent.exit_cause)).map(|agent| agent.machine);
+        machines().any(|machine| machines().filter(|other| *other == machine).count() >= 3)
+    }
+
     /// Records an agent's exit, which stops its running commands. Checks that no lease expires without a fault.
     pub(crate) fn record_agent_exit(&self, agent: AgentId, exit_cause: AgentExitCause) {
         let mut history = lock(&self.history);
