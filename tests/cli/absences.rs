@@ -3,15 +3,17 @@
 //! SIGSTOP stands for a sleep. The no-op `: {}` keeps titan from appending the task's value to a script.
 
 use std::fs;
+use std::time::Duration;
 
 use rustix::process::Signal;
 use titan_prerequisites::require_unshare;
-use titan_tests::test_env::batches::{kill_titan, read_stdout, spawn_titan, task_start_counts};
+use titan_tests::test_env::batches::{exec_command, kill_titan, read_stdout, spawn_titan, task_start_counts};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::{
     assert_each_ran_once, blocking_task_script, unblock_matching_tasks, wait_for_started_tasks, wait_for_task_counts,
     write_shell_cluster,
 };
+use titan_tests::test_env::terminal::PseudoTerminal;
 use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
 use titan_tests::testbed::wait_until;
 
@@ -208,14 +210,34 @@ fn cleaned_tmp_does_not_make_a_running_agent_look_dead() {
 
 #[test]
 fn idle_sleep_is_inhibited_unless_turned_off() {
-    for inhibit_sleep in [true, false] {
+    for (program, inhibit_sleep) in [("systemd-inhibit", true), ("caffeinate", true), ("systemd-inhibit", false)] {
         let env = TestEnv::new();
         env.write_cluster(format!("[scheduler]\ninhibit_sleep = {inhibit_sleep}\n[[host]]\nlocal = true\n"));
-        env.write("bin/systemd-inhibit", "#!/bin/sh\necho \"$@\" > inhibited; exec cat");
-        let script = if inhibit_sleep { "until test -s inhibited; do sleep 0.05; done" } else { "true" };
-        env.run_sh(&format!("chmod +x bin/*; PATH=$PWD/bin:$PATH $titan map --cluster c.toml -n0 -s '{script}' ::: 1"))
+        env.write(&format!("bin/{program}"), "#!/bin/sh\necho \"$@\" > inhibited; exec cat");
+        // The PATH must not have the machine's own inhibitor.
+        env.run_sh("chmod +x bin/*; for name in sh cat sleep; do ln -s $(command -v $name) bin; done")
             .assert_exit_code(0);
-        assert_eq!(fs::read_to_string(env.path("inhibited")).is_ok_and(|args| args.contains("idle")), inhibit_sleep);
+        let script = if inhibit_sleep { "until test -s inhibited; do sleep 0.05; done" } else { "true" };
+        env.run_sh(&format!("PATH=$PWD/bin $titan map --cluster c.toml -n0 -s '{script}' ::: 1")).assert_exit_code(0);
+        let has_inhibited = fs::read_to_string(env.path("inhibited"))
+            .is_ok_and(|args| args.contains("=idle") || args.starts_with("-i "));
+        assert_eq!(has_inhibited, inhibit_sleep, "{program}");
         env.wait_for_cleanup();
     }
+}
+
+#[test]
+#[ignore = "slow; .ci/full runs it"]
+fn long_remote_batch_suggests_detaching_once() {
+    const HINT: &str = "while this machine is off, run: titan detach";
+    const HINT_DELAY: Duration = Duration::from_secs(60);
+    let env = TestEnv::new();
+    write_relayed_cluster(&env);
+    let terminal = PseudoTerminal::open();
+    let script = format!("$titan map --cluster c.toml -s '{}' ::: 1", blocking_task_script(&env, 0));
+    let mut titan = terminal.attach(&mut exec_command(&env, &script)).spawn().unwrap();
+    wait_until(HINT_DELAY + WAIT_TIMEOUT, "the hint appears", || terminal.raw_output().contains(HINT));
+    env.unblock_tasks();
+    assert!(titan.wait().unwrap().success(), "{}", terminal.screen_text());
+    assert_eq!(terminal.raw_output().matches(HINT).count(), 1);
 }
