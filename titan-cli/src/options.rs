@@ -87,6 +87,7 @@ impl CommonOptions {
             host_summary: selection.summary,
             host_request: Some(selection.request),
             cluster: selection.cluster,
+            sleep_policy: selection.sleep_policy,
             settings,
             jobs: Vec::new(),
             output,

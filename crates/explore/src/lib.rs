@@ -101,6 +101,5 @@ fn with_short_timeouts(mut cluster: Cluster) -> Cluster {
     scheduler.tick = scheduler.tick.min(MAX_HEARTBEAT_INTERVAL);
     scheduler.unhealthy_after = scheduler.unhealthy_after.min(MAX_UNHEALTHY_AFTER);
     scheduler.lease = scheduler.lease.min(MAX_LEASE);
-    scheduler.max_lease = None;
     cluster
 }

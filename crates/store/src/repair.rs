@@ -28,7 +28,7 @@ impl BatchStore {
             let journal = journal.map_err(io::Error::other)?;
             // The lost entries may have granted any lease up to the limit.
             let host_count = recovered.host_names.len().max(batch.cluster.hosts.len()) as u32;
-            let grants = batch.settings.apply_to(&batch.cluster.scheduler).max_lease.into_iter().flat_map(|lease| {
+            let grants = batch.max_lease().into_iter().flat_map(|lease| {
                 (0..host_count).map(move |id| ManagerRecord::Saved(SavedState::Lease { host: HostId(id), lease }))
             });
             let at_ms = titan_system::now_ms();

@@ -131,7 +131,7 @@ impl BatchSpecification {
         match format {
             None => keep_rendering_behavior(&mut batch, &[FORMAT_2, FORMAT_3]),
             Some(3) => keep_rendering_behavior(&mut batch, &[FORMAT_3]),
-            // Format 5 only adds journal entries.
+            // Format 5 only adds journal entries, and a sleep policy whose default suits earlier batches.
             Some(4 | BATCH_FORMAT) => {}
             Some(_) => return None,
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use titan_config::cluster::slots::Slots;
-use titan_config::cluster::{Cluster, Host, Reach, Scheduler};
+use titan_config::cluster::{Cluster, Host, Reach, Scheduler, SleepPolicy};
 use titan_config::templates::{PathPart, Placeholder, Template, ValueSelector};
 use titan_config::values::combine::{RowFilter, ValueReadOptions};
 use titan_config::values::lines::ValueDelimiter;
@@ -57,6 +57,7 @@ pub(crate) fn build_batch(scenario: &SimScenario, directory: &Path) -> io::Resul
         working_dir: directory.to_owned(),
         root: directory.to_owned(),
         cluster: build_cluster(scenario),
+        sleep_policy: SleepPolicy { max_lease: scenario.max_lease, ..SleepPolicy::UNCONFIGURED },
         settings: BatchSettings {
             kill_after: STOP_TIMEOUT,
             halt: scenario.halt,
@@ -92,7 +93,6 @@ fn build_cluster(scenario: &SimScenario) -> Cluster {
         unhealthy_after: scenario.unhealthy_after,
         speculates: scenario.speculates,
         lease: scenario.lease,
-        max_lease: scenario.max_lease,
         // Every fault is eventually repaired, so these two limits are set too high to fail a task or the batch.
         wait_for_hosts: Some(Duration::from_secs(600)),
         crash_limit: 100,

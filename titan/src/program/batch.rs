@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
 use titan_config::Error;
-use titan_config::cluster::Cluster;
+use titan_config::cluster::{Cluster, SleepPolicy};
 use titan_control::client::ReplicaPlacement;
 use titan_engine::runtime::block_on;
 use titan_engine::sinks::deferred::NoopReporter;
@@ -252,6 +252,7 @@ impl Batch {
         let hosts = self.cluster.as_deref().map(|cluster| HostSelection {
             summary: None,
             cluster: cluster.clone(),
+            sleep_policy: SleepPolicy::for_program(&cluster.scheduler),
             request: StoredHostRequest::default(),
         });
         let validate_cluster =

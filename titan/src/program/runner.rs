@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread;
 
 use titan_config::Error;
-use titan_config::cluster::Cluster;
+use titan_config::cluster::{Cluster, SleepPolicy};
 use titan_config::text::printable;
 use titan_control::client::ReplicaPlacement;
 use titan_engine::driver::notification::Notification;
@@ -41,6 +41,7 @@ pub(super) fn empty_batch(cluster: &Cluster) -> Result<BatchDefinition, Error> {
         root: working_dir.clone(),
         working_dir,
         cluster: cluster.clone(),
+        sleep_policy: SleepPolicy::for_program(&cluster.scheduler),
         ..BatchDefinition::default()
     })
 }

@@ -69,7 +69,6 @@ fn fully_uncommented_example_is_valid() {
         cluster.scheduler,
         Scheduler {
             lease: Duration::from_mins(30),
-            max_lease: None,
             retries: Some(2),
             retry_wait: Some(Duration::from_secs(10)),
             wait_for_hosts: Some(Duration::from_secs(3_600)),

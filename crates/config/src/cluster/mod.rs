@@ -21,6 +21,7 @@ mod paths;
 pub(crate) mod pod_settings;
 mod pool;
 pub(crate) mod scheduler;
+mod sleep;
 pub mod slots;
 pub mod slurm;
 pub(crate) mod srun_options;
@@ -41,6 +42,8 @@ pub use advertise::Advertise;
 #[doc(hidden)]
 pub use pool::Pool;
 pub use scheduler::{Ports, Scheduler, parse_policy, parse_speculate};
+#[doc(hidden)]
+pub use sleep::SleepPolicy;
 pub use ssh::{Control, SshOptions};
 pub use state::StateOptions;
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::SleepPolicy;
 use crate::ValueError;
 use crate::policy::PolicyKind;
 use crate::suggest::closest_match;
@@ -54,12 +55,6 @@ pub struct Scheduler {
     pub unhealthy_after: Duration,
     /// How long an agent keeps running without contact with its manager. If zero, it exits when it is disconnected.
     pub lease: Duration,
-    /// Limit up to which `lease` grows with the age of a host's tasks. `None` if the lease is fixed, as it is if the
-    /// user has set it, and in batches of releases up to 0.4.0.
-    #[serde(default)]
-    pub max_lease: Option<Duration>,
-    /// Whether this machine is kept from sleeping when idle, while it runs a batch.
-    pub inhibit_sleep: bool,
     /// How long to wait for a host when none is connected.
     ///
     /// If `None`, the timeout equals `lease` but is at least 10 s, and Titan waits at startup only if agents from an
@@ -93,8 +88,6 @@ impl Default for Scheduler {
             heartbeat: Duration::from_secs(10),
             unhealthy_after: Duration::from_secs(30),
             lease: Duration::from_secs(600),
-            max_lease: Some(Duration::from_hours(12)),
-            inhibit_sleep: true,
             wait_for_hosts: None,
             quarantine: Duration::from_secs(300),
             retries: None,
@@ -209,8 +202,6 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Scheduler {
         heartbeat: section.duration("heartbeat").unwrap_or(defaults.heartbeat),
         unhealthy_after: section.duration("unhealthy_after").unwrap_or(defaults.unhealthy_after),
         lease: section.duration("lease").unwrap_or(defaults.lease),
-        max_lease: defaults.max_lease.filter(|_| !section.has_key("lease")),
-        inhibit_sleep: section.boolean("inhibit_sleep").unwrap_or(defaults.inhibit_sleep),
         wait_for_hosts: section.duration("wait_for_hosts"),
         quarantine: section.duration("quarantine").unwrap_or(defaults.quarantine),
         retries: section.integer("retries", 0..=MAX_COUNT),
@@ -226,6 +217,14 @@ pub(super) fn read(section: &mut SectionReader<'_, '_>) -> Scheduler {
         section.reject_value(key, error.to_string(), error.remedy());
     }
     scheduler
+}
+
+pub(super) fn read_sleep_policy(section: &mut SectionReader<'_, '_>) -> SleepPolicy {
+    let defaults = SleepPolicy::UNCONFIGURED;
+    SleepPolicy {
+        max_lease: defaults.max_lease.filter(|_| !section.has_key("lease")),
+        inhibits_sleep: section.boolean("inhibit_sleep").unwrap_or(defaults.inhibits_sleep),
+    }
 }
 
 /// An inclusive range of TCP ports.

@@ -163,7 +163,7 @@ impl<'a> PreparedBatch<'a> {
             has_checkpoints: self.batch.has_checkpoints(),
             keeps_order: self.batch.output.mode.keeps_order(),
             // The host of a detached batch is not the user's to keep awake.
-            inhibits_sleep: self.scheduler.inhibit_sleep
+            inhibits_sleep: self.batch.sleep_policy.inhibits_sleep
                 && self.directory.journal().recovery_scope() == RecoveryScope::SameMachine,
             reuse_cache: self.options.reuse,
             naming: self.naming,

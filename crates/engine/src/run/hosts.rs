@@ -75,7 +75,7 @@ impl<'a> PreparedBatch<'a> {
             heartbeat_interval,
             unhealthy_after,
             lease,
-            max_lease: self.scheduler.max_lease.filter(|_| may_lease_grow),
+            max_lease: self.batch.max_lease().filter(|_| may_lease_grow),
             waits_for_grown_leases: wait_for_hosts.is_none(),
             host_wait_timeout: wait_for_hosts.unwrap_or(lease.max(MIN_HOST_WAIT_TIMEOUT)),
             waits_for_initially_unreachable_hosts: self.recovered.may_have_running_agents

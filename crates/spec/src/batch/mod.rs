@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
-use titan_config::cluster::{Cluster, Scheduler};
+use titan_config::cluster::{Cluster, Scheduler, SleepPolicy};
 use titan_config::policy::PolicyKind;
 use titan_manager::{HaltPolicy, LoadLimit};
 use titan_proto::files::BlobId;
@@ -61,6 +61,8 @@ pub struct Batch {
     pub root: PathBuf,
     /// The hosts and their settings.
     pub cluster: Cluster,
+    #[serde(default)]
+    pub sleep_policy: SleepPolicy,
     /// A one-line description of where the hosts came from. `None` if the user specified no hosts.
     #[serde(rename = "place")]
     pub host_summary: Option<String>,
@@ -175,7 +177,6 @@ impl BatchSettings {
             heartbeat: self.heartbeat.unwrap_or(scheduler.heartbeat),
             unhealthy_after: self.unhealthy_after.unwrap_or(scheduler.unhealthy_after),
             lease: self.lease.unwrap_or(scheduler.lease),
-            max_lease: scheduler.max_lease.filter(|_| self.lease.is_none()),
             wait_for_hosts: self.wait_for_hosts.or(scheduler.wait_for_hosts),
             quarantine: self.quarantine.unwrap_or(scheduler.quarantine),
             retries: self.retries.or(scheduler.retries),

@@ -3,6 +3,7 @@
 //! This module also has queries about the dependencies and checkpoints of a batch's jobs.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use titan_config::cluster::Host;
@@ -47,6 +48,11 @@ impl Batch {
     /// replace files among the shared inputs.
     pub fn has_downstream_shared_inputs(&self) -> bool {
         self.jobs.iter().any(|job| job.has_shared_inputs() && !job.dependencies.is_empty())
+    }
+
+    /// Returns the limit up to which the lease may grow, or `None` if it is fixed.
+    pub fn max_lease(&self) -> Option<Duration> {
+        self.sleep_policy.max_lease.filter(|_| self.settings.lease.is_none())
     }
 
     pub fn has_checkpoints(&self) -> bool {

@@ -15,7 +15,7 @@ use std::env;
 use std::path::PathBuf;
 
 use titan_config::cluster::slots::{Jobs, Slots};
-use titan_config::cluster::{Cluster, Host, LOCAL_NAME, Reach};
+use titan_config::cluster::{Cluster, Host, LOCAL_NAME, Reach, SleepPolicy};
 use titan_config::text::{pluralize, printable};
 
 use crate::batch::{Batch, ClusterFileOrigin, StoredHostRequest};
@@ -89,6 +89,7 @@ pub struct HostSelection {
     pub summary: Option<String>,
     /// The selected hosts, with the settings from the cluster file.
     pub cluster: Cluster,
+    pub sleep_policy: SleepPolicy,
     /// The options to store with the batch, so that the selection can be repeated on resume.
     pub request: StoredHostRequest,
 }
@@ -179,12 +180,14 @@ impl HostRequest {
             ..StoredHostRequest::default()
         };
         let mut cluster = Cluster::default();
+        let mut sleep_policy = SleepPolicy::UNCONFIGURED;
         if let Some(cluster_file) = cluster_file {
             stored_request.cluster_file = Some(cluster_file.path);
             stored_request.origin = Some(cluster_file.origin);
             cluster = cluster_file.cluster;
+            sleep_policy = cluster_file.sleep_policy;
         }
-        Ok(HostSelection { summary, cluster: Cluster { hosts, ..cluster }, request: stored_request })
+        Ok(HostSelection { summary, cluster: Cluster { hosts, ..cluster }, sleep_policy, request: stored_request })
     }
 }
 
@@ -220,9 +223,9 @@ impl HostSelection {
     /// Assigns the selected hosts to `batch`.
     pub fn apply_to(self, batch: &mut Batch) {
         // A batch whose lease is fixed keeps it, because it may have been stored in a format without grants.
-        let has_fixed_lease = batch.cluster.scheduler.max_lease.is_none();
+        let max_lease = batch.sleep_policy.max_lease.and(self.sleep_policy.max_lease);
+        batch.sleep_policy = SleepPolicy { max_lease, ..self.sleep_policy };
         batch.cluster = self.cluster;
-        batch.cluster.scheduler.max_lease.take_if(|_| has_fixed_lease);
         batch.host_summary = self.summary;
         batch.host_request = Some(self.request);
     }
