@@ -190,9 +190,9 @@ fn kill_batch_and_read_state_files(env: &TestEnv) -> Vec<(PathBuf, Vec<u8>)> {
     let process = spawn_titan(env, &blocking_map_script(env, "-k --lease 0", /* unblocked_count */ 3, "::: 1 2 3 4 5"));
     wait_until(WAIT_TIMEOUT, "three tasks have completed", || read_stdout(env).lines().count() == 3);
     kill_titan(process);
+    wait_until(WAIT_TIMEOUT, "the agents have exited", || env.processes().is_empty());
     env.write("go", "");
     let batch_dir = latest_batch_dir(env);
-    wait_until(WAIT_TIMEOUT, "the agents have exited", || env.processes().is_empty());
     ["journal", "specification"]
         .into_iter()
         .map(|name| (batch_dir.join(name), fs::read(batch_dir.join(name)).unwrap()))

@@ -68,8 +68,9 @@ fn kill_with_buffered_output(env: &TestEnv) -> PathBuf {
     env.run_sh("$titan pause map && $titan unpause map").assert_exit_code(0);
     titan.send_signal(Signal::KILL);
     assert_eq!(titan.wait().assert_exit_code(137).stdout_text(), "");
-    env.write("go", "");
     wait_until(WAIT_TIMEOUT, "the agents have exited", || env.processes().is_empty());
+    // Unblocked any earlier, the first task could finish before its agent stops it, and would then not run again.
+    env.write("go", "");
     single_batch_dir(env)
 }
 
