@@ -77,4 +77,7 @@ fn summary_counts_failed_attempts_and_strips_stderr_colors() {
     output
         .assert_stderr_contains("localhost      0 tasks, 4 failed attempts\n")
         .assert_stderr_contains("last line of stderr: ERROR: no data\n");
+    env.run_titan("map no-such-program ::: a b")
+        .assert_exit_code(1)
+        .assert_stderr_contains("localhost      0 tasks, 2 failed attempts\n");
 }

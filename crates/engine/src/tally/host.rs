@@ -26,7 +26,7 @@ pub struct HostTally {
     pub has_permanent_error: bool,
     /// True if the host's slots have less memory than any task needs.
     pub has_insufficient_memory: bool,
-    /// Number of attempts that failed on this host because of the task itself.
+    /// Number of attempts that failed on this host, through the fault of their task or of the host.
     pub failed_attempt_count: u64,
     /// Number of failures that were caused by the host, not by a task.
     pub fault_count: u64,

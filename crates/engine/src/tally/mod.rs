@@ -214,8 +214,7 @@ impl BatchTally {
             }
             ManagerReport::AttemptFailed { task, host, attempt_number, max_attempts, .. } => {
                 self.retry_count += u64::from(attempt_number < max_attempts);
-                self.host_mut(*host).failed_attempt_count += 1;
-                self.remove_running_attempts(*task, Some(*host));
+                self.on_attempt_failed(*task, *host);
             }
             ManagerReport::Unhealthy { host, .. } => self.host_mut(*host).state = HostStatus::Unhealthy,
             ManagerReport::HealthyAgain { host } => self.host_mut(*host).state = HostStatus::Healthy,
@@ -230,7 +229,8 @@ impl BatchTally {
                 self.host_mut(*host).last_error = Some((reason, None));
                 self.host_mut(*host).has_insufficient_memory = true;
             }
-            ManagerReport::HostExcluded { task, host, .. } | ManagerReport::Requeued { task, host, .. } => {
+            ManagerReport::HostExcluded { task, host, .. } => self.on_attempt_failed(*task, *host),
+            ManagerReport::Requeued { task, host, .. } => {
                 self.remove_running_attempts(*task, Some(*host));
             }
             ManagerReport::AttemptLost { task, host } => {
@@ -245,7 +245,7 @@ impl BatchTally {
             }
             ManagerReport::QuarantineLifted { host, .. } => self.host_mut(*host).is_quarantined = false,
             ManagerReport::SetupFailed { task, host, reason } => {
-                self.remove_running_attempts(*task, Some(*host));
+                self.on_attempt_failed(*task, *host);
                 self.host_mut(*host).last_error = Some((reason.clone(), None));
             }
             ManagerReport::Reopened { tasks } => self.retry_count += self.failure_groups.remove(tasks),
@@ -268,6 +268,11 @@ impl BatchTally {
         if self.running_attempts.insert((task, host), (attempt, now.checked_sub(elapsed).unwrap_or(now))).is_none() {
             self.host_mut(host).running_count += 1;
         }
+    }
+
+    fn on_attempt_failed(&mut self, task: TaskId, host: HostId) {
+        self.host_mut(host).failed_attempt_count += 1;
+        self.remove_running_attempts(task, Some(host));
     }
 
     fn on_completed(&mut self, task: TaskId, host: HostId, compute_time: Duration) {

@@ -113,7 +113,7 @@ pub struct RecoveredState {
 pub struct HostCounts {
     /// Number of completed tasks.
     pub completed: u64,
-    /// Number of attempts that failed through their task's fault.
+    /// Number of attempts that failed, through the fault of their task or of the host.
     pub failed_attempts: u64,
     /// Number of failures that were attributed to the host.
     pub faults: u64,
@@ -145,6 +145,8 @@ pub(crate) struct RecoveredTask {
     pub(crate) failures: u32,
     /// Number of attempts that were started.
     pub(crate) attempt_count: u32,
+    /// Whether `attempt_count` includes the latest attempt, as it does once that attempt was lost or cancelled.
+    pub(crate) is_latest_attempt_counted: bool,
     /// Whether the entry that set `state` is known to have been synced, along with all data that it depends on.
     is_synced: bool,
 }
@@ -313,10 +315,11 @@ impl RecoveredState {
             ManagerRecord::JobClosed { job } => self.job_mut(job).is_closed = true,
             ManagerRecord::AttemptAssigned { task, attempt, host } => {
                 self.assigned_attempts.insert(attempt, (task, host));
+                self.tasks.entry(task).and_modify(|task| task.is_latest_attempt_counted = false);
             }
             ManagerRecord::Saved(SavedState::Retries { task, state }) => {
                 let task = self.task_mut(task);
-                task.attempt_count = state.finished_attempts;
+                task.set_attempt_count(state.finished_attempts);
                 task.failures = state.failures;
             }
             ManagerRecord::Saved(_) => {}
@@ -344,7 +347,7 @@ impl RecoveredState {
                 task.is_synced = is_synced;
             }
             ManagerRecord::AttemptFailed { task, attempt, host, is_task_fault, .. } => {
-                self.host_counts.entry(host).or_default().failed_attempts += u64::from(is_task_fault);
+                self.host_counts.entry(host).or_default().failed_attempts += 1;
                 self.wasted_attempt_count += u64::from(is_task_fault);
                 self.accounted_attempts.insert(attempt);
                 let task = self.task_mut(task);
@@ -361,7 +364,7 @@ impl RecoveredState {
                 let task = self.task_mut(outcome.task);
                 let accepted_result =
                     if let RecoveredTaskState::Committing(result) = &task.state { Some(**result) } else { None };
-                task.attempt_count = outcome.attempt_count;
+                task.set_attempt_count(outcome.attempt_count);
                 task.is_synced = is_synced;
                 task.state = RecoveredTaskState::Finished(Box::new(RecoveredOutcome {
                     outcome,
@@ -654,7 +657,15 @@ impl RecoveredOutcome {
 
 impl RecoveredTask {
     pub(crate) fn new(state: RecoveredTaskState, attempt_count: u32) -> Self {
-        Self { state, failures: 0, attempt_count, is_synced: true }
+        Self { state, attempt_count, is_synced: true, ..Self::default() }
+    }
+
+    /// Applies a journaled count. It rises when an attempt is lost or cancelled, and falls when that one is adopted.
+    fn set_attempt_count(&mut self, attempt_count: u32) {
+        if attempt_count != self.attempt_count {
+            self.is_latest_attempt_counted = attempt_count > self.attempt_count;
+        }
+        self.attempt_count = attempt_count;
     }
 
     /// Reopens the task if it is CANCELLED, or if it is FAILED and `should_retry_failed` is set. Returns true if it

@@ -149,8 +149,11 @@ impl Manager {
         self.add_live_attempt(attempt);
         if was_lost {
             self.lost_attempts.remove(task);
-            // The attempt was counted before it was lost.
+        }
+        if was_lost || self.recovery.take_counted(task) {
+            // The attempt was counted before it was lost or cancelled.
             self.jobs[task].attempt_count -= 1;
+            self.save_retry_state(task);
         }
         self.lost_attempts.take_unknown_effects(task);
         if let Some(started_at) = started_at {

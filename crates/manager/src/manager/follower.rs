@@ -37,10 +37,14 @@ impl Manager {
             ManagerRecord::ValuesAppended { request, first_task, values } => {
                 return self.append_values(*request, *first_task, values.clone());
             }
-            ManagerRecord::AttemptFailed { task, host, reason, is_task_fault: true, .. }
+            ManagerRecord::AttemptFailed { task, host, reason, is_task_fault, .. }
                 if self.is_known_and_pending(*task) =>
             {
-                let report = self.record_replicated_failure(*task, *host, reason.to_string());
+                let report = if *is_task_fault {
+                    self.record_replicated_failure(*task, *host, reason.to_string())
+                } else {
+                    ManagerReport::HostExcluded { task: *task, host: *host, reason: reason.to_string() }
+                };
                 return self.effects.extend([ManagerEffect::Record(record), ManagerEffect::Report(report)]);
             }
             ManagerRecord::Saved(SavedState::Retries { task, state }) if self.is_known_and_pending(*task) => {

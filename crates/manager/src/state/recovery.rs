@@ -44,6 +44,8 @@ pub(crate) struct RecoveryTracker {
     uncertain_hosts: BTreeSet<HostId>,
     /// Attempts whose outcomes are already journaled, although they did not finish their tasks.
     accounted_attempts: BTreeSet<AttemptId>,
+    /// Tasks whose restored attempt count already includes their latest attempt, which may yet be adopted.
+    counted_tasks: BTreeSet<TaskId>,
     /// Hosts whose agents are expected to reconnect, and have not reported their attempts yet.
     awaited_hosts: BTreeSet<HostId>,
     /// Set during the adoption phase. After this time, the remaining hosts count as unresponsive.
@@ -71,7 +73,9 @@ impl RecoveryTracker {
         let uncertain_hosts = hosts
             .filter(|host| recovered.may_be_missing_assignments && !recovered.controls.dead_hosts.contains(host))
             .collect();
+        let is_counted = |task: &TaskId| recovery.tasks.get(task).is_some_and(|task| task.is_latest_attempt_counted);
         Self {
+            counted_tasks: recovery.journaled_attempts.keys().copied().filter(is_counted).collect(),
             schedule: recovered.schedule,
             uncertain_hosts,
             accounted_attempts: recovered.accounted_attempts,
@@ -134,6 +138,11 @@ impl RecoveryTracker {
 
     pub(crate) fn is_accounted_for(&self, attempt: AttemptId) -> bool {
         self.accounted_attempts.contains(&attempt)
+    }
+
+    /// Returns true, once, if a previous manager has counted the task's latest attempt.
+    pub(crate) fn take_counted(&mut self, task: TaskId) -> bool {
+        self.counted_tasks.remove(&task)
     }
 
     /// Starts waiting for a host to report its attempts, if the previous manager left its agents running.

@@ -2,6 +2,7 @@
 //! no crash.
 
 use super::*;
+use crate::journal::RecoveredState;
 
 /// Returns a harness whose only worker has timed out while it ran a fenced task.
 fn lose_only_worker(crash_limit: u32) -> ManagerHarness {
@@ -25,6 +26,26 @@ fn stored_result_is_accepted() {
         harness.complete(WORKER_3, attempt(1)).completion(),
         Some(BatchCompletion { completed: 1, ..DONE_DEFAULTS })
     );
+}
+
+#[test]
+fn adopted_attempt_counts_once() {
+    let job = || JobSpec { commits_outputs: true, ..fenced_job_without_retries(TaskCount(1)) };
+    let interruptions: [fn(&mut ManagerHarness) -> &mut ManagerHarness; 4] = [
+        |harness| harness,
+        |harness| harness.disconnect(WORKER_1),
+        |harness| harness.handle(ManagerEvent::Cancel).advance(secs(120)),
+        |harness| harness.disconnect(WORKER_1).handle(ManagerEvent::Cancel).advance(secs(120)),
+    ];
+    for (index, interrupt) in interruptions.into_iter().enumerate() {
+        let mut harness = ManagerHarness::new();
+        interrupt(harness.submit(job()).reconnect_idle(WORKER_1).start(WORKER_1, attempt(1)));
+        let mut harness = harness.crash_and_relaunch_hosts();
+        harness.submit(job()).join_with(successor()).complete(WORKER_3, attempt(1));
+        let journaled_count = RecoveredState::from_entries(harness.journal.clone()).tasks[&task(0)].attempt_count;
+        harness.handle(ManagerEvent::Committed { task: task(0), error: None });
+        assert_eq!((harness.delivered_outcomes()[0].attempt_count, journaled_count), (1, 1), "interruption {index}");
+    }
 }
 
 #[test]
