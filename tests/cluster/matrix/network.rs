@@ -215,10 +215,10 @@ fn client_network_briefly_down() -> FaultCase {
     FaultCase {
         affected_hosts: &["alpha", "beta"],
         ..FaultCase::new(|run| {
-            // `br0` is the client's interface to all hosts.
+            // `eth0` is the client's interface to all hosts.
             let set_link_state = |state| {
                 assert!(
-                    run.cluster.testbed.command("ip").args(["link", "set", "br0", state]).status().unwrap().success()
+                    run.cluster.testbed.command("ip").args(["link", "set", "eth0", state]).status().unwrap().success()
                 );
             };
             set_link_state("down");

@@ -50,6 +50,15 @@ pub enum NameResolution {
     ServerUnreachable,
 }
 
+/// The bytes that have crossed the client's network interface, including packet headers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkTraffic {
+    /// Bytes from the client to the hosts.
+    pub sent_bytes: u64,
+    /// Bytes from the hosts to the client.
+    pub received_bytes: u64,
+}
+
 impl ClientMachine {
     /// Starts the client, which removes `testbed_dir` when it shuts down. The user's ssh key must already exist.
     pub(super) fn start(testbed_dir: &Path, user_dirs: UserDirs, hosts: &[HostSpec], host_keys: &[String]) -> Self {
@@ -74,6 +83,23 @@ impl ClientMachine {
     /// Sets the behavior of subsequent host name lookups.
     pub fn set_name_resolution(&self, resolution: NameResolution) {
         write_resolver_files(&self.etc_dir, resolution, &self.etc_hosts);
+    }
+
+    /// Limits the bandwidth of the client's interface in each direction. Traffic between hosts is not limited.
+    pub fn limit_bandwidth(&self, kbit_per_second: u32) {
+        for device in [network::INTERFACE, network::CLIENT_PORT] {
+            let script = network::rate_limit_script(device, kbit_per_second);
+            tools::run_checked(self.network_command("sh").args(["-c", &script]));
+        }
+    }
+
+    /// Returns the client's traffic since the testbed started.
+    pub fn traffic(&self) -> LinkTraffic {
+        let table = fs::read_to_string(self.proc_dir().join("net/dev")).expect("the client is running");
+        let row = table.lines().find_map(|line| line.trim_start().strip_prefix(network::INTERFACE)?.strip_prefix(':'));
+        let counters: Vec<&str> = row.expect("the client has an interface").split_whitespace().collect();
+        let counter = |column: usize| counters[column].parse().expect("a counter is a number");
+        LinkTraffic { received_bytes: counter(0), sent_bytes: counter(8) }
     }
 
     /// Returns a command that runs `program` in the client's namespaces, with the client's home and XDG directories.

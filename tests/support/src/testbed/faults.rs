@@ -3,7 +3,7 @@
 use super::host::{TestHost, is_sshd};
 use super::processes::{self, ProcessInfo};
 use super::wait::wait_until;
-use super::{Signal, etc, tools};
+use super::{Signal, etc, network, tools};
 use crate::test_env::WAIT_TIMEOUT;
 use std::fs;
 use std::io;
@@ -167,9 +167,7 @@ impl TestHost {
     /// # Errors
     /// Returns `Unsupported` if the kernel has no `tbf` qdisc.
     pub fn limit_bandwidth(&self, kbit_per_second: u32) -> io::Result<()> {
-        let script = |device: &str| {
-            format!("tc qdisc replace dev {device} root tbf rate {kbit_per_second}kbit burst 16kb latency 200ms")
-        };
+        let script = |device: &str| network::rate_limit_script(device, kbit_per_second);
         check_tc_output(&self.client.network_command("sh").args(["-c", &script(&self.bridge_port())]).output()?)?;
         check_tc_output(&self.exec(&script("eth0")))
     }

@@ -59,7 +59,7 @@ impl TestHost {
             _ => host_dir.join("home"),
         };
         etc::create_home(&home_source, &spec);
-        write_file(&host_dir.join("network"), &network::host_ip_commands(node_index, host_count));
+        write_file(&host_dir.join("network"), &network::interface_ip_commands(node_index, host_count));
         Self {
             spec,
             node_index,

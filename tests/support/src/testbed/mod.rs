@@ -52,7 +52,7 @@ pub(crate) mod tools;
 pub mod user_dirs;
 pub mod wait;
 
-pub use client::{ClientMachine, NameResolution};
+pub use client::{ClientMachine, LinkTraffic, NameResolution};
 pub use etc::{WORKER_PASSWORD, WORKER_USER};
 pub use host::TestHost;
 pub use loopback::LoopbackSshd;

@@ -14,6 +14,16 @@ pub(super) const MAX_HOSTS: usize = 1000;
 /// The node index of the client. Hosts are numbered from 1.
 pub(super) const CLIENT_INDEX: usize = 0;
 
+/// The network interface of every node.
+pub(super) const INTERFACE: &str = "eth0";
+/// The bridge port at the other end of the client's interface.
+pub(super) const CLIENT_PORT: &str = "client";
+
+/// Returns the shell command that limits the rate at which `device` sends.
+pub(super) fn rate_limit_script(device: &str, kbit_per_second: u32) -> String {
+    format!("tc qdisc replace dev {device} root tbf rate {kbit_per_second}kbit burst 16kb latency 200ms")
+}
+
 /// Returns the IP address of a node.
 pub(super) fn address(node_index: usize) -> Ipv4Addr {
     if node_index == CLIENT_INDEX {
@@ -31,28 +41,28 @@ pub(super) fn mac_address(node_index: usize) -> String {
     format!("02:00:{a:02x}:{b:02x}:{c:02x}:{d:02x}")
 }
 
-/// Returns the `ip -batch` input for the client, which creates the bridge that the hosts connect to.
+/// Returns the `ip -batch` input for the client, which creates the bridge that the hosts connect to, and the client's
+/// own link to it.
 pub(super) fn client_ip_commands(host_count: usize) -> String {
     let mac = mac_address(CLIENT_INDEX);
-    let create_bridge =
-        format!("link add br0 address {mac} type bridge forward_delay 0 stp_state 0 mcast_snooping 0\n");
-    create_bridge + &interface_ip_commands("br0", CLIENT_INDEX, host_count)
+    let create_links = format!(
+        "link add br0 up type bridge forward_delay 0 stp_state 0 mcast_snooping 0\n\
+         link add {INTERFACE} address {mac} type veth peer name {CLIENT_PORT}\n\
+         link set {CLIENT_PORT} master br0 up\n"
+    );
+    create_links + &interface_ip_commands(CLIENT_INDEX, host_count)
 }
 
-/// Returns the `ip -batch` input for a host.
-pub(super) fn host_ip_commands(node_index: usize, host_count: usize) -> String {
-    interface_ip_commands("eth0", node_index, host_count)
-}
-
-fn interface_ip_commands(device: &str, node_index: usize, host_count: usize) -> String {
+/// Returns the `ip -batch` input that configures a node's interface.
+pub(super) fn interface_ip_commands(node_index: usize, host_count: usize) -> String {
     let mut commands =
-        format!("link set lo up\nlink set {device} up\naddr add {}/16 dev {device}\n", address(node_index));
+        format!("link set lo up\nlink set {INTERFACE} up\naddr add {}/16 dev {INTERFACE}\n", address(node_index));
     for peer_index in (CLIENT_INDEX..=host_count).filter(|peer_index| *peer_index != node_index) {
         // Use `replace` instead of `add`: replying to a packet that arrives during a reboot may already have created
         // the entry.
         let _ = writeln!(
             commands,
-            "neigh replace {} lladdr {} dev {device} nud permanent",
+            "neigh replace {} lladdr {} dev {INTERFACE} nud permanent",
             address(peer_index),
             mac_address(peer_index)
         );

@@ -1,0 +1,428 @@
+//! Counts the bytes that cross the one slow link between a laptop and hosts that are fast to each other, and checks
+//! them against limits. Uses real sshd in network namespaces, and needs root.
+//!
+//! `cargo bench --workspace --bench uplink [-- [NAME…] [--attached | --detached] [--mbit=RATE]]` runs the entries of
+//! [`CASES`] whose names start with a `NAME`, or all of them. The link has 20 Mbit/s in each direction by default. A
+//! detached case runs `--detach` and then `titan attach`. The hosts already have the executables.
+
+use std::fmt::Write as _;
+use std::io::{Seek, Write as _};
+use std::os::unix::process::CommandExt;
+use std::process::{Command, ExitCode, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, fs, panic};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use titan_random::SeededRng;
+use titan_tests::program::titan_path;
+use titan_tests::test_env::{ProcessOutput, TestProcess};
+use titan_tests::testbed::{self, LinkTraffic, TestHost, Testbed, poll_until, wait_until};
+
+const MB: usize = 1_000_000;
+const CSV_BYTES: usize = 40 * MB;
+/// The size of the incompressible file that is edited, or whose transfer is cut.
+const RANDOM_BYTES: usize = 20 * MB;
+const EDIT_BYTES: usize = 1_000;
+const CHAIN_COUNT: usize = 8;
+/// The size of each of a chain's two intermediate files.
+const INTERMEDIATE_BYTES: usize = 5 * MB;
+/// Detects a hang. It is long enough for every case at 1 Mbit/s.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(1_800);
+
+/// Prints the checksum of the input `data`.
+const UPLOAD_ARGS: [&str; 6] = ["map", "-i", "{}", "cksum", ":::", "data"];
+/// Returns the file `~/data` of a host as the output `copy`.
+const DOWNLOAD_ARGS: [&str; 7] = ["map", "-o", "{}", "-s", "cat ~/data > {}", ":::", "copy"];
+
+/// Runs a case, verifies its results and returns its limit.
+type Case = fn(&mut Run) -> Limit;
+
+const CASES: [(&str, Case); 14] = [
+    ("csv-input", csv_input),
+    ("csv-output", csv_output),
+    ("csv-stdout", csv_stdout),
+    ("csv-chunks", csv_chunks),
+    ("csv-pipe", csv_pipe),
+    ("edit-append", |run| edited_input(run, RANDOM_BYTES, 0)),
+    ("edit-overwrite", |run| edited_input(run, RANDOM_BYTES / 3, EDIT_BYTES)),
+    ("edit-insert", |run| edited_input(run, RANDOM_BYTES / 3, 0)),
+    ("unchanged", unchanged_input),
+    ("chains", chains),
+    ("cut-upload-connection", |run| cut_upload(run, Interruption::Connection)),
+    ("cut-upload-ctrl-c", |run| cut_upload(run, Interruption::CtrlC)),
+    ("cut-download-connection", |run| cut_download(run, Interruption::Connection)),
+    ("cut-download-ctrl-c", |run| cut_download(run, Interruption::CtrlC)),
+];
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Attached,
+    Detached,
+}
+
+#[derive(Clone, Copy)]
+enum Direction {
+    Up,
+    Down,
+    Both,
+}
+
+impl Direction {
+    fn bytes(self, traffic: LinkTraffic) -> usize {
+        (match self {
+            Self::Up => traffic.sent_bytes,
+            Self::Down => traffic.received_bytes,
+            Self::Both => traffic.sent_bytes + traffic.received_bytes,
+        }) as usize
+    }
+}
+
+/// The maximum number of bytes in a direction.
+struct Limit(Direction, usize);
+
+#[derive(Clone, Copy)]
+enum Interruption {
+    /// The hosts' ssh sessions are killed. Titan must continue by itself.
+    Connection,
+    /// The user presses Ctrl-C, and then runs the command that continues the batch.
+    CtrlC,
+}
+
+fn main() -> ExitCode {
+    let args = env::args().skip(1).filter(|arg| arg != "--bench");
+    let mut modes = vec![("attached", Mode::Attached), ("detached", Mode::Detached)];
+    let mut names = Vec::new();
+    let mut mbit_per_second = 20.0;
+    for arg in args {
+        if let Some(rate) = arg.strip_prefix("--mbit=").and_then(|rate| rate.parse::<f64>().ok()) {
+            mbit_per_second = rate;
+        } else if let Some(&mode) = modes.iter().find(|(name, _)| arg.strip_prefix("--") == Some(name)) {
+            modes = vec![mode];
+        } else if CASES.iter().any(|(name, _)| name.starts_with(&arg)) {
+            names.push(arg);
+        } else {
+            eprintln!("error: unknown argument '{arg}'; the cases are {}", CASES.map(|(name, _)| name).join(", "));
+            return ExitCode::FAILURE;
+        }
+    }
+    if testbed::should_skip() {
+        return ExitCode::SUCCESS;
+    }
+    println!("| Case | Mode | Sent | Received | Limit | Time | Result |\n|---|---|---|---|---|---|---|");
+    let mut exit_code = ExitCode::SUCCESS;
+    for (name, case) in CASES {
+        let is_selected = names.is_empty() || names.iter().any(|prefix| name.starts_with(prefix));
+        for &(mode_name, mode) in modes.iter().filter(|_| is_selected) {
+            // A failed case has printed its reason, and must not hide the results of the others.
+            let (cells, is_met) = panic::catch_unwind(|| measure(case, mode, (mbit_per_second * 1e3) as u32))
+                .unwrap_or_else(|_| ("| | |".to_owned(), false));
+            println!("| {name} | {mode_name} | {cells} | {} |", if is_met { "ok" } else { "FAILED" });
+            if !is_met {
+                exit_code = ExitCode::FAILURE;
+            }
+        }
+    }
+    exit_code
+}
+
+/// Runs a case on a new testbed. Returns its table cells, and whether it stayed within its limit.
+fn measure(case: Case, mode: Mode, kbit_per_second: u32) -> (String, bool) {
+    let testbed = Testbed::new(4);
+    let start = (Instant::now(), testbed.client().traffic());
+    // One host makes the bytes of an attached batch independent of placement. A detached batch has three replicas.
+    let host_count = if mode == Mode::Attached { 1 } else { 3 };
+    let mut run = Run { testbed, mode, host_count, kbit_per_second, start };
+    let Limit(direction, limit_bytes) = case(&mut run);
+    let traffic = run.traffic();
+    let [sent, received, limit] = [Direction::Up.bytes(traffic), Direction::Down.bytes(traffic), limit_bytes]
+        .map(|bytes| format!("{:.3} MB", bytes as f64 / MB as f64));
+    let counted = match direction {
+        Direction::Up => "sent",
+        Direction::Down => "received",
+        Direction::Both => "in total",
+    };
+    let seconds = run.start.0.elapsed().as_secs_f64();
+    (format!("{sent} | {received} | {limit} {counted} | {seconds:.1} s"), direction.bytes(traffic) <= limit_bytes)
+}
+
+/// One case in one mode.
+struct Run {
+    testbed: Testbed,
+    mode: Mode,
+    /// Number of the testbed's hosts that batches use.
+    host_count: usize,
+    kbit_per_second: u32,
+    /// The time and the traffic at the start of the measurement.
+    start: (Instant, LinkTraffic),
+}
+
+impl Run {
+    /// Installs the executables on the hosts, then limits the link and starts counting.
+    fn start_measuring(&mut self) {
+        self.run_batch(&["map", "--each-host", "true"]);
+        self.testbed.client().limit_bandwidth(self.kbit_per_second);
+        self.start = (Instant::now(), self.testbed.client().traffic());
+    }
+
+    fn traffic(&self) -> LinkTraffic {
+        let (now, start) = (self.testbed.client().traffic(), self.start.1);
+        LinkTraffic {
+            sent_bytes: now.sent_bytes - start.sent_bytes,
+            received_bytes: now.received_bytes - start.received_bytes,
+        }
+    }
+
+    fn hosts(&self) -> &[TestHost] {
+        &self.testbed.hosts()[..self.host_count]
+    }
+
+    fn titan(&self, args: &[&str]) -> Command {
+        let mut command = self.testbed.command(titan_path());
+        // A terminal sends Ctrl-C to the whole process group.
+        command.args(args).current_dir(self.testbed.client().work_dir()).stdin(Stdio::null()).process_group(0);
+        command
+    }
+
+    /// Returns the command that starts the batch `args` on the hosts.
+    fn start_command(&self, args: &[&str]) -> Command {
+        let host_names: Vec<&str> = self.hosts().iter().map(TestHost::name).collect();
+        let mut command = self.titan(&[args[0], "-j2", "--hosts", &host_names.join(",")]);
+        command.args((self.mode == Mode::Detached).then_some("--detach")).args(&args[1..]);
+        command
+    }
+
+    /// Runs a batch to its end, and returns the stdout of its tasks.
+    fn run_batch(&self, args: &[&str]) -> Vec<u8> {
+        self.finish_batch(run_checked(self.start_command(args)))
+    }
+
+    /// Returns the stdout of a batch's tasks, given that of the command that started it.
+    fn finish_batch(&self, stdout: Vec<u8>) -> Vec<u8> {
+        match self.mode {
+            Mode::Attached => stdout,
+            Mode::Detached => run_checked(self.titan(&["attach"])),
+        }
+    }
+
+    /// Runs `command`, and interrupts it when 90% of [`RANDOM_BYTES`] have crossed the link. After Ctrl-C, runs
+    /// `continuation`. Returns the stdout of both.
+    fn run_interrupted(
+        &self,
+        mut command: Command,
+        direction: Direction,
+        interruption: Interruption,
+        continuation: Command,
+    ) -> Vec<u8> {
+        let mut process = TestProcess::spawn(&mut command);
+        wait_until(COMMAND_TIMEOUT, "most of the file is transferred", || {
+            assert!(!process.has_exited(), "titan exited before the interruption: {}", process.stderr());
+            direction.bytes(self.traffic()) >= RANDOM_BYTES / 10 * 9
+        });
+        match interruption {
+            Interruption::Connection => {
+                // The hosts are independent, and the transfer would finish while they are handled in turn.
+                std::thread::scope(|scope| {
+                    for host in self.hosts() {
+                        scope.spawn(|| host.kill_ssh_sessions());
+                    }
+                });
+                wait(process).assert_exit_code(0).stdout
+            }
+            Interruption::CtrlC => {
+                let group = Pid::from_raw(process.pid() as i32).expect("a child has a pid");
+                kill_process_group(group, Signal::INT).expect("titan is running");
+                let output = wait(process);
+                // Titan may complete the transfer before it stops.
+                if output.exit_code == 0 { output.stdout } else { [output.stdout, run_checked(continuation)].concat() }
+            }
+        }
+    }
+
+    fn write(&self, name: &str, content: &[u8]) {
+        fs::write(self.testbed.client().work_dir().join(name), content).expect("the testbed directory is writable");
+    }
+
+    fn read(&self, name: &str) -> Vec<u8> {
+        fs::read(self.testbed.client().work_dir().join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+    }
+
+    /// Writes `~/data` on the hosts.
+    fn write_on_hosts(&self, content: &[u8]) {
+        for host in self.hosts() {
+            fs::write(host.home_source().join("data"), content).expect("the testbed directory is writable");
+        }
+    }
+
+    /// Runs a task with `content` as its input, and checks that the task has read it.
+    fn upload(&self, content: &[u8]) {
+        self.write("data", content);
+        assert_checksum(&self.run_batch(&UPLOAD_ARGS), content);
+    }
+}
+
+fn wait(mut process: TestProcess) -> ProcessOutput {
+    assert!(poll_until(COMMAND_TIMEOUT, || process.has_exited()), "titan hangs: {}", process.stderr());
+    process.wait()
+}
+
+/// Runs a command that must succeed, and returns its stdout.
+fn run_checked(mut command: Command) -> Vec<u8> {
+    let output = wait(TestProcess::spawn(&mut command));
+    assert_eq!(output.exit_code, 0, "{command:?}: {}", output.stderr);
+    output.stdout
+}
+
+/// Returns the stdout of a local shell script that reads `input`.
+fn filter(script: &str, input: &[u8]) -> Vec<u8> {
+    let mut file = tempfile::tempfile().expect("the temporary directory is writable");
+    file.write_all(input).and_then(|()| file.rewind()).expect("the temporary directory has space");
+    let mut command = Command::new("sh");
+    command.args(["-c", script]).stdin(file);
+    run_checked(command)
+}
+
+/// Checks that `stdout` starts with what `cksum` prints for `content`.
+fn assert_checksum(stdout: &[u8], content: &[u8]) {
+    let expected = filter("cksum", content);
+    assert!(stdout.starts_with(expected.trim_ascii_end()), "wrong checksum: {}", String::from_utf8_lossy(stdout));
+}
+
+/// Returns a table of sensor readings, and the limit for its transfer.
+fn csv_with_limit() -> (Vec<u8>, Limit) {
+    let mut rng = SeededRng::new(1);
+    let mut csv = String::new();
+    let mut row = 0;
+    while csv.len() < CSV_BYTES {
+        let time =
+            format!("2026-03-{:02}T{:02}:{:02}:{:02}", 1 + row / 86_400, row / 3_600 % 24, row / 60 % 60, row % 60);
+        let site = rng.pick(&["amsterdam", "berlin", "lisbon", "madrid", "oslo", "vienna"]);
+        let (sensor, reading) = (rng.between(0, 99), rng.between(0, 99_999) as f64 / 100.0);
+        let status = rng.pick(&["ok", "ok", "ok", "warning"]);
+        writeln!(csv, "{row},{time},{site},sensor-{sensor},{reading},{status}").expect("a string can grow");
+        row += 1;
+    }
+    let gzip_bytes = filter("gzip -6", csv.as_bytes()).len();
+    (csv.into_bytes(), Limit(Direction::Both, gzip_bytes * 3 / 2))
+}
+
+fn random_file() -> Vec<u8> {
+    SeededRng::new(2).bytes(RANDOM_BYTES)
+}
+
+fn csv_input(run: &mut Run) -> Limit {
+    let (csv, limit) = csv_with_limit();
+    run.start_measuring();
+    run.upload(&csv);
+    limit
+}
+
+fn csv_output(run: &mut Run) -> Limit {
+    let (csv, limit) = csv_with_limit();
+    run.write_on_hosts(&csv);
+    run.start_measuring();
+    run.run_batch(&DOWNLOAD_ARGS);
+    assert!(run.read("copy") == csv, "the output differs");
+    limit
+}
+
+fn csv_stdout(run: &mut Run) -> Limit {
+    let (csv, limit) = csv_with_limit();
+    run.write_on_hosts(&csv);
+    run.start_measuring();
+    assert!(run.run_batch(&["map", "-s", "cat ~/{}", ":::", "data"]) == csv, "stdout differs");
+    limit
+}
+
+fn csv_chunks(run: &mut Run) -> Limit {
+    split_csv(run, &["map", "--pipepart", "-a", "data", "--block", "4M", "-k", "cksum"])
+}
+
+fn csv_pipe(run: &mut Run) -> Limit {
+    split_csv(run, &["map", "--pipe", "-k", "cksum"])
+}
+
+/// Runs the batch `args`, which prints the checksum of each chunk of the file `data` or of stdin.
+fn split_csv(run: &mut Run, args: &[&str]) -> Limit {
+    let (csv, limit) = csv_with_limit();
+    run.write("data", &csv);
+    run.start_measuring();
+    let mut command = run.start_command(args);
+    command.stdin(fs::File::open(run.testbed.client().work_dir().join("data")).expect("the file was written"));
+    let stdout = run.finish_batch(run_checked(command));
+    let mut rest = &csv[..];
+    for line in String::from_utf8_lossy(&stdout).lines() {
+        let chunk_bytes = line.split_once(' ').and_then(|(_, size)| size.parse().ok()).expect("cksum prints a size");
+        assert_checksum(line.as_bytes(), rest.split_off(..chunk_bytes).expect("the chunks fit in the file"));
+    }
+    assert!(rest.is_empty(), "chunks are missing");
+    limit
+}
+
+/// Uploads an input again after `replaced_bytes` at `offset` were replaced with [`EDIT_BYTES`] new ones.
+fn edited_input(run: &mut Run, offset: usize, replaced_bytes: usize) -> Limit {
+    let mut content = random_file();
+    run.upload(&content);
+    content.splice(offset..offset + replaced_bytes, SeededRng::new(3).bytes(EDIT_BYTES));
+    run.start_measuring();
+    run.upload(&content);
+    Limit(Direction::Both, 3 * MB / 10)
+}
+
+fn unchanged_input(run: &mut Run) -> Limit {
+    let content = random_file();
+    run.upload(&content);
+    run.start_measuring();
+    assert_checksum(&run.run_batch(&UPLOAD_ARGS), &content);
+    Limit(Direction::Both, MB / 10)
+}
+
+fn chains(run: &mut Run) -> Limit {
+    const TRANSFORM: &str = "tr a-z A-Z";
+    let array = format!("array = {{ n = {{ range = [1, {CHAIN_COUNT}] }} }}");
+    let batch_file = format!(
+        "[[job]]\nname = 'a'\n{array}\nshell = 'head -c {INTERMEDIATE_BYTES} /dev/urandom > a{{n}}'\noutputs = ['a{{n}}']\n\
+         [[job]]\nname = 'b'\n{array}\nshell = '{TRANSFORM} < a{{n}} > b{{n}}'\noutputs = ['b{{n}}']\n\
+         inputs = ['a{{n}}']\nafter = [{{ job = 'a', each = true }}]\n\
+         [[job]]\nname = 'c'\n{array}\nshell = 'cksum b{{n}} > c{{n}}'\noutputs = ['c{{n}}']\n\
+         inputs = ['b{{n}}']\nafter = [{{ job = 'b', each = true }}]\n"
+    );
+    run.write("chains.toml", batch_file.as_bytes());
+    run.host_count = 4;
+    run.start_measuring();
+    run.run_batch(&["batch", "chains.toml"]);
+    for chain in 1..=CHAIN_COUNT {
+        let [a, b, c] = ["a", "b", "c"].map(|job| run.read(&format!("{job}{chain}")));
+        assert!(a.len() == INTERMEDIATE_BYTES && b == filter(TRANSFORM, &a), "chain {chain} has wrong files");
+        assert_checksum(&c, &b);
+    }
+    Limit(Direction::Up, 20 * MB)
+}
+
+fn cut_upload(run: &mut Run, interruption: Interruption) -> Limit {
+    let content = random_file();
+    run.write("data", &content);
+    run.start_measuring();
+    let continuation = match run.mode {
+        Mode::Attached => run.titan(&["resume"]),
+        Mode::Detached => run.start_command(&UPLOAD_ARGS),
+    };
+    let stdout = run.run_interrupted(run.start_command(&UPLOAD_ARGS), Direction::Up, interruption, continuation);
+    assert_checksum(&run.finish_batch(stdout), &content);
+    Limit(Direction::Up, 22 * MB)
+}
+
+fn cut_download(run: &mut Run, interruption: Interruption) -> Limit {
+    let content = random_file();
+    run.write_on_hosts(&content);
+    run.start_measuring();
+    let (command, continuation) = match run.mode {
+        Mode::Attached => (run.start_command(&DOWNLOAD_ARGS), run.titan(&["resume"])),
+        Mode::Detached => {
+            run_checked(run.start_command(&DOWNLOAD_ARGS));
+            (run.titan(&["attach"]), run.titan(&["attach"]))
+        }
+    };
+    run.run_interrupted(command, Direction::Down, interruption, continuation);
+    assert!(run.read("copy") == content, "the output differs");
+    Limit(Direction::Down, 22 * MB)
+}
