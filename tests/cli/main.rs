@@ -81,6 +81,8 @@ mod kept_files;
 #[cfg(target_os = "linux")]
 mod live_page;
 #[cfg(target_os = "linux")]
+mod locality;
+#[cfg(target_os = "linux")]
 mod manager_changes;
 #[cfg(target_os = "linux")]
 mod map_options;

@@ -264,6 +264,7 @@ impl Agent {
                 self.granted_lease = Duration::from_millis(lease_ms);
                 effects.push(AgentEffect::Send(ToManager::LeaseSet));
             }
+            ToAgent::CacheOutputs { job } => effects.push(AgentEffect::CacheOutputs { job }),
             ToAgent::Exit => self.exit(AgentExitReason::Interrupted, effects),
         }
     }
@@ -561,6 +562,11 @@ impl Agent {
     /// Returns the number of running attempts, excluding service replicas.
     pub fn running_count(&self) -> usize {
         self.running.len() - self.running_by_kind[AttemptKind::Replica as usize]
+    }
+
+    /// Returns the attempts whose outcomes the manager has not acknowledged.
+    pub fn unacknowledged_ids(&self) -> impl Iterator<Item = AttemptId> {
+        self.unacknowledged.keys().copied()
     }
 
     /// Returns the number of outcomes that the manager has not acknowledged.

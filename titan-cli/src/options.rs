@@ -165,7 +165,7 @@ impl StorageOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Scheduling")]
 pub(crate) struct ScheduleOptions {
-    /// Scheduling policy: least-loaded, round-robin or bin-packing [default: least-loaded]
+    /// Scheduling policy: locality, least-loaded, round-robin or bin-packing [default: locality]
     #[arg(long, value_name = "POLICY", value_parser = parse_policy, global = true)]
     pub(crate) policy: Option<PolicyKind>,
     /// Heartbeat interval [default: 10s]

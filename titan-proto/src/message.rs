@@ -71,6 +71,9 @@ pub enum ToAgent {
     /// Closes the session like a Goodbye, but the agent stores its unacknowledged results for the next manager. Since
     /// version 10.
     Exit,
+    /// Asks the agent to add the output files of a job's tasks to its blob cache, because other tasks will read them.
+    /// Sent after [`ToAgent::DefineJob`]. Since version 10.
+    CacheOutputs { job: JobId },
 }
 
 /// An attempt that an agent still holds from a previous manager, because it is running or its outcome is
@@ -261,6 +264,9 @@ pub enum ToManager {
     Draining,
     /// The last message of a draining agent: none of its attempts is running or will start. Since version 10.
     Drained,
+    /// These attempts have stopped running, and their results are still being transferred. An attempt whose outcome is
+    /// acknowledged promptly is not reported. Since version 10.
+    SendingResults { attempts: Vec<AttemptId> },
 }
 
 /// How an attempt finished.

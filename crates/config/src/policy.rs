@@ -10,16 +10,18 @@ pub enum PolicyKind {
     /// Each worker in turn.
     RoundRobin,
     /// The worker with the smallest fraction of its slots in use. Ties go to the worker with more slots.
-    #[default]
     LeastLoaded,
     /// The worker with the fewest free cores, then the least free memory. Filling one worker at a time keeps the others
     /// empty for large requests.
     BinPacking,
+    /// The worker that lacks the fewest bytes of the outputs that the task reads. Otherwise like `LeastLoaded`.
+    #[default]
+    Locality,
 }
 
 impl PolicyKind {
     /// All policies.
-    pub const ALL: [Self; 3] = [Self::LeastLoaded, Self::RoundRobin, Self::BinPacking];
+    pub const ALL: [Self; 4] = [Self::Locality, Self::LeastLoaded, Self::RoundRobin, Self::BinPacking];
 
     /// Returns the policy's name in configuration files and options.
     pub fn name(self) -> &'static str {
@@ -27,6 +29,7 @@ impl PolicyKind {
             Self::RoundRobin => "round-robin",
             Self::LeastLoaded => "least-loaded",
             Self::BinPacking => "bin-packing",
+            Self::Locality => "locality",
         }
     }
 

@@ -15,6 +15,9 @@ pub use crate::id::{HostId, WorkerId};
 /// The labels whose values only a host's agent can report.
 pub const AGENT_LABELS: [&str; 2] = ["os", "arch"];
 
+/// How many bytes of a task's inputs each host already has, counting only the outputs of other tasks.
+pub type CachedBytes = BTreeMap<HostId, u64>;
+
 /// Resources of a worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerCapacity {
@@ -275,4 +278,6 @@ pub enum ManagerEvent {
     Control { request: RequestId, control: ControlCommand },
     /// [`crate::ManagerEffect::Reopen`] has finished.
     Reopened { task: TaskId },
+    /// An attempt was not sent to its worker, because [`crate::Manager::prefers_other_host`] returned true.
+    InputsElsewhere { worker: WorkerId, attempt: AttemptId, cached_bytes: CachedBytes },
 }

@@ -18,6 +18,7 @@
 //! | `WorkerTable` | connected agents, their attempts and their placement order |
 //! | `HostTable`, `LeaseTable` | the availability of hosts, and how long their agents may run without contact |
 //! | `QuarantineTracker`, `EvidenceTable` | which hosts to avoid: for all jobs after faults, for one after failures |
+//! | `LocalityTable` | the tasks that wait for the host that has their inputs, and the transfer rate |
 //! | `LostAttempts` | the attempts of lost workers, whose results the next agent on their host may offer |
 //! | `ServiceTable` | readiness, rolling updates and shutdown of services |
 //! | [`ControlState`], `ShutdownState` | the user's changes; why the batch stops, and how it finished |
@@ -74,7 +75,7 @@ pub use effect::{
     UnstartedTasks,
 };
 pub use event::{
-    AGENT_LABELS, Allocation, HostId, JobDependency, JobSpec, LabelConstraint, ManagerEvent, RerunPolicy,
+    AGENT_LABELS, Allocation, CachedBytes, HostId, JobDependency, JobSpec, LabelConstraint, ManagerEvent, RerunPolicy,
     ResourceRequest, ServiceSpec, WorkerCapacity, WorkerId,
 };
 pub use explanation::Explanation;

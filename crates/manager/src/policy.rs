@@ -35,6 +35,9 @@ pub enum Placement {
     /// The worker with the fewest free cores, then the least free memory. Filling one worker at a time keeps the others
     /// empty for large requests.
     BinPacking,
+    /// The worker that lacks the fewest bytes of the outputs that the task reads (`manager/locality.rs`). Otherwise
+    /// like `LeastLoaded`.
+    Locality,
 }
 
 impl Placement {
@@ -46,7 +49,7 @@ impl Placement {
             // All workers rank equally. The worker table tracks whose turn it is.
             Self::RoundRobin => WorkerRank::MIN,
             // The slot count is inverted so that, at equal utilization, the larger worker wins. It has more free slots.
-            Self::LeastLoaded => WorkerRank(
+            Self::LeastLoaded | Self::Locality => WorkerRank(
                 fixed_point_ratio(worker.assigned_count(), worker.usable_slots),
                 u64::from(u32::MAX - worker.usable_slots),
             ),

@@ -173,6 +173,8 @@ pub(crate) struct AssignedAttempt {
     /// Whether the attempt had already exited when it was adopted from a previous manager, so that only its outcome is
     /// outstanding. It uses none of the worker's resources.
     pub(crate) has_exited: bool,
+    /// Whether the worker has reported that the attempt has stopped running, and that its result is on the way.
+    pub(crate) is_sending_result: bool,
 }
 
 /// The last known state of an attempt.

@@ -153,6 +153,8 @@ pub enum AgentEffect {
     Stop { attempt: AttemptId },
     /// Stop a service replica gracefully. [`AgentEvent::AttemptFinished`] follows once its outputs have been sent.
     Retire { attempt: AttemptId },
+    /// Add the output files of a job's tasks to the blob cache.
+    CacheOutputs { job: JobId },
     /// Publish the endpoints of a service's ready replicas to tasks.
     SetEndpoints { service: String, endpoints: Vec<ServiceEndpoint> },
     /// Stop all commands that have not exited, as [`AgentEffect::Stop`] does.

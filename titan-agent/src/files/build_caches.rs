@@ -83,6 +83,10 @@ impl BuildCacheChanges<'_> {
             .map_err(|_| BuildCacheError::TooLarge)
     }
 
+    pub(crate) fn written_paths(&self) -> impl Iterator<Item = &Vec<u8>> {
+        self.writes.iter().map(|change| &change.path)
+    }
+
     /// Writes the changes to `sink` as archive records: a marker for the cache, the deletions, then the written paths.
     pub(crate) fn pack(&self, task_dir: &Path, cache_root: &[u8], sink: RecordSink<'_>) -> io::Result<()> {
         archive::pack_annotation(&FileEntry::cache_annotation(cache_root), sink)?;

@@ -11,6 +11,7 @@
 //! - `pool` reuses workspaces within a batch, and `project_cache` reuses them across batches.
 //! - `changes` lists and classifies the files that a task wrote. `start_marker` recovers that list after a crash.
 //! - `collect` finds a task's declared outputs.
+//! - `output_cache` adds the outputs that other tasks will read to the blob store.
 //! - `retained` stores the files that tasks wrote but the manager did not download.
 //! - `build_caches` sends the changes in directories such as `target/` to the manager, for use by dependent tasks.
 //! - `walk` lists a directory tree.
@@ -23,6 +24,7 @@ pub(crate) mod collect;
 mod fetch;
 pub(crate) mod materialize;
 mod messages;
+pub(crate) mod output_cache;
 pub(crate) mod pool;
 pub(crate) mod project_cache;
 pub(crate) mod retained;

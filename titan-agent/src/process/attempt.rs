@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 
 use titan_proto::command::{AgentPlaceholder, CommandJob, CommandTask};
@@ -28,6 +29,8 @@ pub(super) struct LoadedCommandJob {
     /// The environment that the job's setup script produced, or the script's failure. `None` until the script has run.
     pub(super) setup_result: Mutex<Option<Result<Arc<BaseEnvironment>, AttemptOutcome>>>,
     pub(super) program_cache: ProgramCache,
+    /// Whether the tasks' output files are added to the blob cache.
+    pub(super) caches_outputs: AtomicBool,
 }
 
 /// Everything that a thread needs to run one attempt of a command task.

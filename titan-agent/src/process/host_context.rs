@@ -13,6 +13,7 @@ use titan_proto::message::{MAX_REASON_CHARS, SessionConfig, ToManager};
 use super::resources::ResourceAllocator;
 use super::service::endpoints::EndpointRegistry;
 use crate::attempt_events::{AttemptEvent, AttemptReporter};
+use crate::files::output_cache::OutputCache;
 use crate::files::pool::WorkspacePool;
 use crate::files::project_cache;
 use crate::files::retained::RetainedFileStore;
@@ -45,6 +46,7 @@ pub(crate) struct HostContext {
     pub(super) workspace_pool: Arc<WorkspacePool>,
     /// Stores the files that tasks wrote but the manager did not download.
     pub(crate) retained_store: RetainedFileStore,
+    pub(super) output_cache: OutputCache,
     /// Total size of the build caches, such as `target/`, that the agent has sent to the manager for use by dependent
     /// tasks.
     pub(super) sent_build_cache_bytes: AtomicU64,
@@ -96,6 +98,7 @@ impl HostContext {
             open_file_limit,
             workspace_pool: Arc::default(),
             retained_store: RetainedFileStore::new(retention_key),
+            output_cache: OutputCache::new(max_host_cache_bytes),
             sent_build_cache_bytes: AtomicU64::new(0),
             max_host_cache_bytes,
             allocation,

@@ -44,6 +44,7 @@ mod task_dir;
 mod tree;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use titan_proto::command::{CommandJob, CommandTask};
@@ -106,8 +107,25 @@ impl CommandExecutor {
     pub(crate) fn register_job(&mut self, job_id: JobId, spec: CommandJob) {
         self.jobs.insert(
             job_id,
-            Arc::new(LoadedCommandJob { spec, setup_result: Mutex::default(), program_cache: ProgramCache::default() }),
+            Arc::new(LoadedCommandJob {
+                spec,
+                setup_result: Mutex::default(),
+                program_cache: ProgramCache::default(),
+                caches_outputs: AtomicBool::new(false),
+            }),
         );
+    }
+
+    /// Makes the tasks of a registered job add their output files to the blob cache.
+    pub(crate) fn cache_outputs_of(&self, job_id: JobId) {
+        if let Some(job) = self.jobs.get(&job_id) {
+            job.caches_outputs.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the attempts whose process has exited, and whose thread is still sending the result.
+    pub(crate) fn exited_attempts(&self) -> impl Iterator<Item = AttemptId> {
+        self.stop_handles.iter().filter(|(_, handle)| handle.has_exited()).map(|(attempt, _)| *attempt)
     }
 
     /// Returns true if any command job has been registered.

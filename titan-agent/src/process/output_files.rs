@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::atomic::Ordering;
 
 use titan_blobs::archive;
 use titan_fs::as_path;
@@ -15,7 +16,7 @@ use titan_proto::files::{
 
 use super::attempt::CommandAttempt;
 use super::task_dir::TaskDirectory;
-use crate::files::build_caches;
+use crate::files::build_caches::{self, BuildCacheChanges};
 use crate::files::changes::{ChangeRole, is_disposable};
 use crate::files::collect::{self, OutputError, OutputPaths};
 use crate::files::workspace::TaskWorkspace;
@@ -122,6 +123,13 @@ pub(super) fn send(
     pack_outputs().map_err(|error| {
         if was_stopped { SendOutputsError::Stopped } else { SendOutputsError::Failed(error.into()) }
     })?;
+    if attempt.job.caches_outputs.load(Ordering::Relaxed) {
+        let cache_paths = sendable_caches.values().flat_map(BuildCacheChanges::written_paths);
+        for relative_path in sent_paths.iter().chain(cache_paths).take_while(|_| !is_stop_requested()) {
+            // If this fails, the manager uploads the file like any other input.
+            let _ = attempt.host.output_cache.insert(&workspace.path.join(as_path(relative_path)));
+        }
+    }
     task_dir.sent_paths = sent_paths;
     Ok(())
 }

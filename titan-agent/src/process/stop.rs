@@ -75,6 +75,10 @@ impl StopHandle {
         lock(&self.0).has_exited = true;
     }
 
+    pub(super) fn has_exited(&self) -> bool {
+        lock(&self.0).has_exited
+    }
+
     /// Requests that the replica stop. Only the first call has an effect.
     pub(super) fn stop_replica(&self, reason: ReplicaStopReason) {
         let mut state = lock(&self.0);

@@ -18,6 +18,7 @@ mod exit;
 mod handshake;
 mod housekeeping;
 mod service_log;
+mod slow_results;
 mod start_queue;
 mod transport;
 

@@ -10,9 +10,9 @@ use titan_proto::files::BlobId;
 use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::{AttemptOutcome, ResultSummary, TaskPayload, ToAgent, ToManager};
 
-use super::BatchDriver;
 use super::messages::WorkerCommand;
-use super::staging::{StagedAttempt, StagingRequest};
+use super::staging::{PreparedStart, StagedAttempt, StagingRequest};
+use super::{BatchDriver, WorkerHandle};
 
 impl BatchDriver<'_> {
     pub(super) fn apply_effect(&mut self, effect: ManagerEffect) {
@@ -47,6 +47,10 @@ impl BatchDriver<'_> {
                 if let ManagerEffect::Record(ManagerRecord::ValuesAppended { first_task, values, .. }) = &effect {
                     self.job_tasks[first_task.job.0 as usize].append(values);
                 }
+                // Unlike the delivery, this record precedes the start of the task's successors.
+                if let ManagerEffect::Record(ManagerRecord::TaskFinished { outcome, .. }) = &effect {
+                    self.record_output_locations(outcome);
+                }
                 if let ManagerEffect::Deliver(TaskOutcome {
                     task,
                     state: TaskLifecycle::Completed,
@@ -79,8 +83,34 @@ impl BatchDriver<'_> {
         let StagedAttempt { worker, attempt, task, identities, prepared_start } = staged;
         match prepared_start {
             Ok(_) if self.try_reuse_outputs(task, &identities) => self.complete_without_running(worker, attempt),
-            Ok(prepared) => self.queue_command(worker, WorkerCommand::Start(prepared)),
+            Ok(prepared) => self.send_or_return(worker, attempt, prepared),
             Err(error) => self.inject_outcome(worker, attempt, AttemptOutcome::failed(error.to_string())),
+        }
+    }
+
+    /// Sends a staged attempt to its worker, or returns it to the manager if that prefers a host that has its inputs.
+    fn send_or_return(&mut self, worker: WorkerId, attempt: AttemptId, prepared: Box<PreparedStart>) {
+        let outputs = self.output_locations.outputs_read_by(&prepared);
+        if !outputs.is_empty()
+            && let Some(handle) = self.workers.get(&worker).filter(|handle| !handle.is_local)
+        {
+            let local_hosts = self.workers.values().filter(|handle| handle.is_local).map(|handle| handle.host);
+            let cached_bytes = self.output_locations.cached_bytes(&outputs, local_hosts);
+            if self.core.manager.prefers_other_host(attempt, &cached_bytes) {
+                return self.core.push_event(ManagerEvent::InputsElsewhere { worker, attempt, cached_bytes });
+            }
+            self.output_locations.record_copies(&outputs, handle.host);
+        }
+        self.queue_command(worker, WorkerCommand::Start(prepared));
+    }
+
+    /// Records where the outputs of a completed task are, if other tasks may read them.
+    fn record_output_locations(&mut self, outcome: &TaskOutcome) {
+        if outcome.state == TaskLifecycle::Completed && self.output_locations.is_consumed(outcome.task.job) {
+            let handle = self.workers.values().find(|handle| Some(handle.host) == outcome.host);
+            // Without a process, the task was reused or ran a kernel, whose files are written by the manager.
+            let caching_handle = handle.filter(|handle| handle.can_cache_outputs() && outcome.process.is_some());
+            self.output_locations.record_outputs(outcome.task, caching_handle.map(|handle| handle.host));
         }
     }
 
@@ -132,6 +162,14 @@ impl BatchDriver<'_> {
                 let files = self.job_tasks[task.job.0 as usize].files(task.index).unwrap_or_default();
                 let output_check = OutputCheck::new(&files);
                 self.queue_command(worker, WorkerCommand::Adopt { attempt, task, output_check });
+            }
+            message @ ToAgent::DefineJob { job, .. } => {
+                self.queue_command(worker, WorkerCommand::Send(message));
+                if self.output_locations.is_consumed(job)
+                    && self.workers.get(&worker).is_some_and(WorkerHandle::can_cache_outputs)
+                {
+                    self.queue_command(worker, WorkerCommand::Send(ToAgent::CacheOutputs { job }));
+                }
             }
             ToAgent::SetSlots { slots } => {
                 self.workers.get_mut(&worker).into_iter().for_each(|handle| handle.slots = slots);

@@ -12,6 +12,7 @@
 //!   [`messages`]: its messages to and from the event loop.
 //! - [`connection`], [`ack_gate`], [`offered_files`], [`result_writer`], [`throttle`]: the connection to an agent.
 //! - [`allocations`]: Slurm nodes and Kubernetes pods. [`staging`]: prepares a task's input files.
+//! - [`output_locations`]: which hosts have the outputs that later tasks read.
 //! - [`observer`], [`notification`], [`reporting`], [`timeline`], [`run_report`]: information for front ends and
 //!   reports.
 
@@ -33,6 +34,7 @@ pub(crate) mod messages;
 pub mod notification;
 mod observer;
 mod offered_files;
+pub(crate) mod output_locations;
 mod reporting;
 mod requests;
 mod result_writer;
@@ -72,6 +74,7 @@ use handover::HandoverPhase;
 use messages::{HostEvent, WorkerCommand};
 use notification::Notification;
 pub use observer::{BatchObserver, ManagerView};
+use output_locations::OutputLocations;
 use requests::UncommittedRequest;
 pub use run_report::{BatchDisposition, RunReport};
 use service_updates::ServiceVersions;
@@ -112,6 +115,7 @@ pub(crate) struct DriverJobs<'a> {
     /// The generator of each job's tasks, indexed by job ID.
     pub job_tasks: Vec<Arc<dyn JobTasks>>,
     pub staging: TaskStaging,
+    pub output_locations: OutputLocations,
     pub services: ServiceVersions<'a>,
 }
 
@@ -150,6 +154,13 @@ struct WorkerHandle {
     is_disconnected: bool,
 }
 
+impl WorkerHandle {
+    /// Returns true if the agent copies outputs to its cache on request.
+    fn can_cache_outputs(&self) -> bool {
+        self.is_own_build && !self.is_local
+    }
+}
+
 /// A handle to a running [`HostSupervisor`].
 struct SupervisorHandle {
     host: HostId,
@@ -175,6 +186,7 @@ pub(crate) struct BatchDriver<'a> {
     inputs: DriverInputs,
     job_tasks: Vec<Arc<dyn JobTasks>>,
     staging: TaskStaging,
+    output_locations: OutputLocations,
     services: ServiceVersions<'a>,
     service_logs: ServiceLogWriter,
     /// Supervisors that have not been spawned yet.
@@ -206,7 +218,7 @@ impl<'a> BatchDriver<'a> {
         core: BatchCore<'a>,
         directory: &'a BatchDir,
         settings: DriverSettings,
-        DriverJobs { job_tasks, staging, services }: DriverJobs<'a>,
+        DriverJobs { job_tasks, staging, output_locations, services }: DriverJobs<'a>,
         DriverHosts { host_additions, supervisors, allocations, pause_tx, stop_tx }: DriverHosts<'a>,
         inputs: DriverInputs,
         recorded_warnings: RecordedWarnings,
@@ -218,6 +230,7 @@ impl<'a> BatchDriver<'a> {
             inputs,
             job_tasks,
             staging,
+            output_locations,
             services,
             service_logs: ServiceLogWriter::new(directory.path()),
             pending_supervisors: supervisors,

@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use super::{BatchFuture, PreparedBatch};
 use crate::driver::batch_core::BatchCore;
 use crate::driver::follower::{DownloadEvent, JournalFollower};
+use crate::driver::output_locations::OutputLocations;
 use crate::driver::service_updates::ServiceVersions;
 use crate::driver::staging::TaskStaging;
 use crate::driver::{
@@ -133,6 +134,7 @@ impl<'a> PreparedBatch<'a> {
             .for_each(|snapshot| snapshot.record_python_environment_hash(self.batch, self.directory.path()));
         self.options.reuse.register_current_batch(self.batch, self.directory.path(), self.snapshot.as_mut().ok());
         let snapshot = std::mem::replace(&mut self.snapshot, Ok(InputSnapshot::default()));
+        let output_locations = OutputLocations::new(self.batch, committed_versions.clone());
         let staging = TaskStaging::new(
             self.batch.root.clone(),
             self.directory,
@@ -169,7 +171,7 @@ impl<'a> PreparedBatch<'a> {
             naming: self.naming,
         };
         drop(self.jobs);
-        let jobs = DriverJobs { job_tasks, staging, services: service_versions };
+        let jobs = DriverJobs { job_tasks, staging, output_locations, services: service_versions };
         let driver_inputs = DriverInputs { host_events, feed_events, requests };
         Ok(BatchDriver::new(batch_core, self.directory, settings, jobs, hosts, driver_inputs, warnings)
             .run(specs, is_cancelled, shutdown)

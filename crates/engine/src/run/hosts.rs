@@ -70,6 +70,7 @@ impl<'a> PreparedBatch<'a> {
                 PolicyKind::RoundRobin => Placement::RoundRobin,
                 PolicyKind::LeastLoaded => Placement::LeastLoaded,
                 PolicyKind::BinPacking => Placement::BinPacking,
+                PolicyKind::Locality => Placement::Locality,
             },
             tick_interval,
             heartbeat_interval,

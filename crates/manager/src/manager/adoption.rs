@@ -131,8 +131,15 @@ impl Manager {
         };
         let journaled_start = self.recovery.schedule_mut().running_since.remove(&attempt);
         let started_at = (phase == AttemptPhase::Running).then(|| journaled_start.unwrap_or(self.now).min(self.now));
-        let assignment =
-            AssignedAttempt { task, worker, phase, started_at, uncounted_time: Duration::ZERO, has_exited };
+        let assignment = AssignedAttempt {
+            task,
+            worker,
+            phase,
+            started_at,
+            uncounted_time: Duration::ZERO,
+            has_exited,
+            is_sending_result: false,
+        };
         self.workers.adopt(attempt, assignment, &self.jobs[task.job].spec.request);
         // The code that sends this message fills in the real `received_bytes`.
         self.effects.push(ManagerEffect::Send { worker, message: ToAgent::Adopt { attempt, task, received_bytes: 0 } });

@@ -197,12 +197,12 @@ impl Manager {
     /// Queues a task, or delays it until its retry is due.
     ///
     /// The queue groups interchangeable tasks into classes, and placement examines only the first task of each class. A
-    /// task with retry state is queued individually instead, because it may have to avoid hosts that the other tasks
-    /// can use.
+    /// task with retry state or a preferred host is queued individually instead, because it may have to avoid hosts
+    /// that the other tasks can use.
     pub(super) fn enqueue_or_delay(&mut self, task: TaskId) {
         if self.retries.try_delay(task) || self.queue.contains(task) {
             // The task is now delayed, or was already queued while its previous attempt was still live.
-        } else if self.jobs.is_pending(task) && !self.retries.contains(task) {
+        } else if self.jobs.is_pending(task) && !self.retries.contains(task) && self.locality.get(task).is_none() {
             // A lost host may return thousands of tasks. Add them to their class, so that placement examines only the
             // first one.
             self.queue.add(task);

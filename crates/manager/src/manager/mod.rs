@@ -16,6 +16,7 @@ mod hold;
 mod invariants;
 mod jobs;
 mod lease;
+mod locality;
 mod loss;
 mod outcome;
 mod placement;
@@ -42,6 +43,7 @@ use crate::state::fencing::Fencing;
 use crate::state::hosts::HostTable;
 use crate::state::jobs::JobTable;
 use crate::state::leases::LeaseTable;
+use crate::state::locality::LocalityTable;
 use crate::state::lost_attempts::LostAttempts;
 use crate::state::quarantines::QuarantineTracker;
 use crate::state::queue::TaskQueue;
@@ -76,6 +78,7 @@ pub struct Manager {
     quarantines: QuarantineTracker,
     /// How the tasks of each job have fared on each host.
     evidence: EvidenceTable,
+    locality: LocalityTable,
     services: ServiceTable,
     /// The changes that the user has made to the running batch, such as pausing it.
     controls: ControlState,
@@ -172,6 +175,9 @@ impl Manager {
             ManagerEvent::Drain { hosts } => self.on_drain(hosts),
             ManagerEvent::Control { request, control } => self.on_control(request, control),
             ManagerEvent::Reopened { task } => self.on_reopened(task),
+            ManagerEvent::InputsElsewhere { worker, attempt, cached_bytes } => {
+                self.on_inputs_elsewhere(worker, attempt, cached_bytes);
+            }
         }
     }
 

@@ -45,6 +45,7 @@ impl Manager {
                     self.workers.set_phase(attempt, AttemptPhase::Running);
                 }
             }
+            ToManager::SendingResults { attempts } => self.workers.record_sending_results(worker, &attempts),
             ToManager::LeaseSet => self.on_lease_set(worker),
             ToManager::Draining => self.on_agent_draining(worker),
             // The manager's caller handles file transfers, user-facing messages and the end of a session.
@@ -74,6 +75,7 @@ impl Manager {
             return;
         };
         self.workers.set_phase(attempt, AttemptPhase::Running);
+        self.locality.remove(task);
         self.effects.push(ManagerEffect::Report(ManagerReport::Started {
             task,
             attempt,
@@ -100,7 +102,7 @@ impl Manager {
         }
     }
 
-    fn on_attempt_recalled(&mut self, worker: WorkerId, attempt: AttemptId) {
+    pub(super) fn on_attempt_recalled(&mut self, worker: WorkerId, attempt: AttemptId) {
         // An agent cannot return an attempt that it has reported as started. Ignore such a message, because the attempt
         // may still be running.
         if self.workers.attempt_on(worker, attempt).is_none_or(|assignment| assignment.started_at.is_some()) {
@@ -145,8 +147,12 @@ impl Manager {
             if attempt.epoch < self.config.epoch {
                 self.recovery.mark_accounted_for(attempt);
             }
-            if let (AttemptOutcome::Completed(_), Some(started_at)) = (&outcome, started_at) {
+            if let (AttemptOutcome::Completed(summary), Some(started_at)) = (&outcome, started_at) {
                 self.jobs.record_duration(task.job, self.now.since(started_at));
+                // The result of an adopted attempt may have waited for a manager.
+                if attempt.epoch == self.config.epoch {
+                    self.locality.record_result(summary, started_at, self.now);
+                }
             }
             let has_run = phase == AttemptPhase::Running || has_exited;
             if outcome == AttemptOutcome::Cancelled && !has_run {
@@ -343,6 +349,7 @@ impl Manager {
         accepted_attempt: Option<AttemptId>,
     ) {
         self.cancel_requeue(task);
+        self.locality.remove(task);
         self.clear_task_holds(task);
         for attempt in previous_state.live_attempts().filter(|&attempt| Some(attempt) != accepted_attempt) {
             self.workers.cancel(attempt, &mut self.effects);

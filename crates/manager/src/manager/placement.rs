@@ -70,7 +70,14 @@ impl Manager {
     fn find_placement(&self, max_queued: u32) -> (Option<(TaskId, WorkerId)>, Option<WorkerReservation>) {
         let mut reservation: Option<WorkerReservation> = None;
         let mut jobs_without_capacity: BTreeSet<JobId> = BTreeSet::new();
+        // A task that has stopped waiting for its preferred host still yields a worker to a task of its job that
+        // prefers that worker.
+        let mut fallback: Option<(TaskId, WorkerId)> = None;
         for task in self.queue.heads() {
+            let preference = self.locality.get(task);
+            if fallback.is_some_and(|(earlier_task, _)| earlier_task.job != task.job || preference.is_none()) {
+                break;
+            }
             if self.admission.backpressure().blocks(task) {
                 continue;
             }
@@ -87,16 +94,25 @@ impl Manager {
             if has_live_attempt && self.lost_attempts.expects_hosts_back(self.now) {
                 continue;
             }
-            let task_max_queued = if has_live_attempt { 0 } else { max_queued };
+            let task_max_queued = match preference {
+                _ if has_live_attempt => 0,
+                // The preferred host takes more than its equal share.
+                Some(_) if self.allows_queueing() => u32::MAX,
+                _ => max_queued,
+            };
             if let Some(worker) = self.find_worker(task, task_max_queued, reserved_worker) {
-                return (Some((task, worker)), reservation);
+                if preference.is_none_or(|preference| preference.extra_bytes(self.workers[&worker].host) == 0) {
+                    return (Some((task, worker)), reservation);
+                }
+                fallback.get_or_insert((task, worker));
+                continue;
             }
             reservation = reservation.or_else(|| self.choose_reservation(task));
             if !self.has_capacity_for_job(task.job, max_queued) {
                 jobs_without_capacity.insert(task.job);
             }
         }
-        (None, reservation)
+        (fallback, reservation)
     }
 
     /// Returns true if any worker has free capacity for a task of this job, ignoring the restrictions of individual
@@ -130,15 +146,17 @@ impl Manager {
 
     /// Returns the maximum number of attempts to queue on one worker, which is an equal share of the tasks in the
     /// manager's queue. A worker's slots and the task durations may limit this further.
-    ///
-    /// Returns 0 if each start must be checked or timed individually.
     fn max_queued_attempts(&self) -> u32 {
-        let config = &self.config;
-        // With a halt policy, a queued attempt could start before its agent learns of the halt.
-        if !config.start_delay.is_zero() || config.has_load_limits() || config.halt.is_some() {
+        if !self.allows_queueing() {
             return 0;
         }
         u32::try_from(self.queue.len() / self.hosts.up_or_starting_count().max(1)).unwrap_or(u32::MAX)
+    }
+
+    /// Returns false if each start must be checked or timed individually.
+    fn allows_queueing(&self) -> bool {
+        // With a halt policy, a queued attempt could start before its agent learns of the halt.
+        self.config.start_delay.is_zero() && !self.config.has_load_limits() && self.config.halt.is_none()
     }
 
     /// Returns the best worker for a task, other than `reserved_worker`. The worker may queue up to `max_queued`
@@ -155,6 +173,11 @@ impl Manager {
                 && self.has_free_capacity(task.job, worker, *queue_limit)
                 && is_suitable(worker)
         });
+        if let Some(preference) = self.locality.get(task) {
+            // A free slot comes first. Otherwise a recalled attempt would return to the queue that it came from.
+            let rank = |worker: &Worker, queue_limit: u32| (queue_limit > 0, preference.extra_bytes(worker.host));
+            return candidates.min_by_key(|(_, worker, queue_limit)| rank(worker, *queue_limit)).map(|(id, ..)| id);
+        }
         let (first_id, first_worker, _) = candidates.next()?;
         // A task that the user retries prefers a free slot on any host other than the one on which it failed.
         let has_failed_there = self.retries.failed_host(task).is_some_and(|(host, _)| host == first_worker.host);
@@ -194,6 +217,7 @@ impl Manager {
             && !already_has_task
             && !must_be_separated
             && !self.waits_for_better_host(task, worker.host)
+            && !self.waits_for_preferred_host(task, worker)
             && self.can_run(task, worker)
             && self.has_time_for_task(task.job, worker)
     }

@@ -46,7 +46,7 @@ impl Manager {
         has_lifted
     }
 
-    fn worker_on(&self, host: HostId) -> Option<&Worker> {
+    pub(super) fn worker_on(&self, host: HostId) -> Option<&Worker> {
         self.workers.get(self.hosts.worker_on(host)?)
     }
 

@@ -65,6 +65,8 @@ impl Manager {
             // Reported by the driver and the agents. Attempt numbers and timeouts are reset.
             hosts: Default::default(),
             workers: WorkerTable::new(config.policy),
+            // The driver reports where a task's inputs are when it stages an attempt. The waits start again.
+            locality: Default::default(),
             // Valid only within one event.
             now: Default::default(),
             effects: Vec::new(),

@@ -2,6 +2,9 @@
 //!
 //! When the queue is empty and slots are free, the slowest tasks get a second attempt if their rerun policy allows it.
 //! The first attempt to complete wins, and the other is cancelled.
+//!
+//! Transfers do not make a task a straggler, because a second attempt would compete for the same link. An attempt starts
+//! only once its inputs have arrived, and its worker reports when only the transfer of its result remains.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -49,7 +52,8 @@ impl Manager {
         let as_straggler = |attempt: &AssignedAttempt| {
             let task = attempt.task;
             let elapsed = self.now.since(attempt.started_at.filter(|_| attempt.phase == AttemptPhase::Running)?);
-            let is_slow = threshold_of(task.job).is_some_and(|threshold| elapsed > threshold);
+            let is_slow =
+                !attempt.is_sending_result && threshold_of(task.job).is_some_and(|threshold| elapsed > threshold);
             let is_only_attempt = self.jobs.state(task).live_attempts().count() == 1;
             let is_healthy = self.workers[&attempt.worker].is_healthy();
             let allows_speculation =

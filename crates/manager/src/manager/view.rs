@@ -89,13 +89,19 @@ impl Manager {
         self.workers.attempts().get(&attempt).is_some_and(|assignment| assignment.phase.is_live())
     }
 
-    /// Returns the earliest deadline at which the manager needs a tick: the end of a wait for a disconnected agent, or
-    /// of a retry delay, start delay or quarantine.
+    /// Returns the earliest deadline at which the manager needs a tick: the end of a wait for a disconnected agent or
+    /// a preferred host, or of a retry delay, start delay or quarantine.
     pub fn next_wakeup(&self) -> Option<Timestamp> {
         let hold_expiry = self.fencing.holds().map(|hold| hold.expires_at).min();
         let retry_time = self.retries.delayed().first().map(|(retry_at, _)| *retry_at);
         let quarantine_expiry = self.quarantines.quarantined_hosts().map(|(_, expires_at)| expires_at).min();
-        let deadlines = [hold_expiry, retry_time, self.admission.delayed_until(), quarantine_expiry];
+        let deadlines = [
+            hold_expiry,
+            retry_time,
+            self.admission.delayed_until(),
+            quarantine_expiry,
+            self.locality.next_deadline(self.now),
+        ];
         deadlines.into_iter().flatten().min().filter(|_| !self.has_finished())
     }
 

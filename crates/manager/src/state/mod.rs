@@ -5,6 +5,7 @@ pub(crate) mod fencing;
 pub(crate) mod hosts;
 pub(crate) mod jobs;
 pub(crate) mod leases;
+pub(crate) mod locality;
 pub(crate) mod lost_attempts;
 pub(crate) mod quarantines;
 pub(crate) mod queue;

@@ -247,6 +247,19 @@ impl VersionIndex {
         paths.map(|(path, task)| (path, &self.versions_by_path[&(PathKey::clone(path), task)]))
     }
 
+    /// Returns the content hashes of the regular files that `task` has written.
+    pub fn blobs_written_by(&self, task: TaskId) -> impl Iterator<Item = BlobId> {
+        self.versions_of_tasks(task..=task).filter_map(|(_, version)| match version.content {
+            CommittedContent::File(blob) => Some(blob),
+            _ => None,
+        })
+    }
+
+    /// Returns `true` if downstream tasks may receive the output files of `job`.
+    pub fn has_file_consumers(&self, job: JobId) -> bool {
+        self.order.has_file_consumers(job)
+    }
+
     pub fn versions_of_job(&self, job: JobId) -> impl Iterator<Item = (&PathKey, &OutputVersion)> {
         self.versions_of_tasks(TaskId { job, index: 0 }..=TaskId { job, index: u32::MAX })
     }

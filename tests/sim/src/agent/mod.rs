@@ -415,7 +415,10 @@ impl SimAgent {
                 self.fetcher =
                     BlobFetcher::new(configure.host, vec![self.cache_dir.clone()], configure.max_cache_bytes);
             }
-            AgentEffect::PrepareJob { .. } | AgentEffect::SetEndpoints { .. } | AgentEffect::SetSlots(_) => {}
+            AgentEffect::PrepareJob { .. }
+            | AgentEffect::CacheOutputs { .. }
+            | AgentEffect::SetEndpoints { .. }
+            | AgentEffect::SetSlots(_) => {}
             // Hold back the outcome until the new manager adopts the attempt. `resend` then sends it.
             AgentEffect::Send(ToManager::Finished { attempt, .. }) | AgentEffect::SendResult { attempt, .. }
                 if self.streams.is_held(attempt) => {}

@@ -9,6 +9,7 @@ use titan_proto::id::AttemptId;
 use titan_proto::message::{SessionConfig, ToManager};
 
 use super::executors::Executors;
+use super::slow_results::SlowResults;
 use super::start_queue::PendingStart;
 use super::{AgentServer, ServerEvent, encode};
 use crate::core::{AgentEffect, AgentEvent, AttemptCompletion};
@@ -29,6 +30,9 @@ impl AgentServer {
                 if self.executors.as_mut().is_some_and(|executors| executors.register_job(job, payload)) {
                     self.check_capacity()?;
                 }
+            }
+            AgentEffect::CacheOutputs { job } => {
+                self.executors.iter().for_each(|executors| executors.commands.cache_outputs_of(job));
             }
             // After a manager change, hold back an attempt's outcome and result until the new manager has adopted the
             // attempt. `ResendStream` then sends them.
@@ -111,6 +115,7 @@ impl AgentServer {
             // A new manager has taken over. Keep the executors, which still run the previous manager's attempts.
             Some(executors) => {
                 executors.set_slots(slots);
+                executors.slow_results = SlowResults::default();
                 executors.host_context.manager_generation.fetch_add(1, Ordering::Relaxed);
                 if let Some(status) = self.gpu_status.clone() {
                     self.send(&ToManager::Gpus(status));

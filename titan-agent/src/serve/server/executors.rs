@@ -7,6 +7,7 @@ use titan_platform::fd_limit;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, JobPayload, TaskPayload};
 
+use super::slow_results::SlowResults;
 use super::start_queue::PendingStart;
 use crate::attempt_events::AttemptListener;
 use crate::capacity::CapacityEstimator;
@@ -28,6 +29,7 @@ pub(super) struct Executors {
     capacity_estimator: CapacityEstimator,
     pub(super) kernels: KernelExecutor,
     pub(super) commands: CommandExecutor,
+    pub(super) slow_results: SlowResults,
 }
 
 impl Executors {
@@ -41,7 +43,14 @@ impl Executors {
         let host_context = Arc::new(host_context);
         let kernels = KernelExecutor::new(slots, Arc::clone(&listener));
         let commands = CommandExecutor::new(Arc::clone(&host_context), slots, output_budget, listener);
-        Self { host_context, slots, capacity_estimator: CapacityEstimator::default(), kernels, commands }
+        Self {
+            host_context,
+            slots,
+            capacity_estimator: CapacityEstimator::default(),
+            kernels,
+            commands,
+            slow_results: SlowResults::default(),
+        }
     }
 
     /// Changes the number of slots, without affecting running attempts.

@@ -24,8 +24,13 @@ impl AgentServer {
     pub(super) fn run_housekeeping(&mut self) -> Result<(), ServeError> {
         crate::suspension::tick();
         tree::reap_orphans();
-        if let Some(executors) = &self.executors {
+        if let Some(executors) = &mut self.executors {
             executors.run_maintenance();
+            let exited_attempts = executors.commands.exited_attempts().chain(self.agent.unacknowledged_ids());
+            let attempts = executors.slow_results.poll(exited_attempts);
+            if !attempts.is_empty() {
+                self.send(&ToManager::SendingResults { attempts });
+            }
         }
         if self.now().since(self.capacity_checked_at) >= CAPACITY_CHECK_INTERVAL {
             self.check_capacity()?;

@@ -87,6 +87,10 @@ fn arbitrary_event(worker_count: &mut u32) -> ManagerEvent {
         3..6 => ManagerEvent::Tick,
         6 => arbitrary_drain_event(),
         7 => arbitrary_control_event(),
+        8..11 => {
+            let cached_bytes = (1..=HOST_COUNT).map(|host| (HostId(host), (draw::below(3) as u64) << 28)).collect();
+            ManagerEvent::InputsElsewhere { worker, attempt: arbitrary_attempt(), cached_bytes }
+        }
         _ => ManagerEvent::Message { worker, message: arbitrary_message() },
     }
 }
@@ -94,7 +98,11 @@ fn arbitrary_event(worker_count: &mut u32) -> ManagerEvent {
 #[test]
 fn manager_survives_arbitrary_events() {
     check!(|| with_memory_limit(MEMORY_LIMIT_BYTES, || {
-        let mut harness = ManagerHarness::with_config(ManagerConfig { epoch: Epoch(2), ..test_config() });
+        let mut harness = ManagerHarness::with_config(ManagerConfig {
+            epoch: Epoch(2),
+            policy: Placement::Locality,
+            ..test_config()
+        });
         for host in 1..=HOST_COUNT {
             harness.launch_host(HostId(host));
         }

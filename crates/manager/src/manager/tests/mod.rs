@@ -41,6 +41,7 @@ mod fuzz;
 mod host_exclusion;
 mod hosts;
 mod leases;
+mod locality;
 mod lost_attempts;
 mod quarantines;
 mod replica_replacement;

@@ -7,6 +7,12 @@ use super::*;
 /// Worker 1 completes three tasks in one second each. Worker 2 runs task 1 as `attempt(2)`, and is still running it ten
 /// seconds later.
 fn run_until_straggler(config: ManagerConfig, job: JobSpec) -> ManagerHarness {
+    let mut harness = run_quick_tasks(config, job);
+    harness.advance_without_ticks(secs(10)).handle(ManagerEvent::Tick);
+    harness
+}
+
+fn run_quick_tasks(config: ManagerConfig, job: JobSpec) -> ManagerHarness {
     let mut harness = ManagerHarness::with_config(config);
     // Requesting memory prevents tasks from being queued on a busy worker.
     let request = ResourceRequest { memory_bytes: 1, ..ResourceRequest::default() };
@@ -15,7 +21,6 @@ fn run_until_straggler(config: ManagerConfig, job: JobSpec) -> ManagerHarness {
         harness.start(WORKER_1, quick_attempt).advance_without_ticks(secs(1));
         harness.start(WORKER_2, attempt(2)).complete(WORKER_1, quick_attempt);
     }
-    harness.advance_without_ticks(secs(10)).handle(ManagerEvent::Tick);
     harness
 }
 
@@ -47,6 +52,24 @@ fn speculation_is_skipped_when_forbidden_or_no_slot_is_idle() {
     assert_eq!(run_until_straggler(no_speculation_config, test_job(TaskCount(4))).assignments(), []);
     let start_delay_config = ManagerConfig { start_delay: secs(1), ..test_config() };
     assert_eq!(run_until_straggler(start_delay_config, test_job(TaskCount(4))).assignments(), []);
+}
+
+#[test]
+fn task_whose_result_is_being_transferred_is_no_straggler() {
+    for (reporting_worker, expected_count) in [(WORKER_2, 0), (WORKER_1, 1)] {
+        let mut harness = run_quick_tasks(test_config(), test_job(TaskCount(4)));
+        harness.receive(reporting_worker, ToManager::SendingResults { attempts: vec![attempt(2)] });
+        harness.advance_without_ticks(secs(10)).handle(ManagerEvent::Tick);
+        assert_eq!(harness.assignments().len(), expected_count, "only the attempt's own worker is believed");
+    }
+}
+
+#[test]
+fn task_that_waits_for_its_inputs_is_no_straggler() {
+    // Worker 1 does not start the fifth task.
+    let mut harness = run_quick_tasks(test_config(), test_job(TaskCount(5)));
+    harness.complete(WORKER_2, attempt(2)).advance_without_ticks(secs(10)).handle(ManagerEvent::Tick);
+    assert_eq!(harness.assignments(), []);
 }
 
 #[test]

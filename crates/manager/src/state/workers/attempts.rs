@@ -81,6 +81,7 @@ impl WorkerTable {
                 started_at: None,
                 uncounted_time: Duration::ZERO,
                 has_exited: false,
+                is_sending_result: false,
             },
         );
         let needs_job_definition = self.update(worker, |assignee| {
@@ -127,6 +128,15 @@ impl WorkerTable {
         let assignment = self.attempts.get_mut(&attempt).filter(|assignment| assignment.worker == worker)?;
         assignment.started_at.get_or_insert(now);
         Some(*assignment)
+    }
+
+    /// Records a worker's report that it is sending the results of these attempts. Ignores those that it does not hold.
+    pub(crate) fn record_sending_results(&mut self, worker: WorkerId, attempts: &[AttemptId]) {
+        for attempt in attempts {
+            if let Some(assignment) = self.attempts.get_mut(attempt).filter(|assignment| assignment.worker == worker) {
+                assignment.is_sending_result = true;
+            }
+        }
     }
 
     /// Records that the running attempts are older than the manager's clock shows.
