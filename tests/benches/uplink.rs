@@ -37,7 +37,7 @@ const DOWNLOAD_ARGS: [&str; 7] = ["map", "-o", "{}", "-s", "cat ~/data > {}", ":
 /// Runs a case, verifies its results and returns its limit.
 type Case = fn(&mut Run) -> Limit;
 
-const CASES: [(&str, Case); 14] = [
+const CASES: [(&str, Case); 15] = [
     ("csv-input", csv_input),
     ("csv-output", csv_output),
     ("csv-stdout", csv_stdout),
@@ -48,6 +48,7 @@ const CASES: [(&str, Case); 14] = [
     ("edit-insert", |run| edited_input(run, RANDOM_BYTES / 3, 0)),
     ("unchanged", unchanged_input),
     ("chains", chains),
+    ("slow-output", slow_output),
     ("cut-upload-connection", |run| cut_upload(run, Interruption::Connection)),
     ("cut-upload-ctrl-c", |run| cut_upload(run, Interruption::CtrlC)),
     ("cut-download-connection", |run| cut_download(run, Interruption::Connection)),
@@ -396,6 +397,18 @@ fn chains(run: &mut Run) -> Limit {
         assert_checksum(&c, &b);
     }
     Limit(Direction::Up, 20 * MB)
+}
+
+/// The download of one task's output takes much longer than the other tasks, which must not cause a second attempt.
+fn slow_output(run: &mut Run) -> Limit {
+    let content = random_file();
+    run.host_count = 3;
+    run.write_on_hosts(&content);
+    run.start_measuring();
+    let size = RANDOM_BYTES.to_string();
+    run.run_batch(&["map", "-o", "{}", "-s", "head -c {} ~/data > {}", ":::", "1", "2", "3", &size]);
+    assert!(run.read(&size) == content, "the output differs");
+    Limit(Direction::Down, 22 * MB)
 }
 
 fn cut_upload(run: &mut Run, interruption: Interruption) -> Limit {

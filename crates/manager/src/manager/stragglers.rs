@@ -3,8 +3,8 @@
 //! When the queue is empty and slots are free, the slowest tasks get a second attempt if their rerun policy allows it.
 //! The first attempt to complete wins, and the other is cancelled.
 //!
-//! Transfers do not make a task a straggler, because a second attempt would compete for the same link. An attempt starts
-//! only once its inputs have arrived, and its worker reports when only the transfer of its result remains.
+//! Transfers do not make a task a straggler, because a second attempt would compete for the same link. An attempt
+//! starts only once its inputs have arrived, and its worker reports when only the transfer of its result remains.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

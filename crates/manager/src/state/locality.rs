@@ -103,7 +103,7 @@ impl LocalityTable {
         later.next().map(|(deadline, _)| *deadline)
     }
 
-    /// Updates the transfer rate with a result that has just arrived. Its transfer began when its attempt exited.
+    /// Updates the transfer rate with a result that has just arrived. Its transfer started when its attempt exited.
     pub(crate) fn record_result(&mut self, summary: &ResultSummary, started_at: Timestamp, now: Timestamp) {
         if summary.size_bytes < MIN_TRANSFER_BYTES {
             return;
