@@ -25,6 +25,7 @@ use tokio::task::JoinSet;
 use super::frontend;
 use crate::exit::{self, CliError};
 use crate::options::StorageOptions;
+use crate::progress::host_list::FoldedHosts;
 use crate::progress::summary::describe_values;
 use crate::signals::SignalListener;
 use crate::stdio::{print, print_stderr, stdout_columns};
@@ -299,11 +300,12 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
     text
 }
 
-/// Appends a line for each worker.
+/// Appends a line for each worker, and folds the list if it is long.
 fn write_workers(text: &mut String, view: &BatchView) {
-    let progress = &view.progress;
-    let host_width = progress.workers.iter().map(|worker| printable(&worker.host).chars().count()).max().unwrap_or(0);
-    for WorkerProgress { host, state, completed, faults, reason, running, .. } in &progress.workers {
+    let workers =
+        FoldedHosts::new(view.progress.workers.iter().collect(), |worker| worker.faults > 0 || worker.reason.is_some());
+    let host_width = workers.listed.iter().map(|worker| printable(&worker.host).chars().count()).max().unwrap_or(0);
+    for WorkerProgress { host, state, completed, faults, reason, running, .. } in &workers.listed {
         let state = if view.state == BatchLifecycle::Running {
             format!("{:<12}", display_state_name(state))
         } else {
@@ -331,6 +333,12 @@ fn write_workers(text: &mut String, view: &BatchView) {
         let _ =
             writeln!(text, "{}", reason.as_ref().map(|reason| format!(": {}", printable(reason))).unwrap_or_default());
     }
+    let completed: u64 = workers.folded.iter().map(|worker| worker.completed).sum();
+    let totals = match workers.folded.iter().map(|worker| worker.running.len()).sum::<usize>() {
+        0 => format!("{completed} done"),
+        running => format!("{running} running  {completed} done"),
+    };
+    text.extend(workers.overflow_line(&totals).map(|line| line + "\n"));
 }
 
 /// Appends a line for each service replica.

@@ -7,6 +7,7 @@
 //! - [`preview`] and [`graphics`] draw a live preview of a kernel's image.
 //! - [`prompts`] pauses the display during SSH prompts.
 //! - [`failure_examples`] and [`summary`] produce the summary at the end of a batch.
+//! - [`host_list`] shortens long lists of hosts.
 //! - [`attached`] shows progress bars for a batch that another process runs.
 
 mod attached;
@@ -14,6 +15,7 @@ mod bars;
 mod events;
 pub(crate) mod failure_examples;
 mod graphics;
+pub(crate) mod host_list;
 mod manager_reports;
 mod plain;
 mod preview;

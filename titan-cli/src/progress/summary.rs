@@ -13,9 +13,13 @@ use titan_store::hints;
 use titan_store::history::{BatchHistory, TaskView};
 
 use super::ProgressDisplay;
+use super::host_list::FoldedHosts;
 
 /// Maximum number of tasks that are listed for one group of similar failures.
 const MAX_LISTED_TASKS: usize = 10;
+
+/// Maximum number of hosts that are listed for one group of similar failures.
+const MAX_LISTED_HOSTS: usize = 10;
 
 /// Maximum length of the command that reproduces a failure.
 const MAX_COMMAND_CHARS: usize = 2_000;
@@ -26,7 +30,7 @@ const MAX_EXCERPT_CHARS: usize = 200;
 /// Maximum number of output files that are listed in the headline.
 const MAX_LISTED_OUTPUTS: usize = 3;
 
-/// Formats a run's summary: a headline, one line per host, the failures, and a breakdown of the elapsed time.
+/// Formats a run's summary: a headline, the hosts, the failures, and a breakdown of the elapsed time.
 pub(crate) struct SummaryFormatter<'a> {
     pub(crate) summary: &'a RunSummary<'a>,
     pub(crate) progress: &'a ProgressDisplay,
@@ -39,9 +43,11 @@ pub(crate) struct SummaryFormatter<'a> {
 impl SummaryFormatter<'_> {
     pub(crate) fn format(&self) -> String {
         let mut lines = vec![self.headline()];
-        let name_width =
-            self.summary.tally.current_hosts().map(|host| printable(&host.name).chars().count()).max().unwrap_or(0);
-        for host in self.summary.tally.current_hosts() {
+        let hosts = FoldedHosts::new(self.summary.tally.current_hosts().collect(), |host| {
+            host.failed_attempt_count + host.fault_count > 0 || (!host.is_available() && host.last_error.is_some())
+        });
+        let name_width = hosts.listed.iter().map(|host| printable(&host.name).chars().count()).max().unwrap_or(0);
+        for host in &hosts.listed {
             let noun = if host.completed_count == 1 { "task" } else { "tasks" };
             let mut line = format!("  {:name_width$}  {:5} {noun}", printable(&host.name), host.completed_count);
             if host.failed_attempt_count > 0 {
@@ -56,6 +62,8 @@ impl SummaryFormatter<'_> {
             }
             lines.push(line);
         }
+        let folded_task_count = hosts.folded.iter().map(|host| host.completed_count).sum();
+        lines.extend(hosts.overflow_line(&pluralize(folded_task_count, "task")));
         lines.extend(self.failure_lines());
         if self.batch.kind == BatchKind::Command || matches!(self.mode, RunMode::Download(_)) {
             return lines.join("\n");
@@ -119,9 +127,13 @@ impl SummaryFormatter<'_> {
             let task_ids: Vec<String> = listed_tasks.iter().map(|task| task_names.id(*task)).collect();
             let ellipsis = if group.tasks.len() > MAX_LISTED_TASKS { ", …" } else { "" };
             let noun = if group.tasks.len() == 1 { "task" } else { "tasks" };
-            let host_names: Vec<String> = group.hosts.iter().map(|host| printable(tally.host_name(*host))).collect();
-            let hosts_suffix =
-                if host_names.is_empty() { String::new() } else { format!(" on {}", host_names.join(", ")) };
+            let host_names: Vec<String> =
+                group.hosts.iter().take(MAX_LISTED_HOSTS).map(|host| printable(tally.host_name(*host))).collect();
+            let hosts_suffix = match group.hosts.len() - host_names.len() {
+                _ if host_names.is_empty() => String::new(),
+                0 => format!(" on {}", host_names.join(", ")),
+                count => format!(" on {} and {}", host_names.join(", "), pluralize(count as u64, "more host")),
+            };
             let mut lines = vec![format!(
                 "  {} {noun} {}{hosts_suffix}: {} ({noun} {}{ellipsis})",
                 group.tasks.len(),
