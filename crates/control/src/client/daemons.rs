@@ -3,6 +3,7 @@
 //! Until a daemon is *staged* (has persisted its configuration), it removes its files and exits when the client
 //! disconnects.
 
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use titan_config::units::human_duration;
 use titan_launch::{DirectTransport, Transport};
 use titan_store::detached::{DaemonProtocol, DetachRecord};
 use titan_system::{boxed, now_ms};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -31,6 +32,8 @@ use crate::wire;
 /// Clock skew above which the user is warned.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of calls in progress. A call can list all hosts, so many of them would time out on a slow link.
+const MAX_CONCURRENT_CALLS: usize = 16;
 
 /// A callback that shows a message to the user.
 pub type ReportFn<'r> = &'r mut dyn FnMut(&str);
@@ -71,15 +74,19 @@ pub struct ConnectivitySurvey {
 /// Checks which hosts can connect to each other. Starts temporary daemons for the check, and then removes them.
 pub async fn survey_connectivity(cluster: &Cluster, report: ReportFn<'_>) -> Result<ConnectivitySurvey, Error> {
     let mut daemons = DaemonSet::start(&(Arc::new(DirectTransport) as _), cluster, report).await?;
-    let configure_result = daemons.configure("survey", &ReplicaPlacement::Default, report).await;
+    let survey = async {
+        daemons.configure("survey", &ReplicaPlacement::Default, report).await?;
+        daemons.probe(&daemons.connectivity.unprobed_ids().collect::<Vec<_>>()).await
+    };
+    let survey_result = survey.await;
     daemons.remove().await;
-    configure_result?;
+    survey_result?;
     let connectivity = &daemons.connectivity;
     let host_name = |id: NodeId| connectivity.host_name(id).to_owned();
     let unreachable_peers = connectivity
-        .ids()
-        .zip(&connectivity.unreachable_peers)
-        .map(|(id, peers)| (host_name(id), peers.keys().copied().map(host_name).collect()));
+        .unreachable_peers
+        .iter()
+        .map(|(id, peers)| (host_name(*id), peers.keys().copied().map(host_name).collect()));
     Ok(ConnectivitySurvey {
         unreachable_peers: unreachable_peers.collect(),
         manager_host_names: daemons.replicas.iter().copied().map(host_name).collect(),
@@ -123,7 +130,7 @@ impl DaemonSet {
         }
         let connectivity = ConnectivityMatrix {
             hosts: handles.iter().map(|handle| handle.host.name.clone()).collect(),
-            unreachable_peers: Vec::new(),
+            unreachable_peers: BTreeMap::new(),
         };
         Ok(Self { handles, _connector: connector, secret, replicas: Vec::new(), connectivity })
     }
@@ -153,7 +160,9 @@ impl DaemonSet {
         };
         // The replicas depend on the result of the probe, so configure the daemons without any replicas first.
         self.call_all::<()>(|id| configure_call(id, &[])).await?;
-        self.connectivity.unreachable_peers = self.call_all(|_| DaemonCall::Probe).await?;
+        while let ids @ [_, ..] = &self.connectivity.next_probes(placement)?[..] {
+            self.probe(ids).await?;
+        }
         let replicas = self.connectivity.choose_replicas(placement)?;
         self.call_all::<()>(|id| configure_call(id, &replicas)).await?;
         self.replicas = replicas;
@@ -176,6 +185,20 @@ impl DaemonSet {
             report("with two manager replicas, the batch pauses whenever either is down; failover needs three");
         }
         Ok(())
+    }
+
+    /// Makes the given daemons try to connect to all others, and records the results.
+    async fn probe(&mut self, ids: &[NodeId]) -> Result<(), Error> {
+        let replies = self.call_each(ids.iter().copied(), |_| DaemonCall::Probe).await;
+        for (id, reply) in replies {
+            let unreachable_peers = reply.map_err(|error| self.call_error(id, &error))?;
+            self.connectivity.unreachable_peers.insert(id, unreachable_peers);
+        }
+        Ok(())
+    }
+
+    fn call_error(&self, id: NodeId, error: &CallError) -> Error {
+        host_error(&self.handles[usize::from(id) - 1].host, error)
     }
 
     /// Returns the first error that any replica got when connecting to daemon `id`.
@@ -236,8 +259,9 @@ impl DaemonSet {
 
     /// Removes all daemons. Returns the hosts on which the removal failed, which may still have files.
     pub(super) async fn remove(&mut self) -> Vec<String> {
-        let replies = self.call_each::<()>(|_| DaemonCall::Remove).await;
-        replies.into_iter().zip(self.host_names()).filter_map(|(reply, host)| reply.is_err().then_some(host)).collect()
+        let replies = self.call_each::<()>(self.connectivity.ids(), |_| DaemonCall::Remove).await;
+        let failures = replies.into_iter().filter(|(_, reply)| reply.is_err());
+        failures.map(|(id, _)| self.connectivity.host_name(id).to_owned()).collect()
     }
 
     pub(super) fn host_names(&self) -> Vec<String> {
@@ -249,28 +273,30 @@ impl DaemonSet {
         &mut self,
         make_call: impl Fn(NodeId) -> DaemonCall,
     ) -> Result<Vec<T>, Error> {
-        let replies = self.call_each(make_call).await.into_iter().zip(&self.handles);
-        replies.map(|(reply, handle)| reply.map_err(|error| host_error(&handle.host, &error))).collect()
+        let replies = self.call_each(self.connectivity.ids(), make_call).await;
+        replies.into_iter().map(|(id, reply)| reply.map_err(|error| self.call_error(id, &error))).collect()
     }
 
-    /// Calls all daemons concurrently, and returns each daemon's reply, ordered by node ID.
+    /// Calls the given daemons concurrently, and returns each daemon's reply, ordered by node ID.
     async fn call_each<T: DeserializeOwned + Send + 'static>(
         &mut self,
+        ids: impl Iterator<Item = NodeId>,
         make_call: impl Fn(NodeId) -> DaemonCall,
-    ) -> Vec<Result<T, CallError>> {
+    ) -> Vec<(NodeId, Result<T, CallError>)> {
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS));
         let mut calls = JoinSet::new();
-        for (id, handle) in self.connectivity.ids().zip(std::mem::take(&mut self.handles)) {
+        for id in ids {
+            let permit = Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
+            let connection = Arc::clone(&self.handles[usize::from(id) - 1].connection);
             let call = make_call(id);
             calls.spawn(async move {
-                let reply = handle.connection.lock().await.call(&call).await;
-                (id, reply, handle)
+                let reply = connection.lock().await.call(&call).await;
+                drop(permit);
+                (id, reply)
             });
         }
-        let mut results = calls.join_all().await;
-        results.sort_by_key(|(id, ..)| *id);
-        let (replies, handles): (Vec<Result<T, CallError>>, _) =
-            results.into_iter().map(|(_, reply, handle)| (reply, handle)).unzip();
-        self.handles = handles;
+        let mut replies = calls.join_all().await;
+        replies.sort_by_key(|(id, _)| *id);
         replies
     }
 }

@@ -1,6 +1,10 @@
 //! Chooses which daemons become manager replicas.
+//!
+//! A daemon's *probe* tries to connect to all other daemons. Only replicas make connections, so in a large cluster, only
+//! as many daemons run a probe as it takes to find the replicas.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
@@ -12,6 +16,8 @@ use crate::protocol::UnreachablePeers;
 const DEFAULT_REPLICAS: usize = 3;
 /// The maximum size of the Raft group. More replicas would only slow down commits.
 const MAX_REPLICAS: usize = 9;
+/// The number of connections that the first probes may make together. It covers all pairs of 16 hosts.
+const FIRST_PROBE_CONNECTIONS: usize = 256;
 
 /// The user's choice of manager replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,10 +35,12 @@ pub fn can_run_detached(host: &Host) -> bool {
     host.login_node().is_some() || (host.reach != Reach::Local && host.pool().is_none())
 }
 
-/// The result of probing the connections between all daemons. Both vectors are ordered by node ID.
+/// The result of probing the connections between daemons.
 pub(super) struct ConnectivityMatrix {
+    /// Ordered by node ID.
     pub(super) hosts: Vec<String>,
-    pub(super) unreachable_peers: Vec<UnreachablePeers>,
+    /// Has an entry for each daemon that has run its probe.
+    pub(super) unreachable_peers: BTreeMap<NodeId, UnreachablePeers>,
 }
 
 impl ConnectivityMatrix {
@@ -44,9 +52,35 @@ impl ConnectivityMatrix {
         &self.hosts[usize::from(id) - 1]
     }
 
-    /// Returns the error that `from` got when connecting to `to`, or `None` if it succeeded.
+    /// Returns the error that the probe of `from` got when connecting to `to`, if any.
     pub(super) fn connection_error(&self, from: NodeId, to: NodeId) -> Option<&String> {
-        self.unreachable_peers[usize::from(from) - 1].get(&to)
+        self.unreachable_peers.get(&from)?.get(&to)
+    }
+
+    /// Returns the daemons that have not run their probe.
+    pub(super) fn unprobed_ids(&self) -> impl Iterator<Item = NodeId> {
+        self.ids().filter(|id| !self.unreachable_peers.contains_key(id))
+    }
+
+    /// Returns the daemons that must run their probes next. If there are none, the replicas can be chosen.
+    pub(super) fn next_probes(&self, placement: &ReplicaPlacement) -> Result<Vec<NodeId>, Error> {
+        let replica_count = match placement {
+            ReplicaPlacement::Default => DEFAULT_REPLICAS,
+            ReplicaPlacement::Count(count) => *count,
+            ReplicaPlacement::Hosts(host_names) => {
+                let ids = self.resolve_hosts(host_names)?;
+                return Ok(self.unprobed_ids().filter(|id| ids.contains(id)).collect());
+            }
+        };
+        // A group that is cut off from most hosts is only the last resort.
+        let reaches_majority = |id: &NodeId| self.unreachable_peers[id].len() * 2 < self.hosts.len();
+        let group = self.find_connected_group(replica_count);
+        if group.len() == replica_count && group.iter().all(reaches_majority) {
+            return Ok(Vec::new());
+        }
+        // Each round doubles the number of probes, because a round can take as long as the connection timeout.
+        let count = (FIRST_PROBE_CONNECTIONS / self.hosts.len()).max(replica_count).max(self.unreachable_peers.len());
+        Ok(self.unprobed_ids().take(count).collect())
     }
 
     /// Chooses replicas that can all reach each other, preferring hosts that can reach the most other hosts.
@@ -102,11 +136,11 @@ impl ConnectivityMatrix {
         Ok(ids)
     }
 
-    /// Finds a large group of at most `max_size` mutually connected daemons. Grows a group greedily from each daemon,
-    /// and returns the first of the largest groups.
+    /// Finds a large group of at most `max_size` mutually connected daemons that have run their probes. Grows a group
+    /// greedily from each daemon, and returns the first of the largest groups.
     fn find_connected_group(&self, max_size: usize) -> Vec<NodeId> {
-        let mut ids: Vec<NodeId> = self.ids().collect();
-        ids.sort_by_key(|id| self.unreachable_peers[usize::from(*id) - 1].len());
+        let mut ids: Vec<NodeId> = self.unreachable_peers.keys().copied().collect();
+        ids.sort_by_key(|id| self.unreachable_peers[id].len());
         let grow_from = |start_index: usize| {
             let mut group: Vec<NodeId> = Vec::new();
             for &id in ids[start_index..].iter().chain(&ids[..start_index]) {
@@ -132,13 +166,25 @@ mod tests {
         blocked: &[(NodeId, NodeId)],
         placement: &ReplicaPlacement,
     ) -> Result<Vec<NodeId>, String> {
+        probe(host_count, blocked, placement)
+            .and_then(|connectivity| connectivity.choose_replicas(placement))
+            .map_err(|error| error.problem)
+    }
+
+    /// Runs the probes that `placement` needs.
+    fn probe(
+        host_count: NodeId,
+        blocked: &[(NodeId, NodeId)],
+        placement: &ReplicaPlacement,
+    ) -> Result<ConnectivityMatrix, Error> {
         let unreachable_peers =
             |id| blocked.iter().filter(|pair| pair.0 == id).map(|pair| (pair.1, "refused".to_owned())).collect();
-        let connectivity = ConnectivityMatrix {
-            hosts: (1..=host_count).map(|id| format!("h{id}")).collect(),
-            unreachable_peers: (1..=host_count).map(unreachable_peers).collect(),
-        };
-        connectivity.choose_replicas(placement).map_err(|error| error.problem)
+        let hosts = (1..=host_count).map(|id| format!("h{id}")).collect();
+        let mut connectivity = ConnectivityMatrix { hosts, unreachable_peers: BTreeMap::new() };
+        while let ids @ [_, ..] = &connectivity.next_probes(placement)?[..] {
+            connectivity.unreachable_peers.extend(ids.iter().map(|id| (*id, unreachable_peers(*id))));
+        }
+        Ok(connectivity)
     }
 
     fn host_placement(hosts: &[&str]) -> ReplicaPlacement {
@@ -152,6 +198,25 @@ mod tests {
         assert!(!choose(4, &[(1, 2), (3, 2), (4, 2)], &ReplicaPlacement::Default).unwrap().contains(&2));
         assert_eq!(choose(2, &[], &ReplicaPlacement::Default).unwrap(), [1]);
         assert_eq!(choose(3, &[(2, 3)], &ReplicaPlacement::Default).unwrap(), [1]);
+    }
+
+    #[test]
+    fn large_cluster_probes_only_until_replicas_are_found() {
+        let probed_ids = |blocked: &[(NodeId, NodeId)], placement| {
+            probe(150, blocked, &placement).unwrap().unreachable_peers.into_keys().collect::<Vec<_>>()
+        };
+        let firewalled_host: Vec<_> = (1..150).map(|id| (id, 150)).collect();
+        assert_eq!(probed_ids(&firewalled_host, ReplicaPlacement::Default), [1, 2, 3]);
+        assert_eq!(probed_ids(&[(1, 2)], ReplicaPlacement::Default), [1, 2, 3, 4, 5, 6]);
+        assert_eq!(probed_ids(&[], host_placement(&["h99", "h7"])), [7, 99]);
+    }
+
+    #[test]
+    fn large_cluster_does_not_choose_isolated_group() {
+        let blocked: Vec<_> = (1..=3)
+            .flat_map(|inside| (4..=150).flat_map(move |outside| [(inside, outside), (outside, inside)]))
+            .collect();
+        assert_eq!(choose(150, &blocked, &ReplicaPlacement::Default).unwrap(), [4, 5, 6]);
     }
 
     #[test]
