@@ -109,6 +109,17 @@ fn missing_or_partial_handshake_times_out() {
 }
 
 #[test]
+fn host_cannot_prolong_its_start_with_uploads() {
+    let env = TestEnv::new();
+    let request = r#"want plain '"$(uname -sm)"'"#;
+    let stalling_host = cluster_with_bootstrap_reply(request, "exec sleep 60\n");
+    assert_host_rejected(&env, &with_short_start_timeout(&stalling_host), "the agent upload stalled for 3 s");
+    let repeat_request = "echo \"$mark want plain $(uname -sm)\"; cat >/dev/null\n";
+    assert_host_rejected(&env, &cluster_with_bootstrap_reply(request, repeat_request), "unexpected output");
+    env.wait_for_cleanup();
+}
+
+#[test]
 fn rejects_peer_that_uses_another_protocol() {
     let env = TestEnv::new();
     assert_host_rejected(

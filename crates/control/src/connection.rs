@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_config::{Diagnostic, Error};
 use titan_engine::driver::handshake::rendezvous_name;
-use titan_launch::prompt::LaunchDeadline;
+use titan_launch::each_host::retry_while_busy;
 use titan_launch::{AgentLink, LaunchContext, LaunchError, LaunchErrorKind, Transport};
 use titan_platform::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -124,8 +124,7 @@ impl DaemonConnector {
         // A daemon does not need the tasks' working directory, which may have been removed.
         let launcher = self.transport.launcher(&Host { workdir: None, ..host.clone() }, &self.launch_context.ssh);
         let start_timeout = self.launch_context.ssh.start_timeout;
-        let result = LaunchDeadline::after(start_timeout).run(launcher.launch(&self.launch_context, daemon_name)).await;
-        let result = result.unwrap_or_else(|_| Err(LaunchError::timed_out(start_timeout)));
+        let result = retry_while_busy(start_timeout, || launcher.launch(&self.launch_context, daemon_name)).await;
         if let Err(error) = &result {
             let retry_at = Instant::now() + if is_login_refused(error) { REFUSED_RETRY_DELAY } else { RETRY_DELAY };
             lock(&self.recent_failures).insert(host.name.clone(), (error.clone(), retry_at));

@@ -4,7 +4,7 @@
 //! distinguish it from *noise*, such as the output of shell startup files. If the host has not cached the agent, Titan
 //! uploads it. The script then executes the agent, which inherits the shell's streams.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::PathBuf;
@@ -14,7 +14,9 @@ use titan_config::cluster::Host;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::binaries::{BinaryCache, ExecutableKind, HostBinary};
-use super::upload::{HostUpload, UploadEncoding};
+use super::deadline::DeadlinePause;
+use super::upload::{UploadChunk, UploadEncoding};
+use super::upload_queue::ChunkReceiver;
 use super::{AgentLink, HostShell, LaunchContext, LaunchError, LaunchStats, gateway, script};
 
 /// Maximum amount of unmarked output, such as that of shell startup files, before the launch fails.
@@ -76,7 +78,8 @@ pub(crate) async fn start_agent(
         context.ssh.start_timeout,
     );
     let mut line_reader = MarkedLineReader::new(&marker);
-    let sent_bytes = match run_start_script(&mut shell, &mut line_reader, &start_script, &binaries, settings).await {
+    let script = RunningScript { shell: &mut shell, line_reader: &mut line_reader, unread_line: None };
+    let sent_bytes = match run_start_script(script, &start_script, &binaries, settings, context).await {
         Ok(sent_bytes) => sent_bytes,
         Err(error) => return Err(line_reader.diagnose(error, &mut shell).await),
     };
@@ -112,20 +115,20 @@ pub enum BootstrapError {
 ///
 /// Each line from the script starts with a keyword, which the [`script`] module documents.
 async fn run_start_script(
-    shell: &mut HostShell,
-    line_reader: &mut MarkedLineReader,
+    mut script: RunningScript<'_>,
     start_script: &str,
     binaries: &[HostBinary],
     settings: &AgentSettings,
+    context: &LaunchContext,
 ) -> Result<u64, BootstrapError> {
-    write_to_shell(shell, start_script.as_bytes()).await;
-    let mut upload = None;
-    let mut completed_upload_bytes = 0;
+    write_to_shell(script.shell, start_script.as_bytes()).await;
+    let stall_timeout = context.ssh.start_timeout;
+    let mut sender = context.upload_queue.sender(stall_timeout);
+    let mut uploaded_paths = BTreeSet::new();
+    let mut sent_bytes = 0;
     loop {
-        let line = line_reader.next_line(&mut shell.reader).await?;
-        shell.mark_logged_in();
+        let line = script.next_line().await?;
         let (keyword, rest) = line.split_once(' ').unwrap_or((&line, ""));
-        let sent_bytes = completed_upload_bytes + upload.as_ref().map_or(0, HostUpload::sent_bytes);
         let unexpected_line = || BootstrapError::Launch(LaunchError::unexpected_output(&settings.host_name, &line));
         match keyword {
             // The agent was already cached, or has just been installed.
@@ -148,13 +151,19 @@ async fn run_start_script(
                         file_id.parse().ok().and_then(|index| libraries.nth(index)).ok_or_else(unexpected_line)?;
                     (library.name.as_ref(), &library.file)
                 };
+                // Uploads postpone the deadline, so a host must not be able to request them forever.
+                if !uploaded_paths.insert(path) {
+                    return Err(unexpected_line());
+                }
+                // An upload slows down the launches on all other hosts too.
+                let _pause = DeadlinePause::all();
                 let unreadable = |error: io::Error| LaunchError::invalid_agent_file(path, &error.to_string());
                 let payload = file.payload().await.map_err(|error| BootstrapError::Launch(unreadable(error)))?;
-                completed_upload_bytes = sent_bytes;
-                send_next_chunk(upload.insert(payload.start_upload(encoding)), shell).await;
+                let mut upload = payload.start_upload(encoding);
+                let result = sender.send(&mut upload, &mut script).await;
+                result.map_err(|_| BootstrapError::Launch(LaunchError::upload_stalled(stall_timeout)))?;
+                sent_bytes += upload.sent_bytes();
             }
-            // The script acknowledges a chunk.
-            "got" => send_next_chunk(upload.as_mut().ok_or_else(unexpected_line)?, shell).await,
             "target" => return Err(BootstrapError::Launch(LaunchError::missing_agent(rest))),
             "nowhere" => return Err(BootstrapError::Launch(LaunchError::no_usable_cache_dir(rest))),
             "workdir" => return Err(BootstrapError::Launch(LaunchError::remote_workdir_unusable(rest))),
@@ -167,17 +176,39 @@ async fn run_start_script(
 impl HostShell {
     /// Records that the login has completed. Called whenever the script prints a line.
     fn mark_logged_in(&mut self) {
-        self.login_permit = None;
+        self.pending_login = None;
         if self.login_time.is_zero() {
             self.login_time = self.started_at.elapsed();
         }
     }
 }
 
-/// Sends the next chunk of an upload. Write errors are ignored, because the script's next line may report the actual
-/// cause.
-async fn send_next_chunk(upload: &mut HostUpload, shell: &mut HostShell) {
-    let _ = upload.send_next_chunk(&mut shell.writer).await;
+/// The start script, while it runs in a shell.
+struct RunningScript<'s> {
+    shell: &'s mut HostShell,
+    line_reader: &'s mut MarkedLineReader,
+    /// The reply that has ended an upload.
+    unread_line: Option<Result<String, BootstrapError>>,
+}
+
+impl RunningScript<'_> {
+    async fn next_line(&mut self) -> Result<String, BootstrapError> {
+        if let Some(line) = self.unread_line.take() {
+            return line;
+        }
+        let line = self.line_reader.next_line(&mut self.shell.reader).await?;
+        self.shell.mark_logged_in();
+        Ok(line)
+    }
+}
+
+impl ChunkReceiver for RunningScript<'_> {
+    async fn deliver(&mut self, chunk: &UploadChunk<'_>) -> bool {
+        // Write errors are ignored, because the script's next line may report the actual cause.
+        let _ = chunk.write_to(&mut self.shell.writer).await;
+        self.unread_line = Some(self.next_line().await).filter(|line| !matches!(line.as_deref(), Ok("got")));
+        self.unread_line.is_none()
+    }
 }
 
 /// Writes to the shell's stdin. Write errors are ignored, because the shell's output may report the actual cause.

@@ -58,6 +58,11 @@ impl StderrTail {
     /// Waits up to [`EOF_TIMEOUT`] for the stream to close, then returns the captured output.
     pub async fn wait_for_text(&mut self) -> String {
         let _ = tokio::time::timeout(EOF_TIMEOUT, self.eof_rx.wait_for(|is_eof| *is_eof)).await;
+        self.text()
+    }
+
+    /// Returns the output that has been captured so far.
+    pub(crate) fn text(&self) -> String {
         String::from_utf8_lossy(&lock(&self.bytes)).into_owned()
     }
 }
@@ -157,6 +162,7 @@ pub(super) fn spawn_shell_with(
     stop_mode: StopMode,
 ) -> Result<HostShell, LaunchError> {
     let started_at = Instant::now();
+    titan_platform::fd_limit::restore_in_child(command.as_std_mut());
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().map_err(|error| LaunchError::spawn_failed(program, &error))?;
     let streams = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
@@ -174,7 +180,7 @@ pub(super) fn spawn_shell_with(
         forwarded_env: BTreeMap::new(),
         login_time: Duration::ZERO,
         started_at,
-        login_permit: None,
+        pending_login: None,
         ssh_login: None,
         host_command: None,
     })

@@ -17,6 +17,8 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Reach, SshOptions};
 use titan_fs::temp_files::TempFileRegistry;
 
+use crate::LaunchError;
+
 /// The script of the guard process. Its stdin closes when Titan exits for any reason. It then runs the [`ExitHook`]s,
 /// stops the processes that still have a [`PidFile`], and removes the directory.
 const GUARD_SCRIPT: &str = r#"trap '' 1 2 3 13 15
@@ -93,6 +95,14 @@ impl ControlDirectory {
                 Err(error)
             }
         }
+    }
+
+    /// Creates the directory again if it was removed, as happens when `/tmp` is cleaned during a long batch. Fails if
+    /// another user has taken its name.
+    pub(crate) fn ensure_exists(&self) -> Result<(), LaunchError> {
+        titan_fs::private_dir::ensure(&self.path).map_err(|error| {
+            LaunchError::unreachable(&format!("cannot create a directory for ssh control sockets: {error}"))
+        })
     }
 
     /// Returns the path of the entry `name` in this directory.
@@ -195,6 +205,16 @@ mod tests {
         drop(dir);
         assert!(!sleeper.wait().unwrap().success());
         assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn removed_directory_is_recreated_but_not_replaced_by_shared_one() {
+        let parent = tempfile::tempdir().unwrap();
+        let dir = ControlDirectory::create(parent.path().join("x")).unwrap();
+        fs::remove_dir(&dir.path).unwrap();
+        dir.ensure_exists().unwrap();
+        fs::set_permissions(&dir.path, std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
+        assert!(dir.ensure_exists().is_err());
     }
 
     #[test]

@@ -6,8 +6,8 @@ use std::time::Duration;
 use titan_config::cluster::{Cluster, Host};
 use tokio::task::JoinSet;
 
+use crate::deadline::LaunchDeadline;
 use crate::login_limiter::with_jitter;
-use crate::prompt::LaunchDeadline;
 use crate::{LaunchContext, LaunchError, LaunchErrorKind};
 
 /// Average delay before retrying a login to an sshd that has too many pending logins.
@@ -43,7 +43,7 @@ where
 }
 
 /// Retries `operation` with a jittered delay while sshd is busy, for at most `timeout`.
-async fn retry_while_busy<T, F>(timeout: Duration, operation: impl Fn() -> F) -> Result<T, LaunchError>
+pub async fn retry_while_busy<T, F>(timeout: Duration, operation: impl Fn() -> F) -> Result<T, LaunchError>
 where
     F: Future<Output = Result<T, LaunchError>>,
 {

@@ -221,6 +221,11 @@ impl LaunchError {
         )
     }
 
+    /// The host did not acknowledge a chunk of an upload within `timeout`.
+    pub(crate) fn upload_stalled(timeout: std::time::Duration) -> Self {
+        Self { reason: format!("the agent upload stalled for {} s", timeout.as_secs_f32()), ..Self::timed_out(timeout) }
+    }
+
     /// A generic error for a host that may recover, such as a lost connection.
     pub fn unreachable(reason: &str) -> Self {
         Self::new(reason, None, LaunchErrorKind::Unreachable)

@@ -11,12 +11,15 @@
 //! - [`prompt`]: gives ssh access to the terminal for password prompts.
 //! - [`bootstrap`], [`script`]: start an agent from a shell on the host.
 //! - [`binaries`], [`upload_file`], [`upload`]: find the agent executable for each target, hash it and upload it.
+//! - [`upload_queue`]: shares the uplink between these uploads, and detects stalls.
+//! - [`deadline`]: limits the duration of a launch.
 //! - [`error`], [`ssh_errors`]: describe launch failures and classify ssh's error messages.
 //! - [`control_dir`]: the directory for ssh control sockets, and the guard process that cleans up if Titan dies.
 //! - [`locale`]: passes the user's locale to the tasks on all hosts.
 //! - [`helper`]: sends requests to a host outside an agent session.
 //! - [`each_host`]: runs an operation on all hosts.
 //! - [`login_limiter`]: limits the concurrent logins to each sshd.
+//! - [`pacer`]: spreads out the connections to many hosts.
 //!
 //! # Allocations
 //! - A *pool* is a group of hosts that Slurm or Kubernetes allocates on demand. The batch engine decides when it needs
@@ -48,6 +51,7 @@ pub mod bootstrap;
 pub mod child;
 pub(crate) mod command;
 mod control_dir;
+pub mod deadline;
 pub mod each_host;
 pub mod error;
 #[cfg(test)]
@@ -57,12 +61,14 @@ pub mod helper;
 pub mod local;
 pub(crate) mod locale;
 pub mod login_limiter;
+pub mod pacer;
 pub mod prompt;
 pub mod script;
 pub mod ssh;
 mod ssh_errors;
 pub(crate) mod upload;
 pub mod upload_file;
+pub mod upload_queue;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -86,14 +92,19 @@ pub use error::{LaunchError, LaunchErrorKind};
 use gateway::GatewayPool;
 pub use locale::TaskLocale;
 pub use login_limiter::{LoginLimiter, LoginPermit};
+use pacer::ConnectionPacer;
+use ssh::banner::BannerWatcher;
 pub use ssh::history::share_logins;
 use ssh::login::SshLogin;
+use upload_queue::UploadQueue;
 
 /// Settings and resources that all launchers share.
 pub struct LaunchContext {
     /// The executables that can be uploaded to hosts.
     pub binaries: BinaryCache,
     pub login_limiter: LoginLimiter,
+    pub login_pacer: ConnectionPacer,
+    pub upload_queue: UploadQueue,
     pub gateways: GatewayPool,
     /// The directory for ssh control sockets. `None` if the cluster has neither ssh hosts nor pools.
     pub control_dir: Option<ControlDirectory>,
@@ -117,9 +128,12 @@ impl LaunchContext {
     /// The control socket directory is named after `name` and registered in `temp_files`. `name` also serves as the
     /// batch ID until [`Self::for_batch`] replaces it.
     pub fn new(cluster: &Cluster, name: &str, temp_files: Option<&TempFileRegistry>) -> Result<Self, Error> {
+        titan_platform::fd_limit::raise_for_hosts(cluster.hosts.len());
         Ok(Self {
             binaries: BinaryCache::default(),
             login_limiter: LoginLimiter::default(),
+            login_pacer: ConnectionPacer::for_logins(),
+            upload_queue: UploadQueue::default(),
             gateways: GatewayPool::default(),
             control_dir: ControlDirectory::for_cluster(cluster, name, temp_files)?,
             ssh: cluster.ssh.clone(),
@@ -139,7 +153,10 @@ impl LaunchContext {
     }
 
     fn require_control_dir(&self) -> Result<&ControlDirectory, LaunchError> {
-        self.control_dir.as_ref().ok_or_else(|| LaunchError::unreachable("no directory for ssh control sockets"))
+        let control_dir = self.control_dir.as_ref();
+        let control_dir =
+            control_dir.ok_or_else(|| LaunchError::unreachable("no directory for ssh control sockets"))?;
+        control_dir.ensure_exists().map(|()| control_dir)
     }
 }
 
@@ -218,7 +235,7 @@ pub struct HostShell {
     /// When Titan started to open the shell, including the login.
     pub started_at: Instant,
     /// Held until the shell's first output shows that the login has completed.
-    pub login_permit: Option<LoginPermit>,
+    pub pending_login: Option<(LoginPermit, BannerWatcher)>,
     /// The ssh login, if it may still be in progress. Used to diagnose a failure.
     pub ssh_login: Option<SshLogin>,
     /// The host's configured `command`, if that command started the shell.

@@ -2,7 +2,7 @@
 
 use titan_agent::serve::host_environment;
 use titan_config::cluster::Host;
-use titan_platform::{executable, fd_limit};
+use titan_platform::executable;
 use tokio::process::Command;
 
 use super::bootstrap::AgentSettings;
@@ -14,13 +14,11 @@ pub const AGENT_SUBCOMMAND: &str = "agent";
 /// Spawns the agent as a child process.
 pub struct LocalLauncher {
     settings: AgentSettings,
-    /// The user's original limit on open files, before Titan raises it.
-    open_file_limit: Option<u64>,
 }
 
 impl LocalLauncher {
     pub(crate) fn new(host: &Host) -> Self {
-        Self { settings: AgentSettings::from_host(host), open_file_limit: fd_limit::soft_limit() }
+        Self { settings: AgentSettings::from_host(host) }
     }
 
     fn spawn_agent(&self, context: &LaunchContext, rendezvous: &str) -> Result<AgentLink, LaunchError> {
@@ -33,9 +31,6 @@ impl LocalLauncher {
         command.arg(AGENT_SUBCOMMAND).arg(rendezvous).envs(env);
         if let Some(locale) = &context.locale {
             command.env(host_environment::LOCALE_VARIABLE, locale.encode_for_host(env));
-        }
-        if let Some(limit) = self.open_file_limit {
-            command.env(fd_limit::ORIGINAL_LIMIT_VARIABLE, limit.to_string());
         }
         // The host's `workdir` is relative to the directory in which Titan runs local processes.
         let workdir = workdir.as_ref().map(|dir| match &context.working_dir {

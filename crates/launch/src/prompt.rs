@@ -5,18 +5,13 @@
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
-use std::pin::pin;
 use std::sync::Mutex;
-use std::time::Duration;
 
 use rustix::process::getpgrp;
 use rustix::termios::{OptionalActions, QueueSelector, Termios, tcflush, tcgetattr, tcgetpgrp, tcsetattr};
 use titan_platform::sync::lock;
-use tokio::time::error::Elapsed;
-use tokio::time::{Instant, timeout_at};
 
-/// Minimum interval between checks of a [`LaunchDeadline`] while an active prompt keeps postponing it.
-const MIN_DEADLINE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+use crate::deadline::DeadlinePause;
 
 /// A callback that receives the host's name before a prompt, and `None` after it. It must not block.
 pub type PromptListener = fn(Option<&str>);
@@ -24,20 +19,11 @@ pub type PromptListener = fn(Option<&str>);
 struct PromptState {
     /// `None` while prompts are disabled.
     listener: Option<PromptListener>,
-    /// When the active prompt started. `None` if no prompt is active.
-    prompt_started_at: Option<Instant>,
-    /// The total duration of the finished prompts.
-    total_duration: Duration,
     /// The number of prompts that have timed out.
     timeout_count: u32,
 }
 
-static STATE: Mutex<PromptState> = Mutex::new(PromptState {
-    listener: None,
-    prompt_started_at: None,
-    total_duration: Duration::ZERO,
-    timeout_count: 0,
-});
+static STATE: Mutex<PromptState> = Mutex::new(PromptState { listener: None, timeout_count: 0 });
 static TERMINAL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Enables prompts.
@@ -62,6 +48,7 @@ pub(super) struct TerminalPrompt {
     saved_settings: Termios,
     listener: PromptListener,
     is_finished: bool,
+    _pause: DeadlinePause,
     _lock: tokio::sync::MutexGuard<'static, ()>,
 }
 
@@ -83,9 +70,9 @@ impl TerminalLock {
         let listener = lock(&STATE).listener.filter(|_| io::stderr().is_terminal())?;
         let terminal = File::options().read(true).write(true).open("/dev/tty").ok().filter(is_foreground)?;
         let saved_settings = tcgetattr(&terminal).ok()?;
-        lock(&STATE).prompt_started_at = Some(Instant::now());
+        let pause = DeadlinePause::all();
         listener(Some(host));
-        Some(TerminalPrompt { terminal, saved_settings, listener, is_finished: false, _lock: self.0 })
+        Some(TerminalPrompt { terminal, saved_settings, listener, is_finished: false, _pause: pause, _lock: self.0 })
     }
 }
 
@@ -109,66 +96,10 @@ impl Drop for TerminalPrompt {
             let _ = tcsetattr(&self.terminal, OptionalActions::Now, &self.saved_settings);
             let _ = self.terminal.write_all(b"\n");
         }
-        let mut state = lock(&STATE);
-        let duration = state.prompt_started_at.take().map(|started_at| started_at.elapsed()).unwrap_or_default();
-        state.total_duration += duration;
-        drop(state);
         (self.listener)(None);
     }
 }
 
 fn is_foreground(terminal: &File) -> bool {
     tcgetpgrp(terminal) == Ok(getpgrp())
-}
-
-fn total_prompt_time() -> Duration {
-    let state = lock(&STATE);
-    state.total_duration + state.prompt_started_at.map(|started_at| started_at.elapsed()).unwrap_or_default()
-}
-
-/// A deadline for connecting to a host. Time spent at prompts does not count, because prompts have their own timeout.
-#[derive(Debug, Clone, Copy)]
-pub struct LaunchDeadline {
-    expires_at: Instant,
-    /// The value of [`total_prompt_time`] when the deadline was created. `None` if prompts do not extend the deadline.
-    initial_prompt_time: Option<Duration>,
-}
-
-impl LaunchDeadline {
-    /// Returns a deadline that expires after `duration`, plus any time spent at prompts.
-    pub fn after(duration: Duration) -> Self {
-        Self { expires_at: Instant::now() + duration, initial_prompt_time: Some(total_prompt_time()) }
-    }
-
-    /// Returns a deadline that prompts do not extend.
-    pub fn fixed(duration: Duration) -> Self {
-        Self { expires_at: Instant::now() + duration, initial_prompt_time: None }
-    }
-
-    /// Returns the earlier deadline.
-    #[must_use]
-    pub fn min(self, other: Self) -> Self {
-        std::cmp::min_by_key(self, other, Self::effective_expiry)
-    }
-
-    /// Runs a future until the deadline.
-    pub async fn run<F: Future>(&self, future: F) -> Result<F::Output, Elapsed> {
-        let mut future = pin!(future);
-        let mut wake_at = self.effective_expiry();
-        loop {
-            let previous_expiry = self.effective_expiry();
-            let result = timeout_at(wake_at, &mut future).await;
-            // A timeout is final only if no prompt has postponed the deadline meanwhile.
-            if result.is_ok() || self.effective_expiry() == previous_expiry {
-                return result;
-            }
-            wake_at = self.effective_expiry().max(Instant::now() + MIN_DEADLINE_CHECK_INTERVAL);
-        }
-    }
-
-    /// Returns the deadline, extended by the time spent at prompts since it was created.
-    fn effective_expiry(&self) -> Instant {
-        self.expires_at
-            + self.initial_prompt_time.map(|initial| total_prompt_time().saturating_sub(initial)).unwrap_or_default()
-    }
 }

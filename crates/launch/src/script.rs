@@ -47,7 +47,7 @@ const FIND_AGENT_SH: &str = include_str!("script/find_agent.sh");
 const INSTALL_SH: &str = include_str!("script/install.sh");
 const LIBRARIES_SH: &str = include_str!("script/libraries.sh");
 const PROBE_SH: &str = include_str!("script/probe.sh");
-const RECEIVE_CHUNKS_SH: &str = include_str!("script/receive_chunks.sh");
+const RECEIVE_CHUNK_SH: &str = include_str!("script/receive_chunk.sh");
 const REMOVE_AGENT_SH: &str = include_str!("script/remove_agent.sh");
 const START_SH: &str = include_str!("script/start.sh");
 const TIMEOUT_SH: &str = include_str!("script/timeout.sh");
@@ -66,26 +66,26 @@ pub const LINE_SEPARATOR: char = '|';
 
 /// Returns the script that starts an agent.
 ///
-/// If the agent is not cached, it is uploaded in chunks, as `receive_chunks.sh` describes. If a dynamically linked
+/// If the agent is not cached, it is uploaded in chunks, as `receive_chunk.sh` describes. If a dynamically linked
 /// agent does not run with the host's libraries, its own libraries are uploaded in the same way.
 ///
-/// The script aborts if an upload takes longer than `upload_timeout`. On hosts where `timeout` kills only its direct
-/// child, a chunk in progress can delay the abort by another `upload_timeout`.
+/// The script aborts if a chunk takes longer than `stall_timeout`. On hosts where `timeout` kills only its direct
+/// child, a chunk in progress can delay the abort by another `stall_timeout`.
 pub(crate) fn start_script(
     marker: &str,
     rendezvous: &str,
     binaries: &[HostBinary],
     env: &BTreeMap<String, String>,
     workdir: Option<&Path>,
-    upload_timeout: Duration,
+    stall_timeout: Duration,
 ) -> String {
     let mut parts = vec![
         assign("_titan_agents", &agent_list(binaries)),
         assign("_titan_rendezvous", rendezvous),
         assign("_titan_spare_kib", &SPARE_KIB.to_string()),
-        assign("_titan_timeout_secs", &upload_timeout.as_secs().max(1).to_string()),
+        assign("_titan_timeout_secs", &stall_timeout.as_secs().max(1).to_string()),
         assign("_titan_timeout_code", &strip_comments(TIMEOUT_SH)),
-        assign("_titan_chunks_code", &strip_comments(RECEIVE_CHUNKS_SH)),
+        assign("_titan_chunk_code", &strip_comments(RECEIVE_CHUNK_SH)),
         assign_path("_titan_workdir", workdir.unwrap_or(Path::new(""))),
         define_export_task_env(env),
         strip_comments(FIND_AGENT_SH),

@@ -1,27 +1,30 @@
-//! Uploads an executable or library to a host in chunks, each sent when the host requests it.
+//! Splits an executable or library into chunks, each of which a host acknowledges before it gets the next one.
 //!
-//! The first chunk is uncompressed and measures the speed of the link. The remainder is compressed, unless the link is
-//! so fast that compression would slow the upload down. The compressed data is cached and shared by all hosts.
+//! Pipes, ssh and TCP buffer several megabytes, so only these acknowledgements show progress. Each one also measures the
+//! link, which determines the size of the next chunk. Chunks are compressed, unless the link is so fast that compression
+//! would slow the upload down. The compressed data is cached and shared by all hosts.
 
 use std::io::{self, Write};
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::ops::Range;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use crc::{CRC_32_CKSUM, Crc, Table};
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use titan_system::boxed;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
-use tokio::sync::{OnceCell, oneshot};
+use tokio::sync::OnceCell;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-/// The size of the first chunk, and of the blocks in which the remainder is compressed.
-const CHUNK_BYTES: usize = 1 << 20;
-/// A link counts as fast if the host acknowledges the first chunk within this time.
-///
-/// The host spends about 20 ms of it choosing a cache directory, so a fast link carries at least 25 MB/s. At that
-/// speed, compression and decompression cost more time than they save.
-const FAST_LINK_THRESHOLD: Duration = Duration::from_millis(60);
+/// A chunk consists of whole blocks of this size, and the first chunk of a single one.
+const BLOCK_BYTES: usize = 64 << 10;
+/// A chunk is at most this many times as large as its predecessor, because a short burst overstates a link's speed.
+const MAX_CHUNK_GROWTH: usize = 16;
+/// The number of blocks that one thread compresses.
+const BLOCKS_PER_THREAD: usize = 16;
+/// A link counts as fast if the host acknowledges a chunk within this time, or within this time per MiB. At that speed,
+/// compression and decompression cost more time than they save.
+const FAST_LINK_THRESHOLD: Duration = Duration::from_millis(50);
 /// Level 2 halves the size of an agent in 0.2 s of CPU time. Higher levels save another 5% but take three times as
 /// long.
 const COMPRESSION_LEVEL: Compression = Compression::new(2);
@@ -48,14 +51,15 @@ impl UploadEncoding {
 #[derive(Debug, Clone)]
 pub(crate) struct UploadPayload {
     bytes: Arc<Vec<u8>>,
-    /// Everything after the first chunk, as separately compressed blocks that form a multi-member gzip stream.
-    compressed_tail: Arc<OnceCell<Vec<Vec<u8>>>>,
+    /// Each block is compressed separately, so any sequence of them forms a multi-member gzip stream.
+    compressed_blocks: Arc<[OnceLock<Vec<u8>>]>,
     checksum: Arc<OnceCell<u32>>,
 }
 
 impl UploadPayload {
     pub(crate) fn new(bytes: Vec<u8>) -> Self {
-        Self { bytes: Arc::new(bytes), compressed_tail: Arc::default(), checksum: Arc::default() }
+        let compressed_blocks = bytes.chunks(BLOCK_BYTES).map(|_| OnceLock::new()).collect();
+        Self { bytes: Arc::new(bytes), compressed_blocks, checksum: Arc::default() }
     }
 
     #[cfg(test)]
@@ -64,35 +68,44 @@ impl UploadPayload {
     }
 
     /// Starts an upload to a host that accepts the given encoding.
-    pub(super) fn start_upload(&self, accepted_encoding: UploadEncoding) -> HostUpload {
+    pub(super) fn start_upload(&self, accepted_encoding: UploadEncoding) -> HostUpload<'_> {
         HostUpload {
-            payload: self.clone(),
+            payload: self,
             accepted_encoding,
-            fast_link_threshold: FAST_LINK_THRESHOLD,
-            offset: 0,
+            last_blocks: 0..0,
+            last_chunk_bytes: 0,
+            next_block_count: 1,
+            next_encoding: UploadEncoding::Plain,
             sent_bytes: 0,
-            started_at: None,
-            compression_guard: None,
         }
     }
 
-    async fn compressed_tail(&self) -> &[Vec<u8>] {
-        self.compressed_tail
-            .get_or_init(|| async {
-                let indices = 1..self.bytes.len().div_ceil(CHUNK_BYTES);
-                let tasks: Vec<JoinHandle<Vec<u8>>> = indices.map(|index| self.spawn_compression(index)).collect();
-                let mut blocks = Vec::new();
-                for task in tasks {
-                    blocks.push(join_blocking(task).await);
-                }
-                blocks
-            })
-            .await
+    fn block_count(&self) -> usize {
+        self.compressed_blocks.len()
     }
 
-    fn spawn_compression(&self, index: usize) -> JoinHandle<Vec<u8>> {
-        let bytes = Arc::clone(&self.bytes);
-        spawn_blocking(move || gzip(bytes.chunks(CHUNK_BYTES).nth(index).unwrap_or_default()))
+    fn plain_blocks(&self, indices: Range<usize>) -> &[u8] {
+        &self.bytes[indices.start * BLOCK_BYTES..self.bytes.len().min(indices.end * BLOCK_BYTES)]
+    }
+
+    fn compressed_block(&self, index: usize) -> &[u8] {
+        self.compressed_blocks[index].get_or_init(|| gzip(self.plain_blocks(index..index + 1)))
+    }
+
+    /// Compresses those of the given blocks that are not cached yet, on other threads.
+    async fn compress(&self, indices: Range<usize>) {
+        let missing: Vec<usize> = indices.filter(|index| self.compressed_blocks[*index].get().is_none()).collect();
+        let spawn = |indices: &[usize]| {
+            let (payload, indices) = (self.clone(), indices.to_vec());
+            spawn_blocking(move || {
+                for index in indices {
+                    payload.compressed_block(index);
+                }
+            })
+        };
+        for task in missing.chunks(BLOCKS_PER_THREAD).map(spawn).collect::<Vec<_>>() {
+            join_blocking(task).await;
+        }
     }
 
     async fn checksum(&self) -> u32 {
@@ -101,85 +114,85 @@ impl UploadPayload {
     }
 }
 
-/// The state of an upload to one host.
-pub(super) struct HostUpload {
-    payload: UploadPayload,
-    accepted_encoding: UploadEncoding,
-    /// [`FAST_LINK_THRESHOLD`], unless a test overrides it.
-    pub(super) fast_link_threshold: Duration,
-    /// The position of the next chunk in the uncompressed payload.
-    offset: usize,
-    /// The number of bytes sent so far, after compression.
-    sent_bytes: u64,
-    /// When sending of the first chunk started. `None` before that.
-    started_at: Option<Instant>,
-    /// Dropping this cancels the background compression, unless it has already started.
-    compression_guard: Option<oneshot::Sender<()>>,
+/// A part of a file, in the format that `receive_chunk.sh` describes.
+pub(super) struct UploadChunk<'p> {
+    encoding: UploadEncoding,
+    data: Vec<&'p [u8]>,
+    /// The `cksum` of the entire file. Only the last chunk has it.
+    checksum: Option<u32>,
 }
 
-impl HostUpload {
-    /// Returns the number of bytes sent so far.
+impl UploadChunk<'_> {
+    /// An empty chunk, which only restarts the host's timeout.
+    pub(super) const KEEPALIVE: Self = Self { encoding: UploadEncoding::Plain, data: Vec::new(), checksum: None };
+
+    pub(super) fn size_bytes(&self) -> usize {
+        self.data.iter().map(|part| part.len()).sum()
+    }
+
+    pub(super) fn is_last(&self) -> bool {
+        self.checksum.is_some()
+    }
+
+    pub(super) async fn write_to(&self, writer: &mut (impl AsyncWrite + Unpin + ?Sized)) -> io::Result<()> {
+        let cksum_suffix = self.checksum.map(|checksum| format!(" {checksum}")).unwrap_or_default();
+        let header = format!("{} {}{cksum_suffix}\n", self.size_bytes(), self.encoding.as_str());
+        writer.write_all(header.as_bytes()).await?;
+        for part in &self.data {
+            writer.write_all(part).await?;
+        }
+        writer.flush().await
+    }
+}
+
+/// The state of an upload to one host.
+pub(super) struct HostUpload<'p> {
+    payload: &'p UploadPayload,
+    accepted_encoding: UploadEncoding,
+    /// The blocks of the most recent chunk.
+    last_blocks: Range<usize>,
+    /// The size of the most recent chunk, after compression.
+    last_chunk_bytes: usize,
+    next_block_count: usize,
+    next_encoding: UploadEncoding,
+    /// The size of all chunks so far, after compression.
+    sent_bytes: u64,
+}
+
+impl<'p> HostUpload<'p> {
     pub(super) fn sent_bytes(&self) -> u64 {
         self.sent_bytes
     }
 
-    /// Sends the next chunk, if any. The host must have acknowledged the previous chunk.
-    ///
-    /// A chunk consists of a header line with its length and encoding, followed by the data. The header of the last
-    /// chunk also contains the `cksum` of the entire file.
-    pub(super) async fn send_next_chunk(&mut self, writer: &mut (impl AsyncWrite + Unpin + ?Sized)) -> io::Result<()> {
-        let payload = self.payload.clone();
-        let rest = &payload.bytes[self.offset..];
-        if rest.is_empty() {
-            return Ok(());
-        }
-        // If the host accepts gzip, the first chunk only measures the link's speed. Any other chunk contains all
-        // remaining data.
-        let (encoding, uncompressed_len) = match (self.accepted_encoding, &self.started_at) {
-            (UploadEncoding::Plain, _) => (UploadEncoding::Plain, rest.len()),
-            (UploadEncoding::Gzip, None) => (UploadEncoding::Plain, rest.len().min(CHUNK_BYTES)),
-            (UploadEncoding::Gzip, Some(started_at)) if started_at.elapsed() < self.fast_link_threshold => {
-                (UploadEncoding::Plain, rest.len())
+    pub(super) async fn next_chunk(&mut self) -> UploadChunk<'p> {
+        let payload = self.payload;
+        let blocks = self.last_blocks.end..payload.block_count().min(self.last_blocks.end + self.next_block_count);
+        let data = match self.next_encoding {
+            UploadEncoding::Plain => vec![payload.plain_blocks(blocks.clone())],
+            UploadEncoding::Gzip => {
+                payload.compress(blocks.clone()).await;
+                blocks.clone().map(|index| payload.compressed_block(index)).collect()
             }
-            (UploadEncoding::Gzip, Some(_)) => (UploadEncoding::Gzip, rest.len()),
         };
-        if self.started_at.is_none() {
-            self.started_at = Some(Instant::now());
-            self.compression_guard = (uncompressed_len < rest.len()).then(|| self.schedule_compression());
-        } else if encoding == UploadEncoding::Plain {
-            // The link is fast, so cancel the compression.
-            self.compression_guard = None;
-        }
-        let blocks: Vec<&[u8]> = match encoding {
-            UploadEncoding::Gzip => payload.compressed_tail().await.iter().map(Vec::as_slice).collect(),
-            UploadEncoding::Plain => vec![&rest[..uncompressed_len]],
-        };
-        let encoded_len: usize = blocks.iter().map(|block| block.len()).sum();
-        let cksum_suffix =
-            if uncompressed_len == rest.len() { format!(" {}", payload.checksum().await) } else { String::new() };
-        writer.write_all(format!("{encoded_len} {}{cksum_suffix}\n", encoding.as_str()).as_bytes()).await?;
-        for block in blocks {
-            writer.write_all(block).await?;
-        }
-        writer.flush().await?;
-        self.offset += uncompressed_len;
-        self.sent_bytes += encoded_len as u64;
-        Ok(())
+        let checksum = if blocks.end == payload.block_count() { Some(payload.checksum().await) } else { None };
+        let chunk = UploadChunk { encoding: self.next_encoding, data, checksum };
+        self.last_blocks = blocks;
+        self.last_chunk_bytes = chunk.size_bytes();
+        self.sent_bytes += chunk.size_bytes() as u64;
+        chunk
     }
 
-    /// Starts compressing in the background after `fast_link_threshold`, unless the returned sender is dropped first.
-    /// Once started, compression runs to completion, and all hosts share the result.
-    fn schedule_compression(&self) -> oneshot::Sender<()> {
-        let payload = self.payload.clone();
-        let fast_link_threshold = self.fast_link_threshold;
-        let (cancel_tx, cancel_rx) = oneshot::channel();
-        tokio::spawn(boxed(async move {
-            payload.checksum().await;
-            if tokio::time::timeout(fast_link_threshold, cancel_rx).await.is_err() {
-                payload.compressed_tail().await;
-            }
-        }));
-        cancel_tx
+    /// Records that the most recent chunk took `chunk_time`, and plans the next one to take `target_time`. Returns how
+    /// long the rest of the file would take at this speed.
+    pub(super) fn record_ack(&mut self, chunk_time: Duration, target_time: Duration) -> Duration {
+        let block_count = self.last_blocks.len();
+        let block_time = chunk_time / block_count as u32;
+        self.next_block_count =
+            (target_time.div_duration_f64(block_time) as usize).clamp(1, block_count * MAX_CHUNK_GROWTH);
+        let size_mib = (self.last_chunk_bytes as f64 / f64::from(1 << 20)).max(1.0);
+        let is_fast = chunk_time < FAST_LINK_THRESHOLD.mul_f64(size_mib);
+        self.next_encoding = if is_fast { UploadEncoding::Plain } else { self.accepted_encoding };
+        block_time * (self.payload.block_count() - self.last_blocks.end) as u32
     }
 }
 
@@ -215,59 +228,58 @@ mod tests {
 
     use super::*;
 
-    /// Values of `fast_link_threshold` that make the upload treat the link as fast or as slow.
-    const FAST_LINK: Duration = Duration::MAX;
-    const SLOW_LINK: Duration = Duration::ZERO;
+    const TARGET_TIME: Duration = Duration::from_secs(2);
+    /// The times that each chunk takes.
+    const FAST_LINK: Duration = Duration::from_millis(1);
+    const SLOW_LINK: Duration = Duration::from_secs(1);
 
     fn compressible_bytes(length: usize) -> Vec<u8> {
-        (0..CHUNK_BYTES as u32).flat_map(u32::to_le_bytes).take(length).collect()
+        (0..u32::MAX).flat_map(u32::to_le_bytes).take(length).collect()
     }
 
-    /// Uploads `bytes` to a buffer. Returns the decoded data and the encoding of each chunk.
-    async fn round_trip(
-        bytes: &[u8],
-        encoding: UploadEncoding,
-        fast_link_threshold: Duration,
-    ) -> (Vec<u8>, Vec<String>) {
-        let mut upload = UploadPayload::new(bytes.to_vec()).start_upload(encoding);
-        upload.fast_link_threshold = fast_link_threshold;
+    /// Uploads `bytes` to a buffer, and checks the result. Returns the encoding and the number of blocks of each chunk.
+    async fn round_trip(bytes: &[u8], encoding: UploadEncoding, chunk_time: Duration) -> Vec<String> {
+        let payload = UploadPayload::new(bytes.to_vec());
+        let mut upload = payload.start_upload(encoding);
         let mut received = Vec::new();
-        let mut encodings = Vec::new();
-        loop {
+        let mut chunks = Vec::new();
+        while received.len() < bytes.len() {
             let mut chunk = Vec::new();
-            upload.send_next_chunk(&mut chunk).await.unwrap();
-            let Some(header_len) = chunk.iter().position(|byte| *byte == b'\n') else { return (received, encodings) };
+            upload.next_chunk().await.write_to(&mut chunk).await.unwrap();
+            upload.record_ack(chunk_time, TARGET_TIME);
+            let header_len = chunk.iter().position(|byte| *byte == b'\n').unwrap();
             let header: Vec<&str> = std::str::from_utf8(&chunk[..header_len]).unwrap().split(' ').collect();
             assert_eq!(chunk.len(), header_len + 1 + header[0].parse::<usize>().unwrap());
+            let previous_len = received.len();
             match header[1] {
                 "gzip" => drop(MultiGzDecoder::new(&chunk[header_len + 1..]).read_to_end(&mut received).unwrap()),
                 _ => received.extend(&chunk[header_len + 1..]),
             }
             let expected_cksum = (received.len() == bytes.len()).then(|| cksum(bytes).to_string());
             assert_eq!(header.get(2).copied(), expected_cksum.as_deref());
-            encodings.push(header[1].to_owned());
+            chunks.push(format!("{} {}", header[1], (received.len() - previous_len).div_ceil(BLOCK_BYTES)));
         }
+        assert!(received == bytes, "{} {encoding:?} {chunk_time:?}", bytes.len());
+        chunks
     }
 
     #[tokio::test]
     async fn payload_round_trips_with_every_encoding() {
-        for length in [1, CHUNK_BYTES, CHUNK_BYTES + 1, CHUNK_BYTES * 3 + 1] {
-            let bytes = compressible_bytes(length);
+        for length in [1, BLOCK_BYTES, BLOCK_BYTES + 1, BLOCK_BYTES * 18 + 1] {
             for encoding in [UploadEncoding::Gzip, UploadEncoding::Plain] {
-                for fast_link_threshold in [SLOW_LINK, FAST_LINK] {
-                    let received = round_trip(&bytes, encoding, fast_link_threshold).await.0;
-                    assert!(received == bytes, "{length} {encoding:?} {fast_link_threshold:?}");
+                for chunk_time in [SLOW_LINK, FAST_LINK, Duration::ZERO] {
+                    round_trip(&compressible_bytes(length), encoding, chunk_time).await;
                 }
             }
         }
     }
 
     #[tokio::test]
-    async fn compresses_only_on_slow_links() {
-        let bytes = compressible_bytes(CHUNK_BYTES * 2);
-        assert_eq!(round_trip(&bytes, UploadEncoding::Gzip, SLOW_LINK).await.1, ["plain", "gzip"]);
-        assert_eq!(round_trip(&bytes, UploadEncoding::Gzip, FAST_LINK).await.1, ["plain", "plain"]);
-        assert_eq!(round_trip(&bytes, UploadEncoding::Plain, SLOW_LINK).await.1, ["plain"]);
+    async fn slow_link_gets_small_compressed_chunks() {
+        let bytes = compressible_bytes(BLOCK_BYTES * 7);
+        assert_eq!(round_trip(&bytes, UploadEncoding::Gzip, SLOW_LINK).await, ["plain 1", "gzip 2", "gzip 4"]);
+        assert_eq!(round_trip(&bytes, UploadEncoding::Gzip, FAST_LINK).await, ["plain 1", "plain 6"]);
+        assert_eq!(round_trip(&bytes, UploadEncoding::Plain, SLOW_LINK).await, ["plain 1", "plain 2", "plain 4"]);
     }
 
     /// The expected values come from `printf 123456789 | cksum` and `cksum </dev/null`.

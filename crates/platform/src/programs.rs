@@ -19,6 +19,7 @@ pub fn program_exists(name: &str) -> bool {
 pub fn detached_command(program: &str) -> Command {
     let mut command = Command::new(program);
     start_new_session(&mut command);
+    crate::fd_limit::restore_in_child(&mut command);
     command.env("SSH_ASKPASS_REQUIRE", "never");
     command
 }

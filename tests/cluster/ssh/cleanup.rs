@@ -263,12 +263,12 @@ fn spawn_with_stalled_upload(cluster: &TestCluster, faults: &str) -> Option<Batc
 fn host_partitioned_during_upload_cleans_up_after_partition_heals() {
     let Some(cluster) = start_cluster(2) else { return };
     let Some(mut process) = spawn_with_stalled_upload(&cluster, BLOCK_UNTIL_FINISH) else { return };
-    process.wait_for_events("beta's startup times out", |events| {
-        events.messages().contains("the agent did not start within 12 s")
+    process.wait_for_events("beta's upload times out", |events| {
+        events.messages().contains("the agent upload stalled for 12 s")
     });
     let output = process.finish();
     output.assert_render_succeeded();
-    assert!(output.host_error("beta").starts_with("the agent did not start within 12 s"), "{}", output.summary);
+    assert!(output.host_error("beta").starts_with("the agent upload stalled for 12 s"), "{}", output.summary);
     cluster.testbed.host("beta").heal_partition();
     cluster.assert_no_leftovers(SHORT_LEASE + CLEANUP_TIMEOUT);
 }

@@ -1,10 +1,12 @@
 //! Tests for logging in to hosts: every login shell with its rc files, jump hosts, and the error and hint for each kind
 //! of login failure.
 
-use super::{EXIT_NO_USABLE_HOSTS, NO_FAULTS, start_cluster_with, start_testbed, start_testbed_with};
+use super::{EXIT_NO_USABLE_HOSTS, NO_FAULTS, start_cluster, start_cluster_with, start_testbed, start_testbed_with};
+use titan_tests::program::write_executable;
 use titan_tests::test_cluster::{
     BLOCK_UNTIL_FINISH, CLEANUP_TIMEOUT, ClusterFileBuilder, TestCluster, reference_image,
 };
+use titan_tests::test_env::TestProcess;
 use titan_tests::testbed::{HostSpec, LoginShell};
 
 /// Starts a cluster with one working host, and several hosts whose logins each fail for a different reason.
@@ -139,5 +141,58 @@ fn login_failure_through_jump_host_reports_root_cause() {
     let delta_error = output.host_error("delta");
     assert!(delta_error.starts_with("jump host gamma: authentication failed"), "{delta_error}");
     assert!(delta_error.contains("ssh-copy-id gamma"), "{delta_error}");
+    cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
+}
+
+/// Runs `titan map` on alpha, with an `ssh` that runs the shell code `preamble` and then the real program, `$ssh`.
+fn spawn_map_with_ssh_wrapper(cluster: &TestCluster, control: &str, preamble: &str) -> TestProcess {
+    let bin_dir = cluster.unique_work_path("bin");
+    std::fs::create_dir(&bin_dir).unwrap();
+    let ssh = titan_prerequisites::find_program("ssh").unwrap();
+    let script = format!("#!/bin/sh\nssh={}\n{preamble}\nexec $ssh \"$@\"\n", ssh.display());
+    write_executable(&bin_dir.join("ssh"), script.as_bytes());
+    let cluster_file =
+        ClusterFileBuilder::with_hosts(&["alpha"], NO_FAULTS).ssh_setting(&format!("control = '{control}'"));
+    let mut command = cluster.titan_command(["map", "--each-host", "--cluster"]);
+    command.arg(cluster.write_cluster_file(&cluster_file)).arg("hostname");
+    TestProcess::spawn(command.env("PATH", format!("{}:{}", bin_dir.display(), std::env::var("PATH").unwrap())))
+}
+
+#[test]
+fn banner_is_shown_while_it_holds_login() {
+    let Some(cluster) = start_cluster(1) else { return };
+    for control in ["own", "user"] {
+        let preamble = format!(
+            "case $1 in -G|-O) ;; *) echo 'Approve at LINK' >&2; until [ -e {control} ]; do sleep 0.1; done;; esac"
+        );
+        let mut titan = spawn_map_with_ssh_wrapper(&cluster, control, &preamble);
+        titan.wait_for_stderr("titan: the login to alpha is still waiting; the host says:\n  Approve at LINK\n");
+        cluster.write(control, "");
+        titan.wait().assert_exit_code(0);
+    }
+}
+
+#[test]
+fn login_is_repeated_if_master_exits_before_first_use() {
+    let Some(cluster) = start_cluster(1) else { return };
+    // A master's arguments start with `-M -f -N -T -S SOCKET`. Stop the first master as soon as it has logged in.
+    let preamble = r#"if [ "$1" = -M ] && mkdir stopped; then
+        $ssh "$@"; $ssh -O exit -S "$6" alpha; while [ -e "$6" ]; do sleep 0.1; done; exit 0
+    fi"#;
+    let output = spawn_map_with_ssh_wrapper(&cluster, "own", preamble).wait().assert_exit_code(0);
+    assert!(output.stdout_text().contains("alpha") && cluster.testbed.client().work_dir().join("stopped").exists());
+}
+
+#[test]
+fn host_reconnects_after_control_directory_was_removed() {
+    let Some(cluster) = start_cluster(1) else { return };
+    let mut process = cluster.spawn_render(&ClusterFileBuilder::with_hosts(&["alpha"], BLOCK_UNTIL_FINISH));
+    process.wait_until_midway(&["alpha"]);
+    let entries = std::fs::read_dir(cluster.testbed.client().runtime_dir()).unwrap();
+    let control_dirs: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    assert_eq!(control_dirs.len(), 1, "{control_dirs:?}");
+    std::fs::remove_dir_all(&control_dirs[0]).unwrap();
+    cluster.testbed.host("alpha").kill_ssh_sessions();
+    process.finish().assert_render_succeeded();
     cluster.assert_no_leftovers(CLEANUP_TIMEOUT);
 }

@@ -21,6 +21,7 @@ mod live_control;
 mod login_node;
 mod logins;
 mod loopback;
+mod many_hosts;
 mod map;
 mod project;
 mod prompts;

@@ -15,12 +15,11 @@ use crate::env_vars;
 
 /// Variables that tasks never inherit. Some configure the agent. The others describe the enclosing task when Titan
 /// itself is run from inside a task.
-const NON_INHERITED_VARS: [&str; 12] = [
+const NON_INHERITED_VARS: [&str; 11] = [
     env_vars::LIFELINE_FD,
     titan_faults::VARIABLE,
     env_vars::SCRATCH_ID,
     env_vars::LEASE_FD,
-    titan_platform::fd_limit::ORIGINAL_LIMIT_VARIABLE,
     env_vars::HOST_ENVIRONMENT,
     "TITAN_TASK_ID",
     "TITAN_ATTEMPT",

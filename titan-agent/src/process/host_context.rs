@@ -77,14 +77,8 @@ impl HostContext {
             remaining_time_ms,
             ..
         } = config;
-        let original_limit = fd_limit::soft_limit();
         fd_limit::raise_for_tasks(slots.into(), FDS_PER_ATTEMPT);
-        // A local agent may have inherited an already raised limit. The variable then holds the user's original one.
-        let limit_from_env = std::env::var(fd_limit::ORIGINAL_LIMIT_VARIABLE).ok().and_then(|limit| limit.parse().ok());
-        let open_file_limit = limit_from_env
-            .or(original_limit)
-            .filter(|limit| Some(*limit) != fd_limit::soft_limit())
-            .map(fd_limit::with_soft_limit);
+        let open_file_limit = fd_limit::original_limit();
         let services = Arc::new(EndpointRegistry::new(Arc::clone(&scratch)));
         let allocation = remaining_time_ms
             .map(Duration::from_millis)

@@ -146,6 +146,7 @@ impl Cli {
         {
             return Ok(exit::SUCCESS);
         }
+        titan_launch::ssh::banner::set_listener(crate::progress::prompts::on_banner);
         if !self.no_prompt {
             titan_launch::prompt::enable(crate::progress::prompts::on_prompt);
         }

@@ -1,4 +1,4 @@
-//! Pauses the progress display while SSH prompts the user.
+//! Pauses the progress display while SSH prompts the user, and prints the banner of a login that is waiting.
 
 use std::sync::Mutex;
 
@@ -28,6 +28,14 @@ pub(crate) fn on_prompt(host: Option<&str>) {
         (Some(renderer), None) => renderer.resume(),
         (None, Some(host)) => print_stderr(&format_announcement(&host)),
         (None, None) => {}
+    }
+}
+
+pub(crate) fn on_banner(mut message: String) {
+    message.insert_str(0, "titan: ");
+    match &*lock(&ACTIVE_RENDERER) {
+        Some(renderer) => renderer.submit(move |renderer| renderer.print_line(&message)),
+        None => print_stderr(&message),
     }
 }
 

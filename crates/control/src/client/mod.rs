@@ -29,7 +29,7 @@ use std::time::Duration;
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
-use titan_launch::prompt::LaunchDeadline;
+use titan_launch::deadline::LaunchDeadline;
 use titan_launch::{DirectTransport, Transport};
 use titan_store::detached::{DaemonProtocol, DetachRecord};
 use titan_store::end_marker::EndMarker;

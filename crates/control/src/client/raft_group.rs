@@ -9,7 +9,8 @@ use std::time::Duration;
 use titan_config::Error;
 use titan_config::cluster::Host;
 use titan_launch::Transport;
-use titan_launch::prompt::LaunchDeadline;
+use titan_launch::deadline::LaunchDeadline;
+use titan_launch::pacer::ConnectionPacer;
 use titan_platform::sync::lock;
 use titan_proto::codec;
 use titan_store::detached::DetachRecord;
@@ -52,6 +53,7 @@ pub(super) struct RaftGroup {
     /// For each host, the background task that restarts the host's daemon. A task outlives the call of
     /// [`Self::poll_replicas`] that spawned it, because that call does not wait for slow logins.
     restart_tasks: Mutex<BTreeMap<String, JoinSet<()>>>,
+    restart_pacer: Arc<ConnectionPacer>,
 }
 
 /// The responses from polling all replicas for their status.
@@ -73,7 +75,12 @@ pub(super) enum ReplicaPresence {
 impl RaftGroup {
     pub(super) fn new(transport: &Arc<dyn Transport>, detach_record: &DetachRecord) -> Result<Self, Error> {
         let connector = DaemonConnector::new(transport, detach_record.hosts().cloned().collect(), &detach_record.ssh)?;
-        Ok(Self { detach_record: detach_record.clone(), connector, restart_tasks: Mutex::default() })
+        Ok(Self {
+            detach_record: detach_record.clone(),
+            connector,
+            restart_tasks: Mutex::default(),
+            restart_pacer: Arc::new(ConnectionPacer::for_launches()),
+        })
     }
 
     /// Returns the name of the daemon on `host`. If another machine started the batch, its secret is unknown, so the
@@ -117,9 +124,12 @@ impl RaftGroup {
                 let connector = self.connector.clone();
                 let daemon_name = self.daemon_name_for(host);
                 let host = host.clone();
+                let pacer = Arc::clone(&self.restart_pacer);
                 restart_task.spawn(boxed(async move {
                     loop {
+                        let permit = pacer.acquire().await;
                         let is_up = connector.call::<bool>(&host, &daemon_name, &DaemonCall::Start).await.is_ok();
+                        drop(permit);
                         // Sleep even after a success, so that no new restart task is spawned within the interval.
                         sleep(RESTART_INTERVAL).await;
                         if is_up {

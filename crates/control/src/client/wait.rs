@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use titan_config::Error;
 use titan_config::cluster::SshOptions;
-use titan_launch::prompt::LaunchDeadline;
+use titan_launch::deadline::LaunchDeadline;
 use titan_platform::sync::lock;
 use titan_store::owner::BatchOwner;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -99,7 +99,7 @@ impl<'c> ResponseWaiter<'c> {
     async fn wait_for_timeout(&self) -> Error {
         let mut progress_signal = self.send_count.subscribe();
         let batch = &self.client.batch;
-        // Unlike a plain timeout, a `LaunchDeadline` does not count the time that the user spends at ssh prompts.
+        // Unlike a plain timeout, a `LaunchDeadline` does not count ssh prompts or uploads of the executable.
         while LaunchDeadline::after(NOTICE_DELAY).run(progress_signal.changed()).await.is_ok() {}
         let owner = self.client.owner();
         let timeout = response_timeout(&owner);

@@ -48,6 +48,7 @@ use serde::de::DeserializeOwned;
 use titan_config::cluster::Ports;
 use titan_fs::{create_private_dir_all, sync};
 use titan_launch::Transport;
+use titan_launch::pacer::ConnectionPacer;
 use titan_platform::sync::lock;
 use titan_raft::{BoxedStream, Raft};
 use titan_system::{BoxFuture, System, boxed};
@@ -279,10 +280,15 @@ impl Daemon {
     async fn call_all_peers(self: &Arc<Self>, call: &DaemonCall) -> io::Result<UnreachablePeers> {
         let membership = self.membership()?;
         let mut calls = JoinSet::new();
+        let pacer = ConnectionPacer::for_calls();
         for id in membership.ids().filter(|id| *id != membership.id) {
+            let permit = pacer.acquire().await;
             let daemon = Arc::clone(self);
             let call = call.clone();
-            calls.spawn(async move { (id, wire::with_timeout(PEER_TIMEOUT, daemon.call_peer::<()>(id, &call)).await) });
+            calls.spawn(async move {
+                let _permit = permit;
+                (id, wire::with_timeout(PEER_TIMEOUT, daemon.call_peer::<()>(id, &call)).await)
+            });
         }
         Ok(calls
             .join_all()

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use titan_config::cluster::Ports;
 use titan_launch::local::AGENT_SUBCOMMAND;
+use titan_platform::fd_limit;
 use titan_platform::sync::lock;
 use titan_raft::BoxedStream;
 use titan_system::{BoxFuture, boxed, now_ms};
@@ -86,6 +87,7 @@ impl DaemonNetwork for TlsNetwork {
     }
 
     fn configure(&self, membership: &Membership) -> io::Result<()> {
+        fd_limit::raise_for_hosts(membership.nodes.len());
         *lock(&self.tls) = Some(Arc::new(TlsEndpoint::new(membership.clone())?));
         Ok(())
     }
@@ -127,6 +129,7 @@ impl DaemonNetwork for TlsNetwork {
         Box::pin(async move {
             let mut command = Command::from(titan_platform::executable::command(None)?);
             command.arg(AGENT_SUBCOMMAND).arg(socket_name).envs(env);
+            fd_limit::restore_in_child(command.as_std_mut());
             if let Some(workdir) = workdir {
                 command.current_dir(expand_home(&workdir));
             }

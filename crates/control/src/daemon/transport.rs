@@ -13,6 +13,7 @@ use titan_agent::serve::host_environment;
 use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, SshOptions};
 use titan_fs::temp_files::TempFileRegistry;
+use titan_launch::pacer::ConnectionPacer;
 use titan_launch::{
     AgentLink, BoxFuture, LaunchContext, LaunchError, LaunchStats, Launcher, LinkGuard, StderrTail, TaskLocale,
     Transport, allocation,
@@ -37,11 +38,17 @@ pub(super) struct DaemonTransport {
     leadership: Leadership,
     /// The login node of each Slurm node, by host name.
     login_nodes: Arc<BTreeMap<String, Host>>,
+    pacer: Arc<ConnectionPacer>,
 }
 
 impl DaemonTransport {
     pub(super) fn new(daemon: &Arc<Daemon>, leadership: Leadership, cluster: &Cluster) -> Self {
-        Self { daemon: Arc::clone(daemon), leadership, login_nodes: Arc::new(login_nodes(cluster)) }
+        Self {
+            daemon: Arc::clone(daemon),
+            leadership,
+            login_nodes: Arc::new(login_nodes(cluster)),
+            pacer: Arc::new(ConnectionPacer::for_launches()),
+        }
     }
 
     async fn open_agent(&self, host_name: &str, spec: AgentLaunchSpec) -> io::Result<BoxedStream> {
@@ -100,6 +107,7 @@ impl Launcher for AgentLauncher {
                 .map(|locale| (host_environment::LOCALE_VARIABLE.to_owned(), locale.encode_for_host(env)));
             let env = env.clone().into_iter().chain(locale_variable).collect();
             let spec = AgentLaunchSpec { socket_name: socket_name.to_owned(), env, workdir: workdir.clone() };
+            let permit = self.transport.pacer.acquire().await;
             // Connecting also requires the leader lease: a new connection replaces the agent's current one, which may
             // belong to the next leader.
             self.transport.leadership.wait_for_lease().await;
@@ -116,8 +124,14 @@ impl Launcher for AgentLauncher {
                     let _ = copy_while_holding_lease(outgoing, to_agent, &leadership).await;
                     std::future::pending::<()>().await;
                 };
+                let receive_from_agent = async {
+                    // The agent has started once its first byte arrives.
+                    incoming.write_u8(from_agent.read_u8().await?).await?;
+                    drop(permit);
+                    tokio::io::copy(&mut from_agent, &mut incoming).await
+                };
                 tokio::select! {
-                    _ = tokio::io::copy(&mut from_agent, &mut incoming) => {}
+                    _ = receive_from_agent => {}
                     () = send_to_agent => {}
                 }
             }));

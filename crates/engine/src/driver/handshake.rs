@@ -4,8 +4,8 @@
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
+use titan_launch::deadline::LaunchDeadline;
 use titan_launch::error::install_hint;
-use titan_launch::prompt::LaunchDeadline;
 use titan_launch::{AgentLink, LaunchError, LaunchErrorKind};
 use titan_manager::WorkerCapacity;
 use titan_proto::command::GPU_RESOURCE;
@@ -164,7 +164,7 @@ impl HostSupervisor {
     }
 
     /// Launches an agent, or connects to the running one, and reads its hello message.
-    pub(super) async fn launch(&self, deadline: LaunchDeadline) -> Result<LaunchedAgent, LaunchError> {
+    pub(super) async fn launch(&self, deadline: &LaunchDeadline) -> Result<LaunchedAgent, LaunchError> {
         let context = &self.context;
         let started_at = Instant::now();
         let launch = async {

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use titan_config::cluster::Host;
 use titan_config::cluster::labels::labels;
+use titan_launch::deadline::LaunchDeadline;
 use titan_launch::login_limiter::with_jitter;
-use titan_launch::prompt::LaunchDeadline;
 use titan_launch::{AgentLink, AllocationTerms, Allocator, LaunchError, LaunchErrorKind};
 use titan_manager::journal::HostTraffic;
 use titan_manager::worker_session::WorkerSession;
@@ -260,7 +260,7 @@ impl HostSupervisor {
                 {
                     return ControlFlow::Break(reason);
                 }
-                ControlFlow::Continue(self.launch(LaunchDeadline::after(self.context.start_timeout)).await)
+                ControlFlow::Continue(self.launch(&LaunchDeadline::after(self.context.start_timeout)).await)
             };
             let launch_result = tokio::select! {
                 launch_result = launch => match launch_result {

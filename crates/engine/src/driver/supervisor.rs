@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use titan_config::cluster::Host;
 use titan_launch::allocation::RecoveredAllocation;
+use titan_launch::deadline::LaunchDeadline;
 use titan_launch::login_limiter::with_jitter;
-use titan_launch::prompt::LaunchDeadline;
 use titan_launch::{Allocator, LaunchContext, LaunchError, Launcher};
 use titan_manager::HostId;
 use titan_proto::handshake::Hello;
@@ -214,7 +214,7 @@ impl HostSupervisor {
 
     /// Makes one attempt to reconnect to the agent and shut it down.
     async fn reconnect_and_shut_down(&self) {
-        if let Ok(agent) = self.launch(LaunchDeadline::after(CLOSE_TIMEOUT)).await {
+        if let Ok(agent) = self.launch(&LaunchDeadline::after(CLOSE_TIMEOUT)).await {
             self.shut_down(agent).await;
         }
     }
@@ -244,7 +244,7 @@ impl HostSupervisor {
         self.wait_while_paused().await;
         let deadline = LaunchDeadline::after(self.context.start_timeout);
         loop {
-            let mut agent = self.launch(deadline).await?;
+            let mut agent = self.launch(&deadline).await?;
             let Hello { session, epoch, .. } = agent.hello;
             if session.is_none() || epoch < self.context.epoch || session == unjoined_session {
                 return Ok(agent);

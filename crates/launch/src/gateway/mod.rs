@@ -19,7 +19,7 @@ use tokio::io::{AsyncRead, AsyncWrite, DuplexStream, duplex};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::prompt::LaunchDeadline;
+use super::deadline::LaunchDeadline;
 use super::{BoxFuture, HostShell, LaunchContext, LaunchError, Launcher, LinkGuard, StderrTail};
 use mux::{Mux, ProcessMessage};
 pub use server::main;
@@ -146,7 +146,7 @@ impl From<GatewayProcess> for HostShell {
             forwarded_env: BTreeMap::new(),
             login_time: Duration::ZERO,
             started_at: Instant::now(),
-            login_permit: None,
+            pending_login: None,
             ssh_login: None,
             host_command: None,
         }

@@ -3,9 +3,9 @@
 #
 # Parameters:
 #   _titan_spare_kib     the free space that a cache directory needs in addition to the agent's size
-#   _titan_timeout_secs  the time limit of an upload
+#   _titan_timeout_secs  the time limit for each chunk of an upload
 #   _titan_timeout_code  the text of timeout.sh
-#   _titan_chunks_code   the text of receive_chunks.sh
+#   _titan_chunk_code    the text of receive_chunk.sh
 
 # give_up REASON
 # Reports an error and exits. The status is 0, because the message is what reports the failure.
@@ -101,10 +101,17 @@ receive_upload() {
         fi
     fi 2>/dev/null
 
-    # `timeout` cannot run a function, so the loop that receives the chunks runs in a new shell.
+    # `timeout` cannot run a function, so a new shell receives each chunk.
     seconds=$_titan_timeout_secs
     eval "$_titan_timeout_code"
-    with_timeout sh -c "$_titan_timeout_code$_titan_chunks_code" sh "$_titan_temp" "$_titan_marker" "$method" "$seconds" 2>/dev/null
+    code=$_titan_timeout_code$_titan_chunk_code
+    while cksum=$(with_timeout sh -c "$code" sh "$_titan_temp" "$method" "$seconds" 2>/dev/null 3>&-); do
+        if [ -n "$cksum" ]; then
+            echo "$cksum"
+            return
+        fi
+        say got >&3
+    done
 }
 
 # is_intact HASH SIZE

@@ -13,9 +13,9 @@ use super::super::upload_file::UploadFile;
 use super::*;
 
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Values of `fast_link_threshold` that make the upload treat the link as fast or as slow.
-const FAST_LINK: Duration = Duration::MAX;
-const SLOW_LINK: Duration = Duration::ZERO;
+/// Times per chunk that make the upload treat the link as fast or as slow.
+const FAST_LINK: Duration = Duration::ZERO;
+const SLOW_LINK: Duration = Duration::from_millis(500);
 
 /// Returns the installed POSIX shells, and reports the missing ones as skipped.
 fn installed_shells() -> impl Iterator<Item = &'static [&'static str]> {
@@ -70,13 +70,13 @@ fn bootstrap_with(
     preamble: &str,
     shell: &[&str],
     home: &Path,
-    fast_link_threshold: Duration,
+    chunk_time: Duration,
     mutate_chunk: impl Fn(&mut Vec<u8>),
 ) -> String {
     let agent = fake_agent();
     let script = preamble.to_owned()
         + &start_script("mark", "meet", std::slice::from_ref(&agent), &BTreeMap::new(), None, UPLOAD_TIMEOUT);
-    serve_uploads(&script, &agent, shell, home, fast_link_threshold, mutate_chunk)
+    serve_uploads(&script, &agent, shell, home, chunk_time, mutate_chunk)
 }
 
 /// Runs `script` in `shell`, uploads the files of `agent` that it requests, and returns the shell's stdout.
@@ -85,7 +85,7 @@ fn serve_uploads(
     agent: &HostBinary,
     shell: &[&str],
     home: &Path,
-    fast_link_threshold: Duration,
+    chunk_time: Duration,
     mutate_chunk: impl Fn(&mut Vec<u8>),
 ) -> String {
     let mut command = Command::new(shell[0]);
@@ -113,13 +113,11 @@ fn serve_uploads(
                 let library = &agent.libraries[index.parse::<usize>().unwrap()];
                 upload = Some(library.file.loaded_payload().unwrap().start_upload(UploadEncoding::Gzip));
             }
-            ["mark", "got"] => {}
+            ["mark", "got"] => _ = upload.as_mut().unwrap().record_ack(chunk_time, UPLOAD_TIMEOUT),
             _ => continue,
         }
-        let upload = upload.as_mut().unwrap();
         let mut chunk = Vec::new();
-        upload.fast_link_threshold = fast_link_threshold;
-        runtime.block_on(upload.send_next_chunk(&mut chunk)).unwrap();
+        runtime.block_on(async { upload.as_mut().unwrap().next_chunk().await.write_to(&mut chunk).await }).unwrap();
         mutate_chunk(&mut chunk);
         stdin.write_all(&chunk).unwrap();
     }
@@ -177,9 +175,9 @@ fn corrupt_upload_is_reported_and_removed() {
             *last ^= 1;
         }
     };
-    let run_corrupted_upload = |fast_link_threshold| {
+    let run_corrupted_upload = |chunk_time| {
         let home = tempfile::tempdir().unwrap();
-        let stdout = bootstrap_with("", &["sh"], home.path(), fast_link_threshold, flip_last_bit);
+        let stdout = bootstrap_with("", &["sh"], home.path(), chunk_time, flip_last_bit);
         assert_eq!(std::fs::read_dir(home.path().join(".cache/titan")).unwrap().count(), 0, "{stdout}");
         stdout
     };
@@ -291,6 +289,20 @@ fn busybox_installs_agent_and_aborts_stalled_upload() {
         stdin.write_all(partial_upload.as_bytes()).unwrap();
         assert!(lines.next().unwrap().ends_with(" is incomplete"));
         child.wait().unwrap();
+    }
+}
+
+#[test]
+fn every_shell_acknowledges_empty_chunks() {
+    for shell in installed_shells().filter(|shell| shell.len() == 1) {
+        let home = tempfile::tempdir().unwrap();
+        let script = start_script("mark", "meet", &[fake_binary(b"x")], &BTreeMap::new(), None, UPLOAD_TIMEOUT);
+        let mut command = Command::new(shell[0]);
+        command.args(["-c", &script]).env("HOME", home.path()).env_remove("XDG_CACHE_HOME");
+        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        child.stdin.take().unwrap().write_all(b"0 plain\n0 plain\n").unwrap();
+        let stdout = String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap();
+        assert!(stdout.contains("\nmark got\nmark got\nmark failed "), "{shell:?}: {stdout}");
     }
 }
 

@@ -1,4 +1,4 @@
-# shellcheck shell=sh disable=SC2154 # install.sh and receive_chunks.sh assign the variables.
+# shellcheck shell=sh disable=SC2154 # install.sh and receive_chunk.sh assign the variables.
 # Runs a command with a time limit. Both install.sh and the shell that it starts need these functions.
 #
 # Variables:

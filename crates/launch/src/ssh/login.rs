@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -17,6 +18,8 @@ use crate::{LaunchError, child, ssh_errors};
 
 /// The exit code of ssh when the login has failed. Any other code comes from the remote command.
 const SSH_ERROR_EXIT_CODE: i32 = 255;
+/// Maximum amount of a log that is read.
+const MAX_LOG_BYTES: u64 = 64 << 10;
 
 /// The settings and the log of one ssh login.
 #[derive(Debug)]
@@ -168,6 +171,13 @@ impl Drop for TempLogFile {
     }
 }
 
-fn read_log(path: &Path) -> String {
-    fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+/// Returns the end of a file to which ssh or a host has written, or nothing if it cannot be read.
+pub(super) fn read_log(path: &Path) -> String {
+    let read_tail = || -> io::Result<Vec<u8>> {
+        let mut file = File::open(path)?;
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(MAX_LOG_BYTES)))?;
+        let mut bytes = Vec::new();
+        file.take(MAX_LOG_BYTES).read_to_end(&mut bytes).map(|_| bytes)
+    };
+    String::from_utf8_lossy(&read_tail().unwrap_or_default()).into_owned()
 }

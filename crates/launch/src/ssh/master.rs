@@ -8,14 +8,15 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use rustix::process::{Pid, Signal, kill_process};
 use titan_config::cluster::SshOptions;
 use titan_platform::sync::lock;
 use tokio::process::{Child, Command};
 
-use super::login::SshLogin;
+use super::banner::BannerWatcher;
+use super::login::{SshLogin, read_log};
 use super::options::{SSH, SshDestination, SshUserConfig};
 use crate::control_dir::PidFile;
 use crate::prompt::TerminalPrompt;
@@ -30,12 +31,12 @@ const INTERACTIVE_IDLE_TIMEOUT_OPTION: &str = "ControlPersist=1h";
 /// An ssh master connection. Dropping it kills the master process.
 pub(super) struct SshMaster {
     socket: PathBuf,
-    /// `None` until the login completes, or if the master belongs to the parent process.
-    pid_file: Option<PidFile>,
+    /// Empty until [`Self::register`] has run, or if the master belongs to the parent process.
+    pid_file: OnceLock<PidFile>,
 }
 
 impl SshMaster {
-    /// Logs in without prompting.
+    /// Logs in without prompting. The caller must [register](Self::register) the master.
     pub(super) async fn start(
         destination: &SshDestination,
         config: SshUserConfig,
@@ -43,17 +44,20 @@ impl SshMaster {
     ) -> Result<Self, LaunchError> {
         let control_dir = context.require_control_dir()?;
         let name = unique_name();
-        let mut master = Self { socket: control_dir.join(&name), pid_file: None };
+        let master = Self { socket: control_dir.join(&name), pid_file: OnceLock::new() };
         let login = SshLogin::new(destination, config, &context.ssh, control_dir.join(&format!("{name}.log")));
         // ssh's own messages go to the log, so stderr receives only the host's banner and the messages of a proxy.
         let stderr_path = control_dir.join(&format!("{name}.banner"));
         let mut command = child::detached_command(SSH);
         master.configure_command(&mut command, IDLE_TIMEOUT_OPTION).args(login.arguments());
         command.stderr(File::create(&stderr_path).map_or_else(|_| Stdio::null(), Stdio::from));
+        let banner_path = stderr_path.clone();
+        let banner_watcher = BannerWatcher::start(destination.host.clone(), move || read_log(&banner_path));
         let is_logged_in = master.log_in(command, control_dir, &name).await?;
-        let stderr = fs::read(&stderr_path).unwrap_or_default();
+        drop(banner_watcher);
+        let stderr = read_log(&stderr_path);
         let _ = fs::remove_file(&stderr_path);
-        if is_logged_in { Ok(master) } else { Err(login.diagnose(&String::from_utf8_lossy(&stderr)).await) }
+        if is_logged_in { Ok(master) } else { Err(login.diagnose(&stderr).await) }
     }
 
     /// Logs in at the terminal. ssh prints its messages directly to the terminal.
@@ -65,7 +69,7 @@ impl SshMaster {
     ) -> Result<Self, LaunchError> {
         let control_dir = global_control_dir(options)?;
         let name = unique_name();
-        let mut master = Self { socket: control_dir.join(&name), pid_file: None };
+        let master = Self { socket: control_dir.join(&name), pid_file: OnceLock::new() };
         let mut command = Command::new(SSH);
         // ssh detaches from the terminal after the login, but the ssh process for a jump host does not.
         titan_platform::signals::ignore_terminal_signals(command.as_std_mut());
@@ -86,7 +90,10 @@ impl SshMaster {
         };
         prompt.mark_finished();
         match login_result? {
-            true => Ok(master),
+            true => {
+                master.register(&control_dir).await;
+                Ok(master)
+            }
             false => rejection_error(
                 "the login failed at the ssh prompt".to_owned(),
                 format!("to test the login, run: ssh {destination_args} true"),
@@ -96,7 +103,7 @@ impl SshMaster {
 
     /// Returns a handle to a master that belongs to the parent process. Dropping the handle does not kill the master.
     pub(super) fn inherited(socket: PathBuf) -> Self {
-        Self { socket, pid_file: None }
+        Self { socket, pid_file: OnceLock::new() }
     }
 
     pub(super) fn socket(&self) -> &Path {
@@ -115,7 +122,7 @@ impl SshMaster {
 
     /// Runs `command`, and returns `true` if ssh has logged in and moved to the background.
     async fn log_in(
-        &mut self,
+        &self,
         mut command: Command,
         control_dir: &ControlDirectory,
         name: &str,
@@ -125,11 +132,14 @@ impl SshMaster {
         let pid_file = ssh.0.id().map(|pid| control_dir.register_process(name, pid));
         let status = ssh.0.wait().await.map_err(spawn_error)?;
         drop(pid_file);
-        if status.success() {
-            // ssh forks when it moves to the background, so the master has a new pid.
-            self.pid_file = self.query_pid().await.map(|pid| control_dir.register_process(name, pid));
-        }
         Ok(status.success())
+    }
+
+    /// Finds the master's pid, so that it can be killed. ssh forks when it moves to the background, so the pid is new.
+    pub(super) async fn register(&self, control_dir: &ControlDirectory) {
+        if let Some(pid) = self.query_pid().await {
+            self.pid_file.get_or_init(|| control_dir.register_process(&format!("master-{pid}"), pid));
+        }
     }
 
     async fn query_pid(&self) -> Option<u32> {
@@ -183,7 +193,7 @@ fn global_control_dir(options: &SshOptions) -> Result<Arc<ControlDirectory>, Lau
     static CONTROL_DIR: Mutex<Option<Arc<ControlDirectory>>> = Mutex::new(None);
     let mut control_dir = lock(&CONTROL_DIR);
     if let Some(control_dir) = &*control_dir {
-        return Ok(Arc::clone(control_dir));
+        return control_dir.ensure_exists().map(|()| Arc::clone(control_dir));
     }
     let new_dir = ControlDirectory::new(options, &format!("logins-{}", std::process::id()), None);
     let new_dir = new_dir.map_err(|error| LaunchError::new(error.to_string(), None, LaunchErrorKind::Permanent))?;

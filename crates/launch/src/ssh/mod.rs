@@ -14,9 +14,11 @@
 //! - [`plain`]: runs plain `ssh`, which can reuse the user's ControlMaster.
 //! - [`options`]: builds ssh's arguments and reads the user's configuration.
 //! - [`login`]: diagnoses failed logins.
+//! - [`banner`]: shows the banner of a host that holds the login.
 //! - [`keys`]: finds keys that need a passphrase.
 //! - [`history`]: remembers refused logins and interactively authenticated connections.
 
+pub mod banner;
 pub(crate) mod history;
 mod keys;
 pub(crate) mod login;
@@ -33,7 +35,8 @@ use titan_config::cluster::{Control, Host, SshOptions};
 use crate::bootstrap::{self, AgentSettings};
 use crate::prompt::TerminalLock;
 use crate::{
-    AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, Launcher, LinkGuard, StderrTail, child, ssh_errors,
+    AgentLink, BoxFuture, HostShell, LaunchContext, LaunchError, LaunchErrorKind, Launcher, LinkGuard, StderrTail,
+    child, ssh_errors,
 };
 use history::{LoginHistory, LoginRefusal};
 use master::SshMaster;
@@ -63,6 +66,7 @@ impl SshLauncher {
     async fn open_shell(&self, context: &LaunchContext) -> Result<HostShell, LaunchError> {
         let destination = &self.destination;
         let options = &context.ssh;
+        let pacer_permit = context.login_pacer.acquire().await;
         let config = destination.user_config(options).await?;
         let history = LoginHistory::for_destination(destination, options);
         if self.control_mode == Control::User {
@@ -89,7 +93,10 @@ impl SshLauncher {
                 match result {
                     Ok(master) => {
                         history.record_success();
-                        return self.open_channel(Arc::new(master), &config, options, started_at).await;
+                        let master = Arc::new(master);
+                        // Open the channel at once, because the master's idle timeout is already running.
+                        let open_channel = self.open_channel(Arc::clone(&master), &config, options, started_at);
+                        return tokio::join!(open_channel, master.register(context.require_control_dir()?)).0;
                     }
                     // A refused login has been recorded in the history. Any other error is final.
                     Err(error) => history.recent_refusal().await.ok_or(error)?,
@@ -100,6 +107,7 @@ impl SshLauncher {
             history.record_fallback_master_pid(pid);
             return plain::open_shell_via_control_master(destination, config, context).await;
         }
+        drop(pacer_permit);
         let master = self.log_in_interactively(&history, refusal, &config, context).await?;
         self.open_channel(master, &config, options, Instant::now()).await
     }
@@ -154,10 +162,18 @@ impl SshLauncher {
         let session = Arc::new(openssh::Session::resume_mux(master.socket().into(), None));
         let mut command = session.arc_raw_command(SHELL_COMMAND);
         command.stdin(openssh::Stdio::piped()).stdout(openssh::Stdio::piped()).stderr(openssh::Stdio::piped());
-        let to_launch_error = |error: openssh::Error| {
-            ssh_errors::diagnose(&self.destination.hint_arguments(options), &format_error_chain(&error), "").error
+        let mut remote_shell = match command.spawn().await {
+            Ok(remote_shell) => remote_shell,
+            // On an overloaded machine, a new master can reach its idle timeout before it gets its first channel.
+            Err(_) if !master.socket().exists() => {
+                let reason = "the ssh connection closed before Titan could use it";
+                return Err(LaunchError::new(reason, None, LaunchErrorKind::Busy));
+            }
+            Err(error) => {
+                let hint_arguments = self.destination.hint_arguments(options);
+                return Err(ssh_errors::diagnose(&hint_arguments, &format_error_chain(&error), "").error);
+            }
         };
-        let mut remote_shell = command.spawn().await.map_err(to_launch_error)?;
         let streams = remote_shell.stdin().take().zip(remote_shell.stdout().take()).zip(remote_shell.stderr().take());
         let ((stdin, stdout), stderr) = streams.expect("all three streams are piped");
         child::enlarge_pipes([stdin.as_fd(), stdout.as_fd()]);
@@ -169,7 +185,7 @@ impl SshLauncher {
             forwarded_env: config.forwarded_env(),
             login_time: started_at.elapsed(),
             started_at,
-            login_permit: None,
+            pending_login: None,
             ssh_login: None,
             host_command: None,
         })

@@ -4,6 +4,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::SHELL_COMMAND;
+use super::banner::BannerWatcher;
 use super::history::LoginHistory;
 use super::login::SshLogin;
 use super::options::{SSH, SshDestination, SshUserConfig};
@@ -48,5 +49,7 @@ async fn spawn_ssh(
     let mut command = child::detached_command(SSH);
     command.arg("-T").args(extra_args).args(login.arguments()).arg(SHELL_COMMAND);
     let shell = child::spawn_shell(command, SSH, Some(control_dir))?;
-    Ok(HostShell { login_permit: Some(permit), forwarded_env, ssh_login: Some(login), ..shell })
+    let stderr = shell.stderr.clone();
+    let banner_watcher = BannerWatcher::start(destination.host.clone(), move || stderr.text());
+    Ok(HostShell { pending_login: Some((permit, banner_watcher)), forwarded_env, ssh_login: Some(login), ..shell })
 }

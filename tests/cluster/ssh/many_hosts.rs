@@ -1,0 +1,72 @@
+//! Tests that all hosts join if there are many of them, or if they share the client's slow uplink.
+
+use std::collections::BTreeSet;
+
+use titan_tests::program::titan_path;
+use titan_tests::test_cluster::{ClusterFileBuilder, TestCluster};
+use titan_tests::test_env::ProcessOutput;
+use titan_tests::testbed::{HomeKind, HostSpec, TestHost};
+
+use super::{NO_FAULTS, run_map, run_titan, start_cluster, start_cluster_with};
+
+fn host_names(cluster: &TestCluster) -> Vec<&str> {
+    cluster.testbed.hosts().iter().map(TestHost::name).collect()
+}
+
+/// Limits the rate at which the client sends to all hosts together.
+fn limit_uplink(cluster: &TestCluster, rate: &str) {
+    let mut command = cluster.testbed.command("tc");
+    command.args(["qdisc", "add", "dev", "br0", "root", "tbf", "rate", rate, "burst", "16kb", "latency", "200ms"]);
+    ProcessOutput::from(command.output().unwrap()).assert_exit_code(0);
+}
+
+/// Asserts that each host has printed one line, which contains its name.
+#[track_caller]
+fn assert_each_host_ran(cluster: &TestCluster, output: ProcessOutput) -> ProcessOutput {
+    let output = output.assert_exit_code(0);
+    let stdout = output.stdout_text();
+    assert_eq!(stdout.lines().collect::<BTreeSet<_>>().len(), cluster.testbed.hosts().len(), "{}", output.stderr);
+    output
+}
+
+#[test]
+fn first_detach_works_over_slow_uplink() {
+    let Some(cluster) = start_cluster(4) else { return };
+    limit_uplink(&cluster, "2mbit");
+    run_map(&cluster, &host_names(&cluster), &["--detach", "--each-host", "hostname"]).assert_exit_code(0);
+    assert_each_host_ran(&cluster, run_titan(&cluster, &["attach"]));
+}
+
+#[test]
+fn new_hosts_all_join_over_shared_uplink() {
+    let Some(cluster) = start_cluster(64) else { return };
+    // The uploads together take longer than `start_timeout`.
+    limit_uplink(&cluster, "20mbit");
+    assert_each_host_ran(&cluster, run_map(&cluster, &host_names(&cluster), &["--each-host", "hostname"]));
+}
+
+#[test]
+fn hosts_all_join_under_low_open_file_limit() {
+    let specs = (0..150).map(|index| HostSpec::new(format!("host{index}")).home(HomeKind::Shared));
+    let Some(cluster) = start_cluster_with(specs) else { return };
+    let names = host_names(&cluster);
+    // Fill the shared cache, because 150 uploads of a debug build would take minutes.
+    run_map(&cluster, &names[..1], &["--each-host", "true"]).assert_exit_code(0);
+    run_map(&cluster, &names[..1], &["--detach", "--each-host", "true"]).assert_exit_code(0);
+    run_titan(&cluster, &["attach"]).assert_exit_code(0);
+
+    let cluster_path = cluster.write_cluster_file(&ClusterFileBuilder::with_hosts(&names, NO_FAULTS));
+    let run_with_low_limit = |args: &[&str]| {
+        let mut command = cluster.testbed.command("sh");
+        command.args(["-c", "ulimit -Sn 256 && exec \"$@\"", "sh"]).arg(titan_path()).args(args);
+        ProcessOutput::from(command.current_dir(cluster.testbed.client().work_dir()).output().unwrap())
+    };
+    let map_args = ["map", "--cluster", cluster_path.to_str().unwrap(), "--each-host"];
+    assert_each_host_ran(&cluster, run_with_low_limit(&[&map_args[..], &["hostname"]].concat()));
+    let status = run_titan(&cluster, &["status"]).stdout_text();
+    assert!(status.contains("  and 131 more hosts  131 done\n"), "{status}");
+
+    let output = run_with_low_limit(&[&map_args[..], &["--detach", "hostname"]].concat()).assert_exit_code(0);
+    output.assert_stderr_excludes("firewall").assert_stderr_excludes("only manager replica");
+    assert_each_host_ran(&cluster, run_with_low_limit(&["attach"]));
+}
