@@ -114,11 +114,14 @@ fn many_hosts_join_under_low_soft_limit_and_tasks_keep_that_limit() {
     let env = TestEnv::new();
     let shell_host = |index| format!("[[host]]\nname = 'h{index}'\ncommand = ['sh']\nslots = 1\n");
     env.write_cluster((0..20).map(shell_host).collect::<String>() + "[[host]]\nlocal = true\nslots = 1\n");
+    // The tasks fail, because a successful `titan map` prints no summary.
     let output =
-        env.run_sh("ulimit -Sn 60; $titan map --cluster c.toml --each-host -s 'ulimit -Sn'").assert_exit_code(0);
+        env.run_sh("ulimit -Sn 60; $titan map --cluster c.toml --each-host -s 'ulimit -Sn; false'").assert_exit_code(1);
     assert_eq!(output.stdout_text().lines().filter(|line| line.ends_with("60")).count(), 21, "{}", output.stderr);
-    output.assert_stderr_excludes("Too many open files").assert_stderr_contains("  and 2 more hosts  2 tasks\n");
-    assert!(env.run_titan("status").stdout_text().contains("  and 2 more hosts  2 done\n"));
-    assert_eq!(env.run_titan("status --json").single_json_object()["hosts"].as_array().unwrap().len(), 21);
+    output
+        .assert_stderr_excludes("Too many open files")
+        .assert_stderr_contains("  and 2 more hosts (2 with problems)  0 tasks\n");
+    assert!(env.run_titan("status").stdout_text().contains("  and 2 more hosts  0 done\n"));
+    assert_eq!(env.run_titan("status --json").single_json_object()["workers"].as_array().unwrap().len(), 21);
     env.wait_for_cleanup();
 }
