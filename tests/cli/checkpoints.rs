@@ -54,11 +54,15 @@ fn checkpoint_survives_failover_and_download() {
     let env = TestEnv::new();
     write_shell_cluster(&env, &THREE_HOSTS, /* slots */ 1);
     // The second attempt blocks, so that the failover happens while it runs. Only the fourth attempt succeeds.
-    let script = format!("{COUNT_ATTEMPTS_SCRIPT}; test $n != 2 || {}; test $n = 4", env.blocking_script());
+    let started_marker = env.path("second-attempt");
+    let block = format!("touch {}; {}", started_marker.display(), env.blocking_script());
+    let script = format!("{COUNT_ATTEMPTS_SCRIPT}; test $n != 2 || eval \"{block}\"; test $n = 4");
     env.run_sh(&format!("$titan map --cluster c.toml --detach --retries 2 --checkpoint state -s '{script}' ::: a"))
         .assert_exit_code(0);
     let count_checkpoint_copies = || env.run_sh("find .. -path '*/base/checkpoints/*' -size +0 | wc -l").stdout_text();
     wait_until(WAIT_TIMEOUT, "all replicas have the checkpoint", || count_checkpoint_copies() == "3\n");
+    wait_until(WAIT_TIMEOUT, "the second attempt has started", || started_marker.exists());
+    // The attempt saves its checkpoint while there is no leader.
     kill_leader(&env);
     env.unblock_tasks();
     // Two retries allow three attempts on the hosts. The fourth attempt continues from the downloaded checkpoint.

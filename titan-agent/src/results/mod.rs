@@ -31,12 +31,33 @@ const MAX_REPLAY_BYTES: u64 = 2 << 20;
 /// The end of an attempt's checkpoint stream.
 #[derive(Debug, Default)]
 struct CheckpointTail {
-    /// The length and CRC-32 of the last complete checkpoint.
-    last_complete: Option<(u64, u32)>,
+    /// The task of the last complete checkpoint, and the checkpoint's length and CRC-32.
+    last_complete: Option<(TaskId, (u64, u32))>,
     /// Length of the abandoned checkpoints that follow it.
     abandoned_bytes: u64,
     /// Length of the checkpoint that is being sent.
     open_bytes: u64,
+    /// The end of the stream that no manager has received, while the attempt waits for adoption.
+    held_data: Vec<u8>,
+}
+
+impl CheckpointTail {
+    /// Returns the last complete checkpoint, if `held_data` has all of it. A manager discards a part of one with its
+    /// session.
+    fn held_complete(&self) -> Option<(TaskId, (u64, u32), &[u8])> {
+        let (task, (length, crc)) = self.last_complete?;
+        let checkpoint_and_rest = self.held_suffix(length + self.abandoned_bytes + self.open_bytes)?;
+        Some((task, (length, crc), &checkpoint_and_rest[..length as usize]))
+    }
+
+    /// Returns the start of the checkpoint that is being sent, if `held_data` has all of it.
+    fn held_open(&self) -> &[u8] {
+        self.held_suffix(self.open_bytes).unwrap_or_default()
+    }
+
+    fn held_suffix(&self, length: u64) -> Option<&[u8]> {
+        Some(&self.held_data[self.held_data.len().checked_sub(usize::try_from(length).ok()?)?..])
+    }
 }
 
 /// A stored attempt whose data is being sent.
@@ -92,7 +113,8 @@ impl ResultStreams {
 
     /// Returns the size of the output that waits for adoption.
     pub fn held_bytes(&self) -> u64 {
-        self.held_output.values().map(|output| output.len() as u64).sum()
+        let checkpoint_data = self.checkpoints.values().map(|tail| &tail.held_data);
+        self.held_output.values().chain(checkpoint_data).map(|data| data.len() as u64).sum()
     }
 
     /// Sends the next bytes of a command's result.
@@ -106,8 +128,13 @@ impl ResultStreams {
 
     /// Sends the next bytes of a checkpoint.
     pub fn send_checkpoint_data(&mut self, session: &mut Session, attempt: AttemptId, bytes: Vec<u8>) {
-        self.checkpoints.entry(attempt).or_default().open_bytes += bytes.len() as u64;
-        session.send_chunk(attempt.checkpoint_stream_id(), bytes.into());
+        let tail = self.checkpoints.entry(attempt).or_default();
+        tail.open_bytes += bytes.len() as u64;
+        if self.held_output.contains_key(&attempt) {
+            tail.held_data.extend(bytes);
+        } else {
+            session.send_chunk(attempt.checkpoint_stream_id(), bytes.into());
+        }
     }
 
     /// Ends a checkpoint. `length_and_crc` is `None` if the checkpoint is incomplete.
@@ -119,17 +146,20 @@ impl ResultStreams {
         length_and_crc: Option<(u64, u32)>,
     ) {
         let tail = self.checkpoints.entry(attempt).or_default();
-        *tail = match length_and_crc {
-            Some(_) => CheckpointTail { last_complete: length_and_crc, ..CheckpointTail::default() },
-            None => CheckpointTail { abandoned_bytes: tail.abandoned_bytes + tail.open_bytes, open_bytes: 0, ..*tail },
-        };
-        send_checkpoint_end(session, attempt, task, length_and_crc);
+        let checkpoint_bytes = std::mem::take(&mut tail.open_bytes);
+        match length_and_crc {
+            Some(length_and_crc) => (tail.last_complete, tail.abandoned_bytes) = (Some((task, length_and_crc)), 0),
+            None => tail.abandoned_bytes += checkpoint_bytes,
+        }
+        if !self.is_held(attempt) {
+            send_checkpoint_end(session, attempt, task, length_and_crc);
+        }
     }
 
     /// Holds the data that the previous manager has not acknowledged, and returns the attempts to offer to the new one.
     pub fn take_over(&mut self, previous_session: Session, agent: &Agent) -> Vec<HeldAttempt> {
         let mut unacknowledged = previous_session.into_unacknowledged();
-        self.checkpoints.clear();
+        self.hold_checkpoints(&mut unacknowledged);
         self.replays.clear();
         self.replayed.clear();
         self.remove_collected_files();
@@ -141,6 +171,23 @@ impl ResultStreams {
             HeldAttempt { attempt, task, state, first_offset }
         };
         agent.held_attempts().into_iter().take(MAX_HELD_ATTEMPTS).map(offer).collect()
+    }
+
+    fn hold_checkpoints(&mut self, unacknowledged: &mut BTreeMap<u64, Vec<u8>>) {
+        for (attempt, tail) in &mut self.checkpoints {
+            tail.held_data.extend(unacknowledged.remove(&attempt.checkpoint_stream_id()).unwrap_or_default());
+        }
+    }
+
+    /// Sends the checkpoints that an adopted attempt has saved without a manager.
+    fn resend_checkpoints(&mut self, session: &mut Session, attempt: AttemptId) {
+        let Some(tail) = self.checkpoints.get_mut(&attempt) else { return };
+        if let Some((task, length_and_crc, data)) = tail.held_complete() {
+            session.send_chunk(attempt.checkpoint_stream_id(), Bytes::copy_from_slice(data));
+            send_checkpoint_end(session, attempt, task, Some(length_and_crc));
+        }
+        session.send_chunk(attempt.checkpoint_stream_id(), Bytes::copy_from_slice(tail.held_open()));
+        (tail.held_data, tail.abandoned_bytes) = (Vec::new(), 0);
     }
 
     /// Moves an attempt's output from `unacknowledged` to `held_output`, and returns the offset of its first byte.
@@ -164,6 +211,7 @@ impl ResultStreams {
         if let Some((_, stored)) = self.stored.get(&attempt) {
             return self.replays.push_back(Replay { attempt, received_bytes, remaining_parts: stored.parts.clone() });
         }
+        self.resend_checkpoints(session, attempt);
         let held_output = self.held_output.remove(&attempt).unwrap_or_default();
         // A kernel's result is available in full. Of a command's, only the unacknowledged tail is.
         let missing_data = if kernel_result.is_empty() {
@@ -261,18 +309,13 @@ impl ResultStreams {
             writer.start_output(attempt, self.hold(attempt, &mut unacknowledged));
             writer.write_output(attempt, &self.held_output.remove(&attempt).unwrap_or_default());
         }
-        for (attempt, CheckpointTail { last_complete, abandoned_bytes, open_bytes }) in self.checkpoints {
-            let data = unacknowledged.remove(&attempt.checkpoint_stream_id()).unwrap_or_default();
-            // A checkpoint is of use only if the manager has not received its start, which it discards with the
-            // session.
-            let tail = |length: u64| Some(&data[data.len().checked_sub(usize::try_from(length).ok()?)?..]);
-            if let Some((length, _)) = last_complete
-                && let Some(checkpoint_and_rest) = tail(length + abandoned_bytes + open_bytes)
-            {
-                writer.write_checkpoint_data(attempt, &checkpoint_and_rest[..length as usize]);
-                writer.write_checkpoint_end(attempt, last_complete);
+        self.hold_checkpoints(&mut unacknowledged);
+        for (attempt, tail) in self.checkpoints {
+            if let Some((_, length_and_crc, data)) = tail.held_complete() {
+                writer.write_checkpoint_data(attempt, data);
+                writer.write_checkpoint_end(attempt, Some(length_and_crc));
             }
-            writer.write_checkpoint_data(attempt, tail(open_bytes).unwrap_or_default());
+            writer.write_checkpoint_data(attempt, tail.held_open());
         }
     }
 }
