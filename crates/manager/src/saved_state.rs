@@ -49,6 +49,8 @@ pub enum SavedState {
     /// The longest lease that an agent on this host may hold. Journaled before a longer lease is granted, and after the
     /// agent has confirmed a shorter one.
     Lease { host: HostId, lease: Duration },
+    /// The task has an attempt that the preceding [`Self::Retries`] does not count, because it has not ended.
+    AttemptUncounted { task: TaskId },
 }
 
 /// The attempt counters and retry state of a task.

@@ -317,7 +317,10 @@ impl JournalEntry {
         let requires_format_5 = matches!(
             self,
             Self::EntriesLost
-                | Self::Manager { record: ManagerRecord::Saved(SavedState::Lease { .. }), .. }
+                | Self::Manager {
+                    record: ManagerRecord::Saved(SavedState::Lease { .. } | SavedState::AttemptUncounted { .. }),
+                    ..
+                }
                 | Self::Timeline {
                     event: TimelineEvent::RunsAgain { .. } | TimelineEvent::CheckpointRestored { .. },
                     ..

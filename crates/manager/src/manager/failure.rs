@@ -222,6 +222,9 @@ impl Manager {
     pub(super) fn save_retry_state(&mut self, task: TaskId) {
         if !self.jobs.state(task).is_done_running() {
             self.save_state(self.retries.saved_state(task, &self.jobs, self.now));
+            if self.jobs.state(task).live_attempts().next().is_some() {
+                self.save_state(SavedState::AttemptUncounted { task });
+            }
         }
     }
 }

@@ -165,7 +165,7 @@ impl RecoveredSchedule {
                 self.service_mut(job).shutdown_decision = Some(is_retired);
             }
             SavedState::Lease { host, lease } => drop(self.leases.insert(host, lease)),
-            SavedState::DependentReopened { .. } => {}
+            SavedState::DependentReopened { .. } | SavedState::AttemptUncounted { .. } => {}
         }
     }
 
