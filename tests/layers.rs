@@ -35,7 +35,7 @@ const ALLOWED_EDGES: &[(&str, &str)] = &[
     ("project", "blobs config fs launch manager spec store"),
     ("engine", "agent blobs config fs launch manager project spec store system"),
     ("report", "config fs listing manager spec store system"),
-    ("control", "agent config engine fs launch manager project raft spec store system wal"),
+    ("control", "agent blobs config engine fs launch manager project raft spec store system wal"),
     ("lifecycle", "agent config control engine fs launch listing manager project report spec store system"),
     ("live", "config engine lifecycle manager report spec store web"),
     ("titan", "config control engine lifecycle manager project spec store"),

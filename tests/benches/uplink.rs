@@ -37,7 +37,7 @@ const DOWNLOAD_ARGS: [&str; 7] = ["map", "-o", "{}", "-s", "cat ~/data > {}", ":
 /// Runs a case, verifies its results and returns its limit.
 type Case = fn(&mut Run) -> Limit;
 
-const CASES: [(&str, Case); 15] = [
+const CASES: [(&str, Case); 17] = [
     ("csv-input", csv_input),
     ("csv-output", csv_output),
     ("csv-stdout", csv_stdout),
@@ -49,6 +49,8 @@ const CASES: [(&str, Case); 15] = [
     ("unchanged", unchanged_input),
     ("chains", chains),
     ("slow-output", slow_output),
+    ("first-task", first_task),
+    ("mandelbrot", mandelbrot),
     ("cut-upload-connection", |run| cut_upload(run, Interruption::Connection)),
     ("cut-upload-ctrl-c", |run| cut_upload(run, Interruption::CtrlC)),
     ("cut-download-connection", |run| cut_download(run, Interruption::Connection)),
@@ -132,9 +134,9 @@ fn measure(case: Case, mode: Mode, kbit_per_second: u32) -> (String, bool) {
     let start = (Instant::now(), testbed.client().traffic());
     // One host makes the bytes of an attached batch independent of placement. A detached batch has three replicas.
     let host_count = if mode == Mode::Attached { 1 } else { 3 };
-    let mut run = Run { testbed, mode, host_count, kbit_per_second, start };
+    let mut run = Run { testbed, mode, host_count, kbit_per_second, start, final_traffic: None };
     let Limit(direction, limit_bytes) = case(&mut run);
-    let traffic = run.traffic();
+    let traffic = run.final_traffic.unwrap_or_else(|| run.traffic());
     let [sent, received, limit] = [Direction::Up.bytes(traffic), Direction::Down.bytes(traffic), limit_bytes]
         .map(|bytes| format!("{:.3} MB", bytes as f64 / MB as f64));
     let counted = match direction {
@@ -155,6 +157,8 @@ struct Run {
     kbit_per_second: u32,
     /// The time and the traffic at the start of the measurement.
     start: (Instant, LinkTraffic),
+    /// The measured traffic, if the measurement has ended before the case.
+    final_traffic: Option<LinkTraffic>,
 }
 
 impl Run {
@@ -369,11 +373,14 @@ fn edited_input(run: &mut Run, offset: usize, replaced_bytes: usize) -> Limit {
     Limit(Direction::Both, 3 * MB / 10)
 }
 
+/// Counts only the command that uploads. The logins of a later `titan attach` cost the same with and without inputs.
 fn unchanged_input(run: &mut Run) -> Limit {
     let content = random_file();
     run.upload(&content);
     run.start_measuring();
-    assert_checksum(&run.run_batch(&UPLOAD_ARGS), &content);
+    let stdout = run_checked(run.start_command(&UPLOAD_ARGS));
+    run.final_traffic = Some(run.traffic());
+    assert_checksum(&run.finish_batch(stdout), &content);
     Limit(Direction::Both, MB / 10)
 }
 
@@ -409,6 +416,33 @@ fn slow_output(run: &mut Run) -> Limit {
     run.run_batch(&["map", "-o", "{}", "-s", "head -c {} ~/data > {}", ":::", "1", "2", "3", &size]);
     assert!(run.read(&size) == content, "the output differs");
     Limit(Direction::Down, 22 * MB)
+}
+
+/// All hosts need the same input. The count ends when the first task starts, which must not wait for the other uploads.
+fn first_task(run: &mut Run) -> Limit {
+    run.write("data", &random_file());
+    run.host_count = 4;
+    run.start_measuring();
+    let args = ["map", "--base", "data", "--each-host", "-s", "touch ~/started"];
+    let _process = TestProcess::spawn(&mut run.start_command(&args));
+    wait_until(COMMAND_TIMEOUT, "a task has started", || {
+        run.hosts().iter().any(|host| host.home_source().join("started").exists())
+    });
+    Limit(Direction::Up, RANDOM_BYTES * 3 / 2)
+}
+
+fn mandelbrot(run: &mut Run) -> Limit {
+    const RENDER_ARGS: [&str; 7] = ["run", "mandelbrot", "--size", "1920x1080", "--tiles", "4x4", "-o"];
+    run_checked(run.titan(&[&RENDER_ARGS[..], &["local.png", "--local"]].concat()));
+    run.host_count = 3;
+    run.start_measuring();
+    let hosts = run.hosts().iter().map(TestHost::name).collect::<Vec<_>>().join(",");
+    let mut command = run.titan(&[&RENDER_ARGS[..], &["remote.png", "--hosts", &hosts]].concat());
+    command.args((run.mode == Mode::Detached).then_some("--detach"));
+    run.finish_batch(run_checked(command));
+    let local_image = run.read("local.png");
+    assert!(run.read("remote.png") == local_image, "the images differ");
+    Limit(Direction::Down, 3 * local_image.len())
 }
 
 fn cut_upload(run: &mut Run, interruption: Interruption) -> Limit {

@@ -247,7 +247,10 @@ fn schema_defines_exactly_the_expected_objects() {
             "summary.kept_files",
             "summary.phases",
             "summary.tasks",
+            "summary.transfer",
             "task",
+            "transfer",
+            "transfer.progress",
         ]
     );
 }

@@ -126,6 +126,7 @@ mod task_programs;
 mod tasks;
 #[cfg(target_os = "linux")]
 mod thread_failures;
+mod transfers;
 #[cfg(target_os = "linux")]
 mod unresponsive_hosts;
 #[cfg(target_os = "linux")]

@@ -6,9 +6,6 @@
 //! If a task cannot start despite the estimate, the capacity drops to a temporary *backoff limit*, which then grows
 //! back to the slot count.
 
-use std::io;
-
-use rustix::io::Errno;
 use titan_platform::fd_limit;
 use titan_platform::machine::spare_processes;
 use titan_proto::message::AttemptOutcome;
@@ -132,12 +129,6 @@ impl ResourceLimits {
             spare_cgroup_processes: spare.under_cgroup_limit,
         }
     }
-}
-
-/// Returns true if `error` indicates a shortage of processes, file descriptors or memory, which may be temporary.
-pub(crate) fn is_resource_shortage(error: &io::Error) -> bool {
-    let shortage_errors = [Errno::AGAIN, Errno::MFILE, Errno::NFILE, Errno::NOMEM];
-    error.raw_os_error().is_some_and(|errno| shortage_errors.contains(&Errno::from_raw_os_error(errno)))
 }
 
 /// Returns the outcome of an attempt that timed out waiting for system resources.

@@ -247,6 +247,8 @@ impl Agent {
             }
             ToAgent::Files { set, entries } => effects.push(AgentEffect::AddFileEntries { set, entries }),
             ToAgent::BlobChunkSent { stream, failure } => effects.push(AgentEffect::FinishChunk { stream, failure }),
+            ToAgent::FileList { set, list } => effects.push(AgentEffect::SetFileList { set, list }),
+            ToAgent::EnableCompression => effects.push(AgentEffect::EnableCompression),
             ToAgent::Recall { attempt } => self.on_recall(attempt, effects),
             ToAgent::Cancel { attempt } => self.on_cancel(attempt, effects),
             ToAgent::Acknowledge { attempt } => {

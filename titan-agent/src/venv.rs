@@ -5,7 +5,7 @@
 //! home directory may have different interpreters.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read, Seek};
+use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -26,6 +26,9 @@ const COMPLETE_MARKER: &str = ".titan-complete";
 /// The subdirectory into which an archive of packages is unpacked first. Its files are then renamed into the
 /// environment, so that tasks that are using the environment never see a partially written file.
 const STAGING_DIR: &str = ".titan-staging";
+/// The subdirectory for a blob store, in case the host's blob cache is unusable.
+const FALLBACK_STORE_ROOT: &str = ".titan-downloads";
+const READ_BUFFER_BYTES: usize = 256 << 10;
 /// An environment is deleted after it has been unused for this long.
 const MAX_UNUSED_AGE: Duration = Duration::from_hours(30 * 24);
 /// Maximum number of output lines that are reported when a script fails.
@@ -137,13 +140,23 @@ impl VenvInstaller {
         self.run_script(&format!("{ADD_UV_TO_PATH}; {install_script}"), &[&pending.path]).map(drop)
     }
 
-    /// Unpacks the next chunk of an archive of packages into the staging directory.
-    pub(crate) fn unpack(&mut self, chunk: &[u8]) {
-        if let Some(PendingVenv { unpacker, .. }) = &mut self.pending
-            && let Ok(Err(error)) = unpacker.as_mut().map(|unpacker| unpacker.push(chunk))
-        {
-            *unpacker = Err(error);
+    /// Returns a directory for downloaded archives, in case the host's blob cache is unusable.
+    pub(crate) fn fallback_store_dir(&self) -> io::Result<PathBuf> {
+        Ok(self.pending.as_ref().ok_or_else(not_open_error)?.path.join(FALLBACK_STORE_ROOT).join("blobs"))
+    }
+
+    /// Unpacks an archive of packages into the staging directory.
+    pub(crate) fn unpack(&mut self, archive: File) -> io::Result<()> {
+        let PendingVenv { unpacker, .. } = self.pending.as_mut().ok_or_else(not_open_error)?;
+        let mut reader = BufReader::with_capacity(READ_BUFFER_BYTES, archive);
+        while let chunk @ [_, ..] = reader.fill_buf()? {
+            let length = chunk.len();
+            if let Ok(Err(error)) = unpacker.as_mut().map(|unpacker| unpacker.push(chunk)) {
+                *unpacker = Err(error);
+            }
+            reader.consume(length);
         }
+        Ok(())
     }
 
     /// Moves the unpacked files into the open environment, and makes the environment available to tasks.
@@ -152,6 +165,7 @@ impl VenvInstaller {
             self.pending.take().ok_or_else(not_open_error)?;
         let staging_dir = path.join(STAGING_DIR);
         let was_complete = path.join(COMPLETE_MARKER).exists();
+        cache::force_remove(&path.join(FALLBACK_STORE_ROOT));
         let install = || {
             unpacker?.finish()?;
             let executables: Vec<_> =

@@ -4,6 +4,7 @@
 
 use std::cmp::Ordering;
 use std::fmt;
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -13,6 +14,8 @@ use crate::id::{AttemptId, JobId};
 
 /// Maximum number of bytes that an agent can fetch from a blob (see [`BlobId`]) in one request.
 pub const MAX_BLOB_CHUNK_BYTES: u64 = 1 << 20;
+/// Maximum length of the range whose signature is requested at once.
+pub const MAX_SIGNATURE_RANGE_BYTES: u64 = 4 << 20;
 /// The modes with which programs normally create files and directories, before the umask is applied.
 ///
 /// An agent reports one of these for an output that has its host's default permissions, so that the receiver can apply
@@ -75,6 +78,42 @@ impl BlobId {
     }
 }
 
+/// A request for a range of a blob.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub struct BlobRequest {
+    /// A previously unused ID for the stream that will carry the reply.
+    pub stream: u64,
+    pub blob: BlobId,
+    pub kind: BlobRequestKind,
+    pub offset: u64,
+    pub length_bytes: u64,
+}
+
+/// What a [`BlobRequest`] asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BlobRequestKind {
+    /// The bytes of the range.
+    Data,
+    /// The hashes of the range's chunks, which show what an earlier version of the file already has.
+    Signature,
+}
+
+impl BlobRequest {
+    /// Returns the requested range of the blob.
+    pub fn range(&self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(self.length_bytes)
+    }
+
+    /// Returns true if the range is longer than one request may ask for.
+    pub fn is_oversized(&self) -> bool {
+        match self.kind {
+            BlobRequestKind::Data => self.length_bytes > MAX_BLOB_CHUNK_BYTES,
+            BlobRequestKind::Signature => self.length_bytes > MAX_SIGNATURE_RANGE_BYTES,
+        }
+    }
+}
+
 /// Identifies a set of file entries. Each set is sent once, and tasks refer to it by this ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum FileSetId {
@@ -82,6 +121,16 @@ pub enum FileSetId {
     Job(JobId),
     /// The inputs of one attempt. The set is dropped together with the attempt.
     Attempt(AttemptId),
+}
+
+/// A blob whose content is a `Vec<FileEntry>`, encoded with [`codec::encode_large`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
+pub struct FileListBlob {
+    pub blob: BlobId,
+    pub size_bytes: u64,
+    /// The name under which the cache finds an earlier version of the list.
+    pub name: Vec<u8>,
 }
 
 /// A file, directory or symlink in a task directory.

@@ -5,12 +5,15 @@
 //! ```
 //! The length and the checksum both cover everything after the checksum.
 //!
+//! The payload of a *compressed* frame is a sequence of other frames (see [`crate::compression`]).
+//!
 //! A Goodbye, the fixed byte string that closes a session (see [`crate::handshake`]), may appear instead of a frame.
 //! The two cannot be confused, because the first bytes of a Goodbye would decode to a length far above the maximum.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use crate::codec::MAX_MESSAGE_BYTES;
+use crate::compression;
 use crate::handshake::GOODBYE;
 
 /// Combined size of the `length` and `crc32` fields.
@@ -19,6 +22,9 @@ const PREFIX_BYTES: usize = 8;
 const HEADER_BYTES: usize = 17;
 /// Maximum payload length. Every message fits into a single frame.
 pub const MAX_PAYLOAD_BYTES: usize = MAX_MESSAGE_BYTES;
+
+/// The `kind` field of a compressed frame. Since protocol version 10.
+const COMPRESSED_KIND: u8 = 4;
 
 /// The type of a frame's payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +72,9 @@ pub enum FrameError {
     /// The frame kind does not exist in this protocol version.
     #[error("unknown frame type {kind}")]
     UnknownKind { kind: u8 },
+    /// A compressed frame is damaged, inflates beyond the limit, or contains something other than whole frames.
+    #[error("invalid compressed frame")]
+    InvalidCompression,
 }
 
 impl FrameKind {
@@ -81,6 +90,24 @@ impl FrameKind {
 
 /// Appends a frame to `out`. Its payload is the concatenation of `payload_parts`.
 pub fn write_frame(kind: FrameKind, sequence: u64, ack_sequence: u64, payload_parts: &[&[u8]], out: &mut Vec<u8>) {
+    write_any_frame(kind as u8, sequence, ack_sequence, payload_parts, out);
+}
+
+/// Returns a compressed frame that contains `frames`, or `frames` itself if that would save little.
+///
+/// This takes about a millisecond for a full write, so call it outside the event loop.
+pub fn compress(frames: Vec<u8>) -> Vec<u8> {
+    let Some(deflated) = compression::deflate(&frames) else { return frames };
+    let mut compressed_frame = Vec::new();
+    write_compressed_frame(&deflated, &mut compressed_frame);
+    compressed_frame
+}
+
+pub(crate) fn write_compressed_frame(deflated: &[u8], out: &mut Vec<u8>) {
+    write_any_frame(COMPRESSED_KIND, 0, 0, &[deflated], out);
+}
+
+fn write_any_frame(kind: u8, sequence: u64, ack_sequence: u64, payload_parts: &[&[u8]], out: &mut Vec<u8>) {
     let payload_len: usize = payload_parts.iter().map(|part| part.len()).sum();
     assert!(payload_len <= MAX_PAYLOAD_BYTES, "the payload exceeds the maximum frame size");
     let start = out.len();
@@ -88,7 +115,7 @@ pub fn write_frame(kind: FrameKind, sequence: u64, ack_sequence: u64, payload_pa
     out.extend_from_slice(&((HEADER_BYTES + payload_len) as u32).to_le_bytes());
     // Reserve space for the checksum, which is filled in below.
     out.extend_from_slice(&[0; 4]);
-    out.push(kind as u8);
+    out.push(kind);
     out.extend_from_slice(&sequence.to_le_bytes());
     out.extend_from_slice(&ack_sequence.to_le_bytes());
     payload_parts.iter().for_each(|part| out.extend_from_slice(part));
@@ -100,6 +127,8 @@ pub fn write_frame(kind: FrameKind, sequence: u64, ack_sequence: u64, payload_pa
 #[derive(Debug, Default)]
 pub struct FrameDecoder {
     buffer: BytesMut,
+    /// The remaining frames of the last compressed frame.
+    inflated: BytesMut,
 }
 
 impl FrameDecoder {
@@ -120,31 +149,46 @@ impl FrameDecoder {
     /// # Errors
     /// Fails if the frame is invalid. The rest of the stream is then unreadable.
     pub fn next_item(&mut self) -> Result<Option<WireItem>, FrameError> {
-        let bytes = &self.buffer[..];
-        if bytes.len() < PREFIX_BYTES {
-            return Ok(None);
+        while self.inflated.is_empty() {
+            if self.buffer.starts_with(GOODBYE) {
+                self.buffer.advance(GOODBYE.len());
+                return Ok(Some(WireItem::Goodbye));
+            }
+            match split_frame(&mut self.buffer)? {
+                None => return Ok(None),
+                Some(body) if body[0] == COMPRESSED_KIND => {
+                    let frames = compression::inflate(&body[HEADER_BYTES..]).ok_or(FrameError::InvalidCompression)?;
+                    self.inflated = Bytes::from(frames).into();
+                }
+                Some(body) => return parse_body(body).map(Some),
+            }
         }
-        if bytes.starts_with(GOODBYE) {
-            self.buffer.advance(GOODBYE.len());
-            return Ok(Some(WireItem::Goodbye));
-        }
-        let mut rest = bytes;
-        let length = rest.get_u32_le() as usize;
-        let checksum = rest.get_u32_le();
-        if !(HEADER_BYTES..=HEADER_BYTES + MAX_PAYLOAD_BYTES).contains(&length) {
-            return Err(FrameError::InvalidLength { length });
-        }
-        let Some(mut body) = rest.get(..length) else { return Ok(None) };
-        if crc32fast::hash(body) != checksum {
-            return Err(FrameError::ChecksumMismatch);
-        }
-        let kind = FrameKind::from_byte(body.get_u8())?;
-        let sequence = body.get_u64_le();
-        let ack_sequence = body.get_u64_le();
-        self.buffer.advance(PREFIX_BYTES + HEADER_BYTES);
-        let payload = self.buffer.split_to(length - HEADER_BYTES).freeze();
-        Ok(Some(WireItem::Frame(Frame { kind, sequence, ack_sequence, payload })))
+        let body = split_frame(&mut self.inflated)?.filter(|body| body[0] != COMPRESSED_KIND);
+        parse_body(body.ok_or(FrameError::InvalidCompression)?).map(Some)
     }
+}
+
+/// Removes the first frame from `buffer`, and returns what follows its checksum. Returns `None` if it is incomplete.
+fn split_frame(buffer: &mut BytesMut) -> Result<Option<Bytes>, FrameError> {
+    let Some((mut prefix, rest)) = buffer.split_at_checked(PREFIX_BYTES) else { return Ok(None) };
+    let length = prefix.get_u32_le() as usize;
+    let checksum = prefix.get_u32_le();
+    if !(HEADER_BYTES..=HEADER_BYTES + MAX_PAYLOAD_BYTES).contains(&length) {
+        return Err(FrameError::InvalidLength { length });
+    }
+    let Some(body) = rest.get(..length) else { return Ok(None) };
+    if crc32fast::hash(body) != checksum {
+        return Err(FrameError::ChecksumMismatch);
+    }
+    buffer.advance(PREFIX_BYTES);
+    Ok(Some(buffer.split_to(length).freeze()))
+}
+
+fn parse_body(mut body: Bytes) -> Result<WireItem, FrameError> {
+    let kind = FrameKind::from_byte(body.get_u8())?;
+    let sequence = body.get_u64_le();
+    let ack_sequence = body.get_u64_le();
+    Ok(WireItem::Frame(Frame { kind, sequence, ack_sequence, payload: body }))
 }
 
 #[cfg(test)]

@@ -11,8 +11,9 @@ use titan_fuzz::{arbitrary, check, draw, mutate, with_memory_limit};
 
 use crate::capture::{self, CaptureChannel, RecordSplitter};
 use crate::codec::{self, MAX_MESSAGE_BYTES};
+use crate::compression::MAX_INFLATED_BYTES;
 use crate::files::{self, FileEntry, FileEntryDecoder, OutputPattern};
-use crate::frame::{Frame, FrameDecoder, FrameKind, WireItem, write_frame};
+use crate::frame::{Frame, FrameDecoder, FrameKind, WireItem, compress, write_compressed_frame, write_frame};
 use crate::handshake::{GOODBYE, HandshakeMessage, Hello, HostEnvironment, MAGIC, PeerRole};
 use crate::id::{BatchId, Epoch, SessionId};
 use crate::message::{ToAgent, ToManager};
@@ -82,6 +83,25 @@ fn decode_frames() {
                     }
                 }
             }
+        });
+    });
+}
+
+#[test]
+fn decode_compressed_frames() {
+    check!(|| {
+        let compressed = compress(arbitrary_frame_stream().repeat(1 + draw::below(50)));
+        // Keep the checksum valid, so that the damage reaches the decompressor.
+        let mut deflated = compressed.get(25..).unwrap_or_default().to_vec();
+        if draw::one_in(2) {
+            mutate::bytes(&mut deflated);
+        }
+        let mut stream = Vec::new();
+        write_compressed_frame(&deflated, &mut stream);
+        with_memory_limit(4 * MAX_INFLATED_BYTES, || {
+            let mut decoder = FrameDecoder::default();
+            decoder.push(&stream);
+            while let Ok(Some(_)) = decoder.next_item().map_err(|error| error.to_string()) {}
         });
     });
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
-use crate::files::BlobId;
+use crate::files::{BlobId, BlobRequest};
 use crate::id::{AttemptId, TaskId};
 
 /// The argument that starts the agent binary in helper mode.
@@ -42,13 +42,28 @@ pub enum HelperRequest {
     /// Installs packages into the open environment, using the host's `uv`. `lockfile` is the content of a
     /// `pylock.toml`. Answered by [`HelperReply::Done`].
     InstallLocked { lockfile: String },
-    /// The next chunk of an archive to unpack into the open environment's `site-packages`. There is no reply.
-    Data(Bytes),
+    /// Unpacks an archive into the open environment's `site-packages`. Answered by [`HelperReply::Requests`] until the
+    /// host's cache has the blob, then by [`HelperReply::Done`].
+    UnpackBlob {
+        blob: BlobId,
+        size_bytes: u64,
+        /// The name under which the cache finds an earlier version.
+        name: Vec<u8>,
+    },
     /// Adds the unpacked files to the open environment, and makes the environment available to tasks. Answered by
     /// [`HelperReply::Done`].
     ///
     /// Agents of Titan 0.3.0 reject this request if the environment was already cached.
     FinishVenv,
+    /// The answer to the oldest unanswered request of [`HelperReply::Requests`].
+    BlobReply { encoding: BlobEncoding, data: Bytes },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BlobEncoding {
+    Plain,
+    /// See [`crate::compression::deflate`].
+    Deflate,
 }
 
 /// A host's reply to a [`HelperRequest`].
@@ -67,6 +82,8 @@ pub enum HelperReply {
     VenvMissing {
         has_uv: bool,
     },
+    /// The host needs these parts of a blob. It sends nothing more until all have been answered.
+    Requests(Vec<BlobRequest>),
 }
 
 /// A Python interpreter on a host.

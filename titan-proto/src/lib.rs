@@ -15,6 +15,7 @@
 //! - [`helper`]: one-off requests to a host that need no session, such as installing a Python environment.
 //! - [`codec`]: serialization with bincode and postcard.
 //! - [`frame`]: length-prefixed, checksummed frames.
+//! - [`compression`]: compresses frames on slow links.
 //! - [`handshake`]: the Hello and Goodbye messages, whose format is the same in all versions.
 //! - [`pacer`]: congestion control for bulk data.
 //! - [`session`]: reliable, ordered delivery across reconnects.
@@ -25,6 +26,7 @@ pub mod capture;
 pub mod codec;
 pub mod command;
 mod command_arg;
+pub mod compression;
 pub mod failure;
 pub mod files;
 pub mod frame;

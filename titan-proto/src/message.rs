@@ -10,7 +10,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::command::{CommandJob, CommandTask, ProcessExit};
-use crate::files::{BlobId, FileEntry, FileSetId};
+use crate::files::{BlobId, BlobRequest, FileEntry, FileListBlob, FileSetId};
 use crate::id::{AttemptId, JobId, TaskId};
 use crate::service::ServiceEndpoint;
 
@@ -40,8 +40,7 @@ pub enum ToAgent {
     Acknowledge { attempt: AttemptId },
     /// Appends entries to a file set. All entries are sent before any task that refers to the set.
     Files { set: FileSetId, entries: Vec<FileEntry> },
-    /// Marks the end of the reply to [`ToManager::RequestBlobChunk`]. The chunk's data precedes this message on
-    /// `stream`.
+    /// Marks the end of the reply to [`ToManager::RequestBlob`]. The reply's data precedes this message on `stream`.
     BlobChunkSent {
         stream: u64,
         /// Why the chunk could not be sent, or `None` on success.
@@ -74,6 +73,11 @@ pub enum ToAgent {
     /// Asks the agent to add the output files of a job's tasks to its blob cache, because other tasks will read them.
     /// Sent after [`ToAgent::DefineJob`]. Since version 10.
     CacheOutputs { job: JobId },
+    /// Lets the agent compress its frames while the link is slow. Since version 10.
+    EnableCompression,
+    /// Defines a file set by a blob that holds its encoded entries, in place of [`ToAgent::Files`]. A long list thus
+    /// passes through the host's cache like a file. Since version 10.
+    FileList { set: FileSetId, list: FileListBlob },
 }
 
 /// An attempt that an agent still holds from a previous manager, because it is running or its outcome is
@@ -210,7 +214,7 @@ pub enum ToManager {
         /// Memory available to new processes.
         free_memory_bytes: u64,
     },
-    /// Requests a chunk of a blob (the content of an input file). Answered by [`ToAgent::BlobChunkSent`].
+    /// The form in which version 9 requests the data of a blob. Superseded by [`Self::RequestBlob`].
     RequestBlobChunk {
         /// A previously unused ID for the bulk stream that will carry the chunk.
         stream: u64,
@@ -267,6 +271,26 @@ pub enum ToManager {
     /// These attempts have stopped running, and their results are still being transferred. An attempt whose outcome is
     /// acknowledged promptly is not reported. Since version 10.
     SendingResults { attempts: Vec<AttemptId> },
+    /// Requests a range of a blob (the content of an input file). Answered by [`ToAgent::BlobChunkSent`]. Since version
+    /// 10.
+    RequestBlob(BlobRequest),
+    /// Sent about once per second during a large transfer, and once after it. Since version 10.
+    Transfers(TransferReport),
+}
+
+/// The progress of an agent's transfers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferReport {
+    pub inputs: TransferSample,
+    pub results: TransferSample,
+}
+
+/// The progress in one direction, before compression.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferSample {
+    /// Number of bytes transferred since the previous sample.
+    pub transferred_bytes: u64,
+    pub remaining_bytes: u64,
 }
 
 /// How an attempt finished.

@@ -6,6 +6,7 @@
 //!
 //! The delivery rate is sampled as in BBR (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016): the
 //! bytes delivered between sending a frame and receiving its acknowledgment, divided by that interval.
+//! All sizes are those on the link, after any compression.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -23,6 +24,11 @@ const INITIAL_WINDOW_BYTES: u64 = 64 << 10;
 /// How long the lowest measured round-trip time stays valid. It expires because network routes can change.
 const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 
+/// A link below this rate is slow enough that compression speeds it up, using a fraction of one core.
+pub const SLOW_LINK_BYTES_PER_S: u64 = 16_000_000;
+/// How long a link counts as saturated after a frame had to wait for the window.
+const SATURATION_LIFETIME: Duration = Duration::from_secs(2);
+
 /// Estimates a connection's delivery rate and round-trip time, and limits the bytes in flight accordingly.
 #[derive(Debug)]
 pub struct Pacer {
@@ -36,6 +42,8 @@ pub struct Pacer {
     /// The lowest recent round-trip time, and when it was measured.
     min_rtt_sample: Option<(Duration, Timestamp)>,
     window_bytes: u64,
+    /// When a frame last had to wait for the window.
+    saturated_at: Option<Timestamp>,
 }
 
 #[derive(Debug)]
@@ -62,12 +70,14 @@ impl Pacer {
             rate_bytes_per_s: 0,
             min_rtt_sample: None,
             window_bytes: INITIAL_WINDOW_BYTES,
+            saturated_at: None,
         }
     }
 
     /// Records a bulk frame as sent if the window allows it. Returns false if the frame has to wait.
     pub fn try_send(&mut self, now: Timestamp, sequence: u64, size_bytes: usize) -> bool {
         if !self.in_flight.is_empty() && self.in_flight_bytes + size_bytes as u64 > self.window_bytes {
+            self.saturated_at = Some(now);
             return false;
         }
         if self.in_flight.is_empty() {
@@ -85,18 +95,39 @@ impl Pacer {
         true
     }
 
-    /// Records that the peer has received all frames up to `sequence`.
-    pub fn on_acknowledged(&mut self, now: Timestamp, sequence: u64) {
+    /// Scales the sizes of the frames from `first_sequence` onward by `compressed_bytes / original_bytes`.
+    pub fn on_compressed(&mut self, first_sequence: u64, original_bytes: usize, compressed_bytes: usize) {
+        for frame in self.in_flight.iter_mut().rev().take_while(|frame| frame.sequence >= first_sequence) {
+            let size_bytes = frame.size_bytes * compressed_bytes as u64 / original_bytes as u64;
+            self.in_flight_bytes = self.in_flight_bytes - frame.size_bytes + size_bytes;
+            frame.size_bytes = size_bytes;
+        }
+    }
+
+    /// Returns true if data has recently had to wait for the link, and the link is slow.
+    pub fn is_slow_and_saturated(&self, now: Timestamp) -> bool {
+        (1..SLOW_LINK_BYTES_PER_S).contains(&self.rate_bytes_per_s)
+            && self.saturated_at.is_some_and(|saturated_at| now.since(saturated_at) < SATURATION_LIFETIME)
+    }
+
+    /// Records that the peer has received all frames up to `sequence`. Returns the number of newly delivered bytes.
+    pub fn on_acknowledged(&mut self, now: Timestamp, sequence: u64) -> u64 {
+        let prior_delivered_bytes = self.delivered_bytes;
         let mut newest_acked = None;
         while let Some(frame) = self.in_flight.pop_front_if(|frame| frame.sequence <= sequence) {
             self.in_flight_bytes -= frame.size_bytes;
             self.delivered_bytes += frame.size_bytes;
             newest_acked = Some(frame);
         }
+        let acked_bytes = self.delivered_bytes - prior_delivered_bytes;
         if let Some(frame) = newest_acked {
             self.last_delivery_at = now;
+            // Grow no faster than TCP's slow start. A link may pass a short burst far above its sustained rate.
+            let max_window_bytes = self.window_bytes + acked_bytes;
             self.update_window(now, &frame);
+            self.window_bytes = self.window_bytes.min(max_window_bytes);
         }
+        acked_bytes
     }
 
     /// Updates the round-trip time, the delivery rate and the window from `frame`, which has just been acknowledged.

@@ -11,6 +11,8 @@
 //! output. Control frames take priority over bulk frames. Bulk frames are small, and the [`Pacer`] limits how many of
 //! their bytes are in flight.
 //!
+//! The caller may [compress](frame::compress) each write for which [`Session::should_compress`] returns true.
+//!
 //! A heartbeat is an empty control frame. It is acknowledged like any other frame, so the sender learns when the peer
 //! was last alive.
 
@@ -19,6 +21,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 
+use crate::compression::CompressionBackoff;
 use crate::frame::{self, Frame, FrameKind};
 use crate::handshake::GOODBYE;
 use crate::pacer::Pacer;
@@ -46,6 +49,17 @@ pub struct Session {
     last_acked_send_time: Option<Timestamp>,
     /// Bulk bytes that are queued or sent, but not yet acknowledged.
     unacked_bulk_bytes: u64,
+    /// Bulk bytes that have not been sent yet.
+    queued_bulk_bytes: u64,
+    /// Bulk bytes that the peer has acknowledged since they were last taken.
+    delivered_bulk_bytes: u64,
+    /// The same bytes as they crossed the link, counted separately.
+    delivered_link_bytes: u64,
+    is_bulk_paused: bool,
+    /// `None` unless compression is enabled.
+    compression: Option<CompressionBackoff>,
+    /// The first sequence number and the length of the last write.
+    last_write: (u64, usize),
     /// Number of frames at the front of `unacked_frames` that were sent on the current connection. This is also the
     /// index of the next frame to retransmit.
     in_flight_frame_count: usize,
@@ -125,6 +139,12 @@ impl Session {
             unacked_frames: VecDeque::new(),
             last_acked_send_time: None,
             unacked_bulk_bytes: 0,
+            queued_bulk_bytes: 0,
+            delivered_bulk_bytes: 0,
+            delivered_link_bytes: 0,
+            is_bulk_paused: false,
+            compression: None,
+            last_write: (0, 0),
             in_flight_frame_count: 0,
             pacer: Pacer::new(now),
             heartbeat_interval,
@@ -139,6 +159,33 @@ impl Session {
         self.heartbeat_interval = heartbeat_interval;
     }
 
+    /// Allows compressed frames, which a peer of protocol version 9 cannot decode.
+    pub fn enable_compression(&mut self) {
+        self.compression.get_or_insert_default();
+    }
+
+    /// Returns true if the bytes that [`Session::poll_transmit`] has just returned should be compressed. The caller
+    /// must then call [`Session::on_compressed`] before it polls again.
+    pub fn should_compress(&mut self, now: Timestamp) -> bool {
+        let (_, write_bytes) = self.last_write;
+        let backoff = self.compression.as_mut().filter(|_| self.pacer.is_slow_and_saturated(now));
+        backoff.is_some_and(|backoff| backoff.should_attempt(write_bytes))
+    }
+
+    /// Records the length of the last write after compression.
+    pub fn on_compressed(&mut self, compressed_bytes: usize) {
+        let (first_sequence, write_bytes) = self.last_write;
+        if let Some(backoff) = &mut self.compression {
+            backoff.on_attempt(compressed_bytes < write_bytes);
+            self.pacer.on_compressed(first_sequence, write_bytes, compressed_bytes);
+        }
+    }
+
+    /// Holds back or releases the bulk data that has not been sent yet.
+    pub fn pause_bulk(&mut self, is_paused: bool) {
+        self.is_bulk_paused = is_paused;
+    }
+
     /// Queues a control message.
     pub fn send(&mut self, message: Vec<u8>) {
         self.control_queue.push_back(message);
@@ -146,14 +193,18 @@ impl Session {
 
     /// Queues the final chunk of a stream, followed by the control message `trailer`.
     pub fn send_final_chunk(&mut self, stream: u64, data: Bytes, trailer: Vec<u8>) {
-        self.unacked_bulk_bytes += data.len() as u64;
-        self.bulk_queue.push_back(QueuedBulk { stream, data, trailer: Some(trailer) });
+        self.queue_bulk(QueuedBulk { stream, data, trailer: Some(trailer) });
     }
 
     /// Queues a chunk of a stream. Finish the stream with [`Session::send_final_chunk`], whose data may be empty.
     pub fn send_chunk(&mut self, stream: u64, data: Bytes) {
-        self.unacked_bulk_bytes += data.len() as u64;
-        self.bulk_queue.push_back(QueuedBulk { stream, data, trailer: None });
+        self.queue_bulk(QueuedBulk { stream, data, trailer: None });
+    }
+
+    fn queue_bulk(&mut self, bulk: QueuedBulk) {
+        self.unacked_bulk_bytes += bulk.data.len() as u64;
+        self.queued_bulk_bytes += bulk.data.len() as u64;
+        self.bulk_queue.push_back(bulk);
     }
 
     /// Queues a Goodbye. It is sent ahead of all queued frames, and nothing is sent after it.
@@ -199,9 +250,10 @@ impl Session {
             self.last_acked_send_time = Some(sent_at);
             if let OutgoingPayload::Bulk { data, .. } = payload {
                 self.unacked_bulk_bytes -= data.len() as u64;
+                self.delivered_bulk_bytes += data.len() as u64;
             }
         }
-        self.pacer.on_acknowledged(now, sequence);
+        self.delivered_link_bytes += self.pacer.on_acknowledged(now, sequence);
         Ok(())
     }
 
@@ -244,6 +296,7 @@ impl Session {
             GoodbyeState::NotRequested => {}
         }
         let is_heartbeat_due = self.next_deadline() <= now;
+        let first_sequence = self.last_acked() + 1 + self.in_flight_frame_count as u64;
         self.retransmit(now, &mut out);
         self.transmit_control(now, &mut out);
         self.transmit_bulk(now, &mut out);
@@ -261,6 +314,7 @@ impl Session {
         if is_heartbeat_due {
             self.last_heartbeat_at = now;
         }
+        self.last_write = (first_sequence, out.len());
         Some(out)
     }
 
@@ -289,12 +343,13 @@ impl Session {
     /// Sends as much queued bulk data as the pacer allows, unless earlier frames still await retransmission.
     fn transmit_bulk(&mut self, now: Timestamp, out: &mut Vec<u8>) {
         while self.in_flight_frame_count == self.unacked_frames.len() && out.len() < TARGET_WRITE_BYTES {
-            let Some(bulk) = self.bulk_queue.front_mut() else { return };
+            let Some(bulk) = self.bulk_queue.front_mut().filter(|_| !self.is_bulk_paused) else { return };
             let length = bulk.data.len().min(MAX_BULK_FRAME_BYTES);
             if length > 0 {
                 if !self.pacer.try_send(now, self.next_sequence, STREAM_ID_BYTES + length) {
                     return;
                 }
+                self.queued_bulk_bytes -= length as u64;
                 let payload = OutgoingPayload::Bulk { stream: bulk.stream, data: bulk.data.split_to(length) };
                 self.transmit(payload, now, out);
             }
@@ -357,6 +412,21 @@ impl Session {
         self.unacked_bulk_bytes
     }
 
+    /// Returns the number of bulk bytes that have not been sent yet.
+    pub fn queued_bulk_bytes(&self) -> u64 {
+        self.queued_bulk_bytes
+    }
+
+    /// Returns the number of bulk bytes that the peer has acknowledged since the last call.
+    pub fn take_delivered_bulk_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.delivered_bulk_bytes)
+    }
+
+    /// Like [`Session::take_delivered_bulk_bytes`], but counts the bytes after compression.
+    pub fn take_delivered_link_bytes(&mut self) -> u64 {
+        std::mem::take(&mut self.delivered_link_bytes)
+    }
+
     /// Returns true if no control message is queued and no frame awaits retransmission.
     pub fn is_control_flushed(&self) -> bool {
         self.control_queue.is_empty() && self.in_flight_frame_count == self.unacked_frames.len()
@@ -404,5 +474,7 @@ fn parse_payload(Frame { kind, mut payload, .. }: Frame) -> Result<IncomingPaylo
     }
 }
 
+#[cfg(test)]
+mod compression_tests;
 #[cfg(test)]
 mod tests;

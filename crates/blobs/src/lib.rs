@@ -2,6 +2,8 @@
 //!
 //! # Layout
 //! - [`store`]: a directory of blobs, which are file contents that are named after their hash.
+//! - [`partial`]: the files of blobs that are still being written.
+//! - [`download`]: requests the blobs that a store lacks. [`delta`] finds their parts in earlier versions.
 //! - [`archive`]: serializes directory trees as a stream of records.
 //! - [`parallel`]: spreads the work for many files over threads.
 
@@ -9,5 +11,8 @@
 #![expect(missing_docs, reason = "internal crate: self-explanatory items are not documented")]
 
 pub mod archive;
+pub mod delta;
+pub mod download;
 pub mod parallel;
+pub mod partial;
 pub mod store;

@@ -1,18 +1,19 @@
-//! A content-addressed store for the blobs (file contents, identified by hash) that the agent has downloaded.
+//! A content-addressed store for the blobs (file contents, identified by hash) that a host has downloaded.
 //!
 //! Blobs are committed atomically. When the store exceeds its size limit, it evicts the least recently used blobs,
 //! except those that this agent needs or that another agent used recently. Blobs are sharded over 256 subdirectories,
 //! because file systems slow down when one directory holds around 100,000 files.
 //!
 //! A blob's modification time serves two purposes: the seconds record its last use, and the nanoseconds hold a marker
-//! that its hash was verified (see `verified_marker_nanos`).
+//! that its hash was verified (see `boot_marker_nanos`).
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirEntry, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::fs::{self, DirEntry, File};
+use std::io;
+use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use titan_fs::cache::{age, wall_clock};
@@ -20,19 +21,26 @@ use titan_fs::private_dir;
 use titan_platform::machine;
 use titan_platform::{StorageMedium, executable};
 use titan_proto::files::BlobId;
-use titan_proto::hash::BlobHasher;
 
 use crate::parallel::map_chunks;
+use crate::partial::PartialBlob;
 
+/// The size limit of a host's store.
+pub const DEFAULT_MAX_BYTES: u64 = 10 << 30;
 /// How long a blob is protected from eviction after another agent used it, since that agent may still need it.
 const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Minimum interval between updates of a blob's last-use time. Must be well below [`EVICTION_GRACE_PERIOD`].
 const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
 /// Age at which a partial (not fully downloaded) blob is considered abandoned.
-const ABANDONED_AGE: Duration = Duration::from_secs(24 * 3_600);
+const ABANDONED_AGE: Duration = Duration::from_secs(3 * 24 * 3_600);
 
 /// Name prefix of the directories that hold partial blobs.
 const PARTIAL_DIR_PREFIX: &str = ".incoming-";
+/// The subdirectory with a symlink to the latest version of each large file.
+const VERSION_LINKS_DIR: &str = "latest";
+/// The marker of a blob that was verified after a reboot or on another machine. Its content must have come from a disk,
+/// so it is valid for every boot of every host that shares the store.
+const DURABLE_MARKER_NANOS: u32 = 999_999_999;
 
 /// A directory of blobs, each named after its hash. Several agents may share it.
 #[derive(Debug)]
@@ -51,7 +59,7 @@ pub struct BlobStore {
 
 /// Returns the store directory next to the agent's executable, or `None` if the executable's directory is not private
 /// to this user.
-fn persistent_dir() -> Option<PathBuf> {
+pub fn persistent_dir() -> Option<PathBuf> {
     let agent_path = executable::path().ok()?;
     agent_path.parent().filter(|dir| private_dir::is_private(dir)).map(|dir| dir.join("blobs"))
 }
@@ -67,11 +75,15 @@ pub fn candidate_dirs(scratch_dirs: Vec<PathBuf>) -> Vec<PathBuf> {
     persistent_dir().into_iter().chain(disk_dirs.into_iter().chain(memory_dirs).map(|dir| dir.join("blobs"))).collect()
 }
 
-/// Returns the name of an agent's directory for partial blobs. The name includes the hostname, because several hosts
-/// may share a store.
+/// Returns the name of the directory for this host's resumable blobs. Several hosts may share a store, and file locks
+/// are reliable only within one of them.
+fn host_partial_dir_name() -> String {
+    format!("{PARTIAL_DIR_PREFIX}{}", rustix::system::uname().nodename().to_string_lossy())
+}
+
+/// Returns the name of an agent's directory for its other partial blobs.
 fn partial_dir_name(agent_pid: u32) -> String {
-    let hostname = rustix::system::uname().nodename().to_string_lossy().into_owned();
-    format!("{PARTIAL_DIR_PREFIX}{hostname}-{agent_pid}")
+    format!("{}-{agent_pid}", host_partial_dir_name())
 }
 
 /// Removes the partial blobs of an agent that has exited.
@@ -79,23 +91,6 @@ pub fn remove_partial_blobs(agent_pid: u32) {
     if let Some(dir) = persistent_dir() {
         let _ = fs::remove_dir_all(dir.join(partial_dir_name(agent_pid)));
     }
-}
-
-/// A blob that is still being written. Dropping it without a commit deletes its file.
-#[derive(Debug)]
-pub struct PartialBlob {
-    id: BlobId,
-    pub temp_file: TempBlobFile,
-    file: File,
-    hasher: BlobHasher,
-    written_bytes: u64,
-}
-
-/// The file of a blob that is not in the store. Dropping it deletes the file.
-#[derive(Debug)]
-pub struct TempBlobFile {
-    pub path: PathBuf,
-    is_committed: bool,
 }
 
 impl BlobStore {
@@ -112,14 +107,15 @@ impl BlobStore {
         };
         store.create_dirs()?;
         let is_abandoned = |entry: &DirEntry| entry.metadata().is_ok_and(|metadata| age(&metadata) > ABANDONED_AGE);
-        // Remove abandoned partial blobs. The process that supervises an agent normally removes them when the agent
-        // exits, but that process may have been killed too.
+        // Remove the partial blobs that no download has resumed, and those of agents whose supervisor was killed.
         for subdir in fs::read_dir(&store.dir)?.flatten() {
-            let is_partial_dir = subdir.file_name().as_encoded_bytes().starts_with(PARTIAL_DIR_PREFIX.as_bytes());
-            if is_partial_dir && is_abandoned(&subdir) {
+            if subdir.file_name().as_encoded_bytes().starts_with(PARTIAL_DIR_PREFIX.as_bytes()) {
+                let is_dir_abandoned = is_abandoned(&subdir);
                 let files = fs::read_dir(subdir.path()).into_iter().flatten().flatten();
                 files.filter(is_abandoned).for_each(|file| drop(fs::remove_file(file.path())));
-                let _ = fs::remove_dir(subdir.path());
+                if is_dir_abandoned {
+                    let _ = fs::remove_dir(subdir.path());
+                }
             }
         }
         Ok(store)
@@ -160,47 +156,87 @@ impl BlobStore {
     fn verify_blob(&self, id: BlobId, expected_bytes: u64) -> bool {
         let path = blob_path(&self.dir, id);
         let Ok(metadata) = fs::metadata(&path) else { return false };
-        let has_verified_marker = metadata.mtime_nsec() == i64::from(verified_marker_nanos());
+        let marker = [boot_marker_nanos(), DURABLE_MARKER_NANOS]
+            .into_iter()
+            .find(|marker| metadata.mtime_nsec() == i64::from(*marker));
         // A file system with coarse timestamps truncates the marker to zero, so fall back to the in-memory set.
-        let is_verified = has_verified_marker || (metadata.mtime_nsec() == 0 && self.verified_blobs.contains(&id));
+        let is_verified = marker.is_some() || (metadata.mtime_nsec() == 0 && self.verified_blobs.contains(&id));
         let hash_matches = || File::open(&path).and_then(|file| hash_file(&file)).is_ok_and(|hash| hash == id);
         if metadata.len() != expected_bytes || !(is_verified || hash_matches()) {
             let _ = fs::remove_file(&path);
             return false;
         }
-        if !has_verified_marker || age(&metadata) >= TOUCH_INTERVAL {
-            File::open(&path).iter().for_each(mark_verified);
+        if (marker.is_none() || age(&metadata) >= TOUCH_INTERVAL)
+            && let Ok(file) = File::open(&path)
+        {
+            mark_verified(&file, marker.unwrap_or(DURABLE_MARKER_NANOS));
         }
         true
     }
 
+    /// Creates the file of a blob that is deleted unless it is committed.
     pub fn create_partial(&self, id: BlobId) -> io::Result<PartialBlob> {
-        let path = self.partial_dir.join(format!(".{id}"));
-        let create = || OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-        if !private_dir::is_private(&self.partial_dir) {
+        // Several threads may write the same blob.
+        static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
+        PartialBlob::create(id, self.partial_path(&self.partial_dir, id)?.with_added_extension(number.to_string()))
+    }
+
+    /// Opens the file of a blob that outlives this process, with whatever an interrupted download has written to it.
+    pub(crate) fn resume_partial(&self, id: BlobId, size_bytes: u64) -> io::Result<PartialBlob> {
+        let path = self.partial_path(&self.dir.join(host_partial_dir_name()), id)?;
+        PartialBlob::resume(id, path, size_bytes)?.map_or_else(|| self.create_partial(id), Ok)
+    }
+
+    /// Returns the path of a partial blob in `dir`, and creates that directory if needed.
+    fn partial_path(&self, dir: &Path, id: BlobId) -> io::Result<PathBuf> {
+        if !private_dir::is_private(dir) {
             self.create_dirs()?;
-            private_dir::ensure(&self.partial_dir)?;
+            private_dir::ensure(dir)?;
         }
-        // If an earlier download left a file behind, remove it and retry.
-        let file = create().or_else(|error| fs::remove_file(&path).map_or(Err(error), |()| create()))?;
-        let temp_file = TempBlobFile { path, is_committed: false };
-        Ok(PartialBlob { id, temp_file, file, hasher: BlobHasher::default(), written_bytes: 0 })
+        Ok(dir.join(format!(".{id}")))
+    }
+
+    /// Returns the links to the latest version of the file at `path`: one for the whole path, and one for the file
+    /// name, which still matches after the file has moved.
+    fn version_links(&self, path: &[u8]) -> impl Iterator<Item = PathBuf> {
+        let file_name = path.rsplit(|byte| *byte == b'/').next().filter(|name| name.len() < path.len());
+        let names = [path].into_iter().chain(file_name).filter(|name| !name.is_empty());
+        names.map(|name| self.dir.join(VERSION_LINKS_DIR).join(&BlobId::of(name).to_string()[..32]))
+    }
+
+    /// Records that the blob `id` is the latest version of the file at `path`.
+    pub(crate) fn record_latest_version(&self, path: &[u8], id: BlobId) {
+        for link in self.version_links(path) {
+            // A missing link only makes the next download of the file larger.
+            let _ = fs::remove_file(&link);
+            let _ = private_dir::ensure(&self.dir.join(VERSION_LINKS_DIR))
+                .and_then(|()| symlink(blob_path(Path::new(".."), id), &link));
+        }
+    }
+
+    /// Opens the blob that was last recorded for the file at `path`. Its content is not verified.
+    pub(crate) fn open_latest_version(&self, path: &[u8]) -> Option<File> {
+        self.version_links(path).find_map(|link| File::open(link).ok())
     }
 
     /// Moves a fully written blob into the store, and evicts other blobs if needed. Returns false if the content does
     /// not match its hash.
     pub fn commit(&mut self, mut partial: PartialBlob, is_in_use: impl Fn(BlobId) -> bool) -> io::Result<bool> {
-        if partial.hasher.clone().finish() != partial.id {
+        if !partial.matches_hash() {
+            partial.discard();
             return Ok(false);
         }
         let path = blob_path(&self.dir, partial.id);
-        mark_verified(&partial.file);
+        mark_verified(&partial.file, boot_marker_nanos());
         let rename = || fs::rename(&partial.temp_file.path, &path);
         // The subdirectory nearly always exists.
-        rename().or_else(|_| private_dir::ensure(path.parent().unwrap_or(&self.dir)).and_then(|()| rename()))?;
-        partial.temp_file.is_committed = true;
+        let result =
+            rename().or_else(|_| private_dir::ensure(path.parent().unwrap_or(&self.dir)).and_then(|()| rename()));
+        partial.temp_file.deletes_on_drop = result.is_err();
+        result?;
         self.verified_blobs.insert(partial.id);
-        self.total_bytes = self.total_bytes.map(|total_bytes| total_bytes + partial.written_bytes);
+        self.total_bytes = self.total_bytes.map(|total_bytes| total_bytes + partial.written_bytes());
         if self.total_bytes.is_none_or(|total_bytes| total_bytes > self.eviction_threshold_bytes) {
             let total_bytes = self.evict(is_in_use)?;
             self.total_bytes = Some(total_bytes);
@@ -218,6 +254,9 @@ impl BlobStore {
         for entry in self.entries()? {
             if let (Some(id), Ok(metadata)) = (parse_blob_id(entry.file_name().as_encoded_bytes()), entry.metadata()) {
                 blobs.push((metadata.modified()?, metadata.len(), id));
+            } else if entry.file_type().is_ok_and(|file_type| file_type.is_symlink()) && !entry.path().exists() {
+                // The version that this link refers to was evicted earlier.
+                let _ = fs::remove_file(entry.path());
             }
         }
         blobs.sort();
@@ -238,24 +277,6 @@ impl BlobStore {
             }
         }
         Ok(total_bytes)
-    }
-}
-
-impl PartialBlob {
-    pub fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        if !self.id.is_single_use() {
-            self.hasher.update(data);
-        }
-        self.written_bytes += data.len() as u64;
-        self.file.write_all(data)
-    }
-}
-
-impl Drop for TempBlobFile {
-    fn drop(&mut self) {
-        if !self.is_committed {
-            let _ = fs::remove_file(&self.path);
-        }
     }
 }
 
@@ -290,21 +311,22 @@ pub fn hash_file(file: &File) -> io::Result<BlobId> {
 }
 
 /// Returns the marker that is stored in the nanoseconds of a blob's modification time to show that the blob was
-/// verified.
+/// verified while it was written.
 ///
 /// Any write to the file overwrites the marker. The marker changes on reboot, because blobs are not synced to disk and
 /// a crash may have corrupted them.
-fn verified_marker_nanos() -> u32 {
-    static NANOS: LazyLock<u32> = LazyLock::new(|| crc32fast::hash(machine::boot_token().as_bytes()) % 999_999_999 + 1);
+fn boot_marker_nanos() -> u32 {
+    static NANOS: LazyLock<u32> =
+        LazyLock::new(|| crc32fast::hash(machine::boot_token().as_bytes()) % (DURABLE_MARKER_NANOS - 1) + 1);
     *NANOS
 }
 
 /// Marks a blob as verified and recently used.
-fn mark_verified(file: &File) {
+fn mark_verified(file: &File, marker_nanos: u32) {
     // Go back one second, so that adding the marker does not produce a time in the future.
     let mtime_secs =
         wall_clock().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs().saturating_sub(1);
-    let _ = file.set_modified(SystemTime::UNIX_EPOCH + Duration::new(mtime_secs, verified_marker_nanos()));
+    let _ = file.set_modified(SystemTime::UNIX_EPOCH + Duration::new(mtime_secs, marker_nanos));
 }
 
 #[cfg(test)]
@@ -345,6 +367,16 @@ mod tests {
         let next_store = BlobStore::open(dir.clone(), 100).unwrap();
         assert!(!next_store.verify_blob(id, 7));
         assert!(!blob_path(&dir, id).exists());
+    }
+
+    #[test]
+    fn blob_from_another_boot_is_verified_once_for_all_hosts() {
+        let (_parent, dir) = temp_store_dir();
+        let id = insert(&mut BlobStore::open(dir.clone(), 100).unwrap(), b"content");
+        let file = File::open(blob_path(&dir, id)).unwrap();
+        mark_verified(&file, boot_marker_nanos() % 1_000 + 1);
+        assert!(BlobStore::open(dir, 100).unwrap().verify_blob(id, 7));
+        assert_eq!(file.metadata().unwrap().mtime_nsec(), i64::from(DURABLE_MARKER_NANOS));
     }
 
     #[test]

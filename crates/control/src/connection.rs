@@ -13,20 +13,24 @@ use titan_config::{Diagnostic, Error};
 use titan_engine::driver::handshake::rendezvous_name;
 use titan_launch::each_host::retry_while_busy;
 use titan_launch::{AgentLink, LaunchContext, LaunchError, LaunchErrorKind, Transport};
+use titan_manager::journal::HostTraffic;
 use titan_platform::sync::lock;
+use titan_proto::message::TransferSample;
+use titan_system::boxed;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::protocol::{DaemonCall, DaemonReply, NO_BATCH_MESSAGE, UploadStatus};
+use crate::paced_stream::StreamPump;
+use crate::protocol::{DaemonCall, DaemonReply, NO_BATCH_MESSAGE};
 use crate::transfer::{self, UploadEntry};
-use crate::wire;
+use crate::upload::{upload_in_full, upload_through_cache};
+use crate::wire::{self, REPLY_TIMEOUT};
 
 /// Prefix of a daemon's name.
 pub(crate) const DAEMON_NAME_PREFIX: &str = "daemon";
 /// Prefix of an alias that identifies a daemon by its batch. The batch ID follows the prefix.
 pub(crate) const BATCH_ALIAS_PREFIX: &str = "daemonof";
-/// Maximum time to wait for a daemon's reply.
-pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before a failed login is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Delay before a refused login is retried. It is long because some hosts ban addresses with repeated failures.
@@ -96,6 +100,16 @@ pub(crate) struct DaemonConnector {
 pub(crate) struct DaemonConnection {
     /// The daemon is launched like an agent, so its streams have the same type.
     pub(crate) link: AgentLink,
+    /// The host and the daemon's name, for reconnecting.
+    address: (Host, String),
+    /// Set once the connection is a paced stream.
+    pub(crate) pacing: Option<Pacing>,
+}
+
+pub(crate) struct Pacing {
+    /// The bytes that have crossed the link since pacing started.
+    pub(crate) traffic: Arc<Mutex<HostTraffic>>,
+    _pump: JoinSet<io::Result<()>>,
 }
 
 impl DaemonConnector {
@@ -129,7 +143,49 @@ impl DaemonConnector {
             let retry_at = Instant::now() + if is_login_refused(error) { REFUSED_RETRY_DELAY } else { RETRY_DELAY };
             lock(&self.recent_failures).insert(host.name.clone(), (error.clone(), retry_at));
         }
-        result.map(|link| DaemonConnection { link })
+        result.map(|link| DaemonConnection { link, address: (host.clone(), daemon_name.to_owned()), pacing: None })
+    }
+
+    /// Turns `connection` into a paced stream. If the daemon is too old for that, replaces it with a plain connection.
+    pub(crate) async fn pace(&self, connection: &mut DaemonConnection) -> Result<(), CallError> {
+        if connection.pacing.is_some() {
+            return Ok(());
+        }
+        let may_compress = !connection.link.stats.is_compressed;
+        match connection.call(&DaemonCall::Pace { may_compress }).await {
+            Ok(()) => {}
+            Err(CallError::Timeout) => return Err(CallError::Timeout),
+            Err(_) => {
+                let (host, daemon_name) = &connection.address;
+                *connection = self.connect(host, daemon_name).await?;
+                return Ok(());
+            }
+        }
+        let (pump, stream) = StreamPump::new(&self.transport, may_compress);
+        let (reader, writer) = tokio::io::split(stream);
+        let mut link_reader = std::mem::replace(&mut connection.link.reader, Box::new(reader));
+        let mut link_writer = std::mem::replace(&mut connection.link.writer, Box::new(writer));
+        let traffic = Arc::clone(&pump.traffic);
+        let mut pump_task = JoinSet::new();
+        pump_task.spawn(boxed(async move { pump.run(&mut *link_reader, &mut *link_writer).await }));
+        connection.pacing = Some(Pacing { traffic, _pump: pump_task });
+        Ok(())
+    }
+
+    /// Uploads files to a daemon, which copies them to all replicas. `is_paced` is true if `stream` is a paced
+    /// stream, whose daemon can use its cache.
+    pub(crate) async fn upload(
+        &self,
+        stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
+        is_paced: bool,
+        entries: &[UploadEntry],
+        on_progress: impl FnMut(TransferSample),
+    ) -> io::Result<()> {
+        if is_paced {
+            upload_through_cache(stream, &*self.transport, entries, on_progress).await
+        } else {
+            upload_in_full(stream, entries).await
+        }
     }
 
     /// Makes one call on a new connection.
@@ -164,27 +220,9 @@ impl DaemonConnection {
         }
     }
 
-    /// Uploads files to the daemon, which copies them to all replicas.
-    pub(crate) async fn upload(&mut self, entries: &[UploadEntry]) -> io::Result<()> {
-        upload(&mut tokio::io::join(&mut *self.link.reader, &mut *self.link.writer), entries).await
-    }
-
     /// Makes a call whose reply is a stream of files, and writes those files to `directory`.
     pub(crate) async fn download(&mut self, call: &DaemonCall, directory: &Path) -> io::Result<()> {
         wire::send(&mut *self.link.writer, call).await?;
         transfer::receive(&mut *self.link.reader, directory).await?
     }
-}
-
-/// Performs a [`DaemonCall::Upload`] on `stream`, and waits for the upload to complete.
-pub(crate) async fn upload(
-    stream: &mut (impl AsyncRead + AsyncWrite + Send + Unpin),
-    entries: &[UploadEntry],
-) -> io::Result<()> {
-    wire::send(stream, &DaemonCall::Upload).await?;
-    transfer::send(stream, entries).await?;
-    while let UploadStatus::InProgress =
-        wire::receive::<DaemonReply<UploadStatus>>(stream, REPLY_TIMEOUT).await?.map_err(io::Error::other)?
-    {}
-    Ok(())
 }

@@ -11,7 +11,8 @@
 //! - [`membership`], [`certificates`]: the daemons of a batch and their TLS certificates.
 //! - [`daemon_hosts`]: the mapping from hosts to the machines that run their daemons.
 //! - [`record`]: the record format of the replicated log.
-//! - [`transfer`]: file uploads.
+//! - [`transfer`], [`upload`]: the format in which files are sent, and uploads through a host's blob cache.
+//! - [`paced_stream`]: flow control and compression for a client's connection.
 //! - [`diagnostics`]: `TITAN_LOG` and each daemon's log file.
 //!
 //! # Requests
@@ -68,7 +69,9 @@ pub mod daemon_hosts;
 pub mod diagnostics;
 mod legacy_names;
 pub mod membership;
+mod paced_stream;
 mod protocol;
 mod record;
 mod transfer;
+mod upload;
 mod wire;

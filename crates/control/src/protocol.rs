@@ -12,12 +12,18 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use titan_config::cluster::Ports;
+use titan_proto::files::BlobRequest;
+use titan_proto::id::AttemptId;
+use titan_proto::message::TransferSample;
 use titan_store::request::BatchResponse;
 
 use crate::membership::{Membership, NodeId};
 
 /// The error message of a host that does not have the requested batch. Clients of other releases match on this text.
 pub(crate) const NO_BATCH_MESSAGE: &str = "this host has no batch";
+
+/// Maximum amount of file data in one list of [`BlobReply`]s, which is the most that a lost connection wastes.
+pub(crate) const MAX_BLOB_REPLY_BYTES: u64 = 128 << 10;
 
 /// The reply to a [`DaemonCall`]. The error is a message for the user.
 pub(crate) type DaemonReply<T> = Result<T, String>;
@@ -77,6 +83,21 @@ pub(crate) enum DaemonCall {
     Membership,
     /// Replies with the uploaded files that another replica may lack, in the same format as an upload.
     MissedUploads,
+    /// After the reply, both sides continue in a [paced stream](crate::paced_stream). A daemon of Titan 0.4.0 or earlier
+    /// closes the connection instead, and also lacks the calls below and uploads through the cache.
+    Pace {
+        may_compress: bool,
+    },
+    /// Like [`Self::Follow`], but also reports [`FollowMessage::Backlog`], and omits the bodies that the client has.
+    ResumeFollow(FollowStart),
+}
+
+/// Where a download of the replicated log starts.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct FollowStart {
+    pub position: u64,
+    /// The number of bytes of each result that an interrupted download has stored.
+    pub stored_result_bytes: BTreeMap<AttemptId, u64>,
 }
 
 /// Where a daemon listens for other daemons. This is the reply to [`DaemonCall::Listen`].
@@ -93,6 +114,18 @@ pub(crate) enum UploadStatus {
     /// A heartbeat, sent while the files are being copied to the other replicas.
     InProgress,
     Done,
+    /// Further requests for the upload's blobs, if any. The sender answers in order, with lists of [`BlobReply`]s.
+    Requesting {
+        requests: Vec<BlobRequest>,
+        progress: TransferSample,
+    },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct BlobReply {
+    /// The stream ID of the request.
+    pub stream: u64,
+    pub data: Bytes,
 }
 
 /// One replica's view of its Raft group.
@@ -131,6 +164,8 @@ pub(crate) enum FollowMessage {
     Notification(Vec<u8>),
     /// The replica's status, which is sent every second.
     Status(Box<ReplicaStatus>),
+    /// The total length of the bodies that are waiting to be sent, as far as they have been counted.
+    Backlog(u64),
 }
 
 /// The parameters for starting the agent on a daemon's host, or for connecting to it if it is already running.

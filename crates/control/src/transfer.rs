@@ -1,14 +1,15 @@
 //! Transfers files to and from a daemon.
 //!
 //! Each file is sent as a frame with `Some(header)`, followed by the file's raw content. A frame with `None` ends the
-//! transfer.
+//! transfer. In an upload from a client, a header may name blobs in place of the content.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, FileTimes, Permissions};
 use std::io::{self, Read, Write};
+use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use titan_config::paths::MIRRORED_FILES_DIR;
 use titan_engine::tasks::inputs::RequiredInputs;
 use titan_fs::{create_private_dir_all, create_private_file, error_with_path, normalize, parent_dir};
-use titan_proto::files::{is_safe_relative_path, is_safe_symlink, parent_dirs};
+use titan_proto::files::{BlobId, is_safe_relative_path, is_safe_symlink, parent_dirs};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::wire::{self, CHUNK_BYTES, STALL_TIMEOUT, with_timeout};
@@ -40,9 +41,52 @@ struct UploadHeader {
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 enum UploadEntryKind {
-    File { size_bytes: u64 },
+    File {
+        size_bytes: u64,
+    },
     Directory,
-    Symlink { target: Vec<u8> },
+    Symlink {
+        target: Vec<u8>,
+    },
+    /// A file that is the concatenation of blobs.
+    Blobs(Vec<BlobPart>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct BlobPart {
+    pub(crate) blob: BlobId,
+    pub(crate) size_bytes: u64,
+    /// The path under which the cache finds an earlier version.
+    pub(crate) name: Vec<u8>,
+}
+
+/// The range of a local file that holds a blob.
+#[derive(Debug, Clone)]
+pub(crate) struct BlobFile {
+    path: PathBuf,
+    range: Range<u64>,
+}
+
+impl BlobFile {
+    /// Reads a range of the blob.
+    pub(crate) fn read(&self, range: Range<u64>) -> io::Result<Vec<u8>> {
+        if range.end > self.range.end - self.range.start {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        let mut data = vec![0; (range.end - range.start) as usize];
+        let read =
+            File::open(&self.path).and_then(|file| file.read_exact_at(&mut data, self.range.start + range.start));
+        read.map(|()| data).map_err(|error| read_error(&self.path, &error))
+    }
+}
+
+fn read_error(path: &Path, error: &io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => {
+            error_with_path(path, &io::Error::other("the file was truncated during upload"))
+        }
+        _ => error_with_path(path, error),
+    }
 }
 
 /// A local file, directory or symlink to upload. Two entries for the same path are equal if the file's metadata did not
@@ -51,6 +95,9 @@ enum UploadEntryKind {
 pub(crate) struct UploadEntry {
     header: UploadHeader,
     path: PathBuf,
+    /// The offset and the name of each blob that the file consists of. Empty for the batch's own state, which may hold
+    /// secrets and must not outlive the batch in a cache.
+    blob_starts: Vec<(u64, Vec<u8>)>,
 }
 
 impl UploadEntry {
@@ -65,7 +112,31 @@ impl UploadEntry {
         };
         let destination = destination.as_os_str().as_bytes().to_vec();
         let modified = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        Ok(Self { header: UploadHeader { destination, mode: metadata.mode() & 0o777, modified, kind }, path })
+        let header = UploadHeader { destination, mode: metadata.mode() & 0o777, modified, kind };
+        Ok(Self { header, path, blob_starts: Vec::new() })
+    }
+
+    /// Lets the file pass through the cache as one blob, named after the file.
+    #[must_use]
+    pub(crate) fn cached(self) -> Self {
+        let name = self.path.as_os_str().as_bytes().to_vec();
+        self.cached_as(vec![(0, name)])
+    }
+
+    /// Lets the file pass through the cache as blobs with these offsets and names. The first offset must be 0.
+    #[must_use]
+    pub(crate) fn cached_as(self, blob_starts: Vec<(u64, Vec<u8>)>) -> Self {
+        Self { blob_starts, ..self }
+    }
+
+    /// Returns true if the entry is for a file that has been modified or removed since it was listed.
+    pub(crate) fn has_changed(&self) -> bool {
+        let is_same = |current: Self| current.header == self.header;
+        self.size_bytes() > 0 && !Self::new(self.path.clone(), self.destination()).is_ok_and(is_same)
+    }
+
+    pub(crate) fn destination(&self) -> &Path {
+        Path::new(OsStr::from_bytes(&self.header.destination))
     }
 
     /// Lists the input files, descending into directories. Also lists the ancestor directories of all inputs and
@@ -99,7 +170,7 @@ impl UploadEntry {
                 entries.push(entry);
             }
         }
-        Ok(entries)
+        Ok(entries.into_iter().map(Self::cached).collect())
     }
 
     /// Creates the entry for an absolute path that the user specified. Symlinks in the path are followed.
@@ -136,6 +207,30 @@ impl UploadEntry {
     }
 }
 
+/// Hashes the files that may be cached, and makes their entries name the blobs. Also returns where each blob is.
+pub(crate) fn replace_contents_with_blobs(
+    mut entries: Vec<UploadEntry>,
+) -> io::Result<(Vec<UploadEntry>, BTreeMap<BlobId, BlobFile>)> {
+    let mut blob_files = BTreeMap::new();
+    for entry in entries.iter_mut().filter(|entry| entry.size_bytes() > 0 && !entry.blob_starts.is_empty()) {
+        let file = File::open(&entry.path).map_err(|error| read_error(&entry.path, &error))?;
+        let ends = entry.blob_starts[1..].iter().map(|(offset, _)| *offset).chain([entry.size_bytes()]);
+        let mut parts = Vec::new();
+        for ((start, name), end) in entry.blob_starts.iter().zip(ends).filter(|((start, _), end)| start < end) {
+            let size_bytes = end - start;
+            let blob = match BlobId::of_reader(&mut (&file).take(size_bytes), size_bytes) {
+                Ok((blob, read_bytes)) if read_bytes == size_bytes => blob,
+                Ok(_) => return Err(read_error(&entry.path, &io::ErrorKind::UnexpectedEof.into())),
+                Err(error) => return Err(read_error(&entry.path, &error)),
+            };
+            blob_files.insert(blob, BlobFile { path: entry.path.clone(), range: *start..end });
+            parts.push(BlobPart { blob, size_bytes, name: name.clone() });
+        }
+        entry.header.kind = UploadEntryKind::Blobs(parts);
+    }
+    Ok((entries, blob_files))
+}
+
 pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin + ?Sized), entries: &[UploadEntry]) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK_BYTES];
     for entry in entries {
@@ -145,12 +240,7 @@ pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin + ?Sized), entrie
         let mut file = File::open(&entry.path).map_err(|error| error_with_path(&entry.path, &error))?;
         while remaining_bytes > 0 {
             let chunk = &mut buffer[..remaining_bytes.min(CHUNK_BYTES as u64) as usize];
-            file.read_exact(chunk).map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => {
-                    error_with_path(&entry.path, &io::Error::other("the file was truncated during upload"))
-                }
-                _ => error_with_path(&entry.path, &error),
-            })?;
+            file.read_exact(chunk).map_err(|error| read_error(&entry.path, &error))?;
             wire::send_raw(writer, chunk).await?;
             remaining_bytes -= chunk.len() as u64;
         }
@@ -166,22 +256,71 @@ pub(crate) async fn receive(
     reader: &mut (impl AsyncRead + Unpin + ?Sized),
     directory: &Path,
 ) -> io::Result<io::Result<()>> {
+    let no_cache = |_| Err(io::Error::other("received a file without its content"));
+    Ok(receive_list(reader, directory).await?.and_then(|files| files.finish(directory, no_cache)))
+}
+
+/// What remains to be done for the files that [`receive_list`] has received.
+#[derive(Debug, Default)]
+pub(crate) struct IncomingFiles {
+    blob_headers: Vec<UploadHeader>,
+    dir_headers: Vec<UploadHeader>,
+}
+
+impl UploadHeader {
+    fn blob_parts(&self) -> &[BlobPart] {
+        if let UploadEntryKind::Blobs(parts) = &self.kind { parts } else { &[] }
+    }
+}
+
+impl IncomingFiles {
+    pub(crate) fn blob_parts(&self) -> impl Iterator<Item = &BlobPart> {
+        self.blob_headers.iter().flat_map(UploadHeader::blob_parts)
+    }
+
+    /// Creates the files that consist of blobs, and sets the metadata of the directories.
+    pub(crate) fn finish(self, directory: &Path, open_blob: impl Fn(BlobId) -> io::Result<File>) -> io::Result<()> {
+        for header in &self.blob_headers {
+            let Some(mut file) = create_path(directory, header)? else { continue };
+            for part in header.blob_parts() {
+                if io::copy(&mut open_blob(part.blob)?, &mut file)? != part.size_bytes {
+                    return Err(io::Error::other("a cached file has changed"));
+                }
+            }
+            set_metadata(&file, header)?;
+        }
+        set_directory_metadata(directory, &self.dir_headers)
+    }
+}
+
+/// Like [`receive`], but accepts files that consist of blobs, and leaves them to the caller.
+pub(crate) async fn receive_list(
+    reader: &mut (impl AsyncRead + Unpin + ?Sized),
+    directory: &Path,
+) -> io::Result<io::Result<IncomingFiles>> {
     let mut write_result = create_private_dir_all(directory);
     let mut buffer = vec![0; CHUNK_BYTES];
-    let mut dir_headers = Vec::new();
+    let mut files = IncomingFiles::default();
     while let Some(header) = wire::receive::<Option<UploadHeader>>(reader, STALL_TIMEOUT).await? {
+        if let UploadEntryKind::Blobs(_) = header.kind {
+            files.blob_headers.push(header);
+            continue;
+        }
         let mut file = write_result.and_then(|()| create_path(directory, &header));
         let mut remaining_bytes = if let UploadEntryKind::File { size_bytes } = header.kind { size_bytes } else { 0 };
         while remaining_bytes > 0 {
             let chunk = &mut buffer[..remaining_bytes.min(CHUNK_BYTES as u64) as usize];
-            with_timeout(STALL_TIMEOUT, reader.read_exact(chunk)).await?;
+            let chunk = match with_timeout(STALL_TIMEOUT, reader.read(chunk)).await? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                length => &chunk[..length],
+            };
             file = file.and_then(|file| file.as_ref().map_or(Ok(()), |mut file| file.write_all(chunk)).map(|()| file));
             remaining_bytes -= chunk.len() as u64;
         }
         write_result = file.and_then(|file| file.map_or(Ok(()), |file| set_metadata(&file, &header)));
-        dir_headers.extend((header.kind == UploadEntryKind::Directory).then_some(header));
+        files.dir_headers.extend((header.kind == UploadEntryKind::Directory).then_some(header));
     }
-    Ok(write_result.and_then(|()| set_directory_metadata(directory, &dir_headers)))
+    Ok(write_result.map(|()| files))
 }
 
 /// Creates the directory, symlink or empty file that `header` describes. Returns the open file if it is a regular file.
@@ -203,7 +342,7 @@ fn create_path(directory: &Path, header: &UploadHeader) -> io::Result<Option<Fil
         // Overlapping inputs can list the same symlink twice.
         UploadEntryKind::Symlink { .. } if path.is_symlink() => Ok(None),
         UploadEntryKind::Symlink { target } => symlink(OsStr::from_bytes(target), &path).map(|()| None),
-        UploadEntryKind::File { .. } => {
+        UploadEntryKind::File { .. } | UploadEntryKind::Blobs(_) => {
             // An earlier copy may be read-only.
             let _ = fs::remove_file(&path);
             create_private_file(&path).map(Some)
@@ -234,7 +373,7 @@ pub(crate) fn link_tree(source_dir: &Path, destination_dir: &Path) -> io::Result
     let temp_path = destination_dir.join(".link");
     let mut dir_headers = Vec::new();
     create_private_dir_all(destination_dir)?;
-    for UploadEntry { header, path } in UploadEntry::list_tree(source_dir, destination_dir)? {
+    for UploadEntry { header, path, .. } in UploadEntry::list_tree(source_dir, destination_dir)? {
         let destination = PathBuf::from(OsStr::from_bytes(&header.destination));
         if header.kind == UploadEntryKind::Directory {
             // A source directory with the default mode may have been created implicitly, so it must not overwrite the

@@ -13,7 +13,9 @@ const MAX_FRAME_BYTES: u32 = 16 << 20;
 const MAX_PREALLOCATED_BYTES: u32 = 1 << 20;
 /// Size of the chunks in which large data is sent.
 pub(crate) const CHUNK_BYTES: usize = 128 << 10;
-/// Maximum time for a peer to send or receive one frame of a transfer.
+/// Maximum time to wait for a daemon's reply.
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum time for which a transfer may make no progress.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin + ?Sized), message: &impl Serialize) -> io::Result<()> {
@@ -25,30 +27,40 @@ pub(crate) async fn send(writer: &mut (impl AsyncWrite + Unpin + ?Sized), messag
 
 /// Sends bytes without framing.
 pub(crate) async fn send_raw(writer: &mut (impl AsyncWrite + Unpin + ?Sized), bytes: &[u8]) -> io::Result<()> {
-    with_timeout(STALL_TIMEOUT, async {
-        writer.write_all(bytes).await?;
-        writer.flush().await
-    })
-    .await
+    let mut unsent = bytes;
+    while !unsent.is_empty() {
+        match with_timeout(STALL_TIMEOUT, writer.write(unsent)).await? {
+            0 => return Err(io::ErrorKind::BrokenPipe.into()),
+            length => unsent = &unsent[length..],
+        }
+    }
+    with_timeout(STALL_TIMEOUT, writer.flush()).await
 }
 
+/// Receives a frame. Fails if nothing arrives for `timeout`, however long the whole frame takes.
 pub(crate) async fn receive<T: DeserializeOwned>(
     reader: &mut (impl AsyncRead + Unpin + ?Sized),
     timeout: Duration,
 ) -> io::Result<T> {
-    with_timeout(timeout, async {
-        let length = reader.read_u32_le().await?;
-        if length > MAX_FRAME_BYTES {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid host daemon message"));
-        }
-        let mut body = Vec::with_capacity(length.min(MAX_PREALLOCATED_BYTES) as usize);
-        if reader.take(length.into()).read_to_end(&mut body).await? < length as usize {
+    let length = with_timeout(timeout, reader.read_u32_le()).await?;
+    if length > MAX_FRAME_BYTES {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "invalid host daemon message"));
+    }
+    let mut body = Vec::with_capacity(length.min(MAX_PREALLOCATED_BYTES) as usize);
+    let mut body_reader = reader.take(length.into());
+    while body_reader.limit() > 0 {
+        if with_timeout(timeout, body_reader.read_buf(&mut body)).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        codec::decode_limited::<T, { MAX_FRAME_BYTES as usize }>(&body)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-    })
-    .await
+    }
+    codec::decode_limited::<T, { MAX_FRAME_BYTES as usize }>(&body)
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
+/// Returns true if `error` means that the connection has closed or stalled.
+pub(crate) fn is_connection_lost(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, TimedOut, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | TimedOut | UnexpectedEof)
 }
 
 /// Sends data of any length as a sequence of frames, terminated by an empty frame.

@@ -64,6 +64,11 @@ impl RunSummary<'_> {
             "exit_code": self.outcome.exit_code(),
             "tasks": { "completed": completed, "failed": failed, "cancelled": cancelled },
             "retries": tally.retry_count,
+            "transfer": {
+                "sent_bytes": tally.total_traffic().sent_bytes,
+                "received_bytes": tally.total_traffic().received_bytes,
+                "link_was_bottleneck": tally.was_link_bottleneck(self.ended_at),
+            },
             "seconds": self.elapsed_seconds(),
             "hosts": tally.current_hosts().map(host_json).collect::<Vec<_>>(),
             "failures": tally.failure_groups.as_slice().iter().map(|group| failure_json(group, self.naming)).collect::<Vec<_>>(),

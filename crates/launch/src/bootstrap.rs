@@ -88,7 +88,11 @@ pub(crate) async fn start_agent(
         writer: shell.writer,
         stderr: shell.stderr,
         guard: shell.guard,
-        stats: LaunchStats { login_time: shell.login_time, sent_bytes: Some(sent_bytes) },
+        stats: LaunchStats {
+            login_time: shell.login_time,
+            sent_bytes: Some(sent_bytes),
+            is_compressed: shell.is_compressed,
+        },
     })
 }
 

@@ -178,6 +178,7 @@ pub(super) fn spawn_shell_with(
         stderr: StderrTail::capture(stderr),
         guard: Box::new(ChildGuard { child: Some(child), stop_mode, pid_file }),
         forwarded_env: BTreeMap::new(),
+        is_compressed: false,
         login_time: Duration::ZERO,
         started_at,
         pending_login: None,

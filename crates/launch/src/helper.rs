@@ -17,7 +17,10 @@ use super::{AgentLink, LaunchContext, LaunchError, launcher_for};
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A connection to an agent that runs in helper mode.
-pub struct HelperClient(AgentLink);
+pub struct HelperClient {
+    link: AgentLink,
+    is_local: bool,
+}
 
 /// An error from a helper request.
 #[derive(Debug, thiserror::Error)]
@@ -55,18 +58,23 @@ impl HelperClient {
     /// Starts an agent in helper mode on `host`.
     pub async fn connect(host: &Host, context: &LaunchContext) -> Result<Self, HelperError> {
         let launcher = launcher_for(&Host { workdir: None, ..host.clone() }, &context.ssh);
-        Ok(Self(launcher.launch(context, helper::HELPER_MODE_ARG).await?))
+        Ok(Self { link: launcher.launch(context, helper::HELPER_MODE_ARG).await?, is_local: launcher.is_local() })
+    }
+
+    /// Returns false if compressing the data for this host cannot save time.
+    pub fn may_compress(&self) -> bool {
+        !self.is_local && !self.link.stats.is_compressed
     }
 
     pub async fn send(&mut self, request: &HelperRequest) -> Result<(), HelperError> {
         let frame = helper::encode_message(request).map_err(|error| HelperError::RequestFailed(error.to_string()))?;
-        let writer = &mut self.0.writer;
+        let writer = &mut self.link.writer;
         let result = timeout(STALL_TIMEOUT, async { writer.write_all(&frame).await.and(writer.flush().await) }).await;
         self.map_io_error(result.unwrap_or_else(|elapsed| Err(elapsed.into()))).await
     }
 
     pub async fn receive(&mut self, time_limit: Duration) -> Result<HelperReply, HelperError> {
-        let reader = &mut self.0.reader;
+        let reader = &mut self.link.reader;
         let read_reply = async {
             let mut length_prefix = [0; 4];
             reader.read_exact(&mut length_prefix).await?;
@@ -93,7 +101,7 @@ impl HelperClient {
             Ok(value) => return Ok(value),
             Err(error) => error,
         };
-        let stderr = self.0.stderr.wait_for_text().await;
+        let stderr = self.link.stderr.wait_for_text().await;
         Err(HelperError::ConnectionLost(stderr.trim().lines().next_back().map_or_else(|| error.to_string(), printable)))
     }
 }

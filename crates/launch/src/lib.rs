@@ -190,6 +190,9 @@ pub struct LaunchStats {
     pub login_time: Duration,
     /// The number of bytes uploaded to install the agent. `None` if the launcher never uploads an agent.
     pub sent_bytes: Option<u64>,
+    /// Whether ssh compresses the connection.
+    #[serde(skip)]
+    pub is_compressed: bool,
 }
 
 pub use titan_system::BoxFuture;
@@ -230,6 +233,8 @@ pub struct HostShell {
     pub guard: Box<dyn LinkGuard>,
     /// The environment variables that the user's ssh configuration forwards (`SendEnv`).
     pub forwarded_env: BTreeMap<String, String>,
+    /// Whether ssh compresses the connection.
+    pub is_compressed: bool,
     /// The duration of the login, or zero while it is in progress.
     pub login_time: Duration,
     /// When Titan started to open the shell, including the login.
@@ -255,6 +260,11 @@ pub trait Transport: Send + Sync {
     }
 
     fn launcher(&self, host: &Host, options: &SshOptions) -> Arc<dyn Launcher>;
+
+    /// Runs the blocking part of a transfer, such as reading or compressing its data.
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        tokio::task::spawn_blocking(work);
+    }
 }
 
 /// Connects to each host as configured in the cluster file.

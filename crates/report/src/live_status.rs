@@ -22,6 +22,7 @@ pub(super) fn progress_section(source: &ReportSource<'_>) -> Markup {
             @if let Some(total) = progress.final_total() { progress max=(total.max(1)) value=(finished_count) {} }
             @if let Some(time_left) = progress.describe_time_left().filter(|_| is_running) { span { (time_left) } }
         }
+        @for transfer in progress.describe_transfers() { p.note { (transfer) } }
         @for reason in &progress.wait_reasons { p.note { (printable(&reason.to_string())) } }
         @if is_running {
             (table(HOST_COLUMNS, &html! { @for worker in &progress.workers { (host_row(source, worker)) } }))

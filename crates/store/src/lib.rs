@@ -17,6 +17,7 @@
 //! - [`failures`]: groups of tasks that did not complete for the same reason.
 //! - [`hints`]: the command lines that messages suggest.
 //! - [`traffic`]: bytes exchanged with each host; [`host_status`]: the states of a host.
+//! - [`transfer_progress`]: the bytes, rate and remaining time of a transfer.
 //! - [`json`]: the JSON Lines form in which commands print all of these.
 //! - [`incremental_sync`]: files with incremental writeback.
 //! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
@@ -91,6 +92,7 @@ pub mod specification;
 pub mod spool;
 pub mod task_count;
 pub mod traffic;
+pub mod transfer_progress;
 pub mod values;
 pub mod versions;
 pub mod view;

@@ -16,6 +16,7 @@ use super::failures::{FailureGroup, FailureGroups};
 use super::hints::format_explanation;
 use super::host_status::HostStatus;
 use super::naming::TaskNaming;
+use super::transfer_progress::{TransferProgress, describe_transfers};
 
 const PROGRESS_FILE: &str = "live.json";
 /// A larger progress file is ignored.
@@ -52,6 +53,12 @@ pub struct BatchProgress {
     #[serde(rename = "left", default, skip_serializing_if = "Option::is_none")]
     pub eta_seconds: Option<[f64; 2]>,
     pub workers: Vec<WorkerProgress>,
+    /// The upload of inputs from the manager to the hosts, if a large one is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload: Option<TransferProgress>,
+    /// The download of results from the hosts to the manager, if a large one is in progress.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub download: Option<TransferProgress>,
     /// The replicas of the batch's services.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub services: Vec<ServiceReplicaProgress>,
@@ -220,6 +227,11 @@ impl BatchProgress {
         let [min, max] =
             self.eta_seconds?.map(|seconds| human_duration(Duration::from_secs(seconds.clamp(1.0, 1e9) as u64)));
         Some(if min == max { format!("about {min} left") } else { format!("{min} to {max} left") })
+    }
+
+    /// Describes the transfers in progress.
+    pub fn describe_transfers(&self) -> Vec<String> {
+        describe_transfers(self.upload, self.download)
     }
 
     /// Returns the number of tasks that the batch will have in the end, if it is known.

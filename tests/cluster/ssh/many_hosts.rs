@@ -13,13 +13,6 @@ fn host_names(cluster: &TestCluster) -> Vec<&str> {
     cluster.testbed.hosts().iter().map(TestHost::name).collect()
 }
 
-/// Limits the rate at which the client sends to all hosts together.
-fn limit_uplink(cluster: &TestCluster, rate: &str) {
-    let mut command = cluster.testbed.command("tc");
-    command.args(["qdisc", "add", "dev", "br0", "root", "tbf", "rate", rate, "burst", "16kb", "latency", "200ms"]);
-    ProcessOutput::from(command.output().unwrap()).assert_exit_code(0);
-}
-
 /// Asserts that each host has printed one line, which contains its name.
 #[track_caller]
 fn assert_each_host_ran(cluster: &TestCluster, output: ProcessOutput) -> ProcessOutput {
@@ -32,7 +25,7 @@ fn assert_each_host_ran(cluster: &TestCluster, output: ProcessOutput) -> Process
 #[test]
 fn first_detach_works_over_slow_uplink() {
     let Some(cluster) = start_cluster(4) else { return };
-    limit_uplink(&cluster, "2mbit");
+    cluster.testbed.client().limit_bandwidth(2_000);
     run_map(&cluster, &host_names(&cluster), &["--detach", "--each-host", "hostname"]).assert_exit_code(0);
     assert_each_host_ran(&cluster, run_titan(&cluster, &["attach"]));
 }
@@ -41,7 +34,7 @@ fn first_detach_works_over_slow_uplink() {
 fn new_hosts_all_join_over_shared_uplink() {
     let Some(cluster) = start_cluster(64) else { return };
     // The uploads together take longer than `start_timeout`.
-    limit_uplink(&cluster, "20mbit");
+    cluster.testbed.client().limit_bandwidth(20_000);
     assert_each_host_ran(&cluster, run_map(&cluster, &host_names(&cluster), &["--each-host", "hostname"]));
 }
 

@@ -38,6 +38,9 @@ pub(crate) fn new_transport(world: &Arc<SimWorld>, from: MachineId) -> Arc<dyn T
 }
 
 impl Transport for SimTransport {
+    fn spawn_blocking(&self, work: Box<dyn FnOnce() + Send>) {
+        work();
+    }
     fn launch_context(
         &self,
         cluster: &Cluster,
@@ -147,8 +150,15 @@ pub(crate) fn ensure_daemon(world: &Arc<SimWorld>, machine: MachineId, name: &st
     let backlog_guard = BacklogGuard(Arc::clone(&sockets));
     process.start(async move {
         let _backlog_guard = backlog_guard;
-        if let Err(error) =
-            Daemon::run(&directory, system, network, new_transport(&world, machine), client_receiver).await
+        if let Err(error) = Daemon::run(
+            &directory,
+            Some(world.cache_dir(machine)),
+            system,
+            network,
+            new_transport(&world, machine),
+            client_receiver,
+        )
+        .await
         {
             world.oracle.fail(OracleRule::Command, format!("the daemon on {machine:?} failed: {error}"));
         }

@@ -85,6 +85,11 @@ impl SimWorld {
         Arc::clone(&lock(&self.machines[machine.0]).boot.disk)
     }
 
+    /// Returns the directory of a machine's blob cache.
+    pub(crate) fn cache_dir(&self, machine: MachineId) -> std::path::PathBuf {
+        self.disk(machine).root().with_extension("cache").join("blobs")
+    }
+
     pub(crate) fn boot_id(&self, machine: MachineId) -> String {
         lock(&self.machines[machine.0]).boot.id.clone()
     }
@@ -162,7 +167,7 @@ impl SimWorld {
             let rng = self.fork_rng();
             // The agent's file cache outlives the batch by design. It is stored outside the simulated disk, because
             // that disk must be empty after the batch.
-            let cache_dir = self.disk(machine).root().with_extension("cache").join("blobs");
+            let cache_dir = self.cache_dir(machine);
             let agent = async move {
                 SimAgent::new(machine, scenario, oracle, rng, cache_dir).run(connection_receiver, &termination).await;
             };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use titan_proto::command::ProcessExit;
-use titan_proto::files::{FileEntry, FileSetId};
+use titan_proto::files::{FileEntry, FileListBlob, FileSetId};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::{AttemptOutcome, JobPayload, SessionConfig, TaskPayload, ToAgent, ToManager};
 use titan_proto::service::ServiceEndpoint;
@@ -111,6 +111,15 @@ pub enum AgentEffect {
     AddFileEntries { set: FileSetId, entries: Vec<FileEntry> },
     /// Fetch the files in `sets` from the manager to the host. Answered by [`AgentEvent::InputsStaged`].
     StageInputs { attempt: AttemptId, sets: Vec<FileSetId> },
+    /// Define a file set by a blob.
+    SetFileList {
+        /// The file set.
+        set: FileSetId,
+        /// The blob that holds its entries.
+        list: FileListBlob,
+    },
+    /// Compress outgoing frames while the link is slow.
+    EnableCompression,
     /// Complete the download of a file chunk.
     FinishChunk {
         /// The ID of the stream that carried the chunk.

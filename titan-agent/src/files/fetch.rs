@@ -3,38 +3,34 @@
 //! An attempt's inputs are described by file sets: one that its job shares, and one of its own. The attempt is *staged*
 //! once the blobs of all its sets are in a store on this host.
 //!
-//! Blobs are requested in chunks, in the order in which attempts need them, with a limit on the data in flight. The
-//! data of each chunk arrives on its own stream. A failed download fails only the attempts that need that blob.
+//! A [`BlobDownloader`] requests the blobs in the order in which attempts need them. A failed download fails only the
+//! attempts that need that blob.
 //!
 //! A *single-use* blob ([`BlobId::single_use`]) never enters a store. Its file is deleted when its attempt finishes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
-use std::io;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use titan_blobs::store::{BlobStore, PartialBlob, TempBlobFile};
+use titan_blobs::download::{BlobDownloader, DownloadError, DownloadEvent};
+use titan_blobs::partial::TempBlobFile;
+use titan_blobs::store::open_blob;
 use titan_fs::{as_path, cache};
+use titan_proto::codec;
 use titan_proto::command::{STDIN_CHUNK_PATH, VERSION_STORE_PATH};
 use titan_proto::files::{
-    BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, MAX_BLOB_CHUNK_BYTES, is_safe_relative_path,
+    BlobId, ContentSource, FileEntry, FileEntryKind, FileListBlob, FileSetId, MAX_BLOB_CHUNK_BYTES,
+    is_safe_relative_path,
 };
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
 
 use super::materialize::MaterializeError;
 use super::messages::{FetchCommand, FetchEvent, StagedInputs};
-use crate::capacity;
 
-/// Maximum number of bytes that have been requested but not yet received.
-const MAX_IN_FLIGHT_BYTES: u64 = 16 << 20;
-/// Maximum number of chunks that have been requested but not yet received.
-const MAX_IN_FLIGHT_CHUNKS: usize = 256;
-/// Minimum number of chunks that there must be room for before any is requested. Requests for small files then share
-/// one write to the connection, and so do their replies.
-const MIN_REQUEST_GROUP_CHUNKS: usize = 64;
 /// How long a check that a file set's blobs are stored remains valid, per blob in the set. Rechecking is necessary only
 /// because the user may delete a store.
 const RECHECK_INTERVAL_PER_BLOB: Duration = Duration::from_millis(1);
@@ -43,13 +39,8 @@ const RECHECK_INTERVAL_PER_BLOB: Duration = Duration::from_millis(1);
 #[derive(Default)]
 pub struct BlobFetcher {
     host_name: String,
-    /// The store directories that have not been tried yet, in order of preference.
-    candidate_dirs: VecDeque<PathBuf>,
-    max_store_bytes: u64,
-    /// The stores opened so far. New blobs are written to the last one.
-    stores: Vec<BlobStore>,
-    /// The errors of the store directories that could not be opened or written to.
-    store_errors: Vec<String>,
+    /// Holds a reference to each blob of each file set. A job's file set holds its references until the agent exits.
+    downloader: BlobDownloader,
     file_sets: BTreeMap<FileSetId, FileSetState>,
     /// The file sets of each unfinished attempt.
     attempt_sets: BTreeMap<AttemptId, Vec<FileSetId>>,
@@ -57,17 +48,8 @@ pub struct BlobFetcher {
     waiting_attempts: BTreeSet<AttemptId>,
     /// The blobs that each incomplete file set is waiting for.
     missing_blobs: BTreeMap<FileSetId, BTreeSet<BlobId>>,
-    /// Number of file sets that need each blob. A job's file set holds its references until the agent exits.
-    ref_counts: BTreeMap<BlobId, u32>,
-    downloads: BTreeMap<BlobId, BlobDownload>,
     /// The files of the single-use blobs that have been downloaded.
     single_use_files: BTreeMap<BlobId, Arc<TempBlobFile>>,
-    /// The blobs that still have chunks to request.
-    request_queue: VecDeque<BlobId>,
-    /// The outstanding chunk requests, by stream ID.
-    in_flight: BTreeMap<u64, ChunkRequest>,
-    in_flight_bytes: u64,
-    next_stream_id: u64,
     /// The events to return from the current call to [`Self::handle`].
     events: Vec<FetchEvent>,
 }
@@ -77,67 +59,71 @@ pub struct BlobFetcher {
 #[derive(Debug, Default)]
 struct FileSetState {
     entries: Arc<Vec<FileEntry>>,
-    /// The required blobs and their sizes in bytes.
-    blobs: BTreeMap<BlobId, u64>,
+    /// The blob that holds the entries, until they have been read from it.
+    unread_list: Option<FileListBlob>,
+    /// The required blobs, each with its size in bytes and the index of an entry that has it.
+    blobs: BTreeMap<BlobId, (u64, usize)>,
     /// Set if an entry has an unsafe path. Every attempt that needs this set fails with this message.
     validation_error: Option<String>,
-    /// Whether the blobs are counted in [`BlobFetcher::ref_counts`].
+    /// Whether the set holds references to its blobs.
     is_ref_counted: bool,
     /// When the stores were last checked for the blobs.
     checked_at: Option<Instant>,
-}
-
-#[derive(Debug)]
-struct BlobDownload {
-    /// The lowest stream ID that can belong to this download. Lower IDs may still deliver chunks of an abandoned
-    /// download of the same blob.
-    first_stream_id: u64,
-    total_bytes: u64,
-    /// Number of bytes requested so far, which is the offset of the next chunk.
-    requested_bytes: u64,
-    /// The destination file, which is created when the first chunk is requested.
-    partial: Option<PartialBlob>,
-    received_bytes: u64,
-}
-
-#[derive(Debug)]
-struct ChunkRequest {
-    blob: BlobId,
-    requested_bytes: u64,
-    received_bytes: u64,
 }
 
 impl BlobFetcher {
     /// Creates a fetcher that stores blobs in the first usable one of the `candidate_dirs`. Each store is limited to
     /// `max_store_bytes`.
     pub fn new(host_name: String, candidate_dirs: Vec<PathBuf>, max_store_bytes: u64) -> Self {
-        Self { host_name, candidate_dirs: candidate_dirs.into(), max_store_bytes, ..Self::default() }
+        let downloader = BlobDownloader::new(candidate_dirs, max_store_bytes, MAX_BLOB_CHUNK_BYTES);
+        Self { host_name, downloader, ..Self::default() }
+    }
+
+    /// Returns the number of bytes that the unfinished downloads still lack.
+    pub(super) fn remaining_bytes(&self) -> u64 {
+        self.downloader.remaining_bytes()
+    }
+
+    /// Returns the number of bytes that downloads have written so far.
+    pub(super) fn written_bytes(&self) -> u64 {
+        self.downloader.written_bytes()
     }
 
     /// Handles a command and returns the resulting events.
     pub fn handle(&mut self, command: FetchCommand) -> Vec<FetchEvent> {
         match command {
             FetchCommand::AddEntries { set, entries } => self.file_sets.entry(set).or_default().extend(entries),
+            FetchCommand::SetList { set, list } => {
+                self.downloader.retain(list.blob);
+                self.file_sets.entry(set).or_default().unread_list = Some(list);
+            }
             FetchCommand::Stage { attempt, sets } => self.stage(attempt, sets),
-            FetchCommand::ChunkData { stream_id, data } => self.on_chunk_data(stream_id, &data),
-            FetchCommand::ChunkFinished { stream_id, failure } => self.on_chunk_finished(stream_id, failure),
+            FetchCommand::ChunkData { stream_id, data } => self.downloader.on_data(stream_id, &data),
+            FetchCommand::ChunkFinished { stream_id, failure } => self.downloader.on_reply_finished(stream_id, failure),
             FetchCommand::Release { attempt } => self.release(attempt),
             FetchCommand::Delete(path) => cache::force_remove(&path),
         }
-        self.request_chunks();
-        std::mem::take(&mut self.events)
+        loop {
+            let mut has_finished_download = false;
+            for event in self.downloader.poll() {
+                has_finished_download |= matches!(event, DownloadEvent::Finished { .. });
+                match event {
+                    DownloadEvent::Request(request) => self.events.push(FetchEvent::Request(request)),
+                    DownloadEvent::Finished { blob, result: Ok(file) } => self.on_downloaded(blob, file),
+                    DownloadEvent::Finished { blob, result: Err(error) } => self.on_download_failed(blob, error),
+                }
+            }
+            // If that was the list of a file set, its files have to be requested.
+            if !has_finished_download {
+                return std::mem::take(&mut self.events);
+            }
+        }
     }
 
     /// Starts downloading the missing blobs of an attempt. Reports the result immediately if there is nothing to wait
     /// for.
     fn stage(&mut self, attempt: AttemptId, set_ids: Vec<FileSetId>) {
-        let error = self.lookup_sets(&set_ids).find_map(|set| set.validation_error.clone());
-        if let Some(error) = error {
-            // The attempt holds no blob references yet, so there are none to release.
-            self.file_sets.remove(&FileSetId::Attempt(attempt));
-            return self.fail_attempt(attempt, AttemptOutcome::failed(error));
-        }
-        let result = set_ids.iter().try_for_each(|set_id| self.queue_missing_blobs(*set_id));
+        let result = set_ids.iter().try_for_each(|set_id| self.prepare_set(*set_id));
         self.attempt_sets.insert(attempt, set_ids);
         match result {
             Ok(()) => self.report_staged_or_wait(attempt),
@@ -145,9 +131,35 @@ impl BlobFetcher {
         }
     }
 
+    fn prepare_set(&mut self, set_id: FileSetId) -> Result<(), AttemptOutcome> {
+        self.read_or_queue_list(set_id).map_err(|error| self.storage_failure(&error))?;
+        match self.file_sets.get(&set_id).and_then(|set| set.validation_error.as_ref()) {
+            Some(error) => Err(AttemptOutcome::failed(error)),
+            None => self.queue_missing_blobs(set_id).map_err(|error| self.storage_failure(&error)),
+        }
+    }
+
+    /// Reads the entries of a set that is defined by a blob, or starts downloading that blob.
+    fn read_or_queue_list(&mut self, set_id: FileSetId) -> io::Result<()> {
+        let Some(set) = self.file_sets.get_mut(&set_id) else { return Ok(()) };
+        let Some(FileListBlob { blob, size_bytes, ref name }) = set.unread_list else { return Ok(()) };
+        if !self.downloader.find_missing(vec![(blob, size_bytes)]).map_err(io::Error::other)?.is_empty() {
+            self.downloader.start(blob, size_bytes, name);
+            self.missing_blobs.entry(set_id).or_default().insert(blob);
+            return Ok(());
+        }
+        let mut encoded = Vec::new();
+        open_blob(&self.downloader.store_dirs(), blob)?.read_to_end(&mut encoded)?;
+        set.extend(codec::decode_large(&encoded).map_err(io::Error::other)?);
+        set.unread_list = None;
+        self.missing_blobs.remove(&set_id);
+        self.downloader.release(blob);
+        Ok(())
+    }
+
     /// Queues downloads for the missing blobs of a file set. The larger the set, the less often the stores are
     /// rechecked for it, so the average cost per attempt does not grow with the size of a job's set.
-    fn queue_missing_blobs(&mut self, set_id: FileSetId) -> Result<(), AttemptOutcome> {
+    fn queue_missing_blobs(&mut self, set_id: FileSetId) -> Result<(), DownloadError> {
         let is_recently_checked = |set: &FileSetState| {
             set.checked_at
                 .is_some_and(|checked_at| checked_at.elapsed() < RECHECK_INTERVAL_PER_BLOB * set.blobs.len() as u32)
@@ -157,29 +169,19 @@ impl BlobFetcher {
         {
             return Ok(());
         }
-        if self.stores.is_empty() && !self.open_next_store() {
-            return Err(self.storage_failure_outcome());
-        }
         let set = self.file_sets.get_mut(&set_id).expect("the file set was found above");
         if !std::mem::replace(&mut set.is_ref_counted, true) {
-            set.blobs.keys().for_each(|blob| *self.ref_counts.entry(*blob).or_default() += 1);
+            set.blobs.keys().for_each(|blob| self.downloader.retain(*blob));
         }
-        let required_blobs: Vec<(BlobId, u64)> =
-            set.blobs.iter().map(|(blob, size_bytes)| (*blob, *size_bytes)).collect();
-        for (blob, size_bytes) in self.stores.iter_mut().fold(required_blobs, |blobs, store| store.find_missing(&blobs))
-        {
-            if let btree_map::Entry::Vacant(entry) = self.downloads.entry(blob) {
-                entry.insert(BlobDownload::new(self.next_stream_id, size_bytes));
-                self.request_queue.push_back(blob);
-            }
+        let required_blobs = set.blobs.iter().map(|(blob, (size_bytes, _))| (*blob, *size_bytes)).collect();
+        for (blob, size_bytes) in self.downloader.find_missing(required_blobs)? {
+            let path = &set.entries[set.blobs[&blob].1].path[..];
+            // All chunks of stdin have the same path, but are not versions of each other.
+            self.downloader.start(blob, size_bytes, if path == STDIN_CHUNK_PATH { &[] } else { path });
             self.missing_blobs.entry(set_id).or_default().insert(blob);
         }
         set.checked_at = Some(Instant::now());
         Ok(())
-    }
-
-    fn lookup_sets<'a>(&'a self, set_ids: &'a [FileSetId]) -> impl Iterator<Item = &'a FileSetState> {
-        set_ids.iter().filter_map(|set_id| self.file_sets.get(set_id))
     }
 
     /// Returns the waiting attempts that need a file set.
@@ -206,10 +208,7 @@ impl BlobFetcher {
             return;
         }
         self.waiting_attempts.remove(&attempt);
-        let mut staged = StagedInputs {
-            store_dirs: self.stores.iter().map(|store| store.dir.clone()).collect(),
-            ..StagedInputs::default()
-        };
+        let mut staged = StagedInputs { store_dirs: self.downloader.store_dirs(), ..StagedInputs::default() };
         for (set_id, set) in set_ids.iter().filter_map(|set_id| Some((set_id, self.file_sets.get(set_id)?))) {
             match set_id {
                 FileSetId::Job(_) => staged.shared_inputs = Some(Arc::clone(&set.entries)),
@@ -250,119 +249,36 @@ impl BlobFetcher {
         self.events.push(FetchEvent::Staged { attempt, result: Err(outcome) });
     }
 
-    /// Opens a store in the next usable candidate directory. Returns false if none remains.
-    fn open_next_store(&mut self) -> bool {
-        while let Some(dir) = self.candidate_dirs.pop_front() {
-            match BlobStore::open(dir.clone(), self.max_store_bytes) {
-                Ok(store) => {
-                    self.stores.push(store);
-                    return true;
-                }
-                Err(error) => self.store_errors.push(format_store_error(&dir, &error)),
-            }
-        }
-        false
+    fn storage_failure(&self, error: &dyn std::error::Error) -> AttemptOutcome {
+        AttemptOutcome::host_degraded(format!("cannot store files on {}: {error}", self.host_name))
     }
 
-    /// Handles a failure to write `blob` by switching to the next store and restarting all active downloads. If no
-    /// other store is usable, fails the download of `blob`.
-    fn switch_store(&mut self, blob: BlobId, error: &io::Error) {
-        let error_count = self.store_errors.len();
-        self.store_errors.extend(self.stores.last().map(|store| format_store_error(&store.dir, error)));
-        if !self.open_next_store() {
-            let outcome = self.storage_failure_outcome();
-            // Forget the error, because the current store may have space again for the next blob.
-            self.store_errors.truncate(error_count);
-            return self.fail_download(blob, &outcome);
-        }
-        self.request_queue = self.downloads.keys().copied().collect();
-        for download in self.downloads.values_mut() {
-            *download = BlobDownload::new(self.next_stream_id, download.total_bytes);
-        }
-    }
-
-    fn storage_failure_outcome(&self) -> AttemptOutcome {
-        AttemptOutcome::host_degraded(format!(
-            "cannot store files on {}: {}",
-            self.host_name,
-            self.store_errors.join("; ")
-        ))
-    }
-
-    fn on_chunk_data(&mut self, stream_id: u64, data: &[u8]) {
-        let Some(request) = self.in_flight.get_mut(&stream_id) else { return };
-        request.received_bytes += data.len() as u64;
-        let blob = request.blob;
-        let is_oversized = request.received_bytes > request.requested_bytes;
-        let Some(download) = self.downloads.get_mut(&blob).filter(|download| stream_id >= download.first_stream_id)
-        else {
-            return;
-        };
-        if is_oversized {
-            return self.fail_download(
-                blob,
-                &AttemptOutcome::failed("input upload failed: received more data than requested"),
-            );
-        }
-        if let Some(Err(error)) = download.partial.as_mut().map(|partial| partial.write(data)) {
-            self.switch_store(blob, &error);
-        }
-    }
-
-    fn on_chunk_finished(&mut self, stream_id: u64, failure: Option<String>) {
-        let Some(request) = self.in_flight.remove(&stream_id) else { return };
-        self.in_flight_bytes -= request.requested_bytes;
-        let blob = request.blob;
-        let Some(download) = self.downloads.get_mut(&blob).filter(|download| stream_id >= download.first_stream_id)
-        else {
-            return;
-        };
-        if let Some(reason) = failure {
-            return self.fail_download(blob, &AttemptOutcome::inputs_changed(reason));
-        }
-        if request.received_bytes != request.requested_bytes {
-            return self.fail_download(
-                blob,
-                &AttemptOutcome::failed("input upload failed: received less data than requested"),
-            );
-        }
-        download.received_bytes += request.requested_bytes;
-        if download.received_bytes == download.total_bytes {
-            self.commit_blob(blob);
-        }
-    }
-
-    fn commit_blob(&mut self, blob: BlobId) {
-        let partial = self.downloads.get_mut(&blob).and_then(|download| download.partial.take());
-        let (Some(partial), Some(store)) = (partial, self.stores.last_mut()) else { return };
-        let result = if blob.is_single_use() {
-            self.single_use_files.insert(blob, Arc::new(partial.temp_file));
-            Ok(true)
-        } else {
-            store.commit(partial, |blob| self.ref_counts.contains_key(&blob))
-        };
-        match result {
-            Ok(true) => {
-                self.downloads.remove(&blob);
-                let completed_sets = self
-                    .missing_blobs
-                    .extract_if(.., |_, missing| missing.remove(&blob) && missing.is_empty())
-                    .collect::<Vec<_>>();
-                for (set_id, _) in completed_sets {
-                    self.attempts_waiting_for(set_id)
-                        .into_iter()
-                        .for_each(|attempt| self.report_staged_or_wait(attempt));
+    fn on_downloaded(&mut self, blob: BlobId, single_use_file: Option<TempBlobFile>) {
+        self.single_use_files.extend(single_use_file.map(|file| (blob, Arc::new(file))));
+        let completed_sets: Vec<_> =
+            self.missing_blobs.extract_if(.., |_, missing| missing.remove(&blob) && missing.is_empty()).collect();
+        for (set_id, _) in completed_sets {
+            let result = match self.file_sets.get(&set_id) {
+                Some(FileSetState { unread_list: Some(_), .. }) => self.prepare_set(set_id),
+                _ => Ok(()),
+            };
+            for attempt in self.attempts_waiting_for(set_id) {
+                match &result {
+                    Ok(()) => self.report_staged_or_wait(attempt),
+                    Err(outcome) => self.fail_attempt(attempt, outcome.clone()),
                 }
             }
-            Ok(false) => self.fail_download(blob, &self.hash_mismatch_error(blob).into_outcome(&self.host_name)),
-            Err(error) => self.switch_store(blob, &error),
         }
     }
 
-    /// Abandons the download of a blob, and fails all attempts that need it.
-    fn fail_download(&mut self, blob: BlobId, outcome: &AttemptOutcome) {
-        self.downloads.remove(&blob);
-        self.request_queue.retain(|queued| *queued != blob);
+    /// Fails all attempts that need a blob.
+    fn on_download_failed(&mut self, blob: BlobId, error: DownloadError) {
+        let outcome = match error {
+            DownloadError::Storage(_) => self.storage_failure(&error),
+            DownloadError::Unavailable(reason) => AttemptOutcome::inputs_changed(reason),
+            DownloadError::InvalidReply => AttemptOutcome::failed(format!("input upload failed: {error}")),
+            DownloadError::HashMismatch => self.hash_mismatch_error(blob).into_outcome(&self.host_name),
+        };
         let failed_sets: Vec<_> = self.missing_blobs.extract_if(.., |_, missing| missing.contains(&blob)).collect();
         for (set_id, _) in failed_sets {
             self.file_sets.entry(set_id).or_default().checked_at = None;
@@ -384,75 +300,20 @@ impl BlobFetcher {
         self.attempt_sets.remove(&attempt);
         self.waiting_attempts.remove(&attempt);
         self.missing_blobs.remove(&FileSetId::Attempt(attempt));
-        let Some(set) = self.file_sets.remove(&FileSetId::Attempt(attempt)).filter(|set| set.is_ref_counted) else {
-            return;
-        };
-        let download_count = self.downloads.len();
-        for blob in set.blobs.into_keys() {
-            if let Some(ref_count) = self.ref_counts.get_mut(&blob) {
-                *ref_count -= 1;
-                if *ref_count == 0 {
-                    self.ref_counts.remove(&blob);
-                    // No attempt needs this blob anymore. Chunks that still arrive are discarded.
-                    self.downloads.remove(&blob);
-                    self.single_use_files.remove(&blob);
-                }
+        let Some(set) = self.file_sets.remove(&FileSetId::Attempt(attempt)) else { return };
+        let file_blobs = set.blobs.into_keys().filter(|_| set.is_ref_counted);
+        for blob in file_blobs.chain(set.unread_list.map(|list| list.blob)) {
+            if self.downloader.release(blob) {
+                self.single_use_files.remove(&blob);
             }
         }
-        if self.downloads.len() < download_count {
-            self.request_queue.retain(|queued| self.downloads.contains_key(queued));
-        }
     }
-
-    /// Requests chunks of the queued blobs until an in-flight limit is reached.
-    fn request_chunks(&mut self) {
-        if self.in_flight.len() + MIN_REQUEST_GROUP_CHUNKS > MAX_IN_FLIGHT_CHUNKS {
-            return;
-        }
-        while self.in_flight.len() < MAX_IN_FLIGHT_CHUNKS && self.in_flight_bytes < MAX_IN_FLIGHT_BYTES {
-            let (Some(blob), Some(store)) = (self.request_queue.front().copied(), self.stores.last()) else { return };
-            let Some(download) = self.downloads.get_mut(&blob) else { return };
-            if download.partial.is_none() {
-                match store.create_partial(blob) {
-                    Ok(partial) => download.partial = Some(partial),
-                    // The host is out of file descriptors or memory. Retry after an active download has finished and
-                    // closed its file.
-                    Err(error) if capacity::is_resource_shortage(&error) && !self.in_flight.is_empty() => return,
-                    Err(error) => {
-                        self.switch_store(blob, &error);
-                        continue;
-                    }
-                }
-            }
-            let requested_bytes = (download.total_bytes - download.requested_bytes).min(MAX_BLOB_CHUNK_BYTES);
-            let stream_id = self.next_stream_id;
-            let offset = download.requested_bytes;
-            self.next_stream_id += 1;
-            download.requested_bytes += requested_bytes;
-            if download.requested_bytes == download.total_bytes {
-                self.request_queue.pop_front();
-            }
-            self.in_flight.insert(stream_id, ChunkRequest { blob, requested_bytes, received_bytes: 0 });
-            self.in_flight_bytes += requested_bytes;
-            self.events.push(FetchEvent::RequestChunk { stream_id, blob, offset, length_bytes: requested_bytes });
-        }
-    }
-}
-
-impl BlobDownload {
-    fn new(first_stream_id: u64, total_bytes: u64) -> Self {
-        Self { first_stream_id, total_bytes, requested_bytes: 0, partial: None, received_bytes: 0 }
-    }
-}
-
-fn format_store_error(dir: &Path, error: &io::Error) -> String {
-    format!("{}: {error}", dir.display())
 }
 
 impl FileSetState {
     fn extend(&mut self, entries: Vec<FileEntry>) {
-        for entry in &entries {
-            self.blobs.extend(required_blob(entry));
+        for (index, entry) in (self.entries.len()..).zip(&entries) {
+            self.blobs.extend(required_blob(entry).map(|(blob, size_bytes)| (blob, (size_bytes, index))));
             // Only an unsafe path is an error. An input symlink may point outside the task directory.
             if self.validation_error.is_none() {
                 self.validation_error = entry.validation_error().filter(|_| !is_safe_relative_path(&entry.path));

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use titan_blobs::store::TempBlobFile;
-use titan_proto::files::{BlobId, FileEntry, FileSetId};
+use titan_blobs::partial::TempBlobFile;
+use titan_proto::files::{BlobRequest, FileEntry, FileListBlob, FileSetId};
 use titan_proto::id::AttemptId;
 use titan_proto::message::AttemptOutcome;
 
@@ -34,6 +34,8 @@ pub struct StagedInputs {
 pub enum FetchCommand {
     /// Adds entries to a file set, which lists the inputs of a job or of one attempt.
     AddEntries { set: FileSetId, entries: Vec<FileEntry> },
+    /// Defines a file set by a blob, which is downloaded when an attempt first needs the set.
+    SetList { set: FileSetId, list: FileListBlob },
     /// Downloads the missing blobs of the file sets that an attempt needs. Answered by [`FetchEvent::Staged`].
     Stage { attempt: AttemptId, sets: Vec<FileSetId> },
     /// Delivers data for a requested chunk.
@@ -50,8 +52,8 @@ pub enum FetchCommand {
 #[derive(Debug)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum FetchEvent {
-    /// Requests a chunk of a blob from the manager.
-    RequestChunk { stream_id: u64, blob: BlobId, offset: u64, length_bytes: u64 },
+    /// Requests a range of a blob from the manager.
+    Request(BlobRequest),
     /// Reports that an attempt's inputs are available, or the attempt's outcome if they could not be fetched.
     Staged { attempt: AttemptId, result: Result<StagedInputs, AttemptOutcome> },
 }

@@ -35,10 +35,31 @@ pub(crate) mod workspace;
 
 use std::path::PathBuf;
 use std::sync::mpsc::{self, Sender};
+use std::sync::{Arc, Mutex};
 use std::thread;
+
+use titan_platform::sync::lock;
+use titan_proto::message::TransferSample;
 
 pub use fetch::BlobFetcher;
 pub use messages::{FetchCommand, FetchEvent, StagedInputs};
+
+/// The progress of the fetch thread's downloads.
+#[derive(Debug, Default)]
+pub(crate) struct FetchProgress(Mutex<TransferSample>);
+
+impl FetchProgress {
+    /// Returns the progress since the last call.
+    pub(crate) fn take_sample(&self) -> TransferSample {
+        let mut sample = lock(&self.0);
+        TransferSample { transferred_bytes: std::mem::take(&mut sample.transferred_bytes), ..*sample }
+    }
+
+    fn update(&self, written_bytes: u64, remaining_bytes: u64) {
+        let mut sample = lock(&self.0);
+        *sample = TransferSample { transferred_bytes: sample.transferred_bytes + written_bytes, remaining_bytes };
+    }
+}
 
 /// Spawns the fetch thread, which keeps disk I/O off the agent's event loop. The thread handles commands in order, and
 /// exits when all senders are dropped.
@@ -49,17 +70,21 @@ pub(crate) fn spawn_fetch_thread(
     host_name: String,
     max_cache_bytes: u64,
     scratch_dirs: Vec<PathBuf>,
+    progress: Arc<FetchProgress>,
     on_events: impl Fn(Vec<FetchEvent>) + Send + 'static,
 ) -> std::io::Result<Sender<FetchCommand>> {
     let (sender, receiver) = mpsc::channel();
     thread::Builder::new().name("files".to_owned()).spawn(move || {
         let mut fetcher =
             BlobFetcher::new(host_name, titan_blobs::store::candidate_dirs(scratch_dirs), max_cache_bytes);
-        receiver
-            .into_iter()
-            .map(|command| fetcher.handle(command))
-            .filter(|events| !events.is_empty())
-            .for_each(on_events);
+        for command in receiver {
+            let written_bytes = fetcher.written_bytes();
+            let events = fetcher.handle(command);
+            progress.update(fetcher.written_bytes() - written_bytes, fetcher.remaining_bytes());
+            if !events.is_empty() {
+                on_events(events);
+            }
+        }
     })?;
     Ok(sender)
 }

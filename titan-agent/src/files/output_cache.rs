@@ -2,7 +2,6 @@
 //!
 //! This runs on the threads of the attempts, because a large copy would hold up the downloads of the fetch thread.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -21,13 +20,11 @@ pub(crate) struct OutputCache {
     max_store_bytes: u64,
     /// Opened on first use. `None` if the host has no such store.
     store: OnceLock<Option<Mutex<BlobStore>>>,
-    /// The blobs that are being copied. Tasks may write identical files, and a blob can have only one writer.
-    unfinished_blobs: Mutex<BTreeSet<BlobId>>,
 }
 
 impl OutputCache {
     pub(crate) fn new(max_store_bytes: u64) -> Self {
-        Self { max_store_bytes, store: OnceLock::new(), unfinished_blobs: Mutex::default() }
+        Self { max_store_bytes, store: OnceLock::new() }
     }
 
     /// Adds the content of a regular file, unless it would displace most of the store.
@@ -37,18 +34,12 @@ impl OutputCache {
             return Ok(());
         }
         let open_store = || {
-            let dir = store::candidate_dirs(Vec::new()).pop()?;
+            let dir = store::persistent_dir()?;
             BlobStore::open(dir, self.max_store_bytes).ok().map(Mutex::new)
         };
         let Some(store) = self.store.get_or_init(open_store) else { return Ok(()) };
         let file = File::open(path)?;
-        let blob = store::hash_file(&file)?;
-        if !lock(&self.unfinished_blobs).insert(blob) {
-            return Ok(());
-        }
-        let result = copy_if_missing(store, &file, blob, metadata.len());
-        lock(&self.unfinished_blobs).remove(&blob);
-        result
+        copy_if_missing(store, &file, store::hash_file(&file)?, metadata.len())
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -70,6 +70,11 @@ impl OutputBudget {
 
     fn is_full(&self) -> bool {
         lock(&self.usage).is_full()
+    }
+
+    /// Returns the amount of output that is waiting on disk.
+    pub(crate) fn spilled_bytes(&self) -> u64 {
+        self.spilled_bytes.load(Ordering::Relaxed)
     }
 
     fn add_queued_bytes(&self, length: usize) {

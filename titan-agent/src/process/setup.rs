@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use titan_fs::cache;
+use titan_platform::errors::is_resource_shortage;
 use titan_platform::spawn::{ProgramSpec, Redirect, SpawnedProcess};
 use titan_platform::sync::lock;
 use titan_proto::command::{PROJECT_DIR_ENV, SETUP_DIR_ENV, SETUP_STATUS_CHECK, VENV_DIR_ENV};
@@ -25,7 +26,7 @@ use super::tree::TaskProcessTree;
 use crate::files::materialize::MaterializeError;
 use crate::files::workspace::TaskWorkspace;
 use crate::poll::wait_readable;
-use crate::{capacity, venv};
+use crate::venv;
 
 /// Maximum run time of a setup script.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -105,7 +106,7 @@ fn run_script(
     if is_stop_requested(stop_pipe) {
         return Err(AttemptOutcome::Cancelled.into());
     }
-    let to_start_error = |error: io::Error| match capacity::is_resource_shortage(&error) {
+    let to_start_error = |error: io::Error| match is_resource_shortage(&error) {
         true => CommandStartError::ResourceShortage(error),
         false => AttemptOutcome::setup_failed(format!("cannot run setup on {}: {error}", attempt.host.name)).into(),
     };

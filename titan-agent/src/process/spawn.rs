@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::io::Errno;
+use titan_platform::errors::is_resource_shortage;
 use titan_platform::spawn::{ProgramSpec, SpawnError, SpawnedProcess};
 use titan_proto::message::AttemptOutcome;
 
@@ -14,7 +15,6 @@ use super::attempt::CommandAttempt;
 use super::interpreter::{ExecDiagnosis, ProgramInterpreter, may_be_script, shell_quote};
 use super::path_search::is_executable;
 use super::shell;
-use crate::capacity;
 
 /// Maximum number of times to try to execute a file that is still open for writing (`ETXTBSY`). A file can be in that
 /// state briefly after it was written.
@@ -77,7 +77,7 @@ fn classify_spawn_error(program: &ProgramSpec<'_>, attempt: &CommandAttempt, err
             let working_dir = program.working_dir.as_deref().unwrap_or_default().to_string_lossy();
             AttemptOutcome::host_unsuitable(format!("cannot change to directory {working_dir} on {host_name}: {error}"))
         }
-        SpawnError::Setup(error) | SpawnError::Exec(error) if capacity::is_resource_shortage(&error) => {
+        SpawnError::Setup(error) | SpawnError::Exec(error) if is_resource_shortage(&error) => {
             return CommandStartError::ResourceShortage(error);
         }
         SpawnError::Setup(error) => AttemptOutcome::host_unsuitable(format_reason(&error.to_string())),

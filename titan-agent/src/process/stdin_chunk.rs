@@ -10,11 +10,11 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 
 use titan_blobs::store;
+use titan_platform::errors::is_resource_shortage;
 use titan_proto::files::{ContentSource, FileEntryKind};
 use titan_proto::message::AttemptOutcome;
 
 use super::spawn::CommandStartError;
-use crate::capacity;
 use crate::files::StagedInputs;
 use crate::files::materialize::FileRange;
 
@@ -36,7 +36,7 @@ impl ChunkWriter {
         if inputs.stdin_segments.is_empty() {
             return Ok(None);
         }
-        let ranges = open_ranges(inputs).map_err(|error| match capacity::is_resource_shortage(&error) {
+        let ranges = open_ranges(inputs).map_err(|error| match is_resource_shortage(&error) {
             true => CommandStartError::ResourceShortage(error),
             false => AttemptOutcome::inputs_changed(format_read_error(&error)).into(),
         })?;

@@ -10,7 +10,7 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use titan_proto::frame::FrameDecoder;
+use titan_proto::frame::{self, FrameDecoder};
 
 use super::error::ServeError;
 
@@ -28,6 +28,8 @@ pub(super) struct ManagerConnectionId(pub(super) u64);
 #[derive(Debug)]
 pub(super) enum ManagerConnectionEvent {
     Received(Vec<u8>),
+    /// The pending write was compressed to this length, and is about to start.
+    Compressed(usize),
     WriteFinished,
     /// The input reached EOF, or a read or write failed.
     Closed,
@@ -49,9 +51,17 @@ pub(super) struct ManagerConnection {
     pub(super) phase: ConnectionPhase,
     /// Whether a write is in progress.
     pub(super) is_writing: bool,
-    write_tx: SyncSender<Vec<u8>>,
+    write_tx: SyncSender<PendingWrite>,
     /// The socket to the bridge. Shutting it down terminates the bridge and both I/O threads.
     bridge: Option<UnixStream>,
+}
+
+/// Bytes for the writer thread.
+#[derive(Debug)]
+pub(super) enum PendingWrite {
+    Plain(Vec<u8>),
+    /// Frames that the thread compresses first.
+    Compressible(Vec<u8>),
 }
 
 /// The phase of a connection.
@@ -74,18 +84,18 @@ impl ManagerConnection {
         notify: impl Fn(ManagerConnectionEvent) -> bool + Send + Clone + 'static,
     ) -> Result<Self, ServeError> {
         let ConnectionStreams { input, output, bridge } = streams;
-        let (write_tx, write_rx) = mpsc::sync_channel::<Vec<u8>>(1);
+        let (write_tx, write_rx) = mpsc::sync_channel(1);
         let reader_notify = notify.clone();
         spawn_thread("reader", move || read_loop(input, reader_notify))?;
         spawn_thread("writer", move || write_loop(output, &write_rx, notify))?;
-        let is_writing = write_tx.send(hello).is_ok();
+        let is_writing = write_tx.send(PendingWrite::Plain(hello)).is_ok();
         let phase = ConnectionPhase::Handshaking { buffer: Vec::new(), deadline: Instant::now() + HANDSHAKE_TIMEOUT };
         Ok(Self { id, phase, is_writing, write_tx, bridge })
     }
 
     /// Passes bytes to the writer thread. The caller must ensure that no other write is in progress.
-    pub(super) fn write(&mut self, bytes: Vec<u8>) {
-        self.is_writing = self.write_tx.send(bytes).is_ok();
+    pub(super) fn write(&mut self, write: PendingWrite) {
+        self.is_writing = self.write_tx.send(write).is_ok();
     }
 }
 
@@ -118,8 +128,20 @@ fn read_loop(mut input: impl Read, notify: impl Fn(ManagerConnectionEvent) -> bo
     }
 }
 
-fn write_loop(mut output: impl Write, write_rx: &Receiver<Vec<u8>>, notify: impl Fn(ManagerConnectionEvent) -> bool) {
-    while let Ok(bytes) = write_rx.recv() {
+fn write_loop(
+    mut output: impl Write,
+    write_rx: &Receiver<PendingWrite>,
+    notify: impl Fn(ManagerConnectionEvent) -> bool,
+) {
+    while let Ok(write) = write_rx.recv() {
+        let bytes = match write {
+            PendingWrite::Plain(bytes) => bytes,
+            PendingWrite::Compressible(frames) => {
+                let bytes = frame::compress(frames);
+                notify(ManagerConnectionEvent::Compressed(bytes.len()));
+                bytes
+            }
+        };
         if output.write_all(&bytes).and_then(|()| output.flush()).is_err() {
             drop(output);
             // The manager's final goodbye message may still be unread, so give the reader time to drain the input.

@@ -3,25 +3,29 @@
 //! The requests either install Python environments, or list and download *retained* files: files that tasks wrote, but
 //! that stayed on the host.
 
+use std::fs::File;
 use std::io::{self, BufWriter, Read, Write};
+use std::path::PathBuf;
 
-use titan_blobs::archive;
-use titan_proto::codec;
-use titan_proto::helper::{self, HelperReply, HelperRequest};
+use titan_blobs::download::{BlobDownloader, DownloadEvent};
+use titan_blobs::{archive, store};
+use titan_proto::files::BlobId;
+use titan_proto::helper::{self, BlobEncoding, HelperReply, HelperRequest};
+use titan_proto::{codec, compression};
 
 use crate::files::retained::{self, AttemptKey};
 use crate::scratch::ScratchDirs;
 use crate::venv::VenvInstaller;
 
 const MAX_ATTEMPTS_PER_REPLY: usize = 10_000;
+const MAX_REQUEST_BYTES: u64 = 256 << 10;
 
 pub(super) fn serve() -> io::Result<()> {
     let mut input = io::stdin().lock();
     let mut output = BufWriter::with_capacity(64 << 10, io::stdout().lock());
     let mut installer = VenvInstaller::default();
     while let Some(request) = read_request(&mut input)? {
-        let mut send =
-            |reply: HelperReply| output.write_all(&helper::encode_message(&reply).map_err(io::Error::other)?);
+        let mut send = |reply: HelperReply| write_reply(&mut output, &reply);
         let final_reply = match request {
             HelperRequest::ListRetained { retention_key } => {
                 // After a reboot, the files of interrupted attempts may still be in an abandoned scratch directory.
@@ -47,17 +51,63 @@ pub(super) fn serve() -> io::Result<()> {
             HelperRequest::InstallLocked { lockfile } => {
                 installer.install_from_lockfile(&lockfile).map(|()| HelperReply::Done)
             }
-            HelperRequest::Data(chunk) => {
-                installer.unpack(&chunk);
-                // This request has no reply.
-                continue;
-            }
+            HelperRequest::UnpackBlob { blob, size_bytes, name } => installer
+                .fallback_store_dir()
+                .and_then(|dir| download_blob(&mut input, &mut output, dir, (blob, size_bytes), &name))
+                .and_then(|archive| installer.unpack(archive))
+                .map(|()| HelperReply::Done),
+            HelperRequest::BlobReply { .. } => Err(io::ErrorKind::InvalidData.into()),
             HelperRequest::FinishVenv => installer.finish().map(|()| HelperReply::Done),
         };
-        send(final_reply.unwrap_or_else(|error| HelperReply::Failed(error.to_string())))?;
+        write_reply(&mut output, &final_reply.unwrap_or_else(|error| HelperReply::Failed(error.to_string())))?;
         output.flush()?;
     }
     Ok(())
+}
+
+/// Requests whatever the host's cache lacks of a blob, and opens the blob.
+fn download_blob(
+    input: &mut impl Read,
+    output: &mut impl Write,
+    fallback_store_dir: PathBuf,
+    (blob, size_bytes): (BlobId, u64),
+    name: &[u8],
+) -> io::Result<File> {
+    let store_dirs = store::persistent_dir().into_iter().chain([fallback_store_dir]).collect();
+    let mut downloader = BlobDownloader::new(store_dirs, store::DEFAULT_MAX_BYTES, MAX_REQUEST_BYTES);
+    downloader.retain(blob);
+    if !downloader.find_missing(vec![(blob, size_bytes)]).map_err(io::Error::other)?.is_empty() {
+        downloader.start(blob, size_bytes, name);
+    }
+    loop {
+        let mut requests = Vec::new();
+        for event in downloader.poll() {
+            match event {
+                DownloadEvent::Request(request) => requests.push(request),
+                DownloadEvent::Finished { result, .. } => drop(result.map_err(io::Error::other)?),
+            }
+        }
+        if requests.is_empty() {
+            return store::open_blob(&downloader.store_dirs(), blob);
+        }
+        write_reply(output, &HelperReply::Requests(requests.clone()))?;
+        output.flush()?;
+        for request in requests {
+            let data = match read_request(input)? {
+                Some(HelperRequest::BlobReply { encoding: BlobEncoding::Plain, data }) => data,
+                Some(HelperRequest::BlobReply { encoding: BlobEncoding::Deflate, data }) => {
+                    compression::inflate(&data).ok_or(io::ErrorKind::InvalidData)?.into()
+                }
+                _ => return Err(io::ErrorKind::InvalidData.into()),
+            };
+            downloader.on_data(request.stream, &data);
+            downloader.on_reply_finished(request.stream, None);
+        }
+    }
+}
+
+fn write_reply(output: &mut impl Write, reply: &HelperReply) -> io::Result<()> {
+    output.write_all(&helper::encode_message(reply).map_err(io::Error::other)?)
 }
 
 /// Reads a length-prefixed request. Returns `None` at EOF.

@@ -20,6 +20,7 @@ mod housekeeping;
 mod service_log;
 mod slow_results;
 mod start_queue;
+mod transfer_reports;
 mod transport;
 
 use std::collections::BTreeMap;
@@ -56,6 +57,7 @@ use crate::files::{FetchCommand, FetchEvent, StagedInputs, retained};
 use crate::process::OutputBudget;
 use crate::results::{ResultStreams, encode};
 use crate::scratch::ScratchDirs;
+use transfer_reports::TransferReporter;
 
 /// Maximum number of queued events. When the inbox is full, the reader and executor threads block.
 const INBOX_CAPACITY: usize = 1024;
@@ -142,6 +144,7 @@ struct AgentServer {
     executors: Option<Executors>,
     /// Sends commands to the fetcher thread. `None` until the current manager has configured the agent.
     fetcher: Option<Sender<FetchCommand>>,
+    transfer_reporter: TransferReporter,
     /// The fetched input files of attempts that have not been passed to `start_queue` yet.
     staged_inputs: BTreeMap<AttemptId, StagedInputs>,
     /// Limits the amount of command output that the manager has not acknowledged.
@@ -189,6 +192,7 @@ impl AgentServer {
             reported_lease: (Timestamp::default(), Duration::ZERO),
             executors: None,
             fetcher: None,
+            transfer_reporter: TransferReporter::default(),
             staged_inputs: BTreeMap::new(),
             output_budget: Arc::default(),
             scratch,
@@ -302,8 +306,8 @@ impl AgentServer {
 
     fn on_fetch_event(&mut self, event: FetchEvent) -> Result<(), ServeError> {
         match event {
-            FetchEvent::RequestChunk { stream_id, blob, offset, length_bytes } => {
-                self.send(&ToManager::RequestBlobChunk { stream: stream_id, blob, offset, length_bytes });
+            FetchEvent::Request(request) => {
+                self.send(&ToManager::RequestBlob(request));
                 Ok(())
             }
             FetchEvent::Staged { attempt, result } => {

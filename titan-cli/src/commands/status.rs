@@ -286,6 +286,9 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             .map(|(host, reason)| format!("the manager replica on {host} is down: {reason}"));
         leader_line.chain(unavailable_lines).for_each(|line| text.push_str(&format!("  {}\n", printable(&line))));
     }
+    if view.state == BatchLifecycle::Running {
+        progress.describe_transfers().iter().for_each(|transfer| text.push_str(&format!("  {transfer}\n")));
+    }
     for reason in &progress.wait_reasons {
         let _ = writeln!(text, "  {}", printable(&reason.to_string()));
     }
@@ -424,6 +427,8 @@ fn format_json(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             "workers": progress.workers,
             "services": progress.services.iter().map(service_replica_json).collect::<Vec<_>>(),
             "waits": progress.wait_reasons,
+            "upload": progress.upload,
+            "download": progress.download,
             "failures": failures.iter().map(ListedFailure::to_json).collect::<Vec<_>>(),
             "resume_command": suggested_resume_command(batch, view),
             "continue_with": suggested_resume_command(batch, view),

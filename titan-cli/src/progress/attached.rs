@@ -60,6 +60,7 @@ fn to_snapshot(progress: &BatchProgress) -> ProgressSnapshot {
     if failed > 0 {
         status_line.push_str(&format!(", {failed} failed"));
     }
+    status_line.extend(progress.describe_transfers().iter().map(|transfer| format!("; {transfer}")));
     progress
         .wait_reasons
         .iter()

@@ -6,10 +6,16 @@ use titan_engine::tally::BatchTally;
 use titan_manager::{HostId, ManagerReport, TaskLifecycle};
 use titan_proto::id::TaskId;
 use titan_store::json::format_line;
+use titan_store::transfer_progress::TransferProgress;
 
 /// Wraps a human-readable message in a JSON event.
 pub(super) fn format_message(text: &str) -> String {
     format_line("message", json!({ "text": text }))
+}
+
+/// Formats the progress of the large transfers as a JSON event.
+pub(super) fn format_transfers(upload: Option<TransferProgress>, download: Option<TransferProgress>) -> String {
+    format_line("transfer", json!({ "upload": upload, "download": download }))
 }
 
 /// Formats a notification as a JSON event. Returns `None` if it has no corresponding event.
@@ -75,6 +81,8 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
             task_event(&outcome.task, "CANCELLED", None, None, outcome.reason.as_deref())
         }
         Notification::BytesTransferred { .. }
+        | Notification::Transfers { .. }
+        | Notification::DownloadProgress { .. }
         | Notification::HostAdded { .. }
         | Notification::Stopping(_)
         | Notification::Cancelling

@@ -40,6 +40,7 @@ use titan_spec::batch::{Batch, BatchKind, ProgressMode};
 use titan_store::hints::format_explanation;
 use titan_store::host_status::HostStatus;
 use titan_store::shutdown::ShutdownReason;
+use titan_store::transfer_progress::describe_transfers;
 
 use crate::background;
 pub(crate) use attached::AttachedProgress;
@@ -65,6 +66,9 @@ const MAX_WAIT_REASONS: usize = 3;
 
 /// Run time after which a batch is long enough to be worth detaching.
 const DETACH_HINT_DELAY: Duration = Duration::from_secs(60);
+const TRANSFER_EVENT_INTERVAL: Duration = Duration::from_secs(1);
+/// Upload time that detaching must save to be suggested.
+const MIN_DETACH_SAVING: Duration = Duration::from_secs(30);
 
 /// Shows the progress and messages of a running batch on stderr.
 pub(crate) struct ProgressDisplay {
@@ -87,6 +91,9 @@ pub(crate) struct ProgressDisplay {
     pub(crate) preview_area: Option<PreviewArea>,
     /// Whether to mention `titan detach` once the batch has run for [`DETACH_HINT_DELAY`].
     pub(crate) suggests_detach: bool,
+    /// Whether every host could run the batch without this machine.
+    can_detach: bool,
+    next_transfer_event_at: Instant,
 }
 
 /// Identifies an event that has been reported, usually so that a repeat of the event is not reported again.
@@ -111,6 +118,8 @@ enum DedupKey {
     /// A host was added. While Titan downloads the results of a detached batch, this notification arrives twice: from
     /// the leading manager replica, and from the replicated journal.
     HostAdded(HostId),
+    /// The same inputs are sent to several hosts over a slow link.
+    RepeatedUploads,
     /// A task has left processes running.
     StrayProcesses,
     /// No manager replica of a detached batch is reachable. Reset once the download of its results has caught up.
@@ -161,6 +170,8 @@ impl ProgressDisplay {
                 .filter_map(|host| Some((host.name.clone(), host.pool()?.name)))
                 .collect(),
             preview_area,
+            next_transfer_event_at: Instant::now(),
+            can_detach: batch.cluster.hosts.iter().all(titan_control::client::can_run_detached),
             suggests_detach: mode == ProgressMode::Bar && !batch.cluster.is_local(),
         }
     }
@@ -296,6 +307,32 @@ impl ProgressDisplay {
         }
     }
 
+    /// Prints the progress of the large transfers, if there are any and a JSON event is due.
+    fn print_transfer_event(&mut self, now: Instant) {
+        if self.prints_json_events && now >= self.next_transfer_event_at {
+            let transfers = &self.monitor.tally.transfers;
+            let (upload, download) = (transfers.upload(now), transfers.download(now));
+            if upload.or(download).is_some() {
+                self.next_transfer_event_at = now + TRANSFER_EVENT_INTERVAL;
+                self.print_raw(events::format_transfers(upload, download));
+            }
+        }
+    }
+
+    /// Suggests `--detach` once, if it would save much of the time that the uploads will take.
+    fn warn_about_repeated_uploads(&mut self, now: Instant) {
+        let saved_time = self.monitor.tally.transfers.repeated_upload_time(now);
+        if let Some(saved_time) = saved_time.filter(|time| self.can_detach && *time > MIN_DETACH_SAVING)
+            && self.reported_events.insert(DedupKey::RepeatedUploads)
+        {
+            self.print_info(&format!(
+                "titan: sending the same inputs to each host takes about {} longer than sending them once; to send \
+                 them once, start the batch with --detach, then run 'titan attach'",
+                human_duration(saved_time)
+            ));
+        }
+    }
+
     /// Formats the message for a task that failed without a reported failed attempt. This happens if no host meets the
     /// task's requirements, or if the task's worker was lost too often.
     fn format_failed_task(&mut self, outcome: &TaskOutcome) -> Option<String> {
@@ -362,6 +399,11 @@ impl BatchObserver for ProgressDisplay {
             let command = titan_store::hints::batch_command(&self.monitor.batch_dir, "detach");
             self.print_info(&format!("titan: to keep the batch running while this machine is off, run: {command}"));
         }
+        let now = Instant::now();
+        if !view.manager.is_follower() {
+            self.warn_about_repeated_uploads(now);
+        }
+        self.print_transfer_event(now);
         let blocked_reason = self.monitor.tick(view);
         let BatchMonitor { tally, batch_dir, .. } = &self.monitor;
         self.renderer.tick(|| {
@@ -374,7 +416,9 @@ impl BatchObserver for ProgressDisplay {
                 .collect();
             let format_reason = |reason| format!("; {}", printable(&format_explanation(batch_dir, reason)));
             let wait_reasons = wait_reasons.iter().take(MAX_WAIT_REASONS).map(format_reason);
-            let status_line = format_status_line(tally, &counts) + &wait_reasons.collect::<String>();
+            let transfers = describe_transfers(tally.transfers.upload(now), tally.transfers.download(now));
+            let mut status_line = format_status_line(tally, &counts);
+            status_line.extend(transfers.iter().map(|transfer| format!("; {transfer}")).chain(wait_reasons));
             ProgressSnapshot { status_line, counts, hosts: tally.hosts.clone() }
         });
         blocked_reason.into_iter().for_each(|reason| self.on_notification(&Notification::Blocked { reason }));

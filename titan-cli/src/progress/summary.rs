@@ -3,9 +3,10 @@
 use std::path::PathBuf;
 
 use titan_config::text::{pluralize, printable, truncate_chars};
-use titan_config::units::human_duration;
+use titan_config::units::{human_duration, human_size};
 use titan_engine::summary::RunSummary;
 use titan_lifecycle::{BatchMonitor, RunMode};
+use titan_manager::journal::HostTraffic;
 use titan_manager::{BatchCompletion, FinishReason, TaskCounts};
 use titan_spec::batch::{Batch, BatchKind};
 use titan_store::failures::FailureGroup;
@@ -29,6 +30,8 @@ const MAX_EXCERPT_CHARS: usize = 200;
 
 /// Maximum number of output files that are listed in the headline.
 const MAX_LISTED_OUTPUTS: usize = 3;
+/// Less traffic than this is not worth a line.
+const MIN_LISTED_TRAFFIC_BYTES: u64 = 1 << 20;
 
 /// Formats a run's summary: a headline, the hosts, the failures, and a breakdown of the elapsed time.
 pub(crate) struct SummaryFormatter<'a> {
@@ -64,6 +67,7 @@ impl SummaryFormatter<'_> {
         }
         let folded_task_count = hosts.folded.iter().map(|host| host.completed_count).sum();
         lines.extend(hosts.overflow_line(&pluralize(folded_task_count, "task")));
+        lines.extend(self.traffic_line());
         lines.extend(self.failure_lines());
         if self.batch.kind == BatchKind::Command || matches!(self.mode, RunMode::Download(_)) {
             return lines.join("\n");
@@ -77,6 +81,16 @@ impl SummaryFormatter<'_> {
             human_duration(breakdown.encoding),
         ));
         lines.join("\n")
+    }
+
+    fn traffic_line(&self) -> Option<String> {
+        let HostTraffic { sent_bytes, received_bytes } = self.summary.tally.total_traffic();
+        let was_bottleneck = self.summary.tally.was_link_bottleneck(self.summary.ended_at);
+        let bottleneck_suffix = if was_bottleneck { "; the network was the bottleneck" } else { "" };
+        (!self.batch.cluster.is_local() && (was_bottleneck || sent_bytes + received_bytes >= MIN_LISTED_TRAFFIC_BYTES))
+            .then(|| {
+                format!("  sent {}, received {}{bottleneck_suffix}", human_size(sent_bytes), human_size(received_bytes))
+            })
     }
 
     fn headline(&self) -> String {

@@ -14,6 +14,8 @@ use titan_config::cluster::{Cluster, Host, Ports};
 use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_launch::{DirectTransport, Transport};
+use titan_platform::sync::lock;
+use titan_proto::message::TransferSample;
 use titan_store::detached::{DaemonProtocol, DetachRecord};
 use titan_system::{boxed, now_ms};
 use tokio::sync::{Mutex, Semaphore};
@@ -38,11 +40,32 @@ const MAX_CONCURRENT_CALLS: usize = 16;
 /// A callback that shows a message to the user.
 pub type ReportFn<'r> = &'r mut dyn FnMut(&str);
 
+pub(super) enum UploadError {
+    /// Another upload can continue where this one stopped.
+    ConnectionLost(Error),
+    /// A file has changed, for example because a task's output has replaced it.
+    FileChanged(Error),
+    Failed(Error),
+}
+
+impl<E: Into<Error>> From<E> for UploadError {
+    fn from(error: E) -> Self {
+        Self::Failed(error.into())
+    }
+}
+
+impl UploadError {
+    pub(super) fn into_error(self) -> Error {
+        let (Self::ConnectionLost(error) | Self::FileChanged(error) | Self::Failed(error)) = self;
+        error
+    }
+}
+
 /// The daemons that were started successfully, ordered by node ID.
 pub(super) struct DaemonSet {
     handles: Vec<DaemonHandle>,
-    /// Keeps ssh's control sockets open.
-    _connector: DaemonConnector,
+    /// Also keeps ssh's control sockets open.
+    connector: DaemonConnector,
     /// The random number from which the daemons' names are derived.
     secret: u64,
     /// The daemons that were chosen as manager replicas. Empty until [`Self::configure`] has run.
@@ -132,7 +155,7 @@ impl DaemonSet {
             hosts: handles.iter().map(|handle| handle.host.name.clone()).collect(),
             unreachable_peers: BTreeMap::new(),
         };
-        Ok(Self { handles, _connector: connector, secret, replicas: Vec::new(), connectivity })
+        Ok(Self { handles, connector, secret, replicas: Vec::new(), connectivity })
     }
 
     /// Issues certificates, checks which daemons reach each other, and chooses the replicas.
@@ -223,9 +246,28 @@ impl DaemonSet {
         self.connectivity.host_name(self.replicas[0])
     }
 
-    pub(super) async fn upload(&mut self, entries: &[UploadEntry]) -> Result<(), Error> {
-        let DaemonHandle { host, connection, .. } = &mut self.handles[usize::from(self.replicas[0]) - 1];
-        connection.lock().await.upload(entries).await.map_err(|error| host_error(host, &error))
+    /// Uploads files to the first replica. Returns the number of bytes sent to it so far.
+    pub(super) async fn upload(
+        &mut self,
+        entries: &[UploadEntry],
+        on_progress: impl FnMut(TransferSample),
+    ) -> Result<u64, UploadError> {
+        let DaemonHandle { host, connection, .. } = &self.handles[usize::from(self.replicas[0]) - 1];
+        let mut connection = connection.lock().await;
+        self.connector.pace(&mut connection).await.map_err(|error| host_error(host, &error))?;
+        let DaemonConnection { link, pacing, .. } = &mut *connection;
+        let mut stream = tokio::io::join(&mut *link.reader, &mut *link.writer);
+        match self.connector.upload(&mut stream, pacing.is_some(), entries, on_progress).await {
+            Ok(()) => Ok(pacing.as_ref().map_or(0, |pacing| lock(&pacing.traffic).sent_bytes)),
+            Err(error) if wire::is_connection_lost(&error) => {
+                let message = format!("{}: connection lost during the upload: {error}", printable(&host.name));
+                Err(UploadError::ConnectionLost(Error::local(message)))
+            }
+            Err(error) if entries.iter().any(UploadEntry::has_changed) => {
+                Err(UploadError::FileChanged(host_error(host, &error)))
+            }
+            Err(error) => Err(host_error(host, &error).into()),
+        }
     }
 
     /// Returns the size of the agent upload to each host.

@@ -3,7 +3,7 @@
 //! The log holds journal entries and chunks of task results. The chunks are assembled in the local [`Spool`], the
 //! on-disk storage for results that await delivery to the user.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep};
 
 use super::BatchClient;
 use super::replicas::{FollowEvent, ReplicaGroup, ReplicaGroupError};
+use crate::protocol::FollowStart;
 use crate::record::{RecordHeader, finished_attempt, referenced_result};
 
 /// Capacity of the channel between the connection and the spool writer.
@@ -52,13 +53,14 @@ impl BatchClient {
         let replicas = self.replica_group(detach_record)?;
         let spool = prepared_batch.directory().spool();
         spool.create_dir()?;
-        // Delete the partial results from the spool. The replicated log has all of their bytes, including those that
-        // this machine received before the batch was detached.
-        spool.remove_unassigned_files();
-        let assembler = ResultAssembler {
-            has_live_output: prepared_batch.batch().output.mode.is_live(),
-            ..ResultAssembler::new(&spool, prepared_batch.recovered())
-        };
+        // Before the first download, the partial results are those of the local manager. The replicated log has all of
+        // their bytes, and shows which are still needed.
+        if prepared_batch.recovered().download_positions == (0, 0) {
+            spool.remove_unassigned_files();
+        }
+        let mut assembler = ResultAssembler::new(&spool, prepared_batch.recovered());
+        assembler.stored_result_bytes = spool.take_over_large_partial_results();
+        assembler.has_live_output = prepared_batch.batch().output.mode.is_live();
         // The capacity is 1 because the results of each queued event, which may be large, take up space in the spool.
         let (sender, receiver) = mpsc::channel(1);
         let has_checkpoints = prepared_batch.batch().has_checkpoints();
@@ -112,7 +114,7 @@ impl BatchClient {
         loop {
             let (sender, follow_events) = mpsc::channel(MAX_QUEUED_EVENTS);
             let follow_started_at = Instant::now();
-            let follow_log = replicas.follow(assembler.next_position, sender);
+            let follow_log = replicas.follow(assembler.follow_start(), sender);
             let (follow_result, ()) = tokio::try_join!(
                 async { Ok(follow_log.await) },
                 self.store_events(follow_events, &mut assembler, download_events)
@@ -193,8 +195,18 @@ pub(super) struct ResultAssembler {
     /// Whether output is printed while tasks run, in which case even small partial results must be flushed to the
     /// spool.
     has_live_output: bool,
+    /// The length of each partial result that an interrupted download has left, until its attempt finishes.
+    stored_result_bytes: BTreeMap<AttemptId, u64>,
+    spool: Spool,
     /// The log position of the next record.
     pub(super) next_position: u64,
+}
+
+impl Drop for ResultAssembler {
+    fn drop(&mut self) {
+        // Leave the partial results for the next download, which fetches whatever is missing from them.
+        let _ = self.writer.persist();
+    }
 }
 
 impl ResultAssembler {
@@ -207,14 +219,20 @@ impl ResultAssembler {
             failed_attempts: VecDeque::new(),
             first_unapplied_position,
             has_live_output: false,
+            stored_result_bytes: BTreeMap::new(),
+            spool: spool.clone(),
             next_position,
         }
+    }
+
+    pub(super) fn follow_start(&self) -> FollowStart {
+        FollowStart { position: self.next_position, stored_result_bytes: self.stored_result_bytes.clone() }
     }
 
     /// Completes or discards the result of the attempt that `entry` finishes, if any.
     ///
     /// `is_new` is `false` if an earlier download has already applied the entry. The checksum is then not verified,
-    /// because this download may have resumed in the middle of the result.
+    /// because this download may have resumed in the middle of the result. Stored bytes are always verified.
     fn finish_result(&mut self, entry: &JournalEntry, is_new: bool) -> io::Result<()> {
         let (JournalEntry::Manager { record, .. }, Some(attempt)) = (entry, finished_attempt(entry)) else {
             return Ok(());
@@ -228,11 +246,16 @@ impl ResultAssembler {
             ManagerRecord::TaskFinished { summary, .. } => *summary,
             _ => None,
         };
-        match expected_summary.filter(|_| is_new && self.writer.received_bytes(attempt) > 0) {
+        let is_resumed = self.stored_result_bytes.contains_key(&attempt);
+        match expected_summary.filter(|_| (is_new || is_resumed) && self.writer.received_bytes(attempt) > 0) {
             Some(summary) if !self.writer.finish(attempt, summary)? => {
-                return Err(io::Error::other(format!(
-                    "the result of attempt {attempt} in the replicated log is corrupt"
-                )));
+                self.spool.discard(attempt);
+                return Err(io::Error::other(match is_resumed {
+                    true => {
+                        format!("the partly downloaded result of attempt {attempt} was damaged, and has been removed")
+                    }
+                    false => format!("the result of attempt {attempt} in the replicated log is corrupt"),
+                }));
             }
             None if referenced_result(entry).is_some() => drop(self.writer.finish_unchecked(attempt)?),
             _ => {}
@@ -248,6 +271,7 @@ impl ResultAssembler {
 
     fn discard(&mut self, attempt: AttemptId) {
         self.unfinished_result_positions.remove(&attempt);
+        self.stored_result_bytes.remove(&attempt);
         self.writer.abandon(attempt);
     }
 
@@ -265,7 +289,12 @@ impl ResultAssembler {
             RecordHeader::Empty => return Ok(None),
             RecordHeader::Entries(entries) => entries,
             RecordHeader::ResultChunk { attempt, offset } => {
-                self.unfinished_result_positions.entry(attempt).or_insert(position);
+                if let btree_map::Entry::Vacant(entry) = self.unfinished_result_positions.entry(attempt) {
+                    entry.insert(position);
+                    if let Some(stored_bytes) = self.stored_result_bytes.get(&attempt) {
+                        self.writer.adopt(attempt, *stored_bytes, |_| {})?;
+                    }
+                }
                 self.writer.append_at(attempt, offset, body)?;
                 if self.has_live_output {
                     self.writer.flush();
@@ -303,166 +332,4 @@ impl ResultAssembler {
 }
 
 #[cfg(test)]
-mod tests {
-    use titan_manager::{AcceptedResult, HostId};
-    use titan_proto::id::{Epoch, JobId, TaskId};
-    use titan_proto::message::ResultSummary;
-    use titan_store::spool::batch_spool;
-
-    use super::*;
-
-    const LOG_START: DownloadCursor = DownloadCursor { results_position: 0, entries_position: 0 };
-    /// The `is_synced` argument of `RecoveredState::apply`.
-    const IS_SYNCED: bool = true;
-
-    fn attempt(attempt_number: u32) -> AttemptId {
-        AttemptId { epoch: Epoch(1), number: attempt_number }
-    }
-
-    fn chunk_record(attempt_number: u32, offset: u64, body: &str) -> (RecordHeader, &str) {
-        (RecordHeader::ResultChunk { attempt: attempt(attempt_number), offset }, body)
-    }
-
-    /// Returns the entry that accepts an attempt's result, which must be "one" for attempt 1 and "two" otherwise.
-    fn result_accepted(attempt_number: u32) -> JournalEntry {
-        let task = TaskId { job: JobId(0), index: attempt_number };
-        let content = if attempt_number == 1 { b"one" } else { b"two" };
-        let summary = ResultSummary { size_bytes: 3, crc: crc32fast::hash(content), run_time_us: 0 };
-        let accepted =
-            AcceptedResult { task, attempt: attempt(attempt_number), host: HostId(0), process: None, summary };
-        JournalEntry::Manager { record: ManagerRecord::ResultAccepted(accepted), at_ms: 0 }
-    }
-
-    fn entries_record(entries: &[JournalEntry]) -> (RecordHeader, &'static str) {
-        (RecordHeader::Entries(entries.to_vec()), "")
-    }
-
-    type EntriesAndCursor = (Vec<JournalEntry>, DownloadCursor);
-
-    /// Downloads `log`, resuming from `cursor`. Returns the entries and the new cursor for each record that has
-    /// entries, and the results of attempts 1 and 2.
-    fn download(log: &[(RecordHeader, &str)], cursor: DownloadCursor) -> (Vec<EntriesAndCursor>, [Option<String>; 2]) {
-        let DownloadCursor { results_position, entries_position } = cursor;
-        let directory = tempfile::tempdir().unwrap();
-        let mut recovered = RecoveredState::default();
-        let spool = batch_spool(directory.path());
-        spool.create_dir().unwrap();
-        recovered.apply(JournalEntry::Downloaded { results_position, entries_position }, IS_SYNCED);
-        let mut assembler = ResultAssembler::new(&spool, &recovered);
-        let remaining_log = log[assembler.next_position as usize..].iter().cloned();
-        let entries_and_cursors =
-            remaining_log.filter_map(|(header, body)| assembler.add_record(header, body.as_bytes()).unwrap()).collect();
-        let read_result = |attempt_number| {
-            spool.open_attempt_result(attempt(attempt_number)).unwrap().map(|file| io::read_to_string(file).unwrap())
-        };
-        (entries_and_cursors, [1, 2].map(read_result))
-    }
-
-    /// Returns a log in which the result of attempt 1 is accepted between two chunks of the result of attempt 2.
-    fn interleaved_log() -> [(RecordHeader, &'static str); 6] {
-        let first_entries = entries_record(&[JournalEntry::CancelRequested, result_accepted(1)]);
-        let second_entries = entries_record(&[result_accepted(2)]);
-        [
-            (RecordHeader::Empty, ""),
-            chunk_record(1, 0, "one"),
-            chunk_record(2, 0, "tw"),
-            first_entries,
-            chunk_record(2, 2, "o"),
-            second_entries,
-        ]
-    }
-
-    #[test]
-    fn cursor_stays_at_start_of_unfinished_result() {
-        let (entries_and_cursors, results) = download(&interleaved_log(), LOG_START);
-        let expected_first = (
-            vec![JournalEntry::CancelRequested, result_accepted(1)],
-            DownloadCursor { results_position: 2, entries_position: 4 },
-        );
-        assert_eq!(
-            entries_and_cursors,
-            [expected_first, (vec![result_accepted(2)], DownloadCursor { results_position: 6, entries_position: 6 })]
-        );
-        assert_eq!(results, [Some("one".to_owned()), Some("two".to_owned())]);
-    }
-
-    #[test]
-    fn resumed_download_completes_results_and_replays_only_result_entries() {
-        let (entries_and_cursors, [_, second_result]) =
-            download(&interleaved_log(), DownloadCursor { results_position: 2, entries_position: 4 });
-        assert_eq!(
-            entries_and_cursors[0],
-            (vec![result_accepted(1)], DownloadCursor { results_position: 2, entries_position: 4 })
-        );
-        assert_eq!(second_result.unwrap(), "two");
-    }
-
-    #[test]
-    fn resumed_download_skips_retried_results() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut recovered = RecoveredState::default();
-        recovered.apply(JournalEntry::Downloaded { results_position: 0, entries_position: 1 }, IS_SYNCED);
-        recovered.retried_attempts.insert(attempt(1));
-        let mut assembler = ResultAssembler::new(&batch_spool(directory.path()), &recovered);
-        assert_eq!(
-            assembler.add_record(entries_record(&[result_accepted(1), result_accepted(2)]).0, b"").unwrap().unwrap().0,
-            [result_accepted(2)]
-        );
-    }
-
-    #[test]
-    fn overlapping_chunks_from_two_leaders_are_stored_once() {
-        let log = [
-            chunk_record(1, 0, "on"),
-            (RecordHeader::Empty, ""),
-            chunk_record(1, 1, "ne"),
-            entries_record(&[result_accepted(1)]),
-        ];
-        assert_eq!(download(&log, LOG_START).1[0].as_deref(), Some("one"));
-    }
-
-    #[test]
-    fn result_with_wrong_checksum_is_rejected() {
-        let directory = tempfile::tempdir().unwrap();
-        let mut assembler = ResultAssembler::new(&batch_spool(directory.path()), &RecoveredState::default());
-        assembler.add_record(chunk_record(1, 0, "").0, b"eno").unwrap();
-        assert!(
-            assembler
-                .add_record(entries_record(&[result_accepted(1)]).0, b"")
-                .unwrap_err()
-                .to_string()
-                .contains("corrupt")
-        );
-    }
-
-    #[test]
-    fn failed_attempt_output_is_retained_until_task_finishes() {
-        let task = TaskId { job: JobId(0), index: 1 };
-        let host = HostId(0);
-        let reason = String::new();
-        let record = ManagerRecord::AttemptFailed {
-            task,
-            attempt: attempt(1),
-            host,
-            reason: reason.into(),
-            is_task_fault: true,
-        };
-        let log = [
-            chunk_record(1, 0, "one"),
-            entries_record(&[JournalEntry::Manager { record, at_ms: 0 }]),
-            entries_record(&[result_accepted(1)]),
-        ];
-        assert_eq!(download(&log, LOG_START).1[0].as_deref(), Some("one"));
-    }
-
-    #[test]
-    fn dropped_attempt_discards_output_and_advances_cursor() {
-        let dropped = JournalEntry::Manager { record: ManagerRecord::AttemptDropped { attempt: attempt(1) }, at_ms: 0 };
-        let (entries_and_cursors, results) =
-            download(&[chunk_record(1, 0, "on"), entries_record(&[dropped])], LOG_START);
-        assert_eq!(
-            (entries_and_cursors[0].1, results),
-            (DownloadCursor { results_position: 2, entries_position: 2 }, [None, None])
-        );
-    }
-}
+mod tests;

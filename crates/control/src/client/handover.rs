@@ -7,22 +7,20 @@
 //!
 //! The handover lock is held throughout. If it is released before step 4, the paused manager resumes automatically.
 
-use std::collections::{BTreeMap, HashSet};
-use std::io;
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fs_err as fs;
 use titan_config::Error;
 use titan_config::cluster::Reach;
 use titan_config::text::{pluralize, printable};
-use titan_config::units::human_size;
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::tasks::inputs;
-use titan_fs::{create_private_dir_all, create_private_file};
 use titan_manager::HostId;
-use titan_manager::journal::{HostTraffic, JournalEntry, JournalFile, RecoveredState, TimelineEvent};
+use titan_manager::journal::{HostTraffic, JournalEntry, RecoveredState, TimelineEvent};
 use titan_project::snapshot::InputSnapshot;
+use titan_proto::message::TransferSample;
 use titan_spec::batch::JobValues;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::{BatchDir, OpenedBatch, SNAPSHOT_DIR};
@@ -30,28 +28,40 @@ use titan_store::end_marker::EndMarker;
 use titan_store::hints::{batch_command, check_hosts_command};
 use titan_store::progress::BatchProgress;
 use titan_store::request::BatchRequest;
-use titan_store::saved_pipe::STDIN_FILE;
 use titan_store::specification::{BatchSpecification, LegacyConverter};
-use titan_store::spool::batch_spool;
-use titan_store::{BatchStore, checkpoints, journal, lock, mailbox, versions, view};
+use titan_store::transfer_progress::TransferMeter;
+use titan_store::{BatchStore, lock, mailbox, view};
 use titan_system::now_ms;
 use tokio::time::{sleep, timeout};
 
 use super::BatchClient;
-use super::daemons::{DaemonSet, ReportFn};
+use super::daemons::{DaemonSet, ReportFn, UploadError};
+use super::handover_files::{copy_state_for_upload, list_batch_files};
 use super::placement::ReplicaPlacement;
-use crate::record::finished_attempt;
-use crate::transfer::{PARTIAL_RESULTS_DIR, UploadEntry, link_tree};
+use crate::transfer::UploadEntry;
 
 /// Subdirectory of the batch directory in which the state is assembled for the upload.
 const OUTGOING_DIR: &str = "outgoing";
 /// Upload size above which the upload is reported to the user.
 const REPORT_THRESHOLD_BYTES: u64 = 1 << 20;
+/// The interval between reports of an upload's progress doubles within this range.
+const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+/// Maximum number of times that an upload is resumed.
+const MAX_UPLOAD_RESUMPTIONS: u32 = 20;
 /// Delay before the user is notified that the handover is waiting for running tasks.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Lower bound on the timeout for uploading the state while the manager is paused. It applies if the agents' lease is
 /// very short.
 const MIN_PAUSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Copy)]
+enum UploadScope {
+    /// The snapshot and the inputs of tasks, which can be sent while a manager runs.
+    Inputs,
+    /// Also the journal and the undelivered results.
+    Everything,
+}
 
 /// A handover that is ready to be committed. Dropping it leaves the batch unchanged.
 pub struct PreparedHandover {
@@ -61,6 +71,10 @@ pub struct PreparedHandover {
     /// The input files that have been uploaded, so that a later upload can skip those that have not changed.
     uploaded_entries: HashSet<UploadEntry>,
     has_reported_missing_inputs: bool,
+    /// Whether the daemon has stored any data since the daemons were last started.
+    has_upload_progressed: bool,
+    /// Number of bytes sent to the first replica.
+    sent_bytes: u64,
     /// Locks the directory of an interrupted batch, so that no other process modifies it.
     _directory_lock: Option<BatchDir>,
     _handover_lock: lock::HandoverLock,
@@ -102,19 +116,20 @@ impl BatchClient {
             self.start_daemons(lock, self.batch.current_specification(convert_legacy)?, placement, report).await?;
         let prepare = async {
             self.send_to_manager(&BatchRequest::ReadAllValues).await?;
-            let recovered = view::recover_state(&self.batch.path)?;
-            handover.upload_with_inputs(Vec::new(), recovered, report).await?;
+            self.upload_with_resumption(&mut handover, UploadScope::Inputs, placement, report).await?;
             self.pause_manager(&handover, report).await?;
             // Agents receive no heartbeats during the pause, so the pause must end well before their lease expires.
             let pause_timeout = (effective_lease(&handover.specification) / 2).max(MIN_PAUSE_TIMEOUT);
-            timeout(pause_timeout, handover.upload_state(report)).await.map_err(|_| {
-                let message = format!(
-                    "cannot detach batch {}: its state takes more than half the lease to upload",
-                    self.batch.id
-                );
-                Error::local(message).with_hint("try again when the running tasks have less output")
-            })??;
-            Ok(())
+            timeout(pause_timeout, handover.upload(UploadScope::Everything, report))
+                .await
+                .map_err(|_| {
+                    let message = format!(
+                        "cannot detach batch {}: its state takes more than half the lease to upload",
+                        self.batch.id
+                    );
+                    Error::local(message).with_hint("try again when the running tasks have less output")
+                })?
+                .map_err(UploadError::into_error)
         };
         match prepare.await {
             Ok(()) => Ok(handover),
@@ -153,10 +168,10 @@ impl BatchClient {
         let directory = prepared_batch.directory();
         prepared_batch.journal_remaining_values().await?;
         let mut handover = self.start_daemons(lock, specification, placement, report).await?;
-        let uploaded_bytes = match handover.upload_state(report).await {
-            Ok(uploaded_bytes) => uploaded_bytes,
-            Err(error) => return Err(handover.abort(error).await),
-        };
+        if let Err(error) = self.upload_with_resumption(&mut handover, UploadScope::Everything, placement, report).await
+        {
+            return Err(handover.abort(error).await);
+        }
         // Record the uploads in the journal, so that they count toward each host's traffic.
         let traffic_entry = |(name, sent_bytes): (&str, u64)| {
             let host = HostId(host_names.iter().position(|host| host == name)? as u32);
@@ -168,7 +183,7 @@ impl BatchClient {
         directory.journal().append_and_flush(
             daemons
                 .agent_binary_upload_bytes()
-                .chain([(daemons.first_replica_host(), uploaded_bytes)])
+                .chain([(daemons.first_replica_host(), handover.sent_bytes)])
                 .filter_map(traffic_entry),
             None,
         );
@@ -217,6 +232,29 @@ impl BatchClient {
         placement: &ReplicaPlacement,
         report: ReportFn<'_>,
     ) -> Result<PreparedHandover, Error> {
+        let daemons = self.start_daemon_set(&specification, report).await?;
+        let mut handover = PreparedHandover {
+            batch_dir: self.batch.path.clone(),
+            specification,
+            daemons,
+            uploaded_entries: HashSet::new(),
+            has_reported_missing_inputs: false,
+            has_upload_progressed: false,
+            sent_bytes: 0,
+            _directory_lock: None,
+            _handover_lock: lock,
+        };
+        match handover.daemons.configure(self.batch.id.as_str(), placement, report).await {
+            Ok(()) => Ok(handover),
+            Err(error) => Err(handover.abort(error).await),
+        }
+    }
+
+    async fn start_daemon_set(
+        &self,
+        specification: &BatchSpecification,
+        report: ReportFn<'_>,
+    ) -> Result<DaemonSet, Error> {
         let add_hint = |error: Error| match check_hosts_command(&specification.batch) {
             Some(command) if error.remedy.is_none() => error.with_hint(format!("for details, run: {command}")),
             _ => error,
@@ -226,19 +264,32 @@ impl BatchClient {
         // Record the daemons as *leftovers* (daemons that need cleanup) before uploading anything, so that their files
         // can still be removed if this client is killed or a host reboots.
         daemons.detach_record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.host_names());
-        let mut handover = PreparedHandover {
-            batch_dir: self.batch.path.clone(),
-            specification,
-            daemons,
-            uploaded_entries: HashSet::new(),
-            has_reported_missing_inputs: false,
-            _directory_lock: None,
-            _handover_lock: lock,
-        };
-        match handover.daemons.configure(self.batch.id.as_str(), placement, report).await {
-            Ok(()) => Ok(handover),
-            Err(error) => Err(handover.abort(error).await),
+        Ok(daemons)
+    }
+
+    /// Uploads files. Resumes if a file has changed, and after a lost connection as long as each attempt makes progress.
+    /// The daemons exit with their connections, so new ones take their place, and find the data in their host's cache.
+    async fn upload_with_resumption(
+        &self,
+        handover: &mut PreparedHandover,
+        scope: UploadScope,
+        placement: &ReplicaPlacement,
+        report: ReportFn<'_>,
+    ) -> Result<(), Error> {
+        for _ in 0..MAX_UPLOAD_RESUMPTIONS {
+            match handover.upload(scope, report).await {
+                Err(UploadError::ConnectionLost(error)) if std::mem::take(&mut handover.has_upload_progressed) => {
+                    report(&format!("{}; resuming", error.problem));
+                }
+                Err(UploadError::FileChanged(error)) => report(&format!("{}; resuming", error.problem)),
+                result => return result.map_err(UploadError::into_error),
+            }
+            remove_daemons(&mut handover.daemons, &handover.specification, &handover.batch_dir).await;
+            handover.uploaded_entries.clear();
+            handover.daemons = self.start_daemon_set(&handover.specification, report).await?;
+            handover.daemons.configure(self.batch.id.as_str(), placement, report).await?;
         }
+        handover.upload(scope, report).await.map_err(UploadError::into_error)
     }
 
     async fn send_to_manager(&self, request: &BatchRequest) -> Result<(), Error> {
@@ -320,31 +371,62 @@ impl PreparedHandover {
         let Self { batch_dir, specification, mut daemons, _handover_lock: handover_lock, .. } = self;
         // Release the lock first so that the manager resumes immediately: a failed host may take long to time out.
         drop(handover_lock);
-        let unreachable_hosts = daemons.remove().await;
-        daemons.detach_record(&specification.batch.cluster).set_leftover(&batch_dir, &unreachable_hosts);
+        remove_daemons(&mut daemons, &specification, &batch_dir).await;
         error
     }
 
-    /// Uploads the journal, the undelivered results and any changed inputs. Returns the number of bytes uploaded.
-    async fn upload_state(&mut self, report: ReportFn<'_>) -> Result<u64, Error> {
+    /// Uploads the files in `scope`, except for the inputs that the daemons already have.
+    async fn upload(&mut self, scope: UploadScope, report: ReportFn<'_>) -> Result<(), UploadError> {
+        let snapshot = InputSnapshot::read(&self.batch_dir).unwrap_or_default();
+        let project_dir = self.specification.batch.working_dir.clone();
         let outgoing_dir = self.batch_dir.join(OUTGOING_DIR);
         let upload = async {
-            let recovered = copy_state_for_upload(&self.batch_dir, &self.specification, &outgoing_dir)?;
-            self.upload_with_inputs(UploadEntry::list_tree(&outgoing_dir, Path::new(""))?, recovered, report).await
+            let snapshot_dir = self.batch_dir.join(SNAPSHOT_DIR);
+            let (recovered, mut entries) = match scope {
+                UploadScope::Inputs if !snapshot_dir.exists() => (view::recover_state(&self.batch_dir)?, Vec::new()),
+                UploadScope::Inputs => (
+                    view::recover_state(&self.batch_dir)?,
+                    list_batch_files(&snapshot_dir, Path::new(SNAPSHOT_DIR), &snapshot, &project_dir)?,
+                ),
+                UploadScope::Everything => (
+                    copy_state_for_upload(&self.batch_dir, &self.specification, &outgoing_dir)?,
+                    list_batch_files(&outgoing_dir, Path::new(""), &snapshot, &project_dir)?,
+                ),
+            };
+            entries.extend(self.list_new_inputs(recovered, &snapshot, report)?);
+            if entries.is_empty() { Ok(()) } else { self.upload_entries(&entries, report).await }
         };
         let result = upload.await;
         let _ = fs::remove_dir_all(&outgoing_dir);
         result
     }
 
-    /// Uploads `entries`, plus any inputs of unfinished tasks that have not been uploaded yet. Returns the number of
-    /// bytes uploaded.
-    async fn upload_with_inputs(
+    async fn upload_entries(&mut self, entries: &[UploadEntry], report: ReportFn<'_>) -> Result<(), UploadError> {
+        let host = printable(self.daemons.first_replica_host());
+        let mut meter = TransferMeter::new(Instant::now());
+        let mut next_report_at = Instant::now();
+        let mut interval = MIN_PROGRESS_INTERVAL;
+        let on_progress = |TransferSample { transferred_bytes, remaining_bytes }| {
+            let now = Instant::now();
+            self.has_upload_progressed |= transferred_bytes > 0;
+            meter.add(now, transferred_bytes);
+            if now >= next_report_at && remaining_bytes > REPORT_THRESHOLD_BYTES {
+                report(&format!("uploading files to {host}: {}", meter.progress(now, remaining_bytes)));
+                next_report_at = now + interval;
+                interval = MAX_PROGRESS_INTERVAL.min(2 * interval);
+            }
+        };
+        self.sent_bytes = self.daemons.upload(entries, on_progress).await?;
+        Ok(())
+    }
+
+    /// Lists the inputs of unfinished tasks that have not been uploaded yet.
+    fn list_new_inputs(
         &mut self,
-        mut entries: Vec<UploadEntry>,
         mut recovered: RecoveredState,
+        input_snapshot: &InputSnapshot,
         report: ReportFn<'_>,
-    ) -> Result<u64, Error> {
+    ) -> Result<Vec<UploadEntry>, Error> {
         let mut batch = self.specification.batch.clone();
         batch.apply_updates(&recovered);
         // Include failed tasks, because the user may retry them on the hosts.
@@ -353,7 +435,6 @@ impl PreparedHandover {
         drop(recovered);
         // Add the shared inputs of which the batch directory has no copy. Skip those that have been deleted: a missing
         // file fails only the tasks whose host does not have the file yet.
-        let input_snapshot = InputSnapshot::read(&self.batch_dir).unwrap_or_default();
         inputs.files.extend(
             input_snapshot.uncopied_files().map(|file| file.path).filter(|path| path.is_file()).map(Path::to_owned),
         );
@@ -365,83 +446,18 @@ impl PreparedHandover {
             let first_missing = printable(&first_missing.to_string_lossy());
             report(&format!("tasks will fail because of {count}, starting with '{first_missing}'"));
         }
-        entries.extend(
-            UploadEntry::list_inputs(&inputs)?.into_iter().filter(|entry| self.uploaded_entries.insert(entry.clone())),
-        );
-        let total_bytes = entries.iter().map(UploadEntry::size_bytes).sum();
-        if total_bytes > REPORT_THRESHOLD_BYTES {
-            report(&format!(
-                "uploading files ({}) to {}",
-                human_size(total_bytes),
-                printable(self.daemons.first_replica_host())
-            ));
-        }
-        if !entries.is_empty() {
-            self.daemons.upload(&entries).await?;
-        }
-        Ok(total_bytes)
+        let entries = UploadEntry::list_inputs(&inputs)?;
+        Ok(entries.into_iter().filter(|entry| self.uploaded_entries.insert(entry.clone())).collect())
     }
+}
+
+/// Removes the daemons, and records those that cannot be reached as leftovers.
+async fn remove_daemons(daemons: &mut DaemonSet, specification: &BatchSpecification, batch_dir: &Path) {
+    let unreachable_hosts = daemons.remove().await;
+    daemons.detach_record(&specification.batch.cluster).set_leftover(batch_dir, &unreachable_hosts);
 }
 
 /// Returns the agents' lease: how long an agent keeps running without contact with the manager.
 fn effective_lease(BatchSpecification { batch, .. }: &BatchSpecification) -> Duration {
     batch.settings.apply_to(&batch.cluster.scheduler).lease
-}
-
-/// Copies the files that the next manager needs from `batch_dir` to `outgoing_dir`. Returns the state recovered from
-/// the copy.
-fn copy_state_for_upload(
-    batch_dir: &Path,
-    specification: &BatchSpecification,
-    outgoing_dir: &Path,
-) -> io::Result<RecoveredState> {
-    let _ = fs::remove_dir_all(outgoing_dir);
-    let results_dir = outgoing_dir.join(PARTIAL_RESULTS_DIR);
-    create_private_dir_all(&results_dir)?;
-    specification.write(outgoing_dir)?;
-    if batch_dir.join(STDIN_FILE).exists() {
-        fs::copy(batch_dir.join(STDIN_FILE), outgoing_dir.join(STDIN_FILE))?;
-    }
-    for name in [SNAPSHOT_DIR, checkpoints::CHECKPOINTS_DIR, versions::VERSIONS_DIR]
-        .into_iter()
-        .filter(|name| batch_dir.join(name).exists())
-    {
-        link_tree(&batch_dir.join(name), &outgoing_dir.join(name))?;
-    }
-    fs::copy(batch_dir.join(journal::JOURNAL_FILE), outgoing_dir.join(journal::JOURNAL_FILE))?;
-    let mut recovered = RecoveredState::default();
-    let mut finished_attempts = HashSet::new();
-    let journal_copy =
-        JournalFile::open(titan_wal::open_file(&outgoing_dir.join(journal::JOURNAL_FILE))?, |entry, _| {
-            finished_attempts.extend(finished_attempt(&entry));
-            recovered.apply(entry, true);
-        });
-    // This machine keeps and delivers the results of finished tasks, so mark those tasks as reported in the copy.
-    let reported_entries: Vec<JournalEntry> =
-        recovered.unreported_tasks().map(|task| JournalEntry::TaskReported { task }).collect();
-    journal_copy
-        .and_then(|mut journal_copy| journal_copy.append(&reported_entries).and_then(|_| journal_copy.flush()))
-        .map_err(io::Error::other)?;
-    reported_entries.into_iter().for_each(|entry| recovered.apply(entry, true));
-
-    // These tasks have run, but their output files have not been installed yet, so the next manager needs their
-    // results.
-    let uninstalled_results: BTreeMap<_, _> = recovered
-        .result_attempts()
-        .filter(|(task, _)| !recovered.has_finished(*task))
-        .map(|(task, attempt)| (attempt, task))
-        .collect();
-    let copy_result = |attempt, mut result| {
-        io::copy(&mut result, &mut create_private_file(&results_dir.join(format!("{attempt}")))?).map(drop)
-    };
-    // The spool holds the results on disk. Copy those of running attempts first, then those listed above.
-    let spool = batch_spool(batch_dir);
-    spool.for_each_unrecorded(
-        |attempt| finished_attempts.contains(&attempt) && !uninstalled_results.contains_key(&attempt),
-        copy_result,
-    )?;
-    for (attempt, task) in uninstalled_results {
-        spool.open(task)?.map_or(Ok(()), |result| copy_result(attempt, result))?;
-    }
-    Ok(recovered)
 }

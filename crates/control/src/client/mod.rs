@@ -3,7 +3,7 @@
 //! - This module: querying the status, and removing a batch from its hosts.
 //! - [`requests`]: requests to the manager.
 //! - [`wait`]: timeouts and interruption of requests.
-//! - [`handover`], [`daemons`], [`placement`]: `titan detach`.
+//! - [`handover`], [`handover_files`], [`daemons`], [`placement`]: `titan detach`.
 //! - [`add_host`]: `titan host add`. [`recovery`]: `titan resume --recover`.
 //! - [`download`]: copies the replicated log into the local batch directory.
 //! - [`snapshot`]: copies the replicated log into a temporary directory, for a single command.
@@ -14,6 +14,7 @@ mod add_host;
 mod daemons;
 mod download;
 mod handover;
+mod handover_files;
 mod legacy;
 mod placement;
 mod raft_group;

@@ -1,5 +1,8 @@
 //! The client for the Raft group of a detached batch. It finds the group's leader, or explains why there is none.
 
+mod download_meter;
+mod log_stream;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
@@ -12,7 +15,6 @@ use titan_launch::Transport;
 use titan_launch::deadline::LaunchDeadline;
 use titan_launch::pacer::ConnectionPacer;
 use titan_platform::sync::lock;
-use titan_proto::codec;
 use titan_store::detached::DetachRecord;
 use titan_store::progress::{BatchProgress, RaftGroupProgress};
 use titan_store::request::{BatchRequest, BatchResponse};
@@ -25,10 +27,9 @@ use super::replicas::{
     FollowEvent, InitialBatchState, ReplicaDiagnostics, ReplicaGroup, ReplicaGroupError, explain_stall,
 };
 use super::wait::ResponseWaiter;
-use crate::connection::{BATCH_ALIAS_PREFIX, CallError, DaemonConnection, DaemonConnector, daemon_name, upload};
+use crate::connection::{BATCH_ALIAS_PREFIX, CallError, DaemonConnection, DaemonConnector, daemon_name};
 use crate::membership::Membership;
-use crate::protocol::{DaemonCall, DaemonReply, FollowMessage, ReplicaStatus, RequestOutcome};
-use crate::record::RecordHeader;
+use crate::protocol::{DaemonCall, DaemonReply, FollowStart, ReplicaStatus, RequestOutcome};
 use crate::transfer::UploadEntry;
 use crate::wire;
 
@@ -42,8 +43,6 @@ const ELECTION_GRACE_PERIOD: Duration = Duration::from_secs(6);
 /// Interval at which the client checks for a new leader while it waits for a response.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Idle time after which a download switches to another replica.
-const LOG_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time between two attempts to restart a daemon.
 const RESTART_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -263,63 +262,6 @@ impl RaftGroup {
             }
         }
     }
-
-    /// Streams the log from one replica to `events`. Returns `Ok` if the caller should poll again and switch replicas.
-    async fn stream_log(
-        &self,
-        start_position: u64,
-        events: &mpsc::Sender<FollowEvent>,
-    ) -> Result<(), ReplicaGroupError> {
-        let (DaemonConnection { mut link }, initial_status, host_errors) = self.poll_replicas().await?;
-        wire::send(&mut *link.writer, &DaemonCall::Follow { from: start_position }).await?;
-        let mut leader_seen_at = Instant::now();
-        let mut has_received_message = false;
-        loop {
-            let message = match wire::receive(&mut *link.reader, LOG_STREAM_TIMEOUT).await {
-                Ok(message) => message,
-                // This replica has failed. The next poll determines whether the others are reachable.
-                Err(error) if has_received_message && error.kind() != io::ErrorKind::InvalidData => return Ok(()),
-                Err(error) => return Err(error.into()),
-            };
-            has_received_message = true;
-            let event = match message {
-                FollowMessage::Record { header, body } => {
-                    FollowEvent::Record(RecordHeader::decode(&header).map_err(io::Error::other)?, body)
-                }
-                FollowMessage::UpToDate => FollowEvent::UpToDate,
-                FollowMessage::Notification(bytes) => match codec::decode_large(&bytes) {
-                    Ok(notification) => FollowEvent::Notification(notification),
-                    Err(_) => continue,
-                },
-                // Reconnect to the new leader: only the leader sends notifications and is guaranteed to have all
-                // committed records.
-                FollowMessage::Status(status)
-                    if status.leader.is_some() && status.leader != initial_status.leader && !is_leader(&status) =>
-                {
-                    return Ok(());
-                }
-                FollowMessage::Status(status) => match leader_progress(&status, &BTreeMap::new()) {
-                    Some(progress) => {
-                        leader_seen_at = Instant::now();
-                        FollowEvent::Status(Box::new(progress))
-                    }
-                    None if leader_seen_at.elapsed() < ELECTION_GRACE_PERIOD / 2 => continue,
-                    None => {
-                        // This replica may be the only one that is partitioned, so return and poll all replicas again.
-                        let group = group_progress(&status, &host_errors);
-                        if initial_status.leader.is_none() && !group.has_quorum {
-                            let reason = explain_stall(&group, status.replicas.len());
-                            let _ = events.send(FollowEvent::NoQuorum { reason }).await;
-                        }
-                        return Ok(());
-                    }
-                },
-            };
-            if events.send(event).await.is_err() {
-                return Ok(());
-            }
-        }
-    }
 }
 
 impl ReplicaGroup for RaftGroup {
@@ -339,15 +281,20 @@ impl ReplicaGroup for RaftGroup {
             // A later leader may have been down during the upload.
             let mut leader_with_files = None;
             loop {
-                let (DaemonConnection { mut link }, status, host_errors) = self.poll_replicas().await?;
+                let (mut connection, status, host_errors) = self.poll_replicas().await?;
                 let group = group_progress(&status, &host_errors);
                 // A follower fetches the progress report from the leader for each status query, so a report proves that
                 // the leader is responsive. Without this check, the request could wait in the socket of a suspended
                 // leader.
                 if status.leader.is_some() && status.progress_json.is_some() {
+                    let needs_upload = !files.is_empty() && leader_with_files != status.leader;
+                    if needs_upload {
+                        self.connector.pace(&mut connection).await?;
+                    }
+                    let DaemonConnection { link, pacing, .. } = &mut connection;
                     let mut stream = waiter.monitor(tokio::io::join(&mut *link.reader, &mut *link.writer));
-                    if !files.is_empty() && leader_with_files != status.leader {
-                        upload(&mut stream, files).await?;
+                    if needs_upload {
+                        self.connector.upload(&mut stream, pacing.is_some(), files, drop).await?;
                         leader_with_files.clone_from(&status.leader);
                     }
                     waiter.record_send();
@@ -377,12 +324,12 @@ impl ReplicaGroup for RaftGroup {
 
     fn follow(
         &self,
-        start_position: u64,
+        start: FollowStart,
         events: mpsc::Sender<FollowEvent>,
     ) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
         Box::pin(async move {
             self.restart_daemons();
-            self.stream_log(start_position, &events).await
+            self.stream_log(start, &events).await
         })
     }
 
@@ -400,6 +347,7 @@ impl ReplicaGroup for RaftGroup {
     fn download_checkpoints<'a>(&'a self, directory: &'a Path) -> BoxFuture<'a, Result<(), ReplicaGroupError>> {
         Box::pin(async move {
             let (mut connection, _, _) = self.poll_replicas().await?;
+            self.connector.pace(&mut connection).await?;
             Ok(connection.download(&DaemonCall::Checkpoints, directory).await?)
         })
     }

@@ -15,6 +15,7 @@ use tokio::sync::mpsc;
 
 use super::wait::ResponseWaiter;
 use crate::connection::CallError;
+use crate::protocol::FollowStart;
 use crate::record::RecordHeader;
 use crate::transfer::UploadEntry;
 
@@ -32,11 +33,11 @@ pub(super) trait ReplicaGroup: Send + Sync {
         waiter: &'a ResponseWaiter<'_>,
     ) -> BoxFuture<'a, Result<BatchResponse, ReplicaGroupError>>;
 
-    /// Restarts any daemons that are down, and streams the log from `start_position` to `events`. Returns `Ok` when the
+    /// Restarts any daemons that are down, and streams the log from `start` to `events`. Returns `Ok` when the
     /// caller should call again to switch to another replica.
     fn follow(
         &self,
-        start_position: u64,
+        start: FollowStart,
         events: mpsc::Sender<FollowEvent>,
     ) -> BoxFuture<'_, Result<(), ReplicaGroupError>>;
 

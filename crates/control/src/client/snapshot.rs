@@ -110,7 +110,7 @@ impl SnapshotUpdater {
         let Some(log_copy) = &mut self.log_copy else { return Ok(()) };
         loop {
             let (sender, mut events) = mpsc::channel(MAX_QUEUED_EVENTS);
-            let follow_log = self.replicas.follow(log_copy.assembler.next_position, sender);
+            let follow_log = self.replicas.follow(log_copy.assembler.follow_start(), sender);
             let store_records = async {
                 while let Some(event) = events.recv().await {
                     match event {

@@ -19,9 +19,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::Daemon;
-use crate::connection;
 use crate::membership::NodeId;
 use crate::transfer::UploadEntry;
+use crate::upload::upload_in_full;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -102,7 +102,7 @@ impl<'a> CheckpointReplicator<'a> {
             fs::hard_link(checkpoints::checkpoint_path(&base_dir, *task), checkpoints::checkpoint_path(link_dir, *task))
         })?;
         let entries = UploadEntry::list_tree(link_dir, Path::new(""))?;
-        connection::upload(&mut self.daemon.network.connect(replica_id).await?, &entries).await
+        upload_in_full(&mut self.daemon.network.connect(replica_id).await?, &entries).await
     }
 }
 

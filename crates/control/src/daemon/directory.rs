@@ -8,6 +8,7 @@
 //! | `started` | an empty marker file, created once the handover is committed |
 //! | `base/` | the batch as of the handover: specification, journal, partial results and input files |
 //! | `incoming/` | an upload that has not been linked into `base/` yet |
+//! | `blobs/` | the blobs of that upload, if the host's cache is unusable |
 //! | `raft.*` | the replicated log, which records everything since the handover |
 //! | `work/` | the leader's scratch files, which can be restored from `base/` and the replicated log |
 //! | `daemon.log*` | the diagnostic log |
@@ -46,6 +47,10 @@ impl DaemonDir {
     /// Returns the directory that holds an upload until all replicas have received it.
     pub(super) fn incoming_dir(&self) -> PathBuf {
         self.0.join("incoming")
+    }
+
+    pub(super) fn fallback_cache_dir(&self) -> PathBuf {
+        self.0.join("blobs")
     }
 
     pub(super) fn work_dir(&self) -> PathBuf {

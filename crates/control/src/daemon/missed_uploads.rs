@@ -15,11 +15,12 @@ use titan_raft::BoxedStream;
 use tokio::task::JoinSet;
 
 use super::Daemon;
-use super::server::install_upload;
+use super::upload::install_upload;
 use crate::membership::NodeId;
 use crate::protocol::DaemonCall;
 use crate::transfer::{self, UploadEntry};
-use crate::{connection, wire};
+use crate::upload::upload_in_full;
+use crate::wire;
 
 /// The first batch format whose replicas all take part in this.
 pub(super) const FIRST_FORMAT: u8 = 5;
@@ -72,7 +73,7 @@ fn install_missed_uploads(incoming_dir: &Path, base_dir: &Path) -> io::Result<()
 async fn copy_to(daemon: &Daemon, peers: &mut Vec<NodeId>, entries: &[UploadEntry]) -> io::Result<()> {
     let membership = daemon.membership()?;
     for id in peers.clone() {
-        let copy = async { connection::upload(&mut daemon.network.connect(id).await?, entries).await };
+        let copy = async { upload_in_full(&mut daemon.network.connect(id).await?, entries).await };
         let Err(error) = copy.await else { continue };
         peers.retain(|peer| *peer != id);
         // Before the batch runs, there is no leader yet. The current leader does not catch up until it is elected

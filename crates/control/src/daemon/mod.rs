@@ -36,10 +36,11 @@ mod restart;
 mod server;
 mod tls;
 mod transport;
+mod upload;
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -57,11 +58,11 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use crate::connection::REPLY_TIMEOUT;
 use crate::membership::{Membership, NodeId};
 pub use crate::protocol::{AgentLaunchSpec, ListenerInfo};
 use crate::protocol::{DaemonCall, DaemonReply, NO_BATCH_MESSAGE, UnreachablePeers};
 use crate::wire;
+use crate::wire::REPLY_TIMEOUT;
 use directory::DaemonDir;
 use leader::LeaderContext;
 pub use network::DaemonNetwork;
@@ -81,6 +82,8 @@ const MAX_QUEUED_NOTIFICATIONS: usize = 4_096;
 /// The state of a host daemon.
 pub struct Daemon {
     directory: DaemonDir,
+    /// The host's blob cache, which its agents use too.
+    cache_dir: Option<PathBuf>,
     system: Arc<dyn System>,
     network: Arc<dyn DaemonNetwork>,
     /// The transport with which this host logs in to other hosts.
@@ -110,6 +113,7 @@ impl Daemon {
     /// who owns the daemon.
     pub async fn run(
         directory: &Path,
+        cache_dir: Option<PathBuf>,
         system: Arc<dyn System>,
         network: Arc<dyn DaemonNetwork>,
         transport: Arc<dyn Transport>,
@@ -117,6 +121,7 @@ impl Daemon {
     ) -> io::Result<()> {
         let daemon = Arc::new(Self {
             directory: DaemonDir::new(directory),
+            cache_dir,
             system,
             network,
             transport,

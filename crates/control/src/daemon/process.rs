@@ -172,8 +172,10 @@ fn serve(name: &str, socket: &AgentSocket) -> io::Result<()> {
         let (sender, clients) = mpsc::channel(1);
         tokio::spawn(boxed(accept_clients(UnixListener::from_std(listener)?, sender)));
         let network = Arc::new(TlsNetwork::new());
+        let cache_dir = titan_blobs::store::persistent_dir();
         Ok::<_, Error>(
-            Daemon::run(directory.path(), Arc::new(RealSystem), network, Arc::new(DirectTransport), clients).await?,
+            Daemon::run(directory.path(), cache_dir, Arc::new(RealSystem), network, Arc::new(DirectTransport), clients)
+                .await?,
         )
     });
     root.remove_if_empty();

@@ -1,25 +1,24 @@
 //! Authorizes and handles the calls on one connection to a daemon.
 
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use serde::Serialize;
-use titan_fs::{create_private_dir_all, sync};
 use titan_platform::sync::lock;
 use titan_raft::BoxedStream;
 use titan_store::history::BatchHistory;
 use titan_store::request::{BatchRequest, ControlAction};
 use titan_store::{journal, specification};
+use titan_system::BoxFuture;
 use tokio::io::AsyncReadExt;
-use tokio::time::sleep;
 
-use super::{Daemon, checkpoints, follow, leader, recovery};
-use crate::connection::REPLY_TIMEOUT;
+use super::{Daemon, checkpoints, follow, leader, recovery, upload};
 use crate::membership::{Membership, NodeId};
-use crate::protocol::{AgentLaunchSpec, DaemonCall, DaemonReply, ReplicaStatus, RequestOutcome, UploadStatus};
+use crate::paced_stream::StreamPump;
+use crate::protocol::{AgentLaunchSpec, DaemonCall, DaemonReply, ReplicaStatus, RequestOutcome};
 use crate::transfer;
+use crate::wire::REPLY_TIMEOUT;
 use crate::{diagnostics, wire};
 
 /// Idle timeout of a client connection. It is needed because a machine that loses power does not close its connections.
@@ -78,7 +77,7 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
             DaemonCall::Listen { ports } => reply(connection, daemon.network.listen(ports).await).await?,
             DaemonCall::Configure(membership) => reply(connection, daemon.configure(*membership)).await?,
             DaemonCall::Probe => reply(connection, daemon.call_all_peers(&DaemonCall::Ping).await).await?,
-            DaemonCall::Upload => receive_upload(daemon, caller, connection).await?,
+            DaemonCall::Upload => upload::receive(daemon, caller == Caller::Client, connection).await?,
             DaemonCall::Stage => {
                 reply(connection, daemon.membership().and_then(|membership| daemon.directory.stage(&membership)))
                     .await?;
@@ -90,7 +89,14 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
                 let outcome = route_request(daemon, caller, request_json, connection).await;
                 reply(connection, outcome).await?;
             }
-            DaemonCall::Follow { from } => return follow::stream(daemon, from, stream).await,
+            DaemonCall::Follow { from } => return follow::stream(daemon, from, None, stream).await,
+            DaemonCall::ResumeFollow(start) => {
+                return follow::stream(daemon, start.position, Some(start.stored_result_bytes), stream).await;
+            }
+            DaemonCall::Pace { may_compress } => {
+                reply(connection, Ok(())).await?;
+                return handle_paced_calls(daemon, caller, may_compress, stream).await;
+            }
             DaemonCall::InitialState => send_initial_state(daemon, connection).await?,
             DaemonCall::Diagnostics => reply(connection, Ok(diagnostics::read_log(daemon.directory.path()))).await?,
             DaemonCall::Remove => {
@@ -125,6 +131,22 @@ async fn handle_calls(daemon: &Arc<Daemon>, caller: Caller, mut stream: BoxedStr
             }
         }
     }
+}
+
+fn handle_paced_calls(
+    daemon: &Arc<Daemon>,
+    caller: Caller,
+    may_compress: bool,
+    link: BoxedStream,
+) -> BoxFuture<'_, io::Result<()>> {
+    Box::pin(async move {
+        let (pump, stream) = StreamPump::new(&daemon.transport, may_compress);
+        let (mut reader, mut writer) = tokio::io::split(link);
+        // In this order, a reply leaves in the poll that wrote it, even if its call makes the daemon exit.
+        let (result, pump_result) =
+            tokio::join!(biased; handle_calls(daemon, caller, Box::new(stream)), pump.run(&mut reader, &mut writer));
+        pump_result.and(result)
+    })
 }
 
 async fn reply<T: Serialize>(stream: &mut BoxedStream, result: io::Result<T>) -> io::Result<()> {
@@ -225,39 +247,6 @@ async fn send_initial_state(daemon: &Daemon, stream: &mut BoxedStream) -> io::Re
         wire::send_chunked(stream, bytes).await?;
     }
     Ok(())
-}
-
-/// Receives an upload and stores it durably. An upload from a client is first copied to the other replicas.
-async fn receive_upload(daemon: &Daemon, caller: Caller, stream: &mut BoxedStream) -> io::Result<()> {
-    let _guard = daemon.upload_lock.lock().await;
-    let incoming_dir = daemon.directory.incoming_dir();
-    let _ = fs::remove_dir_all(&incoming_dir);
-    let receive_result = transfer::receive(stream, &incoming_dir).await?;
-    let mut store_upload = std::pin::pin!(async {
-        receive_result?;
-        if caller == Caller::Client {
-            super::missed_uploads::distribute(daemon, &incoming_dir).await?;
-        }
-        let incoming_dir = incoming_dir.clone();
-        let base_dir = daemon.directory.base_dir();
-        daemon.run_blocking(move || install_upload(&incoming_dir, &base_dir)).await
-    });
-    let result = loop {
-        tokio::select! {
-            result = &mut store_upload => break result,
-            () = sleep(REPLY_TIMEOUT / 4) => reply(stream, Ok(UploadStatus::InProgress)).await?,
-        }
-    };
-    let _ = fs::remove_dir_all(&incoming_dir);
-    reply(stream, result.map(|()| UploadStatus::Done)).await
-}
-
-/// Links the uploaded files into `base_dir`, their permanent location, and syncs them to disk.
-pub(super) fn install_upload(incoming_dir: &Path, base_dir: &Path) -> io::Result<()> {
-    create_private_dir_all(base_dir)?;
-    let changed_paths: Vec<PathBuf> = transfer::link_tree(incoming_dir, base_dir)?;
-    sync::sync_files(changed_paths.iter().filter(|path| !path.is_symlink()))?;
-    sync::sync_parent_dirs(&changed_paths)
 }
 
 async fn relay_to_agent(daemon: &Daemon, spec: AgentLaunchSpec, leader_stream: BoxedStream) -> io::Result<()> {

@@ -2,6 +2,7 @@
 //! in the batch directory), and forwards messages to the driver.
 
 mod adoption;
+mod upload;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -15,9 +16,10 @@ use titan_manager::journal::HostTraffic;
 use titan_manager::worker_session::{FrameContent, WorkerSession};
 use titan_proto::codec;
 use titan_proto::command::{SETUP_STATUS_CHECK, Secret};
+use titan_proto::files::{BlobRequest, BlobRequestKind};
 use titan_proto::frame::{FrameDecoder, WireItem};
 use titan_proto::id::{AttemptId, JobId};
-use titan_proto::message::{AttemptOutcome, JobPayload, MAX_REASON_CHARS, ToAgent, ToManager};
+use titan_proto::message::{AttemptOutcome, JobPayload, ToAgent, ToManager};
 use titan_proto::time::Timestamp;
 use titan_system::System;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -27,10 +29,11 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at
 use super::ack_gate::AckGate;
 use super::clock::DriverClock;
 use super::messages::{HostEvent, WorkerCommand};
-use super::offered_files::{ChunkResult, OfferedFiles, ReadChunks};
+use super::offered_files::{OfferedFiles, ReadChunks};
 use super::result_writer::ResultWriter;
-use super::staging::PreparedStart;
 use super::throttle::ReadThrottle;
+use super::upload_turns::SharedUploads;
+pub(crate) use upload::UploadTurn;
 
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// Interval between checks for an idle connection.
@@ -43,9 +46,6 @@ const READ_AFTER_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of messages in one event, which bounds the size of the driver's queue.
 const MAX_MESSAGES_PER_EVENT: usize = 64;
-
-/// Maximum amount of unacknowledged file data. It is large enough for the bandwidth-delay product of any link.
-const MAX_UNACKED_BULK_BYTES: u64 = 8 << 20;
 
 /// Maximum number of bytes to read while the [`AckGate`] is closed.
 const MAX_GATED_READ_BYTES: usize = 1 << 20;
@@ -73,12 +73,12 @@ enum ConnectionWakeup {
     /// This many bytes were written.
     Wrote(usize),
     WriteFailed(DisconnectReason),
-    /// This many bytes were read.
+    /// This many bytes were read. None are read while earlier ones remain to be decoded.
     Read(usize),
     /// Commands from the driver, or `None` if the driver has closed the channel.
     Commands(Option<Vec<WorkerCommand>>),
     Stop,
-    /// The session may have a frame to send, such as a heartbeat.
+    /// The session may have a frame to send, such as a heartbeat or the data of an upload whose turn has come.
     SessionDeadline,
     IdleCheck,
     /// Chunks of input files that the agent requested have been read from disk.
@@ -90,11 +90,15 @@ pub(crate) struct AgentConnection {
     pub worker: WorkerId,
     pub worker_session: WorkerSession,
     pub decoder: FrameDecoder,
+    /// Whether the throttle has interrupted the decoding.
+    pub has_undecoded_frames: bool,
     pub result_writer: ResultWriter,
     /// The host's setup command, which runs before the first task of each command job.
     pub host_setup: Option<String>,
     /// Files that the agent may request.
     pub offered_files: OfferedFiles,
+    pub shared_uploads: SharedUploads,
+    pub upload_turn: UploadTurn,
     pub system: Arc<dyn System>,
     pub clock: DriverClock,
     pub event_tx: mpsc::Sender<HostEvent>,
@@ -132,6 +136,7 @@ impl AgentConnection {
         writer: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> DisconnectReason {
         let (Ok(reason) | Err(reason)) = self.run_loop(reader, writer).await;
+        self.end_upload_turn();
         reason
     }
 
@@ -155,13 +160,15 @@ impl AgentConnection {
         let mut idle_ticks = 0;
         let mut idle_checks = interval(IDLE_CHECK_INTERVAL);
         idle_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut turn_changes = self.shared_uploads.subscribe();
         self.process_received(&mut liveness_reported_at).await?;
         loop {
             while let Some(command) = self.pending_commands.pop_front() {
                 self.on_command(command).await?;
             }
+            self.update_upload_turn();
             if write_offset == write_buffer.len() {
-                write_buffer = self.worker_session.session.poll_transmit(self.now()).unwrap_or_default();
+                write_buffer = self.next_write().await;
                 write_offset = 0;
                 ack_position = self.result_writer.journal_position();
                 let session = &self.worker_session.session;
@@ -172,7 +179,7 @@ impl AgentConnection {
                 }
             }
             let session_deadline = self.clock.to_instant(self.worker_session.session.next_deadline());
-            let has_send_capacity = self.worker_session.session.unacked_bulk_bytes() < MAX_UNACKED_BULK_BYTES;
+            let has_send_capacity = self.has_send_capacity();
             if self.ack_gate.is_open(ack_position) {
                 gated_read_bytes = 0;
             }
@@ -182,16 +189,21 @@ impl AgentConnection {
             };
             let read = async {
                 self.throttle.wait_until_ready().await;
-                reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES)).await
+                // A few compressed bytes can hold much output, which must not bypass the throttle.
+                match self.has_undecoded_frames {
+                    true => Ok(0),
+                    false => transferred_byte_count(reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES)).await),
+                }
             };
             let wakeup = tokio::select! {
                 result = write, if write_offset < write_buffer.len() => {
                     transferred_byte_count(result).map_or_else(ConnectionWakeup::WriteFailed, ConnectionWakeup::Wrote)
                 }
-                result = read, if gated_read_bytes < MAX_GATED_READ_BYTES => ConnectionWakeup::Read(transferred_byte_count(result)?),
+                result = read, if gated_read_bytes < MAX_GATED_READ_BYTES => ConnectionWakeup::Read(result?),
                 commands = self.command_rx.recv(), if is_command_channel_open => ConnectionWakeup::Commands(commands),
                 chunks = self.offered_files.next_chunks(&*self.system, has_send_capacity) => ConnectionWakeup::ChunksReady(chunks),
                 _ = self.stop_rx.wait_for(|stop| *stop), if !is_stopping => ConnectionWakeup::Stop,
+                _ = turn_changes.changed(), if self.upload_turn == UploadTurn::Waiting => ConnectionWakeup::SessionDeadline,
                 _ = idle_checks.tick() => ConnectionWakeup::IdleCheck,
                 // No frames can be added while a write is in progress, so the session's deadline is ignored until the
                 // write finishes.
@@ -214,7 +226,6 @@ impl AgentConnection {
                     return self.read_after_write_failure(reader, &mut liveness_reported_at).await.and(Err(reason));
                 }
                 ConnectionWakeup::Read(length) => {
-                    self.throttle.on_read(length);
                     idle_ticks = 0;
                     gated_read_bytes += length;
                     self.unreported_traffic.received_bytes += length as u64;
@@ -278,14 +289,13 @@ impl AgentConnection {
         liveness_reported_at: &mut Timestamp,
     ) -> Result<(), DisconnectReason> {
         let deadline = Instant::now() + READ_AFTER_FAILURE_TIMEOUT;
-        while let Ok(Ok(length @ 1..)) =
-            timeout_at(deadline, reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES))).await
-        {
-            self.unreported_traffic.received_bytes += length as u64;
-            self.process_received(liveness_reported_at).await?;
-            if Instant::now() >= deadline {
-                break;
+        while Instant::now() < deadline {
+            if !self.has_undecoded_frames {
+                let read = reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES));
+                let Ok(Ok(length @ 1..)) = timeout_at(deadline, read).await else { break };
+                self.unreported_traffic.received_bytes += length as u64;
             }
+            self.process_received(liveness_reported_at).await?;
         }
         Ok(())
     }
@@ -336,38 +346,6 @@ impl AgentConnection {
         result.expect("job sizes were validated before the batch started");
     }
 
-    /// Sends the listings of a task's input files, followed by its start message.
-    async fn send_start(&mut self, PreparedStart { message, file_sets, output_check }: PreparedStart) {
-        let ToAgent::Start { attempt, .. } = message else { return };
-        if let Err(error) = codec::encode(&message) {
-            // The agent never learns of this attempt, so fail it locally.
-            return self.emit_failed(attempt, format!("cannot send the task's arguments: {error}")).await;
-        }
-        for (set_id, listing) in file_sets {
-            for files_message in self.offered_files.offer(attempt, set_id, listing) {
-                self.send(files_message);
-            }
-        }
-        self.send(message);
-        if let Some(check) = output_check {
-            self.result_writer.set_output_check(attempt, check);
-        }
-    }
-
-    fn send_chunk(&mut self, stream: u64, chunk: ChunkResult) {
-        match chunk {
-            Ok(chunk) => {
-                let trailer = codec::encode(&ToAgent::BlobChunkSent { stream, failure: None })
-                    .expect("the message is far below the size limit");
-                self.worker_session.session.send_final_chunk(stream, chunk.into(), trailer);
-            }
-            Err(failure) => {
-                let failure = Some(failure.to_string().chars().take(MAX_REASON_CHARS).collect());
-                self.send(ToAgent::BlobChunkSent { stream, failure });
-            }
-        }
-    }
-
     /// Handles all complete frames in the read buffer, and forwards their messages to the driver.
     async fn process_received(&mut self, liveness_reported_at: &mut Timestamp) -> Result<(), DisconnectReason> {
         let mut messages = Vec::new();
@@ -391,11 +369,16 @@ impl AgentConnection {
         frame_count: &mut u32,
         liveness_reported_at: &mut Timestamp,
     ) -> Result<(), DisconnectReason> {
-        while let Some(item) = self.decoder.next_item().map_err(corrupt_data)? {
+        let mut decoded_bytes = 0;
+        let max_decoded_bytes = self.throttle.max_step_bytes();
+        while decoded_bytes < max_decoded_bytes
+            && let Some(item) = self.decoder.next_item().map_err(corrupt_data)?
+        {
             *frame_count += 1;
             let WireItem::Frame(frame) = item else {
                 return Err(DisconnectReason::SessionFailed("the agent closed the session".to_owned()));
             };
+            decoded_bytes += frame.payload.len();
             let content = self
                 .worker_session
                 .on_frame(self.clock.now(), frame, &mut self.result_writer)
@@ -407,12 +390,23 @@ impl AgentConnection {
             }
             match content {
                 FrameContent::Message(ToManager::RequestBlobChunk { stream, blob, offset, length_bytes }) => {
-                    self.offered_files.queue_request(stream, blob, offset, length_bytes).map_err(protocol_violation)?;
+                    let request = BlobRequest { stream, blob, kind: BlobRequestKind::Data, offset, length_bytes };
+                    self.offered_files.queue_request(request).map_err(protocol_violation)?;
+                }
+                FrameContent::Message(ToManager::RequestBlob(request)) => {
+                    self.offered_files.queue_request(request).map_err(protocol_violation)?;
+                }
+                FrameContent::Message(ToManager::Transfers(report)) => {
+                    let repeated_input_bytes = self.offered_files.repeated_bytes;
+                    self.emit(HostEvent::Transfers { worker: self.worker, report, repeated_input_bytes }).await;
                 }
                 FrameContent::Message(ToManager::Drained) => return Err(DisconnectReason::AgentDrained),
                 FrameContent::Message(message) => {
-                    if let ToManager::Recalled { attempt } = message {
-                        self.offered_files.withdraw(attempt);
+                    match message {
+                        ToManager::Recalled { attempt } => self.offered_files.withdraw(attempt),
+                        // The host has work, so the hosts that are still waiting for inputs go first.
+                        ToManager::Started { .. } => self.end_upload_turn(),
+                        _ => {}
                     }
                     messages.push(message);
                     *liveness_reported_at = self.now();
@@ -423,6 +417,8 @@ impl AgentConnection {
                 FrameContent::NoMessage => {}
             }
         }
+        self.has_undecoded_frames = decoded_bytes >= max_decoded_bytes;
+        self.throttle.on_decoded(decoded_bytes);
         Ok(())
     }
 

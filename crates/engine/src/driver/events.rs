@@ -150,6 +150,11 @@ impl BatchDriver<'_> {
                     }
                 }
             }
+            HostEvent::Transfers { worker, report, repeated_input_bytes } => {
+                if let Some(host) = self.workers.get(&worker).map(|handle| handle.host) {
+                    self.core.observer.on_notification(&Notification::Transfers { host, report, repeated_input_bytes });
+                }
+            }
             HostEvent::CleanedUp { host } => self.handle_event_at(now, ManagerEvent::HostCleanedUp { host }),
             HostEvent::Heartbeat { worker, traffic } => {
                 self.count_traffic(worker, traffic);

@@ -9,7 +9,7 @@ use titan_manager::journal::HostTraffic;
 use titan_manager::{HostId, WorkerCapacity, WorkerId};
 use titan_project::files::check::OutputCheck;
 use titan_proto::id::{AttemptId, TaskId};
-use titan_proto::message::{HeldAttempt, ToAgent, ToManager};
+use titan_proto::message::{HeldAttempt, ToAgent, ToManager, TransferReport};
 use tokio::sync::mpsc;
 
 use super::notification::Notification;
@@ -39,6 +39,8 @@ pub(crate) enum HostEvent {
     Messages { worker: WorkerId, messages: Vec<ToManager>, traffic: HostTraffic },
     /// A worker has shown that it is alive without sending a message.
     Heartbeat { worker: WorkerId, traffic: HostTraffic },
+    /// A worker has reported its transfers. See [`Notification::Transfers`].
+    Transfers { worker: WorkerId, report: TransferReport, repeated_input_bytes: u64 },
     /// A worker's session was lost, and its agent is being relaunched.
     SessionLost { host: HostId, worker: WorkerId, reason: String, agent_state: LostAgentState },
     /// A notification that does not affect the manager.

@@ -45,6 +45,7 @@ pub(crate) mod staging;
 pub(crate) mod supervisor;
 pub(crate) mod throttle;
 mod timeline;
+pub(crate) mod upload_turns;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};

@@ -6,6 +6,7 @@ use titan_launch::LaunchError;
 use titan_manager::journal::{HostTraffic, TimelineEvent};
 use titan_manager::{HostId, ManagerEffect, ManagerReport, TaskLifecycle, TaskOutcome};
 use titan_proto::id::TaskId;
+use titan_proto::message::{TransferReport, TransferSample};
 use titan_store::shutdown::ShutdownReason;
 
 use super::messages::JoinInfo;
@@ -59,6 +60,15 @@ pub enum Notification {
     HostAdded { host: HostId, name: String },
     /// The values will produce this many tasks. Never sent by a host daemon, which has all values from the start.
     TasksCounted { task_count: u64 },
+    /// The progress of the large transfers between the manager and a host.
+    Transfers {
+        host: HostId,
+        report: TransferReport,
+        /// Total size of the host's inputs that another host also needs.
+        repeated_input_bytes: u64,
+    },
+    /// The progress of the download of a detached batch, and its traffic since the previous notification of this kind.
+    DownloadProgress { results: TransferSample, traffic: HostTraffic },
 }
 
 impl Notification {

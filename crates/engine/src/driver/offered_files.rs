@@ -6,13 +6,18 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use titan_blobs::download::reply_to;
 use titan_project::files::InputError;
 use titan_project::files::contents::{BlobSource, InputListing};
-use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind, FileSetId, MAX_BLOB_CHUNK_BYTES};
+use titan_proto::files::{
+    BlobId, BlobRequest, ContentSource, FileEntry, FileEntryKind, FileListBlob, FileSetId, MAX_BLOB_CHUNK_BYTES,
+};
 use titan_proto::id::AttemptId;
 use titan_proto::message::ToAgent;
 use titan_system::{System, run_blocking};
 use tokio::sync::oneshot;
+
+use super::upload_turns::SharedUploads;
 
 /// Size at which a listing is split into another message. It is far below the message size limit.
 const MESSAGE_SPLIT_BYTES: usize = 256 << 10;
@@ -20,6 +25,11 @@ const MESSAGE_SPLIT_BYTES: usize = 256 << 10;
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 /// Maximum number of chunk requests that wait to be read. A well-behaved agent stays well below this limit.
 const MAX_QUEUED_REQUESTS: usize = 1_024;
+
+/// A shorter listing is sent in messages, which saves a round trip.
+const MIN_LIST_BLOB_ENTRIES: usize = 1_000;
+/// An input of a single task must be this large to count toward [`OfferedFiles::repeated_bytes`].
+const MIN_REPEATED_INPUT_BYTES: u64 = 1 << 20;
 
 /// The contents of a file chunk, or the error from reading it.
 pub(super) type ChunkResult = Result<Vec<u8>, OfferError>;
@@ -39,50 +49,113 @@ pub(crate) enum OfferError {
     ReadAborted(#[from] oneshot::error::RecvError),
 }
 
+#[derive(Debug, Clone)]
+enum OfferedBlob {
+    File(BlobSource),
+    /// The encoded entries of a file set.
+    List(Arc<[u8]>),
+}
+
+impl OfferedBlob {
+    fn read(&self, request: &BlobRequest) -> Result<Vec<u8>, InputError> {
+        match self {
+            Self::File(source) => source.read(request.blob, request.offset, request.length_bytes),
+            Self::List(bytes) => {
+                let range = request.range();
+                Ok(bytes.get(range.start as usize..range.end as usize).ok_or(InputError::ReadPastEnd)?.to_vec())
+            }
+        }
+    }
+}
+
 /// The files that are offered to a worker, and its outstanding chunk requests.
 #[derive(Debug, Default)]
 pub(crate) struct OfferedFiles {
     /// The source from which each offered blob is read, and the number of file sets that refer to the blob.
-    blobs: BTreeMap<BlobId, (BlobSource, u32)>,
+    blobs: BTreeMap<BlobId, (OfferedBlob, u32)>,
+    /// Whether the agent understands [`ToAgent::FileList`], and is remote.
+    sends_lists_as_blobs: bool,
     /// Per-job file sets that were already sent. Each is sent only once.
     sent_job_sets: BTreeSet<FileSetId>,
     /// The listings of the file sets that belong to a single attempt.
     attempt_listings: BTreeMap<AttemptId, Arc<InputListing>>,
-    queued_requests: VecDeque<BlobChunkRequest>,
-    /// The stream IDs and the result channel of the read that is in progress.
-    active_read: Option<(Vec<u64>, oneshot::Receiver<Vec<ChunkResult>>)>,
-}
-
-#[derive(Debug)]
-struct BlobChunkRequest {
-    /// The session stream on which the agent expects the chunk.
-    stream_id: u64,
-    blob: BlobId,
-    offset: u64,
-    length_bytes: u64,
+    queued_requests: VecDeque<BlobRequest>,
+    /// The requests and the result channel of the read that is in progress.
+    active_read: Option<(Vec<BlobRequest>, oneshot::Receiver<Vec<ChunkResult>>)>,
+    /// Total length of the queued and active requests.
+    requested_bytes: u64,
+    /// Total size of the offered inputs that another worker was offered first.
+    pub(super) repeated_bytes: u64,
+    /// The inputs that have been considered for `repeated_bytes`.
+    counted_inputs: BTreeSet<BlobId>,
 }
 
 impl OfferedFiles {
+    pub(super) fn new(sends_lists_as_blobs: bool) -> Self {
+        Self { sends_lists_as_blobs, ..Self::default() }
+    }
+
+    /// Returns the blob that stands for the entries of `listing`, unless they are sent in messages.
+    fn list_blob<'l>(&self, listing: &'l InputListing) -> Option<&'l (BlobId, Arc<[u8]>)> {
+        (self.sends_lists_as_blobs && listing.entries.len() >= MIN_LIST_BLOB_ENTRIES)
+            .then(|| listing.encoded_entries())?
+    }
     /// Offers a set of files for an attempt. Returns the messages that list the set, or no messages if the agent
     /// already has the listing.
-    pub(crate) fn offer(&mut self, attempt: AttemptId, set_id: FileSetId, listing: Arc<InputListing>) -> Vec<ToAgent> {
+    pub(crate) fn offer(
+        &mut self,
+        attempt: AttemptId,
+        set_id: FileSetId,
+        listing: Arc<InputListing>,
+        shared_uploads: &SharedUploads,
+    ) -> Vec<ToAgent> {
         if matches!(set_id, FileSetId::Job(_)) && !self.sent_job_sets.insert(set_id) {
             return Vec::new();
         }
         for (blob, source) in &listing.sources {
-            self.blobs.entry(*blob).or_insert_with(|| (source.clone(), 0)).1 += 1;
+            self.blobs.entry(*blob).or_insert_with(|| (OfferedBlob::File(source.clone()), 0)).1 += 1;
         }
-        let messages = listing_messages(set_id, &listing.entries);
+        self.count_repeated_inputs(set_id, &listing, shared_uploads);
+        let messages = match (self.list_blob(&listing), listing.entries.last()) {
+            (Some((blob, bytes)), Some(last_entry)) => {
+                self.blobs.entry(*blob).or_insert_with(|| (OfferedBlob::List(Arc::clone(bytes)), 0)).1 += 1;
+                // The last path rarely changes, and differs between projects.
+                let name = [&last_entry.path[..], b"/file list"].concat();
+                let list = FileListBlob { blob: *blob, size_bytes: bytes.len() as u64, name };
+                vec![ToAgent::FileList { set: set_id, list }]
+            }
+            _ => listing_messages(set_id, &listing.entries),
+        };
         if set_id == FileSetId::Attempt(attempt) {
             self.attempt_listings.insert(attempt, listing);
         }
         messages
     }
 
+    fn count_repeated_inputs(&mut self, set_id: FileSetId, listing: &InputListing, shared_uploads: &SharedUploads) {
+        let blobs = listing.entries.iter().filter_map(|entry| match entry.kind {
+            FileEntryKind::File { size_bytes, content: ContentSource::Blob(blob) } => Some((blob, size_bytes)),
+            _ => None,
+        });
+        // A job's files count as one input, however small they are.
+        let inputs: Vec<(BlobId, u64)> = match set_id {
+            FileSetId::Job(_) => vec![(listing.identity, blobs.map(|(_, size_bytes)| size_bytes).sum())],
+            FileSetId::Attempt(_) => blobs
+                .filter(|(blob, size_bytes)| *size_bytes >= MIN_REPEATED_INPUT_BYTES && !blob.is_single_use())
+                .collect(),
+        };
+        for (input, size_bytes) in inputs {
+            if self.counted_inputs.insert(input) && shared_uploads.record_offer(input) {
+                self.repeated_bytes += size_bytes;
+            }
+        }
+    }
+
     /// Withdraws the files of a finished attempt, except those that other attempts still need.
     pub(crate) fn withdraw(&mut self, attempt: AttemptId) {
         let Some(listing) = self.attempt_listings.remove(&attempt) else { return };
-        for (blob, _) in &listing.sources {
+        let list_blob = self.list_blob(&listing).map(|(blob, _)| blob);
+        for blob in listing.sources.iter().map(|(blob, _)| blob).chain(list_blob) {
             if let Some((_, ref_count)) = self.blobs.get_mut(blob) {
                 *ref_count -= 1;
                 if *ref_count == 0 {
@@ -93,18 +166,18 @@ impl OfferedFiles {
     }
 
     /// Queues a request for a chunk. Fails if the chunk is too large or too many requests are queued.
-    pub(crate) fn queue_request(
-        &mut self,
-        stream_id: u64,
-        blob: BlobId,
-        offset: u64,
-        length_bytes: u64,
-    ) -> Result<(), OfferError> {
-        if self.queued_requests.len() >= MAX_QUEUED_REQUESTS || length_bytes > MAX_BLOB_CHUNK_BYTES {
+    pub(crate) fn queue_request(&mut self, request: BlobRequest) -> Result<(), OfferError> {
+        if self.queued_requests.len() >= MAX_QUEUED_REQUESTS || request.is_oversized() {
             return Err(OfferError::ExcessiveRequests);
         }
-        self.queued_requests.push_back(BlobChunkRequest { stream_id, blob, offset, length_bytes });
+        self.requested_bytes += request.length_bytes;
+        self.queued_requests.push_back(request);
         Ok(())
+    }
+
+    /// Returns the total length of the requested ranges that have not been read yet.
+    pub(super) fn requested_bytes(&self) -> u64 {
+        self.requested_bytes
     }
 
     /// Reads the next requested chunks. Starts a new read only if `has_send_capacity` is true, and never returns if
@@ -115,10 +188,11 @@ impl OfferedFiles {
         if self.active_read.is_none() && has_send_capacity && !self.queued_requests.is_empty() {
             self.start_read(system);
         }
-        let Some((stream_ids, receiver)) = &mut self.active_read else { return std::future::pending().await };
+        let Some((requests, receiver)) = &mut self.active_read else { return std::future::pending().await };
         let chunks =
-            receiver.await.unwrap_or_else(|error| stream_ids.iter().map(|_| Err(error.clone().into())).collect());
-        let chunks = stream_ids.iter().copied().zip(chunks).collect();
+            receiver.await.unwrap_or_else(|error| requests.iter().map(|_| Err(error.clone().into())).collect());
+        self.requested_bytes -= requests.iter().map(|request| request.length_bytes).sum::<u64>();
+        let chunks = requests.iter().map(|request| request.stream).zip(chunks).collect();
         self.active_read = None;
         chunks
     }
@@ -126,18 +200,20 @@ impl OfferedFiles {
     /// Starts reading queued chunks up to a total of [`MAX_BLOB_CHUNK_BYTES`]. Small files thus share one
     /// thread wakeup and one write to the connection.
     fn start_read(&mut self, system: &dyn System) {
-        let mut remaining_bytes = MAX_BLOB_CHUNK_BYTES;
-        let mut stream_ids = Vec::new();
+        let mut total_bytes = 0;
         let mut reads = Vec::new();
-        while let Some(request) = self.queued_requests.pop_front_if(|request| request.length_bytes <= remaining_bytes) {
-            remaining_bytes -= request.length_bytes;
-            stream_ids.push(request.stream_id);
+        while let Some(request) = self
+            .queued_requests
+            .pop_front_if(|request| reads.is_empty() || total_bytes + request.length_bytes <= MAX_BLOB_CHUNK_BYTES)
+        {
+            total_bytes += request.length_bytes;
             reads.push((self.blobs.get(&request.blob).map(|(source, _)| source.clone()), request));
         }
-        let read = |(source, request): (Option<BlobSource>, BlobChunkRequest)| {
-            Ok(source.ok_or(OfferError::Withdrawn)?.read(request.blob, request.offset, request.length_bytes)?)
+        let requests = reads.iter().map(|(_, request)| *request).collect();
+        let read = |(source, request): (Option<OfferedBlob>, BlobRequest)| {
+            Ok(reply_to(&request, source.ok_or(OfferError::Withdrawn)?.read(&request)?))
         };
-        self.active_read = Some((stream_ids, run_blocking(system, move || reads.into_iter().map(read).collect())));
+        self.active_read = Some((requests, run_blocking(system, move || reads.into_iter().map(read).collect())));
     }
 }
 

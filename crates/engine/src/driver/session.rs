@@ -17,17 +17,17 @@ use titan_launch::{AgentLink, AllocationTerms, Allocator, LaunchError, LaunchErr
 use titan_manager::journal::HostTraffic;
 use titan_manager::worker_session::WorkerSession;
 use titan_manager::{Allocation, WorkerCapacity, WorkerId};
-use titan_proto::PREVIOUS_PROTOCOL_VERSION;
 use titan_proto::handshake::Hello;
 use titan_proto::id::SessionId;
-use titan_proto::message::{HeldAttempt, MAX_HELD_ATTEMPTS};
+use titan_proto::message::{HeldAttempt, MAX_HELD_ATTEMPTS, ToAgent};
 use titan_proto::session::Session;
+use titan_proto::{PREVIOUS_PROTOCOL_VERSION, codec};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::backoff::RelaunchBackoff;
-use super::connection::{AgentConnection, DisconnectReason};
+use super::connection::{AgentConnection, DisconnectReason, UploadTurn};
 use super::handshake::{
     CLOSE_TIMEOUT, LaunchedAgent, environment_warnings, new_session_id, send_goodbye, stderr_suffix,
 };
@@ -68,6 +68,11 @@ impl HostSupervisor {
         let (commands, command_rx) = mpsc::unbounded_channel();
         let mut session = Session::new(context.clock.now(), context.heartbeat_interval);
         session.send(self.encode_config(&capacity));
+        let can_save_traffic = hello.version > PREVIOUS_PROTOCOL_VERSION && !self.launcher.is_local();
+        if can_save_traffic && !link.stats.is_compressed {
+            session.enable_compression();
+            session.send(codec::encode(&ToAgent::EnableCompression).expect("the message has no fields"));
+        }
         // An agent that already has a session may be running attempts that an earlier manager started.
         let adopts_attempts = hello.session.is_some() || hello.has_stored_results;
         if let Err(error) =
@@ -79,13 +84,16 @@ impl HostSupervisor {
             worker,
             worker_session: WorkerSession::new(session),
             decoder,
+            has_undecoded_frames: false,
             result_writer: ResultWriter::new(
                 context.spool.writer(context.max_result_bytes, max_results_in_flight(slots)),
                 context.journal.clone(),
                 context.checkpoints.clone(),
             ),
             host_setup: self.host.setup.clone(),
-            offered_files: OfferedFiles::default(),
+            offered_files: OfferedFiles::new(can_save_traffic),
+            shared_uploads: context.shared_uploads.clone(),
+            upload_turn: UploadTurn::Unneeded,
             system: Arc::clone(&self.context.system),
             clock: context.clock,
             event_tx: context.event_tx.clone(),

@@ -34,6 +34,7 @@ use super::messages::HostEvent;
 use super::notification::Notification;
 use super::session::{INITIAL_RECONNECT_DELAY, SessionOutcome};
 use super::throttle::ReadThrottle;
+use super::upload_turns::SharedUploads;
 
 /// Settings and channels that all host supervisors share.
 #[derive(Clone)]
@@ -45,6 +46,7 @@ pub(crate) struct SupervisorContext {
     pub checkpoints: Checkpoints,
     pub ack_gate: AckGate,
     pub throttle: ReadThrottle,
+    pub shared_uploads: SharedUploads,
     pub clock: DriverClock,
     pub event_tx: mpsc::Sender<HostEvent>,
     /// Becomes true when Titan is exiting.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::sinks::LiveBacklog;
 
-/// A read of at least this many bytes is followed by a full pause. Smaller reads cause proportionally shorter pauses.
+/// This many bytes, after decompression, are followed by a full pause. Fewer cause a proportionally shorter pause.
 const BYTES_PER_FULL_PAUSE: u32 = 64 << 10;
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// Interval at which a pause checks whether it can end early.
@@ -33,8 +33,13 @@ impl ReadThrottle {
         Self { backlog, full_pause: MAX_PAUSE.min(heartbeat_interval / 2).min(max_pause_for_lease), next_read_at: None }
     }
 
-    pub(super) fn on_read(&mut self, read_bytes: usize) {
-        let scaled_pause = || self.full_pause * BYTES_PER_FULL_PAUSE.min(read_bytes as u32) / BYTES_PER_FULL_PAUSE;
+    /// Returns how many bytes of frames may be decoded before the next call to [`Self::wait_until_ready`].
+    pub(super) fn max_step_bytes(&self) -> usize {
+        if self.is_throttling() { BYTES_PER_FULL_PAUSE as usize } else { usize::MAX }
+    }
+
+    pub(super) fn on_decoded(&mut self, decoded_bytes: usize) {
+        let scaled_pause = || self.full_pause * BYTES_PER_FULL_PAUSE.min(decoded_bytes as u32) / BYTES_PER_FULL_PAUSE;
         self.next_read_at = self.is_throttling().then(|| Instant::now() + scaled_pause());
     }
 

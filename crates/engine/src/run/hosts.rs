@@ -31,11 +31,10 @@ use crate::driver::handshake::AcceptedBuilds;
 use crate::driver::messages::HostEvent;
 use crate::driver::supervisor::{HostSupervisor, SupervisorContext};
 use crate::driver::throttle::ReadThrottle;
+use crate::driver::upload_turns::SharedUploads;
 use crate::sinks::LiveBacklog;
 use crate::tasks::spec::{PreparedJob, PreparedTasks, workdir};
 
-/// Maximum size of a host's file cache.
-const MAX_CACHE_BYTES: u64 = 10 << 30;
 /// Lower bound on how long the manager waits for hosts to connect, unless the user sets that timeout.
 const MIN_HOST_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -129,6 +128,7 @@ impl<'a> PreparedBatch<'a> {
         let shared_context = Arc::new(SupervisorContext {
             launch_context: new_launch_context(cluster, "")?,
             throttle: ReadThrottle::new(live_backlog, self.scheduler.heartbeat, self.scheduler.lease),
+            shared_uploads: SharedUploads::default(),
             ack_gate: AckGate { commit_status: journal.commit_status(), is_paused: pause_tx.subscribe() },
             journal,
             checkpoints,
@@ -146,7 +146,7 @@ impl<'a> PreparedBatch<'a> {
             lease: self.scheduler.lease,
             start_timeout: cluster.ssh.start_timeout,
             max_result_bytes: self.max_result_bytes(),
-            max_cache_bytes: MAX_CACHE_BYTES,
+            max_cache_bytes: titan_blobs::store::DEFAULT_MAX_BYTES,
             reports_load: config.max_load.is_some() || config.min_free_memory_bytes.is_some(),
             reports_gpus: self.batch.jobs.iter().any(|job| job.request.gpu_thousandths > 0),
             accepted_builds: if has_kernels { AcceptedBuilds::Identical } else { AcceptedBuilds::IdenticalOrRunning },

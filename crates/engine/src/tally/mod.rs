@@ -4,6 +4,7 @@
 //! - [`progress`]: the snapshot of a running batch that other processes read.
 //! - [`names`]: the ids and commands of tasks, for messages.
 //! - [`files`]: messages about conflicting outputs and retained files.
+//! - `transfers`: the progress of large file transfers.
 //! - `outdated`: finds the jobs that ran before a dependency was retried.
 
 pub mod files;
@@ -11,15 +12,17 @@ mod host;
 pub mod names;
 mod outdated;
 pub mod progress;
+mod transfers;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use titan_launch::LaunchErrorKind;
-use titan_manager::journal::RecoveredState;
+use titan_manager::journal::{HostTraffic, RecoveredState};
 use titan_manager::{ControlState, HostId, ManagerReport, TaskCounts, TaskOutcome};
 use titan_proto::id::{AttemptId, TaskId};
+use titan_proto::message::TransferReport;
 use titan_spec::batch::Batch;
 use titan_store::failures::FailureGroups;
 use titan_store::host_status::HostStatus;
@@ -27,6 +30,10 @@ use titan_store::host_status::HostStatus;
 use crate::driver::ManagerView;
 use crate::driver::notification::Notification;
 pub use host::HostTally;
+pub use transfers::TransferTally;
+
+/// The link counts as the bottleneck only if data has waited for it at least this long.
+const MIN_BOTTLENECK_TIME: Duration = Duration::from_secs(2);
 
 /// Statistics about a running batch, collected from its notifications.
 #[derive(Debug, Clone)]
@@ -47,6 +54,9 @@ pub struct BatchTally {
     /// Number of tasks that the values will produce, if they have been counted.
     expected_task_count: Option<u64>,
     pub failure_groups: FailureGroups,
+    pub transfers: TransferTally,
+    /// The traffic of this process, if it downloads a detached batch. That of `hosts` is then the leader's.
+    download_traffic: Option<HostTraffic>,
     /// True if the batch was asked to stop.
     pub is_stopping: bool,
     /// The ID and start time of each running attempt.
@@ -70,6 +80,8 @@ impl BatchTally {
             completed_count: 0,
             expected_task_count: None,
             failure_groups: FailureGroups::default(),
+            transfers: TransferTally::default(),
+            download_traffic: None,
             is_stopping: false,
             running_attempts: BTreeMap::new(),
             lost_attempts: BTreeSet::new(),
@@ -142,6 +154,7 @@ impl BatchTally {
                 self.host_mut(*host).last_error = Some((error.reason.clone(), error.hint.clone()));
             }
             Notification::SessionLost { host, reason } => {
+                self.transfers.add(Instant::now(), *host, TransferReport::default(), 0);
                 let host = self.host_mut(*host);
                 // A recorded connection error is more informative than the timeout that follows it.
                 let has_specific_reason = host.state != HostStatus::Healthy && host.last_error.is_some();
@@ -166,6 +179,7 @@ impl BatchTally {
                 self.host_mut(*host).last_error = Some((reason.clone(), None));
             }
             Notification::HostUnneeded { host } => {
+                self.transfers.add(Instant::now(), *host, TransferReport::default(), 0);
                 self.host_mut(*host).state = HostStatus::Unused;
                 self.host_mut(*host).last_error = None;
             }
@@ -186,6 +200,14 @@ impl BatchTally {
             Notification::Stopping(_) | Notification::Cancelling => self.is_stopping = true,
             Notification::TasksCounted { task_count } => self.expected_task_count = Some(*task_count),
             Notification::BytesTransferred { host, traffic } => self.host_mut(*host).traffic += *traffic,
+            Notification::Transfers { host, report, repeated_input_bytes } => {
+                self.transfers.add(Instant::now(), *host, *report, *repeated_input_bytes);
+            }
+            Notification::DownloadProgress { results, traffic } => {
+                *self.download_traffic.get_or_insert_default() += *traffic;
+                let report = TransferReport { results: *results, ..TransferReport::default() };
+                self.transfers.add(Instant::now(), HostId(0), report, 0);
+            }
             Notification::ManagersUnreachable { .. }
             | Notification::DownloadCaughtUp
             | Notification::Blocked { .. }
@@ -335,6 +357,23 @@ impl BatchTally {
         // On average, a running task is half done.
         let remaining_tasks = waiting_task_count as f64 + running_count as f64 / 2.0;
         Some(elapsed.mul_f64(remaining_tasks / self.completed_count as f64))
+    }
+
+    /// Returns the bytes that this process has sent to and received from all hosts, after compression.
+    pub fn total_traffic(&self) -> HostTraffic {
+        let mut total = HostTraffic::default();
+        self.hosts.iter().for_each(|host| total += host.traffic);
+        self.download_traffic.unwrap_or(total)
+    }
+
+    /// Returns true if data waited for the link during most of the run, while the slots were mostly idle.
+    pub fn was_link_bottleneck(&self, ended_at: Instant) -> bool {
+        let half_of_run = (ended_at - self.started_at) / 2;
+        let total_slots: u32 = self.hosts.iter().map(|host| host.slots).sum();
+        // The tasks of a detached batch do not wait for its download.
+        let has_idle_slots = self.download_traffic.is_some()
+            || self.compute_time.checked_div(total_slots).unwrap_or_default() < half_of_run;
+        has_idle_slots && self.transfers.busy_time(ended_at) > half_of_run.max(MIN_BOTTLENECK_TIME)
     }
 
     /// Breaks the batch's wall time down into phases.

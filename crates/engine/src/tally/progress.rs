@@ -142,6 +142,8 @@ pub fn batch_progress(tally: &BatchTally, view: ManagerView<'_>, naming: &TaskNa
             .filter(|_| !expected.is_growing && blocked_reason.is_none() && !manager.controls().is_paused)
             .map(|estimate| eta_range_seconds(estimate, tally.completed_count)),
         workers,
+        upload: tally.transfers.upload(Instant::now()),
+        download: tally.transfers.download(Instant::now()),
         services: replica_progress(tally, manager, naming),
         logs: Vec::new(),
         wait_reasons: lease_wait

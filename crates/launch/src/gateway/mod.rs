@@ -144,6 +144,7 @@ impl From<GatewayProcess> for HostShell {
             stderr: StderrTail::capture(stderr),
             guard: Box::new(guard),
             forwarded_env: BTreeMap::new(),
+            is_compressed: false,
             login_time: Duration::ZERO,
             started_at: Instant::now(),
             pending_login: None,

@@ -183,6 +183,7 @@ impl SshLauncher {
             stderr: StderrTail::capture(stderr),
             guard: Box::new(SshChannelGuard { remote_shell: Some(remote_shell), _master: master }),
             forwarded_env: config.forwarded_env(),
+            is_compressed: config.is_compressed(),
             login_time: started_at.elapsed(),
             started_at,
             pending_login: None,

@@ -231,6 +231,10 @@ impl SshUserConfig {
         self.get("batchmode") != Some("yes")
     }
 
+    pub(super) fn is_compressed(&self) -> bool {
+        self.get("compression") == Some("yes")
+    }
+
     pub(super) fn asks_about_host_keys(&self) -> bool {
         self.get("stricthostkeychecking") == Some("ask")
     }

@@ -45,11 +45,18 @@ async fn spawn_ssh(
     let control_dir = context.require_control_dir()?;
     let log_path = control_dir.join(&format!("login-{}.log", NEXT_ID.fetch_add(1, Ordering::Relaxed)));
     let forwarded_env = config.forwarded_env();
+    let is_compressed = config.is_compressed();
     let login = SshLogin::new(destination, config, &context.ssh, log_path);
     let mut command = child::detached_command(SSH);
     command.arg("-T").args(extra_args).args(login.arguments()).arg(SHELL_COMMAND);
     let shell = child::spawn_shell(command, SSH, Some(control_dir))?;
     let stderr = shell.stderr.clone();
     let banner_watcher = BannerWatcher::start(destination.host.clone(), move || stderr.text());
-    Ok(HostShell { pending_login: Some((permit, banner_watcher)), forwarded_env, ssh_login: Some(login), ..shell })
+    Ok(HostShell {
+        pending_login: Some((permit, banner_watcher)),
+        forwarded_env,
+        is_compressed,
+        ssh_login: Some(login),
+        ..shell
+    })
 }

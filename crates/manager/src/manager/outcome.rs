@@ -50,6 +50,8 @@ impl Manager {
             ToManager::Draining => self.on_agent_draining(worker),
             // The manager's caller handles file transfers, user-facing messages and the end of a session.
             ToManager::RequestBlobChunk { .. }
+            | ToManager::RequestBlob(_)
+            | ToManager::Transfers(_)
             | ToManager::Drained
             | ToManager::HeldAttempts { .. }
             | ToManager::LeftoverProcesses { .. }

@@ -10,10 +10,11 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use titan_manager::journal::CommittedContent;
 use titan_platform::sync::lock;
+use titan_proto::codec;
 use titan_proto::files::{BlobId, ContentSource, FileEntry, FileEntryKind};
 use titan_proto::hash::BlobHasher;
 use titan_spec::paths::path_to_bytes;
@@ -41,6 +42,8 @@ pub struct InputListing {
     /// Identities from earlier batches that `--reuse` accepts in place of `identity`. The current inputs differ from
     /// those batches' inputs only by files that those batches wrote.
     pub identity_aliases: Vec<BlobId>,
+    /// The cached result of [`Self::encoded_entries`].
+    pub(crate) encoded_entries: OnceLock<Option<(BlobId, Arc<[u8]>)>>,
 }
 
 /// The local file range that holds a blob, and the state of the file when it was hashed.
@@ -165,6 +168,12 @@ impl InputHasher {
 }
 
 impl InputListing {
+    /// Returns the entries as a blob, or `None` if they are too many. Call this only once the listing is complete.
+    pub fn encoded_entries(&self) -> Option<&(BlobId, Arc<[u8]>)> {
+        let encode = || codec::encode_large(&self.entries).ok().map(|bytes| (BlobId::of(&bytes), bytes.into()));
+        self.encoded_entries.get_or_init(encode).as_ref()
+    }
+
     /// Adds the entries and blob sources of `other`, without changing the identity.
     pub fn extend_entries(&mut self, other: Self) {
         self.entries.extend(other.entries);

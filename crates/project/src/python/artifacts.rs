@@ -15,6 +15,7 @@ use tokio::sync::OnceCell;
 
 use super::resolve::{self, Resolution};
 use super::target::PythonTarget;
+use super::upload::PackedDirectory;
 use super::{BuildContext, PythonDependencies, external, layer, wheels};
 
 /// The lazily built artifacts for one target. Temporary files are removed on drop.
@@ -27,7 +28,8 @@ pub(super) struct TargetArtifacts<'a> {
     /// The result of [`Self::build_layer`], once it has run.
     has_local_packages: OnceCell<bool>,
     resolution: OnceCell<Resolution>,
-    wheels_dir: OnceCell<PathBuf>,
+    packed_wheels: OnceCell<PackedDirectory>,
+    packed_layer: OnceCell<PackedDirectory>,
 }
 
 impl<'a> TargetArtifacts<'a> {
@@ -47,7 +49,8 @@ impl<'a> TargetArtifacts<'a> {
             layer_dir: batch_dir.path().join(SNAPSHOT_DIR).join(dir_name),
             has_local_packages: OnceCell::new(),
             resolution: OnceCell::new(),
-            wheels_dir: OnceCell::new(),
+            packed_wheels: OnceCell::new(),
+            packed_layer: OnceCell::new(),
         })
     }
 
@@ -55,16 +58,27 @@ impl<'a> TargetArtifacts<'a> {
         self.resolution.get_or_try_init(|| resolve::resolve(&self.context)).await
     }
 
-    pub(super) async fn wheels_dir(&self) -> Result<&PathBuf, Error> {
+    pub(super) async fn packed_wheels(&self) -> Result<&PackedDirectory, Error> {
         let resolution = self.resolution().await?;
-        self.wheels_dir.get_or_try_init(|| wheels::unpack(&self.context, resolution)).await
+        let pack = async || {
+            let wheels_dir = wheels::unpack(&self.context, resolution).await?;
+            wheels::reset_modification_times(&wheels_dir)?;
+            self.pack(&wheels_dir, "wheels.archive").await
+        };
+        self.packed_wheels.get_or_try_init(pack).await
     }
 
-    /// Returns the directory of the project layer, or `None` if there are no local packages.
-    pub(super) async fn layer_dir(&self) -> Result<Option<&Path>, Error> {
-        let has_layer =
-            self.layer_dir.exists() || *self.has_local_packages.get_or_try_init(|| self.build_layer()).await?;
-        Ok(has_layer.then_some(&self.layer_dir))
+    /// Returns the project layer, or `None` if there are no local packages.
+    pub(super) async fn packed_layer(&self) -> Result<Option<&PackedDirectory>, Error> {
+        if !self.layer_dir.exists() && !*self.has_local_packages.get_or_try_init(|| self.build_layer()).await? {
+            return Ok(None);
+        }
+        self.packed_layer.get_or_try_init(|| self.pack(&self.layer_dir, "layer.archive")).await.map(Some)
+    }
+
+    async fn pack(&self, directory: &Path, file_name: &str) -> Result<PackedDirectory, Error> {
+        let name = self.context.dependencies.project_root.join(file_name).into_os_string().into_encoded_bytes();
+        PackedDirectory::create(directory, self.context.scratch_dir.join(file_name), name).await
     }
 
     /// Builds the project layer. Returns `false` if there are no local packages to put into it.

@@ -14,6 +14,7 @@
 //! - `target`: describes a *target*, the Python version and platform of a host.
 //! - `resolve`, `wheels`, `layer`: resolve the dependencies, unpack their wheels, and build the project layer.
 //! - `artifacts`: runs those three steps at most once per target.
+//! - `upload`: sends a directory to a host.
 //! - `backend`: builds a local package.
 //! - `generated`: finds the modules that a build writes into the project.
 //! - `external`: detects edits to local packages outside the project.
@@ -30,12 +31,13 @@ mod local_venv;
 mod pyproject;
 mod resolve;
 mod target;
+mod upload;
 mod uv;
 mod wheels;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -46,7 +48,6 @@ pub(crate) use external::changed_packages;
 use futures_util::future::try_join_all;
 pub use local_venv::LocalVenv;
 use target::PythonTarget;
-use titan_blobs::archive;
 use titan_config::Error;
 use titan_config::cluster::{Host, Reach};
 use titan_launch::LaunchContext;
@@ -56,13 +57,10 @@ use titan_proto::files::BlobId;
 use titan_proto::helper::{HelperReply, HelperRequest, Python};
 use titan_spec::batch::Batch;
 use titan_store::dir::BatchDir;
-use tokio::sync::mpsc;
 use uv::UvCommand;
 
 /// Timeout for one step on a host, which may download gigabytes or compile a package.
 const STEP_TIMEOUT: Duration = Duration::from_secs(3_600);
-/// Number of archive chunks that are buffered ahead of the connection.
-const READ_AHEAD_CHUNKS: usize = 64;
 
 /// A failure to install the environment on a host.
 enum InstallError {
@@ -226,10 +224,10 @@ impl<'a> EnvironmentInstaller<'a> {
         ));
         let can_use_host_uv = has_uv && (!resolution.refers_to_local_files || matches!(host.reach, Reach::Local));
         if !can_use_host_uv || !try_install_with_host_uv(&mut helper, &resolution.pylock).await? {
-            send_directory(&mut helper, artifacts.wheels_dir().await?).await?;
+            artifacts.packed_wheels().await?.send(&mut helper).await?;
         }
-        if let Some(layer_dir) = artifacts.layer_dir().await? {
-            send_directory(&mut helper, layer_dir).await?;
+        if let Some(layer) = artifacts.packed_layer().await? {
+            layer.send(&mut helper).await?;
         }
         Ok(helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await.map(drop)?)
     }
@@ -247,8 +245,8 @@ impl<'a> EnvironmentInstaller<'a> {
         if self.environment_key != self.dependencies.key || !self.dependencies.may_have_local_packages {
             return Ok(());
         }
-        let Some(layer_dir) = artifacts.layer_dir().await? else { return Ok(()) };
-        send_directory(helper, layer_dir).await?;
+        let Some(layer) = artifacts.packed_layer().await? else { return Ok(()) };
+        layer.send(helper).await?;
         match helper.request(&HelperRequest::FinishVenv, STEP_TIMEOUT).await {
             Err(HelperError::RequestFailed(reason)) => (self.warn)(&format!(
                 "{}: using an earlier build of the project's packages, because the agent cannot update them: {reason}",
@@ -269,19 +267,6 @@ async fn try_install_with_host_uv(helper: &mut HelperClient, pylock: &str) -> Re
         }
         reply => reply.map(|_| true),
     }
-}
-
-/// Sends the contents of a directory into the environment's `site-packages`.
-async fn send_directory(helper: &mut HelperClient, directory: &Path) -> Result<(), InstallError> {
-    let (sender, mut chunks) = mpsc::channel(READ_AHEAD_CHUNKS);
-    let directory = PathBuf::from(directory);
-    let pack =
-        move || archive::pack_all(&directory, &mut |chunk| sender.blocking_send(chunk).map_err(std::io::Error::other));
-    let pack_task = tokio::task::spawn_blocking(pack);
-    while let Some(chunk) = chunks.recv().await {
-        helper.send(&HelperRequest::Data(chunk.into())).await?;
-    }
-    Ok(pack_task.await.map_err(Error::local)?.map_err(Error::local)?)
 }
 
 fn format_version(python: &Python) -> String {

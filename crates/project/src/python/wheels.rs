@@ -60,3 +60,15 @@ pub(super) fn sorted_children(directory: &Path) -> Vec<PathBuf> {
     paths.sort();
     paths
 }
+
+/// Gives everything below `directory` the same modification time. The archive of the same wheels is then the same blob
+/// in every batch, so that an interrupted upload can be resumed.
+pub(super) fn reset_modification_times(directory: &Path) -> std::io::Result<()> {
+    /// The start of 2000. ZIP archives, which some tools create from installed files, cannot store a time before 1980.
+    const MODIFIED_AT: std::time::Duration = std::time::Duration::from_secs(946_684_800);
+    for path in sorted_children(directory).into_iter().filter(|path| !path.is_symlink()) {
+        reset_modification_times(&path)?;
+        std::fs::File::open(&path)?.set_modified(std::time::UNIX_EPOCH + MODIFIED_AT)?;
+    }
+    Ok(())
+}

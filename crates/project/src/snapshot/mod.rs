@@ -19,6 +19,7 @@ mod take;
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -163,6 +164,21 @@ impl InputSnapshot {
 
     fn input_set_of(&self, job: JobId) -> Option<&SharedInputSet> {
         self.input_sets.iter().find(|set| set.jobs.binary_search(&job).is_ok())
+    }
+
+    /// Returns the path of the file with the copied contents, relative to the batch directory.
+    pub fn data_path() -> PathBuf {
+        Path::new(SNAPSHOT_DIR).join(DATA_FILE)
+    }
+
+    /// Returns each copied file's range in the file at [`Self::data_path`], and its path in the task directory.
+    pub fn copied_files(&self) -> impl Iterator<Item = (Range<u64>, &[u8])> {
+        self.input_sets.iter().flat_map(|set| &set.entries).filter_map(|entry| match entry.kind {
+            SnapshotEntryKind::File { location: ContentLocation::InDataFile(offset), size_bytes, .. } => {
+                Some((offset..offset + size_bytes, &entry.task_path[..]))
+            }
+            _ => None,
+        })
     }
 
     /// Returns the files whose contents are not in the batch directory.

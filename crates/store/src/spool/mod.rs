@@ -231,16 +231,33 @@ impl Spool {
 
     /// Deletes the files of all unassigned results. Their stdout and stderr are retained for `titan logs`.
     pub fn remove_unassigned_files(&self) {
-        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
-            if let Some(attempt) =
-                entry.file_name().to_str().and_then(|name| AttemptId::parse(name.strip_suffix(UNASSIGNED_SUFFIX)?))
-            {
-                File::open(entry.path())
-                    .into_iter()
-                    .for_each(|file| self.retain_discarded(attempt, StoredResult::OnDisk(file)));
-                let _ = fs::remove_file(entry.path());
+        self.unassigned_files().for_each(|(attempt, path)| self.remove_unassigned_file(attempt, &path));
+    }
+
+    /// Returns the lengths of the unassigned results that are too large for a pack, and removes the files of the
+    /// others.
+    pub fn take_over_large_partial_results(&self) -> BTreeMap<AttemptId, u64> {
+        let mut lengths = BTreeMap::new();
+        for (attempt, path) in self.unassigned_files() {
+            match fs::metadata(&path).map_or(0, |metadata| metadata.len()) {
+                length if length > packs::MAX_SMALL_RESULT_BYTES as u64 => drop(lengths.insert(attempt, length)),
+                _ => self.remove_unassigned_file(attempt, &path),
             }
         }
+        lengths
+    }
+
+    fn unassigned_files(&self) -> impl Iterator<Item = (AttemptId, PathBuf)> {
+        fs::read_dir(&self.dir).into_iter().flatten().flatten().filter_map(|entry| {
+            Some((AttemptId::parse(entry.file_name().to_str()?.strip_suffix(UNASSIGNED_SUFFIX)?)?, entry.path()))
+        })
+    }
+
+    fn remove_unassigned_file(&self, attempt: AttemptId, path: &Path) {
+        if let Ok(file) = File::open(path) {
+            self.retain_discarded(attempt, StoredResult::OnDisk(file));
+        }
+        let _ = fs::remove_file(path);
     }
 
     /// Returns the tasks whose results are stored in their own files.

@@ -115,7 +115,7 @@ impl SpoolWriter {
     pub fn adopt(&mut self, attempt: AttemptId, spooled_bytes: u64, mut visit: impl FnMut(&[u8])) -> io::Result<()> {
         // Raise the limit, so that adopted results do not count against it. Some belong to attempts that have already
         // exited, so an agent may have more of them than it has running tasks.
-        self.max_partial_results += 1;
+        self.max_partial_results = self.max_partial_results.saturating_add(1);
         if spooled_bytes == 0 {
             // The previous process may have died right after creating an empty file.
             self.spool.discard(attempt);

@@ -286,7 +286,13 @@ impl SimAgent {
         };
         let connection = self.connection.as_mut().filter(needs_refill)?;
         self.streams.replay(&mut self.session);
-        connection.send_buffer = self.session.poll_transmit(now).unwrap_or_default().into();
+        if let Some(mut bytes) = self.session.poll_transmit(now) {
+            if self.session.should_compress(now) {
+                bytes = titan_proto::frame::compress(bytes);
+                self.session.on_compressed(bytes.len());
+            }
+            connection.send_buffer = bytes.into();
+        }
         Some(self.started_at + self.session.next_deadline().since(Timestamp::default()))
     }
 
@@ -385,6 +391,7 @@ impl SimAgent {
         // Leave routine messages out of the trace.
         match &message {
             ToAgent::Configure(_)
+            | ToAgent::EnableCompression
             | ToAgent::DefineJob { .. }
             | ToAgent::Start { .. }
             | ToAgent::Files { .. }
@@ -458,6 +465,8 @@ impl SimAgent {
             AgentEffect::AddFileEntries { set, entries } => {
                 self.send_to_fetcher(FetchCommand::AddEntries { set, entries });
             }
+            AgentEffect::SetFileList { set, list } => self.send_to_fetcher(FetchCommand::SetList { set, list }),
+            AgentEffect::EnableCompression => self.session.enable_compression(),
             AgentEffect::StageInputs { attempt, sets } => self.send_to_fetcher(FetchCommand::Stage { attempt, sets }),
             AgentEffect::FinishChunk { stream: stream_id, failure } => {
                 self.send_to_fetcher(FetchCommand::ChunkFinished { stream_id, failure });
@@ -476,14 +485,7 @@ impl SimAgent {
     fn handle_fetch_events(&mut self) {
         while let Some(event) = self.fetch_events.pop_front() {
             match event {
-                FetchEvent::RequestChunk { stream_id, blob, offset, length_bytes } => {
-                    self.session.send(encode(&ToManager::RequestBlobChunk {
-                        stream: stream_id,
-                        blob,
-                        offset,
-                        length_bytes,
-                    }));
-                }
+                FetchEvent::Request(request) => self.session.send(encode(&ToManager::RequestBlob(request))),
                 FetchEvent::Staged { attempt, result } => {
                     let failure = result.map(|inputs| self.staged_inputs.insert(attempt, inputs)).err();
                     self.handle(AgentEvent::InputsStaged { attempt, failure });

@@ -1,6 +1,9 @@
 //! Tests for requesting blobs and for handling failed downloads.
 
+use std::io;
+
 use bytes::Bytes;
+use titan_blobs::download::MAX_IN_FLIGHT_BYTES;
 use titan_proto::id::{Epoch, JobId};
 
 use super::*;
@@ -49,7 +52,7 @@ fn file_entry(content: &[u8]) -> FileEntry {
 /// Returns the stream ID of each chunk request. The fetcher numbers its streams consecutively from 0.
 fn requested_streams(events: &[FetchEvent]) -> Vec<u64> {
     let requested_stream = |event: &FetchEvent| {
-        if let FetchEvent::RequestChunk { stream_id, .. } = event { Some(*stream_id) } else { None }
+        if let FetchEvent::Request(request) = event { Some(request.stream) } else { None }
     };
     events.iter().filter_map(requested_stream).collect()
 }
@@ -151,7 +154,8 @@ fn single_use_blob_is_deleted_once_neither_fetcher_nor_attempt_needs_it() {
     drop(staged);
     assert!(
         !path.exists()
-            && !titan_blobs::store::blob_path(&fetcher.inner.stores[0].dir, BlobId::single_use(attempt)).exists()
+            && !titan_blobs::store::blob_path(&fetcher.inner.downloader.store_dirs()[0], BlobId::single_use(attempt))
+                .exists()
     );
 }
 
@@ -187,7 +191,7 @@ fn write_error_restarts_downloads_in_next_store() {
     };
     assert_eq!(staging_results(&fetcher.deliver_chunk(1, b"two")), [], "data on the old stream must be ignored");
     let chunk_bytes = |event: &FetchEvent| {
-        if let FetchEvent::RequestChunk { length_bytes, .. } = event { Some(*length_bytes) } else { None }
+        if let FetchEvent::Request(request) = event { Some(request.length_bytes) } else { None }
     };
     // The requests are in hash order, so identify each blob by its length.
     let (stream_for_two, stream_for_three) = match events.iter().filter_map(chunk_bytes).collect::<Vec<_>>()[..] {
@@ -225,7 +229,7 @@ fn error_lists_all_unusable_stores() {
 fn empty_file_needs_no_blob_store() {
     let mut fetcher = TestFetcher::new();
     assert_eq!(staging_results(&fetcher.stage(1, &[b""])), [(1, Ok(()))]);
-    assert!(fetcher.inner.stores.is_empty());
+    assert!(fetcher.inner.downloader.store_dirs().is_empty());
 }
 
 #[test]

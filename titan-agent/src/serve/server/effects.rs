@@ -79,6 +79,8 @@ impl AgentServer {
                 self.send_to_fetcher(FetchCommand::AddEntries { set, entries });
             }
             AgentEffect::StageInputs { attempt, sets } => self.send_to_fetcher(FetchCommand::Stage { attempt, sets }),
+            AgentEffect::SetFileList { set, list } => self.send_to_fetcher(FetchCommand::SetList { set, list }),
+            AgentEffect::EnableCompression => self.session.enable_compression(),
             AgentEffect::FinishChunk { stream: stream_id, failure } => {
                 self.send_to_fetcher(FetchCommand::ChunkFinished { stream_id, failure });
             }
@@ -109,7 +111,8 @@ impl AgentServer {
         };
         let scratch_dirs =
             [&*self.scratch.primary_dir].into_iter().chain(self.scratch.fallback_dir()).map(Path::to_owned).collect();
-        let fetcher = files::spawn_fetch_thread(config.host.clone(), max_cache_bytes, scratch_dirs, notify);
+        let progress = std::sync::Arc::clone(&self.transfer_reporter.inputs);
+        let fetcher = files::spawn_fetch_thread(config.host.clone(), max_cache_bytes, scratch_dirs, progress, notify);
         self.fetcher = Some(fetcher.map_err(ServeError::ThreadSpawn)?);
         match &mut self.executors {
             // A new manager has taken over. Keep the executors, which still run the previous manager's attempts.

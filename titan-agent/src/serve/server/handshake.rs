@@ -11,10 +11,11 @@ use titan_proto::id::{Epoch, SessionId};
 use titan_proto::message::ToManager;
 use titan_proto::session::Session;
 
+use super::transfer_reports::TransferReporter;
 use super::{AgentServer, INITIAL_HEARTBEAT_INTERVAL};
 use crate::admission::{AdmissionDecision, ManagerSession, admit};
 use crate::core::{AgentEvent, AgentExitReason};
-use crate::serve::connection::{ConnectionPhase, ManagerConnection};
+use crate::serve::connection::{ConnectionPhase, ManagerConnection, PendingWrite};
 use crate::serve::error::ServeError;
 use crate::serve::host_environment;
 use crate::version;
@@ -95,6 +96,7 @@ impl AgentServer {
         // Discard the thread that fetches input files, and the fetched inputs of attempts that were still queued. The
         // attempts that were passed to an executor already own their inputs.
         self.fetcher = None;
+        self.transfer_reporter = TransferReporter::default();
         self.staged_inputs.clear();
         self.send(&ToManager::HeldAttempts { attempts });
         Ok(())
@@ -109,7 +111,7 @@ impl AgentServer {
             return Err(reason);
         }
         if let Some(connection) = self.connection.as_mut().filter(|connection| !connection.is_writing) {
-            connection.write(GOODBYE.to_vec());
+            connection.write(PendingWrite::Plain(GOODBYE.to_vec()));
         }
         self.connection = None;
         Ok(())

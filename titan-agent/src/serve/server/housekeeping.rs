@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use titan_platform::machine::{available_memory_bytes, load_average};
 use titan_platform::tree;
-use titan_proto::message::ToManager;
+use titan_proto::message::{ToManager, TransferSample};
 use titan_proto::time::Timestamp;
 
 use super::AgentServer;
@@ -45,6 +45,9 @@ impl AgentServer {
         }
         if self.reports_load && self.now().since(self.load_reported_at) >= LOAD_REPORT_INTERVAL {
             self.report_load();
+        }
+        if self.connection.is_some() && self.transfer_reporter.is_due(self.now()) {
+            self.report_transfers();
         }
         let handshake_timed_out = |phase: &ConnectionPhase| match phase {
             ConnectionPhase::Handshaking { deadline, .. } => Instant::now() > *deadline,
@@ -117,6 +120,16 @@ impl AgentServer {
         let deadline = (!lease_duration.is_zero()).then_some(expiry_uptime);
         if let Some(executors) = &self.executors {
             executors.set_start_deadline(deadline);
+        }
+    }
+
+    fn report_transfers(&mut self) {
+        let results = TransferSample {
+            transferred_bytes: self.session.take_delivered_bulk_bytes(),
+            remaining_bytes: self.session.unacked_bulk_bytes() + self.output_budget.spilled_bytes(),
+        };
+        if let Some(report) = self.transfer_reporter.report(self.now(), results) {
+            self.send(&ToManager::Transfers(report));
         }
     }
 

@@ -10,7 +10,7 @@ use super::{AgentServer, ServerEvent};
 use crate::core::{AgentEvent, AgentExitReason};
 use crate::files::FetchCommand;
 use crate::serve::connection::{
-    ConnectionPhase, ConnectionStreams, ManagerConnection, ManagerConnectionEvent, ManagerConnectionId,
+    ConnectionPhase, ConnectionStreams, ManagerConnection, ManagerConnectionEvent, ManagerConnectionId, PendingWrite,
 };
 use crate::serve::error::ServeError;
 
@@ -49,6 +49,10 @@ impl AgentServer {
                     self.process_frames()
                 }
             },
+            ManagerConnectionEvent::Compressed(length) => {
+                self.session.on_compressed(length);
+                Ok(())
+            }
             ManagerConnectionEvent::WriteFinished => {
                 connection.is_writing = false;
                 self.start_queue.on_write_finished();
@@ -126,7 +130,8 @@ impl AgentServer {
         let (Some(bytes), Some(connection)) = (bytes, &mut self.connection) else {
             return Some(self.session.next_deadline());
         };
-        connection.write(bytes);
+        let should_compress = self.session.should_compress(now);
+        connection.write(if should_compress { PendingWrite::Compressible(bytes) } else { PendingWrite::Plain(bytes) });
         // If no control message remains queued, this write includes the `Started` messages of all waiting attempts.
         if self.session.is_control_flushed() {
             self.start_queue.on_write_started();

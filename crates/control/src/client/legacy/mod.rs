@@ -32,6 +32,7 @@ use super::replicas::{FollowEvent, InitialBatchState, ReplicaDiagnostics, Replic
 use super::wait::ResponseWaiter;
 use crate::connection::{CallError, DaemonConnection, DaemonConnector};
 use crate::legacy_names::{BATCH_ALIAS_PREFIX, DAEMON_NAME_PREFIX, REMOVAL_PREFIX};
+use crate::protocol::FollowStart;
 use crate::protocol::{DaemonReply, NO_BATCH_MESSAGE};
 use crate::record::RecordHeader;
 use crate::transfer::{self, UploadEntry};
@@ -216,7 +217,7 @@ impl ReplicaGroup for LegacyGroup {
 
     fn follow(
         &self,
-        start_position: u64,
+        FollowStart { position: start_position, .. }: FollowStart,
         events: mpsc::Sender<FollowEvent>,
     ) -> BoxFuture<'_, Result<(), ReplicaGroupError>> {
         let restart_daemons = async {

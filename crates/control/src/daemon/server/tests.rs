@@ -82,7 +82,7 @@ async fn with_daemon(test: impl AsyncFnOnce(&TestCallers)) {
     // An open connection keeps the daemon from exiting.
     let _client = callers.send(Caller::Client, &DaemonCall::Ping).await;
     tokio::select! {
-        result = Daemon::run(&directory, Arc::new(RealSystem), network, Arc::new(DirectTransport), client_receiver) => panic!("{result:?}"),
+        result = Daemon::run(&directory, None,  Arc::new(RealSystem), network, Arc::new(DirectTransport), client_receiver) => panic!("{result:?}"),
         () = test(&callers) => {}
     }
 }

@@ -86,6 +86,20 @@ fn failed_speculative_attempt_does_not_affect_original() {
 }
 
 #[test]
+fn lost_speculative_attempt_still_counts_after_original_is_adopted() {
+    let job = || test_job(TaskCount(4));
+    let mut harness = run_until_straggler(test_config(), job());
+    let speculative_attempt = expect_speculative_attempt(&harness);
+    harness.start(WORKER_1, speculative_attempt).disconnect(WORKER_1);
+    let mut harness = harness.crash_and_relaunch_hosts();
+    let offer = vec![finished_attempt(attempt(2), task(1))];
+    let successor = WorkerBuilder::new(WORKER_3, SlotCount(1)).on_host(HOST_2).with_held_attempts(offer);
+    harness.submit(job()).join_with(successor).complete(WORKER_3, attempt(2));
+    let outcome = harness.delivered_outcomes().into_iter().find(|outcome| outcome.task == task(1)).unwrap();
+    assert_eq!(outcome.attempt_count, 2);
+}
+
+#[test]
 fn failure_of_original_attempt_counts_despite_speculation() {
     let mut harness = run_until_straggler(test_config(), job_without_retries(TaskCount(4)));
     harness.fail(WORKER_2, attempt(2), "exit 1");

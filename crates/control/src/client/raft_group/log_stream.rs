@@ -1,0 +1,91 @@
+//! Reads the replicated log from one replica, until another one would serve better.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use titan_engine::driver::notification::Notification;
+use titan_proto::codec;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::download_meter::DownloadMeter;
+use super::{ELECTION_GRACE_PERIOD, RaftGroup, group_progress, is_leader, leader_progress};
+use crate::client::replicas::{FollowEvent, ReplicaGroupError, explain_stall};
+use crate::protocol::{DaemonCall, FollowMessage, FollowStart};
+use crate::record::RecordHeader;
+use crate::wire;
+
+/// Idle time after which a download switches to another replica.
+const LOG_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl RaftGroup {
+    /// Streams the log from one replica to `events`. Returns `Ok` if the caller should poll again and switch replicas.
+    pub(super) async fn stream_log(
+        &self,
+        start: FollowStart,
+        events: &mpsc::Sender<FollowEvent>,
+    ) -> Result<(), ReplicaGroupError> {
+        let (mut connection, initial_status, host_errors) = self.poll_replicas().await?;
+        self.connector.pace(&mut connection).await?;
+        let call = match connection.pacing {
+            Some(_) => DaemonCall::ResumeFollow(start),
+            None => DaemonCall::Follow { from: start.position },
+        };
+        let mut meter = DownloadMeter::new(connection.pacing.as_ref());
+        let link = &mut connection.link;
+        wire::send(&mut *link.writer, &call).await?;
+        let mut leader_seen_at = Instant::now();
+        let mut has_received_message = false;
+        loop {
+            let message = match wire::receive(&mut *link.reader, LOG_STREAM_TIMEOUT).await {
+                Ok(message) => message,
+                // This replica has failed. The next poll determines whether the others are reachable.
+                Err(error) if has_received_message && error.kind() != io::ErrorKind::InvalidData => return Ok(()),
+                Err(error) => return Err(error.into()),
+            };
+            has_received_message = true;
+            if let Some(notification) = meter.on_message(&message) {
+                let _ = events.send(FollowEvent::Notification(notification)).await;
+            }
+            let event = match message {
+                FollowMessage::Backlog(_) => continue,
+                FollowMessage::Record { header, body } => {
+                    FollowEvent::Record(RecordHeader::decode(&header).map_err(io::Error::other)?, body)
+                }
+                FollowMessage::UpToDate => FollowEvent::UpToDate,
+                FollowMessage::Notification(bytes) => match codec::decode_large(&bytes) {
+                    // The leader's transfers do not cross this machine's link.
+                    Ok(Notification::Transfers { .. }) | Err(_) => continue,
+                    Ok(notification) => FollowEvent::Notification(notification),
+                },
+                // Reconnect to the new leader: only the leader sends notifications and is guaranteed to have all
+                // committed records.
+                FollowMessage::Status(status)
+                    if status.leader.is_some() && status.leader != initial_status.leader && !is_leader(&status) =>
+                {
+                    return Ok(());
+                }
+                FollowMessage::Status(status) => match leader_progress(&status, &BTreeMap::new()) {
+                    Some(progress) => {
+                        leader_seen_at = Instant::now();
+                        FollowEvent::Status(Box::new(progress))
+                    }
+                    None if leader_seen_at.elapsed() < ELECTION_GRACE_PERIOD / 2 => continue,
+                    None => {
+                        // This replica may be the only one that is partitioned, so return and poll all replicas again.
+                        let group = group_progress(&status, &host_errors);
+                        if initial_status.leader.is_none() && !group.has_quorum {
+                            let reason = explain_stall(&group, status.replicas.len());
+                            let _ = events.send(FollowEvent::NoQuorum { reason }).await;
+                        }
+                        return Ok(());
+                    }
+                },
+            };
+            if events.send(event).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Tracks the large file transfers of a batch, from the reports of its agents.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use titan_manager::HostId;
+use titan_proto::message::{TransferReport, TransferSample};
+use titan_store::transfer_progress::{TransferMeter, TransferProgress};
+
+/// The transfers between the manager and all hosts.
+#[derive(Debug, Clone, Default)]
+pub struct TransferTally {
+    inputs: DirectionTally,
+    results: DirectionTally,
+    /// For each host, the size of its inputs that another host also needs.
+    repeated_input_bytes: BTreeMap<HostId, u64>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct DirectionTally {
+    remaining_bytes: BTreeMap<HostId, u64>,
+    /// Covers the time since no host had anything left to transfer. `None` while that is so.
+    meter: Option<TransferMeter>,
+    /// Total duration of the earlier meters.
+    past_busy_time: Duration,
+}
+
+impl DirectionTally {
+    fn add(&mut self, now: Instant, host: HostId, sample: TransferSample) {
+        self.remaining_bytes.insert(host, sample.remaining_bytes);
+        self.remaining_bytes.retain(|_, bytes| *bytes > 0);
+        if self.remaining_bytes.is_empty() {
+            self.past_busy_time = self.busy_time(now);
+            self.meter = None;
+        } else {
+            self.meter.get_or_insert_with(|| TransferMeter::new(now)).add(now, sample.transferred_bytes);
+        }
+    }
+
+    fn busy_time(&self, now: Instant) -> Duration {
+        self.past_busy_time + self.meter.as_ref().map_or(Duration::ZERO, |meter| meter.elapsed(now))
+    }
+
+    fn progress(&self, now: Instant) -> Option<TransferProgress> {
+        let remaining_bytes = self.remaining_bytes.values().copied().fold(0, u64::saturating_add);
+        Some(self.meter.as_ref()?.progress(now, remaining_bytes))
+    }
+}
+
+impl TransferTally {
+    pub(super) fn add(&mut self, now: Instant, host: HostId, report: TransferReport, repeated_input_bytes: u64) {
+        self.inputs.add(now, host, report.inputs);
+        self.results.add(now, host, report.results);
+        self.repeated_input_bytes.insert(host, repeated_input_bytes);
+    }
+
+    pub fn upload(&self, now: Instant) -> Option<TransferProgress> {
+        self.inputs.progress(now)
+    }
+
+    pub fn download(&self, now: Instant) -> Option<TransferProgress> {
+        self.results.progress(now)
+    }
+
+    /// Returns how long data has waited for the link, in the busier direction.
+    pub(super) fn busy_time(&self, now: Instant) -> Duration {
+        self.inputs.busy_time(now).max(self.results.busy_time(now))
+    }
+
+    /// Estimates the time that the current uploads will spend on inputs that another host has also been sent.
+    pub fn repeated_upload_time(&self, now: Instant) -> Option<Duration> {
+        let repeated_bytes = |(host, remaining_bytes): (&HostId, &u64)| {
+            self.repeated_input_bytes.get(host).map_or(0, |bytes| *bytes.min(remaining_bytes))
+        };
+        let bytes = self.inputs.remaining_bytes.iter().map(repeated_bytes).fold(0, u64::saturating_add);
+        self.upload(now)?.time_for(bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uploads_of_all_hosts_add_up() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let report = |transferred_bytes, remaining_bytes| TransferReport {
+            inputs: TransferSample { transferred_bytes, remaining_bytes },
+            results: TransferSample::default(),
+        };
+        let mut tally = TransferTally::default();
+        for second in 0..=4 {
+            tally.add(at(second), HostId(0), report(if second == 0 { 0 } else { 10 }, 100 - 10 * second), 0);
+            tally.add(at(second), HostId(1), report(0, 100), 70);
+        }
+        let expected = TransferProgress { bytes: 40, total_bytes: 200, bytes_per_s: 10, seconds_left: Some(16) };
+        assert_eq!((tally.upload(at(4)), tally.download(at(4))), (Some(expected), None));
+        assert_eq!(tally.repeated_upload_time(at(4)), Some(Duration::from_secs(7)));
+
+        [0, 1].into_iter().for_each(|host| tally.add(at(5), HostId(host), TransferReport::default(), 0));
+        assert_eq!((tally.upload(at(9)), tally.busy_time(at(9))), (None, Duration::from_secs(5)));
+    }
+}

@@ -1,0 +1,121 @@
+//! Tests for compressed frames, and for when a session uses them.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::compression::MAX_INFLATED_BYTES;
+use crate::files::BlobId;
+use crate::frame::{FrameDecoder, FrameError, FrameKind, WireItem, compress, write_frame};
+use crate::session::{IncomingPayload, Session};
+use crate::time::Timestamp;
+
+const SLOW_BYTES_PER_S: u64 = 2_500_000;
+const FAST_BYTES_PER_S: u64 = 125_000_000;
+
+fn text(length: usize) -> Vec<u8> {
+    (0..).flat_map(|row| format!("{row},station-{},calibrated\n", row % 40).into_bytes()).take(length).collect()
+}
+
+fn noise(length: usize) -> Vec<u8> {
+    (0..u32::MAX).flat_map(|index| BlobId::of(index.to_le_bytes()).0).take(length).collect()
+}
+
+fn decode_all(wire: &[u8]) -> Result<Vec<WireItem>, FrameError> {
+    let mut decoder = FrameDecoder::default();
+    decoder.push(wire);
+    std::iter::from_fn(|| decoder.next_item().transpose()).collect()
+}
+
+fn bulk_frame(payload: &[u8]) -> Vec<u8> {
+    let mut frame = Vec::new();
+    write_frame(FrameKind::Bulk, 1, 0, &[payload], &mut frame);
+    frame
+}
+
+#[derive(Default)]
+struct TransferCost {
+    wire_bytes: usize,
+    /// Number of bytes that were passed to the compressor.
+    compressor_bytes: usize,
+    max_queue_delay: Duration,
+}
+
+/// Sends `data` from one session to another over a simulated link, and checks that it arrives.
+fn transfer(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool) -> TransferCost {
+    const RTT: Duration = Duration::from_millis(1);
+    let mut now = Timestamp::default();
+    let [mut sender, mut receiver] = [(); 2].map(|()| Session::new(now, Duration::from_secs(3_600)));
+    if is_enabled {
+        sender.enable_compression();
+    }
+    sender.send_chunk(0, Bytes::copy_from_slice(data));
+    let mut link_idle_at = now;
+    let mut acks = VecDeque::new();
+    let mut received = Vec::new();
+    let mut cost = TransferCost::default();
+    let frames = |wire: &[u8]| {
+        decode_all(wire).unwrap().into_iter().map(|item| match item {
+            WireItem::Frame(frame) => frame,
+            WireItem::Goodbye => panic!("unexpected goodbye"),
+        })
+    };
+    while !sender.is_idle() {
+        while let Some(mut wire) = sender.poll_transmit(now) {
+            if sender.should_compress(now) {
+                cost.compressor_bytes += wire.len();
+                wire = compress(wire);
+                sender.on_compressed(wire.len());
+            }
+            cost.wire_bytes += wire.len();
+            cost.max_queue_delay = cost.max_queue_delay.max(link_idle_at.since(now));
+            link_idle_at =
+                link_idle_at.max(now) + Duration::from_micros(wire.len() as u64 * 1_000_000 / rate_bytes_per_s);
+            for frame in frames(&wire) {
+                if let IncomingPayload::Bulk { data, .. } = receiver.on_frame(now, frame).unwrap() {
+                    received.extend(data);
+                }
+            }
+            acks.push_back((link_idle_at + RTT, receiver.poll_transmit(now).unwrap()));
+        }
+        let (acked_at, ack) = acks.pop_front().unwrap();
+        now = acked_at;
+        frames(&ack).for_each(|frame| drop(sender.on_frame(now, frame).unwrap()));
+    }
+    assert!(received == data);
+    cost
+}
+
+#[test]
+fn text_is_compressed_on_slow_link() {
+    let data = text(2 << 20);
+    assert!(transfer(&data, SLOW_BYTES_PER_S, true).wire_bytes < data.len() / 4);
+}
+
+#[test]
+fn compressor_is_rarely_used_where_it_cannot_help() {
+    let length = 2 << 20;
+    assert_eq!(transfer(&text(length), SLOW_BYTES_PER_S, false).compressor_bytes, 0);
+    assert!(transfer(&text(length), FAST_BYTES_PER_S, true).compressor_bytes < length / 16);
+    assert!(transfer(&noise(length), SLOW_BYTES_PER_S, true).compressor_bytes < length / 6);
+}
+
+#[test]
+fn queue_stays_short_when_data_becomes_incompressible() {
+    let data = [vec![0; 8 << 20], noise(2 << 20)].concat();
+    let delay = transfer(&data, SLOW_BYTES_PER_S, true).max_queue_delay;
+    assert!(delay < Duration::from_millis(150), "{delay:?}");
+}
+
+#[test]
+fn invalid_compressed_frames_are_rejected() {
+    let frame = bulk_frame(&[0; 10_000]);
+    assert_eq!(decode_all(&compress(frame.clone())), decode_all(&frame));
+    let oversized = bulk_frame(&vec![0; MAX_INFLATED_BYTES]);
+    let truncated = frame[..9_000].to_vec();
+    let nested = compress(frame).repeat(100);
+    for frames in [oversized, truncated, nested] {
+        assert_eq!(decode_all(&compress(frames)), Err(FrameError::InvalidCompression));
+    }
+}
