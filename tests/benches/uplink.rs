@@ -37,7 +37,7 @@ const DOWNLOAD_ARGS: [&str; 7] = ["map", "-o", "{}", "-s", "cat ~/data > {}", ":
 /// Runs a case, verifies its results and returns its limit.
 type Case = fn(&mut Run) -> Limit;
 
-const CASES: [(&str, Case); 17] = [
+const CASES: [(&str, Case); 18] = [
     ("csv-input", csv_input),
     ("csv-output", csv_output),
     ("csv-stdout", csv_stdout),
@@ -55,6 +55,7 @@ const CASES: [(&str, Case); 17] = [
     ("cut-upload-ctrl-c", |run| cut_upload(run, Interruption::CtrlC)),
     ("cut-download-connection", |run| cut_download(run, Interruption::Connection)),
     ("cut-download-ctrl-c", |run| cut_download(run, Interruption::CtrlC)),
+    ("cut-download-early", |run| cut_download(run, Interruption::EarlyCtrlC)),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -89,6 +90,8 @@ enum Interruption {
     Connection,
     /// The user presses Ctrl-C, and then runs the command that continues the batch.
     CtrlC,
+    /// The same at 30% of the transfer, when the agent has not even read the rest of the file.
+    EarlyCtrlC,
 }
 
 fn main() -> ExitCode {
@@ -209,7 +212,7 @@ impl Run {
         }
     }
 
-    /// Runs `command`, and interrupts it when 90% of [`RANDOM_BYTES`] have crossed the link. After Ctrl-C, runs
+    /// Runs `command`, and interrupts it when a part of [`RANDOM_BYTES`] has crossed the link. After Ctrl-C, runs
     /// `continuation`. Returns the stdout of both.
     fn run_interrupted(
         &self,
@@ -221,7 +224,8 @@ impl Run {
         let mut process = TestProcess::spawn(&mut command);
         wait_until(COMMAND_TIMEOUT, "most of the file is transferred", || {
             assert!(!process.has_exited(), "titan exited before the interruption: {}", process.stderr());
-            direction.bytes(self.traffic()) >= RANDOM_BYTES / 10 * 9
+            let percent = if let Interruption::EarlyCtrlC = interruption { 30 } else { 90 };
+            direction.bytes(self.traffic()) >= RANDOM_BYTES / 100 * percent
         });
         match interruption {
             Interruption::Connection => {
@@ -233,7 +237,7 @@ impl Run {
                 });
                 wait(process).assert_exit_code(0).stdout
             }
-            Interruption::CtrlC => {
+            Interruption::CtrlC | Interruption::EarlyCtrlC => {
                 let group = Pid::from_raw(process.pid() as i32).expect("a child has a pid");
                 kill_process_group(group, Signal::INT).expect("titan is running");
                 let output = wait(process);

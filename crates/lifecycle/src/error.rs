@@ -84,7 +84,10 @@ impl LifecycleStep {
         match self {
             Self::InstallVenv => "interrupted while installing the Python environment".to_owned(),
             Self::StartDetached => {
-                format!("interrupted before any task started; start the batch with: {}", batch.command("resume"))
+                format!(
+                    "interrupted before any task started; start the batch with: {}",
+                    batch.command("resume --detach")
+                )
             }
             Self::Detach => format!("interrupted; batch {} was not detached", batch.id),
         }

@@ -57,7 +57,7 @@ impl BatchView {
                 Some(progress) => progress,
                 None => BatchProgress { workers: Vec::new(), ..Self::from_journal(batch, None)?.progress },
             };
-            return Ok(Self::from_remote(record, progress));
+            return Ok(Self::from_remote(batch, record, progress));
         }
         let holder = owner.process().cloned();
         Self::from_snapshot(batch, holder.as_ref()).map_or_else(|| Self::from_journal(batch, holder), Ok)
@@ -77,7 +77,10 @@ impl BatchView {
     }
 
     /// Builds the view of a detached batch from the progress that its hosts reported.
-    pub fn from_remote(record: &DetachRecord, mut progress: BatchProgress) -> Self {
+    pub fn from_remote(batch: &StoredBatch, record: &DetachRecord, mut progress: BatchProgress) -> Self {
+        // The leader's transfers do not cross this machine's link, but those of a download in progress do.
+        let download_progress = super::lock::batch_holder(&batch.path).and_then(|_| BatchProgress::read(&batch.path));
+        (progress.upload, progress.download) = (None, download_progress.and_then(|progress| progress.download));
         // Leaders up to Titan 0.3.0 report no ids, but commands accept labels too.
         let running_tasks = progress.workers.iter_mut().flat_map(|worker| &mut worker.running);
         running_tasks.filter(|task| task.id.is_empty()).for_each(|task| task.id.clone_from(&task.label));

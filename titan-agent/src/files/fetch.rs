@@ -69,6 +69,8 @@ struct FileSetState {
     is_ref_counted: bool,
     /// When the stores were last checked for the blobs.
     checked_at: Option<Instant>,
+    /// Number of stores at that check.
+    checked_store_count: usize,
 }
 
 impl BlobFetcher {
@@ -173,7 +175,8 @@ impl BlobFetcher {
         if !std::mem::replace(&mut set.is_ref_counted, true) {
             set.blobs.keys().for_each(|blob| self.downloader.retain(*blob));
         }
-        let required_blobs = set.blobs.iter().map(|(blob, (size_bytes, _))| (*blob, *size_bytes)).collect();
+        let needed_blobs = set.blobs.iter().filter(|(blob, _)| !self.single_use_files.contains_key(blob));
+        let required_blobs = needed_blobs.map(|(blob, (size_bytes, _))| (*blob, *size_bytes)).collect();
         for (blob, size_bytes) in self.downloader.find_missing(required_blobs)? {
             let path = &set.entries[set.blobs[&blob].1].path[..];
             // All chunks of stdin have the same path, but are not versions of each other.
@@ -181,6 +184,7 @@ impl BlobFetcher {
             self.missing_blobs.entry(set_id).or_default().insert(blob);
         }
         set.checked_at = Some(Instant::now());
+        set.checked_store_count = self.downloader.store_dirs().len();
         Ok(())
     }
 
@@ -258,8 +262,13 @@ impl BlobFetcher {
         let completed_sets: Vec<_> =
             self.missing_blobs.extract_if(.., |_, missing| missing.remove(&blob) && missing.is_empty()).collect();
         for (set_id, _) in completed_sets {
-            let result = match self.file_sets.get(&set_id) {
-                Some(FileSetState { unread_list: Some(_), .. }) => self.prepare_set(set_id),
+            // A store is replaced after an error, for example because the user has deleted it with the set's other blobs.
+            let store_count = self.downloader.store_dirs().len();
+            let result = match self.file_sets.get_mut(&set_id) {
+                Some(set) if set.unread_list.is_some() || set.checked_store_count != store_count => {
+                    set.checked_at = None;
+                    self.prepare_set(set_id)
+                }
                 _ => Ok(()),
             };
             for attempt in self.attempts_waiting_for(set_id) {

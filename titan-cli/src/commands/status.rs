@@ -286,8 +286,8 @@ fn format_text(batch: &StoredBatch, view: &BatchView, failures: &[ListedFailure<
             .map(|(host, reason)| format!("the manager replica on {host} is down: {reason}"));
         leader_line.chain(unavailable_lines).for_each(|line| text.push_str(&format!("  {}\n", printable(&line))));
     }
-    if view.state == BatchLifecycle::Running {
-        progress.describe_transfers().iter().for_each(|transfer| text.push_str(&format!("  {transfer}\n")));
+    for transfer in progress.describe_transfers() {
+        let _ = writeln!(text, "  {transfer}");
     }
     for reason in &progress.wait_reasons {
         let _ = writeln!(text, "  {}", printable(&reason.to_string()));

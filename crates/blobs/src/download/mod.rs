@@ -2,7 +2,7 @@
 //!
 //! The downloader performs no network I/O: it emits requests, and its caller passes in the replies in the same order.
 //! Blobs are requested in the order in which they were started, with a limit on the data in flight. Only what the store
-//! lacks is requested: see [`assembly`].
+//! lacks is requested: see the `assembly` module.
 //!
 //! A *single-use* blob ([`BlobId::single_use`]) never enters a store.
 

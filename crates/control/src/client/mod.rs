@@ -112,7 +112,7 @@ impl BatchClient {
             Ok(progress) => {
                 let progress = progress.with_completed_commands(&self.batch.path);
                 DetachRecord::cache_progress(&self.batch.path, &progress);
-                Ok(BatchView::from_remote(&detach_record, progress))
+                Ok(BatchView::from_remote(&self.batch, &detach_record, progress))
             }
             Err(error) => {
                 let mut view = BatchView::load(&self.batch)?;

@@ -82,7 +82,7 @@ impl BatchClient {
         let progress = self.with_slow_response_notice(replicas.status()).await.map_err(|error| query_error(&error))?;
         let snapshot = DetachedBatchSnapshot { path: self.batch.path.join(format!("snapshot-{}", std::process::id())) };
         let log_copy = LogCopy::start(&self.batch.path, &snapshot.path)?;
-        let view = BatchView::from_remote(&detach_record, progress);
+        let view = BatchView::from_remote(&self.batch, &detach_record, progress);
         let mut updater = SnapshotUpdater { view, client: self.clone(), detach_record, replicas, log_copy, snapshot };
         updater.copy_new_records().await?;
         Ok(updater)
@@ -98,7 +98,7 @@ impl SnapshotUpdater {
         }
         let result = async {
             let progress = self.replicas.status().await.map_err(|error| query_error(&error))?;
-            self.view = BatchView::from_remote(&self.detach_record, progress);
+            self.view = BatchView::from_remote(&self.client.batch, &self.detach_record, progress);
             self.copy_new_records().await
         };
         let result = result.await;

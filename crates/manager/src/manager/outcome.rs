@@ -354,7 +354,11 @@ impl Manager {
         self.locality.remove(task);
         self.clear_task_holds(task);
         for attempt in previous_state.live_attempts().filter(|&attempt| Some(attempt) != accepted_attempt) {
-            self.workers.cancel(attempt, &mut self.effects);
+            if self.should_keep_result_on_host(attempt) {
+                self.workers.set_phase(attempt, AttemptPhase::Cancelling);
+            } else {
+                self.workers.cancel(attempt, &mut self.effects);
+            }
             self.remove_replica_attempt(task, attempt);
         }
     }

@@ -1,7 +1,9 @@
 //! Stops and finishes a batch: when the user cancels it, `--halt` triggers, no usable worker remains, or all tasks have
 //! finished.
 
-use titan_proto::id::TaskId;
+use std::time::Duration;
+
+use titan_proto::id::{AttemptId, TaskId};
 use titan_proto::message::ToAgent;
 
 use super::Manager;
@@ -10,6 +12,9 @@ use crate::effect::{FinishReason, ManagerEffect};
 use crate::saved_state::SavedState;
 use crate::state::shutdown::{StopReason, is_halt_triggered};
 use crate::status::TaskCounts;
+
+/// How long an interrupted batch waits for the results that are being downloaded.
+const DOWNLOAD_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 impl Manager {
     /// Returns true if no more tasks will start, because the batch is cancelled or halted.
@@ -33,7 +38,29 @@ impl Manager {
 
     pub(super) fn on_cancel(&mut self) {
         self.save_state(SavedState::Interrupted);
+        self.shutdown.cancelled_at.get_or_insert(self.now);
         self.stop_batch(StopReason::Cancelled);
+    }
+
+    /// Returns true if the batch was interrupted while only the attempt's result remained to be downloaded. Such an
+    /// attempt is not cancelled, so its agent stores the result when it exits, and the next manager adopts it.
+    pub(super) fn should_keep_result_on_host(&self, attempt: AttemptId) -> bool {
+        self.shutdown.cancelled_at.is_some() && self.workers.attempt(attempt).is_sending_result
+    }
+
+    /// Stops waiting for downloads once an interrupted batch has nothing else to wait for.
+    fn abandon_downloads_if_interrupted(&mut self) {
+        if self.shutdown.cancelled_at.is_none_or(|cancelled_at| self.now.since(cancelled_at) < DOWNLOAD_GRACE_PERIOD) {
+            return;
+        }
+        let assignments = self.workers.attempts().values();
+        let live_assignments =
+            assignments.filter(|held| held.phase.is_live() && !self.services.contains(held.task.job));
+        let tasks: Option<Vec<TaskId>> =
+            live_assignments.map(|held| held.is_sending_result.then_some(held.task)).collect();
+        for task in tasks.unwrap_or_default() {
+            self.on_cancel_task(task, None);
+        }
     }
 
     /// Cancels the tasks that have not stopped within the grace period, without waiting for their hosts to confirm.
@@ -120,7 +147,7 @@ impl Manager {
         for (&attempt, assignment) in
             self.workers.attempts().iter().rev().filter(|(_, assignment)| assignment.phase.is_live())
         {
-            if !self.services.contains(assignment.task.job) {
+            if !self.services.contains(assignment.task.job) && !self.should_keep_result_on_host(attempt) {
                 self.effects
                     .push(ManagerEffect::Send { worker: assignment.worker, message: ToAgent::Cancel { attempt } });
             }
@@ -154,6 +181,7 @@ impl Manager {
     }
 
     pub(super) fn finish_batch_if_done(&mut self) {
+        self.abandon_downloads_if_interrupted();
         let leader_reason = self.shutdown.leader_finish_reason();
         // Commits need no worker, so let them finish before giving up for lack of workers.
         let may_give_up = !self.is_stopping() && self.jobs.commits().is_empty() && leader_reason.is_none();

@@ -1,5 +1,7 @@
 //! Tracks whether the batch is stopping, why, and how it finished.
 
+use titan_proto::time::Timestamp;
+
 use crate::config::{HaltCondition, HaltPolicy, ManagerConfig};
 use crate::effect::{BatchCompletion, FinishReason};
 use crate::status::TaskCounts;
@@ -29,6 +31,8 @@ pub(crate) struct ShutdownState {
     completion: Option<BatchCompletion>,
     /// What the remaining tasks need, if the batch stops because no reachable host has it.
     pub(crate) unmet_requirements: Option<String>,
+    /// When the user interrupted or cancelled the batch.
+    pub(crate) cancelled_at: Option<Timestamp>,
 }
 
 impl ShutdownState {

@@ -211,6 +211,18 @@ fn write_error_restarts_downloads_in_next_store() {
 }
 
 #[test]
+fn blobs_that_were_deleted_with_their_store_are_requested_again() {
+    let mut fetcher = TestFetcher::new();
+    fetcher.stage(1, &[b"one"]);
+    fetcher.deliver_chunk(0, b"one");
+    assert_eq!(requested_streams(&fetcher.stage(2, &[b"one", b"two"])), [1]);
+    std::fs::remove_dir_all(fetcher.temp_dir.path().join("first")).unwrap();
+    assert_eq!(requested_streams(&fetcher.deliver_chunk(1, b"two")), [2]);
+    assert_eq!(requested_streams(&fetcher.deliver_chunk(2, b"two")), [3]);
+    assert_eq!(staging_results(&fetcher.deliver_chunk(3, b"one")), [(2, Ok(()))]);
+}
+
+#[test]
 fn error_lists_all_unusable_stores() {
     let temp_dir = tempfile::tempdir().unwrap();
     let store_dirs = ["first", "second"].map(|name| temp_dir.path().join(name));

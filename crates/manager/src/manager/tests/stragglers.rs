@@ -65,6 +65,17 @@ fn task_whose_result_is_being_transferred_is_no_straggler() {
 }
 
 #[test]
+fn interruption_does_not_cancel_attempt_whose_result_is_being_transferred() {
+    let mut harness = run_quick_tasks(test_config(), test_job(TaskCount(4)));
+    harness.receive(WORKER_2, ToManager::SendingResults { attempts: vec![attempt(2)] }).handle(ManagerEvent::Cancel);
+    assert_eq!(harness.completion(), None);
+    assert!(!harness.has_sent(&ToAgent::Cancel { attempt: attempt(2) }));
+    harness.advance_without_ticks(secs(1)).handle(ManagerEvent::Tick);
+    assert_eq!(harness.completion().map(|completion| completion.cancelled), Some(1));
+    assert!(!harness.has_sent(&ToAgent::Cancel { attempt: attempt(2) }));
+}
+
+#[test]
 fn task_that_waits_for_its_inputs_is_no_straggler() {
     // Worker 1 does not start the fifth task.
     let mut harness = run_quick_tasks(test_config(), test_job(TaskCount(5)));
