@@ -38,11 +38,11 @@ fn input_is_uploaded_once_and_cached_across_batches() {
     let args = ["-n0", "--base", "data", "-i", "data", "wc", "-c", "data", ":::", "1", "2", "3"];
     for _ in 0..2 {
         assert_eq!(run_map(&cluster, &["alpha"], &args).assert_exit_code(0).stdout_text(), "1048576 data\n".repeat(3));
-        let count_output = cluster.testbed.host("alpha").exec("ls /home/worker/.cache/titan/blobs/* | wc -l");
+        let count_output = cluster.testbed.host("alpha").exec("ls /home/worker/.cache/titan/blobs/?? | wc -l");
         assert_eq!(String::from_utf8_lossy(&count_output.stdout).trim(), "1");
     }
     // Titan must detect a corrupted cache entry and upload the file again.
-    let corruption_script = "for f in /home/worker/.cache/titan/blobs/*/*; do printf X | dd of=$f conv=notrunc; done";
+    let corruption_script = "for f in /home/worker/.cache/titan/blobs/??/*; do printf X | dd of=$f conv=notrunc; done";
     cluster.testbed.exec("alpha", corruption_script);
     let args = ["-n0", "-i", "data", "head", "-c", "4", "data", ":::", "1"];
     assert_eq!(run_map(&cluster, &["alpha"], &args).assert_exit_code(0).stdout_text(), "0123");
