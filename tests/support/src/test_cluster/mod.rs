@@ -214,6 +214,12 @@ fn is_allowed_leftover(path: &Path) -> bool {
         |path: &Path| path.file_name().is_some_and(|name| name.len() == 2) && path.parent().is_some_and(is_blob_store);
     let is_blob =
         || path.file_name().is_some_and(|name| name.len() == 64) && path.parent().is_some_and(is_blob_shard_dir);
+    // It also has links to the latest versions, and resumable partial files. A directory with a PID must be removed.
+    let is_blob_helper_dir = |dir: &Path| {
+        let name = dir.file_name().unwrap_or_default().to_string_lossy();
+        let is_resumable_dir = name.strip_prefix(".incoming-").is_some_and(|host| !host.contains('-'));
+        (name == "latest" || is_resumable_dir) && dir.parent().is_some_and(is_blob_store)
+    };
     let is_cache_subdir = |dir: &Path| {
         ["kept", "projects", "venvs", "hashes", "locks"].iter().any(|name| dir.ends_with(name))
             && dir.parent().is_some_and(is_agent_cache_dir)
@@ -222,6 +228,7 @@ fn is_allowed_leftover(path: &Path) -> bool {
     path.ends_with(".cache")
         || is_agent_cache_dir(path)
         || is_agent_executable_or_marker()
+        || path.ancestors().take(2).any(is_blob_helper_dir)
         // The shared libraries that accompany an agent executable, in a `.lib` directory.
         || path.parent().is_some_and(|parent| {
             parent.extension().is_some_and(|extension| extension == "lib") && is_allowed_leftover(parent)
