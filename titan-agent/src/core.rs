@@ -15,16 +15,15 @@
 mod dispatch;
 mod event;
 mod exit;
+mod outcome;
+mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 use titan_proto::id::{AttemptId, JobId, TaskId};
-use titan_proto::message::{
-    AttemptOutcome, HeldAttemptState, JobPayload, MAX_SLOTS, ResultSummary, SessionConfig, TaskPayload, ToAgent,
-    ToManager,
-};
+use titan_proto::message::{AttemptOutcome, JobPayload, MAX_SLOTS, SessionConfig, TaskPayload, ToAgent, ToManager};
 use titan_proto::service::ServiceEndpoint;
 use titan_proto::time::Timestamp;
 
@@ -271,53 +270,6 @@ impl Agent {
         }
     }
 
-    /// Resets the state for a new manager.
-    ///
-    /// Attempts that have not started are dropped, because the new manager will schedule them again.
-    fn on_taken_over(&mut self, effects: &mut Vec<AgentEffect>) {
-        self.defined_jobs.clear();
-        // The new manager has no use for an attempt that the previous one cancelled. Such an attempt has no result, so
-        // `unacknowledged_bytes` stays the same.
-        self.unacknowledged
-            .retain(|_, finished| !(finished.was_stopped() && finished.origin == OutcomeOrigin::StopRequest));
-        for QueuedAttempt { attempt, .. } in std::mem::take(&mut self.queue) {
-            self.release_inputs(attempt, effects);
-        }
-        // Commands that await a slot may start at any moment, so try to withdraw them. The reply to each withdrawal
-        // reveals whether the command has started.
-        effects.extend(self.awaiting_slot.keys().map(|attempt| AgentEffect::Withdraw { attempt: *attempt }));
-    }
-
-    /// Returns the attempts that a new manager can adopt, with their tasks and states.
-    pub fn held_attempts(&self) -> Vec<(AttemptId, TaskId, HeldAttemptState)> {
-        let running_attempts = self.running.iter().map(|(attempt, running)| match self.stopping.contains(attempt) {
-            true => (*attempt, running.task, HeldAttemptState::Stopping),
-            false => (*attempt, running.task, HeldAttemptState::Running),
-        });
-        let finished_attempts =
-            self.unacknowledged.iter().map(|(attempt, finished)| (*attempt, finished.task, HeldAttemptState::Finished));
-        running_attempts.chain(finished_attempts).collect()
-    }
-
-    fn on_adopt(&mut self, attempt: AttemptId, received_bytes: u64, effects: &mut Vec<AgentEffect>) {
-        // Undo an earlier `Forget`. The attempt is still being stopped, but its outcome will now be reported.
-        self.forgotten.remove(&attempt);
-        let notices = self.notices.get(&attempt).into_iter().flatten();
-        effects.extend(notices.filter(|notice| requires_adoption(notice)).cloned().map(AgentEffect::Send));
-        let finished = self.unacknowledged.get(&attempt);
-        let (result, outcome) =
-            finished.map(|finished| (finished.result.clone(), finished.outcome_message.clone())).unzip();
-        effects.push(AgentEffect::ResendStream {
-            attempt,
-            received_bytes,
-            result: result.unwrap_or_default(),
-            outcome,
-        });
-        if let Some(endpoint) = self.ready_replicas.get(&attempt).cloned() {
-            effects.push(AgentEffect::Send(ToManager::ReplicaReady { attempt, endpoint }));
-        }
-    }
-
     /// Gracefully stops a service replica that is no longer needed.
     fn on_retire(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
         if let Some(task) = self.remove_queued(attempt) {
@@ -325,15 +277,6 @@ impl Agent {
         } else if self.running.contains_key(&attempt) {
             effects.push(AgentEffect::Retire { attempt });
         }
-    }
-
-    fn on_forget(&mut self, attempt: AttemptId, effects: &mut Vec<AgentEffect>) {
-        self.discard_outcome(attempt);
-        if self.is_dispatched(attempt) {
-            self.forgotten.insert(attempt);
-            self.stop(attempt, effects);
-        }
-        effects.push(AgentEffect::DiscardStream { attempt });
     }
 
     fn on_configure(&mut self, config: SessionConfig, effects: &mut Vec<AgentEffect>) {
@@ -344,16 +287,6 @@ impl Agent {
         effects.push(AgentEffect::Configure(SessionConfig { slots: self.slots, ..config }));
         self.resend_notices(effects);
         effects.extend(self.drain.map(|_| AgentEffect::Send(ToManager::Draining)));
-    }
-
-    /// Sends a new manager the notices that the previous one may have missed, except those that `on_adopt` sends later.
-    fn resend_notices(&mut self, effects: &mut Vec<AgentEffect>) {
-        for (attempt, notices) in std::mem::take(&mut self.notices) {
-            effects.extend(notices.iter().filter(|notice| !requires_adoption(notice)).cloned().map(AgentEffect::Send));
-            if self.is_dispatched(attempt) || self.unacknowledged.contains_key(&attempt) {
-                self.notices.insert(attempt, notices);
-            }
-        }
     }
 
     fn on_set_slots(&mut self, slots: u32, effects: &mut Vec<AgentEffect>) {
@@ -478,80 +411,6 @@ impl Agent {
         self.queue.remove(index).map(|queued| queued.task)
     }
 
-    fn on_finished(&mut self, attempt: AttemptId, completion: AttemptCompletion, effects: &mut Vec<AgentEffect>) {
-        let running = self.running.remove(&attempt);
-        if let Some(running) = running {
-            self.running_by_kind[running.kind as usize] -= 1;
-        }
-        let task = running.map(|running| running.task).or_else(|| self.awaiting_slot.remove(&attempt));
-        let Some(task) = task else { return };
-        let origin = self.outcome_origin(attempt);
-        self.stopping.remove(&attempt);
-        self.ready_replicas.remove(&attempt);
-        match &completion {
-            AttemptCompletion::KernelSucceeded { compute_time, .. } => {
-                self.average_kernel_time = (self.average_kernel_time * 3 + *compute_time) / 4;
-            }
-            AttemptCompletion::CommandFinished { process: Some(process), .. }
-                if !self.service_jobs.contains(&task.job) =>
-            {
-                self.average_command_time =
-                    (self.average_command_time * 3 + Duration::from_micros(process.wall_us)) / 4;
-            }
-            _ => {}
-        }
-        if self.forgotten.remove(&attempt) {
-            return self.release_inputs(attempt, effects);
-        }
-        self.report_outcome(attempt, task, completion, origin, effects);
-    }
-
-    /// Sends an attempt's outcome to the manager, and retains it until it is acknowledged.
-    fn report_outcome(
-        &mut self,
-        attempt: AttemptId,
-        task: TaskId,
-        completion: AttemptCompletion,
-        origin: OutcomeOrigin,
-        effects: &mut Vec<AgentEffect>,
-    ) {
-        let finished_message = |outcome| ToManager::Finished { attempt, outcome, process: None };
-        let (result, outcome_message, has_stream_data) = match completion {
-            AttemptCompletion::KernelSucceeded { result, crc, compute_time } => {
-                let size_bytes = result.len() as u64;
-                let run_time_us = (compute_time.as_micros() as u64).max(1);
-                (
-                    result,
-                    finished_message(AttemptOutcome::Completed(ResultSummary { size_bytes, crc, run_time_us })),
-                    true,
-                )
-            }
-            AttemptCompletion::Failed { reason } => {
-                (Bytes::new(), finished_message(AttemptOutcome::failed(reason)), false)
-            }
-            // If the command streamed any output, the outcome must be sent after the last byte.
-            AttemptCompletion::CommandFinished { outcome, process, streamed_bytes } => {
-                (Bytes::new(), ToManager::Finished { attempt, outcome, process }, streamed_bytes > 0)
-            }
-            AttemptCompletion::Cancelled => (Bytes::new(), finished_message(AttemptOutcome::Cancelled), false),
-        };
-        effects.push(match has_stream_data {
-            true => AgentEffect::SendResult { attempt, result: result.clone(), outcome: outcome_message.clone() },
-            false => AgentEffect::Send(outcome_message.clone()),
-        });
-        self.unacknowledged_bytes += result.len() as u64;
-        self.unacknowledged.insert(attempt, FinishedAttempt { task, result, outcome_message, origin });
-        self.release_inputs(attempt, effects);
-    }
-
-    /// Drops the outcome and the notices of an attempt, which no longer have to be resent.
-    fn discard_outcome(&mut self, attempt: AttemptId) {
-        self.notices.remove(&attempt);
-        if let Some(finished) = self.unacknowledged.remove(&attempt) {
-            self.unacknowledged_bytes -= finished.result.len() as u64;
-        }
-    }
-
     /// Returns true if commands occupy all slots and many more attempts are queued.
     ///
     /// In that state, reports of finished attempts can be delayed without leaving a slot idle.
@@ -575,11 +434,6 @@ impl Agent {
     pub fn unacknowledged_count(&self) -> usize {
         self.unacknowledged.len()
     }
-}
-
-/// Returns true for notices that a new manager would ignore until it has adopted their attempt.
-fn requires_adoption(notice: &ToManager) -> bool {
-    matches!(notice, ToManager::FilesRetained(_))
 }
 
 fn recall_reply(attempt: AttemptId, was_withdrawn: bool) -> AgentEffect {

@@ -144,27 +144,42 @@ impl FrameDecoder {
         &mut self.buffer
     }
 
+    /// Returns true if a complete compressed frame is next. An event loop should then run [`Self::inflate`] on another
+    /// thread before it calls [`Self::next_item`].
+    pub fn needs_inflating(&self) -> bool {
+        let Some((mut prefix, body)) = self.buffer.split_at_checked(PREFIX_BYTES) else { return false };
+        self.inflated.is_empty() && body.first() == Some(&COMPRESSED_KIND) && body.len() >= prefix.get_u32_le() as usize
+    }
+
+    /// Decompresses the next frame, if it is complete and compressed.
+    ///
+    /// # Errors
+    /// Fails if the frame is invalid.
+    pub fn inflate(&mut self) -> Result<(), FrameError> {
+        if self.needs_inflating()
+            && let Some(body) = split_frame(&mut self.buffer)?
+        {
+            let frames = compression::inflate(&body[HEADER_BYTES..]).filter(|frames| !frames.is_empty());
+            self.inflated = Bytes::from(frames.ok_or(FrameError::InvalidCompression)?).into();
+        }
+        Ok(())
+    }
+
     /// Decodes the next frame or Goodbye. Returns `None` if more bytes are needed.
     ///
     /// # Errors
     /// Fails if the frame is invalid. The rest of the stream is then unreadable.
     pub fn next_item(&mut self) -> Result<Option<WireItem>, FrameError> {
-        while self.inflated.is_empty() {
-            if self.buffer.starts_with(GOODBYE) {
-                self.buffer.advance(GOODBYE.len());
-                return Ok(Some(WireItem::Goodbye));
-            }
-            match split_frame(&mut self.buffer)? {
-                None => return Ok(None),
-                Some(body) if body[0] == COMPRESSED_KIND => {
-                    let frames = compression::inflate(&body[HEADER_BYTES..]).ok_or(FrameError::InvalidCompression)?;
-                    self.inflated = Bytes::from(frames).into();
-                }
-                Some(body) => return parse_body(body).map(Some),
-            }
+        self.inflate()?;
+        if !self.inflated.is_empty() {
+            let body = split_frame(&mut self.inflated)?.filter(|body| body[0] != COMPRESSED_KIND);
+            return parse_body(body.ok_or(FrameError::InvalidCompression)?).map(Some);
         }
-        let body = split_frame(&mut self.inflated)?.filter(|body| body[0] != COMPRESSED_KIND);
-        parse_body(body.ok_or(FrameError::InvalidCompression)?).map(Some)
+        if self.buffer.starts_with(GOODBYE) {
+            self.buffer.advance(GOODBYE.len());
+            return Ok(Some(WireItem::Goodbye));
+        }
+        split_frame(&mut self.buffer)?.map(parse_body).transpose()
     }
 }
 

@@ -76,6 +76,10 @@ impl StreamPump {
         loop {
             // Frames are decoded, and thereby acknowledged, only as fast as their data is read.
             while to_local.iter().map(Bytes::len).sum::<usize>() < BUFFER_BYTES {
+                if decoder.needs_inflating() {
+                    let inflate = move || decoder.inflate().map(|()| decoder);
+                    decoder = run_blocking(&*transport, inflate).await?.map_err(invalid_data)?;
+                }
                 let Some(item) = decoder.next_item().map_err(invalid_data)? else { break };
                 let WireItem::Frame(frame) = item else { return Ok(()) };
                 if let IncomingPayload::Bulk { data, .. } = session.on_frame(now(), frame).map_err(invalid_data)? {

@@ -3,7 +3,7 @@
 use titan_proto::command::{CommandTask, ProcessExit};
 use titan_proto::files::FileSetId;
 use titan_proto::id::Epoch;
-use titan_proto::message::{JobPayload, RetainedFiles};
+use titan_proto::message::{HeldAttemptState, JobPayload, ResultSummary, RetainedFiles};
 
 use super::dispatch::{MAX_BURST_PER_SLOT, MAX_WAITING_PER_SLOT};
 use super::*;

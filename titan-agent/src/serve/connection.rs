@@ -1,7 +1,7 @@
 //! The agent's side of a connection to a manager.
 //!
 //! Each connection has a reader thread and a writer thread. Both peers start by sending a handshake message, the
-//! *hello*.
+//! *hello*. The threads also decode, decompress and compress, so that the agent's event loop does not.
 
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -10,7 +10,8 @@ use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use titan_proto::frame::{self, FrameDecoder};
+use titan_proto::frame::{self, FrameDecoder, FrameError, WireItem};
+use titan_proto::handshake::{HandshakeError, HandshakeMessage};
 
 use super::error::ServeError;
 
@@ -27,7 +28,11 @@ pub(super) struct ManagerConnectionId(pub(super) u64);
 /// An event from a connection's reader or writer thread.
 #[derive(Debug)]
 pub(super) enum ManagerConnectionEvent {
-    Received(Vec<u8>),
+    /// The manager's first message.
+    Handshake(Result<Box<HandshakeMessage>, HandshakeError>),
+    Received(Vec<WireItem>),
+    /// The rest of the input is unreadable.
+    Corrupt(FrameError),
     /// The pending write was compressed to this length, and is about to start.
     Compressed(usize),
     WriteFinished,
@@ -67,10 +72,10 @@ pub(super) enum PendingWrite {
 /// The phase of a connection.
 #[derive(Debug)]
 pub(super) enum ConnectionPhase {
-    /// Waiting for the manager's hello. `buffer` holds the bytes received so far.
-    Handshaking { buffer: Vec<u8>, deadline: Instant },
+    /// Waiting for the manager's hello.
+    Handshaking { deadline: Instant },
     /// The handshake is complete, and the peers exchange frames.
-    Established(FrameDecoder),
+    Established,
 }
 
 impl ManagerConnection {
@@ -89,7 +94,7 @@ impl ManagerConnection {
         spawn_thread("reader", move || read_loop(input, reader_notify))?;
         spawn_thread("writer", move || write_loop(output, &write_rx, notify))?;
         let is_writing = write_tx.send(PendingWrite::Plain(hello)).is_ok();
-        let phase = ConnectionPhase::Handshaking { buffer: Vec::new(), deadline: Instant::now() + HANDSHAKE_TIMEOUT };
+        let phase = ConnectionPhase::Handshaking { deadline: Instant::now() + HANDSHAKE_TIMEOUT };
         Ok(Self { id, phase, is_writing, write_tx, bridge })
     }
 
@@ -114,17 +119,67 @@ pub(super) fn spawn_thread(name: &str, body: impl FnOnce() + Send + 'static) -> 
 
 fn read_loop(mut input: impl Read, notify: impl Fn(ManagerConnectionEvent) -> bool) {
     let mut buffer = vec![0; READ_BUFFER_BYTES];
+    let mut decoder = InputDecoder::Handshake(Vec::new());
     loop {
-        let event = match input.read(&mut buffer) {
-            Ok(0) => ManagerConnectionEvent::Closed,
-            Ok(length) => ManagerConnectionEvent::Received(buffer[..length].to_vec()),
+        let events = match input.read(&mut buffer) {
+            Ok(length @ 1..) => decoder.decode(&buffer[..length]),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            Err(_) => ManagerConnectionEvent::Closed,
+            Ok(0) | Err(_) => break,
         };
-        let is_closed = matches!(event, ManagerConnectionEvent::Closed);
-        if !notify(event) || is_closed {
+        if !events.into_iter().all(&notify) {
             return;
         }
+    }
+    notify(ManagerConnectionEvent::Closed);
+}
+
+/// Turns the bytes from a manager into events.
+enum InputDecoder {
+    /// Holds the start of the handshake message.
+    Handshake(Vec<u8>),
+    Frames(FrameDecoder),
+    /// The input is invalid, and the rest of it is ignored.
+    Failed,
+}
+
+impl InputDecoder {
+    fn decode(&mut self, bytes: &[u8]) -> Vec<ManagerConnectionEvent> {
+        let mut events = Vec::new();
+        match self {
+            Self::Handshake(buffer) => {
+                buffer.extend_from_slice(bytes);
+                match HandshakeMessage::decode(buffer) {
+                    Ok(None) => {}
+                    Ok(Some((message, length))) => {
+                        let frame_bytes = buffer.split_off(length);
+                        *self = Self::Frames(FrameDecoder::default());
+                        events.push(ManagerConnectionEvent::Handshake(Ok(Box::new(message))));
+                        events.extend(self.decode(&frame_bytes));
+                    }
+                    Err(error) => {
+                        *self = Self::Failed;
+                        events.push(ManagerConnectionEvent::Handshake(Err(error)));
+                    }
+                }
+            }
+            Self::Frames(decoder) => {
+                decoder.push(bytes);
+                let mut items = Vec::new();
+                let error = loop {
+                    match decoder.next_item() {
+                        Ok(Some(item)) => items.push(item),
+                        result => break result.err(),
+                    }
+                };
+                events.extend((!items.is_empty()).then_some(ManagerConnectionEvent::Received(items)));
+                if let Some(error) = error {
+                    *self = Self::Failed;
+                    events.push(ManagerConnectionEvent::Corrupt(error));
+                }
+            }
+            Self::Failed => {}
+        }
+        events
     }
 }
 
@@ -158,9 +213,11 @@ fn write_loop(
 
 #[cfg(test)]
 mod tests {
+    use titan_proto::handshake::GOODBYE;
+
     use super::*;
 
-    /// An output stream on which every write fails. When it is dropped, it writes "goodbye" to the agent's input.
+    /// An output stream on which every write fails. When it is dropped, it writes a Goodbye to the agent's input.
     struct BrokenOutput(io::PipeWriter);
 
     impl Write for BrokenOutput {
@@ -175,7 +232,7 @@ mod tests {
 
     impl Drop for BrokenOutput {
         fn drop(&mut self) {
-            self.0.write_all(b"goodbye").unwrap();
+            self.0.write_all(GOODBYE).unwrap();
         }
     }
 
@@ -187,7 +244,8 @@ mod tests {
         let streams =
             ConnectionStreams { input: Box::new(input), output: Box::new(BrokenOutput(input_writer)), bridge: None };
         let _connection = ManagerConnection::open(ManagerConnectionId(1), streams, b"hello".to_vec(), notify).unwrap();
-        assert!(matches!(events.recv(), Ok(ManagerConnectionEvent::Received(bytes)) if bytes == b"goodbye"));
+        let Ok(ManagerConnectionEvent::Handshake(Ok(message))) = events.recv() else { panic!("no handshake message") };
+        assert!(matches!(*message, HandshakeMessage::Goodbye));
         assert!(matches!(events.recv(), Ok(ManagerConnectionEvent::Closed)));
     }
 }

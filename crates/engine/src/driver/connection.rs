@@ -2,29 +2,28 @@
 //! in the batch directory), and forwards messages to the driver.
 
 mod adoption;
+mod receive;
 mod upload;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
 
 use titan_config::units::human_duration;
 use titan_manager::WorkerId;
 use titan_manager::journal::HostTraffic;
-use titan_manager::worker_session::{FrameContent, WorkerSession};
+use titan_manager::worker_session::WorkerSession;
 use titan_proto::codec;
 use titan_proto::command::{SETUP_STATUS_CHECK, Secret};
-use titan_proto::files::{BlobRequest, BlobRequestKind};
-use titan_proto::frame::{FrameDecoder, WireItem};
+use titan_proto::frame::FrameDecoder;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, JobPayload, ToAgent, ToManager};
 use titan_proto::time::Timestamp;
 use titan_system::System;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use super::ack_gate::AckGate;
 use super::clock::DriverClock;
@@ -38,15 +37,6 @@ pub(crate) use upload::UploadTurn;
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// Interval between checks for an idle connection.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum interval between [`HostEvent::Heartbeat`] events, which notify the driver that the agent is alive while its
-/// frames carry no messages.
-const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_millis(200);
-/// Maximum time to keep reading after a write has failed.
-const READ_AFTER_FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Maximum number of messages in one event, which bounds the size of the driver's queue.
-const MAX_MESSAGES_PER_EVENT: usize = 64;
-
 /// Maximum number of bytes to read while the [`AckGate`] is closed.
 const MAX_GATED_READ_BYTES: usize = 1 << 20;
 /// Maximum number of messages queued for an agent. A well-behaved agent never reaches this limit, because it holds
@@ -279,27 +269,6 @@ impl AgentConnection {
         has_outstanding_outcomes
     }
 
-    /// Reads the rest of the stream after a write has failed.
-    ///
-    /// A dead agent cannot retransmit its last messages. Without them, a completed task would run again, and a crash
-    /// would not count against the task that caused it.
-    async fn read_after_write_failure(
-        &mut self,
-        reader: &mut (dyn AsyncRead + Send + Unpin),
-        liveness_reported_at: &mut Timestamp,
-    ) -> Result<(), DisconnectReason> {
-        let deadline = Instant::now() + READ_AFTER_FAILURE_TIMEOUT;
-        while Instant::now() < deadline {
-            if !self.has_undecoded_frames {
-                let read = reader.read_buf(self.decoder.read_buffer(READ_BUFFER_BYTES));
-                let Ok(Ok(length @ 1..)) = timeout_at(deadline, read).await else { break };
-                self.unreported_traffic.received_bytes += length as u64;
-            }
-            self.process_received(liveness_reported_at).await?;
-        }
-        Ok(())
-    }
-
     async fn on_command(&mut self, command: WorkerCommand) -> Result<(), DisconnectReason> {
         match command {
             // The agent keeps triggering new messages without reading them.
@@ -346,82 +315,6 @@ impl AgentConnection {
         result.expect("job sizes were validated before the batch started");
     }
 
-    /// Handles all complete frames in the read buffer, and forwards their messages to the driver.
-    async fn process_received(&mut self, liveness_reported_at: &mut Timestamp) -> Result<(), DisconnectReason> {
-        let mut messages = Vec::new();
-        let mut frame_count = 0;
-        let result = self.decode_frames(&mut messages, &mut frame_count, liveness_reported_at).await;
-        self.emit_messages(&mut messages).await;
-        result?;
-        // Only complete frames prove that the agent is alive.
-        if frame_count > 0 && self.now().since(*liveness_reported_at) >= LIVENESS_REPORT_INTERVAL {
-            *liveness_reported_at = self.now();
-            let traffic = take(&mut self.unreported_traffic);
-            self.emit(HostEvent::Heartbeat { worker: self.worker, traffic }).await;
-        }
-        Ok(())
-    }
-
-    /// Decodes all complete frames, and collects the messages for the driver in `messages`.
-    async fn decode_frames(
-        &mut self,
-        messages: &mut Vec<ToManager>,
-        frame_count: &mut u32,
-        liveness_reported_at: &mut Timestamp,
-    ) -> Result<(), DisconnectReason> {
-        let mut decoded_bytes = 0;
-        let max_decoded_bytes = self.throttle.max_step_bytes();
-        while decoded_bytes < max_decoded_bytes
-            && let Some(item) = self.decoder.next_item().map_err(corrupt_data)?
-        {
-            *frame_count += 1;
-            let WireItem::Frame(frame) = item else {
-                return Err(DisconnectReason::SessionFailed("the agent closed the session".to_owned()));
-            };
-            decoded_bytes += frame.payload.len();
-            let content = self
-                .worker_session
-                .on_frame(self.clock.now(), frame, &mut self.result_writer)
-                .map_err(protocol_violation)?;
-            if let Some((attempt, error)) = self.result_writer.take_storage_error() {
-                // `StoreFailed` may stop the batch, so forward the preceding messages first.
-                self.emit_messages(messages).await;
-                self.emit(HostEvent::StoreFailed { attempt, error }).await;
-            }
-            match content {
-                FrameContent::Message(ToManager::RequestBlobChunk { stream, blob, offset, length_bytes }) => {
-                    let request = BlobRequest { stream, blob, kind: BlobRequestKind::Data, offset, length_bytes };
-                    self.offered_files.queue_request(request).map_err(protocol_violation)?;
-                }
-                FrameContent::Message(ToManager::RequestBlob(request)) => {
-                    self.offered_files.queue_request(request).map_err(protocol_violation)?;
-                }
-                FrameContent::Message(ToManager::Transfers(report)) => {
-                    let repeated_input_bytes = self.offered_files.repeated_bytes;
-                    self.emit(HostEvent::Transfers { worker: self.worker, report, repeated_input_bytes }).await;
-                }
-                FrameContent::Message(ToManager::Drained) => return Err(DisconnectReason::AgentDrained),
-                FrameContent::Message(message) => {
-                    match message {
-                        ToManager::Recalled { attempt } => self.offered_files.withdraw(attempt),
-                        // The host has work, so the hosts that are still waiting for inputs go first.
-                        ToManager::Started { .. } => self.end_upload_turn(),
-                        _ => {}
-                    }
-                    messages.push(message);
-                    *liveness_reported_at = self.now();
-                    if messages.len() >= MAX_MESSAGES_PER_EVENT {
-                        self.emit_messages(messages).await;
-                    }
-                }
-                FrameContent::NoMessage => {}
-            }
-        }
-        self.has_undecoded_frames = decoded_bytes >= max_decoded_bytes;
-        self.throttle.on_decoded(decoded_bytes);
-        Ok(())
-    }
-
     /// Fails an attempt on behalf of the agent.
     async fn emit_failed(&self, attempt: AttemptId, reason: String) {
         let message = ToManager::Finished { attempt, outcome: AttemptOutcome::failed(reason), process: None };
@@ -431,16 +324,6 @@ impl AgentConnection {
             traffic: HostTraffic::default(),
         })
         .await;
-    }
-
-    /// Forwards the collected messages to the driver. Flushes results first, because the driver may acknowledge them.
-    async fn emit_messages(&mut self, messages: &mut Vec<ToManager>) {
-        self.result_writer.flush();
-        if !messages.is_empty() {
-            let messages = take(messages);
-            let traffic = take(&mut self.unreported_traffic);
-            self.emit(HostEvent::Messages { worker: self.worker, messages, traffic }).await;
-        }
     }
 
     async fn emit(&self, event: HostEvent) {

@@ -7,6 +7,7 @@
 //! - [`follower`]: replays another manager's journal instead of driving agents.
 //! - [`events`]: turns inputs into manager events. [`effects`]: performs the effects that involve agents.
 //! - [`requests`], [`control`], [`additions`], [`service_updates`]: handle client requests.
+//! - [`finish`]: stops the sinks and the agents after the event loop.
 //! - [`handover`]: passes the running batch to the next manager, for `titan detach`.
 //! - [`supervisor`], [`session`], [`handshake`], [`backoff`], [`disconnect`]: the Tokio task that supervises each host.
 //!   [`messages`]: its messages to and from the event loop.
@@ -27,6 +28,7 @@ mod control;
 mod disconnect;
 mod effects;
 mod events;
+mod finish;
 pub mod follower;
 mod handover;
 pub mod handshake;
@@ -51,7 +53,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use titan_launch::{Allocator, Launcher};
+use titan_launch::Launcher;
 use titan_manager::journal::recovered::RecordedWarnings;
 use titan_manager::{HostId, JobSpec, ManagerEvent, WorkerId};
 use titan_project::reuse::ReuseCache;
@@ -63,7 +65,7 @@ use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use titan_system::boxed;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinError, JoinSet};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 
 use crate::tasks::JobTasks;
 use crate::tasks::feed::FeedEvent;
@@ -373,78 +375,6 @@ impl<'a> BatchDriver<'a> {
             }
         }
         LoopExit::Finished
-    }
-
-    /// Cancels any unfinished tasks, finishes the sinks and shuts down the agents. If `is_aborted` is set, does not
-    /// wait for the sinks to write the remaining results.
-    async fn finish(
-        mut self,
-        join_set: JoinSet<()>,
-        mut is_aborted: bool,
-        shutdown: &mut ShutdownReceiver,
-    ) -> RunReport {
-        self.acknowledge_committed();
-        self.uncommitted_requests.clear();
-        self.core.sinks.lift_backlog_limits();
-        let mut unconfirmed_hosts = self.core.manager.unconfirmed_hosts();
-        self.core.abandon().into_iter().for_each(|effect| self.apply_effect(effect));
-        self.flush_outboxes();
-        // Release the hosts now, because the sinks may take much longer to finish.
-        self.stop_tx.send_replace(true);
-        let deadline = disconnect::deadline(Instant::now(), self.stop_requested_at);
-        self.core.report.has_open_jobs = self.core.manager.counts().is_growing;
-        self.core.report.unmet_requirements = self.core.manager.unmet_requirements().map(str::to_owned);
-        if !is_aborted {
-            // After a signal, limit the wait, so that a stalled reader of stdout cannot block the exit.
-            let sink_timeout =
-                if self.core.report.shutdown_reason.is_some() { self.settings.stop_timeout } else { Duration::MAX };
-            is_aborted = tokio::select! {
-                result = timeout(sink_timeout, self.core.finish_sinks(shutdown)) => result.unwrap_or(false),
-                never = disconnect::drain_events(&mut self.inputs.host_events, &mut unconfirmed_hosts) => match never {},
-            };
-        }
-        self.core.report.unconfirmed_hosts = unconfirmed_hosts;
-        self.core.stop_sinks().await;
-        // Retain the unprinted results of a cancelled batch, so that a resume can still print them.
-        if self.core.report.disposition == BatchDisposition::Cancelled
-            && self.core.report.sink_reports.is_none()
-            && self.core.sinks.has_printer()
-        {
-            self.directory.keep_unprinted_results().unwrap_or_else(|error| self.core.stop_with_write_error(error));
-        }
-        self.wait_for_disconnect(join_set, deadline, is_aborted, shutdown).await;
-        self.core.report
-    }
-
-    /// Drops the connections to the hosts that the next manager adopts. No goodbye message is sent, so their agents
-    /// keep running. Shuts down all other agents.
-    async fn finish_handover(
-        mut self,
-        mut join_set: JoinSet<()>,
-        mut supervisors: Vec<SupervisorHandle>,
-        adopted_hosts: &BTreeSet<HostId>,
-        shutdown: &mut ShutdownReceiver,
-    ) -> RunReport {
-        supervisors.retain(|supervisor| adopted_hosts.contains(&supervisor.host));
-        // Keep the supervisors' shared context alive until the Slurm and Kubernetes allocations are handed over.
-        // Dropping it runs a cleanup guard, which would cancel them.
-        let context = supervisors.first().and_then(|supervisor| supervisor.context.upgrade());
-        supervisors.iter().for_each(|supervisor| supervisor.abort_handle.abort());
-        while supervisors.iter().any(|supervisor| !supervisor.abort_handle.is_finished()) {
-            join_set.join_next().await.into_iter().for_each(propagate_panic);
-        }
-        supervisors.iter().filter_map(|supervisor| supervisor.launcher.allocator()).for_each(Allocator::hand_over);
-        drop(context);
-        self.stop_tx.send_replace(true);
-        self.pause_tx.send_replace(false);
-        self.wait_for_disconnect(
-            join_set,
-            disconnect::deadline(Instant::now(), None),
-            /* is_aborted */ false,
-            shutdown,
-        )
-        .await;
-        self.core.detach().await
     }
 
     /// Does the periodic work: updates the timeline and the display, and requests or releases allocations.

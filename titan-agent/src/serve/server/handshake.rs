@@ -5,7 +5,6 @@
 
 use titan_platform::machine;
 use titan_proto::PROTOCOL_VERSION;
-use titan_proto::frame::FrameDecoder;
 use titan_proto::handshake::{GOODBYE, HandshakeMessage, Hello, PeerRole};
 use titan_proto::id::{Epoch, SessionId};
 use titan_proto::message::ToManager;
@@ -15,7 +14,7 @@ use super::transfer_reports::TransferReporter;
 use super::{AgentServer, INITIAL_HEARTBEAT_INTERVAL};
 use crate::admission::{AdmissionDecision, ManagerSession, admit};
 use crate::core::{AgentEvent, AgentExitReason};
-use crate::serve::connection::{ConnectionPhase, ManagerConnection, PendingWrite};
+use crate::serve::connection::{ConnectionPhase, PendingWrite};
 use crate::serve::error::ServeError;
 use crate::serve::host_environment;
 use crate::version;
@@ -42,23 +41,11 @@ impl AgentServer {
         }
     }
 
-    /// Processes the manager's hello once it has arrived in full, and starts or resumes a session accordingly.
-    pub(super) fn process_hello(&mut self) -> Result<(), ServeError> {
-        let Some(ManagerConnection { phase: ConnectionPhase::Handshaking { buffer, .. }, .. }) = &mut self.connection
-        else {
+    /// Processes the manager's first message, and starts or resumes a session accordingly.
+    pub(super) fn on_handshake(&mut self, message: HandshakeMessage) -> Result<(), ServeError> {
+        let HandshakeMessage::Hello(hello) = message else {
+            self.exit_reason = Some(AgentExitReason::Goodbye);
             return Ok(());
-        };
-        let decoded = match HandshakeMessage::decode(buffer) {
-            Ok(None) => return Ok(()),
-            Ok(Some(decoded)) => decoded,
-            Err(error) => return self.reject_connection(error.into()),
-        };
-        let (hello, frame_bytes) = match decoded {
-            (HandshakeMessage::Hello(hello), hello_len) => (hello, buffer.split_off(hello_len)),
-            (HandshakeMessage::Goodbye, _) => {
-                self.exit_reason = Some(AgentExitReason::Goodbye);
-                return Ok(());
-            }
         };
         if let Err(error) = hello.check_compatibility(&version::build_id()) {
             return self.reject_connection(error.into());
@@ -79,11 +66,9 @@ impl AgentServer {
             }
         }
         if let Some(connection) = &mut self.connection {
-            let mut decoder = FrameDecoder::default();
-            decoder.push(&frame_bytes);
-            connection.phase = ConnectionPhase::Established(decoder);
+            connection.phase = ConnectionPhase::Established;
         }
-        self.process_frames()
+        self.update_lease()
     }
 
     /// Starts a session with a new manager, and reports the attempts that the agent still holds.

@@ -50,8 +50,8 @@ impl AgentServer {
             self.report_transfers();
         }
         let handshake_timed_out = |phase: &ConnectionPhase| match phase {
-            ConnectionPhase::Handshaking { deadline, .. } => Instant::now() > *deadline,
-            ConnectionPhase::Established(_) => false,
+            ConnectionPhase::Handshaking { deadline } => Instant::now() > *deadline,
+            ConnectionPhase::Established => false,
         };
         if self.connection.as_ref().is_some_and(|connection| handshake_timed_out(&connection.phase)) {
             return self.reject_connection(ServeError::HandshakeTimeout);

@@ -39,16 +39,12 @@ impl AgentServer {
         // Ignore events from a connection that has been replaced.
         let Some(connection) = self.connection.as_mut().filter(|connection| connection.id == id) else { return Ok(()) };
         match event {
-            ManagerConnectionEvent::Received(bytes) => match &mut connection.phase {
-                ConnectionPhase::Handshaking { buffer, .. } => {
-                    buffer.extend(bytes);
-                    self.process_hello()
-                }
-                ConnectionPhase::Established(decoder) => {
-                    decoder.push(&bytes);
-                    self.process_frames()
-                }
-            },
+            ManagerConnectionEvent::Handshake(Ok(message)) => self.on_handshake(*message),
+            ManagerConnectionEvent::Handshake(Err(error)) => self.reject_connection(error.into()),
+            ManagerConnectionEvent::Received(items) => self.on_received(items),
+            // Close a corrupted connection instead of exiting, because the manager can reconnect.
+            ManagerConnectionEvent::Corrupt(_) if self.socket.is_some() => self.close_connection(),
+            ManagerConnectionEvent::Corrupt(error) => Err(error.into()),
             ManagerConnectionEvent::Compressed(length) => {
                 self.session.on_compressed(length);
                 Ok(())
@@ -72,16 +68,14 @@ impl AgentServer {
         self.drive_agent(AgentEvent::ConnectionClosed)
     }
 
-    /// Decodes and handles all complete frames that have been received.
-    pub(super) fn process_frames(&mut self) -> Result<(), ServeError> {
-        while let Some(ManagerConnection { phase: ConnectionPhase::Established(decoder), .. }) = &mut self.connection {
-            let event = match decoder.next_item() {
-                Ok(None) => break,
-                // Close a corrupted connection instead of exiting, because the manager can reconnect.
-                Err(_) if self.socket.is_some() => return self.close_connection(),
-                Err(error) => return Err(error.into()),
-                Ok(Some(WireItem::Goodbye)) => AgentEvent::Goodbye,
-                Ok(Some(WireItem::Frame(frame))) => match self.session.on_frame(self.now(), frame)? {
+    fn on_received(&mut self, items: Vec<WireItem>) -> Result<(), ServeError> {
+        for item in items {
+            if !matches!(self.connection, Some(ManagerConnection { phase: ConnectionPhase::Established, .. })) {
+                break;
+            }
+            let event = match item {
+                WireItem::Goodbye => AgentEvent::Goodbye,
+                WireItem::Frame(frame) => match self.session.on_frame(self.now(), frame)? {
                     IncomingPayload::Control(bytes) => AgentEvent::Message(codec::decode(&bytes)?),
                     // Bulk data is the content of input files, which a separate thread writes to disk.
                     IncomingPayload::Bulk { stream: stream_id, data } => {
@@ -93,6 +87,11 @@ impl AgentServer {
             };
             self.drive_agent(event)?;
         }
+        self.update_lease()
+    }
+
+    /// Renews the lease up to the last frame that the manager has acknowledged.
+    pub(super) fn update_lease(&mut self) -> Result<(), ServeError> {
         let (renewed_at, _) = self.agent.lease();
         if let Some(sent_at) = self.session.last_acked_send_time().filter(|sent_at| *sent_at > renewed_at) {
             self.drive_agent(AgentEvent::LeaseRenewed { at: sent_at })?;
@@ -118,7 +117,7 @@ impl AgentServer {
         self.output_budget.set_unacked_bytes(self.session.unacked_bulk_bytes() + self.streams.held_bytes());
         if !matches!(
             &self.connection,
-            Some(ManagerConnection { phase: ConnectionPhase::Established(_), is_writing: false, .. })
+            Some(ManagerConnection { phase: ConnectionPhase::Established, is_writing: false, .. })
         ) {
             return None;
         }

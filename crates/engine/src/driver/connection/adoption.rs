@@ -8,9 +8,7 @@ use titan_proto::message::{HeldAttempt, HeldAttemptState, MAX_HELD_ATTEMPTS, ToA
 use titan_store::spool::Spool;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{
-    AgentConnection, DisconnectReason, READ_BUFFER_BYTES, corrupt_data, protocol_violation, transferred_byte_count,
-};
+use super::{AgentConnection, DisconnectReason, READ_BUFFER_BYTES, protocol_violation, transferred_byte_count};
 
 impl AgentConnection {
     /// Adopts an attempt that an earlier manager started, and sends the agent the number of result bytes already
@@ -39,7 +37,7 @@ impl AgentConnection {
         reader: &mut (dyn AsyncRead + Send + Unpin),
     ) -> Result<Vec<HeldAttempt>, DisconnectReason> {
         let mut held_attempts = loop {
-            match self.decoder.next_item().map_err(corrupt_data)? {
+            match self.next_item().await? {
                 Some(WireItem::Frame(frame)) => {
                     let content = self
                         .worker_session
