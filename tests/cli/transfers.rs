@@ -4,7 +4,8 @@ use std::fs;
 
 use serde_json::Value;
 use titan_tests::test_env::TestEnv;
-use titan_tests::test_env::shell_hosts::write_shell_cluster;
+use titan_tests::test_env::batches::spawn_titan;
+use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
 
 const INPUT_BYTES: u64 = 2_000_000;
 /// The traffic of a batch whose inputs the host has, apart from a small edit.
@@ -61,4 +62,48 @@ fn long_list_of_unchanged_inputs_is_not_sent_again() {
     sent_bytes(&env, "--base many -i {}");
     let bytes = sent_bytes(&env, "--base many -i {}");
     assert!(bytes < 20_000, "{bytes}");
+}
+
+/// Returns an environment whose host has the executables, and whose link stalls halfway through `data` until the gate
+/// opens. In `pipeline`, `stall` stands for the link.
+fn env_with_stalling_link(pipeline: &str) -> TestEnv {
+    let env = env_with_input();
+    env.run_sh("$titan map --cluster c.toml --detach true ::: 1 && $titan attach").assert_exit_code(0);
+    let (half_bytes, gate) = (INPUT_BYTES / 2, env.gate_path());
+    let wait_for_gate =
+        format!("while [ \"$(wc -c <$log)\" = {half_bytes} ] && [ ! -e {gate:?} ]; do sleep 0.05; done");
+    let stall = format!(
+        "log=$(mktemp -p {:?}); stdbuf -o0 head -c {half_bytes} | tee $log; {wait_for_gate}; cat",
+        env.path("")
+    );
+    env.write("link", format!("stall() {{ {stall}; }}\n{pipeline}\n"));
+    let cluster = env.read_text("c.toml");
+    env.write("c.toml", cluster.replace("'sh']", &format!("'sh', '{}']", env.path("link").display())));
+    env
+}
+
+#[test]
+fn upload_of_detached_batch_is_shown_in_status_and_events() {
+    let env = env_with_stalling_link("stall | sh");
+    let mut process = spawn_titan(&env, "$titan map --cluster c.toml --detach --progress json -i {} cksum ::: data");
+    let status = wait_for_status(&env, "the upload is shown", |status| !status["upload"].is_null());
+    assert!(status["upload"]["total_bytes"].as_u64().unwrap() >= INPUT_BYTES, "{status}");
+    process.wait_for_stderr(r#""type":"transfer""#);
+    env.unblock_tasks();
+    process.wait().assert_exit_code(0).assert_stderr_contains("sent 1.9 MiB to alpha in ");
+    assert!(env.run_sh("$titan status --json").single_json_object()["upload"].is_null());
+    env.run_sh("$titan attach").assert_exit_code(0);
+}
+
+#[test]
+fn download_of_detached_batch_is_shown_in_status() {
+    let env = env_with_stalling_link("sh | stall");
+    env.run_sh("$titan map --cluster c.toml --detach -i {} -o copy -s 'cp {} copy' ::: data").assert_exit_code(0);
+    wait_for_status(&env, "the task has completed", |status| status["tasks"]["completed"] == 1);
+    let process = spawn_titan(&env, "$titan attach");
+    let status = wait_for_status(&env, "the download is shown", |status| !status["download"].is_null());
+    assert!(status["download"]["bytes"].as_u64().unwrap() < INPUT_BYTES, "{status}");
+    env.unblock_tasks();
+    process.wait().assert_exit_code(0);
+    env.run_sh("cmp data copy").assert_exit_code(0);
 }

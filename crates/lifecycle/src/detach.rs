@@ -1,5 +1,9 @@
 //! Hands a new, running or interrupted batch over to its hosts.
 
+use std::convert::Infallible;
+use std::path::Path;
+use std::time::Duration;
+
 use titan_config::cluster::Cluster;
 use titan_config::text::printable;
 use titan_config::{Error, ErrorKind};
@@ -11,12 +15,15 @@ use titan_store::end_marker::EndMarker;
 use titan_store::lock;
 use titan_store::shutdown::ShutdownReceiver;
 use titan_store::specification::{LegacySpecification, reject_legacy};
+use titan_store::transfer_progress::HandoverUploadFile;
 
 use crate::error::{LifecycleError, LifecycleStep};
 use crate::frontend::{MessageLevel, Presenter};
 use crate::handle::BatchHandle;
 use crate::initial_allocations;
 use crate::run::{BatchRun, RunMode};
+
+const UPLOAD_DISPLAY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl BatchRun<'_> {
     /// Starts a new batch on its hosts, without running a manager locally. `placement` selects the hosts of the manager
@@ -40,6 +47,7 @@ impl BatchRun<'_> {
         let result = tokio::select! {
             result = client.prepare_detached_start(&reject_legacy, prepared, placement, &mut report_progress) => result,
             reason = shutdown.next() => return Err(handle.interrupted_error(LifecycleStep::StartDetached, reason)),
+            never = show_upload(&handle.stored.path, presenter) => match never {},
         };
         // Do not keep a new batch that was rejected as invalid.
         if matches!(mode, RunMode::New) && result.as_ref().is_err_and(|error| error.kind == ErrorKind::Usage) {
@@ -106,6 +114,16 @@ impl BatchHandle {
         let detach_record = handover.commit(&mut |message| self.frontend.warn(message)).await?;
         self.frontend.print(self.stored.id.as_str()).map_err(LifecycleError::Stdout)?;
         Ok(detach_record)
+    }
+}
+
+/// Passes the progress that the handover publishes to `presenter`.
+async fn show_upload(batch_dir: &Path, presenter: &dyn Presenter) -> Infallible {
+    loop {
+        tokio::time::sleep(UPLOAD_DISPLAY_INTERVAL).await;
+        if let Some(progress) = HandoverUploadFile::read(batch_dir) {
+            presenter.show_upload(progress);
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use titan_engine::tally::BatchTally;
 use titan_spec::batch::{Batch, BatchFileInfo};
 use titan_store::shutdown::ShutdownReceiver;
 use titan_store::specification::{BatchSpecification, LegacySpecification, reject_legacy};
+use titan_store::transfer_progress::TransferProgress;
 
 /// Displays messages and supplies shutdown requests. Messages have no `titan:` prefix and no trailing newline.
 ///
@@ -75,6 +76,9 @@ pub trait Presenter {
     fn tally(&self) -> &BatchTally;
 
     fn show(&self, level: MessageLevel, message: &str);
+
+    /// Shows the progress of the upload with which a batch is detached. Called once per second.
+    fn show_upload(&self, _progress: TransferProgress) {}
 
     /// Returns the reporter that receives task results. Called once, right before the first task starts.
     fn take_reporter(&mut self) -> Result<Box<dyn ResultReporter>, Error>;

@@ -2,11 +2,16 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use titan_config::units::{human_duration, human_size};
 
+use crate::lock;
+
+/// The file in a batch directory that holds the progress of a handover's upload.
+const HANDOVER_UPLOAD_FILE: &str = "upload.json";
 /// The rate is the average over this much time.
 const RATE_WINDOW: Duration = Duration::from_secs(5);
 /// No rate is given before this much time has passed.
@@ -47,6 +52,34 @@ impl fmt::Display for TransferProgress {
 pub fn describe_transfers(upload: Option<TransferProgress>, download: Option<TransferProgress>) -> Vec<String> {
     let upload = upload.map(|progress| format!("uploading {progress}"));
     upload.into_iter().chain(download.map(|progress| format!("downloading {progress}"))).collect()
+}
+
+/// Publishes the progress of a handover's upload, for as long as it exists.
+#[derive(Debug)]
+pub struct HandoverUploadFile(PathBuf);
+
+impl HandoverUploadFile {
+    pub fn new(batch_dir: &Path) -> Self {
+        Self(batch_dir.join(HANDOVER_UPLOAD_FILE))
+    }
+
+    pub fn write(&self, progress: TransferProgress) {
+        // If this fails, other processes read the previous progress.
+        let _ = serde_json::to_vec(&progress).map(|json| titan_fs::replace_file(&self.0, &json));
+    }
+
+    /// Returns the progress of the upload, if one is running.
+    pub fn read(batch_dir: &Path) -> Option<TransferProgress> {
+        // A killed process leaves the file behind, but releases the lock.
+        crate::read_json(&batch_dir.join(HANDOVER_UPLOAD_FILE)).filter(|_| lock::handover_holder(batch_dir).is_some())
+    }
+}
+
+impl Drop for HandoverUploadFile {
+    fn drop(&mut self) {
+        // The file does not exist if the upload was small.
+        let _ = std::fs::remove_file(&self.0);
+    }
 }
 
 /// Counts the bytes of a transfer, and measures their recent rate.

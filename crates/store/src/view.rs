@@ -18,6 +18,7 @@ use super::lock::LockHolder;
 use super::owner::BatchOwner;
 use super::progress::BatchProgress;
 use super::task_count;
+use super::transfer_progress::HandoverUploadFile;
 
 /// The state and progress of a batch.
 #[derive(Debug, Clone, Default)]
@@ -104,7 +105,8 @@ impl BatchView {
     /// Returns the view that the process in `holder` has published, if it has.
     fn from_snapshot(batch: &StoredBatch, holder: Option<&LockHolder>) -> Option<Self> {
         let holder = Some(holder?.clone());
-        let progress = BatchProgress::read(&batch.path)?;
+        let mut progress = BatchProgress::read(&batch.path)?;
+        progress.upload = HandoverUploadFile::read(&batch.path).or(progress.upload);
         Some(Self {
             state: BatchLifecycle::Running,
             holder,
@@ -126,6 +128,7 @@ impl BatchView {
     pub fn from_history(batch: &StoredBatch, holder: Option<LockHolder>, history: &BatchHistory) -> Self {
         let mut progress = history.progress();
         progress.expected_total = progress.is_growing.then(|| task_count::read(&batch.path, progress.total)).flatten();
+        progress.upload = HandoverUploadFile::read(&batch.path);
         let outcome = progress.end_marker.take();
         let state = match (&holder, EndMarker::read(&batch.path).or(outcome)) {
             (Some(_), _) => BatchLifecycle::Running,

@@ -27,6 +27,7 @@ use titan_spec::batch::{Batch, BatchKind};
 use titan_store::StoredBatch;
 use titan_store::detached::DetachRecord;
 use titan_store::dir::BatchDir;
+use titan_store::transfer_progress::TransferProgress;
 
 use crate::output::reporter::TaskReporter;
 use crate::progress::ProgressDisplay;
@@ -148,6 +149,10 @@ impl Presenter for TerminalPresenter<'_> {
             MessageLevel::Info | MessageLevel::Warning => self.progress.print_info(&format!("titan: {message}")),
             MessageLevel::Critical => self.progress.print_always(&format!("titan: {message}")),
         }
+    }
+
+    fn show_upload(&self, progress: TransferProgress) {
+        self.progress.print_upload_event(progress);
     }
 
     fn take_reporter(&mut self) -> Result<Box<dyn ResultReporter>, Error> {

@@ -40,7 +40,7 @@ use titan_spec::batch::{Batch, BatchKind, ProgressMode};
 use titan_store::hints::format_explanation;
 use titan_store::host_status::HostStatus;
 use titan_store::shutdown::ShutdownReason;
-use titan_store::transfer_progress::describe_transfers;
+use titan_store::transfer_progress::{TransferProgress, describe_transfers};
 
 use crate::background;
 pub(crate) use attached::AttachedProgress;
@@ -316,6 +316,13 @@ impl ProgressDisplay {
                 self.next_transfer_event_at = now + TRANSFER_EVENT_INTERVAL;
                 self.print_raw(events::format_transfers(upload, download));
             }
+        }
+    }
+
+    /// Prints the JSON event for the upload with which the batch is detached.
+    pub(crate) fn print_upload_event(&self, upload: TransferProgress) {
+        if self.prints_json_events {
+            self.print_raw(events::format_transfers(Some(upload), None));
         }
     }
 

@@ -252,7 +252,9 @@ impl ResultAssembler {
                 self.spool.discard(attempt);
                 return Err(io::Error::other(match is_resumed {
                     true => {
-                        format!("the partly downloaded result of attempt {attempt} was damaged, and has been removed")
+                        format!(
+                            "the partly downloaded result of attempt {attempt} was damaged; attach again to download it in full"
+                        )
                     }
                     false => format!("the result of attempt {attempt} in the replicated log is corrupt"),
                 }));

@@ -15,6 +15,7 @@ use fs_err as fs;
 use titan_config::Error;
 use titan_config::cluster::Reach;
 use titan_config::text::{pluralize, printable};
+use titan_config::units::{human_duration, human_size};
 use titan_engine::run::{EngineOptions, PreparedBatch};
 use titan_engine::tasks::inputs;
 use titan_manager::HostId;
@@ -29,7 +30,7 @@ use titan_store::hints::{batch_command, check_hosts_command};
 use titan_store::progress::BatchProgress;
 use titan_store::request::BatchRequest;
 use titan_store::specification::{BatchSpecification, LegacyConverter};
-use titan_store::transfer_progress::TransferMeter;
+use titan_store::transfer_progress::{HandoverUploadFile, TransferMeter};
 use titan_store::{BatchStore, lock, mailbox, view};
 use titan_system::now_ms;
 use tokio::time::{sleep, timeout};
@@ -47,6 +48,8 @@ const REPORT_THRESHOLD_BYTES: u64 = 1 << 20;
 /// The interval between reports of an upload's progress doubles within this range.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+/// Interval at which an upload's progress is published for other processes.
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of times that an upload is resumed.
 const MAX_UPLOAD_RESUMPTIONS: u32 = 20;
 /// Delay before the user is notified that the handover is waiting for running tasks.
@@ -404,12 +407,19 @@ impl PreparedHandover {
     async fn upload_entries(&mut self, entries: &[UploadEntry], report: ReportFn<'_>) -> Result<(), UploadError> {
         let host = printable(self.daemons.first_replica_host());
         let mut meter = TransferMeter::new(Instant::now());
-        let mut next_report_at = Instant::now();
+        let progress_file = HandoverUploadFile::new(&self.batch_dir);
+        let (mut next_report_at, mut next_publish_at) = (Instant::now(), Instant::now());
+        let mut is_large = false;
         let mut interval = MIN_PROGRESS_INTERVAL;
         let on_progress = |TransferSample { transferred_bytes, remaining_bytes }| {
             let now = Instant::now();
             self.has_upload_progressed |= transferred_bytes > 0;
             meter.add(now, transferred_bytes);
+            is_large |= remaining_bytes > REPORT_THRESHOLD_BYTES;
+            if is_large && now >= next_publish_at {
+                progress_file.write(meter.progress(now, remaining_bytes));
+                next_publish_at = now + PUBLISH_INTERVAL;
+            }
             if now >= next_report_at && remaining_bytes > REPORT_THRESHOLD_BYTES {
                 report(&format!("uploading files to {host}: {}", meter.progress(now, remaining_bytes)));
                 next_report_at = now + interval;
@@ -417,6 +427,10 @@ impl PreparedHandover {
             }
         };
         self.sent_bytes = self.daemons.upload(entries, on_progress).await?;
+        if is_large {
+            let (size, time) = (human_size(self.sent_bytes), human_duration(meter.elapsed(Instant::now())));
+            report(&format!("sent {size} to {host} in {time}"));
+        }
         Ok(())
     }
 
