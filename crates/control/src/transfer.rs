@@ -278,6 +278,15 @@ impl IncomingFiles {
         self.blob_headers.iter().flat_map(UploadHeader::blob_parts)
     }
 
+    /// Returns the relative path and the hash of each file that is a single blob.
+    pub(crate) fn file_hashes(&self) -> Vec<(PathBuf, BlobId)> {
+        let file_hash = |header: &UploadHeader| match header.blob_parts() {
+            [part] => Some((OsStr::from_bytes(&header.destination).into(), part.blob)),
+            _ => None,
+        };
+        self.blob_headers.iter().filter_map(file_hash).collect()
+    }
+
     /// Creates the files that consist of blobs, and sets the metadata of the directories.
     pub(crate) fn finish(self, directory: &Path, open_blob: impl Fn(BlobId) -> io::Result<File>) -> io::Result<()> {
         for header in &self.blob_headers {

@@ -216,11 +216,12 @@ async fn run_manager(
         }
         _ => Err(io::Error::other(error)),
     };
-    let prepared =
-        match PreparedBatch::new(&batch, &directory, state, EngineOptions { transport, ..EngineOptions::default() }) {
-            Ok(prepared) => prepared,
-            Err(error) => return handle_error(error),
-        };
+    let input_hashes = lock(&daemon.uploaded_hashes).current();
+    let options = EngineOptions { transport, input_hashes, ..EngineOptions::default() };
+    let prepared = match PreparedBatch::new(&batch, &directory, state, options) {
+        Ok(prepared) => prepared,
+        Err(error) => return handle_error(error),
+    };
     let mut tally = BatchTally::from_recovered(&batch, prepared.host_names(), prepared.recovered());
     // Backdate the start time, so that the elapsed time includes the terms of earlier leaders.
     let elapsed = Duration::from_millis(now_ms().saturating_sub(prepared.recovered().resumed_at_ms));

@@ -10,6 +10,7 @@
 //!
 //! This module holds the daemon's state and controls its lifetime. The submodules are:
 //! - [`server`], [`follow`]: handle incoming calls.
+//! - [`upload`], [`missed_uploads`], [`uploaded_hashes`]: receive a client's files, and copy them to the other replicas.
 //! - [`leader`]: runs the batch while this replica is the leader.
 //! - [`recovery`]: restores the batch from the replicated log.
 //! - [`replicated_log`], [`transport`]: the log and the agent launchers with which the leader runs the manager.
@@ -37,6 +38,7 @@ mod server;
 mod tls;
 mod transport;
 mod upload;
+mod uploaded_hashes;
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -99,6 +101,7 @@ pub struct Daemon {
     notification_sender: broadcast::Sender<Vec<u8>>,
     /// Ensures that only one upload is processed at a time.
     upload_lock: tokio::sync::Mutex<()>,
+    uploaded_hashes: Mutex<uploaded_hashes::UploadedHashes>,
     /// Ensures that only one daemon is added at a time.
     membership_lock: tokio::sync::Mutex<()>,
     /// Tracks the downloads in progress, each of which holds a receiver.
@@ -132,6 +135,7 @@ impl Daemon {
             leader_context: Mutex::default(),
             notification_sender: broadcast::Sender::new(MAX_QUEUED_NOTIFICATIONS),
             upload_lock: tokio::sync::Mutex::default(),
+            uploaded_hashes: Mutex::default(),
             membership_lock: tokio::sync::Mutex::default(),
             active_downloads: watch::Sender::new(()),
             active_connections: watch::Sender::new(()),

@@ -10,10 +10,11 @@ use std::{fs, io};
 use titan_blobs::download::{BlobDownloader, DownloadError, DownloadEvent};
 use titan_blobs::store::{DEFAULT_MAX_BYTES, open_blob};
 use titan_fs::{create_private_dir_all, sync};
+use titan_platform::sync::lock;
 use titan_proto::files::BlobId;
 use titan_proto::message::TransferSample;
 use titan_raft::BoxedStream;
-use tokio::io::AsyncWrite;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::sleep;
 
 use super::Daemon;
@@ -34,13 +35,18 @@ pub(super) async fn receive(daemon: &Daemon, is_from_client: bool, stream: &mut 
     };
     let store_upload = async {
         let (files, store_dirs) = received?;
+        let file_hashes = files.file_hashes();
         let directory = incoming_dir.clone();
         daemon.run_blocking(move || files.finish(&directory, |blob| open_blob(&store_dirs, blob))).await?;
         if is_from_client {
             super::missed_uploads::distribute(daemon, &incoming_dir).await?;
         }
         let (incoming_dir, base_dir) = (incoming_dir.clone(), daemon.directory.base_dir());
-        daemon.run_blocking(move || install_upload(&incoming_dir, &base_dir)).await
+        daemon.run_blocking(move || install_upload(&incoming_dir, &base_dir)).await?;
+        for (path, blob) in file_hashes {
+            lock(&daemon.uploaded_hashes).insert(daemon.directory.base_dir().join(path), blob);
+        }
+        Ok(())
     };
     let result = with_heartbeats(stream, store_upload).await?;
     let _ = fs::remove_dir_all(&incoming_dir);
@@ -87,6 +93,7 @@ async fn fetch_blobs(
     let mut downloader = BlobDownloader::new(store_dirs, DEFAULT_MAX_BYTES, MAX_BLOB_REPLY_BYTES);
     let start = run_blocking(&*daemon.transport, move || (start_downloads(&mut downloader, &parts), downloader));
     let (mut result, mut downloader) = with_heartbeats(stream, start).await??;
+    let (mut reader, mut writer) = tokio::io::split(stream);
     let mut replies: Vec<BlobReply> = Vec::new();
     let mut outstanding_count = 0;
     while result.is_ok() {
@@ -98,8 +105,11 @@ async fn fetch_blobs(
             }
             (downloader.poll(), downloader)
         });
+        // Receive the next replies while the previous ones are hashed and written.
+        let overlapped = async { tokio::join!(step, receive_replies(&mut reader, &mut outstanding_count)) };
+        let (stepped, received) = with_heartbeats(&mut writer, overlapped).await?;
         let events;
-        (events, downloader) = with_heartbeats(stream, step).await??;
+        ((events, downloader), replies) = (stepped?, received?);
         let mut requests = Vec::new();
         for event in events {
             match event {
@@ -115,15 +125,14 @@ async fn fetch_blobs(
             transferred_bytes: downloader.written_bytes() - written_bytes,
             remaining_bytes: downloader.remaining_bytes(),
         };
-        send_status(stream, Ok(UploadStatus::Requesting { requests, progress })).await?;
-        if outstanding_count == 0 {
+        send_status(&mut writer, Ok(UploadStatus::Requesting { requests, progress })).await?;
+        if outstanding_count == 0 && replies.is_empty() {
             break;
         }
-        replies = receive_replies(stream, &mut outstanding_count).await?;
     }
     // After an error, the connection is usable only once the remaining replies have been read.
     while outstanding_count > 0 {
-        receive_replies(stream, &mut outstanding_count).await?;
+        with_heartbeats(&mut writer, receive_replies(&mut reader, &mut outstanding_count)).await??;
     }
     Ok(result.map(|()| downloader.store_dirs()))
 }
@@ -137,10 +146,16 @@ fn start_downloads(downloader: &mut BlobDownloader, parts: &BTreeMap<BlobId, Blo
     Ok(())
 }
 
-async fn receive_replies(stream: &mut BoxedStream, outstanding_count: &mut usize) -> io::Result<Vec<BlobReply>> {
-    let (mut reader, mut writer) = tokio::io::split(stream);
+/// Receives the next group of replies, if any are outstanding.
+async fn receive_replies(
+    reader: &mut (impl AsyncRead + Unpin),
+    outstanding_count: &mut usize,
+) -> io::Result<Vec<BlobReply>> {
+    if *outstanding_count == 0 {
+        return Ok(Vec::new());
+    }
     // The timeout is short, so that the partial files are released in time for the client's next attempt.
-    let replies: Vec<BlobReply> = with_heartbeats(&mut writer, wire::receive(&mut reader, REPLY_TIMEOUT)).await??;
+    let replies: Vec<BlobReply> = wire::receive(reader, REPLY_TIMEOUT).await?;
     *outstanding_count = outstanding_count.checked_sub(replies.len()).ok_or(io::ErrorKind::InvalidData)?;
     Ok(replies)
 }

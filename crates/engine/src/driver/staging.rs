@@ -268,6 +268,10 @@ impl TaskStaging {
         }
     }
 
+    pub(crate) fn hasher(&self) -> &InputHasher {
+        &self.context.hasher
+    }
+
     pub(crate) fn checkpoints(&self) -> &Checkpoints {
         &self.context.checkpoints
     }

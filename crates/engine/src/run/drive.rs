@@ -142,6 +142,9 @@ impl<'a> PreparedBatch<'a> {
             committed_versions,
             has_task_identities,
         );
+        for (path, blob) in &self.options.input_hashes {
+            staging.hasher().add_known_hash(path, *blob);
+        }
         let checkpoints = staging.checkpoints().clone();
         let config = self.manager_config();
         let is_cancelled = self.recovered.is_cancel_requested;

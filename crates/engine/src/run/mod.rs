@@ -18,6 +18,7 @@ mod reopen;
 mod sinks;
 mod values;
 
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -31,6 +32,7 @@ use titan_project::files::InputError;
 use titan_project::python;
 use titan_project::reuse::ReuseCache;
 use titan_project::snapshot::InputSnapshot;
+use titan_proto::files::BlobId;
 use titan_proto::id::{Epoch, JobId};
 use titan_proto::message::JobPayload;
 use titan_spec::batch::{Batch, JobValues};
@@ -64,6 +66,8 @@ pub struct EngineOptions {
     pub snapshot: Option<InputSnapshot>,
     /// Hosts that no longer belong to the batch, but may have attempts of earlier managers.
     pub retired_hosts: Vec<Host>,
+    /// Input files that are never modified in place, with their hashes.
+    pub input_hashes: Vec<(PathBuf, BlobId)>,
     /// Receives warnings about value lists.
     pub on_warning: WarningHandler,
 }
@@ -78,6 +82,7 @@ impl Default for EngineOptions {
             part_receiver: None,
             snapshot: None,
             retired_hosts: Vec::new(),
+            input_hashes: Vec::new(),
             on_warning: ignore_warnings(),
         }
     }

@@ -82,6 +82,13 @@ impl InputHasher {
         }
     }
 
+    /// Adds the hash of a file that is never modified in place.
+    pub fn add_known_hash(&self, path: &Path, blob: BlobId) {
+        if let Ok(metadata) = path.metadata() {
+            lock(&self.batch_wide_hashes).insert(FileStamp::from_metadata(&metadata), blob);
+        }
+    }
+
     /// Returns a hasher for the inputs of one task. It shares the batch-wide hashes with `self`, and starts without
     /// per-task hashes.
     pub fn for_task(&self) -> Self {
