@@ -26,8 +26,10 @@ const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// A link below this rate is slow enough that compression speeds it up, using a fraction of one core.
 pub const SLOW_LINK_BYTES_PER_S: u64 = 16_000_000;
-/// How long a link counts as saturated after a frame had to wait for the window.
-const SATURATION_LIFETIME: Duration = Duration::from_secs(2);
+/// After the sender has waited for the window, the link counts as saturated for this many times as long. A full window
+/// alone proves nothing, because a sender that is busy compressing reads its acknowledgments late.
+const SATURATION_PER_WAIT: u32 = 20;
+const MAX_SATURATION_LIFETIME: Duration = Duration::from_secs(2);
 
 /// Estimates a connection's delivery rate and round-trip time, and limits the bytes in flight accordingly.
 #[derive(Debug)]
@@ -42,8 +44,11 @@ pub struct Pacer {
     /// The lowest recent round-trip time, and when it was measured.
     min_rtt_sample: Option<(Duration, Timestamp)>,
     window_bytes: u64,
-    /// When a frame last had to wait for the window.
-    saturated_at: Option<Timestamp>,
+    /// Whether a frame was refused since the last acknowledgment.
+    is_window_full: bool,
+    /// Since when the sender has had nothing to do but wait for the window.
+    waiting_since: Option<Timestamp>,
+    saturated_until: Timestamp,
 }
 
 #[derive(Debug)]
@@ -70,14 +75,16 @@ impl Pacer {
             rate_bytes_per_s: 0,
             min_rtt_sample: None,
             window_bytes: INITIAL_WINDOW_BYTES,
-            saturated_at: None,
+            is_window_full: false,
+            waiting_since: None,
+            saturated_until: now,
         }
     }
 
     /// Records a bulk frame as sent if the window allows it. Returns false if the frame has to wait.
     pub fn try_send(&mut self, now: Timestamp, sequence: u64, size_bytes: usize) -> bool {
         if !self.in_flight.is_empty() && self.in_flight_bytes + size_bytes as u64 > self.window_bytes {
-            self.saturated_at = Some(now);
+            self.is_window_full = true;
             return false;
         }
         if self.in_flight.is_empty() {
@@ -104,10 +111,24 @@ impl Pacer {
         }
     }
 
-    /// Returns true if data has recently had to wait for the link, and the link is slow.
+    /// Records that the sender has nothing to write.
+    pub fn on_idle(&mut self, now: Timestamp) {
+        if self.is_window_full {
+            self.waiting_since.get_or_insert(now);
+        }
+    }
+
+    /// Returns true if the link is slow, and the sender has recently spent time waiting for it.
     pub fn is_slow_and_saturated(&self, now: Timestamp) -> bool {
-        (1..SLOW_LINK_BYTES_PER_S).contains(&self.rate_bytes_per_s)
-            && self.saturated_at.is_some_and(|saturated_at| now.since(saturated_at) < SATURATION_LIFETIME)
+        (1..SLOW_LINK_BYTES_PER_S).contains(&self.rate_bytes_per_s) && now < self.saturated_until
+    }
+
+    fn end_wait(&mut self, now: Timestamp) {
+        self.is_window_full = false;
+        if let Some(waiting_since) = self.waiting_since.take() {
+            let lifetime = self.saturated_until.since(now) + now.since(waiting_since) * SATURATION_PER_WAIT;
+            self.saturated_until = now + lifetime.min(MAX_SATURATION_LIFETIME);
+        }
     }
 
     /// Records that the peer has received all frames up to `sequence`. Returns the number of newly delivered bytes.
@@ -121,6 +142,7 @@ impl Pacer {
         }
         let acked_bytes = self.delivered_bytes - prior_delivered_bytes;
         if let Some(frame) = newest_acked {
+            self.end_wait(now);
             self.last_delivery_at = now;
             // Grow no faster than TCP's slow start. A link may pass a short burst far above its sustained rate.
             let max_window_bytes = self.window_bytes + acked_bytes;

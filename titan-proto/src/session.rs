@@ -308,6 +308,7 @@ impl Session {
             frame::write_frame(FrameKind::Ack, 0, self.last_received, &[], &mut out);
         }
         if out.is_empty() {
+            self.pacer.on_idle(now);
             return None;
         }
         self.is_ack_pending = false;

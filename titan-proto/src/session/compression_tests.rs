@@ -14,6 +14,8 @@ use crate::time::Timestamp;
 const SLOW_BYTES_PER_S: u64 = 2_500_000;
 const FAST_BYTES_PER_S: u64 = 125_000_000;
 
+const COMPRESSOR_BYTES_PER_S: u64 = 20_000_000;
+
 fn text(length: usize) -> Vec<u8> {
     (0..).flat_map(|row| format!("{row},station-{},calibrated\n", row % 40).into_bytes()).take(length).collect()
 }
@@ -42,8 +44,13 @@ struct TransferCost {
     max_queue_delay: Duration,
 }
 
-/// Sends `data` from one session to another over a simulated link, and checks that it arrives.
 fn transfer(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool) -> TransferCost {
+    transfer_after_stall(data, rate_bytes_per_s, is_enabled, Duration::ZERO)
+}
+
+/// Sends `data` from one session to another over a simulated link that starts with a `stall`, and checks that it
+/// arrives. The sender reads acknowledgments only when it has nothing to write.
+fn transfer_after_stall(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool, stall: Duration) -> TransferCost {
     const RTT: Duration = Duration::from_millis(1);
     let mut now = Timestamp::default();
     let [mut sender, mut receiver] = [(); 2].map(|()| Session::new(now, Duration::from_secs(3_600)));
@@ -51,7 +58,7 @@ fn transfer(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool) -> TransferCos
         sender.enable_compression();
     }
     sender.send_chunk(0, Bytes::copy_from_slice(data));
-    let mut link_idle_at = now;
+    let mut link_idle_at = now + stall;
     let mut acks = VecDeque::new();
     let mut received = Vec::new();
     let mut cost = TransferCost::default();
@@ -65,6 +72,7 @@ fn transfer(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool) -> TransferCos
         while let Some(mut wire) = sender.poll_transmit(now) {
             if sender.should_compress(now) {
                 cost.compressor_bytes += wire.len();
+                now = now + Duration::from_micros(wire.len() as u64 * 1_000_000 / COMPRESSOR_BYTES_PER_S);
                 wire = compress(wire);
                 sender.on_compressed(wire.len());
             }
@@ -80,7 +88,7 @@ fn transfer(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool) -> TransferCos
             acks.push_back((link_idle_at + RTT, receiver.poll_transmit(now).unwrap()));
         }
         let (acked_at, ack) = acks.pop_front().unwrap();
-        now = acked_at;
+        now = now.max(acked_at);
         frames(&ack).for_each(|frame| drop(sender.on_frame(now, frame).unwrap()));
     }
     assert!(received == data);
@@ -99,6 +107,13 @@ fn compressor_is_rarely_used_where_it_cannot_help() {
     assert_eq!(transfer(&text(length), SLOW_BYTES_PER_S, false).compressor_bytes, 0);
     assert!(transfer(&text(length), FAST_BYTES_PER_S, true).compressor_bytes < length / 16);
     assert!(transfer(&noise(length), SLOW_BYTES_PER_S, true).compressor_bytes < length / 6);
+}
+
+#[test]
+fn compression_ends_when_the_compressor_is_the_bottleneck() {
+    let data = text(1 << 20).repeat(16);
+    let cost = transfer_after_stall(&data, FAST_BYTES_PER_S, true, Duration::from_millis(6));
+    assert!((1..data.len() / 2).contains(&cost.compressor_bytes), "{}", cost.compressor_bytes);
 }
 
 #[test]
