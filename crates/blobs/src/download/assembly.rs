@@ -19,7 +19,7 @@ const MAX_PLANNED_AHEAD_BYTES: u64 = 16 << 20;
 /// nothing in common with the blob thus stays proportional to the transfer.
 const SEARCHED_BYTES_PER_MISSING_BYTE: u64 = 4;
 /// If missing data arrives faster than this, the search costs more time than it can save.
-const MAX_DELTA_BYTES_PER_S: f64 = 50e6;
+const MAX_DELTA_BYTES_PER_S: f64 = 25e6;
 /// Number of bytes that must have arrived before their rate is trusted.
 const MIN_RATE_SAMPLE_BYTES: u64 = 1 << 20;
 
