@@ -26,8 +26,9 @@ const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 
 /// A link below this rate is slow enough that compression speeds it up, using a fraction of one core.
 pub const SLOW_LINK_BYTES_PER_S: u64 = 16_000_000;
-/// After the sender has waited for the window, the link counts as saturated for this many times as long. A full window
-/// alone proves nothing, because a sender that is busy compressing reads its acknowledgments late.
+/// After queued data has waited for the link, the link counts as saturated for this many times as long. A full window
+/// would be no evidence: a sender that is busy compressing reads its acknowledgments late, and a link with a small
+/// buffer blocks the writes first.
 const SATURATION_PER_WAIT: u32 = 20;
 const MAX_SATURATION_LIFETIME: Duration = Duration::from_secs(2);
 
@@ -44,9 +45,7 @@ pub struct Pacer {
     /// The lowest recent round-trip time, and when it was measured.
     min_rtt_sample: Option<(Duration, Timestamp)>,
     window_bytes: u64,
-    /// Whether a frame was refused since the last acknowledgment.
-    is_window_full: bool,
-    /// Since when the sender has had nothing to do but wait for the window.
+    /// From when on the queued data waits for the link, if there is any.
     waiting_since: Option<Timestamp>,
     saturated_until: Timestamp,
 }
@@ -60,8 +59,8 @@ struct InFlightFrame {
     prior_delivered_bytes: u64,
     /// The pacer's `last_delivery_at` when this frame was sent.
     prior_delivery_at: Timestamp,
-    /// Whether more than half of the window was in use when this frame was sent.
-    is_window_limited: bool,
+    /// Whether the link was saturated, or more than half of the window in use, when this frame was sent.
+    is_link_limited: bool,
 }
 
 impl Pacer {
@@ -75,7 +74,6 @@ impl Pacer {
             rate_bytes_per_s: 0,
             min_rtt_sample: None,
             window_bytes: INITIAL_WINDOW_BYTES,
-            is_window_full: false,
             waiting_since: None,
             saturated_until: now,
         }
@@ -84,7 +82,6 @@ impl Pacer {
     /// Records a bulk frame as sent if the window allows it. Returns false if the frame has to wait.
     pub fn try_send(&mut self, now: Timestamp, sequence: u64, size_bytes: usize) -> bool {
         if !self.in_flight.is_empty() && self.in_flight_bytes + size_bytes as u64 > self.window_bytes {
-            self.is_window_full = true;
             return false;
         }
         if self.in_flight.is_empty() {
@@ -97,7 +94,7 @@ impl Pacer {
             sent_at: now,
             prior_delivered_bytes: self.delivered_bytes,
             prior_delivery_at: self.last_delivery_at,
-            is_window_limited: self.in_flight_bytes * 2 > self.window_bytes,
+            is_link_limited: self.in_flight_bytes * 2 > self.window_bytes || now < self.saturated_until,
         });
         true
     }
@@ -111,11 +108,10 @@ impl Pacer {
         }
     }
 
-    /// Records that the sender has nothing to write.
-    pub fn on_idle(&mut self, now: Timestamp) {
-        if self.is_window_full {
-            self.waiting_since.get_or_insert(now);
-        }
+    /// Records that the sender leaves data queued while it writes `write_bytes`, which may be 0. The time that a fast link
+    /// needs for them does not count as waiting.
+    pub fn start_wait(&mut self, now: Timestamp, write_bytes: usize) {
+        self.waiting_since = Some(now + Duration::from_micros(write_bytes as u64 * 1_000_000 / SLOW_LINK_BYTES_PER_S));
     }
 
     /// Returns true if the link is slow, and the sender has recently spent time waiting for it.
@@ -123,8 +119,8 @@ impl Pacer {
         (1..SLOW_LINK_BYTES_PER_S).contains(&self.rate_bytes_per_s) && now < self.saturated_until
     }
 
-    fn end_wait(&mut self, now: Timestamp) {
-        self.is_window_full = false;
+    /// Records that the sender is ready to write again.
+    pub fn end_wait(&mut self, now: Timestamp) {
         if let Some(waiting_since) = self.waiting_since.take() {
             let lifetime = self.saturated_until.since(now) + now.since(waiting_since) * SATURATION_PER_WAIT;
             self.saturated_until = now + lifetime.min(MAX_SATURATION_LIFETIME);
@@ -142,7 +138,6 @@ impl Pacer {
         }
         let acked_bytes = self.delivered_bytes - prior_delivered_bytes;
         if let Some(frame) = newest_acked {
-            self.end_wait(now);
             self.last_delivery_at = now;
             // Grow no faster than TCP's slow start. A link may pass a short burst far above its sustained rate.
             let max_window_bytes = self.window_bytes + acked_bytes;
@@ -164,9 +159,9 @@ impl Pacer {
         let rate_sample = u64::try_from(interval_bytes * 1_000_000 / interval_us).unwrap_or(u64::MAX);
         if rate_sample > self.rate_bytes_per_s {
             self.rate_bytes_per_s = rate_sample;
-        } else if frame.is_window_limited {
-            // Lower the rate gradually, and only if the window was well used: a sample from a mostly empty window
-            // underestimates the link's capacity.
+        } else if frame.is_link_limited {
+            // Lower the rate gradually, and only if the link was well used: a sample from a mostly idle link
+            // underestimates its capacity.
             self.rate_bytes_per_s -= (self.rate_bytes_per_s - rate_sample) / 8;
         }
         let target_delay = self.min_rtt() + TARGET_QUEUE_DELAY;

@@ -173,7 +173,8 @@ impl Session {
     }
 
     /// Records the length of the last write after compression.
-    pub fn on_compressed(&mut self, compressed_bytes: usize) {
+    pub fn on_compressed(&mut self, now: Timestamp, compressed_bytes: usize) {
+        self.start_wait(now, compressed_bytes);
         let (first_sequence, write_bytes) = self.last_write;
         if let Some(backoff) = &mut self.compression {
             backoff.on_attempt(compressed_bytes < write_bytes);
@@ -295,6 +296,7 @@ impl Session {
             }
             GoodbyeState::NotRequested => {}
         }
+        self.pacer.end_wait(now);
         let is_heartbeat_due = self.next_deadline() <= now;
         let first_sequence = self.last_acked() + 1 + self.in_flight_frame_count as u64;
         self.retransmit(now, &mut out);
@@ -307,8 +309,8 @@ impl Session {
         if out.is_empty() && (self.is_ack_pending || is_heartbeat_due) {
             frame::write_frame(FrameKind::Ack, 0, self.last_received, &[], &mut out);
         }
+        self.start_wait(now, out.len());
         if out.is_empty() {
-            self.pacer.on_idle(now);
             return None;
         }
         self.is_ack_pending = false;
@@ -317,6 +319,12 @@ impl Session {
         }
         self.last_write = (first_sequence, out.len());
         Some(out)
+    }
+
+    fn start_wait(&mut self, now: Timestamp, write_bytes: usize) {
+        if self.queued_bulk_bytes > 0 {
+            self.pacer.start_wait(now, write_bytes);
+        }
     }
 
     fn retransmit(&mut self, now: Timestamp, out: &mut Vec<u8>) {

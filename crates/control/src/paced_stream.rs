@@ -94,7 +94,7 @@ impl StreamPump {
             {
                 if session.should_compress(now()) {
                     frames = run_blocking(&*transport, || compress(frames)).await?;
-                    session.on_compressed(frames.len());
+                    session.on_compressed(now(), frames.len());
                 }
                 to_link = frames.into();
             }

@@ -11,10 +11,17 @@ use crate::frame::{FrameDecoder, FrameError, FrameKind, WireItem, compress, writ
 use crate::session::{IncomingPayload, Session};
 use crate::time::Timestamp;
 
-const SLOW_BYTES_PER_S: u64 = 2_500_000;
-const FAST_BYTES_PER_S: u64 = 125_000_000;
-
 const COMPRESSOR_BYTES_PER_S: u64 = 20_000_000;
+const SLOW_LINK: Link = Link { bytes_per_s: 2_500_000, initial_stall: Duration::ZERO, has_buffer: true };
+const FAST_LINK: Link = Link { bytes_per_s: 125_000_000, ..SLOW_LINK };
+
+#[derive(Clone, Copy)]
+struct Link {
+    bytes_per_s: u64,
+    initial_stall: Duration,
+    /// Without a buffer, a write returns when its bytes have been sent.
+    has_buffer: bool,
+}
 
 fn text(length: usize) -> Vec<u8> {
     (0..).flat_map(|row| format!("{row},station-{},calibrated\n", row % 40).into_bytes()).take(length).collect()
@@ -44,13 +51,9 @@ struct TransferCost {
     max_queue_delay: Duration,
 }
 
-fn transfer(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool) -> TransferCost {
-    transfer_after_stall(data, rate_bytes_per_s, is_enabled, Duration::ZERO)
-}
-
-/// Sends `data` from one session to another over a simulated link that starts with a `stall`, and checks that it
-/// arrives. The sender reads acknowledgments only when it has nothing to write.
-fn transfer_after_stall(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool, stall: Duration) -> TransferCost {
+/// Sends `data` from one session to another over a simulated link, and checks that it arrives. The sender reads
+/// acknowledgments only when it has nothing to write.
+fn transfer(data: &[u8], link: Link, is_enabled: bool) -> TransferCost {
     const RTT: Duration = Duration::from_millis(1);
     let mut now = Timestamp::default();
     let [mut sender, mut receiver] = [(); 2].map(|()| Session::new(now, Duration::from_secs(3_600)));
@@ -58,7 +61,7 @@ fn transfer_after_stall(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool, st
         sender.enable_compression();
     }
     sender.send_chunk(0, Bytes::copy_from_slice(data));
-    let mut link_idle_at = now + stall;
+    let mut link_idle_at = now + link.initial_stall;
     let mut acks = VecDeque::new();
     let mut received = Vec::new();
     let mut cost = TransferCost::default();
@@ -74,12 +77,15 @@ fn transfer_after_stall(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool, st
                 cost.compressor_bytes += wire.len();
                 now = now + Duration::from_micros(wire.len() as u64 * 1_000_000 / COMPRESSOR_BYTES_PER_S);
                 wire = compress(wire);
-                sender.on_compressed(wire.len());
+                sender.on_compressed(now, wire.len());
             }
             cost.wire_bytes += wire.len();
             cost.max_queue_delay = cost.max_queue_delay.max(link_idle_at.since(now));
             link_idle_at =
-                link_idle_at.max(now) + Duration::from_micros(wire.len() as u64 * 1_000_000 / rate_bytes_per_s);
+                link_idle_at.max(now) + Duration::from_micros(wire.len() as u64 * 1_000_000 / link.bytes_per_s);
+            if !link.has_buffer {
+                now = link_idle_at;
+            }
             for frame in frames(&wire) {
                 if let IncomingPayload::Bulk { data, .. } = receiver.on_frame(now, frame).unwrap() {
                     received.extend(data);
@@ -98,28 +104,30 @@ fn transfer_after_stall(data: &[u8], rate_bytes_per_s: u64, is_enabled: bool, st
 #[test]
 fn text_is_compressed_on_slow_link() {
     let data = text(2 << 20);
-    assert!(transfer(&data, SLOW_BYTES_PER_S, true).wire_bytes < data.len() / 4);
+    for has_buffer in [true, false] {
+        assert!(transfer(&data, Link { has_buffer, ..SLOW_LINK }, true).wire_bytes < data.len() / 4);
+    }
 }
 
 #[test]
 fn compressor_is_rarely_used_where_it_cannot_help() {
     let length = 2 << 20;
-    assert_eq!(transfer(&text(length), SLOW_BYTES_PER_S, false).compressor_bytes, 0);
-    assert!(transfer(&text(length), FAST_BYTES_PER_S, true).compressor_bytes < length / 16);
-    assert!(transfer(&noise(length), SLOW_BYTES_PER_S, true).compressor_bytes < length / 6);
+    assert_eq!(transfer(&text(length), SLOW_LINK, false).compressor_bytes, 0);
+    assert!(transfer(&text(length), FAST_LINK, true).compressor_bytes < length / 16);
+    assert!(transfer(&noise(length), SLOW_LINK, true).compressor_bytes < length / 6);
 }
 
 #[test]
 fn compression_ends_when_the_compressor_is_the_bottleneck() {
     let data = text(1 << 20).repeat(16);
-    let cost = transfer_after_stall(&data, FAST_BYTES_PER_S, true, Duration::from_millis(6));
+    let cost = transfer(&data, Link { initial_stall: Duration::from_millis(10), ..FAST_LINK }, true);
     assert!((1..data.len() / 2).contains(&cost.compressor_bytes), "{}", cost.compressor_bytes);
 }
 
 #[test]
 fn queue_stays_short_when_data_becomes_incompressible() {
     let data = [vec![0; 8 << 20], noise(2 << 20)].concat();
-    let delay = transfer(&data, SLOW_BYTES_PER_S, true).max_queue_delay;
+    let delay = transfer(&data, SLOW_LINK, true).max_queue_delay;
     assert!(delay < Duration::from_millis(150), "{delay:?}");
 }
 

@@ -14,6 +14,9 @@ pub struct TransferTally {
     results: DirectionTally,
     /// For each host, the size of its inputs that another host also needs.
     repeated_input_bytes: BTreeMap<HostId, u64>,
+    /// Since when there has been data to transfer in either direction. `None` while there is none.
+    busy_since: Option<Instant>,
+    past_busy_time: Duration,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -21,8 +24,6 @@ struct DirectionTally {
     remaining_bytes: BTreeMap<HostId, u64>,
     /// Covers the time since no host had anything left to transfer. `None` while that is so.
     meter: Option<TransferMeter>,
-    /// Total duration of the earlier meters.
-    past_busy_time: Duration,
 }
 
 impl DirectionTally {
@@ -30,15 +31,10 @@ impl DirectionTally {
         self.remaining_bytes.insert(host, sample.remaining_bytes);
         self.remaining_bytes.retain(|_, bytes| *bytes > 0);
         if self.remaining_bytes.is_empty() {
-            self.past_busy_time = self.busy_time(now);
             self.meter = None;
         } else {
             self.meter.get_or_insert_with(|| TransferMeter::new(now)).add(now, sample.transferred_bytes);
         }
-    }
-
-    fn busy_time(&self, now: Instant) -> Duration {
-        self.past_busy_time + self.meter.as_ref().map_or(Duration::ZERO, |meter| meter.elapsed(now))
     }
 
     fn progress(&self, now: Instant) -> Option<TransferProgress> {
@@ -52,6 +48,8 @@ impl TransferTally {
         self.inputs.add(now, host, report.inputs);
         self.results.add(now, host, report.results);
         self.repeated_input_bytes.insert(host, repeated_input_bytes);
+        self.past_busy_time = self.busy_time(now);
+        self.busy_since = (self.inputs.meter.is_some() || self.results.meter.is_some()).then_some(now);
     }
 
     pub fn upload(&self, now: Instant) -> Option<TransferProgress> {
@@ -62,9 +60,9 @@ impl TransferTally {
         self.results.progress(now)
     }
 
-    /// Returns how long data has waited for the link, in the busier direction.
+    /// Returns how long data has waited for the link, in either direction.
     pub(super) fn busy_time(&self, now: Instant) -> Duration {
-        self.inputs.busy_time(now).max(self.results.busy_time(now))
+        self.past_busy_time + self.busy_since.map_or(Duration::ZERO, |since| now - since)
     }
 
     /// Estimates the time that the current uploads will spend on inputs that another host has also been sent.
@@ -100,5 +98,18 @@ mod tests {
 
         [0, 1].into_iter().for_each(|host| tally.add(at(5), HostId(host), TransferReport::default(), 0));
         assert_eq!((tally.upload(at(9)), tally.busy_time(at(9))), (None, Duration::from_secs(5)));
+    }
+
+    #[test]
+    fn busy_time_covers_both_directions_and_counts_their_overlap_once() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let sample = |remaining_bytes| TransferSample { transferred_bytes: 0, remaining_bytes };
+        let mut tally = TransferTally::default();
+        for (seconds, input_bytes, result_bytes) in [(0, 1, 0), (4, 1, 1), (5, 0, 1), (9, 0, 0), (20, 0, 1)] {
+            let report = TransferReport { inputs: sample(input_bytes), results: sample(result_bytes) };
+            tally.add(at(seconds), HostId(0), report, 0);
+        }
+        assert_eq!(tally.busy_time(at(21)), Duration::from_secs(10));
     }
 }

@@ -289,7 +289,7 @@ impl SimAgent {
         if let Some(mut bytes) = self.session.poll_transmit(now) {
             if self.session.should_compress(now) {
                 bytes = titan_proto::frame::compress(bytes);
-                self.session.on_compressed(bytes.len());
+                self.session.on_compressed(now, bytes.len());
             }
             connection.send_buffer = bytes.into();
         }

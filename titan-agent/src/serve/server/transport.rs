@@ -46,7 +46,7 @@ impl AgentServer {
             ManagerConnectionEvent::Corrupt(_) if self.socket.is_some() => self.close_connection(),
             ManagerConnectionEvent::Corrupt(error) => Err(error.into()),
             ManagerConnectionEvent::Compressed(length) => {
-                self.session.on_compressed(length);
+                self.session.on_compressed(self.now(), length);
                 Ok(())
             }
             ManagerConnectionEvent::WriteFinished => {

@@ -90,6 +90,6 @@ impl AgentConnection {
         }
         let compressed = run_blocking(&*self.system, || titan_proto::frame::compress(frames));
         // The thread pool drops its work only while the runtime shuts down.
-        compressed.await.inspect(|bytes| session.on_compressed(bytes.len())).unwrap_or_default()
+        compressed.await.inspect(|bytes| session.on_compressed(self.clock.now(), bytes.len())).unwrap_or_default()
     }
 }
