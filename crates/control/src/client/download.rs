@@ -252,9 +252,7 @@ impl ResultAssembler {
                 self.spool.discard(attempt);
                 return Err(io::Error::other(match is_resumed {
                     true => {
-                        format!(
-                            "the partly downloaded result of attempt {attempt} was damaged; attach again to download it in full"
-                        )
+                        format!("the partial download of attempt {attempt} was damaged; attach again to repeat it")
                     }
                     false => format!("the result of attempt {attempt} in the replicated log is corrupt"),
                 }));

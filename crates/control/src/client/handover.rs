@@ -289,6 +289,7 @@ impl BatchClient {
             }
             remove_daemons(&mut handover.daemons, &handover.specification, &handover.batch_dir).await;
             handover.uploaded_entries.clear();
+            handover.sent_bytes = 0;
             handover.daemons = self.start_daemon_set(&handover.specification, report).await?;
             handover.daemons.configure(self.batch.id.as_str(), placement, report).await?;
         }
@@ -426,9 +427,11 @@ impl PreparedHandover {
                 interval = MAX_PROGRESS_INTERVAL.min(2 * interval);
             }
         };
-        self.sent_bytes = self.daemons.upload(entries, on_progress).await?;
+        let total_sent_bytes = self.daemons.upload(entries, on_progress).await?;
+        let sent_bytes = total_sent_bytes.saturating_sub(self.sent_bytes);
+        self.sent_bytes = total_sent_bytes;
         if is_large {
-            let (size, time) = (human_size(self.sent_bytes), human_duration(meter.elapsed(Instant::now())));
+            let (size, time) = (human_size(sent_bytes), human_duration(meter.elapsed(Instant::now())));
             report(&format!("sent {size} to {host} in {time}"));
         }
         Ok(())

@@ -10,7 +10,7 @@
 //!
 //! This module holds the daemon's state and controls its lifetime. The submodules are:
 //! - [`server`], [`follow`]: handle incoming calls.
-//! - [`upload`], [`missed_uploads`], [`uploaded_hashes`]: receive a client's files, and copy them to the other replicas.
+//! - [`upload`], [`missed_uploads`], [`uploaded_hashes`]: receive a client's files, and replicate them.
 //! - [`leader`]: runs the batch while this replica is the leader.
 //! - [`recovery`]: restores the batch from the replicated log.
 //! - [`replicated_log`], [`transport`]: the log and the agent launchers with which the leader runs the manager.
