@@ -46,7 +46,7 @@ const DURABLE_MARKER_NANOS: u32 = 999_999_999;
 #[derive(Debug)]
 pub struct BlobStore {
     pub dir: PathBuf,
-    /// The directory for this agent's partial blobs. It is removed when the agent exits.
+    /// The directory for this process's partial blobs. Dropping the store removes it if it is empty.
     partial_dir: PathBuf,
     max_bytes: u64,
     /// Estimated size of all blobs, or `None` until the first commit measures it.
@@ -90,6 +90,13 @@ fn partial_dir_name(agent_pid: u32) -> String {
 pub fn remove_partial_blobs(agent_pid: u32) {
     if let Some(dir) = persistent_dir() {
         let _ = fs::remove_dir_all(dir.join(partial_dir_name(agent_pid)));
+    }
+}
+
+impl Drop for BlobStore {
+    fn drop(&mut self) {
+        // This fails if another store of this process has files there.
+        let _ = fs::remove_dir(&self.partial_dir);
     }
 }
 
@@ -179,7 +186,11 @@ impl BlobStore {
         // Several threads may write the same blob.
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
-        PartialBlob::create(id, self.partial_path(&self.partial_dir, id)?.with_added_extension(number.to_string()))
+        let create = || {
+            PartialBlob::create(id, self.partial_path(&self.partial_dir, id)?.with_added_extension(number.to_string()))
+        };
+        // Another store of this process may have just removed the directory.
+        create().or_else(|error| if error.kind() == io::ErrorKind::NotFound { create() } else { Err(error) })
     }
 
     /// Opens the file of a blob that outlives this process, with whatever an interrupted download has written to it.

@@ -59,13 +59,14 @@ pub struct BlobDownloader {
     candidate_dirs: VecDeque<PathBuf>,
     max_store_bytes: u64,
     max_request_bytes: u64,
+    /// Declared before the stores, so that their partial files are deleted before the stores remove their directories.
+    downloads: BTreeMap<BlobId, Download>,
     /// The stores opened so far. New blobs are written to the last one.
     stores: Vec<BlobStore>,
     /// The errors of the store directories that could not be opened or written to.
     store_errors: Vec<String>,
     /// Number of users of each blob. These blobs are not evicted.
     ref_counts: BTreeMap<BlobId, u32>,
-    downloads: BTreeMap<BlobId, Download>,
     /// The sum of [`Download::remaining_bytes`].
     remaining_bytes: u64,
     written_bytes: u64,

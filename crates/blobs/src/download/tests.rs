@@ -178,3 +178,23 @@ fn wrong_data_fails_download_and_leaves_nothing() {
         assert_eq!(host.download("data", &content), content.len());
     }
 }
+
+#[test]
+fn dropped_downloader_leaves_no_directory_of_its_process() {
+    let directory = tempfile::tempdir().unwrap();
+    let store_dir = directory.path().join("titan/blobs");
+    let blob = BlobId::of("small");
+    let mut downloader = BlobDownloader::new(vec![store_dir.clone()], u64::MAX, 1 << 10);
+    assert_eq!(downloader.find_missing(vec![(blob, 5)]).unwrap().len(), 1);
+    downloader.start(blob, 5, b"");
+    assert_eq!(downloader.poll().len(), 1);
+    let has_process_dir = || {
+        let suffix = format!("-{}", std::process::id());
+        std::fs::read_dir(&store_dir)
+            .unwrap()
+            .any(|entry| entry.unwrap().file_name().to_string_lossy().ends_with(&suffix))
+    };
+    assert!(has_process_dir());
+    drop(downloader);
+    assert!(!has_process_dir());
+}
