@@ -73,6 +73,10 @@ fn decode_frames() {
             for chunk in stream.chunks(chunk_size) {
                 decoder.push(chunk);
                 loop {
+                    // A mutation has produced a compressed frame. Those have their own target and memory limit.
+                    if decoder.needs_inflating() {
+                        return;
+                    }
                     match decoder.next_item() {
                         Ok(Some(WireItem::Frame(frame))) => {
                             assert_eq!(encode_and_decode(&frame), Some(WireItem::Frame(frame.clone())));
