@@ -8,6 +8,7 @@
 //!   adoption, and *replays* their data from the file.
 
 mod file;
+mod slow;
 #[cfg(test)]
 mod tests;
 
@@ -24,6 +25,7 @@ use crate::core::Agent;
 use crate::files::retained::AttemptKey;
 use file::{ResultFile, StoredAttempt, StoredPart};
 pub use file::{ResultFileWriter, ResultLocation};
+pub use slow::SlowResults;
 
 /// Stored data is read only while less than this is waiting for the manager's acknowledgment.
 const MAX_REPLAY_BYTES: u64 = 2 << 20;

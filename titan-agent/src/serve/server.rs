@@ -18,7 +18,6 @@ mod exit;
 mod handshake;
 mod housekeeping;
 mod service_log;
-mod slow_results;
 mod start_queue;
 mod transfer_reports;
 mod transport;

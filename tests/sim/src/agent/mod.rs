@@ -20,7 +20,7 @@ use bytes::Bytes;
 use titan_agent::admission::{AdmissionDecision, ManagerSession, admit};
 use titan_agent::core::{self, AgentEffect, AgentEvent};
 use titan_agent::files::{BlobFetcher, FetchCommand, FetchEvent, StagedInputs};
-use titan_agent::results::{ResultFileWriter, ResultLocation, ResultStreams, encode};
+use titan_agent::results::{ResultFileWriter, ResultLocation, ResultStreams, SlowResults, encode};
 use titan_proto::frame::{FrameDecoder, WireItem};
 use titan_proto::handshake::{GOODBYE, HandshakeMessage, Hello, HostEnvironment, PeerRole};
 use titan_proto::id::{AttemptId, Epoch, SessionId, TaskId};
@@ -111,6 +111,8 @@ pub(crate) struct SimAgent {
     /// The fetched input files of each attempt that has not started yet.
     staged_inputs: BTreeMap<AttemptId, StagedInputs>,
     streams: ResultStreams,
+    /// `None` until a manager has configured the agent.
+    slow_results: Option<SlowResults>,
     results_dir: ResultsDir,
     /// Whether the manager has closed the session because it needs nothing more.
     has_received_goodbye: bool,
@@ -152,6 +154,7 @@ impl SimAgent {
             fetch_events: VecDeque::new(),
             staged_inputs: BTreeMap::new(),
             streams,
+            slow_results: None,
             results_dir,
             has_received_goodbye: false,
             may_be_marked_unhealthy: false,
@@ -231,6 +234,10 @@ impl SimAgent {
 
     fn tick(&mut self) {
         self.handle(AgentEvent::Tick);
+        let attempts = self.slow_results.as_mut().map(|results| results.poll(self.core.unacknowledged_ids()));
+        if let Some(attempts) = attempts.filter(|attempts| !attempts.is_empty()) {
+            self.session.send(encode(&ToManager::SendingResults { attempts }));
+        }
         self.commands.release_barriers(|barrier| self.oracle.is_barrier_open(barrier));
         let (lease_renewed_at, _) = self.core.lease();
         self.may_be_marked_unhealthy |= self.may_appear_unhealthy(lease_renewed_at);
@@ -419,6 +426,7 @@ impl SimAgent {
         match effect {
             AgentEffect::Configure(configure) => {
                 self.session.set_heartbeat_interval(Duration::from_millis(configure.heartbeat_ms));
+                self.slow_results = Some(SlowResults::default());
                 self.fetcher =
                     BlobFetcher::new(configure.host, vec![self.cache_dir.clone()], configure.max_cache_bytes);
             }

@@ -9,12 +9,12 @@ use titan_proto::id::AttemptId;
 use titan_proto::message::{SessionConfig, ToManager};
 
 use super::executors::Executors;
-use super::slow_results::SlowResults;
 use super::start_queue::PendingStart;
 use super::{AgentServer, ServerEvent, encode};
 use crate::core::{AgentEffect, AgentEvent, AttemptCompletion};
 use crate::files::{self, FetchCommand};
 use crate::process::HostContext;
+use crate::results::SlowResults;
 use crate::serve::error::ServeError;
 
 impl AgentServer {

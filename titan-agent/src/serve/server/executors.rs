@@ -7,13 +7,13 @@ use titan_platform::fd_limit;
 use titan_proto::id::{AttemptId, JobId};
 use titan_proto::message::{AttemptOutcome, JobPayload, TaskPayload};
 
-use super::slow_results::SlowResults;
 use super::start_queue::PendingStart;
 use crate::attempt_events::AttemptListener;
 use crate::capacity::CapacityEstimator;
 use crate::files::retained::AttemptKey;
 use crate::kernel_executor::KernelExecutor;
 use crate::process::{CommandExecutor, FDS_PER_ATTEMPT, HostContext, OutputBudget};
+use crate::results::SlowResults;
 use crate::slot_pool::SlotPool;
 
 /// How long events are batched while more commands are queued. Reporting each event separately would wake the manager

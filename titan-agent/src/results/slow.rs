@@ -9,11 +9,11 @@ use titan_proto::message::MAX_HELD_ATTEMPTS;
 
 /// The attempts that had stopped running at the previous poll, each with whether it was reported.
 #[derive(Debug, Default)]
-pub(super) struct SlowResults(BTreeMap<AttemptId, bool>);
+pub struct SlowResults(BTreeMap<AttemptId, bool>);
 
 impl SlowResults {
     /// Returns those of `exited_attempts` that were also in the previous poll. Each attempt is returned once.
-    pub(super) fn poll(&mut self, exited_attempts: impl Iterator<Item = AttemptId>) -> Vec<AttemptId> {
+    pub fn poll(&mut self, exited_attempts: impl Iterator<Item = AttemptId>) -> Vec<AttemptId> {
         let mut slow_attempts = Vec::new();
         let track = |attempt| {
             let was_reported = self.0.get(&attempt).copied();
