@@ -129,6 +129,11 @@ impl DaemonConnector {
         })
     }
 
+    /// Returns the recent progress of slow uploads of the executable.
+    pub(crate) fn take_executable_upload_sample(&self) -> Option<TransferSample> {
+        self.launch_context.upload_queue.progress.take_sample()
+    }
+
     pub(crate) async fn connect(&self, host: &Host, daemon_name: &str) -> Result<DaemonConnection, LaunchError> {
         if let Some((error, _)) =
             lock(&self.recent_failures).get(&host.name).filter(|(_, retry_at)| Instant::now() < *retry_at)

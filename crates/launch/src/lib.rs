@@ -12,6 +12,7 @@
 //! - [`bootstrap`], [`script`]: start an agent from a shell on the host.
 //! - [`binaries`], [`upload_file`], [`upload`]: find the agent executable for each target, hash it and upload it.
 //! - [`upload_queue`]: shares the uplink between these uploads, and detects stalls.
+//! - [`upload_progress`]: adds up their progress.
 //! - [`deadline`]: limits the duration of a launch.
 //! - [`error`], [`ssh_errors`]: describe launch failures and classify ssh's error messages.
 //! - [`control_dir`]: the directory for ssh control sockets, and the guard process that cleans up if Titan dies.
@@ -68,6 +69,7 @@ pub mod ssh;
 mod ssh_errors;
 pub(crate) mod upload;
 pub mod upload_file;
+pub mod upload_progress;
 pub mod upload_queue;
 
 use std::collections::BTreeMap;

@@ -164,6 +164,11 @@ impl<'p> HostUpload<'p> {
         self.sent_bytes
     }
 
+    /// Returns the size of the part of the file that follows the most recent chunk.
+    pub(super) fn remaining_bytes(&self) -> u64 {
+        self.payload.bytes.len().saturating_sub(self.last_blocks.end * BLOCK_BYTES) as u64
+    }
+
     pub(super) async fn next_chunk(&mut self) -> UploadChunk<'p> {
         let payload = self.payload;
         let blocks = self.last_blocks.end..payload.block_count().min(self.last_blocks.end + self.next_block_count);

@@ -12,6 +12,7 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout};
 
 use crate::upload::{HostUpload, UploadChunk};
+use crate::upload_progress::UploadProgress;
 
 /// Maximum number of first chunks in transit. Many of them would congest a slow link.
 const MAX_FIRST_CHUNKS: usize = 8;
@@ -36,11 +37,16 @@ pub(crate) trait ChunkReceiver: Send {
 pub struct UploadQueue {
     first_chunks: Semaphore,
     slow_uploads: Semaphore,
+    pub progress: UploadProgress,
 }
 
 impl Default for UploadQueue {
     fn default() -> Self {
-        Self { first_chunks: Semaphore::new(MAX_FIRST_CHUNKS), slow_uploads: Semaphore::new(MAX_SLOW_UPLOADS) }
+        Self {
+            first_chunks: Semaphore::new(MAX_FIRST_CHUNKS),
+            slow_uploads: Semaphore::new(MAX_SLOW_UPLOADS),
+            progress: UploadProgress::default(),
+        }
     }
 }
 
@@ -65,6 +71,7 @@ impl<'q> UploadSender<'q> {
         upload: &mut HostUpload<'_>,
         host: &mut impl ChunkReceiver,
     ) -> Result<(), Elapsed> {
+        let mut tracked_upload = self.queue.progress.track(upload.remaining_bytes());
         let mut first_chunk_permit = None;
         if self.turn.is_none() {
             let ControlFlow::Continue(permit) = self.acquire(&self.queue.first_chunks, host).await? else {
@@ -75,13 +82,16 @@ impl<'q> UploadSender<'q> {
         loop {
             let chunk = upload.next_chunk().await;
             let sent_at = Instant::now();
-            if !timeout(self.stall_timeout, host.deliver(&chunk)).await? || chunk.is_last() {
+            let wants_more = timeout(self.stall_timeout, host.deliver(&chunk)).await?;
+            tracked_upload.advance_to(upload.remaining_bytes());
+            if !wants_more || chunk.is_last() {
                 return Ok(());
             }
             drop(first_chunk_permit.take());
             let chunk_time = sent_at.elapsed();
             let remaining_time = upload.record_ack(chunk_time, self.stall_timeout / CHUNKS_PER_STALL_TIMEOUT);
             if self.turn.is_none() && chunk_time > FAST_CHUNK_TIME && remaining_time > FAST_REMAINING_TIME {
+                self.queue.progress.mark_slow();
                 let ControlFlow::Continue(permit) = self.acquire(&self.queue.slow_uploads, host).await? else {
                     return Ok(());
                 };

@@ -1,13 +1,16 @@
 //! Tests that all hosts join if there are many of them, or if they share the client's slow uplink.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use titan_tests::program::titan_path;
 use titan_tests::test_cluster::{ClusterFileBuilder, TestCluster};
-use titan_tests::test_env::ProcessOutput;
-use titan_tests::testbed::{HomeKind, HostSpec, TestHost};
+use titan_tests::test_env::{ProcessOutput, TestProcess};
+use titan_tests::testbed::{HomeKind, HostSpec, TestHost, wait_until};
 
 use super::{NO_FAULTS, run_map, run_titan, start_cluster, start_cluster_with};
+
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn host_names(cluster: &TestCluster) -> Vec<&str> {
     cluster.testbed.hosts().iter().map(TestHost::name).collect()
@@ -26,8 +29,22 @@ fn assert_each_host_ran(cluster: &TestCluster, output: ProcessOutput) -> Process
 fn first_detach_works_over_slow_uplink() {
     let Some(cluster) = start_cluster(4) else { return };
     cluster.testbed.client().limit_bandwidth(2_000);
-    run_map(&cluster, &host_names(&cluster), &["--detach", "--each-host", "hostname"]).assert_exit_code(0);
+    let output = run_map(&cluster, &host_names(&cluster), &["--detach", "--each-host", "hostname"]).assert_exit_code(0);
+    output.assert_stderr_contains("uploading the titan executable: ");
     assert_each_host_ran(&cluster, run_titan(&cluster, &["attach"]));
+}
+
+#[test]
+fn slow_upload_of_agent_shows_in_status() {
+    let Some(cluster) = start_cluster(1) else { return };
+    cluster.testbed.client().limit_bandwidth(500);
+    let mut command = cluster.testbed.command(titan_path());
+    command.args(["map", "--hosts", host_names(&cluster)[0], "--each-host", "true"]);
+    let _process = TestProcess::spawn(command.current_dir(cluster.testbed.client().work_dir()));
+    wait_until(START_TIMEOUT, "the status shows the upload's rate and time left", || {
+        let status = run_titan(&cluster, &["status"]).stdout_text();
+        status.lines().any(|line| line.contains("uploading ") && line.contains("/s, about "))
+    });
 }
 
 #[test]

@@ -81,6 +81,7 @@ pub(super) fn format_notification(notification: &Notification, tally: &BatchTall
             task_event(&outcome.task, "CANCELLED", None, None, outcome.reason.as_deref())
         }
         Notification::BytesTransferred { .. }
+        | Notification::ExecutableUploads(_)
         | Notification::Transfers { .. }
         | Notification::DownloadProgress { .. }
         | Notification::HostAdded { .. }

@@ -4,9 +4,11 @@
 //! disconnects.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 use titan_config::Error;
@@ -23,6 +25,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::placement::{ConnectivityMatrix, ReplicaPlacement};
+use super::upload_reporter::UploadReporter;
 use crate::certificates::CertificateAuthority;
 use crate::connection::{CallError, DaemonConnection, DaemonConnector, daemon_name};
 use crate::daemon_hosts::{daemon_hosts, login_nodes};
@@ -34,6 +37,7 @@ use crate::wire;
 /// Clock skew above which the user is warned.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(300);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of calls in progress. A call can list all hosts, so many of them would time out on a slow link.
 const MAX_CONCURRENT_CALLS: usize = 16;
 
@@ -96,7 +100,7 @@ pub struct ConnectivitySurvey {
 
 /// Checks which hosts can connect to each other. Starts temporary daemons for the check, and then removes them.
 pub async fn survey_connectivity(cluster: &Cluster, report: ReportFn<'_>) -> Result<ConnectivitySurvey, Error> {
-    let mut daemons = DaemonSet::start(&(Arc::new(DirectTransport) as _), cluster, report).await?;
+    let mut daemons = DaemonSet::start(&(Arc::new(DirectTransport) as _), cluster, None, report).await?;
     let survey = async {
         daemons.configure("survey", &ReplicaPlacement::Default, report).await?;
         daemons.probe(&daemons.connectivity.unprobed_ids().collect::<Vec<_>>()).await
@@ -117,10 +121,12 @@ pub async fn survey_connectivity(cluster: &Cluster, report: ReportFn<'_>) -> Res
 }
 
 impl DaemonSet {
-    /// Starts a daemon on each eligible host, and reports the hosts on which that fails.
+    /// Starts a daemon on each eligible host, and reports the hosts on which that fails. The progress of uploads is
+    /// published in `batch_dir`.
     pub(super) async fn start(
         transport: &Arc<dyn Transport>,
         cluster: &Cluster,
+        batch_dir: Option<&Path>,
         report: ReportFn<'_>,
     ) -> Result<Self, Error> {
         let hosts = daemon_hosts(cluster);
@@ -136,7 +142,11 @@ impl DaemonSet {
                 (index, host.name.clone(), DaemonHandle::start(&connector, host, secret, ports).await)
             });
         }
-        let mut results = start_tasks.join_all().await;
+        let mut results = tokio::select! {
+            biased;
+            results = start_tasks.join_all() => results,
+            never = report_executable_uploads(&connector, batch_dir, report) => match never {},
+        };
         let mut handles = Vec::new();
         results.sort_by_key(|(index, ..)| *index);
         for (_, host_name, result) in results {
@@ -382,6 +392,22 @@ impl DaemonHandle {
 
     fn clock_skew_warning(&self) -> Option<String> {
         format_skew_warning(&self.host.name, self.clock_skew_ms)
+    }
+}
+
+async fn report_executable_uploads(
+    connector: &DaemonConnector,
+    batch_dir: Option<&Path>,
+    report: ReportFn<'_>,
+) -> Infallible {
+    let mut reporter = UploadReporter::new(Instant::now(), batch_dir);
+    loop {
+        sleep(UPLOAD_POLL_INTERVAL).await;
+        if let Some(sample) = connector.take_executable_upload_sample()
+            && let Some(progress) = reporter.add(Instant::now(), sample)
+        {
+            report(&format!("uploading the titan executable: {progress}"));
+        }
     }
 }
 

@@ -30,7 +30,6 @@ use titan_store::hints::{batch_command, check_hosts_command};
 use titan_store::progress::BatchProgress;
 use titan_store::request::BatchRequest;
 use titan_store::specification::{BatchSpecification, LegacyConverter};
-use titan_store::transfer_progress::{HandoverUploadFile, TransferMeter};
 use titan_store::{BatchStore, lock, mailbox, view};
 use titan_system::now_ms;
 use tokio::time::{sleep, timeout};
@@ -39,17 +38,11 @@ use super::BatchClient;
 use super::daemons::{DaemonSet, ReportFn, UploadError};
 use super::handover_files::{copy_state_for_upload, list_batch_files};
 use super::placement::ReplicaPlacement;
+use super::upload_reporter::UploadReporter;
 use crate::transfer::UploadEntry;
 
 /// Subdirectory of the batch directory in which the state is assembled for the upload.
 const OUTGOING_DIR: &str = "outgoing";
-/// Upload size above which the upload is reported to the user.
-const REPORT_THRESHOLD_BYTES: u64 = 1 << 20;
-/// The interval between reports of an upload's progress doubles within this range.
-const MIN_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
-/// Interval at which an upload's progress is published for other processes.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of times that an upload is resumed.
 const MAX_UPLOAD_RESUMPTIONS: u32 = 20;
 /// Delay before the user is notified that the handover is waiting for running tasks.
@@ -262,8 +255,9 @@ impl BatchClient {
             Some(command) if error.remedy.is_none() => error.with_hint(format!("for details, run: {command}")),
             _ => error,
         };
-        let daemons =
-            DaemonSet::start(&self.transport, &specification.batch.cluster, report).await.map_err(add_hint)?;
+        let daemons = DaemonSet::start(&self.transport, &specification.batch.cluster, Some(&self.batch.path), report)
+            .await
+            .map_err(add_hint)?;
         // Record the daemons as *leftovers* (daemons that need cleanup) before uploading anything, so that their files
         // can still be removed if this client is killed or a host reboots.
         daemons.detach_record(&specification.batch.cluster).set_leftover(&self.batch.path, &daemons.host_names());
@@ -407,32 +401,18 @@ impl PreparedHandover {
 
     async fn upload_entries(&mut self, entries: &[UploadEntry], report: ReportFn<'_>) -> Result<(), UploadError> {
         let host = printable(self.daemons.first_replica_host());
-        let mut meter = TransferMeter::new(Instant::now());
-        let progress_file = HandoverUploadFile::new(&self.batch_dir);
-        let (mut next_report_at, mut next_publish_at) = (Instant::now(), Instant::now());
-        let mut is_large = false;
-        let mut interval = MIN_PROGRESS_INTERVAL;
-        let on_progress = |TransferSample { transferred_bytes, remaining_bytes }| {
-            let now = Instant::now();
-            self.has_upload_progressed |= transferred_bytes > 0;
-            meter.add(now, transferred_bytes);
-            is_large |= remaining_bytes > REPORT_THRESHOLD_BYTES;
-            if is_large && now >= next_publish_at {
-                progress_file.write(meter.progress(now, remaining_bytes));
-                next_publish_at = now + PUBLISH_INTERVAL;
-            }
-            if now >= next_report_at && remaining_bytes > REPORT_THRESHOLD_BYTES {
-                report(&format!("uploading files to {host}: {}", meter.progress(now, remaining_bytes)));
-                next_report_at = now + interval;
-                interval = MAX_PROGRESS_INTERVAL.min(2 * interval);
+        let mut reporter = UploadReporter::new(Instant::now(), Some(&self.batch_dir));
+        let on_progress = |sample: TransferSample| {
+            self.has_upload_progressed |= sample.transferred_bytes > 0;
+            if let Some(progress) = reporter.add(Instant::now(), sample) {
+                report(&format!("uploading files to {host}: {progress}"));
             }
         };
         let total_sent_bytes = self.daemons.upload(entries, on_progress).await?;
         let sent_bytes = total_sent_bytes.saturating_sub(self.sent_bytes);
         self.sent_bytes = total_sent_bytes;
-        if is_large {
-            let (size, time) = (human_size(sent_bytes), human_duration(meter.elapsed(Instant::now())));
-            report(&format!("sent {size} to {host} in {time}"));
+        if let Some(time) = reporter.finish(Instant::now()) {
+            report(&format!("sent {} to {host} in {}", human_size(sent_bytes), human_duration(time)));
         }
         Ok(())
     }

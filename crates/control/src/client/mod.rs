@@ -3,7 +3,7 @@
 //! - This module: querying the status, and removing a batch from its hosts.
 //! - [`requests`]: requests to the manager.
 //! - [`wait`]: timeouts and interruption of requests.
-//! - [`handover`], [`handover_files`], [`daemons`], [`placement`]: `titan detach`.
+//! - [`handover`], [`handover_files`], [`daemons`], [`placement`], [`upload_reporter`]: `titan detach`.
 //! - [`add_host`]: `titan host add`. [`recovery`]: `titan resume --recover`.
 //! - [`download`]: copies the replicated log into the local batch directory.
 //! - [`snapshot`]: copies the replicated log into a temporary directory, for a single command.
@@ -22,6 +22,7 @@ mod recovery;
 mod replicas;
 mod requests;
 mod snapshot;
+mod upload_reporter;
 mod wait;
 
 use std::sync::Arc;

@@ -350,6 +350,7 @@ impl<'a> BatchDriver<'a> {
                 _ = ticks.tick() => self.handle_event(ManagerEvent::Tick),
                 () = sleep_until_deadline(wakeup) => self.handle_event(ManagerEvent::Tick),
                 _ = refreshes.tick() => {
+                    self.notify_executable_uploads();
                     self.refresh();
                     if let Some(adopted_hosts) = self.advance_handover().await {
                         return LoopExit::HandedOver(adopted_hosts);

@@ -69,6 +69,8 @@ pub enum Notification {
     },
     /// The progress of the download of a detached batch, and its traffic since the previous notification of this kind.
     DownloadProgress { results: TransferSample, traffic: HostTraffic },
+    /// The combined progress of slow uploads of the agent.
+    ExecutableUploads(TransferSample),
 }
 
 impl Notification {

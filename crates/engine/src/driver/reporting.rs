@@ -62,6 +62,14 @@ impl BatchDriver<'_> {
         self.core.journal.flush();
     }
 
+    pub(super) fn notify_executable_uploads(&mut self) {
+        if let Some(context) = self.running_supervisors.iter().find_map(|supervisor| supervisor.context.upgrade())
+            && let Some(sample) = context.launch_context.upload_queue.progress.take_sample()
+        {
+            self.core.observer.on_notification(&Notification::ExecutableUploads(sample));
+        }
+    }
+
     fn notify_traffic(&mut self) {
         self.timeline
             .take_traffic_notifications()

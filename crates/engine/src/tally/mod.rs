@@ -203,6 +203,7 @@ impl BatchTally {
             Notification::Transfers { host, report, repeated_input_bytes } => {
                 self.transfers.add(Instant::now(), *host, *report, *repeated_input_bytes);
             }
+            Notification::ExecutableUploads(sample) => self.transfers.add_executables(Instant::now(), *sample),
             Notification::DownloadProgress { results, traffic } => {
                 *self.download_traffic.get_or_insert_default() += *traffic;
                 let report = TransferReport { results: *results, ..TransferReport::default() };

@@ -1,4 +1,4 @@
-//! Tracks the large file transfers of a batch, from the reports of its agents.
+//! Tracks the large file transfers of a batch, from the reports of its agents and launchers.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,16 +19,23 @@ pub struct TransferTally {
     past_busy_time: Duration,
 }
 
+/// What a series of samples measures.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum TransferKey {
+    FilesOf(HostId),
+    Executables,
+}
+
 #[derive(Debug, Clone, Default)]
 struct DirectionTally {
-    remaining_bytes: BTreeMap<HostId, u64>,
+    remaining_bytes: BTreeMap<TransferKey, u64>,
     /// Covers the time since no host had anything left to transfer. `None` while that is so.
     meter: Option<TransferMeter>,
 }
 
 impl DirectionTally {
-    fn add(&mut self, now: Instant, host: HostId, sample: TransferSample) {
-        self.remaining_bytes.insert(host, sample.remaining_bytes);
+    fn add(&mut self, now: Instant, key: TransferKey, sample: TransferSample) {
+        self.remaining_bytes.insert(key, sample.remaining_bytes);
         self.remaining_bytes.retain(|_, bytes| *bytes > 0);
         if self.remaining_bytes.is_empty() {
             self.meter = None;
@@ -45,9 +52,18 @@ impl DirectionTally {
 
 impl TransferTally {
     pub(super) fn add(&mut self, now: Instant, host: HostId, report: TransferReport, repeated_input_bytes: u64) {
-        self.inputs.add(now, host, report.inputs);
-        self.results.add(now, host, report.results);
+        self.inputs.add(now, TransferKey::FilesOf(host), report.inputs);
+        self.results.add(now, TransferKey::FilesOf(host), report.results);
         self.repeated_input_bytes.insert(host, repeated_input_bytes);
+        self.update_busy_time(now);
+    }
+
+    pub(super) fn add_executables(&mut self, now: Instant, sample: TransferSample) {
+        self.inputs.add(now, TransferKey::Executables, sample);
+        self.update_busy_time(now);
+    }
+
+    fn update_busy_time(&mut self, now: Instant) {
         self.past_busy_time = self.busy_time(now);
         self.busy_since = (self.inputs.meter.is_some() || self.results.meter.is_some()).then_some(now);
     }
@@ -67,10 +83,13 @@ impl TransferTally {
 
     /// Estimates the time that the current uploads will spend on inputs that another host has also been sent.
     pub fn repeated_upload_time(&self, now: Instant) -> Option<Duration> {
-        let repeated_bytes = |(host, remaining_bytes): (&HostId, &u64)| {
-            self.repeated_input_bytes.get(host).map_or(0, |bytes| *bytes.min(remaining_bytes))
+        let repeated_bytes = |(host, bytes): (&HostId, &u64)| {
+            self.inputs
+                .remaining_bytes
+                .get(&TransferKey::FilesOf(*host))
+                .map_or(0, |remaining_bytes| *bytes.min(remaining_bytes))
         };
-        let bytes = self.inputs.remaining_bytes.iter().map(repeated_bytes).fold(0, u64::saturating_add);
+        let bytes = self.repeated_input_bytes.iter().map(repeated_bytes).fold(0, u64::saturating_add);
         self.upload(now)?.time_for(bytes)
     }
 }

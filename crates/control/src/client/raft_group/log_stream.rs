@@ -56,7 +56,7 @@ impl RaftGroup {
                 FollowMessage::UpToDate => FollowEvent::UpToDate,
                 FollowMessage::Notification(bytes) => match codec::decode_large(&bytes) {
                     // The leader's transfers do not cross this machine's link.
-                    Ok(Notification::Transfers { .. }) | Err(_) => continue,
+                    Ok(Notification::Transfers { .. } | Notification::ExecutableUploads(_)) | Err(_) => continue,
                     Ok(notification) => FollowEvent::Notification(notification),
                 },
                 // Reconnect to the new leader: only the leader sends notifications and is guaranteed to have all
