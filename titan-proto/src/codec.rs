@@ -14,6 +14,8 @@ use serde::de::DeserializeOwned;
 pub const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// Maximum length of a value that is encoded with [`encode_large`].
 pub const MAX_LARGE_VALUE_BYTES: usize = 1 << 30;
+/// The messages that every task causes fit in this many bytes, so encoding them needs only one allocation.
+const INITIAL_MESSAGE_CAPACITY_BYTES: usize = 128;
 
 /// An error from encoding or decoding a message.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +61,9 @@ fn reject_trailing_bytes<T>(bytes: &[u8], decoded: Result<(T, usize), impl Displ
 /// # Errors
 /// Fails if the encoded message exceeds [`MAX_MESSAGE_BYTES`].
 pub fn encode<T: Serialize>(message: &T) -> Result<Vec<u8>, CodecError> {
-    enforce_size_limit(MAX_MESSAGE_BYTES, bincode::serde::encode_to_vec(message, bincode_config::<MAX_MESSAGE_BYTES>()))
+    let mut bytes = Vec::with_capacity(INITIAL_MESSAGE_CAPACITY_BYTES);
+    let result = bincode::serde::encode_into_std_write(message, &mut bytes, bincode_config::<MAX_MESSAGE_BYTES>());
+    enforce_size_limit(MAX_MESSAGE_BYTES, result.map(|_| bytes))
 }
 
 /// Decodes a message.

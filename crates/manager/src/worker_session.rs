@@ -3,7 +3,7 @@
 //! A [`WorkerSession`] tracks the worker's attempts and rejects messages that violate the protocol. It performs no I/O,
 //! so both real connections and the simulator can use it.
 
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::io;
 
 use titan_proto::codec::{self, CodecError};
@@ -102,13 +102,13 @@ pub struct WorkerSession {
     /// The underlying transport session.
     pub session: Session,
     /// Attempts assigned to the worker and not yet acknowledged.
-    attempts: BTreeMap<AttemptId, ResultState>,
+    attempts: HashMap<AttemptId, ResultState>,
 }
 
 impl WorkerSession {
     /// Creates the state for a new session.
     pub fn new(session: Session) -> Self {
-        Self { session, attempts: BTreeMap::new() }
+        Self { session, attempts: HashMap::new() }
     }
 
     /// Sends a message to the worker. Starting or adopting an attempt allows the worker to send its result.
@@ -257,7 +257,7 @@ mod tests {
     /// A store that accepts at most 4 bytes per attempt.
     #[derive(Default)]
     struct LimitedStore {
-        buffers: BTreeMap<AttemptId, Vec<u8>>,
+        buffers: HashMap<AttemptId, Vec<u8>>,
         is_full: bool,
     }
 

@@ -3,7 +3,7 @@
 //! Files are offered in sets, each of which belongs to a job or to one attempt. The worker's agent receives a listing
 //! of each set, and then requests the contents (*blobs*) of the files in chunks.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use titan_blobs::download::reply_to;
@@ -72,7 +72,7 @@ impl OfferedBlob {
 #[derive(Debug, Default)]
 pub(crate) struct OfferedFiles {
     /// The source from which each offered blob is read, and the number of file sets that refer to the blob.
-    blobs: BTreeMap<BlobId, (OfferedBlob, u32)>,
+    blobs: HashMap<BlobId, (OfferedBlob, u32)>,
     /// Whether the agent understands [`ToAgent::FileList`], and is remote.
     sends_lists_as_blobs: bool,
     /// Per-job file sets that were already sent. Each is sent only once.
@@ -112,6 +112,7 @@ impl OfferedFiles {
         if matches!(set_id, FileSetId::Job(_)) && !self.sent_job_sets.insert(set_id) {
             return Vec::new();
         }
+        self.blobs.reserve(listing.sources.len());
         for (blob, source) in &listing.sources {
             self.blobs.entry(*blob).or_insert_with(|| (OfferedBlob::File(source.clone()), 0)).1 += 1;
         }

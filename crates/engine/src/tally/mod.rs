@@ -321,9 +321,8 @@ impl BatchTally {
             Some(host) => (host, host),
             None => (HostId(0), HostId(u32::MAX)),
         };
-        while let Some((&(_, host), _)) = self.running_attempts.range((task, first_host)..=(task, last_host)).next() {
-            self.running_attempts.remove(&(task, host));
-            self.host_mut(host).running_count -= 1;
+        for ((_, host), _) in self.running_attempts.extract_if((task, first_host)..=(task, last_host), |_, _| true) {
+            self.hosts[host.0 as usize].running_count -= 1;
         }
     }
 

@@ -160,7 +160,11 @@ fn list_project(root: &Path, exclude_matcher: Gitignore, titan_dirs: &[PathBuf])
 
 impl ProjectWalker {
     fn task_path_of<'p>(&self, path: &'p Path) -> &'p [u8] {
-        path_to_bytes(path.strip_prefix(&self.root).unwrap_or(path))
+        // Comparing bytes is much faster than comparing components, and suffices for nearly all paths.
+        match path_to_bytes(path).strip_prefix(path_to_bytes(&self.root)) {
+            Some([b'/', task_path @ ..]) => task_path,
+            _ => path_to_bytes(path.strip_prefix(&self.root).unwrap_or(path)),
+        }
     }
 
     fn none_if_not_found<T>(&self, path: &Path, result: io::Result<T>) -> Result<Option<T>, InputError> {

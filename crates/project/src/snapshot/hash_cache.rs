@@ -2,7 +2,6 @@
 //!
 //! A file is identified by its [`FileStamp`]: its inode, size and status change time.
 
-use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Mutex;
@@ -19,10 +18,10 @@ const CACHE_SUBDIR: &str = "hashes";
 pub(super) struct HashCache {
     /// The name of the project's cache file in [`CACHE_SUBDIR`].
     file_name: String,
-    /// The hashes that the previous batch saved.
-    loaded_hashes: BTreeMap<FileStamp, BlobId>,
+    /// The hashes that the previous batch saved, sorted by stamp.
+    loaded_hashes: Vec<(FileStamp, BlobId)>,
     /// The hashes that this batch has used, which replace `loaded_hashes` in the cache file.
-    hashes_to_save: Mutex<BTreeMap<FileStamp, BlobId>>,
+    hashes_to_save: Mutex<Vec<(FileStamp, BlobId)>>,
 }
 
 impl HashCache {
@@ -36,8 +35,9 @@ impl HashCache {
         Self { file_name, loaded_hashes: loaded_hashes.unwrap_or_default(), hashes_to_save: Mutex::default() }
     }
 
-    pub(super) fn has_loaded_hash(&self, stamp: FileStamp) -> bool {
-        self.loaded_hashes.contains_key(&stamp)
+    pub(super) fn loaded_hash(&self, stamp: FileStamp) -> Option<BlobId> {
+        let index = self.loaded_hashes.binary_search_by_key(&stamp, |(stamp, _)| *stamp).ok()?;
+        Some(self.loaded_hashes[index].1)
     }
 
     /// Returns the loaded hash of a file, or else calls `compute_hash`. The hash is saved for the next batch, unless
@@ -48,7 +48,7 @@ impl HashCache {
         stamp: FileStamp,
         compute_hash: impl FnOnce() -> Result<BlobId, E>,
     ) -> Result<BlobId, E> {
-        let loaded_hash = self.loaded_hashes.get(&stamp).copied();
+        let loaded_hash = self.loaded_hash(stamp);
         let should_save = loaded_hash.is_some() || stamp.will_change_on_write(path);
         let blob = loaded_hash.map_or_else(compute_hash, Ok)?;
         lock(&self.hashes_to_save).extend(should_save.then_some((stamp, blob)));
@@ -57,7 +57,9 @@ impl HashCache {
 
     /// Overwrites the cache file. Errors are ignored, because they only slow down the next batch.
     pub(super) fn save(self) {
-        let hashes = std::mem::take(&mut *lock(&self.hashes_to_save));
+        let mut hashes = std::mem::take(&mut *lock(&self.hashes_to_save));
+        hashes.sort_unstable();
+        hashes.dedup();
         if !hashes.is_empty() && hashes != self.loaded_hashes {
             let _ = titan_fs::cache::create_subdirectory(CACHE_SUBDIR)
                 .and_then(|directory| write_checksummed(&directory.join(&self.file_name), &hashes));

@@ -179,7 +179,7 @@ fn build_input_sets(
         Ok(SnapshotEntry { task_path, mode, mtime_ns, kind })
     };
     let needs_hash = |file: &InputFile| match file.kind {
-        InputFileKind::File { stamp } => !copied_files.contains_key(&stamp) && !hash_cache.has_loaded_hash(stamp),
+        InputFileKind::File { stamp } => !copied_files.contains_key(&stamp) && hash_cache.loaded_hash(stamp).is_none(),
         _ => false,
     };
     let build_input_set = |(jobs, files): (Vec<JobId>, Vec<InputFile>)| {
