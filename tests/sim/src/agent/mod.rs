@@ -405,8 +405,10 @@ impl SimAgent {
             | ToAgent::BlobChunkSent { failure: None, .. } => {}
             message => debug!("received {message:?}"),
         }
-        if let ToAgent::Acknowledge { attempt } = message {
-            self.oracle.record_outcome_ack(attempt);
+        if let ToAgent::Acknowledge { attempt } = message
+            && let Some(session) = self.manager_session
+        {
+            self.oracle.record_outcome_ack(attempt, session.epoch);
         }
         // A message that was delayed by a partition does not prove that the manager still considers the host healthy.
         let is_contact_recent =

@@ -93,6 +93,8 @@ pub(super) struct ExecutionRecord {
     is_discarded: bool,
     /// Time at which the agent received the manager's acknowledgment of the outcome.
     pub(super) acked_at: Option<Instant>,
+    /// The epoch of the manager that first acknowledged the outcome.
+    acked_by: Option<Epoch>,
 }
 
 impl Oracle {
@@ -180,6 +182,7 @@ impl Oracle {
             exit: None,
             is_discarded: false,
             acked_at: None,
+            acked_by: None,
         };
         history.executions.insert(attempt, execution);
         behavior
@@ -245,8 +248,9 @@ impl Oracle {
         }
         // Look for an earlier execution that makes this rerun illegal. An execution whose outcome was lost never makes
         // a rerun illegal.
-        let mut executions_not_lost =
-            history.executions_of(start.task).filter(|execution| !history.is_outcome_lost(execution));
+        let mut executions_not_lost = history.executions_of(start.task).filter(|execution| {
+            !history.is_outcome_lost(execution) && !history.was_outcome_found_too_late(execution, start)
+        });
         let conflicting_execution = match job.kind {
             JobKind::SideEffects => {
                 // Each failure consumes one retry. Each retry request grants another `retries + 1` attempts.
@@ -319,9 +323,10 @@ impl Oracle {
         }
     }
 
-    pub(crate) fn record_outcome_ack(&self, attempt: AttemptId) {
+    pub(crate) fn record_outcome_ack(&self, attempt: AttemptId, manager_epoch: Epoch) {
         if let Some(execution) = lock(&self.history).executions.get_mut(&attempt) {
             execution.acked_at.get_or_insert_with(Instant::now);
+            execution.acked_by.get_or_insert(manager_epoch);
         }
     }
 
@@ -372,27 +377,39 @@ impl OracleHistory {
     pub(super) fn is_outcome_lost(&self, execution: &ExecutionRecord) -> bool {
         let ExecutionRecord { start, acked_at, exit, .. } = execution;
         let was_stopped = *exit == Some(CommandExit::Stopped);
-        if was_stopped && self.agents[start.agent.0].is_draining {
+        let agent = &self.agents[start.agent.0];
+        if was_stopped && (agent.is_draining || agent.exit_cause == Some(AgentExitCause::LeaseExpired)) {
             return true;
         }
+        let is_interrupted = self.interruptions.iter().any(|interruption| {
+            start.attempt.epoch <= interruption.epoch
+                && acked_at.is_none_or(|acked_at| acked_at >= interruption.started_at)
+        });
+        (self.has_agent_failed(execution) && acked_at.is_none())
+            || is_interrupted
+            || self.is_on_host_wrongly_declared_dead(execution)
+    }
+
+    /// Returns true if the outcome of `execution` was lost to the manager that assigned `rerun`, and only a later one
+    /// has found it. That manager cannot recall a rerun that is queued on a host which it has not reached yet.
+    fn was_outcome_found_too_late(&self, execution: &ExecutionRecord, rerun: &CommandStart) -> bool {
+        self.has_agent_failed(execution) && execution.acked_by.is_some_and(|epoch| epoch > rerun.attempt.epoch)
+    }
+
+    /// Returns true if a manager may have given up on the agent of an execution.
+    fn has_agent_failed(&self, ExecutionRecord { start, .. }: &ExecutionRecord) -> bool {
         // An agent stores the results of finished commands. A manager waits a lease for them, and then reruns the
         // commands only if it can reach another host.
         let may_be_out_of_reach = self.partition_time >= self.lease;
-        let has_agent_failed = match self.agents[start.agent.0].exit_cause {
+        match self.agents[start.agent.0].exit_cause {
             Some(AgentExitCause::Killed) => true,
-            Some(AgentExitCause::LeaseExpired) if was_stopped => return true,
             Some(AgentExitCause::LeaseExpired | AgentExitCause::Terminated) => {
                 may_be_out_of_reach || self.is_detach_requested && !self.partition_time.is_zero()
             }
             // A detach excludes an unreachable host without waiting for its lease to expire.
             Some(AgentExitCause::ShutDownAfterPartition) => self.is_detach_requested,
             Some(AgentExitCause::ShutDown) | None => false,
-        };
-        let is_interrupted = self.interruptions.iter().any(|interruption| {
-            start.attempt.epoch <= interruption.epoch
-                && acked_at.is_none_or(|acked_at| acked_at >= interruption.started_at)
-        });
-        (has_agent_failed && acked_at.is_none()) || is_interrupted || self.is_on_host_wrongly_declared_dead(execution)
+        }
     }
 
     /// Returns true if the agent of an execution has exited without a manager's request.
