@@ -352,6 +352,10 @@ impl MarkedLineReader {
             (Some(login), _) if !self.has_read_marked_line && login.has_logged_known_error() => {
                 login.diagnose(&stderr).await
             }
+            // The shell has run a part of the script, so neither its command nor a startup file is at fault.
+            _ if self.has_read_marked_line && stderr.trim().is_empty() && noise.trim().is_empty() => {
+                LaunchError::unreachable("the connection closed unexpectedly")
+            }
             (_, Some(command)) => LaunchError::command_exited(command, &stderr, &noise),
             _ => LaunchError::shell_exited(&stderr, &noise),
         }

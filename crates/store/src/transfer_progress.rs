@@ -110,9 +110,9 @@ impl TransferMeter {
 
     pub fn progress(&self, now: Instant, remaining_bytes: u64) -> TransferProgress {
         let (first_at, first_bytes) = self.samples.front().copied().unwrap_or((now, 0));
-        // The time since the last sample counts only once it suggests a stall.
-        let last_at = self.samples.back().map(|(at, _)| *at).filter(|at| now - *at < RATE_WINDOW).unwrap_or(now);
-        let time = last_at - first_at;
+        // Without a sample in the window, the transfer has stalled and has no rate.
+        let last_at = self.samples.back().map(|(at, _)| *at).filter(|at| now - *at < RATE_WINDOW);
+        let time = last_at.map_or(Duration::ZERO, |last_at| last_at - first_at);
         let bytes_per_s =
             if time < MIN_RATE_TIME { 0.0 } else { (self.bytes - first_bytes) as f64 / time.as_secs_f64() };
         let progress = TransferProgress {
@@ -122,5 +122,22 @@ impl TransferMeter {
             seconds_left: None,
         };
         TransferProgress { seconds_left: progress.time_for(remaining_bytes).map(|time| time.as_secs()), ..progress }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stalled_transfer_has_neither_rate_nor_time_left() {
+        let start = Instant::now();
+        let last_sample_at = start + Duration::from_secs(1);
+        let mut meter = TransferMeter::new(start);
+        meter.add(start, 0);
+        meter.add(last_sample_at, 10);
+        let estimate = |now| (meter.progress(now, 30).bytes_per_s, meter.progress(now, 30).seconds_left);
+        assert_eq!(estimate(last_sample_at + RATE_WINDOW / 2), (10, Some(3)));
+        assert_eq!(estimate(last_sample_at + RATE_WINDOW), (0, None));
     }
 }

@@ -472,7 +472,8 @@ fn format_status_line(tally: &BatchTally, counts: &TaskCounts) -> String {
         text.push_str(&format!(", {} failed", counts.failed));
     }
     if finished_count < counts.total && !tally.hosts.iter().any(|host| host.state == HostStatus::Healthy) {
-        text.push_str(", no host available");
+        let is_installing = tally.transfers.is_uploading_executables();
+        text.push_str(if is_installing { ", installing the agent" } else { ", no host available" });
         return text;
     }
     if counts.is_growing {

@@ -72,6 +72,10 @@ impl TransferTally {
         self.inputs.progress(now)
     }
 
+    pub fn is_uploading_executables(&self) -> bool {
+        self.inputs.remaining_bytes.contains_key(&TransferKey::Executables)
+    }
+
     pub fn download(&self, now: Instant) -> Option<TransferProgress> {
         self.results.progress(now)
     }

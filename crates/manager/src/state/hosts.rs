@@ -176,9 +176,10 @@ impl HostTable {
             self.reported_no_hosts = false;
             return None;
         };
-        // Any worker that is still connected is UNHEALTHY, so it has been silent long enough to report.
-        let is_brief = downtime < RELAUNCH_GRACE_PERIOD && workers.is_empty();
-        let is_due = !self.reported_no_hosts && !is_brief && downtime < timeout;
+        // Any worker that is still connected is UNHEALTHY, so it has been silent long enough to report. A first launch
+        // is no outage, however long it takes to upload the agent.
+        let expects_agent = (downtime < RELAUNCH_GRACE_PERIOD || self.is_launching_new_host()) && workers.is_empty();
+        let is_due = !self.reported_no_hosts && !expects_agent && downtime < timeout;
         self.reported_no_hosts |= is_due;
         is_due.then(|| ManagerReport::NoHostsUp { timeout: timeout - downtime })
     }

@@ -164,6 +164,18 @@ fn config_with_host_wait_timeout(host_wait_timeout: Duration) -> ManagerConfig {
 }
 
 #[test]
+fn slow_first_launch_is_reported_as_outage_only_once_it_fails() {
+    let config =
+        ManagerConfig { waits_for_initially_unreachable_hosts: true, ..config_with_host_wait_timeout(secs(300)) };
+    let mut harness = ManagerHarness::with_config(config);
+    let is_outage = |effect: &ManagerEffect| matches!(effect, ManagerEffect::Report(ManagerReport::NoHostsUp { .. }));
+    harness.launch_host(HOST_1).submit_tasks(1).advance(secs(60));
+    assert!(!harness.effects.iter().any(is_outage));
+    harness.fail_launch(HOST_1).advance(secs(1));
+    assert!(harness.effects.iter().any(is_outage));
+}
+
+#[test]
 fn host_outage_is_reported_once_and_times_out() {
     let mut harness = ManagerHarness::with_config(config_with_host_wait_timeout(secs(300)));
     harness.launch_host(HOST_1).submit_tasks(2).join(WORKER_1, SlotCount(1)).kill(WORKER_1).fail_launch(HOST_1);
