@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use rustix::process::Signal;
 use serde_json::Value;
 use titan_tests::test_env::TestEnv;
 use titan_tests::test_env::batches::spawn_titan;
@@ -93,6 +94,41 @@ fn upload_of_detached_batch_is_shown_in_status_and_events() {
     process.wait().assert_exit_code(0).assert_stderr_contains("sent 1.9 MiB to alpha in ");
     assert!(env.run_sh("$titan status --json").single_json_object()["upload"].is_null());
     env.run_sh("$titan attach").assert_exit_code(0);
+}
+
+#[test]
+fn cancel_stops_upload_of_detached_batch() {
+    let env = env_with_stalling_link("stall | sh");
+    let process = spawn_titan(&env, "$titan map --cluster c.toml --detach -i {} cksum ::: data");
+    let status = wait_for_status(&env, "the upload is shown", |status| !status["upload"].is_null());
+    env.run_sh(&format!("$titan cancel {}", status["batch"]))
+        .assert_exit_code(0)
+        .assert_stderr_excludes("cannot reach");
+    env.unblock_tasks();
+    process.wait().assert_exit_code(1).assert_stderr_contains("was cancelled before it was detached");
+    let status = env.run_sh("$titan status --json").single_json_object();
+    assert_eq!((&status["state"], &status["tasks"]["completed"]), (&"CANCELLED".into(), &0.into()), "{status}");
+}
+
+#[test]
+fn interrupted_upload_of_detached_batch_continues_with_suggested_command() {
+    let env = env_with_stalling_link("stall | sh");
+    let mut process = spawn_titan(&env, "$titan map --cluster c.toml --detach -i {} cksum ::: data");
+    wait_for_status(&env, "the upload is shown", |status| !status["upload"].is_null());
+    process.send_signal(Signal::INT);
+    process.wait().assert_exit_code(130).assert_stderr_contains("start the batch with: titan detach ");
+    env.unblock_tasks();
+    let output = env.run_sh("$titan detach >/dev/null && $titan attach").assert_exit_code(0);
+    assert_eq!(output.stdout_text(), env.run_sh("cksum data").stdout_text());
+}
+
+#[test]
+fn connection_lost_during_agent_upload_is_not_blamed_on_the_shell() {
+    let env = TestEnv::new();
+    // The first line from the script requests the agent.
+    env.write("c.toml", "[[host]]\ncommand = ['sh', '-c', 'exec 3<&0; sh <&3 2>/dev/null | sed /want/q &']");
+    let output = env.run_sh("$titan map --cluster c.toml true ::: 1").assert_exit_code(3);
+    output.assert_stderr_contains("the connection closed unexpectedly");
 }
 
 #[test]

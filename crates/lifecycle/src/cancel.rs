@@ -25,8 +25,8 @@ use titan_store::end_marker::{BatchLifecycle, EndMarker};
 use titan_store::request::BatchRequest;
 use titan_store::retained_files::RetainedFileIndex;
 use titan_store::spool::retained_output;
-use titan_store::view;
 use titan_store::view::BatchView;
+use titan_store::{lock, view};
 use titan_system::now_ms;
 use tokio::time::{sleep, timeout};
 
@@ -63,6 +63,11 @@ impl BatchHandle {
         if was_finished && !self.is_detached() {
             self.cancel_leftover_allocations();
         }
+        // A new batch that is being detached has no agents to stop, and looking for them would upload one to each host.
+        // Its first epoch has only journaled the values.
+        let is_unstarted = lock::is_held_for_handover(batch_dir)
+            && view::recover_state(batch_dir)
+                .is_ok_and(|recovered| recovered.epoch <= Epoch(1) && recovered.unconfirmed_hosts().is_empty());
         let send_cancel_request =
             async |client: BatchClient| client.request(&BatchRequest::Cancel, &RequiredInputs::default()).await;
         let end_marker = match self.with_client("cancel", send_cancel_request)? {
@@ -71,6 +76,7 @@ impl BatchHandle {
         };
         let end_marker = match end_marker.or_else(|| EndMarker::read(batch_dir)) {
             Some(end_marker) => end_marker,
+            None if is_unstarted => return self.finish_cancel(self.record_cancellation(self.open_for_hosts()?)?),
             None => return self.finish_cancel(self.cancel_interrupted(execute)?),
         };
         if end_marker.state == BatchLifecycle::Cancelled && !was_finished {
@@ -187,6 +193,11 @@ impl BatchHandle {
         let retired_hosts = known_hosts::retired(known_hosts::read(&self.stored.path), batch, &opened.recovered);
         batch.cluster.hosts.extend(retired_hosts);
         self.shut_down_agents_or_warn(&opened);
+        self.record_cancellation(opened)
+    }
+
+    /// Marks a batch that has no manager as cancelled.
+    fn record_cancellation(&self, opened: OpenedBatch) -> Result<EndMarker, LifecycleError> {
         let OpenedBatch { directory, specification, recovered } = opened;
         let counts = recovered.counts();
         let completion = BatchCompletion {

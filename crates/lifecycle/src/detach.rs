@@ -13,6 +13,7 @@ use titan_engine::runtime::block_on;
 use titan_store::detached::DetachRecord;
 use titan_store::end_marker::EndMarker;
 use titan_store::lock;
+use titan_store::mailbox::wait_for_cancel_during_handover;
 use titan_store::shutdown::ShutdownReceiver;
 use titan_store::specification::{LegacySpecification, reject_legacy};
 use titan_store::transfer_progress::HandoverUploadFile;
@@ -47,6 +48,9 @@ impl BatchRun<'_> {
         let result = tokio::select! {
             result = client.prepare_detached_start(&reject_legacy, prepared, placement, &mut report_progress) => result,
             reason = shutdown.next() => return Err(handle.interrupted_error(LifecycleStep::StartDetached, reason)),
+            () = wait_for_cancel_during_handover(&handle.stored.path) => {
+                return Err(LifecycleError::CancelledDuringHandover(handle.stored.id.clone()));
+            }
             never = show_upload(&handle.stored.path, presenter) => match never {},
         };
         // Do not keep a new batch that was rejected as invalid.
@@ -84,6 +88,9 @@ impl BatchHandle {
             let handover = tokio::select! {
                 result = client.prepare_detach(&store, &convert_legacy, placement, &mut report_progress) => result?,
                 reason = shutdown.next() => return Err(self.interrupted_error(LifecycleStep::Detach, reason)),
+                () = wait_for_cancel_during_handover(batch_dir) => {
+                    return Err(LifecycleError::CancelledDuringHandover(self.stored.id.clone()));
+                }
             };
             self.commit_handover(handover).await
         })

@@ -64,6 +64,8 @@ pub enum LifecycleError {
     /// A control request failed. `shutdown_reason` is set if a signal interrupted it.
     #[error("cannot {operation} batch {batch}: {}", source.problem)]
     Request { operation: &'static str, batch: BatchId, source: Error, shutdown_reason: Option<ShutdownReason> },
+    #[error("batch {0} was cancelled before it was detached")]
+    CancelledDuringHandover(BatchId),
     #[error("{}", step.interruption_message(batch))]
     Interrupted { batch: Box<StoredBatch>, step: LifecycleStep, shutdown_reason: ShutdownReason },
 }
@@ -84,10 +86,7 @@ impl LifecycleStep {
         match self {
             Self::InstallVenv => "interrupted while installing the Python environment".to_owned(),
             Self::StartDetached => {
-                format!(
-                    "interrupted before any task started; start the batch with: {}",
-                    batch.command("resume --detach")
-                )
+                format!("interrupted before any task started; start the batch with: {}", batch.command("detach"))
             }
             Self::Detach => format!("interrupted; batch {} was not detached", batch.id),
         }
@@ -102,6 +101,7 @@ impl LifecycleError {
             }
             Self::Interrupted { shutdown_reason, .. }
             | Self::Request { shutdown_reason: Some(shutdown_reason), .. } => exit_code::for_shutdown(*shutdown_reason),
+            Self::CancelledDuringHandover(_) => exit_code::TASKS_FAILED,
             _ => exit_code::for_error(self.kind()),
         }
     }

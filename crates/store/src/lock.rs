@@ -116,6 +116,11 @@ pub fn handover_holder(batch_dir: &Path) -> Option<LockHolder> {
     current_holder(&batch_dir.join(HANDOVER_LOCK_FILE))
 }
 
+/// Returns `true` if the process that has the batch directory open is detaching the batch, instead of running it.
+pub fn is_held_for_handover(batch_dir: &Path) -> bool {
+    handover_holder(batch_dir).is_some_and(|holder| batch_holder(batch_dir) == Some(holder))
+}
+
 /// Returns `true` if it is certain that no process holds the handover lock. Unlike [`handover_holder`], this does not
 /// treat an I/O error as an unlocked file.
 pub fn is_handover_released(batch_dir: &Path) -> bool {

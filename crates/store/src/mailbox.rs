@@ -100,6 +100,17 @@ pub(crate) async fn serve(batch_dir: &Path, request_sender: RequestSender) -> In
     }
 }
 
+/// Waits until a client asks to cancel a batch that is being detached, and has no manager to serve the request.
+///
+/// The request gets no response. The caller must release the batch, which the client then cancels like an interrupted
+/// one.
+pub async fn wait_for_cancel_during_handover(batch_dir: &Path) {
+    let is_cancel = |path: &PathBuf| crate::read_json(path) == Some(BatchRequest::Cancel) && !is_withdrawn(path);
+    while !(pending_requests(batch_dir).iter().any(is_cancel) && lock::is_held_for_handover(batch_dir)) {
+        sleep(SERVER_POLL_INTERVAL).await;
+    }
+}
+
 fn pending_requests(batch_dir: &Path) -> BTreeSet<PathBuf> {
     let paths = fs::read_dir(batch_dir.join(MAILBOX_DIR)).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.filter(|path| path.extension().is_some_and(|extension| extension == REQUEST_EXTENSION)).collect()

@@ -1,4 +1,4 @@
-//! Tests that all hosts join if there are many of them, or if they share the client's slow uplink.
+//! Tests clusters with many hosts, and hosts that share the client's slow uplink.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -45,6 +45,25 @@ fn slow_upload_of_agent_shows_in_status() {
         let status = run_titan(&cluster, &["status"]).stdout_text();
         status.lines().any(|line| line.contains("uploading ") && line.contains("/s, about "))
     });
+}
+
+#[test]
+fn cancel_during_slow_download_reports_no_unreachable_host() {
+    let Some(cluster) = start_cluster(1) else { return };
+    run_map(&cluster, &host_names(&cluster), &["--each-host", "true"]).assert_exit_code(0);
+    let client = cluster.testbed.client();
+    client.limit_bandwidth(4_000);
+    let initial_bytes = client.traffic().received_bytes;
+    let mut command = cluster.testbed.command(titan_path());
+    command.args(["map", "--hosts", host_names(&cluster)[0], "-o", "{}"]);
+    command.args(["-s", "head -c 20000000 /dev/urandom >{}", ":::", "data"]);
+    let process = TestProcess::spawn(command.current_dir(client.work_dir()));
+    wait_until(START_TIMEOUT, "2 MB are downloaded", || client.traffic().received_bytes > initial_bytes + 2_000_000);
+    let status = run_titan(&cluster, &["status", "--json"]).single_json_object();
+    run_titan(&cluster, &["cancel", status["batch"].as_str().unwrap()])
+        .assert_exit_code(0)
+        .assert_stderr_excludes("cannot reach");
+    process.wait().assert_exit_code(1).assert_stderr_excludes("cannot reach");
 }
 
 #[test]

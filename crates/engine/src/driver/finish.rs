@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use titan_launch::Allocator;
-use titan_manager::HostId;
+use titan_manager::{HostId, ManagerEffect, ManagerRecord};
 use titan_store::shutdown::ShutdownReceiver;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -26,6 +26,12 @@ impl BatchDriver<'_> {
         self.core.sinks.lift_backlog_limits();
         let mut unconfirmed_hosts = self.core.manager.unconfirmed_hosts();
         self.core.abandon().into_iter().for_each(|effect| self.apply_effect(effect));
+        if self.core.report.disposition == BatchDisposition::Cancelled {
+            // No manager will adopt these attempts. Without a record, they would count as possibly still running.
+            for attempt in self.core.manager.downloading_attempts() {
+                self.apply_effect(ManagerEffect::Record(ManagerRecord::AttemptDropped { attempt }));
+            }
+        }
         self.flush_outboxes();
         // Release the hosts now, because the sinks may take much longer to finish.
         self.stop_tx.send_replace(true);

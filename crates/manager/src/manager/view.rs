@@ -84,6 +84,11 @@ impl Manager {
         self.services.ids().flat_map(|job| self.jobs.tasks(job)).map(replica_view).collect()
     }
 
+    /// Returns the attempts that have exited, and whose results are still being downloaded.
+    pub fn downloading_attempts(&self) -> Vec<AttemptId> {
+        self.workers.attempts_where(|assignment| assignment.is_sending_result)
+    }
+
     /// Returns true if an attempt's outcome can still affect its task.
     pub fn is_live(&self, attempt: AttemptId) -> bool {
         self.workers.attempts().get(&attempt).is_some_and(|assignment| assignment.phase.is_live())
