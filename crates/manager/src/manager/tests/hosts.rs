@@ -171,7 +171,7 @@ fn slow_first_launch_is_reported_as_outage_only_once_it_fails() {
     let is_outage = |effect: &ManagerEffect| matches!(effect, ManagerEffect::Report(ManagerReport::NoHostsUp { .. }));
     harness.launch_host(HOST_1).submit_tasks(1).advance(secs(60));
     assert!(!harness.effects.iter().any(is_outage));
-    harness.fail_launch(HOST_1).advance(secs(1));
+    harness.fail_launch(HOST_1).advance(TICK_INTERVAL);
     assert!(harness.effects.iter().any(is_outage));
 }
 
