@@ -6,8 +6,11 @@
 
 #![cfg(target_os = "linux")]
 
+use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
+use serde_json::{Value, json};
 use titan_prerequisites::quick_or_exhaustive;
 
 /// Summary entries that show that each kind of control request succeeded at least once.
@@ -87,7 +90,21 @@ fn new_manager_waits_out_the_grant_of_an_isolated_host() {
 
 #[test]
 fn request_racing_with_batch_completion_is_rejected_or_applied() {
-    assert!(run_stored("request-at-completion").contains("the batch is stopping"));
+    let mut scenario: Value = serde_json::from_str(include_str!("../scenarios/request-at-completion.json")).unwrap();
+    let path = concat!(env!("CARGO_TARGET_TMPDIR"), "/request-at-completion.json");
+    let mut missing_outcomes = vec!["AddValues: ok", "the batch is stopping"];
+    // The time of the completion depends on a random election timeout, so try the request at a range of times.
+    for time in (6_000..9_000).step_by(40).map(Duration::from_millis) {
+        let request = scenario["schedule"].as_array_mut().unwrap().last_mut().unwrap();
+        request[0] = json!(time);
+        fs::write(path, scenario.to_string()).unwrap();
+        let trace = simulate(&["run", path]);
+        missing_outcomes.retain(|outcome| !trace.contains(outcome));
+        if missing_outcomes.is_empty() {
+            return;
+        }
+    }
+    panic!("no request had the outcomes {missing_outcomes:?}");
 }
 
 #[test]
