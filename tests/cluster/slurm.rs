@@ -210,8 +210,10 @@ fn checkpoint_is_saved_before_time_limit() {
 fn checkpoint_is_saved_when_job_is_cancelled() {
     let Some(slurm) = SlurmCluster::start(1) else { return };
     let started_marker = slurm.env().path("started");
+    // Slurm signals `sleep` before the shell. Without the loop, the shell could exit with 0 in between.
     let script = format!(
-        ": {{}}; cat state && exit; trap 'sleep 1; echo saved > state; exit 143' TERM; touch {}; sleep 600 & wait",
+        ": {{}}; cat state && exit; trap 'sleep 1; echo saved > state; exit 143' TERM; touch {}; \
+         while :; do sleep 600 & wait; done",
         started_marker.display()
     );
     let args = ["map", "--slurm=-c 1", "--checkpoint", "state", "-s", &script, ":::", "1"];
