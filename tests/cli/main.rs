@@ -109,7 +109,11 @@ mod resource_limits;
 #[cfg(target_os = "linux")]
 mod result_storage;
 #[cfg(target_os = "linux")]
+mod resume_settings;
+#[cfg(target_os = "linux")]
 mod rolling_update;
+#[cfg(target_os = "linux")]
+mod scripts;
 #[cfg(target_os = "linux")]
 mod security;
 #[cfg(target_os = "linux")]

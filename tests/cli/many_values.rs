@@ -81,3 +81,10 @@ fn shell_and_perl_syntax_is_passed_literally_with_warning() {
         .assert_exit_code(0)
         .assert_stderr_contains("Perl expressions are not supported");
 }
+
+#[test]
+fn shuffled_combinations_are_not_held_in_memory() {
+    // No machine could hold these 10^12 rows.
+    let script = "seq 1000 > n; $titan map --shuf --dry-run echo :::: n n n n | head -n 50 | cut -d ' ' -f 2 | sort -u";
+    assert!(TestEnv::new().run_sh(script).stdout_text().lines().count() > 25);
+}

@@ -99,3 +99,72 @@ fn paths_that_are_taken_literally_are_reported() {
     env.run_titan("resume --metrics -").assert_stderr_contains("warning: --metrics -: this writes a file named '-'");
     assert!(["out-{}", "+log", "-"].iter().all(|name| env.path(name).exists()));
 }
+
+#[test]
+fn mistyped_separator_gets_a_hint() {
+    let env = TestEnv::new();
+    for args in [":: a", ":::a b", "{}::: a", "::::: file", "::: a :: b"] {
+        env.run_titan(&format!("map echo {args}")).assert_exit_code(0).assert_stderr_contains("write ::: with a space");
+    }
+    env.run_titan("map echo base:::f ::: ::1 a::b").assert_stderr_excludes("warning");
+}
+
+#[test]
+fn column_name_without_header_gets_a_hint() {
+    const HINT: &str = "{model} is not replaced; if the first row has the column names, add --header :";
+    let env = TestEnv::new();
+    env.write("t.csv", "model,size\nsmall,1\n");
+    env.run_titan("map --csv echo {model} {2} :::: t.csv").assert_stderr_contains(HINT);
+    run_with_pipe(&env, "map --csv echo {model}", "model\n").assert_stderr_contains(HINT);
+    for args in ["awk {print} ::: t.csv", "--csv --header : echo {model} :::: t.csv", "echo %{model} ::: model"] {
+        env.run_titan(&format!("map {args}")).assert_exit_code(0).assert_stderr_excludes("warning");
+    }
+}
+
+#[test]
+fn count_of_a_regular_expression_is_literal_or_gets_a_hint() {
+    let env = TestEnv::new();
+    env.write("years", "2024\n24\n");
+    env.run_titan("map grep -E [0-9]{4} ::: years").assert_exit_code(2).assert_stderr_contains("add -I {}");
+    for args in [
+        "-I {} grep -E [0-9]{4} ::: years",
+        "-I @@ grep -E [0-9]{4} {1} ::: years",
+        "--pipepart -a years grep -E [0-9]{4}",
+    ] {
+        assert_eq!(env.run_titan(&format!("map {args}")).assert_exit_code(0).stdout_text(), "2024\n");
+    }
+    assert_eq!(run_with_pipe(&env, "map --pipe grep -E [0-9]{4}", "2024\n24\n").stdout_text(), "2024\n");
+    env.run_titan("map echo [0-9]{2} ::: a ::: b").assert_stderr_contains("write {2,2}");
+}
+
+#[test]
+fn progress_takes_only_a_mode_as_its_value() {
+    let env = TestEnv::new();
+    for (option, is_shown) in [("--progress", true), ("--progress json", true), ("--progress none", false)] {
+        let output = env.run_titan(&format!("map {option} echo --progress bar ::: a")).assert_exit_code(0);
+        assert_eq!((&*output.stdout_text(), !output.stderr.is_empty()), ("--progress bar a\n", is_shown), "{option}");
+    }
+}
+
+#[test]
+fn options_that_write_the_same_file_are_refused() {
+    let env = TestEnv::new();
+    env.write("list", "a\n");
+    env.write("b.toml", "[[job]]\nname = 'a'\narray = { n = [1, 2] }\nshell = 'true'\noutputs = ['{n}.html']");
+    std::os::unix::fs::symlink(".", env.path("link")).unwrap();
+    for args in [
+        "run mandelbrot --size 8x8 -o a.png --report ./a.png",
+        "map --joblog a --metrics link/a true ::: 1",
+        "map --results out --joblog out/results.csv true ::: 1",
+        "map --joblog a.log -o {}.log true :::: list",
+        "map --joblog list true :::: list",
+        "batch b.toml --report 2.html",
+        "batch b.toml --check --metrics b.toml",
+    ] {
+        env.run_titan(args).assert_exit_code(2).assert_stderr_contains("use a different path");
+    }
+    assert_eq!(env.work_files(), ["b.toml", "link", "list"]);
+    env.run_titan("map --joblog /dev/null --report /dev/null true ::: 1").assert_exit_code(0);
+    env.run_titan("map --joblog log false ::: 1").assert_exit_code(1);
+    env.run_titan("resume --retry-failed --report log").assert_exit_code(2).assert_stderr_contains("both write to");
+}

@@ -113,7 +113,7 @@ fn unknown_column_error_shows_table_header() {
     assert_rejected(
         "Runs of June\nid,n\n1,2\n",
         &format!("{map_command} echo {{id}}"),
-        &["unknown column 'id'", "'Runs of June'"],
+        &["'Runs of June' looks like a title", "--skip-first-line"],
     );
 }
 
@@ -230,4 +230,35 @@ fn lists_are_read_verbatim_and_wrong_formats_are_diagnosed() {
         "$titan map echo :::: t.csv",
         &["the input is UTF-16LE without a byte-order mark", "iconv"],
     );
+}
+
+#[test]
+fn title_above_header_is_refused_and_its_hint_works() {
+    let map = "$titan map -k --csv --header :";
+    for (preamble, header_line) in [("Runs of June,,,\n", 2), ("# a\n# b\n", 3), ("Date,June,,\nBy,me,,\n,,,\n", 4)] {
+        let table = format!("{preamble}id,a,b,c\n1,2,3,4\n");
+        let hint = if header_line == 2 { "--skip-first-line".to_owned() } else { format!("tail -n +{header_line} ") };
+        for script in [format!("{map} echo {{1}} :::: t.csv"), format!("cat t.csv | {map} echo")] {
+            assert_rejected(&table, &script, &["looks like a title", &hint]);
+        }
+        assert_prints(&table, &format!("tail -n +{header_line} t.csv | {map} echo {{c}}"), "4\n");
+    }
+    assert_prints("Runs\nid,n\n1,2\n", &format!("{map} --skip-first-line echo {{n}} :::: t.csv"), "2\n");
+    // An index column and a remark have no name either.
+    for table in [",n\n0,1\n1,2\n", "n,\n1,odd\n2,\n", "m,n,\n0,1,odd\n0,2,even\n"] {
+        assert_prints(table, &format!("{map} echo {{n}} :::: t.csv"), "1\n2\n");
+    }
+}
+
+#[test]
+fn only_data_section_of_a_sample_sheet_is_run() {
+    for sheet in [
+        "[Header],\r\nDate,June\r\n,\r\n[Reads],\r\n151,\r\n[Data],\r\nSample_ID,index\r\ns1,AC\r\ns2,GT\r\n",
+        "[Header]\nVersion,2\n[BCLConvert_Data]\nSample_ID,index\ns1,AC\ns2,GT\n\n[Cloud_Data]\nSample_ID,x\ns1,y\n",
+    ] {
+        assert_prints(sheet, "$titan map -k --csv --header : echo {Sample_ID} {2} :::: t.csv", "s1 AC\ns2 GT\n");
+        assert_prints(sheet, "cat t.csv | $titan map -k --csv --header : echo", "s1 AC\ns2 GT\n");
+        assert_rejected(sheet, "$titan map --csv echo :::: t.csv", &["sample sheet", "--header :"]);
+    }
+    assert_rejected("[Header]\na,b\n", "$titan map --csv --header : echo :::: t.csv", &["no [Data] section"]);
 }

@@ -2,6 +2,7 @@
 //!
 //! The options that select hosts are in `host_options`.
 
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -204,8 +205,10 @@ pub(crate) struct ScheduleOptions {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Output")]
 pub(crate) struct ReportingOptions {
-    /// Progress display on stderr
+    /// Progress display on stderr. Without a MODE, progress is shown even if stderr is not a terminal
     #[arg(long, value_name = "MODE", default_value = "auto", value_parser = progress_mode_parser(), global = true)]
+    #[arg(num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = if io::stderr().is_terminal() { "auto" } else { "plain" })]
     pub(crate) progress: ProgressMode,
     /// Print a JSON summary on stdout when the batch finishes
     #[arg(long, global = true)]
@@ -258,6 +261,11 @@ const PROGRESS_MODES: [(&str, ProgressMode, &str); 5] = [
     ("json", ProgressMode::Json, "Events, one JSON object per line"),
     ("none", ProgressMode::None, "No progress output"),
 ];
+
+/// Returns `true` if the argument after `--progress` is meant as its value. `JSON` and `bars` are, and get clap's error.
+pub(crate) fn is_progress_mode(text: &str) -> bool {
+    PROGRESS_MODES.iter().any(|(name, ..)| name.eq_ignore_ascii_case(text.trim_end_matches('s')))
+}
 
 fn progress_mode_parser() -> impl TypedValueParser<Value = ProgressMode> {
     let possible_values = PROGRESS_MODES.map(|(name, _, help)| PossibleValue::new(name).help(help));

@@ -68,9 +68,10 @@ pub struct CommandJob {
     pub name: String,
     /// Variables to add to the agent's environment. Later values override earlier ones.
     pub env: Vec<(Vec<u8>, Secret<CommandArg>)>,
-    /// Script that each agent runs once with `sh`, before its first task of the job. Tasks inherit the resulting
-    /// environment.
+    /// Script that each agent runs once, before its first task of the job. Tasks inherit the resulting environment.
     pub setup: Option<Secret>,
+    /// The shell that runs the setup script, instead of `/bin/sh`.
+    pub setup_shell: Option<String>,
     /// Whether the agent copies the job's shared inputs for the setup script, into the directory named by
     /// [`SETUP_DIR_ENV`].
     pub copies_inputs_for_setup: bool,

@@ -16,6 +16,7 @@ use crate::service::ServiceEndpoint;
 
 /// Messages from a manager to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "messages are encoded at once, and not stored")]
 pub enum ToAgent {
     /// Configures the session. Always the first message.
     Configure(SessionConfig),

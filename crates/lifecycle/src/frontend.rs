@@ -25,6 +25,11 @@ pub trait Frontend: Send + Sync + RefUnwindSafe {
 
     fn warn(&self, message: &str);
 
+    /// Warns about a batch that is about to run. A front end that prints follows the batch's output settings.
+    fn warn_about(&self, _batch: &Batch, message: &str) {
+        self.warn(message);
+    }
+
     /// Prints a line of machine-readable output: a JSON summary, or the ID of a detached batch.
     fn print(&self, _line: &str) -> io::Result<()> {
         Ok(())

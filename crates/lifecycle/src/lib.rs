@@ -18,7 +18,8 @@
 //! - [`handle`] finds and inspects a stored batch. [`control`], [`cancel`] and [`detach`] modify it.
 //! - [`reader`] reads a batch's tasks and output, wherever it runs.
 //! - [`inputs`] snapshots the inputs. [`related_batches`] finds other batches of the same file.
-//! - [`kernel`] validates a kernel run.
+//! - [`kernel`] validates a kernel run, [`output_paths`] the paths that options name, and [`scripts`] shell scripts.
+//! - [`environment`] compares the variables of a resume with those of the start. [`limits`] changes its task limits.
 //! - [`initial_allocations`] checks that Slurm accepts the first allocation requests of a detached batch.
 //! - [`agent`] has the entry points for the copies of the program that Titan starts.
 
@@ -35,6 +36,7 @@ pub mod batch_file;
 mod cancel;
 mod control;
 mod detach;
+mod environment;
 mod error;
 mod frontend;
 mod handle;
@@ -42,14 +44,17 @@ mod initial_allocations;
 mod inputs;
 pub mod kernel;
 mod known_hosts;
+mod limits;
 pub mod logs;
 mod monitor;
 pub mod output_files;
+pub mod output_paths;
 mod reader;
 mod recover;
 mod related_batches;
 mod resume;
 mod run;
+pub mod scripts;
 mod start;
 
 pub use cancel::{CancelOutcome, describe_unreachable_hosts};
@@ -57,9 +62,10 @@ pub use error::{LifecycleError, LifecycleStep};
 pub use frontend::{Frontend, MessageLevel, Presenter};
 pub use handle::{BatchHandle, LocalBatchState};
 pub use inputs::InputVersion;
+pub use limits::TaskLimits;
 pub use monitor::BatchMonitor;
 pub use reader::BatchReader;
 pub use recover::RecoveryGoal;
 pub use resume::{ResumeOptions, ResumeOutcome, default_batch_to_resume};
 pub use run::{BatchRun, FinishedRun, OpenBatch, RunMode};
-pub use start::{NewBatch, StartOptions};
+pub use start::{NewBatch, StartOptions, check};

@@ -19,8 +19,9 @@ use titan_store::{BatchStore, StoredBatch};
 use crate::error::LifecycleError;
 use crate::handle::BatchHandle;
 use crate::inputs::{self, InputVersion};
+use crate::limits::TaskLimits;
 use crate::run::{OpenBatch, RunMode};
-use crate::{kernel, known_hosts, related_batches};
+use crate::{environment, kernel, known_hosts, related_batches};
 
 #[derive(Debug, Default)]
 pub struct ResumeOptions {
@@ -35,6 +36,7 @@ pub struct ResumeOptions {
     pub hosts: Option<HostSelection>,
     /// The `--jobs` option, which overrides the number of slots on each of the batch's original hosts.
     pub jobs: Option<Jobs>,
+    pub limits: TaskLimits,
 }
 
 pub enum ResumeOutcome {
@@ -93,6 +95,17 @@ impl BatchHandle {
         kernel::check_resumed(batch, directory.path())?;
         let default_version = if options.retry_failed { InputVersion::New } else { InputVersion::Old };
         inputs::select_version(batch, directory, recovered, options.inputs.unwrap_or(default_version), &**frontend)?;
+        options.limits.store(self, batch, recovered)?;
+        if let Some(warning) =
+            environment::describe_changes(batch, directory).filter(|_| !recovered.is_cancel_requested)
+        {
+            // A quiet batch gets this warning too, because its results may be wrong.
+            if batch.output.verbosity.is_quiet() {
+                frontend.warn(&warning);
+            } else {
+                frontend.warn_about(batch, &warning);
+            }
+        }
         related_batches::warn_about_conflicts(batch, &store, Some(&stored.id), &**frontend);
         open_batch.engine_options.reuse =
             related_batches::reusable_results(batch, &store, &**frontend).for_resumed_batch();

@@ -4,6 +4,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
 
+use titan_config::Error;
 use titan_engine::run::EngineOptions;
 use titan_manager::journal::RecoveredState;
 use titan_spec::batch::Batch;
@@ -16,7 +17,7 @@ use crate::frontend::Frontend;
 use crate::handle::BatchHandle;
 use crate::logs::LogMode;
 use crate::run::{OpenBatch, RunMode};
-use crate::{inputs, kernel, related_batches};
+use crate::{environment, inputs, kernel, output_paths, related_batches, scripts};
 
 #[derive(Default)]
 pub struct StartOptions<'a> {
@@ -41,12 +42,8 @@ impl NewBatch {
         frontend: Arc<dyn Frontend>,
     ) -> Result<Self, LifecycleError> {
         let store = BatchStore::locate(options.batch_dir)?;
-        related_batches::warn_about_conflicts(&batch, &store, None, &*frontend);
-        kernel::warn_about_missing_encoder(&batch, &*frontend);
+        inspect(&batch, &store, &options, &*frontend)?;
         let reuse_cache = related_batches::reusable_results(&batch, &store, &*frontend);
-        if options.suggest_reuse {
-            related_batches::suggest_reuse(&batch, &store, &*frontend);
-        }
         let header = BatchHeader {
             name: batch.name.clone(),
             command_line: options.command_line,
@@ -63,6 +60,7 @@ impl NewBatch {
             Some(_) => (RunMode::Ephemeral, store.create_ephemeral(secret, retention)?),
             None => (RunMode::New, store.create(&specification, retention)?),
         };
+        environment::record(&specification.batch, &directory).map_err(LifecycleError::Write)?;
         Ok(Self(OpenBatch {
             handle: BatchHandle::new(directory.to_stored(), frontend),
             batch: specification.batch,
@@ -81,4 +79,30 @@ impl NewBatch {
             inputs::take_initial_snapshot(&self.0.batch, &self.0.directory, &*self.0.handle.frontend)?;
         Ok(self.0)
     }
+}
+
+/// Gives the notices that starting `batch` would give, without storing anything.
+pub fn check(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend) -> Result<(), Error> {
+    inspect(batch, &BatchStore::locate(options.batch_dir)?, options, frontend)?;
+    if let Some(note) = scripts::describe_ignored_errors(batch) {
+        frontend.notice(batch, &note);
+    }
+    Ok(())
+}
+
+/// Reports the mistakes and gives the notices that need no batch directory.
+fn inspect(
+    batch: &Batch,
+    store: &BatchStore,
+    options: &StartOptions<'_>,
+    frontend: &dyn Frontend,
+) -> Result<(), Error> {
+    output_paths::check_distinct(batch)?;
+    related_batches::warn_about_conflicts(batch, store, None, frontend);
+    kernel::warn_about_missing_encoder(batch, frontend);
+    if options.suggest_reuse {
+        related_batches::suggest_reuse(batch, store, frontend);
+    }
+    scripts::warn(batch, frontend);
+    Ok(())
 }

@@ -32,9 +32,18 @@ fn invalid_value(subject: &'static str, text: &str, hint: &'static str) -> Optio
     OptionParseError::new(OptionParseErrorKind::Invalid { subject, text: shorten(text) }, hint)
 }
 
-/// Parses a halt policy: `never`, or a mode and a condition such as `now,fail=1`.
+/// Parses a halt policy: `never`, or a mode and a condition such as `now,fail=1`. Also accepts GNU parallel's short
+/// forms.
 pub fn parse_halt(text: &str) -> Result<HaltPolicy, OptionParseError> {
-    if text == "never" {
+    let text = match text {
+        "1" => "soon,fail=1",
+        "2" => "now,fail=1",
+        "-1" => "soon,success=1",
+        "-2" => "now,success=1",
+        _ if text.ends_with('%') && !text.contains([',', '=']) => &format!("soon,fail={text}"),
+        _ => text,
+    };
+    if text == "never" || text == "0" {
         // No batch has this many tasks, so the condition is never met.
         return Ok(HaltPolicy { is_immediate: false, condition: HaltCondition::CompletedOrFailed(u64::MAX) });
     }
@@ -131,6 +140,13 @@ mod tests {
         );
         for input in ["", "now", "now,", "later,fail=1", "now,fail", "now,fail=0", "now,fail=101%", "now,success=5%"] {
             assert!(parse_halt(input).is_err(), "{input}");
+        }
+    }
+
+    #[test]
+    fn short_halt_policies_equal_their_long_forms() {
+        for (short, long) in [("0", "never"), ("1", "soon,fail=1"), ("-2", "now,success=1"), ("5%", "soon,fail=5%")] {
+            assert_eq!(parse_halt(short).unwrap(), parse_halt(long).unwrap());
         }
     }
 

@@ -1,4 +1,4 @@
-//! The stored specification of a batch. It is written once, before any task starts.
+//! The stored specification of a batch. It is written before any task starts, and only its task limits can change.
 //!
 //! The file consists of a magic number, a version byte and two sections: a header for listings, and a body with the
 //! batch itself. Each section is prefixed with its length (u64, little-endian) and its CRC-32. The body is JSON. New
@@ -91,6 +91,14 @@ impl BatchSpecification {
         titan_fs::replace_and_sync(&batch_dir.join(SPECIFICATION_FILE), &self.encode()?)
     }
 
+    /// Replaces the stored specification. Keeps its modification time, by which batches are sorted.
+    pub fn rewrite(&self, batch_dir: &Path) -> io::Result<()> {
+        let path = batch_dir.join(SPECIFICATION_FILE);
+        let created_at = path.metadata()?.modified()?;
+        self.write(batch_dir)?;
+        File::open(&path)?.set_modified(created_at)
+    }
+
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
         let header = codec::encode(&self.header).map_err(io::Error::other)?;
         let body = serde_json::to_vec(&SpecificationBody {
@@ -131,7 +139,7 @@ impl BatchSpecification {
         match format {
             None => keep_rendering_behavior(&mut batch, &[FORMAT_2, FORMAT_3]),
             Some(3) => keep_rendering_behavior(&mut batch, &[FORMAT_3]),
-            // Format 5 only adds journal entries, and a sleep policy whose default suits earlier batches.
+            // Format 5 only adds journal entries, and keys whose defaults suit earlier batches.
             Some(4 | BATCH_FORMAT) => {}
             Some(_) => return None,
         }

@@ -50,7 +50,7 @@ pub fn open(
             move |values: ValueRow| values.iter().flat_map(|value| column_format.split(value)).collect();
         task_inputs.values = Box::new(task_inputs.values.map(move |values| values.map(&split_into_columns)));
     }
-    if let Some(seed) = lists.shuffle_seed.filter(|_| task_inputs.early_error.is_none()) {
+    if let Some(seed) = lists.legacy_shuffle_seed.filter(|_| task_inputs.early_error.is_none()) {
         let values = shuffle_rows(task_inputs.values, seed)?;
         task_inputs.task_count = Some(values.len() as u64);
         task_inputs.values = Box::new(values.into_iter().map(Ok));
@@ -145,7 +145,7 @@ impl Read for UnsavedPipe {
     }
 }
 
-/// Shuffles the rows. The order for a given seed must never change, because a resumed batch shuffles its values again.
+/// Shuffles the rows as the releases before format 5 did, because a resumed batch shuffles its values again.
 fn shuffle_rows(rows: ValueRows, seed: u64) -> Result<Vec<ValueRow>, Error> {
     let mut rows = rows.collect::<Result<Vec<_>, _>>()?;
     let mut rng = SplitMix64::seed_from_u64(seed);

@@ -10,7 +10,7 @@ use std::{fs, io};
 use titan_config::cluster::slots::Slots;
 use titan_config::cluster::{Cluster, Host, Reach, Scheduler, SleepPolicy};
 use titan_config::templates::{PathPart, Placeholder, Template, ValueSelector};
-use titan_config::values::combine::{RowFilter, ValueReadOptions};
+use titan_config::values::combine::ValueReadOptions;
 use titan_config::values::lines::ValueDelimiter;
 use titan_config::values::records::RecordFormat;
 use titan_config::values::split::{HeaderRule, SplitRules};
@@ -182,12 +182,12 @@ fn list_values(kind: ListSourceKind, split_rules: Option<SplitRules>) -> JobValu
         has_header: false,
         rows_per_task: 1,
         links_all_sources: false,
-        filter: RowFilter::default(),
+        ..ValueReadOptions::default()
     };
     JobValues::Lists(ValueLists {
         sources,
         read_options,
-        shuffle_seed: None,
+        legacy_shuffle_seed: None,
         legacy_options: None,
         split_rules,
         packing: None,

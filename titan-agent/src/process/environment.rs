@@ -55,11 +55,18 @@ impl BaseEnvironment {
         let inheritable_vars = variables
             .into_iter()
             .filter(|(name, _)| !NON_INHERITED_VARS.iter().any(|excluded_name| name == excluded_name));
-        Self(
+        let mut environment = Self(
             inheritable_vars
                 .filter_map(|(name, value)| format_entry(&name, &value).map(|entry| (name, entry)))
                 .collect(),
-        )
+        );
+        // A `bash -c` that takes itself for the first shell of an ssh login reads `~/.bashrc`, which would override the
+        // job's variables.
+        let get = |name| environment.get(OsStr::new(name));
+        if get("SSH_CLIENT").or(get("SSH2_CLIENT")).is_some() && get("SHLVL").is_none_or(|level| level == "0") {
+            environment.0.insert("SHLVL".into(), c"SHLVL=1".into());
+        }
+        environment
     }
 
     fn get(&self, name: &OsStr) -> Option<&OsStr> {

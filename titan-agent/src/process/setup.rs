@@ -1,4 +1,4 @@
-//! Runs a job's setup script with `sh`, once per agent, before the job's first task. Tasks inherit the environment that
+//! Runs a job's setup script, once per agent, before the job's first task. Tasks inherit the environment that
 //! the script produces.
 
 use std::ffi::{CString, OsString};
@@ -198,9 +198,15 @@ fn build_program<'e>(
     script_path: &Path,
     stderr: File,
 ) -> io::Result<ProgramSpec<'e>> {
+    let mut args = vec![c"/bin/sh".into()];
+    if let Some(shell) = &attempt.job.spec.setup_shell {
+        // `sh` only looks the shell up, and fails if it is missing.
+        args.extend([c"-c".into(), c"exec \"$@\"".into(), c"setup".into(), CString::new(shell.as_bytes())?]);
+    }
+    args.push(CString::new(script_path.as_os_str().as_bytes())?);
     Ok(ProgramSpec {
         path: c"/bin/sh".into(),
-        args: vec![c"/bin/sh".into(), CString::new(script_path.as_os_str().as_bytes())?],
+        args,
         environment: environment.entries().map_err(io::Error::other)?,
         working_dir: None,
         stdin: None,

@@ -9,6 +9,7 @@ use titan_engine::driver::RunReport;
 use titan_engine::outcome::BatchOutcome;
 use titan_engine::summary::RunSummary;
 use titan_engine::tally::HostTally;
+use titan_lifecycle::scripts;
 use titan_spec::batch::BatchKind;
 use titan_store::history::HistoryReader;
 use titan_store::saved_pipe::{IncompleteInputNotice, SavedPipe};
@@ -229,11 +230,13 @@ impl FinalReport<'_> {
             true => String::new(),
             false => format!("\n  retry failed tasks with: {}", self.presenter.format_command("resume --retry-failed")),
         };
-        let missing_file_suggestion = tally.failure_groups.as_slice().iter().find_map(|group| {
+        let suggestion = tally.failure_groups.as_slice().iter().find_map(|group| {
             let job = batch.jobs.get(group.tasks.first()?.job.0 as usize)?;
-            missing_file_hint::suggest(batch, job, &progress.failure_examples.get(&group.reason)?)
+            let example = progress.failure_examples.get(&group.reason)?;
+            scripts::suggest_bash(batch, job, &format!("{}\n{}", group.reason, example.stderr))
+                .or_else(|| missing_file_hint::suggest(batch, job, &example))
         });
-        let hint = missing_file_suggestion.map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
+        let hint = suggestion.map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
         // The tasks of a kernel print nothing.
         if batch.kind == BatchKind::Kernel {
             return hint + &retry_hint;

@@ -58,7 +58,11 @@ pub(super) fn run(args: &AddArgs) -> Result<u8, CliError> {
     };
     let existing_lists = value_lists_of_map(&batch).map_err(add_error_context)?;
     let sources = parse_sources(args, &handle.stored, existing_lists).map_err(add_error_context)?;
-    let (lists, pipe) = lists::open_pipes(ValueLists { sources, ..existing_lists.clone() }, MAX_ADDED_BYTES as u64)?;
+    let mut lists = ValueLists { sources, ..existing_lists.clone() };
+    // Another file has the same first line as the map's, but values that the user types or pipes in do not.
+    lists.read_options.skips_first_line &=
+        matches!(&lists.sources[0].kind, ListSourceKind::File(path) if path.is_file());
+    let (lists, pipe) = lists::open_pipes(lists, MAX_ADDED_BYTES as u64)?;
     let rows = read_rows(&lists, pipe.as_ref()).map_err(add_error_context)?;
     if rows.is_empty() {
         return Err(add_error_context(Error::usage("the input has no values")).into());

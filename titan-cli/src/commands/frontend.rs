@@ -40,6 +40,10 @@ impl Frontend for TerminalFrontend {
         stdio::print_stderr(&format!("titan: {message}"));
     }
 
+    fn warn_about(&self, batch: &Batch, message: &str) {
+        self.notice(batch, message);
+    }
+
     fn print(&self, line: &str) -> io::Result<()> {
         stdio::write_stdout(format!("{line}\n").as_bytes())
     }

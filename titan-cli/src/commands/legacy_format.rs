@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use titan::Error;
 use titan_config::templates::parser::TemplateParser;
 use titan_config::text::printable;
-use titan_config::values::combine::{RowFilter, ValueReadOptions};
+use titan_config::values::combine::ValueReadOptions;
 use titan_proto::codec;
 use titan_proto::files::BlobId;
 use titan_spec::batch::job::KernelRun;
@@ -163,6 +163,7 @@ impl LegacyBatchRecord {
             value_count: None,
             headers: &[],
             custom_placeholders: &[],
+            allows_regex_counts: false,
             plus: None,
         };
         let env = self.env.iter().map(|(name, value)| map::checks::new_env_var(name, value)).collect();
@@ -189,7 +190,7 @@ impl LegacyBatchRecord {
                 has_header: value_options.header.is_some(),
                 rows_per_task: value_options.max_args.map_or(1, |count| count.max(1) as usize),
                 links_all_sources: value_options.link,
-                filter: RowFilter::default(),
+                ..ValueReadOptions::default()
             },
         };
         // The command line names only files. Restore the sources that were actually pipes: a pipe was either read in
@@ -215,7 +216,7 @@ impl LegacyBatchRecord {
         Ok(ValueLists {
             sources,
             read_options,
-            shuffle_seed: value_options.shuf.then_some(self.shuffle_seed),
+            legacy_shuffle_seed: value_options.shuf.then_some(self.shuffle_seed),
             legacy_options,
             split_rules: None,
             packing: None,

@@ -7,8 +7,11 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use titan_config::Error;
 use titan_config::text::printable;
-use titan_config::units::parse_duration;
-use titan_lifecycle::{BatchHandle, InputVersion, RecoveryGoal, ResumeOptions, ResumeOutcome, default_batch_to_resume};
+use titan_config::units::{parse_duration, parse_memory, parse_timeout};
+use titan_lifecycle::{
+    BatchHandle, InputVersion, RecoveryGoal, ResumeOptions, ResumeOutcome, TaskLimits, default_batch_to_resume,
+    output_paths,
+};
 use titan_spec::batch::output::Verbosity;
 use titan_spec::batch::{Batch, BatchKind, ProgressMode};
 use titan_store::end_marker::{BatchLifecycle, EndMarker};
@@ -37,6 +40,12 @@ pub(crate) struct ResumeArgs {
     /// Read the remaining values from FILE (- for stdin), if the batch was interrupted while reading a pipe
     #[arg(short = 'a', long = "arg-file", value_name = "FILE")]
     arg_file: Option<PathBuf>,
+    /// New time limit for each task
+    #[arg(long, value_name = "TIME", value_parser = parse_timeout, allow_hyphen_values = true)]
+    timeout: Option<Duration>,
+    /// New memory reservation and limit for each task
+    #[arg(long, value_name = "SIZE", value_parser = parse_memory, allow_hyphen_values = true)]
+    memory: Option<u64>,
     /// Maximum time to wait when no host is available [default: the batch's previous setting]
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true)]
     wait_for_hosts: Option<Duration>,
@@ -115,6 +124,7 @@ pub(super) fn run(args: &ResumeArgs) -> Result<u8, CliError> {
         hosts: args.hosts.to_request().specifies_hosts().then(|| args.hosts.select()).transpose()?,
         more_values: args.arg_file.as_deref().map(open_values).transpose()?,
         jobs: args.hosts.jobs,
+        limits: TaskLimits { timeout: args.timeout, memory_bytes: args.memory },
     };
     match handle.resume(options, &|resumed_batch| apply_overrides(resumed_batch, &handle.stored, args))? {
         ResumeOutcome::Finished(end_marker) => Ok(report_outcome(&handle, &end_marker)),
@@ -164,6 +174,10 @@ fn apply_overrides(batch: &mut Batch, stored: &StoredBatch, args: &ResumeArgs) -
     output.on_finish = overrides.on_finish.clone().or(output.on_finish.take());
     if overrides.quiet || overrides.verbose > 0 {
         output.verbosity = Verbosity::new(overrides.quiet, overrides.verbose);
+    }
+    // The stored paths alone are never refused, because earlier releases did not check them.
+    if overrides.report.is_some() || overrides.metrics.is_some() {
+        output_paths::check_distinct(batch)?;
     }
     Ok(super::run::check_stdout_targets(batch)?)
 }

@@ -26,7 +26,7 @@ const SHORTENED_COMMANDS: [(&str, &[&str]); 4] = [
     ),
     ("run", &["json", "quiet", "verbose"]),
     ("batch", &["check", "only", "reuse", "fresh", "json", "quiet", "verbose"]),
-    ("resume", &["retry-failed", "inputs", "arg-file", "json", "quiet", "verbose"]),
+    ("resume", &["retry-failed", "timeout", "memory", "inputs", "arg-file", "json", "quiet", "verbose"]),
 ];
 
 /// Hides from `-h` every option that is not listed for the command in the constants above.

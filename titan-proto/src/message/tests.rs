@@ -45,6 +45,7 @@ fn command_job() -> CommandJob {
         captures_output: true,
         service: Some(Box::new(service_config())),
         required_services: vec!["s".into()],
+        setup_shell: Some("b".into()),
         copies_inputs_for_setup: true,
         project: Some(crate::command::ProjectId(13)),
         venv: Some(crate::files::BlobId([11; 32])),

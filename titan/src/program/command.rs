@@ -8,6 +8,7 @@ use std::time::Duration;
 use titan_config::Error;
 use titan_config::cluster::Cluster;
 use titan_config::templates::parser::TemplateParser;
+use titan_config::templates::shell::Interpreter;
 use titan_config::templates::{ShellTemplate, Template};
 use titan_engine::run::EngineOptions;
 use titan_spec::batch::job::EnvVar;
@@ -27,6 +28,7 @@ const TEMPLATE_PARSER: TemplateParser<'static> = TemplateParser {
     value_count: None,
     headers: &[],
     custom_placeholders: &[],
+    allows_regex_counts: false,
     // The extra placeholders that `titan map --plus` enables are not available in the library.
     plus: None,
 };
@@ -74,6 +76,17 @@ impl Command {
             }
         }
         command
+    }
+
+    /// Sets the shell and its options for [`Command::shell`], such as `bash -euo pipefail`. The shell must be `sh`,
+    /// `bash` or `dash`. It also runs the [`Command::setup`] script, without the options.
+    #[must_use]
+    pub fn interpreter(mut self, shell: &str) -> Self {
+        let result = Interpreter::parse(shell).map_err(|error| {
+            Error::usage(format!("invalid interpreter {shell:?}: {}", error.problem)).with_hint(error.hint)
+        });
+        self.builder.job.interpreter = self.ok_or_record_error(result);
+        self
     }
 
     /// Adds an argument.
@@ -318,12 +331,18 @@ mod tests {
         let command =
             Command::new("train").arg("{#}").exclude("*.tmp").base("data").venv().gpus(0.5).cpus(2).retries(3);
         let command = command.checkpoint("state").checkpoint_interval(Duration::from_secs(5)).memory_bytes(1 << 30);
-        let command =
-            command.timeout(Duration::from_secs(60)).env("A", "1").setup("true").input("in*").output("out-{#}");
+        let command = command
+            .timeout(Duration::from_secs(60))
+            .env("A", "1")
+            .interpreter("bash -e")
+            .setup("true")
+            .input("in*")
+            .output("out-{#}");
         let toml = "[[job]]
             name = 'a'\ncommand = ['train', '{#}']\nsync = true\nexclude = ['*.tmp']\nshared_inputs = ['data']\nvenv = true
             gpus = 0.5\ncpus = 2\nretries = 3\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\nmemory = '1G'
-            timeout = '1m'\nenv = { A = 1 }\nsetup = 'true'\ninputs = ['in*']\noutputs = ['out-{#}']";
+            timeout = '1m'\nenv = { A = 1 }\ninterpreter = 'bash -e'
+            setup = 'true'\ninputs = ['in*']\noutputs = ['out-{#}']";
         let mut file = batch_file::parse(Path::new("b.toml"), "b.toml", toml, &Default::default()).unwrap();
         let job = file.entries.remove(0).job;
         let expected = Job { name: program_name(), values: JobValues::Dynamic, workdir: Workdir::HostDefault, ..job };

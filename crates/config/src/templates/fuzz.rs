@@ -34,6 +34,7 @@ fn parse_and_expand_templates() {
                     value_count: Some(values.len()),
                     headers: &[],
                     custom_placeholders: &[],
+                    allows_regex_counts: false,
                     // Disable the extra placeholders of the `--plus` option.
                     plus: None,
                 };

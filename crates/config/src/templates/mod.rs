@@ -417,6 +417,22 @@ impl ShellTemplate {
         Ok(Self { template, quote_contexts })
     }
 
+    /// Returns the script that consists of a task's values.
+    pub fn of_values() -> Self {
+        let mut template = Template::default();
+        template.push_placeholder(Placeholder::Values {
+            selector: ValueSelector::Joined,
+            part: PathPart::Full,
+            width: 0,
+        });
+        Self { template, quote_contexts: vec![QuoteContext::Script] }
+    }
+
+    /// Returns `true` for the result of [`Self::of_values`].
+    pub fn is_of_values(&self) -> bool {
+        self.quote_contexts == [QuoteContext::Script]
+    }
+
     pub fn template(&self) -> &Template {
         &self.template
     }

@@ -19,6 +19,8 @@ pub struct TemplateParser<'a> {
     pub headers: &'a [TableHeader],
     /// User-defined spellings of placeholders, each paired with the standard spelling that it replaces, such as `{.}`.
     pub custom_placeholders: &'a [(Vec<u8>, &'static str)],
+    /// Whether `{4}` is literal text, instead of an error, if a task has fewer values.
+    pub allows_regex_counts: bool,
     /// Set if the extra placeholders of `--plus` are enabled.
     pub plus: Option<PlusOptions>,
 }
@@ -67,7 +69,14 @@ impl TemplateParser<'_> {
                 offset += 1;
                 continue;
             };
-            self.check_in_range(&placeholder, &input[offset..offset + length], offset)?;
+            let spelling = &input[offset..offset + length];
+            match self.check_in_range(&placeholder, spelling, offset) {
+                Err(_) if self.allows_regex_counts && is_regex_count(spelling) => {
+                    offset += length;
+                    continue;
+                }
+                result => result?,
+            }
             template.push_text(&input[literal_start..offset]);
             template.push_placeholder(placeholder);
             offsets.push(offset);
@@ -96,7 +105,10 @@ impl TemplateParser<'_> {
         let spelling = String::from_utf8_lossy(source_text);
         let noun = if value_count == 1 { "value" } else { "values" };
         let message = format!("placeholder {spelling} is out of range: each task has {value_count} {noun}");
-        Err(PlaceholderError { offset, message, hint: None })
+        let hint = is_regex_count(source_text).then(|| {
+            format!("to pass {spelling} unchanged, as in a regular expression, add -I {{}} before the command")
+        });
+        Err(PlaceholderError { offset, message, hint })
     }
 
     /// Rejects text in braces that looks like a column name but matches no column.
@@ -201,6 +213,11 @@ impl TemplateParser<'_> {
     }
 }
 
+/// Returns `true` for text such as `{4}` or `{2,4}`.
+fn is_regex_count(spelling: &[u8]) -> bool {
+    text_in_braces(spelling).is_some_and(|text| text.iter().all(|byte| byte.is_ascii_digit() || *byte == b','))
+}
+
 fn value_placeholder(selector: ValueSelector, part: PathPart) -> Placeholder {
     Placeholder::Values { selector, part, width: 0 }
 }
@@ -256,6 +273,7 @@ mod tests {
             value_count: Some(value_count),
             headers: &[],
             custom_placeholders: &[],
+            allows_regex_counts: false,
             plus: None,
         }
     }
@@ -344,6 +362,7 @@ mod tests {
             value_count: Some(2),
             headers: &[],
             custom_placeholders: &[],
+            allows_regex_counts: false,
             plus: None,
         };
         let arg = parser.parse(b"{h}x{w.}").unwrap().expand_with(
@@ -364,6 +383,7 @@ mod tests {
             value_count: Some(2),
             headers: &headers,
             custom_placeholders: &[],
+            allows_regex_counts: false,
             plus: None,
         };
         for input in ["{name}", "a/{nmae/.}", "{out}"] {
@@ -398,6 +418,7 @@ mod tests {
             value_count: Some(1),
             headers: &[],
             custom_placeholders: &[],
+            allows_regex_counts: false,
             plus: None,
         };
         let arg =

@@ -7,12 +7,15 @@
 //! that shells interpret differently, or that would require a full parser, is called ambiguous. A script may contain
 //! ambiguous syntax, but any placeholder after it is rejected.
 
+mod interpreter;
+pub mod lint;
 mod messages;
 
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+pub use interpreter::Interpreter;
 pub use messages::{quote_for_message, quote_path_for_message};
 
 /// The syntactic context of a placeholder in a shell script, which determines how its value is quoted.
@@ -29,6 +32,8 @@ pub enum QuoteContext {
     Unquoted,
     DoubleQuoted,
     SingleQuoted,
+    /// The value is the whole script, and is not quoted.
+    Script,
 }
 
 /// The error for a placeholder whose value cannot be quoted safely.
@@ -73,14 +78,7 @@ const SAFE_PUNCTUATION: &[u8] = b"./-,:@%+";
 ///
 /// Fails at the first placeholder whose value cannot be quoted safely.
 pub fn quote_contexts(script: &[u8], placeholders: &[Range<usize>]) -> Result<Vec<QuoteContext>, QuoteError> {
-    let mut scanner = ShellScanner {
-        script,
-        offset: 0,
-        open_constructs: Vec::new(),
-        is_word_start: true,
-        heredoc_delimiter_start: None,
-        ambiguity_reason: None,
-    };
+    let mut scanner = ShellScanner::new(script);
     let mut contexts = Vec::new();
     for placeholder in placeholders {
         while scanner.offset < placeholder.start {
@@ -109,7 +107,18 @@ struct ShellScanner<'a> {
     ambiguity_reason: Option<&'static str>,
 }
 
-impl ShellScanner<'_> {
+impl<'a> ShellScanner<'a> {
+    fn new(script: &'a [u8]) -> Self {
+        Self {
+            script,
+            offset: 0,
+            open_constructs: Vec::new(),
+            is_word_start: true,
+            heredoc_delimiter_start: None,
+            ambiguity_reason: None,
+        }
+    }
+
     fn current_construct(&self) -> ShellConstruct {
         self.open_constructs.last().copied().unwrap_or(ShellConstruct::TopLevel)
     }
@@ -286,10 +295,10 @@ impl ShellScanner<'_> {
                 self.heredoc_delimiter_start = Some(self.offset + length);
                 return length;
             }
-            b'(' if rest.starts_with(b"((") => {
+            b'(' if rest.starts_with(b"((") && !is_plain_arithmetic(&rest[2..]) => {
                 self.mark_ambiguous(
-                    "the placeholder follows '((', which is ambiguous; use '( (' for nested subshells or '$((…))' for \
-                     arithmetic",
+                    "the placeholder is in or after a '((', which is ambiguous; use '( (' for nested subshells, or assign \
+                     the placeholder to a variable first: v={}",
                 );
             }
             b'c' if was_word_start && self.is_case_in_substitution(rest) => {
@@ -417,6 +426,16 @@ impl ShellScanner<'_> {
     }
 }
 
+/// Returns `true` if `text`, which follows `((`, ends at the same `))` as Bash's arithmetic and as nested subshells.
+fn is_plain_arithmetic(text: &[u8]) -> bool {
+    let Some(end) = memchr::memmem::find(text, b"))") else { return false };
+    let expression = String::from_utf8_lossy(&text[..end]).replace("${#", "${").replace("$#", "");
+    let count = |character| expression.matches(character).count();
+    !expression.contains(['\'', '"', '`', '\\', '#', '(', ')'])
+        && !expression.contains("<<")
+        && count('{') == count('}')
+}
+
 /// Quotes values for `context`. They become separate words in [`QuoteContext::Word`], and are otherwise joined by
 /// spaces.
 pub fn quote(values: &[Vec<u8>], context: QuoteContext) -> Vec<u8> {
@@ -429,6 +448,7 @@ pub fn quote(values: &[Vec<u8>], context: QuoteContext) -> Vec<u8> {
         // with the adjacent text.
         QuoteContext::DoubleQuoted => [b"\"'", &escaped_text()[..], b"'\""].concat(),
         QuoteContext::SingleQuoted => escaped_text(),
+        QuoteContext::Script => values.join(&b' '),
     }
 }
 

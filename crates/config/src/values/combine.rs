@@ -16,6 +16,7 @@ use super::columns::ColumnFormat;
 use super::error::{MAX_BUFFERED_VALUES, ValuesError};
 use super::header::TableHeader;
 use super::lines::{LineReader, ValueDelimiter};
+use super::shuffle::permutation;
 use super::table::{CellSplitter, TableReader};
 
 /// Number of rows that are read before any task starts, so that errors in them are reported up front.
@@ -28,7 +29,7 @@ pub type ValueRow = Vec<Vec<u8>>;
 pub type ValueRows = Box<dyn Iterator<Item = Result<ValueRow, ValuesError>> + Send>;
 
 /// Options for parsing input sources into task values.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ValueReadOptions {
     #[serde(rename = "end")]
     pub delimiter: ValueDelimiter,
@@ -47,6 +48,15 @@ pub struct ValueReadOptions {
     pub links_all_sources: bool,
     #[serde(default)]
     pub filter: RowFilter,
+    /// Whether the first line or value of the first source is ignored.
+    #[serde(default)]
+    pub skips_first_line: bool,
+    /// Whether text above a table's header is skipped or refused. Batches before format 5 read it as rows.
+    #[serde(default)]
+    pub detects_preamble: bool,
+    /// If set, tasks run in a random order derived from this seed. Otherwise, they run in input order.
+    #[serde(default)]
+    pub shuffle_seed: Option<u64>,
 }
 
 /// Trimming and early termination, applied to the rows of each source.
@@ -103,6 +113,17 @@ pub struct TaskInputs {
     pub values: ValueRows,
 }
 
+impl TaskInputs {
+    /// Returns the valid ones among the next `count` rows, without consuming them.
+    pub fn peek(&mut self, count: usize) -> Vec<ValueRow> {
+        let rows: Vec<_> = self.values.by_ref().take(count).collect();
+        let valid_rows = rows.iter().flatten().cloned().collect();
+        let remaining_rows = std::mem::replace(&mut self.values, Box::new(std::iter::empty()));
+        self.values = Box::new(rows.into_iter().chain(remaining_rows));
+        valid_rows
+    }
+}
+
 /// The parsed rows of one source, with its header and row count if they are known.
 struct RowSource {
     header: Option<TableHeader>,
@@ -148,10 +169,15 @@ impl RowSource {
         warn: &WarningHandler,
     ) -> Result<Self, ValuesError> {
         match input {
-            OpenedSource::Literal(values) => Self::from_literals(values, options),
+            OpenedSource::Literal(values) => {
+                Self::from_literals(values.into_iter().skip(options.skips_first_line.into()).collect(), options)
+            }
             OpenedSource::Reader { name, reader, is_file } => {
-                let lines = LineReader::new(name, reader, options.delimiter.clone(), Arc::clone(warn));
-                let (header, rows) = Self::read_header_and_rows(lines, options)?;
+                let mut lines = LineReader::new(name, reader, options.delimiter.clone(), Arc::clone(warn));
+                if options.skips_first_line {
+                    lines.next_value()?;
+                }
+                let (header, rows) = Self::read_header_and_rows(lines, is_file, options)?;
                 Ok(Self { header, row_count: None, is_file, rows })
             }
         }
@@ -184,6 +210,7 @@ impl RowSource {
     /// Reads the header, if there is one, and returns it with an iterator over the remaining rows.
     fn read_header_and_rows(
         lines: LineReader,
+        is_file: bool,
         options: &ValueReadOptions,
     ) -> Result<(Option<TableHeader>, ValueRows), ValuesError> {
         let Some(column_format) = options.column_format.clone() else {
@@ -196,7 +223,10 @@ impl RowSource {
             return Ok((None, Box::new(list_reader)));
         };
         let mut table_reader = TableReader::new(lines, &options.delimiter, column_format);
-        let header = if options.has_header { table_reader.read_header()? } else { None };
+        if options.detects_preamble {
+            table_reader.detect_preamble();
+        }
+        let header = if options.has_header { table_reader.read_header(is_file)? } else { None };
         Ok((header, Box::new(table_reader)))
     }
 }
@@ -221,12 +251,21 @@ fn from_single_source(source: RowSource, options: &ValueReadOptions) -> Result<T
     if options.column_format.is_none() {
         values_per_row = Some(1);
     }
+    let mut task_count = row_count.map(|row_count| row_count.div_ceil(rows_per_task as u64));
+    let mut values: ValueRows = Box::new(MergedRows { rows, rows_per_task });
+    if let Some(seed) = options.shuffle_seed.filter(|_| early_error.is_none()) {
+        let mut rows = read_all(values)?;
+        task_count = Some(rows.len() as u64);
+        values = Box::new(
+            permutation(rows.len() as u64, seed).map(move |index| Ok(std::mem::take(&mut rows[index as usize]))),
+        );
+    }
     Ok(TaskInputs {
-        task_count: row_count.map(|row_count| row_count.div_ceil(rows_per_task as u64)),
+        task_count,
         values_per_task: values_per_row.map(|values_per_row| values_per_row * rows_per_task),
         headers: header.into_iter().collect(),
         early_error,
-        values: Box::new(MergedRows { rows, rows_per_task }),
+        values,
     })
 }
 
@@ -242,7 +281,9 @@ fn from_multiple_sources(
     let mut all_have_headers = options.has_header;
     let mut early_error = None;
     for (index, (source, is_linked)) in sources.into_iter().enumerate() {
-        let RowSource { header, rows, .. } = RowSource::open(source, options, warn)?;
+        let source_options =
+            ValueReadOptions { skips_first_line: options.skips_first_line && index == 0, ..options.clone() };
+        let RowSource { header, rows, .. } = RowSource::open(source, &source_options, warn)?;
         let mut rows = read_all(rows).unwrap_or_else(|error| {
             early_error.get_or_insert(error);
             Vec::new()
@@ -268,13 +309,18 @@ fn from_multiple_sources(
     let combination_count = combination_count.ok_or(ValuesError::TooManyCombinations)?;
     let rows_per_task = options.rows_per_task.max(1) as u64;
     let nth_combination = move |index: u64| combination_at(&groups, &group_lengths, index);
-    let values = (0..combination_count.div_ceil(rows_per_task)).map(move |task_index| {
+    let task_count = combination_count.div_ceil(rows_per_task);
+    let task_indices: Box<dyn Iterator<Item = u64> + Send> = match options.shuffle_seed {
+        Some(seed) => Box::new(permutation(task_count, seed)),
+        None => Box::new(0..task_count),
+    };
+    let values = task_indices.map(move |task_index| {
         Ok((task_index * rows_per_task..combination_count.min((task_index + 1) * rows_per_task))
             .flat_map(&nth_combination)
             .collect())
     });
     Ok(TaskInputs {
-        task_count: Some(combination_count.div_ceil(rows_per_task)),
+        task_count: Some(task_count),
         values_per_task: Some(values_per_combination * rows_per_task as usize),
         headers,
         early_error,
@@ -382,15 +428,7 @@ mod tests {
     }
 
     fn list_options() -> ValueReadOptions {
-        ValueReadOptions {
-            delimiter: ValueDelimiter::Newline,
-            skips_empty_values: false,
-            column_format: None,
-            has_header: false,
-            rows_per_task: 1,
-            links_all_sources: false,
-            filter: RowFilter::default(),
-        }
+        ValueReadOptions::default()
     }
 
     fn table_options() -> ValueReadOptions {

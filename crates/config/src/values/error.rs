@@ -7,8 +7,8 @@ use crate::text::pluralize;
 
 /// Maximum length of a value or table line. It matches the limit that Linux imposes on a single command-line argument.
 pub(super) const MAX_VALUE_BYTES: usize = 128 << 10;
-/// Maximum number of values in an input source that is combined with other sources, which requires holding it in
-/// memory.
+/// Maximum number of values in an input source that is shuffled or combined with other sources, which requires holding
+/// it in memory.
 pub(super) const MAX_BUFFERED_VALUES: usize = 10_000_000;
 /// Hint for semicolon-separated tables, which spreadsheets export in many European locales.
 pub(super) const SEMICOLON_HINT: &str = " (for semicolon-separated fields, use --colsep ';')";
@@ -39,7 +39,7 @@ pub enum ValuesError {
     #[error("the input sources have too many combinations")]
     TooManyCombinations,
     #[error(
-        "an input source has more than {MAX_BUFFERED_VALUES} values, which is too many to combine with other sources"
+        "an input source has more than {MAX_BUFFERED_VALUES} values, which is too many to shuffle or to combine with other sources"
     )]
     TooManyValues,
     #[error("linked input sources must have the same number of values, but one has {0} and another has {1}")]
@@ -64,8 +64,22 @@ pub enum RowError {
     UnbalancedQuotes { has_semicolons: bool },
     #[error(
         "the row has {}, but the header ('{header_line}') has {header_column_count}: put double quotes around fields \
-         that contain the separator",
+         that contain the separator, or remove any title above the header",
         pluralize(*column_count as u64, "column")
     )]
     TooWide { column_count: usize, header_line: String, header_column_count: usize },
+    #[error(
+        "'{title}' looks like a title, not like the header, because line {header_number} ('{header_line}') has more \
+         columns: {}; or give every column a name",
+        if *header_number == 2 {
+            "add --skip-first-line".to_owned()
+        } else {
+            format!("skip it with: tail -n +{header_number} FILE | titan map …")
+        }
+    )]
+    Preamble { title: String, header_number: u64, header_line: String },
+    #[error("the input is a sample sheet with sections: to read the table in its [Data] section, use --csv --header :")]
+    SampleSheetWithoutHeader,
+    #[error("the sample sheet has no [Data] section")]
+    NoDataSection,
 }

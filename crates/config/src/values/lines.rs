@@ -10,10 +10,11 @@ use super::{RowError, ValuesError, WarningHandler};
 use crate::as_text;
 
 /// The delimiter that terminates each value.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ValueDelimiter {
     /// LF only. Values are raw bytes, so a preceding CR is part of the value.
+    #[default]
     Newline,
     /// LF, CRLF or a lone CR.
     #[serde(rename = "line")]

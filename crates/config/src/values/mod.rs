@@ -4,7 +4,8 @@
 //! - [`combine`]: combines the input sources (files, pipes and argument lists) into the values of each task.
 //! - [`lines`], `table`: read a file or pipe incrementally, one value or one table row at a time.
 //! - [`columns`], `quoted`: split a row into cells.
-//! - [`header`]: column names.
+//! - [`header`]: column names; `preamble`: the text above them.
+//! - `shuffle`: a random order of the tasks.
 //! - [`split`], [`records`]: split a byte stream into chunks of complete records.
 //! - `error`: errors from reading values.
 
@@ -13,8 +14,10 @@ pub mod combine;
 mod error;
 pub mod header;
 pub mod lines;
+mod preamble;
 mod quoted;
 pub mod records;
+mod shuffle;
 pub mod split;
 mod table;
 

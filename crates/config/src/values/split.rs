@@ -39,6 +39,8 @@ pub enum HeaderRule {
     ColumnNames,
     /// The text that this regular expression matches.
     Matching(String),
+    /// Nothing is repeated, and the first line is left out.
+    SkippedLine,
 }
 
 /// One task's part of a stream: the header, followed by `body`.
@@ -190,6 +192,7 @@ impl<R: SkipRead> InputChunks<R> {
         self.detect_separator()?;
         match &self.rules.header {
             HeaderRule::Lines(line_count) => self.skip_lines(*line_count)?,
+            HeaderRule::SkippedLine => return self.skip_lines(1).map(|()| 0),
             HeaderRule::ColumnNames => {
                 let has_directive = self.scanner.is_at_separator_directive()?;
                 self.skip_lines(1 + u64::from(has_directive))?;
@@ -232,7 +235,7 @@ impl<R: SkipRead> InputChunks<R> {
 
     fn next_chunk(&mut self) -> io::Result<Option<InputChunk>> {
         let (header_bytes, start, is_first_chunk) = match std::mem::replace(&mut self.state, SplitState::Done) {
-            SplitState::AtStart => self.read_header().map(|header_bytes| (header_bytes, header_bytes, true))?,
+            SplitState::AtStart => (self.read_header()?, self.scanner.offset(), true),
             SplitState::After(InputChunk { header_bytes, body }) => (header_bytes, body.end, false),
             SplitState::Done => return Ok(None),
         };

@@ -7,11 +7,27 @@ use super::combine::ValueRow;
 use super::error::{MAX_VALUE_BYTES, RowError, SEMICOLON_HINT, ValuesError};
 use super::header::TableHeader;
 use super::lines::{LineReader, ValueDelimiter};
+use super::preamble;
 use super::quoted::{QuotedRowParser, RowParseResult};
 use super::records::SEPARATOR_DIRECTIVE_PREFIX;
+use crate::text::shorten;
 
 /// A one-based line number and the text of that line.
 type NumberedLine = (u64, Vec<u8>);
+
+/// The number and text of a row's first line, and its cells.
+type NumberedRow = (u64, Vec<u8>, ValueRow);
+
+/// What a reader knows about the text around its table.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TableLayout {
+    /// The first row is still to be checked.
+    Unknown,
+    /// All remaining rows belong to the table.
+    Plain,
+    /// The table is a section of a sample sheet, and ends at the next heading.
+    Section,
+}
 
 /// An iterator over the rows of a file or pipe.
 pub(super) struct TableReader {
@@ -21,6 +37,9 @@ pub(super) struct TableReader {
     /// Lines that were read in search of a closing quote, for a row that turned out to be malformed. They must be
     /// parsed again as rows of their own.
     pushed_back_lines: VecDeque<NumberedLine>,
+    /// Rows that were read in search of the header.
+    rows_read_ahead: VecDeque<Result<NumberedRow, ValuesError>>,
+    layout: TableLayout,
     splitter: CellSplitter,
     header: Option<TableHeader>,
     /// Whether a warning about a row with too few cells has been issued. Each table gets at most one.
@@ -34,6 +53,8 @@ impl TableReader {
             line_reader,
             allows_multiline_cells: *delimiter == ValueDelimiter::AnyLineEnding,
             pushed_back_lines: VecDeque::new(),
+            rows_read_ahead: VecDeque::new(),
+            layout: TableLayout::Plain,
             splitter: CellSplitter::new(column_format),
             header: None,
             has_warned: false,
@@ -41,15 +62,65 @@ impl TableReader {
         }
     }
 
-    /// Reads the first row as the header. Returns `None` if the table is empty.
-    pub(super) fn read_header(&mut self) -> Result<Option<TableHeader>, ValuesError> {
-        let Some((line_number, line, cells)) = self.next_row()? else { return Ok(None) };
+    /// Makes the reader skip or refuse any text above the header.
+    pub(super) fn detect_preamble(&mut self) {
+        self.layout = TableLayout::Unknown;
+    }
+
+    /// Reads the header. Returns `None` if the table is empty. Only a file can be read ahead without blocking.
+    pub(super) fn read_header(&mut self, is_file: bool) -> Result<Option<TableHeader>, ValuesError> {
+        let Some(row) = self.next_row()? else { return Ok(None) };
+        if self.layout == TableLayout::Unknown {
+            self.layout = TableLayout::Plain;
+            if preamble::starts_sample_sheet(&row.2) {
+                self.skip_to_data_section(row)?;
+                return self.read_header(is_file);
+            }
+            if is_file || preamble::may_be_title(&row.2) {
+                self.refuse_title(&row)?;
+            }
+        }
+        let (line_number, line, cells) = row;
         self.header = Some(TableHeader::new(&self.line_reader.source_name, line_number, &line, &cells));
         Ok(self.header.clone())
     }
 
-    /// Reads the next non-empty row. Returns the number and text of its first line, and its cells.
-    fn next_row(&mut self) -> Result<Option<(u64, Vec<u8>, ValueRow)>, ValuesError> {
+    fn skip_to_data_section(&mut self, (line_number, _, mut cells): NumberedRow) -> Result<(), ValuesError> {
+        while !preamble::starts_data_section(&cells) {
+            (_, _, cells) =
+                self.next_row()?.ok_or_else(|| self.line_reader.error_at(line_number, RowError::NoDataSection))?;
+        }
+        self.layout = TableLayout::Section;
+        Ok(())
+    }
+
+    /// Fails if the first row is a title. It is not skipped, because a wrong guess would silently drop rows.
+    fn refuse_title(&mut self, (line_number, line, cells): &NumberedRow) -> Result<(), ValuesError> {
+        let mut rows = VecDeque::new();
+        while rows.len() < preamble::MAX_PREAMBLE_ROWS
+            && rows.back().is_none_or(Result::is_ok)
+            && let Some(row) = self.next_row().transpose()
+        {
+            rows.push_back(row);
+        }
+        // An invalid row is reported when its turn comes.
+        let later_rows: Vec<&ValueRow> = rows.iter().flatten().map(|(_, _, cells)| cells).collect();
+        if let Some(Ok((header_number, header_line, _))) =
+            preamble::find_header(cells, &later_rows).map(|index| &rows[index])
+        {
+            let [title, header_line] = [line, header_line].map(|line| shorten(&String::from_utf8_lossy(line)));
+            let error = RowError::Preamble { title, header_number: *header_number, header_line };
+            return Err(self.line_reader.error_at(*line_number, error));
+        }
+        self.rows_read_ahead = rows;
+        Ok(())
+    }
+
+    /// Reads the next non-empty row.
+    fn next_row(&mut self) -> Result<Option<NumberedRow>, ValuesError> {
+        if let Some(row) = self.rows_read_ahead.pop_front() {
+            return row.map(Some);
+        }
         while let Some((line_number, line)) = self.next_line()? {
             let cells = self.parse_row(line_number, &line)?;
             // A `sep=` line is not data, so skip it like an empty row.
@@ -93,6 +164,18 @@ impl TableReader {
     /// Reads the next row and resizes it to the width of the header, if there is one.
     fn next_fitted_row(&mut self) -> Result<Option<ValueRow>, ValuesError> {
         let Some((line_number, line, mut cells)) = self.next_row()? else { return Ok(None) };
+        match self.layout {
+            TableLayout::Unknown if preamble::starts_sample_sheet(&cells) => {
+                return Err(self.line_reader.error_at(line_number, RowError::SampleSheetWithoutHeader));
+            }
+            TableLayout::Unknown => self.layout = TableLayout::Plain,
+            TableLayout::Section if preamble::section_name(&cells).is_some() => {
+                // Read to the end, so that a pipe counts as complete.
+                while self.next_line()?.is_some() {}
+                return Ok(None);
+            }
+            TableLayout::Plain | TableLayout::Section => {}
+        }
         let Some(header) = &self.header else {
             // A single cell that contains a semicolon suggests that the table is semicolon-separated.
             let is_csv_with_other_separator =
@@ -241,7 +324,7 @@ mod tests {
     #[test]
     fn rows_are_fitted_to_header_width() {
         let mut table = table_from_bytes(b"x,y\n1\n1,2,,\n1,2,3\n", comma_separated());
-        assert_eq!(table.read_header().unwrap().unwrap().names(), [b"x", b"y"]);
+        assert_eq!(table.read_header(true).unwrap().unwrap().names(), [b"x", b"y"]);
         assert_eq!(table.next().unwrap().unwrap(), [&b"1"[..], b""]);
         assert_eq!(table.next().unwrap().unwrap(), [b"1", b"2"]);
         assert!(

@@ -147,7 +147,11 @@ impl JobTasks for CommandTasks {
         let number = self.number(index);
         let values = unreleased_values.as_deref().unwrap_or_default();
         TaskPayload::Command(Box::new(CommandTask {
-            args: if unreleased_values.is_some() { expand_command(&self.job.run, values, number) } else { Vec::new() },
+            args: if unreleased_values.is_some() {
+                expand_command(&self.job.run, self.job.interpreter.as_ref(), values, number)
+            } else {
+                Vec::new()
+            },
             number,
             // Variables without placeholders are sent once, with the job.
             env: self.env(values, number, false),
@@ -179,11 +183,15 @@ impl JobTasks for CommandTasks {
         let outputs = self.files(index).map(|files| files.outputs).unwrap_or_default();
         let outputs: Vec<_> =
             outputs.iter().map(|output| (&output.pattern, output.local_dir.as_os_str().as_bytes())).collect();
-        let args = expand_command(&self.job.run, &values, number);
+        let args = expand_command(&self.job.run, self.job.interpreter.as_ref(), &values, number);
         let env = self.env(&values, number, true);
         let workdir = self.workdir(&values, number);
         let stdin = self.stdin(&values, number);
-        let identity = hash_identity(&("command", args, env, workdir, stdin, &self.job.setup, outputs));
+        let mut identity = hash_identity(&("command", args, env, workdir, stdin, &self.job.setup, outputs));
+        // The interpreter also runs the setup script. Without one, a task has the identity that earlier releases gave it.
+        if let Some(interpreter) = &self.job.interpreter {
+            identity = hash_identity(&(identity, interpreter));
+        }
         Some(self.services_hash.map_or(identity, |services_hash| hash_identity(&(identity, services_hash))))
     }
 

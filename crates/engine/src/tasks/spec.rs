@@ -151,6 +151,8 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
             .map(|variable| (variable.name.clone(), Secret(variable.value.expand(&[], 1))))
             .collect(),
         setup: setup_script(job).map(Secret),
+        // The options are left out, because the activation scripts of many tools fail under `-e` or `-u`.
+        setup_shell: job.interpreter.as_ref().map(|interpreter| interpreter.program.clone()),
         copies_inputs_for_setup: setup_runs_in_shared_inputs(job),
         project: job.sync.as_ref().map(|_| project_id(&batch.root)),
         // Set later, from the batch's snapshot.
@@ -166,7 +168,10 @@ fn prepare_command_job(batch: &Batch, job: &Job, scheduler: &Scheduler, batch_di
         memory_bytes: job.request.memory_bytes,
         resources: job.request.resources.iter().map(|(name, count)| (name.clone(), *count)).collect(),
         captures_output: !job.discards_output,
-        service: job.service.as_ref().map(|service| Box::new(service.to_agent_config(!batch.cluster.is_local()))),
+        service: job
+            .service
+            .as_ref()
+            .map(|service| Box::new(service.to_agent_config(job.interpreter.as_ref(), !batch.cluster.is_local()))),
         required_services: required_service_names(batch, job),
     };
     let default_retries = 0;

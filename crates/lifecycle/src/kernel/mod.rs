@@ -2,8 +2,7 @@
 
 pub mod disk_space;
 
-use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use kernels::KernelPlan;
 use titan_config::Error;
@@ -55,15 +54,9 @@ pub fn build_plan(run: &KernelRun) -> Result<Box<dyn KernelPlan>, Error> {
     Ok(plan)
 }
 
-/// Checks that every output is writable and has a distinct path. Relative paths are resolved against `working_dir`.
+/// Checks that every output is writable. Relative paths are resolved against `working_dir`.
 pub fn check_outputs_writable(run: &KernelRun, working_dir: &Path) -> Result<(), Error> {
-    let mut names_by_path: BTreeMap<PathBuf, &str> = BTreeMap::new();
     for (name, target) in &run.outputs {
-        let Some(path) = target.path() else { continue };
-        if let Some(other_name) = names_by_path.insert(output_check::canonical_path(&working_dir.join(path)), name) {
-            let message = format!("--{other_name} and --{name} both write to {}", path.display());
-            return Err(Error::usage(message).with_hint("use a different path for each output"));
-        }
         output_check::check_target(target, working_dir)
             .map_err(|reason| Error::usage(format!("--{name}: {reason}")))?;
     }

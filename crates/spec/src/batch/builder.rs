@@ -77,6 +77,7 @@ impl Diagnostic for JobError {}
 pub enum JobOption {
     Input(usize),
     Output(usize),
+    Interpreter,
     Stdin,
     Workdir,
     Sync,
@@ -95,6 +96,7 @@ impl JobOption {
         match self {
             Self::Input(_) => "inputs",
             Self::Output(_) => "outputs",
+            Self::Interpreter => "interpreter",
             Self::Stdin => "stdin",
             Self::Workdir => "workdir",
             Self::Sync => "sync",
@@ -115,6 +117,8 @@ pub enum JobErrorKind {
     Requires(JobOption),
     #[error("the option does not apply to a kernel")]
     NotForKernels,
+    #[error("the interpreter has no effect without a script")]
+    NoScript,
     #[error("a job cannot have both 'rerun' and 'idempotent'")]
     ConflictsWithRerun,
     #[error("tasks with inputs or outputs run in scratch directories")]
@@ -151,6 +155,10 @@ impl JobBuilder {
             // Rerun a task only once its earlier attempt is known to have stopped.
             Some(false) => job.rerun = Some(RerunPolicy::Lost),
             None => {}
+        }
+
+        if !job.has_scripts() && job.interpreter.take().is_some() {
+            reject(JobOption::Interpreter, JobErrorKind::NoScript);
         }
 
         let syncs_project = self.sync == Some(true);

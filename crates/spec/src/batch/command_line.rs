@@ -11,9 +11,12 @@ use super::job::{Job, RunSpec, StdinSpec, expand_command};
 
 /// Returns the command of a task, quoted for `sh`.
 pub fn command_line(job: &Job, values: &[Vec<u8>], number: u64) -> Vec<u8> {
-    let args: Vec<Vec<u8>> = expand_command(&job.run, values, number).iter().map(CommandArg::preview).collect();
+    let args: Vec<Vec<u8>> =
+        expand_command(&job.run, job.interpreter.as_ref(), values, number).iter().map(CommandArg::preview).collect();
     let format_command = || match &job.run {
-        RunSpec::Shell(_) => shell::format_script(args.last().map(Vec::as_slice).unwrap_or_default()),
+        RunSpec::Shell(script) if job.interpreter.is_none() && !script.is_of_values() => {
+            shell::format_script(args.last().map(Vec::as_slice).unwrap_or_default())
+        }
         _ => shell::join_quoted(&args),
     };
     match (&job.stdin, job.stdin.is_chunk().then(|| InputChunk::from_values(values)).flatten()) {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use kernels::OutputKind;
 use serde::{Deserialize, Serialize};
 use titan_config::as_text;
+use titan_config::templates::shell::Interpreter;
 use titan_config::templates::{ShellTemplate, Template};
 use titan_config::units::{UnitError, human_duration};
 use titan_config::values::split::SplitRules;
@@ -29,6 +30,9 @@ pub struct Job {
     pub name: String,
     /// The command or kernel that the tasks run.
     pub run: RunSpec,
+    /// The shell that runs the job's scripts, instead of `/bin/sh`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub interpreter: Option<Interpreter>,
     /// The source of each task's values, which are substituted for the placeholders in the job's templates.
     pub values: JobValues,
     /// Files that are uploaded for each task.
@@ -54,7 +58,7 @@ pub struct Job {
     pub env: Vec<EnvVar>,
     /// Working directory of the tasks.
     pub workdir: Workdir,
-    /// A `sh` script that runs once per host, before the first task. Tasks inherit the environment that it sets up.
+    /// A script that runs once per host, before the first task. Tasks inherit the environment that it sets up.
     #[serde(with = "as_text")]
     pub setup: Option<Vec<u8>>,
     /// Maximum run time of a task.
@@ -155,7 +159,7 @@ impl Checkpoint {
 pub enum RunSpec {
     /// A program and its arguments.
     Command(Vec<Template>),
-    /// A script for `sh -c`.
+    /// A script for the job's interpreter.
     Shell(ShellTemplate),
     /// A single kernel run, divided among the tasks.
     Kernel(KernelRun),
@@ -387,6 +391,11 @@ impl Job {
         !self.shared_inputs.is_empty() || self.sync.is_some()
     }
 
+    /// Returns `true` if the job's interpreter has anything to run.
+    pub fn has_scripts(&self) -> bool {
+        matches!(self.run, RunSpec::Shell(_)) || self.setup.is_some() || self.service.is_some()
+    }
+
     /// Returns `true` if the tasks run a command rather than a kernel.
     pub fn is_command(&self) -> bool {
         matches!(self.run, RunSpec::Command(_) | RunSpec::Shell(_))
@@ -394,11 +403,19 @@ impl Job {
 }
 
 /// Expands a task's command into the program and its arguments. Returns an empty list for a kernel.
-pub fn expand_command(run: &RunSpec, values: &[Vec<u8>], task_number: u64) -> Vec<CommandArg> {
+pub fn expand_command(
+    run: &RunSpec,
+    interpreter: Option<&Interpreter>,
+    values: &[Vec<u8>],
+    task_number: u64,
+) -> Vec<CommandArg> {
     match run {
         RunSpec::Command(args) => args.iter().flat_map(|arg| arg.expand_args(values, task_number)).collect(),
         RunSpec::Shell(script) => {
-            vec![CommandArg::from(&b"/bin/sh"[..]), CommandArg::from(&b"-c"[..]), script.expand(values, task_number)]
+            let program = interpreter.map_or("/bin/sh", |interpreter| &interpreter.program);
+            let options = interpreter.iter().flat_map(|interpreter| &interpreter.options).map(String::as_str);
+            let args = [program].into_iter().chain(options).chain(["-c"]).map(|arg| CommandArg::from(arg.as_bytes()));
+            args.chain([script.expand(values, task_number)]).collect()
         }
         RunSpec::Kernel(_) | RunSpec::KernelPerTask { .. } => Vec::new(),
     }

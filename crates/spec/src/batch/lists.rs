@@ -18,9 +18,9 @@ pub struct ValueLists {
     /// How the text of a source is parsed into values.
     #[serde(rename = "reading")]
     pub read_options: ValueReadOptions,
-    /// If set, tasks run in a random order derived from this seed. Otherwise, they run in input order.
+    /// Takes the place of [`ValueReadOptions::shuffle_seed`] in batches before format 5, which shuffled in memory.
     #[serde(rename = "shuffle")]
-    pub shuffle_seed: Option<u64>,
+    pub legacy_shuffle_seed: Option<u64>,
     /// Set only for batches that were started by Titan 0.1.0, so that resuming them yields the same values.
     #[serde(default)]
     #[serde(rename = "earlier")]
@@ -88,13 +88,17 @@ impl ValueLists {
         })
     }
 
+    pub fn is_shuffled(&self) -> bool {
+        self.read_options.shuffle_seed.or(self.legacy_shuffle_seed).is_some()
+    }
+
     /// Returns `true` if values are read on demand, so that the task count is not known in advance.
     ///
     /// Only a single file or pipe can be streamed: shuffling values or combining several sources requires reading them
     /// first.
     pub fn is_streamed(&self) -> bool {
         let is_file_or_pipe = |source: &ListSource| !matches!(source.kind, ListSourceKind::Values(_));
-        self.shuffle_seed.is_none() && self.sources.len() == 1 && self.sources.iter().any(is_file_or_pipe)
+        !self.is_shuffled() && self.sources.len() == 1 && self.sources.iter().any(is_file_or_pipe)
     }
 
     /// Returns `true` if the only source is a file that two readers can read independently. On macOS, those of

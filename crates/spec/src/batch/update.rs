@@ -115,6 +115,8 @@ pub fn diff_services(running: &[Job], reloaded: &[Job]) -> Result<Vec<ServiceUpd
         let property_changes = [
             ("replicas", new_service.values != old_service.values),
             ("resources and labels", new_service.request != old_service.request),
+            // The manager may be of a release that would ignore the interpreter.
+            ("interpreter", new_service.interpreter != old_service.interpreter),
             ("outputs", new_service.outputs != old_service.outputs),
             ("fixed ports", fixed_ports(new_service) != fixed_ports(old_service)),
             ("dependencies", dependency_names(reloaded, new_service) != dependency_names(running, old_service)),

@@ -28,6 +28,7 @@ const JOB_SCHEMA: SectionSchema = SectionSchema {
         "name",
         "command",
         "shell",
+        "interpreter",
         "kernel",
         "params",
         "array",
@@ -206,7 +207,11 @@ impl JobReader<'_, '_, '_> {
             let span = self.section.value_span(key);
             match kind {
                 // Not an error: the option came from `[defaults]`, and a job ignores the defaults that it cannot use.
-                JobErrorKind::Requires(_) | JobErrorKind::NotForKernels if !self.section.has_key(key) => continue,
+                JobErrorKind::Requires(_) | JobErrorKind::NoScript | JobErrorKind::NotForKernels
+                    if !self.section.has_key(key) =>
+                {
+                    continue;
+                }
                 JobErrorKind::Requires(required_option) => {
                     let required_value = if required_option == JobOption::Sync { " = true" } else { "" };
                     self.report(

@@ -161,6 +161,7 @@ const ROOT_SCHEMA: SectionSchema = SectionSchema {
         ("retries", MOVE_TO_DEFAULTS_HINT),
         ("priority", MOVE_TO_DEFAULTS_HINT),
         ("workdir", MOVE_TO_DEFAULTS_HINT),
+        ("interpreter", MOVE_TO_DEFAULTS_HINT),
         ("setup", MOVE_TO_DEFAULTS_HINT),
         ("host", "define hosts in a cluster file: titan batch --cluster cluster.toml"),
     ],

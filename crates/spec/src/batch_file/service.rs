@@ -28,6 +28,7 @@ const SERVICE_SCHEMA: SectionSchema = SectionSchema {
         "name",
         "command",
         "shell",
+        "interpreter",
         "replicas",
         "min_ready",
         "ports",
@@ -135,9 +136,10 @@ pub(super) fn read<'t>(
     let name = job::read_name(&mut section, "service has no name");
     let replicas = section.integer("replicas", 1..=MAX_REPLICAS).unwrap_or(1);
     let min_ready = section.integer("min_ready", 1..=replicas).unwrap_or(1);
-    // Services inherit only `env`, `setup` and `where` from `[defaults]`. Resource limits and retries are meant for
-    // jobs.
+    // Services inherit only `env`, `interpreter`, `setup` and `where` from `[defaults]`. Resource limits and retries
+    // are meant for jobs.
     let mut settings = InheritableSettings { env: defaults.env.clone(), ..InheritableSettings::default() };
+    settings.builder.job.interpreter.clone_from(&defaults.builder.job.interpreter);
     settings.builder.job.setup.clone_from(&defaults.builder.job.setup);
     settings.builder.job.request.constraints.clone_from(&defaults.builder.job.request.constraints);
     let settings = settings.with_overrides(&mut section);
@@ -178,6 +180,7 @@ pub(super) fn read<'t>(
         inputs,
         outputs,
         env,
+        interpreter: settings.builder.job.interpreter,
         setup: settings.builder.job.setup,
         request: settings.builder.job.request,
         retries: Some(max_restarts),

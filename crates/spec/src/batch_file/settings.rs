@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 
+use titan_config::templates::shell::Interpreter;
 use titan_config::toml_file::{ErrorCollector, SectionReader, SectionSchema, check_no_nul, integer_value, scalar_text};
 use titan_proto::files::has_glob;
 use toml::Spanned;
@@ -27,6 +28,7 @@ const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
         "retry_wait",
         "priority",
         "workdir",
+        "interpreter",
         "setup",
         "sync",
         "exclude",
@@ -43,6 +45,7 @@ const DEFAULTS_SCHEMA: SectionSchema = SectionSchema {
         ("base", "shared_inputs"),
         ("resource", "resources"),
         ("dir", "workdir"),
+        ("shell", "interpreter"),
     ],
 };
 
@@ -79,6 +82,7 @@ impl InheritableSettings {
             &mut job.request.constraints,
             section.parse_with("where", parse_where).map(|constraints| constraints.0),
         );
+        set_if_some(&mut job.interpreter, section.parse_with("interpreter", Interpreter::parse));
         set_if_some(&mut job.timeout, section.timeout("timeout"));
         set_if_some(&mut job.retries, section.integer("retries", 0..=1_000_000));
         set_if_some(&mut job.retry_wait, section.duration("retry_wait"));

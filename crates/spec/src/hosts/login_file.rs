@@ -1,4 +1,6 @@
 //! `--sshloginfile FILE`: a file with one host list per line, in the syntax of `--hosts`. `#` starts a comment.
+//!
+//! The lines of an MPI host file, such as `node slots=8`, are accepted too.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
@@ -41,7 +43,9 @@ fn parse(display_path: &str, text: &str) -> Result<Vec<String>, HostError> {
     let mut host_lists = Vec::new();
     for (line_number, line) in (1..).zip(text.trim_start_matches('\u{feff}').replace("\r\n", "\n").split(['\n', '\r']))
     {
-        let host_list = line.split('#').next().unwrap_or_default().trim();
+        let line = line.split('#').next().unwrap_or_default().trim();
+        let mpi_host = convert_mpi_line(line);
+        let host_list = mpi_host.as_deref().unwrap_or(line);
         let error_at_line = |source| HostError::List { origin: format!("{display_path}:{line_number}"), source };
         // Reject syntax that only other tools support: ssh commands and options, and GNU parallel's `@GROUP` prefix.
         if host_list.split(',').any(|host| host.trim().contains(char::is_whitespace)) || host_list.starts_with('@') {
@@ -59,6 +63,22 @@ fn parse(display_path: &str, text: &str) -> Result<Vec<String>, HostError> {
     }
 }
 
+/// Converts `HOST slots=N max_slots=M` to `N/HOST`. As in Open MPI, `slots` defaults to `max_slots`.
+fn convert_mpi_line(line: &str) -> Option<String> {
+    let (host, settings) = line.split_once(char::is_whitespace).filter(|(host, _)| !host.contains('/'))?;
+    let mut words = settings.split([' ', '\t', '=']).filter(|word| !word.is_empty());
+    let mut slots = None;
+    while let Some(key) = words.next() {
+        let count: u32 = words.next()?.parse().ok()?;
+        match key {
+            "slots" | "cpu" | "count" => slots = Some(count),
+            "max_slots" | "max-slots" => slots = slots.or(Some(count)),
+            _ => return None,
+        }
+    }
+    Some(format!("{}/{host}", slots?))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -72,10 +92,16 @@ mod tests {
     }
 
     #[test]
+    fn mpi_lines_set_slots() {
+        let text = "a slots=8\nme@b\tmax_slots=9 slots = 2 # small\nc max-slots=3\nd";
+        assert_eq!(parse("", text).unwrap(), ["8/a", "2/me@b", "3/c", "d"]);
+    }
+
+    #[test]
     fn errors_include_line_number() {
         for (text, expected_prefix) in [
             ("a\nssh -p 2222 b", ":2: 'ssh -p 2222 b' is not a host"),
-            ("a slots=4", ":1: 'a slots=4' is not a host"),
+            ("a slots=4 user=b", ":1: 'a slots=4 user=b' is not a host"),
             ("@big/a", ":1: '@big/a' is not a host"),
             ("a\n\n0/b", ":3: '0/b' has an invalid number of slots"),
             ("n[2-1]", ":1: 'n[2-1]' has a descending range"),

@@ -73,7 +73,9 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
         return Err(CliError::with_hint(exit::USAGE, "--json cannot be used with --dry-run or --check", hint));
     }
     let batch = build_batch(args)?;
+    let options = StartOptions { suggest_reuse: !args.fresh, ..frontend::start_options(&args.common.storage) };
     if args.check {
+        titan_lifecycle::check(&batch, &options, &*frontend::terminal())?;
         let (services, jobs): (Vec<&Job>, Vec<&Job>) = batch.jobs.iter().partition(|job| job.service.is_some());
         let task_count = jobs.iter().copied().map(count_tasks).sum::<Result<u64, titan_config::Error>>()?;
         let jobs_label = pluralize(jobs.len() as u64, "job");
@@ -86,6 +88,7 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
         return Ok(exit::SUCCESS);
     }
     if args.dry_run {
+        titan_lifecycle::scripts::warn(&batch, &*frontend::terminal());
         return dry_run::print_tasks(&batch);
     }
     if args.reuse && background::handover_placement().is_some() {
@@ -96,7 +99,6 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
             hint,
         ));
     }
-    let options = StartOptions { suggest_reuse: !args.fresh, ..frontend::start_options(&args.common.storage) };
     Ok(crate::batch::run(NewBatch::create(batch, options, frontend::terminal())?.open()?)?)
 }
 

@@ -5,6 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
+use titan_config::templates::shell::Interpreter;
 use titan_config::units::{parse_duration, parse_memory, parse_size, parse_timeout};
 use titan_manager::{HaltPolicy, LoadLimit};
 use titan_spec::batch::builder::{GpuAmount, MAX_CPUS};
@@ -47,6 +49,9 @@ pub(crate) struct MapArgs {
     pub(crate) printing: PrintingOptions,
     #[command(flatten)]
     pub(crate) gnu: GnuOptions,
+    /// Name of the batch, which other commands accept in place of its ID
+    #[arg(long, value_name = "NAME", default_value = "map", value_parser = NonEmptyStringValueParser::new(), help_heading = "Batches")]
+    pub(crate) name: String,
 }
 
 const MAP_EXAMPLES: &str = "\
@@ -86,9 +91,12 @@ More examples:
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Values")]
 pub(crate) struct ValueOptions {
-    /// Run a shell (sh) command line; values are quoted automatically
+    /// Run a script in sh or --interpreter; values are quoted for you
     #[arg(short = 's', long, value_name = "SCRIPT")]
     pub(crate) script: Option<OsString>,
+    /// Shell for scripts, with its options, such as 'bash -euo pipefail'; one of sh, bash and dash [default: /bin/sh]
+    #[arg(long, value_name = "SHELL", value_parser = Interpreter::parse)]
+    pub(crate) interpreter: Option<Interpreter>,
     /// Read values from a file, one per line (- for stdin)
     #[arg(short = 'a', long = "arg-file", value_name = "FILE")]
     pub(crate) arg_files: Vec<OsString>,
@@ -156,6 +164,9 @@ pub(crate) struct ValueOptions {
     /// in each chunk: one line (:), a number of lines, or the match of a regular expression
     #[arg(long, value_name = ":")]
     pub(crate) header: Option<String>,
+    /// Ignore the first line of the first source
+    #[arg(long, alias = "skipfirstline")]
+    pub(crate) skip_first_line: bool,
     /// Run the tasks in random order
     #[arg(long)]
     pub(crate) shuf: bool,
@@ -226,7 +237,7 @@ pub(crate) struct ProcessOptions {
     /// Set an environment variable for tasks; NAME alone copies the local value
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub(crate) env: Vec<OsString>,
-    /// Shell (sh) script to run once per host before the first task; tasks inherit its environment
+    /// Shell script to run once per host before the first task; tasks inherit its environment
     #[arg(long, value_name = "SCRIPT")]
     pub(crate) setup: Option<OsString>,
     /// Run tasks in the Python environment of uv.lock, pyproject.toml or requirements.txt; requires uv on this machine
@@ -247,7 +258,7 @@ pub(crate) struct ProcessOptions {
     pub(crate) idempotent: bool,
     /// Stop the batch early, as in --halt now,fail=1. WHEN is now (kill running tasks) or soon (let them finish). IF is
     /// the condition for stopping: fail=N, fail=N%, success=N or done=N
-    #[arg(long, alias = "halt-on-error", value_name = "WHEN,IF", value_parser = parse_halt)]
+    #[arg(long, alias = "halt-on-error", value_name = "WHEN,IF", value_parser = parse_halt, allow_negative_numbers = true)]
     pub(crate) halt: Option<HaltPolicy>,
     /// Minimum interval between task starts
     #[arg(long, value_name = "TIME", value_parser = parse_duration, allow_hyphen_values = true)]

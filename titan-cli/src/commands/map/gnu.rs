@@ -12,8 +12,8 @@ use super::args::MapArgs;
 use crate::exit::{self, CliError};
 
 /// Options that are accepted but have no effect. Titan always shows progress on a terminal, removes uploaded files and
-/// groups output, and it has no citation notice.
-const IGNORED_OPTIONS: [&str; 5] = ["bar", "eta", "will-cite", "cleanup", "group"];
+/// groups output, and it has no citation notice, profiles or other dialects.
+const IGNORED_OPTIONS: [&str; 9] = ["bar", "eta", "will-cite", "no-notice", "nn", "gnu", "plain", "cleanup", "group"];
 
 const PERL_HINT: &str = "use a placeholder of --plus, such as {/OLD/NEW}, or use -s and transform {} with sed";
 

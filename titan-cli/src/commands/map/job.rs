@@ -10,7 +10,7 @@ use rustix::fs::FileType;
 use titan_config::Error;
 use titan_config::templates::parser::{PlaceholderError, TemplateParser};
 use titan_config::templates::shell::quote_for_message;
-use titan_config::templates::{PathPart, Placeholder, ShellTemplate, Template, ValueSelector};
+use titan_config::templates::{ShellTemplate, Template};
 use titan_config::text::printable;
 use titan_manager::ResourceRequest;
 use titan_spec::batch::builder::{JobError, JobErrorKind, JobOption};
@@ -52,9 +52,10 @@ pub(crate) fn build(
         name: "map".to_owned(),
         run: match &values.script {
             Some(script) => RunSpec::Shell(parse_script(script.as_bytes(), parser, should_append_values)?),
-            None if command.is_empty() => RunSpec::Command(values_as_shell_command()),
+            None if command.is_empty() => RunSpec::Shell(ShellTemplate::of_values()),
             None => RunSpec::Command(parse_command(command, parser, should_append_values)?),
         },
+        interpreter: values.interpreter.clone(),
         stdin: match &process.stdin {
             None => chunk_stdin.unwrap_or_default(),
             Some(stdin) if stdin == "-" => StdinSpec::Saved,
@@ -123,6 +124,7 @@ fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, proc
             format!("with --pipe or --pipepart, {kind}"),
             "use {#} for the chunk number, or /dev/stdin as a file name; to pass {} literally, add -I @@",
         ),
+        JobErrorKind::NoScript => (format!("{flag}: {kind}"), "pass the command as a script: -s 'SCRIPT'"),
         _ => return usage_error(flag, kind),
     };
     CliError::with_hint(exit::USAGE, message, hint)
@@ -130,13 +132,6 @@ fn convert_job_error(JobError { option, kind }: &JobError, MapArgs { files, proc
 
 fn usage_error(flag: &str, message: &dyn Display) -> CliError {
     CliError::new(exit::USAGE, format!("{flag}: {message}"))
-}
-
-/// Returns a command that runs a task's values as a shell command line.
-fn values_as_shell_command() -> Vec<Template> {
-    let mut script = Template::default();
-    script.push_placeholder(Placeholder::Values { selector: ValueSelector::Joined, part: PathPart::Full, width: 0 });
-    vec![Template::from(&b"/bin/sh"[..]), Template::from(&b"-c"[..]), script]
 }
 
 /// Parses a program and its arguments. If they have no placeholder and `should_append_values` is set, appends `{}`.
@@ -294,6 +289,7 @@ mod tests {
             value_count: None,
             headers: &[],
             custom_placeholders: &[],
+            allows_regex_counts: false,
             plus: None,
         };
         build(
@@ -310,12 +306,12 @@ mod tests {
     fn flags_and_batch_file_keys_build_same_job() {
         let flags = "--sync --exclude *.tmp --base data --venv --gpus 0.5 --checkpoint state --checkpoint-interval 5s \
             --cpus 2 --memory 1G --resource license=1 --where !slow --timeout 1h --idempotent --env A=1 --setup true \
-            --workdir ... -i in* -o out-{#} train {#}";
+            --interpreter bash --workdir ... -i in* -o out-{#} train {#}";
         let toml = "[[job]]
             name = 'map'\ncommand = ['train', '{#}']\nsync = true\nexclude = ['*.tmp']\nshared_inputs = ['data']
             venv = true\ngpus = 0.5\ncheckpoint = 'state'\ncheckpoint_interval = '5s'\ncpus = 2\nmemory = '1G'
             resources = { license = 1 }\nwhere = '!slow'\ntimeout = '1h'\nidempotent = true\nenv = { A = 1 }
-            setup = 'true'\nworkdir = '...'\ninputs = ['in*']\noutputs = ['out-{#}']";
+            setup = 'true'\ninterpreter = 'bash'\nworkdir = '...'\ninputs = ['in*']\noutputs = ['out-{#}']";
         let file = batch_file::parse(Path::new("b.toml"), "b.toml", toml, &Default::default()).unwrap();
         assert_eq!(job_from_flags(flags).unwrap(), file.entries[0].job);
     }

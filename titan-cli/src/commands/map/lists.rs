@@ -21,6 +21,9 @@ use super::args::{MapArgs, ValueOptions};
 use super::split::SplitContext;
 use crate::exit::{self, CliError};
 
+/// Maximum size of a pipe that is shuffled or combined with other sources, which requires holding it in memory.
+const MAX_BUFFERED_PIPE_BYTES: u64 = 1 << 30;
+
 /// Builds the value lists of a new batch. Also returns the pipe to read while the batch runs, if any.
 pub(super) fn build(
     args: &MapArgs,
@@ -28,7 +31,11 @@ pub(super) fn build(
     slot_count: usize,
 ) -> Result<(ValueLists, Option<SavedPipe>), CliError> {
     let options = &args.values;
-    let read_options = parse_read_options(options)?;
+    let read_options = ValueReadOptions {
+        detects_preamble: true,
+        shuffle_seed: options.shuf.then(random_seed),
+        ..parse_read_options(options)?
+    };
     check_stdin_use(&sources, args)?;
     let first_file_size_bytes = match sources.first().map(|source| &source.kind) {
         Some(ListSourceKind::File(path)) if path != "-" => fs::metadata(path).map_or(0, |metadata| metadata.len()),
@@ -37,22 +44,22 @@ pub(super) fn build(
     let split_rules = args.split.rules(&SplitContext {
         records_per_task: options.max_args,
         header: options.header.as_deref(),
+        skips_first_line: options.skip_first_line,
         is_csv: options.csv,
         column_separator: options.colsep.as_ref(),
         delimiter: read_options.delimiter.clone(),
         bytes_per_slot: first_file_size_bytes / slot_count.max(1) as u64,
     })?;
-    let shuffle_seed = options.shuf.then(random_seed);
     let lists = ValueLists {
         sources,
         read_options,
-        shuffle_seed,
+        legacy_shuffle_seed: None,
         legacy_options: None,
         split_rules,
         packing: None,
         column_names: Vec::new(),
     };
-    open_pipes(lists, /* max_bytes */ u64::MAX)
+    open_pipes(lists, MAX_BUFFERED_PIPE_BYTES)
 }
 
 /// Opens the sources that are pipes.
@@ -62,7 +69,7 @@ pub(super) fn build(
 pub(crate) fn open_pipes(mut lists: ValueLists, max_bytes: u64) -> Result<(ValueLists, Option<SavedPipe>), CliError> {
     while let Some(path) = find_pipe(&lists.sources) {
         let (display_name, pipe) = open_pipe(&path)?;
-        if lists.sources.len() == 1 && lists.shuffle_seed.is_none() {
+        if lists.sources.len() == 1 && !lists.is_shuffled() {
             let saved_pipe = SavedPipe::new(&display_name, values::pipe_framing(&lists), pipe);
             lists.sources[0].kind = ListSourceKind::Pipe { name: display_name };
             return Ok((lists, Some(saved_pipe)));
@@ -146,6 +153,8 @@ pub(crate) fn parse_read_options(options: &ValueOptions) -> Result<ValueReadOpti
             trims_end: options.trim.as_ref().is_some_and(|sides| sides.contains('r')),
             end_marker: options.eof.clone(),
         },
+        skips_first_line: options.skip_first_line,
+        ..ValueReadOptions::default()
     })
 }
 

@@ -75,6 +75,7 @@ mod tests {
             value_count: Some(1),
             headers: &[],
             custom_placeholders: &[],
+            allows_regex_counts: false,
             plus: None,
         };
         find_warnings(&args, &parser)

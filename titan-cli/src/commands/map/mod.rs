@@ -6,13 +6,15 @@
 //! - [`split`] divides a stream into chunks, for `--pipe` and `--pipepart`.
 //! - [`job`] builds the job from the command and its options.
 //! - [`checks`], [`undeclared_inputs`] and [`collisions`] reject mistakes before any task starts.
-//! - [`misplaced_options`], [`literal_syntax`] and [`unused_stdin`] report input that does not have its usual effect.
+//! - [`misplaced_options`], [`command_mistakes`], [`literal_syntax`] and [`unused_stdin`] report input that does not
+//!   have its usual effect.
 //! - [`gnu`] handles the GNU parallel options that Titan ignores or rejects.
 //! - [`dry_run`] prints the commands without running them.
 
 pub(crate) mod args;
 pub(crate) mod checks;
 mod collisions;
+mod command_mistakes;
 mod dry_run;
 mod gnu;
 pub(crate) mod job;
@@ -37,7 +39,7 @@ use titan_config::values::header::TableHeader;
 use titan_engine::tasks::spec::workdir;
 use titan_lifecycle::logs::joblog_resume::{self, LoggedTasks};
 use titan_lifecycle::logs::unlogged_results::UnloggedResults;
-use titan_lifecycle::{NewBatch, OpenBatch, StartOptions};
+use titan_lifecycle::{NewBatch, OpenBatch, StartOptions, scripts};
 use titan_proto::command::{CommandArg, TaskWorkdir};
 use titan_spec::batch::job::expand_command;
 use titan_spec::batch::output::{LineTag, OutputDestination, OutputOrder, TaskOutputMode};
@@ -52,6 +54,9 @@ use crate::exit::{self, CliError};
 use crate::stdio::warning_handler;
 use args::{MAX_COMMAND_BYTES, MapArgs};
 
+/// Number of tasks whose values are inspected for warnings.
+const INSPECTED_ROWS: usize = 100;
+
 /// Runs `titan map`, and returns the exit code.
 pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     let reporting = &args.common.reporting;
@@ -63,8 +68,9 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     if !value_options.skip_option_check {
         reporting.warn(misplaced_options::check(&inline_sources)?);
     }
-    let mut batch = apply_options(args, args.common.new_batch("map", BatchKind::Command)?);
+    let mut batch = apply_options(args, args.common.new_batch(&args.name, BatchKind::Command)?);
     checks::check_options(args)?;
+    reporting.warn(command_mistakes::find_mistyped_separator(args, !inline_sources.is_empty()));
     job::check_command(&command, !inline_sources.is_empty(), args, &batch)?;
     reporting.warn(gnu::shell_syntax_warning(&command));
     let sources = collect_sources(args, inline_sources)?;
@@ -79,6 +85,8 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
     // then.
     let mut task_inputs =
         values::open(&lists, &batch.working_dir, saved_pipe.as_ref(), &warning_handler(args.printing.dry_run))?;
+    // Reading ahead in a pipe could block.
+    let first_rows = task_inputs.peek(if saved_pipe.is_none() && !args.split.is_active() { INSPECTED_ROWS } else { 0 });
     let column_names: Vec<_> = task_inputs.headers.iter().flat_map(TableHeader::names).cloned().collect();
     let parser = TemplateParser {
         default_placeholder: value_options.replace.as_deref().map_or(b"{}", OsStrExt::as_bytes),
@@ -86,16 +94,22 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
         value_count: task_inputs.values_per_task,
         headers: &task_inputs.headers,
         custom_placeholders: &args.gnu.custom_placeholders,
+        allows_regex_counts: value_options.replace.is_some() || args.split.is_active(),
         plus: value_options
             .plus
             .then(|| PlusOptions { task_count: task_inputs.task_count.filter(|_| !value_options.is_packed()) }),
     };
     reporting.warn(literal_syntax::find_warnings(args, &parser));
+    reporting.warn(command_mistakes::find_misread_braces(args, &command, &parser, first_rows.first()));
     if let Some(text) = &args.printing.tagstring {
         batch.output.mode = task_output_mode(args, Some(job::parse_tagstring(text, &parser)?));
     }
     let env = checks::parse_env_vars(&args.process.env)?;
     let mut job = job::build(args, &batch, &command, &parser, env, chunk_stdin)?;
+    if command.is_empty() && value_options.script.is_none() {
+        reporting
+            .warn(first_rows.iter().find_map(|row| scripts::find_warning(&batch, &job, "a command", &row.join(&b' '))));
+    }
     if let Some(mode) = value_options.pack_mode() {
         let max_bytes = value_options.max_chars.unwrap_or(MAX_COMMAND_BYTES) as usize;
         let packing = job.enable_packing(mode, max_bytes, slot_count).map_err(Error::from)?;
@@ -116,6 +130,7 @@ pub(crate) fn run(args: &MapArgs) -> Result<u8, CliError> {
         None => LoggedTasks::new(),
     };
     if args.printing.dry_run {
+        scripts::warn(&batch, &*frontend::terminal());
         return dry_run::dry_run(&batch, task_inputs.values, &logged_tasks);
     }
     let storage_dir = args.common.storage.batch_dir.as_deref();
@@ -236,17 +251,19 @@ fn check_first_tasks(args: &MapArgs, batch: &Batch, task_inputs: &mut TaskInputs
     let should_compare_outputs = should_check_files && !job.outputs.is_empty() && batch.settings.halt.is_none();
     let prefetch_count =
         task_inputs.task_count.map_or(0, |_| if should_compare_outputs { collisions::MAX_CHECKED_TASKS } else { 1 });
-    let prefetched_values: Vec<_> = task_inputs.values.by_ref().take(prefetch_count).collect();
+    let prefetched_values = task_inputs.peek(prefetch_count);
     if should_compare_outputs {
-        collisions::check(batch, job, prefetched_values.iter().flatten())?;
+        collisions::check(batch, job, prefetched_values.iter())?;
     }
-    let first_values = prefetched_values.first().and_then(|values| values.as_ref().ok()).cloned();
-    // Put the prefetched values back at the front of the iterator.
-    let remaining_values = std::mem::replace(&mut task_inputs.values, Box::new(std::iter::empty()));
-    task_inputs.values = Box::new(prefetched_values.into_iter().chain(remaining_values));
+    let first_values = prefetched_values.into_iter().next();
     let command = match &job.run {
         titan_spec::batch::RunSpec::Command(_) => {
-            expand_command(&job.run, first_values.as_deref().unwrap_or_default(), /* task number */ 1)
+            expand_command(
+                &job.run,
+                job.interpreter.as_ref(),
+                first_values.as_deref().unwrap_or_default(),
+                /* task number */ 1,
+            )
         }
         _ => Vec::new(),
     };

@@ -58,6 +58,7 @@ pub(super) struct SplitContext<'a> {
     pub(super) records_per_task: Option<u32>,
     /// The value of `--header`.
     pub(super) header: Option<&'a str>,
+    pub(super) skips_first_line: bool,
     pub(super) is_csv: bool,
     pub(super) column_separator: Option<&'a OsString>,
     pub(super) delimiter: ValueDelimiter,
@@ -104,6 +105,11 @@ impl SplitOptions {
             return Ok(None);
         }
         let header = match context.header {
+            None if context.skips_first_line => HeaderRule::SkippedLine,
+            Some(_) if context.skips_first_line => {
+                let hint = "remove the line first: tail -n +2 FILE | titan map --pipe …";
+                return Err(usage_error("--skip-first-line cannot be used with --header when splitting input", hint));
+            }
             // By default, CSV input has one header row, and other input has none.
             None => HeaderRule::from_line_count(context.is_csv.into()),
             Some(text) => HeaderRule::parse(text).map_err(|error| {

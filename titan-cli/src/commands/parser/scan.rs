@@ -9,12 +9,14 @@ use clap::{Arg, Command};
 
 use super::lookup::{find_long, find_short, requires_value};
 use crate::host_options::{is_agent_count, is_srun_options};
+use crate::options::is_progress_mode;
 
 /// Returns `true` if an argument that follows an option is its value.
 type ValuePredicate = fn(&str) -> bool;
 
 /// The options whose value is optional.
-const OPTIONAL_VALUES: [(&str, ValuePredicate); 2] = [("--local", is_agent_count), ("--slurm", is_srun_options)];
+const OPTIONAL_VALUES: [(&str, ValuePredicate); 3] =
+    [("--progress", is_progress_mode), ("--local", is_agent_count), ("--slurm", is_srun_options)];
 
 pub(super) struct ScannedArgs {
     /// The arguments, with `--local 2` rewritten as `--local=2`.

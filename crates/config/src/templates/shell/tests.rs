@@ -70,6 +70,7 @@ fn detects_quote_context() {
         ("echo a \\\n {}", Word),
         ("ls file[0-9]{}", Unquoted),
         ("[ -f {} ]", Word),
+        ("for ((i = 0; i < ${#a[@]}; i++)); do echo {}; done", Word),
     ] {
         assert_eq!(first_context(script), Ok(expected), "{script}");
     }
@@ -99,6 +100,7 @@ fn rejects_unquotable_placeholders() {
         "p $((echo a) | cat) {}",
         "p \"$[1]\" {}",
         "((x = {}))",
+        "((x << 1))\necho {}",
         "a[{}]=1",
         "p $\\\n(echo {})",
     ] {
@@ -178,7 +180,8 @@ fn trim_trailing_newlines(value: &[u8]) -> &[u8] {
 }
 
 /// Scripts with tricky syntax. Most pass the value to the function `p`, which prints each argument between `<` and `>`.
-const SCRIPTS: [&str; 38] = [
+const SCRIPTS: [&str; 39] = [
+    "((n += 1))#'\np {}",
     "p {}",
     "p \"{}\"",
     "p '{}'",
