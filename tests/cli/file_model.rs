@@ -757,6 +757,90 @@ fn wal_is_not_written_beside_locally_edited_database() {
     }
 }
 
+/// Creates an environment with the empty SQLite database `a.db`, and two scripts:
+///
+/// - `./add ROW` commits a row. If the row starts with `wal`, it stays in the WAL, and `a.db` does not change.
+/// - `./rows DATABASE...` prints one line with the rows of each database.
+fn env_with_database() -> Option<TestEnv> {
+    let env = require_programs(&[PYTHON]).then(env_with_host)?;
+    let header = format!("#!{PYTHON}\nimport os, sqlite3, sys");
+    let add_code = "db = sqlite3.connect('a.db', isolation_level=None)
+db.executescript('pragma journal_mode=wal; create table if not exists t(x)')
+for row in sys.argv[1:]:
+    db.execute('insert into t values (?)', [row])
+    if row.startswith('wal'): os._exit(0)
+db.close()";
+    let rows_code = "for path in sys.argv[1:]: print(*(x for x, in sqlite3.connect(path).execute('select x from t')))";
+    env.write("add", format!("{header}\n{add_code}"));
+    env.write("rows", format!("{header}\n{rows_code}"));
+    env.run_sh("chmod +x add rows && ./add").assert_exit_code(0);
+    Some(env)
+}
+
+#[test]
+fn conflicting_wal_is_saved_with_its_unchanged_database() {
+    for (first, second) in [("closed", "wal"), ("wal", "closed"), ("wal1", "wal2")] {
+        let Some(env) = env_with_database() else { return };
+        run_map(&env, "--sync", "./add {}", &format!("{first} {second}")).assert_exit_code(0);
+        let rows = env.run_sh("$titan fetch >&2 && ./rows a.db a.*-2.db *-2/a.db").assert_exit_code(0).stdout_text();
+        assert_eq!(rows, format!("{first}\n{second}\n{second}\n"));
+    }
+}
+
+#[test]
+fn wal_of_failed_task_is_retained_with_its_unchanged_database() {
+    let Some(env) = env_with_database() else { return };
+    run_map(&env, "--sync", "test -s a.db && ./add {}; false", "wal1 wal2").assert_exit_code(1);
+    assert_eq!(env.run_sh("$titan fetch >&2 && ./rows a.db *-[12]/a.db").stdout_text(), "\nwal1\nwal2\n");
+}
+
+#[test]
+fn declared_database_is_downloaded_with_its_wal() {
+    for options in ["--sync -o a.db", "--base add -i a.db -o a.db", "--base add -o '*.db'"] {
+        let Some(env) = env_with_database() else { return };
+        run_map(&env, options, "./add {}", "wal").assert_exit_code(0);
+        assert_eq!(env.run_sh("./rows a.db").stdout_text(), "wal\n", "{options}");
+    }
+}
+
+#[test]
+fn wal_is_not_written_beside_symlink_to_its_database() {
+    let Some(env) = env_with_database() else { return };
+    env.run_sh("mv a.db real.db; ln -s real.db a.db").assert_exit_code(0);
+    run_map(&env, "--base add -o a.db", "./add {}", "wal").assert_stderr_contains("did not write a.db-wal");
+    assert_eq!(env.run_sh("$titan fetch >&2 && ./rows *-1/a.db").stdout_text(), "wal\n");
+}
+
+#[test]
+fn wal_is_not_written_beside_identical_database_that_is_in_use() {
+    let Some(env) = env_with_database() else { return };
+    let file = fs::File::options().append(true).open(env.path("a.db")).unwrap();
+    rustix::fs::fcntl_lock(&file, rustix::fs::FlockOperation::LockExclusive).unwrap();
+    run_map(&env, "--sync", "./add {}", "wal").assert_exit_code(0);
+    drop(file);
+    assert_eq!(env.run_sh("./rows a.db a.*-1.db").stdout_text(), "\nwal\n");
+}
+
+#[test]
+fn successor_receives_each_wal_beside_its_own_database() {
+    for (first, second) in [("closed", "wal"), ("wal", "closed")] {
+        let Some(env) = env_with_database() else { return };
+        let [first_script, second_script] = [first, second].map(|row| format!("./add {row}"));
+        let read_job = ("c", "after = ['a', 'b']\noutputs = ['seen']", "./rows a.db a.*.db | sort > seen");
+        write_batch_file(&env, "sync = true", &[("a", "", &first_script), ("b", "", &second_script), read_job]);
+        env.run_titan("batch b.toml --local -j1").assert_exit_code(0);
+        assert_eq!(env.read_text("seen"), "closed\nwal\n", "{first} first");
+    }
+}
+
+#[test]
+fn reading_database_does_not_count_as_writing_it() {
+    let Some(env) = env_with_database() else { return };
+    // A read-only connection leaves these two files behind.
+    run_map(&env, "--sync", "touch a.db-wal; echo index > a.db-shm; false", "1").assert_exit_code(1);
+    assert_eq!(env.run_sh("$titan fetch >&2 && ls *-1").stdout_text(), "a.db-shm\na.db-wal\n");
+}
+
 #[test]
 fn stale_wal_of_replaced_database_is_moved_to_backup() {
     let env = env_with_host();
@@ -843,10 +927,11 @@ fn local_symlinks_are_not_overwritten() {
 fn inputs_and_outputs_work_through_project_symlinks() {
     let env = env_with_host();
     env.run_sh("mkdir data; echo data > .gitignore; echo in > data/a; ln -s data alias").assert_exit_code(0);
-    // The only message from titan is the one that lists the hosts, so there are no warnings.
+    // Titan only describes what it syncs, so there are no warnings.
     run_map(&env, "--sync -i alias/a -o alias/b", "cp alias/a alias/b", "1")
         .assert_exit_code(0)
-        .assert_stderr_count(1, "titan:");
+        .assert_stderr_contains("arrive empty")
+        .assert_stderr_count(2, "titan:");
     assert_eq!(env.read_text("data/b"), "in\n");
 }
 

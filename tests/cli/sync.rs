@@ -4,6 +4,7 @@
 //! `--sync` sends the whole project to every task, except for ignored files. `--base PATH` sends the given path to
 //! every task.
 
+use titan_prerequisites::require_programs;
 use titan_tests::test_env::batches::{self, latest_batch_id};
 use titan_tests::test_env::shell_hosts::{THREE_HOSTS, wait_for_task_counts, write_shell_cluster};
 use titan_tests::test_env::{TestEnv, TestProcess};
@@ -36,7 +37,8 @@ fn ignored_files_are_uploaded_only_if_listed_explicitly() {
     assert_eq!(output.stdout_text(), "./.gitignore ./pkg/code.py ./run.sh\n");
     assert_eq!(
         output.stderr,
-        "titan: syncing 3 files (43 B); leaving out .env, .git/, .venv/, c.toml, results/, pkg/__pycache__/\n"
+        "titan: syncing 3 files (43 B); leaving out .env, .git/, .venv/, c.toml, results/, pkg/__pycache__/\n\
+         titan: apart from declared inputs, these directories arrive empty (exclude them to omit them): results/\n"
     );
     assert_eq!(
         list_synced_files("--exclude '*.py' --base .env -i results/old").stdout_text(),
@@ -49,6 +51,49 @@ fn ignored_files_are_uploaded_only_if_listed_explicitly() {
         .assert_exit_code(0)
         .assert_stderr_contains("  send      run.sh\n")
         .assert_stderr_contains("  leave out pkg/\n");
+}
+
+#[test]
+fn emptied_directories_are_omitted_or_reported() {
+    let env = TestEnv::new();
+    env.write(".gitignore", "a.egg-info/\nb.dist-info/**/*.txt\n/conda\nout/\nunused/\n*.csv\n");
+    env.write("runs/.gitignore", "*");
+    for name in ["a.egg-info/PKG-INFO", "b.dist-info/sub/a.txt", "conda/conda-meta/history", "out/old", "data/x/a.csv"]
+    {
+        env.write(name, "");
+    }
+    let list_directories = |options: &str| {
+        env.run_sh(&format!("mkdir -p unused; $titan map -n0 --sync {options} -s 'echo */' ::: 1")).assert_exit_code(0)
+    };
+    // `unused` is not reported, because it is empty in a local run too.
+    let output = list_directories("");
+    output.assert_stderr_contains("omit them): data/, out/, runs/\n");
+    assert_eq!(output.stdout_text(), "data/ out/ runs/ unused/\n");
+    list_directories("--dry-run").assert_stderr_contains("  empty     out/\n");
+    let output = list_directories("--base a.egg-info --base data --exclude out --exclude runs");
+    assert_eq!(output.assert_stderr_excludes("arrive empty").stdout_text(), "a.egg-info/ data/ unused/\n");
+}
+
+#[test]
+fn ignored_files_follow_settings_of_git_repository() {
+    if !require_programs(&["git"]) {
+        return;
+    }
+    let env = TestEnv::new();
+    env.write(".gitignore", ".*\ndata/\n*.jpg\n");
+    env.write("../home/excludes", "notes\n");
+    for name in ["data/tracked", "data/private", "A.JPG", "notes", "main.py"] {
+        env.write(name, "");
+    }
+    env.run_sh("git init -q && git add -f data/tracked && mv data Data").assert_exit_code(0);
+    for (setting, expected) in [
+        ("core.ignoreCase false", "./A.JPG ./Data/private ./Data/tracked ./main.py ./notes\n"),
+        ("core.ignoreCase yes", "./Data/tracked ./main.py ./notes\n"),
+        ("core.excludesFile '~/excludes'", "./Data/tracked ./main.py\n"),
+    ] {
+        let output = env.run_sh(&format!("git config {setting}; $titan map -n0 --sync -s '{LIST_FILES_SCRIPT}' ::: 1"));
+        assert_eq!(output.assert_exit_code(0).stdout_text(), expected, "{setting}");
+    }
 }
 
 #[test]

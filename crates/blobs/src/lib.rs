@@ -5,12 +5,14 @@
 //! - [`partial`]: the files of blobs that are still being written.
 //! - [`download`]: requests the blobs that a store lacks. [`delta`] finds their parts in earlier versions.
 //! - [`archive`]: serializes directory trees as a stream of records.
+//! - [`database`]: recognizes databases and their journals.
 //! - [`parallel`]: spreads the work for many files over threads.
 
 #![forbid(unsafe_code)]
 #![expect(missing_docs, reason = "internal crate: self-explanatory items are not documented")]
 
 pub mod archive;
+pub mod database;
 pub mod delta;
 pub mod download;
 pub mod parallel;

@@ -58,7 +58,10 @@ fn take_snapshot(
 }
 
 /// Returns the notices about a job's shared inputs: their size, exclusions, and files that may surprise the user.
-fn describe_shared_files(job: &Job, SharedFiles { files, unsent_paths, git_error }: &SharedFiles) -> Vec<String> {
+fn describe_shared_files(
+    job: &Job,
+    SharedFiles { files, unsent_paths, emptied_dirs, git_error }: &SharedFiles,
+) -> Vec<String> {
     let mut lines = Vec::new();
     if job.sync.is_some() {
         let (file_count, total_bytes) = listing::count_files_and_bytes(files);
@@ -71,6 +74,12 @@ fn describe_shared_files(job: &Job, SharedFiles { files, unsent_paths, git_error
             "syncing {} ({}){exclusions}",
             pluralize(file_count as u64, "file"),
             human_size(total_bytes)
+        ));
+    }
+    if !emptied_dirs.is_empty() {
+        lines.push(format!(
+            "apart from declared inputs, these directories arrive empty (exclude them to omit them): {}",
+            format_path_list(emptied_dirs)
         ));
     }
     if let Some(error) = git_error {

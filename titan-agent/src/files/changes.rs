@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::fs::Metadata;
 use std::path::Path;
 
+use titan_blobs::database::{database_of_log, is_database};
 use titan_fs::as_path;
 use titan_proto::files::{CACHE_MARKER_FILES, is_cache_or_git_name, is_disposable_cache, is_in_git_dir, parent_dirs};
 
@@ -87,6 +88,26 @@ impl<'a> ChangeCollector<'a> {
         };
         let size_bytes = if metadata.is_file() { metadata.len() } else { 0 };
         self.changes.push(FileChange { path: rel_path.to_vec(), is_dir: metadata.is_dir(), size_bytes, role });
+    }
+
+    /// Records a change to each database of which the task wrote only the transaction log, because that log is useless
+    /// without this version of the database. Returns their paths. Call this after all other changes are added.
+    pub(crate) fn add_logged_databases(&mut self) -> Vec<Vec<u8>> {
+        let mut databases = Vec::new();
+        for index in 0..self.changes.len() {
+            let log = &self.changes[index];
+            let Some(database) = database_of_log(&log.path).filter(|_| log.size_bytes > 0) else { continue };
+            let path = self.root.join(as_path(database));
+            if let Some(metadata) = path.symlink_metadata().ok().filter(Metadata::is_file)
+                && is_database(&path)
+                && !self.changes.iter().any(|change| change.path == database)
+            {
+                let database = database.to_vec();
+                self.add_modified_input(&database, &metadata);
+                databases.push(database);
+            }
+        }
+        databases
     }
 
     fn is_cache_root(&self, rel_path: &[u8], metadata: &Metadata) -> bool {

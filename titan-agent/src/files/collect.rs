@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use titan_blobs::archive::{ArchiveEntryError, find_entry_error, list_dir, list_recursive};
+use titan_blobs::database::{is_database, log_suffixes};
 use titan_fs::as_path;
 use titan_proto::files::{OutputPattern, has_glob, unescape_glob};
 
@@ -70,23 +71,36 @@ fn display_name(output: &OutputPattern) -> Vec<u8> {
     if output.is_glob && !has_glob(&output.text) { unescape_glob(&output.text) } else { output.text.clone() }
 }
 
-/// Returns the paths that match `output`, including the contents of matching directories.
+/// Returns the paths that match `output`, including the contents of matching directories and the transaction logs of
+/// matching databases.
 fn expand_pattern(task_dir: &Path, output: &OutputPattern) -> io::Result<BTreeSet<Vec<u8>>> {
     let mut paths = BTreeSet::new();
     if !output.is_glob {
-        return list_recursive(task_dir, &output.text, &mut paths).map(|()| paths);
+        return add_match(task_dir, &output.text, &mut paths).map(|()| paths);
     }
     let mut stack = vec![output.base_dir()];
     while let Some(dir) = stack.pop() {
         for rel_path in list_dir(task_dir, &dir)? {
             if output.matches(&rel_path) {
-                list_recursive(task_dir, &rel_path, &mut paths)?;
+                add_match(task_dir, &rel_path, &mut paths)?;
             } else if fs::symlink_metadata(task_dir.join(as_path(&rel_path))).is_ok_and(|metadata| metadata.is_dir()) {
                 stack.push(rel_path);
             }
         }
     }
     Ok(paths)
+}
+
+fn add_match(task_dir: &Path, rel_path: &[u8], paths: &mut BTreeSet<Vec<u8>>) -> io::Result<()> {
+    for suffix in log_suffixes() {
+        let log = [rel_path, suffix].concat();
+        if task_dir.join(as_path(&log)).symlink_metadata().is_ok_and(|log| log.is_file() && log.len() > 0)
+            && is_database(&task_dir.join(as_path(rel_path)))
+        {
+            paths.insert(log);
+        }
+    }
+    list_recursive(task_dir, rel_path, paths)
 }
 
 #[cfg(test)]

@@ -40,5 +40,6 @@ pub(crate) fn changes_since(marker_path: &Path, task_dir: &Path) -> Vec<FileChan
             changes.add(rel_path, metadata);
         }
     });
+    changes.add_logged_databases();
     changes.finish().0
 }

@@ -15,6 +15,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use titan_blobs::database::{is_database, log_suffixes};
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, OutputNoteKind};
 use titan_platform::fs::has_writer;
@@ -255,7 +256,7 @@ impl<'a> ConflictResolver<'a> {
             let resolved_path = resolve_path(&self.committer.project.root, &companion_path);
             let Some(metadata) = resolved_path.symlink_metadata().ok().filter(Metadata::is_file) else { continue };
             let has_database_signature =
-                companions::is_database(if database_of_journal.is_some() { &resolved_path } else { &file.temp_path });
+                is_database(if database_of_journal.is_some() { &resolved_path } else { &file.temp_path });
             let existing_file = self.inspect_existing_file(&companion_path, &resolved_path, metadata);
             if staged_content.is_some_and(|staged_content| {
                 staged_content.blob() == existing_file.content.and_then(CommittedContent::blob)
@@ -341,7 +342,10 @@ impl<'a> ConflictResolver<'a> {
             existing_file.metadata.is_file() || (existing_is_symlink && file.content.is_symlink());
         let has_same_content = existing_file.content.and_then(CommittedContent::blob) == file.content.blob();
         let committed_version = existing_file.content.filter(|_| existing_file.author != FileAuthor::User);
-        if has_same_content && existing_file.is_in_use {
+        if existing_file.is_in_use && self.has_written_log(file) {
+            // Even if the two databases are identical, the program that uses this one would not expect the task's log.
+            self.conflict_decision(file, &file.local_path, None)
+        } else if has_same_content && existing_file.is_in_use {
             CommitDecision::Discard
         } else if has_same_content {
             // Identical files do not conflict. But if an independent task wrote the existing file, a sequential local
@@ -372,6 +376,14 @@ impl<'a> ConflictResolver<'a> {
         } else {
             self.conflict_decision(file, &file.local_path, existing_file.conflicting_task())
         }
+    }
+
+    /// Returns `true` if the task wrote a transaction log of `file`, such as `a.db-wal` for `a.db`.
+    fn has_written_log(&self, file: &StagedFile) -> bool {
+        log_suffixes().any(|suffix| {
+            let log_path = [path_to_bytes(&file.local_path), suffix].concat();
+            matches!(self.staged_content_by_path.get(&log_path[..]), Some(CommittedContent::File(_)))
+        })
     }
 
     fn inspect_existing_file(&self, local_path: &Path, resolved_path: &Path, metadata: Metadata) -> ExistingFile {

@@ -12,6 +12,8 @@ use titan_proto::files::{
 };
 use titan_spec::paths::{DeclaredOutput, printable_path};
 
+use super::companions::is_log_of_output;
+
 use super::TaskFiles;
 
 /// Maximum number of output files per task, because each one uses memory on the local machine. The same limit applies
@@ -184,7 +186,9 @@ impl OutputCheck {
         let is_forbidden_git_path = |output: &DeclaredOutput| {
             !self.is_in_cache_section && is_in_git_dir(&entry.path) && output.pattern == OutputPattern::everything()
         };
-        if !self.outputs.iter().any(|output| output.pattern.covers(&entry.path) && !is_forbidden_git_path(output)) {
+        let includes_entry =
+            |output: &DeclaredOutput| output.pattern.covers(&entry.path) || is_log_of_output(entry, output);
+        if !self.outputs.iter().any(|output| includes_entry(output) && !is_forbidden_git_path(output)) {
             if entry.kind != FileEntryKind::Directory {
                 return Err(OutputCheckError::UndeclaredPath(entry.path.clone()));
             }
@@ -246,6 +250,16 @@ mod tests {
             file_record("x.png", 0),
         ];
         assert_eq!(check_stream(&["out", "*.png"], &stream), Ok(()));
+    }
+
+    #[test]
+    fn only_transaction_logs_may_accompany_declared_output() {
+        let check_with = |record| check_stream(&["a.db"], &[file_record("a.db", 0), record]);
+        assert_eq!(check_with(file_record("a.db-wal", 0)), Ok(()));
+        for path in ["b.db-wal", "a.db-wal/x", "a.db-wal-wal", "a.db.sh"] {
+            assert_eq!(check_with(file_record(path, 0)), Err(OutputCheckError::UndeclaredPath(path.into())));
+        }
+        assert!(check_with(entry_record("a.db-wal", FileEntryKind::Symlink { target: "x".into() })).is_err());
     }
 
     #[test]

@@ -1,12 +1,11 @@
 //! Recognizes *companion files* by name. A companion is valid only together with its *main file*: for example, the
 //! index `a.bam.bai` belongs to `a.bam`, and the database journal `a.db-wal` belongs to `a.db`.
 
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use titan_proto::files::DATABASE_JOURNAL_SUFFIXES;
-use titan_spec::paths::{path_from_bytes, path_to_bytes};
+use titan_blobs::database::{database_of_log, is_database};
+use titan_proto::files::{DATABASE_JOURNAL_SUFFIXES, FileEntry, FileEntryKind};
+use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
 
 /// Returns the path of the main file, assuming that `path` is a companion: `a.bam.bai` yields `a.bam`. Returns `None`
 /// if `path` does not end in a suffix that looks like a file extension.
@@ -36,17 +35,15 @@ pub(crate) fn database_path(journal_path: &Path) -> Option<&Path> {
         .map(path_from_bytes)
 }
 
-/// Returns `true` if a file starts with the signature of SQLite or DuckDB.
-pub(crate) fn is_database(path: &Path) -> bool {
-    let mut header = [0; 16];
-    path.is_file()
-        && File::open(path).and_then(|mut file| file.read_exact(&mut header)).is_ok()
-        && (header == *b"SQLite format 3\0" || header[8..12] == *b"DUCK")
-}
-
 /// If `path` is a database, returns the suffix and path of each of its existing journals, such as
 /// `("-wal", "a.db-wal")`. A copy of the database would be incomplete without them.
 pub(super) fn existing_journals(path: &Path) -> impl Iterator<Item = (&'static [u8], PathBuf)> {
     let candidates = DATABASE_JOURNAL_SUFFIXES.map(str::as_bytes).into_iter().zip(journal_paths(path));
     candidates.filter(|(_, journal_path)| journal_path.is_file() && is_database(path))
+}
+
+/// Returns `true` if `entry` is named like the transaction log of a declared output: `-o a.db` includes `a.db-wal`.
+pub(crate) fn is_log_of_output(entry: &FileEntry, output: &DeclaredOutput) -> bool {
+    matches!(entry.kind, FileEntryKind::File { .. })
+        && database_of_log(&entry.path).is_some_and(|database| output.pattern.matches(database))
 }

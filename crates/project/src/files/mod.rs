@@ -5,6 +5,7 @@
 //! - [`listing`]: expands declared inputs into files, directories and symlinks.
 //! - [`implied_dirs`]: adds the parent directories of inputs and outputs.
 //! - [`project`]: lists a project directory for `--sync`.
+//! - `emptied_dirs`: finds the directories that `--sync` would send without their contents.
 //! - `git`: finds git's tracked files and ignore files.
 //! - [`chunk`]: locates the part of a split file that a task reads from stdin.
 //! - [`contents`]: hashes input files, and reads ranges of them for upload.
@@ -20,6 +21,7 @@ pub mod check;
 pub mod chunk;
 pub(crate) mod companions;
 pub mod contents;
+mod emptied_dirs;
 mod error;
 mod git;
 pub mod implied_dirs;

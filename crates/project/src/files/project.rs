@@ -5,9 +5,9 @@
 //! `.titanignore`, git's index, the built-in detection of cache directories, and git's ignore files.
 //!
 //! An ignored directory is sent as an empty *placeholder*, because a command may rely on a directory such as `results`
-//! to exist.
+//! to exist. [`emptied_dirs`] has the exceptions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -15,14 +15,15 @@ use std::{fs, io};
 
 use ignore::Match;
 use ignore::gitignore::{Gitignore, GitignoreBuilder};
+use titan_blobs::database::is_database;
 use titan_fs::temp_files::is_temp_file_name;
 use titan_proto::files::{CACHE_MARKER_FILES, has_glob, is_cache_or_git_name, parent_dirs};
 use titan_spec::glob::compile_excludes;
 use titan_spec::paths::{DeclaredInput, path_from_bytes, path_to_bytes, printable_path};
 
-use super::git::{GitError, GitRepository, translate_pattern};
+use super::git::{CaseSensitivity, GitError, GitRepository, PathSet, translate_pattern};
 use super::listing::{InputFile, InputFileKind, list_allowing_external_symlinks};
-use super::{InputError, companions};
+use super::{InputError, companions, emptied_dirs};
 
 /// Name of the ignore files that only Titan reads. They override `.gitignore`.
 pub(crate) const IGNORE_FILE: &str = ".titanignore";
@@ -37,6 +38,8 @@ pub struct SharedFiles {
     /// The project paths that are not sent. A skipped directory is listed once, with a trailing slash: `target/` stands
     /// for everything below it.
     pub unsent_paths: Vec<Vec<u8>>,
+    /// The directories that have contents locally but arrive without any file, each with a trailing slash.
+    pub emptied_dirs: Vec<Vec<u8>>,
     /// The error if git failed to list its tracked files. In that case, git's ignore patterns apply to tracked files
     /// too.
     pub git_error: Option<GitError>,
@@ -76,7 +79,8 @@ pub(crate) fn list_shared_files(
     };
     unsent_paths.retain(|task_path| !is_sent(task_path));
     unsent_paths.sort();
-    Ok(SharedFiles { files: files.into_values().collect(), unsent_paths, git_error })
+    let emptied_dirs = emptied_dirs::remove_or_list(&mut files, &unsent_paths);
+    Ok(SharedFiles { files: files.into_values().collect(), unsent_paths, emptied_dirs, git_error })
 }
 
 /// The result of walking the project. Like [`SharedFiles`], but without the declared inputs, and keyed by task path.
@@ -108,6 +112,7 @@ enum SyncDecision {
 /// The ignore files that apply in a directory. Each list is in order of increasing precedence.
 #[derive(Clone, Default)]
 struct IgnoreRules {
+    git_case: CaseSensitivity,
     git_patterns: Vec<Rc<Gitignore>>,
     titan_patterns: Vec<Rc<Gitignore>>,
 }
@@ -118,10 +123,10 @@ struct ProjectWalker {
     exclude_matcher: Gitignore,
     titan_dirs: Vec<PathBuf>,
     /// The paths in git's index, relative to `root`.
-    tracked_paths: BTreeSet<Vec<u8>>,
+    tracked_paths: PathSet,
     /// The parent directories of tracked or reincluded paths. The walk enters them even if git ignores them or they are
     /// caches.
-    dirs_to_traverse: BTreeSet<Vec<u8>>,
+    dirs_to_traverse: PathSet,
     listing: ProjectListing,
 }
 
@@ -133,8 +138,8 @@ fn list_project(root: &Path, exclude_matcher: Gitignore, titan_dirs: &[PathBuf])
         root: root.clone(),
         exclude_matcher,
         titan_dirs,
-        tracked_paths: BTreeSet::new(),
-        dirs_to_traverse: BTreeSet::new(),
+        tracked_paths: PathSet::default(),
+        dirs_to_traverse: PathSet::default(),
         listing: ProjectListing::default(),
     };
     // If the project is a subdirectory of a repository, such as `repo/a/project`, the ignore files in `repo` and
@@ -183,21 +188,29 @@ impl ProjectWalker {
         let mut external_ignore_files = Vec::new();
         if let Some(repository) = GitRepository::open(directory) {
             rules.git_patterns.clear();
+            rules.git_case = repository.case_sensitivity();
             external_ignore_files.extend(repository.external_ignore_files());
-            self.read_git_index(&repository, directory);
+            self.read_git_index(&repository, directory, rules.git_case);
         }
         for file in external_ignore_files.into_iter().chain([directory.join(".gitignore")]) {
-            rules
-                .git_patterns
-                .extend(compile_patterns(directory, self.read_ignore_file(&file)?.lines().map(translate_pattern)));
+            rules.git_patterns.extend(compile_patterns(
+                directory,
+                rules.git_case,
+                self.read_ignore_file(&file)?.lines().map(translate_pattern),
+            ));
         }
         let patterns = self.read_ignore_file(&directory.join(IGNORE_FILE))?;
-        rules.titan_patterns.extend(compile_patterns(directory, patterns.lines().map(str::to_owned)));
+        rules.titan_patterns.extend(compile_patterns(
+            directory,
+            CaseSensitivity::Sensitive,
+            patterns.lines().map(str::to_owned),
+        ));
         // The walk must enter the parents of each reincluded path, such as `target` for the pattern `!target/release/`.
         for pattern in patterns.lines().filter_map(|line| line.trim_end().strip_prefix('!')) {
             for ancestor in parent_dirs(pattern.trim_matches('/').as_bytes()).take_while(|ancestor| !has_glob(ancestor))
             {
-                self.dirs_to_traverse.insert(self.task_path_of(&directory.join(path_from_bytes(ancestor))).to_vec());
+                self.dirs_to_traverse
+                    .insert(self.task_path_of(&directory.join(path_from_bytes(ancestor))), CaseSensitivity::Sensitive);
             }
         }
         Ok(())
@@ -205,15 +218,17 @@ impl ProjectWalker {
 
     /// Adds the repository's tracked files that lie in the project to `tracked_paths`, and their parents to
     /// `dirs_to_traverse`.
-    fn read_git_index(&mut self, repository: &GitRepository, repository_root: &Path) {
+    fn read_git_index(&mut self, repository: &GitRepository, repository_root: &Path, case: CaseSensitivity) {
         // The path is `sub` for a nested repository in `<root>/sub`. It is empty if the repository contains the whole
         // project.
         let repository_task_path = repository_root.strip_prefix(&self.root).unwrap_or(Path::new(""));
         let tracked_paths = repository.tracked_paths(&self.root.join(repository_task_path));
         for path in tracked_paths.map_err(|error| self.listing.git_error = Some(error)).unwrap_or_default() {
-            let task_path = path_to_bytes(&repository_task_path.join(path_from_bytes(&path))).to_vec();
-            self.dirs_to_traverse.extend(parent_dirs(&task_path).map(<[u8]>::to_vec));
-            self.tracked_paths.insert(task_path);
+            let task_path = repository_task_path.join(path_from_bytes(&path));
+            for parent in parent_dirs(path_to_bytes(&task_path)) {
+                self.dirs_to_traverse.insert(parent, case);
+            }
+            self.tracked_paths.insert(path_to_bytes(&task_path), case);
         }
     }
 
@@ -249,7 +264,7 @@ impl ProjectWalker {
             || (is_directory && CACHE_MARKER_FILES.iter().any(|marker| path.join(marker).exists()));
         // The journal of a database, such as `a.db-wal`, is sent whenever the database is.
         let is_included_database = |database: &Path| {
-            companions::is_database(database)
+            is_database(database)
                 && self.classify(database, /* is_directory */ false, parent_decision, rules) == SyncDecision::Included
         };
         match highest_precedence_match(&rules.titan_patterns) {
@@ -313,8 +328,13 @@ impl ProjectWalker {
 }
 
 /// Compiles ignore patterns, skipping invalid ones as git does. Returns `None` if no patterns remain.
-fn compile_patterns(directory: &Path, lines: impl Iterator<Item = String>) -> Option<Rc<Gitignore>> {
+fn compile_patterns(
+    directory: &Path,
+    case: CaseSensitivity,
+    lines: impl Iterator<Item = String>,
+) -> Option<Rc<Gitignore>> {
     let mut builder = GitignoreBuilder::new(directory);
+    builder.case_insensitive(case == CaseSensitivity::Insensitive).ok()?;
     let valid_count = lines.filter(|line| builder.add_line(None, line).is_ok()).count();
     (valid_count > 0).then(|| builder.build().ok()).flatten().map(Rc::new)
 }

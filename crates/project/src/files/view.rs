@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use titan_blobs::database::is_database;
 use titan_config::paths::resolve_path;
 use titan_manager::journal::{CommittedContent, FileAttributes, OutputCaveat};
 use titan_proto::files::{CACHE_MARKER_FILES, FileEntry, OutputPattern, is_safe_relative_path, parent_dirs};
@@ -106,7 +107,9 @@ impl InputView {
                 // The preferred version gets the original path. Each other version is inherited only if a conflict gave
                 // it another name in the project, and keeps that name.
                 let task_path = match version.location {
-                    _ if rank == 0 => path[prefix_len..].to_vec(),
+                    _ if rank == 0 && !is_journal_of_other_version(version_index, task, path, &version) => {
+                        path[prefix_len..].to_vec()
+                    }
                     VersionLocation::AtAlternatePath(_) => committed_path[prefix_len..].to_vec(),
                     _ => continue,
                 };
@@ -159,7 +162,7 @@ impl InputView {
             match self
                 .reconcile_newest_versions(version_index, task, path)
                 .into_iter()
-                .next()
+                .find(|version| !is_journal_of_other_version(version_index, task, path, version))
                 .filter(|_| is_safe_relative_path(&task_path))
             {
                 // A symlink that the input names directly must be followed. Do not inherit it, so that it is read from
@@ -274,7 +277,7 @@ impl InputView {
             // The shared inputs may contain journal files of an older version of this database, such as `a.db-wal`,
             // which would corrupt the new version. Remove them. The new version's own journal files sort after the
             // database, so later iterations overwrite their removal entries.
-            if matches!(content, CommittedContent::File(_)) && companions::is_database(&file.local_path) {
+            if matches!(content, CommittedContent::File(_)) && is_database(&file.local_path) {
                 for db_journal in companions::journal_paths(path_from_bytes(task_path))
                     .map(|db_journal| path_to_bytes(&db_journal).to_vec())
                 {
@@ -304,6 +307,26 @@ impl InputView {
 fn matches_like_shell(pattern: &OutputPattern, path: &[u8]) -> bool {
     let count_hidden = |path: &[u8]| path.split(|byte| *byte == b'/').filter(|name| name.starts_with(b".")).count();
     pattern.matches(path) && count_hidden(path) <= count_hidden(&pattern.text)
+}
+
+/// Returns `true` if `path` is the journal of a database, and a conflict has separated `journal` from the version of
+/// that database that `task` receives.
+fn is_journal_of_other_version(
+    version_index: &VersionIndex,
+    task: TaskId,
+    path: &[u8],
+    journal: &OutputVersion,
+) -> bool {
+    let Some(database_path) = companions::database_path(path_from_bytes(path)) else { return false };
+    let databases = find_newest_versions(version_index, task, &PathKey::from(path_to_bytes(database_path)));
+    let Some(&database) = databases.first().filter(|database| !database.content.is_unchanged()) else { return false };
+    let was_seen_by_journal_author = database.task == journal.task
+        || version_index
+            .order
+            .related_tasks(journal.task, database.task.job)
+            .is_some_and(|tasks| tasks.contains(&database.task));
+    !was_seen_by_journal_author
+        && [database, journal].iter().any(|version| matches!(version.location, VersionLocation::AtAlternatePath(_)))
 }
 
 /// Returns the versions of `path` that predecessors of `task` wrote and that no later predecessor replaced.

@@ -114,6 +114,13 @@ impl TaskWorkspace {
                 collector.add(rel_path, metadata);
             }
         });
+        for database in collector.add_logged_databases() {
+            intact_task_input_paths.remove(&database);
+            if let Some(index) = self.shared_index(&database) {
+                intact_stamps[index] = None;
+            }
+            paths_to_delete.push(database);
+        }
         let task_inputs = self.task_inputs.values().map(|(entry, _)| entry);
         invalidated_inputs.extend(task_inputs.filter(|entry| !intact_task_input_paths.contains(&entry.path)).cloned());
         for ((entry, original_stamp), current_stamp) in

@@ -19,6 +19,7 @@ use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
+use titan_blobs::database::{database_of_log, is_database};
 use titan_config::paths::resolve_path;
 use titan_fs::{UMASK, error_with_path, parent_dir};
 use titan_manager::journal::{CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNoteKind};
@@ -36,6 +37,7 @@ use titan_store::spool::for_each_record;
 use super::modes::{DirectoryMode, ModeChange, PERMISSION_BITS, is_executable, output_mode};
 use super::{ChangeSet, Committer, OutputDeclaration, ProjectContext, StagedFile, TaskInputVersion};
 use crate::files::TaskFiles;
+use crate::files::companions::is_log_of_output;
 use crate::files::listing::mtime_ns;
 
 const READ_BUFFER_BYTES: usize = 256 << 10;
@@ -144,6 +146,7 @@ impl<'a> ResultUnpacker<'a> {
             Ok(true)
         })?;
         self.finish_current_file()?;
+        self.join_logs_to_databases();
         self.build_change_set()
     }
 
@@ -164,8 +167,9 @@ impl<'a> ResultUnpacker<'a> {
             }
             return Ok(());
         }
-        let output =
-            output.ok_or_else(|| io::Error::other("received a file that is not among the declared outputs"))?;
+        let output = output
+            .or_else(|| self.task_files.outputs.iter().find(|output| is_log_of_output(sent_entry, output)))
+            .ok_or_else(|| io::Error::other("received a file that is not among the declared outputs"))?;
         let local_path = output.local_path(task_path);
         // For an output file, this is a placeholder that `finish_current_file` replaces with the real hash.
         let blob = sent_entry.blob().unwrap_or_default();
@@ -254,6 +258,40 @@ impl<'a> ResultUnpacker<'a> {
         }
         self.add_restricted_parents(output)?;
         self.add_unpacked_entry(sent_entry, local_path, destination, content, declaration)
+    }
+
+    /// Ties each transaction log that the task wrote, such as `a.db-wal`, to the database that it sent.
+    ///
+    /// The database counts as written even if its own file is unchanged, so that a conflict preserves both files. If
+    /// the database is not written at its own path, the log is not written either.
+    fn join_logs_to_databases(&mut self) {
+        for index in 0..self.unpacked_entries.len() {
+            // Hosts send entries in the order of their paths, so a database shortly precedes its log.
+            let (earlier_entries, [log, ..]) = self.unpacked_entries.split_at_mut(index) else { break };
+            let Some(database_path) = database_of_log(path_to_bytes(&log.local_path)) else { continue };
+            let database = earlier_entries
+                .iter_mut()
+                .rev()
+                .take_while(|entry| path_to_bytes(&entry.local_path).starts_with(database_path))
+                .find(|entry| path_to_bytes(&entry.local_path) == database_path);
+            let Some(database) = database.filter(|entry| entry.temp_path.as_deref().is_some_and(is_database)) else {
+                continue;
+            };
+            let has_content = log.temp_path.iter().any(|path| path.metadata().is_ok_and(|log| log.len() > 0));
+            if !has_content || !matches!(log.content, CommittedContent::File(_)) {
+                continue;
+            }
+            if let CommittedContent::UnchangedInput(blob) = database.content {
+                database.content = CommittedContent::File(blob);
+            }
+            let own_path = resolve_path(&self.committer.project.root, &database.local_path);
+            if matches!(log.destination, EntryDestination::Local(_))
+                && database.destination != EntryDestination::Local(own_path)
+            {
+                let reason = format!("it belongs with {}, which is not a regular file", database.local_path.display());
+                log.destination = EntryDestination::Blocked(reason);
+            }
+        }
     }
 
     /// Records an entry, and creates the temporary file that receives its content.
