@@ -4,11 +4,12 @@
 //! The working directory is the Python project, and `../wheels` serves as the package index. Most tests depend on the
 //! package `greet`, whose command prints its name and version.
 
+mod installation;
+
 use titan_prerequisites::{require, require_programs};
 use titan_tests::project_fixtures::setuptools_wheel;
 use titan_tests::test_env::shell_hosts::write_shell_cluster;
-use titan_tests::test_env::{ProcessOutput, TestEnv, TestProcess, WAIT_TIMEOUT};
-use titan_tests::testbed::wait_until;
+use titan_tests::test_env::{ProcessOutput, TestEnv};
 
 /// Python script that builds `../wheels/NAME-VERSION-TAG.whl`, which contains a module and a console script called
 /// `NAME`. Their `main` function prints the name and version.
@@ -417,6 +418,36 @@ fn conflicting_requirements_fail_until_project_is_locked() {
 }
 
 #[test]
+fn pylock_pins_versions_and_is_reported_if_outdated() {
+    let Some(env) = env_with_package_index() else { return };
+    env.write("util/pyproject.toml", format!("{UV_BUILD_SYSTEM}[project]\nname = 'util'\nversion = '1'"));
+    env.write("util/src/util/__init__.py", "import greet; greet.main()");
+    let run_util = || run_task(&env, "python -c 'import util'").assert_exit_code(0);
+    for version in [2, 1] {
+        env.write("../needs.in", format!("greet=={version}\n-e ./util"));
+        env.run_sh(&format!("{SET_SYSTEM_PATH}; uv pip compile ../needs.in -o pylock.toml")).assert_exit_code(0);
+        assert_eq!(run_util().assert_stderr_contains("of pylock.toml").stdout_text(), format!("greet {version}\n"));
+    }
+    env.write("requirements.txt", "Greet[x]<2 # ok\ngreet>1\nadded\nother; os_name == 'nt'\n-e ./util\n\n");
+    assert_eq!(run_util().assert_stderr_contains("does not satisfy greet>1, added;").stdout_text(), "greet 1\n");
+
+    env.write("pylock.toml", "requires-python = '>=4'");
+    run_task(&env, "greet").assert_exit_code(2).assert_stderr_contains("pylock.toml requires Python >=4");
+    env.run_sh("mv pylock.toml pylock.dev.toml; echo greet > requirements.txt").assert_exit_code(0);
+    run_task(&env, "greet").assert_exit_code(0).assert_stderr_contains("does not read pylock.dev.toml");
+}
+
+#[test]
+fn ignored_egg_info_does_not_hide_installed_package() {
+    let Some(env) = env_with_package_index() else { return };
+    env.write("requirements.txt", "greet\n");
+    env.write(".gitignore", "*.egg-info/\n");
+    env.write("greet.egg-info/PKG-INFO", "Name: greet\nVersion: 2\n");
+    env.write("show.py", LIST_PACKAGES_SCRIPT);
+    assert_eq!(run_task(&env, "python show.py").assert_exit_code(0).stdout_text(), "[('greet', '2', 'greet')]\n");
+}
+
+#[test]
 fn outdated_pipfile_lock_is_reported() {
     let Some(env) = env_with_package_index() else { return };
     env.write("Pipfile.lock", r#"{"default": {"greet": {"version": "==1"}}}"#);
@@ -556,32 +587,6 @@ fn backend_failure_warns_and_imports_project_from_source() {
     env.run_sh(&format!("sed -i 's/<2/>=2/' pyproject.toml; {MAP_COMMAND} -n0 app ::: 1"))
         .assert_exit_code(2)
         .assert_stderr_contains("uv.lock");
-}
-
-#[test]
-#[ignore = "slow; .ci/full runs it"]
-fn host_with_uv_downloads_packages_itself() {
-    let Some(env) = env_with_package_index() else { return };
-    // Serve the package index over HTTP, so that the host can reach it. Port 0 selects a free port.
-    let server = TestProcess::spawn(env.command("python3").args([
-        "-u",
-        "-m",
-        "http.server",
-        "-b",
-        "127.0.0.1",
-        "-d",
-        "../wheels",
-        "0",
-    ]));
-    wait_until(WAIT_TIMEOUT, "the server listens", || server.stdout().ends_with(b"\n"));
-    // The server's first line has its URL in parentheses.
-    let banner = String::from_utf8(server.stdout()).unwrap();
-    env.write("uv.toml", format!("no-index = true\nfind-links = ['{}']\n", banner.split(['(', ')']).nth(1).unwrap()));
-    env.write("requirements.txt", "greet\n");
-    // The environment contains `pylock.toml` only if the host installed the packages itself.
-    let output =
-        env.run_sh(&format!("{MAP_COMMAND} -n0 -s 'greet; ls $VIRTUAL_ENV/pylock.toml >&2' ::: 1")).assert_exit_code(0);
-    assert_eq!(output.assert_stderr_contains("pylock.toml").stdout_text(), "greet 2\n");
 }
 
 #[test]

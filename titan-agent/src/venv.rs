@@ -4,9 +4,9 @@
 //! the environment that a given host uses for those dependencies. The indirection is needed because hosts that share a
 //! home directory may have different interpreters.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -14,11 +14,11 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use titan_blobs::archive::ArchiveUnpacker;
-use titan_fs::cache;
+use titan_fs::{cache, merge_into};
 use titan_platform::fs::{anonymous_file, sync, sync_file_system};
 use titan_proto::command::SETUP_STATUS_CHECK;
 use titan_proto::files::BlobId;
-use titan_proto::helper::{HelperReply, Python};
+use titan_proto::helper::{ARCHIVE_PREFIX_DIR, ARCHIVE_SITE_DIR, HelperReply, Python};
 
 const VENVS_DIR: &str = "venvs";
 /// A file that marks an environment as complete. Its modification time records the last use.
@@ -33,6 +33,8 @@ const READ_BUFFER_BYTES: usize = 256 << 10;
 const MAX_UNUSED_AGE: Duration = Duration::from_hours(30 * 24);
 /// Maximum number of output lines that are reported when a script fails.
 const MAX_ERROR_LINES: usize = 5;
+/// Maximum length of an interpreter's path in a shebang. Linux before 5.1 truncates a longer line.
+const MAX_INTERPRETER_BYTES: usize = 124;
 
 /// A shell script that prints one line per Python interpreter: the default first, then the others from newest to
 /// oldest.
@@ -134,10 +136,14 @@ impl VenvInstaller {
     /// Uses `uv` to install the packages of `lockfile`, the contents of a `pylock.toml`, into the open environment.
     pub(crate) fn install_from_lockfile(&self, lockfile: &str) -> io::Result<()> {
         let pending = self.pending.as_ref().ok_or_else(not_open_error)?;
-        fs::write(pending.path.join("pylock.toml"), lockfile)?;
+        let lockfile_path = pending.path.join("pylock.toml");
+        fs::write(&lockfile_path, lockfile)?;
         // Limit retries so that a host without internet access fails quickly.
         let install_script = r#"cd "$1" && UV_HTTP_RETRIES=${UV_HTTP_RETRIES:-1} uv pip install --quiet --python bin/python -r pylock.toml"#;
-        self.run_script(&format!("{ADD_UV_TO_PATH}; {install_script}"), &[&pending.path]).map(drop)
+        let result = self.run_script(&format!("{ADD_UV_TO_PATH}; {install_script}"), &[&pending.path]);
+        // The URL of a requirement may contain a password.
+        cache::force_remove(&lockfile_path);
+        result.map(drop)
     }
 
     /// Returns a directory for downloaded archives, in case the host's blob cache is unusable.
@@ -168,20 +174,23 @@ impl VenvInstaller {
         cache::force_remove(&path.join(FALLBACK_STORE_ROOT));
         let install = || {
             unpacker?.finish()?;
-            let executables: Vec<_> =
-                cache::dir_entries(&staging_dir.join("bin")).filter(|executable| executable.is_file()).collect();
-            for executable in &executables {
-                fs::set_permissions(executable, Permissions::from_mode(0o755))?;
-                fs::write(executable, with_portable_shebang(&fs::read(executable)?))?;
+            let [staged_site, staged_prefix] =
+                [ARCHIVE_SITE_DIR, ARCHIVE_PREFIX_DIR].map(|name| staging_dir.join(name));
+            for script in cache::dir_entries(&staged_prefix.join("bin")).filter(|script| script.is_file()) {
+                if let Some(content) = with_interpreter(&fs::read(&script)?, &path.join("bin/python")) {
+                    fs::write(script, content)?;
+                }
             }
             // An environment that is marked as complete must only receive files that are already on disk.
             if was_complete {
                 fsync_tree(&staging_dir)?;
             }
-            for executable in &executables {
-                fs::rename(executable, path.join("bin").join(executable.file_name().unwrap_or_default()))?;
+            // Nothing is staged if the host's uv has installed everything.
+            if staged_site.exists() {
+                merge_into(&staged_prefix, &path)?;
+                merge_into(&staged_site, &site_packages)?;
             }
-            merge_into(&staging_dir, &site_packages)?;
+            fs::remove_dir(&staging_dir)?;
             // A new environment must be on disk before it is marked as complete. If the whole file system cannot be
             // synced at once, sync each file, and then flush the disk's cache through any open file.
             if !was_complete {
@@ -221,17 +230,6 @@ impl VenvInstaller {
         let last_lines = lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join(" / ");
         if status.success() { Ok(output_text) } else { Err(io::Error::other(format!("{last_lines} ({status})"))) }
     }
-}
-
-/// Moves a file or directory to `to`. If both are directories, their contents are merged recursively.
-fn merge_into(from: &Path, to: &Path) -> io::Result<()> {
-    if from.is_symlink() || !from.is_dir() || !to.is_dir() {
-        return fs::rename(from, to);
-    }
-    for entry in fs::read_dir(from)?.collect::<io::Result<Vec<_>>>()? {
-        merge_into(&entry.path(), &to.join(entry.file_name()))?;
-    }
-    fs::remove_dir(from)
 }
 
 /// Calls `fsync` on `path` and everything under it, without following symlinks.
@@ -283,18 +281,20 @@ fn parse_python(line: &str) -> Option<Python> {
     Some(Python { version, machine, glibc_minor, executable: fields.next()?.to_owned() })
 }
 
-/// Rewrites the shebang of a script that was installed on another machine, so that it uses the environment's `python`
-/// from `PATH`.
-fn with_portable_shebang(script: &[u8]) -> Vec<u8> {
-    let first_line = script.split(|byte| *byte == b'\n').next().unwrap_or_default();
+/// Points the shebang of a script that was installed on another machine at `python`. Returns `None` if the shebang does
+/// not have the path of a Python interpreter.
+fn with_interpreter(script: &[u8], python: &Path) -> Option<Vec<u8>> {
+    let program = script.split(u8::is_ascii_whitespace).next()?;
     // Installers emit a three-line shell wrapper if the interpreter's path is long or contains spaces.
-    let shebang_line_count = match first_line {
+    let shebang_line_count = match program {
         _ if script.starts_with(b"#!/bin/sh\n'''exec' ") => 3,
-        [b'#', b'!', ..] if first_line.windows(6).any(|window| window == b"python") => 1,
-        _ => return script.to_vec(),
+        [b'#', b'!', ..] if program.windows(6).any(|window| window == b"python") => 1,
+        _ => return None,
     };
     let body = script.splitn(shebang_line_count + 1, |byte| *byte == b'\n').nth(shebang_line_count).unwrap_or_default();
-    [b"#!/usr/bin/env python\n", body].concat()
+    let python = python.as_os_str().as_encoded_bytes();
+    let fits_in_shebang = python.len() <= MAX_INTERPRETER_BYTES && !python.iter().any(u8::is_ascii_whitespace);
+    Some([&b"#!"[..], if fits_in_shebang { python } else { b"/usr/bin/env python" }, b"\n", body].concat())
 }
 
 #[cfg(test)]
@@ -302,13 +302,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shebang_is_rewritten_to_use_env_python() {
-        let portable = b"#!/usr/bin/env python\nmain()\n";
-        assert_eq!(with_portable_shebang(b"#!/opt/x/bin/python3.12\nmain()\n"), portable);
-        assert_eq!(
-            with_portable_shebang(b"#!/bin/sh\n'''exec' '/a b/python' \"$0\" \"$@\"\n' '''\nmain()\n"),
-            portable
-        );
-        assert_eq!(with_portable_shebang(b"\x7fELF python\n"), b"\x7fELF python\n");
+    fn shebang_is_rewritten_to_use_python_of_environment() {
+        let rewrite = |script: &str, python: &str| with_interpreter(script.as_bytes(), Path::new(python));
+        for script in
+            ["#!/opt/x/bin/python3.12\nmain()\n", "#!/bin/sh\n'''exec' '/a b/python' \"$0\" \"$@\"\n' '''\nmain()\n"]
+        {
+            assert_eq!(rewrite(script, "/v/python").unwrap(), b"#!/v/python\nmain()\n");
+            assert_eq!(rewrite(script, "/v w/python").unwrap(), b"#!/usr/bin/env python\nmain()\n");
+        }
+        for script in ["\x7fELF python\n", "#!/usr/bin/env python3\n"] {
+            assert_eq!(rewrite(script, "/v/python"), None);
+        }
     }
 }

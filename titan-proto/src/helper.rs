@@ -18,6 +18,12 @@ use crate::id::{AttemptId, TaskId};
 /// hexadecimal digits. This argument therefore has the same form.
 pub const HELPER_MODE_ARG: &str = "000000000000000000000000";
 
+/// The top-level directory of a package archive whose contents belong in the environment's `site-packages`.
+pub const ARCHIVE_SITE_DIR: &str = "site-packages";
+/// The top-level directory of a package archive whose contents belong in the environment's root, `sys.prefix`: scripts,
+/// headers and data files.
+pub const ARCHIVE_PREFIX_DIR: &str = "prefix";
+
 /// A request to a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HelperRequest {
@@ -42,8 +48,9 @@ pub enum HelperRequest {
     /// Installs packages into the open environment, using the host's `uv`. `lockfile` is the content of a
     /// `pylock.toml`. Answered by [`HelperReply::Done`].
     InstallLocked { lockfile: String },
-    /// Unpacks an archive into the open environment's `site-packages`. Answered by [`HelperReply::Requests`] until the
-    /// host's cache has the blob, then by [`HelperReply::Done`].
+    /// Unpacks a *package archive*, which consists of [`ARCHIVE_SITE_DIR`] and [`ARCHIVE_PREFIX_DIR`], for the open
+    /// environment. Answered by [`HelperReply::Requests`] until the host's cache has the blob, then by
+    /// [`HelperReply::Done`].
     UnpackBlob {
         blob: BlobId,
         size_bytes: u64,

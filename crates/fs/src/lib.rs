@@ -2,7 +2,7 @@
 //!
 //! # Layout
 //! - `path`: lexical operations on paths; `permissions`: private files, and the umask.
-//! - `replace`: writes a file under a temporary name, and then renames it.
+//! - `replace`: writes a file under a temporary name, and then renames it; `merge`: moves one tree into another.
 //! - [`sync`]: syncs files that must survive a power failure.
 //! - [`temp_files`]: a batch's temporary files next to the user's files.
 //! - [`output`]: writes to a path that the user has chosen, which may be a pipe or a device.
@@ -12,6 +12,7 @@
 
 pub mod cache;
 pub mod dir_locks;
+mod merge;
 pub mod output;
 mod path;
 mod permissions;
@@ -20,6 +21,7 @@ mod replace;
 pub mod sync;
 pub mod temp_files;
 
+pub use merge::merge_into;
 pub use path::{as_path, error_with_path, normalize, parent_dir};
 pub use permissions::{UMASK, create_private_dir_all, create_private_file, write_private_file};
 pub use replace::{replace_and_sync, replace_file, replace_shared_file, replace_with};

@@ -73,7 +73,10 @@ impl<'a> TargetArtifacts<'a> {
         if !self.layer_dir.exists() && !*self.has_local_packages.get_or_try_init(|| self.build_layer()).await? {
             return Ok(None);
         }
-        self.packed_layer.get_or_try_init(|| self.pack(&self.layer_dir, "layer.archive")).await.map(Some)
+        let pack = async || {
+            self.pack(&layer::as_package_tree(&self.layer_dir, &self.context.scratch_dir)?, "layer.archive").await
+        };
+        self.packed_layer.get_or_try_init(pack).await.map(Some)
     }
 
     async fn pack(&self, directory: &Path, file_name: &str) -> Result<PackedDirectory, Error> {
@@ -83,8 +86,8 @@ impl<'a> TargetArtifacts<'a> {
 
     /// Builds the project layer. Returns `false` if there are no local packages to put into it.
     async fn build_layer(&self) -> Result<bool, Error> {
-        // Unless the dependencies are already resolved, try to find the local packages without using the network.
-        let offline_package_dirs = if self.resolution.initialized() {
+        // Unless the dependencies are resolved or locked, try to find the local packages without using the network.
+        let offline_package_dirs = if self.resolution.initialized() || self.context.dependencies.pylock.is_some() {
             None
         } else {
             resolve::find_local_package_dirs_offline(&self.context).await

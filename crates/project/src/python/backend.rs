@@ -9,6 +9,7 @@ use toml::{Table, Value};
 
 use super::BuildContext;
 use super::generated::has_up_to_date_extension_modules;
+use super::package_tree::PackageTree;
 use super::pyproject::{PYPROJECT_TOML, get_str, read_toml};
 use super::uv::UvCommand;
 use super::wheels::{locally_compiled_packages, sorted_children};
@@ -21,18 +22,18 @@ const METADATA_ONLY_BUILD_SYSTEM: &str = "[build-system]\nrequires = ['uv_build'
 struct PackageBuild<'a> {
     context: &'a BuildContext<'a>,
     source_dir: &'a Path,
-    /// The directory to install into, which is laid out like `site-packages`.
-    site_dir: &'a Path,
+    /// The directory to install into, which is laid out like a virtual environment.
+    prefix_dir: &'a Path,
     /// A directory for temporary files, which is emptied before each package is built.
     build_dir: &'a Path,
     /// The `--python` argument that selects the local interpreter: a path or a version requirement.
     python_request: String,
 }
 
-/// Installs the package in `source_dir` into `site_dir`.
+/// Installs the package in `source_dir` into `tree`.
 ///
 /// A package inside the project is installed in editable mode, because tasks receive its source files with the project.
-pub(super) async fn install(context: &BuildContext<'_>, source_dir: &Path, site_dir: &Path) -> Result<(), Error> {
+pub(super) async fn install(context: &BuildContext<'_>, source_dir: &Path, tree: &PackageTree) -> Result<(), Error> {
     let dependencies = context.dependencies;
     let target = &context.target;
     let build_dir = context.scratch_dir.join("build");
@@ -41,7 +42,8 @@ pub(super) async fn install(context: &BuildContext<'_>, source_dir: &Path, site_
     let find_python_result = context.uv(&["python", "find", "--no-project", target.major_minor_version()]).run().await;
     let python_request =
         find_python_result.map_or_else(|_| dependencies.python_request(), |path| path.trim().to_owned());
-    let build = PackageBuild { context, source_dir, site_dir, build_dir: &build_dir, python_request };
+    let build =
+        PackageBuild { context, source_dir, prefix_dir: &tree.prefix_dir, build_dir: &build_dir, python_request };
     let pyproject = read_toml(&source_dir.join(PYPROJECT_TOML))?;
     let is_in_project = source_dir.starts_with(&dependencies.project_root);
     // Use a wheel for meson-python, whose editable installs run the compiler on import.
@@ -57,7 +59,8 @@ pub(super) async fn install(context: &BuildContext<'_>, source_dir: &Path, site_
         (context.warn)(&format!("{message}; tasks import its modules from that directory or its src/ instead"));
         build.install_static_metadata(&pyproject).await?;
     }
-    for (package, tag) in locally_compiled_packages(site_dir).filter(|(_, tag)| !target.can_load_wheel(tag)) {
+    tree.adapt_to_target(target)?;
+    for (package, tag) in locally_compiled_packages(&tree.site_dir).filter(|(_, tag)| !target.can_load_wheel(tag)) {
         (context.warn)(&format!(
             "{target} cannot import the extension modules of {package}, which are compiled for {tag}; \
              if tasks need them, depend on a wheel for the host"
@@ -69,7 +72,9 @@ pub(super) async fn install(context: &BuildContext<'_>, source_dir: &Path, site_
 impl PackageBuild<'_> {
     fn pip_install(&self) -> UvCommand<'_> {
         // Titan later rewrites paths in the installed files, so they must not be links into uv's cache.
-        self.context.uv(&["pip", "install", "--no-deps", "--link-mode", "copy", "--target"]).arg(self.site_dir)
+        self.context
+            .uv_with_private_indexes(&["pip", "install", "--no-deps", "--link-mode", "copy", "--prefix"])
+            .arg(self.prefix_dir)
     }
 
     /// Installs the package in editable mode.
@@ -101,7 +106,7 @@ impl PackageBuild<'_> {
     async fn install_wheel(&self) -> Result<(), Error> {
         let build_command = self
             .context
-            .uv(&["build", "--out-dir"])
+            .uv_with_private_indexes(&["build", "--out-dir"])
             .arg(self.build_dir)
             .arg(self.source_dir)
             .local_python(&self.python_request);

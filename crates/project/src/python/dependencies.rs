@@ -13,12 +13,14 @@ use titan_proto::hash::BlobHasher;
 use titan_proto::helper::Python;
 use toml::Value;
 
+use super::credentials::PrivateIndexes;
 use super::foreign_lock::{ForeignLock, PIPFILE_LOCK, POETRY_LOCK};
 use super::local_venv::LocalVenv;
+use super::pylock::{self, PYLOCK_TOML};
 use super::pyproject::{self, PYPROJECT_TOML, get, get_array, get_str, read_toml};
 
 pub(super) const UV_LOCK: &str = "uv.lock";
-const REQUIREMENTS_TXT: &str = "requirements.txt";
+pub(super) const REQUIREMENTS_TXT: &str = "requirements.txt";
 const SETUP_PY: &str = "setup.py";
 const UV_TOML: &str = "uv.toml";
 const PYTHON_VERSION_FILE: &str = ".python-version";
@@ -30,6 +32,9 @@ const MAX_HASHED_FILES: usize = 1_000;
 pub struct PythonDependencies {
     /// The cache key of the environment: a hash of the dependency files, and of the files that they refer to.
     pub key: BlobId,
+    /// The key according to the algorithm of Titan 0.4.0, for resuming its batches. New batches must not use the
+    /// environments that it has cached, which ignore `pylock.toml` and may have misplaced data files.
+    previous_key: BlobId,
     /// The key according to the algorithm of Titan 0.3.0. It is needed only to resume batches that were started by that
     /// release.
     ///
@@ -42,10 +47,13 @@ pub struct PythonDependencies {
     pub(super) dependency_dir: PathBuf,
     /// The content of `pyproject.toml`.
     pub(super) pyproject: Value,
-    /// The names of the dependency files that uv reads directly: either `uv.lock`, or any of `pyproject.toml` and
-    /// `requirements.txt`.
+    /// The names of the dependency files that uv reads directly: `uv.lock`, `pylock.toml`, or any of `pyproject.toml`
+    /// and `requirements.txt`.
     pub(super) uv_input_files: Vec<&'static str>,
-    /// The lock file of Poetry or Pipenv. `None` if there is none, or if `uv.lock` takes precedence.
+    /// The content of `pylock.toml`. `None` if there is none, or if `uv.lock` takes precedence.
+    pub(super) pylock: Option<Value>,
+    pub(super) private_indexes: PrivateIndexes,
+    /// The lock file of Poetry or Pipenv. `None` if there is none, or if another lock file takes precedence.
     pub(super) foreign_lock: Option<ForeignLock>,
     /// Whether the project itself is installed, and not only its dependencies.
     pub(super) is_installable_package: bool,
@@ -53,6 +61,8 @@ pub struct PythonDependencies {
     /// no additions, and uv need not run.
     pub(super) may_have_local_packages: bool,
     requires_python: Option<VersionSpecifiers>,
+    /// The name of the file that `requires_python` comes from.
+    requires_python_source: &'static str,
     /// The major and minor number of the preferred Python version, such as `[3, 12]`. Empty if there is no preference.
     pinned_version: Vec<u32>,
     /// Where `pinned_version` comes from: `.python-version`, or a virtual environment such as `.venv`.
@@ -68,7 +78,7 @@ impl PythonDependencies {
             fs::canonicalize(project_root).map_err(|error| Error::usage(error_with_path(project_root, &error)))?;
         let nearest_pyproject_dir = project_root.ancestors().find(|ancestor| ancestor.join(PYPROJECT_TOML).is_file());
         for dependency_dir in [project_root.as_path()].into_iter().chain(nearest_pyproject_dir) {
-            let dependencies = Self::read_from_dir(&project_root, dependency_dir)?;
+            let dependencies = Self::read_from_dir(&project_root, dependency_dir)?.with_pylock()?;
             if !dependencies.uv_input_files.is_empty()
                 || dependencies.is_installable_package
                 || dependency_dir.join(PIPFILE_LOCK).is_file()
@@ -78,11 +88,13 @@ impl PythonDependencies {
         }
         let hint = match ForeignLock::read(&project_root) {
             Some(lock) => lock.missing_dependency_file_hint(),
-            None => format!("list the dependencies in {REQUIREMENTS_TXT}, for example with 'pip freeze'"),
+            None => pylock::named_lock_warning(&project_root).unwrap_or_else(|| {
+                format!("list the dependencies in {REQUIREMENTS_TXT}, for example with 'pip freeze'")
+            }),
         };
         Err(Error::usage(format!(
             "cannot build a Python environment: found no {UV_LOCK}, {REQUIREMENTS_TXT} or {PYPROJECT_TOML} with a [project] table, \
-             and no {SETUP_PY}, in {}; {hint}",
+             and no {PYLOCK_TOML} or {SETUP_PY}, in {}; {hint}",
             project_root.display()
         )))
     }
@@ -129,11 +141,6 @@ impl PythonDependencies {
         let additional_files = hash_files(dependency_dir, additional_paths)?;
 
         let foreign_lock = if has_uv_lock { None } else { ForeignLock::read(dependency_dir) };
-        let invalid_specifier = |error| {
-            Error::usage(
-                format!("{PYPROJECT_TOML}: invalid requires-python: {error}").lines().next().unwrap_or_default(),
-            )
-        };
         let dependency_and_workspace_dirs = [dependency_dir, &dependency_dir.join(&workspace.root)];
         let venv = dependency_and_workspace_dirs.into_iter().find_map(LocalVenv::find);
         let (pinned_version_text, pinned_version_source) = (dependency_and_workspace_dirs.iter())
@@ -152,8 +159,12 @@ impl PythonDependencies {
         }
         let pinned_version_numbers =
             pinned_version_text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok());
+        let previous_key = key_hasher.finish();
         Ok(Self {
-            key: key_hasher.finish(),
+            key: BlobId::of(previous_key),
+            previous_key,
+            pylock: None,
+            private_indexes: PrivateIndexes::find(&legacy_key_files.requirements, |name| std::env::var(name).ok()),
             legacy_key: legacy_key_files.hash,
             project_root: project_root.to_owned(),
             dependency_dir: dependency_dir.to_owned(),
@@ -164,10 +175,8 @@ impl PythonDependencies {
                 || foreign_lock.is_some(),
             foreign_lock,
             is_installable_package,
-            requires_python: get_str(&pyproject, "project.requires-python")
-                .map(str::parse)
-                .transpose()
-                .map_err(invalid_specifier)?,
+            requires_python: parse_requires_python(get_str(&pyproject, "project.requires-python"), PYPROJECT_TOML)?,
+            requires_python_source: PYPROJECT_TOML,
             pinned_version: pinned_version_numbers.take(2).collect(),
             pinned_version_source,
             local_venv_name_and_packages,
@@ -175,9 +184,39 @@ impl PythonDependencies {
         })
     }
 
+    /// Makes `pylock.toml`, if it exists, replace all other dependency files except `uv.lock`.
+    fn with_pylock(mut self) -> Result<Self, Error> {
+        let path = self.dependency_dir.join(PYLOCK_TOML);
+        if self.uv_input_files == [UV_LOCK] || !path.is_file() {
+            return Ok(self);
+        }
+        let lock = read_toml(&path)?;
+        let paths = pylock::local_package_dirs(&lock).chain([PYLOCK_TOML]);
+        let files = hash_files(&self.dependency_dir, paths.map(PathBuf::from).collect())?;
+        if let Some(versions) = parse_requires_python(get_str(&lock, "requires-python"), PYLOCK_TOML)? {
+            let project_versions = self.requires_python.iter().flat_map(|versions| versions.iter());
+            self.requires_python = Some(project_versions.chain(versions.iter()).cloned().collect());
+            self.requires_python_source = PYLOCK_TOML;
+        }
+        Ok(Self {
+            key: BlobId::of_parts([self.key, files.hash]),
+            uv_input_files: vec![PYLOCK_TOML],
+            pylock: Some(lock),
+            foreign_lock: None,
+            local_venv_name_and_packages: None,
+            may_have_local_packages: self.may_have_local_packages || files.may_refer_to_package_dirs,
+            ..self
+        })
+    }
+
     /// Returns `true` if `key`, which a batch has stored, still describes the dependency files.
     pub(crate) fn matches_key(&self, key: BlobId) -> bool {
-        key == self.key || key == self.legacy_key
+        self.matches_layered_key(key) || key == self.legacy_key
+    }
+
+    /// Like [`Self::matches_key`], but only for the releases whose environments have project layers.
+    pub(super) fn matches_layered_key(&self, key: BlobId) -> bool {
+        key == self.key || key == self.previous_key
     }
 
     /// Returns the name of the dependency file that messages refer to.
@@ -195,9 +234,12 @@ impl PythonDependencies {
         if self.uv_input_files.len() > 1 { self.uv_input_files.join(" and ") } else { self.main_file_name().to_owned() }
     }
 
-    /// Returns a warning about a dependency file of conda, Poetry or Pipenv that Titan cannot fully use. There is no
-    /// warning if a `requirements.txt` exists, because the user may have exported the dependencies to it.
+    /// Returns a warning about a dependency file that is outdated, or that Titan cannot fully use. For conda, Poetry
+    /// and Pipenv, there is none if a `requirements.txt` exists, because the user may have exported their files to it.
     pub(super) fn unsupported_file_warning(&self) -> Option<String> {
+        if let Some(lock) = &self.pylock {
+            return pylock::outdated_warning(lock, &self.dependency_dir, &self.pyproject);
+        }
         if self.uv_input_files.is_empty()
             && self.foreign_lock.is_none()
             && self.dependency_dir.join("environment.yml").exists()
@@ -205,6 +247,9 @@ impl PythonDependencies {
             return Some(format!(
                 "--venv does not read environment.yml; if tasks need its packages, list them in {REQUIREMENTS_TXT}"
             ));
+        }
+        if self.foreign_lock.is_none() && self.uv_input_files != [UV_LOCK] {
+            return pylock::named_lock_warning(&self.dependency_dir);
         }
         self.foreign_lock.as_ref().filter(|_| !self.uv_input_files.contains(&REQUIREMENTS_TXT))?.warning()
     }
@@ -233,7 +278,8 @@ impl PythonDependencies {
             let message = match &self.requires_python {
                 Some(allowed_versions) if !available_versions.is_empty() => {
                     format!(
-                        "{PYPROJECT_TOML} requires Python {allowed_versions}, but the host has {}",
+                        "{} requires Python {allowed_versions}, but the host has {}",
+                        self.requires_python_source,
                         available_versions.join(", ")
                     )
                 }
@@ -256,6 +302,12 @@ impl PythonDependencies {
             )
         })
     }
+}
+
+fn parse_requires_python(text: Option<&str>, file_name: &str) -> Result<Option<VersionSpecifiers>, Error> {
+    text.map(str::parse).transpose().map_err(|error| {
+        Error::usage(format!("{file_name}: invalid requires-python: {error}").lines().next().unwrap_or_default())
+    })
 }
 
 /// Returns the paths of the local packages in a `uv.lock`.
@@ -285,6 +337,8 @@ struct HashedFiles {
     hash: BlobId,
     /// Whether the files may refer to a package in a local directory.
     may_refer_to_package_dirs: bool,
+    /// The concatenated text of the requirements files.
+    requirements: String,
 }
 
 /// Hashes the files at `pending_paths`, which are relative to `directory`.
@@ -294,6 +348,7 @@ struct HashedFiles {
 fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<HashedFiles, Error> {
     let mut hashes = BTreeMap::new();
     let mut may_refer_to_package_dirs = false;
+    let mut requirements = String::new();
     while let Some(path) = pending_paths.pop().filter(|_| hashes.len() < MAX_HASHED_FILES) {
         let Ok(canonical_path) = fs::canonicalize(directory.join(&path)) else { continue };
         if canonical_path.is_dir() {
@@ -308,6 +363,7 @@ fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<Hashe
             if has_requirements_extension(&path) {
                 // Stripping NUL bytes makes the ASCII text of a UTF-16 file readable.
                 let text = String::from_utf8_lossy(&content).replace(['\0', '\u{fffd}', '\u{feff}'], "");
+                requirements.extend([&text, "\n"]);
                 // A path is relative to the file that contains it: `-r base.txt` in `reqs/dev.txt` is `reqs/base.txt`.
                 pending_paths.extend(
                     text.lines()
@@ -321,7 +377,7 @@ fn hash_files(directory: &Path, mut pending_paths: Vec<PathBuf>) -> Result<Hashe
     let mut hashes: Vec<_> = hashes.into_values().collect();
     hashes.sort();
     let hash = BlobId::of_parts(hashes);
-    Ok(HashedFiles { hash, may_refer_to_package_dirs })
+    Ok(HashedFiles { hash, may_refer_to_package_dirs, requirements })
 }
 
 /// Returns the path that a line of a requirements file may refer to. The path need not exist.
@@ -373,6 +429,9 @@ mod tests {
             PythonDependencies::read(create_project(&[(REQUIREMENTS_TXT, "six"), (SETUP_PY, "")]).path()).unwrap();
         assert!(dependencies.matches_key(legacy_key));
         assert_ne!(dependencies.key, legacy_key);
+        let previous_key = BlobId::of_parts([legacy_key, BlobId::of(BlobId::of(SETUP_PY))]);
+        assert!(dependencies.matches_layered_key(previous_key));
+        assert_ne!(dependencies.key, previous_key);
     }
 
     #[test]

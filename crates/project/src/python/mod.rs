@@ -9,25 +9,30 @@
 //!
 //! This file sends the requests to the hosts, through a [`HelperClient`]. The submodules do the local work:
 //!
-//! - `dependencies`, `pyproject`, `foreign_lock`: read the project's dependency files.
+//! - `dependencies`, `pyproject`, `pylock`, `foreign_lock`: read the project's dependency files.
 //! - `local_venv`: reads the project's own virtual environment.
 //! - `target`: describes a *target*, the Python version and platform of a host.
 //! - `resolve`, `wheels`, `layer`: resolve the dependencies, unpack their wheels, and build the project layer.
 //! - `artifacts`: runs those three steps at most once per target.
+//! - `package_tree`: arranges installed packages for a host.
 //! - `upload`: sends a directory to a host.
 //! - `backend`: builds a local package.
 //! - `generated`: finds the modules that a build writes into the project.
 //! - `external`: detects edits to local packages outside the project.
+//! - `credentials`: passes the passwords of indexes to uv, and masks them in messages.
 //! - `uv`: runs uv.
 
 mod artifacts;
 mod backend;
+mod credentials;
 mod dependencies;
 mod external;
 mod foreign_lock;
 mod generated;
 mod layer;
 mod local_venv;
+mod package_tree;
+mod pylock;
 mod pyproject;
 mod resolve;
 mod target;
@@ -96,6 +101,11 @@ struct BuildContext<'a> {
 impl BuildContext<'_> {
     fn uv(&self, args: &[&str]) -> UvCommand<'_> {
         UvCommand::new(&self.dependencies.dependency_dir, args)
+    }
+
+    /// Like [`Self::uv`], for a command that downloads packages without reading the requirements files.
+    fn uv_with_private_indexes(&self, args: &[&str]) -> UvCommand<'_> {
+        self.uv(args).private_indexes(&self.dependencies.private_indexes)
     }
 }
 
@@ -242,7 +252,7 @@ impl<'a> EnvironmentInstaller<'a> {
         helper: &mut HelperClient,
         artifacts: &TargetArtifacts<'_>,
     ) -> Result<(), InstallError> {
-        if self.environment_key != self.dependencies.key || !self.dependencies.may_have_local_packages {
+        if !self.dependencies.matches_layered_key(self.environment_key) || !self.dependencies.may_have_local_packages {
             return Ok(());
         }
         let Some(layer) = artifacts.packed_layer().await? else { return Ok(()) };
@@ -262,7 +272,7 @@ impl<'a> EnvironmentInstaller<'a> {
 async fn try_install_with_host_uv(helper: &mut HelperClient, pylock: &str) -> Result<bool, HelperError> {
     match helper.request(&HelperRequest::InstallLocked { lockfile: pylock.to_owned() }, STEP_TIMEOUT).await {
         Err(HelperError::RequestFailed(reason)) => {
-            tracing::info!(reason, "a host cannot install the Python packages itself");
+            tracing::info!(reason = credentials::redact(&reason), "a host cannot install the Python packages itself");
             Ok(false)
         }
         reply => reply.map(|_| true),

@@ -51,6 +51,9 @@ pub(super) async fn resolve(context: &BuildContext<'_>) -> Result<Resolution, Er
 
 async fn resolve_with_fallbacks(context: &BuildContext<'_>) -> Result<Resolution, Error> {
     let dependencies = context.dependencies;
+    if let Some(Value::Table(pylock)) = &dependencies.pylock {
+        return resolution_from_pylock(context, pylock.clone());
+    }
     let command = resolve_all_command(context, EDITABLE_REQUIREMENT)?;
     if dependencies.uv_input_files == [UV_LOCK] {
         return parse_resolution(context, &command.run().await?);
@@ -167,10 +170,19 @@ fn relative_path_base_dir(context: &BuildContext<'_>) -> io::Result<PathBuf> {
 }
 
 fn parse_resolution(context: &BuildContext<'_>, stdout: &str) -> Result<Resolution, Error> {
+    let parse_error =
+        |error: toml::de::Error| Error::local(format!("cannot parse the output of uv: {}", error.message()));
+    resolution_from_pylock(context, stdout.parse().map_err(parse_error)?)
+}
+
+fn resolution_from_pylock(context: &BuildContext<'_>, mut pylock: Table) -> Result<Resolution, Error> {
     let dependencies = context.dependencies;
     let base_dir = &relative_path_base_dir(context)?;
-    let mut pylock: Table =
-        stdout.parse().map_err(|error| Error::local(format!("cannot parse the output of uv: {error}")))?;
+    // uv checks this requirement against the local interpreter, even if it installs for a host with another version.
+    if pylock.get("requires-python").and_then(Value::as_str).is_some_and(|versions| context.target.satisfies(versions))
+    {
+        pylock.remove("requires-python");
+    }
     let mut local_package_dirs: Vec<_> =
         dependencies.is_installable_package.then(|| dependencies.dependency_dir.clone()).into_iter().collect();
     let mut refers_to_local_files = false;

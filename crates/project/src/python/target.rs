@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use pep440_rs::VersionSpecifiers;
 use titan_proto::helper::Python;
 use tokio::process::Command;
 
@@ -29,6 +30,12 @@ impl PythonTarget {
     /// Returns the version without its patch number.
     pub(super) fn major_minor_version(&self) -> &str {
         self.version.rsplit_once('.').map_or(&self.version, |(major_minor, _)| major_minor)
+    }
+
+    /// Returns `true` if the Python version meets a requirement such as `>=3.12`.
+    pub(super) fn satisfies(&self, requirement: &str) -> bool {
+        let allowed_versions = requirement.parse::<VersionSpecifiers>();
+        allowed_versions.is_ok_and(|allowed| self.version.parse().is_ok_and(|version| allowed.contains(&version)))
     }
 
     /// Returns `false` if the tag of a locally built wheel, such as `cp312-cp312-linux_x86_64`, names another Python

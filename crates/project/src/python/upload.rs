@@ -46,7 +46,7 @@ impl PackedDirectory {
         Ok(spawn_blocking(pack).await.map_err(Error::local)??)
     }
 
-    /// Unpacks the archive into the `site-packages` of the environment that `helper` has open.
+    /// Unpacks the archive into the environment that `helper` has open.
     pub(super) async fn send(&self, helper: &mut HelperClient) -> Result<(), InstallError> {
         let Self { blob, size_bytes, .. } = *self;
         helper.send(&HelperRequest::UnpackBlob { blob, size_bytes, name: self.name.clone() }).await?;

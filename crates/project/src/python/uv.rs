@@ -1,14 +1,17 @@
 //! Runs uv on this machine.
 
 use std::ffi::{OsStr, OsString};
+use std::io::{Seek, Write};
 use std::path::Path;
 use std::process::Stdio;
 use std::{env, io};
 
 use titan_config::Error;
 use titan_config::text::printable;
+use titan_platform::fs::anonymous_file;
 use tokio::process::Command;
 
+use super::credentials::{PrivateIndexes, redact};
 use super::target::PythonTarget;
 
 /// Maximum number of lines of uv's error message that are reported.
@@ -25,11 +28,20 @@ pub(super) struct UvCommand<'a> {
     args: Vec<OsString>,
     local_python: Option<OsString>,
     target_python: Option<&'a PythonTarget>,
+    private_indexes: Option<&'a PrivateIndexes>,
+    stdin: Option<&'a str>,
 }
 
 impl<'a> UvCommand<'a> {
     pub(super) fn new(working_dir: &'a Path, args: &[&str]) -> Self {
-        Self { working_dir, args: args.iter().map(OsString::from).collect(), local_python: None, target_python: None }
+        Self {
+            working_dir,
+            args: args.iter().map(OsString::from).collect(),
+            local_python: None,
+            target_python: None,
+            private_indexes: None,
+            stdin: None,
+        }
     }
 
     pub(super) fn arg(mut self, arg: impl AsRef<OsStr>) -> Self {
@@ -45,6 +57,14 @@ impl<'a> UvCommand<'a> {
     /// Selects the Python version and platform to resolve or install packages for.
     pub(super) fn target_python(self, target: &'a PythonTarget) -> Self {
         Self { target_python: Some(target), ..self }
+    }
+
+    pub(super) fn private_indexes(self, indexes: &'a PrivateIndexes) -> Self {
+        Self { private_indexes: Some(indexes), ..self }
+    }
+
+    pub(super) fn stdin(self, text: &'a str) -> Self {
+        Self { stdin: Some(text), ..self }
     }
 
     /// Runs a command that may build packages.
@@ -68,6 +88,14 @@ impl<'a> UvCommand<'a> {
         result
     }
 
+    fn open_stdin(&self) -> io::Result<Stdio> {
+        let Some(text) = self.stdin else { return Ok(Stdio::null()) };
+        let mut file = anonymous_file()?;
+        file.write_all(text.as_bytes())?;
+        file.rewind()?;
+        Ok(file.into())
+    }
+
     /// Runs the command and returns its stdout.
     pub(super) async fn run(&self) -> Result<String, Error> {
         let mut uv = Command::new("uv");
@@ -79,7 +107,8 @@ impl<'a> UvCommand<'a> {
             uv.args(["--python-version", version, "--python-platform", platform]);
             uv.envs(macos_version.iter().map(|version| ("MACOSX_DEPLOYMENT_TARGET", version)));
         }
-        let output = uv.env("UV_NO_WRAP", "1").stdin(Stdio::null()).kill_on_drop(true).output().await;
+        uv.envs(self.private_indexes.into_iter().flat_map(PrivateIndexes::variables));
+        let output = uv.env("UV_NO_WRAP", "1").stdin(self.open_stdin()?).kill_on_drop(true).output().await;
         let output = output.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => Error::usage("uv is not installed on this machine")
                 .with_hint("install it, for example with 'pipx install uv'"),
@@ -96,6 +125,7 @@ impl<'a> UvCommand<'a> {
 
 /// Condenses uv's stderr into a single line. Drops progress messages, and all but the last line of a build's output.
 fn condense_stderr(stderr: &str) -> String {
+    let stderr = redact(stderr);
     let lines: Vec<&str> = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     let error_start = lines.iter().position(|line| line.starts_with("error:") || line.starts_with('×')).unwrap_or(0);
     let mut parts = lines[error_start..].splitn(2, |line| ["[stdout]", "[stderr]"].contains(line));

@@ -5,38 +5,45 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use titan_config::Error;
-use titan_fs::{create_private_dir_all, write_private_file};
 
 use super::BuildContext;
+use super::package_tree::PackageTree;
+use super::pylock::PYLOCK_TOML;
 use super::resolve::Resolution;
 
 const MISSING_WHEEL_HINT: &str = "require a version that has a wheel for the host, or run 'pip wheel' on a machine like the host and \
                           add the wheel's directory to uv's find-links setting (with a uv.lock, then run \
                           'uv lock --upgrade-package NAME')";
 
-/// Unpacks the wheels of the resolved packages into a scratch directory that is laid out like `site-packages`, and
-/// returns that directory.
+/// Unpacks the wheels of the resolved packages into a [`PackageTree`], and returns its root.
 pub(super) async fn unpack(context: &BuildContext<'_>, resolution: &Resolution) -> Result<PathBuf, Error> {
-    let [pylock_path, packages_dir] = ["pylock.toml", "packages"].map(|name| context.scratch_dir.join(name));
+    let [pylock_path, packages_dir] = [PYLOCK_TOML, "packages"].map(|name| context.scratch_dir.join(name));
     let target = &context.target;
-    create_private_dir_all(&packages_dir)?;
-    write_private_file(&pylock_path, resolution.pylock.as_bytes())?;
-    let install_command =
-        context.uv(&["pip", "install", "--link-mode", "hardlink", "-r"]).arg(pylock_path).target_python(target);
-    install_command.arg("--target").arg(&packages_dir).run_with_backend_fallback().await.map_err(|error| Error {
+    let tree = PackageTree::create(&packages_dir)?;
+    // The URL of a requirement may contain a password, so keep the lock file out of the batch directory. uv recognizes
+    // the format only by the file's name.
+    if !pylock_path.is_symlink() {
+        fs_err::os::unix::fs::symlink("/dev/stdin", &pylock_path)?;
+    }
+    let install_command = context
+        .uv_with_private_indexes(&["pip", "install", "--link-mode", "hardlink", "-r"])
+        .arg(pylock_path)
+        .stdin(&resolution.pylock)
+        .target_python(target);
+    install_command.arg("--prefix").arg(&tree.prefix_dir).run_with_backend_fallback().await.map_err(|error| Error {
         problem: format!("cannot get the wheels for {target}: {}", error.problem),
         // uv reports a failed build as "Failed to build `NAME`".
         remedy: error.problem.contains("build `").then(|| MISSING_WHEEL_HINT.to_owned()),
         ..error
     })?;
+    tree.adapt_to_target(target)?;
     // Reject locally compiled packages, because they would be linked against this machine's libraries.
-    let compiled_packages: Vec<String> = locally_compiled_packages(&packages_dir).map(|(package, _)| package).collect();
+    let compiled_packages: Vec<String> =
+        locally_compiled_packages(&tree.site_dir).map(|(package, _)| package).collect();
     if !compiled_packages.is_empty() {
         let message = format!("no wheel for {target}, and not pure Python: {}", compiled_packages.join(", "));
         return Err(Error::usage(message).with_hint(MISSING_WHEEL_HINT));
     }
-    // uv leaves behind the `.lock` file with which it guarded the directory against concurrent installs.
-    let _ = fs::remove_file(packages_dir.join(".lock"));
     Ok(packages_dir)
 }
 

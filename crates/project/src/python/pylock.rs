@@ -1,0 +1,58 @@
+//! Reads a project's `pylock.toml`, the standard lock file of PEP 751.
+
+use std::fs;
+use std::path::Path;
+
+use pep440_rs::{Version, VersionSpecifiers};
+use titan_config::text::printable;
+use toml::Value;
+
+use super::dependencies::REQUIREMENTS_TXT;
+use super::pyproject::{get_array, get_str, normalized_name};
+use super::wheels::sorted_children;
+
+pub(super) const PYLOCK_TOML: &str = "pylock.toml";
+
+/// Returns the paths of the packages that are directories on this machine, relative to the lock file.
+pub(super) fn local_package_dirs(lock: &Value) -> impl Iterator<Item = &str> {
+    get_array(lock, "packages").iter().filter_map(|package| get_str(package, "directory.path"))
+}
+
+/// Returns a warning if `lock` does not satisfy the requirements of the project in `directory`. Unlike `uv.lock`, the
+/// file does not record its inputs, so uv cannot check it.
+pub(super) fn outdated_warning(lock: &Value, directory: &Path, pyproject: &Value) -> Option<String> {
+    let requirements_text = fs::read_to_string(directory.join(REQUIREMENTS_TXT)).unwrap_or_default();
+    let declared = get_array(pyproject, "project.dependencies").iter().filter_map(Value::as_str);
+    let unsatisfied: Vec<&str> = declared
+        .chain(requirements_text.lines().filter_map(|line| line.split(['#', '\\']).next()))
+        .map(str::trim)
+        .filter(|requirement| satisfies(lock, requirement) == Some(false))
+        .collect();
+    (!unsatisfied.is_empty()).then(|| {
+        format!("using {PYLOCK_TOML}, which does not satisfy {}; regenerate it", printable(&unsatisfied.join(", ")))
+    })
+}
+
+/// Checks a requirement such as `lib[extra]>=2`. Returns `None` for options, paths, URLs and requirements with markers.
+fn satisfies(lock: &Value, requirement: &str) -> Option<bool> {
+    let rest = requirement.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || "-_.".contains(c));
+    let name = normalized_name(requirement.strip_suffix(rest)?);
+    let is_archive = ["-whl", "-tar-gz", "-zip"].iter().any(|extension| name.ends_with(extension));
+    if is_archive || !name.starts_with(char::is_alphanumeric) {
+        return None;
+    }
+    let specifiers = if rest.starts_with('[') { rest.split_once(']')?.1 } else { rest };
+    let allowed_versions: VersionSpecifiers = specifiers.trim_matches([' ', '(', ')']).parse().ok()?;
+    Some(get_array(lock, "packages").iter().any(|package| {
+        let version = get_str(package, "version").and_then(|version| version.parse::<Version>().ok());
+        get_str(package, "name") == Some(&name) && version.is_none_or(|version| allowed_versions.contains(&version))
+    }))
+}
+
+/// Returns a warning if `directory` has a lock file for a particular purpose, such as `pylock.dev.toml`.
+pub(super) fn named_lock_warning(directory: &Path) -> Option<String> {
+    sorted_children(directory).iter().find_map(|path| {
+        let purpose = path.file_name()?.to_str()?.strip_prefix("pylock.")?.strip_suffix(".toml")?;
+        Some(format!("--venv does not read pylock.{}.toml; to use it, link it to {PYLOCK_TOML}", printable(purpose)))
+    })
+}
