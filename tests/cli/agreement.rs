@@ -66,8 +66,25 @@ array = { n = [10, 20, 30] }
 
 const MAP: Example = Example {
     hosts: &["alpha"],
-    args: ("map", "sh $TASK ::: ok 'bad <b>' block ::: a,b"),
+    args: ("map --joblog log --results all", "sh $TASK ::: ok 'bad <b>' block ::: a,b"),
     tasks: &[("1", Completes, &["ok", "a,b"]), ("2", Fails, &["bad <b>", "a,b"]), ("3", Blocks, &["block", "a,b"])],
+};
+
+/// A map whose tasks fail in different ways. Only `bad` has a nonzero exit code.
+const FAILURES: Example = Example {
+    hosts: &["alpha"],
+    args: (
+        "map --joblog log --results all",
+        "-o {}.out -s \"sh $TASK {} && case {} in killed) kill -9 \\$\\$;; no-file) ;; *) touch {}.out;; esac\" \
+         ::: ok bad no-file killed block",
+    ),
+    tasks: &[
+        ("1", Completes, &["ok"]),
+        ("2", Fails, &["bad"]),
+        ("3", Fails, &["no-file"]),
+        ("4", Fails, &["killed"]),
+        ("5", Blocks, &["block"]),
+    ],
 };
 
 const DAG: Example = Example {
@@ -86,7 +103,7 @@ const DAG: Example = Example {
 
 const EACH_HOST: Example = Example {
     hosts: &["ok", "bad", "block"],
-    args: ("map --each-host", "-s \"sh $TASK \\$HOST_NAME\""),
+    args: ("map --each-host --results all", "-s \"sh $TASK \\$HOST_NAME\""),
     tasks: &[("1", Completes, &["ok"]), ("2", Fails, &["bad"]), ("3", Blocks, &["block"])],
 };
 
@@ -186,6 +203,12 @@ impl Trial {
     }
 
     fn check(&self, phase: BatchPhase) {
+        self.check_tables(phase);
+        self.check_status(phase);
+        self.check_logs(phase);
+    }
+
+    fn check_tables(&self, phase: BatchPhase) {
         let expected_rows = self.expected_rows(phase);
         for (command, parse) in [
             ("tasks --json", json_rows as fn(&ProcessOutput) -> Vec<TaskRow>),
@@ -196,8 +219,31 @@ impl Trial {
         ] {
             assert_eq!(parse(&self.read(command)), expected_rows, "titan {command} in {phase:?}");
         }
-        self.check_status(phase);
-        self.check_logs(phase);
+    }
+
+    /// Checks the files of `--joblog` and `--results`. They omit cancelled tasks, and a task's last entry counts.
+    fn check_task_logs(&self, phase: BatchPhase) {
+        let rows = self.expected_rows(phase).into_iter().filter(|[_, state, _]| state != "CANCELLED");
+        let expected_states: BTreeMap<String, String> = rows.map(|[id, state, _]| (id, state)).collect();
+        let read_states = |path: &str, separator: char, state_of: fn(&[&str]) -> String| -> BTreeMap<String, String> {
+            let table = self.env.read_text(path);
+            let rows = table.lines().skip(1).map(|line| line.split(separator).collect::<Vec<_>>());
+            rows.map(|cells| (cells[0].to_owned(), state_of(&cells))).collect()
+        };
+        if self.example.args.0.contains("--joblog") {
+            let states = read_states("log", '\t', |cells| {
+                if cells[6..8] == ["0", "0"] { "COMPLETED" } else { "FAILED" }.to_owned()
+            });
+            assert_eq!(states, expected_states, "--joblog in {phase:?}");
+        }
+        if self.example.args.0.contains("--results") {
+            assert_eq!(read_states("all/results.csv", ',', |cells| cells[1].to_owned()), expected_states, "{phase:?}");
+            for (id, _, values) in self.example.tasks.iter().filter(|(id, ..)| expected_states.contains_key(*id)) {
+                let task: Value = serde_json::from_slice(&self.env.read(&format!("all/{id}/task.json"))).unwrap();
+                assert_eq!(task["state"], expected_states[*id], "{task}");
+                assert_eq!(self.env.read_text(&format!("all/{id}/stdout")), values.join(" ") + "\n");
+            }
+        }
     }
 
     fn check_status(&self, phase: BatchPhase) {
@@ -236,6 +282,7 @@ impl Trial {
 
     /// Checks what the process that ran the batch has reported at its end.
     fn check_final_reports(&self, output: &ProcessOutput, phase: BatchPhase) {
+        self.check_task_logs(phase);
         let summary = output.json_lines().pop().unwrap();
         assert_eq!(summary["state"], self.expected_batch_state(phase), "{summary}");
         let metrics = self.env.read_text("metrics.prom");
@@ -316,6 +363,7 @@ fn check_stopped_phases(example: &'static Example) {
     second_run.send_signal(Signal::INT);
     second_run.wait().assert_exit_code(130);
     trial.check(Interrupted);
+    trial.check_task_logs(Interrupted);
 }
 
 /// Finishes and cancels a local and a detached batch.
@@ -364,6 +412,33 @@ fn commands_agree_on_each_host() {
 #[ignore = "slow; .ci/full runs it"]
 fn commands_agree_on_render() {
     check_all_phases(&RENDER);
+}
+
+#[test]
+fn records_agree_on_batches_that_continue_a_job_log() {
+    let trial = Trial::new(&FAILURES);
+    let mut first_run = trial.start("");
+    trial.wait_and_check(Running);
+    first_run.send_signal(Signal::INT);
+    first_run.wait().assert_exit_code(130);
+    trial.check_task_logs(Interrupted);
+    trial.env.unblock_tasks();
+    for options in ["--json --resume-failed", "--json --resume-failed --detach"] {
+        let mut output = trial.start(options).wait();
+        if options.contains("--detach") {
+            output = trial.spawn("attach").wait();
+        }
+        // `titan logs` is left out, because the output of a skipped task belongs to an earlier batch.
+        trial.check_final_reports(&output.assert_exit_code(1), Finished);
+        trial.check_tables(Finished);
+        trial.check_status(Finished);
+    }
+    trial
+        .start("--resume")
+        .wait()
+        .assert_exit_code(0)
+        .assert_stderr_contains("3 tasks that the job log lists as failed");
+    trial.check_task_logs(Finished);
 }
 
 /// Blocks `fdatasync` while the file that `SYNC_BLOCKER` names exists.

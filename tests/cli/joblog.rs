@@ -127,3 +127,39 @@ fn interrupted_and_resumed_batch_logs_each_task_once() {
     let sequence_numbers: Vec<String> = read_job_log(&env).into_iter().map(|(seq, _)| seq).collect();
     assert_eq!(sequence_numbers, ["1", "2", "3", "4", "5"]);
 }
+
+#[test]
+#[cfg(target_os = "linux")] // Simulates a remote host with a local shell, which requires Linux.
+fn task_that_fails_despite_exit_code_0_is_logged_as_failed() {
+    let env = TestEnv::new();
+    env.write_cluster("[[host]]\ncommand = ['sh']\n");
+    // Task 2 lacks its output, and the output of task 3 collides with that of task 1.
+    let script = env.write("task.sh", "test $1 = 2 || echo $1 >shared.out");
+    let map_command = format!(
+        "$titan map --cluster c.toml -k -j1 --joblog log -o '*.out' --resume-failed sh {} ::: 1 2 3",
+        script.display()
+    );
+    env.run_sh(&map_command).assert_exit_code(1);
+    assert_eq!(read_job_log(&env), to_owned_pairs(&[("1", "0"), ("2", "-1"), ("3", "-1")]));
+    env.write("task.sh", "echo $1 | tee $1.out");
+    assert_eq!(env.run_sh(&map_command).assert_exit_code(0).stdout_text(), "2\n3\n");
+}
+
+#[test]
+fn last_entry_of_a_task_decides_whether_it_failed() {
+    let env = TestEnv::new();
+    env.write("log", "Seq\tHost\n1\t:\t1\t1\t0\t0\t0\t0\techo a\n1\t:\t2\t1\t0\t0\t1\t0\techo a\n");
+    let run = |option| env.run_titan(&format!("map {option} --joblog log echo ::: a")).assert_exit_code(0);
+    run("--resume").assert_stderr_contains("skipped 1 task that the job log lists as failed (first: task 1)");
+    assert_eq!(run("--resume-failed").stdout_text(), "a\n");
+}
+
+#[test]
+fn rerun_replaces_its_results_although_the_batch_has_grown() {
+    let env = TestEnv::new();
+    let map_command = "$titan map --joblog log --results all --resume-failed -s 'test -e fixed && echo {}' :::";
+    env.run_sh(&format!("{map_command} 1")).assert_exit_code(1);
+    env.run_sh(&format!("touch fixed; {map_command} $(seq 10)")).assert_exit_code(0);
+    assert_eq!(env.read_text("all/1/stdout") + &env.read_text("all/10/stdout"), "1\n10\n");
+    assert!(!env.path("all/01").exists());
+}

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use titan_engine::sinks::record::TaskRecord;
 use titan_fs::error_with_path;
+use titan_manager::{TaskLifecycle, TaskOutcome};
 use titan_proto::failure::{FailureKind, FailureReason};
 
 /// The default name of the local host.
@@ -62,23 +63,11 @@ impl JobLog {
 
     /// Writes the line for an executed task. `received_bytes` is the size of the task's output.
     pub fn write_task(&mut self, record: &TaskRecord, received_bytes: u64) -> io::Result<()> {
-        let process = record.outcome.process.unwrap_or_default();
         // GNU parallel logs the local host as `:`.
         let host = record.host_name.as_deref().filter(|host| *host != LOCALHOST).unwrap_or(":");
         let start_seconds = record.started_at().unwrap_or(record.finished_at).as_secs_f64();
         let runtime_seconds = record.wall_time().unwrap_or_default().as_secs_f64();
-        let failure_kind = record.outcome.reason.as_ref().map(FailureReason::kind);
-        // Follow the shell's codes for a missing command (127) and for one that cannot be executed (126). Any other
-        // failure without an exit code or a signal is -1, and so is a timeout.
-        let exit_code = match (failure_kind, process.exit_code) {
-            (Some(FailureKind::TimedOut), _) => -1,
-            (_, Some(exit_code)) => exit_code,
-            _ if process.signal.is_some() => 0,
-            (Some(FailureKind::CommandNotFound), None) => 127,
-            (Some(FailureKind::CannotStart), None) => 126,
-            (Some(FailureKind::Other) | None, None) => -1,
-        };
-        let signal = process.signal.unwrap_or(0);
+        let (exit_code, signal) = exit_code_and_signal(&record.outcome);
         let prefix = format!(
             "{}\t{host}\t{start_seconds:.3}\t{runtime_seconds:10.3}\t0\t{received_bytes}\t{exit_code}\t{signal}\t",
             record.number()
@@ -96,6 +85,25 @@ impl JobLog {
         };
         file.write_all(&line).map_err(|error| error_with_path(&self.path, &error))
     }
+}
+
+/// Returns the columns `Exitval` and `Signal`. Both are 0 exactly if the task has completed, which readers rely on.
+fn exit_code_and_signal(outcome: &TaskOutcome) -> (i32, i32) {
+    if outcome.state == TaskLifecycle::Completed {
+        return (0, 0);
+    }
+    let process = outcome.process.unwrap_or_default();
+    // Follow the shell's codes for a missing command (127) and for one that cannot be executed (126). A timeout is -1,
+    // and so is any failure that the process's status does not show, such as a missing output.
+    let exit_code = match (outcome.reason.as_ref().map(FailureReason::kind), process.exit_code) {
+        (Some(FailureKind::TimedOut), _) => -1,
+        (_, Some(exit_code)) if exit_code != 0 => exit_code,
+        _ if process.signal.is_some() => 0,
+        (Some(FailureKind::CommandNotFound), _) => 127,
+        (Some(FailureKind::CannotStart), _) => 126,
+        (Some(FailureKind::Other) | None, _) => -1,
+    };
+    (exit_code, process.signal.unwrap_or(0))
 }
 
 /// A parsed line of a job log.

@@ -19,7 +19,7 @@ use titan_store::dir::BatchDir;
 use titan_store::values;
 use titan_system::now_ms;
 
-use super::joblog;
+use super::joblog::{self, JobLogEntry};
 use super::unlogged_results::UnloggedResults;
 
 /// ID of the only job in a `titan map` batch.
@@ -27,8 +27,8 @@ const MAP_JOB_ID: JobId = JobId(0);
 /// Maximum length of a command in a warning.
 const MAX_COMMAND_CHARS: usize = 80;
 
-/// The tasks to skip, as a map from task index to the command in the job log.
-pub type LoggedTasks = BTreeMap<u32, Vec<u8>>;
+/// The tasks to skip, as a map from task index to the task's last entry in the job log.
+pub type LoggedTasks = BTreeMap<u32, JobLogEntry>;
 
 /// Reads the tasks to skip from the job log at `path`. With `retry_failed`, these are only the successful ones.
 pub fn read_logged_tasks(path: &Path, retry_failed: bool) -> Result<LoggedTasks, Error> {
@@ -36,13 +36,12 @@ pub fn read_logged_tasks(path: &Path, retry_failed: bool) -> Result<LoggedTasks,
         Error::usage(format!("--joblog {error}")).with_hint("specify a file written by --joblog, or a new file")
     })?;
     let mut logged_tasks = LoggedTasks::new();
-    for joblog::JobLogEntry { task_number, succeeded, command } in log_entries {
+    for entry in log_entries {
         // The job log numbers tasks from 1.
-        let index = task_number.checked_sub(1).and_then(|index| u32::try_from(index).ok());
-        if let Some(index) = index.filter(|_| succeeded || !retry_failed) {
-            logged_tasks.insert(index, command);
-        }
+        let index = entry.task_number.checked_sub(1).and_then(|index| u32::try_from(index).ok());
+        logged_tasks.extend(index.map(|index| (index, entry)));
     }
+    logged_tasks.retain(|_, entry| entry.succeeded || !retry_failed);
     Ok(logged_tasks)
 }
 
@@ -51,7 +50,7 @@ pub fn read_logged_tasks(path: &Path, retry_failed: bool) -> Result<LoggedTasks,
 /// `unlogged_results` holds the tasks that the previous batch finished, but neither printed nor logged. They are
 /// recorded as finished but not yet reported, so that the new batch prints their output.
 ///
-/// Returns a warning if the log lists any of the tasks with a different command.
+/// Returns a warning if the log lists any of the tasks as failed, or with a different command.
 pub fn skip_finished_tasks(
     logged_tasks: &LoggedTasks,
     unlogged_results: Option<&UnloggedResults>,
@@ -71,13 +70,15 @@ pub fn skip_finished_tasks(
     let value_rows = values::open(lists, &batch.working_dir, directory.saved_pipe(), &ignore_warning)?.values;
     let mut task_count = 0;
     let mut journal_entries = Vec::new();
-    let mut command_mismatches = Vec::new();
+    let mut failed_numbers: Vec<u64> = Vec::new();
+    let mut command_mismatches: Vec<(u32, &Vec<u8>, Vec<u8>)> = Vec::new();
     for (index, task_values) in (0..=last_index).zip(value_rows) {
         let task_values = task_values.map_err(Error::usage)?;
         let task = TaskId { job: MAP_JOB_ID, index };
         let command = command_line(&batch.jobs[0], &task_values, u64::from(index) + 1);
         journal_entries.push(JournalEntry::ValuesRead { task, values: task_values });
-        if let Some(logged_command) = logged_tasks.get(&index) {
+        if let Some(JobLogEntry { task_number, succeeded, command: logged_command }) = logged_tasks.get(&index) {
+            failed_numbers.extend((!succeeded).then_some(task_number));
             command_mismatches.extend((!eq_ignoring_quoting(logged_command, &command)).then_some((
                 index,
                 logged_command,
@@ -101,7 +102,15 @@ pub fn skip_finished_tasks(
     journal_entries.push(JournalEntry::Manager { record: job_grown, at_ms: now_ms() });
     directory.journal().append_and_flush(journal_entries.iter().cloned(), None);
     journal_entries.into_iter().for_each(|entry| recovered.apply(entry, /* is_synced */ true));
-    Ok(command_mismatches.first().map(|(index, logged_command, command)| {
+    // As in GNU parallel, a skipped failure does not fail the new batch.
+    let failure_warning = failed_numbers.first().map(|first_number| {
+        format!(
+            "skipped {} that the job log lists as failed (first: task {first_number}); this batch counts skipped tasks as \
+             COMPLETED; to run failed tasks again, use --resume-failed",
+            pluralize(failed_numbers.len() as u64, "task")
+        )
+    });
+    let mismatch_warning = command_mismatches.first().map(|(index, logged_command, command)| {
         let format_command =
             |command: &[u8]| truncate_chars(&printable(&String::from_utf8_lossy(command)), MAX_COMMAND_CHARS);
         format!(
@@ -112,7 +121,8 @@ pub fn skip_finished_tasks(
             format_command(logged_command),
             format_command(command),
         )
-    }))
+    });
+    Ok(mismatch_warning.into_iter().chain(failure_warning).reduce(|first, second| format!("{first}\n  {second}")))
 }
 
 fn completed_record(task: TaskId) -> ManagerRecord {

@@ -85,7 +85,10 @@ impl ResultsDir {
     fn initialize(path: &Path, rows: &[CsvRow<'_>], task_count: Option<u64>, mut table: File) -> io::Result<Self> {
         let column_count = rows.iter().map(|row| row.cell_count).fold(LEADING_COLUMNS.len() + 1, usize::max);
         install_table(path, &mut table, rows, column_count)?;
-        let dir_name_digits = task_count.map_or(DEFAULT_DIGITS, |task_count| task_count.to_string().len());
+        // A batch that has grown keeps its width, so that a retried task replaces the directory of its failed run.
+        let dir_name_digits = existing_digits(path)?
+            .or(task_count.map(|task_count| task_count.to_string().len()))
+            .unwrap_or(DEFAULT_DIGITS);
         Ok(Self { path: path.to_owned(), table, column_count, dir_name_digits })
     }
 
@@ -129,6 +132,13 @@ impl ResultsDir {
         let written_paths = [task_dir.join("stdout"), task_dir.join("stderr"), json_path, table_path];
         sync_files(&written_paths).and_then(|()| sync_parent_dirs(&[written_paths[0].clone(), task_dir]))
     }
+}
+
+/// Returns the width of the task directory names that an earlier run has created in `dir`.
+fn existing_digits(dir: &Path) -> io::Result<Option<usize>> {
+    let names = fs_err::read_dir(dir)?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>()?;
+    let task_names = names.iter().filter(|name| name.as_encoded_bytes().iter().all(u8::is_ascii_digit));
+    Ok(task_names.map(|name| name.len()).min())
 }
 
 /// Opens the table under its temporary name, without truncating any content left by a killed process.
