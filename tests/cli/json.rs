@@ -217,6 +217,7 @@ fn schema_defines_exactly_the_expected_objects() {
             "clean.batch",
             "clean.cache",
             "clean.host",
+            "clean.kept",
             "control",
             "diagnostics",
             "event",
@@ -333,6 +334,7 @@ fn output_of_batch_management_commands_matches_schema() {
         run_and_validate("logs --json map 2").iter().map(|chunk| chunk["text"].clone()).collect::<Vec<_>>(),
         ["out\n", "err\n"]
     );
+    assert_eq!(run_and_validate("clean --json map")[0]["kept"][0]["reasons"], json!(["interrupted"]));
     let states: Vec<Value> = run_and_validate("export --json map").iter().map(|task| task["state"].clone()).collect();
     assert_eq!(states, ["COMPLETED", "FAILED", "CANCELLED"]);
     assert_eq!(run_and_validate("cancel --json map")[0]["state"], "CANCELLED");

@@ -96,10 +96,8 @@ fn interrupted_task_keeps_files_and_stdout() {
 fn second_fetch_downloads_only_new_attempts() {
     let env = env_with_one_host();
     env.run_sh("$titan map --cluster c.toml -s 'echo {} > model; exit 1' ::: a").assert_exit_code(1);
-    env.run_titan("clean --dry-run --cluster c.toml")
-        .assert_exit_code(0)
-        .assert_stderr_contains("left 1 file on its hosts");
-    env.run_titan("fetch map").assert_exit_code(0);
+    let fetch_command = env.run_titan("clean --dry-run --cluster c.toml").assert_exit_code(0).hint("titan fetch");
+    env.run_hint(&fetch_command).assert_exit_code(0);
     // The retry creates a second attempt. The task's directory already exists, so the new attempt's files go into a
     // subdirectory.
     env.run_titan("resume --retry-failed").assert_exit_code(1);

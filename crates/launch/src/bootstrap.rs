@@ -10,7 +10,7 @@ use std::io;
 use std::path::PathBuf;
 
 use titan_agent::serve::{host_environment, is_rendezvous_name};
-use titan_config::cluster::Host;
+use titan_config::cluster::{Host, Reach};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::binaries::{BinaryCache, ExecutableKind, HostBinary};
@@ -31,6 +31,8 @@ const MAX_FACTS: usize = 100;
 #[derive(Debug, Clone)]
 pub struct AgentSettings {
     host_name: String,
+    /// What to do if the host has no directory for the agent.
+    cache_dir_hint: &'static str,
     /// The local executable to upload, if the host's `agent` key overrides the default.
     pub(super) agent_path: Option<PathBuf>,
     pub(super) env: BTreeMap<String, String>,
@@ -41,10 +43,25 @@ impl AgentSettings {
     pub fn from_host(host: &Host) -> Self {
         Self {
             host_name: host.name.clone(),
+            cache_dir_hint: cache_dir_hint(host),
             agent_path: host.agent.clone(),
             env: host.task_env(),
             workdir: host.workdir.clone(),
         }
+    }
+}
+
+/// Returns how to give `host` a directory for the agent. Only a login reads shell startup files.
+fn cache_dir_hint(host: &Host) -> &'static str {
+    match host.reach {
+        _ if host.pod().is_some() => "in the pod template, mount an emptyDir volume on /tmp",
+        Reach::Command(_) => {
+            "make /tmp writable on the host, or have its 'command' start the shell with 'env XDG_CACHE_HOME=DIR sh'"
+        }
+        Reach::Slurm(_) if host.login_node().is_none() => {
+            "before running titan, set XDG_CACHE_HOME to a directory that you own on the nodes"
+        }
+        _ => "in the host's shell startup file, set XDG_CACHE_HOME to a directory that you own",
     }
 }
 
@@ -169,7 +186,9 @@ async fn run_start_script(
                 sent_bytes += upload.sent_bytes();
             }
             "target" => return Err(BootstrapError::Launch(LaunchError::missing_agent(rest))),
-            "nowhere" => return Err(BootstrapError::Launch(LaunchError::no_usable_cache_dir(rest))),
+            "nowhere" => {
+                return Err(BootstrapError::Launch(LaunchError::no_usable_cache_dir(rest, settings.cache_dir_hint)));
+            }
             "workdir" => return Err(BootstrapError::Launch(LaunchError::remote_workdir_unusable(rest))),
             "failed" => return Err(BootstrapError::Launch(LaunchError::start_script_failed(rest))),
             _ => return Err(unexpected_line()),
@@ -232,20 +251,35 @@ pub async fn probe(
     query_facts(shell, |marker| script::probe_script(marker, &binaries)).await
 }
 
-/// Returns the path and the size in bytes of each of Titan's cache directories on a host, and deletes them if `delete`
-/// is set.
+/// The result of [`clean_host`]. Each entry is a directory and a size in bytes.
+#[derive(Debug, Default)]
+pub struct CleanedCaches {
+    /// Titan's cache directories, with the size of the files that were selected in each.
+    pub removed: Vec<(String, u64)>,
+    /// The directories with kept files that were not selected.
+    pub kept: Vec<(String, u64)>,
+}
+
+/// Measures a host's files in `scope`, and deletes them if `delete` is set.
 ///
-/// Fails if `delete` is set and a running batch uses one of the directories.
-pub async fn list_or_delete_caches(shell: &mut HostShell, delete: bool) -> Result<Vec<(String, u64)>, LaunchError> {
-    let facts = query_facts(shell, |marker| script::clean_script(marker, delete)).await?;
+/// Fails if a cache is to be deleted, and a running batch uses it.
+pub async fn clean_host(
+    shell: &mut HostShell,
+    scope: &script::CleanupScope,
+    delete: bool,
+) -> Result<CleanedCaches, LaunchError> {
+    let facts = query_facts(shell, |marker| script::clean_script(marker, scope, delete)).await?;
     if facts.contains_key("busy") {
         return Err(LaunchError::unreachable("cache not removed: a batch is running on this host"));
     }
-    let parse_dir = |value: String| {
+    let parse_dir = |value: &str| {
         let (kib, path) = value.split_once(' ')?;
         Some((path.to_owned(), kib.parse::<u64>().ok()?.saturating_mul(1 << 10)))
     };
-    Ok(facts.into_values().filter_map(parse_dir).collect())
+    let dirs = |prefix: &str| {
+        facts.iter().filter(|(name, _)| name.starts_with(prefix)).filter_map(|(_, value)| parse_dir(value)).collect()
+    };
+    Ok(CleanedCaches { removed: dirs("cache"), kept: dirs("kept") })
 }
 
 /// Runs the script that `build_script` returns for a fresh marker, and collects the facts that it reports.
@@ -365,6 +399,14 @@ impl MarkedLineReader {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pod_without_cache_directory_gets_volume_hint() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "[[host]]\nkubernetes = { image = 'busybox' }\n").unwrap();
+        let cluster = titan_config::cluster::Cluster::read(&file).unwrap();
+        assert!(cache_dir_hint(&cluster.hosts[0]).contains("emptyDir"));
+    }
 
     #[tokio::test]
     async fn skips_noise_and_buffers_bytes_after_marked_line() {

@@ -176,11 +176,10 @@ impl LaunchError {
     }
 
     /// The host has no directory in which the agent can be installed.
-    pub(crate) fn no_usable_cache_dir(details: &str) -> Self {
+    pub(crate) fn no_usable_cache_dir(details: &str, advice: &str) -> Self {
         let reason = format!("cannot install the agent in any directory: {}", details.trim().trim_end_matches(';'));
-        let hint = "in the host's shell startup file, set XDG_CACHE_HOME to a directory that you own; the directory \
-             must have free space and must not be mounted noexec";
-        Self::new(reason, Some(hint.to_owned()), LaunchErrorKind::Permanent)
+        let hint = format!("{advice}; the directory must have free space and must not be mounted noexec");
+        Self::new(reason, Some(hint), LaunchErrorKind::Permanent)
     }
 
     /// The script that starts the agent failed to install it.
@@ -235,7 +234,7 @@ impl LaunchError {
     pub fn allocation_too_short() -> Self {
         let reason = "the allocation has too little time left for any pending task";
         let hint =
-            "resume the batch in a job with more time; a task needs its --timeout, or as long as similar tasks took";
+            "resume the batch in a job with more time; a task needs its timeout, or as long as similar tasks took";
         Self::new(reason, Some(hint.to_owned()), LaunchErrorKind::Unreachable)
     }
 

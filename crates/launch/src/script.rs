@@ -126,13 +126,33 @@ pub(crate) fn probe_script(marker: &str, binaries: &[HostBinary]) -> String {
     compound_command(marker, &parts)
 }
 
-/// Returns a script that lists Titan's cache directories on a host. It prints `fact cacheN KIB PATH` for each
-/// directory, followed by `end`.
+/// The files to delete from a host. A batch is identified by the key under which hosts keep the files of its tasks.
+#[derive(Debug, Clone)]
+pub enum CleanupScope {
+    /// Only the kept files of these batches.
+    Batches(Vec<u64>),
+    /// All files that can be recreated, and the kept files of these batches.
+    CachesAndBatches(Vec<u64>),
+    Everything,
+}
+
+/// Returns a script that measures the files in `scope`, and deletes them if `delete` is set.
 ///
-/// If `delete` is set, the script also deletes the files that Titan has created there. Other files are preserved. For a
-/// directory that is in use, it prints `fact busy yes` instead.
-pub(crate) fn clean_script(marker: &str, delete: bool) -> String {
-    compound_command(marker, &[assign("_titan_delete", &delete.to_string()), strip_comments(CLEAN_SH)])
+/// For each cache directory, the script prints `fact cacheN KIB PATH` for those files, and `fact keptN KIB PATH` if
+/// kept files remain. It prints `fact busy yes` if it has spared a cache that is in use. The last line is `end`.
+pub(crate) fn clean_script(marker: &str, scope: &CleanupScope, delete: bool) -> String {
+    let keys = match scope {
+        CleanupScope::Batches(keys) | CleanupScope::CachesAndBatches(keys) => &keys[..],
+        CleanupScope::Everything => &[],
+    };
+    let parts = [
+        assign("_titan_delete", &delete.to_string()),
+        assign("_titan_caches", &(!matches!(scope, CleanupScope::Batches(_))).to_string()),
+        assign("_titan_all_kept", &matches!(scope, CleanupScope::Everything).to_string()),
+        assign("_titan_keys", &keys.iter().map(|key| format!("{key:016x}")).collect::<Vec<_>>().join(" ")),
+        strip_comments(CLEAN_SH),
+    ];
+    compound_command(marker, &parts)
 }
 
 /// Returns a command that removes the agent with the given hash, and its libraries, from all cache directories.

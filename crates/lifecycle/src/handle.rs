@@ -158,7 +158,7 @@ impl BatchHandle {
             self.frontend.warn(&format!(
                 "cannot reach {}, which may still have a copy of the batch; remove the copy later with: {}",
                 printable(&unreachable_hosts.join(", ")),
-                self.store().command("clean")
+                self.store().command("clean --caches")
             ));
         }
     }

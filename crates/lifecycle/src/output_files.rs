@@ -1,17 +1,10 @@
-//! The files that capture the output of a background batch, which `titan attach` replays.
-//!
-//! The file names are part of the on-disk format, so they cannot change.
+//! Updates the saved output of a detached batch from a process that is not its background process.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
-/// File in a batch's directory that holds the stdout of the background process.
-pub const STDOUT_FILE: &str = "printed";
-/// File in a batch's directory that holds the stderr of the background process.
-pub const STDERR_FILE: &str = "said";
-/// Marker file that exists if part of the output went directly to a terminal or a program instead of [`STDOUT_FILE`].
-pub const DIRECT_DELIVERY_MARKER: &str = "printed-elsewhere";
+pub use titan_store::saved_output::{DIRECT_DELIVERY_MARKER, STDERR_FILE, STDOUT_FILE};
 
 /// Records that this process delivers results directly, so that [`STDOUT_FILE`] will lack them. Does nothing if that
 /// file does not exist.

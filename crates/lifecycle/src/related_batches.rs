@@ -19,7 +19,7 @@ pub(crate) fn find<'a>(
     store: &BatchStore,
     frontend: &'a dyn Frontend,
 ) -> impl Iterator<Item = (StoredBatch, BatchFileInfo)> + use<'a> {
-    let candidates = if matches!(batch.kind, BatchKind::File(_)) { store.list() } else { Vec::new() };
+    let candidates = if matches!(batch.kind, BatchKind::File(_)) { store.list_current() } else { Vec::new() };
     candidates.into_iter().filter_map(move |other| {
         let BatchKind::File(file) = &batch.kind else { return None };
         other.header.as_ref().filter(|header| header.name == batch.name)?;

@@ -18,6 +18,7 @@ use titan_store::dir::{BatchDir, OpenedBatch};
 use titan_store::host_status::HostStatus;
 use titan_store::naming::TaskNaming;
 use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
+use titan_store::unfetched::UnfetchedList;
 
 use crate::error::{LifecycleError, LifecycleStep};
 use crate::frontend::{MessageLevel, Presenter};
@@ -229,6 +230,10 @@ impl RunFinalizer<'_> {
         let batch_exit = outcome::exit_record(&run_report, hosts_never_usable);
         if let Some(batch_exit) = batch_exit.filter(|_| !matches!(self.mode, RunMode::Ephemeral)) {
             self.directory.record_exit(batch_exit).map_err(LifecycleError::Write)?;
+            let has_only_completed_tasks = batch_exit.completion.failed + batch_exit.completion.cancelled == 0;
+            if has_only_completed_tasks && !run_report.has_retained_files && !self.batch.has_checkpoints() {
+                UnfetchedList::save_without_remote_files(self.directory.path());
+            }
         }
         let should_list_outputs = run_report.shutdown_reason.is_none() && run_report.write_error.is_none();
         let summary = RunSummary {

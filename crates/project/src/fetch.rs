@@ -24,6 +24,7 @@ use titan_proto::id::{AttemptId, TaskId};
 use titan_spec::batch::Job;
 use titan_store::dir::{FETCHED_DIR, UNDELIVERED_DIR};
 use titan_store::retained_files::{RetainedFileIndex, file_label, retention_key};
+use titan_store::unfetched::{UnfetchedFiles, UnfetchedList};
 use titan_store::{StoredBatch, checkpoints};
 
 /// The subdirectory that receives a task's undelivered outputs if its download directory already exists.
@@ -95,6 +96,8 @@ struct FetchInventory {
 impl FetchRequest<'_> {
     /// Downloads the files. Failures of single hosts or tasks are reported in [`FetchOutcome::errors`].
     pub async fn run(self) -> Result<FetchOutcome, Error> {
+        let unfetched = UnfetchedList::load(&self.batch.path);
+        let mut incomplete_tasks = BTreeSet::new();
         let retained_index = RetainedFileIndex::read(self.journal_dir)?.with_checkpointed_jobs(self.jobs);
         let launch_context = LaunchContext::new(self.cluster, &format!("fetch-{}", std::process::id()), None)?;
         let mut inventory = self.build_inventory(&retained_index, &launch_context).await;
@@ -110,14 +113,24 @@ impl FetchRequest<'_> {
                 // The directory exists, so download only the attempts that its manifest does not list. Leave a
                 // directory without a manifest alone, because its contents are unknown.
                 let Ok(previous_manifest) = fs::read_to_string(&manifest_path) else {
+                    incomplete_tasks.insert(task);
                     outcome.existing_dirs.push(download_dir);
                     continue;
                 };
                 sources
                     .host_index_by_attempt
                     .retain(|attempt, _| !previous_manifest.lines().any(|line| line == attempt.to_string()));
-                sources.undelivered_archive.take_if(|_| previous_manifest.lines().any(|line| line == LAST_ATTEMPT_DIR));
-                sources.checkpoint_archive = None;
+                let skipped_archives = [
+                    sources
+                        .undelivered_archive
+                        .take_if(|_| previous_manifest.lines().any(|line| line == LAST_ATTEMPT_DIR)),
+                    sources.checkpoint_archive.take().filter(|_| sources.host_index_by_attempt.is_empty()),
+                ];
+                // A later attempt may have replaced an archive since it was fetched.
+                let modified_at = |path: &Path| path.metadata().and_then(|metadata| metadata.modified()).ok();
+                if skipped_archives.iter().flatten().any(|archive| modified_at(archive) > modified_at(&manifest_path)) {
+                    incomplete_tasks.insert(task);
+                }
                 manifest = previous_manifest;
                 if sources.host_index_by_attempt.is_empty() && sources.undelivered_archive.is_none() {
                     outcome.existing_dirs.push(download_dir);
@@ -133,8 +146,17 @@ impl FetchRequest<'_> {
                         .and_then(|()| write_private_file(&manifest_path, manifest.as_bytes()));
                     outcome.fetched_attempts.extend(fetched_attempts);
                 }
-                Err(error) => outcome.errors.push(format!("cannot fetch {}", error_with_path(&download_dir, &error))),
+                Err(error) => {
+                    incomplete_tasks.insert(task);
+                    outcome.errors.push(format!("cannot fetch {}", error_with_path(&download_dir, &error)));
+                }
             }
+        }
+        if let Some(mut unfetched) = unfetched {
+            unfetched
+                .entries
+                .retain(|files| incomplete_tasks.contains(&files.task) || !self.has_searched_for(files, &inventory));
+            unfetched.save();
         }
         outcome.has_skipped_attempts = retained_index
             .reports
@@ -142,6 +164,15 @@ impl FetchRequest<'_> {
             .any(|(_, report)| !self.is_selected(&retained_index, report.task, report.attempt))
             && self.tasks.is_none();
         Ok(outcome)
+    }
+
+    /// Returns `true` if `files` were requested and their location was reachable, so that they were found if they exist.
+    fn has_searched_for(&self, files: &UnfetchedFiles, inventory: &FetchInventory) -> bool {
+        let is_reachable = |host: &Host| {
+            [&host.name, &storage_host(host).name].iter().all(|name| !inventory.unreachable_hosts.contains_key(*name))
+        };
+        self.tasks.as_ref().is_none_or(|tasks| tasks.contains(&files.task))
+            && files.host.as_ref().is_none_or(|name| self.cluster.find_host(name).is_some_and(is_reachable))
     }
 
     /// Returns the path of the *manifest*, a text file that lists the attempts already in `download_dir`.

@@ -40,6 +40,8 @@ pub const REPLACED_DIR: &str = "replaced";
 /// Subdirectory that tracks `titan fetch`. For each download directory, a file lists the attempts that were fetched
 /// into it.
 pub const FETCHED_DIR: &str = "fetched";
+/// File that lists the tasks of a finished batch whose files have not been fetched.
+pub(super) const UNFETCHED_FILE: &str = "unfetched.json";
 /// Marker file of a cancelled batch whose spool still has unprinted results.
 pub(super) const UNPRINTED_MARKER: &str = "unprinted";
 
@@ -376,6 +378,8 @@ impl BatchDir {
         self.journal.sync()?;
         BatchProgress::remove(&self.path);
         if is_final {
+            // The list exists only if an earlier run has finished, and lacks the files of this one.
+            let _ = fs::remove_file(self.path.join(UNFETCHED_FILE));
             EndMarker { state, completion, exit_code, at_ms }.write(&self.path)?;
         }
         if is_final && !self.path.join(UNPRINTED_MARKER).exists() {

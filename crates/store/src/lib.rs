@@ -23,7 +23,9 @@
 //! - [`saved_pipe`]: piped input, saved to disk; [`values`]: reads a job's values from its sources.
 //! - [`task_count`]: the number of tasks, before all values are read.
 //! - [`versions`]: earlier versions of project files that tasks may still need; [`hash`]: content hashes.
-//! - `prune`: removes old batches.
+//! - [`saved_output`]: the output of a detached batch; [`unfetched`]: what `titan fetch` has yet to download.
+//! - [`known_hosts`]: the hosts with which a batch was resumed.
+//! - [`removal`]: which batches may be removed; `prune`: removes old ones.
 //!
 //! # Ownership
 //! A running batch has one active manager, either in the process that holds the batch directory's lock or on the Raft
@@ -76,15 +78,18 @@ pub mod host_status;
 pub mod incremental_sync;
 pub mod journal;
 pub mod json;
+pub mod known_hosts;
 pub mod lock;
 pub mod mailbox;
 pub mod naming;
 pub mod owner;
 pub mod progress;
 pub(crate) mod prune;
+pub mod removal;
 mod repair;
 pub mod request;
 pub mod retained_files;
+pub mod saved_output;
 pub mod saved_pipe;
 pub mod service_logs;
 pub mod shutdown;
@@ -93,10 +98,12 @@ pub mod spool;
 pub mod task_count;
 pub mod traffic;
 pub mod transfer_progress;
+pub mod unfetched;
 pub mod values;
 pub mod versions;
 pub mod view;
 
+use std::collections::HashSet;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -194,7 +201,7 @@ impl BatchStore {
             let store_lock = open_lock_file(&self.dir.join(STORE_LOCK_FILE))?;
             store_lock.lock()?;
             prune::prune_batches(self, options);
-            create_batch_dir()
+            create_batch_dir().inspect(|directory| prune::on_batch_created(self, directory.id()))
         };
         create().map_err(|error| {
             let hint_prefix = match error.kind() {
@@ -251,26 +258,41 @@ impl BatchStore {
 
     /// Returns all batches, newest first.
     pub fn list(&self) -> Vec<StoredBatch> {
+        self.list_except(&HashSet::new())
+    }
+
+    /// Like [`Self::list`], but omits the old, completed batches that remain only because they are protected. Use this
+    /// when starting a batch, because their number has no limit.
+    pub fn list_current(&self) -> Vec<StoredBatch> {
+        self.list_except(&prune::read_spared_list(self).lines().collect())
+    }
+
+    fn list_except(&self, skipped_ids: &HashSet<&str>) -> Vec<StoredBatch> {
         let mut batches: Vec<StoredBatch> =
-            self.batch_dirs().filter_map(|(id, path)| StoredBatch::read(id, path)).collect();
+            self.batch_dirs(skipped_ids).filter_map(|(id, path)| StoredBatch::read(id, path)).collect();
         batches.sort_by(|a, b| b.created_at.cmp(&a.created_at).then_with(|| a.id.cmp(&b.id)));
         batches
     }
 
     /// Returns the batch directories that the current user owns. Other users may have write access to the store. They
     /// could plant a directory that lists this user's files as its temporary files, which pruning would then delete.
-    fn batch_dirs(&self) -> impl Iterator<Item = (BatchId, PathBuf)> {
+    fn batch_dirs(&self, skipped_ids: &HashSet<&str>) -> impl Iterator<Item = (BatchId, PathBuf)> {
         let entries = fs::read_dir(&self.dir).into_iter().flatten().flatten();
-        let batch_dirs = entries.filter_map(|entry| Some((BatchId::parse(entry.file_name().to_str()?)?, entry.path())));
+        let batch_dirs = entries.filter_map(|entry| {
+            let id = BatchId::parse(entry.file_name().to_str().filter(|name| !skipped_ids.contains(name))?)?;
+            Some((id, entry.path()))
+        });
         batch_dirs.filter(|(_, path)| check_owned_dir(path).is_ok())
     }
 
     /// Finds a batch by its ID, its name or a unique ID prefix.
     pub fn resolve(&self, query: &str) -> Result<StoredBatch, Error> {
-        let batches = self.list();
-        if let Some(exact_match) = batches.iter().find(|batch| batch.id.as_str() == query) {
-            return Ok(exact_match.clone());
+        let path = self.dir.join(query);
+        let exact_id = BatchId::parse(query).filter(|_| check_owned_dir(&path).is_ok());
+        if let Some(exact_match) = exact_id.and_then(|id| StoredBatch::read(id, path)) {
+            return Ok(exact_match);
         }
+        let batches = self.list();
         let prefix_matches: Vec<&StoredBatch> =
             batches.iter().filter(|batch| batch.id.as_str().starts_with(query)).collect();
         let name_matches = || batches.iter().filter(|batch| batch.has_id_or_name(query));

@@ -1,85 +1,113 @@
-//! Removes old batches, based on file modification times and the local clock. A wrong clock only affects how long a
-//! batch is retained.
+//! Retention: removes old batches whenever a new one is created.
+//!
+//! A completed batch that is due for removal but [protected](super::removal) is *spared*. There can be any number of
+//! those, so the store lists them in a file, and each pass examines only a sample.
 
+use std::collections::HashSet;
 use std::fs;
+use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use titan_config::cluster::StateOptions;
 use titan_fs::temp_files::remove_stale_temp_files;
+use titan_proto::id::BatchId;
 
 use super::BatchStore;
-use super::end_marker::{self, BatchLifecycle, EndMarker};
-use super::lock::lock_if_abandoned;
+use super::detached::DetachRecord;
+use super::end_marker::{BatchLifecycle, EndMarker};
+use super::lock::{handover_holder, lock_if_abandoned};
 use super::progress::BatchProgress;
+use super::removal::{DAY, RemovalRule, batch_age, retention};
 
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum number of completed batches to retain.
+/// Maximum number of completed batches to retain, apart from spared ones.
 const MAX_COMPLETED_BATCHES: usize = 100;
-/// How long failed and cancelled batches are retained.
-const UNSUCCESSFUL_RETENTION: Duration = DAY.saturating_mul(30);
-/// How long unfinished batches, which can still be resumed, are retained.
+/// How long unfinished batches are retained. Hosts keep a detached batch for as long after it has finished.
 const UNFINISHED_RETENTION: Duration = DAY.saturating_mul(90);
-
-/// Determines how long a batch is retained.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RetentionClass {
-    /// The process was killed before the batch started.
-    NeverStarted,
-    Unfinished,
-    Completed,
-    /// The batch failed or was cancelled.
-    Unsuccessful,
-}
+/// File in the store with the IDs of the spared batches, one per line. It only saves time: nothing is removed because
+/// of it, and a pass rebuilds it if it is missing.
+const SPARED_FILE: &str = ".spared";
+/// Number of spared batches that a pass examines. A new batch adds one on average, so removal keeps up.
+const SPARED_SAMPLE_SIZE: usize = 32;
 
 /// Removes expired batches and the temporary files of killed processes. The caller must hold the store lock.
 pub(super) fn prune_batches(store: &BatchStore, options: StateOptions) {
-    let mut completed_batches: Vec<(Duration, std::path::PathBuf)> = Vec::new();
-    for (id, path) in store.batch_dirs() {
+    let spared_list = read_spared_list(store);
+    let mut spared_ids: Vec<&str> = spared_list.lines().collect();
+    let sample = take_sample(&mut spared_ids);
+    let mut newly_spared = Vec::new();
+    for (id, state) in sweep(store, &spared_ids.iter().copied().collect(), options) {
+        match RemovalRule::Unprotected(options).check(&store.dir.join(id.as_str())) {
+            // The next pass tries again.
+            Ok(batch) => drop(batch.remove()),
+            Err(_) if state == BatchLifecycle::Completed => newly_spared.push(id),
+            Err(_) => {}
+        }
+    }
+    if sample != newly_spared.iter().map(BatchId::as_str).collect() {
+        spared_ids.extend(newly_spared.iter().map(BatchId::as_str));
+        // Without the update, the next pass examines more batches.
+        let _ = titan_fs::replace_file(&store.dir.join(SPARED_FILE), spared_ids.join("\n").as_bytes());
+    }
+}
+
+/// Returns the IDs of the spared batches, one per line. Some of them may have been removed since.
+pub(super) fn read_spared_list(store: &BatchStore) -> String {
+    fs::read_to_string(store.dir.join(SPARED_FILE)).unwrap_or_default()
+}
+
+/// Must be called when a batch is created, because it may have the ID of a spared batch that was removed.
+pub(super) fn on_batch_created(store: &BatchStore, id: &BatchId) {
+    if read_spared_list(store).lines().any(|spared_id| spared_id == id.as_str()) {
+        // If the list stays, a later sample corrects it.
+        let _ = fs::remove_file(store.dir.join(SPARED_FILE));
+    }
+}
+
+fn take_sample<'a>(ids: &mut Vec<&'a str>) -> HashSet<&'a str> {
+    let sample_size = ids.len().min(SPARED_SAMPLE_SIZE);
+    let take_one = |draw: usize| ids.swap_remove(RandomState::new().hash_one(draw) as usize % ids.len());
+    (0..sample_size).map(take_one).collect()
+}
+
+/// Removes temporary files and expired unfinished batches. Returns the finished batches that are due for removal.
+fn sweep(store: &BatchStore, skipped_ids: &HashSet<&str>, options: StateOptions) -> Vec<(BatchId, BatchLifecycle)> {
+    let mut due_batches = Vec::new();
+    let mut completed_batches = Vec::new();
+    for (id, path) in store.batch_dirs(skipped_ids) {
         // Skip batches that another process has open.
         let Ok(_lock) = lock_if_abandoned(&path) else { continue };
         remove_stale_temp_files(&path, &id);
         BatchProgress::remove(&path);
-        let class = classify(&path);
         let age = batch_age(&path);
-        let retention = match class {
-            RetentionClass::NeverStarted => Duration::ZERO,
-            RetentionClass::Unfinished => UNFINISHED_RETENTION,
-            RetentionClass::Unsuccessful => UNSUCCESSFUL_RETENTION,
-            RetentionClass::Completed => options.keep,
-        };
-        if age >= retention {
-            let _ = fs::remove_dir_all(&path);
-        } else if class == RetentionClass::Completed {
-            completed_batches.push((age, path));
+        match EndMarker::read(&path).map(|marker| marker.state) {
+            // The next pass tries again.
+            None if has_unfinished_batch_expired(&path, age) => drop(fs::remove_dir_all(&path)),
+            Some(state) if age >= retention(state, options) => due_batches.push((id, state)),
+            Some(BatchLifecycle::Completed) => completed_batches.push((age, id)),
+            _ => {}
         }
     }
     completed_batches.sort();
-    for (_, path) in completed_batches.iter().skip(MAX_COMPLETED_BATCHES) {
-        let _ = fs::remove_dir_all(path);
-    }
+    let excess_batches = completed_batches.into_iter().skip(MAX_COMPLETED_BATCHES);
+    due_batches.extend(excess_batches.map(|(_, id)| (id, BatchLifecycle::Completed)));
+    due_batches
 }
 
-fn classify(batch_dir: &Path) -> RetentionClass {
-    match EndMarker::read(batch_dir) {
-        Some(marker) if marker.state == BatchLifecycle::Completed => RetentionClass::Completed,
-        Some(_) => RetentionClass::Unsuccessful,
-        // Once the batch has started, the journal is longer than its 16-byte header.
-        None => match fs::metadata(batch_dir.join(super::journal::JOURNAL_FILE)) {
-            Ok(journal) if journal.len() > 16 => RetentionClass::Unfinished,
-            _ => RetentionClass::NeverStarted,
-        },
+fn has_unfinished_batch_expired(batch_dir: &Path, age: Duration) -> bool {
+    // Once the batch has started, the journal is longer than its 16-byte header.
+    let has_started = fs::metadata(batch_dir.join(super::journal::JOURNAL_FILE)).is_ok_and(|file| file.len() > 16);
+    if (has_started && age < UNFINISHED_RETENTION) || handover_holder(batch_dir).is_some() {
+        return false;
     }
-}
-
-/// Returns a batch's age, which is the time since its journal or end marker was last modified.
-fn batch_age(batch_dir: &Path) -> Duration {
-    let modified_at = |file: &str| fs::metadata(batch_dir.join(file)).and_then(|metadata| metadata.modified()).ok();
-    let last_modified =
-        modified_at(end_marker::END_MARKER_FILE).into_iter().chain(modified_at(super::journal::JOURNAL_FILE)).max();
-    #[expect(clippy::disallowed_methods, reason = "retention periods are measured in wall-clock time")]
-    let now = SystemTime::now();
-    last_modified.and_then(|last_modified| now.duration_since(last_modified).ok()).unwrap_or_default()
+    if !DetachRecord::exists(batch_dir).unwrap_or(true) {
+        return true;
+    }
+    // The local journal of a detached batch does not change while the batch runs.
+    let end_marker = DetachRecord::cached_progress(batch_dir).and_then(|progress| progress.end_marker);
+    end_marker.is_some_and(|marker| {
+        Duration::from_millis(titan_system::now_ms().saturating_sub(marker.at_ms)) >= UNFINISHED_RETENTION
+    })
 }
 
 #[cfg(test)]
@@ -90,6 +118,7 @@ mod tests {
     use titan_fs::temp_files::MANIFEST_FILE;
 
     use std::fs::File;
+    use std::time::SystemTime;
 
     use titan_manager::{BatchCompletion, FinishReason};
 
@@ -101,7 +130,7 @@ mod tests {
         fs::create_dir(&batch_dir).unwrap();
         #[expect(clippy::disallowed_methods, reason = "backdates file modification times")]
         let modified_at = SystemTime::now() - age;
-        let mut files = vec![("lock", String::new()), ("journal", "x".repeat(20))];
+        let mut files = vec![("lock", String::new()), ("journal", "x".repeat(20)), ("unfetched.json", "[]".to_owned())];
         let completion = BatchCompletion { reason: FinishReason::Done, completed: 1, failed: 0, cancelled: 0 };
         let marker_json =
             |state| serde_json::to_string(&EndMarker { state, completion, exit_code: 0, at_ms: 0 }).unwrap();
@@ -127,7 +156,7 @@ mod tests {
         }
         let store = BatchStore::new(temp_dir.path());
         let new_batch = create_test_batch(temp_dir.path());
-        let mut remaining_ids: Vec<_> = store.batch_dirs().map(|(id, _)| id.to_string()).collect();
+        let mut remaining_ids: Vec<_> = store.batch_dirs(&HashSet::new()).map(|(id, _)| id.to_string()).collect();
         remaining_ids.retain(|id| id != new_batch.id().as_str());
         remaining_ids.sort();
         assert_eq!(remaining_ids, ["cancelled1", "completed1", "failed1", "unfinished1"]);
@@ -142,7 +171,7 @@ mod tests {
         }
         let store = BatchStore::new(temp_dir.path());
         prune_batches(&store, StateOptions::default());
-        let mut remaining_ids: Vec<_> = store.batch_dirs().map(|(id, _)| id.to_string()).collect();
+        let mut remaining_ids: Vec<_> = store.batch_dirs(&HashSet::new()).map(|(id, _)| id.to_string()).collect();
         remaining_ids.sort();
         assert_eq!((remaining_ids.len(), remaining_ids.last().unwrap().as_str()), (MAX_COMPLETED_BATCHES, "b0099"));
     }

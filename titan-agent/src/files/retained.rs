@@ -153,7 +153,7 @@ impl RetainedFileStore {
             {
                 let cache_path = as_path(&cache_change.path).display();
                 warn(format!(
-                    "no room to keep caches such as {cache_path}, so they are deleted; name results in them with -o"
+                    "no room to keep caches such as {cache_path}, so they are deleted; declare any results as outputs"
                 ));
                 changes.retain(|change| change.role != ChangeRole::Cache);
             }

@@ -86,7 +86,7 @@ pub(super) fn determine_outcome(
             task_failure(format!("{message}{}", log_tail_suffix(attempt)))
         }
         Some(TerminationReason::HostOutOfMemory) => AttemptOutcome::host_degraded(format!(
-            "killed by the OOM killer: {} ran out of memory (use --memory to reserve memory per task)",
+            "killed by the OOM killer: {} ran out of memory (reserve it with --memory, or 'memory' in a batch file)",
             attempt.host.name
         )),
         Some(TerminationReason::OutputLost) => AttemptOutcome::host_degraded(format!(

@@ -186,7 +186,8 @@ impl TaskDirectory {
             });
         if parent_dir_files.is_some() {
             attempt.warn(
-                "files in ../ are neither downloaded nor passed on; 'titan fetch' puts them in outside/".to_owned(),
+                "files in ../ are neither downloaded nor passed on; a host keeps them in outside/, a pod does not"
+                    .to_owned(),
             );
         }
         let merge = |left: RetainedFiles, right: RetainedFiles| RetainedFiles {

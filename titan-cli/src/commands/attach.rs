@@ -22,7 +22,7 @@ use titan_store::detached::DetachRecord;
 use titan_store::end_marker::BatchLifecycle;
 use titan_store::lock::LockHolder;
 use titan_store::view::BatchView;
-use titan_store::{BatchStore, StoredBatch, lock};
+use titan_store::{BatchStore, StoredBatch, lock, saved_output};
 use tokio::sync::oneshot;
 
 use super::frontend;
@@ -263,6 +263,8 @@ impl BatchViewer {
                 {
                     return Ok(Some(background::shell_exit_code(exit_status)));
                 }
+                // Attaching must work on a full or read-only disk. Without the record, the batch is kept for longer.
+                let _ = saved_output::mark_read(&batch.path, replay.consumed_bytes());
                 if view.state != BatchLifecycle::Interrupted {
                     // All output has been printed, so the next `titan attach` starts from the beginning again.
                     replay.rewind();

@@ -418,14 +418,14 @@ fn clean_deletes_only_titan_files() {
     }
     let run_clean_script =
         |script: String| String::from_utf8_lossy(&run_script("sh", &script, home.path()).stdout).into_owned();
-    let listing = run_clean_script(clean_script("mark", LIST_ONLY));
+    let listing = run_clean_script(clean_script("mark", &CleanupScope::Everything, LIST_ONLY));
     assert!(
         listing.contains("mark fact cache1 ") && listing.contains(&format!(" {}\n", cache_dir.display())),
         "{listing}"
     );
     assert!(listing.ends_with("mark end\n"), "{listing}");
     assert_eq!(std::fs::read_dir(&cache_dir).unwrap().count(), 4, "listing must not delete files");
-    run_clean_script(clean_script("mark", DELETE));
+    run_clean_script(clean_script("mark", &CleanupScope::Everything, DELETE));
     let remaining_files: Vec<_> =
         std::fs::read_dir(&cache_dir).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     assert_eq!(remaining_files, ["mine"]);
@@ -440,7 +440,7 @@ fn clean_works_in_zsh_without_partial_upload() {
     let cache_dir = home.path().join(".cache/titan");
     titan_fs::create_private_dir_all(&cache_dir).unwrap();
     std::fs::write(cache_dir.join("agent-1"), "x").unwrap();
-    let output = run_script("zsh", &clean_script("mark", true), home.path());
+    let output = run_script("zsh", &clean_script("mark", &CleanupScope::Everything, true), home.path());
     assert!(output.stdout.ends_with(b"mark end\n") && !cache_dir.exists(), "{output:?}");
 }
 
@@ -533,7 +533,7 @@ fn scripts_assign_every_variable_that_they_use() {
     let scripts = [
         start_script_for(&dynamic_agent(":"), &BTreeMap::new(), None),
         probe_script("mark", &[]),
-        clean_script("mark", true),
+        clean_script("mark", &CleanupScope::Everything, true),
         remove_agent_command("hash"),
     ];
     for script in &scripts {

@@ -242,7 +242,7 @@ impl TestEnv {
             entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
         };
         let root = self.root.path();
-        let batch_ids = file_names(&self.batches_dir()).into_iter().filter(|name| name != ".lock");
+        let batch_ids = file_names(&self.batches_dir()).into_iter().filter(|name| name != ".lock" && name != ".spared");
         let mut files: Vec<String> =
             batch_ids.flat_map(|batch_id| batch_leftovers(&self.batches_dir().join(batch_id))).collect();
         // Titan's temporary output files have `.titan-` in their names.
@@ -354,6 +354,8 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
             "versions",
             "manifest",
             "fetched",
+            "unfetched.json",
+            "output-read.json",
             "ended",
             "kept",
             "stdin",
@@ -364,6 +366,8 @@ fn batch_leftovers(batch_dir: &Path) -> Vec<String> {
         ],
         false => &[
             "lock",
+            "unfetched.json",
+            "output-read.json",
             "journal",
             "journal.length",
             "journal.damaged",

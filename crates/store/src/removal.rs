@@ -1,0 +1,118 @@
+//! The rule for removing a finished batch, which `titan clean` and retention share.
+//!
+//! A batch is *protected* while it holds the only copy of something, or is needed to reach such a copy. A protected
+//! batch is removed only when it expires, or by force.
+//!
+//! Ages are based on file modification times and the local clock. A wrong clock only affects how long a batch is kept.
+
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+use std::{fs, io};
+
+use serde::Serialize;
+use titan_config::cluster::StateOptions;
+
+use super::detached::DetachRecord;
+use super::dir::{REPLACED_DIR, UNPRINTED_MARKER};
+use super::end_marker::{BatchLifecycle, END_MARKER_FILE, EndMarker};
+use super::journal::JOURNAL_FILE;
+use super::lock::lock_if_abandoned;
+use super::{saved_output, unfetched};
+
+pub(crate) const DAY: Duration = Duration::from_hours(24);
+/// The minimum time for which a protected batch is kept. Hosts retain a batch's files for as long.
+const MIN_PROTECTED_RETENTION: Duration = DAY.saturating_mul(14);
+/// How long failed and cancelled batches are kept.
+const UNSUCCESSFUL_RETENTION: Duration = DAY.saturating_mul(30);
+
+/// Why a batch is not removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum KeepReason {
+    /// A process has the batch open.
+    Running,
+    /// The batch can be resumed.
+    Interrupted,
+    /// The batch and its results are on its hosts.
+    Detached,
+    /// `titan attach` has not printed all of the saved output.
+    UnreadOutput,
+    /// The batch was cancelled before it had printed all results.
+    UnprintedOutput,
+    UnfetchedFiles,
+    /// The batch has the previous versions of local files that its tasks replaced.
+    Backups,
+    /// The batch lists the hosts from which its copy could not be removed yet.
+    RemoteCopy,
+}
+
+/// Decides which batches are removed.
+#[derive(Debug, Clone, Copy)]
+pub enum RemovalRule {
+    /// Finished batches, unless they are protected and have not expired under these options.
+    Unprotected(StateOptions),
+    /// All finished batches.
+    Forced,
+}
+
+/// A finished batch that may be removed. It is locked, so it cannot be resumed in the meantime.
+#[derive(Debug)]
+pub struct RemovableBatch<'a> {
+    pub state: BatchLifecycle,
+    batch_dir: &'a Path,
+    _lock: Option<fs::File>,
+}
+
+impl RemovableBatch<'_> {
+    pub fn remove(self) -> io::Result<()> {
+        fs_err::remove_dir_all(self.batch_dir)
+    }
+}
+
+impl RemovalRule {
+    /// Returns the permission to remove a batch, or else the reasons to keep it.
+    pub fn check(self, batch_dir: &Path) -> Result<RemovableBatch<'_>, Vec<KeepReason>> {
+        if DetachRecord::exists(batch_dir).unwrap_or(true) {
+            return Err(vec![KeepReason::Detached]);
+        }
+        let Ok(lock) = lock_if_abandoned(batch_dir) else { return Err(vec![KeepReason::Running]) };
+        let state = EndMarker::read(batch_dir).ok_or_else(|| vec![KeepReason::Interrupted])?.state;
+        let has_expired = |options| batch_age(batch_dir) >= retention(state, options).max(MIN_PROTECTED_RETENTION);
+        let reasons = match self {
+            Self::Unprotected(options) if !has_expired(options) => protections(batch_dir),
+            Self::Unprotected(_) | Self::Forced => Vec::new(),
+        };
+        if reasons.is_empty() { Ok(RemovableBatch { state, batch_dir, _lock: lock }) } else { Err(reasons) }
+    }
+}
+
+fn protections(batch_dir: &Path) -> Vec<KeepReason> {
+    let checks = [
+        (KeepReason::UnreadOutput, saved_output::has_unread_output(batch_dir)),
+        (KeepReason::UnprintedOutput, batch_dir.join(UNPRINTED_MARKER).exists()),
+        (KeepReason::UnfetchedFiles, unfetched::may_exist(batch_dir)),
+        (KeepReason::Backups, contains_file(&batch_dir.join(REPLACED_DIR))),
+        (KeepReason::RemoteCopy, DetachRecord::last_leftover(batch_dir).is_some()),
+    ];
+    checks.into_iter().filter_map(|(reason, applies)| applies.then_some(reason)).collect()
+}
+
+/// Returns `true` if `dir` exists and has anything but directories below it.
+fn contains_file(dir: &Path) -> bool {
+    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.any(|entry| !entry.file_type().is_ok_and(|file_type| file_type.is_dir()) || contains_file(&entry.path()))
+}
+
+/// Returns how long a batch that has finished in `state` is kept if it is not protected.
+pub(crate) fn retention(state: BatchLifecycle, options: StateOptions) -> Duration {
+    if state == BatchLifecycle::Completed { options.keep } else { UNSUCCESSFUL_RETENTION }
+}
+
+/// Returns a batch's age, which is the time since its journal or end marker was last modified.
+pub(crate) fn batch_age(batch_dir: &Path) -> Duration {
+    let modified_at = |file: &str| fs::metadata(batch_dir.join(file)).and_then(|metadata| metadata.modified()).ok();
+    let last_modified = modified_at(END_MARKER_FILE).max(modified_at(JOURNAL_FILE));
+    #[expect(clippy::disallowed_methods, reason = "retention periods are measured in wall-clock time")]
+    let now = SystemTime::now();
+    last_modified.and_then(|last_modified| now.duration_since(last_modified).ok()).unwrap_or_default()
+}

@@ -1,0 +1,210 @@
+//! `titan clean`: removes finished batches, and the caches and pods that Titan has left on hosts.
+
+mod report;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use clap::Args;
+use titan_config::cluster::{Cluster, Host};
+use titan_config::text::printable;
+use titan_control::client::BatchClient;
+use titan_launch::allocation::kubernetes;
+use titan_launch::helper::storage_host;
+use titan_launch::script::CleanupScope;
+use titan_launch::{bootstrap, launcher_for};
+use titan_spec::hosts::HostSelectionEnv;
+use titan_store::removal::RemovalRule;
+use titan_store::retained_files::{RetainedFileIndex, retention_key};
+use titan_store::specification::reject_legacy;
+use titan_store::{BatchStore, StoredBatch, known_hosts};
+
+use super::frontend;
+use super::hosts::run_on_each_host;
+use crate::exit::{self, CliError};
+use crate::host_options::HostOptions;
+use crate::options::StorageOptions;
+use crate::stdio::{print, print_json, print_stderr};
+use report::{CleanReport, HostCleanupResult, HostLeftovers, RemovedBatch};
+
+/// Remove finished batches, leftover pods and Titan's caches on the hosts
+#[derive(Debug, Args)]
+#[command(after_help = CLEAN_EXAMPLES)]
+pub(crate) struct CleanArgs {
+    /// Remove only these batches and their files on the hosts: IDs, ID prefixes or names
+    #[arg(value_name = "BATCH")]
+    batches: Vec<String>,
+    /// Remove only caches and other leftovers on the hosts, and no batch
+    #[arg(long, conflicts_with_all = ["batches", "force"])]
+    caches: bool,
+    /// Also remove unread output, unfetched files and backups, of which there is no other copy
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    hosts: HostOptions,
+    /// Show what would be removed, without removing anything
+    #[arg(long, help_heading = "Output")]
+    dry_run: bool,
+    #[command(flatten)]
+    storage: StorageOptions,
+    /// Print the result as a JSON object
+    #[arg(long, help_heading = "Output")]
+    json: bool,
+}
+
+const CLEAN_EXAMPLES: &str = "\
+Examples:
+  titan clean --dry-run         Show what would be removed and kept, with sizes
+  titan clean                   Remove finished batches, and clear the caches on the default hosts
+  titan clean --hosts render1   Remove the finished batches of render1, and clear its caches
+  titan clean --caches          Clear the caches on the default hosts, and keep all batches
+  titan clean --force k3f9      Remove batch k3f9, even if it has results that you have not read
+
+Without --force, titan clean keeps the only copy of anything, and lists what it kept.
+It never removes a batch that is running, interrupted or still on its hosts.";
+
+pub(super) fn run(args: &CleanArgs) -> Result<u8, CliError> {
+    let store = BatchStore::locate_existing(args.storage.batch_dir.as_deref())?;
+    let request = args.hosts.to_request();
+    let selection = request.resolve_for_cleanup(&HostSelectionEnv::from_process()?)?;
+    crate::host_options::warn_of_duplicates(&selection);
+    let mut cluster = selection.cluster;
+    let batches = select_batches(args, &store, &cluster)?;
+    if !args.dry_run {
+        titan_engine::runtime::block_on(async {
+            remove_remote_copies(&batches).await;
+            Ok::<_, CliError>(())
+        })?;
+    }
+    let mut report = CleanReport { is_dry_run: args.dry_run, ..CleanReport::default() };
+    let rule = if args.force { RemovalRule::Forced } else { RemovalRule::Unprotected(cluster.state) };
+    let uses_hosts_of_batches = !args.batches.is_empty() && !request.specifies_hosts();
+    let mut batch_hosts = BTreeMap::new();
+    let mut keys = Vec::new();
+    for batch in batches.into_iter().filter(|_| !args.caches) {
+        // These cannot be read after the removal.
+        let key = batch.specification(&reject_legacy).map(|specification| retention_key(specification.secret));
+        let hosts = if uses_hosts_of_batches { hosts_with_kept_files(&batch) } else { Vec::new() };
+        if remove_batch(&batch, rule, &mut report) {
+            keys.extend(key);
+            batch_hosts.extend(hosts.into_iter().map(|host| (host.name.clone(), host)));
+        }
+    }
+    if uses_hosts_of_batches {
+        cluster.hosts = batch_hosts.into_values().collect();
+    }
+    let scope = if !args.batches.is_empty() {
+        cluster.hosts = cluster.hosts.iter().filter(|host| host.pod().is_none()).map(storage_host).collect();
+        CleanupScope::Batches(keys)
+    } else if args.force {
+        CleanupScope::Everything
+    } else {
+        CleanupScope::CachesAndBatches(keys)
+    };
+    report.hosts = clean_hosts(cluster, scope, !args.dry_run)?;
+    if args.json { print_json("clean", report.to_json()) } else { print(report.to_text()) }?;
+    Ok(if report.hosts.iter().all(|(_, result)| result.is_ok()) { exit::SUCCESS } else { exit::TASKS_FAILED })
+}
+
+/// Returns the named batches, or else the batches of the named hosts, or else all batches.
+fn select_batches(args: &CleanArgs, store: &BatchStore, cluster: &Cluster) -> Result<Vec<StoredBatch>, CliError> {
+    let mut batches = store.list();
+    if !args.batches.is_empty() {
+        let ids = args.batches.iter().map(|query| store.resolve(query).map(|batch| batch.id));
+        let ids = ids.collect::<Result<Vec<_>, _>>()?;
+        batches.retain(|batch| ids.contains(&batch.id));
+    } else if !args.hosts.hosts.is_empty() || !args.hosts.sshloginfile.is_empty() {
+        batches.retain(|batch| hosts_of(batch).iter().any(|host| cluster.find_host(&host.name).is_some()));
+    }
+    Ok(batches)
+}
+
+/// Returns the hosts of all runs of a batch, as far as they can be read. The latest settings of a host come last.
+fn hosts_of(batch: &StoredBatch) -> Vec<Host> {
+    let specification = batch.current_specification(&|legacy| frontend::terminal().convert_legacy_hosts(legacy));
+    let hosts = specification.map(|specification| specification.batch.cluster.hosts).unwrap_or_default();
+    [hosts, known_hosts::read(&batch.path)].concat()
+}
+
+fn hosts_with_kept_files(batch: &StoredBatch) -> Vec<Host> {
+    // If the journal is unreadable, the files stay until they expire.
+    let reports = RetainedFileIndex::read(&batch.path).unwrap_or_default().reports;
+    let names: BTreeSet<String> = reports.into_iter().map(|(host, _)| host).collect();
+    hosts_of(batch).into_iter().filter(|host| names.contains(&host.name)).collect()
+}
+
+/// Applies `rule` to a batch, and adds the outcome to `report`. Returns `true` if the batch counts as removed.
+fn remove_batch(batch: &StoredBatch, rule: RemovalRule, report: &mut CleanReport) -> bool {
+    let removable = match rule.check(&batch.path) {
+        Ok(removable) => removable,
+        Err(reasons) => {
+            report.kept_batches.push((batch.clone(), reasons));
+            return false;
+        }
+    };
+    let entry =
+        RemovedBatch { batch: batch.clone(), total_bytes: total_size_bytes(&batch.path), state: removable.state };
+    if !report.is_dry_run
+        && let Err(error) = removable.remove()
+    {
+        print_stderr(&format!("titan: warning: {}", printable(&error.to_string())));
+        return false;
+    }
+    report.removed_batches.push(entry);
+    true
+}
+
+fn clean_hosts(cluster: Cluster, scope: CleanupScope, should_remove: bool) -> Result<Vec<HostCleanupResult>, CliError> {
+    run_on_each_host(&collapse_pools(cluster), "clean", move |host, context| {
+        let scope = scope.clone();
+        async move {
+            if host.pod().is_some() {
+                let is_running = |batch_dir: &Path| titan_store::lock::batch_holder(batch_dir).is_some();
+                let pods = kubernetes::list_or_delete_orphaned_pods(&host, &context, should_remove, is_running).await?;
+                return Ok(HostLeftovers { pods, ..HostLeftovers::default() });
+            }
+            let mut shell = launcher_for(&host, &context.ssh).shell(&context).await?;
+            let caches = bootstrap::clean_host(&mut shell, &scope, should_remove).await?;
+            Ok(HostLeftovers { caches, ..HostLeftovers::default() })
+        }
+    })
+}
+
+/// Replaces each pool (a group of Slurm nodes or Kubernetes pods) with a single host that represents it.
+///
+/// A Slurm pool with a login node is represented by that node, which shares the pool's cache. A Kubernetes pool is
+/// represented by one of its pods.
+fn collapse_pools(mut cluster: Cluster) -> Cluster {
+    let representative = |host: Host| match host.pod() {
+        Some(pod) => Host { name: pod.pool, ..host },
+        None => host.login_node().unwrap_or(host),
+    };
+    cluster.hosts = cluster.hosts.into_iter().map(representative).collect();
+    cluster.hosts.dedup_by(|a, b| a.name == b.name);
+    cluster
+}
+
+/// Removes the copies of detached batches that remain on hosts, such as hosts that were unreachable when the results
+/// were downloaded.
+async fn remove_remote_copies(batches: &[StoredBatch]) {
+    for batch in batches {
+        for host in BatchClient::new(batch).remove_leftovers().await {
+            print_stderr(&format!(
+                "titan: cannot reach {}, which may still have a copy of batch {}",
+                printable(&host),
+                batch.id
+            ));
+        }
+    }
+}
+
+/// Returns the size of a file, or the recursive size of a directory.
+fn total_size_bytes(path: &Path) -> u64 {
+    let Ok(metadata) = fs::symlink_metadata(path) else { return 0 };
+    if !metadata.is_dir() {
+        return metadata.len();
+    }
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    entries.map(|entry| total_size_bytes(&entry.path())).sum()
+}
