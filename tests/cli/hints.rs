@@ -4,9 +4,10 @@
 
 use std::process::Stdio;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use titan_tests::budget::BudgetPermit;
-use titan_tests::test_env::batches::{exec_command, task_start_counts};
+use titan_tests::test_env::batches::{exec_command, latest_batch_dir, spawn_titan, task_start_counts};
+use titan_tests::test_env::fake_agent::cluster_with_bootstrap_reply;
 use titan_tests::test_env::hints::{find_hint, hinted_commands};
 use titan_tests::test_env::process::send_signal;
 use titan_tests::test_env::shell_hosts::{
@@ -393,4 +394,66 @@ fn reproduction_command_defines_host_variable() {
     let stderr = output.assert_exit_code(1).stderr;
     let command_line = stderr.lines().find_map(|line| line.split_once("reproduce with: ")).unwrap().1;
     assert_eq!(env.run_hint(command_line).assert_exit_code(3).stdout_text(), "on big one\n");
+}
+
+#[test]
+fn detaching_local_batch_suggests_what_fits_its_state() {
+    let env = TestEnv::new();
+    let mut map = spawn_blocked_map(&env, "-j1", /* running_count */ 1);
+    let detach = || run(&env, "detach", "").assert_exit_code(2);
+    let resume_command = detach().assert_stderr_contains("interrupt titan process").hint("titan resume");
+    map.send_signal(Signal::INT);
+    map.wait();
+    assert_eq!(detach().assert_stderr_excludes("interrupt").hint("titan resume"), resume_command);
+    run_elsewhere(&env, &resume_command).assert_exit_code(0);
+    let attach_command = detach().assert_stderr_excludes("titan resume").hint("titan attach");
+    env.unblock_tasks();
+    assert_eq!(run_elsewhere(&env, &attach_command).assert_exit_code(0).stdout_text(), "1\n2\n3\n4\n");
+}
+
+#[test]
+fn timeout_above_time_limit_names_the_setting_of_its_command() {
+    let env = TestEnv::new();
+    env.write("jobs.toml", "[[job]]\nname = 'a'\nshell = 'true'\ntimeout = '1h'\n");
+    // The batch is rejected before Slurm is needed. The empty PATH keeps a regression from reaching a real cluster.
+    let reject = |command, args| {
+        env.run_sh(&format!("PATH=/nonexistent $titan {command} --slurm='-t 10' {args}")).assert_exit_code(2)
+    };
+    reject("batch", "jobs.toml")
+        .assert_stderr_contains("lower the job's 'timeout'")
+        .assert_stderr_excludes("--timeout");
+    reject("map", "--timeout 1h /bin/true ::: 1").assert_stderr_contains("lower --timeout");
+}
+
+#[test]
+fn container_without_writable_directory_gets_no_startup_file_hint() {
+    let env = TestEnv::new();
+    env.write("c.toml", cluster_with_bootstrap_reply("nowhere /tmp: read-only", ""));
+    let output = run(&env, "map", "--cluster c.toml true ::: 1").assert_exit_code(3);
+    output.assert_stderr_contains("make /tmp writable").assert_stderr_excludes("startup file");
+}
+
+#[test]
+fn files_of_deleted_pod_are_not_offered_for_fetching() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+    // The second attempt continues from the checkpoint. Both leave a file behind.
+    let script = format!("{}; echo x >>step; wc -l <step | tee log | grep 2", blocking_task_script(&env, 0));
+    let map =
+        spawn_titan(&env, &format!("$titan map --cluster c.toml --checkpoint step --retries 1 -s '{script}' ::: 1"));
+    wait_for_started_tasks(&env, 1);
+    // Record the host as a pod, as a resume on Kubernetes would.
+    let pod = json!({ "pool": "alpha", "pods": 1, "template": null, "idle": { "secs": 1, "nanos": 0 } });
+    let specification = std::fs::read(latest_batch_dir(&env).join("specification")).unwrap();
+    let specification = String::from_utf8_lossy(&specification);
+    let from_hosts = specification.split_once(r#""hosts":[{"#).map(|(_, rest)| format!("[{{{rest}")).unwrap();
+    let mut pods: Value = serde_json::Deserializer::from_str(&from_hosts).into_iter().next().unwrap().unwrap();
+    pods[0]["env"]["TITAN_POOL_POD"] = pod.to_string().into();
+    std::fs::write(latest_batch_dir(&env).join("hosts.json"), serde_json::to_vec(&pods).unwrap()).unwrap();
+    env.unblock_tasks();
+    map.wait()
+        .assert_exit_code(0)
+        .assert_stderr_contains("deleted with their pods")
+        .assert_stderr_excludes("titan fetch");
+    assert_eq!(env.run_titan("clean --json map").single_json_object()["batches"][0]["name"], "map");
 }

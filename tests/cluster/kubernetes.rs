@@ -239,7 +239,7 @@ fn checkpoint_is_saved_when_pod_is_deleted() {
         "until test -e /tmp/started; do sleep 0.05; done",
     ]);
     k8s.cluster.kubectl(&["delete", "pod", "--namespace=ml", &pod]);
-    assert_eq!(process.wait().assert_exit_code(0).stdout_text(), "saved\n");
+    assert_eq!(process.wait().assert_exit_code(0).assert_stderr_excludes("titan fetch").stdout_text(), "saved\n");
     k8s.wait_for_no_pods();
 }
 

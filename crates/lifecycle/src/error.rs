@@ -8,8 +8,8 @@ use titan_config::{Diagnostic, Error, ErrorKind};
 use titan_engine::exit_code;
 use titan_proto::id::BatchId;
 use titan_spec::hosts::HostError;
-use titan_store::StoredBatch;
 use titan_store::shutdown::ShutdownReason;
+use titan_store::{StoredBatch, hints};
 
 #[derive(Debug, thiserror::Error)]
 pub enum LifecycleError {
@@ -133,12 +133,7 @@ impl Diagnostic for LifecycleError {
                 batch.command("resume --recover")
             ),
             Self::NoInterruptedPipe(_) => "omit -a, or run the values as a new batch with 'titan map'".to_owned(),
-            Self::CannotDetachLocalOnly(batch) => {
-                format!(
-                    "to run the batch in the background on the local machine, use: {}",
-                    batch.resume_command(" --detach")
-                )
-            }
+            Self::CannotDetachLocalOnly(batch) => hints::run_in_background(&batch.path),
             Self::InvalidManagerHost { candidates, .. } => format!("choose from: {}", candidates.join(", ")),
             Self::BatchLost { is_adopted: true, .. } => {
                 "the machine that started the batch may already have downloaded the results; check that machine"

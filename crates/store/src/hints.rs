@@ -10,7 +10,7 @@ use titan_fs::parent_dir;
 use titan_manager::Explanation;
 use titan_spec::batch::{Batch, BatchKind, StoredHostRequest};
 
-use crate::BatchStore;
+use crate::{BatchStore, lock, saved_output};
 
 /// Returns the command line that runs `subcommand` on the store in `store_dir`.
 pub fn store_command(store_dir: &Path, subcommand: &str) -> String {
@@ -24,6 +24,19 @@ pub fn store_command(store_dir: &Path, subcommand: &str) -> String {
 pub fn batch_command(batch_dir: &Path, subcommand: &str) -> String {
     let id = batch_dir.file_name().unwrap_or_default().display();
     format!("{} {id}", store_command(parent_dir(batch_dir), subcommand))
+}
+
+/// Explains how to get an unfinished batch to run in the background on the local machine.
+pub fn run_in_background(batch_dir: &Path) -> String {
+    const GOAL: &str = "to run the batch in the background on the local machine";
+    let [attach, resume] = ["attach", "resume --detach"].map(|subcommand| batch_command(batch_dir, subcommand));
+    match lock::batch_holder(batch_dir) {
+        Some(owner) if saved_output::is_written_by(batch_dir, &owner) => {
+            format!("the batch already runs in the background; show its output with: {attach}")
+        }
+        Some(owner) => format!("{GOAL}, interrupt {owner}, then run: {resume}"),
+        None => format!("{GOAL}, use: {resume}"),
+    }
 }
 
 /// Formats a message from the manager for the user whose copy of the batch is in `batch_dir`.

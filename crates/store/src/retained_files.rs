@@ -35,8 +35,8 @@ pub struct RetainedFileIndex {
     completing_attempts: BTreeMap<TaskId, Option<AttemptId>>,
     /// The attempt whose outputs were last received, for each task.
     pub received_attempts: BTreeMap<TaskId, AttemptId>,
-    /// Tasks that had an attempt on an agent that was lost. Such an attempt may have left unreported files.
-    lost_tasks: BTreeSet<TaskId>,
+    /// The host and task of each attempt whose agent was lost. Such an attempt may have left unreported files.
+    lost_attempts: Vec<(String, TaskId)>,
     /// Jobs that use checkpoints. In these jobs, an attempt continues the work of the previous one, so it does not make
     /// the previous attempt's files obsolete.
     checkpointed_jobs: BTreeSet<JobId>,
@@ -77,7 +77,7 @@ impl RetainedFileIndex {
                     index.received_attempts.insert(task.task, id);
                 }
                 if attempt.status == AttemptStatus::Lost {
-                    index.lost_tasks.insert(task.task);
+                    index.lost_attempts.push((history.host_name(attempt.host).to_owned(), task.task));
                 }
             }
         }
@@ -102,17 +102,17 @@ impl RetainedFileIndex {
     }
 
     /// Returns the number of tasks that have completed from a checkpoint, and whose earlier attempts may have left
-    /// files on a host.
-    pub fn checkpoint_resumed_task_count(&self) -> u64 {
+    /// files on a host whose name `is_selected` accepts.
+    pub fn checkpoint_resumed_task_count(&self, is_selected: impl Fn(&str) -> bool) -> u64 {
         let earlier_attempt_reports = self
             .reports
             .iter()
             .filter(|(_, report)| self.was_completed_by_another_attempt(report.task, report.attempt));
-        let completed_lost_tasks = self.lost_tasks.iter().filter(|task| self.completing_attempts.contains_key(task));
         let tasks = earlier_attempt_reports
-            .map(|(_, report)| &report.task)
-            .chain(completed_lost_tasks)
-            .filter(|task| self.continued_tasks.contains(task));
+            .map(|(host, report)| (host, report.task))
+            .chain(self.lost_attempts.iter().map(|(host, task)| (host, *task)))
+            .filter(|(host, task)| is_selected(host) && self.continued_tasks.contains(task))
+            .map(|(_, task)| task);
         tasks.collect::<BTreeSet<_>>().len() as u64
     }
 

@@ -12,7 +12,7 @@ use titan_proto::files::BlobId;
 use titan_proto::hash::BlobHasher;
 use titan_proto::id::JobId;
 use titan_proto::message::JobPayload;
-use titan_spec::batch::{Batch, StdinSpec};
+use titan_spec::batch::{Batch, BatchKind, StdinSpec};
 
 use crate::driver::connection;
 use crate::tasks::spec::PreparedJob;
@@ -71,7 +71,8 @@ fn check_allocation_time(batch: &Batch, spec: &JobSpec) -> Result<(), Error> {
                 spec.name,
                 human_duration(timeout)
             );
-            Err(Error::usage(message).with_hint("request a longer time limit, or lower --timeout"))
+            let setting = if matches!(batch.kind, BatchKind::File(_)) { "the job's 'timeout'" } else { "--timeout" };
+            Err(Error::usage(message).with_hint(format!("request a longer time limit, or lower {setting}")))
         }
         _ => Ok(()),
     }

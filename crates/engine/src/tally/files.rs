@@ -17,7 +17,7 @@ use titan_store::dir::{BatchDir, REPLACED_DIR, UNDELIVERED_DIR};
 use titan_store::history::BatchHistory;
 use titan_store::naming::TaskNaming;
 use titan_store::retained_files::{RetainedFileIndex, RetainedFileTotals};
-use titan_store::{hints, view};
+use titan_store::{hints, known_hosts, view};
 
 use super::outdated::outdated_jobs;
 
@@ -34,8 +34,10 @@ pub struct FileSummary {
     /// Number of tasks whose complete result is saved in the batch directory, because some outputs could not be written
     /// to their paths.
     undelivered_task_count: u64,
-    /// Number of tasks that resumed from a checkpoint.
+    /// Number of tasks that resumed from a checkpoint, after an attempt on a host that retains files.
     checkpoint_resumed_task_count: u64,
+    /// Number of tasks that resumed from a checkpoint, after an attempt in a pod.
+    resumed_after_pod_task_count: u64,
     repetition_warning: Option<String>,
     report: OutputReport,
     /// The backup directory that holds the previous versions of replaced files, and the paths of those files.
@@ -88,8 +90,7 @@ impl FileSummary {
 
     fn new(directory: &Path, batch: &Batch, history: &BatchHistory, report: OutputReport) -> Self {
         let retained_index = RetainedFileIndex::new(history).with_checkpointed_jobs(&batch.jobs);
-        let pod_hosts: BTreeSet<&str> =
-            batch.cluster.hosts.iter().filter(|host| host.pod().is_some()).map(|host| host.name.as_str()).collect();
+        let pod_hosts = known_hosts::pod_names(directory, batch);
         let retained = retained_index.totals(|host| !pod_hosts.contains(host));
         let lost_with_pods = retained_index.totals(|host| pod_hosts.contains(host));
         let undelivered_task_count =
@@ -108,7 +109,9 @@ impl FileSummary {
             retained,
             lost_with_pods,
             undelivered_task_count,
-            checkpoint_resumed_task_count: retained_index.checkpoint_resumed_task_count(),
+            checkpoint_resumed_task_count: retained_index
+                .checkpoint_resumed_task_count(|host| !pod_hosts.contains(host)),
+            resumed_after_pod_task_count: retained_index.checkpoint_resumed_task_count(|host| pod_hosts.contains(host)),
             report,
             replaced_files: (backup_dir, replaced_paths),
             database_journals,
@@ -120,7 +123,8 @@ impl FileSummary {
     /// Returns warnings about files that may not be what the user expects, followed by
     /// [`Self::retained_file_messages`].
     pub fn warnings(&self, fetch_command: &str) -> Vec<String> {
-        let hint = "files are deleted with their pod; declare them with -o or --checkpoint, or write them to a volume";
+        let hint =
+            "files are deleted with their pod; declare them as outputs or a checkpoint, or write them to a volume";
         let pod_warning =
             describe_totals(&self.lost_with_pods).map(|files| format!("did not download {files}\n  hint: {hint}"));
         self.outdated_warning
@@ -129,6 +133,7 @@ impl FileSummary {
             .cloned()
             .chain(self.local_warnings())
             .chain(pod_warning)
+            .chain(describe_resumed_tasks(self.resumed_after_pod_task_count, "was deleted with their pods"))
             .chain(self.retained_file_messages(fetch_command))
             .collect()
     }
@@ -140,12 +145,7 @@ impl FileSummary {
             let tasks = pluralize(self.undelivered_task_count, "task");
             messages.push(format!("kept the complete outputs of {tasks} in the batch directory"));
         }
-        if self.checkpoint_resumed_task_count > 0 {
-            let tasks = pluralize(self.checkpoint_resumed_task_count, "task");
-            messages.push(format!(
-                "{tasks} continued from a checkpoint; whatever else the earlier attempts wrote was not downloaded"
-            ));
-        }
+        messages.extend(describe_resumed_tasks(self.checkpoint_resumed_task_count, "was not downloaded"));
         if let Some(last_message) = messages.last_mut() {
             *last_message = format!("{last_message}\n  download with: {fetch_command}");
         }
@@ -258,6 +258,13 @@ fn outdated_warning(directory: &Path, batch: &Batch, history: &BatchHistory) -> 
          hint: rerun with: {command}{other_jobs_note}",
         format_path_list(&job_names)
     ))
+}
+
+/// Describes the tasks that resumed from a checkpoint, and what happened to their other files.
+fn describe_resumed_tasks(task_count: u64, outcome: &str) -> Option<String> {
+    let tasks = pluralize(task_count, "task");
+    (task_count > 0)
+        .then(|| format!("{tasks} continued from a checkpoint; whatever else the earlier attempts wrote {outcome}"))
 }
 
 /// Truncates a list with one line per file, and appends a line that counts the omitted files.

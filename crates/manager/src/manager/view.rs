@@ -298,7 +298,7 @@ impl Manager {
         {
             Some(
                 "no host has enough time left in its allocation for another task (Titan estimates the time needed from \
-                 --timeout or the duration of similar tasks)"
+                 the task's timeout or the duration of similar tasks)"
                     .into(),
             )
         } else {

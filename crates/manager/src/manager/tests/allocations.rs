@@ -24,7 +24,7 @@ fn task_starts_only_in_allocation_with_enough_time() {
     assert_eq!(harness.assigned_tasks(), [task_in(JOB_1, 0)]);
     harness.complete(WORKER_1, attempt(1));
     let expected_reason = "no host has enough time left in its allocation for another task (Titan estimates the time needed \
-         from --timeout or the duration of similar tasks)";
+         from the task's timeout or the duration of similar tasks)";
     assert_eq!(harness.manager.wait_reasons(), [expected_reason]);
     harness.join_with_capacity(WORKER_2, capacity_expiring_in(secs(3_600)));
     assert_eq!(harness.assigned_tasks(), [task(0)]);
