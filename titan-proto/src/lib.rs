@@ -12,6 +12,7 @@
 //! - [`files`]: input and output files of tasks.
 //! - [`hash`]: the hash that identifies their contents.
 //! - [`capture`]: multiplexes a task's stdout, stderr and output files into one stream.
+//! - [`terminal`]: the text that such output leaves on a terminal.
 //! - [`helper`]: one-off requests to a host that need no session, such as installing a Python environment.
 //! - [`codec`]: serialization with bincode and postcard.
 //! - [`frame`]: length-prefixed, checksummed frames.
@@ -40,6 +41,7 @@ pub mod message;
 pub mod pacer;
 pub mod service;
 pub mod session;
+pub mod terminal;
 pub mod time;
 
 /// Version of the protocol that follows the handshake. A peer with a different version is rejected, except for an agent

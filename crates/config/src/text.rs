@@ -14,6 +14,11 @@ pub fn printable(text: &str) -> String {
     out
 }
 
+/// Like [`printable`], but keeps newlines.
+pub fn printable_lines(text: &str) -> String {
+    text.split('\n').map(printable).collect::<Vec<_>>().join("\n")
+}
+
 /// Appends the text of [`printable`] to `out`.
 pub fn push_printable_str(out: &mut String, text: &str) {
     match text.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
@@ -87,6 +92,11 @@ pub fn truncate_to_width(text: &str, max_width: usize) -> String {
     text.chars().take_while(fits).chain(['…']).collect()
 }
 
+/// Appends spaces to printable text until it takes `width` terminal columns.
+pub fn pad_to_width(text: &str, width: usize) -> String {
+    text.to_owned() + &" ".repeat(width.saturating_sub(display_width(text)))
+}
+
 /// Returns `true` for invisible characters that affect layout, such as bidi marks, joiners and line separators.
 fn is_invisible(c: char) -> bool {
     matches!(c, '\u{ad}' | '\u{61c}' | '\u{180e}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}'
@@ -130,6 +140,7 @@ mod tests {
     #[test]
     fn wide_characters_take_two_columns() {
         assert_eq!(display_width("a大é"), 4);
+        assert_eq!(pad_to_width("大", 3), "大 ");
         assert_eq!(display_width("e\u{301}"), 1);
         assert_eq!([5, 4, 3].map(|max_width| truncate_to_width("a大大", max_width)), ["a大大", "a大…", "a…"]);
     }

@@ -1,10 +1,11 @@
 //! Renders the sections below the timeline: failures, the critical path, task durations and hosts.
 
 use maud::{Markup, PreEscaped, Render, html};
-use titan_config::text::{pluralize, printable, shorten};
+use titan_config::text::{pluralize, printable, printable_lines, shorten};
 use titan_config::units::{human_duration, human_size};
 use titan_manager::HostId;
 use titan_proto::id::TaskId;
+use titan_proto::terminal::last_visible_lines;
 use titan_store::failures::FailureGroup;
 use titan_store::history::{AttemptStatus, BatchHistory};
 
@@ -51,9 +52,7 @@ fn failure_group(source: &ReportSource<'_>, group: &FailureGroup) -> Markup {
     let host_names: Vec<&str> = group.hosts.iter().map(|host| history.host_name(*host)).collect();
     let stderr_tail = tasks.iter().take(MAX_STDERR_CANDIDATES).find_map(|task| {
         let [_, stderr] = source.read_output_tails(task.attempt?, MAX_STDERR_BYTES);
-        let text = String::from_utf8_lossy(&stderr);
-        let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
-        (!lines.is_empty()).then(|| lines[lines.len().saturating_sub(MAX_STDERR_LINES)..].join("\n"))
+        Some(last_visible_lines(&stderr, MAX_STDERR_LINES, "\n")).filter(|text| !text.is_empty())
     });
     let is_single = group.tasks.len() == 1;
     html! { article {
@@ -205,9 +204,4 @@ fn task_name(history: &BatchHistory, task: TaskId) -> String {
 
 pub(super) fn format_duration(duration_ms: u64) -> String {
     human_duration(duration_from_ms(duration_ms))
-}
-
-/// Makes control characters visible, except for line breaks.
-pub(super) fn printable_lines(text: &str) -> String {
-    text.lines().map(printable).collect::<Vec<_>>().join("\n")
 }

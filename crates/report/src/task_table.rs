@@ -1,15 +1,16 @@
 //! Renders the table of tasks, and the details of one task.
 
 use maud::{Markup, html};
-use titan_config::text::{pluralize, printable, truncate_chars};
+use titan_config::text::{pluralize, printable, printable_lines, truncate_chars};
 use titan_listing::columns::TaskColumn;
 use titan_manager::TaskLifecycle;
 use titan_proto::id::TaskId;
+use titan_proto::terminal::visible_text;
 use titan_store::history::query::{TaskOrder, TaskQuery};
 use titan_store::history::{AttemptRecord, BatchHistory, TaskView};
 
 use super::commands::task_command;
-use super::tables::{format_duration, printable_lines};
+use super::tables::format_duration;
 use super::{PageKind, ReportSource};
 
 /// Maximum number of rows in a report file.
@@ -108,7 +109,7 @@ pub(super) fn task_details(source: &ReportSource<'_>, task: &TaskView<'_>) -> Ma
             @let tails = source.read_output_tails(attempt, MAX_SHOWN_OUTPUT_BYTES);
             @for (name, tail) in ["stdout", "stderr"].into_iter().zip(&tails).filter(|(_, tail)| !tail.is_empty()) {
                 p.note { @if tail.len() >= MAX_SHOWN_OUTPUT_BYTES { "end of " } (name) }
-                pre class=(name) { (printable_lines(&String::from_utf8_lossy(tail))) }
+                pre class=(name) { (printable_lines(&visible_text(tail))) }
             }
         }
         @if !attempts.is_empty() { p.note { "All output: " code { (logs_command) " " (task.id()) } } }

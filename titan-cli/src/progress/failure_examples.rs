@@ -9,6 +9,7 @@ use titan_engine::sinks::record::TaskRecord;
 use titan_manager::TaskLifecycle;
 use titan_platform::sync::lock;
 use titan_proto::capture::CaptureChannel;
+use titan_proto::terminal::visible_text;
 use titan_store::spool::Spool;
 
 /// Maximum number of failure reasons for which an example is stored.
@@ -19,7 +20,7 @@ const MAX_TAIL_BYTES: usize = 8_000;
 /// The first task that failed for a particular reason.
 #[derive(Debug, Clone)]
 pub(crate) struct FailureExample {
-    /// The tail of the task's stderr, without ANSI escape codes.
+    /// The tail of the task's stderr, as a terminal would show it.
     pub(crate) stderr: String,
     pub(crate) task_index: u32,
     /// The values that were substituted into the task's command.
@@ -64,7 +65,7 @@ impl FailureExamples {
             }
             Ok(())
         })?;
-        let stderr = console::strip_ansi_codes(&String::from_utf8_lossy(&tail)).into_owned();
+        let stderr = visible_text(&tail);
         let task_index = record.outcome.task.index;
         let values = record.invocation.values.clone();
         let command = String::from_utf8_lossy(&record.invocation.command).into_owned();
