@@ -4,6 +4,7 @@ use std::fmt;
 use std::io::{self, Write as _};
 
 use signal_hook::low_level::emulate_default_handler;
+use titan_config::text::printable_lines;
 use titan_config::toml_file::ConfigError;
 use titan_config::{Diagnostic, Error, ErrorKind};
 use titan_engine::exit_code;
@@ -76,8 +77,10 @@ impl CliError {
     pub(crate) fn render(&self) -> Option<String> {
         match &self.output {
             ErrorOutput::Silent => None,
-            ErrorOutput::Message { message, hint: Some(hint) } => Some(format!("error: {message}\n  hint: {hint}")),
-            ErrorOutput::Message { message, hint: None } => Some(format!("error: {message}")),
+            ErrorOutput::Message { message, hint: Some(hint) } => {
+                Some(printable_lines(&format!("error: {message}\n  hint: {hint}")))
+            }
+            ErrorOutput::Message { message, hint: None } => Some(printable_lines(&format!("error: {message}"))),
             ErrorOutput::Formatted(text) => Some(text.clone()),
         }
     }

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use titan_config::text::printable;
 use titan_engine::runtime::block_on;
 use titan_lifecycle::BatchHandle;
 use titan_live::LiveReport;
@@ -56,7 +57,7 @@ pub(super) fn run(args: &ReportArgs) -> Result<u8, CliError> {
     let path = args.output.clone().unwrap_or_else(|| PathBuf::from(format!("titan-{}.html", batch.id)));
     // No write timeout is needed, because the user can interrupt the command.
     titan_report::write_html(&batch, &html, &path, Duration::MAX)?;
-    stdio::print_stderr(&format!("titan: {}", path.display()));
+    stdio::print_stderr(&format!("titan: {}", printable(&path.to_string_lossy())));
     Ok(exit::SUCCESS)
 }
 

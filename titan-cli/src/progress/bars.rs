@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use kernels::PreviewPatch;
 use kernels::raster::Size;
-use titan_config::text::{display_width, printable};
+use titan_config::text::{display_width, pad_to_width, printable, truncate_to_width};
 use titan_engine::tally::HostTally;
 
 use super::preview::{PreviewArea, PreviewCanvas};
@@ -22,7 +22,7 @@ const FIRST_DRAW_DELAY: Duration = Duration::from_millis(500);
 const REFRESH_RATE_HZ: u8 = 10;
 /// Terminal lines that are reserved for output other than the preview and the host lines.
 const RESERVED_LINES: usize = 6;
-/// Maximum width of the host name column.
+/// Maximum width of the name of the batch, and of a host.
 const MAX_NAME_COLUMNS: usize = 24;
 
 pub(crate) struct BarRenderer {
@@ -54,9 +54,9 @@ impl BarRenderer {
 
     fn with_target(target: ProgressDrawTarget, terminal_line_count: usize, title: &str, host_count: usize) -> Self {
         let multi_progress = MultiProgress::with_draw_target(target);
-        let template = format!("{title} {{bar:30.cyan/blue}} {{wide_msg}}");
-        let style = ProgressStyle::with_template(&template).expect("the template is valid");
-        let total_bar = ProgressBar::hidden().with_style(style.progress_chars("━╸─"));
+        let style =
+            ProgressStyle::with_template("{prefix} {bar:30.cyan/blue} {wide_msg}").expect("the template is valid");
+        let total_bar = ProgressBar::hidden().with_style(style.progress_chars("━╸─")).with_prefix(format_name(title));
         let host_style = ProgressStyle::with_template("{wide_msg}").expect("the template is valid");
         // Reserve one line for the total bar and one for the cursor.
         let max_host_lines = terminal_line_count.saturating_sub(2).max(1);
@@ -165,7 +165,7 @@ impl Renderer for BarRenderer {
         }
         self.total_bar.set_position(counts.completed + counts.failed);
         self.total_bar.set_message(status_line.clone());
-        let name_width = hosts.iter().map(|host| display_width(&printable(&host.name))).max().unwrap_or(0);
+        let name_width = hosts.iter().map(|host| display_width(&format_name(&host.name))).max().unwrap_or(0);
         // Hosts may be added while the batch runs.
         while let Some(last_bar) =
             self.host_bars.last().filter(|_| self.host_bars.len() < hosts.len().min(self.max_host_lines))
@@ -177,7 +177,7 @@ impl Renderer for BarRenderer {
             let is_last = index + 1 == self.host_bars.len();
             bar.set_message(match has_overflow && is_last {
                 true => format_overflow_line(&hosts[index..]),
-                false => format_host_line(&hosts[index], name_width.min(MAX_NAME_COLUMNS)),
+                false => format_host_line(&hosts[index], name_width),
             });
         }
     }
@@ -198,10 +198,14 @@ impl Renderer for BarRenderer {
     }
 }
 
+fn format_name(name: &str) -> String {
+    truncate_to_width(&printable(name), MAX_NAME_COLUMNS)
+}
+
 fn format_host_line(host: &HostTally, name_width: usize) -> String {
-    let name: String = printable(&host.name).chars().take(MAX_NAME_COLUMNS).collect();
+    let name = pad_to_width(&format_name(&host.name), name_width);
     let mut line = format!(
-        "  {name:name_width$}  {:12} {:3} running  {:5} done",
+        "  {name}  {:12} {:3} running  {:5} done",
         host.display_state_name(),
         host.running_count,
         host.completed_count

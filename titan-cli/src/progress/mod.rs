@@ -27,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
 use std::time::{Duration, Instant};
 
-use titan_config::text::{printable, truncate_chars};
+use titan_config::text::{printable, printable_lines, truncate_chars};
 use titan_config::units::{human_duration, human_size};
 use titan_engine::driver::notification::Notification;
 use titan_engine::driver::{BatchObserver, ManagerView};
@@ -191,7 +191,7 @@ impl ProgressDisplay {
 
     /// Prints a message, even if `--quiet` is set.
     pub(crate) fn print_always(&self, line: &str) {
-        self.print_raw(if self.prints_json_events { events::format_message(line) } else { line.to_owned() });
+        self.print_raw(if self.prints_json_events { events::format_message(line) } else { printable_lines(line) });
     }
 
     /// Prints a line as is, without wrapping it in a JSON event.
@@ -439,7 +439,7 @@ pub(crate) fn print_startup_message(batch: &Batch, message: &str) {
         crate::stdio::print_stderr(&if batch.output.progress == ProgressMode::Json {
             events::format_message(&line)
         } else {
-            line
+            printable_lines(&line)
         });
     }
 }
