@@ -190,3 +190,20 @@ fn replica_on_unresponsive_host_is_replaced_before_lease_expires() {
     titan.wait().assert_exit_code(130);
     env.wait_for_cleanup();
 }
+
+#[test]
+fn final_wait_for_unresponsive_host_is_not_encoding() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha", "beta"], /* slots */ 1);
+    let pid_path = env.path("agent").display().to_string();
+    let first_job = format!("[[job]]\nname = 'a'\nwhere = 'name=alpha'\nshell = 'echo $PPID > {pid_path}'\n");
+    let freeze_alpha = format!("kill -STOP $(cat {pid_path})");
+    env.write(
+        "b.toml",
+        format!("{first_job}[[job]]\nname = 'b'\nwhere = 'name=beta'\nafter = ['a']\nshell = '{freeze_alpha}'\n"),
+    );
+    let output = env.run_titan("batch --cluster c.toml --json b.toml").assert_exit_code(0);
+    send_signal(env.read_text("agent").trim().parse().unwrap(), Signal::CONT);
+    output.assert_stderr_contains(", shutdown ").assert_stderr_excludes("encoding");
+    assert_eq!(output.json_lines().last().unwrap()["phases"]["encoding"], 0.0);
+}

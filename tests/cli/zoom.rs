@@ -127,6 +127,38 @@ fn batch_job_warns_about_missing_ffmpeg_and_resumes_with_it() {
 }
 
 #[test]
+fn broken_ffmpeg_is_reported_before_rendering() {
+    let env = TestEnv::new();
+    let params = "{ view = 'titan', size = '16x16', seconds = 1 }";
+    env.write("job.toml", format!("[[job]]\nname = 'v'\nkernel = 'zoom'\nparams = {params}\noutputs = ['a.mp4']\n"));
+    for (script, reason) in [
+        ("#!/bin/sh\necho 'libavcodec is missing' >&2; exit 127", "libavcodec is missing"),
+        ("#!/bin/sh\nkill -KILL $$", "signal: 9"),
+        ("#!/no/such/loader\n", "cannot start it"),
+    ] {
+        program::write_executable(&env.path("ffmpeg"), script.as_bytes());
+        for args in [VIDEO_ARGS, "batch job.toml"] {
+            let output = env.run_sh(&format!("PATH=$PWD $titan {args}")).assert_exit_code(4);
+            let (notices, _) = output.stderr.split_once("titan: hosts:").unwrap();
+            assert!(notices.contains(&format!("ffmpeg is broken: {reason}")), "{}", output.stderr);
+            output
+                .assert_stderr_excludes("H.264")
+                .assert_stderr_excludes(".webm")
+                .assert_stderr_excludes("not installed");
+        }
+    }
+}
+
+#[test]
+fn wait_for_ffmpeg_counts_as_encoding() {
+    let env = TestEnv::new();
+    program::write_executable(&env.path("ffmpeg"), format!("{FAKE_FFMPEG}sleep 2\n").as_bytes());
+    let output = env.run_sh(&format!("PATH=$PWD:$PATH $titan {VIDEO_ARGS} --json")).assert_exit_code(0);
+    let phases = &output.single_json_object()["phases"];
+    assert!(phases["encoding"].as_f64().unwrap() > 0.5, "{phases}");
+}
+
+#[test]
 fn broadcast_frame_rate_is_exact() {
     let env = TestEnv::new();
     env.run_titan(&format!("{} -o a.y4m", VIDEO_ARGS.replace("--fps 6", "--fps 29.97"))).assert_exit_code(0);

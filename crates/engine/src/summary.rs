@@ -1,7 +1,7 @@
 //! The summary of a run, which `--json` prints and the `--on-finish` command receives.
 
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kernels::SinkReport;
 use serde_json::{Map, Value, json};
@@ -13,7 +13,7 @@ use titan_store::shutdown::ShutdownReason;
 
 use crate::outcome::BatchOutcome;
 use crate::tally::files::FileSummary;
-use crate::tally::{BatchTally, HostTally};
+use crate::tally::{BatchTally, HostTally, WallTimeBreakdown};
 
 pub struct RunSummary<'a> {
     pub batch_id: &'a str,
@@ -35,6 +35,8 @@ pub struct DeliverySummary<'a> {
     pub reused_tasks: u64,
     /// The kernel's statistics, if the batch ran a kernel.
     pub kernel_report: Option<&'a SinkReport>,
+    /// How long the outputs of kernels took to finish after the last task.
+    pub encoding_time: Duration,
     pub output_paths: &'a [PathBuf],
     /// The files that hosts have retained, and the output files that conflict.
     pub files: &'a FileSummary,
@@ -43,6 +45,11 @@ pub struct DeliverySummary<'a> {
 impl RunSummary<'_> {
     pub fn elapsed_seconds(&self) -> f64 {
         (self.ended_at - self.tally.started_at).as_secs_f64()
+    }
+
+    pub fn phases(&self) -> WallTimeBreakdown {
+        let encoding_time = self.delivery.as_ref().map_or(Duration::ZERO, |delivery| delivery.encoding_time);
+        self.tally.wall_time_breakdown(self.ended_at, encoding_time)
     }
 
     /// Returns the summary as one line of JSON.
@@ -73,8 +80,8 @@ impl RunSummary<'_> {
             "hosts": tally.current_hosts().map(host_json).collect::<Vec<_>>(),
             "failures": tally.failure_groups.as_slice().iter().map(|group| failure_json(group, self.naming)).collect::<Vec<_>>(),
         });
-        if let Some(DeliverySummary { reused_tasks, kernel_report, output_paths, files }) = self.delivery {
-            let phases = tally.wall_time_breakdown(self.ended_at);
+        if let Some(DeliverySummary { reused_tasks, kernel_report, output_paths, files, .. }) = self.delivery {
+            let phases = self.phases();
             let totals = kernel_report.iter().flat_map(|report| &report.totals);
             summary["reused"] = reused_tasks.into();
             // The same count under a second key, which the JSON schema also includes.
@@ -82,7 +89,8 @@ impl RunSummary<'_> {
             summary["phases"] = json!({
                 "start_up": phases.startup.as_secs_f64(),
                 "compute": phases.compute.as_secs_f64(),
-                "transfer": phases.transfer.as_secs_f64(),
+                // Scripts rely on these four phases adding up to `seconds`.
+                "transfer": (phases.transfer + phases.shutdown).as_secs_f64(),
                 "encoding": phases.encoding.as_secs_f64(),
             });
             summary["totals"] =

@@ -13,7 +13,10 @@ use std::time::Duration;
 
 use kernels::FrameRate;
 use titan_config::templates::shell::join_quoted;
+use titan_config::text::{printable, truncate_chars};
+use titan_platform::programs::program_exists;
 use titan_platform::sync::lock;
+use titan_proto::terminal::last_visible_lines;
 use titan_spec::batch::job::RAW_VIDEO_EXTENSION;
 
 /// The program that encodes videos.
@@ -36,12 +39,23 @@ const CODECS: [(&str, &[&str], &[&str]); 5] = [
 ];
 /// Maximum number of bytes of ffmpeg's stderr to retain for an error message.
 const MAX_STDERR_BYTES: u64 = 1 << 10;
+/// Number of lines that are quoted from the stderr of an ffmpeg that cannot start.
+const STARTUP_ERROR_LINES: usize = 3;
 /// How long to wait for ffmpeg's error message after it has stopped accepting frames.
 const STDERR_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the video file extension must be {} or .{RAW_VIDEO_EXTENSION}", CONTAINER_FORMATS.map(|(name, _)| format!(".{name}")).join(", "))]
 pub struct UnknownVideoFormat;
+
+/// Why no video can be encoded.
+#[derive(Debug, thiserror::Error)]
+pub enum EncoderUnavailable {
+    #[error("{ENCODER_PROGRAM} is not installed")]
+    Missing,
+    #[error("{ENCODER_PROGRAM} is broken: {reason}")]
+    Broken { reason: String },
+}
 
 /// Returns ffmpeg's name for the container format that matches the file's extension.
 pub fn container_format(path: &Path) -> Result<&'static str, UnknownVideoFormat> {
@@ -73,11 +87,24 @@ pub fn manual_encode_command(frames_dir: &Path, fps: FrameRate, frame_count: Opt
     String::from_utf8_lossy(&join_quoted(&args.concat())).into_owned()
 }
 
-/// Returns the output of `ffmpeg -encoders`, which lists one codec per line. Returns an empty string if ffmpeg cannot
-/// be run.
-fn list_installed_codecs() -> String {
-    let output = Command::new(ENCODER_PROGRAM).args(["-hide_banner", "-encoders"]).stdin(Stdio::null()).output();
-    output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+/// Checks that ffmpeg runs.
+pub fn check_encoder() -> Result<(), EncoderUnavailable> {
+    list_installed_codecs().map(drop)
+}
+
+/// Returns the output of `ffmpeg -encoders`, which lists one codec per line.
+fn list_installed_codecs() -> Result<String, EncoderUnavailable> {
+    let reason = match Command::new(ENCODER_PROGRAM).args(["-hide_banner", "-encoders"]).stdin(Stdio::null()).output() {
+        Ok(output) if output.status.success() => return Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
+        Ok(output) => match last_visible_lines(&output.stderr, STARTUP_ERROR_LINES, "; ").as_str() {
+            "" => output.status.to_string(),
+            message => printable(&truncate_chars(message, MAX_STDERR_BYTES as usize)),
+        },
+        // A program whose interpreter or loader is missing gives the same error as a missing program.
+        Err(error) if program_exists(ENCODER_PROGRAM) => format!("cannot start it: {error}"),
+        Err(_) => return Err(EncoderUnavailable::Missing),
+    };
+    Err(EncoderUnavailable::Broken { reason })
 }
 
 /// Returns the ffmpeg options that select the best codec in `codec_list` for a container format, or `None` if no
@@ -89,9 +116,13 @@ fn codec_options(codec_list: &str, format: &str) -> Option<Vec<&'static str>> {
     Some([&["-c:v", codec], *options].concat())
 }
 
-/// Returns a warning if the installed ffmpeg cannot write this format in a way that browsers play.
+/// Returns a warning if the installed ffmpeg is broken, or cannot write this format in a way that browsers play.
 pub fn codec_warning(format: &str) -> Option<String> {
-    codec_options(&list_installed_codecs(), format).is_none().then(|| {
+    let codec_list = match list_installed_codecs() {
+        Ok(codec_list) => codec_list,
+        Err(error) => return Some(format!("{error}; reinstall it, or write a .{RAW_VIDEO_EXTENSION} file")),
+    };
+    codec_options(&codec_list, format).is_none().then(|| {
         format!("{ENCODER_PROGRAM} has no H.264, VP9 or AV1 encoder for this format, so browsers may not play the video; install an {ENCODER_PROGRAM} with libx264 and libvpx")
     })
 }
@@ -109,7 +140,9 @@ impl VideoEncoder {
         let format = container_format(destination).map_err(io::Error::other)?;
         let mut command = Command::new(ENCODER_PROGRAM);
         command.args(["-nostats", "-loglevel", "error", "-f", "yuv4mpegpipe", "-i", "-", "-vf", COLOR_TAG_FILTER]);
-        command.args(PIXEL_FORMAT_ARGS).args(codec_options(&list_installed_codecs(), format).unwrap_or_default());
+        // Without the list, ffmpeg chooses the codec, or fails with its own error.
+        let codec_list = list_installed_codecs().unwrap_or_default();
+        command.args(PIXEL_FORMAT_ARGS).args(codec_options(&codec_list, format).unwrap_or_default());
         if format == "mp4" || format == "mov" {
             command.args(["-movflags", "+faststart"]);
         }
@@ -117,7 +150,7 @@ impl VideoEncoder {
         // A separate process group keeps the terminal's Ctrl-C, which titan handles, from reaching ffmpeg.
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => io::Error::other(format!(
+            io::ErrorKind::NotFound if !program_exists(ENCODER_PROGRAM) => io::Error::other(format!(
                 "{ENCODER_PROGRAM} is not installed; .{RAW_VIDEO_EXTENSION} files do not need it"
             )),
             _ => io::Error::other(format!("cannot run {ENCODER_PROGRAM}: {error}")),
@@ -131,7 +164,7 @@ impl VideoEncoder {
                 let _ = stderr.by_ref().take(MAX_STDERR_BYTES).read_to_end(&mut bytes);
                 let _ = io::copy(&mut stderr, &mut io::sink());
             }
-            let _ = stderr_sender.send(String::from_utf8_lossy(&bytes).into_owned());
+            let _ = stderr_sender.send(last_visible_lines(&bytes, usize::MAX, "; "));
         };
         thread::Builder::new().name("ffmpeg".to_owned()).spawn(read_stderr)?;
         let shared_stderr = Arc::new(Mutex::new(stderr_receiver));
@@ -160,11 +193,13 @@ type EncoderStderr = Arc<Mutex<Receiver<String>>>;
 /// Builds the error for a failed encoder from its stderr, joined into one line, and a hint.
 fn encoder_error(stderr: &EncoderStderr) -> io::Error {
     let message = lock(stderr).recv_timeout(STDERR_TIMEOUT).unwrap_or_default();
-    let lines: Vec<&str> = message.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    let reason = if lines.is_empty() { "no error message".to_owned() } else { lines.join("; ") };
+    let reason = if message.is_empty() { "no error message" } else { &message };
+    let hint = match check_encoder() {
+        Ok(()) => format!("if {ENCODER_PROGRAM} does not support this video format, try .webm"),
+        Err(_) => format!("reinstall {ENCODER_PROGRAM}"),
+    };
     io::Error::other(format!(
-        "{ENCODER_PROGRAM} failed: {reason} (if {ENCODER_PROGRAM} does not support this video format, try .webm; the .{RAW_VIDEO_EXTENSION} format \
-         does not need {ENCODER_PROGRAM})"
+        "{ENCODER_PROGRAM} failed: {reason} ({hint}; the .{RAW_VIDEO_EXTENSION} format does not need {ENCODER_PROGRAM})"
     ))
 }
 

@@ -14,8 +14,7 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::Deserialize;
 use titan_config::templates::shell::join_quoted;
 use titan_engine::exit_code;
-use titan_engine::video::ENCODER_PROGRAM;
-use titan_platform::programs::program_exists;
+use titan_engine::video::check_encoder;
 use titan_platform::sync::lock;
 use titan_web::http::{self, ResponseHead};
 
@@ -114,10 +113,10 @@ impl Exporter {
         request: &ExportRequest,
         stream: &mut TcpStream,
     ) -> io::Result<()> {
-        if request.seconds.is_some() && !program_exists(ENCODER_PROGRAM) {
-            let message = format!(
-                "cannot save a video: {ENCODER_PROGRAM} is not installed; install it, or run the command to get the frames"
-            );
+        if request.seconds.is_some()
+            && let Err(error) = check_encoder()
+        {
+            let message = format!("cannot save a video: {error}; install it, or run the command to get the frames");
             return http::send_response(stream, BAD_REQUEST, message.as_bytes());
         }
         let Ok(_export_guard) = self.export_lock.try_lock() else {

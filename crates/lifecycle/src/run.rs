@@ -1,7 +1,7 @@
 //! Runs an open batch, and records its outcome.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use titan_control::client::BatchClient;
 use titan_engine::driver::{BatchDisposition, RunReport};
@@ -236,6 +236,7 @@ impl RunFinalizer<'_> {
             }
         }
         let should_list_outputs = run_report.shutdown_reason.is_none() && run_report.write_error.is_none();
+        let has_kernel = self.batch.jobs.iter().any(|job| !job.is_command());
         let summary = RunSummary {
             batch_id: self.directory.id().as_str(),
             batch_name: &self.batch.name,
@@ -247,6 +248,7 @@ impl RunFinalizer<'_> {
             delivery: Some(DeliverySummary {
                 reused_tasks: self.reuse_cache.reused_count(),
                 kernel_report: run_report.sink_reports.as_deref().and_then(<[_]>::first),
+                encoding_time: if has_kernel { run_report.output_finish_time } else { Duration::ZERO },
                 output_paths: run_report
                     .output_files
                     .as_deref()

@@ -1,10 +1,12 @@
 //! Formats the summary of a finished batch.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use titan_config::text::{pluralize, printable, truncate_chars};
+use titan_config::text::{display_width, pad_to_width, pluralize, printable, truncate_chars};
 use titan_config::units::{human_duration, human_size};
 use titan_engine::summary::RunSummary;
+use titan_engine::tally::WallTimeBreakdown;
 use titan_lifecycle::{BatchMonitor, RunMode};
 use titan_manager::journal::HostTraffic;
 use titan_manager::{BatchCompletion, FinishReason, TaskCounts};
@@ -32,6 +34,8 @@ const MAX_EXCERPT_CHARS: usize = 200;
 const MAX_LISTED_OUTPUTS: usize = 3;
 /// Less traffic than this is not worth a line.
 const MIN_LISTED_TRAFFIC_BYTES: u64 = 1 << 20;
+/// A shorter shutdown is not worth mentioning.
+const MIN_LISTED_SHUTDOWN: Duration = Duration::from_millis(100);
 
 /// Formats a run's summary: a headline, the hosts, the failures, and a breakdown of the elapsed time.
 pub(crate) struct SummaryFormatter<'a> {
@@ -49,10 +53,11 @@ impl SummaryFormatter<'_> {
         let hosts = FoldedHosts::new(self.summary.tally.current_hosts().collect(), |host| {
             host.failed_attempt_count + host.fault_count > 0 || (!host.is_available() && host.last_error.is_some())
         });
-        let name_width = hosts.listed.iter().map(|host| printable(&host.name).chars().count()).max().unwrap_or(0);
+        let name_width = hosts.listed.iter().map(|host| display_width(&printable(&host.name))).max().unwrap_or(0);
         for host in &hosts.listed {
             let noun = if host.completed_count == 1 { "task" } else { "tasks" };
-            let mut line = format!("  {:name_width$}  {:5} {noun}", printable(&host.name), host.completed_count);
+            let name = pad_to_width(&printable(&host.name), name_width);
+            let mut line = format!("  {name}  {:5} {noun}", host.completed_count);
             if host.failed_attempt_count > 0 {
                 line.push_str(&format!(", {}", pluralize(host.failed_attempt_count, "failed attempt")));
             }
@@ -69,18 +74,20 @@ impl SummaryFormatter<'_> {
         lines.extend(hosts.overflow_line(&pluralize(folded_task_count, "task")));
         lines.extend(self.traffic_line());
         lines.extend(self.failure_lines());
-        if self.batch.kind == BatchKind::Command || matches!(self.mode, RunMode::Download(_)) {
-            return lines.join("\n");
+        if self.batch.kind != BatchKind::Command && !matches!(self.mode, RunMode::Download(_)) {
+            lines.push(self.phases_line());
         }
-        let breakdown = self.summary.tally.wall_time_breakdown(self.summary.ended_at);
-        lines.push(format!(
-            "  startup {}, compute {}, transfer {}, encoding {}",
-            human_duration(breakdown.startup),
-            human_duration(breakdown.compute),
-            human_duration(breakdown.transfer),
-            human_duration(breakdown.encoding),
-        ));
         lines.join("\n")
+    }
+
+    fn phases_line(&self) -> String {
+        let WallTimeBreakdown { startup, compute, transfer, encoding, shutdown } = self.summary.phases();
+        let mut phases = vec![("startup", startup), ("compute", compute), ("transfer", transfer)];
+        phases.extend((!encoding.is_zero()).then_some(("encoding", encoding)));
+        phases.extend((shutdown >= MIN_LISTED_SHUTDOWN).then_some(("shutdown", shutdown)));
+        let phases: Vec<String> =
+            phases.iter().map(|(name, time)| format!("{name} {}", human_duration(*time))).collect();
+        format!("  {}", phases.join(", "))
     }
 
     fn traffic_line(&self) -> Option<String> {

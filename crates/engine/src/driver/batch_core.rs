@@ -20,7 +20,7 @@ use titan_store::shutdown::{ShutdownReason, ShutdownReceiver};
 use titan_store::spool::Spool;
 use titan_system::now_ms;
 use tokio::sync::watch;
-use tokio::time::interval;
+use tokio::time::{Instant, interval};
 
 use super::clock::DriverClock;
 use super::notification::Notification;
@@ -326,23 +326,25 @@ impl<'a> BatchCore<'a> {
             is_resumable,
         }));
         self.sinks.flush();
+        let started_at = Instant::now();
         let mut refreshes = interval(REFRESH_INTERVAL);
         loop {
             tokio::select! {
-                event = self.sinks.next_event() => match event {
-                    SinkEvent::Committed { .. } | SinkEvent::Reopened(_) | SinkEvent::BacklogChanged | SinkEvent::Stalled(_) => {}
-                    SinkEvent::Exited(Ok(reports)) => {
-                        self.report.sink_reports = Some(reports);
-                        return false;
-                    }
-                    SinkEvent::Exited(Err(error)) => {
-                        self.stop_with_write_error(error);
-                        return false;
-                    }
-                },
-                _ = refreshes.tick() => self.refresh_observer(),
-                reason = shutdown.next() => return self.report.shutdown_reason.replace(reason).is_some() && reason != ShutdownReason::Hangup,
-            }
+                            event = self.sinks.next_event() => match event {
+                                SinkEvent::Committed { .. } | SinkEvent::Reopened(_) | SinkEvent::BacklogChanged | SinkEvent::Stalled(_) => {}
+                                SinkEvent::Exited(Ok(reports)) => {
+                                    self.report.sink_reports = Some(reports);
+            self.report.output_finish_time = started_at.elapsed();
+                                    return false;
+                                }
+                                SinkEvent::Exited(Err(error)) => {
+                                    self.stop_with_write_error(error);
+                                    return false;
+                                }
+                            },
+                            _ = refreshes.tick() => self.refresh_observer(),
+                            reason = shutdown.next() => return self.report.shutdown_reason.replace(reason).is_some() && reason != ShutdownReason::Hangup,
+                        }
         }
     }
 

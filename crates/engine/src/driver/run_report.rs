@@ -41,6 +41,8 @@ pub struct RunReport {
     pub is_output_partial: bool,
     /// The reports of the sinks, which deliver the results. `None` if the sinks did not finish.
     pub sink_reports: Option<Vec<SinkReport>>,
+    /// How long the sinks and their output files took to finish after the last task.
+    pub output_finish_time: Duration,
     /// The error from reading the input values, which prevented more tasks from being created.
     pub feed_error: Option<String>,
     /// Whether a job could still have received more tasks, so that the total is unknown.
@@ -90,6 +92,7 @@ impl Default for RunReport {
             task_write_error: None,
             is_output_partial: false,
             sink_reports: None,
+            output_finish_time: Duration::ZERO,
             feed_error: None,
             has_open_jobs: false,
             has_retained_files: false,

@@ -15,6 +15,7 @@ use titan_store::mailbox;
 use titan_store::request::{RequestEnvelope, RequestSender};
 use titan_store::shutdown::ShutdownReceiver;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use super::{BatchFuture, PreparedBatch};
 use crate::driver::batch_core::BatchCore;
@@ -202,6 +203,7 @@ fn commit_and_report_outputs(
         (Some(completion), Some(kernel_outputs)) => {
             let task = TaskId { job: JobId(0), index: 0 };
             let prefix_len = 0;
+            let started_at = Instant::now();
             report.output_files = kernel_outputs
                 .finish(prefix_len)
                 .and_then(|changes| committer.commit_changes(task, changes))
@@ -216,6 +218,7 @@ fn commit_and_report_outputs(
                     }
                     commit.files.iter().map(|file| path_from_bytes(&file.path).to_owned()).collect()
                 });
+            report.output_finish_time += started_at.elapsed();
         }
         (Some(_), None) => report.output_files = Ok(committer.versions.lock().project_file_paths()),
         (None, _) => {}

@@ -376,8 +376,8 @@ impl BatchTally {
         has_idle_slots && self.transfers.busy_time(ended_at) > half_of_run.max(MIN_BOTTLENECK_TIME)
     }
 
-    /// Breaks the batch's wall time down into phases.
-    pub fn wall_time_breakdown(&self, ended_at: Instant) -> WallTimeBreakdown {
+    /// Breaks the batch's wall time down into phases. `encoding_time` is a part of the time after the last task.
+    pub fn wall_time_breakdown(&self, ended_at: Instant, encoding_time: Duration) -> WallTimeBreakdown {
         let first_start = self.first_task_started_at.unwrap_or(ended_at);
         let last_finish = self.last_task_finished_at.unwrap_or(first_start).max(first_start);
         let work_time = last_finish - first_start;
@@ -390,11 +390,13 @@ impl BatchTally {
         let total_slots: u32 = self.hosts.iter().map(|host| host.slots).sum();
         let compute_per_slot = self.compute_time.checked_div(total_slots).unwrap_or_default();
         let compute = work_time.mul_f64(compute_fraction).max(compute_per_slot).min(work_time);
+        let encoding = encoding_time.min(ended_at - last_finish);
         WallTimeBreakdown {
             startup: first_start - self.started_at,
             compute,
             transfer: work_time - compute,
-            encoding: ended_at - last_finish,
+            encoding,
+            shutdown: ended_at - last_finish - encoding,
         }
     }
 }
@@ -408,8 +410,10 @@ pub struct WallTimeBreakdown {
     pub compute: Duration,
     /// The rest of the time between the first start and the last completion, which is attributed to data transfer.
     pub transfer: Duration,
-    /// Time after the last completion, spent encoding, flushing and renaming the outputs.
+    /// Time after the last completion, spent encoding, flushing and renaming the outputs of kernels.
     pub encoding: Duration,
+    /// The rest of the time after the last completion, such as a wait for a host to disconnect.
+    pub shutdown: Duration,
 }
 
 #[cfg(test)]
@@ -426,7 +430,8 @@ mod tests {
         tally.hosts[0].slots = 2;
         tally.compute_time = 18 * one_second;
         tally.turnaround_time = 40 * one_second;
-        let WallTimeBreakdown { compute, transfer, .. } = tally.wall_time_breakdown(start + 10 * one_second);
+        let WallTimeBreakdown { compute, transfer, .. } =
+            tally.wall_time_breakdown(start + 10 * one_second, Duration::ZERO);
         assert_eq!((compute, transfer), (9 * one_second, one_second));
     }
 }
