@@ -1,17 +1,18 @@
 //! Tests for `titan report --serve`, and for the task table of a report file. Most drive a real browser in an isolated
 //! network namespace.
 
+use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use titan_tests::browser::{self, Browser, LoopbackNamespace, Viewport};
 use titan_tests::explore_page::spawn_explorer;
 use titan_tests::program::titan_path;
-use titan_tests::test_env::batches::{count_tasks_in_state, spawn_titan};
+use titan_tests::test_env::batches::{count_tasks_in_state, latest_batch_dir, spawn_titan};
 use titan_tests::test_env::shell_hosts::{wait_for_status, write_shell_cluster};
-use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT};
+use titan_tests::test_env::{TestEnv, TestProcess, WAIT_TIMEOUT, parse_report_data};
 use titan_tests::testbed::{Signal, wait_until};
 
 const VIEWPORT: Viewport = Viewport { width: 1100, height: 1400 };
@@ -109,6 +110,11 @@ fn image_of_render_fills_in() {
         env.spawn_titan_with_faults(&env.blocking_fault("1"), "run mandelbrot -v --size 64x48 --tiles 1x2 -o a.png");
     wait_until(WAIT_TIMEOUT, "the first tile is journaled", || count_tasks_in_state(&env, "COMPLETED") == 1);
     let mut page = LivePage::open(&env);
+    // The page also updates while the batch's state stays the same.
+    page.browser.wait_for_condition("!document.images[0].hidden");
+    env.run_titan("pause mandelbrot").assert_exit_code(0);
+    page.wait_for_text("progress", "paused");
+    env.run_titan("unpause mandelbrot").assert_exit_code(0);
     let mut read_image = |url_suffix: &str| {
         page.browser.wait_for_condition(&format!(
             "(image => image?.src.endsWith('{url_suffix}') && image.complete && !image.hidden)(document.images[0])"
@@ -146,28 +152,141 @@ fn report_file_has_searchable_task_table() {
     assert_eq!(browser.console_errors(), [""; 0]);
 }
 
+/// The server of the latest batch's live page, without a browser.
+struct LiveServer {
+    address: String,
+    /// The path of the page, with its final slash.
+    root: String,
+    _process: TestProcess,
+}
+
+impl LiveServer {
+    fn start(env: &TestEnv) -> Self {
+        let (process, url) = spawn_explorer(&mut env.titan_command("report --serve --no-open"));
+        let (address, token) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
+        Self { address: address.to_owned(), root: format!("/{token}"), _process: process }
+    }
+
+    /// Returns the head and the body of the response.
+    fn request(&self, request_line: &str, host: &str, cookie: &[u8]) -> (String, String) {
+        let mut stream = TcpStream::connect(&self.address).unwrap();
+        let head = format!("{request_line} HTTP/1.1\r\nHost: {host}\r\nCookie: other=");
+        stream.write_all(&[head.as_bytes(), cookie, b"\r\n\r\n"].concat()).unwrap();
+        let mut response = String::new();
+        stream.read_to_string(&mut response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        (head.to_owned(), body.to_owned())
+    }
+
+    fn get(&self, route: &str) -> String {
+        self.request(&format!("GET {}{route}", self.root), &self.address, b"").1
+    }
+
+    fn get_json(&self, route: &str) -> Value {
+        serde_json::from_str(&self.get(route)).unwrap()
+    }
+}
+
 #[test]
 fn server_requires_token_and_only_reads() {
     let env = TestEnv::new();
     env.run_titan("map echo ::: secret").assert_exit_code(0);
-    let (_server, url) = spawn_explorer(&mut env.titan_command("report --serve --no-open"));
-    let (address, token) = url.strip_prefix("http://").unwrap().split_once('/').unwrap();
-    let request = |request_line: &str, host: &str| {
-        let mut stream = TcpStream::connect(address).unwrap();
-        write!(stream, "{request_line} HTTP/1.1\r\nHost: {host}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")
-            .unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response
-    };
-    assert!(request(&format!("GET /{token}task?id=1"), address).contains("secret"));
+    let server = LiveServer::start(&env);
+    let (address, root) = (server.address.as_str(), &server.root);
+    assert!(server.get("content?task=1").contains("secret"));
     for (request_line, host) in [
-        ("GET /task?id=1".to_owned(), address),
-        (format!("GET /{token}task?id=1"), "example.invalid"),
-        (format!("POST /{token}task?id=1"), address),
-        (format!("GET /{token}../journal"), address),
+        ("GET /content?task=1".to_owned(), address),
+        ("HEAD /".to_owned(), address),
+        (format!("GET {root}content?task=1"), "example.invalid"),
+        (format!("POST {root}content?task=1"), address),
+        (format!("GET {root}../journal"), address),
     ] {
-        let response = request(&request_line, host);
-        assert!(response.starts_with("HTTP/1.1 4") && !response.contains("secret"), "{request_line}: {response}");
+        let (head, body) = server.request(&request_line, host, b"");
+        assert!(head.starts_with("HTTP/1.1 4") && !body.contains("secret"), "{request_line}: {head}{body}");
     }
+}
+
+#[test]
+fn server_accepts_head_missing_slash_and_foreign_cookies() {
+    let env = TestEnv::new();
+    env.run_titan("map echo ::: a").assert_exit_code(0);
+    let server = LiveServer::start(&env);
+    let root = &server.root;
+    let request = |method, path: &str, cookie: &[u8]| server.request(&format!("{method} {path}"), "localhost", cookie);
+    for (route, status) in [("", "200"), ("live.js", "200"), ("absent", "404")] {
+        let path = format!("{root}{route}");
+        let (head, _) = request("GET", &path, b"");
+        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
+        assert_eq!(request("HEAD", &path, b""), (head, String::new()));
+    }
+    let (head, _) = request("GET", root.trim_end_matches('/'), b"");
+    assert!(head.starts_with("HTTP/1.1 303") && head.contains(&format!("Location: {root}\r\n")), "{head}");
+    for cookie in [b"caf\xe9".to_vec(), vec![b'x'; 180 * 4096]] {
+        assert_eq!(request("GET", root, &cookie).1, server.get(""));
+    }
+}
+
+#[test]
+fn counts_and_image_agree_although_published_progress_lags() {
+    let env = TestEnv::new();
+    let faults = format!("panic:0,{}", env.blocking_fault("3"));
+    let mut render = env.spawn_titan_with_faults(&faults, "run mandelbrot -v --size 64x48 --tiles 2x2 --retries 0");
+    let progress_path = latest_batch_dir(&env).join("live.json");
+    wait_until(WAIT_TIMEOUT, "the manager publishes its progress", || progress_path.exists());
+    wait_for_status(&env, "three tiles finish", |status| {
+        status["tasks"]["failed"] == 1 && status["tasks"]["completed"] == 2
+    });
+    wait_until(WAIT_TIMEOUT, "they are journaled", || {
+        ["FAILED", "COMPLETED"].map(|state| count_tasks_in_state(&env, state)) == [1, 2]
+    });
+    render.send_signal(Signal::STOP);
+    let progress = fs::read_to_string(&progress_path).unwrap();
+    let earlier_progress =
+        progress.replace(r#""completed":2"#, r#""completed":0"#).replace(r#""failed":1"#, r#""failed":0"#);
+    assert_ne!(earlier_progress, progress);
+    fs::write(progress_path, earlier_progress).unwrap();
+
+    let server = LiveServer::start(&env);
+    let content = server.get_json("content?state=COMPLETED");
+    render.send_signal(Signal::CONT);
+    for (id, text) in [
+        ("status", "2 of 4 tasks COMPLETED, 1 FAILED"),
+        ("finding", "1 task FAILED"),
+        ("progress", r#"max="4" value="3""#),
+        ("progress", ">2</td>"),
+        ("task-list", "2 tasks"),
+    ] {
+        assert!(content["fragments"][id].as_str().unwrap().contains(text), "{id}: {}", content["fragments"][id]);
+    }
+    assert_eq!(content["image"], "image?2");
+
+    // A search renders only the tasks, unless the rest of the page would then be older than they are.
+    let search = format!("content?version={}&text=4", content["version"]);
+    assert_eq!(server.get_json(&search)["fragments"]["status"], Value::Null);
+    env.unblock_tasks();
+    render.wait().assert_exit_code(1);
+    wait_until(WAIT_TIMEOUT, "the server sees the end", || server.get_json("status")["state"] == "FAILED");
+    assert!(server.get_json(&search)["fragments"]["status"].as_str().unwrap().contains("3 of 4 tasks COMPLETED"));
+}
+
+#[test]
+fn timeline_marks_resume_but_not_start_of_detached_batch() {
+    let env = TestEnv::new();
+    write_shell_cluster(&env, &["alpha"], /* slots */ 1);
+    let manager_changes = || parse_report_data(&LiveServer::start(&env).get(""))["manager_changes"].clone();
+    env.run_titan("map --cluster c.toml --detach false ::: a").assert_exit_code(0);
+    wait_for_status(&env, "the task fails", |status| status["tasks"]["failed"] == 1);
+    assert_eq!(manager_changes(), json!([]));
+    env.run_titan("attach").assert_exit_code(1);
+    env.run_titan("resume --retry-failed").assert_exit_code(1);
+    assert_eq!(manager_changes()[0][1], "resumed");
+}
+
+#[test]
+fn task_details_show_output_as_terminal_would() {
+    let env = TestEnv::new();
+    env.write("task.sh", r"printf 'step 1\rstep 2\n\033[32mdone\033[0m\n'");
+    env.run_titan("map sh task.sh ::: a").assert_exit_code(0);
+    let details = &LiveServer::start(&env).get_json("content?task=1")["fragments"]["task-details"];
+    assert!(details.as_str().unwrap().contains(">step 2\ndone</pre>"), "{details}");
 }

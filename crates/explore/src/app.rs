@@ -44,13 +44,13 @@ impl Routes for ExplorerApp {
         // Ignore write errors, which mean that the client has disconnected.
         let _ = match (request.method.as_str(), route) {
             ("GET", "hosts") => self.status_feed.serve(&self.tile_service, stream),
-            ("GET", "places") => http::send_response(stream, JSON_OK, presets_json().as_bytes()),
-            ("GET", "startup") => {
-                http::send_response(stream, JSON_OK, self.startup.response_json.to_string().as_bytes())
+            ("GET" | "HEAD", "places") => request.respond(stream, JSON_OK, presets_json().as_bytes()),
+            ("GET" | "HEAD", "startup") => {
+                request.respond(stream, JSON_OK, self.startup.response_json.to_string().as_bytes())
             }
-            ("GET", file_name) => match STATIC_FILES.iter().find(|(name, ..)| *name == file_name) {
+            ("GET" | "HEAD", file_name) => match STATIC_FILES.iter().find(|(name, ..)| *name == file_name) {
                 Some((_, content_type, content)) => {
-                    http::send_response(stream, ResponseHead { status: "200 OK", content_type }, content.as_bytes())
+                    request.respond(stream, ResponseHead { status: "200 OK", content_type }, content.as_bytes())
                 }
                 None => return Err(ResponseHead::error("404 Not Found")),
             },

@@ -1,8 +1,10 @@
 //! The web server of `titan report --serve`: the report of a batch, kept current while the batch runs.
 //!
 //! The server only reads, and only when a page asks. One task owns the [`BatchReader`] and answers the requests in
-//! turn. Each response has the time that the page must wait before its next request. That time is proportional to the
-//! cost of the response, so that watching takes a fixed small share of the CPU for any number of tasks.
+//! turn. A page polls the *status*, which is cheap, to learn that the batch has changed. It then gets all of its
+//! *content* in one response, so that every part shows the same moment. That response has the time that the page must
+//! wait before it asks again. The time is proportional to the cost of rendering, so that watching takes a fixed small
+//! share of the CPU for any number of tasks.
 //!
 //! # Layout
 //! - [`request`] parses requests on the web server's threads, and passes them to the owning task.
@@ -20,27 +22,22 @@ mod preview;
 mod request;
 
 use std::convert::Infallible;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use titan_config::Error;
 use titan_lifecycle::BatchReader;
-use titan_report::{Fragment, PageKind};
+use titan_report::PageKind;
 use titan_web::WebServer;
 use tokio::sync::mpsc;
 
 use preview::RenderPreview;
-use request::{PageRequest, PendingRequest, RequestForwarder, Response};
+use request::{ContentRequest, PageRequest, PendingRequest, RequestForwarder, Response};
 
-/// A page waits this many times as long as its request took.
-const WAIT_FACTOR: u32 = 200;
-/// Limits on the wait between two requests for the status. The lower limits bound the time that the browser spends
-/// drawing, which exceeds that of the server for a small batch.
-const STATUS_WAIT: RangeInclusive<Duration> = Duration::from_secs(3)..=Duration::from_secs(5);
-/// Limits on the wait between two requests for anything else.
-const DETAIL_WAIT: RangeInclusive<Duration> = Duration::from_secs(6)..=Duration::from_secs(60);
+/// A page waits this many times as long as its content took to render.
+const WAIT_FACTOR: u32 = 100;
+const MAX_WAIT: Duration = Duration::from_secs(60);
 /// Minimum interval between two reads of the batch, however many pages are open.
 const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_QUEUED_REQUESTS: usize = 32;
@@ -51,6 +48,8 @@ pub struct LiveReport {
     requests: mpsc::Receiver<PendingRequest>,
     reader: BatchReader,
     refreshed_at: Instant,
+    /// Counts the refreshes that may have changed the content.
+    version: u64,
     /// Why the last refresh failed.
     refresh_error: Option<Error>,
     /// `None` unless the batch renders an image.
@@ -63,7 +62,7 @@ impl LiveReport {
         let server = WebServer::start(Arc::new(RequestForwarder(sender)))
             .map_err(|error| Error::local(format!("cannot start the web server: {error}")))?;
         let preview = reader.history().batch.as_ref().and_then(RenderPreview::new);
-        Ok(Self { server, requests, reader, refreshed_at: Instant::now(), refresh_error: None, preview })
+        Ok(Self { server, requests, reader, refreshed_at: Instant::now(), version: 0, refresh_error: None, preview })
     }
 
     /// Answers requests until the future is dropped.
@@ -76,45 +75,54 @@ impl LiveReport {
     }
 
     async fn respond(&mut self, request: PageRequest) -> Option<Response> {
-        let started_at = Instant::now();
-        let is_status = matches!(request, PageRequest::Status | PageRequest::Page);
-        if is_status && self.refreshed_at.elapsed() >= MIN_REFRESH_INTERVAL {
-            self.refresh_error = self.reader.refresh().await.err();
-            self.refreshed_at = Instant::now();
+        if matches!(request, PageRequest::Status | PageRequest::Page)
+            && self.refreshed_at.elapsed() >= MIN_REFRESH_INTERVAL
+        {
+            self.refresh().await;
         }
-        let source = self.reader.report_source();
-        let mut update = match request {
-            PageRequest::Page => return Some(Response::html(source.render_page(PageKind::Live))),
-            PageRequest::Image => return self.preview.as_ref()?.read_image(&self.reader),
-            PageRequest::Status => {
-                let mut update = to_update(source.status_fragments(self.refresh_error.as_ref()));
-                update["state"] = source.view.state.as_str().into();
-                update
-            }
-            PageRequest::Analysis => {
-                let (fragments, timeline) = source.analysis_fragments();
-                let mut update = to_update(fragments);
-                update["timeline"] = timeline;
-                update
-            }
-            PageRequest::Preview => {
-                let mut update = to_update([]);
-                if let Some(preview) = &mut self.preview {
-                    update["image"] = preview.update(&self.reader).map(|version| format!("image?{version}")).into();
-                }
-                update
-            }
-            PageRequest::Tasks { query, offset } => to_update([source.task_list_fragment(&query, offset)]),
-            PageRequest::Task { id } => to_update([source.task_fragment(&id)]),
-        };
-        let limits = if is_status { STATUS_WAIT } else { DETAIL_WAIT };
-        let wait = (started_at.elapsed() * WAIT_FACTOR).clamp(*limits.start(), *limits.end());
-        update["wait_ms"] = (wait.as_millis() as u64).into();
-        Some(Response::json(&update))
+        match request {
+            PageRequest::Page => Some(Response::html(self.reader.report_source().render_page(PageKind::Live))),
+            PageRequest::Status => Some(Response::json(&self.status())),
+            PageRequest::Content(request) => Some(Response::json(&self.content(&request))),
+            PageRequest::Image => self.preview.as_ref()?.read_image(&self.reader),
+        }
     }
-}
 
-fn to_update(fragments: impl IntoIterator<Item = Fragment>) -> Value {
-    let fragments: Value = fragments.into_iter().map(|(id, markup)| (id, markup.into_string())).collect();
-    json!({ "fragments": fragments })
+    async fn refresh(&mut self) {
+        let fingerprint =
+            |reader: &BatchReader| (reader.view.state, reader.is_detached(), reader.history().last_event_ms);
+        let previous = fingerprint(&self.reader);
+        self.refresh_error = self.reader.refresh().await.err();
+        self.refreshed_at = Instant::now();
+        if self.reader.is_running() || fingerprint(&self.reader) != previous {
+            self.version += 1;
+        }
+    }
+
+    fn status(&self) -> Value {
+        let problem = self.refresh_error.as_ref().map(|error| &error.problem);
+        json!({ "version": self.version, "state": self.reader.view.state.as_str(), "problem": problem })
+    }
+
+    /// Renders the requested tasks, and the rest of the page unless it already shows the same moment.
+    fn content(&mut self, request: &ContentRequest) -> Value {
+        let mut content = self.status();
+        let is_outdated = request.shown_version != Some(self.version);
+        if is_outdated && let Some(preview) = &mut self.preview {
+            content["image"] = preview.update(&self.reader).map(|version| format!("image?{version}")).into();
+        }
+        // Each tile is drawn once however often the page asks, so the preview does not count toward the wait.
+        let started_at = Instant::now();
+        let source = self.reader.report_source();
+        let mut fragments = vec![source.task_list_fragment(&request.query, request.offset)];
+        fragments.extend(request.task_id.as_ref().map(|id| source.task_fragment(id)));
+        if is_outdated {
+            let (overview, timeline) = source.overview_fragments();
+            fragments.extend(overview);
+            content["timeline"] = timeline;
+        }
+        content["fragments"] = fragments.into_iter().map(|(id, markup)| (id, markup.into_string())).collect();
+        content["wait_ms"] = ((started_at.elapsed() * WAIT_FACTOR).min(MAX_WAIT).as_millis() as u64).into();
+        content
+    }
 }

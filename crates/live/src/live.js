@@ -2,20 +2,28 @@
 'use strict';
 
 /**
- * The server's response to a poll.
- * @typedef {object} Update
+ * @typedef {object} Status
+ * @property {number} version Changes whenever the content may have.
+ * @property {string} state The state of the batch.
+ * @property {?string} problem Why the server cannot read the batch.
+ */
+
+/**
+ * The parts of the page at one moment. It has only the tasks if the page already shows that moment.
+ * @typedef {object} Content
+ * @property {number} version
+ * @property {string} state
  * @property {Record<string, string>} fragments The new HTML of elements, by id.
  * @property {number} wait_ms
- * @property {string} [state] The state of the batch.
  * @property {object} [timeline] The data that page.js draws.
  * @property {?string} [image] The URL of the image, or null before its first tile. Only a render has one.
  */
 
 (() => {
   /** The page waits this many times as long as an update took to show, so that it leaves the CPU to the batch. */
-  const WAIT_FACTOR = 400;
+  const WAIT_FACTOR = 100;
   const MAX_WAIT_MS = 20000;
-  const RETRY_WAIT_MS = 3000;
+  const POLL_INTERVAL_MS = 3000;
   /** Delay between a keystroke and the search. */
   const TYPING_WAIT_MS = 150;
 
@@ -23,8 +31,14 @@
   const byId = id => document.getElementById(id);
   /** The HTML that each element was last given. @type {Map<string, string>} */
   const shownHtml = new Map();
-  let state = '';
-  let hasImage = false;
+  const UNKNOWN_MOMENT = { version: -1, state: '' };
+  let shownMoment = UNKNOWN_MOMENT;
+  /** Whether the wait after the last update is over. */
+  let isUpdateDue = true;
+  let waitTimer = 0;
+  let typingTimer = 0;
+  /** Counts the updates, so that one can be dropped if another has started since. */
+  let updateCount = 0;
   let offset = 0;
   let selectedTask = '';
 
@@ -46,88 +60,84 @@
     });
   };
 
-  /** @param {Update} update */
-  const show = update => {
-    for (const [id, html] of Object.entries(update.fragments)) showFragment(id, html);
-    if (update.timeline) document.dispatchEvent(new CustomEvent('timeline', { detail: update.timeline }));
-    if (update.image !== undefined) {
-      hasImage = true;
-      byId('image').hidden = !update.image;
+  /** Resolves to null if the server does not respond. @type {(url: string) => Promise<any>} */
+  const fetchJson = url => fetch(url).then(response => response.json()).catch(() => null);
+
+  /**
+   * Loads an image off the page, so that it can appear together with the text. Resolves to null if there is no new one.
+   * @param {?string} [url]
+   * @returns {Promise<?HTMLImageElement>}
+   */
+  const loadImage = url => new Promise(resolve => {
+    const { id, alt } = byId('image');
+    if (!url || url === byId('image').getAttribute('src')) {
+      resolve(null);
+      return;
     }
-    if (update.image && byId('image').getAttribute('src') !== update.image) byId('image').src = update.image;
-    if (update.state && update.state !== state) {
-      state = update.state;
-      [analysis, image, tasks, details].forEach(poller => poller.restart(0));
-    }
+    const image = Object.assign(new Image(), { id, alt, src: url });
+    image.addEventListener('load', () => resolve(image));
+    image.addEventListener('error', () => resolve(null));
+  });
+
+  /**
+   * @param {Content} content
+   * @param {?HTMLImageElement} image
+   */
+  const show = (content, image) => {
+    const startedMs = performance.now();
+    for (const [id, html] of Object.entries(content.fragments)) showFragment(id, html);
+    if (content.timeline) document.dispatchEvent(new CustomEvent('timeline', { detail: content.timeline }));
+    if (image) byId('image').replaceWith(image);
+    if (content.image !== undefined) byId('image').hidden = !content.image;
+    shownMoment = { version: content.version, state: content.state };
+    // Lay the page out now, so that the time includes it.
+    document.body.getBoundingClientRect();
+    const waitMs = Math.max(content.wait_ms, Math.min(MAX_WAIT_MS, (performance.now() - startedMs) * WAIT_FACTOR));
+    isUpdateDue = false;
+    clearTimeout(waitTimer);
+    waitTimer = setTimeout(() => { isUpdateDue = true; }, waitMs);
   };
 
-  /** Requests one URL repeatedly. */
-  class Poller {
-    /**
-     * @param {() => ?string} url Returns null if there is nothing to request.
-     * @param {() => boolean} shouldRepeat
-     */
-    constructor(url, shouldRepeat) {
-      this.url = url;
-      this.shouldRepeat = shouldRepeat;
-      this.timer = 0;
-      /** Counts the restarts, so that the response to an outdated request can be ignored. */
-      this.generation = 0;
-    }
-
-    /** @param {number} waitMs */
-    restart(waitMs) {
-      clearTimeout(this.timer);
-      const generation = ++this.generation;
-      // A hidden page gets no animation frames, and so makes no requests.
-      this.timer = setTimeout(() => requestAnimationFrame(() => this.poll(generation)), waitMs);
-    }
-
-    /** @param {number} generation */
-    async poll(generation) {
-      const url = this.url();
-      if (!url || generation !== this.generation) return;
-      /** @type {?Update} */
-      const update = await fetch(url).then(response => response.json()).catch(() => null);
-      if (generation !== this.generation) return;
-      if (!update) {
-        showFragment('problem', 'This page is out of date: <code>titan report --serve</code> does not respond.');
-        this.restart(RETRY_WAIT_MS);
-        return;
-      }
-      const startedMs = performance.now();
-      show(update);
-      // Lay the page out now, so that the time includes it.
-      document.body.getBoundingClientRect();
-      const waitMs = Math.max(update.wait_ms, Math.min(MAX_WAIT_MS, (performance.now() - startedMs) * WAIT_FACTOR));
-      // Showing the first status starts the other pollers, which says nothing about the cost of the next one.
-      if (generation === this.generation && this.shouldRepeat()) this.restart(update.state ? update.wait_ms : waitMs);
-    }
-  }
-
-  const isRunning = () => state === 'RUNNING';
-  const taskQuery = () => {
-    const [text, taskState, order] = ['task-text', 'task-state', 'task-order'].map(id => byId(id).value);
-    return new URLSearchParams({ text, state: taskState, order, offset });
+  const update = async () => {
+    const updateNumber = ++updateCount;
+    const [text, state, order] = ['task-text', 'task-state', 'task-order'].map(id => byId(id).value);
+    const task = byId('task').open ? selectedTask : '';
+    const query = new URLSearchParams({ version: shownMoment.version, text, state, order, offset, task });
+    /** @type {?Content} */
+    const content = await fetchJson(`content?${query}`);
+    const image = await loadImage(content?.image);
+    if (updateNumber !== updateCount) return;
+    if (content) show(content, image);
+    // This makes the next poll try again.
+    else shownMoment = UNKNOWN_MOMENT;
   };
-  const detailsUrl = () => (byId('task').open ? `task?${new URLSearchParams({ id: selectedTask })}` : null);
-  const analysis = new Poller(() => 'analysis', isRunning);
-  const image = new Poller(() => 'preview', () => isRunning() && hasImage);
-  const tasks = new Poller(() => `tasks?${taskQuery()}`, isRunning);
-  const details = new Poller(detailsUrl, isRunning);
+
+  /** Polls for as long as the page is open, because a batch that has stopped may be resumed. */
+  const poll = async () => {
+    /** @type {?Status} */
+    const status = await fetchJson('status');
+    const problem = status ? status.problem : "'titan report --serve' does not respond.";
+    const notice = problem ? `This page is out of date: ${problem}` : '';
+    if (byId('problem').textContent !== notice) byId('problem').textContent = notice;
+    const hasChanged = status && status.version !== shownMoment.version;
+    if (hasChanged && (isUpdateDue || status.state !== shownMoment.state)) await update();
+    // A hidden page gets no animation frames, and so makes no requests.
+    setTimeout(() => requestAnimationFrame(poll), POLL_INTERVAL_MS);
+  };
 
   /** @param {string} id */
   const openTask = id => {
     selectedTask = id;
     showFragment('task-details', '');
     byId('task').showModal();
-    details.restart(0);
+    update();
   };
 
   for (const id of ['task-text', 'task-state', 'task-order']) {
     byId(id).addEventListener('input', () => {
       offset = 0;
-      tasks.restart(TYPING_WAIT_MS);
+      clearTimeout(typingTimer);
+      typingTimer = setTimeout(update, TYPING_WAIT_MS);
     });
   }
   byId('task-list').addEventListener('click', event => {
@@ -136,11 +146,10 @@
     if (event.target.dataset.offset) {
       offset = Number(event.target.dataset.offset);
       byId('task-list').querySelector('.scroll').scrollTop = 0;
-      tasks.restart(0);
+      update();
     }
   });
   document.addEventListener('task', event => openTask(event.detail));
   byId('close').addEventListener('click', () => byId('task').close());
-  // A batch that has stopped may be resumed.
-  new Poller(() => 'status', () => true).restart(0);
+  poll();
 })();

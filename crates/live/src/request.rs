@@ -21,19 +21,22 @@ const STATIC_FILES: [(&str, &str, &str); 3] = [
 pub(super) enum PageRequest {
     /// The whole page.
     Page,
+    /// Reads what is new, and returns the batch's state and the version of the content.
     Status,
-    /// The timeline and the sections that are derived from all attempts.
-    Analysis,
-    /// The URL of the current image.
-    Preview,
+    Content(ContentRequest),
     Image,
-    Tasks {
-        query: TaskQuery,
-        offset: usize,
-    },
-    Task {
-        id: String,
-    },
+}
+
+/// What a page shows.
+#[derive(Debug)]
+pub(super) struct ContentRequest {
+    /// The version of the content that the page already has.
+    pub(super) shown_version: Option<u64>,
+    pub(super) query: TaskQuery,
+    /// The position of the first listed task among those that match.
+    pub(super) offset: usize,
+    /// The id of the task whose details are open.
+    pub(super) task_id: Option<String>,
 }
 
 pub(super) struct Response {
@@ -66,19 +69,21 @@ impl PageRequest {
         Some(match path {
             "" => Self::Page,
             "status" => Self::Status,
-            "analysis" => Self::Analysis,
-            "preview" => Self::Preview,
             "image" => Self::Image,
-            "tasks" => {
+            "content" => {
                 let query = TaskQuery {
                     states: TaskLifecycle::parse(&parameter("state")).into_iter().collect(),
                     text: parameter("text"),
                     order: TaskOrder::parse(&parameter("order")).unwrap_or_default(),
                     ..TaskQuery::default()
                 };
-                Self::Tasks { query, offset: parameter("offset").parse().unwrap_or(0) }
+                Self::Content(ContentRequest {
+                    shown_version: parameter("version").parse().ok(),
+                    query,
+                    offset: parameter("offset").parse().unwrap_or(0),
+                    task_id: Some(parameter("task")).filter(|id| !id.is_empty()),
+                })
             }
-            "task" => Self::Task { id: parameter("id") },
             _ => return None,
         })
     }
@@ -86,7 +91,7 @@ impl PageRequest {
 
 impl Routes for RequestForwarder {
     fn handle(&self, route: &str, request: &HttpRequest, stream: &mut TcpStream) -> Result<(), ResponseHead> {
-        if request.method != "GET" {
+        if !request.is_read_only() {
             return Err(ResponseHead::error("405 Method Not Allowed"));
         }
         let Response { content_type, body } = match STATIC_FILES.iter().find(|(path, ..)| *path == route) {
@@ -94,7 +99,7 @@ impl Routes for RequestForwarder {
             None => self.forward(route).ok_or(ResponseHead::error("404 Not Found"))?,
         };
         // A write error means that the client has disconnected.
-        let _ = http::send_response(stream, ResponseHead { status: "200 OK", content_type }, &body);
+        let _ = request.respond(stream, ResponseHead { status: "200 OK", content_type }, &body);
         Ok(())
     }
 }

@@ -40,8 +40,10 @@ use titan_spec::batch::job::OutputTarget;
 use titan_spec::batch::{Batch, OutputSettings};
 use titan_spec::output_check::check_target;
 use titan_store::dir::BatchDir;
+use titan_store::end_marker::BatchLifecycle;
 use titan_store::history::query::TaskQuery;
 use titan_store::history::{AttemptRecord, BatchHistory, HistoryReader};
+use titan_store::progress::BatchProgress;
 use titan_store::specification::reject_legacy;
 use titan_store::spool::for_each_output_record;
 use titan_store::view::BatchView;
@@ -77,20 +79,10 @@ impl ReportSource<'_> {
         page::render(self, kind).into_string()
     }
 
-    /// Renders the batch's state and progress. `refresh_error` is why they are out of date, if they are.
-    pub fn status_fragments(&self, refresh_error: Option<&Error>) -> [Fragment; 3] {
-        let [status, progress] = page::status_fragments(self);
-        [
-            status,
-            progress,
-            ("problem", html! { @if let Some(error) = refresh_error { "This page is out of date: " (error.problem) } }),
-        ]
-    }
-
-    /// Renders what is derived from all attempts. Also returns the data of the timeline.
-    pub fn analysis_fragments(&self) -> ([Fragment; 3], serde_json::Value) {
+    /// Renders everything that changes on the live page, except for the tasks. Also returns the data of the timeline.
+    pub fn overview_fragments(&self) -> ([Fragment; 5], serde_json::Value) {
         let analysis = BatchAnalysis::new(self.history);
-        (page::analysis_fragments(self, &analysis), timeline_data::build_timeline_data(self.history, &analysis))
+        (page::overview_fragments(self, &analysis), timeline_data::build_timeline_data(self.history, &analysis))
     }
 
     /// Renders the page of the task table that has the matching task at `offset`.
@@ -105,6 +97,24 @@ impl ReportSource<'_> {
             Err(error) => html! { p { (error.problem) } },
         };
         ("task-details", details)
+    }
+
+    /// Returns the batch's progress with the counts of the history, from which the rest of the page is rendered. The
+    /// counts that a running manager has published are from another moment.
+    fn progress(&self) -> BatchProgress {
+        let mut progress = self.view.progress.clone();
+        if self.view.state != BatchLifecycle::Running {
+            return progress;
+        }
+        let BatchProgress { total, scheduled, running, completed, failed, cancelled, workers, .. } =
+            self.history.progress();
+        for logged in workers {
+            if let Some(worker) = progress.workers.iter_mut().find(|worker| worker.host == logged.host) {
+                worker.completed = logged.completed;
+                worker.running = logged.running;
+            }
+        }
+        BatchProgress { total: total.max(progress.total), scheduled, running, completed, failed, cancelled, ..progress }
     }
 
     /// Returns up to `max_bytes` from the end of an attempt's stdout and of its stderr.

@@ -5,15 +5,14 @@ use titan_config::text::{pluralize, printable};
 use titan_manager::HostId;
 use titan_store::end_marker::BatchLifecycle;
 use titan_store::host_status::display_state_name;
-use titan_store::progress::WorkerProgress;
+use titan_store::progress::{BatchProgress, WorkerProgress};
 
 use super::ReportSource;
 use super::tables::{row, table};
 
 const HOST_COLUMNS: &[&str] = &["host", "state", "load", "completed"];
 
-pub(super) fn progress_section(source: &ReportSource<'_>) -> Markup {
-    let progress = &source.view.progress;
+pub(super) fn progress_section(source: &ReportSource<'_>, progress: &BatchProgress) -> Markup {
     let is_running = source.view.state == BatchLifecycle::Running;
     let finished_count = progress.completed + progress.failed + progress.cancelled;
     html! {

@@ -118,9 +118,10 @@
     });
     text('running tasks', 0, 30, svg);
     text(`(${slots} slot${slots === 1 ? '' : 's'})`, 0, 44, svg);
-    data.began.slice(1).filter(at => isSeen(at, at)).forEach(at => {
+    data.manager_changes.filter(([at]) => isSeen(at, at)).forEach(([at, label], index) => {
       make('line', { x1: place(at), x2: place(at), y1: 14, y2: height, stroke: 'var(--ink)', 'stroke-dasharray': '3 3' }, svg);
-      text('resumed', place(at) + 3, 26, svg);
+      // Labels alternate between two lines, because a detach can follow a resume at once.
+      text(label, place(at) + 3, index % 2 ? 40 : 26, svg);
     });
     use.replaceChildren(svg);
   };

@@ -6,6 +6,7 @@ use maud::{Markup, PreEscaped, html};
 use titan_config::text::printable;
 use titan_config::units::human_duration;
 use titan_store::end_marker::BatchLifecycle;
+use titan_store::progress::BatchProgress;
 use titan_store::specification::reject_legacy;
 
 use super::analysis::{BatchAnalysis, duration_from_ms};
@@ -31,7 +32,8 @@ pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
     let batch_header = source.stored.header.clone().unwrap_or_default();
     let title = format!("{} {}", printable(&batch_header.name), source.stored.id);
     let analysis = BatchAnalysis::new(source.history);
-    let [(_, finding), (_, failures), (_, statistics)] = analysis_fragments(source, &analysis);
+    let [status, progress, finding, failures, statistics] =
+        overview_fragments(source, &analysis).map(|(_, markup)| markup);
     // HTML escaping does not work inside a script element, so use a JSON escape for `<`. This keeps `</script>` and
     // `<!--` out of the data.
     let timeline_json = build_timeline_data(source.history, &analysis).to_string().replace('<', "\\u003c");
@@ -56,8 +58,8 @@ pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
                         h1 { (title) } "\n"
                         p.command { code { (batch_header.command_line) } } "\n"
                         p.finding id="finding" { (finding) } "\n"
-                        p id="status" { (status_line(source)) }
-                        @if is_live { p id="problem" role="alert" {} div id="progress" { (progress_section(source)) } }
+                        p id="status" { (status) }
+                        @if is_live { p id="problem" role="alert" {} div id="progress" { (progress) } }
                     }
                     @if is_live { img id="image" alt="The image that the batch renders" hidden; }
                 } "\n"
@@ -80,12 +82,8 @@ pub(super) fn render(source: &ReportSource<'_>, kind: PageKind) -> Markup {
     }
 }
 
-/// Renders the fragments that take the same time for any number of tasks.
-pub(super) fn status_fragments(source: &ReportSource<'_>) -> [Fragment; 2] {
-    [("status", html! { (status_line(source)) }), ("progress", progress_section(source))]
-}
-
-pub(super) fn analysis_fragments(source: &ReportSource<'_>, analysis: &BatchAnalysis<'_>) -> [Fragment; 3] {
+pub(super) fn overview_fragments(source: &ReportSource<'_>, analysis: &BatchAnalysis<'_>) -> [Fragment; 5] {
+    let progress = source.progress();
     let history = source.history;
     let statistics = html! {
         @if analysis.critical_path.len() > 1 { (critical_path_section(history, &analysis.critical_path)) "\n" }
@@ -93,6 +91,8 @@ pub(super) fn analysis_fragments(source: &ReportSource<'_>, analysis: &BatchAnal
         (hosts_section(history, &analysis.host_usage))
     };
     [
+        ("status", html! { (status_line(source, &progress)) }),
+        ("progress", progress_section(source, &progress)),
         ("finding", html! { (analysis.summary(history)) }),
         (
             "failures",
@@ -102,13 +102,12 @@ pub(super) fn analysis_fragments(source: &ReportSource<'_>, analysis: &BatchAnal
     ]
 }
 
-fn status_line(ReportSource { view, history, .. }: &ReportSource<'_>) -> String {
-    let progress = &view.progress;
+fn status_line(ReportSource { view, history, .. }: &ReportSource<'_>, progress: &BatchProgress) -> String {
     let total = progress.describe_total();
     let elapsed = human_duration(duration_from_ms(history.elapsed_ms()));
     let started_at = format_time(history.first_event_ms());
     let state_text = match view.state {
-        BatchLifecycle::Running => format!("RUNNING, as of {}", format_time(titan_system::now_ms())),
+        BatchLifecycle::Running => format!("RUNNING, as of {}", format_time(history.last_event_ms)),
         state => state.as_str().to_owned(),
     };
     let runs_suffix = match history.run_count() {

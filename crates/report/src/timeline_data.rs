@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use titan_manager::HostId;
-use titan_store::history::{AttemptRecord, AttemptStatus, BatchHistory};
+use titan_store::history::{AttemptRecord, AttemptStatus, BatchHistory, ManagerChange};
 
 use super::analysis::BatchAnalysis;
 
@@ -43,6 +43,8 @@ pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalys
     let outages = annotations
         .outages_until(history.last_event_ms)
         .map(|outage| json!([outage.host, outage.description, offset_ms(outage.start_ms), offset_ms(outage.end_ms)]));
+    let manager_changes =
+        history.manager_changes().into_iter().map(|(at_ms, change)| json!([offset_ms(at_ms), change_label(change)]));
     json!({
         // The duration of the timeline.
         "span": total_ms,
@@ -52,14 +54,21 @@ pub(super) fn build_timeline_data(history: &BatchHistory, analysis: &BatchAnalys
         "sums": breakdown,
         "running": busy_slots,
         "faults": faults.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
-        // The start time of each manager run.
-        "began": history.manager_starts_ms().iter().map(|at_ms| offset_ms(*at_ms)).collect::<Vec<_>>(),
+        "manager_changes": manager_changes.collect::<Vec<_>>(),
         "waits": annotations.wait_reasons.iter().take(MAX_DRAWN_ITEMS).map(|(at_ms, reasons)| json!([offset_ms(*at_ms), reasons])).collect::<Vec<_>>(),
         // Host outages.
         "out": outages.take(MAX_DRAWN_ITEMS).collect::<Vec<_>>(),
         // Speculative attempts, which duplicate a task that is slow on another host.
         "helps": annotations.speculative_attempts.iter().take(MAX_DRAWN_ITEMS).map(|(host, at_ms)| json!([host, offset_ms(*at_ms)])).collect::<Vec<_>>(),
     })
+}
+
+fn change_label(change: ManagerChange) -> &'static str {
+    match change {
+        ManagerChange::Resume => "resumed",
+        ManagerChange::Detach => "detached",
+        ManagerChange::Failover => "new leader",
+    }
 }
 
 /// Returns the index of a status in the `outcomes` array of `page.js`.

@@ -49,7 +49,8 @@ impl AccessGate {
         if !ALLOWED_HOSTS.contains(&host.rsplit_once(':').map_or(host.as_str(), |(name, _)| name)) {
             return Err(ResponseHead::error("421 Misdirected Request"));
         }
-        let (first_segment, route) = path.strip_prefix('/').and_then(|path| path.split_once('/')).unwrap_or_default();
+        let path = path.strip_prefix('/').unwrap_or_default();
+        let (first_segment, route) = path.split_once('/').unwrap_or((path, ""));
         if first_segment == "once" && method == "GET" && self.redeem_token(route) {
             self.redirect_to_page(stream);
             return Ok(());
@@ -59,9 +60,14 @@ impl AccessGate {
             return Err(ResponseHead::error("403 Forbidden"));
         }
         let is_same_origin = origin.as_ref().is_some_and(|origin| *origin == format!("http://{host}"));
-        // Browsers omit the `Origin` header from same-origin GET requests, so only those may lack it.
-        if !is_same_origin && (method != "GET" || origin.is_some()) {
+        // Browsers omit the `Origin` header from same-origin GET and HEAD requests, so only those may lack it.
+        if !is_same_origin && (!request.is_read_only() || origin.is_some()) {
             return Err(ResponseHead::error("403 Forbidden"));
+        }
+        // The page's relative URLs need the final slash.
+        if path == first_segment {
+            self.redirect_to_page(stream);
+            return Ok(());
         }
         self.routes.handle(route, request, stream)
     }

@@ -5,8 +5,10 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// Maximum size of the request line and headers. Requests from Titan's pages need less than 2 KiB.
-const MAX_HEAD_BYTES: usize = 16 << 10;
+/// Maximum size of the request line and headers. Requests from Titan's pages need less than 2 KiB, but a browser adds
+/// the cookies of every other program on localhost: up to 180, of 4 KiB each.
+const MAX_HEAD_BYTES: usize = 1 << 20;
+const READ_BUFFER_BYTES: usize = 64 << 10;
 const MAX_HEADERS: usize = 64;
 /// Maximum size of a request body. The explorer's largest request holds two points in the complex plane, each with up to 10,000
 /// digits per coordinate.
@@ -28,6 +30,22 @@ pub struct HttpRequest {
     pub body: Vec<u8>,
 }
 
+impl HttpRequest {
+    /// Returns `true` for GET and HEAD.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self.method.as_str(), "GET" | "HEAD")
+    }
+
+    /// Like [`send_response`], but omits the body if this is a HEAD request.
+    pub fn respond(&self, stream: &mut TcpStream, head: ResponseHead, body: &[u8]) -> io::Result<()> {
+        if self.method == "HEAD" {
+            write(stream, head.format(body.len()).as_bytes())
+        } else {
+            send_response(stream, head, body)
+        }
+    }
+}
+
 /// The status and content type of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ResponseHead {
@@ -42,6 +60,13 @@ impl ResponseHead {
     pub const fn error(status: &'static str) -> Self {
         Self { status, content_type: "text/plain; charset=utf-8" }
     }
+
+    fn format(self, content_length: usize) -> String {
+        let Self { status, content_type } = self;
+        format!(
+            "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {content_length}\r\n{COMMON_HEADERS}\r\n"
+        )
+    }
 }
 
 /// The headers of every response. They disable caching, framing and referrers, and prevent the page from loading
@@ -55,7 +80,7 @@ const COMMON_HEADERS: &str = "Connection: close\r\nCache-Control: no-store\r\nRe
 pub(super) fn read_request(stream: &mut TcpStream) -> Result<HttpRequest, ResponseHead> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut received = Vec::new();
-    let mut buffer = [0; 4096];
+    let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
         let remaining_time = deadline.saturating_duration_since(Instant::now());
         let result = if remaining_time.is_zero() {
@@ -91,12 +116,13 @@ fn parse_request(bytes: &[u8]) -> Result<Option<HttpRequest>, ResponseHead> {
     };
     let mut content_length = 0;
     for header in head.headers.iter() {
-        let value = std::str::from_utf8(header.value).map_err(|_| bad_request)?.trim();
+        // Only the headers that are used must be UTF-8. A cookie can be in any encoding.
+        let value = std::str::from_utf8(header.value).map(str::trim).map_err(|_| bad_request);
         match header.name.to_ascii_lowercase().as_str() {
             "host" if !request.host.is_empty() => return Err(bad_request),
-            "host" => value.clone_into(&mut request.host),
-            "origin" => request.origin = Some(value.to_owned()),
-            "content-length" => content_length = value.parse().map_err(|_| bad_request)?,
+            "host" => value?.clone_into(&mut request.host),
+            "origin" => request.origin = Some(value?.to_owned()),
+            "content-length" => content_length = value?.parse().map_err(|_| bad_request)?,
             "transfer-encoding" => return Err(ResponseHead::error("411 Length Required")),
             _ => {}
         }
@@ -127,16 +153,8 @@ pub fn start_response(stream: &mut TcpStream, ResponseHead { status, content_typ
 }
 
 /// Writes a complete response.
-pub fn send_response(
-    stream: &mut TcpStream,
-    ResponseHead { status, content_type }: ResponseHead,
-    body: &[u8],
-) -> io::Result<()> {
-    let content_length = body.len();
-    let head = format!(
-        "HTTP/1.1 {status}\r\nContent-Type: {content_type}\r\nContent-Length: {content_length}\r\n{COMMON_HEADERS}\r\n"
-    );
-    write(stream, &[head.as_bytes(), body].concat())
+pub fn send_response(stream: &mut TcpStream, head: ResponseHead, body: &[u8]) -> io::Result<()> {
+    write(stream, &[head.format(body.len()).as_bytes(), body].concat())
 }
 
 /// Writes all of `bytes`. Fails if the client stops reading for [`WRITE_TIMEOUT`].
@@ -195,7 +213,7 @@ mod tests {
     #[test]
     fn oversized_or_malformed_requests_are_rejected() {
         let error_status = |text: &str| parse_request(text.as_bytes()).unwrap_err().status;
-        assert!(error_status(&format!("GET /{} HTTP/1.1\r\n", "x".repeat(20_000))).starts_with("431"));
+        assert!(error_status(&format!("GET /{} HTTP/1.1\r\n", "x".repeat(MAX_HEAD_BYTES))).starts_with("431"));
         assert!(error_status("GET / HTTP/1.1\r\nContent-Length: 99999999\r\n\r\n").starts_with("413"));
         assert!(error_status("GET / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n").starts_with("411"));
         assert!(error_status("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n\r\n").starts_with("400"));

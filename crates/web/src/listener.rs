@@ -14,7 +14,7 @@ use std::time::Duration;
 use titan_platform::sync::lock;
 
 use super::access::AccessGate;
-use super::http::{self, ResponseHead};
+use super::http::{self, HttpRequest, ResponseHead};
 
 /// Maximum number of connections that have not sent a request yet. A browser opens only a few, and uses them
 /// immediately.
@@ -104,21 +104,21 @@ fn handle_connection(
     pending.remove(stream);
     let (Ok(request), Ok(mut writer)) = (request, stream.try_clone()) else { return };
     let has_capacity = active_requests.fetch_add(1, Ordering::Relaxed) < MAX_CONCURRENT_REQUESTS;
-    let error_response = match request {
-        Ok(request) if has_capacity => gate.handle_request(&request, &mut writer).err(),
+    let error_response = match &request {
+        Ok(request) if has_capacity => gate.handle_request(request, &mut writer).err(),
         Ok(_) => Some(ResponseHead::error("503 Service Unavailable")),
-        Err(error_response) => Some(error_response),
+        Err(error_response) => Some(*error_response),
     };
     if let Some(error_response) = error_response {
-        send_error(&mut writer, error_response);
+        send_error(&mut writer, &request.unwrap_or_default(), error_response);
     }
     active_requests.fetch_sub(1, Ordering::Relaxed);
 }
 
 /// Sends an error response and drains the rest of the request. Closing a socket with unread data resets the connection,
 /// which could discard the response.
-fn send_error(stream: &mut TcpStream, error_response: ResponseHead) {
-    let write_result = http::send_response(stream, error_response, error_response.status.as_bytes());
+fn send_error(stream: &mut TcpStream, request: &HttpRequest, error_response: ResponseHead) {
+    let write_result = request.respond(stream, error_response, error_response.status.as_bytes());
     if write_result
         .and_then(|()| stream.shutdown(Shutdown::Write))
         .and_then(|()| stream.set_read_timeout(Some(DRAIN_TIMEOUT)))

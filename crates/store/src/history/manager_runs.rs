@@ -9,6 +9,14 @@ use titan_manager::journal::BootId;
 /// Minimum interval between two stored event times.
 const EVENT_RESOLUTION_MS: u64 = 100;
 
+/// Why a run follows another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ManagerChange {
+    Resume,
+    Detach,
+    Failover,
+}
+
 /// The runs that a journal records.
 ///
 /// Times are Unix milliseconds. They are not monotonic, because downloaded entries keep their original timestamps.
@@ -69,12 +77,27 @@ impl ManagerRuns {
         }
     }
 
+    /// Returns the start entry of each run, oldest first.
+    fn runs(&self) -> Vec<&ManagerStartEntry> {
+        let mut runs: Vec<_> = self.start_entries.iter().filter(|entry| !entry.is_download).collect();
+        runs.sort_by_key(|run| run.started_at_ms);
+        runs
+    }
+
     /// Returns the start time of each run, in ascending order.
     pub(super) fn start_times_ms(&self) -> Vec<u64> {
-        let mut start_times_ms: Vec<u64> =
-            self.start_entries.iter().filter(|entry| !entry.is_download).map(|entry| entry.started_at_ms).collect();
-        start_times_ms.sort();
-        start_times_ms
+        self.runs().iter().map(|run| run.started_at_ms).collect()
+    }
+
+    /// Returns the start time and the cause of each run but the first.
+    pub(super) fn changes(&self) -> Vec<(u64, ManagerChange)> {
+        let cause = |previous: &ManagerStartEntry, next: &ManagerStartEntry| match (previous.is_remote, next.is_remote)
+        {
+            (_, false) => ManagerChange::Resume,
+            (false, true) => ManagerChange::Detach,
+            (true, true) => ManagerChange::Failover,
+        };
+        self.runs().windows(2).map(|pair| (pair[1].started_at_ms, cause(pair[0], pair[1]))).collect()
     }
 
     /// Returns the total time during which no manager was running.
@@ -122,6 +145,7 @@ mod tests {
         runs.record_start(&"here".into(), 95_000);
         assert!(!runs.is_downloading());
         assert_eq!(runs.paused_ms(), 2_000 + 15_000);
+        assert_eq!(runs.changes(), [(3_000, ManagerChange::Failover), (95_000, ManagerChange::Resume)]);
     }
 
     #[test]
@@ -135,5 +159,6 @@ mod tests {
             runs.record_download(RESET_POSITION);
         }
         assert_eq!(runs.start_times_ms(), [1_000, 1_500, 50_000, 50_500]);
+        assert_eq!(runs.changes()[0], (1_500, ManagerChange::Detach));
     }
 }

@@ -35,7 +35,7 @@ use titan_manager::journal::{JobDisplayInfo, JournalEntry, TimelineEvent};
 use titan_manager::{ControlCommand, HostId, ManagerRecord, SavedState};
 use titan_proto::id::{AttemptId, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
-use titan_spec::batch::{Batch, Job};
+use titan_spec::batch::{Batch, Job, JobValues};
 
 use crate::naming::TaskNaming;
 use crate::progress::BatchProgress;
@@ -45,6 +45,7 @@ use annotations::TimelineAnnotations;
 use attempts::AttemptLog;
 pub use attempts::{AttemptIndex, AttemptRecord, AttemptStatus};
 use files::FileTable;
+pub use manager_runs::ManagerChange;
 use manager_runs::ManagerRuns;
 pub use reader::HistoryReader;
 pub use task::{STOPPED_REASON, TaskView};
@@ -289,23 +290,32 @@ impl BatchHistory {
         self.batch.as_ref()?.jobs.get(job.0 as usize)
     }
 
+    /// Returns the names of the columns, if the tasks come from tables with headers. Such a batch has only one job.
+    pub fn column_names(&self) -> &[Vec<u8>] {
+        match self.job(JobId(0)).map(|job| &job.values) {
+            Some(JobValues::Lists(lists)) => &lists.column_names,
+            _ => &[],
+        }
+    }
+
     pub fn is_service(&self, job: JobId) -> bool {
         self.job(job).is_some_and(|job| job.service.is_some())
     }
 
-    /// Returns the start time of each manager run, in ascending order.
-    pub fn manager_starts_ms(&self) -> Vec<u64> {
-        self.manager_runs.start_times_ms()
+    /// Returns when and why the manager changed after the first attempt, in ascending order. An earlier change, such as
+    /// the handover of a new detached batch, is a part of the batch's start.
+    pub fn manager_changes(&self) -> Vec<(u64, ManagerChange)> {
+        let first_start_ms = self.attempts.iter().next().map_or(u64::MAX, |attempt| attempt.start_ms);
+        self.manager_runs.changes().into_iter().filter(|(at_ms, _)| *at_ms > first_start_ms).collect()
     }
 
     /// Returns the number of manager runs, starting with the one that assigned the first attempt.
     pub fn run_count(&self) -> usize {
-        let first_start_ms = self.attempts.iter().next().map_or(u64::MAX, |attempt| attempt.start_ms);
-        1 + self.manager_starts_ms().iter().skip(1).filter(|start_ms| **start_ms > first_start_ms).count()
+        1 + self.manager_changes().len()
     }
 
     pub fn first_event_ms(&self) -> u64 {
-        self.manager_starts_ms().first().copied().unwrap_or(self.last_event_ms)
+        self.manager_runs.start_times_ms().first().copied().unwrap_or(self.last_event_ms)
     }
 
     /// Returns the time from the start of the batch to its last event.
