@@ -1,5 +1,7 @@
 //! Formats tasks as CSV or JSON Lines, for `titan export` and `titan tasks --json`.
 
+use std::collections::BTreeSet;
+
 use serde::Serialize;
 use serde_json::Value;
 use titan_store::history::{BatchHistory, TaskView};
@@ -9,9 +11,13 @@ use titan_store::naming::legacy_label;
 use crate::RowFormat;
 use crate::csv::{self, FormulaHandling};
 
-/// The columns before those of the values. The `id` column is the last one, so that released columns keep their places.
+/// The columns before those of the values.
 const LEADING_COLUMNS: &str =
     "job,task,label,state,attempts,attempt,host,exit,signal,reason,ended,seconds,cpu_seconds,max_rss,outputs";
+/// The last column, so that released columns keep their places.
+const ID_COLUMN: &str = "id";
+/// The prefix for a column of the input table whose name another column has.
+const COLLISION_PREFIX: &str = "table_";
 
 /// The object `export.task` of `docs/reference/json.md`.
 #[derive(Serialize)]
@@ -89,12 +95,15 @@ pub struct CsvTable<'a> {
     history: &'a BatchHistory,
     formulas: FormulaHandling,
     value_count: usize,
+    /// The columns of the input table, each with the position of its value.
+    named_columns: Vec<(usize, String)>,
 }
 
 impl<'a> CsvTable<'a> {
     pub fn new(history: &'a BatchHistory, formulas: FormulaHandling) -> Self {
-        let value_count = history.tasks().map(|task| task.values().len()).max().unwrap_or(0).max(1);
-        Self { history, formulas, value_count }
+        let value_count =
+            history.tasks().map(|task| task.values().len()).fold(history.column_names().len().max(1), usize::max);
+        Self { history, formulas, value_count, named_columns: name_columns(history.column_names(), value_count) }
     }
 
     fn push_row(&self, task: &TaskView<'_>, table: &mut Vec<u8>) {
@@ -121,15 +130,19 @@ impl<'a> CsvTable<'a> {
         let mut values = task.values();
         values.resize(self.value_count, Default::default());
         let cells = leading_cells.iter().map(|cell| cell.as_deref().unwrap_or_default().as_bytes());
-        let cells = cells.chain([&outputs[..]]).chain(values.iter().map(AsRef::as_ref)).chain([exported.id.as_bytes()]);
-        csv::write_row(table, cells, self.formulas);
+        let cells = cells.chain([&outputs[..]]).chain(values.iter().map(AsRef::as_ref));
+        let named_cells = self.named_columns.iter().map(|(position, _)| &*values[*position]);
+        csv::write_row(table, cells.chain(named_cells).chain([exported.id.as_bytes()]), self.formulas);
     }
 }
 
 impl RowFormat for CsvTable<'_> {
     fn header(&self) -> Vec<u8> {
-        let value_columns: Vec<String> = csv::value_column_names(self.value_count).collect();
-        format!("{LEADING_COLUMNS},{},id\n", value_columns.join(",")).into_bytes()
+        let mut names = standard_column_names(self.value_count);
+        names.extend(self.named_columns.iter().map(|(_, name)| name.clone()));
+        let mut header = Vec::new();
+        csv::write_row(&mut header, names.iter().map(String::as_bytes).chain([ID_COLUMN.as_bytes()]), self.formulas);
+        header
     }
 
     fn rows(&self, tasks: &mut dyn Iterator<Item = TaskView<'_>>) -> Vec<u8> {
@@ -137,4 +150,30 @@ impl RowFormat for CsvTable<'_> {
         tasks.for_each(|task| self.push_row(&task, &mut table));
         table
     }
+}
+
+/// Returns the names of the columns before those of the input table.
+fn standard_column_names(value_count: usize) -> Vec<String> {
+    LEADING_COLUMNS.split(',').map(str::to_owned).chain(csv::value_column_names(value_count)).collect()
+}
+
+/// Returns the position of each value whose column has a name in `header`, and a unique name for it.
+fn name_columns(header: &[Vec<u8>], value_count: usize) -> Vec<(usize, String)> {
+    let mut columns = Vec::new();
+    // A task can have several rows of the table.
+    for (position, name) in header.iter().cycle().take(value_count).enumerate().filter(|(_, name)| !name.is_empty()) {
+        let name = String::from_utf8_lossy(name);
+        let row_number = position / header.len() + 1;
+        columns.push((position, if row_number == 1 { name.into_owned() } else { format!("{name}_{row_number}") }));
+    }
+    let mut used_names = BTreeSet::from([ID_COLUMN.to_owned()]);
+    used_names.extend(standard_column_names(value_count));
+    // Reserve all free names first, so that a prefixed name cannot displace one of them.
+    let collisions: Vec<_> = columns.iter_mut().filter(|(_, name)| !used_names.insert(name.clone())).collect();
+    for (_, name) in collisions {
+        while !used_names.insert(name.clone()) {
+            name.insert_str(0, COLLISION_PREFIX);
+        }
+    }
+    columns
 }

@@ -99,6 +99,9 @@ pub(super) fn run(args: &AttachArgs) -> Result<u8, CliError> {
     if background::is_background_process() {
         return download(&frontend::batch_handle(batch));
     }
+    if args.batch.is_none() && !args.quiet {
+        frontend::announce_other_directory(&batch);
+    }
     if !background::is_detached(&batch) {
         let message = format!("cannot attach to batch {}: it is not detached", batch.id);
         let hint = format!(

@@ -1,5 +1,6 @@
 //! `titan batches`: lists all batches, newest first.
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
@@ -11,6 +12,7 @@ use titan_store::view::BatchOverview;
 use titan_store::{BatchStore, StoredBatch};
 use titan_system::now_ms;
 
+use super::frontend::working_dir;
 use super::hosts::align_columns;
 use super::status::refresh_detached_statuses;
 use crate::exit::CliError;
@@ -68,6 +70,7 @@ fn batch_json(batch: &StoredBatch, overview: Option<&BatchOverview>) -> serde_js
             "completed": overview.completed, "failed": overview.failed,
         })),
         "directory": batch.path.display().to_string(),
+        "working_directory": working_dir(batch).map(|dir| dir.display().to_string()),
     })
 }
 
@@ -79,17 +82,25 @@ fn format_table(batches: &[(StoredBatch, Option<BatchOverview>)]) -> String {
     };
     let done_width =
         batches.iter().map(|(_, overview)| format_done_cell(overview).len()).max().unwrap_or(0).max("DONE".len());
-    let format_row = |id: String, name: String, state: &str, done: &str, age: &str, command: String| {
-        vec![id, name, format!("{state:11}"), format!("{done:>done_width$}"), format!("{age:>8}"), command]
+    let format_row = |id: String, name: String, state: &str, done: &str, age: &str, dir: String, command: String| {
+        vec![id, name, format!("{state:11}"), format!("{done:>done_width$}"), format!("{age:>8}"), dir, command]
     };
-    let mut rows = vec![format_row("ID".into(), "NAME".into(), "STATE", "DONE", "AGE", "COMMAND".into())];
+    let mut rows =
+        vec![format_row("ID".into(), "NAME".into(), "STATE", "DONE", "AGE", "DIRECTORY".into(), "COMMAND".into())];
     for (batch, overview) in batches {
         let header = batch.header.clone().unwrap_or_default();
         let name = batch.header.as_ref().map_or("?".to_owned(), |header| printable(&header.name));
         let age = human_duration(Duration::from_millis(now_ms().saturating_sub(header.started_at_ms)));
         let state = overview.as_ref().map_or("?", |overview| overview.state.as_str());
         let command = truncate_chars(&printable(&header.command_line), MAX_COMMAND_CHARS);
-        rows.push(format_row(batch.id.to_string(), name, state, &format_done_cell(overview), &age, command));
+        let dir = working_dir(batch).map_or("?".to_owned(), |dir| format_directory(&dir));
+        rows.push(format_row(batch.id.to_string(), name, state, &format_done_cell(overview), &age, dir, command));
     }
     align_columns(&rows)
+}
+
+/// Abbreviates the home directory as `~`.
+fn format_directory(dir: &Path) -> String {
+    let abbreviated = std::env::home_dir().and_then(|home| Some(Path::new("~").join(dir.strip_prefix(home).ok()?)));
+    printable(&abbreviated.as_deref().unwrap_or(dir).to_string_lossy())
 }

@@ -42,16 +42,18 @@ impl TargetBatchArgs {
         {
             return Ok((handle, tasks.to_vec()));
         }
-        let (latest, first_task) = frontend::find_batch_and_task(&self.storage, Some(&self.batch), None)?;
-        if first_task.is_none() {
-            return Ok((latest, tasks.to_vec()));
-        }
+        let Some(latest) = frontend::latest_batch_if_task(&self.storage, &self.batch) else {
+            return Ok((self.find_batch()?, tasks.to_vec()));
+        };
         let store = BatchStore::locate(self.storage.batch_dir.as_deref())?;
         let mut tasks = [std::slice::from_ref(&self.batch), tasks].concat();
         let find_named = |name: &String| store.resolve(name).ok().filter(|batch| batch.has_id_or_name(name));
         let named_batch = tasks.last().and_then(find_named).inspect(|_| drop(tasks.pop()));
-        let running_batch = || store.list().into_iter().find(StoredBatch::is_running);
-        let handle = named_batch.or_else(running_batch).map_or(latest, frontend::batch_handle);
+        let handle = frontend::batch_handle(named_batch.unwrap_or_else(|| {
+            let batch = store.list().into_iter().find(StoredBatch::is_running).unwrap_or(latest.stored);
+            frontend::announce_other_directory(&batch);
+            batch
+        }));
         // The correct command would fail for a batch that is not running. Its error has the better hint.
         if !handle.stored.is_running() {
             return Ok((handle, tasks));

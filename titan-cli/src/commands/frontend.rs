@@ -2,9 +2,11 @@
 //! the terminal. Also has helpers that create batch handles with that frontend.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use titan_config::Error;
+use titan_config::text::{printable, printable_lines, shorten};
 use titan_lifecycle::{BatchHandle, Frontend, StartOptions};
 use titan_spec::batch::{Batch, BatchFileInfo};
 use titan_store::StoredBatch;
@@ -37,7 +39,7 @@ impl Frontend for TerminalFrontend {
     }
 
     fn warn(&self, message: &str) {
-        stdio::print_stderr(&format!("titan: {message}"));
+        stdio::print_stderr(&format!("titan: {}", printable_lines(message)));
     }
 
     fn warn_about(&self, batch: &Batch, message: &str) {
@@ -73,34 +75,66 @@ pub(crate) fn batch_handle(batch: StoredBatch) -> BatchHandle {
     BatchHandle::new(batch, terminal())
 }
 
+/// Returns the directory in which a batch was started, or `None` if its specification is unreadable.
+pub(super) fn working_dir(batch: &StoredBatch) -> Option<PathBuf> {
+    batch.specification(&legacy_format::convert_working_dir).ok().map(|specification| specification.batch.working_dir)
+}
+
+/// Names a batch that was chosen by default if it is from another directory, because the user may expect the most recent
+/// batch of this one.
+pub(super) fn announce_other_directory(batch: &StoredBatch) {
+    if let Some(dir) = working_dir(batch)
+        && !dir.canonicalize().is_ok_and(|dir| std::env::current_dir().is_ok_and(|current_dir| current_dir == dir))
+    {
+        let name = shorten(batch.header.as_ref().map_or("", |header| &header.name));
+        let dir = printable(&dir.to_string_lossy());
+        stdio::print_stderr(&format!("titan: using batch {} ({name}) from another directory: {dir}", batch.id));
+    }
+}
+
 /// Finds a batch by ID, ID prefix or name. Returns the most recent batch if `selector` is `None`.
 pub(crate) fn find_batch(storage: &StorageOptions, selector: Option<&str>) -> Result<BatchHandle, CliError> {
+    let handle = find_silently(storage, selector)?;
+    if selector.is_none() {
+        announce_other_directory(&handle.stored);
+    }
+    Ok(handle)
+}
+
+fn find_silently(storage: &StorageOptions, selector: Option<&str>) -> Result<BatchHandle, CliError> {
     Ok(BatchHandle::find(storage.batch_dir.as_deref(), selector, terminal())?)
 }
 
 /// Interprets the arguments `[BATCH] [TASK]`.
-///
-/// A single argument is a batch's ID or name, or else a task of the most recent batch, or else a prefix of a batch's
-/// ID. Prefixes come last because IDs are random: whether one starts with a job's name is a matter of chance.
 pub(crate) fn find_batch_and_task<'a>(
     storage: &StorageOptions,
     first: Option<&'a str>,
     second: Option<&'a str>,
 ) -> Result<(BatchHandle, Option<&'a str>), CliError> {
-    let batch = find_batch(storage, first);
     if let (Some(selector), None) = (first, second)
-        && !batch.as_ref().is_ok_and(|handle| handle.stored.has_id_or_name(selector))
-        && let Ok(latest) = find_batch(storage, None)
+        && let Some(latest) = latest_batch_if_task(storage, selector)
     {
-        // Any other word is more likely a mistyped batch.
-        let is_task = selector.contains(':')
-            || batch.is_err() && selector.bytes().all(|byte| byte.is_ascii_digit())
-            || latest.specification().is_ok_and(|stored| TaskNaming::is_job_or_host(&stored.batch, selector));
-        if is_task {
-            return Ok((latest, first));
-        }
+        announce_other_directory(&latest.stored);
+        return Ok((latest, first));
     }
-    Ok((batch?, second))
+    Ok((find_batch(storage, first)?, second))
+}
+
+/// Returns the most recent batch if `selector` names one of its tasks instead of a batch.
+///
+/// A selector is a batch's ID or name, or else a task of the most recent batch, or else a prefix of a batch's ID.
+/// Prefixes come last because IDs are random: whether one starts with a job's name is a matter of chance.
+pub(super) fn latest_batch_if_task(storage: &StorageOptions, selector: &str) -> Option<BatchHandle> {
+    let batch = find_silently(storage, Some(selector));
+    if batch.as_ref().is_ok_and(|handle| handle.stored.has_id_or_name(selector)) {
+        return None;
+    }
+    let latest = find_silently(storage, None).ok()?;
+    // Any other word is more likely a mistyped batch.
+    let is_task = selector.contains(':')
+        || batch.is_err() && selector.bytes().all(|byte| byte.is_ascii_digit())
+        || latest.specification().is_ok_and(|stored| TaskNaming::is_job_or_host(&stored.batch, selector));
+    is_task.then_some(latest)
 }
 
 /// Returns the default options for starting a batch from the current command line.

@@ -89,6 +89,13 @@ pub(crate) fn convert_hosts(legacy: &LegacySpecification<'_>) -> Result<BatchSpe
     Ok(BatchSpecification { header: record.header, secret: record.secret, batch })
 }
 
+/// Rebuilds only the working directory of a legacy batch, which needs none of the user's files.
+pub(crate) fn convert_working_dir(legacy: &LegacySpecification<'_>) -> Result<BatchSpecification, Error> {
+    let record = LegacyBatchRecord::decode(legacy.body)?;
+    let batch = Batch { working_dir: record.working_dir().to_owned(), ..Batch::default() };
+    Ok(BatchSpecification { header: record.header, secret: record.secret, batch })
+}
+
 /// Returns the path and hash of the batch file that a legacy batch was created from.
 pub(crate) fn batch_file_info(encoded_record: &[u8]) -> Option<BatchFileInfo> {
     let file = LegacyBatchRecord::decode(encoded_record).ok()?.batch_file?;
