@@ -2,6 +2,7 @@
 
 mod add;
 mod batch_file;
+mod export_columns;
 mod files;
 mod image_formats;
 mod joblog;
@@ -43,6 +44,8 @@ mod config_files;
 #[cfg(target_os = "linux")]
 mod control;
 #[cfg(target_os = "linux")]
+mod default_batch;
+#[cfg(target_os = "linux")]
 mod deleting;
 #[cfg(target_os = "linux")]
 mod delivery;
@@ -50,6 +53,8 @@ mod delivery;
 mod detach;
 #[cfg(target_os = "linux")]
 mod diagnostics;
+#[cfg(target_os = "linux")]
+mod displays;
 #[cfg(target_os = "linux")]
 mod examples;
 #[cfg(target_os = "linux")]

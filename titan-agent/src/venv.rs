@@ -19,6 +19,7 @@ use titan_platform::fs::{anonymous_file, sync, sync_file_system};
 use titan_proto::command::SETUP_STATUS_CHECK;
 use titan_proto::files::BlobId;
 use titan_proto::helper::{ARCHIVE_PREFIX_DIR, ARCHIVE_SITE_DIR, HelperReply, Python};
+use titan_proto::terminal::last_visible_lines;
 
 const VENVS_DIR: &str = "venvs";
 /// A file that marks an environment as complete. Its modification time records the last use.
@@ -226,8 +227,7 @@ impl VenvInstaller {
         let mut output_bytes = Vec::new();
         output_file.rewind().and_then(|()| output_file.read_to_end(&mut output_bytes))?;
         let output_text = String::from_utf8_lossy(&output_bytes).into_owned();
-        let lines: Vec<&str> = output_text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-        let last_lines = lines[lines.len().saturating_sub(MAX_ERROR_LINES)..].join(" / ");
+        let last_lines = last_visible_lines(&output_bytes, MAX_ERROR_LINES, " / ");
         if status.success() { Ok(output_text) } else { Err(io::Error::other(format!("{last_lines} ({status})"))) }
     }
 }

@@ -17,6 +17,7 @@ use titan_platform::spawn::{ProgramSpec, Redirect, SpawnedProcess};
 use titan_platform::sync::lock;
 use titan_proto::command::{PROJECT_DIR_ENV, SETUP_DIR_ENV, SETUP_STATUS_CHECK, VENV_DIR_ENV};
 use titan_proto::message::{AttemptOutcome, FailureCause};
+use titan_proto::terminal::last_visible_lines;
 
 use super::attempt::CommandAttempt;
 use super::environment::{BaseEnvironment, TaskEnvironment};
@@ -156,12 +157,9 @@ fn run_script(
     if status.success() && env_dump.is_empty() {
         return Err(setup_failure(attempt, ": the script exited early; remove any 'exit' or 'return' from it").into());
     }
-    let stderr_tail = read_tail(&stderr_reader);
-    let last_lines_reversed: Vec<&str> =
-        stderr_tail.lines().rev().filter(|line| !line.trim().is_empty()).take(STDERR_TAIL_LINES).collect();
+    let last_lines = last_visible_lines(&read_tail(&stderr_reader), STDERR_TAIL_LINES, " / ");
     // Hide the script's temporary path, which differs between hosts and is meaningless to the user.
-    let stderr_summary =
-        last_lines_reversed.into_iter().rev().collect::<Vec<_>>().join(" / ").replace(&*script_name, "setup");
+    let stderr_summary = last_lines.replace(&*script_name, "setup");
     if !status.success() {
         let stderr_summary = if stderr_summary.is_empty() { "stderr was empty" } else { &stderr_summary };
         return Err(setup_failure(attempt, &format!(" ({status}): {stderr_summary}")).into());
@@ -226,12 +224,12 @@ fn create_private_file(path: &Path) -> io::Result<File> {
 }
 
 /// Returns the last [`STDERR_TAIL_BYTES`] of a file.
-fn read_tail(file: &File) -> String {
+fn read_tail(file: &File) -> Vec<u8> {
     let length = file.metadata().map_or(0, |metadata| metadata.len());
     let mut tail = vec![0; length.min(STDERR_TAIL_BYTES) as usize];
     let offset = length.saturating_sub(STDERR_TAIL_BYTES);
     let read_result = file.read_exact_at(&mut tail, offset);
-    String::from_utf8_lossy(if read_result.is_ok() { &tail } else { &[] }).into_owned()
+    if read_result.is_ok() { tail } else { Vec::new() }
 }
 
 /// Parses the output of `env -0`. Omits `_`, which the shell sets to the path of the command that it runs.

@@ -201,6 +201,7 @@ fn report_nothing_to_resume(store: &BatchStore, should_retry_failed: bool) -> Re
         print_stderr("titan: no batch to resume");
         return Ok(exit::SUCCESS);
     };
+    frontend::announce_other_directory(&newest_batch);
     Ok(EndMarker::read(&newest_batch.path)
         .map_or(exit::SUCCESS, |end_marker| report_outcome(&frontend::batch_handle(newest_batch), &end_marker)))
 }

@@ -9,7 +9,7 @@ use titan_config::Error;
 use titan_config::cluster::{Cluster, Host, Reach};
 use titan_config::units::human_size;
 use titan_engine::tasks::kernel_array::needs_video_encoder;
-use titan_engine::video::ENCODER_PROGRAM;
+use titan_engine::video::{ENCODER_PROGRAM, EncoderUnavailable, check_encoder};
 use titan_platform::INSTALL_COMMAND;
 use titan_proto::codec::MAX_MESSAGE_BYTES;
 use titan_spec::batch::job::KernelRun;
@@ -22,12 +22,15 @@ use crate::frontend::Frontend;
 /// encoder, and a detached batch may be downloaded on another machine.
 pub(crate) fn warn_about_missing_encoder(batch: &Batch, frontend: &dyn Frontend) {
     if let Some(job) = batch.jobs.iter().find(|job| needs_video_encoder(job))
-        && !titan_platform::programs::program_exists(ENCODER_PROGRAM)
+        && let Err(error) = check_encoder()
     {
-        frontend.warn(&format!(
-            "job '{}' cannot write its video until {ENCODER_PROGRAM} is installed ({INSTALL_COMMAND} {ENCODER_PROGRAM})",
-            job.name
-        ));
+        let cause = match error {
+            EncoderUnavailable::Missing => {
+                format!("until {ENCODER_PROGRAM} is installed ({INSTALL_COMMAND} {ENCODER_PROGRAM})")
+            }
+            EncoderUnavailable::Broken { .. } => format!("because {error}"),
+        };
+        frontend.warn(&format!("job '{}' cannot write its video {cause}", job.name));
     }
 }
 

@@ -9,6 +9,7 @@ use std::{env, io};
 use titan_config::Error;
 use titan_config::text::printable;
 use titan_platform::fs::anonymous_file;
+use titan_proto::terminal::visible_text;
 use tokio::process::Command;
 
 use super::credentials::{PrivateIndexes, redact};
@@ -116,9 +117,7 @@ impl<'a> UvCommand<'a> {
         })?;
         match output.status.success() {
             true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
-            false => {
-                Err(Error::usage(format!("uv failed: {}", condense_stderr(&String::from_utf8_lossy(&output.stderr)))))
-            }
+            false => Err(Error::usage(format!("uv failed: {}", condense_stderr(&visible_text(&output.stderr))))),
         }
     }
 }

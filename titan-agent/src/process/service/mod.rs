@@ -13,6 +13,7 @@ use titan_platform::sync::lock;
 use titan_proto::id::TaskId;
 use titan_proto::message::AttemptOutcome;
 use titan_proto::service::{ServiceConfig, ServiceEndpoint, ServicePort};
+use titan_proto::terminal::last_visible_lines;
 
 use super::environment::{TaskEnvironment, to_env_name};
 use crate::addresses;
@@ -84,12 +85,8 @@ impl ServiceReplica {
     /// Formats the last log lines as a suffix for an error message, such as `: a / b`. Returns an empty string if there
     /// are none.
     pub(super) fn log_tail_suffix(&self) -> String {
-        let text = String::from_utf8_lossy(&self.log_tail);
-        let lines: Vec<&str> = text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect();
-        match &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..] {
-            [] => String::new(),
-            last_lines => format!(": {}", last_lines.join(" / ")),
-        }
+        let last_lines = last_visible_lines(&self.log_tail, LOG_TAIL_LINES, " / ");
+        if last_lines.is_empty() { last_lines } else { format!(": {last_lines}") }
     }
 
     /// Sets the environment variables that specify the address and ports for the replica to listen on.

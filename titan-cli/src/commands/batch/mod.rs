@@ -5,7 +5,7 @@ mod dry_run;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use titan_config::text::pluralize;
+use titan_config::text::{pluralize, printable};
 use titan_engine::tasks::kernel_array::KernelArray;
 use titan_lifecycle::batch_file::{self, BatchFileRequest};
 use titan_lifecycle::{BatchHandle, NewBatch, StartOptions};
@@ -84,7 +84,10 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
             0 => String::new(),
             count => format!("{}, ", pluralize(count as u64, "service")),
         };
-        print_stderr(&format!("{}: {services_prefix}{jobs_label}, {tasks_label}, no errors", args.file.display()));
+        print_stderr(&format!(
+            "{}: {services_prefix}{jobs_label}, {tasks_label}, no errors",
+            printable(&args.file.to_string_lossy())
+        ));
         return Ok(exit::SUCCESS);
     }
     if args.dry_run {
