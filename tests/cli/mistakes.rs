@@ -140,9 +140,13 @@ fn count_of_a_regular_expression_is_literal_or_gets_a_hint() {
 #[test]
 fn progress_takes_only_a_mode_as_its_value() {
     let env = TestEnv::new();
-    for (option, is_shown) in [("--progress", true), ("--progress json", true), ("--progress none", false)] {
+    for (option, has_events) in [("--progress", false), ("--progress json", true), ("--progress none", false)] {
         let output = env.run_titan(&format!("map {option} echo --progress bar ::: a")).assert_exit_code(0);
-        assert_eq!((&*output.stdout_text(), !output.stderr.is_empty()), ("--progress bar a\n", is_shown), "{option}");
+        assert_eq!(
+            (&*output.stdout_text(), output.stderr.starts_with('{')),
+            ("--progress bar a\n", has_events),
+            "{option}"
+        );
     }
 }
 
@@ -167,4 +171,20 @@ fn options_that_write_the_same_file_are_refused() {
     env.run_titan("map --joblog /dev/null --report /dev/null true ::: 1").assert_exit_code(0);
     env.run_titan("map --joblog log false ::: 1").assert_exit_code(1);
     env.run_titan("resume --retry-failed --report log").assert_exit_code(2).assert_stderr_contains("both write to");
+}
+
+#[test]
+fn check_gives_the_notices_of_a_run() {
+    let env = TestEnv::new();
+    env.write(".gitignore", "data/");
+    env.write("data/a", "");
+    env.write("state", "");
+    env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'echo $RANDOM'\nsync = true\ncheckpoint = 'state'");
+    let check = env.run_titan("batch --check b.toml").assert_exit_code(0);
+    check.assert_stderr_contains("$RANDOM").assert_stderr_contains("arrive empty").assert_stderr_contains("checkpoint");
+    assert!(env.home_files().is_empty(), "the check has stored something");
+    let notices = |output: &ProcessOutput| -> Vec<String> {
+        output.stderr.lines().take_while(|line| line.starts_with("titan: ")).map(str::to_owned).collect()
+    };
+    assert_eq!(notices(&check), notices(&env.run_titan("batch b.toml").assert_exit_code(0)));
 }

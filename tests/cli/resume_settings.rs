@@ -16,7 +16,8 @@ fn resume_names_the_variables_that_differ() {
         .assert_stderr_contains("mode a")
         .assert_stderr_excludes(WARNING);
     env.run_sh("MODE=b EXTRA=1 $titan resume --retry-failed")
-        .assert_stderr_contains(&format!("{WARNING}EXTRA (new), MODE (changed), RATE (unset)\nmode b"));
+        .assert_stderr_contains(&format!("{WARNING}EXTRA (new), MODE (changed), RATE (unset)\n"))
+        .assert_stderr_contains("mode b");
     env.run_titan("resume --retry-failed --detach").assert_stderr_contains(WARNING);
     env.run_titan("attach").assert_exit_code(1);
 }
@@ -25,7 +26,7 @@ fn resume_names_the_variables_that_differ() {
 fn variables_matter_only_if_the_resume_has_a_local_host() {
     let env = TestEnv::new();
     write_shell_cluster(&env, &["a"], 1);
-    env.run_sh("RATE=1 $titan map false ::: 1").assert_exit_code(1);
+    env.run_sh("RATE=1 $titan map --cluster c.toml false ::: 1").assert_exit_code(1);
     env.run_titan("resume --retry-failed").assert_exit_code(1).assert_stderr_excludes(WARNING);
     env.run_titan("resume --retry-failed --local").assert_stderr_contains("RATE (unset)");
 }

@@ -8,7 +8,7 @@ use titan_tests::test_env::shell_hosts::write_shell_cluster;
 fn interpreter_runs_script_with_its_options_and_quoted_values() {
     let env = TestEnv::new();
     write_shell_cluster(&env, &["a"], 1);
-    let map = "$titan map --interpreter 'bash -euo pipefail'";
+    let map = "$titan map --cluster c.toml --interpreter 'bash -euo pipefail'";
     let script = r#"-s 'for ((n = 1; n < 3; n++)); do cat <<< "$n {}"; done' ::: '$(date) {a,b}'"#;
     for command in [
         format!("{map} {script}"),

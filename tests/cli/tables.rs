@@ -262,3 +262,11 @@ fn only_data_section_of_a_sample_sheet_is_run() {
     }
     assert_rejected("[Header]\na,b\n", "$titan map --csv --header : echo :::: t.csv", &["no [Data] section"]);
 }
+
+#[test]
+fn title_of_a_split_file_causes_a_warning() {
+    let env = TestEnv::new();
+    env.write("t.csv", "Runs\nid,n\n1,2\n");
+    env.run_titan("map --pipepart --csv -a t.csv cat").assert_exit_code(0).assert_stderr_contains("add --header 2");
+    assert_eq!(env.run_titan("map --pipepart --csv --header 2 -a t.csv cat").stderr, "");
+}

@@ -12,9 +12,7 @@ use titan_config::cluster::{Host, Reach};
 use titan_config::text::printable;
 use titan_proto::files::BlobId;
 use titan_spec::batch::{Batch, Job};
-use titan_store::dir::BatchDir;
-
-const ENVIRONMENT_FILE: &str = "environment.json";
+use titan_store::dir::{BatchDir, ENVIRONMENT_FILE};
 
 /// The variables that describe a login, a terminal or a shell's state. A final `*` matches any suffix.
 const SESSION_VARIABLES: &str = "\

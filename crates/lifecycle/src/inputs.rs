@@ -57,6 +57,23 @@ fn take_snapshot(
     snapshot::take(batch, directory.path(), &mut report_shared_files).map_err(|error| Error::from(error).into())
 }
 
+/// Gives the notices of [`take_initial_snapshot`]. A missing input is only a warning: it may exist when the batch runs.
+pub(crate) fn describe_without_snapshot(batch: &Batch, frontend: &dyn Frontend) {
+    let mut described_sets = Vec::new();
+    for job in batch.jobs.iter().filter(|job| job.has_shared_inputs()) {
+        if described_sets.contains(&(&job.sync, &job.shared_inputs)) {
+            continue;
+        }
+        described_sets.push((&job.sync, &job.shared_inputs));
+        let result = snapshot::list_shared_inputs(batch, job, None);
+        for line in
+            result.map_or_else(|error| vec![format!("warning: {error}")], |files| describe_shared_files(job, &files))
+        {
+            frontend.notice(batch, &line);
+        }
+    }
+}
+
 /// Returns the notices about a job's shared inputs: their size, exclusions, and files that may surprise the user.
 fn describe_shared_files(
     job: &Job,

@@ -84,6 +84,7 @@ impl NewBatch {
 /// Gives the notices that starting `batch` would give, without storing anything.
 pub fn check(batch: &Batch, options: &StartOptions<'_>, frontend: &dyn Frontend) -> Result<(), Error> {
     inspect(batch, &BatchStore::locate(options.batch_dir)?, options, frontend)?;
+    inputs::describe_without_snapshot(batch, frontend);
     if let Some(note) = scripts::describe_ignored_errors(batch) {
         frontend.notice(batch, &note);
     }

@@ -42,6 +42,8 @@ pub const REPLACED_DIR: &str = "replaced";
 pub const FETCHED_DIR: &str = "fetched";
 /// File that lists the tasks of a finished batch whose files have not been fetched.
 pub(super) const UNFETCHED_FILE: &str = "unfetched.json";
+/// File with the hashes of the environment variables that the batch started with.
+pub const ENVIRONMENT_FILE: &str = "environment.json";
 /// Marker file of a cancelled batch whose spool still has unprinted results.
 pub(super) const UNPRINTED_MARKER: &str = "unprinted";
 
@@ -392,6 +394,7 @@ impl BatchDir {
                 let _ = fs::remove_dir_all(self.path.join(super::checkpoints::CHECKPOINTS_DIR));
             }
             if state != BatchLifecycle::Failed && !matches!(completion.reason, FinishReason::Halted(_)) {
+                let _ = fs::remove_file(self.path.join(ENVIRONMENT_FILE));
                 let _ = fs::remove_file(self.path.join(crate::saved_pipe::STDIN_FILE));
                 VersionStore::new(&self.path).trim();
             }

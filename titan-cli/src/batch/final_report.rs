@@ -208,6 +208,8 @@ impl FinalReport<'_> {
         {
             lines.push(format!("  hint: {hint}"));
         }
+        let bash_hint = batch.jobs.iter().find_map(|job| scripts::suggest_bash(batch, job, &lines.join("\n")));
+        lines.extend(bash_hint.map(|hint| format!("  hint: {hint}")));
         progress.print_always(&lines.join("\n"));
     }
 

@@ -191,7 +191,7 @@ pub(crate) fn announce_detached(record: &DetachRecord, batch: &StoredBatch) {
 }
 
 /// Returns the line that describes the batch's hosts, or `None` if it should be omitted.
-fn host_summary_line(batch: &Batch) -> Option<String> {
+pub(crate) fn host_summary_line(batch: &Batch) -> Option<String> {
     let is_interactive_or_verbose = io::IsTerminal::is_terminal(&io::stderr()) || batch.output.verbosity.level() > 0;
     match (&batch.host_summary, &batch.kind) {
         // `titan map` shows the line only on a terminal or with `--verbose`, and never for the default hosts.

@@ -160,7 +160,7 @@ impl Command {
     }
 
     /// Runs tasks in a Python virtual environment, which is built from the current directory's `uv.lock`,
-    /// `pyproject.toml` or `requirements.txt`. Requires uv on the local machine.
+    /// `pylock.toml`, `pyproject.toml` or `requirements.txt`. Requires uv on the local machine.
     #[must_use]
     pub fn venv(mut self) -> Self {
         self.builder.venv = Some(true);

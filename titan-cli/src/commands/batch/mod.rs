@@ -76,6 +76,9 @@ pub(crate) fn run(args: &BatchArgs) -> Result<u8, CliError> {
     let options = StartOptions { suggest_reuse: !args.fresh, ..frontend::start_options(&args.common.storage) };
     if args.check {
         titan_lifecycle::check(&batch, &options, &*frontend::terminal())?;
+        if let Some(hosts) = crate::batch::host_summary_line(&batch) {
+            frontend::terminal().notice(&batch, &hosts);
+        }
         let (services, jobs): (Vec<&Job>, Vec<&Job>) = batch.jobs.iter().partition(|job| job.service.is_some());
         let task_count = jobs.iter().copied().map(count_tasks).sum::<Result<u64, titan_config::Error>>()?;
         let jobs_label = pluralize(jobs.len() as u64, "job");

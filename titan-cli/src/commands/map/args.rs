@@ -240,7 +240,8 @@ pub(crate) struct ProcessOptions {
     /// Shell script to run once per host before the first task; tasks inherit its environment
     #[arg(long, value_name = "SCRIPT")]
     pub(crate) setup: Option<OsString>,
-    /// Run tasks in the Python environment of uv.lock, pyproject.toml or requirements.txt; requires uv on this machine
+    /// Run tasks in the Python environment of uv.lock, pylock.toml, pyproject.toml or requirements.txt; requires uv on
+    /// this machine
     #[arg(long)]
     pub(crate) venv: bool,
     /// Local file to use as each task's stdin (- for Titan's stdin) [default: /dev/null]
