@@ -214,7 +214,10 @@ fn dry_run_lists_tasks_without_running_them() {
 fn check_validates_file_without_running_it() {
     let env = video_pipeline_env();
     let output = env.run_titan("batch b.toml --check").assert_exit_code(0);
-    assert_eq!((output.stdout_text(), &output.stderr[..]), (String::new(), "b.toml: 4 jobs, 13 tasks, no errors\n"));
+    assert_eq!(
+        (output.stdout_text(), output.last_stderr_line()),
+        (String::new(), "b.toml: 4 jobs, 13 tasks, no errors")
+    );
     assert!(!env.path("frames").exists());
     env.write("b.toml", VIDEO_PIPELINE.replace("kernel = \"mandelbrot\"", "kernel = \"mandelbrot\"\nretires = 3"));
     env.run_titan("batch b.toml --check").assert_exit_code(2).assert_stderr_contains("did you mean 'retries'?");

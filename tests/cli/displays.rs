@@ -107,6 +107,7 @@ fn check_messages_and_tables(env: &TestEnv, names: &AwkwardNames) {
         (r#"report "$name" -o "$name.html""#, 0, shown),
         (r#"batch --check "$name/$name.toml""#, 0, shown),
         (r#"map false ::: "$name""#, 1, shown),
+        (r#"map --name "y$name" false ::: a"#, 1, shown),
         (r#"map true :::: "$name.txt""#, 2, &"cannot read values".to_owned()),
         (r#"run mandelbrot --size 8x8 -o "$name.png""#, 0, shown),
         ("clean --dry-run", 0, shown),

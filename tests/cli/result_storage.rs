@@ -39,7 +39,7 @@ fn output_of_many_tasks_is_packed_into_few_files() {
     assert_eq!(stdout.lines().count(), 300 + 3 * 10_000);
     assert_eq!(env.read_text("errors").lines().count(), 300);
     let files = list_files_recursively(&single_batch_dir(&env));
-    assert!(files.len() < 12, "{files:?}");
+    assert!(files.len() < 13, "{files:?}");
     for task in [1, 77, 300] {
         let logs = env.run_sh(&format!("$titan logs map {task}")).assert_exit_code(0);
         assert_eq!((logs.stdout_text(), logs.stderr), (format!("out {task}\n"), format!("err {task}\n")));

@@ -35,7 +35,7 @@ fn variables_matter_only_if_the_resume_has_a_local_host() {
 fn new_timeout_applies_to_later_resumes_too() {
     let env = TestEnv::new();
     env.run_sh("$titan map --name slow --timeout 50ms -s 'sleep 0.5; cat {}' ::: file")
-        .assert_stderr_contains("timed out");
+        .assert_stderr_contains("resume --retry-failed --timeout 1s ");
     env.run_titan("map echo ::: newest").assert_exit_code(0);
     env.run_titan("resume slow --retry-failed --timeout 1h").assert_exit_code(1).assert_stderr_contains("exit 1");
     env.write("file", "done");
@@ -47,7 +47,7 @@ fn new_timeout_applies_to_later_resumes_too() {
 fn new_memory_limit_lets_a_failed_task_run() {
     let env = TestEnv::new();
     let start = "$titan map --memory 10M -s 'v=$(seq 4000000); until test -e {}; do sleep 0.1; done' ::: file";
-    env.run_sh(start).assert_exit_code(1).assert_stderr_contains("memory limit exceeded");
+    env.run_sh(start).assert_exit_code(1).assert_stderr_contains("resume --retry-failed --memory 20M ");
     env.write("file", "");
     env.run_titan("resume --retry-failed --memory 500M").assert_exit_code(0);
 }

@@ -50,7 +50,7 @@ fn unchanged_tasks_are_reused_only_on_request() {
     env.write("in/b", "other\n");
     fs::remove_file(env.path("parts/c")).unwrap();
     env.write("b.toml", format!("# edited\n{}", batch_file.replace("width = \"{n}\"", "width = \"{n}.5\"")));
-    env.run_sh("$titan batch --check b.toml").assert_exit_code(0).assert_stderr_excludes("--reuse");
+    env.run_sh("$titan batch --check b.toml").assert_exit_code(0).assert_stderr_contains("--reuse");
     // Only the task for `in/a` is unaffected.
     env.run_sh("$titan batch --reuse b.toml").assert_exit_code(0).assert_stderr_contains(", 1 reused");
     let start_counts = task_start_counts(&env);

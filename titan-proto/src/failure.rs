@@ -15,6 +15,8 @@ use serde::{Deserialize, Serialize, Serializer};
 pub enum FailureKind {
     /// The task exceeded its timeout.
     TimedOut,
+    /// The task exceeded its memory limit.
+    MemoryLimitExceeded,
     /// A host does not have the task's program.
     CommandNotFound,
     /// The program exists, but cannot be executed.
@@ -43,6 +45,8 @@ impl FailureReason {
     pub fn decode(message: &str) -> Self {
         let kind = if message.starts_with("timed out") {
             FailureKind::TimedOut
+        } else if message.starts_with("killed: memory limit exceeded") {
+            FailureKind::MemoryLimitExceeded
         } else if message.contains("not found on") || message.contains("isn't found on") {
             FailureKind::CommandNotFound
         } else if message.contains("cannot start ") {

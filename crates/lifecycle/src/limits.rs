@@ -1,14 +1,19 @@
 //! Changes the time and memory limits of a stored batch.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use titan_config::Error;
 use titan_manager::TaskLifecycle;
 use titan_manager::journal::RecoveredState;
-use titan_proto::id::{JobId, TaskId};
+use titan_proto::failure::FailureKind;
+use titan_proto::id::JobId;
 use titan_spec::batch::{Batch, Job};
 
 use crate::handle::BatchHandle;
+
+/// The ways in which the tasks of each job have failed.
+type Failures = HashSet<(JobId, FailureKind)>;
 
 /// New limits for each task. `None` keeps a limit as it is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,33 +33,42 @@ impl TaskLimits {
         if self == Self::default() {
             return Ok(());
         }
-        let has_failed_task = |job: JobId| {
-            (0..recovered.task_count(job))
-                .any(|index| recovered.final_state(TaskId { job, index }) == Some(TaskLifecycle::Failed))
-        };
-        let has_failed: Vec<bool> = (0..).map(JobId).take(batch.jobs.len()).map(has_failed_task).collect();
+        let outcomes = recovered.reported_failures().chain(recovered.unreported_outcomes());
+        let failures: Failures = outcomes
+            .filter(|outcome| outcome.state == TaskLifecycle::Failed)
+            .filter_map(|outcome| Some((outcome.task.job, outcome.reason.as_ref()?.kind())))
+            .collect();
         // `batch` also has settings that apply only to this run, so it cannot be stored itself.
         let mut specification = handle.specification()?;
-        self.apply(&mut specification.batch.jobs, &has_failed);
-        self.apply(&mut batch.jobs, &has_failed);
+        self.apply(&mut specification.batch.jobs, &failures);
+        self.apply(&mut batch.jobs, &failures);
         Ok(specification.rewrite(&handle.stored.path)?)
     }
 
-    /// A limit that suits a failed job could kill the tasks of another one, so the limits of the others only rise.
-    fn apply(self, jobs: &mut [Job], has_failed: &[bool]) {
-        let has_any_failed = has_failed.contains(&true);
-        for (job, has_failed) in jobs.iter_mut().zip(has_failed).filter(|(job, _)| job.service.is_none()) {
-            let is_target = *has_failed || !has_any_failed;
-            if let Some(timeout) = self.timeout.filter(|new| is_target || job.timeout.is_some_and(|old| old < *new)) {
+    /// A limit that suits one job could kill the tasks of another, so the limits of the other jobs only rise.
+    fn apply(self, jobs: &mut [Job], failures: &Failures) {
+        for (job, id) in jobs.iter_mut().zip((0..).map(JobId)).filter(|(job, _)| job.service.is_none()) {
+            if let Some(timeout) = self.timeout
+                && (is_meant(id, FailureKind::TimedOut, failures) || job.timeout.is_some_and(|old| old < timeout))
+            {
                 job.timeout = Some(timeout);
             }
-            if let Some(bytes) =
-                self.memory_bytes.filter(|new| is_target || (1..*new).contains(&job.request.memory_bytes))
+            if let Some(bytes) = self.memory_bytes
+                && (is_meant(id, FailureKind::MemoryLimitExceeded, failures)
+                    || (1..bytes).contains(&job.request.memory_bytes))
             {
                 job.request.memory_bytes = bytes;
             }
         }
     }
+}
+
+/// A new limit is meant for the jobs that have exceeded it, or else for those that have failed, or else for all.
+fn is_meant(job: JobId, exceeded: FailureKind, failures: &Failures) -> bool {
+    if failures.iter().any(|(_, kind)| *kind == exceeded) {
+        return failures.contains(&(job, exceeded));
+    }
+    failures.is_empty() || failures.iter().any(|(failed_job, _)| *failed_job == job)
 }
 
 #[cfg(test)]
@@ -63,14 +77,20 @@ mod tests {
 
     #[test]
     fn limits_of_other_jobs_than_the_failed_ones_only_rise() {
+        use FailureKind::{MemoryLimitExceeded, Other, TimedOut};
         let limit = |amount| (Some(Duration::from_secs(amount)).filter(|_| amount > 0), amount);
-        for (has_failed, expected) in [([true, false, false, false], [5, 5, 9, 0]), ([false; 4], [5; 4])] {
+        for (failures, expected) in [
+            (&[(1, TimedOut), (1, MemoryLimitExceeded), (2, Other), (3, Other)][..], [0, 5, 9, 0]),
+            (&[(0, Other)], [5, 5, 9, 0]),
+            (&[], [5; 4]),
+        ] {
             let mut jobs = [0, 1, 9, 0].map(|amount| {
                 let mut job = Job::default();
                 (job.timeout, job.request.memory_bytes) = limit(amount);
                 job
             });
-            TaskLimits { timeout: limit(5).0, memory_bytes: Some(5) }.apply(&mut jobs, &has_failed);
+            let failures = failures.iter().map(|(job, kind)| (JobId(*job), *kind)).collect();
+            TaskLimits { timeout: limit(5).0, memory_bytes: Some(5) }.apply(&mut jobs, &failures);
             assert_eq!(jobs.map(|job| (job.timeout, job.request.memory_bytes)), expected.map(limit));
         }
     }

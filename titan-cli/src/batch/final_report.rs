@@ -10,6 +10,7 @@ use titan_engine::outcome::BatchOutcome;
 use titan_engine::summary::RunSummary;
 use titan_engine::tally::HostTally;
 use titan_lifecycle::scripts;
+use titan_proto::failure::FailureKind;
 use titan_spec::batch::BatchKind;
 use titan_store::history::HistoryReader;
 use titan_store::saved_pipe::{IncompleteInputNotice, SavedPipe};
@@ -230,7 +231,9 @@ impl FinalReport<'_> {
         };
         let retry_hint = match self.run_report.is_cancelled() {
             true => String::new(),
-            false => format!("\n  retry failed tasks with: {}", self.presenter.format_command("resume --retry-failed")),
+            false => {
+                format!("\n  retry failed tasks with: {}", self.presenter.format_command(&self.retry_subcommand()))
+            }
         };
         let suggestion = tally.failure_groups.as_slice().iter().find_map(|group| {
             let job = batch.jobs.get(group.tasks.first()?.job.0 as usize)?;
@@ -245,6 +248,25 @@ impl FinalReport<'_> {
         }
         let logs_command = self.presenter.format_command("logs");
         format!("{hint}\n  show a task's output with: {logs_command} {}{retry_hint}", self.summary.naming.id(*task))
+    }
+
+    /// Returns the subcommand that retries the failed tasks. It doubles any limit that they have exceeded.
+    fn retry_subcommand(&self) -> String {
+        let jobs_with = |kind: FailureKind| {
+            let groups = self.summary.tally.failure_groups.as_slice().iter();
+            let tasks = groups.filter(move |group| group.reason.kind() == kind).flat_map(|group| &group.tasks);
+            tasks
+                .filter_map(|task| self.presenter.batch.jobs.get(task.job.0 as usize))
+                .filter(|job| job.service.is_none())
+        };
+        let mut subcommand = "resume --retry-failed".to_owned();
+        if let Some(timeout) = jobs_with(FailureKind::TimedOut).filter_map(|job| job.timeout).max() {
+            subcommand += &format!(" --timeout {}s", (timeout.as_secs_f64() * 2.0).ceil());
+        }
+        if let Some(bytes) = jobs_with(FailureKind::MemoryLimitExceeded).map(|job| job.request.memory_bytes).max() {
+            subcommand += &format!(" --memory {}M", bytes.div_ceil(1 << 20) * 2);
+        }
+        subcommand
     }
 
     /// If the values saved from a pipe may be incomplete, stops saving more and returns a notice on how to continue.

@@ -53,6 +53,6 @@ mod tests {
 
     #[test]
     fn order_is_stable_across_releases() {
-        assert_eq!(permutation(10, 42).collect::<Vec<_>>(), [0]);
+        assert_eq!(permutation(10, 42).collect::<Vec<_>>(), [1, 3, 9, 6, 5, 7, 2, 8, 4, 0]);
     }
 }

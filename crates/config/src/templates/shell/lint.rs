@@ -14,7 +14,7 @@ const COMMAND_START: &str = r"(?:^|[\n;&|({!]|\b(?:if|then|elif|else|while|until
 static BASH_SYNTAX: LazyLock<Regex> = LazyLock::new(|| {
     compile(&format!(
         r#"(?x)
-        (&>>? | \$['"\[])
+        (&>>? | \[\^ | \$['"\[])
         | [^$] (\{{ [^\s{{}}]* (?:,|\.\.) [^\s{{}}]* \}})
         | {COMMAND_START} (?:
             (\[\[ | source | pushd | popd | shopt | declare | typeset | let | mapfile | readarray) \s
@@ -68,7 +68,7 @@ fn mask(script: &[u8], is_visible: fn(ShellConstruct) -> bool) -> String {
         let token = &script[text.len()..scanner.offset];
         let ends_line = token == b"\n" && is_unquoted(scanner.current_construct());
         let (visible_bytes, mut filler) = match token {
-            _ if ends_line => (token, ' '),
+            _ if ends_line || token == b"$(" => (token, ' '),
             _ if token == b"\\\n" || scanner.current_construct() == ShellConstruct::Comment => (&[][..], ' '),
             _ if token[0] == b'\\' || !token[0].is_ascii() || !is_visible(construct) => (&[][..], '_'),
             [b'$', b'\'', ..] => (&token[..2], '_'),
@@ -107,7 +107,8 @@ mod tests {
     use super::*;
 
     /// Scripts, each with the syntax to report.
-    const SCRIPTS: [(&str, Option<&str>); 25] = [
+    const SCRIPTS: [(&str, Option<&str>); 26] = [
+        ("case b in [^a]) echo a;; esac", Some("[^")),
         ("echo a &> /dev/null; wait", Some("&>")),
         ("for n in {1..3}; do echo $n; done", Some("{1..3}")),
         ("echo é.{a,'b'}", Some("{a,'b'}")),
