@@ -16,7 +16,6 @@ use crate::service::ServiceEndpoint;
 
 /// Messages from a manager to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[expect(clippy::large_enum_variant, reason = "messages are encoded at once, and not stored")]
 pub enum ToAgent {
     /// Configures the session. Always the first message.
     Configure(SessionConfig),
@@ -163,6 +162,7 @@ pub struct RetainedFiles {
 
 /// The definition that all tasks of a job share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "each job has only one payload")]
 pub enum JobPayload {
     /// A computation that is built into the agent.
     Kernel {
