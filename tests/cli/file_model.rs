@@ -834,6 +834,26 @@ fn successor_receives_each_wal_beside_its_own_database() {
 }
 
 #[test]
+fn ignored_wal_is_sent_with_its_database() {
+    let Some(env) = env_with_database() else { return };
+    env.run_sh("./add wal0; echo '*-wal' > .titanignore").assert_exit_code(0);
+    run_map(&env, "--sync", "./add {}", "wal1").assert_exit_code(0);
+    assert_eq!(env.run_sh("./rows a.db").stdout_text(), "wal0 wal1\n");
+}
+
+#[test]
+fn ignored_database_is_backed_up_with_its_wal() {
+    // After `rm`, the task's `a.db` has the same bytes as the local one.
+    for (prepare, row) in [("rm a.db", "wal1"), (":", "wal1"), (":", "closed")] {
+        let Some(env) = env_with_database() else { return };
+        env.run_sh(&format!("{prepare}; ./add wal0; echo '*.db' > .gitignore")).assert_exit_code(0);
+        run_map(&env, "--sync", "./add {}", row).assert_exit_code(0);
+        let rows = env.run_sh(&format!("./rows a.db '{}'/*/replaced/a.db", env.batches_dir().display()));
+        assert_eq!(rows.stdout_text(), format!("{row}\nwal0\n"), "{prepare}");
+    }
+}
+
+#[test]
 fn reading_database_does_not_count_as_writing_it() {
     let Some(env) = env_with_database() else { return };
     // A read-only connection leaves these two files behind.

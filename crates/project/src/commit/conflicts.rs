@@ -340,7 +340,14 @@ impl<'a> ConflictResolver<'a> {
         // Any output can stand in for a regular file, but only a symlink can stand in for a symlink.
         let has_compatible_type =
             existing_file.metadata.is_file() || (existing_is_symlink && file.content.is_symlink());
-        let has_same_content = existing_file.content.and_then(CommittedContent::blob) == file.content.blob();
+        // Identical database files can have different rows in their logs, and the backup of a log needs its database.
+        let has_unseen_journal = || {
+            may_hold_user_data
+                && existing_file.is_replaceable()
+                && companions::existing_journals(&file.destination).next().is_some()
+        };
+        let has_same_content =
+            existing_file.content.and_then(CommittedContent::blob) == file.content.blob() && !has_unseen_journal();
         let committed_version = existing_file.content.filter(|_| existing_file.author != FileAuthor::User);
         if existing_file.is_in_use && self.has_written_log(file) {
             // Even if the two databases are identical, the program that uses this one would not expect the task's log.

@@ -37,7 +37,7 @@ pub(crate) fn database_path(journal_path: &Path) -> Option<&Path> {
 
 /// If `path` is a database, returns the suffix and path of each of its existing journals, such as
 /// `("-wal", "a.db-wal")`. A copy of the database would be incomplete without them.
-pub(super) fn existing_journals(path: &Path) -> impl Iterator<Item = (&'static [u8], PathBuf)> {
+pub(crate) fn existing_journals(path: &Path) -> impl Iterator<Item = (&'static [u8], PathBuf)> {
     let candidates = DATABASE_JOURNAL_SUFFIXES.map(str::as_bytes).into_iter().zip(journal_paths(path));
     candidates.filter(|(_, journal_path)| journal_path.is_file() && is_database(path))
 }

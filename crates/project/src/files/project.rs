@@ -250,6 +250,9 @@ impl ProjectWalker {
         parent_decision: SyncDecision,
         rules: &IgnoreRules,
     ) -> SyncDecision {
+        // The journal of a database, such as `a.db-wal`, is sent exactly if the database is. Either alone loses rows.
+        let path =
+            companions::database_path(path).filter(|database| !is_directory && is_database(database)).unwrap_or(path);
         let task_path = self.task_path_of(path);
         let name = path.file_name().unwrap_or_default().as_bytes();
         let is_titan_file = is_temp_file_name(name) || (is_directory && self.titan_dirs.iter().any(|dir| dir == path));
@@ -262,11 +265,6 @@ impl ProjectWalker {
         };
         let is_cache = is_cache_or_git_name(name)
             || (is_directory && CACHE_MARKER_FILES.iter().any(|marker| path.join(marker).exists()));
-        // The journal of a database, such as `a.db-wal`, is sent whenever the database is.
-        let is_included_database = |database: &Path| {
-            is_database(database)
-                && self.classify(database, /* is_directory */ false, parent_decision, rules) == SyncDecision::Included
-        };
         match highest_precedence_match(&rules.titan_patterns) {
             Match::Ignore(()) if is_cache => SyncDecision::ExcludedWithoutPlaceholder,
             Match::Ignore(()) => SyncDecision::TitanIgnored,
@@ -274,7 +272,6 @@ impl ProjectWalker {
             Match::Whitelist(()) => SyncDecision::Included,
             Match::None if parent_decision == SyncDecision::Reincluded => SyncDecision::Reincluded,
             Match::None if self.tracked_paths.contains(task_path) => SyncDecision::Included,
-            Match::None if companions::database_path(path).is_some_and(is_included_database) => SyncDecision::Included,
             Match::None if is_cache => SyncDecision::Cache,
             Match::None
                 if parent_decision == SyncDecision::Included
