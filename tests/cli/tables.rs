@@ -235,7 +235,9 @@ fn lists_are_read_verbatim_and_wrong_formats_are_diagnosed() {
 #[test]
 fn title_above_header_is_refused_and_its_hint_works() {
     let map = "$titan map -k --csv --header :";
-    for (preamble, header_line) in [("Runs of June,,,\n", 2), ("# a\n# b\n", 3), ("Date,June,,\nBy,me,,\n,,,\n", 4)] {
+    for (preamble, header_line) in
+        [("Runs of June,,,\n", 2), ("# a\n# b\n", 3), ("Date,June,me,\n", 2), ("Date,June,,\nBy,me,,\n,,,\n", 4)]
+    {
         let table = format!("{preamble}id,a,b,c\n1,2,3,4\n");
         let hint = if header_line == 2 { "--skip-first-line".to_owned() } else { format!("tail -n +{header_line} ") };
         for script in [format!("{map} echo {{1}} :::: t.csv"), format!("cat t.csv | {map} echo")] {

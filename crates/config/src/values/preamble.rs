@@ -30,12 +30,15 @@ pub(super) fn may_be_title(row: &ValueRow) -> bool {
 /// The real header is the first of the widest rows. A row below it must be wider than `first_row` too, because a
 /// single wide row is more likely a remark in an unnamed column.
 pub(super) fn find_header(first_row: &ValueRow, later_rows: &[&ValueRow]) -> Option<usize> {
-    let is_one_cell = first_row.iter().filter(|cell| is_filled(cell)).count() == 1;
-    let min_width = width(first_row) + if is_one_cell { 1 } else { 2 };
-    let max_width = later_rows.iter().map(|row| width(row)).max().filter(|max_width| *max_width >= min_width)?;
+    let max_width = later_rows.iter().map(|row| width(row)).max()?;
     let index = later_rows.iter().position(|row| width(row) == max_width)?;
-    let is_table = later_rows[index + 1..].iter().any(|row| width(row) > width(first_row));
-    is_table.then_some(index)
+    let data_row = later_rows[index + 1..].iter().find(|row| width(row) > width(first_row))?;
+    let is_one_cell = first_row.iter().filter(|cell| is_filled(cell)).count() == 1;
+    let has_digit = |row: &ValueRow| row.iter().flatten().any(u8::is_ascii_digit);
+    // A single unnamed column is common, so it takes more evidence.
+    let is_header =
+        is_one_cell || max_width > width(first_row) + 1 || !has_digit(later_rows[index]) && has_digit(data_row);
+    is_header.then_some(index)
 }
 
 /// Returns the number of cells, without the empty ones with which spreadsheets pad a row.
