@@ -191,6 +191,7 @@ name = "db"
 shell = "echo $PWD > {here}/place; exec sleep 1000"
 workdir = "..."
 stateful = true
+ready = { shell = "test -s {here}/place" }
 [[job]]
 name = "fill"
 array = { n = [1, 2, 3] }
@@ -211,6 +212,7 @@ after = ["db", "fill"]
     titan.send_signal(Signal::INT);
     titan.wait().assert_exit_code(130);
     env.write("go", "");
+    fs::remove_file(env.path("place")).unwrap();
     // The restarted service has a new, empty directory, so the completed tasks 1 and 2 must run again.
     assert_eq!(env.run_titan("resume -j1").assert_exit_code(0).stdout_text(), "1\n2\n3\n");
 }
