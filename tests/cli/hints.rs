@@ -412,6 +412,18 @@ fn detaching_local_batch_suggests_what_fits_its_state() {
 }
 
 #[test]
+fn detach_handles_a_session_leader_outside_the_pid_namespace() {
+    let isolation = ["--map-root-user", "--pid", "--fork", "--mount-proc"];
+    if !titan_prerequisites::require_unshare(&isolation, "true") {
+        return;
+    }
+    // The task runs `titan detach`, which looks up the session of its own batch's process.
+    let map = "$titan map -s '{} detach; echo $?' ::: $titan";
+    let output = TestEnv::new().run_sh(&format!("unshare {} {map}", isolation.join(" ")));
+    assert_eq!(output.assert_stderr_contains("interrupt titan process").stdout_text(), "2\n");
+}
+
+#[test]
 fn timeout_above_time_limit_names_the_setting_of_its_command() {
     let env = TestEnv::new();
     env.write("jobs.toml", "[[job]]\nname = 'a'\nshell = 'true'\ntimeout = '1h'\n");

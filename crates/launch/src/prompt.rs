@@ -7,8 +7,8 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::sync::Mutex;
 
-use rustix::process::getpgrp;
 use rustix::termios::{OptionalActions, QueueSelector, Termios, tcflush, tcgetattr, tcgetpgrp, tcsetattr};
+use titan_platform::process_ids::own_group;
 use titan_platform::sync::lock;
 
 use crate::deadline::DeadlinePause;
@@ -101,5 +101,6 @@ impl Drop for TerminalPrompt {
 }
 
 fn is_foreground(terminal: &File) -> bool {
-    tcgetpgrp(terminal) == Ok(getpgrp())
+    // Both groups are unknown if Titan was started from outside its PID namespace.
+    tcgetpgrp(terminal).ok() == own_group()
 }

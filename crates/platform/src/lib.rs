@@ -6,8 +6,8 @@
 //! # Layout
 //! - Per implementation: [`cgroup`], [`cores`], [`executable`], [`fs`], [`tree`], and parts of [`machine`], [`spawn`]
 //!   and [`network`].
-//! - Shared: [`child_exit`], [`descriptors`], [`directories`], [`errors`], [`fd_limit`], [`programs`], [`signals`],
-//!   [`sync`], [`timestamps`].
+//! - Shared: [`child_exit`], [`descriptors`], [`directories`], [`errors`], [`fd_limit`], [`process_ids`],
+//!   [`programs`], [`signals`], [`sync`], [`timestamps`].
 
 #[cfg_attr(all(target_os = "linux", not(feature = "portable")), path = "linux/mod.rs")]
 #[cfg_attr(any(not(target_os = "linux"), feature = "portable"), path = "posix/mod.rs")]
@@ -21,6 +21,7 @@ pub mod fd_limit;
 pub mod machine;
 pub mod network;
 pub mod power;
+pub mod process_ids;
 pub mod programs;
 pub mod signals;
 pub mod spawn;

@@ -5,7 +5,8 @@
 use std::path::Path;
 use std::{fs, io};
 
-use rustix::process::{Pid, getsid};
+use rustix::process::Pid;
+use titan_platform::process_ids::session_of;
 
 use super::lock::LockHolder;
 
@@ -37,6 +38,6 @@ fn saved_bytes(batch_dir: &Path) -> [u64; 2] {
 pub fn is_written_by(batch_dir: &Path, owner: &LockHolder) -> bool {
     // If the batch has run both ways, the files do not show which came last. A background process leads its session.
     let pid = i32::try_from(owner.pid).ok().and_then(Pid::from_raw);
-    let is_session_leader = pid.is_some_and(|pid| getsid(Some(pid)) == Ok(pid));
+    let is_session_leader = pid.is_some_and(|pid| session_of(pid) == Some(pid));
     batch_dir.join(STDOUT_FILE).exists() && (is_session_leader || !batch_dir.join(DIRECT_DELIVERY_MARKER).exists())
 }

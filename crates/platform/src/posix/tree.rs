@@ -9,9 +9,10 @@ use std::io;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, getpgrp, getpid, kill_process, kill_process_group, test_kill_process_group};
+use rustix::process::{Pid, Signal, getpid, kill_process, kill_process_group, test_kill_process_group};
 
 use super::ps::{self, PsEntry};
+use crate::process_ids;
 use crate::sync::lock;
 
 /// Delay between kill passes. Each pass finds the children that were forked during the previous pass.
@@ -87,7 +88,7 @@ impl ProcessTree {
         self.prune_empty_groups();
         let mut groups = lock(&self.groups);
         let members = with_descendants(&table, |entry| groups.contains(&entry.group));
-        groups.extend(members.iter().map(|entry| entry.group).filter(|group| *group != getpgrp()));
+        groups.extend(members.iter().map(|entry| entry.group).filter(|group| Some(*group) != process_ids::own_group()));
         Ok(members.into_iter().map(property).collect())
     }
 }
@@ -163,8 +164,5 @@ pub fn kill_leftovers(session_leader: Pid) -> io::Result<()> {
 }
 
 fn is_in_session(pid: Pid, session_leader: Pid) -> bool {
-    #[expect(unsafe_code, reason = "rustix cannot represent session ID 0, which kernel-started processes have")]
-    // SAFETY: the call has no preconditions.
-    let session = unsafe { libc::getsid(pid.as_raw_pid()) };
-    session == session_leader.as_raw_pid()
+    process_ids::session_of(pid) == Some(session_leader)
 }
