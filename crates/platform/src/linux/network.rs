@@ -44,5 +44,5 @@ impl NetworkMonitor {
 
 /// Returns the user ID of the process at the other end of a Unix socket.
 pub fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
-    Ok(rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw())
+    crate::process_ids::peer_uid(stream)
 }

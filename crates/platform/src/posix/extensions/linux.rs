@@ -25,5 +25,5 @@ pub(super) fn available_memory_bytes() -> io::Result<u64> {
 }
 
 pub(super) fn peer_uid(stream: &UnixStream) -> io::Result<u32> {
-    Ok(rustix::net::sockopt::socket_peercred(stream)?.uid.as_raw())
+    crate::process_ids::peer_uid(stream)
 }
