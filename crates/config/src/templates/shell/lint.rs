@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use regex_lite::Regex;
 
-use super::{ShellConstruct, ShellScanner, WORD_DELIMITERS};
+use super::scanner::{ShellConstruct, ShellScanner, WORD_DELIMITERS};
 
 /// Matches the text before the name of a command.
 const COMMAND_START: &str = r"(?:^|[\n;&|({!]|\b(?:if|then|elif|else|while|until|do)\s)\s*";

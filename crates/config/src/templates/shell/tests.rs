@@ -1,4 +1,5 @@
 use std::ffi::OsStr;
+use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::process::{Command, Stdio};
 

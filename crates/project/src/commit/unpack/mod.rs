@@ -9,24 +9,26 @@
 //! A task's *successors* are the tasks that depend on it. A *caveat* is a warning for the user that a path may differ
 //! from what running the task locally would have produced.
 //!
-//! [`directories`] creates the parent directories of the outputs.
+//! [`directories`] creates the parent directories of the outputs, [`attributes`] decides their modes, and
+//! [`change_set`] builds the result.
 
+mod attributes;
+mod change_set;
 mod directories;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File, Metadata, OpenOptions, Permissions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, BufWriter, Read, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use titan_blobs::database::{database_of_log, is_database};
 use titan_config::paths::resolve_path;
-use titan_fs::{UMASK, error_with_path, parent_dir};
-use titan_manager::journal::{CommittedContent, CommittedFile, FileAttributes, OutputCaveat, OutputNoteKind};
+use titan_fs::{UMASK, error_with_path};
+use titan_manager::journal::{CommittedContent, FileAttributes, OutputNoteKind};
 use titan_proto::capture::CaptureChannel;
 use titan_proto::files::{
-    BlobId, ContentSource, DEFAULT_MODES, FileEntry, FileEntryDecoder, FileEntryKind, UNCHANGED_DIR_FLAG,
-    time_from_unix_nanos,
+    BlobId, ContentSource, FileEntry, FileEntryDecoder, FileEntryKind, UNCHANGED_DIR_FLAG, time_from_unix_nanos,
 };
 use titan_proto::hash::BlobHasher;
 use titan_proto::id::TaskId;
@@ -34,8 +36,8 @@ use titan_spec::paths::{DeclaredOutput, path_from_bytes, path_to_bytes};
 use titan_store::hash::symlink_content;
 use titan_store::spool::for_each_record;
 
-use super::modes::{DirectoryMode, ModeChange, PERMISSION_BITS, is_executable, output_mode};
-use super::{ChangeSet, Committer, OutputDeclaration, ProjectContext, StagedFile, TaskInputVersion};
+use super::modes::{ModeChange, PERMISSION_BITS};
+use super::{ChangeSet, Committer, OutputDeclaration, TaskInputVersion};
 use crate::files::TaskFiles;
 use crate::files::companions::is_log_of_output;
 use crate::files::listing::mtime_ns;
@@ -329,102 +331,6 @@ impl<'a> ResultUnpacker<'a> {
         Ok(())
     }
 
-    /// Returns `true` if the task set the mode of a path, and a local run could have produced a different mode.
-    fn has_uncertain_mode(
-        &self,
-        UnpackedEntry { local_path, destination, content, attributes, sent_mode, .. }: &UnpackedEntry,
-        sent_entry: &FileEntry,
-    ) -> bool {
-        let EntryDestination::Local(resolved_path) = destination else { return false };
-        if *content == CommittedContent::UnchangedDirectory {
-            return false;
-        }
-        let mode_change = self.mode_change(local_path);
-        // A mode is explicit if the task chose it: it is neither a default mode nor the mode of the input.
-        let is_explicit_mode = !DEFAULT_MODES.contains(&sent_entry.mode)
-            && mode_change.is_none_or(|mode_change| mode_change.before != *sent_mode);
-        let differs_from_explicit_mode = |mode: u32| is_explicit_mode && mode & PERMISSION_BITS != *sent_mode;
-        if *content == CommittedContent::Directory {
-            let Ok(metadata) = resolved_path.metadata() else { return false };
-            let is_new = self.created_directories.contains(resolved_path);
-            let directory_mode =
-                DirectoryMode::new(metadata.mode(), mode_change.filter(|_| !is_new), *sent_mode, *UMASK);
-            return differs_from_explicit_mode(directory_mode.mode) || !(is_new || directory_mode.is_certain);
-        }
-        // An unchanged modification time means that the task ran `chmod`, rather than recreating the file.
-        let input_mtime_ns = self
-            .changed_inputs
-            .get(local_path)
-            .and_then(|(_, input_version)| input_version.size_and_mtime)
-            .map(|(_, mtime_ns)| mtime_ns);
-        let is_hidden_by_umask = input_mtime_ns == Some(attributes.mtime_ns)
-            && mode_change.is_some_and(|mode_change| mode_change.is_hidden_by_umask(*sent_mode));
-        !content.is_symlink() && (is_hidden_by_umask || differs_from_explicit_mode(attributes.mode))
-    }
-
-    fn add_mode_caveat(&mut self, local_path: &Path) {
-        if !self.committer.project.is_on_host() {
-            self.notes.push((path_to_bytes(local_path).to_vec(), OutputNoteKind::Caveat(OutputCaveat::UncertainMode)));
-        }
-    }
-
-    /// Returns the attributes that an entry would have after a local run.
-    ///
-    /// Also records the task's mode change in `changed_inputs`, and adds a caveat if a declared output replaces an
-    /// executable file but is not executable itself.
-    fn compute_attributes(
-        &mut self,
-        sent_entry: &FileEntry,
-        local_path: &Path,
-        destination: &EntryDestination,
-        declaration: OutputDeclaration,
-    ) -> FileAttributes {
-        let sent_mode = sent_entry.mode & PERMISSION_BITS;
-        let mode = match (&sent_entry.kind, self.changed_inputs.get_mut(local_path), destination) {
-            (FileEntryKind::File { content: ContentSource::InlineUnchanged, .. }, ..) => sent_mode,
-            (FileEntryKind::Directory, ..) if sent_entry.mode & UNCHANGED_DIR_FLAG != 0 => sent_mode,
-            (kind, Some((_, input_version)), _) => {
-                // The old mode is irrelevant if the task replaced a file with a directory, or the reverse.
-                input_version.mode_change.take_if(|_| {
-                    (*kind == FileEntryKind::Directory) != (input_version.content == Some(CommittedContent::Directory))
-                });
-                input_version.mode_change = input_version
-                    .mode_change
-                    .map(|mode_change| ModeChange::from_sent_mode(mode_change.before, sent_mode, *UMASK));
-                input_version.mode_change.map_or(sent_mode & !*UMASK, |mode_change| mode_change.after)
-            }
-            (FileEntryKind::File { .. }, None, EntryDestination::Local(resolved_path)) => {
-                let replaced_mode =
-                    fs::metadata(resolved_path).ok().filter(Metadata::is_file).map(|metadata| metadata.mode());
-                let mode = output_mode(replaced_mode, sent_mode, declaration, *UMASK);
-                // If the outputs come from a detached batch, successors have already received the file with
-                // `sent_mode`, because the manager on the hosts could not see the mode of the replaced file.
-                let ProjectContext { is_detached_download, jobs_with_successors, .. } = &self.committer.project;
-                let successor_mode = if *is_detached_download && jobs_with_successors.contains(&self.task.job) {
-                    sent_mode
-                } else {
-                    mode
-                };
-                if declaration != OutputDeclaration::Undeclared
-                    && replaced_mode.is_some_and(is_executable)
-                    && !is_executable(successor_mode)
-                {
-                    self.notes.push((
-                        path_to_bytes(local_path).to_vec(),
-                        OutputNoteKind::Caveat(OutputCaveat::NotExecutable),
-                    ));
-                }
-                mode
-            }
-            _ => sent_mode & !*UMASK,
-        };
-        FileAttributes { mode, mtime_ns: sent_entry.mtime_ns }
-    }
-
-    fn mode_change(&self, local_path: &Path) -> Option<ModeChange> {
-        self.changed_inputs.get(local_path)?.1.mode_change
-    }
-
     /// Returns the hash of the symlink that the task received as input at `local_path`, if any.
     fn input_symlink_hash(&self, local_path: &Path) -> Option<BlobId> {
         if let CommittedContent::Symlink(blob) = self.changed_inputs.get(local_path)?.1.content? {
@@ -492,115 +398,6 @@ impl<'a> ResultUnpacker<'a> {
         file.flush()
             .and_then(|()| file.get_ref().set_modified(time_from_unix_nanos(last_entry.attributes.mtime_ns)))
             .map_err(|error| error_with_path(&last_entry.local_path, &error))
-    }
-
-    fn build_change_set(&self) -> io::Result<ChangeSet> {
-        let task_has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
-        let mut changes =
-            ChangeSet { notes: [self.declared_output_caveats(), self.notes.clone()].concat(), ..ChangeSet::default() };
-        let nonempty_dirs: BTreeSet<&[u8]> =
-            self.unpacked_entries.iter().map(|entry| path_to_bytes(parent_dir(&entry.local_path))).collect();
-        let journaled_entries = self.unpacked_entries.iter().filter(|entry| {
-            !entry.content.is_directory()
-                || self.needs_journal_entry(entry, nonempty_dirs.contains(path_to_bytes(&entry.local_path)))
-        });
-        for &UnpackedEntry {
-            ref temp_path,
-            ref local_path,
-            ref destination,
-            prefix_len,
-            content,
-            declaration,
-            attributes,
-            ..
-        } in journaled_entries.clone()
-        {
-            if self.committer.project.has_jobs_with_successors()
-                && !content.is_symlink()
-                && content != CommittedContent::Deleted
-            {
-                changes.notes.push((path_to_bytes(local_path).to_vec(), OutputNoteKind::Attributes(attributes)));
-            }
-            match (temp_path.clone(), destination.clone()) {
-                (Some(temp_path), EntryDestination::Local(destination)) => {
-                    changes.staged_files.push(StagedFile {
-                        temp_path,
-                        local_path: local_path.clone(),
-                        destination,
-                        prefix_len,
-                        content,
-                        declaration,
-                    });
-                }
-                (None, EntryDestination::Local(_)) => {
-                    changes.journal_only_entries.push(CommittedFile {
-                        path: path_to_bytes(local_path).to_vec(),
-                        prefix_len,
-                        content,
-                    });
-                }
-                // Blocked entries and cache entries never reach the project. They are stored only for successors.
-                (temp_path, destination) => {
-                    if let Some(temp_path) = temp_path.as_ref().filter(|_| task_has_successors) {
-                        self.committer.backups.link_into_version_store(content, temp_path)?;
-                    }
-                    temp_path.iter().for_each(|temp_path| self.committer.discard_temp_file(temp_path));
-                    let note = match destination {
-                        EntryDestination::Blocked(reason) => OutputNoteKind::Blocked { prefix_len, content, reason },
-                        _ => OutputNoteKind::Cached(content),
-                    };
-                    changes.notes.push((path_to_bytes(local_path).to_vec(), note));
-                }
-            }
-        }
-        let changed_input_directories = self.unpacked_entries.iter().filter(|entry| {
-            entry.content == CommittedContent::Directory && self.mode_change(&entry.local_path).is_some()
-        });
-        self.add_changed_inputs(
-            &journaled_entries.chain(changed_input_directories).map(|entry| path_to_bytes(&entry.local_path)).collect(),
-            &mut changes,
-        );
-        Ok(changes)
-    }
-
-    /// Adds the versions of the changed inputs to `changes`. An input that is not in `output_paths` counts as deleted.
-    fn add_changed_inputs(&self, output_paths: &BTreeSet<&[u8]>, changes: &mut ChangeSet) {
-        let task_has_successors = self.committer.project.jobs_with_successors.contains(&self.task.job);
-        let dirs_with_changed_inputs: BTreeSet<&Path> =
-            self.changed_inputs.keys().map(|local_path| parent_dir(local_path)).collect();
-        for (local_path, &(prefix_len, input_version)) in &self.changed_inputs {
-            changes.input_versions.insert(local_path.clone(), input_version);
-            if !output_paths.contains(path_to_bytes(local_path)) {
-                let deletion = CommittedFile {
-                    path: path_to_bytes(local_path).to_vec(),
-                    prefix_len,
-                    content: CommittedContent::Deleted,
-                };
-                // Warn only about the innermost deleted paths: about `tmp/a.txt`, but not also about `tmp`.
-                let is_leaf = !dirs_with_changed_inputs.contains(local_path.as_path());
-                changes
-                    .notes
-                    .extend(is_leaf.then(|| (deletion.path.clone(), OutputNoteKind::Caveat(OutputCaveat::Deleted))));
-                changes.journal_only_entries.extend(task_has_successors.then_some(deletion));
-            }
-        }
-    }
-
-    /// Returns a caveat for each declared output whose older files the user could mistake for results. That applies if
-    /// the task did not write the output, or if the output is a directory that already existed.
-    fn declared_output_caveats(&self) -> Vec<(Vec<u8>, OutputNoteKind)> {
-        let to_note = |(output, evidence): &(&DeclaredOutput, WriteEvidence)| {
-            let resolved_path = resolve_path(&self.committer.project.root, output.declared_path());
-            let caveat = match evidence {
-                WriteEvidence::Nothing | WriteEvidence::UnchangedFile => OutputCaveat::NotWritten,
-                _ if resolved_path.is_dir() && !self.created_directories.contains(&resolved_path) => {
-                    OutputCaveat::MayMatchOldFiles
-                }
-                _ => return None,
-            };
-            Some((output.local_pattern(), OutputNoteKind::Caveat(caveat)))
-        };
-        self.declared_outputs.iter().filter_map(to_note).collect()
     }
 
     /// Removes the temporary files, and any newly created directories that are empty.
