@@ -235,9 +235,17 @@ fn lists_are_read_verbatim_and_wrong_formats_are_diagnosed() {
 #[test]
 fn title_above_header_is_refused_and_its_hint_works() {
     let map = "$titan map -k --csv --header :";
-    for (preamble, header_line) in
-        [("Runs of June,,,\n", 2), ("# a\n# b\n", 3), ("Date,June,me,\n", 2), ("Date,June,,\nBy,me,,\n,,,\n", 4)]
-    {
+    for (preamble, header_line) in [
+        ("Runs of June,,,\n", 2),
+        ("Runs\nJune\n", 3),
+        ("# a,b,c,d\n", 2),
+        ("Runs, by A, B, C, D\n", 2),
+        ("Date,2026-06-01,By,me\n", 2),
+        ("Date,June,By,me\n\n", 3),
+        ("# a\n# b\n", 3),
+        ("Date,June,me,\n", 2),
+        ("Date,June,,\nBy,me,,\n,,,\n", 4),
+    ] {
         let table = format!("{preamble}id,a,b,c\n1,2,3,4\n");
         let hint = if header_line == 2 { "--skip-first-line".to_owned() } else { format!("tail -n +{header_line} ") };
         for script in [format!("{map} echo {{1}} :::: t.csv"), format!("cat t.csv | {map} echo")] {
@@ -246,6 +254,10 @@ fn title_above_header_is_refused_and_its_hint_works() {
         assert_prints(&table, &format!("tail -n +{header_line} t.csv | {map} echo {{c}}"), "4\n");
     }
     assert_prints("Runs\nid,n\n1,2\n", &format!("{map} --skip-first-line echo {{n}} :::: t.csv"), "2\n");
+    // A word in a column of numbers does not make a header.
+    for table in ["m,n\na,auto\nb,2\n", "m,2026\na,NA\nb,2\n", "m, n\na, auto\nb, 2\n", "#m,n\na,auto\nb,2\n"] {
+        assert_prints(table, &format!("{map} echo {{1}} :::: t.csv"), "a\nb\n");
+    }
     // An index column and a remark have no name either.
     for table in [",n\n0,1\n1,2\n", "n,\n1,odd\n2,\n", "m,n,\n0,1,odd\n0,2,even\n"] {
         assert_prints(table, &format!("{map} echo {{n}} :::: t.csv"), "1\n2\n");
@@ -260,15 +272,33 @@ fn only_data_section_of_a_sample_sheet_is_run() {
     ] {
         assert_prints(sheet, "$titan map -k --csv --header : echo {Sample_ID} {2} :::: t.csv", "s1 AC\ns2 GT\n");
         assert_prints(sheet, "cat t.csv | $titan map -k --csv --header : echo", "s1 AC\ns2 GT\n");
+        assert_prints(sheet, "$titan map -k --csv --header : --skip-first-line echo {1} :::: t.csv", "s1\ns2\n");
         assert_rejected(sheet, "$titan map --csv echo :::: t.csv", &["sample sheet", "--header :"]);
     }
     assert_rejected("[Header]\na,b\n", "$titan map --csv --header : echo :::: t.csv", &["no [Data] section"]);
 }
 
 #[test]
-fn title_of_a_split_file_causes_a_warning() {
+fn title_of_split_input_is_refused_and_its_hint_works() {
+    for table in ["Runs\nid,n\n1,2\n", "Runs\r\nid;n\r\n1;2\r\n", "\u{feff}# June,final\nid,n\n1,2\n"] {
+        let env = TestEnv::new();
+        env.write("t.csv", table);
+        for map in ["$titan map --pipepart --csv -a t.csv", "cat t.csv | $titan map --pipe --csv"] {
+            let output = env.run_sh(&format!("{map} cat")).assert_exit_code(2);
+            assert_eq!(output.assert_stderr_contains("--header 2").stdout_text(), "");
+            for count in [1, 2] {
+                assert_prints(table, &format!("{map} --header {count} cat"), table);
+            }
+        }
+        env.write("b.toml", "[[job]]\nname = 'a'\nshell = 'cat'\nstdin = 't.csv'\nsplit = { chunks = 2, csv = true }");
+        env.run_titan("batch b.toml").assert_exit_code(1).assert_stderr_contains("header = 2");
+    }
+}
+
+#[test]
+fn title_causes_a_warning_without_header_option() {
     let env = TestEnv::new();
-    env.write("t.csv", "Runs\nid,n\n1,2\n");
-    env.run_titan("map --pipepart --csv -a t.csv cat").assert_exit_code(0).assert_stderr_contains("add --header 2");
-    assert_eq!(env.run_titan("map --pipepart --csv --header 2 -a t.csv cat").stderr, "");
+    let map = |table: &str| env.run_sh(&format!("printf '{table}' | $titan map --csv echo")).assert_exit_code(0);
+    map("Runs\nid,n\n1,2\n").assert_stderr_contains("every row is a task");
+    assert_eq!(map("a\nb,c\nd,e\n").stderr, "");
 }

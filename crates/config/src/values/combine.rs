@@ -173,10 +173,7 @@ impl RowSource {
                 Self::from_literals(values.into_iter().skip(options.skips_first_line.into()).collect(), options)
             }
             OpenedSource::Reader { name, reader, is_file } => {
-                let mut lines = LineReader::new(name, reader, options.delimiter.clone(), Arc::clone(warn));
-                if options.skips_first_line {
-                    lines.next_value()?;
-                }
+                let lines = LineReader::new(name, reader, options.delimiter.clone(), Arc::clone(warn));
                 let (header, rows) = Self::read_header_and_rows(lines, is_file, options)?;
                 Ok(Self { header, row_count: None, is_file, rows })
             }
@@ -209,11 +206,14 @@ impl RowSource {
 
     /// Reads the header, if there is one, and returns it with an iterator over the remaining rows.
     fn read_header_and_rows(
-        lines: LineReader,
+        mut lines: LineReader,
         is_file: bool,
         options: &ValueReadOptions,
     ) -> Result<(Option<TableHeader>, ValueRows), ValuesError> {
         let Some(column_format) = options.column_format.clone() else {
+            if options.skips_first_line {
+                lines.next_value()?;
+            }
             let mut list_reader =
                 ListReader { lines, skips_empty_values: options.skips_empty_values, has_failed: false };
             // A plain list has no columns to name, so its header line is discarded.
@@ -223,6 +223,9 @@ impl RowSource {
             return Ok((None, Box::new(list_reader)));
         };
         let mut table_reader = TableReader::new(lines, &options.delimiter, column_format);
+        if options.skips_first_line {
+            table_reader.skip_first_line()?;
+        }
         if options.detects_preamble {
             table_reader.detect_preamble();
         }

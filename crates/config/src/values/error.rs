@@ -2,6 +2,7 @@
 
 use std::io;
 
+use super::preamble::Preamble;
 use crate::Diagnostic;
 use crate::text::pluralize;
 
@@ -68,16 +69,8 @@ pub enum RowError {
         pluralize(*column_count as u64, "column")
     )]
     TooWide { column_count: usize, header_line: String, header_column_count: usize },
-    #[error(
-        "'{title}' looks like a title, not like the header, because line {header_number} ('{header_line}') has more \
-         columns: {}; or give every column a name",
-        if *header_number == 2 {
-            "add --skip-first-line".to_owned()
-        } else {
-            format!("skip it with: tail -n +{header_number} FILE | titan map …")
-        }
-    )]
-    Preamble { title: String, header_number: u64, header_line: String },
+    #[error("{0}: {hint}", hint = .0.hint())]
+    Preamble(Preamble),
     #[error("the input is a sample sheet with sections: to read the table in its [Data] section, use --csv --header :")]
     SampleSheetWithoutHeader,
     #[error("the sample sheet has no [Data] section")]

@@ -6,6 +6,7 @@ use memchr::{memchr, memchr2};
 use serde::{Deserialize, Serialize};
 
 use super::error::MAX_VALUE_BYTES;
+use super::preamble::MAX_PREAMBLE_ROWS;
 use super::{RowError, ValuesError, WarningHandler};
 use crate::as_text;
 
@@ -92,6 +93,8 @@ pub(super) struct LineReader {
     /// Whether the previous line ended in CR. If so, a following LF is part of the same line ending.
     is_after_cr: bool,
     has_warned_crlf: bool,
+    /// Whether another of a table's first lines has arrived, so that reading it does not block.
+    pub(super) has_buffered_line: bool,
 }
 
 impl LineReader {
@@ -101,7 +104,16 @@ impl LineReader {
         delimiter: ValueDelimiter,
         warn: WarningHandler,
     ) -> Self {
-        Self { warn, source_name, reader, delimiter, line_number: 0, is_after_cr: false, has_warned_crlf: false }
+        Self {
+            warn,
+            source_name,
+            reader,
+            delimiter,
+            line_number: 0,
+            is_after_cr: false,
+            has_warned_crlf: false,
+            has_buffered_line: false,
+        }
     }
 
     pub(super) fn error_at(&self, line_number: u64, source: RowError) -> ValuesError {
@@ -145,6 +157,10 @@ impl LineReader {
             line.extend_from_slice(&buffer[..line_end.unwrap_or(buffer.len())]);
             self.is_after_cr = line_end.is_some_and(|line_end| buffer[line_end] == b'\r');
             let consumed_bytes = line_end.map_or(buffer.len(), |line_end| line_end + 1);
+            // Empty rows do not count, because the table's reader would wait for the row after them.
+            let mut later_text = buffer[consumed_bytes..].iter().skip_while(|byte| !byte.is_ascii_alphanumeric());
+            self.has_buffered_line =
+                self.line_number <= MAX_PREAMBLE_ROWS as u64 && later_text.any(|byte| b"\r\n".contains(byte));
             self.reader.consume(consumed_bytes);
             if line_end.is_some() {
                 return Ok(Some((line, true)));

@@ -29,7 +29,6 @@ pub use error::{RowError, ValuesError};
 pub type WarningHandler = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Returns a handler that discards all warnings.
-#[cfg(test)]
-fn ignore_warnings() -> WarningHandler {
+pub fn ignore_warnings() -> WarningHandler {
     Arc::new(|_: &str| ())
 }

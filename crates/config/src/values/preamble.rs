@@ -1,9 +1,67 @@
 //! Recognizes the text that may stand above a table's header: a title, or the sections of a sample sheet.
 
+use std::collections::BTreeSet;
+
 use super::combine::ValueRow;
+use crate::text::shorten;
 
 /// Number of rows in which the real header is searched.
 pub(super) const MAX_PREAMBLE_ROWS: usize = 64;
+/// Words that stand in for a number.
+const MISSING_VALUES: [&str; 8] = ["-", ".", "?", "na", "n/a", "nan", "none", "null"];
+
+/// The number and text of a row's first line, and its cells.
+pub(super) type NumberedRow = (u64, Vec<u8>, ValueRow);
+
+/// Text above a table's header.
+#[derive(Debug, thiserror::Error)]
+#[error("'{title}' looks like a title, and line {header_number} ('{header_line}') like the header")]
+pub struct Preamble {
+    title: String,
+    /// The one-based line number of the real header.
+    pub(super) header_number: u64,
+    header_line: String,
+    /// Whether the real header has more columns than the title.
+    is_header_wider: bool,
+    /// Whether the real header has a name above a column of numbers, which ragged data rarely has.
+    pub(super) has_numeric_column: bool,
+}
+
+impl Preamble {
+    /// Returns the preamble if one of `later_rows` is the header, and not `first_row`.
+    pub(super) fn find(first_row: &NumberedRow, later_rows: &[&NumberedRow]) -> Option<Self> {
+        let (first_number, title, first_cells) = first_row;
+        let cells: Vec<&ValueRow> = later_rows.iter().map(|(_, _, cells)| cells).collect();
+        let wider_header = find_wider_header(first_cells, &cells);
+        let index = wider_header.or_else(|| {
+            let index = (0..cells.len()).find(|index| names_numeric_column(&cells, *index))?;
+            // A row such as `baseline,auto` also passes for names, so the text above it must stand out too.
+            let has_multiline_cell =
+                cells[..index].iter().copied().chain([first_cells]).flatten().any(|cell| cell.contains(&b'\n'));
+            let follows_empty_row = later_rows[index].0 > first_number + index as u64 + 1 && !has_multiline_cell;
+            (follows_empty_row || is_remark(first_row) && !is_remark(later_rows[index])).then_some(index)
+        })?;
+        let (header_number, header_line, _) = later_rows[index];
+        let [title, header_line] = [title, header_line].map(|line| shorten(&String::from_utf8_lossy(line)));
+        Some(Self {
+            title,
+            header_number: *header_number,
+            header_line,
+            is_header_wider: wider_header.is_some(),
+            has_numeric_column: names_numeric_column(&cells, index),
+        })
+    }
+
+    /// Explains how `titan map` can skip the preamble, and what to do if it is none.
+    pub(super) fn hint(&self) -> String {
+        let skip = match self.header_number {
+            2 => "add --skip-first-line".to_owned(),
+            number => format!("skip it with: tail -n +{number} FILE | titan map …"),
+        };
+        let keep = if self.is_header_wider { "give every column a name" } else { "put a row with numbers first" };
+        format!("{skip}; if it is no title, {keep}")
+    }
+}
 
 /// Returns `NAME` if the row is a section heading, `[NAME]`.
 pub(super) fn section_name(row: &ValueRow) -> Option<&[u8]> {
@@ -25,11 +83,11 @@ pub(super) fn may_be_title(row: &ValueRow) -> bool {
     width(row) < row.len() || matches!(&row[..], [cell] if cell.contains(&b' ') || cell.starts_with(b"#"))
 }
 
-/// Returns the index of the real header among `later_rows`, if `first_row` is not the header.
+/// Returns the index of a header among `later_rows` that is wider than `first_row`.
 ///
 /// The real header is the first of the widest rows. A row below it must be wider than `first_row` too, because a
 /// single wide row is more likely a remark in an unnamed column.
-pub(super) fn find_header(first_row: &ValueRow, later_rows: &[&ValueRow]) -> Option<usize> {
+fn find_wider_header(first_row: &ValueRow, later_rows: &[&ValueRow]) -> Option<usize> {
     let max_width = later_rows.iter().map(|row| width(row)).max()?;
     let index = later_rows.iter().position(|row| width(row) == max_width)?;
     let data_row = later_rows[index + 1..].iter().find(|row| width(row) > width(first_row))?;
@@ -39,6 +97,30 @@ pub(super) fn find_header(first_row: &ValueRow, later_rows: &[&ValueRow]) -> Opt
     let is_header =
         is_one_cell || max_width > width(first_row) + 1 || !has_digit(later_rows[index]) && has_digit(data_row);
     is_header.then_some(index)
+}
+
+/// Returns `true` if the row at `index` has distinct names, and a column has numbers in exactly the rows below it.
+fn names_numeric_column(rows: &[&ValueRow], index: usize) -> bool {
+    let names = &rows[index][..width(rows[index])];
+    let distinct_names: BTreeSet<&Vec<u8>> = names.iter().filter(|name| is_filled(name) && !is_numeric(name)).collect();
+    let is_numeric_column = |column: usize| {
+        let has_number = |row: &ValueRow| row.get(column).is_some_and(|cell| is_numeric(cell));
+        !MISSING_VALUES.iter().any(|word| names[column].trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
+            && rows.iter().enumerate().all(|(position, row)| has_number(row) == (position > index))
+    };
+    index + 1 < rows.len() && distinct_names.len() == names.len() && (0..names.len()).any(is_numeric_column)
+}
+
+/// Returns `true` if the row looks like a comment, a labeled value or a sentence.
+fn is_remark((_, line, row): &NumberedRow) -> bool {
+    row.first().is_some_and(|cell| cell.starts_with(b"# ") || cell.starts_with(b"##") || cell.ends_with(b":"))
+        || row.iter().any(|cell| is_numeric(cell))
+        || memchr::memmem::find(line, b", ").is_some()
+}
+
+/// Returns `true` if the cell is a number, a date or a time.
+fn is_numeric(cell: &[u8]) -> bool {
+    cell.iter().any(u8::is_ascii_digit) && cell.iter().all(|byte| b"0123456789+-.,:/e ".contains(byte))
 }
 
 /// Returns the number of cells, without the empty ones with which spreadsheets pad a row.

@@ -110,6 +110,15 @@ impl<R: SkipRead> RecordScanner<R> {
         Ok(&self.unscanned()[..len.min(self.unscanned().len())])
     }
 
+    /// Returns the bytes that one read yields, without consuming them. A pipe yields only what has arrived.
+    pub(super) fn peek_available(&mut self) -> io::Result<&[u8]> {
+        if self.unscanned().is_empty() {
+            self.next_read_bytes = SEPARATOR_DETECTION_BYTES;
+            self.fill()?;
+        }
+        Ok(self.unscanned())
+    }
+
     /// Returns `true` if the next line is a directive such as `sep=;`.
     pub(super) fn is_at_separator_directive(&mut self) -> io::Result<bool> {
         let bom = if self.starts_with(UTF8_BOM)? { UTF8_BOM } else { &[] };

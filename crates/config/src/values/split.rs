@@ -10,6 +10,7 @@ use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
 use super::records::{RecordFormat, RecordScanner, SkipRead};
+use super::table::find_csv_preamble;
 
 /// Maximum length of a header that is matched by a regular expression.
 const MAX_MATCHED_HEADER_BYTES: usize = 1 << 20;
@@ -41,6 +42,8 @@ pub enum HeaderRule {
     Matching(String),
     /// Nothing is repeated, and the first line is left out.
     SkippedLine,
+    /// Like [`Self::ColumnNames`], but a title above a CSV table is an error. New in format 5.
+    CheckedColumnNames,
 }
 
 /// One task's part of a stream: the header, followed by `body`.
@@ -71,10 +74,15 @@ impl HeaderRule {
         if line_count == 1 { Self::ColumnNames } else { Self::Lines(line_count) }
     }
 
+    /// Returns the rule for input whose header the user has not described.
+    pub fn default_for(is_csv: bool) -> Self {
+        if is_csv { Self::CheckedColumnNames } else { Self::Lines(0) }
+    }
+
     /// Parses `:` (one line), a number of lines, or a regular expression.
     pub fn parse(text: &str) -> io::Result<Self> {
         match text.parse() {
-            _ if text == ":" => Ok(Self::ColumnNames),
+            _ if text == ":" => Ok(Self::CheckedColumnNames),
             Ok(line_count) => Ok(Self::from_line_count(line_count)),
             Err(_) => compile_anchored(text).map(|_| Self::Matching(text.to_owned())),
         }
@@ -94,6 +102,11 @@ impl SplitRules {
             rules: self.clone(),
             state: resume_after.map_or(SplitState::AtStart, SplitState::After),
         }
+    }
+
+    /// Fails if the start of `input` shows that it cannot be split.
+    pub fn check_header<R: SkipRead>(&self, input: R) -> io::Result<()> {
+        self.chunks(input, None).read_header().map(drop)
     }
 
     /// Divides a stream of known length into exactly `chunk_count` chunks of similar size, some of which may be empty.
@@ -181,8 +194,32 @@ impl<R: SkipRead> InputChunks<R> {
         Ok(())
     }
 
+    /// Fails if a CSV table has a title, which each chunk would get in place of the header.
+    fn refuse_title(&mut self) -> io::Result<()> {
+        let RecordFormat::Csv { separator: given_separator } = self.rules.record_format else { return Ok(()) };
+        let prefix = self.scanner.peek_available()?.to_vec();
+        let separator = given_separator.map_or_else(|| self.scanner.detect_separator(), Ok)?;
+        // A title that has no separator does not show which one the table has.
+        let mut first_line = prefix.iter().take_while(|byte| !b"\r\n".contains(byte));
+        let is_guess = given_separator.is_none() && !first_line.any(|byte| *byte == separator);
+        let with_other_separator =
+            |other: &u8| find_csv_preamble(&prefix, *other).filter(|preamble| preamble.has_numeric_column);
+        let other_separators: &[u8] = if is_guess { b";\t|" } else { b"" };
+        match find_csv_preamble(&prefix, separator).or_else(|| other_separators.iter().find_map(with_other_separator)) {
+            Some(preamble) => Err(io::Error::other(format!(
+                "{preamble}: to give each chunk both, use --header {count} (in a batch file, header = {count}); if it is no \
+                 title, use 1",
+                count = preamble.header_number
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Moves past the header and returns its length in bytes. Fails if the stream is UTF-16 text.
     fn read_header(&mut self) -> io::Result<u64> {
+        if self.rules.header == HeaderRule::CheckedColumnNames {
+            self.refuse_title()?;
+        }
         let is_lines_or_csv = self.rules.record_format == RecordFormat::lines()
             || matches!(self.rules.record_format, RecordFormat::Csv { .. });
         let may_have_bom = is_lines_or_csv && matches!(self.scanner.peek(1)?, [0xfe | 0xff]);
@@ -193,7 +230,7 @@ impl<R: SkipRead> InputChunks<R> {
         match &self.rules.header {
             HeaderRule::Lines(line_count) => self.skip_lines(*line_count)?,
             HeaderRule::SkippedLine => return self.skip_lines(1).map(|()| 0),
-            HeaderRule::ColumnNames => {
+            HeaderRule::ColumnNames | HeaderRule::CheckedColumnNames => {
                 let has_directive = self.scanner.is_at_separator_directive()?;
                 self.skip_lines(1 + u64::from(has_directive))?;
             }

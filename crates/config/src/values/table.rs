@@ -1,22 +1,20 @@
 //! Reads tables incrementally, so that a row from a pipe is available as soon as it is written. Empty rows are skipped.
 
 use std::collections::VecDeque;
+use std::io::Cursor;
 
 use super::columns::{ColumnFormat, QuoteMode};
 use super::combine::ValueRow;
 use super::error::{MAX_VALUE_BYTES, RowError, SEMICOLON_HINT, ValuesError};
 use super::header::TableHeader;
 use super::lines::{LineReader, ValueDelimiter};
-use super::preamble;
+use super::preamble::{self, NumberedRow, Preamble};
 use super::quoted::{QuotedRowParser, RowParseResult};
 use super::records::SEPARATOR_DIRECTIVE_PREFIX;
-use crate::text::shorten;
+use crate::encoding::BomReader;
 
 /// A one-based line number and the text of that line.
 type NumberedLine = (u64, Vec<u8>);
-
-/// The number and text of a row's first line, and its cells.
-type NumberedRow = (u64, Vec<u8>, ValueRow);
 
 /// What a reader knows about the text around its table.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -67,6 +65,15 @@ impl TableReader {
         self.layout = TableLayout::Unknown;
     }
 
+    /// Skips the first line, unless it is needed to recognize a sample sheet.
+    pub(super) fn skip_first_line(&mut self) -> Result<(), ValuesError> {
+        let first_line = self.next_line()?;
+        self.pushed_back_lines.extend(
+            first_line.filter(|(_, line)| preamble::starts_sample_sheet(&self.splitter.column_format.split(line))),
+        );
+        Ok(())
+    }
+
     /// Reads the header. Returns `None` if the table is empty. Only a file can be read ahead without blocking.
     pub(super) fn read_header(&mut self, is_file: bool) -> Result<Option<TableHeader>, ValuesError> {
         let Some(row) = self.next_row()? else { return Ok(None) };
@@ -76,8 +83,9 @@ impl TableReader {
                 self.skip_to_data_section(row)?;
                 return self.read_header(is_file);
             }
-            if is_file || preamble::may_be_title(&row.2) {
-                self.refuse_title(&row)?;
+            // A title is not skipped, because a wrong guess would silently drop rows.
+            if let Some(preamble) = self.find_preamble(&row, is_file || preamble::may_be_title(&row.2)) {
+                return Err(self.line_reader.error_at(row.0, RowError::Preamble(preamble)));
             }
         }
         let (line_number, line, cells) = row;
@@ -94,26 +102,19 @@ impl TableReader {
         Ok(())
     }
 
-    /// Fails if the first row is a title. It is not skipped, because a wrong guess would silently drop rows.
-    fn refuse_title(&mut self, (line_number, line, cells): &NumberedRow) -> Result<(), ValuesError> {
+    /// Reads ahead to see whether `first_row` is a title. Unless it `may_wait`, it reads only the rows that have arrived.
+    fn find_preamble(&mut self, first_row: &NumberedRow, may_wait: bool) -> Option<Preamble> {
         let mut rows = VecDeque::new();
         while rows.len() < preamble::MAX_PREAMBLE_ROWS
+            && (may_wait || self.line_reader.has_buffered_line)
             && rows.back().is_none_or(Result::is_ok)
             && let Some(row) = self.next_row().transpose()
         {
             rows.push_back(row);
         }
-        // An invalid row is reported when its turn comes.
-        let later_rows: Vec<&ValueRow> = rows.iter().flatten().map(|(_, _, cells)| cells).collect();
-        if let Some(Ok((header_number, header_line, _))) =
-            preamble::find_header(cells, &later_rows).map(|index| &rows[index])
-        {
-            let [title, header_line] = [line, header_line].map(|line| shorten(&String::from_utf8_lossy(line)));
-            let error = RowError::Preamble { title, header_number: *header_number, header_line };
-            return Err(self.line_reader.error_at(*line_number, error));
-        }
         self.rows_read_ahead = rows;
-        Ok(())
+        // An invalid row is reported when its turn comes.
+        Preamble::find(first_row, &self.rows_read_ahead.iter().flatten().collect::<Vec<_>>())
     }
 
     /// Reads the next non-empty row.
@@ -168,7 +169,17 @@ impl TableReader {
             TableLayout::Unknown if preamble::starts_sample_sheet(&cells) => {
                 return Err(self.line_reader.error_at(line_number, RowError::SampleSheetWithoutHeader));
             }
-            TableLayout::Unknown => self.layout = TableLayout::Plain,
+            TableLayout::Unknown => {
+                self.layout = TableLayout::Plain;
+                // Without a header, rows of any width are valid.
+                if let Some(preamble) =
+                    self.find_preamble(&(line_number, line.clone(), cells.clone()), /* may_wait */ false)
+                    && preamble.has_numeric_column
+                {
+                    self.line_reader
+                        .warn_at(line_number, &format!("{preamble}, but without --header, every row is a task"));
+                }
+            }
             TableLayout::Section if preamble::section_name(&cells).is_some() => {
                 // Read to the end, so that a pipe counts as complete.
                 while self.next_line()?.is_some() {}
@@ -208,6 +219,25 @@ impl Iterator for TableReader {
         self.has_failed = matches!(row, Some(Err(_)));
         row
     }
+}
+
+/// Returns the preamble of the CSV table that starts with `prefix`, which may end in the middle of a row.
+pub(super) fn find_csv_preamble(prefix: &[u8], separator: u8) -> Option<Preamble> {
+    let lines = prefix[..memchr::memrchr2(b'\n', b'\r', prefix)?].to_vec();
+    let delimiter = ValueDelimiter::AnyLineEnding;
+    let line_reader = LineReader::new(
+        String::new(),
+        Box::new(BomReader::new(Box::new(Cursor::new(lines)))),
+        delimiter.clone(),
+        super::ignore_warnings(),
+    );
+    let mut table = TableReader::new(
+        line_reader,
+        &delimiter,
+        ColumnFormat::from_options(Some(&[separator]), /* is_csv */ true).ok()?,
+    );
+    let first_row = table.next_row().ok()??;
+    table.find_preamble(&first_row, /* may_wait */ true)
 }
 
 /// Splits rows into cells, handling quotes as the column format specifies.
@@ -263,7 +293,7 @@ impl CellSplitter {
 
 #[cfg(test)]
 mod tests {
-    use std::io::{Cursor, Read};
+    use std::io::Read;
 
     use proptest::prelude::*;
 
@@ -349,8 +379,10 @@ mod tests {
 
     #[test]
     fn complete_row_is_returned_without_blocking() {
-        for text in [&b"x,\"y\"\n"[..], b"x,y\r", b"x,y\r\n"] {
-            assert_eq!(table_from_reader(StalledPipe(text), comma_separated()).next().unwrap().unwrap(), [b"x", b"y"]);
+        for text in [&b"x,\"y\"\n"[..], b"x,y\n,\n\npartial", b"x,y\r", b"x,y\r\n"] {
+            let mut table = table_from_reader(StalledPipe(text), comma_separated());
+            table.detect_preamble();
+            assert_eq!(table.next().unwrap().unwrap(), [b"x", b"y"]);
         }
     }
 

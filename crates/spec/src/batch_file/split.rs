@@ -64,9 +64,9 @@ pub(super) fn read(job_section: &mut SectionReader<'_, '_>, axes: &mut Vec<Axis>
             }
         }
     };
-    // By default, a CSV file has one header line, and other files have none.
-    let header =
-        HeaderRule::from_line_count(split_section.integer("header", 0..=u32::MAX).unwrap_or(is_csv.into()).into());
+    let header = split_section
+        .integer("header", 0..=u32::MAX)
+        .map_or(HeaderRule::default_for(is_csv), |count| HeaderRule::from_line_count(count.into()));
     // With `lines = N`, every chunk except the last holds a multiple of N records.
     let record_multiple = split_section.integer("lines", 1..=u32::MAX).unwrap_or(1).into();
     Some((chunk_count, SplitRules { record_format, header, min_chunk_bytes: 0, record_multiple }))

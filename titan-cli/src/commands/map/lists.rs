@@ -3,16 +3,17 @@
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
-use std::io::{self, BufReader, IsTerminal, Read};
+use std::io::{self, IsTerminal, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use titan_config::Error;
 use titan_config::text::printable;
 use titan_config::units::human_size;
+use titan_config::values::ValuesError;
 use titan_config::values::columns::{ColumnFormat, SeparatorError};
-use titan_config::values::combine::{OpenedSource, RowFilter, ValueReadOptions, combine};
+use titan_config::values::combine::{RowFilter, ValueReadOptions};
 use titan_config::values::lines::ValueDelimiter;
-use titan_config::values::{RowError, ValuesError};
 use titan_spec::batch::{ListSource, ListSourceKind, ValueLists};
 use titan_store::saved_pipe::SavedPipe;
 use titan_store::values;
@@ -21,7 +22,6 @@ use titan_store::values::read_error;
 use super::args::{MapArgs, ValueOptions};
 use super::split::SplitContext;
 use crate::exit::{self, CliError};
-use crate::stdio::warning_handler;
 
 /// Maximum size of a pipe that is shuffled or combined with other sources, which requires holding it in memory.
 const MAX_BUFFERED_PIPE_BYTES: u64 = 1 << 30;
@@ -61,27 +61,23 @@ pub(super) fn build(
         packing: None,
         column_names: Vec::new(),
     };
-    if options.csv && args.split.is_active() && options.header.as_ref().is_none_or(|header| header == ":") {
-        args.common.reporting.warn(describe_split_title(&lists));
-    }
+    check_split_file(&lists)?;
     open_pipes(lists, MAX_BUFFERED_PIPE_BYTES)
 }
 
-/// Returns a warning if a CSV file that is split has a title, which each chunk would get in place of the header.
-fn describe_split_title(lists: &ValueLists) -> Option<String> {
-    if find_pipe(&lists.sources).is_some() {
-        return None;
+/// Reports a problem with the header of a file that is split, before the batch is created.
+fn check_split_file(lists: &ValueLists) -> Result<(), Error> {
+    // A file that cannot be opened is reported when the values are.
+    if let (Some(rules), [ListSource { kind: ListSourceKind::File(path), .. }]) =
+        (&lists.split_rules, &lists.sources[..])
+        && find_pipe(&lists.sources).is_none()
+        && let Ok(file) = File::open(path)
+    {
+        rules
+            .check_header(file)
+            .map_err(|source| ValuesError::Split { name: printable(&path.to_string_lossy()), source })?;
     }
-    let ListSourceKind::File(path) = &lists.sources.first()?.kind else { return None };
-    let reader = Box::new(BufReader::new(File::open(path).ok()?));
-    let source = OpenedSource::Reader { name: String::new(), reader, is_file: true };
-    let options = ValueReadOptions { has_header: true, ..lists.read_options.clone() };
-    match combine(vec![(source, false)], &options, &warning_handler(/* is_enabled */ false)) {
-        Err(ValuesError::Line { source: RowError::Preamble { title, header_number, .. }, .. }) => Some(format!(
-            "'{title}' looks like a title; to repeat the header below it in each chunk too, add --header {header_number}"
-        )),
-        _ => None,
-    }
+    Ok(())
 }
 
 /// Opens the sources that are pipes.

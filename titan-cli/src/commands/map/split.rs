@@ -110,8 +110,7 @@ impl SplitOptions {
                 let hint = "remove the line first: tail -n +2 FILE | titan map --pipe …";
                 return Err(usage_error("--skip-first-line cannot be used with --header when splitting input", hint));
             }
-            // By default, CSV input has one header row, and other input has none.
-            None => HeaderRule::from_line_count(context.is_csv.into()),
+            None => HeaderRule::default_for(context.is_csv),
             Some(text) => HeaderRule::parse(text).map_err(|error| {
                 let message = format!("invalid --header '{}': {error}", printable(text));
                 usage_error(message, "use ':' for one line, a number of lines, or a regular expression")
