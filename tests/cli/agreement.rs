@@ -439,6 +439,28 @@ fn records_agree_on_batches_that_continue_a_job_log() {
         .assert_exit_code(0)
         .assert_stderr_contains("3 tasks that the job log lists as failed");
     trial.check_task_logs(Finished);
+    trial.check_tables(Finished);
+}
+
+#[test]
+fn skipped_failure_fails_the_batch_only_once_it_is_retried() {
+    let env = TestEnv::new();
+    let map = |options: &str, values: &str| {
+        format!("$titan map -j1 --joblog log {options} -s 'echo {{}}; exit {{}}' ::: {values}")
+    };
+    env.run_sh(&map("", "3")).assert_exit_code(1);
+    assert_eq!(env.run_sh(&map("--resume --halt now,success=1", "3 0")).assert_exit_code(0).stdout_text(), "0\n");
+    assert_eq!(env.run_sh(&map("--resume --halt now,fail=1", "3 0 00")).assert_exit_code(0).stdout_text(), "00\n");
+    let retry = env.run_titan(&format!("resume --retry-failed {}", latest_batch_id(&env)));
+    assert_eq!(retry.assert_exit_code(1).stdout_text(), "3\n");
+    let logs_command = env.run_sh(&map("--resume", "3 0 00 4")).assert_exit_code(1).hint("titan logs");
+    assert_eq!(env.run_hint(&logs_command).stdout_text(), "4\n");
+
+    // The task that is still running retries the skipped one.
+    env.run_sh("$titan map --joblog other ::: false").assert_exit_code(1);
+    env.run_sh(r#"$titan map --name second --joblog other --resume ::: false "$titan retry second""#)
+        .assert_exit_code(1)
+        .assert_stderr_contains("1 task FAILED on localhost: exit 1 (task 1)");
 }
 
 /// Blocks `fdatasync` while the file that `SYNC_BLOCKER` names exists.

@@ -151,6 +151,9 @@ fn clean_keeps_unfinished_batch_and_its_unprinted_output() {
     assert_eq!(clean(&env, &format!("--force {id}"))["kept"][0]["reasons"], json!(["interrupted"]));
     env.run_titan("cancel map").assert_exit_code(0);
     assert_kept(&env, &id, "unprinted_output");
+    env.run_sh("$titan resume map >/dev/full").assert_exit_code(4);
+    assert_eq!(env.run_titan("status --json").single_json_object()["state"], "CANCELLED");
+    assert_kept(&env, &id, "unprinted_output");
     assert_eq!(follow_hint(&env, &id), "2\n");
     assert_removed(&env, &id);
 }

@@ -15,7 +15,7 @@ use crate::exit_code;
 /// How a run of a batch ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BatchOutcome {
-    /// All tasks completed, or the `--halt` condition for success was met.
+    /// All tasks completed or were skipped, or the `--halt` condition for success was met.
     Completed,
     /// Some tasks failed or were cancelled.
     TasksFailed,
@@ -70,7 +70,7 @@ impl BatchOutcome {
         match completion.reason {
             FinishReason::NoWorkers => Self::NoWorkers,
             // `true` means that the halt counts as success.
-            FinishReason::Halted(true) => Self::Completed,
+            FinishReason::Halted(true) | FinishReason::DoneWithInheritedFailures => Self::Completed,
             _ if completion.failed + completion.cancelled == 0 => Self::Completed,
             FinishReason::Cancelled => Self::Cancelled,
             _ => Self::TasksFailed,

@@ -287,6 +287,16 @@ pub enum FinishReason {
     Halted(bool),
     /// No usable worker is connected or being launched, or fewer than `min_workers` were available at the start.
     NoWorkers,
+    /// Like [`Self::Done`], but the only tasks that did not complete had failed in the batch that this one continues.
+    /// This counts as success.
+    DoneWithInheritedFailures,
+}
+
+impl FinishReason {
+    /// Returns true if the batch was not stopped early.
+    pub fn is_done(self) -> bool {
+        matches!(self, Self::Done | Self::DoneWithInheritedFailures)
+    }
 }
 
 /// How a batch finished. Every task is included in exactly one of the three counts.

@@ -51,6 +51,9 @@ pub enum SavedState {
     Lease { host: HostId, lease: Duration },
     /// The task has an attempt that the preceding [`Self::Retries`] does not count, because it has not ended.
     AttemptUncounted { task: TaskId },
+    /// The task is FAILED because it failed in the batch that this one continues. Until it is retried, it neither halts
+    /// nor fails this batch.
+    FailureInherited { task: TaskId },
 }
 
 /// The attempt counters and retry state of a task.

@@ -341,8 +341,10 @@ impl BatchDir {
     /// Commits a manager's first journal entry. From then on, the directory is no longer removed on drop, provided that
     /// it has a specification from which the batch can be resumed.
     pub async fn record_start(&self, start_entry: JournalEntry) -> io::Result<()> {
-        super::end_marker::remove(&self.path);
-        let _ = fs::remove_file(self.path.join(UNPRINTED_MARKER));
+        // A cancelled batch runs only to print its results, so it stays cancelled however this run ends.
+        if !self.path.join(UNPRINTED_MARKER).exists() {
+            super::end_marker::remove(&self.path);
+        }
         self.spool.create_dir()?;
         self.journal.append([start_entry], None);
         self.journal.commit().await?;
@@ -367,6 +369,12 @@ impl BatchDir {
         titan_fs::create_private_file(&self.path.join(UNPRINTED_MARKER)).map(drop)
     }
 
+    /// Undoes [`BatchDir::keep_unprinted_results`].
+    pub fn mark_results_printed(&self) {
+        // Most batches have no marker.
+        let _ = fs::remove_file(self.path.join(UNPRINTED_MARKER));
+    }
+
     /// Records that the manager has stopped. If the batch has finished permanently, also writes the [`EndMarker`] and
     /// deletes the files that only a resume would need.
     pub fn record_exit(&self, exit: BatchExit) -> io::Result<()> {
@@ -386,14 +394,15 @@ impl BatchDir {
         }
         if is_final && !self.path.join(UNPRINTED_MARKER).exists() {
             self.spool.clean_up();
-            // Keep the snapshot for a failed batch, whose tasks may still be retried.
-            if state != BatchLifecycle::Failed {
+            let may_be_retried =
+                state == BatchLifecycle::Failed || completion.reason == FinishReason::DoneWithInheritedFailures;
+            if !may_be_retried {
                 let _ = fs::remove_dir_all(self.path.join(SNAPSHOT_DIR));
             }
             if state == BatchLifecycle::Completed {
                 let _ = fs::remove_dir_all(self.path.join(super::checkpoints::CHECKPOINTS_DIR));
             }
-            if state != BatchLifecycle::Failed && !matches!(completion.reason, FinishReason::Halted(_)) {
+            if !may_be_retried && !matches!(completion.reason, FinishReason::Halted(_)) {
                 let _ = fs::remove_file(self.path.join(ENVIRONMENT_FILE));
                 let _ = fs::remove_file(self.path.join(crate::saved_pipe::STDIN_FILE));
                 VersionStore::new(&self.path).trim();

@@ -110,7 +110,7 @@ impl SummaryFormatter<'_> {
         };
         let task_count_text = match self.summary.completion {
             Some(BatchCompletion { completed, failed, cancelled, reason }) if failed + cancelled > 0 => {
-                let (total, is_growing) = (completed + failed + cancelled, reason != FinishReason::Done);
+                let (total, is_growing) = (completed + failed + cancelled, !reason.is_done());
                 let counts =
                     self.summary.tally.expected_counts(TaskCounts { total, is_growing, ..TaskCounts::default() });
                 format!("{completed} of {}", pluralize(counts.total, "task"))

@@ -317,14 +317,12 @@ impl<'a> BatchCore<'a> {
             return false;
         }
         let finish_reason = self.report.completion.map(|completion| completion.reason);
+        let is_complete = finish_reason.is_some_and(FinishReason::is_done);
         let is_interrupted = self.report.shutdown_reason.is_some()
-            || !matches!(finish_reason, Some(FinishReason::Done | FinishReason::Halted(_)));
+            || !(is_complete || matches!(finish_reason, Some(FinishReason::Halted(_))));
         let is_resumable =
             self.delivery_error.is_some() || (is_interrupted && self.report.disposition != BatchDisposition::Cancelled);
-        self.sinks.enqueue(SinkCommand::Finish(FinishOptions {
-            is_complete: finish_reason == Some(FinishReason::Done),
-            is_resumable,
-        }));
+        self.sinks.enqueue(SinkCommand::Finish(FinishOptions { is_complete, is_resumable }));
         self.sinks.flush();
         let started_at = Instant::now();
         let mut refreshes = interval(REFRESH_INTERVAL);

@@ -55,6 +55,8 @@ impl BatchDriver<'_> {
             && self.core.sinks.has_printer()
         {
             self.directory.keep_unprinted_results().unwrap_or_else(|error| self.core.stop_with_write_error(error));
+        } else {
+            self.directory.mark_results_printed();
         }
         self.wait_for_disconnect(join_set, deadline, is_aborted, shutdown).await;
         self.core.report

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use titan_config::Error;
-use titan_manager::{FinishReason, HostId, Manager, ManagerConfig, ManagerEvent};
+use titan_manager::{HostId, Manager, ManagerConfig, ManagerEvent};
 use titan_project::commit::Committer;
 use titan_project::files::{OutputReport, SharedVersionIndex};
 use titan_project::snapshot::InputSnapshot;
@@ -197,7 +197,7 @@ fn commit_and_report_outputs(
     committer: &Committer,
 ) -> RunReport {
     let completion = report.completion.filter(|completion| {
-        completion.reason == FinishReason::Done && report.sink_reports.is_some() && report.shutdown_reason.is_none()
+        completion.reason.is_done() && report.sink_reports.is_some() && report.shutdown_reason.is_none()
     });
     match (completion, kernel_outputs) {
         (Some(completion), Some(kernel_outputs)) => {

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 
 use titan_config::Error;
 use titan_config::text::{pluralize, printable, truncate_chars};
-use titan_config::values::WarningHandler;
+use titan_config::values::ignore_warnings;
 use titan_manager::journal::{JournalEntry, RecoveredState};
-use titan_manager::{ManagerRecord, TaskLifecycle, TaskOutcome};
+use titan_manager::{ManagerRecord, SavedState, TaskLifecycle, TaskOutcome};
+use titan_proto::failure::FailureReason;
 use titan_proto::id::{JobId, TaskId};
 use titan_spec::batch::command_line::command_line;
 use titan_spec::batch::{Batch, Job, JobValues};
@@ -45,7 +45,7 @@ pub fn read_logged_tasks(path: &Path, retry_failed: bool) -> Result<LoggedTasks,
     Ok(logged_tasks)
 }
 
-/// Records `logged_tasks` as completed in the journal of a new batch, as if an earlier run had executed them.
+/// Records `logged_tasks` as finished in the journal of a new batch, as if an earlier run had executed them.
 ///
 /// `unlogged_results` holds the tasks that the previous batch finished, but neither printed nor logged. They are
 /// recorded as finished but not yet reported, so that the new batch prints their output.
@@ -66,8 +66,7 @@ pub fn skip_finished_tasks(
         return Ok(None);
     };
     // The batch shows any warnings about the values when it reads them itself.
-    let ignore_warning: WarningHandler = Arc::new(|_| ());
-    let value_rows = values::open(lists, &batch.working_dir, directory.saved_pipe(), &ignore_warning)?.values;
+    let value_rows = values::open(lists, &batch.working_dir, directory.saved_pipe(), &ignore_warnings())?.values;
     let mut task_count = 0;
     let mut journal_entries = Vec::new();
     let mut failed_numbers: Vec<u64> = Vec::new();
@@ -78,14 +77,19 @@ pub fn skip_finished_tasks(
         let command = command_line(&batch.jobs[0], &task_values, u64::from(index) + 1);
         journal_entries.push(JournalEntry::ValuesRead { task, values: task_values });
         if let Some(JobLogEntry { task_number, succeeded, command: logged_command }) = logged_tasks.get(&index) {
-            failed_numbers.extend((!succeeded).then_some(task_number));
+            if !succeeded {
+                failed_numbers.push(*task_number);
+                // As in GNU parallel, a skipped failure does not fail the new batch.
+                let record = ManagerRecord::Saved(SavedState::FailureInherited { task });
+                journal_entries.push(JournalEntry::Manager { record, at_ms: now_ms() });
+            }
             command_mismatches.extend((!eq_ignoring_quoting(logged_command, &command)).then_some((
                 index,
                 logged_command,
                 command,
             )));
             journal_entries.extend([
-                JournalEntry::Manager { record: completed_record(task), at_ms: now_ms() },
+                JournalEntry::Manager { record: skipped_record(task, *succeeded), at_ms: now_ms() },
                 JournalEntry::TaskReported { task },
             ]);
         } else if let Some(unlogged_results) = unlogged_results
@@ -102,11 +106,10 @@ pub fn skip_finished_tasks(
     journal_entries.push(JournalEntry::Manager { record: job_grown, at_ms: now_ms() });
     directory.journal().append_and_flush(journal_entries.iter().cloned(), None);
     journal_entries.into_iter().for_each(|entry| recovered.apply(entry, /* is_synced */ true));
-    // As in GNU parallel, a skipped failure does not fail the new batch.
     let failure_warning = failed_numbers.first().map(|first_number| {
         format!(
-            "skipped {} that the job log lists as failed (first: task {first_number}); this batch counts skipped tasks as \
-             COMPLETED; to run failed tasks again, use --resume-failed",
+            "skipped {} that the job log lists as failed (first: task {first_number}); to run failed tasks again, \
+             use --resume-failed",
             pluralize(failed_numbers.len() as u64, "task")
         )
     });
@@ -125,16 +128,16 @@ pub fn skip_finished_tasks(
     Ok(mismatch_warning.into_iter().chain(failure_warning).reduce(|first, second| format!("{first}\n  {second}")))
 }
 
-fn completed_record(task: TaskId) -> ManagerRecord {
+fn skipped_record(task: TaskId, has_succeeded: bool) -> ManagerRecord {
     let outcome = TaskOutcome {
         task,
-        state: TaskLifecycle::Completed,
+        state: if has_succeeded { TaskLifecycle::Completed } else { TaskLifecycle::Failed },
         attempt: None,
         attempt_count: 0,
         host: None,
         has_result: false,
         process: None,
-        reason: None,
+        reason: (!has_succeeded).then(|| FailureReason::decode("skipped: the job log lists it as failed")),
     };
     ManagerRecord::TaskFinished { outcome, summary: None }
 }

@@ -8,7 +8,7 @@ use titan_proto::id::{AttemptId, Epoch, JobId, TaskId};
 use titan_proto::message::RetainedFiles;
 
 use crate::control::RequestId;
-use crate::effect::{BatchCompletion, ManagerRecord};
+use crate::effect::{BatchCompletion, FinishReason, ManagerRecord};
 use crate::event::HostId;
 use crate::saved_state::SavedState;
 
@@ -317,8 +317,16 @@ impl JournalEntry {
         let requires_format_5 = matches!(
             self,
             Self::EntriesLost
+                | Self::ManagerExited {
+                    completion: BatchCompletion { reason: FinishReason::DoneWithInheritedFailures, .. },
+                    ..
+                }
                 | Self::Manager {
-                    record: ManagerRecord::Saved(SavedState::Lease { .. } | SavedState::AttemptUncounted { .. }),
+                    record: ManagerRecord::Saved(
+                        SavedState::Lease { .. }
+                            | SavedState::AttemptUncounted { .. }
+                            | SavedState::FailureInherited { .. }
+                    ),
                     ..
                 }
                 | Self::Timeline {

@@ -390,6 +390,7 @@ impl RecoveredState {
             self.reopen(task);
             self.task_mut(task).failures = 0;
             self.retried_tasks.insert(task);
+            self.schedule.inherited_failures.remove(&task);
         }
     }
 
@@ -404,6 +405,7 @@ impl RecoveredState {
         if should_retry_failed {
             self.superseded_failures.extend(self.tasks.values().filter_map(RecoveredTask::unreported_failure));
             self.controls.cancelled_tasks.clear();
+            self.schedule.inherited_failures.clear();
             self.schedule.reset_for_rerun();
         }
         let reopen_task = |(task, recovered): (&TaskId, &mut RecoveredTask)| {

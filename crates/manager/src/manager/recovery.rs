@@ -58,7 +58,7 @@ impl Manager {
             evidence: Default::default(),
             // The journal lists them among the attempts that may still be running.
             lost_attempts: Default::default(),
-            // A halt is journaled. The driver resends any other reason to stop.
+            // A halt and inherited failures are journaled. The driver resends any other reason to stop.
             shutdown: Default::default(),
             // Derived from the components above.
             queue: Default::default(),
@@ -85,6 +85,7 @@ impl Manager {
         self.admission.restore(self.recovery.schedule_mut(), self.now);
         self.quarantines.restore(self.recovery.schedule_mut(), self.now, &mut self.effects);
         self.leases.restore(self.recovery.schedule_mut());
+        self.shutdown.inherited_failures.append(&mut self.recovery.schedule_mut().inherited_failures);
         self.retries.restore_failed_hosts(self.recovery.schedule_mut(), self.now);
         self.evidence.append(&mut self.recovery.schedule_mut().hosts.evidence);
         self.recovery.start_adoption(self.now + self.config.unhealthy_after);

@@ -87,6 +87,7 @@ impl Manager {
             self.services.add_unfinished_job(task.job, &self.jobs[task.job].spec.dependencies);
         }
         self.jobs.reopen(task);
+        self.shutdown.inherited_failures.remove(&task);
         self.evidence.resume_evaluating(task.job);
         self.fencing.start_reopening(task, &self.config, self.now);
         self.effects.push(ManagerEffect::Reopen { task });

@@ -106,9 +106,8 @@ impl Manager {
         let may_halt = !self.is_stopping() && !self.config.is_follower;
         let Some(halt) = self.config.halt.filter(|_| may_halt) else { return };
         let was_halted_before_resume = self.recovery.schedule_mut().is_halted && !self.jobs.is_empty();
-        if was_halted_before_resume
-            || is_halt_triggered(halt.condition, self.jobs.counts().completed, self.jobs.counts().failed)
-        {
+        let counts = self.shutdown.without_inherited_failures(self.jobs.counts());
+        if was_halted_before_resume || is_halt_triggered(halt.condition, counts.completed, counts.failed) {
             self.save_state(SavedState::Halted);
             self.stop_batch(StopReason::Halted(halt));
         }
@@ -119,7 +118,8 @@ impl Manager {
     pub(super) fn may_be_about_to_halt(&self) -> bool {
         let Some(halt) = self.config.halt else { return false };
         // The job table counts only the tasks that are being committed as `running`.
-        let TaskCounts { completed, failed, running: committing, .. } = self.jobs.counts();
+        let TaskCounts { completed, failed, running: committing, .. } =
+            self.shutdown.without_inherited_failures(self.jobs.counts());
         self.recovery.is_adopting() || is_halt_triggered(halt.condition, completed + committing, failed)
     }
 

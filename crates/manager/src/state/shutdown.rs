@@ -1,5 +1,8 @@
 //! Tracks whether the batch is stopping, why, and how it finished.
 
+use std::collections::BTreeSet;
+
+use titan_proto::id::TaskId;
 use titan_proto::time::Timestamp;
 
 use crate::config::{HaltCondition, HaltPolicy, ManagerConfig};
@@ -33,6 +36,8 @@ pub(crate) struct ShutdownState {
     pub(crate) unmet_requirements: Option<String>,
     /// When the user interrupted or cancelled the batch.
     pub(crate) cancelled_at: Option<Timestamp>,
+    /// See [`crate::SavedState::FailureInherited`].
+    pub(crate) inherited_failures: BTreeSet<TaskId>,
 }
 
 impl ShutdownState {
@@ -58,13 +63,23 @@ impl ShutdownState {
         self.leader_finish_reason
     }
 
+    /// Returns the counts that decide whether the batch halts or fails.
+    pub(crate) fn without_inherited_failures(&self, counts: TaskCounts) -> TaskCounts {
+        // The set is restored before the tasks are.
+        TaskCounts { failed: counts.failed.saturating_sub(self.inherited_failures.len() as u64), ..counts }
+    }
+
     /// Returns the reason to report once all tasks have finished.
     pub(crate) fn finish_reason(&self, config: &ManagerConfig, counts: TaskCounts) -> FinishReason {
+        let counts = self.without_inherited_failures(counts);
         // A follower never halts on its own, so it infers a halt from the task counts.
         let triggered_halt = config
             .halt
             .filter(|halt| config.is_follower && is_halt_triggered(halt.condition, counts.completed, counts.failed));
         self.leader_finish_reason.unwrap_or(match self.reason.or(triggered_halt.map(StopReason::Halted)) {
+            None if !self.inherited_failures.is_empty() && counts.failed + counts.cancelled == 0 => {
+                FinishReason::DoneWithInheritedFailures
+            }
             None => FinishReason::Done,
             Some(StopReason::Cancelled) => FinishReason::Cancelled,
             Some(StopReason::NoSuitableHost) => FinishReason::NoWorkers,

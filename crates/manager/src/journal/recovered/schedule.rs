@@ -25,6 +25,8 @@ pub(crate) struct RecoveredSchedule {
     /// The last failure reason of each task that has not completed, by job and index. Only services need it, but the
     /// journal does not record which jobs are services.
     pub(crate) last_failures: BTreeMap<JobId, BTreeMap<u32, String>>,
+    /// See [`SavedState::FailureInherited`].
+    pub(crate) inherited_failures: BTreeSet<TaskId>,
     pub(crate) is_halted: bool,
     pub(crate) is_interrupted: bool,
     /// The durations of each job's recently completed tasks.
@@ -143,6 +145,7 @@ impl RecoveredSchedule {
                 self.hosts.excluded_by_job.entry(job).or_default().insert(host, reason);
             }
             SavedState::Faults { host, state } => drop(self.hosts.faults.insert(host, (state, timestamp))),
+            SavedState::FailureInherited { task } => drop(self.inherited_failures.insert(task)),
             SavedState::Halted => self.is_halted = true,
             SavedState::Interrupted => {
                 self.is_interrupted = true;
